@@ -5,35 +5,51 @@ use super::Queue;
 use crate::admin::acts::{Act, Counts, Done, Listed, Payload, Record, Selection, Shown};
 use crate::admin::erasure::{Erased, Erasure};
 use crate::admin::{Admin, Filter, Finding, Pause, PauseChange, Progress, StreamStatus, Trace, rfc3339};
-use crate::db::sql::{Dialect, Row, error_filter, header_filter, name_filter};
+use crate::db::sql::{ColumnKind, Dialect, Row, error_filter, header_filter, name_filter};
 use crate::error::refused;
 use async_trait::async_trait;
 use postbox_engine::SourceError;
 use uuid::Uuid;
 
+/// A cell that `Dialect::micros` selected, in the format of RFC 3339.
 fn time(row: &Row, column: usize) -> Option<String> {
     row.micros(column).map(rfc3339)
 }
 
+/// A payload is shown as JSON if it parses, whatever its content type.
+fn shown_payload(bytes: Vec<u8>) -> Payload {
+    match String::from_utf8(bytes) {
+        Ok(text) if serde_json::from_str::<serde::de::IgnoredAny>(&text).is_ok() => Payload::Json(text),
+        Ok(text) => Payload::Binary(text.into_bytes()),
+        Err(error) => Payload::Binary(error.into_bytes()),
+    }
+}
+
 impl Queue {
-    /// The rows of `queue_event` that match, in any state.
+    /// The rows of `queue_event` that match, in any state, as `TABLE WHERE ..`.
     pub(super) async fn selected(&self, selection: &Selection, filter: &Filter) -> Result<String, SourceError> {
         let dialect = self.dialect;
         let names = ["event_type", "aggregate_type", "aggregate_id"].map(|column| dialect.exact(column));
-        let mut all = name_filter(dialect, selection, names);
-        all.push(self.consumers_sql(selection.stream.as_deref()));
+        let mut conditions = name_filter(dialect, selection, names);
+        conditions.push(self.consumers_sql(selection.stream.as_deref()));
         if !selection.events.is_empty() {
             let ids = Vec::from_iter(selection.events.iter().map(|id| self.uuid_sql(*id)));
-            all.push(format!("event_id IN ({})", ids.join(", ")));
+            conditions.push(format!("event_id IN ({})", ids.join(", ")));
         }
+
         for (moment, operator) in [(selection.since, ">="), (selection.until, "<")] {
             let Some(moment) = moment else { continue };
             let now = self.query("read the clock", format!("SELECT {}", dialect.now())).await?[0].int(0);
-            all.push(format!("received_at {operator} {}", dialect.timestamp(moment.micros(now))));
+            let bound = dialect.timestamp(moment.micros(now));
+            conditions.push(format!("received_at {operator} {bound}"));
         }
-        all.extend(header_filter(dialect, &dialect.text("headers", crate::db::sql::ColumnKind::Json), filter));
-        all.extend(error_filter(dialect, "error", filter));
-        Ok(format!("{}.queue_event WHERE {}", self.schema, all.join(" AND ")))
+
+        conditions.extend(header_filter(dialect, &dialect.text("headers", ColumnKind::Json), filter));
+        conditions.extend(error_filter(dialect, "error", filter));
+
+        let schema = &self.schema;
+        let condition = conditions.join(" AND ");
+        Ok(format!("{schema}.queue_event WHERE {condition}"))
     }
 
     /// The event's UUID as a value.
@@ -61,27 +77,36 @@ impl Admin for Queue {
 
     /// The inbox knows every event that has arrived. One that has left the queue was applied.
     async fn trace(&self, event_id: &str) -> Result<Vec<Trace>, SourceError> {
-        let (schema, dialect, id) = (&self.schema, self.dialect, self.event_sql(event_id)?);
-        let has_event = if dialect == Dialect::Postgres {
-            format!("{id} = ANY (a.event_ids)")
-        } else {
-            format!("a.event_id = {id}")
+        let schema = &self.schema;
+        let dialect = self.dialect;
+        let id = self.event_sql(event_id)?;
+        let has_event = match dialect {
+            Dialect::Postgres => format!("{id} = ANY (a.event_ids)"),
+            Dialect::MySql => format!("a.event_id = {id}"),
         };
-        let applied_at = format!(
-            "(SELECT a.applied_at FROM {schema}.queue_applied a
-              WHERE a.consumer = i.consumer AND a.applied_at >= i.accepted_at AND {has_event} ORDER BY a.applied_at LIMIT 1)"
+        let first_applied_at = format!(
+            "(SELECT a.applied_at
+              FROM {schema}.queue_applied a
+              WHERE a.consumer = i.consumer AND a.applied_at >= i.accepted_at AND {has_event}
+              ORDER BY a.applied_at
+              LIMIT 1)"
         );
+
         // The queue is read last, because an event that arrives between the two statements must not look applied.
-        let sql = format!(
-            "SELECT consumer, 'applied', {}, {}, 0, NULL FROM {schema}.inbox i WHERE {ours} AND event_id = {id};
-             SELECT consumer, state, {}, {}, attempts, error FROM {schema}.queue_event WHERE {ours} AND event_id = {id}",
-            dialect.micros("accepted_at"),
-            dialect.micros(&applied_at),
-            dialect.micros("received_at"),
-            dialect.micros("applied_at"),
+        let read_inbox_then_queue = format!(
+            "SELECT consumer, 'applied', {accepted_at}, {first_applied_at}, 0, NULL
+             FROM {schema}.inbox i
+             WHERE {ours} AND event_id = {id};
+             SELECT consumer, state, {received_at}, {applied_at}, attempts, error
+             FROM {schema}.queue_event
+             WHERE {ours} AND event_id = {id}",
+            accepted_at = dialect.micros("accepted_at"),
+            first_applied_at = dialect.micros(&first_applied_at),
+            received_at = dialect.micros("received_at"),
+            applied_at = dialect.micros("applied_at"),
             ours = self.consumers_sql(None),
         );
-        let rows = self.query("trace the event", sql).await?;
+        let rows = self.query("trace the event", read_inbox_then_queue).await?;
         let trace = |row: &Row| Trace {
             stream: row.text(0),
             state: row.text(1),
@@ -93,6 +118,7 @@ impl Admin for Queue {
             error: row.optional_string(5),
             operator: None,
         };
+
         let last_of = |name: &String| rows.iter().rfind(|row| row.text(0) == *name).map(trace);
         Ok(self.consumers.iter().filter_map(last_of).collect())
     }
@@ -103,17 +129,20 @@ impl Admin for Queue {
         filter: &Filter,
         limit: usize,
     ) -> Result<Vec<Listed>, SourceError> {
+        let rows = self.selected(selection, filter).await?;
         let states = match &selection.states[..] {
             [] => "<> 'applied'".into(),
             states => format!("IN {}", self.dialect.literals(states)),
         };
-        let sql = format!(
-            "SELECT consumer, {}, event_type, aggregate_type, aggregate_id, state, attempts, {}, error
-             FROM {} AND state {states} ORDER BY received_at DESC, id DESC LIMIT {}",
-            self.uuid_text_sql("event_id"),
-            self.dialect.micros("received_at"),
-            self.selected(selection, filter).await?,
-            limit.min(i64::MAX as usize),
+
+        let list_events = format!(
+            "SELECT consumer, {event_id}, event_type, aggregate_type, aggregate_id, state, attempts, {received_at}, error
+             FROM {rows} AND state {states}
+             ORDER BY received_at DESC, id DESC
+             LIMIT {limit}",
+            event_id = self.uuid_text_sql("event_id"),
+            received_at = self.dialect.micros("received_at"),
+            limit = limit.min(i64::MAX as usize),
         );
         let listed = |row: &Row| Listed {
             stream: row.text(0),
@@ -126,24 +155,24 @@ impl Admin for Queue {
             written_at: time(row, 7).unwrap_or_default(),
             error: row.optional_string(8),
         };
-        Ok(self.query("list the events", sql).await?.iter().map(listed).collect())
+        Ok(self.query("list the events", list_events).await?.iter().map(listed).collect())
     }
 
     async fn show(&self, event_id: &str) -> Result<Option<Shown>, SourceError> {
-        let sql = format!(
-            "SELECT event_type, aggregate_type, aggregate_id, aggregate_seq, schema_version, content_type, headers, topic, {}, {}
-             FROM {}.queue WHERE {} AND event_id = {} LIMIT 1",
-            self.dialect.micros("received_at"),
-            self.payload_sql(),
-            self.schema,
-            self.consumers_sql(None),
-            self.event_sql(event_id)?,
+        let id = self.event_sql(event_id)?;
+        let read_event = format!(
+            "SELECT event_type, aggregate_type, aggregate_id, aggregate_seq, schema_version, content_type, headers, topic,
+               {received_at}, {payload}
+             FROM {schema}.queue
+             WHERE {ours} AND event_id = {id}
+             LIMIT 1",
+            received_at = self.dialect.micros("received_at"),
+            payload = self.payload_sql(),
+            schema = self.schema,
+            ours = self.consumers_sql(None),
         );
-        let payload = |bytes: Vec<u8>| match String::from_utf8(bytes) {
-            Ok(text) if serde_json::from_str::<serde::de::IgnoredAny>(&text).is_ok() => Payload::Json(text),
-            other => Payload::Binary(other.map_or_else(std::string::FromUtf8Error::into_bytes, String::into_bytes)),
-        };
-        Ok(self.query("read the event", sql).await?.first().map(|row| Shown {
+
+        Ok(self.query("read the event", read_event).await?.first().map(|row| Shown {
             event_id: event_id.into(),
             event_type: row.text(0),
             aggregate_type: row.text(1),
@@ -154,7 +183,7 @@ impl Admin for Queue {
             headers: row.text(6),
             destination: Some(row.text(7)),
             written_at: time(row, 8).unwrap_or_default(),
-            payload: self.payload(row, 9).map(payload),
+            payload: self.payload(row, 9).map(shown_payload),
         }))
     }
 
@@ -167,11 +196,17 @@ impl Admin for Queue {
     }
 
     async fn pauses(&self) -> Result<Vec<Pause>, SourceError> {
-        let newest = format!(
-            "id IN (SELECT max(id) FROM {}.queue_operation WHERE verb IN ('pause', 'resume') GROUP BY consumer)",
-            self.schema
+        let schema = &self.schema;
+        let is_newest_change = format!(
+            "id IN (
+               SELECT max(id)
+               FROM {schema}.queue_operation
+               WHERE verb IN ('pause', 'resume')
+               GROUP BY consumer)"
         );
-        Ok(self.read_records(&newest, usize::MAX).await?.into_iter().filter_map(Pause::after).collect())
+
+        let changes = self.read_records(&is_newest_change, usize::MAX).await?;
+        Ok(changes.into_iter().filter_map(Pause::after).collect())
     }
 
     async fn set_paused(&self, change: &PauseChange) -> Result<Option<i64>, SourceError> {
@@ -179,10 +214,11 @@ impl Admin for Queue {
     }
 
     async fn count_where(&self, act: &Act, filter: &Filter, _: Progress<'_>) -> Result<Counts, SourceError> {
-        super::operations::require_supported(act)?;
-        let sql =
-            format!("SELECT state, count(*) FROM {} GROUP BY state", self.selected(&act.selection, filter).await?);
-        let rows = self.query("count the events", sql).await?;
+        super::resolve::require_supported(act)?;
+        let selected = self.selected(&act.selection, filter).await?;
+
+        let count_states = format!("SELECT state, count(*) FROM {selected} GROUP BY state");
+        let rows = self.query("count the events", count_states).await?;
         Ok(rows.iter().map(|row| (row.text(0), row.int(1).unsigned_abs())).collect())
     }
 

@@ -1,41 +1,59 @@
 //! Erases one aggregate from the queue, for every consumer that has it, whether or not that is configured here.
 
 use super::Queue;
+use super::operations::Operation;
 use crate::admin::erasure::{Erased, Erasure};
-use crate::db::sql::{Dialect, inbox_dead_sql};
+use crate::db::sql::{Dialect, Row, inbox_dead_sql};
 use crate::error::refused;
 use postbox_engine::SourceError;
 use std::collections::BTreeSet;
 
 const ACTION: &str = "erase the events";
 
+/// An event of the aggregate that is to be erased.
+struct FoundEvent {
+    consumer: String,
+    /// Whether it was applied or discarded.
+    is_finished: bool,
+}
+
 impl Queue {
+    /// Counts the aggregate's events, erases them in one transaction with the operation's record, and verifies that none
+    /// is left.
     pub(super) async fn erase_aggregate(&self, erasure: &Erasure) -> Result<Erased, SourceError> {
-        let (schema, dialect) = (&self.schema, self.dialect);
-        let condition = erasure.condition_in(dialect);
-        let letters = (dialect == Dialect::Postgres).then(|| inbox_dead_sql(schema, erasure));
-        let mut sql = format!("SELECT consumer, state FROM {schema}.queue_event WHERE {condition}");
-        sql.extend(letters.as_ref().map(|rows| format!(" UNION ALL SELECT consumer, 'dead' FROM {rows}")));
-        let rows = self.query(ACTION, sql).await?;
-        let unapplied = rows.iter().filter(|row| !["applied", "discarded"].contains(&&*row.text(1))).count();
-        let mut found = Erased { events: rows.len() as u64, unpublished: unapplied as u64, ..Erased::default() };
+        let schema = &self.schema;
+        let condition = erasure.condition_in(self.dialect);
+        let dead_letters = (self.dialect == Dialect::Postgres).then(|| inbox_dead_sql(schema, erasure));
+
+        let events = self.find_events(&condition, dead_letters.as_deref()).await?;
+        let unapplied = events.iter().filter(|event| !event.is_finished).count();
+        let mut found = Erased { events: events.len() as u64, unpublished: unapplied as u64, ..Erased::default() };
         if !erasure.proceeds(&found)? {
             return Ok(found);
         }
 
-        let mut erasing = String::new();
-        for consumer in BTreeSet::from_iter(rows.iter().map(|row| row.text(0))) {
-            erasing += &self.erase_queued_sql(&consumer, &condition, erasure.discards).await?;
+        let mut erase_queued = String::new();
+        for consumer in BTreeSet::from_iter(events.into_iter().map(|event| event.consumer)) {
+            erase_queued += &self.erase_queued_sql(&consumer, &condition, erasure.discards).await?;
         }
-        let texts = ["discard", &self.consumers[0], &erasure.words(), &erasure.who];
-        let letters =
-            letters.filter(|_| erasure.discards).map(|rows| format!("DELETE FROM {rows};")).unwrap_or_default();
-        let record = self.record_sql(texts, erasure.why.as_deref(), found.events.cast_signed());
-        let results = self.query(ACTION, format!("BEGIN; {erasing} {letters} {record}; COMMIT")).await?;
+        let erase_dead_letters = match dead_letters {
+            Some(rows) if erasure.discards => format!("DELETE FROM {rows};"),
+            _ => String::new(),
+        };
+        let record = self.record_sql(Operation {
+            verb: "discard",
+            consumer: &self.consumers[0],
+            selection: &erasure.words(),
+            who: &erasure.who,
+            why: erasure.why.as_deref(),
+            events: found.events.cast_signed(),
+        });
+        let erase_all = format!("BEGIN; {erase_queued} {erase_dead_letters} {record}; COMMIT");
+        let results = self.query(ACTION, erase_all).await?;
         found.record = results.last().map(|row| row.int(0));
 
-        let left =
-            self.query(ACTION, format!("SELECT count(*) FROM {schema}.queue WHERE {condition}")).await?[0].int(0);
+        let count_left = format!("SELECT count(*) FROM {schema}.queue WHERE {condition}");
+        let left = self.query(ACTION, count_left).await?[0].int(0);
         if left > 0 {
             return Err(refused(format!(
                 "{left} events of the aggregate remain, because a worker has them or they have just arrived; hint: repeat the command"
@@ -44,29 +62,59 @@ impl Queue {
         Ok(found)
     }
 
-    /// Settling deletes the applied events. The others leave their lanes as discarded events before they are deleted.
-    async fn erase_queued_sql(&self, consumer: &str, condition: &str, discards: bool) -> Result<String, SourceError> {
-        let (schema, name) = (&self.schema, self.dialect.literal(consumer));
-        let call = if self.dialect == Dialect::Postgres { "SELECT" } else { "CALL" };
-        let settle = self.settle_sql(&name).await?;
-        let lock = format!("SELECT last_id FROM {schema}.queue_receiver WHERE consumer = {name} FOR UPDATE");
-        self.query(ACTION, format!("BEGIN; {lock}; {settle}; COMMIT")).await?;
-        let rows = format!("{schema}.queue WHERE consumer = {name} AND {condition}");
-        let mut statements = String::new();
-        if discards {
-            let sql =
-                format!("SELECT {}, id FROM {rows} AND state <> 'discarded' ORDER BY id", self.uuid_text_sql("lane"));
-            for row in self.query(ACTION, sql).await? {
-                let lane =
-                    self.uuid_sql(row.text(0).parse().map_err(|_| refused("a lane of the queue is not a UUID"))?);
-                statements += &format!("{call} {schema}.queue_resolve({name}, {lane}, {}, 'discard');", row.int(1));
-            }
+    /// The aggregate's events in the queue, and among `dead_letters`, which has the form `TABLE WHERE ..`.
+    async fn find_events(&self, condition: &str, dead_letters: Option<&str>) -> Result<Vec<FoundEvent>, SourceError> {
+        let schema = &self.schema;
+        let mut find_events = format!("SELECT consumer, state FROM {schema}.queue_event WHERE {condition}");
+        if let Some(rows) = dead_letters {
+            find_events += &format!(" UNION ALL SELECT consumer, 'dead' FROM {rows}");
         }
 
+        let event = |row: &Row| FoundEvent {
+            consumer: row.text(0),
+            is_finished: matches!(&*row.text(1), "applied" | "discarded"),
+        };
+        Ok(self.query(ACTION, find_events).await?.iter().map(event).collect())
+    }
+
+    /// Settles the consumer's leases now, which deletes the applied events. Returns the statements for the other events,
+    /// which leave their lanes as discarded events before they are deleted.
+    async fn erase_queued_sql(&self, consumer: &str, condition: &str, discards: bool) -> Result<String, SourceError> {
+        let schema = &self.schema;
+        let name = self.dialect.literal(consumer);
+        let lock = self.lock_receiver_sql(&name);
+
+        let settle = self.settle_sql(&name).await?;
+        self.query(ACTION, format!("BEGIN; {lock}; {settle}; COMMIT")).await?;
+
+        let rows = format!("{schema}.queue WHERE consumer = {name} AND {condition}");
+        let mut statements = if discards { self.discard_sql(&name, &rows).await? } else { String::new() };
         statements += &format!("DELETE FROM {rows} AND state = 'discarded'");
         if self.has_pieces().await? {
             statements += &format!("; {}", self.delete_orphans_sql(consumer));
         }
         Ok(format!("{lock}; {statements};"))
+    }
+
+    /// One call for each of `rows` that is not discarded yet. `name` is the consumer's name as a literal.
+    async fn discard_sql(&self, name: &str, rows: &str) -> Result<String, SourceError> {
+        let schema = &self.schema;
+        let call = self.call_sql();
+        let find_undiscarded = format!(
+            "SELECT {lane}, id
+             FROM {rows} AND state <> 'discarded'
+             ORDER BY id",
+            lane = self.uuid_text_sql("lane"),
+        );
+
+        let mut calls = String::new();
+        for row in self.query(ACTION, find_undiscarded).await? {
+            let lane = row.text(0).parse().map_err(|_| refused("a lane of the queue is not a UUID"))?;
+            let id = row.int(1);
+
+            let lane = self.uuid_sql(lane);
+            calls += &format!("{call} {schema}.queue_resolve({name}, {lane}, {id}, 'discard');");
+        }
+        Ok(calls)
     }
 }

@@ -1,5 +1,6 @@
 //! An event on its way into the queue.
 
+use super::Policy;
 use sha2::{Digest, Sha256};
 use uuid::Uuid;
 
@@ -39,42 +40,44 @@ pub enum Fate {
 impl QueueEvent {
     /// Identifies the aggregate. Queues store the result, so this rule must never change.
     pub fn lane(&self) -> Uuid {
-        let Some(id) = self.aggregate_id.as_ref().filter(|_| !matches!(self.fate, Fate::Undecodable(_))) else {
+        if matches!(self.fate, Fate::Undecodable(_)) {
             return self.event_id;
-        };
+        }
+        let Some(id) = &self.aggregate_id else { return self.event_id };
+
         let scope = self.order_scope.as_ref().unwrap_or(&self.aggregate_type);
         let digest = Sha256::new_with_prefix(scope).chain_update([0]).chain_update(id).finalize();
         Uuid::from_bytes(*digest.first_chunk().expect("a digest has 32 bytes"))
     }
 
+    /// The size of the headers and the payload.
     pub(super) fn bytes(&self) -> usize {
         self.headers.len() + self.payload.as_ref().map_or(0, Vec::len)
     }
 
     /// Whether the event is dropped because the consumer does not list its type. An event without a type is kept, because
     /// `fields` may be wrong. Sequence order needs every number, so there the workers drop such events.
-    pub(super) fn is_unlisted(&self, policy: &super::Policy) -> bool {
+    pub(super) fn is_unlisted(&self, policy: &Policy) -> bool {
         let is_unlisted = policy.event_types.as_ref().is_some_and(|types| !types.contains(&self.event_type));
         is_unlisted && self.fate == Fate::Apply && !self.event_type.is_empty() && !policy.requires_sequence
     }
 
     /// The state that the event is stored in, and its error. `raw` and `ignored` are only instructions for storing it.
-    pub(super) fn state(&self, policy: &super::Policy) -> (&'static str, Option<&str>) {
+    pub(super) fn state(&self, policy: &Policy) -> (&'static str, Option<&str>) {
+        const UNNUMBERED: &str = "the consumer requires sequence order, but the event has no aggregate_seq of 1 or more; \
+            hint: publish with aggregate_seq, and retry this event to apply it anyway";
+
         let is_numbered = self.aggregate_id.is_some() && self.aggregate_seq.is_some_and(|seq| seq >= 1);
         match &self.fate {
             Fate::Ignore => ("ignored", None),
             _ if self.is_unlisted(policy) => ("ignored", None),
             Fate::Undecodable(error) => ("raw", Some(error)),
-            _ if policy.requires_sequence && !is_numbered => (
-                "skipped",
-                Some(
-                    "the consumer requires sequence order, but the event has no aggregate_seq of 1 or more; hint: publish \
-                     with aggregate_seq, and retry this event to apply it anyway",
-                ),
-            ),
-            Fate::Apply => (if policy.requires_sequence { "early" } else { "new" }, None),
+            _ if policy.requires_sequence && !is_numbered => ("skipped", Some(UNNUMBERED)),
+            Fate::Apply if policy.requires_sequence => ("early", None),
+            Fate::Apply => ("new", None),
             Fate::Dead(error) if policy.requires_sequence => ("early", Some(error)),
-            Fate::Dead(error) => (if policy.dead_blocks { "dead" } else { "skipped" }, Some(error)),
+            Fate::Dead(error) if policy.dead_blocks => ("dead", Some(error)),
+            Fate::Dead(error) => ("skipped", Some(error)),
         }
     }
 }

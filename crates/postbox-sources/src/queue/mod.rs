@@ -2,22 +2,30 @@
 //! `queue`. An [`Inlet`] adds events for a receiver or a stream, and [`Queue`] serves commands and monitoring.
 
 mod admin;
+mod checks;
 mod erase;
 mod event;
 mod inlet;
+mod lease;
 #[cfg(feature = "mysql")]
 mod mysql;
 mod operations;
 mod pieces;
 mod postgres;
 mod recognition;
+mod registration;
+mod reread;
+mod resolve;
 mod status;
 mod topics;
 mod workers;
 
 pub use event::{Fate, QueueEvent};
-pub use inlet::{Inlet, Policy, Report, Reread};
+pub use inlet::Inlet;
+pub use lease::Report;
 pub use recognition::Recognition;
+pub use registration::Policy;
+pub use reread::Reread;
 pub use status::ConsumerStatus;
 pub use topics::{Checkpoint, Seek, TopicProgress};
 pub use workers::{Running, Work, WorkerStatus};
@@ -25,7 +33,7 @@ pub use workers::{Running, Work, WorkerStatus};
 use crate::admin::find_part;
 use crate::db::ledger;
 use crate::db::location::Location;
-use crate::db::sql::{Connection, Dialect, Purpose, Row, Server};
+use crate::db::sql::{ColumnKind, Connection, Dialect, Purpose, Row, Server};
 use crate::error::refused;
 use postbox::schema;
 use postbox_engine::SourceError;
@@ -37,9 +45,9 @@ const MIGRATE_HINT: &str = "run `postbox migrate queue`";
 pub struct Queue {
     server: Server,
     dialect: Dialect,
-    /// Unquoted.
+    /// The schema's name, unquoted.
     name: String,
-    /// Quoted.
+    /// The schema's name, quoted for SQL.
     schema: String,
     consumers: Vec<String>,
     /// A connection between two admin calls.
@@ -55,6 +63,7 @@ impl Queue {
                  postgres://USER@HOST/DATABASE",
             ));
         }
+
         let server = Server::new(location)?;
         let dialect = server.dialect();
         let schema = dialect.identifier(&location.schema);
@@ -64,15 +73,19 @@ impl Queue {
     /// Connects, and checks that this build can work with the installed queue.
     async fn connect(&self) -> Result<Connection, SourceError> {
         let connection = Connection::open(&self.server, Purpose::Admin, Some("UTC")).await?;
-        let problem = |text: &str| refused(format!("schema {}: {text}", self.schema));
         let parts = if self.dialect == Dialect::Postgres { schema::POSTGRES } else { schema::MYSQL };
         let part = find_part(parts, "queue")?;
+
         let has_ledger = connection.tables(&self.name).await?.iter().any(|table| table == "migration");
-        let applied = match has_ledger {
-            true => connection.applied_migrations(&self.name, part).await.map_err(with_queue_hint)?,
-            false => Vec::new(),
+        let applied = if has_ledger {
+            connection.applied_migrations(&self.name, part).await.map_err(with_queue_hint)?
+        } else {
+            Vec::new()
         };
-        if ledger::verify(&applied, part, self.dialect.checksum()).map_err(|why| problem(&why))? == 0 {
+
+        let problem = |text: &str| refused(format!("schema {}: {text}", self.schema));
+        let version = ledger::verify(&applied, part, self.dialect.checksum()).map_err(|why| problem(&why))?;
+        if version == 0 {
             return Err(problem(&format!("the queue does not exist; hint: {MIGRATE_HINT}")));
         }
         Ok(connection)
@@ -85,6 +98,7 @@ impl Queue {
             Some(connection) => connection,
             None => Box::pin(self.connect()).await?,
         };
+
         let rows = connection.query(action, sql).await.map_err(with_queue_hint)?;
         *self.idle.lock().unwrap_or_else(PoisonError::into_inner) = Some(connection);
         Ok(rows)
@@ -99,7 +113,7 @@ impl Queue {
         Ok(!self.query("read the queue's version", self.has_workers_sql()).await?.is_empty())
     }
 
-    /// The same for the third version.
+    /// Selects a row if the queue has its third version, which stores each topic's position.
     fn has_topics_sql(&self) -> String {
         format!("SELECT 1 FROM {}.migration WHERE part = 'queue' AND version = 3", self.schema)
     }
@@ -116,6 +130,22 @@ impl Queue {
         }
     }
 
+    /// The keyword that runs one of the queue's routines: a function on PostgreSQL, and a procedure on MySQL.
+    fn call_sql(&self) -> &'static str {
+        if self.dialect == Dialect::Postgres { "SELECT" } else { "CALL" }
+    }
+
+    /// Locks a consumer's receiver row, so that no event arrives, and selects the newest event's id. `name` is a literal.
+    fn lock_receiver_sql(&self, name: &str) -> String {
+        let schema = &self.schema;
+        format!(
+            "SELECT last_id
+             FROM {schema}.queue_receiver
+             WHERE consumer = {name}
+             FOR UPDATE"
+        )
+    }
+
     /// The statement that closes a consumer's ended leases. `name` is a literal.
     async fn settle_sql(&self, name: &str) -> Result<String, SourceError> {
         let schema = &self.schema;
@@ -128,7 +158,10 @@ impl Queue {
 
     /// `consumer IN (..)` for the configured consumers, or for only one of them.
     fn consumers_sql(&self, only: Option<&str>) -> String {
-        let names = only.map_or_else(|| self.dialect.literals(&self.consumers), |name| self.dialect.literals([name]));
+        let names = match only {
+            Some(name) => self.dialect.literals([name]),
+            None => self.dialect.literals(&self.consumers),
+        };
         format!("consumer IN {names}")
     }
 
@@ -143,8 +176,9 @@ impl Queue {
         format!("{prefix}'{}'", uuid.simple())
     }
 
+    /// Selects a UUID column in its usual text form.
     fn uuid_text_sql(&self, column: &str) -> String {
-        self.dialect.text(column, crate::db::sql::ColumnKind::BinaryUuid)
+        self.dialect.text(column, ColumnKind::BinaryUuid)
     }
 
     /// The payload, in a form that the text protocol carries intact.
@@ -152,18 +186,21 @@ impl Queue {
         if self.dialect == Dialect::Postgres { "encode(payload, 'base64')" } else { "payload" }
     }
 
+    /// Decodes a cell that [`Queue::payload_sql`] selected.
     fn payload(&self, row: &Row, column: usize) -> Option<Vec<u8>> {
         use base64::prelude::{BASE64_STANDARD, Engine};
         let cell = row.cell(column).ok()??;
         if self.dialect == Dialect::MySql {
             return Some(cell.to_vec());
         }
+
         let digits = Vec::from_iter(cell.iter().copied().filter(|byte| *byte != b'\n'));
         Some(BASE64_STANDARD.decode(digits).expect("the server's base64 is valid"))
     }
 }
 
-/// The usual hint for a missing privilege prints the grants of an outbox, and a sequence that is behind has none.
+/// Fits an error's hint to the queue. The usual hint for a missing privilege prints the grants of an outbox, and a
+/// sequence that is behind has no hint at all.
 fn with_queue_hint(mut error: SourceError) -> SourceError {
     if error.message.contains("queue_operation_pkey") {
         error.message = format!("{}; hint: after logical replication, run `postbox rebase`", error.problem());

@@ -2,7 +2,8 @@
 
 use super::inlet::{Part, distinct};
 use super::pieces::{PIECE_BYTES, Pieces};
-use super::{Fate, Inlet, MIGRATE_HINT, QueueEvent};
+use super::topics::CheckpointSql;
+use super::{Fate, Inlet, MIGRATE_HINT, Queue, QueueEvent};
 use crate::db::sql::{Dialect, join};
 use crate::error::refused;
 use postbox_engine::SourceError;
@@ -12,6 +13,7 @@ use uuid::Uuid;
 
 const ACTION: &str = "store events";
 const SQL: Dialect = Dialect::MySql;
+/// An `INSERT` takes no further rows beyond this size.
 const STATEMENT_BYTES: usize = 1 << 20;
 /// The early events that one transaction releases. It is above the events of a part.
 const PROMOTIONS_MAX: usize = 2_000;
@@ -21,16 +23,20 @@ const ROW_BYTES_MAX: usize = 24 << 20;
 /// An open transaction that holds the receiver's row.
 struct Locked {
     last_id: i64,
+    /// The server's `max_allowed_packet`.
     packet_bytes: usize,
     /// The events that the consumer has received before.
     known: HashSet<Uuid>,
 }
 
-/// The checkpoint follows the last early event that the batch releases. After a crash, the batch comes again and continues.
+/// Returns false if the term or the topic's revision has changed.
+///
+/// The first transaction inserts the events. Further ones follow until the batch has released all early events that it
+/// can, and only the last one stores the checkpoint. After a crash, the batch therefore comes again and continues.
 pub(super) async fn store(inlet: &Inlet, mut part: Part<'_>) -> Result<bool, SourceError> {
     let is_migrated = inlet.has_topics().await?;
-    let early = part.events.iter().filter(|event| event.state(&inlet.policy).0 == "early");
-    let early = BTreeSet::from_iter(early.map(QueueEvent::lane));
+    let early_events = part.events.iter().filter(|event| event.state(&inlet.policy).0 == "early");
+    let early_lanes = BTreeSet::from_iter(early_events.map(QueueEvent::lane));
 
     loop {
         let Some(locked) = lock(inlet, part, is_migrated).await? else {
@@ -46,7 +52,7 @@ pub(super) async fn store(inlet: &Inlet, mut part: Part<'_>) -> Result<bool, Sou
         let statements = [
             insert_statements(inlet, &rows, part.events.len(), locked.last_id),
             after_rows,
-            closing_statements(inlet, part, &early, is_migrated),
+            closing_statements(inlet, part, &early_lanes, is_migrated),
         ];
         let room = inlet.connection.batch(ACTION, statements.into_iter().flatten()).await?;
         if room.last().is_some_and(|row| row.int(0) > 0) {
@@ -56,7 +62,7 @@ pub(super) async fn store(inlet: &Inlet, mut part: Part<'_>) -> Result<bool, Sou
     }
 }
 
-/// `None` if the term or the revision has changed.
+/// Begins a transaction, locks the receiver's row and looks for duplicates. `None` if the term or the revision has changed.
 async fn lock(inlet: &Inlet, part: Part<'_>, is_migrated: bool) -> Result<Option<Locked>, SourceError> {
     let schema = &inlet.queue.schema;
     let name = inlet.name();
@@ -69,28 +75,37 @@ async fn lock(inlet: &Inlet, part: Part<'_>, is_migrated: bool) -> Result<Option
          WHERE consumer = {name}{fence}
          FOR UPDATE"
     );
-    if let Some(checkpoint) = part.checkpoint {
-        sql += &format!("; SELECT 'topic' FROM {schema}.queue_topic WHERE {}", checkpoint.condition);
+    if let Some(CheckpointSql { condition, .. }) = part.checkpoint {
+        sql += &format!("; SELECT 'topic' FROM {schema}.queue_topic WHERE {condition}");
     }
 
     let ids = join(part.events.iter().map(|event| inlet.queue.uuid_sql(event.event_id)), ",");
-    let tables = std::iter::once("inbox").chain(is_migrated.then_some("queue FORCE INDEX (queue_event_id)"));
-    for table in tables.filter(|_| !ids.is_empty()) {
-        sql += &format!("; SELECT hex(event_id) FROM {schema}.{table} WHERE consumer = {name} AND event_id IN ({ids})");
+    let find_known = |table: &str| {
+        format!("; SELECT hex(event_id) FROM {schema}.{table} WHERE consumer = {name} AND event_id IN ({ids})")
+    };
+    if !ids.is_empty() {
+        sql += &find_known("inbox");
+        if is_migrated {
+            sql += &find_known("queue FORCE INDEX (queue_event_id)");
+        }
     }
 
+    // The first column of each row is either a label or the id of a known event.
     let rows = inlet.query(ACTION, sql).await?;
     let labelled = |label: &str| rows.iter().find(|row| row.text(0) == label);
-    let receiver = labelled("receiver").filter(|_| part.checkpoint.is_none() || labelled("topic").is_some());
+    if part.checkpoint.is_some() && labelled("topic").is_none() {
+        return Ok(None);
+    }
 
-    Ok(receiver.map(|receiver| Locked {
+    Ok(labelled("receiver").map(|receiver| Locked {
         last_id: receiver.int(1),
         packet_bytes: receiver.int(2) as usize,
         known: rows.iter().filter_map(|row| row.text(0).parse().ok()).collect(),
     }))
 }
 
-/// Uploads a large event in pieces, and adds the statements that complete its row. It is dead if the server cannot join them.
+/// The event as it is to be inserted. A large one is uploaded in pieces and inserted without its content, and `after_rows`
+/// gets the statements that complete its row. It is dead if the server cannot join the pieces.
 async fn new_row<'a>(
     inlet: &Inlet,
     event: &'a QueueEvent,
@@ -113,39 +128,53 @@ async fn new_row<'a>(
 
     let pieces = Pieces { consumer: inlet.consumer.clone(), event_id: event.event_id, bytes: event.bytes() };
     inlet.query(ACTION, pieces.delete_sql(queue)).await?;
-    for (part, content) in
-        [("headers", event.headers.as_bytes()), ("payload", event.payload.as_deref().unwrap_or_default())]
-    {
-        for (number, piece) in content.chunks(PIECE_BYTES).enumerate() {
-            let key = format!("{}, {}, '{part}', {number}", inlet.name(), queue.uuid_sql(event.event_id));
-            inlet
-                .query(ACTION, format!("INSERT INTO {}.queue_piece VALUES ({key}, {})", queue.schema, SQL.bytes(piece)))
-                .await?;
-        }
-    }
+    upload_pieces(inlet, event).await?;
 
     let mut outline = without_content(event);
     match pieces.join_sql(queue, packet_bytes) {
-        Ok(sql) => after_rows.push(sql),
+        Ok(join_pieces) => after_rows.push(join_pieces),
         Err(reason) => {
-            after_rows.push(format!(
-                "UPDATE {}.queue SET is_in_pieces = TRUE WHERE {}",
-                queue.schema,
-                pieces.key_sql(queue)
-            ));
-            outline.fate =
-                if let Fate::Undecodable(_) = event.fate { Fate::Undecodable(reason) } else { Fate::Dead(reason) };
+            let schema = &queue.schema;
+            let key = pieces.key_sql(queue);
+            after_rows.push(format!("UPDATE {schema}.queue SET is_in_pieces = TRUE WHERE {key}"));
+
+            outline.fate = match event.fate {
+                Fate::Undecodable(_) => Fate::Undecodable(reason),
+                _ => Fate::Dead(reason),
+            };
         }
     }
     Ok(Cow::Owned(outline))
 }
 
-/// An upper bound. Base64 adds a third, and a quote is doubled.
+/// Inserts the event's headers and payload into `queue_piece`, with one round trip for each piece.
+async fn upload_pieces(inlet: &Inlet, event: &QueueEvent) -> Result<(), SourceError> {
+    let schema = &inlet.queue.schema;
+    let name = inlet.name();
+    let event_id = inlet.queue.uuid_sql(event.event_id);
+    let payload = event.payload.as_deref().unwrap_or_default();
+
+    for (part, content) in [("headers", event.headers.as_bytes()), ("payload", payload)] {
+        for (number, piece) in content.chunks(PIECE_BYTES).enumerate() {
+            let insert_piece = format!(
+                "INSERT INTO {schema}.queue_piece VALUES ({name}, {event_id}, '{part}', {number}, {bytes})",
+                bytes = SQL.bytes(piece)
+            );
+            inlet.query(ACTION, insert_piece).await?;
+        }
+    }
+    Ok(())
+}
+
+/// An upper bound for the size of the statement that inserts the event. Base64 adds a third, and a quote is doubled.
 fn statement_bytes(event: &QueueEvent) -> usize {
+    const OTHER_BYTES: usize = 16 << 10;
+
     let texts = [&event.topic, &event.event_type, &event.aggregate_type, &event.content_type, &event.headers];
-    let texts: usize =
+    let text_bytes: usize =
         texts.into_iter().chain(&event.aggregate_id).map(|text| text.len() + text.matches('\'').count()).sum();
-    texts + event.payload.as_ref().map_or(0, Vec::len).div_ceil(3) * 4 + (16 << 10)
+    let payload_bytes = event.payload.as_ref().map_or(0, Vec::len).div_ceil(3) * 4;
+    text_bytes + payload_bytes + OTHER_BYTES
 }
 
 fn without_content(event: &QueueEvent) -> QueueEvent {
@@ -164,24 +193,27 @@ fn without_content(event: &QueueEvent) -> QueueEvent {
 }
 
 /// Releases early events and commits. It selects 0 if more of them may be ready.
-fn closing_statements(inlet: &Inlet, part: Part<'_>, early: &BTreeSet<Uuid>, is_migrated: bool) -> Vec<String> {
+fn closing_statements(inlet: &Inlet, part: Part<'_>, early_lanes: &BTreeSet<Uuid>, is_migrated: bool) -> Vec<String> {
     let schema = &inlet.queue.schema;
     let name = inlet.name();
 
     let mut statements = vec![format!("SET @postbox_room = {PROMOTIONS_MAX}, @postbox_moved = 0")];
-    for lane in early.iter().map(|lane| inlet.queue.uuid_sql(*lane)) {
-        statements.push(match is_migrated {
-            true => format!("CALL {schema}.queue_promote_some({name}, {lane}, 0, @postbox_room, @postbox_moved)"),
-            false => format!("CALL {schema}.queue_promote({name}, {lane}, 0, @postbox_moved)"),
+    for lane in early_lanes {
+        let lane = inlet.queue.uuid_sql(*lane);
+        statements.push(if is_migrated {
+            format!("CALL {schema}.queue_promote_some({name}, {lane}, 0, @postbox_room, @postbox_moved)")
+        } else {
+            format!("CALL {schema}.queue_promote({name}, {lane}, 0, @postbox_moved)")
         });
     }
 
-    if let Some(checkpoint) = part.checkpoint.filter(|_| part.is_last) {
+    if let Some(CheckpointSql { condition, assignments }) = part.checkpoint
+        && part.is_last
+    {
         statements.push(format!(
             "UPDATE {schema}.queue_topic
-             SET {}
-             WHERE {} AND @postbox_room > 0",
-            checkpoint.assignments, checkpoint.condition
+             SET {assignments}
+             WHERE {condition} AND @postbox_room > 0"
         ));
     }
 
@@ -191,55 +223,88 @@ fn closing_statements(inlet: &Inlet, part: Part<'_>, early: &BTreeSet<Uuid>, is_
 
 /// Adds the events that are new, and counts the other messages as duplicates.
 fn insert_statements(inlet: &Inlet, events: &[Cow<'_, QueueEvent>], messages: usize, last_id: i64) -> Vec<String> {
-    let (queue, schema, name) = (&inlet.queue, &inlet.queue.schema, inlet.name());
+    let queue = &inlet.queue;
+    let schema = &queue.schema;
+    let name = inlet.name();
+
+    // A lane that does not exist yet starts at its first new or dead event.
     let mut rows = Vec::new();
     let mut heads = BTreeMap::new();
     for (event, id) in events.iter().zip(last_id + 1..) {
-        let (lane, (state, error)) = (queue.uuid_sql(event.lane()), event.state(&inlet.policy));
-        match state {
-            "ignored" => continue,
-            "new" | "dead" => _ = heads.entry(lane.clone()).or_insert(id),
-            _ => {}
+        let lane = queue.uuid_sql(event.lane());
+        let (state, error) = event.state(&inlet.policy);
+        if state == "ignored" {
+            continue;
         }
-        let aggregate_id = event.aggregate_id.as_deref().unwrap_or_default();
+        if matches!(state, "new" | "dead") {
+            heads.entry(lane.clone()).or_insert(id);
+        }
+        rows.push(QueueRow { event, consumer: &name, lane: &lane, id, state, error }.values_sql(queue));
+    }
+
+    let accepted = events.iter().map(|event| format!("({}, {name}, utc_timestamp())", queue.uuid_sql(event.event_id)));
+    let mut statements = inserts(&format!("{schema}.inbox (event_id, consumer, accepted_at)"), accepted, "");
+    statements.extend(inserts(&format!("{schema}.queue ({QUEUE_COLUMNS})"), rows.into_iter(), ""));
+
+    let lanes = heads.iter().map(|(lane, head)| format!("({name}, {lane}, {head}, utc_timestamp(6))"));
+    let or_keep = " ON DUPLICATE KEY UPDATE head = head";
+    statements.extend(inserts(&format!("{schema}.queue_lane (consumer, lane, head, due_at)"), lanes, or_keep));
+
+    let received = events.len();
+    let duplicates = messages - received;
+    statements.push(format!(
+        "UPDATE {schema}.queue_receiver
+         SET last_id = last_id + {received}, received = received + {received}, duplicates = duplicates + {duplicates}
+         WHERE consumer = {name}"
+    ));
+
+    let unlisted = events.iter().filter(|event| event.is_unlisted(&inlet.policy)).count();
+    if unlisted > 0 {
+        statements.push(format!("CALL {schema}.queue_count({name}, 0, {unlisted})"));
+    }
+    statements
+}
+
+/// The columns that [`QueueRow::values_sql`] fills, in its order.
+const QUEUE_COLUMNS: &str = "consumer, lane, id, event_id, state, is_raw, received_at, aggregate_seq, schema_version, \
+    topic, event_type, aggregate_type, aggregate_id, content_type, headers, error, payload";
+
+/// A new row of the table `queue`. `consumer` and `lane` are SQL values.
+struct QueueRow<'a> {
+    event: &'a QueueEvent,
+    consumer: &'a str,
+    lane: &'a str,
+    id: i64,
+    state: &'a str,
+    error: Option<&'a str>,
+}
+
+impl QueueRow<'_> {
+    /// The text stays on one line, because it is sent for each event.
+    fn values_sql(self, queue: &Queue) -> String {
+        let QueueRow { event, consumer, lane, id, state, error } = self;
+        let is_raw = state == "raw";
+        let state = if is_raw { "skipped" } else { state };
         let texts = [
             &*event.topic,
             &event.event_type,
             &event.aggregate_type,
-            aggregate_id,
+            event.aggregate_id.as_deref().unwrap_or_default(),
             &event.content_type,
             &event.headers,
         ];
-        rows.push(format!(
-            "({name}, {lane}, {id}, {}, '{}', {}, utc_timestamp(6), {}, {}, {}, {}, {})",
-            queue.uuid_sql(event.event_id),
-            state.replace("raw", "skipped"),
-            state == "raw",
-            event.aggregate_seq.map_or("NULL".into(), |seq| seq.to_string()),
-            event.schema_version,
-            join(texts.map(|text| SQL.literal(text)), ", "),
-            SQL.optional(error),
-            event.payload.as_deref().map_or("NULL".into(), |payload| SQL.bytes(payload)),
-        ));
-    }
-    let accepted = events.iter().map(|event| format!("({}, {name}, utc_timestamp())", queue.uuid_sql(event.event_id)));
-    let lanes = heads.iter().map(|(lane, head)| format!("({name}, {lane}, {head}, utc_timestamp(6))"));
-    let columns = "consumer, lane, id, event_id, state, is_raw, received_at, aggregate_seq, schema_version, topic, \
-                   event_type, aggregate_type, aggregate_id, content_type, headers, error, payload";
-    let mut statements = inserts(&format!("{schema}.inbox (event_id, consumer, accepted_at)"), accepted, "");
-    statements.extend(inserts(&format!("{schema}.queue ({columns})"), rows.into_iter(), ""));
-    let or_keep = " ON DUPLICATE KEY UPDATE head = head";
-    statements.extend(inserts(&format!("{schema}.queue_lane (consumer, lane, head, due_at)"), lanes, or_keep));
-    statements.push(format!(
-        "UPDATE {schema}.queue_receiver SET last_id = last_id + {0}, received = received + {0}, duplicates = duplicates + {1}
-         WHERE consumer = {name}",
-        events.len(),
-        messages - events.len()
-    ));
 
-    let unlisted = events.iter().filter(|event| event.is_unlisted(&inlet.policy)).count();
-    statements.extend((unlisted > 0).then(|| format!("CALL {schema}.queue_count({name}, 0, {unlisted})")));
-    statements
+        format!(
+            "({consumer}, {lane}, {id}, {event_id}, '{state}', {is_raw}, utc_timestamp(6), {aggregate_seq}, \
+             {schema_version}, {texts}, {error}, {payload})",
+            event_id = queue.uuid_sql(event.event_id),
+            aggregate_seq = event.aggregate_seq.map_or("NULL".into(), |seq| seq.to_string()),
+            schema_version = event.schema_version,
+            texts = join(texts.map(|text| SQL.literal(text)), ", "),
+            error = SQL.optional(error),
+            payload = event.payload.as_deref().map_or("NULL".into(), |payload| SQL.bytes(payload)),
+        )
+    }
 }
 
 /// Statements that insert the rows. Only a single row can exceed `STATEMENT_BYTES`.

@@ -12,6 +12,7 @@ pub(super) const PIECE_BYTES: usize = 512 << 10;
 /// What a packet needs for a row's other columns.
 const RESERVE_BYTES: usize = 512 << 10;
 
+/// The rows in `queue_piece` of one event.
 pub(super) struct Pieces {
     pub(super) consumer: String,
     pub(super) event_id: Uuid,
@@ -19,12 +20,17 @@ pub(super) struct Pieces {
 }
 
 impl Pieces {
+    /// The condition for the event's rows, in `queue_piece` as well as in `queue`.
     pub(super) fn key_sql(&self, queue: &Queue) -> String {
-        format!("{} AND event_id = {}", queue.consumers_sql(Some(&self.consumer)), queue.uuid_sql(self.event_id))
+        let ours = queue.consumers_sql(Some(&self.consumer));
+        let event_id = queue.uuid_sql(self.event_id);
+        format!("{ours} AND event_id = {event_id}")
     }
 
     pub(super) fn delete_sql(&self, queue: &Queue) -> String {
-        format!("DELETE FROM {}.queue_piece WHERE {}", queue.schema, self.key_sql(queue))
+        let schema = &queue.schema;
+        let key = self.key_sql(queue);
+        format!("DELETE FROM {schema}.queue_piece WHERE {key}")
     }
 
     /// Moves the pieces into the event's row. The error says why the server cannot.
@@ -40,29 +46,30 @@ impl Pieces {
             ));
         }
 
-        // Unlike group_concat(), this cannot cut its result.
         let schema = &queue.schema;
         let key = self.key_sql(queue);
         let joined = |part: &str| {
             let piece = |n| {
                 format!("(SELECT bytes FROM {schema}.queue_piece WHERE {key} AND part = '{part}' AND number = {n})")
             };
+            // Unlike group_concat(), this cannot cut its result.
             format!("concat_ws(_binary '', {})", join((0..=self.bytes / PIECE_BYTES).map(piece), ", "))
         };
 
         Ok(format!(
             "UPDATE {schema}.queue
-             SET headers = {}, payload = IF(payload IS NULL, NULL, {}), is_in_pieces = FALSE
+             SET headers = {headers}, payload = IF(payload IS NULL, NULL, {payload}), is_in_pieces = FALSE
              WHERE {key} AND EXISTS (SELECT 1 FROM {schema}.queue_piece WHERE {key});
-             {}",
-            joined("headers"),
-            joined("payload"),
-            self.delete_sql(queue),
+             {delete_pieces}",
+            headers = joined("headers"),
+            payload = joined("payload"),
+            delete_pieces = self.delete_sql(queue),
         ))
     }
 }
 
 impl Queue {
+    /// Whether the table `queue_piece` exists.
     pub(super) async fn has_pieces(&self) -> Result<bool, SourceError> {
         Ok(self.dialect == Dialect::MySql && self.has_topics().await?)
     }
@@ -70,18 +77,22 @@ impl Queue {
     /// Completes the events among `rows` before their retry.
     pub(super) async fn join_pieces(&self, rows: &str) -> Result<(), SourceError> {
         let schema = &self.schema;
-        let sql = format!(
+        let find_pieces = format!(
             "SELECT consumer, hex(event_id), sum(length(bytes)), @@max_allowed_packet
              FROM {schema}.queue_piece
              WHERE (consumer, event_id) IN (SELECT consumer, event_id FROM {rows} AND state <> 'early')
              GROUP BY consumer, event_id"
         );
 
-        for row in self.query(ACTION, sql).await? {
-            let event_id = row.text(1).parse().expect("the column holds a UUID");
-            let pieces = Pieces { consumer: row.text(0), event_id, bytes: row.int(2) as usize };
+        for row in self.query(ACTION, find_pieces).await? {
+            let pieces = Pieces {
+                consumer: row.text(0),
+                event_id: row.text(1).parse().expect("the column holds a UUID"),
+                bytes: row.int(2) as usize,
+            };
+            let packet_bytes = row.int(3) as usize;
 
-            let join = pieces.join_sql(self, row.int(3) as usize).map_err(refused)?;
+            let join = pieces.join_sql(self, packet_bytes).map_err(refused)?;
             let name = self.dialect.literal(&pieces.consumer);
             self.query(ACTION, format!("BEGIN; CALL {schema}.queue_lock({name}); {join}; COMMIT")).await?;
         }

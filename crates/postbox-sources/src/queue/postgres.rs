@@ -2,7 +2,7 @@
 
 use super::inlet::{Part, distinct};
 use super::{Inlet, QueueEvent};
-use crate::db::sql::join;
+use crate::db::sql::{join, postgres_failed};
 use postbox_engine::SourceError;
 use postbox_postgres::internal::session::{Session, connect_admin};
 use std::collections::HashSet;
@@ -37,6 +37,7 @@ impl Bulk {
         Ok(Bulk { session: connect_admin(url).await?, old_events })
     }
 
+    /// Returns false, and stores no events, if the term or the topic's revision has changed.
     pub(super) async fn store(&self, inlet: &Inlet, part: Part<'_>) -> Result<bool, SourceError> {
         self.restore_inbox(inlet, part.events).await?;
 
@@ -46,7 +47,7 @@ impl Bulk {
             }
             _ => enqueue(&self.session, inlet, part, None).await,
         };
-        stored.map_err(|error| super::with_queue_hint(crate::db::sql::postgres_failed("store events", error)))
+        stored.map_err(|error| super::with_queue_hint(postgres_failed("store events", error)))
     }
 
     /// Makes the inbox drop those events that are still queued from before its retention.
@@ -56,13 +57,13 @@ impl Bulk {
 
         let mut old = self.old_events.lock().await;
         if !events.is_empty() && Instant::now() >= old.valid_until {
-            let sql = format!(
+            let find_old_events = format!(
                 "SELECT string_agg(event_id::text, ',')
                  FROM {schema}.queue
                  WHERE consumer = {name}
                    AND received_at < (SELECT now() - {schema}.inbox_retention() + interval '1 hour')"
             );
-            let found = inlet.query("look for old events", sql).await?[0].optional_string(0).unwrap_or_default();
+            let found = inlet.query("look for old events", find_old_events).await?[0].text(0);
             old.ids = found.split(',').filter_map(|id| id.parse().ok()).collect();
             old.valid_until = Instant::now() + OLD_EVENTS_INTERVAL;
         }
@@ -73,7 +74,7 @@ impl Bulk {
         }
 
         // The queue is read again, because a restore may have removed the events since the lookup.
-        let sql = format!(
+        let record_old_events = format!(
             "INSERT INTO {schema}.inbox (event_id, consumer)
              SELECT event_id, consumer
              FROM {schema}.queue
@@ -81,20 +82,21 @@ impl Bulk {
                AND event_id = ANY ('{{{ids}}}'::uuid[])
              ON CONFLICT DO NOTHING"
         );
-        inlet.query("record old events", sql).await.map(drop)
+        inlet.query("record old events", record_old_events).await.map(drop)
     }
 
-    /// The lock keeps a standby from taking over, and starting the same upload, while the lease cannot be renewed.
+    /// Uploads the payload of the only event as a large object, and stores the event from there. The lock keeps a standby
+    /// from taking over, and starting the same upload, while the lease cannot be renewed.
     async fn store_large(&self, inlet: &Inlet, part: Part<'_>, payload: &[u8]) -> Result<bool, Error> {
         let session = &self.session;
-        let begin = format!(
+        let begin_and_lock = format!(
             "BEGIN;
              SET LOCAL idle_in_transaction_session_timeout = '30s';
-             SELECT FROM {}.queue_receiver WHERE consumer = {} FOR UPDATE",
-            inlet.queue.schema,
-            inlet.name()
+             SELECT FROM {schema}.queue_receiver WHERE consumer = {name} FOR UPDATE",
+            schema = inlet.queue.schema,
+            name = inlet.name()
         );
-        session.batch_execute(&begin).await?;
+        session.batch_execute(&begin_and_lock).await?;
 
         let object: u32 = session.client.query_typed_one("SELECT lo_create(0)", &[]).await?.get(0);
         for (piece, offset) in payload.chunks(PIECE_BYTES).zip((0..).step_by(PIECE_BYTES)) {
@@ -108,27 +110,15 @@ impl Bulk {
     }
 }
 
-/// `uploaded` is the large object with the payload of the only event.
+/// Passes the events to `queue_enqueue`, as one array for each column. `uploaded` is the large object with the
+/// payload of the only event.
 async fn enqueue(session: &Session, inlet: &Inlet, part: Part<'_>, uploaded: Option<u32>) -> Result<bool, Error> {
     fn column<'a, T>(events: &[&'a QueueEvent], value: impl Fn(&'a QueueEvent) -> T) -> Vec<T> {
         events.iter().map(|event| value(event)).collect()
     }
 
     let events = distinct(part.events);
-    let payloads = uploaded.map_or("$16".into(), |object| format!("ARRAY[lo_get({object})]"));
-    let sql = format!(
-        "WITH admitted AS ({}),
-         batch AS MATERIALIZED (
-           SELECT {}.queue_enqueue($1, $2, $3, $4::uuid[], $5::uuid[], $6, $7, $8, $9, $10, $11, $12, $13, $14, $15::json[],
-             {payloads}) AS stored
-           FROM admitted)
-         SELECT stored, {}
-         FROM batch",
-        admission_sql(inlet, part),
-        inlet.queue.schema,
-        count_unlisted_sql(inlet, &events),
-    );
-
+    let sql = enqueue_sql(inlet, part, &events, uploaded);
     let parameters: [(&(dyn ToSql + Sync), Type); 16] = [
         (&inlet.consumer, Type::TEXT),
         (&part.term.map(|term| term.to_string()), Type::TEXT),
@@ -145,25 +135,47 @@ async fn enqueue(session: &Session, inlet: &Inlet, part: Part<'_>, uploaded: Opt
         (&column(&events, |event| event.schema_version), Type::INT4_ARRAY),
         (&column(&events, |event| &*event.content_type), Type::TEXT_ARRAY),
         (&column(&events, |event| &*event.headers), Type::TEXT_ARRAY),
-        (&column(&events, |event| event.payload.as_deref().filter(|_| uploaded.is_none())), Type::BYTEA_ARRAY),
+        (&column(&events, |event| if uploaded.is_some() { None } else { event.payload.as_deref() }), Type::BYTEA_ARRAY),
     ];
+
     let rows = session.scoped(&sql, session.client.query_typed(&sql, &parameters)).await?;
     Ok(rows.first().is_some_and(|row| row.get::<_, Option<i32>>(0).is_some()))
+}
+
+/// Stores the checkpoint and the events atomically. It selects no row if the checkpoint is refused, and NULL if
+/// `queue_enqueue` refuses the term.
+fn enqueue_sql(inlet: &Inlet, part: Part<'_>, events: &[&QueueEvent], uploaded: Option<u32>) -> String {
+    format!(
+        "WITH admitted AS (
+           {admission}
+         ), batch AS MATERIALIZED (
+           SELECT {schema}.queue_enqueue(
+             $1, $2, $3, $4::uuid[], $5::uuid[], $6, $7, $8, $9, $10, $11, $12, $13, $14, $15::json[], {payloads}
+           ) AS stored
+           FROM admitted
+         )
+         SELECT stored, {count_unlisted}
+         FROM batch",
+        admission = admission_sql(inlet, part),
+        schema = inlet.queue.schema,
+        payloads = uploaded.map_or("$16".into(), |object| format!("ARRAY[lo_get({object})]")),
+        count_unlisted = count_unlisted_sql(inlet, events),
+    )
 }
 
 /// Stores the checkpoint, and returns a row if the events may be stored too.
 fn admission_sql(inlet: &Inlet, part: Part<'_>) -> String {
     let Some(checkpoint) = part.checkpoint else { return "SELECT".into() };
     let schema = &inlet.queue.schema;
+    let assignments = if part.is_last { &checkpoint.assignments } else { "revision = revision" };
+    let condition = &checkpoint.condition;
 
     format!(
         "UPDATE {schema}.queue_topic
-         SET {}
-         WHERE {}
+         SET {assignments}
+         WHERE {condition}
            AND EXISTS (SELECT FROM {schema}.queue_receiver r WHERE r.consumer = $1 AND r.term = $2 FOR UPDATE)
-         RETURNING true",
-        if part.is_last { &checkpoint.assignments } else { "revision = revision" },
-        checkpoint.condition,
+         RETURNING true"
     )
 }
 

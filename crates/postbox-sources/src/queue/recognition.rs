@@ -35,22 +35,24 @@ impl Recognition {
 
 impl Queue {
     fn recognition_sql(&self, consumer: &str) -> String {
-        format!("SELECT recognition FROM {}.queue_consumer WHERE {}", self.schema, self.consumers_sql(Some(consumer)))
+        let schema = &self.schema;
+        let own_row = self.consumers_sql(Some(consumer));
+        format!("SELECT recognition FROM {schema}.queue_consumer WHERE {own_row}")
     }
 
     /// Messages from before this time, in microseconds since 1970, may have other ids under `policy` than in the inbox.
     pub async fn ids_changed_at(&self, consumer: &str, policy: &Policy) -> Result<Option<i64>, SourceError> {
-        let sql = format!(
-            "SELECT CASE WHEN id_field <> {} OR recognition <> {} THEN {} ELSE ids_changed_us END
-             FROM {}.queue_consumer
-             WHERE {}",
-            self.dialect.literal(&policy.id_field),
-            self.dialect.optional(policy.recognition.map(Recognition::name)),
-            self.dialect.now(),
-            self.schema,
-            self.consumers_sql(Some(consumer)),
+        let read_change_time = format!(
+            "SELECT CASE WHEN id_field <> {id_field} OR recognition <> {recognition} THEN {now} ELSE ids_changed_us END
+             FROM {schema}.queue_consumer
+             WHERE {own_row}",
+            id_field = self.dialect.literal(&policy.id_field),
+            recognition = self.dialect.optional(policy.recognition.map(Recognition::name)),
+            now = self.dialect.now(),
+            schema = self.schema,
+            own_row = self.consumers_sql(Some(consumer)),
         );
-        Ok(self.query(ACTION, sql).await?.first().and_then(|row| row.optional_int(0)))
+        Ok(self.query(ACTION, read_change_time).await?.first().and_then(|row| row.optional_int(0)))
     }
 
     pub async fn recognition(&self, consumer: &str) -> Result<Recognition, SourceError> {
@@ -76,17 +78,18 @@ impl Inlet {
         }
     }
 
+    /// Stores the configured id field, and the time if it replaces another one.
     async fn record_id_field(&self) -> Result<(), SourceError> {
-        let field = self.queue.dialect.literal(&self.policy.id_field);
-        let sql = format!(
-            "UPDATE {}.queue_consumer
-             SET ids_changed_us = CASE WHEN id_field IS NULL THEN ids_changed_us ELSE {} END, id_field = {field}
-             WHERE consumer = {} AND (id_field IS NULL OR id_field <> {field})",
-            self.queue.schema,
-            self.queue.dialect.now(),
-            self.name(),
+        let record_field = format!(
+            "UPDATE {schema}.queue_consumer
+             SET ids_changed_us = CASE WHEN id_field IS NULL THEN ids_changed_us ELSE {now} END, id_field = {field}
+             WHERE consumer = {name} AND (id_field IS NULL OR id_field <> {field})",
+            schema = self.queue.schema,
+            now = self.queue.dialect.now(),
+            field = self.queue.dialect.literal(&self.policy.id_field),
+            name = self.name(),
         );
-        self.query("record the consumer's id field", sql).await.map(drop)
+        self.query("record the consumer's id field", record_field).await.map(drop)
     }
 
     async fn change_recognition(&self, configured: Recognition) -> Result<(), SourceError> {
@@ -114,10 +117,10 @@ impl Inlet {
 
         let change = format!(
             "UPDATE {schema}.queue_consumer
-             SET recognition = '{}', ids_changed_us = {}
+             SET recognition = '{recognition}', ids_changed_us = {now}
              WHERE consumer = {name}",
-            configured.name(),
-            self.queue.dialect.now()
+            recognition = configured.name(),
+            now = self.queue.dialect.now(),
         );
         self.query("change the consumer's recognition", change).await.map(drop)
     }

@@ -1,6 +1,7 @@
 //! A consumer's progress in each topic. Every batch raises the topic's revision, and is stored only if that is the one which
 //! the receiver expects. So nothing newer enters a database that was restored, or whose consumer was moved.
 
+use super::operations::Operation;
 use super::{Inlet, Queue};
 use crate::db::sql::{Dialect, Row};
 use postbox_engine::SourceError;
@@ -49,6 +50,7 @@ pub(super) struct CheckpointSql {
 }
 
 impl TopicProgress {
+    /// Reads a row of [`Queue::progress_sql`].
     fn from_row(row: &Row) -> TopicProgress {
         TopicProgress {
             revision: row.int(0),
@@ -60,30 +62,39 @@ impl TopicProgress {
 }
 
 impl Queue {
+    /// The condition for one row of `queue_topic`.
     fn topic_row_sql(&self, consumer: &str, topic: &str) -> String {
-        format!("consumer = {} AND topic = {}", self.dialect.literal(consumer), self.dialect.literal(topic))
+        let consumer = self.dialect.literal(consumer);
+        let topic = self.dialect.literal(topic);
+        format!("consumer = {consumer} AND topic = {topic}")
     }
 
     fn add_topic_sql(&self, consumer: &str, topic: &str) -> String {
-        let values = self.dialect.literals([consumer, topic]);
-        format!("INSERT INTO {}.queue_topic (consumer, topic) VALUES {values} {}", self.schema, self.or_keep_sql())
+        format!(
+            "INSERT INTO {schema}.queue_topic (consumer, topic)
+             VALUES {values}
+             {or_keep}",
+            schema = self.schema,
+            values = self.dialect.literals([consumer, topic]),
+            or_keep = self.or_keep_sql(),
+        )
     }
 
-    /// Another broker's position means nothing.
+    /// Selects a [`TopicProgress`]. It leaves out another broker's position, which means nothing to this one.
     fn progress_sql(&self, consumer: &str, topic: &str, broker: &str, identity: Option<&str>) -> String {
         let dialect = self.dialect;
         format!(
             "SELECT revision,
-               CASE WHEN broker = {} THEN position END,
-               {},
-               CASE WHEN notice_us > {} - {NOTICE_MICROS} THEN notice END
-             FROM {}.queue_topic
-             WHERE {}",
-            dialect.literal(broker),
-            dialect.flag(&format!("stored_in <> {}", dialect.optional(identity))),
-            dialect.now(),
-            self.schema,
-            self.topic_row_sql(consumer, topic),
+               CASE WHEN broker = {broker} THEN position END,
+               {is_from_other_database},
+               CASE WHEN notice_us > {now} - {NOTICE_MICROS} THEN notice END
+             FROM {schema}.queue_topic
+             WHERE {topic_row}",
+            broker = dialect.literal(broker),
+            is_from_other_database = dialect.flag(&format!("stored_in <> {}", dialect.optional(identity))),
+            now = dialect.now(),
+            schema = self.schema,
+            topic_row = self.topic_row_sql(consumer, topic),
         )
     }
 
@@ -102,33 +113,42 @@ impl Queue {
         Ok(Some(rows.first().map(TopicProgress::from_row).unwrap_or_default()))
     }
 
-    /// The revision rises by two, because a receiver takes the next one for a commit whose reply it has missed.
+    /// Moves a consumer to new positions. The revision rises by two, because a receiver takes the next one for a commit
+    /// whose reply it has missed.
     pub async fn seek(&self, seek: &Seek) -> Result<(), SourceError> {
-        let Seek { consumer, words, who, .. } = seek;
+        let consumer = &seek.consumer;
         let schema = &self.schema;
-        let lock =
-            format!("SELECT 1 FROM {schema}.queue_receiver WHERE {} FOR UPDATE", self.consumers_sql(Some(consumer)));
+        let own_row = self.consumers_sql(Some(consumer));
+        let lock_receiver = format!("SELECT 1 FROM {schema}.queue_receiver WHERE {own_row} FOR UPDATE");
 
-        let mut statements = vec![lock];
+        let mut statements = vec![lock_receiver];
         for (topic, position) in &seek.positions {
-            statements.push(self.add_topic_sql(consumer, topic));
-            statements.push(format!(
+            let move_topic = format!(
                 "UPDATE {schema}.queue_topic
-                 SET revision = revision + 2, broker = {}, position = {}, notice = NULL
-                 WHERE {}",
-                self.dialect.literal(seek.broker),
-                self.dialect.literal(position),
-                self.topic_row_sql(consumer, topic),
-            ));
+                 SET revision = revision + 2, broker = {broker}, position = {position}, notice = NULL
+                 WHERE {topic_row}",
+                broker = self.dialect.literal(seek.broker),
+                position = self.dialect.literal(position),
+                topic_row = self.topic_row_sql(consumer, topic),
+            );
+            statements.push(self.add_topic_sql(consumer, topic));
+            statements.push(move_topic);
         }
-        statements.push(self.record_sql(["seek", consumer, words, who], seek.why.as_deref(), 0));
+        statements.push(self.record_sql(Operation {
+            verb: "seek",
+            consumer,
+            selection: &seek.words,
+            who: &seek.who,
+            why: seek.why.as_deref(),
+            events: 0,
+        }));
 
         self.query("move the consumer", format!("BEGIN; {}; COMMIT", statements.join(";"))).await.map(drop)
     }
 }
 
 impl Inlet {
-    /// A running receiver notices a migration.
+    /// Whether the queue has its third version. Only a yes is cached, so that a running receiver notices a migration.
     pub(super) async fn has_topics(&self) -> Result<bool, SourceError> {
         if !self.has_topics.load(Relaxed) {
             let rows = self.query("read the queue's version", self.queue.has_topics_sql()).await?;
@@ -158,21 +178,26 @@ impl Inlet {
         let dialect = self.queue.dialect;
         let next = revision + 1;
 
+        let identity = self.identity().await?;
         let mut assignments = format!(
-            "revision = {next}, broker = {}, position = {}, stored_in = {}",
-            dialect.literal(broker),
-            dialect.optional(position),
-            dialect.literal(self.identity().await?),
+            "revision = {next}, broker = {broker}, position = {position}, stored_in = {identity}",
+            broker = dialect.literal(broker),
+            position = dialect.optional(position),
+            identity = dialect.literal(identity),
         );
-        assignments
-            .extend(notice.map(|text| format!(", notice = {}, notice_us = {}", dialect.literal(text), dialect.now())));
+        if let Some(notice) = notice {
+            let notice = dialect.literal(notice);
+            let now = dialect.now();
+            assignments += &format!(", notice = {notice}, notice_us = {now}");
+        }
 
-        let condition =
-            format!("{} AND revision IN ({revision}, {next})", self.queue.topic_row_sql(&self.consumer, topic));
+        let topic_row = self.queue.topic_row_sql(&self.consumer, topic);
+        let condition = format!("{topic_row} AND revision IN ({revision}, {next})");
         Ok(CheckpointSql { condition, assignments })
     }
 
-    /// Changes with a restored dump or a promotion, but not with a restart or a restored disk.
+    /// A text that identifies the database. It changes with a restored dump or a promotion, but not with a restart or a
+    /// restored disk.
     async fn identity(&self) -> Result<&str, SourceError> {
         let read = async || {
             let mut parts = Vec::new();
@@ -188,6 +213,7 @@ impl Inlet {
         Ok(self.identity.get_or_try_init(read).await?)
     }
 
+    /// Each query selects one part of the database's identity.
     fn identity_queries(&self) -> Vec<String> {
         let Queue { dialect, schema, name, .. } = &*self.queue;
         match dialect {

@@ -81,12 +81,13 @@ impl Queue {
         Ok(work)
     }
 
+    /// The counters of [`Work`], without its workers and leases. `name` is the consumer's name as a literal.
     async fn totals(&self, name: &str) -> Result<Work, SourceError> {
         let schema = &self.schema;
         let now = self.now_sql();
         let silence = SILENCE_MAX.as_secs();
         let applied = if self.dialect == Dialect::Postgres { "sum(cardinality(event_ids))" } else { "count(*)" };
-        let sql = format!(
+        let read_totals = format!(
             "SELECT
                (SELECT failures FROM {schema}.queue_counter WHERE consumer = {name}),
                (SELECT ignored FROM {schema}.queue_counter WHERE consumer = {name}),
@@ -102,7 +103,7 @@ impl Queue {
                 LIMIT 1)"
         );
 
-        let row = &self.query(ACTION, sql).await?[0];
+        let row = &self.query(ACTION, read_totals).await?[0];
         Ok(Work {
             failures: row.int(0).unsigned_abs(),
             ignored: row.int(1).unsigned_abs(),
@@ -113,6 +114,7 @@ impl Queue {
         })
     }
 
+    /// Selects what [`read_worker`] reads.
     fn workers_sql(&self, name: &str) -> String {
         let schema = &self.schema;
         let id = self.uuid_text_sql("id");
@@ -126,33 +128,36 @@ impl Queue {
         )
     }
 
+    /// Selects an [`OpenLease`] for each lease without an outcome, with the first event of its first lane.
     fn open_leases_sql(&self, name: &str) -> String {
         let schema = &self.schema;
         let ids = ["s.id", "s.worker", "e.event_id"].map(|column| self.uuid_text_sql(column)).join(", ");
         match self.dialect {
             Dialect::Postgres => format!(
-                "SELECT {ids}, e.event_type, {}
+                "SELECT {ids}, e.event_type, {age}
                  FROM {schema}.queue_lease s
                  JOIN {schema}.queue e ON e.consumer = s.consumer AND e.lane = s.lanes[1] AND e.id = s.firsts[1]
                  WHERE s.consumer = {name} AND s.state IN ('open', 'started')",
-                self.age_sql("s.taken_at")
+                age = self.age_sql("s.taken_at")
             ),
             Dialect::MySql => format!(
-                "SELECT {ids}, e.event_type, {}
+                "SELECT {ids}, e.event_type, {age}
                  FROM {schema}.queue_lease s
                  STRAIGHT_JOIN {schema}.queue_consumer c ON c.consumer = s.consumer
                  STRAIGHT_JOIN {schema}.queue_lane l ON l.consumer = s.consumer
                    AND l.lane = (SELECT min(o.lane) FROM {schema}.queue_lane o WHERE o.lease = s.id)
                  STRAIGHT_JOIN {schema}.queue e ON e.consumer = l.consumer AND e.lane = l.lane AND e.id = l.head
                  WHERE s.consumer = {name} AND s.state = 'open' AND s.outcome IS NULL",
-                self.age_sql("coalesce(s.taken_at, s.expires_at - INTERVAL c.lease_ms * 1000 MICROSECOND)")
+                age = self.age_sql("coalesce(s.taken_at, s.expires_at - INTERVAL c.lease_ms * 1000 MICROSECOND)")
             ),
         }
     }
 
     /// Selects what [`age`] reads.
     fn age_sql(&self, timestamp: &str) -> String {
-        format!("{} - {}", self.dialect.now(), self.dialect.micros(timestamp))
+        let now = self.dialect.now();
+        let then = self.dialect.micros(timestamp);
+        format!("{now} - {then}")
     }
 }
 
@@ -171,6 +176,7 @@ fn read_worker(row: &Row) -> WorkerStatus {
     }
 }
 
+/// A lease without an outcome. Its worker may not have started on it yet.
 struct OpenLease {
     id: String,
     worker: Option<String>,
@@ -198,7 +204,10 @@ impl OpenLease {
     fn running(self, workers: &[WorkerStatus]) -> Option<Running> {
         let worker = workers.iter().find(|worker| self.is_of(worker));
         let duration = match worker.filter(|worker| worker.is_alive()) {
-            Some(worker) => Duration::from_millis((*worker.held.get(&self.id)?)?) + worker.last_seen,
+            Some(worker) => {
+                let running_ms = worker.held.get(&self.id).copied().flatten()?;
+                Duration::from_millis(running_ms) + worker.last_seen
+            }
             None => self.age,
         };
 

@@ -27,6 +27,7 @@ pub(crate) fn failed(action: &str, error: Error) -> SourceError {
         Error::Driver(driver) => (driver.to_string(), classify_driver(driver)),
         other => (other.to_string(), (Unavailable, "")),
     };
+
     let hint = if hint.is_empty() { String::new() } else { format!("; hint: {hint}") };
     SourceError::new(kind, format!("MySQL: could not {action}: {problem}{hint}")).caused_by(error)
 }
@@ -48,6 +49,7 @@ fn message(server: &ServerError) -> &str {
     }
 }
 
+/// The kind and the hint for a server's error number. The hint may be empty.
 fn classify(number: u16) -> (SourceErrorKind, &'static str) {
     match number {
         1045 | 1130 | 1698 => {

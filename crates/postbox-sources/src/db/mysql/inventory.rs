@@ -22,8 +22,10 @@ const DENIED: [u16; 3] = [1044, 1142, 1370];
 const SETTINGS: &str = "SET sql_mode = 'TRADITIONAL', NAMES utf8mb4";
 const TABLE_HINT: &str = "rename it back, or restore the database from a backup that has it";
 
+/// An object that a recorded migration has created, and that is gone.
 struct Missing {
     object: Object,
+    /// The statement that creates it, with the placeholder `{schema}`.
     template: String,
 }
 
@@ -41,8 +43,8 @@ async fn missing(conn: &mut Conn, database: &str) -> Result<Vec<Missing>, Source
     let mut templates = Vec::new();
     for part in MYSQL {
         let version = installed(conn, database, part).await?;
-        templates
-            .extend(part.steps.iter().filter(|step| step.version <= version).flat_map(|step| split(step.template)));
+        let applied = part.steps.iter().filter(|step| step.version <= version);
+        templates.extend(applied.flat_map(|step| split(step.template)));
     }
 
     let visible = existing(conn, database).await.map_err(|error| failed(ACTION, error))?;
@@ -59,7 +61,7 @@ async fn missing(conn: &mut Conn, database: &str) -> Result<Vec<Missing>, Source
     Ok(missing)
 }
 
-/// The catalog also leaves out what the user has no privilege for.
+/// Whether the catalog would list the object if it existed. It also leaves out what the user has no privilege for.
 async fn would_be_visible(conn: &mut Conn, schema: &str, object: &Object) -> Result<bool, SourceError> {
     let probe = match &*object.kind {
         "table" => format!("SELECT 1 FROM {schema}.{} LIMIT 0", quote(&object.name)),
@@ -75,33 +77,35 @@ async fn would_be_visible(conn: &mut Conn, schema: &str, object: &Object) -> Res
     }
 }
 
+/// One finding for all missing routines, and one for each other missing object.
 pub(crate) async fn problems(target: &Target, database: &str) -> Result<Vec<Finding>, SourceError> {
     let mut conn = target.connect().await?;
     let missing = missing(&mut conn, database).await;
     let _ = conn.disconnect().await;
 
     let (routines, others): (Vec<_>, Vec<_>) = missing?.into_iter().partition(Missing::is_routine);
-    let of_routines = routines.first().map(|first| Finding {
-        ok: false,
-        what: format!(
+    let mut findings = Vec::new();
+    if let Some(first) = routines.first() {
+        let what = format!(
             "database {database} lacks {} routines, such as {}, as after a dump without --routines",
             routines.len(),
             first.object.name
-        ),
-        remedy: Some("run `postbox migrate`".into()),
-    });
-    let of_other = |other: &Missing| {
+        );
+        findings.push(Finding { ok: false, what, remedy: Some("run `postbox migrate`".into()) });
+    }
+
+    for other in &others {
         let ok = other.object.kind == "event"; // an operator may run its procedure in another way
-        Finding {
-            ok,
-            what: format!("{}database {database} lacks the {}", if ok { "warning: " } else { "" }, other.object),
-            remedy: Some(if other.has_data() { TABLE_HINT } else { "run `postbox repair`" }.into()),
-        }
-    };
-    Ok(of_routines.into_iter().chain(others.iter().map(of_other)).collect())
+        let prefix = if ok { "warning: " } else { "" };
+        let what = format!("{prefix}database {database} lacks the {}", other.object);
+        let remedy = if other.has_data() { TABLE_HINT } else { "run `postbox repair`" };
+        findings.push(Finding { ok, what, remedy: Some(remedy.into()) });
+    }
+    Ok(findings)
 }
 
-/// With `only_routines`, the expiry of old ids stays off, because the lost routines may have had a longer retention.
+/// Creates the missing objects again, and describes each change. With `only_routines`, the expiry of old ids stays off,
+/// because the lost routines may have had a longer retention.
 pub(crate) async fn repair(target: &Target, database: &str, only_routines: bool) -> Result<Vec<String>, SourceError> {
     let mut conn = target.connect().await?;
     let result = repair_on(&mut conn, database, only_routines).await;

@@ -23,11 +23,14 @@ const ALREADY_EXISTS: [u16; 5] = [1050, 1060, 1061, 1304, 1537];
 
 /// Returns the verified version of the part, or 0 if the part, the `migration` table or the database does not exist.
 pub(super) async fn installed(conn: &mut Conn, database: &str, part: &Part) -> Result<i32, SourceError> {
-    let sql = format!(
-        "SELECT version, checksum, compatible_from FROM {}.migration WHERE part = ? ORDER BY 1",
-        quote(database)
+    let schema = quote(database);
+    let read_steps = format!(
+        "SELECT version, checksum, compatible_from
+         FROM {schema}.migration
+         WHERE part = ?
+         ORDER BY 1"
     );
-    let rows: Vec<mysql_async::Row> = match conn.exec(sql, (part.name,)).await {
+    let rows: Vec<mysql_async::Row> = match conn.exec(read_steps, (part.name,)).await {
         Ok(rows) => rows,
         Err(error) => match number(&error) {
             Some(UNKNOWN_DATABASE | UNKNOWN_TABLE) => return Ok(0),
@@ -35,11 +38,13 @@ pub(super) async fn installed(conn: &mut Conn, database: &str, part: &Part) -> R
             _ => return Err(failed("read the schema version", error)),
         },
     };
-    let applied = rows.into_iter().map(|row| {
-        let (version, checksum, compatible_from) = mysql_async::from_row_opt(row).ok()?;
-        Some(Applied { version, checksum, compatible_from })
-    });
-    let applied: Vec<Applied> = applied.collect::<Option<_>>().ok_or_else(|| foreign_table(database, "migration"))?;
+
+    let mut applied = Vec::new();
+    for row in rows {
+        let (version, checksum, compatible_from) =
+            mysql_async::from_row_opt(row).map_err(|_| foreign_table(database, "migration"))?;
+        applied.push(Applied { version, checksum, compatible_from });
+    }
     ledger::verify(&applied, part, checksum).map_err(refused)
 }
 
@@ -56,6 +61,7 @@ pub(crate) async fn migrate(target: &Target, database: &str, part: &Part) -> Res
 async fn migrate_on(conn: &mut Conn, database: &str, part: &Part) -> Result<Migrated, SourceError> {
     lock(conn, database).await?;
     let from = installed(conn, database, part).await?;
+
     let mut to = from;
     for step in part.steps.iter().filter(|step| step.version > from) {
         Step { conn, database, part, step }.apply().await?;
@@ -64,6 +70,7 @@ async fn migrate_on(conn: &mut Conn, database: &str, part: &Part) -> Result<Migr
     Ok(Migrated { from, to, retention_changed: false })
 }
 
+/// Takes the database's migration lock, which the session holds until it ends.
 pub(super) async fn lock(conn: &mut Conn, database: &str) -> Result<(), SourceError> {
     // A lock name has at most 64 characters, and some servers ignore the case of database names.
     let name = format!("postbox_migrate_{:016x}", key_of("mysql", &database.to_lowercase()));
@@ -71,6 +78,7 @@ pub(super) async fn lock(conn: &mut Conn, database: &str) -> Result<(), SourceEr
         .query_first(format!("SELECT get_lock('{name}', {LOCK_TIMEOUT_SECONDS})"))
         .await
         .map_err(|error| failed("take the migration lock", error))?;
+
     if locked.flatten() != Some(1) {
         let message = format!(
             "MySQL: another migration of database {database} is still running; hint: retry later, or find its \
@@ -121,6 +129,7 @@ impl Step<'_> {
         let statements = split(self.step.template);
         let recorded = self.progress().await?;
         let progress = self.check_objects(&statements, recorded).await?;
+
         self.create_bookkeeping().await.map_err(|error| self.failed(error))?;
         self.run(&statements, progress).await.map_err(|error| self.failed(error))
     }
@@ -142,44 +151,71 @@ impl Step<'_> {
     /// Compares the database's objects with the recorded progress, before anything is changed. Returns where to resume.
     async fn check_objects(&mut self, statements: &[String], progress: Progress) -> Result<Progress, SourceError> {
         let existing = existing(self.conn, self.database).await.map_err(|error| self.failed(error))?;
-        let (mut ours, mut missing, mut taken) = (0, Vec::new(), Vec::new());
+
+        let mut has_own_objects = false;
+        let mut dropped = Vec::new();
+        let mut foreign = Vec::new();
         for (index, statement) in statements.iter().enumerate() {
             let Some(object) = created(statement) else { continue };
-            let attempted = index < progress.done + usize::from(progress.in_flight);
-            match existing.contains(&object) {
-                true if attempted => ours += 1,
-                true => taken.push(object.to_string()),
-                false if index < progress.done => missing.push(object.to_string()),
-                false => {}
+            let exists = existing.contains(&object);
+            let has_succeeded = index < progress.done;
+            let was_attempted = index < progress.done + usize::from(progress.in_flight);
+
+            if exists && was_attempted {
+                has_own_objects = true;
+            } else if exists {
+                foreign.push(object.to_string());
+            } else if has_succeeded {
+                dropped.push(object.to_string());
             }
         }
-        let (database, name, version) = (self.database, self.part.name, self.step.version);
-        if !taken.is_empty() {
-            let mut hint = "choose another source.schema, or rename what is in the way".to_owned();
-            if postbox::schema::MYSQL.iter().any(|part| part.name == name) {
-                hint = format!(
-                    "if you installed the {name} from postbox's SQL file, record it with `postbox migrate {name} \
-                     --print --from {version} | mysql`; otherwise {hint}"
-                );
-            }
-            return Err(refused(format!(
-                "database {database} already has {}, but its migration table has no record of version {version} of \
-                 the {name}; hint: {hint}",
-                taken.join(", ")
-            )));
+
+        if !foreign.is_empty() {
+            return Err(self.names_taken(&foreign));
         }
-        match (missing.is_empty(), ours) {
-            (true, _) => Ok(progress),
-            // Someone has cleaned up after the failed run.
-            (false, 0) => Ok(Progress::default()),
-            (false, _) => Err(refused(format!(
-                "cannot resume the migration of the {name} in database {database}, because {} was dropped; hint: drop \
-                 the other objects that version {version} of the {name} created, then run `postbox migrate` again",
-                missing.join(", ")
-            ))),
+        if dropped.is_empty() {
+            return Ok(progress);
         }
+        if has_own_objects {
+            return Err(self.cannot_resume(&dropped));
+        }
+        // Someone has cleaned up after the failed run.
+        Ok(Progress::default())
     }
 
+    /// The error for objects that exist, although this step has not created them.
+    fn names_taken(&self, objects: &[String]) -> SourceError {
+        let database = self.database;
+        let name = self.part.name;
+        let version = self.step.version;
+
+        let mut hint = "choose another source.schema, or rename what is in the way".to_owned();
+        if postbox::schema::MYSQL.iter().any(|part| part.name == name) {
+            hint = format!(
+                "if you installed the {name} from postbox's SQL file, record it with `postbox migrate {name} \
+                 --print --from {version} | mysql`; otherwise {hint}"
+            );
+        }
+        refused(format!(
+            "database {database} already has {}, but its migration table has no record of version {version} of \
+             the {name}; hint: {hint}",
+            objects.join(", ")
+        ))
+    }
+
+    /// The error for an unfinished step of whose objects only some were dropped.
+    fn cannot_resume(&self, dropped: &[String]) -> SourceError {
+        let database = self.database;
+        let name = self.part.name;
+        let version = self.step.version;
+        refused(format!(
+            "cannot resume the migration of the {name} in database {database}, because {} was dropped; hint: drop \
+             the other objects that version {version} of the {name} created, then run `postbox migrate` again",
+            dropped.join(", ")
+        ))
+    }
+
+    /// Creates the database and the tables `migration` and `migration_progress`, unless they exist.
     async fn create_bookkeeping(&mut self) -> mysql_async::Result<()> {
         let schema = quote(self.database);
         // Even with IF NOT EXISTS, CREATE DATABASE needs a privilege, so it runs only when it is necessary.
@@ -190,14 +226,21 @@ impl Step<'_> {
             }
             result => result?,
         }
-        let sql = format!(
-            "CREATE TABLE IF NOT EXISTS {schema}.migration_progress (part varchar(32), version int, checksum char(16) \
-             NOT NULL, statements_done int NOT NULL, in_flight boolean NOT NULL, PRIMARY KEY (part, version)) \
-             ENGINE = InnoDB"
+
+        let create_progress = format!(
+            "CREATE TABLE IF NOT EXISTS {schema}.migration_progress (
+               part varchar(32),
+               version int,
+               checksum char(16) NOT NULL,
+               statements_done int NOT NULL,
+               in_flight boolean NOT NULL,
+               PRIMARY KEY (part, version)
+             ) ENGINE = InnoDB"
         );
-        self.conn.query_drop(sql).await
+        self.conn.query_drop(create_progress).await
     }
 
+    /// Runs the statements that are left, and then replaces the step's progress by its record.
     async fn run(&mut self, statements: &[String], resumed: Progress) -> mysql_async::Result<()> {
         let schema = quote(self.database);
         for (index, template) in statements.iter().enumerate() {
@@ -206,9 +249,12 @@ impl Step<'_> {
                 // Session settings must be repeated when a step resumes.
                 self.conn.query_drop(sql).await?;
             } else if index >= resumed.done && !template.starts_with("CREATE DATABASE ") {
-                self.run_once(&sql, index, index == resumed.done && resumed.in_flight).await?;
+                let repeated = index == resumed.done && resumed.in_flight;
+                self.run_once(&sql, index, repeated).await?;
             }
         }
+
+        // The record and the end of the progress commit together.
         self.conn.query_drop("START TRANSACTION").await?;
         self.conn.query_drop(record(&schema, self.part, self.step)).await?;
         self.conn.query_drop(format!("DELETE FROM {}", self.progress_row())).await?;
@@ -218,6 +264,7 @@ impl Step<'_> {
     /// Runs one statement and records it. `repeated` means that an interrupted run may already have executed it.
     async fn run_once(&mut self, sql: &str, index: usize, repeated: bool) -> mysql_async::Result<()> {
         self.save(Progress { done: index, in_flight: true }).await?;
+
         // An INSERT commits together with its progress. DDL commits by itself, and fails if it is repeated.
         self.conn.query_drop("START TRANSACTION").await?;
         if let Err(error) = self.conn.query_drop(sql).await {
@@ -233,25 +280,28 @@ impl Step<'_> {
                 _ => return Err(error),
             }
         }
+
         self.save(Progress { done: index + 1, in_flight: false }).await?;
         self.conn.query_drop("COMMIT").await
     }
 
     async fn save(&mut self, Progress { done, in_flight }: Progress) -> mysql_async::Result<()> {
-        let sql = format!(
-            "REPLACE INTO {}.migration_progress (part, version, checksum, statements_done, in_flight) \
-             VALUES ('{}', {}, '{}', {done}, {in_flight})",
-            quote(self.database),
-            self.part.name,
-            self.step.version,
-            checksum(self.step),
+        let save_progress = format!(
+            "REPLACE INTO {schema}.migration_progress (part, version, checksum, statements_done, in_flight)
+             VALUES ('{part}', {version}, '{checksum}', {done}, {in_flight})",
+            schema = quote(self.database),
+            part = self.part.name,
+            version = self.step.version,
+            checksum = checksum(self.step),
         );
-        self.conn.query_drop(sql).await
+        self.conn.query_drop(save_progress).await
     }
 
     /// The table and the condition that select this step's progress.
     fn progress_row(&self) -> String {
-        let (schema, name, version) = (quote(self.database), self.part.name, self.step.version);
+        let schema = quote(self.database);
+        let name = self.part.name;
+        let version = self.step.version;
         format!("{schema}.migration_progress WHERE part = '{name}' AND version = {version}")
     }
 

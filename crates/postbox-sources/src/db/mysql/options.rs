@@ -45,20 +45,7 @@ pub(super) struct Options {
 
 impl Options {
     pub(super) fn parse(url: &str) -> Result<Options, SourceError> {
-        let rest =
-            after_slashes(url, Product::MySql).ok_or_else(|| invalid("the scheme is not mysql:// or mariadb://"))?;
-        // The URL parser refuses credentials without a host, which is how a URL with a socket is often written.
-        let rest = match rest.split_once('/') {
-            Some((credentials, path)) if credentials.ends_with('@') => format!("{credentials}localhost/{path}"),
-            _ => rest.to_owned(),
-        };
-        let url = url::Url::parse(&format!("mysql://{rest}")).map_err(|error| invalid(&error.to_string()))?;
-        // An unencoded `#`, `/` or `?` in a password moves the rest of the password into a later part of the URL.
-        let stray_at = |pair: &str| pair.contains('@') && !pair.starts_with("user=") && !pair.starts_with("password=");
-        let in_query = url.username().is_empty() && url.query().unwrap_or_default().split('&').any(stray_at);
-        if url.fragment().is_some() || url.path().contains('@') || in_query {
-            return Err(invalid("it has an unencoded special character"));
-        }
+        let url = parse_url(url)?;
         let host = url.host_str().unwrap_or_default().trim_matches(['[', ']']);
         let mut options = Options {
             host: decode(host)?.unwrap_or_else(|| "localhost".into()),
@@ -68,11 +55,13 @@ impl Options {
             database: decode(url.path().trim_start_matches('/'))?,
             ..Options::default()
         };
+
         // `Url::query_pairs` would turn a `+` in a password into a space.
         for pair in url.query().unwrap_or_default().split('&').filter(|pair| !pair.is_empty()) {
             let (name, value) = pair.split_once('=').unwrap_or((pair, ""));
             options.set(name, decode(value)?)?;
         }
+
         if options.ssl_cert.is_some() != options.ssl_key.is_some() {
             return Err(refused("the MySQL URL has only one of ssl-cert and ssl-key; hint: set both, or neither"));
         }
@@ -84,6 +73,7 @@ impl Options {
         self.ssl_mode.unwrap_or(if self.ssl_ca.is_some() { SslMode::VerifyCa } else { SslMode::Preferred })
     }
 
+    /// Applies one parameter of the URL's query.
     fn set(&mut self, name: &str, value: Option<String>) -> Result<(), SourceError> {
         match &*normalize(name) {
             "sslmode" => self.ssl_mode = Some(ssl_mode(&value.unwrap_or_default())?),
@@ -114,6 +104,26 @@ impl Options {
         }
         Ok(())
     }
+}
+
+/// Splits the URL into its parts, which stay percent-encoded.
+fn parse_url(url: &str) -> Result<url::Url, SourceError> {
+    let rest = after_slashes(url, Product::MySql).ok_or_else(|| invalid("the scheme is not mysql:// or mariadb://"))?;
+
+    // The URL parser refuses credentials without a host, which is how a URL with a socket is often written.
+    let rest = match rest.split_once('/') {
+        Some((credentials, path)) if credentials.ends_with('@') => format!("{credentials}localhost/{path}"),
+        _ => rest.to_owned(),
+    };
+    let url = url::Url::parse(&format!("mysql://{rest}")).map_err(|error| invalid(&error.to_string()))?;
+
+    // An unencoded `#`, `/` or `?` in a password moves the rest of the password into a later part of the URL.
+    let has_stray_at = |pair: &str| pair.contains('@') && !pair.starts_with("user=") && !pair.starts_with("password=");
+    let is_in_query = url.username().is_empty() && url.query().unwrap_or_default().split('&').any(has_stray_at);
+    if url.fragment().is_some() || url.path().contains('@') || is_in_query {
+        return Err(invalid("it has an unencoded special character"));
+    }
+    Ok(url)
 }
 
 fn ssl_mode(value: &str) -> Result<SslMode, SourceError> {

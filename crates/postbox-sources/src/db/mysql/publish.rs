@@ -13,16 +13,20 @@ use std::borrow::Cow;
 pub(crate) async fn publish(target: &Target, database: &str, event: &postbox::Event) -> Result<(), SourceError> {
     let statements = Outbox::new(database).statements(event).map_err(|e| refused(e.to_string()).caused_by(e))?;
     let failed = |error| failed("write the event", error);
+
     let mut conn = target.connect().await?;
     let mut tx = conn.start_transaction(TxOpts::default()).await.map_err(failed)?;
     for statement in statements {
         let values: Vec<Value> = statement.parameters.into_iter().map(value).collect();
         tx.exec_drop(statement.sql, values).await.map_err(failed)?;
-        if let Some(problem) = statement.unchanged_error.filter(|_| tx.affected_rows() == 0) {
+        if let Some(problem) = statement.unchanged_error
+            && tx.affected_rows() == 0
+        {
             return Err(refused(problem));
         }
     }
     tx.commit().await.map_err(failed)?;
+
     // The event is committed, so a failure to disconnect does not matter.
     let _ = conn.disconnect().await;
     Ok(())

@@ -12,13 +12,18 @@ use postbox_engine::key_of;
 /// ```
 pub fn script(database: &str, part: &Part, installed: i32) -> String {
     let schema = quote(database);
-    let step = |step: &Migration| {
+    let create_ledger = create_ledger(&schema);
+
+    let mut script = String::new();
+    for step in part.steps {
         let statements = if step.version > installed { step.mysql(database) } else { probe(step, &schema) };
-        format!("{statements}\n{};\n{};\nCOMMIT;\n", create_ledger(&schema), record(&schema, part, step))
-    };
-    part.steps.iter().map(step).collect()
+        let record = record(&schema, part, step);
+        script += &format!("{statements}\n{create_ledger};\n{record};\nCOMMIT;\n");
+    }
+    script
 }
 
+/// Quotes an identifier.
 pub(crate) fn quote(name: &str) -> String {
     format!("`{}`", name.replace('`', "``"))
 }
@@ -39,11 +44,12 @@ pub(super) fn create_ledger(schema: &str) -> String {
 pub(super) fn record(schema: &str, part: &Part, step: &Migration) -> String {
     format!(
         "INSERT INTO {schema}.migration (part, version, checksum, compatible_from, applied_at)\n  \
-         VALUES ('{}', {}, '{}', {}, utc_timestamp()) ON DUPLICATE KEY UPDATE version = version",
-        part.name,
-        step.version,
-        checksum(step),
-        step.compatible_from(),
+         VALUES ('{part}', {version}, '{checksum}', {compatible_from}, utc_timestamp()) \
+         ON DUPLICATE KEY UPDATE version = version",
+        part = part.name,
+        version = step.version,
+        checksum = checksum(step),
+        compatible_from = step.compatible_from(),
     )
 }
 
@@ -52,6 +58,7 @@ fn probe(step: &Migration, schema: &str) -> String {
     let created = |prefix: &'static str| {
         step.template.lines().filter_map(move |line| line.strip_prefix(prefix)?.split([' ', '(']).next())
     };
+
     let tables: String =
         created("CREATE TABLE {schema}.").map(|table| format!("SELECT 1 FROM {schema}.{table} LIMIT 0;\n")).collect();
     if !tables.is_empty() {

@@ -16,11 +16,17 @@ impl std::fmt::Display for Object {
 
 /// Returns the statements of a script, without line comments and delimiters. Follows `DELIMITER` commands.
 pub(super) fn split(script: &str) -> Vec<String> {
-    let (mut statements, mut current) = (Vec::new(), String::new());
-    let (mut rest, mut delimiter) = (script, ";");
+    let mut statements = Vec::new();
+    let mut current = String::new();
+    let mut delimiter = ";";
+
+    // Each round consumes a command, a comment, a delimiter or a token.
+    let mut rest = script;
     while let Some(first) = rest.chars().next() {
         let line = &rest[..rest.find('\n').unwrap_or(rest.len())];
-        let length = if let Some(new) = line.strip_prefix("DELIMITER ").filter(|_| current.trim().is_empty()) {
+        let length = if let Some(new) = line.strip_prefix("DELIMITER ")
+            && current.trim().is_empty()
+        {
             delimiter = new.split_whitespace().next().unwrap_or(";");
             line.len()
         } else if first == '#' || line.starts_with("-- ") || line.trim_end() == "--" {
@@ -35,6 +41,7 @@ pub(super) fn split(script: &str) -> Vec<String> {
         };
         rest = &rest[length..];
     }
+
     statements.push(current);
     statements.iter().map(|statement| statement.trim().to_owned()).filter(|statement| !statement.is_empty()).collect()
 }
@@ -47,11 +54,13 @@ fn token_length(text: &str, first: char) -> usize {
     if !matches!(first, '\'' | '"' | '`') {
         return first.len_utf8();
     }
+
+    let quote = first;
     let mut chars = text.char_indices().skip(1);
-    while let Some((at, c)) = chars.next() {
-        if c == first {
+    while let Some((at, character)) = chars.next() {
+        if character == quote {
             return at + 1;
-        } else if c == '\\' && first != '`' {
+        } else if character == '\\' && quote != '`' {
             chars.next();
         }
     }

@@ -76,12 +76,14 @@ impl Target {
         let (login, tls) = read.map_err(|error| {
             SourceError::new(SourceErrorKind::Unavailable, format!("MySQL: could not {action}: {error}"))
         })??;
+
         let mut conn = self.negotiate(login, tls).await.map_err(|error| failed(action, error))?;
         let version: Option<String> = conn.query_first("SELECT version()").await.map_err(|e| failed(action, e))?;
         check_version(&version.unwrap_or_default())?;
         Ok(conn)
     }
 
+    /// Offers TLS, and falls back to an unencrypted connection if the server lacks it and `ssl-mode` allows that.
     async fn negotiate(&self, login: OptsBuilder, tls: Option<SslOpts>) -> mysql_async::Result<Conn> {
         let optional = self.options.ssl_mode() == SslMode::Preferred;
         if !self.server_lacks_tls.load(Ordering::Relaxed) {
@@ -90,12 +92,14 @@ impl Target {
                 result => return result,
             }
         }
+
         let result = Conn::new(login).await;
         // After a failure, the next attempt offers TLS again, because the server may have been reconfigured.
         self.server_lacks_tls.store(result.is_ok(), Ordering::Relaxed);
         result
     }
 
+    /// The driver's options, except for TLS. It blocks while it reads the password file.
     fn login(&self) -> Result<OptsBuilder, SourceError> {
         let password = match &self.password {
             None => None,
@@ -104,6 +108,7 @@ impl Target {
                 Some(String::from_utf8_lossy(&read("password", path)?).trim_end_matches(['\r', '\n']).to_owned())
             }
         };
+
         let options = &self.options;
         Ok(OptsBuilder::default()
             .ip_or_hostname(&options.host)
@@ -120,6 +125,7 @@ impl Target {
             .setup(vec!["SET NAMES utf8mb4, autocommit = 1"]))
     }
 
+    /// `None` for an unencrypted connection. It blocks while it reads the certificates.
     fn tls(&self) -> Result<Option<SslOpts>, SourceError> {
         let tls = match self.options.ssl_mode() {
             // The driver does not encrypt a Unix socket, which the server counts as a secure transport.
@@ -132,6 +138,7 @@ impl Target {
                 .with_danger_tls_hostname_override(Some(ANY_HOST_NAME)),
             SslMode::VerifyIdentity => self.verifying()?,
         };
+
         let identity = match (&self.options.ssl_cert, &self.options.ssl_key) {
             (Some(cert), Some(key)) => {
                 Some(ClientIdentity::new(read("ssl-cert", cert)?.into(), read("ssl-key", key)?.into()))
@@ -166,12 +173,16 @@ fn read(purpose: &str, path: &Path) -> Result<Vec<u8>, SourceError> {
 
 /// Refuses an old server. `version` is the result of `version()`, such as `8.4.3` or `10.11.6-MariaDB-log`.
 pub(super) fn check_version(version: &str) -> Result<(), SourceError> {
-    let mariadb = version.contains("MariaDB");
+    let is_mariadb = version.contains("MariaDB");
+    let oldest_supported = if is_mariadb { (10, 6) } else { (8, 0) };
+
     // Some proxies pass on the prefix that MariaDB adds for old replication clients.
-    let digits = version.strip_prefix("5.5.5-").filter(|_| mariadb).unwrap_or(version);
+    let digits = if is_mariadb { version.strip_prefix("5.5.5-").unwrap_or(version) } else { version };
     let mut numbers = digits.split(|c: char| !c.is_ascii_digit()).map(|number| number.parse().unwrap_or(0_u32));
-    let found = (numbers.next().unwrap_or(0), numbers.next().unwrap_or(0));
-    if found < if mariadb { (10, 6) } else { (8, 0) } {
+    let major = numbers.next().unwrap_or(0);
+    let minor = numbers.next().unwrap_or(0);
+
+    if (major, minor) < oldest_supported {
         return Err(refused(format!(
             "server version {version} is not supported; hint: upgrade to MySQL 8.0, MariaDB 10.6 or later"
         )));

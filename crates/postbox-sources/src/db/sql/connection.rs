@@ -2,6 +2,7 @@
 //! the caller is cancelled. A lost connection is never reopened, because the new server may have other rows.
 
 use super::dialect::Dialect;
+use super::driver::{Driver, Request, drive};
 #[cfg(feature = "mysql")]
 use super::mysql;
 use super::plan::PollPlan;
@@ -14,10 +15,6 @@ use postbox_engine::{SourceError, SourceErrorKind};
 use std::time::Duration;
 use tokio::sync::{Mutex, mpsc, oneshot};
 use tokio::task::JoinHandle;
-use tokio::time::timeout;
-
-/// How often an idle connection is used, so that MySQL can close the connection of a stalled process quickly.
-const PING_INTERVAL: Duration = Duration::from_secs(10);
 
 /// A validated server address, with its credentials.
 #[derive(Clone)]
@@ -73,27 +70,6 @@ impl Purpose {
     }
 }
 
-enum Driver {
-    Postgres(Box<postbox_postgres::internal::session::Session>),
-    #[cfg(feature = "mysql")]
-    MySql(mysql_async::Conn),
-}
-
-/// A failed statement, and whether the server rejected it and the connection is still usable.
-pub(super) struct Failure {
-    pub(super) error: SourceError,
-    pub(super) is_rejection: bool,
-}
-
-struct Request {
-    action: &'static str,
-    /// Each part takes one round trip.
-    parts: Vec<String>,
-    /// Collects the result.
-    rows: Rows,
-    reply: oneshot::Sender<Result<Rows, SourceError>>,
-}
-
 /// Dropping the connection closes it, which rolls back an open transaction.
 pub(crate) struct Connection {
     requests: mpsc::UnboundedSender<Request>,
@@ -106,6 +82,7 @@ pub(crate) struct Connection {
 }
 
 impl Connection {
+    /// Connects, and configures the session. Without `time_zone`, it keeps the server's zone.
     pub(crate) async fn open(
         server: &Server,
         purpose: Purpose,
@@ -124,13 +101,7 @@ impl Connection {
                 let connection = Connection::spawn(driver, Dialect::MySql, purpose, false);
                 connection.query("configure the connection", mysql::settings(purpose)).await?;
                 if let Some(zone) = time_zone {
-                    // MySQL knows zones by name only if their tables were loaded.
-                    let zone = Dialect::MySql.literal(match &zone {
-                        Zone::Offset(offset) => offset,
-                        Zone::Name(name) if name.eq_ignore_ascii_case("utc") => "+00:00",
-                        Zone::Name(name) => name,
-                    });
-                    let set = connection.query("set the time zone", format!("SET time_zone = {zone}")).await;
+                    let set = connection.query("set the time zone", mysql::set_time_zone_sql(&zone)).await;
                     set.map_err(|error| if connection.is_closed() { error } else { invalid_time_zone(error) })?;
                 }
                 Ok(connection)
@@ -185,9 +156,9 @@ impl Connection {
         bytes_max: usize,
         is_strict: bool,
     ) -> Result<(Option<Vec<Row>>, usize), SourceError> {
-        let Rows { rows, bytes, overflowed, .. } =
-            self.request(action, vec![sql], Rows::within(bytes_max, is_strict)).await?;
-        Ok(((!overflowed).then_some(rows), bytes))
+        let result = self.request(action, vec![sql], Rows::within(bytes_max, is_strict)).await?;
+        let rows = if result.overflowed { None } else { Some(result.rows) };
+        Ok((rows, result.bytes))
     }
 
     /// Runs statements in order, in one round trip unless they exceed MySQL's packet size.
@@ -198,6 +169,7 @@ impl Connection {
     ) -> Result<Vec<Row>, SourceError> {
         // Half of the smallest default of max_allowed_packet.
         let part_max = if self.dialect == Dialect::MySql { 2 << 20 } else { usize::MAX };
+
         let mut parts: Vec<String> = Vec::new();
         for statement in statements {
             match parts.last_mut() {
@@ -205,6 +177,7 @@ impl Connection {
                 _ => parts.push(statement),
             }
         }
+
         Ok(self.request(action, parts, Rows::default()).await?.rows)
     }
 
@@ -220,26 +193,29 @@ impl Connection {
     /// Makes the server abandon each later query after `timeout`. Behind a pooler, the setting would reach other clients,
     /// so the usual timeout stays.
     pub(crate) async fn limit_queries(&self, timeout: Duration) -> Result<(), SourceError> {
-        let (millis, seconds) = (timeout.as_millis(), timeout.as_secs_f64());
-        let sql = match self.dialect {
+        let millis = timeout.as_millis();
+        let seconds = timeout.as_secs_f64();
+        let set_timeout = match self.dialect {
             Dialect::Postgres if self.is_pooled => return Ok(()),
             Dialect::Postgres => format!("SET statement_timeout = {millis}"),
-            Dialect::MySql => {
-                format!(
-                    "SET autocommit = 1 /*M! , max_statement_time = {seconds} */ /*!80000 , max_execution_time = {millis} */"
-                )
-            }
+            // MariaDB and MySQL each run only their own comment.
+            Dialect::MySql => format!(
+                "SET autocommit = 1 /*M! , max_statement_time = {seconds} */ /*!80000 , max_execution_time = {millis} */"
+            ),
         };
-        self.query("limit the query time", sql).await.map(drop)
+        self.query("limit the query time", set_timeout).await.map(drop)
     }
 
+    /// The server's time, in microseconds since the Unix epoch.
     pub(crate) async fn now(&self) -> Result<i64, SourceError> {
         Ok(self.query_one("read the clock", format!("SELECT {}", self.dialect.now())).await?.int(0))
     }
 
+    /// Hands a request to the connection's task, and waits for the reply.
     async fn request(&self, action: &'static str, parts: Vec<String>, rows: Rows) -> Result<Rows, SourceError> {
         let (reply, receiver) = oneshot::channel();
         let _ = self.requests.send(Request { action, parts, rows, reply }); // a failure drops `reply`
+
         receiver.await.unwrap_or_else(|_| {
             let message = format!("could not {action}: the connection to the database was lost");
             Err(SourceError::new(SourceErrorKind::Unavailable, message))
@@ -247,6 +223,7 @@ impl Connection {
     }
 }
 
+/// Makes an error name a configuration key, and replaces its hint.
 fn attribute(error: SourceError, key: &str, hint: &str) -> SourceError {
     let problem = error.problem();
     refused(format!("{key}: {problem}; hint: {hint}")).caused_by(error)
@@ -259,52 +236,5 @@ pub(super) fn invalid_time_zone(error: SourceError) -> SourceError {
 impl Drop for Connection {
     fn drop(&mut self) {
         self.task.abort();
-    }
-}
-
-async fn drive(mut driver: Driver, mut requests: mpsc::UnboundedReceiver<Request>, purpose: Purpose) {
-    // Longer than the server's own timeout, whose error is more useful.
-    let limit = purpose.statement_timeout() + Duration::from_secs(5);
-    loop {
-        let Request { action, parts, rows, reply } = match timeout(PING_INTERVAL, requests.recv()).await {
-            Ok(Some(request)) => request,
-            Ok(None) => return,
-            Err(_) => {
-                let parts = vec!["SELECT 1".into()];
-                Request { action: "ping the server", parts, rows: Rows::default(), reply: oneshot::channel().0 }
-            }
-        };
-        let result = timeout(limit, driver.run_all(action, parts, rows)).await.unwrap_or_else(|_| {
-            let message = format!("could not {action}: the database did not respond within {limit:?}");
-            Err(Failure { error: SourceError::new(SourceErrorKind::Unavailable, message), is_rejection: false })
-        });
-        let is_lost = result.as_ref().is_err_and(|failure| !failure.is_rejection);
-        if is_lost {
-            requests.close(); // before the reply, so that the caller sees `is_closed`
-        }
-        let _ = reply.send(result.map_err(|failure| failure.error));
-        if is_lost {
-            return;
-        }
-    }
-}
-
-impl Driver {
-    async fn run_all(&mut self, action: &str, parts: Vec<String>, mut rows: Rows) -> Result<Rows, Failure> {
-        for part in parts {
-            if let Err(mut failure) = self.run(action, &part, &mut rows).await {
-                failure.is_rejection = failure.is_rejection && self.run(action, "ROLLBACK", &mut rows).await.is_ok();
-                return Err(failure);
-            }
-        }
-        Ok(rows)
-    }
-
-    async fn run(&mut self, action: &str, sql: &str, rows: &mut Rows) -> Result<(), Failure> {
-        match self {
-            Driver::Postgres(session) => postgres::run(session, action, sql, rows).await,
-            #[cfg(feature = "mysql")]
-            Driver::MySql(connection) => Box::pin(mysql::run(connection, action, sql, rows)).await,
-        }
     }
 }

@@ -28,10 +28,12 @@ pub(crate) enum ColumnKind {
 }
 
 impl Dialect {
+    /// Text as an SQL value. A NUL character, which PostgreSQL cannot store, becomes the two characters `\0`.
     pub(crate) fn literal(self, text: &str) -> String {
         format!("'{}'", text.replace('\'', "''").replace('\0', "\\0"))
     }
 
+    /// A literal, or NULL.
     pub(crate) fn optional(self, text: Option<&str>) -> String {
         text.map_or("NULL".into(), |text| self.literal(text))
     }
@@ -120,11 +122,18 @@ impl Dialect {
     /// The condition that a column has one of these values, in a form that uses its index. `keys` is not empty.
     pub(crate) fn one_of(self, column: &str, kind: ColumnKind, keys: &[impl AsRef<str>]) -> String {
         let keys = keys.iter().map(AsRef::as_ref);
-        if self == Dialect::Postgres {
-            let element = |key: &str| format!("\"{}\"", key.replace('\\', "\\\\").replace('"', "\\\""));
-            return format!("{column} = ANY ({})", self.literal(&format!("{{{}}}", join(keys.map(element), ","))));
+        match self {
+            Dialect::Postgres => {
+                let element = |key: &str| format!("\"{}\"", key.replace('\\', "\\\\").replace('"', "\\\""));
+                let elements = join(keys.map(element), ",");
+                let array = self.literal(&format!("{{{elements}}}"));
+                format!("{column} = ANY ({array})")
+            }
+            Dialect::MySql => {
+                let values = join(keys.map(|key| self.key_value(kind, key)), ",");
+                format!("{column} IN ({values})")
+            }
         }
-        format!("{column} IN ({})", join(keys.map(|key| self.key_value(kind, key)), ","))
     }
 
     /// The inverse of [`Dialect::key_text`].
@@ -152,10 +161,14 @@ impl Dialect {
     }
 }
 
+/// Like `slice::join`, for any items that can be displayed.
 pub(crate) fn join(items: impl IntoIterator<Item = impl Display>, separator: &str) -> String {
     let mut text = String::new();
-    for (n, item) in items.into_iter().enumerate() {
-        let _ = write!(text, "{}{item}", if n == 0 { "" } else { separator }); // writing to a string cannot fail
+    for (index, item) in items.into_iter().enumerate() {
+        if index > 0 {
+            text.push_str(separator);
+        }
+        let _ = write!(text, "{item}"); // writing to a string cannot fail
     }
     text
 }

@@ -12,37 +12,43 @@ pub(crate) fn name_filter(
     selection: &Selection,
     [event_type, aggregate_type, aggregate_id]: [String; 3],
 ) -> Vec<String> {
-    let mut all = vec!["true".into()];
+    let mut conditions = vec!["true".into()];
     if let Some(pattern) = &selection.event_type {
-        all.push(format!("{event_type} LIKE {} ESCAPE '!'", dialect.literal(&like(pattern))));
+        let pattern = dialect.literal(&like(pattern));
+        conditions.push(format!("{event_type} LIKE {pattern} ESCAPE '!'"));
     }
     if let Some(aggregate) = &selection.aggregate {
         let name = dialect.literal(aggregate);
-        all.push(format!("({aggregate_type} = {name} OR concat({aggregate_type}, '/', {aggregate_id}) = {name})"));
+        conditions
+            .push(format!("({aggregate_type} = {name} OR concat({aggregate_type}, '/', {aggregate_id}) = {name})"));
     }
-    all
+    conditions
 }
 
 /// The conditions on `headers`, an expression of text.
 pub(crate) fn header_filter(dialect: Dialect, headers: &str, filter: &Filter) -> Vec<String> {
     let condition = |(name, value): &(String, String)| {
-        let key = dialect.literal(&format!("\"{name}\""));
-        let header = match dialect {
-            // The column may be text, and then only the rows that mention the header have to be valid JSON.
-            Dialect::Postgres => {
-                format!(
-                    "CASE WHEN strpos({headers}, {key}) > 0 THEN ({headers})::json ->> {} END",
-                    dialect.literal(name)
-                )
-            }
-            Dialect::MySql => {
-                let json = format!("CONVERT({headers} USING utf8mb4)");
-                format!("CASE WHEN json_valid({json}) THEN json_unquote(json_extract({json}, concat('$.', {key}))) END")
-            }
-        };
-        format!("{} = {}", dialect.exact(&header), dialect.literal(value))
+        let actual = dialect.exact(&header_sql(dialect, headers, name));
+        let wanted = dialect.literal(value);
+        format!("{actual} = {wanted}")
     };
     filter.headers.iter().map(condition).collect()
+}
+
+/// The value of the header `name`, or NULL.
+fn header_sql(dialect: Dialect, headers: &str, name: &str) -> String {
+    let key = dialect.literal(&format!("\"{name}\""));
+    match dialect {
+        // The column may be text, and then only the rows that mention the header have to be valid JSON.
+        Dialect::Postgres => {
+            let name = dialect.literal(name);
+            format!("CASE WHEN strpos({headers}, {key}) > 0 THEN ({headers})::json ->> {name} END")
+        }
+        Dialect::MySql => {
+            let json = format!("CONVERT({headers} USING utf8mb4)");
+            format!("CASE WHEN json_valid({json}) THEN json_unquote(json_extract({json}, concat('$.', {key}))) END")
+        }
+    }
 }
 
 /// The condition on the first line of the column `error`.
@@ -51,6 +57,7 @@ pub(crate) fn error_filter(dialect: Dialect, error: &str, filter: &Filter) -> Op
         Dialect::Postgres => format!("split_part({error}, chr(10), 1)"),
         Dialect::MySql => format!("substring_index({error}, '\n', 1)"),
     });
+
     filter.error.as_ref().map(|error| match error {
         ErrorMatch::Contains(text) => format!("position({} IN {line}) > 0", dialect.exact(&dialect.literal(text))),
         ErrorMatch::Pattern(pattern) => format!("{line} LIKE {} ESCAPE '!'", dialect.literal(&like(pattern))),

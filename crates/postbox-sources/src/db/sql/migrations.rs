@@ -6,6 +6,7 @@ use postbox::schema::{Migration, Part};
 use postbox_engine::SourceError;
 
 impl Dialect {
+    /// The function that computes a step's checksum as this server's `migration` table stores it.
     pub(crate) fn checksum(self) -> fn(&Migration) -> String {
         match self {
             Dialect::Postgres => crate::db::postgres::migrate::checksum,
@@ -17,11 +18,13 @@ impl Dialect {
 impl Connection {
     /// The names of the tables in a schema.
     pub(crate) async fn tables(&self, schema: &str) -> Result<Vec<String>, SourceError> {
-        let tables = match self.dialect {
-            Dialect::Postgres => "SELECT tablename FROM pg_catalog.pg_tables WHERE schemaname",
-            Dialect::MySql => "SELECT table_name FROM information_schema.tables WHERE table_schema",
+        let schema = self.dialect.literal(schema);
+        let list_tables = match self.dialect {
+            Dialect::Postgres => format!("SELECT tablename FROM pg_catalog.pg_tables WHERE schemaname = {schema}"),
+            Dialect::MySql => format!("SELECT table_name FROM information_schema.tables WHERE table_schema = {schema}"),
         };
-        let rows = self.query("find postbox's tables", format!("{tables} = {}", self.dialect.literal(schema))).await?;
+
+        let rows = self.query("find postbox's tables", list_tables).await?;
         Ok(rows.iter().map(|row| row.text(0)).collect())
     }
 
@@ -31,12 +34,16 @@ impl Connection {
             Dialect::Postgres => "to_jsonb(m) ->> 'compatible_from'", // the column exists only after some version 2
             Dialect::MySql => "compatible_from",
         };
-        let sql = format!(
-            "SELECT version, checksum, {compatible_from} FROM {}.migration m WHERE part = '{}' ORDER BY version",
-            self.dialect.identifier(schema),
-            part.name
+        let read_steps = format!(
+            "SELECT version, checksum, {compatible_from}
+             FROM {schema}.migration m
+             WHERE part = '{part}'
+             ORDER BY version",
+            schema = self.dialect.identifier(schema),
+            part = part.name
         );
-        let rows = self.query("read the schema version", sql).await?;
+
+        let rows = self.query("read the schema version", read_steps).await?;
         let applied = rows.iter().map(|row| Applied {
             version: row.int(0) as i32,
             checksum: row.text(1),

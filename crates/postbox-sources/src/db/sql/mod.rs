@@ -3,6 +3,7 @@
 
 mod connection;
 mod dialect;
+mod driver;
 mod filter;
 mod migrations;
 #[cfg(feature = "mysql")]

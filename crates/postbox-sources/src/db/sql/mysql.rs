@@ -1,7 +1,10 @@
 //! Runs statements on MySQL and MariaDB with the text protocol.
 
-use super::connection::{Failure, Purpose};
+use super::connection::Purpose;
+use super::dialect::Dialect;
+use super::driver::Failure;
 use super::row::{Row, Rows};
+use super::zone::Zone;
 use mysql_async::prelude::Queryable;
 use mysql_async::{Conn, Error, ServerError};
 use postbox_engine::SourceError;
@@ -15,13 +18,30 @@ pub(super) fn settings(purpose: Purpose) -> String {
     let seconds = purpose.statement_timeout().as_secs();
     format!(
         "SET SESSION TRANSACTION ISOLATION LEVEL READ COMMITTED;
-         SET NAMES utf8mb4, autocommit = 1, sql_mode = 'STRICT_ALL_TABLES,NO_BACKSLASH_ESCAPES', sql_safe_updates = 0,
-           sql_select_limit = 18446744073709551615, wait_timeout = 30, innodb_lock_wait_timeout = 10, lock_wait_timeout = 10
+         SET NAMES utf8mb4,
+           autocommit = 1,
+           sql_mode = 'STRICT_ALL_TABLES,NO_BACKSLASH_ESCAPES',
+           sql_safe_updates = 0,
+           sql_select_limit = 18446744073709551615,
+           wait_timeout = 30,
+           innodb_lock_wait_timeout = 10,
+           lock_wait_timeout = 10
            /*M! , in_predicate_conversion_threshold = 0, max_statement_time = {seconds} */
            /*!80000 , max_execution_time = {seconds}000, information_schema_stats_expiry = 0 */"
     )
 }
 
+pub(super) fn set_time_zone_sql(zone: &Zone<'_>) -> String {
+    // MySQL knows zones by name only if their tables were loaded.
+    let zone = Dialect::MySql.literal(match zone {
+        Zone::Offset(offset) => offset,
+        Zone::Name(name) if name.eq_ignore_ascii_case("utc") => "+00:00",
+        Zone::Name(name) => name,
+    });
+    format!("SET time_zone = {zone}")
+}
+
+/// Sends `sql` in one round trip, and adds the rows of all its statements to `rows`.
 pub(super) async fn run(connection: &mut Conn, action: &str, sql: &str, rows: &mut Rows) -> Result<(), Failure> {
     let receive = async {
         let mut results = connection.query_iter(sql).await?;
@@ -31,8 +51,10 @@ pub(super) async fn run(connection: &mut Conn, action: &str, sql: &str, rows: &m
             }
         }
         results.drop_result().await?; // reports the error of a last statement without rows
+
         if rows.is_strict && connection.get_warnings() > 0 { fail_on_lost_value(connection).await } else { Ok(()) }
     };
+
     receive.await.map_err(|error| Failure {
         is_rejection: matches!(error, Error::Server(_)),
         error: crate::db::mysql::failed(action, error),
@@ -43,6 +65,7 @@ pub(super) async fn run(connection: &mut Conn, action: &str, sql: &str, rows: &m
 /// Other warnings are logged once each, without their text, which can quote a value.
 async fn fail_on_lost_value(connection: &mut Conn) -> Result<(), Error> {
     static LOGGED: Mutex<BTreeSet<u16>> = Mutex::new(BTreeSet::new());
+
     for (level, code, _) in connection.query::<(String, u16, Vec<u8>), _>("SHOW WARNINGS").await? {
         // Compression, a cut or oversized result, an invalid string, division by zero, a function's argument, base64, a
         // character set, and MariaDB's JSON functions.
@@ -53,6 +76,7 @@ async fn fail_on_lost_value(connection: &mut Conn) -> Result<(), Error> {
                 state: "22000".into(),
             }));
         }
+
         if LOGGED.lock().unwrap_or_else(PoisonError::into_inner).insert(code) {
             tracing::warn!(
                 code,

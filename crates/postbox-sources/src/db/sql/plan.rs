@@ -6,6 +6,7 @@ use tokio::time::Instant;
 /// A plan for a small table becomes slow when the table grows, long before its statistics are updated.
 const LIFETIME: Duration = Duration::from_secs(2);
 
+/// The last poll of a connection, and the state of its prepared statement.
 #[derive(Default)]
 pub(super) struct PollPlan {
     sql: String,
@@ -26,8 +27,11 @@ impl PollPlan {
             return sql;
         }
 
+        // A statement that may or may not exist is abandoned, and the next one gets a new name.
         let exists = std::mem::take(&mut self.exists);
-        self.number += u64::from(!exists);
+        if !exists {
+            self.number += 1;
+        }
 
         let name = format!("postbox_poll_{}", self.number);
         if exists && self.prepared_at.is_some_and(|at| at.elapsed() < LIFETIME) {
@@ -39,7 +43,10 @@ impl PollPlan {
         format!("{remove}PREPARE {name} AS {sql}; EXECUTE {name}")
     }
 
+    /// Notes that the last request has succeeded, so that a statement which it prepared exists.
     pub(super) fn confirm(&mut self) {
-        self.exists |= self.prepared_at.is_some();
+        if self.prepared_at.is_some() {
+            self.exists = true;
+        }
     }
 }

@@ -1,14 +1,14 @@
 //! Runs statements on PostgreSQL with the simple query protocol.
 
-use super::connection::{Failure, Purpose, invalid_time_zone};
+use super::connection::{Purpose, invalid_time_zone};
 use super::dialect::Dialect;
+use super::driver::Failure;
 use super::row::{Row, Rows};
 use super::zone::Zone;
 use crate::error::refused;
 use futures_util::TryStreamExt;
 use postbox_engine::SourceError;
-use postbox_postgres::internal::error::with_timeout;
-use postbox_postgres::internal::error::{self, sqlstate};
+use postbox_postgres::internal::error::{self, sqlstate, with_timeout};
 use postbox_postgres::internal::session::{self, Role, Session, connect_admin};
 use tokio_postgres::SimpleQueryMessage;
 use tokio_postgres::error::SqlState;
@@ -22,13 +22,17 @@ pub(super) async fn connect(url: &str, purpose: Purpose, time_zone: Option<Zone<
         Purpose::Relay => session::connect(url, Role::Table).await?,
         Purpose::Admin => connect_admin(url).await?,
     };
+
     // Bitmap scans stay off: unlike index scans, they do not remove the index entries of published rows.
     let timeout = format!("statement_timeout = {}", purpose.statement_timeout().as_millis());
     let mut settings =
         vec!["enable_seqscan = DEFAULT", "max_parallel_workers_per_gather = 0", "extra_float_digits = 1", &timeout];
-    // A commit of the relay that is lost in a server crash causes duplicates, but never loses an event.
-    settings.extend((purpose == Purpose::Relay).then_some("synchronous_commit = off"));
+    if purpose == Purpose::Relay {
+        // A commit of the relay that is lost in a server crash causes duplicates, but never loses an event.
+        settings.push("synchronous_commit = off");
+    }
     with_timeout(purpose.statement_timeout(), "configure the connection", session.set(&settings)).await?;
+
     if let Some(zone) = time_zone {
         let setting = match zone {
             Zone::Offset(offset) => format!("TIME ZONE INTERVAL '{offset}' HOUR TO MINUTE"),
@@ -40,6 +44,7 @@ pub(super) async fn connect(url: &str, purpose: Purpose, time_zone: Option<Zone<
     Ok(session)
 }
 
+/// Sends `sql` in one round trip, and adds the rows of all its statements to `rows`.
 pub(super) async fn run(session: &Session, action: &str, sql: &str, rows: &mut Rows) -> Result<(), Failure> {
     let receive = async {
         let mut messages = std::pin::pin!(session.simple_query_raw(sql).await?);
@@ -50,23 +55,24 @@ pub(super) async fn run(session: &Session, action: &str, sql: &str, rows: &mut R
         }
         Ok::<_, tokio_postgres::Error>(())
     };
-    session
-        .scoped(sql, receive)
-        .await
-        .map_err(|error| Failure { is_rejection: error.code().is_some(), error: failed(action, error) })
+
+    let result = session.scoped(sql, receive).await;
+    result.map_err(|error| Failure { is_rejection: error.code().is_some(), error: failed(action, error) })
 }
 
-/// The hints of the log source are about postbox's own outbox, so this replaces them.
+/// Converts a driver error. The usual hints for a missing object or privilege are about postbox's own outbox, so this
+/// replaces them.
 pub(crate) fn failed(action: &str, error: tokio_postgres::Error) -> SourceError {
-    if error
-        .as_db_error()
-        .is_some_and(|db| *db.code() == SqlState::INVALID_TEXT_REPRESENTATION && db.message().contains(TABLE_CHANGED))
-    {
+    let Some(db) = error.as_db_error() else { return error::failed(action, error) };
+    if *db.code() == SqlState::INVALID_TEXT_REPRESENTATION && db.message().contains(TABLE_CHANGED) {
         return super::table_changed();
     }
-    let Some(db) = error.as_db_error().filter(|db| db.code().code().starts_with("42")) else {
+
+    // Class 42 covers syntax errors, missing objects and missing privileges.
+    if !db.code().code().starts_with("42") {
         return error::failed(action, error);
-    };
+    }
+
     let hint = if *db.code() == SqlState::INSUFFICIENT_PRIVILEGE {
         "grant the privilege (`postbox migrate --print --roles RELAY` prints the grants); a role that is subject to \
          row-level security needs BYPASSRLS"

@@ -61,6 +61,7 @@ impl Row {
         Some((micros.round() as i64).clamp(0, MICROS_MAX))
     }
 
+    /// The size of all cells.
     pub(crate) fn bytes(&self) -> usize {
         let columns = match self {
             Row::Postgres(row) => row.len(),
@@ -77,6 +78,7 @@ impl Row {
 pub(super) struct Rows {
     pub(super) rows: Vec<Row>,
     bytes_max: Option<usize>,
+    /// The size of all rows, including dropped ones. It is counted only if there is a limit.
     pub(super) bytes: usize,
     pub(super) overflowed: bool,
     /// See [`Connection::query_within`](super::Connection::query_within).
@@ -92,7 +94,7 @@ impl Rows {
     pub(super) fn push(&mut self, row: Row) {
         if let Some(bytes_max) = self.bytes_max {
             self.bytes += row.bytes();
-            if self.overflowed || self.bytes > bytes_max && !self.rows.is_empty() {
+            if self.overflowed || (self.bytes > bytes_max && !self.rows.is_empty()) {
                 self.overflowed = true;
                 self.rows.clear();
                 return;

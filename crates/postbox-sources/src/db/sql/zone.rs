@@ -15,21 +15,28 @@ pub(crate) enum Zone<'a> {
 impl Zone<'_> {
     pub(crate) fn parse(text: &str) -> Result<Zone<'_>, SourceError> {
         let text = text.trim();
-        let Some(sign) = text.find(['+', '-']) else { return Ok(Zone::Name(text)) };
-        let (base, digits) = (text[..sign].trim_end(), text[sign + 1..].trim_start());
+        let Some(sign_at) = text.find(['+', '-']) else { return Ok(Zone::Name(text)) };
+        let base = text[..sign_at].trim_end();
+        let sign = &text[sign_at..=sign_at];
+        let digits = text[sign_at + 1..].trim_start();
+
         // Such as `Etc/GMT+5`, `America/Port-au-Prince` and `CET-1CEST`.
-        if !base.chars().all(char::is_alphabetic) || !base.is_empty() && digits.contains(char::is_alphabetic) {
+        let is_name =
+            !base.chars().all(char::is_alphabetic) || (!base.is_empty() && digits.contains(char::is_alphabetic));
+        if is_name {
             return Ok(Zone::Name(text));
         }
+
         let (hours, minutes) = match digits.split_once(':') {
             Some(parts) => parts,
             None if digits.len() == 4 && digits.is_ascii() => digits.split_at(2),
             None => (digits, "0"),
         };
+
         let is_utc = ["", "UTC", "GMT"].iter().any(|utc| base.eq_ignore_ascii_case(utc));
         match (hours.parse::<u8>(), minutes.parse::<u8>()) {
             (Ok(hours @ ..=15), Ok(minutes @ ..60)) if is_utc => {
-                Ok(Zone::Offset(format!("{}{hours:02}:{minutes:02}", &text[sign..=sign])))
+                Ok(Zone::Offset(format!("{sign}{hours:02}:{minutes:02}")))
             }
             _ => Err(refused(format!(
                 "time_zone: {text:?} is not a clear offset; hint: use \"UTC\", an offset such as \"+02:00\", or a name such as \

@@ -13,6 +13,7 @@ use postbox_engine::SourceError;
 const ACTION: &str = "describe the table";
 const NOT_A_TABLE: &str = "is not a table; hint: name the table behind it, and map its columns with SQL expressions";
 
+/// A table as the catalog shows it.
 #[derive(Clone)]
 pub(super) struct Description {
     pub(super) schema: String,
@@ -43,8 +44,16 @@ pub(super) struct Column {
 impl Column {
     /// A column of which only the type is known.
     pub(super) fn new(name: &str, type_name: &str, kind: ColumnKind) -> Column {
-        let (name, type_name) = (name.into(), type_name.into());
-        Column { name, type_name, kind, nullable: true, default: None, chars_max: None, labels: None, sequence: None }
+        Column {
+            name: name.into(),
+            type_name: type_name.into(),
+            kind,
+            nullable: true,
+            default: None,
+            chars_max: None,
+            labels: None,
+            sequence: None,
+        }
     }
 }
 
@@ -127,6 +136,8 @@ pub(super) async fn declared_values(
         Dialect::Postgres => postgres::checks(connection, &name, &column.name).await?,
         Dialect::MySql => mysql::checks(connection, &name, &column.name).await?,
     };
+
+    // Every second piece between quotes is a constant.
     let texts = column.labels.iter().chain(&checks);
     Ok(texts.flat_map(|text| text.split('\'').skip(1).step_by(2)).map(Into::into).collect())
 }
@@ -137,35 +148,68 @@ pub(super) async fn describe(
     dialect: Dialect,
     name: &str,
 ) -> Result<Description, SourceError> {
-    let (schema, table) = split(name.trim());
-    // The search for similar names reads the whole catalog, so it runs only if the exact name is not found.
-    let [exact, similar] = match dialect {
-        Dialect::Postgres => postgres::tables_sql(&table),
-        Dialect::MySql => mysql::tables_sql(schema.as_deref(), &table),
-    };
-    let mut tables = connection.query(ACTION, exact).await?;
-    if choose(&tables, schema.as_deref(), &table).is_none() {
-        tables = connection.query(ACTION, similar).await?;
-    }
-    let found = choose(&tables, schema.as_deref(), &table).ok_or_else(|| {
-        let similar = join(tables.iter().take(10).map(|row| format!("{}.{}", row.text(0), row.text(1))), ", ");
-        let hint = match &*similar {
-            "" => "check the name, the database in the URL and the user's privileges".into(),
-            _ => format!("tables with a similar name: {similar}"),
-        };
-        refused(format!("table {name} does not exist; hint: {hint}"))
-    })?;
-    let (schema, name) = (found.text(0), found.text(1));
-    if let Some(problem) = found.optional_text(3) {
+    let Candidate { schema, name, problem, is_partitioned, .. } = find_table(connection, dialect, name).await?;
+    if let Some(problem) = problem {
         return Err(refused(format!("{schema}.{name} {problem}")));
     }
-    let version =
-        connection.query_one(ACTION, format!("SELECT {}", version_sql(dialect, &schema, &name))).await?.text(0);
+
+    let read_version = format!("SELECT {}", version_sql(dialect, &schema, &name));
+    let version = connection.query_one(ACTION, read_version).await?.text(0);
     let (columns, indexes) = match dialect {
         Dialect::Postgres => postgres::columns_and_indexes(connection, &schema, &name).await?,
         Dialect::MySql => mysql::columns_and_indexes(connection, &schema, &name).await?,
     };
-    Ok(Description { schema, name, is_partitioned: found.flag(4), version, columns, indexes })
+    Ok(Description { schema, name, is_partitioned, version, columns, indexes })
+}
+
+/// A table or view that a configured name may mean.
+#[derive(Clone)]
+struct Candidate {
+    schema: String,
+    name: String,
+    /// Whether an unqualified name reaches it.
+    is_visible: bool,
+    /// Why it is unsuitable.
+    problem: Option<String>,
+    is_partitioned: bool,
+}
+
+impl Candidate {
+    /// Reads a row of either server's `tables_sql`.
+    fn from_row(row: &Row) -> Candidate {
+        Candidate {
+            schema: row.text(0),
+            name: row.text(1),
+            is_visible: row.flag(2),
+            problem: row.optional_string(3),
+            is_partitioned: row.flag(4),
+        }
+    }
+}
+
+/// The search for similar names reads the whole catalog, so it runs only if the exact name is not found.
+async fn find_table(connection: &Connection, dialect: Dialect, name: &str) -> Result<Candidate, SourceError> {
+    let (schema, table) = split(name.trim());
+    let [find_exact, find_similar] = match dialect {
+        Dialect::Postgres => postgres::tables_sql(&table),
+        Dialect::MySql => mysql::tables_sql(schema.as_deref(), &table),
+    };
+
+    let mut candidates = Vec::new();
+    for sql in [find_exact, find_similar] {
+        candidates = connection.query(ACTION, sql).await?.iter().map(Candidate::from_row).collect();
+        if let Some(found) = choose(&candidates, schema.as_deref(), &table) {
+            return Ok(found.clone());
+        }
+    }
+
+    let similar = join(candidates.iter().take(10).map(|table| format!("{}.{}", table.schema, table.name)), ", ");
+    let hint = if similar.is_empty() {
+        "check the name, the database in the URL and the user's privileges".into()
+    } else {
+        format!("tables with a similar name: {similar}")
+    };
+    Err(refused(format!("table {name} does not exist; hint: {hint}")))
 }
 
 /// SQL for a text that changes with the table's columns. On PostgreSQL, it also changes if the table is truncated or
@@ -177,17 +221,17 @@ pub(super) fn version_sql(dialect: Dialect, schema: &str, table: &str) -> String
     }
 }
 
-/// Picks from rows of (schema, name, whether an unqualified name reaches it, why it is unsuitable, whether it is
-/// partitioned).
-fn choose<'a>(tables: &'a [Row], schema: Option<&str>, table: &str) -> Option<&'a Row> {
-    let matching = |same: fn(&str, &str) -> bool| {
-        let in_schema = move |row: &Row| schema.map_or(row.flag(2), |schema| same(&row.text(0), schema));
-        tables.iter().filter(move |row| in_schema(row) && same(&row.text(1), table)).collect::<Vec<_>>()
+/// The only candidate with exactly this name, or else the only one whose name differs just in case.
+fn choose<'a>(candidates: &'a [Candidate], schema: Option<&str>, table: &str) -> Option<&'a Candidate> {
+    let only_match = |is_same: fn(&str, &str) -> bool| {
+        let mut matches = candidates.iter().filter(|candidate| {
+            let is_in_schema = schema.map_or(candidate.is_visible, |schema| is_same(&candidate.schema, schema));
+            is_in_schema && is_same(&candidate.name, table)
+        });
+        let first = matches.next()?;
+        matches.next().is_none().then_some(first)
     };
-    match (&matching(|a, b| a == b)[..], &matching(str::eq_ignore_ascii_case)[..]) {
-        ([exact], _) | (_, [exact]) => Some(exact),
-        _ => None,
-    }
+    only_match(|a, b| a == b).or_else(|| only_match(str::eq_ignore_ascii_case))
 }
 
 /// A configured name, quoted for SQL in the case in which it was written.
@@ -209,6 +253,7 @@ pub(super) fn split(name: &str) -> (Option<String>, String) {
     }
 }
 
+/// Removes either server's quotes from an identifier.
 fn unquote(name: &str) -> String {
     let inside = |quote: &str| Some(name.strip_prefix(quote)?.strip_suffix(quote)?.replace(&quote.repeat(2), quote));
     inside("\"").or_else(|| inside("`")).unwrap_or_else(|| name.into())

@@ -8,25 +8,41 @@ const SQL: Dialect = Dialect::MySql;
 const NOT_INNODB: &str = "does not use InnoDB, so its rows are visible before their transaction commits; hint: ALTER \
      TABLE .. ENGINE = InnoDB";
 
-/// The queries for the table with exactly this name, and for tables with a similar name.
+/// The queries for the table with exactly this name, and for tables with a similar name. Each row is a
+/// [`Candidate`](super::Candidate).
 pub(super) fn tables_sql(schema: Option<&str>, table: &str) -> [String; 2] {
-    let (schema, name) = (schema.map_or("database()".into(), |schema| SQL.literal(schema)), SQL.literal(table));
+    let schema = schema.map_or("database()".into(), |schema| SQL.literal(schema));
+    let name = SQL.literal(table);
+    let exact = format!("table_schema = {schema} AND table_name = {name}");
     let similar = format!("lower(table_name) = lower({name}) OR lower(table_name) LIKE '%outbox%'");
-    [format!("table_schema = {schema} AND table_name = {name}"), similar].map(|condition| {
+
+    [exact, similar].map(|condition| {
         format!(
             "SELECT table_schema, table_name, coalesce(table_schema = database(), 0),
-               CASE WHEN table_type = 'VIEW' THEN '{NOT_A_TABLE}' WHEN engine <> 'InnoDB' THEN '{NOT_INNODB}' END, 0
-             FROM information_schema.tables WHERE {condition} ORDER BY 1, 2"
+               CASE WHEN table_type = 'VIEW' THEN '{NOT_A_TABLE}' WHEN engine <> 'InnoDB' THEN '{NOT_INNODB}' END,
+               0
+             FROM information_schema.tables
+             WHERE {condition}
+             ORDER BY 1, 2"
         )
     })
 }
 
+/// The condition for one table's rows in a view of `information_schema`.
+fn is_table_sql(schema: &str, table: &str) -> String {
+    let schema = SQL.literal(schema);
+    let table = SQL.literal(table);
+    format!("table_schema = {schema} AND table_name = {table}")
+}
+
+/// The table's engine, and a checksum of its columns.
 pub(super) fn version_sql(schema: &str, table: &str) -> String {
-    let table = format!("table_schema = {} AND table_name = {}", SQL.literal(schema), SQL.literal(table));
+    let is_table = is_table_sql(schema, table);
     format!(
-        "(SELECT concat((SELECT engine FROM information_schema.tables WHERE {table}), ' ',
-           sum(crc32(concat_ws(' ', column_name, column_type, is_nullable, extra))))
-         FROM information_schema.columns WHERE {table})"
+        "(SELECT concat((SELECT engine FROM information_schema.tables WHERE {is_table}), ' ',
+            sum(crc32(concat_ws(' ', column_name, column_type, is_nullable, extra))))
+          FROM information_schema.columns
+          WHERE {is_table})"
     )
 }
 
@@ -35,18 +51,17 @@ pub(super) async fn columns_and_indexes(
     schema: &str,
     table: &str,
 ) -> Result<(Vec<Column>, Vec<Index>), SourceError> {
-    let table = format!("table_schema = {} AND table_name = {}", SQL.literal(schema), SQL.literal(table));
-    let columns = format!(
-        "SELECT column_name, column_type, data_type, is_nullable = 'YES', column_default, character_maximum_length,
-           extra LIKE '%auto_increment%', extra LIKE '%DEFAULT_GENERATED%' OR version() LIKE '%MariaDB%'
-         FROM information_schema.columns WHERE {table} ORDER BY ordinal_position"
-    );
-    let index_columns = format!(
+    let is_table = is_table_sql(schema, table);
+    let columns = connection.query(ACTION, columns_sql(&is_table)).await?.iter().map(column).collect();
+
+    let read_index_columns = format!(
         "SELECT index_name, index_name = 'PRIMARY', non_unique = 0, column_name, NULL
-         FROM information_schema.statistics WHERE {table} ORDER BY index_name, seq_in_index"
+         FROM information_schema.statistics
+         WHERE {is_table}
+         ORDER BY index_name, seq_in_index"
     );
-    let columns = connection.query(ACTION, columns).await?.iter().map(column).collect();
-    Ok((columns, indexes(&connection.query(ACTION, index_columns).await?)))
+    let index_columns = connection.query(ACTION, read_index_columns).await?;
+    Ok((columns, indexes(&index_columns)))
 }
 
 /// The CHECK constraints that name this column. The servers differ in how `information_schema` shows them.
@@ -56,9 +71,44 @@ pub(super) async fn checks(connection: &Connection, table: &str, column: &str) -
     Ok(checks.filter(|check| check.contains(&SQL.identifier(column))).map(Into::into).collect())
 }
 
+/// Selects what [`column()`] reads.
+fn columns_sql(is_table: &str) -> String {
+    format!(
+        "SELECT column_name, column_type, data_type, is_nullable = 'YES', column_default, character_maximum_length,
+           extra LIKE '%auto_increment%',
+           extra LIKE '%DEFAULT_GENERATED%' OR version() LIKE '%MariaDB%'
+         FROM information_schema.columns
+         WHERE {is_table}
+         ORDER BY ordinal_position"
+    )
+}
+
 fn column(row: &Row) -> Column {
+    let name = row.text(0);
     let type_name = row.text(1);
-    let kind = match &*row.text(2) {
+    let data_type = row.text(2);
+    let nullable = row.flag(3);
+    let default = row.optional_string(4);
+    let chars_max = row.optional_int(5);
+    let is_auto_increment = row.flag(6);
+    // MariaDB shows every default as an expression. MySQL shows a constant without its quotes.
+    let is_default_expression = row.flag(7);
+
+    Column {
+        name,
+        kind: kind(&type_name, &data_type),
+        labels: type_name.strip_prefix("enum(").and_then(|rest| rest.strip_suffix(')')).map(Into::into),
+        type_name,
+        nullable,
+        default: if is_default_expression { default.and_then(|text| constant(&text)) } else { default },
+        chars_max: chars_max.and_then(|max| usize::try_from(max).ok()),
+        sequence: is_auto_increment.then(|| Sequence { id: 0, name: String::new(), cache: 1, increment: 1 }),
+    }
+}
+
+/// Classifies a type by its full name, such as `varchar(20)`, and its base name, such as `varchar`.
+fn kind(type_name: &str, data_type: &str) -> ColumnKind {
+    match data_type {
         _ if type_name == "binary(16)" => ColumnKind::BinaryUuid,
         "tinyint" | "smallint" | "mediumint" | "int" | "bigint" | "decimal" => ColumnKind::Integer,
         "bit" => ColumnKind::Boolean,
@@ -68,17 +118,5 @@ fn column(row: &Row) -> Column {
         name if name.ends_with("binary") || name.ends_with("blob") => ColumnKind::Binary,
         name if name.ends_with("char") || name.ends_with("text") || name == "enum" => ColumnKind::Text,
         _ => ColumnKind::Other,
-    };
-    // MariaDB shows every default as an expression. MySQL shows a constant without its quotes.
-    let is_expression = row.flag(7);
-    Column {
-        name: row.text(0),
-        labels: type_name.strip_prefix("enum(").and_then(|rest| rest.strip_suffix(')')).map(Into::into),
-        type_name,
-        kind,
-        nullable: row.flag(3),
-        default: row.optional_string(4).and_then(|text| if is_expression { constant(&text) } else { Some(text) }),
-        chars_max: row.optional_int(5).and_then(|max| usize::try_from(max).ok()),
-        sequence: row.flag(6).then(|| Sequence { id: 0, name: String::new(), cache: 1, increment: 1 }),
     }
 }

@@ -5,29 +5,41 @@ use crate::db::sql::{ColumnKind, Connection, Dialect, Row};
 use postbox_engine::SourceError;
 
 const SQL: Dialect = Dialect::Postgres;
-/// The columns of `sequence`, from `pg_sequence s`.
+/// The columns that [`sequence`] reads, from `pg_sequence s`.
 const SEQUENCE: &str = "s.seqrelid::regclass::text, s.seqcache, s.seqincrement, s.seqrelid::oid";
 
-/// The queries for tables with exactly this name, and with a similar name.
+/// The queries for tables with exactly this name, and with a similar name. Each row is a [`Candidate`](super::Candidate).
 pub(super) fn tables_sql(table: &str) -> [String; 2] {
     let name = SQL.literal(table);
+    let exact = format!("c.relname = {name}");
     let similar = format!("(lower(c.relname) = lower({name}) OR c.relname ILIKE '%outbox%' AND NOT c.relispartition)");
-    [format!("c.relname = {name}"), similar].map(|condition| {
+
+    [exact, similar].map(|condition| {
         format!(
             "SELECT n.nspname, c.relname, pg_table_is_visible(c.oid)::int,
-               CASE WHEN c.relkind NOT IN ('r', 'p') THEN '{NOT_A_TABLE}' END, (c.relkind = 'p')::int
-             FROM pg_class c JOIN pg_namespace n ON n.oid = c.relnamespace
-             WHERE c.relkind IN ('r', 'p', 'v', 'm', 'f') AND {condition} ORDER BY 1, 2"
+               CASE WHEN c.relkind NOT IN ('r', 'p') THEN '{NOT_A_TABLE}' END,
+               (c.relkind = 'p')::int
+             FROM pg_class c
+             JOIN pg_namespace n ON n.oid = c.relnamespace
+             WHERE c.relkind IN ('r', 'p', 'v', 'm', 'f') AND {condition}
+             ORDER BY 1, 2"
         )
     })
 }
 
+/// A table's quoted, qualified name as a literal.
+fn name_literal(schema: &str, table: &str) -> String {
+    SQL.literal(&format!("{}.{}", SQL.identifier(schema), SQL.identifier(table)))
+}
+
 /// Each change of a column gives its catalog row a new transaction id.
 pub(super) fn version_sql(schema: &str, table: &str) -> String {
+    let name = name_literal(schema, table);
     format!(
-        "(SELECT concat(attrelid, ' ', pg_relation_filenode(attrelid), ' ', sum(xmin::text::bigint)) FROM pg_catalog.pg_attribute
-          WHERE attrelid = to_regclass({}) AND attnum > 0 GROUP BY attrelid)",
-        SQL.literal(&format!("{}.{}", SQL.identifier(schema), SQL.identifier(table)))
+        "(SELECT concat(attrelid, ' ', pg_relation_filenode(attrelid), ' ', sum(xmin::text::bigint))
+          FROM pg_catalog.pg_attribute
+          WHERE attrelid = to_regclass({name}) AND attnum > 0
+          GROUP BY attrelid)"
     )
 }
 
@@ -37,7 +49,12 @@ pub(crate) fn members_sql(table: &str) -> String {
     format!(
         "WITH RECURSIVE members (id, depth) AS (
            SELECT to_regclass({table})::oid, 0
-           UNION SELECT inhrelid, depth + 1 FROM pg_inherits JOIN members ON inhparent = id WHERE NOT inhdetachpending)"
+           UNION
+           SELECT inhrelid, depth + 1
+           FROM pg_inherits
+           JOIN members ON inhparent = id
+           WHERE NOT inhdetachpending
+         )"
     )
 }
 
@@ -46,7 +63,9 @@ pub(crate) fn base_type_sql(type_id: &str) -> String {
     format!(
         "(WITH RECURSIVE chain (id, base) AS (
             SELECT oid, typbasetype FROM pg_type WHERE oid = {type_id}
-            UNION ALL SELECT oid, typbasetype FROM pg_type JOIN chain ON oid = base)
+            UNION ALL
+            SELECT oid, typbasetype FROM pg_type JOIN chain ON oid = base
+          )
           SELECT id FROM chain WHERE base = 0)"
     )
 }
@@ -56,42 +75,35 @@ pub(super) async fn columns_and_indexes(
     schema: &str,
     table: &str,
 ) -> Result<(Vec<Column>, Vec<Index>), SourceError> {
-    let table = format!("{}::regclass", SQL.literal(&format!("{}.{}", SQL.identifier(schema), SQL.identifier(table))));
-    let base_type = base_type_sql("own.oid");
-    let columns = format!(
-        "SELECT a.attname, format_type(a.atttypid, a.atttypmod), t.typname, t.typcategory, a.attnotnull::int,
-           pg_get_expr(d.adbin, d.adrelid), greatest(a.atttypmod, own.typtypmod), {SEQUENCE},
-           (SELECT string_agg(quote_literal(enumlabel), ',' ORDER BY enumsortorder) FROM pg_enum WHERE enumtypid = t.oid)
-         FROM pg_attribute a JOIN pg_type own ON own.oid = a.atttypid
-         JOIN pg_type t ON t.oid = {base_type}
-         LEFT JOIN pg_attrdef d ON d.adrelid = a.attrelid AND d.adnum = a.attnum
-         LEFT JOIN LATERAL (SELECT * FROM pg_sequence WHERE seqrelid IN (
-           SELECT refobjid FROM pg_depend WHERE classid = 'pg_attrdef'::regclass AND objid = d.oid
-             AND pg_get_expr(d.adbin, d.adrelid) LIKE 'nextval(%::regclass)'
-           UNION SELECT objid FROM pg_depend WHERE classid = 'pg_class'::regclass AND refclassid = 'pg_class'::regclass
-             AND refobjid = a.attrelid AND refobjsubid = a.attnum AND deptype = 'i') LIMIT 1) s ON true
-         WHERE a.attrelid = {table} AND a.attnum > 0 AND NOT a.attisdropped ORDER BY a.attnum"
-    );
-    let index_columns = format!(
+    let table_id = format!("{}::regclass", name_literal(schema, table));
+    let columns = connection.query(ACTION, columns_sql(&table_id)).await?.iter().map(column).collect();
+
+    let read_index_columns = format!(
         "SELECT c.relname, i.indisprimary::int, i.indisunique::int, a.attname, pg_get_expr(i.indpred, i.indrelid)
-         FROM pg_index i JOIN pg_class c ON c.oid = i.indexrelid CROSS JOIN unnest(i.indkey) WITH ORDINALITY k (attnum, n)
+         FROM pg_index i
+         JOIN pg_class c ON c.oid = i.indexrelid
+         CROSS JOIN unnest(i.indkey) WITH ORDINALITY k (attnum, n)
          LEFT JOIN pg_attribute a ON a.attrelid = i.indrelid AND a.attnum = k.attnum
-         WHERE i.indrelid = {table} AND i.indisvalid AND k.n <= i.indnkeyatts ORDER BY c.relname, k.n"
+         WHERE i.indrelid = {table_id} AND i.indisvalid AND k.n <= i.indnkeyatts
+         ORDER BY c.relname, k.n"
     );
-    let columns = connection.query(ACTION, columns).await?.iter().map(column).collect();
-    Ok((columns, indexes(&connection.query(ACTION, index_columns).await?)))
+    let index_columns = connection.query(ACTION, read_index_columns).await?;
+    Ok((columns, indexes(&index_columns)))
 }
 
 /// The CHECK constraints that concern only this column.
 pub(super) async fn checks(connection: &Connection, table: &str, column: &str) -> Result<Vec<String>, SourceError> {
-    let sql = format!(
-        "SELECT pg_get_constraintdef(c.oid) FROM pg_constraint c JOIN pg_attribute a ON a.attname = {}
-         WHERE a.attrelid = {}::regclass AND c.contype = 'c'
-           AND (c.conrelid = a.attrelid AND c.conkey = ARRAY[a.attnum] OR c.contypid = a.atttypid)",
-        SQL.literal(column),
-        SQL.literal(table)
+    let table = SQL.literal(table);
+    let column = SQL.literal(column);
+    let read_checks = format!(
+        "SELECT pg_get_constraintdef(c.oid)
+         FROM pg_constraint c
+         JOIN pg_attribute a ON a.attname = {column}
+         WHERE a.attrelid = {table}::regclass
+           AND c.contype = 'c'
+           AND (c.conrelid = a.attrelid AND c.conkey = ARRAY[a.attnum] OR c.contypid = a.atttypid)"
     );
-    Ok(connection.query(ACTION, sql).await?.iter().map(|row| row.text(0)).collect())
+    Ok(connection.query(ACTION, read_checks).await?.iter().map(|row| row.text(0)).collect())
 }
 
 /// Classifies a type by its `typname` and `typcategory`.
@@ -108,28 +120,85 @@ pub(crate) fn kind(name: &str, category: &str) -> ColumnKind {
     }
 }
 
+/// Selects what [`column()`] reads. A column's sequence is the one that its default calls, or that of an identity column.
+fn columns_sql(table_id: &str) -> String {
+    let base_type = base_type_sql("own.oid");
+    format!(
+        "SELECT a.attname, format_type(a.atttypid, a.atttypmod), t.typname, t.typcategory, a.attnotnull::int,
+           pg_get_expr(d.adbin, d.adrelid),
+           greatest(a.atttypmod, own.typtypmod),
+           {SEQUENCE},
+           (SELECT string_agg(quote_literal(enumlabel), ',' ORDER BY enumsortorder) FROM pg_enum WHERE enumtypid = t.oid)
+         FROM pg_attribute a
+         JOIN pg_type own ON own.oid = a.atttypid
+         JOIN pg_type t ON t.oid = {base_type}
+         LEFT JOIN pg_attrdef d ON d.adrelid = a.attrelid AND d.adnum = a.attnum
+         LEFT JOIN LATERAL (
+           SELECT *
+           FROM pg_sequence
+           WHERE seqrelid IN (
+             SELECT refobjid
+             FROM pg_depend
+             WHERE classid = 'pg_attrdef'::regclass
+               AND objid = d.oid
+               AND pg_get_expr(d.adbin, d.adrelid) LIKE 'nextval(%::regclass)'
+             UNION
+             SELECT objid
+             FROM pg_depend
+             WHERE classid = 'pg_class'::regclass
+               AND refclassid = 'pg_class'::regclass
+               AND refobjid = a.attrelid
+               AND refobjsubid = a.attnum
+               AND deptype = 'i')
+           LIMIT 1
+         ) s ON true
+         WHERE a.attrelid = {table_id} AND a.attnum > 0 AND NOT a.attisdropped
+         ORDER BY a.attnum"
+    )
+}
+
 fn column(row: &Row) -> Column {
-    let kind = kind(&row.text(2), &row.text(3));
+    let name = row.text(0);
+    let type_name = row.text(1);
+    let base_type = row.text(2);
+    let category = row.text(3);
+    let is_not_null = row.flag(4);
+    let default = row.optional_text(5);
+    let modifier = row.int(6);
+    let sequence = sequence(row, 7);
+    let labels = row.optional_string(11);
+
+    let kind = kind(&base_type, &category);
     Column {
-        name: row.text(0),
-        type_name: row.text(1),
+        name,
+        type_name,
         kind,
-        nullable: !row.flag(4),
-        default: row.optional_text(5).and_then(|default| constant(&default)),
+        nullable: !is_not_null,
+        default: default.and_then(|default| constant(&default)),
         // The modifier of varchar(n) is n plus a header of four bytes.
-        chars_max: usize::try_from(row.int(6) - 4).ok().filter(|_| kind == ColumnKind::Text),
-        labels: row.optional_string(11),
-        sequence: sequence(row, 7).filter(|_| kind == ColumnKind::Integer),
+        chars_max: if kind == ColumnKind::Text { usize::try_from(modifier - 4).ok() } else { None },
+        labels,
+        sequence: if kind == ColumnKind::Integer { sequence } else { None },
     }
 }
 
+/// Reads the four columns of [`SEQUENCE`], which begin at `first`.
 fn sequence(row: &Row, first: usize) -> Option<Sequence> {
-    let (name, id) = (row.optional_string(first)?, row.int(first + 3) as u32);
-    Some(Sequence { id, name, cache: row.int(first + 1), increment: row.int(first + 2) })
+    Some(Sequence {
+        name: row.optional_string(first)?,
+        cache: row.int(first + 1),
+        increment: row.int(first + 2),
+        id: row.int(first + 3) as u32,
+    })
 }
 
 /// Describes the sequence with this SQL name, if it exists.
 pub(crate) async fn named_sequence(connection: &Connection, name: &str) -> Result<Option<Sequence>, SourceError> {
-    let sql = format!("SELECT {SEQUENCE} FROM pg_sequence s WHERE s.seqrelid = to_regclass({})", SQL.literal(name));
-    Ok(connection.query("describe the sequence", sql).await?.first().and_then(|row| sequence(row, 0)))
+    let name = SQL.literal(name);
+    let read_sequence = format!(
+        "SELECT {SEQUENCE}
+         FROM pg_sequence s
+         WHERE s.seqrelid = to_regclass({name})"
+    );
+    Ok(connection.query("describe the sequence", read_sequence).await?.first().and_then(|row| sequence(row, 0)))
 }

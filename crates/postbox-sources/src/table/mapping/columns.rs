@@ -21,6 +21,7 @@ pub(crate) struct Field {
     pub(crate) column: Option<Column>,
 }
 
+/// A table's columns, with everything else that decides which of them a field gets.
 pub(super) struct Columns<'a> {
     pub(super) table: &'a Table,
     pub(super) description: &'a Description,
@@ -76,6 +77,7 @@ impl Columns<'_> {
         Ok(candidates.first().copied())
     }
 
+    /// The column that `text` names, or else `text` as an expression. A bare word is taken for a misspelled column.
     pub(super) fn configured(&self, key: &str, text: &str) -> Result<Field, SourceError> {
         let is_word = text.chars().all(|c| c.is_alphanumeric() || c == '_') && text.parse::<i64>().is_err();
         match self.description.column(text) {
@@ -116,20 +118,17 @@ impl Columns<'_> {
         // In the WAL, the commit time can stand in for the time of creation.
         let is_optional = key == "created_at" && self.table.kind == TableKind::Wal;
         let field = self.find(key, configured, names, |column| !is_optional || column.kind == ColumnKind::Timestamp)?;
-        match field.as_ref().and_then(|field| field.column.as_ref()) {
-            Some(column) if column.kind != ColumnKind::Timestamp => {
-                let effect =
-                    if key == "created_at" { "leaves the lag unmeasured" } else { "sends delayed events at once" };
-                Err(self.refuse(
-                    &format!(
-                        "{key} must be a timestamp, but the column {} has the type {}",
-                        column.name, column.type_name
-                    ),
-                    &format!("set {key} to a SQL expression that converts it; an empty string {effect}"),
-                ))
-            }
-            _ => Ok(field),
+
+        if let Some(Field { column: Some(column), .. }) = &field
+            && column.kind != ColumnKind::Timestamp
+        {
+            let Column { name, type_name, .. } = column;
+            let effect = if key == "created_at" { "leaves the lag unmeasured" } else { "sends delayed events at once" };
+            let problem = format!("{key} must be a timestamp, but the column {name} has the type {type_name}");
+            let hint = format!("set {key} to a SQL expression that converts it; an empty string {effect}");
+            return Err(self.refuse(&problem, &hint));
         }
+        Ok(field)
     }
 
     /// The names of all columns, for messages.
@@ -142,7 +141,8 @@ impl Columns<'_> {
     }
 }
 
-/// The line break ends a trailing comment, which would otherwise hide the rest of the statement.
+/// A configured expression in parentheses. The line break ends a trailing comment, which would otherwise hide the rest
+/// of the statement.
 pub(super) fn expression(text: &str) -> String {
     format!("({text}\n)")
 }

@@ -9,6 +9,7 @@ use crate::table::catalog::Column;
 use crate::table::definition::TableKind;
 use postbox_engine::SourceError;
 
+/// Where each field of an event comes from. A field that the table lacks is `None`.
 pub(crate) struct Fields {
     /// `None` if the key is the id.
     pub(crate) event_id: Option<Field>,
@@ -34,9 +35,12 @@ pub(crate) struct Fields {
 }
 
 impl Fields {
+    /// Finds every field, and notes the problems of all of them.
     pub(super) fn find(columns: &Columns<'_>, key: &Field, problems: &mut Problems) -> Fields {
         let options = &columns.table.options;
         let is_other = |column: &Column| column.name != key.label;
+
+        // One way of searching for each kind of field: any value, a number, a time, and a column that the relay writes.
         let any = |name, configured: &Option<String>, names| columns.find(name, configured.as_deref(), names, is_other);
         let number = |name, configured: &Option<String>, names| {
             let is_number = |column: &Column| column.kind == ColumnKind::Integer && column.sequence.is_none();
@@ -47,22 +51,17 @@ impl Fields {
             TableKind::Outbox => columns.find_column(name, configured.as_deref(), names, kind),
             TableKind::EventStore | TableKind::Wal => Ok(None),
         };
+
         let Payload { payload, payload_binary, choice } = problems.keep(find_payload(columns, key)).unwrap_or_default();
         let (event_id, unused_id) = problems.keep(find_event_id(columns, key)).unwrap_or_default();
-        // Beside a payload, a text column `event` names the event.
-        let is_name = |column: &&Column| {
-            column.kind == ColumnKind::Text && payload.as_ref().is_some_and(|payload| payload.label != column.name)
-        };
-        let is_open = options.event_type.is_none() && columns.has_current_rules();
-        let event = columns.description.similar_column("event").filter(is_name).filter(|_| is_open);
+        let event_column = find_event_column(columns, payload.as_ref());
+
         let fields = Fields {
             event_id,
             aggregate_type: problems.field(any("aggregate_type", &options.aggregate_type, names::AGGREGATE_TYPE)),
             aggregate_id: problems.field(any("aggregate_id", &options.aggregate_id, names::AGGREGATE_ID)),
             aggregate_seq: problems.field(number("aggregate_seq", &options.aggregate_seq, names::AGGREGATE_SEQ)),
-            event_type: problems
-                .field(any("event_type", &options.event_type, names::EVENT_TYPE))
-                .or(event.map(|column| columns.field(column))),
+            event_type: problems.field(any("event_type", &options.event_type, names::EVENT_TYPE)).or(event_column),
             schema_version: problems.field(number("schema_version", &options.schema_version, names::SCHEMA_VERSION)),
             payload,
             payload_binary,
@@ -76,8 +75,11 @@ impl Fields {
             choice,
             unused_id,
         };
+
         for (key, field) in [("payload", &fields.payload), ("headers", &fields.headers)] {
-            problems.keep(field.as_ref().map_or(Ok(()), |field| refuse_large_object(columns, key, field)));
+            if let Some(field) = field {
+                problems.keep(refuse_large_object(columns, key, field));
+            }
         }
         fields
     }
@@ -111,36 +113,55 @@ struct Payload {
     choice: Option<Choice>,
 }
 
+/// Finds the payload, and a binary column beside it. A binary column alone is the payload.
 fn find_payload(columns: &Columns<'_>, key: &Field) -> Result<Payload, SourceError> {
     let configured = columns.table.options.payload.as_deref();
     let is_other = |column: &Column| column.name != key.label;
+    let has_name =
+        |column: &Column, names: Names| names.contains(&&*names::normalize(&column.name)) && is_other(column);
+
     let mut payload_binary = match configured {
         None => columns.find("payload", None, names::PAYLOAD_BINARY, |column| column.kind == ColumnKind::Binary)?,
         Some(_) => None,
     };
-    let is_open = configured.is_none() && columns.has_current_rules();
-    let has_name =
-        |column: &Column, names: Names| names.contains(&&*names::normalize(&column.name)) && is_other(column);
-    let is_candidate =
-        |column: &&Column| is_open && (has_name(column, names::PAYLOAD) || has_name(column, names::PAYLOAD_JSON));
-    let candidates = Vec::from_iter(columns.description.columns.iter().filter(is_candidate));
+
+    let mut candidates = Vec::new();
+    if configured.is_none() && columns.has_current_rules() {
+        let is_candidate = |column: &&Column| has_name(column, names::PAYLOAD) || has_name(column, names::PAYLOAD_JSON);
+        candidates.extend(columns.description.columns.iter().filter(is_candidate));
+    }
     let choice = (candidates.len() > 1)
         .then(|| Choice { key: "payload", columns: join(candidates.iter().map(|column| &column.name), ", ") });
+
+    // The first group of names that a candidate has decides.
+    let groups: [Names; 3] = [&["payload"], names::PAYLOAD, names::PAYLOAD_JSON];
     let is_present = |names: &Names| candidates.iter().any(|column| has_name(column, names));
-    let names =
-        [&["payload"], names::PAYLOAD, names::PAYLOAD_JSON].into_iter().find(is_present).unwrap_or(names::PAYLOAD);
-    match columns.find("payload", configured, names, is_other)?.or_else(|| payload_binary.take()) {
-        Some(payload) => Ok(Payload { payload: Some(payload), payload_binary, choice }),
-        None => {
-            let problem = format!("no payload column was recognized among {}", columns.all());
-            Err(columns.refuse(&problem, "set payload to a column or a SQL expression"))
-        }
+    let names = groups.into_iter().find(is_present).unwrap_or(names::PAYLOAD);
+
+    let found = columns.find("payload", configured, names, is_other)?;
+    let Some(payload) = found.or_else(|| payload_binary.take()) else {
+        let problem = format!("no payload column was recognized among {}", columns.all());
+        return Err(columns.refuse(&problem, "set payload to a column or a SQL expression"));
+    };
+    Ok(Payload { payload: Some(payload), payload_binary, choice })
+}
+
+/// Beside a payload, a text column `event` names the event.
+fn find_event_column(columns: &Columns<'_>, payload: Option<&Field>) -> Option<Field> {
+    if columns.table.options.event_type.is_some() || !columns.has_current_rules() {
+        return None;
     }
+
+    let payload = payload?;
+    let column = columns.description.similar_column("event")?;
+    let names_event = column.kind == ColumnKind::Text && column.name != payload.label;
+    names_event.then(|| columns.field(column))
 }
 
 /// Returns [`Fields::event_id`] and [`Fields::unused_id`].
 fn find_event_id(columns: &Columns<'_>, key: &Field) -> Result<(Option<Field>, Option<Field>), SourceError> {
-    let (table, configured) = (columns.description, columns.table.options.event_id.as_deref());
+    let table = columns.description;
+    let configured = columns.table.options.event_id.as_deref();
     let is_uuid = |column: &Column| matches!(column.kind, ColumnKind::Uuid | ColumnKind::BinaryUuid);
     let is_unique = |column: &Column| table.unique_index(column).is_some();
     // Consumers drop a second event with the same id, so a column that may repeat is not taken by its name alone. A
@@ -148,20 +169,25 @@ fn find_event_id(columns: &Columns<'_>, key: &Field) -> Result<(Option<Field>, O
     let repeats = |column: &Column| {
         !is_unique(column) && table.indexes.iter().any(|index| index.is_unique && index.columns.contains(&column.name))
     };
+
     let is_id = |column: &Column| {
-        let is_usual = is_uuid(column) && names::normalize(&column.name) != "messageid" || is_unique(column);
+        let is_usual = (is_uuid(column) && names::normalize(&column.name) != "messageid") || is_unique(column);
         column.name != key.label && is_usual && !(columns.has_current_rules() && repeats(column))
     };
     let mut found = columns.find("event_id", configured, names::EVENT_ID, is_id)?;
+
+    // Ids would be derived from an integer key. A row's own id replaces them, but only under the current rules.
     let is_own_id = |column: &Column| {
         let is_usual = is_uuid(column) || is_unique(column) || names::normalize(&column.name) == "uuid";
         is_usual && !column.nullable && column.kind != ColumnKind::Integer && !repeats(column)
     };
     let is_derived = found.is_none() && configured.is_none() && key.kind == ColumnKind::Integer;
-    let mut own = columns.find("event_id", None, names::OWN_ID, is_own_id).ok().flatten().filter(|_| is_derived);
+    let mut own =
+        if is_derived { columns.find("event_id", None, names::OWN_ID, is_own_id).ok().flatten() } else { None };
     if columns.has_current_rules() {
         found = found.or(own.take());
     }
+
     let event_id = match columns.table.kind {
         TableKind::Wal => found.or_else(|| Some(key.clone())), // the event's key is that of its copy
         _ => found.filter(|field| field.sql != key.sql),

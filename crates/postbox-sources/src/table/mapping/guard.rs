@@ -10,9 +10,12 @@ impl Mapping {
     /// A statement that fails if the table was altered, truncated or replaced since it was mapped. It follows one that
     /// has locked the table, in the same transaction. `None` on MySQL, whose catalog is too slow for each statement.
     pub(crate) fn guard(&self) -> Option<String> {
-        (self.dialect == Dialect::Postgres && self.table.wal.is_none()).then(|| {
-            format!("SELECT WHERE (CASE WHEN {} THEN '1' ELSE '{TABLE_CHANGED}' END)::int = 0", self.is_unchanged_sql())
-        })
+        if self.dialect != Dialect::Postgres || self.table.wal.is_some() {
+            return None;
+        }
+
+        let is_unchanged = self.is_unchanged_sql();
+        Some(format!("SELECT WHERE (CASE WHEN {is_unchanged} THEN '1' ELSE '{TABLE_CHANGED}' END)::int = 0"))
     }
 
     /// For a transaction on MySQL that will be rolled back: keeps the table from being altered, and fails unless it still
@@ -23,7 +26,7 @@ impl Mapping {
 
         // A second row makes the subquery fail.
         format!(
-            "SELECT 1 FROM {} WHERE false FOR UPDATE;
+            "SELECT 1 FROM {name} WHERE false FOR UPDATE;
              SET @postbox_guard = (
                SELECT 1
                UNION ALL
@@ -32,13 +35,16 @@ impl Mapping {
                  SELECT 1
                  FROM information_schema.tables
                  WHERE table_schema = {schema} AND table_name = {table} AND engine = 'InnoDB'))",
-            self.name
+            name = self.name
         )
     }
 
     /// A query on the table, followed by its [`guard`](Mapping::guard).
     pub(crate) fn guarded(&self, query: String) -> String {
-        self.guard().into_iter().fold(query, |query, guard| format!("{query}; {guard}"))
+        match self.guard() {
+            Some(guard) => format!("{query}; {guard}"),
+            None => query,
+        }
     }
 
     /// The condition that the catalog still describes the table as it was mapped.
@@ -59,9 +65,12 @@ impl Mapping {
         let fields = &self.fields;
         let is_column = |field: &&Field| field.column.is_some();
         let has_time = fields.created_at.as_ref().filter(is_column).is_some();
-        let content = [&fields.payload, &fields.payload_binary].into_iter();
-        let content = content.filter(move |_| !has_time || self.table.kind != TableKind::EventStore);
-        [&fields.created_at, &fields.aggregate_id].into_iter().chain(content).flatten().filter(is_column)
+        let omits_payload = has_time && self.table.kind == TableKind::EventStore;
+
+        let payload = if omits_payload { None } else { fields.payload.as_ref() };
+        let payload_binary = if omits_payload { None } else { fields.payload_binary.as_ref() };
+        let digested = [fields.created_at.as_ref(), fields.aggregate_id.as_ref(), payload, payload_binary];
+        digested.into_iter().flatten().filter(is_column)
     }
 
     /// SQL for a short text that differs between two rows with the same key.
@@ -71,7 +80,8 @@ impl Mapping {
             (Dialect::Postgres, _) => format!("hashtextextended({}::text COLLATE \"C\", 0)", field.sql),
             (Dialect::MySql, _) => format!("crc32({})", field.sql),
         };
-        format!("concat_ws('/', {})", join(["'d'".into()].into_iter().chain(self.digested_fields().map(hash)), ", "))
+        let parts = std::iter::once("'d'".to_owned()).chain(self.digested_fields().map(hash));
+        format!("concat_ws('/', {})", join(parts, ", "))
     }
 
     /// Digests can be compared only while this stays the same.

@@ -11,6 +11,7 @@ use std::sync::Arc;
 /// The word of a stream that follows the current rules. Any other follows those of postbox 0.2.
 pub(crate) const RULES: &str = "rules=2";
 
+/// What the side tables have stored before the table is mapped.
 #[derive(Clone, Default)]
 pub(crate) struct Known {
     /// The namespace of derived ids.
@@ -26,6 +27,7 @@ pub(crate) struct History {
 }
 
 impl Known {
+    /// Picks out the streams that read this table.
     pub(super) fn history(&self, table: &Table, description: &Description) -> History {
         let is_wal = table.kind == TableKind::Wal || table.wal.is_some();
         let prefix = format!("{} (", description.label());
@@ -35,6 +37,7 @@ impl Known {
 }
 
 impl History {
+    /// Whether any stream has read the table before.
     pub(crate) fn has_run(&self) -> bool {
         !self.streams.is_empty()
     }

@@ -31,13 +31,17 @@ pub(super) fn apply(
     if history.has_run() {
         return Ok(table.clone());
     }
-    match unclaimed(table, description).map(|preset| (preset, preset.refusal())) {
-        Some((_, Some(refusal))) => Err(refuse(refusal)),
-        Some((preset, None)) if !table.options.has_mapping() => Err(refuse(format!(
+
+    let Some(preset) = unclaimed(table, description) else { return Ok(table.clone()) };
+    if let Some(refusal) = preset.refusal() {
+        return Err(refuse(refusal));
+    }
+    if !table.options.has_mapping() {
+        return Err(refuse(format!(
             "it has the columns of {}, whose rows and messages follow rules of their own; hint: {}",
             preset.library,
             preset.usage()
-        ))),
-        _ => Ok(table.clone()),
+        )));
     }
+    Ok(table.clone())
 }

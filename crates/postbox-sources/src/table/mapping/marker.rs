@@ -9,6 +9,7 @@ use crate::table::catalog::Column;
 use crate::table::definition::TableKind;
 use postbox_engine::SourceError;
 
+/// The SQL that finds an outbox's pending rows and marks them.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Marker {
     /// The SQL condition for rows that are still to be published.
@@ -20,6 +21,7 @@ pub(crate) struct Marker {
     pub(crate) published: Option<String>,
     /// The assignments that mark a row. `None` deletes it.
     pub(crate) assignments: Option<String>,
+    /// The column that holds the mark, if there is one.
     pub(crate) field: Option<Field>,
     /// A time that is written beside a status or a flag. It does not decide whether a row is pending.
     pub(crate) time: Option<Field>,
@@ -36,24 +38,29 @@ impl Marker {
         self.field.as_ref().filter(|field| field.kind == ColumnKind::Timestamp).or(self.time.as_ref())
     }
 
+    /// Set if the marker was chosen from two columns with usual names.
     pub(super) fn choice(&self) -> Option<Choice> {
-        let (field, time) = self.field.as_ref().zip(self.time.as_ref())?;
+        let field = self.field.as_ref()?;
+        let time = self.time.as_ref()?;
         Some(Choice { key: "done", columns: format!("{}, {}", field.label, time.label) })
     }
 }
 
-/// `filter` is SQL.
+/// The table's marker, narrowed by its exclusions and by `filter`, which is SQL.
 pub(super) fn find(columns: &Columns<'_>, filter: Option<&str>) -> Result<Marker, SourceError> {
     let options = &columns.table.options;
     let pending = options.pending.as_deref().map(expression);
     if columns.table.kind == TableKind::Wal {
         return Ok(Marker { pending: pending.unwrap_or("true".into()), ..Marker::default() });
     }
+
     let mut marker = of_all_rows(columns, pending)?;
     if columns.has_current_rules() && options.pending.is_none() && columns.table.preset.is_none() {
         let excludes = |column: &&Column| names::is_exclusion(&column.name) && is_unset(columns, column).is_some();
-        marker.exclusions = columns.description.columns.iter().filter(excludes).map(|c| columns.field(c)).collect();
+        marker.exclusions =
+            columns.description.columns.iter().filter(excludes).map(|column| columns.field(column)).collect();
     }
+
     let exclusions = marker.exclusions.iter().filter_map(|field| is_unset(columns, field.column.as_ref()?));
     let narrowed = join(exclusions.chain(filter.map(Into::into)), " AND ");
     if !narrowed.is_empty() {
@@ -63,21 +70,24 @@ pub(super) fn find(columns: &Columns<'_>, filter: Option<&str>) -> Result<Marker
     Ok(marker)
 }
 
+/// The marker without exclusions or a filter. A configured `pending` or `done_set` replaces the derived SQL.
 fn of_all_rows(columns: &Columns<'_>, pending: Option<String>) -> Result<Marker, SourceError> {
     let options = &columns.table.options;
     let assignments = options.done_set.as_ref().map(|text| format!("{text}\n"));
-    let (field, time) = match options.done.as_deref().map(str::trim) {
-        _ if options.deletes_when_done() => {
-            if assignments.is_some() || options.done_value.is_some() || !options.pending_values.is_empty() {
-                let problem = "done = \"delete\" excludes done_set, done_value and pending_values";
-                return Err(columns.refuse(problem, "remove them; the key `pending` can narrow the rows to publish"));
-            }
-            return deleting(columns, pending);
+    if options.deletes_when_done() {
+        if assignments.is_some() || options.done_value.is_some() || !options.pending_values.is_empty() {
+            let problem = "done = \"delete\" excludes done_set, done_value and pending_values";
+            return Err(columns.refuse(problem, "remove them; the key `pending` can narrow the rows to publish"));
         }
+        return deleting(columns, pending);
+    }
+
+    let (field, time) = match options.done.as_deref().map(str::trim) {
         Some(name) if !name.is_empty() => (Some(columns.configured("done", name)?), None),
         None if pending.is_none() || assignments.is_none() => recognize(columns)?,
         _ => (None, None),
     };
+
     match (field, pending, assignments) {
         (None, Some(pending), Some(set)) => Ok(Marker { pending, assignments: Some(set), ..Marker::default() }),
         (Some(field), pending, assignments) if field.column.is_some() => {
@@ -97,9 +107,12 @@ fn of_all_rows(columns: &Columns<'_>, pending: Option<String>) -> Result<Marker,
 /// The column with a usual name. A status, or a flag with the same verb, can have a time beside it.
 fn recognize(columns: &Columns<'_>) -> Result<(Option<Field>, Option<Field>), SourceError> {
     let is_marker = |column: &Column| names::is_done_marker(&column.name);
-    let (times, others): (Vec<_>, Vec<_>) =
-        columns.description.columns.iter().filter(|c| is_marker(c)).partition(|c| c.kind == ColumnKind::Timestamp);
-    if let ([time], [other], true) = (&times[..], &others[..], columns.has_current_rules())
+    let markers = columns.description.columns.iter().filter(|column| is_marker(column));
+    let (times, others): (Vec<_>, Vec<_>) = markers.partition(|column| column.kind == ColumnKind::Timestamp);
+
+    if columns.has_current_rules()
+        && let [time] = &times[..]
+        && let [other] = &others[..]
         && time.nullable
         && (names::is_status(&other.name) || names::verb(&other.name) == names::verb(&time.name))
     {
@@ -113,9 +126,12 @@ fn recognize(columns: &Columns<'_>) -> Result<(Option<Field>, Option<Field>), So
 fn deleting(columns: &Columns<'_>, pending: Option<String>) -> Result<Marker, SourceError> {
     let is_marker = |column: &&Column| names::is_done_marker(&column.name);
     let marker = columns.description.columns.iter().find(is_marker);
-    if let (None, Some(marker)) = (&pending, marker) {
+    if pending.is_none()
+        && let Some(marker) = marker
+    {
         let is_only = columns.description.columns.iter().filter(is_marker).count() == 1;
-        let example = is_unset(columns, marker).filter(|_| is_only).map(|sql| format!(", as in pending = {sql:?}"));
+        let unset = if is_only { is_unset(columns, marker) } else { None };
+        let example = unset.map(|sql| format!(", as in pending = {sql:?}"));
         return Err(columns.refuse(
             &format!("done = \"delete\" would also send the rows that the column {} marks as published", marker.name),
             &format!("set pending to the SQL condition for unpublished rows{}", example.unwrap_or_default()),
@@ -142,28 +158,40 @@ pub(crate) fn unset_condition(dialect: Dialect, column: &Column) -> Option<Strin
 
 /// Derives the marker from the column's type: a timestamp, a flag or a status.
 fn derive(columns: &Columns<'_>, field: Field, time: Option<Field>) -> Result<Marker, SourceError> {
-    let (options, dialect) = (&columns.table.options, columns.table.dialect());
-    let (column, name) = (field.column.as_ref().expect("the caller checked this"), &field.sql);
-    let has_values = options.done_value.is_some() || !options.pending_values.is_empty();
+    let options = &columns.table.options;
+    let dialect = columns.table.dialect();
+    let column = field.column.as_ref().expect("the caller checked this");
+    let name = &field.sql;
     let now = if dialect == Dialect::Postgres { "now()" } else { "now(6)" };
+
+    // Configured values turn a flag into a status.
+    let has_values = options.done_value.is_some() || !options.pending_values.is_empty();
+    let unset_flag = if has_values { None } else { is_unset(columns, column) };
+
     let mut marker = Marker::default();
-    let (pending, published, value) = match (field.kind, is_unset(columns, column).filter(|_| !has_values)) {
-        (ColumnKind::Timestamp, _) if !column.nullable && options.pending.is_none() => {
+    let done_value;
+    if field.kind == ColumnKind::Timestamp {
+        if !column.nullable && options.pending.is_none() {
             let problem = format!("the column {} cannot be NULL, so no row would ever be pending", column.name);
             return Err(columns.refuse(&problem, "set done to another column, or set pending to a SQL condition"));
         }
-        (ColumnKind::Timestamp, _) => (format!("{name} IS NULL"), format!("{name} IS NOT NULL"), now.to_owned()),
-        (ColumnKind::Boolean, Some(unset)) => (unset, format!("{name} = true"), "true".into()),
-        (_, Some(unset)) => (unset, format!("{name} = 1"), "1".into()),
-        (_, None) => {
-            let statuses = status::find(columns, column, time.as_ref().and_then(|time| time.column.as_ref()))?;
-            marker.is_status = true;
-            marker.word = statuses.word;
-            let done = dialect.literal(&statuses.done);
-            (format!("{name} IN {}", dialect.literals(&statuses.pending)), format!("{name} = {done}"), done)
-        }
-    };
+        done_value = now.to_owned();
+        marker.pending = format!("{name} IS NULL");
+        marker.published = Some(format!("{name} IS NOT NULL"));
+    } else if let Some(unset) = unset_flag {
+        done_value = if field.kind == ColumnKind::Boolean { "true" } else { "1" }.to_owned();
+        marker.pending = unset;
+        marker.published = Some(format!("{name} = {done_value}"));
+    } else {
+        let statuses = status::find(columns, column, time.as_ref().and_then(|time| time.column.as_ref()))?;
+        done_value = dialect.literal(&statuses.done);
+        marker.pending = format!("{name} IN {}", dialect.literals(&statuses.pending));
+        marker.published = Some(format!("{name} = {done_value}"));
+        marker.is_status = true;
+        marker.word = statuses.word;
+    }
+
     let and_time = time.as_ref().map(|time| format!(", {} = {now}", time.sql)).unwrap_or_default();
-    let assignments = Some(format!("{name} = {value}{and_time}"));
-    Ok(Marker { pending, published: Some(published), assignments, field: Some(field), time, ..marker })
+    let assignments = Some(format!("{name} = {done_value}{and_time}"));
+    Ok(Marker { assignments, field: Some(field), time, ..marker })
 }

@@ -36,13 +36,16 @@ use postbox_engine::SourceError;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
+/// How one table's rows become events. All SQL on that table is built from it.
 pub(super) struct Mapping {
     pub(super) table: Arc<Table>,
     pub(super) description: Description,
     pub(super) dialect: Dialect,
     /// The table's quoted, qualified name.
     pub(super) name: String,
+    /// The column that identifies a row.
     pub(super) key: Field,
+    /// The name of the index that finds a row by its key.
     pub(super) key_index: Option<String>,
     pub(super) fields: Fields,
     /// The SQL condition for the rows that are events. A marker's `pending` includes it.
@@ -89,22 +92,26 @@ impl Mapping {
         let history = known.history(table, &description);
         let table = library::apply(table, &description, &history)?;
         let statuses = status::known_values(connection, &table, &description, &history).await?;
+
         let mut problems = Problems::default();
-        let mut mapping = Mapping::build(&table, description, (known, &statuses), &mut problems);
-        mapping.stores_unicode = dialect == Dialect::MySql
-            || connection.query_one("read the encoding", "SHOW server_encoding".into()).await?.text(0) == "UTF8";
+        let mut mapping = Mapping::build(&table, description, known, &statuses, &mut problems);
+        if dialect == Dialect::Postgres {
+            let encoding = connection.query_one("read the encoding", "SHOW server_encoding".into()).await?.text(0);
+            mapping.stores_unicode = encoding == "UTF8";
+        }
         if table.kind == TableKind::EventStore && mapping.key.column.is_some() {
             let sequence = problems.keep(sequence::find(connection, &mapping).await);
             mapping.progress = Progress::Position(sequence.unwrap_or_default());
         }
+
         mapping.check_expressions(connection, &mut problems).await?;
         if problems.0.is_empty() {
             mapping.resolve_payload_type(connection, &mapping.name.clone()).await?;
             problems.keep(mapping.expired_condition(0));
         }
-        if let Some(time_zone::Ambiguity { problem, hint, needs_answer: true }) =
-            time_zone::ambiguity(connection, &mapping).await?
-        {
+
+        let ambiguity = time_zone::ambiguity(connection, &mapping).await?;
+        if let Some(time_zone::Ambiguity { problem, hint, needs_answer: true }) = ambiguity {
             problems.0.push(refused(format!("table {}: {problem}; hint: {hint}", mapping.description.label())));
         }
         problems.or(mapping)
@@ -113,19 +120,26 @@ impl Mapping {
     /// Maps the columns that a row has in the WAL, without checking the expressions.
     pub(super) fn new(table: &Arc<Table>, description: Description, known: &Known) -> Result<Mapping, SourceError> {
         let mut problems = Problems::default();
-        let mapping = Mapping::build(table, description, (known, &BTreeSet::new()), &mut problems);
-        problems.0.into_iter().next().map_or(Ok(mapping), Err)
+        let mapping = Mapping::build(table, description, known, &BTreeSet::new(), &mut problems);
+        match problems.0.into_iter().next() {
+            Some(first) => Err(first),
+            None => Ok(mapping),
+        }
     }
 
-    /// Whatever has a problem gets a placeholder, and so does the sequence of an event store.
+    /// Maps the table without asking the server. Whatever has a problem gets a placeholder, and so does the sequence of an
+    /// event store.
     fn build(
         table: &Arc<Table>,
         description: Description,
-        (known, statuses): (&Known, &BTreeSet<String>),
+        known: &Known,
+        statuses: &BTreeSet<String>,
         problems: &mut Problems,
     ) -> Mapping {
-        let (dialect, history) = (table.dialect(), known.history(table, &description));
+        let dialect = table.dialect();
+        let history = known.history(table, &description);
         let columns = Columns { table, description: &description, history: &history, statuses };
+
         let key = match table.kind {
             TableKind::Wal => key::choose_for_wal(&columns).map(|key| (key, None)),
             _ => key::choose(&columns).map(|(key, index)| (key, index.map(|index| index.name.clone()))),
@@ -133,20 +147,19 @@ impl Mapping {
         let (key, key_index) = problems.keep(key).unwrap_or((Field::unknown(), None));
         let fields = Fields::find(&columns, &key, problems);
         let filter = table.options.filter.as_deref().filter(|text| !text.trim().is_empty()).map(columns::expression);
-        let mut order = Order {
-            guarantee: Guarantee::Serial,
-            oldest_first: key.sql.clone(),
-            leading: Some(key.clone()),
-            label: key.label.clone(),
-        };
+
+        // An event store is read in the order of its positions. Any other table needs a marker and an order.
+        let mut order = Order::by(&key, Guarantee::Serial);
         let mut progress = Progress::Position(Sequence::default());
         if table.kind != TableKind::EventStore {
-            let aggregate_seq = fields.aggregate_seq.as_ref().filter(|_| fields.aggregate_id.is_some());
-            let candidates = order::Candidates { key: &key, aggregate_seq, created_at: fields.created_at.as_ref() };
             let marker = problems.keep(marker::find(&columns, filter.as_deref()));
             progress = Progress::Marker(Box::new(marker.unwrap_or_default()));
+
+            let aggregate_seq = if fields.aggregate_id.is_some() { fields.aggregate_seq.as_ref() } else { None };
+            let candidates = order::Candidates { key: &key, aggregate_seq, created_at: fields.created_at.as_ref() };
             order = problems.keep(order::choose(&columns, &candidates)).unwrap_or(order);
         }
+
         Mapping {
             table: table.clone(),
             name: description.sql_name(dialect),
@@ -169,27 +182,9 @@ impl Mapping {
 
     /// Runs each configured expression on no rows, so that an error can name its key.
     async fn check_expressions(&self, connection: &Connection, problems: &mut Problems) -> Result<(), SourceError> {
-        let (name, options) = (&self.name, &self.table.options);
-        let mut queries = Vec::new();
-        for (key, field) in self.fields.all() {
-            if let Some(Field { sql, column: None, .. }) = field {
-                let value = if key.ends_with("_at") { self.dialect.micros(sql) } else { sql.clone() };
-                queries.push((key, format!("SELECT {value} FROM {name} LIMIT 0")));
-            }
-        }
-        let select = |condition: &str| format!("SELECT 1 FROM {name} WHERE {condition} LIMIT 0");
-        queries.extend(self.filter.as_ref().map(|filter| ("filter", select(filter))));
-        let pending = self.marker().map(|marker| marker.unmarked.as_ref().unwrap_or(&marker.pending));
-        if let Some(pending) = pending.filter(|sql| !sql.is_empty()) {
-            let key = options.pending.as_ref().map(|_| "pending");
-            let key = key.or(options.done_value.as_ref().map(|_| "pending_values"));
-            queries.extend(key.map(|key| (key, select(pending))));
-        }
-        if options.order.is_some() && self.order.guarantee == Guarantee::Configured {
-            queries.push(("order", format!("SELECT 1 FROM {name} ORDER BY {} LIMIT 0", self.order.oldest_first)));
-        }
-        for (key, sql) in queries {
+        for (key, sql) in self.expression_queries() {
             let Err(error) = connection.query("evaluate the expression", sql).await else { continue };
+
             let error = connection.blame(error, key, &format!("correct {key} in {}", self.table.section()));
             if connection.is_closed() {
                 return Err(error);
@@ -199,20 +194,56 @@ impl Mapping {
         Ok(())
     }
 
+    /// Each configuration key that holds an expression, with a query that uses the expression.
+    fn expression_queries(&self) -> Vec<(&'static str, String)> {
+        let name = &self.name;
+        let options = &self.table.options;
+
+        let mut queries = Vec::new();
+        for (key, field) in self.fields.all() {
+            if let Some(Field { sql, column: None, .. }) = field {
+                let value = if key.ends_with("_at") { self.dialect.micros(sql) } else { sql.clone() };
+                queries.push((key, format!("SELECT {value} FROM {name} LIMIT 0")));
+            }
+        }
+
+        let select_where = |condition: &str| format!("SELECT 1 FROM {name} WHERE {condition} LIMIT 0");
+        if let Some(filter) = &self.filter {
+            queries.push(("filter", select_where(filter)));
+        }
+
+        let pending = self.marker().map(|marker| marker.unmarked.as_ref().unwrap_or(&marker.pending));
+        if let Some(pending) = pending.filter(|sql| !sql.is_empty()) {
+            if options.pending.is_some() {
+                queries.push(("pending", select_where(pending)));
+            } else if options.done_value.is_some() {
+                queries.push(("pending_values", select_where(pending)));
+            }
+        }
+
+        if options.order.is_some() && self.order.guarantee == Guarantee::Configured {
+            let order = &self.order.oldest_first;
+            queries.push(("order", format!("SELECT 1 FROM {name} ORDER BY {order} LIMIT 0")));
+        }
+        queries
+    }
+
     /// Asks the server whether a payload expression on `rows` is binary. As text, bytea would be sent in hexadecimal.
     pub(super) async fn resolve_payload_type(
         &mut self,
         connection: &Connection,
         rows: &str,
     ) -> Result<(), SourceError> {
-        if let (Dialect::Postgres, Some(payload @ Field { column: None, .. })) =
-            (self.dialect, &mut self.fields.payload)
-        {
-            // coalesce() resolves a domain to its base type.
-            let sql = format!("SELECT pg_typeof(coalesce((SELECT {} FROM {rows} LIMIT 0), NULL))::text", payload.sql);
-            if connection.query_one("find the payload's type", sql).await?.text(0) == "bytea" {
-                payload.kind = ColumnKind::Binary;
-            }
+        if self.dialect != Dialect::Postgres {
+            return Ok(());
+        }
+        let Some(payload @ Field { column: None, .. }) = &mut self.fields.payload else { return Ok(()) };
+
+        // coalesce() resolves a domain to its base type.
+        let expression = &payload.sql;
+        let find_type = format!("SELECT pg_typeof(coalesce((SELECT {expression} FROM {rows} LIMIT 0), NULL))::text");
+        if connection.query_one("find the payload's type", find_type).await?.text(0) == "bytea" {
+            payload.kind = ColumnKind::Binary;
         }
         Ok(())
     }
@@ -259,6 +290,7 @@ impl Mapping {
         self.fields.event_id.as_ref().unwrap_or(&self.key)
     }
 
+    /// Whether published rows are deleted instead of marked.
     pub(super) fn deletes(&self) -> bool {
         self.marker().is_some_and(|marker| marker.assignments.is_none())
     }

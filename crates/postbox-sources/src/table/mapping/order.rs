@@ -16,6 +16,13 @@ pub(crate) struct Order {
     pub(crate) label: String,
 }
 
+impl Order {
+    /// The order by this field alone.
+    pub(super) fn by(field: &Field, guarantee: Guarantee) -> Order {
+        Order { guarantee, oldest_first: field.sql.clone(), leading: Some(field.clone()), label: field.label.clone() }
+    }
+}
+
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Guarantee {
     /// By a number that the database draws at the INSERT.
@@ -36,16 +43,9 @@ pub(super) struct Candidates<'a> {
     pub(super) created_at: Option<&'a Field>,
 }
 
+/// Prefers a serial column, then the aggregate's sequence number, then the time of creation, and then the key. A
+/// configured order rules out the others.
 pub(super) fn choose(columns: &Columns<'_>, fields: &Candidates<'_>) -> Result<Order, SourceError> {
-    let is_serial = |field: &Field| {
-        field.column.as_ref().and_then(|column| column.sequence.as_ref()).is_some_and(Sequence::is_monotonic)
-    };
-    let by = |guarantee, field: &Field, oldest_first| Order {
-        guarantee,
-        oldest_first,
-        leading: Some(field.clone()),
-        label: field.label.clone(),
-    };
     let configured = columns.table.options.order.as_deref().map(str::trim).filter(|text| !text.is_empty());
     let configured = match configured {
         Some(text) if columns.description.column(text).is_none() => {
@@ -55,25 +55,41 @@ pub(super) fn choose(columns: &Columns<'_>, fields: &Candidates<'_>) -> Result<O
         Some(name) => Some(columns.configured("order", name)?),
         None => None,
     };
-    let others = columns.description.columns.iter().map(|column| columns.field(column));
-    let serial = std::iter::once(fields.key.clone()).chain(others).find(is_serial);
-    let is_chosen = |field: &Field| configured.as_ref().is_none_or(|chosen| chosen.sql == field.sql);
-    if let Some(serial) = serial.filter(is_chosen) {
-        return Ok(by(Guarantee::Serial, &serial, serial.sql.clone()));
+    let is_allowed = |field: &Field| configured.as_ref().is_none_or(|chosen| chosen.sql == field.sql);
+
+    let all_columns = columns.description.columns.iter().map(|column| columns.field(column));
+    let serial = std::iter::once(fields.key.clone()).chain(all_columns).find(is_serial);
+    if let Some(serial) = serial.filter(is_allowed) {
+        return Ok(Order::by(&serial, Guarantee::Serial));
     }
+
+    let dialect = columns.table.dialect();
+    let by_age = approximate(dialect, fields.created_at.unwrap_or(fields.key), fields.key);
+    if let Some(seq) = fields.aggregate_seq.filter(|seq| is_allowed(seq)) {
+        return Ok(Order { guarantee: Guarantee::Sequence, label: seq.label.clone(), ..by_age });
+    }
+
+    match &configured {
+        Some(chosen) => Ok(Order { guarantee: Guarantee::Configured, ..approximate(dialect, chosen, fields.key) }),
+        None => Ok(by_age),
+    }
+}
+
+fn is_serial(field: &Field) -> bool {
+    field.column.as_ref().and_then(|column| column.sequence.as_ref()).is_some_and(Sequence::is_monotonic)
+}
+
+/// The order by a field whose values can repeat, with a rule for ties.
+fn approximate(dialect: Dialect, field: &Field, key: &Field) -> Order {
+    let order = Order::by(field, Guarantee::Approximate);
+    if field.sql == key.sql {
+        return order;
+    }
+
     // Rows of one PostgreSQL transaction share their now(). The command id and the row's address tell them apart.
-    let ties = match columns.table.dialect() {
-        Dialect::Postgres if fields.key.kind != ColumnKind::Integer => "cmin::text::bigint, ctid",
-        _ => &fields.key.sql,
+    let ties = match dialect {
+        Dialect::Postgres if key.kind != ColumnKind::Integer => "cmin::text::bigint, ctid",
+        _ => &key.sql,
     };
-    let oldest = |field: &Field| match field.sql == fields.key.sql {
-        true => by(Guarantee::Approximate, field, field.sql.clone()),
-        false => by(Guarantee::Approximate, field, format!("{}, {ties}", field.sql)),
-    };
-    let by_age = oldest(fields.created_at.unwrap_or(fields.key));
-    Ok(match (fields.aggregate_seq.filter(|seq| is_chosen(seq)), &configured) {
-        (Some(seq), _) => Order { guarantee: Guarantee::Sequence, label: seq.label.clone(), ..by_age },
-        (None, Some(chosen)) => Order { guarantee: Guarantee::Configured, ..oldest(chosen) },
-        (None, None) => by_age,
-    })
+    Order { oldest_first: format!("{}, {ties}", field.sql), ..order }
 }

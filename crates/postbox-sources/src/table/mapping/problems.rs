@@ -16,6 +16,7 @@ impl Problems {
         self.keep(result).flatten()
     }
 
+    /// The value, unless a problem was noted.
     pub(super) fn or<T>(self, value: T) -> Result<T, Problems> {
         if self.0.is_empty() { Ok(value) } else { Err(self) }
     }

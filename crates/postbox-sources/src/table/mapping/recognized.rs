@@ -3,7 +3,6 @@
 
 use super::Mapping;
 use super::known::{RULES, short_hash};
-use crate::db::sql::join;
 use crate::error::refused;
 use postbox_engine::SourceError;
 
@@ -15,6 +14,7 @@ pub(super) struct Choice {
 }
 
 impl Choice {
+    /// The word that a stream stores for this choice.
     fn word(&self) -> String {
         format!("{}={}", self.key, short_hash(&self.columns))
     }
@@ -24,12 +24,21 @@ impl Mapping {
     /// The words that a stream stores: the fields that are left to be recognized and have a column, and what
     /// [`known`](super::known) reads.
     pub(crate) fn recognized_fields(&self) -> String {
-        let recognized =
-            self.fields.all().into_iter().filter(|(key, field)| field.is_some() && is_left_open(self, key));
-        let rules = self.history.has_current_rules().then(|| RULES.to_owned());
-        let statuses = self.marker().and_then(|marker| marker.word.clone());
-        let words = recognized.map(|(key, _)| key.to_owned()).chain(rules).chain(statuses);
-        join(words.chain(self.choices().map(|choice| choice.word())), " ")
+        let mut words = Vec::new();
+        for (key, field) in self.fields.all() {
+            if field.is_some() && is_left_open(self, key) {
+                words.push(key.to_owned());
+            }
+        }
+
+        if self.history.has_current_rules() {
+            words.push(RULES.to_owned());
+        }
+        if let Some(statuses) = self.marker().and_then(|marker| marker.word.clone()) {
+            words.push(statuses);
+        }
+        words.extend(self.choices().map(|choice| choice.word()));
+        words.join(" ")
     }
 
     fn choices(&self) -> impl Iterator<Item = Choice> {
@@ -38,23 +47,28 @@ impl Mapping {
 
     /// Why a stream does not send the ids that its rows have, and a hint.
     pub(crate) fn unused_id_warning(&self) -> Option<(String, String)> {
-        let (own, key) = (&self.fields.unused_id.as_ref()?.label, &self.key.label);
-        Some((
-            format!(
-                "the rows have an id of their own in {own}, but the stream keeps the ids that it has derived from {key}"
-            ),
-            format!(
-                "when no event is pending or held, set event_id = {own:?} in {}; consumers then see a replay of an earlier \
-                 event as a new one. To keep the derived ids without this warning, set event_id = {key:?}",
-                self.table.section()
-            ),
-        ))
+        let own = &self.fields.unused_id.as_ref()?.label;
+        let key = &self.key.label;
+        let section = self.table.section();
+
+        let problem = format!(
+            "the rows have an id of their own in {own}, but the stream keeps the ids that it has derived from {key}"
+        );
+        let hint = format!(
+            "when no event is pending or held, set event_id = {own:?} in {section}; consumers then see a replay of an earlier \
+             event as a new one. To keep the derived ids without this warning, set event_id = {key:?}"
+        );
+        Some((problem, hint))
     }
 
     /// The first of this mapping's fields that `other` does not have.
     pub(crate) fn field_missing_from(&self, other: &Mapping) -> Option<&'static str> {
-        let mut pairs = self.fields.all().into_iter().zip(other.fields.all());
-        pairs.find(|((_, own), (_, others))| own.is_some() && others.is_none()).map(|((key, _), _)| key)
+        for ((key, own), (_, others)) in self.fields.all().into_iter().zip(other.fields.all()) {
+            if own.is_some() && others.is_none() {
+                return Some(key);
+            }
+        }
+        None
     }
 
     /// The columns by which another table looks like this one: those of the id, the aggregate and the payload. All columns
@@ -63,6 +77,7 @@ impl Mapping {
         let fields = [Some(self.id_field()), self.fields.aggregate_id.as_ref(), self.fields.payload.as_ref()];
         let is_mapped =
             |name: &&str| fields.iter().flatten().any(|field| field.column.is_some() && field.label == *name);
+
         let all = self.description.columns.iter().map(|column| &*column.name);
         let mapped = Vec::from_iter(all.clone().filter(is_mapped));
         if mapped.is_empty() { all.collect() } else { mapped }
@@ -79,6 +94,7 @@ impl Mapping {
                 self.table.section(),
             )));
         }
+
         let had_choice = earlier.split(' ').any(|word| word.starts_with("payload="));
         if had_choice && self.fields.choice.is_none() && is_left_open(self, "payload") {
             return Err(refused(format!(
@@ -88,19 +104,20 @@ impl Mapping {
                 self.table.section(),
             )));
         }
-        let is_lost = |(key, field): &(&str, Option<_>)| {
-            field.is_none() && is_left_open(self, key) && earlier.split(' ').any(|before| before == *key)
-        };
-        match self.fields.all().into_iter().find(is_lost) {
-            None => Ok(()),
-            Some((field, _)) => Err(refused(format!(
-                "table {}: the column for {field} was dropped or renamed; hint: in {}, set {} to the new column, or to \
-                 \"\" to continue without it",
-                self.description.label(),
-                self.table.section(),
-                field.trim_end_matches("_binary"),
-            ))),
+
+        for (key, field) in self.fields.all() {
+            let was_recognized = earlier.split(' ').any(|word| word == key);
+            if was_recognized && field.is_none() && is_left_open(self, key) {
+                return Err(refused(format!(
+                    "table {}: the column for {key} was dropped or renamed; hint: in {}, set {} to the new column, or to \
+                     \"\" to continue without it",
+                    self.description.label(),
+                    self.table.section(),
+                    key.trim_end_matches("_binary"),
+                )));
+            }
         }
+        Ok(())
     }
 }
 

@@ -2,7 +2,7 @@
 
 use super::{Field, Guarantee, Mapping};
 use crate::admin::acts::Moment;
-use crate::db::sql::{Dialect, join};
+use crate::db::sql::Dialect;
 use crate::error::refused;
 use postbox_engine::SourceError;
 
@@ -22,6 +22,7 @@ impl Mapping {
         format!("{} WHERE {}", self.by_key(), self.key_is(keys))
     }
 
+    /// The table's name, with a hint to use the key's index.
     fn by_key(&self) -> String {
         let hint = self.key_index.as_ref().map(|index| self.dialect.force_index(index));
         format!("{}{}", self.name, hint.unwrap_or_default())
@@ -46,9 +47,12 @@ impl Mapping {
 
     /// The `ORDER BY` list that keeps the events of each aggregate in order, over any number of rows.
     pub(crate) fn replay_order(&self) -> String {
-        match self.fields.aggregate_seq.as_ref().filter(|_| self.order.guarantee == Guarantee::Sequence) {
-            Some(sequence) => format!("{}, {}", sequence.sql, self.order.oldest_first),
-            None => self.order.oldest_first.clone(),
+        let oldest_first = &self.order.oldest_first;
+        match &self.fields.aggregate_seq {
+            Some(sequence) if self.order.guarantee == Guarantee::Sequence => {
+                format!("{}, {oldest_first}", sequence.sql)
+            }
+            _ => oldest_first.clone(),
         }
     }
 
@@ -56,43 +60,48 @@ impl Mapping {
     ///
     /// They select by key alone. With the pending condition, a planner with stale statistics would scan the backlog.
     pub(crate) fn mark_published(&self, keys: &[impl AsRef<str>]) -> Vec<String> {
-        match self.marker().map(|marker| &marker.assignments) {
-            None => Vec::new(),
-            Some(None) => self.delete(keys, "true"),
-            Some(Some(assignments)) => keys.chunks(KEYS_MAX).map(|keys| self.update(assignments, keys)).collect(),
+        let Some(marker) = self.marker() else { return Vec::new() };
+        match &marker.assignments {
+            Some(assignments) => keys.chunks(KEYS_MAX).map(|keys| self.update(assignments, keys)).collect(),
+            None => self.delete(keys, "true"),
         }
     }
 
     pub(crate) fn update(&self, assignments: &str, keys: &[impl AsRef<str>]) -> String {
-        format!("UPDATE {} SET {assignments} WHERE {}", self.by_key(), self.key_is(keys))
+        let table = self.by_key();
+        let has_key = self.key_is(keys);
+        format!("UPDATE {table} SET {assignments} WHERE {has_key}")
     }
 
     /// Deletes the rows with these keys that meet `condition`.
     pub(crate) fn delete(&self, keys: &[impl AsRef<str>], condition: &str) -> Vec<String> {
         // For a list that covers much of the table, MariaDB scans it despite any hint, and waits for uncommitted rows.
         let keys_max = if self.dialect == Dialect::MySql { 1 } else { KEYS_MAX };
-        let delete = |keys| format!("DELETE FROM {} WHERE {} AND ({condition}) IS TRUE", self.name, self.key_is(keys));
+
+        let table = &self.name;
+        let delete = |keys| {
+            let has_key = self.key_is(keys);
+            format!("DELETE FROM {table} WHERE {has_key} AND ({condition}) IS TRUE")
+        };
         keys.chunks(keys_max).map(delete).collect()
     }
 
     /// Copies a failure into the table's own columns for attempts and errors, if it has any.
     pub(crate) fn record_failure(&self, attempts: u32, error: &str, keys: &[&str]) -> Vec<String> {
-        let attempts = self.fields.attempts.as_ref().map(|field| {
-            let type_name = field.column.as_ref().map_or("", |column| &column.type_name);
-            let max = match type_name {
-                _ if type_name.starts_with("tinyint") => i8::MAX as u32,
-                _ if type_name.starts_with("smallint") => i16::MAX as u32,
-                _ => u32::MAX,
-            };
-            format!("{} = {}", field.sql, attempts.min(max))
-        });
-        let error = self.fields.last_error.as_ref().map(|field| {
+        let mut assignments = Vec::new();
+        if let Some(field) = &self.fields.attempts {
+            assignments.push(format!("{} = {}", field.sql, attempts.min(integer_max(field))));
+        }
+        if let Some(field) = &self.fields.last_error {
             // The column may have any character set.
             let chars_max = field.column.as_ref().and_then(|column| column.chars_max).unwrap_or(usize::MAX);
-            format!("{} = {}", field.sql, self.dialect.literal(&fit(error, chars_max, false)))
-        });
-        let assignments = join([attempts, error].into_iter().flatten(), ", ");
-        let keys = if assignments.is_empty() { &[] } else { keys };
+            assignments.push(format!("{} = {}", field.sql, self.dialect.literal(&fit(error, chars_max, false))));
+        }
+        if assignments.is_empty() {
+            return Vec::new();
+        }
+
+        let assignments = assignments.join(", ");
         keys.chunks(KEYS_MAX).map(|keys| self.update(&assignments, keys)).collect()
     }
 
@@ -110,7 +119,10 @@ impl Mapping {
     /// # Errors
     /// Retention is on, but the table does not show which rows are published, or how old they are.
     pub(crate) fn expired_condition(&self, now: i64) -> Result<Option<String>, SourceError> {
-        let (Some(age), Some(marker)) = (self.table.options.delete_after, self.marker()) else { return Ok(None) };
+        let Some(age) = self.table.options.delete_after else { return Ok(None) };
+        let Some(marker) = self.marker() else { return Ok(None) };
+
+        // Without a time of publication, a row's age counts from its creation.
         let time = marker.timestamp().or(self.fields.created_at.as_ref());
         let (Some(published), Some(time)) = (&marker.published, time) else {
             return Err(refused(format!(
@@ -120,27 +132,43 @@ impl Mapping {
                 self.table.section()
             )));
         };
+
+        let and_not_zero = self.has_zero_marker().map(|zero| format!(" AND NOT {zero}")).unwrap_or_default();
+        let and_filter = self.and_filter();
+        let pending = &marker.pending;
+        let time = &time.sql;
         let before = self.dialect.timestamp(Moment::Ago(age).micros(now));
-        let is_real = self.has_zero_marker().map(|zero| format!(" AND NOT {zero}")).unwrap_or_default();
-        let filter = self.and_filter();
-        Ok(Some(format!(
-            "{published}{is_real}{filter} AND ({}) IS NOT TRUE AND {} < {before}",
-            marker.pending, time.sql
-        )))
+        Ok(Some(format!("{published}{and_not_zero}{and_filter} AND ({pending}) IS NOT TRUE AND {time} < {before}")))
     }
 
     /// The condition that a row's time of publication is what some languages write instead of NULL, such as Go's year 1.
     /// Such a row was probably never sent. `None` unless the marker is a timestamp.
     pub(crate) fn has_zero_marker(&self) -> Option<String> {
-        Some(format!("({} < '1970-01-03')", self.marker().filter(|marker| marker.time.is_none())?.timestamp()?.sql))
+        let marker = self.marker().filter(|marker| marker.time.is_none())?;
+        let published_at = &marker.timestamp()?.sql;
+        Some(format!("({published_at} < '1970-01-03')"))
+    }
+}
+
+/// The greatest count that is written to an integer column.
+fn integer_max(field: &Field) -> u32 {
+    let type_name = field.column.as_ref().map_or("", |column| &column.type_name);
+    if type_name.starts_with("tinyint") {
+        i8::MAX as u32
+    } else if type_name.starts_with("smallint") {
+        i16::MAX as u32
+    } else {
+        u32::MAX
     }
 }
 
 /// Cuts text to a length, and escapes the characters that a column may be unable to store.
-fn fit(text: &str, chars_max: usize, unicode: bool) -> String {
-    let escaped = text.chars().flat_map(|c| {
-        let is_plain = c != '\0' && (unicode || c.is_ascii());
-        is_plain.then_some(c).into_iter().chain((!is_plain).then(|| c.escape_unicode()).into_iter().flatten())
+fn fit(text: &str, chars_max: usize, stores_unicode: bool) -> String {
+    let escaped = text.chars().flat_map(|character| {
+        let is_storable = character != '\0' && (stores_unicode || character.is_ascii());
+        let plain = is_storable.then_some(character);
+        let escape = (!is_storable).then(|| character.escape_unicode());
+        plain.into_iter().chain(escape.into_iter().flatten())
     });
     escaped.take(chars_max.min(STORED_CHARS_MAX)).collect()
 }

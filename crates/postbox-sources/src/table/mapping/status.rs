@@ -12,6 +12,7 @@ use std::collections::BTreeSet;
 
 /// Bounds the scan for the values that rows have.
 const ROWS_MAX: usize = 1_000_000;
+/// The distinct values that are read from the rows, or listed in a message.
 const VALUES_MAX: usize = 30;
 
 pub(super) struct Statuses {
@@ -21,6 +22,7 @@ pub(super) struct Statuses {
     pub(super) word: Option<String>,
 }
 
+/// The start of the stored word. The inferred values follow it, separated by commas.
 fn word_prefix(column: &Column) -> String {
     format!("status={}:", short_hash(&column.name))
 }
@@ -32,15 +34,21 @@ pub(super) async fn known_values(
     description: &Description,
     history: &History,
 ) -> Result<BTreeSet<String>, SourceError> {
-    let (options, dialect) = (&table.options, table.dialect());
+    let options = &table.options;
+    let dialect = table.dialect();
+    if table.kind != TableKind::Outbox || !table.is_foreign() || table.preset.is_some() {
+        return Ok(BTreeSet::new());
+    }
+
     let column = match &options.done {
         Some(name) => description.column(name),
         None => description.columns.iter().find(|column| names::is_status(&column.name)),
     };
-    let applies = table.kind == TableKind::Outbox && table.is_foreign() && table.preset.is_none();
-    let Some(column) = column.filter(|column| column.kind == ColumnKind::Text && applies) else {
+    let Some(column) = column.filter(|column| column.kind == ColumnKind::Text) else {
         return Ok(BTreeSet::new());
     };
+
+    // The table is not scanned again if a stream has stored the values, or has run and needs none.
     if let Some(stored) = history.find(&word_prefix(column)) {
         return Ok(stored.split(',').map(Into::into).collect());
     }
@@ -48,15 +56,20 @@ pub(super) async fn known_values(
     if history.has_run() && options.done_value.is_some() && has_pending {
         return Ok(BTreeSet::new());
     }
-    let sql = format!(
-        "SELECT DISTINCT {} FROM (SELECT {} AS status FROM {} LIMIT {ROWS_MAX}) head LIMIT {VALUES_MAX}",
-        dialect.exact(&dialect.text("status", column.kind)),
-        dialect.identifier(&column.name),
-        description.sql_name(dialect),
+
+    let sample_values = format!(
+        "SELECT DISTINCT {status_text}
+         FROM (SELECT {status} AS status FROM {table} LIMIT {ROWS_MAX}) head
+         LIMIT {VALUES_MAX}",
+        status_text = dialect.exact(&dialect.text("status", column.kind)),
+        status = dialect.identifier(&column.name),
+        table = description.sql_name(dialect),
     );
-    let rows = connection.query("read the table", sql).await?;
+    let rows = connection.query("read the table", sample_values).await?;
     let declared = catalog::declared_values(connection, dialect, (description, column)).await?;
-    Ok(rows.iter().filter_map(|row| row.optional_string(0)).chain(declared).chain(column.default.clone()).collect())
+
+    let sampled = rows.iter().filter_map(|row| row.optional_string(0));
+    Ok(sampled.chain(declared).chain(column.default.clone()).collect())
 }
 
 /// The configured values, or else the only known ones with a usual name. `time` is the column beside the status, if any.
@@ -69,6 +82,7 @@ pub(super) fn find(columns: &Columns<'_>, column: &Column, time: Option<&Column>
     let Some(done) = options.done_value.clone().or_else(|| only(names::is_done_value)) else {
         return Err(unknown_done_value(columns, column, time));
     };
+
     // A default such as `draft` counts only for an operator who has looked at the column.
     let default = column.default.clone().filter(|value| options.done_value.is_some() || names::is_pending_value(value));
     let pending = match &options.pending_values[..] {
@@ -81,21 +95,25 @@ pub(super) fn find(columns: &Columns<'_>, column: &Column, time: Option<&Column>
             columns.refuse(&problem, "set pending_values to a list of them, without the value of a published row")
         );
     }
+
     require_storable(columns, column, "done_value", &done)?;
-    options.pending_values.iter().try_for_each(|value| require_storable(columns, column, "pending_values", value))?;
-    let is_inferred =
-        |value: &&String| options.done_value.as_ref() != Some(value) && !options.pending_values.contains(value);
-    let inferred = [&done].into_iter().chain(&pending).filter(is_inferred);
-    let inferred = join(inferred.filter(|value| column.default.as_ref() != Some(value)), ",");
+    for value in &options.pending_values {
+        require_storable(columns, column, "pending_values", value)?;
+    }
+
+    let is_inferred = |value: &&String| {
+        let is_configured = options.done_value.as_ref() == Some(value) || options.pending_values.contains(value);
+        !is_configured && column.default.as_ref() != Some(value)
+    };
+    let inferred = join([&done].into_iter().chain(&pending).filter(is_inferred), ",");
     let word = (!inferred.is_empty()).then(|| format!("{}{inferred}", word_prefix(column)));
     Ok(Statuses { done, pending, word })
 }
 
+/// The known values as the end of a message. Empty if there are none.
 fn list(columns: &Columns<'_>) -> String {
-    match join(columns.statuses.iter().take(VALUES_MAX).map(|value| format!("{value:?}")), ", ") {
-        values if values.is_empty() => values,
-        values => format!(" (it has {values})"),
-    }
+    let values = join(columns.statuses.iter().take(VALUES_MAX).map(|value| format!("{value:?}")), ", ");
+    if values.is_empty() { values } else { format!(" (it has {values})") }
 }
 
 /// An example is given only if the column can hold it, and no known value could be meant instead.
@@ -105,10 +123,12 @@ fn unknown_done_value(columns: &Columns<'_>, column: &Column, time: Option<&Colu
         column.name,
         list(columns)
     );
+
     let mut example = time.map_or("sent".into(), |time| names::verb(&time.name));
     if columns.statuses.iter().any(|value| !value.contains(char::is_lowercase)) {
         example.make_ascii_uppercase();
     }
+
     let is_safe = column.kind == ColumnKind::Text
         && columns.statuses.iter().all(|value| names::is_pending_value(value) || value.eq_ignore_ascii_case("failed"))
         && require_storable(columns, column, "", &example).is_ok();
@@ -119,22 +139,31 @@ fn unknown_done_value(columns: &Columns<'_>, column: &Column, time: Option<&Colu
 /// Refuses a status that the column cannot hold. MySQL would reject it only when the first row is marked.
 fn require_storable(columns: &Columns<'_>, column: &Column, key: &str, value: &str) -> Result<(), SourceError> {
     let dialect = columns.table.dialect();
-    let fold = |text: &str| if dialect == Dialect::MySql { text.to_lowercase() } else { text.to_owned() };
-    let is_meant = |known: &&String| known.eq_ignore_ascii_case(value) && fold(known) != fold(value);
-    let meant = columns.statuses.iter().find(is_meant).filter(|_| !columns.statuses.contains(value));
-    let hint = match (&column.labels, column.chars_max, meant) {
-        (Some(labels), ..)
-            if !fold(&format!(",{labels},")).contains(&fold(&format!(",{},", dialect.literal(value)))) =>
-        {
-            format!("use one of {labels}")
+    let fold_case = |text: &str| if dialect == Dialect::MySql { text.to_lowercase() } else { text.to_owned() };
+    let cannot_hold =
+        |hint: &str| Err(columns.refuse(&format!("{key}: the column {} cannot hold {value:?}", column.name), hint));
+
+    if let Some(labels) = &column.labels {
+        let label = format!(",{},", dialect.literal(value));
+        if !fold_case(&format!(",{labels},")).contains(&fold_case(&label)) {
+            return cannot_hold(&format!("use one of {labels}"));
         }
-        (None, Some(max), _) if value.chars().count() > max => format!("use at most {max} characters"),
-        (None, ..) if column.kind == ColumnKind::Integer && value.parse::<i64>().is_err() => "use an integer".into(),
-        (.., Some(meant)) if !columns.history.has_run() => {
-            let problem = format!("{key}: the column {} has {meant:?}, but not {value:?}", column.name);
-            return Err(columns.refuse(&problem, &format!("write {meant:?}")));
-        }
-        _ => return Ok(()),
-    };
-    Err(columns.refuse(&format!("{key}: the column {} cannot hold {value:?}", column.name), &hint))
+    } else if let Some(max) = column.chars_max
+        && value.chars().count() > max
+    {
+        return cannot_hold(&format!("use at most {max} characters"));
+    } else if column.kind == ColumnKind::Integer && value.parse::<i64>().is_err() {
+        return cannot_hold("use an integer");
+    }
+
+    // Before the first run, a value that differs from a known one only in its case is taken for a mistake.
+    let is_meant = |known: &&String| known.eq_ignore_ascii_case(value) && fold_case(known) != fold_case(value);
+    if !columns.history.has_run()
+        && !columns.statuses.contains(value)
+        && let Some(meant) = columns.statuses.iter().find(is_meant)
+    {
+        let problem = format!("{key}: the column {} has {meant:?}, but not {value:?}", column.name);
+        return Err(columns.refuse(&problem, &format!("write {meant:?}")));
+    }
+    Ok(())
 }

@@ -27,25 +27,48 @@ pub(crate) async fn ambiguity(connection: &Connection, mapping: &Mapping) -> Res
     if names.is_empty() || mapping.table.options.time_zone.is_some() {
         return Ok(None);
     }
-    let zone = if mapping.dialect == Dialect::Postgres { "current_setting('TimeZone')" } else { "@@time_zone" };
-    let is_utc = PROBES.map(|(date, seconds)| {
-        format!("{} = {seconds}000000", mapping.dialect.micros(&format!("timestamp '{date} 00:00:00'")))
-    });
-    let sql = format!("SELECT {zone}, {}", mapping.dialect.flag(&is_utc.join(" AND ")));
-    let row = connection.query_one("read the time zone", sql).await?;
-    let (zone, section) = (row.text(0), mapping.table.section());
-    // PostgreSQL's own setting counts westwards, unlike `time_zone`.
-    let own = match (mapping.dialect, Zone::parse(&zone)) {
-        (Dialect::Postgres, Ok(Zone::Offset(offset))) => {
-            format!("{}{}", if offset.starts_with('+') { '-' } else { '+' }, &offset[1..])
-        }
-        _ => zone.clone(),
-    };
-    Ok((!row.flag(1)).then(|| Ambiguity {
+
+    let ServerZone { name: zone, is_utc } = server_zone(connection, mapping.dialect).await?;
+    if is_utc {
+        return Ok(None);
+    }
+
+    let section = mapping.table.section();
+    let own = as_configured(mapping.dialect, &zone);
+    Ok(Some(Ambiguity {
         problem: format!("the times in {} have no zone, and the server's zone ({zone}) is not UTC", join(&names, ", ")),
         hint: format!(
             "in {section}, set time_zone = \"UTC\" if the application writes UTC, as most ORMs do, or else {own:?}"
         ),
         needs_answer: due.is_some() || names.iter().any(|name| name.to_lowercase().ends_with("utc")),
     }))
+}
+
+struct ServerZone {
+    name: String,
+    /// Whether the zone equals UTC all year, whatever its name.
+    is_utc: bool,
+}
+
+async fn server_zone(connection: &Connection, dialect: Dialect) -> Result<ServerZone, SourceError> {
+    let zone = if dialect == Dialect::Postgres { "current_setting('TimeZone')" } else { "@@time_zone" };
+    let probes = PROBES.map(|(date, seconds)| {
+        let midnight = dialect.micros(&format!("timestamp '{date} 00:00:00'"));
+        format!("{midnight} = {seconds}000000")
+    });
+    let is_utc = dialect.flag(&probes.join(" AND "));
+
+    let row = connection.query_one("read the time zone", format!("SELECT {zone}, {is_utc}")).await?;
+    Ok(ServerZone { name: row.text(0), is_utc: row.flag(1) })
+}
+
+/// The server's zone as a value for the key `time_zone`. PostgreSQL's own setting counts westwards, unlike that key.
+fn as_configured(dialect: Dialect, zone: &str) -> String {
+    match (dialect, Zone::parse(zone)) {
+        (Dialect::Postgres, Ok(Zone::Offset(offset))) => {
+            let opposite_sign = if offset.starts_with('+') { '-' } else { '+' };
+            format!("{opposite_sign}{}", &offset[1..])
+        }
+        _ => zone.to_owned(),
+    }
 }

@@ -1,0 +1,131 @@
+//! The checks of the queue's database, for `postbox check`. An inlet also refuses to open on an unsuitable database.
+
+use super::status::LONG;
+use super::{MIGRATE_HINT, Queue};
+use crate::admin::Finding;
+use crate::db::sql::{Connection, Dialect};
+use postbox_engine::SourceError;
+
+/// A transaction is reported once this many others have begun after it.
+const LATER_TRANSACTIONS_MAX: u32 = 10_000;
+
+impl Queue {
+    pub(super) async fn findings(&self) -> Result<Vec<Finding>, SourceError> {
+        let connection = Box::pin(self.connect()).await?;
+        let installed = format!("the queue is installed in schema {}", self.schema);
+        let mut findings = vec![Finding { ok: true, what: installed, remedy: None }];
+        if let Some(problem) = self.unsuitable(&connection).await? {
+            findings.push(Finding { ok: false, what: problem, remedy: None });
+        }
+
+        findings.extend(self.migration_warnings().await?);
+        if self.dialect == Dialect::Postgres {
+            findings.extend(self.old_transaction().await?);
+        }
+
+        self.require_writable().await?;
+        if self.dialect == Dialect::MySql {
+            findings.extend(self.unflushed_commits().await?);
+        }
+        Ok(findings)
+    }
+
+    /// Why the database could lose events that it has accepted, or could not store every event.
+    pub(super) async fn unsuitable(&self, connection: &Connection) -> Result<Option<String>, SourceError> {
+        let name = self.dialect.literal(&self.name);
+        let find_problems = match self.dialect {
+            Dialect::Postgres => format!(
+                "SELECT format('the database has the encoding %s, which cannot hold every event; hint: use a database in UTF8', e)
+                 FROM current_setting('server_encoding') e
+                 WHERE e NOT IN ('UTF8', 'SQL_ASCII')
+                 UNION ALL
+                 SELECT format('a crash would empty the unlogged table %1$s; hint: run ALTER TABLE %1$s SET LOGGED', c.oid::regclass)
+                 FROM pg_catalog.pg_class c
+                 JOIN pg_catalog.pg_namespace n ON n.oid = c.relnamespace
+                 WHERE n.nspname = {name}
+                   AND c.relkind = 'r'
+                   AND c.relname ~ '^(queue|inbox)'
+                   AND c.relpersistence <> 'p'"
+            ),
+            Dialect::MySql => format!(
+                "SELECT concat('the table ', table_name, ' has no transactions; hint: change its engine to InnoDB')
+                 FROM information_schema.tables
+                 WHERE table_schema = {name}
+                   AND table_name RLIKE '^(queue|inbox)'
+                   AND engine <> 'InnoDB'"
+            ),
+        };
+        Ok(connection.query("check the queue's tables", find_problems).await?.first().map(|row| row.text(0)))
+    }
+
+    /// The problems that `postbox migrate queue` fixes: unregistered consumers, and an old version of the queue.
+    async fn migration_warnings(&self) -> Result<Vec<Finding>, SourceError> {
+        let warning = |what: &str| Finding { ok: true, what: what.into(), remedy: Some(MIGRATE_HINT.into()) };
+        let mut warnings = Vec::new();
+
+        let registered = self.consumers().await?;
+        for name in &self.consumers {
+            if registered.iter().all(|status| status.consumer != *name) {
+                let what = format!("warning: consumer {name} is not registered yet, so its workers cannot start");
+                warnings.push(warning(&what));
+            }
+        }
+
+        if !self.has_workers().await? {
+            warnings.push(warning("warning: this version of the queue cannot guard handlers or show workers"));
+        }
+        if !self.has_topics().await? {
+            warnings.push(warning("warning: this version of the queue stores no positions, so a restore loses events"));
+        }
+        Ok(warnings)
+    }
+
+    /// Writing no rows tests the privileges, and that the server accepts writes.
+    async fn require_writable(&self) -> Result<(), SourceError> {
+        let schema = &self.schema;
+        let tables = ["queue", "queue_lane", "queue_receiver", "queue_consumer"];
+        let writes = tables.map(|table| format!("UPDATE {schema}.{table} SET consumer = consumer WHERE false"));
+        self.query("write to the queue", writes.join(";")).await.map(drop)
+    }
+
+    /// Warns if MySQL confirms a commit before it has flushed its log.
+    async fn unflushed_commits(&self) -> Result<Option<Finding>, SourceError> {
+        let rows = self.query("read the server's settings", "SELECT @@innodb_flush_log_at_trx_commit".into()).await?;
+        let is_unflushed = rows.first().is_some_and(|row| row.int(0) != 1);
+
+        Ok(is_unflushed.then(|| Finding {
+            ok: true,
+            what: "warning: a server crash can lose events that the broker has already forgotten".into(),
+            remedy: Some("set innodb_flush_log_at_trx_commit to 1".into()),
+        }))
+    }
+
+    /// PostgreSQL cannot remove the rows of events that were applied after an open transaction began. The start of another
+    /// role's transaction may be hidden, so the age of its id counts too. That of its snapshot does not, because every
+    /// running statement inherits it from the oldest transaction.
+    async fn old_transaction(&self) -> Result<Option<Finding>, SourceError> {
+        let seconds = LONG.as_secs();
+        let find_oldest = format!(
+            "SELECT pid, usename, greatest(age(backend_xid), age(backend_xmin)) AS later
+             FROM pg_catalog.pg_stat_activity
+             WHERE datname = current_database()
+               AND usename IS NOT NULL
+               AND coalesce(backend_xid, backend_xmin) IS NOT NULL
+               AND (xact_start < now() - interval '{seconds} s' OR age(backend_xid) >= {LATER_TRANSACTIONS_MAX})
+             ORDER BY later DESC, age(backend_xid) DESC NULLS LAST
+             LIMIT 1"
+        );
+
+        let rows = self.query("look for old transactions", find_oldest).await?;
+        let Some(row) = rows.first() else { return Ok(None) };
+        let pid = row.int(0);
+        let role = row.text(1);
+        let later = row.int(2);
+
+        let what = format!(
+            "warning: the transaction of session {pid} (role {role}) has stayed open during {later} others, which slows the queue"
+        );
+        let remedy = format!("let it end; to see it, run SELECT * FROM pg_stat_activity WHERE pid = {pid}");
+        Ok(Some(Finding { ok: true, what, remedy: Some(remedy) }))
+    }
+}

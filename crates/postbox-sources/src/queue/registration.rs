@@ -1,0 +1,121 @@
+//! Stores a consumer's policy in the database when an [`Inlet`] opens. The queue's routines and the workers read it there.
+
+use super::{Inlet, MIGRATE_HINT, Recognition};
+use crate::db::sql::Dialect;
+use crate::error::refused;
+use postbox_engine::SourceError;
+use std::time::Duration;
+
+/// How a consumer's events are ordered and retried.
+#[derive(Clone, Debug)]
+pub struct Policy {
+    pub attempts_max: u32,
+    pub backoff: Duration,
+    pub backoff_max: Duration,
+    /// The time that a worker has between `take` and `complete`.
+    pub lease: Duration,
+    pub dead_blocks: bool,
+    pub requires_sequence: bool,
+    /// Whether a handler's own commit is refused. `None` keeps what is stored.
+    pub refuses_commit: Option<bool>,
+    /// `None` means all types.
+    pub event_types: Option<Vec<String>>,
+    /// `None` keeps what is stored.
+    pub recognition: Option<Recognition>,
+    /// The key `fields.event_id`, or empty.
+    pub id_field: String,
+}
+
+impl Inlet {
+    /// New events would overtake those that are left from sequence order.
+    pub(super) async fn require_no_early_events(&self) -> Result<(), SourceError> {
+        let schema = &self.queue.schema;
+        let name = self.name();
+        let find_early = format!(
+            "SELECT 1
+             FROM {schema}.queue
+             WHERE consumer = {name} AND state = 'early'
+             LIMIT 1"
+        );
+        if self.transaction("look for early events", vec![find_early]).await?.is_empty() {
+            return Ok(());
+        }
+
+        let consumer = &self.consumer;
+        Err(refused(format!(
+            "consumer {consumer} has early events, but no longer has order = \"sequence\"; hint: restore that key, or \
+             release them with `postbox events retry --consumer {consumer} --state early`"
+        )))
+    }
+
+    /// Adds the consumer's rows if they are missing, and updates its policy.
+    pub(super) async fn register(&self) -> Result<(), SourceError> {
+        let schema = &self.queue.schema;
+        let name = self.name();
+        let or_keep = self.queue.or_keep_sql();
+        let Policy { attempts_max, dead_blocks, .. } = &self.policy;
+        let backoff = self.policy.backoff.as_millis();
+        let backoff_max = self.policy.backoff_max.as_millis();
+        let lease = self.policy.lease.as_millis();
+
+        let mut columns = "consumer, attempts_max, backoff_ms, backoff_max_ms, lease_ms, dead_blocks".to_owned();
+        let mut values = format!("{name}, {attempts_max}, {backoff}, {backoff_max}, {lease}, {dead_blocks}");
+        if self.has_topics().await? {
+            let recognition = self.policy.recognition.unwrap_or_default().name();
+            columns += ", recognition";
+            values += &format!(", '{recognition}'");
+        }
+
+        let add_receiver = format!(
+            "INSERT INTO {schema}.queue_receiver (consumer)
+             VALUES ({name})
+             {or_keep}"
+        );
+        let add_consumer = format!(
+            "INSERT INTO {schema}.queue_consumer ({columns})
+             VALUES ({values})
+             {or_keep}"
+        );
+        let update_policy = format!(
+            "UPDATE {schema}.queue_consumer
+             SET attempts_max = {attempts_max},
+               backoff_ms = {backoff},
+               backoff_max_ms = {backoff_max},
+               lease_ms = {lease},
+               dead_blocks = {dead_blocks}
+             WHERE consumer = {name}"
+        );
+
+        let mut statements = vec![add_receiver, add_consumer, update_policy];
+        statements.extend(self.worker_policy_sql().await?);
+        if self.queue.dialect == Dialect::MySql && self.has_topics().await? {
+            statements.push(self.queue.delete_orphans_sql(&self.consumer));
+        }
+        self.transaction("register the consumer", statements).await.map(drop)
+    }
+
+    /// Stores the keys that the queue's first version lacks.
+    async fn worker_policy_sql(&self) -> Result<Option<String>, SourceError> {
+        let Policy { refuses_commit, event_types, .. } = &self.policy;
+        if self.connection.query("read the queue's version", self.queue.has_workers_sql()).await?.is_empty() {
+            if event_types.is_none() && *refuses_commit != Some(true) {
+                return Ok(None);
+            }
+            return Err(refused(format!(
+                "event_types and handler_commit of consumer {} need a newer queue; hint: {MIGRATE_HINT}",
+                self.consumer
+            )));
+        }
+
+        let schema = &self.queue.schema;
+        let name = self.name();
+        let refuses = refuses_commit.map_or("refuses_commit".into(), |refuses| refuses.to_string());
+        let listed = event_types.as_ref().map(|types| serde_json::json!(types).to_string());
+        let listed = self.queue.dialect.optional(listed.as_deref());
+        Ok(Some(format!(
+            "UPDATE {schema}.queue_consumer
+             SET refuses_commit = {refuses}, event_types = {listed}
+             WHERE consumer = {name}"
+        )))
+    }
+}
