@@ -4,7 +4,7 @@
 
 use super::keys::{EarlierIdsByTable, KeyState, Reuse};
 use super::position::Lsn;
-use super::publication::{Coverage, OtherCoverage};
+use super::publication::{Coverage, Member, OtherCoverage};
 use crate::db::sql::join;
 use crate::table::mapping::Mapping;
 use serde::{Deserialize, Serialize};
@@ -41,6 +41,18 @@ struct OtherTable {
     sequence: KeyState,
 }
 
+impl OtherTable {
+    /// `former` is that of the new baseline.
+    fn advance(self, now: &OtherCoverage, former: &BTreeMap<u32, u64>) -> OtherTable {
+        let left = self.relations.into_iter().filter(|id| former.contains_key(id));
+        OtherTable {
+            relations: left.chain(now.members.iter().copied()).collect(),
+            membership: now.membership.clone(),
+            sequence: self.sequence.advance(now.keys.as_ref()),
+        }
+    }
+}
+
 /// A change after which the publication is complete, but during which it may not have been.
 #[derive(Debug, PartialEq)]
 pub(crate) struct Doubt {
@@ -56,29 +68,32 @@ impl Baseline {
     pub(super) fn advance(&self, now: &Coverage) -> Baseline {
         let members = now.members.iter().map(|member| (member.id, (member.entries.clone(), member.storage.clone())));
         let members = BTreeMap::from_iter(members);
-        let left = self.members.keys().map(|id| (*id, now.lsn.0));
+
+        // Every earlier member counts as having left now, unless it is still a member or its rows no longer matter.
+        let mut former = self.former.clone();
+        former.extend(self.members.keys().map(|id| (*id, now.lsn.0)));
         let is_unlisted = |id: u32| self.owner(id).is_some_and(|name| !now.others.contains_key(&name));
-        let mut former = BTreeMap::from_iter(self.former.clone().into_iter().chain(left));
         former.retain(|id, _| !members.contains_key(id) && !now.ignored.contains(id) && !is_unlisted(*id));
-        let other = |(name, table): (&String, &OtherCoverage)| {
+
+        let mut others = BTreeMap::new();
+        for (name, table) in &now.others {
             let earlier = self.others.get(name).cloned().unwrap_or_default();
-            let left = earlier.relations.into_iter().filter(|id| former.contains_key(id));
-            let relations = left.chain(table.members.iter().copied()).collect();
-            let sequence = earlier.sequence.advance(table.keys.as_ref());
-            (name.clone(), OtherTable { relations, membership: table.membership.clone(), sequence })
-        };
+            others.insert(name.clone(), earlier.advance(table, &former));
+        }
+
         Baseline {
             version: now.version.clone(),
             settings: now.settings.clone(),
-            others: now.others.iter().map(other).collect(),
-            former,
             members,
+            former,
             has_unaccepted_filter: !now.filters.is_empty(),
             snapshot: now.snapshot.clone(),
             sequence: self.sequence.advance(now.keys.as_ref()),
+            others,
         }
     }
 
+    /// `None` for one of the `other_tables` that the stream has not read so far.
     pub(super) fn key_state(&self, table: &Mapping) -> Option<&KeyState> {
         match table.other_name() {
             Some(name) => self.others.get(&name).map(|other| &other.sequence),
@@ -89,7 +104,11 @@ impl Baseline {
     /// See [`KeyState::rebase`].
     pub(crate) fn rebase(&mut self, table: &Mapping, reuse: Option<&Reuse>) {
         match table.other_name() {
-            Some(name) => self.others.get_mut(&name).into_iter().for_each(|other| other.sequence.rebase(reuse)),
+            Some(name) => {
+                if let Some(other) = self.others.get_mut(&name) {
+                    other.sequence.rebase(reuse);
+                }
+            }
             None => self.sequence.rebase(reuse),
         }
     }
@@ -120,6 +139,7 @@ impl Baseline {
         self.members.contains_key(&id)
     }
 
+    /// Whether there are more current and former members than tables.
     pub(super) fn has_had_children(&self) -> bool {
         self.members.len() + self.former.len() > 1 + self.others.len()
     }
@@ -131,37 +151,51 @@ impl Baseline {
 
     /// A row filter that the stream has not run with so far.
     pub(super) fn new_filter<'a>(&self, now: &'a Coverage) -> Option<&'a str> {
-        now.unaccepted_filter().filter(|_| !self.has_unaccepted_filter)
+        if self.has_unaccepted_filter { None } else { now.unaccepted_filter() }
     }
 
+    /// The most serious change since this baseline during which inserts may have been left out, if there was any.
     pub(crate) fn doubt(&self, now: &Coverage) -> Option<Doubt> {
         let all = Vec::from_iter(now.members.iter().map(|member| member.id));
-        let changed = |differs: fn(Option<&(String, String)>, &str, &str) -> bool| {
-            let changed = now.members.iter().filter(|m| differs(self.members.get(&m.id), &m.entries, &m.storage));
-            Vec::from_iter(changed.map(|member| member.id))
-        };
-        let added_again = changed(|before, entries, _| before.is_some_and(|before| before.0 != entries));
-        let replaced = changed(|before, _, storage| before.is_none_or(|before| before.1 != storage));
         let is_altered = self.version != now.version && !all.is_empty();
-        let (cause, members, looks_undone) = match () {
-            () if is_altered && self.settings == now.settings => {
-                ("the publication was altered and restored", all, true)
-            }
-            () if !added_again.is_empty() => ("the table or a child was added to the publication again", all, true),
-            () if is_altered => ("the publication was altered", all, false),
-            () if !replaced.is_empty() => ("the table or a child is new, or was rewritten", replaced, false),
-            () => return None,
-        };
-        Some(Doubt { cause, members, looks_undone })
+
+        if is_altered && self.settings == now.settings {
+            return Some(Doubt { cause: "the publication was altered and restored", members: all, looks_undone: true });
+        }
+        if now.members.iter().any(|member| self.was_added_again(member)) {
+            let cause = "the table or a child was added to the publication again";
+            return Some(Doubt { cause, members: all, looks_undone: true });
+        }
+        if is_altered {
+            return Some(Doubt { cause: "the publication was altered", members: all, looks_undone: false });
+        }
+
+        let replaced = now.members.iter().filter(|member| self.is_new_or_rewritten(member));
+        let members = Vec::from_iter(replaced.map(|member| member.id));
+        if members.is_empty() {
+            return None;
+        }
+        Some(Doubt { cause: "the table or a child is new, or was rewritten", members, looks_undone: false })
+    }
+
+    fn was_added_again(&self, member: &Member) -> bool {
+        self.members.get(&member.id).is_some_and(|(entries, _)| *entries != member.entries)
+    }
+
+    fn is_new_or_rewritten(&self, member: &Member) -> bool {
+        self.members.get(&member.id).is_none_or(|(_, storage)| *storage != member.storage)
     }
 
     /// The condition for the rows that were inserted or updated since the snapshot. Rows have only the low 32 bits of a
     /// transaction id, and a frozen row can be old enough to look as if it were from the future.
     pub(super) fn written_since_sql(&self) -> String {
         let low_bits = |id: &str| id.parse::<u64>().ok().map(|id| id as u32);
+
+        // A snapshot is `oldest running:first unstarted:running,running,..`.
         let mut parts = self.snapshot.split(':').skip(1);
         let first_unstarted = parts.next().and_then(low_bits).unwrap_or_default();
         let running = join(parts.flat_map(|ids| ids.split(',')).filter_map(low_bits), ",");
+
         format!("(age(xmin) BETWEEN 0 AND age('{first_unstarted}'::xid) OR xmin = ANY ('{{{running}}}'::xid[]))")
     }
 }

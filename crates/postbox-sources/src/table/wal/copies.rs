@@ -5,8 +5,11 @@ use crate::db::sql::{Connection, join};
 use crate::table::mapping::Mapping;
 use postbox_engine::{Event, SourceError};
 
-const COLUMNS: &str = "row_key, stream, number, spool_bytes, event_id, aggregate_type, aggregate_id, aggregate_seq, \
-     event_type, schema_version, payload, content_type, headers, destination, verbatim, problem, created_at, available_at, published_at";
+/// The columns of a copy, in the order of [`Copies::values`].
+const COLUMNS: &str = "row_key, stream, number, spool_bytes,
+    event_id, aggregate_type, aggregate_id, aggregate_seq, event_type, schema_version,
+    payload, content_type, headers, destination, verbatim, problem,
+    created_at, available_at, published_at";
 
 /// Why an event is copied.
 #[derive(Clone, Copy, PartialEq)]
@@ -42,18 +45,30 @@ impl Copies<'_> {
         reason: Reason,
     ) -> Option<String> {
         let rows = join(events.into_iter().map(|(event, due)| self.values(event, due, reason)), ", ");
+        if rows.is_empty() {
+            return None;
+        }
+
         let table = &self.mapping.name;
-        (!rows.is_empty()).then(|| format!("INSERT INTO {table} ({COLUMNS}) VALUES {rows} ON CONFLICT DO NOTHING"))
+        Some(format!(
+            "INSERT INTO {table} ({COLUMNS})
+             VALUES {rows}
+             ON CONFLICT DO NOTHING"
+        ))
     }
 
+    /// One row of a `VALUES` list, in the order of [`COLUMNS`].
     fn values(self, event: &Event, due: Option<i64>, reason: Reason) -> String {
-        let (mapping, dialect) = (self.mapping, self.mapping.dialect);
+        let mapping = self.mapping;
+        let dialect = mapping.dialect;
+        let number = if reason == Reason::Replayed { 0 } else { event.id() };
         // The names of an unreadable event can be anything, and its payload has the originals.
         let text = |text: &str| if event.unreadable().is_some() { mapping.stored(text) } else { dialect.literal(text) };
+
         let values = [
             Some(dialect.literal(event.origin().unwrap_or_default())),
             Some(dialect.literal(self.stream)),
-            Some(if reason == Reason::Replayed { 0 } else { event.id() }.to_string()),
+            Some(number.to_string()),
             (reason == Reason::Spooled).then(|| spool_bytes(event).to_string()),
             Some(format!("'{}'", uuid::Uuid::from_bytes(event.event_id()))),
             Some(text(event.aggregate_type())),
@@ -76,18 +91,32 @@ impl Copies<'_> {
 
     /// `wal_event WHERE ..` for the spool.
     pub(crate) fn spool(self) -> String {
-        let (table, stream) = (&self.mapping.name, self.mapping.dialect.literal(self.stream));
-        format!("{table} WHERE stream = {stream} AND published_at IS NULL AND spool_bytes IS NOT NULL")
+        format!(
+            "{table}
+             WHERE stream = {stream}
+               AND published_at IS NULL
+               AND spool_bytes IS NOT NULL",
+            table = self.mapping.name,
+            stream = self.mapping.dialect.literal(self.stream),
+        )
     }
 
+    /// The statement that deletes the spooled events after the one with this number.
+    pub(super) fn delete_spooled_after(self, number: i64) -> String {
+        format!("DELETE FROM {spool} AND number > {number}", spool = self.spool())
+    }
+
+    /// The size of the stream's whole spool.
     pub(crate) async fn spool_bytes(self, connection: &Connection) -> Result<u64, SourceError> {
-        let sql = format!("SELECT sum(spool_bytes) FROM {}", self.spool());
-        Ok(connection.query_one("measure the spool", sql).await?.int(0).unsigned_abs())
+        let measure = format!("SELECT sum(spool_bytes) FROM {spool}", spool = self.spool());
+        let total = connection.query_one("measure the spool", measure).await?.int(0);
+        Ok(total.unsigned_abs())
     }
 
     /// Takes the events numbered `first` to `last` out of the spool. The copies with the keys in `held` remain.
     pub(super) fn unspool(self, first: i64, last: i64, held: &[&str]) -> impl Iterator<Item = String> {
-        let keep = (!held.is_empty()).then(|| self.mapping.update("spool_bytes = NULL", held));
-        keep.into_iter().chain([format!("DELETE FROM {} AND number BETWEEN {first} AND {last}", self.spool())])
+        let keep_held = if held.is_empty() { None } else { Some(self.mapping.update("spool_bytes = NULL", held)) };
+        let delete_others = format!("DELETE FROM {spool} AND number BETWEEN {first} AND {last}", spool = self.spool());
+        keep_held.into_iter().chain([delete_others])
     }
 }

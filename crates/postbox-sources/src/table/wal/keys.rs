@@ -15,7 +15,7 @@ use uuid::Uuid;
 
 const ACTION: &str = "check the table's sequence";
 
-/// This is a stored format.
+/// The state of the sequence that generates a table's keys. This is a stored format.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub(super) struct Keys {
@@ -26,6 +26,7 @@ pub(super) struct Keys {
     start: i64,
     /// The last key drawn, if the relay may read the sequence. Otherwise the highest key in the table.
     highest: Option<i64>,
+    /// Whether `highest` comes from the sequence.
     is_drawn: bool,
 }
 
@@ -33,21 +34,34 @@ impl Keys {
     /// `None` unless the event ids are derived from keys that a sequence generates.
     pub(super) async fn read(connection: &Connection, outbox: &Mapping) -> Result<Option<Keys>, SourceError> {
         let key = outbox.id_field();
-        let Some(column) = key.column.as_ref().filter(|_| key.kind == ColumnKind::Integer) else { return Ok(None) };
+        let Some(column) = &key.column else { return Ok(None) };
+        if key.kind != ColumnKind::Integer {
+            return Ok(None);
+        }
+
         // The column's default may have changed since the table was mapped.
-        let (table, name) = (outbox.dialect.literal(&outbox.name), outbox.dialect.literal(&column.name));
-        let sql = format!(
+        let read_sequence = format!(
             "SELECT seqrelid, pg_relation_filenode(seqrelid), md5(s::text), seqstart, readable::int,
-               CASE WHEN readable THEN pg_sequence_last_value(seqrelid) ELSE (SELECT max({}) FROM {}) END
+               CASE WHEN readable THEN pg_sequence_last_value(seqrelid) ELSE (SELECT max({key}) FROM {table}) END
              FROM pg_sequence s, has_sequence_privilege(seqrelid, 'SELECT') readable
-             WHERE seqincrement > 0 AND seqrelid = coalesce(
-               (SELECT min(refobjid) FROM pg_attribute JOIN pg_attrdef d ON (adrelid, adnum) = (attrelid, attnum)
-                JOIN pg_depend ON (classid, objid) = ('pg_attrdef'::regclass, d.oid) AND refobjid <> attrelid
-                WHERE attrelid = to_regclass({table}) AND attname = {name} AND refclassid = 'pg_class'::regclass),
-               pg_get_serial_sequence({table}, {name})::regclass)",
-            key.sql, outbox.name
+             WHERE seqincrement > 0
+               AND seqrelid = coalesce(
+                 (SELECT min(refobjid)
+                  FROM pg_attribute
+                  JOIN pg_attrdef d ON (adrelid, adnum) = (attrelid, attnum)
+                  JOIN pg_depend ON (classid, objid) = ('pg_attrdef'::regclass, d.oid) AND refobjid <> attrelid
+                  WHERE attrelid = to_regclass({table_name})
+                    AND attname = {column_name}
+                    AND refclassid = 'pg_class'::regclass),
+                 pg_get_serial_sequence({table_name}, {column_name})::regclass)",
+            key = key.sql,
+            table = outbox.name,
+            table_name = outbox.dialect.literal(&outbox.name),
+            column_name = outbox.dialect.literal(&column.name),
         );
-        Ok(connection.query(ACTION, sql).await?.pop().map(|row| Keys {
+        let Some(row) = connection.query(ACTION, read_sequence).await?.pop() else { return Ok(None) };
+
+        Ok(Some(Keys {
             sequence: row.int(0) as u32,
             file: row.int(1) as u32,
             settings: row.text(2),
@@ -115,9 +129,18 @@ pub(crate) struct EarlierIds {
 impl EarlierIds {
     /// The id to use instead of `id`, if any. A key is from the former sequence if the restarted one had not yet reached it.
     pub(super) fn of(&self, outbox: &Mapping, id: Uuid, change: &Change) -> Option<Uuid> {
-        let precedes = |(_, first): &(i64, u32)| change.xid.is_some_and(|xid| (xid.wrapping_sub(*first) as i32) < 0);
-        let reached = self.first_row.filter(precedes).map_or(self.above, |(lowest, _)| lowest.saturating_sub(1));
-        let key = (change.committed_at < self.before).then(|| outbox.ids.integer(id))?.filter(|key| *key > reached)?;
+        if change.committed_at >= self.before {
+            return None;
+        }
+
+        // Transaction ids wrap around.
+        let precedes = |other: u32| change.xid.is_some_and(|xid| (xid.wrapping_sub(other) as i32) < 0);
+        let reached = match self.first_row {
+            Some((lowest_key, oldest_xid)) if precedes(oldest_xid) => lowest_key.saturating_sub(1),
+            _ => self.above,
+        };
+
+        let key = outbox.ids.integer(id).filter(|key| *key > reached)?;
         Some(Ids::new(&self.namespace, &outbox.description.label()).uuid(&key.to_string()))
     }
 }
@@ -140,40 +163,80 @@ pub(crate) async fn reuse(
     let Some(earlier) = baseline.key_state(outbox).and_then(|state| state.keys.as_ref()) else { return Ok(None) };
     let Some(now) = Keys::read(connection, outbox).await? else { return Ok(None) };
     let passed = earlier.highest.map_or(now.start, |highest| highest.max(now.start));
-    let (is_passed, is_new) = (format!("{} <= {passed}", outbox.id_field().sql), baseline.written_since_sql());
+    let is_new = baseline.written_since_sql();
+
     let has_moved_back = now.is_drawn && now.highest.zip(earlier.highest).is_some_and(|(now, before)| now < before);
-    // A restart is harmless if the earlier keys still belong to the earlier rows. New settings explain a new file, so they
-    // need no such row.
-    let test =
-        if earlier.sequence == now.sequence && earlier.settings != now.settings { "IS NOT FALSE" } else { "IS TRUE" };
-    let is_harmless = format!("SELECT (bool_and(NOT {is_new}) {test})::int FROM {} WHERE {is_passed}", outbox.name);
-    let is_restarted = (earlier.sequence, earlier.file) != (now.sequence, now.file);
-    if !has_moved_back && (!is_restarted || connection.query_one(ACTION, is_harmless).await?.flag(0)) {
-        return Ok(None);
+    if !has_moved_back {
+        let is_restarted = earlier.sequence != now.sequence || earlier.file != now.file;
+        if !is_restarted {
+            return Ok(None);
+        }
+
+        let has_new_settings = earlier.sequence == now.sequence && earlier.settings != now.settings;
+        let test_restart = harmless_restart_sql(outbox, &is_new, passed, has_new_settings);
+        let is_harmless = connection.query_one(ACTION, test_restart).await?.flag(0);
+        if is_harmless {
+            return Ok(None);
+        }
     }
-    let without_keys = match outbox.other_name() {
-        Some(name) => format!("#- ARRAY['others', {}, 'sequence', 'keys']", outbox.dialect.literal(&name)),
-        None => "- 'keys'".into(),
-    };
-    let error = refused(format!(
-        "table {}: its sequence has started over, so new rows have the {} of earlier ones, and consumers would drop them \
-         as duplicates; hint: run `postbox rebase`, which sends them with new ids; only if they are the earlier rows, \
-         run UPDATE {} SET baseline = baseline::jsonb {without_keys} WHERE stream IN (SELECT stream FROM {}) instead",
-        outbox.description.label(),
-        outbox.id_field().label,
-        outbox.table.side_table("lease"),
-        outbox.table.wal_table("slot"),
-    ));
+
     // The stream may have sent higher keys than it has recorded, so every key of the restarted sequence counts as reused.
     let above = if now.is_drawn { now.highest.unwrap_or(now.start - 1) } else { now.highest.unwrap_or(0).max(passed) };
-    let (key, table) = (&outbox.id_field().sql, &outbox.name);
+    let key = &outbox.id_field().sql;
     let rows = format!("{is_new} AND {key} <= {above}");
-    let first = format!("SELECT min({key}) OVER (), xmin FROM {table} WHERE {rows} ORDER BY age(xmin) DESC LIMIT 1");
-    let first_row = connection.query(ACTION, first).await?.pop().map(|row| (row.int(0), row.int(1) as u32));
-    let (namespace, before) = (outbox.known.namespace.clone(), connection.now().await?);
-    Ok(Some(Reuse { rows, earlier_ids: EarlierIds { namespace, above, before, first_row }, error, now }))
+
+    let find_first_row = format!(
+        "SELECT min({key}) OVER (), xmin
+         FROM {table}
+         WHERE {rows}
+         ORDER BY age(xmin) DESC
+         LIMIT 1",
+        table = outbox.name
+    );
+    let first_row = connection.query(ACTION, find_first_row).await?.pop().map(|row| {
+        let lowest_key = row.int(0);
+        let oldest_xid = row.int(1) as u32;
+        (lowest_key, oldest_xid)
+    });
+
+    let before = connection.now().await?;
+    let earlier_ids = EarlierIds { namespace: outbox.known.namespace.clone(), above, before, first_row };
+    Ok(Some(Reuse { rows, earlier_ids, error: started_over(outbox), now }))
 }
 
+/// A restart is harmless if the earlier keys, up to `passed`, still belong to the earlier rows. New settings explain a
+/// new file, so they need no such row.
+fn harmless_restart_sql(outbox: &Mapping, is_new: &str, passed: i64, has_new_settings: bool) -> String {
+    let test = if has_new_settings { "IS NOT FALSE" } else { "IS TRUE" };
+    format!(
+        "SELECT (bool_and(NOT {is_new}) {test})::int
+         FROM {table}
+         WHERE {key} <= {passed}",
+        table = outbox.name,
+        key = outbox.id_field().sql,
+    )
+}
+
+/// The error that stops a stream whose keys are reused.
+fn started_over(outbox: &Mapping) -> SourceError {
+    let without_keys = match outbox.other_name() {
+        Some(name) => format!("#- ARRAY['others', {name}, 'sequence', 'keys']", name = outbox.dialect.literal(&name)),
+        None => "- 'keys'".into(),
+    };
+    refused(format!(
+        "table {table}: its sequence has started over, so new rows have the {key} of earlier ones, and consumers would \
+         drop them as duplicates; hint: run `postbox rebase`, which sends them with new ids; only if they are the \
+         earlier rows, run UPDATE {lease} SET baseline = baseline::jsonb {without_keys} WHERE stream IN (SELECT stream \
+         FROM {wal_slot}) instead",
+        table = outbox.description.label(),
+        key = outbox.id_field().label,
+        lease = outbox.table.side_table("lease"),
+        wal_slot = outbox.table.wal_table("slot"),
+    ))
+}
+
+/// Checks the sequence of each table.
+///
 /// # Errors
 /// Besides those of the database: [`reuse`] has found something.
 pub(crate) async fn require_unique(

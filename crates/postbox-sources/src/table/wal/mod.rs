@@ -3,10 +3,11 @@
 //! The slot may pass an event only once it is published, or once `wal_event` has a full copy. That table is an outbox
 //! like any other, so leases, held events, retention and admin operations are those of the table source.
 //!
-//! The layers, lowest first: `position`, `pgoutput` (the wire format), `decode` (changes to events), `copies` (writes
-//! `wal_event`), `scan` (existing rows), `slot`, `standbys`, `publication`, `baseline` (what the stream relies on),
-//! `keys`, `tracker`, `plan` (what a stream's start would do), `replaced`, `store` (checkpoints), `receiver`, `reread`, `start` and
-//! `pump` (the reader). Only commands use `unsent`.
+//! An event's path: `start` carries out a `plan`, `receiver` collects the messages of `pgoutput`, `decode` makes events
+//! of them, `pump` hands those to the engine, and `store` records the `position` and writes the `copies`.
+//! Against gaps: `slot`, `standbys` and `replaced` check the slots. `tracker` compares the `publication`, its `members`
+//! and the table's `keys` with a `baseline`. `reread` audits or saves a slot, and `scan` reads the existing rows.
+//! The commands are in `admin`, and only they use `unsent`.
 
 pub(super) mod admin;
 pub(super) mod baseline;
@@ -14,6 +15,7 @@ pub(super) mod copies;
 pub mod debezium;
 pub(super) mod decode;
 pub(super) mod keys;
+mod members;
 mod pgoutput;
 pub(super) mod plan;
 mod position;
@@ -36,6 +38,7 @@ use super::mapping::Mapping;
 use super::state::lease::Lease;
 use crate::config::SourceConfig;
 use crate::db::sql::Connection;
+use copies::Copies;
 use position::Position;
 use postbox_engine::SourceError;
 use std::sync::Arc;
@@ -81,7 +84,15 @@ impl Context {
 
     /// The statement that stores a tracker's baseline. A baseline with a problem must not replace the last safe one.
     fn store_baseline(&self, tracker: &Tracker) -> Option<String> {
-        tracker.problem.is_none().then(|| self.lease.store_baseline(&tracker.baseline))?
+        if tracker.problem.is_some() {
+            return None;
+        }
+        self.lease.store_baseline(&tracker.baseline)
+    }
+
+    /// The stream's rows in `wal_event`.
+    fn stream_copies(&self) -> Copies<'_> {
+        Copies { mapping: &self.copies, stream: &self.config.stream }
     }
 
     /// The statement that changes the stream's row in `wal_slot`.

@@ -5,6 +5,7 @@ use super::position::Lsn;
 use bytes::{Buf, Bytes};
 use postbox_postgres::internal::replication::Replication;
 
+/// One message of the plugin.
 pub(super) enum Output {
     /// `committed_at` is in microseconds since the Unix epoch.
     Begin {
@@ -69,6 +70,7 @@ impl EncodedRelation {
     }
 }
 
+/// A column of a [`Relation`]. An unreadable event's payload has it, so this is a stored format.
 #[derive(Clone, Debug, PartialEq, serde::Serialize, serde::Deserialize)]
 pub(super) struct Attribute {
     pub(super) name: String,
@@ -91,7 +93,11 @@ pub(super) fn parse(mut body: Bytes) -> Option<Output> {
         b'R' => Output::Relation { id: body.try_get_u32().ok()?, relation: relation(&mut body)? },
         b'I' => {
             let relation = body.try_get_u32().ok()?;
-            (body.try_get_u8().ok()? == b'N').then_some(Output::Insert { relation, tuple: body })?
+            let is_new_tuple = body.try_get_u8().ok()? == b'N';
+            if !is_new_tuple {
+                return None;
+            }
+            Output::Insert { relation, tuple: body }
         }
         b'M' => {
             let is_transactional = take(&mut body, 9)?[0] & 1 == 1; // the flags, and a WAL position
@@ -119,10 +125,13 @@ pub(super) fn values(mut tuple: Bytes) -> Option<Vec<Option<Bytes>>> {
 fn relation(body: &mut Bytes) -> Option<EncodedRelation> {
     let mut relation = EncodedRelation { names: vec![string(body)?, string(body)?], types: Vec::new() };
     take(body, 1)?; // the replica identity
+
     for _ in 0..body.try_get_u16().ok()? {
         take(body, 1)?; // whether the column is part of that identity
         relation.names.push(string(body)?);
-        relation.types.push((body.try_get_u32().ok()?, body.try_get_i32().ok()?));
+        let type_id = body.try_get_u32().ok()?;
+        let type_modifier = body.try_get_i32().ok()?;
+        relation.types.push((type_id, type_modifier));
     }
     Some(relation)
 }
@@ -131,11 +140,13 @@ fn take(body: &mut Bytes, length: usize) -> Option<Bytes> {
     (length <= body.len()).then(|| body.split_to(length))
 }
 
+/// Reads bytes that follow their length.
 fn counted(body: &mut Bytes) -> Option<Bytes> {
     let length = body.try_get_u32().ok()?;
     take(body, length as usize)
 }
 
+/// Reads bytes that end with a zero.
 fn string(body: &mut Bytes) -> Option<Bytes> {
     let length = body.iter().position(|byte| *byte == 0)?;
     Some(take(body, length + 1)?.slice(..length))

@@ -9,6 +9,7 @@ use std::fmt;
 pub(crate) struct Lsn(pub(crate) u64);
 
 impl Lsn {
+    /// Reads PostgreSQL's text form, such as `0/16B3748`.
     pub(super) fn parse(text: &str) -> Option<Lsn> {
         let (high, low) = text.split_once('/')?;
         let half = |text| u32::from_str_radix(text, 16).ok().map(u64::from);
@@ -40,21 +41,23 @@ pub(crate) struct Position {
 impl Position {
     /// Reads the stored form, such as `0/16B3748 3 1042`. `None` is a stream that has no slot yet.
     pub(super) fn parse(stored: Option<&str>) -> Result<Position, SourceError> {
-        let parse = |text: &str| match text.split(' ').collect::<Vec<_>>()[..] {
-            [lsn, changes, events] => {
-                Some(Position { lsn: Lsn::parse(lsn)?, changes: changes.parse().ok()?, events: events.parse().ok()? })
-            }
-            _ => None,
-        };
-        stored.map_or(Some(Position::default()), parse).ok_or_else(|| {
+        let Some(text) = stored else { return Ok(Position::default()) };
+        Position::parse_fields(text).ok_or_else(|| {
             refused("the stream's checkpoint in table_lease is damaged; hint: restore it, or use a new stream")
         })
+    }
+
+    fn parse_fields(text: &str) -> Option<Position> {
+        let fields: Vec<&str> = text.split(' ').collect();
+        let [lsn, changes, events] = fields[..] else { return None };
+        Some(Position { lsn: Lsn::parse(lsn)?, changes: changes.parse().ok()?, events: events.parse().ok()? })
     }
 
     /// Moves on to `lsn`, unless the position is already there or beyond.
     pub(super) fn advance(&mut self, lsn: Lsn) {
         if lsn > self.lsn {
-            (self.lsn, self.changes) = (lsn, 0);
+            self.lsn = lsn;
+            self.changes = 0;
         }
     }
 }

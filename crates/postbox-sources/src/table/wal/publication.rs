@@ -3,9 +3,10 @@
 
 use super::decode::Decoder;
 use super::keys::Keys;
+use super::members::{self, MemberRow, RowFilter};
 use super::position::Lsn;
 use super::slot::{self, Server};
-use crate::db::sql::{Connection, Dialect, Row, join};
+use crate::db::sql::{Connection, Dialect, join};
 use crate::error::refused;
 use crate::table::catalog;
 use crate::table::definition::Wal;
@@ -19,12 +20,14 @@ const ACTION: &str = "read the publication";
 /// The first version with row filters, column lists and publications of whole schemas.
 const VERSION_WITH_FILTERS: i64 = 150_000;
 
+/// A stream's publication by its name, which may not exist yet. [`Publication::coverage`] reads its state.
 #[derive(Clone)]
 pub(crate) struct Publication {
     pub(crate) name: String,
     wal: Arc<Wal>,
     /// Empty if the source reads only messages.
     tables: Vec<Arc<Mapping>>,
+    /// See [`VERSION_WITH_FILTERS`].
     has_filters: bool,
 }
 
@@ -70,9 +73,11 @@ pub(super) struct Member {
     pub(super) entries: String,
     /// Changes if the relation may have been unlogged, or outside a published schema.
     pub(super) storage: String,
+    /// The condition of its row filter.
     filter: Option<String>,
 }
 
+/// A reason why the publication leaves inserts out.
 #[derive(Clone, PartialEq)]
 pub(super) struct Defect {
     pub(super) problem: String,
@@ -95,18 +100,28 @@ impl Publication {
 
     /// `None` if the publication does not exist.
     pub(crate) async fn coverage(&self, connection: &Connection) -> Result<Option<Coverage>, SourceError> {
-        let table = SQL.optional(self.tables.first().map(|table| &*table.name));
-        let publication = format!(
-            "SELECT pg_current_snapshot(), concat(p.oid, ' ', r.oid), p.xmin, md5(p::text), p.pubinsert::int,
-               concat_ws(', ', 'insert', CASE WHEN pubupdate THEN 'update' END, CASE WHEN pubdelete THEN 'delete' END,
+        let read_publication = format!(
+            "SELECT
+               pg_current_snapshot(),
+               concat(p.oid, ' ', r.oid),
+               p.xmin,
+               md5(p::text),
+               p.pubinsert::int,
+               concat_ws(', ', 'insert',
+                 CASE WHEN pubupdate THEN 'update' END,
+                 CASE WHEN pubdelete THEN 'delete' END,
                  CASE WHEN pubtruncate THEN 'truncate' END),
                CASE WHEN NOT pg_is_in_recovery() THEN pg_current_wal_insert_lsn() END
              FROM pg_publication p
-             LEFT JOIN pg_publication_rel r ON r.prpubid = p.oid AND r.prrelid = to_regclass({table})
-             WHERE p.pubname = {}",
-            SQL.literal(&self.name),
+             LEFT JOIN pg_publication_rel r ON r.prpubid = p.oid AND r.prrelid = to_regclass({first_table})
+             WHERE p.pubname = {publication}",
+            first_table = SQL.optional(self.tables.first().map(|table| &*table.name)),
+            publication = SQL.literal(&self.name),
         );
-        let Some(row) = connection.query(ACTION, publication).await?.pop() else { return Ok(None) };
+        let Some(row) = connection.query(ACTION, read_publication).await?.pop() else { return Ok(None) };
+
+        let publishes_inserts = row.flag(4);
+        let operations_with_insert = row.text(5);
         let mut coverage = Coverage {
             snapshot: row.text(0),
             membership: row.text(1),
@@ -120,35 +135,46 @@ impl Publication {
             keys: None,
             others: BTreeMap::new(),
         };
+
         let Some(outbox) = self.tables.first() else { return Ok(Some(coverage)) };
-        if !row.flag(4) {
-            let fix = format!("ALTER PUBLICATION {} SET (publish = '{}')", SQL.identifier(&self.name), row.text(5));
+        if !publishes_inserts {
+            let fix = format!("{alter} SET (publish = '{operations_with_insert}')", alter = self.alter_sql());
             coverage.defects.push(self.defect(&format!("does not publish the inserts into {}", outbox.name), fix));
         }
+
         for table in &self.tables {
             self.add_table(connection, table, &mut coverage).await?;
         }
         Ok(Some(coverage))
     }
 
+    /// Adds the members and the keys of one of the source's tables to the coverage.
     async fn add_table(
         &self,
         connection: &Connection,
         outbox: &Mapping,
         coverage: &mut Coverage,
     ) -> Result<(), SourceError> {
-        let members = connection.query(ACTION, self.members_sql(&SQL.literal(&outbox.name))).await?;
-        if members.is_empty() {
+        let read_members = members::select_sql(&outbox.name, &self.name, self.has_filters);
+        let rows = Vec::from_iter(connection.query(ACTION, read_members).await?.iter().map(MemberRow::new));
+        let Some((table, children)) = rows.split_first() else {
             return Err(refused(format!(
                 "table {} was renamed or dropped, or the publication was; hint: run `postbox check`",
                 outbox.description.label()
             )));
+        };
+
+        let members_before = coverage.members.len();
+        self.add_member(table, "the table", outbox, coverage);
+        for child in children {
+            if self.ignores(&child.schema, &child.name) {
+                coverage.ignored.push(child.id);
+            } else {
+                self.add_member(child, "the child table", outbox, coverage);
+            }
         }
-        let before = coverage.members.len();
-        for (n, row) in members.iter().enumerate() {
-            self.judge(&MemberRow(row), n == 0, outbox, coverage);
-        }
-        let (earlier, added) = coverage.members.split_at(before);
+
+        let (earlier, added) = coverage.members.split_at(members_before);
         if added.iter().any(|member| earlier.iter().any(|other| other.id == member.id)) {
             return Err(refused(format!(
                 "table {} shares rows with a table that is listed before it; hint: in [source.wal], list each table \
@@ -156,100 +182,83 @@ impl Publication {
                 outbox.description.label()
             )));
         }
+
         let keys = Keys::read(connection, outbox).await?;
-        let Some(name) = outbox.other_name() else {
-            coverage.keys = keys;
-            return Ok(());
-        };
-        let membership = MemberRow(&members[0]).own_entry();
-        let members = added.iter().map(|member| member.id).collect();
-        coverage.others.insert(name, OtherCoverage { membership, members, keys });
+        match outbox.other_name() {
+            None => coverage.keys = keys,
+            Some(name) => {
+                let members = added.iter().map(|member| member.id).collect();
+                coverage.others.insert(name, OtherCoverage { membership: table.own_entry.clone(), members, keys });
+            }
+        }
         Ok(())
     }
 
-    /// A partition is also published by the entries for its ancestors. An inheritance child is not.
-    fn members_sql(&self, table: &str) -> String {
-        let (filter, has_column_list, schema_entries) = match self.has_filters {
-            true => (
-                "pg_get_expr(r.prqual, r.prrelid)",
-                "r.prattrs IS NOT NULL",
-                "SELECT string_agg(DISTINCT n.oid::text, ' ') FROM pg_publication_namespace n
-                 JOIN pg_class a ON a.relnamespace = n.pnnspid WHERE n.pnpubid = p.oid AND a.oid = ANY (lineage)",
-            ),
-            false => ("NULL::text", "false", "SELECT NULL::text"),
-        };
-        format!(
-            "{} SELECT c.oid, n.nspname, c.relname, c.relkind, c.relpersistence, c.relfilenode, c.xmin, p.puballtables::int,
-               listed.entries, listed.is_own::int, listed.filter, listed.filtered, listed.narrowed, by_schema.entries,
-               ((p.pubupdate OR p.pubdelete) AND c.relreplident = 'd'
-                 AND NOT EXISTS (SELECT FROM pg_index WHERE indrelid = c.oid AND indisprimary))::int,
-               (p.pubviaroot AND c.relispartition AND depth = 0
-                 AND (p.puballtables OR listed.is_inherited OR by_schema.entries IS NOT NULL))::int,
-               (SELECT oid FROM pg_publication_rel WHERE prpubid = p.oid AND prrelid = c.oid)
-             FROM members JOIN pg_class c ON c.oid = id JOIN pg_namespace n ON n.oid = c.relnamespace
-             JOIN pg_publication p ON p.pubname = {}
-             CROSS JOIN LATERAL (SELECT c.oid || ARRAY(SELECT relid::oid FROM pg_partition_ancestors(c.oid))) l (lineage)
-             CROSS JOIN LATERAL (
-               SELECT string_agg(r.oid::text, ' ' ORDER BY r.oid) AS entries, bool_or(r.prrelid = c.oid) AS is_own,
-                 bool_or(r.prrelid <> c.oid) AS is_inherited, max({filter}) AS filter,
-                 max(r.prrelid::regclass::text) FILTER (WHERE {filter} IS NOT NULL) AS filtered,
-                 max(r.prrelid::regclass::text) FILTER (WHERE {has_column_list}) AS narrowed
-               FROM pg_publication_rel r WHERE r.prpubid = p.oid AND r.prrelid = ANY (lineage)) listed
-             CROSS JOIN LATERAL ({schema_entries}) by_schema (entries)
-             ORDER BY depth, c.oid",
-            catalog::members_sql(table),
-            SQL.literal(&self.name),
-        )
+    /// Adds one member to the coverage, with whatever keeps its inserts from being sent. Messages call it `noun`.
+    fn add_member(&self, member: &MemberRow, noun: &str, outbox: &Mapping, coverage: &mut Coverage) {
+        for defect in self.defects_of(member, noun, outbox) {
+            push_new(&mut coverage.defects, defect);
+        }
+
+        if let Some(RowFilter { table, condition }) = &member.filter
+            && !self.wal.options.allow_row_filter
+        {
+            let problem = format!("has only the rows of {table} WHERE {condition}");
+            push_new(&mut coverage.filters, self.defect(&problem, self.add_again_sql(table)));
+        }
+
+        coverage.members.push(Member {
+            id: member.id,
+            entries: member.entries.clone(),
+            storage: member.storage.clone(),
+            filter: member.filter.as_ref().map(|filter| filter.condition.clone()),
+        });
     }
 
-    /// Adds one member to the coverage, with whatever keeps its inserts from being sent.
-    fn judge(&self, member: &MemberRow<'_>, is_table: bool, outbox: &Mapping, coverage: &mut Coverage) {
-        if !is_table && self.ignores(&member.schema(), &member.name()) {
-            return coverage.ignored.push(member.id());
-        }
-        let name = format!("{}.{}", SQL.identifier(&member.schema()), SQL.identifier(&member.name()));
-        let subject = if is_table { format!("the table {name}") } else { format!("the child table {name}") };
-        let alter = format!("ALTER PUBLICATION {}", SQL.identifier(&self.name));
-        let add_again = |table: &str| format!("{alter} DROP TABLE ONLY {table}; {alter} ADD TABLE ONLY {table}");
+    /// Why a member's inserts are left out, apart from a row filter. The fixes must run in this order.
+    fn defects_of(&self, member: &MemberRow, noun: &str, outbox: &Mapping) -> Vec<Defect> {
+        let name = format!("{}.{}", SQL.identifier(&member.schema), SQL.identifier(&member.name));
+        let subject = format!("{noun} {name}");
+
         let mut defects = Vec::new();
-        if member.is_foreign() {
+        if member.is_foreign {
             let problem = format!("publication {} cannot include {subject}, which is a foreign table", self.name);
             defects.push(Defect { problem, fix: None });
-        } else if member.is_published_as_ancestor() {
+        } else if member.is_published_as_ancestor {
             let problem = format!("publication {} sends the inserts into {name} under its parent's name", self.name);
             defects.push(Defect { problem, fix: None });
-        } else if member.holds_rows() {
-            if !member.is_logged() {
+        } else if member.holds_rows {
+            if !member.is_logged {
                 let fix = format!("ALTER TABLE {name} SET LOGGED");
                 defects.push(self.defect(&format!("cannot include {subject}, which is unlogged"), fix));
             }
-            if !member.is_published() {
-                if member.lacks_replica_identity() {
+            if !member.is_published {
+                let problem = format!("does not include {subject}");
+                if member.lacks_replica_identity {
                     // The application's updates and deletes would fail once the table is published.
-                    let fix = format!("ALTER TABLE {name} REPLICA IDENTITY FULL");
-                    defects.push(self.defect(&format!("does not include {subject}"), fix));
+                    defects.push(self.defect(&problem, format!("ALTER TABLE {name} REPLICA IDENTITY FULL")));
                 }
                 let added = if outbox.description.is_partitioned { &outbox.name } else { &name };
-                defects.push(
-                    self.defect(&format!("does not include {subject}"), format!("{alter} ADD TABLE ONLY {added}")),
-                );
+                defects
+                    .push(self.defect(&problem, format!("{alter} ADD TABLE ONLY {added}", alter = self.alter_sql())));
             }
         }
-        defects.extend(
-            member.narrowed().map(|table| self.defect(&format!("has only some columns of {table}"), add_again(&table))),
-        );
-        let filter = member.filter();
-        if let Some((table, condition)) = filter.as_ref().filter(|_| !self.wal.options.allow_row_filter) {
-            let defect = self.defect(&format!("has only the rows of {table} WHERE {condition}"), add_again(table));
-            push_new(&mut coverage.filters, defect);
+
+        if let Some(table) = &member.narrowed {
+            defects.push(self.defect(&format!("has only some columns of {table}"), self.add_again_sql(table)));
         }
-        defects.into_iter().for_each(|defect| push_new(&mut coverage.defects, defect));
-        coverage.members.push(Member {
-            id: member.id(),
-            entries: member.entries(),
-            storage: member.storage(),
-            filter: filter.map(|(_, condition)| condition),
-        });
+        defects
+    }
+
+    /// The beginning of a statement that changes the publication.
+    fn alter_sql(&self) -> String {
+        format!("ALTER PUBLICATION {name}", name = SQL.identifier(&self.name))
+    }
+
+    /// The statements that remove the row filter and the column list of a listed table.
+    fn add_again_sql(&self, table: &str) -> String {
+        let alter = self.alter_sql();
+        format!("{alter} DROP TABLE ONLY {table}; {alter} ADD TABLE ONLY {table}")
     }
 
     fn defect(&self, problem: &str, fix: String) -> Defect {
@@ -259,7 +268,8 @@ impl Publication {
     /// Whether `ignore_tables` names this table. A name without a schema is in the schema of the first table.
     pub(super) fn ignores(&self, schema: &str, name: &str) -> bool {
         let own_schema = self.tables.first().map_or("", |outbox| &outbox.description.schema);
-        self.wal.options.ignore_tables.iter().map(|ignored| catalog::split(ignored.trim())).any(|(in_schema, table)| {
+        self.wal.options.ignore_tables.iter().any(|ignored| {
+            let (in_schema, table) = catalog::split(ignored.trim());
             in_schema.as_deref().unwrap_or(own_schema).eq_ignore_ascii_case(schema) && table.eq_ignore_ascii_case(name)
         })
     }
@@ -270,15 +280,20 @@ impl Publication {
         if self.coverage(connection).await?.is_some() {
             return Ok(());
         }
-        let tables = join(self.tables.iter().map(|table| &table.name), ", ");
-        let tables = if tables.is_empty() { tables } else { format!(" FOR TABLE {tables}") };
+
+        // The hint below quotes the statement, so it stays on one line.
         let name = SQL.identifier(&self.name);
-        let sql =
-            format!("CREATE PUBLICATION {name}{tables} WITH (publish = 'insert', publish_via_partition_root = true)");
-        let created = connection.query("create the publication", sql.clone()).await;
+        let tables = join(self.tables.iter().map(|table| &table.name), ", ");
+        let for_tables = if tables.is_empty() { String::new() } else { format!(" FOR TABLE {tables}") };
+        let create = format!(
+            "CREATE PUBLICATION {name}{for_tables} WITH (publish = 'insert', publish_via_partition_root = true)"
+        );
+        let created = connection.query("create the publication", create.clone()).await;
+
         // Another stream may have created it at the same time.
-        if let (Err(error), None) = (created, self.coverage(connection).await?) {
-            let hint = format!("as the table's owner, run `postbox migrate` or {sql}");
+        let exists = self.coverage(connection).await?.is_some();
+        if !exists && let Err(error) = created {
+            let hint = format!("as the table's owner, run `postbox migrate` or {create}");
             return Err(connection.blame(error, &format!("publication {}", self.name), &hint));
         }
         Ok(())
@@ -296,51 +311,71 @@ impl Publication {
         let Some(Defect { problem, .. }) = coverage.defects.iter().chain(&coverage.filters).next() else {
             return Ok(coverage);
         };
-        let instead = match coverage.defects.is_empty() {
-            true => "; to drop the other rows on purpose, set allow_row_filter = true in [source.wal] instead",
-            false => "",
+
+        let fix = coverage.fix()?.unwrap_or_default();
+        let instead = if coverage.defects.is_empty() {
+            "; to drop the other rows on purpose, set allow_row_filter = true in [source.wal] instead"
+        } else {
+            ""
         };
-        Err(refused(format!("{problem}; hint: run {}{instead}", coverage.fix()?.unwrap_or_default())))
+        Err(refused(format!("{problem}; hint: run {fix}{instead}")))
     }
 
-    /// Describes the other published tables that look like outboxes, if there are any. Whatever has read the slot so far
-    /// may have sent their rows, and postbox will not.
+    /// A problem and a hint, if other published tables look like outboxes. Whatever has read the slot so far may have
+    /// sent their rows, and postbox will not.
     pub(crate) async fn other_outboxes(
         &self,
         connection: &Connection,
     ) -> Result<Option<(String, String)>, SourceError> {
         let Some(outbox) = self.tables.first() else { return Ok(None) };
-        let columns = outbox.identifying_columns();
-        let members = self
-            .tables
-            .iter()
-            .map(|table| format!("({} SELECT id FROM members)", catalog::members_sql(&SQL.literal(&table.name))));
-        let sql = format!(
-            "SELECT n.nspname, c.relname FROM pg_publication_tables t
-             JOIN pg_namespace n ON n.nspname = t.schemaname JOIN pg_class c ON c.relnamespace = n.oid AND c.relname = t.tablename
-             WHERE t.pubname = {} AND n.nspname <> {} AND c.oid NOT IN ({})
-               AND (SELECT count(*) FROM pg_attribute WHERE attrelid = c.oid AND attname IN {}) = {} ORDER BY 1, 2",
-            SQL.literal(&self.name),
-            SQL.literal(&outbox.table.location.schema),
-            join(members, " UNION "),
-            SQL.literals(&columns),
-            columns.len(),
+
+        let mut others = Vec::new();
+        for row in connection.query(ACTION, self.similar_tables_sql(outbox)).await? {
+            let schema = row.text(0);
+            let name = row.text(1);
+            if !self.ignores(&schema, &name) {
+                others.push(format!("{schema}.{name}"));
+            }
+        }
+        if others.is_empty() {
+            return Ok(None);
+        }
+
+        let ignored = Vec::from_iter(self.wal.options.ignore_tables.iter().chain(&others));
+        let sent = Vec::from_iter(self.wal.options.other_tables.iter().chain(&others));
+        let problem =
+            format!("the slot also carries {}, whose rows look like events and are not sent", others.join(", "));
+        let hint = format!(
+            "to send them too, set other_tables = {sent:?} in [source.wal]; only if they are no events, or another \
+             stream sends them, set ignore_tables = {ignored:?} in [source.wal]"
         );
-        let rows = connection.query(ACTION, sql).await?;
-        let others =
-            rows.iter().map(|row| (row.text(0), row.text(1))).filter(|(schema, name)| !self.ignores(schema, name));
-        let others = Vec::from_iter(others.map(|(schema, name)| format!("{schema}.{name}")));
-        Ok((!others.is_empty()).then(|| {
-            let all = Vec::from_iter(self.wal.options.ignore_tables.iter().chain(&others));
-            let sent = Vec::from_iter(self.wal.options.other_tables.iter().chain(&others));
-            (
-                format!("the slot also carries {}, whose rows look like events and are not sent", others.join(", ")),
-                format!(
-                    "to send them too, set other_tables = {sent:?} in [source.wal]; only if they are no events, or another \
-                     stream sends them, set ignore_tables = {all:?} in [source.wal]"
-                ),
-            )
-        }))
+        Ok(Some((problem, hint)))
+    }
+
+    /// Selects the schema and the name of each published table that has the identifying columns of `outbox`, apart from
+    /// the source's members and postbox's own tables.
+    fn similar_tables_sql(&self, outbox: &Mapping) -> String {
+        let columns = outbox.identifying_columns();
+        let members = self.tables.iter().map(|table| {
+            let with_members = catalog::members_sql(&SQL.literal(&table.name));
+            format!("({with_members} SELECT id FROM members)")
+        });
+        format!(
+            "SELECT n.nspname, c.relname
+             FROM pg_publication_tables t
+             JOIN pg_namespace n ON n.nspname = t.schemaname
+             JOIN pg_class c ON c.relnamespace = n.oid AND c.relname = t.tablename
+             WHERE t.pubname = {publication}
+               AND n.nspname <> {postbox_schema}
+               AND c.oid NOT IN ({members})
+               AND (SELECT count(*) FROM pg_attribute WHERE attrelid = c.oid AND attname IN {names}) = {count}
+             ORDER BY 1, 2",
+            publication = SQL.literal(&self.name),
+            postbox_schema = SQL.literal(&outbox.table.location.schema),
+            members = join(members, " UNION "),
+            names = SQL.literals(&columns),
+            count = columns.len(),
+        )
     }
 }
 
@@ -370,7 +405,7 @@ impl Coverage {
 
     /// The condition for the table's rows that are not in an ignored child.
     pub(crate) fn not_ignored_sql(&self) -> String {
-        format!("tableoid <> ALL ('{{{}}}')", join(&self.ignored, ","))
+        format!("tableoid <> ALL ('{{{ignored}}}')", ignored = join(&self.ignored, ","))
     }
 
     /// The [`Mapping::other_name`] of the table that has this member.
@@ -380,92 +415,24 @@ impl Coverage {
 
     /// The condition for a table's rows whose inserts are sent.
     pub(crate) fn published_sql(&self, table: &Mapping) -> String {
-        let mut filtered: BTreeMap<&str, Vec<u32>> = BTreeMap::new();
+        let mut members_by_filter: BTreeMap<&str, Vec<u32>> = BTreeMap::new();
         for member in self.members.iter().filter(|member| self.owner(member.id) == table.other_name()) {
-            member.filter.iter().for_each(|filter| filtered.entry(filter).or_default().push(member.id));
+            if let Some(filter) = &member.filter {
+                members_by_filter.entry(filter).or_default().push(member.id);
+            }
         }
-        let passes = filtered.iter().map(|(filter, ids)| format!("(tableoid NOT IN ({}) OR {filter})", join(ids, ",")));
-        join(std::iter::once(self.not_ignored_sql()).chain(passes), " AND ")
+
+        let mut conditions = vec![self.not_ignored_sql()];
+        for (filter, members) in members_by_filter {
+            conditions.push(format!("(tableoid NOT IN ({members}) OR {filter})", members = join(members, ",")));
+        }
+        conditions.join(" AND ")
     }
 }
 
+/// Appends an item unless the list has it. Several members can have the same defect.
 fn push_new<T: PartialEq>(list: &mut Vec<T>, item: T) {
     if !list.contains(&item) {
         list.push(item);
-    }
-}
-
-/// A result row of `Publication::members_sql`.
-struct MemberRow<'a>(&'a Row);
-
-impl MemberRow<'_> {
-    fn id(&self) -> u32 {
-        self.0.int(0) as u32
-    }
-
-    fn schema(&self) -> String {
-        self.0.text(1)
-    }
-
-    fn name(&self) -> String {
-        self.0.text(2)
-    }
-
-    fn is_foreign(&self) -> bool {
-        self.0.text(3) == "f"
-    }
-
-    fn holds_rows(&self) -> bool {
-        self.0.text(3) != "p"
-    }
-
-    fn is_logged(&self) -> bool {
-        self.0.text(4) == "p"
-    }
-
-    fn is_published(&self) -> bool {
-        self.0.flag(7) || self.0.optional_text(8).is_some() || self.is_published_by_schema()
-    }
-
-    fn is_published_by_schema(&self) -> bool {
-        self.0.optional_text(13).is_some()
-    }
-
-    /// The id of the entry that lists the relation by its name, if there is one.
-    fn own_entry(&self) -> String {
-        self.0.text(16)
-    }
-
-    fn entries(&self) -> String {
-        format!("{}/{}", self.0.text(8), self.0.text(13))
-    }
-
-    /// The server refuses `SET UNLOGGED` for a relation that is listed by its name. For any other, that statement leaves
-    /// a new file, and `SET SCHEMA` leaves a new version of the catalog row.
-    fn storage(&self) -> String {
-        match () {
-            () if self.0.flag(9) => String::new(),
-            () if self.is_published_by_schema() => self.0.text(6),
-            () => self.0.text(5),
-        }
-    }
-
-    /// The listed relation that has a row filter, and its condition. A published schema overrides it.
-    fn filter(&self) -> Option<(String, String)> {
-        self.0.optional_string(11).zip(self.0.optional_string(10)).filter(|_| !self.is_published_by_schema())
-    }
-
-    /// The listed relation that has a column list.
-    fn narrowed(&self) -> Option<String> {
-        self.0.optional_string(12)
-    }
-
-    fn lacks_replica_identity(&self) -> bool {
-        self.0.flag(14)
-    }
-
-    /// Whether this is the source's table, and a partition of a table that is published in its place.
-    fn is_published_as_ancestor(&self) -> bool {
-        self.0.flag(15)
     }
 }

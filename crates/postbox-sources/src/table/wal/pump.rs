@@ -3,13 +3,13 @@
 //! It also keeps the slot from growing. If the engine does not keep up and the unconfirmed WAL exceeds its limit, the
 //! events move into the spool, so that the slot can advance without them being sent.
 
-use super::copies::Copies;
 use super::position::{Lsn, Position};
 use super::receiver::Receiver;
 use super::start::{self, Started};
 use super::store::WalStore;
 use super::{Context, slot, standbys};
-use crate::shared::capture::{ChangeReader, Mark, Origin, Page, Read, Unrecorded};
+use crate::db::sql::{Connection, Row};
+use crate::shared::capture::{ChangeReader, Mark, Origin, Page, Read, Unrecorded, Waiting};
 use crate::shared::lease::{Demand, Holder};
 use crate::shared::size_limit;
 use crate::table::held_events::HeldEvents;
@@ -34,32 +34,60 @@ const IDLE_BYTES: u64 = 16 << 20;
 /// A standby may be stopped for this many checks, as during a restart, before the lease term ends.
 const STANDBY_FAILURES_MAX: u32 = 2;
 
+/// The reader of one lease term. It hands pages to the engine, and in between confirms progress to the server.
 pub(crate) struct Pump {
     context: Arc<Context>,
     receiver: Receiver,
     unrecorded: Arc<Unrecorded<WalStore>>,
     /// The position that the server may be told.
     confirmed: watch::Sender<u64>,
+    /// Reads the spooled events.
     fetcher: Fetcher,
     limit: ClaimLimit,
-    /// The slot's name, if standbys can hold it back.
-    failover_slot: Option<String>,
-    /// The checks in a row that found such a standby stopped.
-    standby_failures: u32,
-    /// Half of `max_slot_wal_keep_size` at most, so that spooling begins before the slot is in danger.
-    wal_bytes_max: u64,
-    watch_at: Instant,
-    /// The position after everything that was handed out or spooled, and when it last moved.
-    passed: (Position, Instant),
+
+    /// The position after everything that was handed out or spooled.
+    passed: Position,
+    /// When `passed` last moved.
+    passed_at: Instant,
     /// The number of the last event that was handed out. Later ones, up to `passed`, are in the spool.
     handed_out: i64,
     /// Events go into the spool until this position.
     spool_until: Option<Lsn>,
     /// Why the stream stops at `spool_until`.
     problem: Option<String>,
+
+    /// When [`Pump::watch`] is due.
+    watch_at: Instant,
+    standbys: StandbyWatch,
+    growth: SlotGrowth,
+    /// What was last stored for `postbox status`.
+    reported_lag: Option<Lag>,
+}
+
+/// Notices a stopped standby that holds the slot back.
+struct StandbyWatch {
+    /// The slot's name, if standbys can hold it back.
+    failover_slot: Option<String>,
+    /// The checks in a row that found such a standby stopped.
+    failures: u32,
+}
+
+/// What decides whether events move into the spool.
+struct SlotGrowth {
+    /// Half of `max_slot_wal_keep_size` at most, so that spooling begins before the slot is in danger.
+    wal_bytes_max: u64,
+    /// The size of the unconfirmed WAL at the last check.
     unconfirmed_bytes: u64,
-    reported_waiting: Option<(usize, Option<i64>)>,
+    /// Remembered so that the warning is logged only when the spool becomes full.
     is_spool_full: bool,
+}
+
+/// The events that were read from the WAL and are not yet recorded.
+#[derive(Clone, Copy, PartialEq)]
+struct Lag {
+    events: usize,
+    /// The commit time of the oldest, in microseconds since the Unix epoch.
+    since: Option<i64>,
 }
 
 #[async_trait]
@@ -85,49 +113,54 @@ impl ChangeReader for Pump {
             events_max: PAGE_EVENTS_MAX.min(holder.window.events_max),
             bytes_max: PAGE_BYTES_MAX.min(holder.window.bytes_max),
         };
+
         let confirmed = watch::Sender::new(0);
         let baseline = lease.stored.baseline(&lease.mapping)?;
         let Started { plan, replication, position, tracker } =
             Box::pin(start::start(&context, baseline, confirmed.subscribe())).await?;
-        let copies = Copies { mapping: &context.copies, stream: &context.config.stream };
-        let spool_bytes = copies.spool_bytes(&context.reading).await?;
+
+        let spool_bytes = context.stream_copies().spool_bytes(&context.reading).await?;
         let store = WalStore { context: context.clone(), held: HeldEvents::start(holder, lease) };
         let unrecorded = Arc::new(Unrecorded::new(store, position, spool_bytes));
-        let kept = plan.slot.server.keep_bytes.map_or(u64::MAX, |bytes| bytes / 2);
+
+        let half_of_kept_wal = plan.slot.server.keep_bytes.map_or(u64::MAX, |bytes| bytes / 2);
+        let wal_bytes_max = plan.decoder.wal.options.wal_bytes_max.min(half_of_kept_wal);
+        let failover_slot = plan.slot.server.has_failover_slots.then_some(plan.slot.name);
         let pump = Pump {
             fetcher: Fetcher::new(context.copies.clone(), Detail::Full, context.event_bytes_max),
-            wal_bytes_max: plan.decoder.wal.options.wal_bytes_max.min(kept),
-            receiver: Receiver::new(context.clone(), (replication, plan.decoder, tracker), position, limit),
+            receiver: Receiver::new(context.clone(), replication, plan.decoder, tracker, position, limit),
             context,
             unrecorded: unrecorded.clone(),
             confirmed,
             limit,
-            failover_slot: plan.slot.server.has_failover_slots.then_some(plan.slot.name),
-            standby_failures: 0,
             watch_at: Instant::now(),
-            passed: (position, Instant::now()),
+            passed: position,
+            passed_at: Instant::now(),
             handed_out: 0,
             spool_until: None,
             problem: None,
-            unconfirmed_bytes: u64::MAX,
-            reported_waiting: None,
-            is_spool_full: false,
+            standbys: StandbyWatch { failover_slot, failures: 0 },
+            growth: SlotGrowth { wal_bytes_max, unconfirmed_bytes: u64::MAX, is_spool_full: false },
+            reported_lag: None,
         };
         Ok((pump, unrecorded))
     }
 
     async fn next(&mut self, demand: &mut Demand<Mark>) -> Result<Read<Position>, SourceError> {
+        // The number of events that the engine has room for, or `None` while it does not wait for any.
         let mut wanted = None;
         loop {
             if self.watch_at <= Instant::now() {
                 Box::pin(self.watch(wanted.is_some())).await?;
                 self.watch_at = Instant::now() + WATCH_INTERVAL;
             }
+
             self.receiver.process().await?;
             if self.problem.is_none() && self.receiver.tracker.problem.is_some() {
                 self.watch_at = Instant::now(); // before anything else is sent
                 continue;
             }
+
             wanted = demand.current();
             let mut has_progressed = Box::pin(self.spool()).await?;
             if let Some(events_max) = wanted {
@@ -140,12 +173,17 @@ impl ChangeReader for Pump {
             if has_progressed {
                 continue;
             }
-            let ready_at = self.receiver.ready_at.filter(|_| wanted.is_some() && self.spool_until.is_none());
+
+            let can_hand_out = wanted.is_some() && self.spool_until.is_none();
+            let wake_at = match self.receiver.ready_at {
+                Some(ready_at) if can_hand_out => ready_at.min(self.watch_at),
+                _ => self.watch_at,
+            };
             tokio::select! {
                 biased; // the loop does everything that is ready, so the order does not matter
                 events_max = demand.wait(), if wanted.is_none() => wanted = Some(events_max),
                 received = self.receiver.wait(), if !self.receiver.is_full() => received?,
-                () = sleep_until(ready_at.map_or(self.watch_at, |at| at.min(self.watch_at))) => {}
+                () = sleep_until(wake_at) => {}
             }
         }
     }
@@ -154,58 +192,93 @@ impl ChangeReader for Pump {
 impl Pump {
     /// The next page, if one is ready.
     async fn read(&mut self, events_max: usize) -> Result<Option<Read<Position>>, SourceError> {
-        let (passed, passed_at) = self.passed;
-        let end = self.receiver.position;
-        let is_ready = match self.receiver.ready_at {
-            Some(at) => self.receiver.is_full() || at <= Instant::now(),
-            None => {
-                end > passed && (passed_at.elapsed() >= IDLE_INTERVAL || end.lsn.bytes_since(passed.lsn) >= IDLE_BYTES)
-            }
-        };
-        if self.handed_out < passed.events {
+        if self.has_spooled_events() {
             return self.read_spool(events_max).await.map(Some);
         }
-        if !is_ready || self.spool_until.is_some() {
+        if !self.is_batch_ready() || self.spool_until.is_some() {
             return Ok(None);
         }
-        let committed_at = self.receiver.batch.first().map(|change| change.committed_at);
+
+        let end = self.receiver.position;
+        let committed_at = self.receiver.first_committed_at();
         self.handed_out = end.events;
-        Ok(Some(Read::from_log(self.take_batch().await?, end, committed_at)))
+        let page = self.take_batch().await?;
+        Ok(Some(Read::from_log(page, end, committed_at)))
     }
 
+    /// Whether the spool has events that must be handed out before any from the WAL.
+    fn has_spooled_events(&self) -> bool {
+        self.handed_out < self.passed.events
+    }
+
+    /// A batch without events is handed out too, now and then, so that the checkpoint follows the WAL.
+    fn is_batch_ready(&self) -> bool {
+        if let Some(ready_at) = self.receiver.ready_at {
+            return self.receiver.is_full() || ready_at <= Instant::now();
+        }
+
+        let end = self.receiver.position;
+        let idle_bytes = end.lsn.bytes_since(self.passed.lsn);
+        end > self.passed && (self.passed_at.elapsed() >= IDLE_INTERVAL || idle_bytes >= IDLE_BYTES)
+    }
+
+    /// Decodes the receiver's batch, which then counts as passed.
     async fn take_batch(&mut self) -> Result<Page, SourceError> {
         let changes = self.receiver.take();
-        self.passed = (self.receiver.position, Instant::now());
-        Ok(self.receiver.decoder.decode(&self.context.reading, changes).await?.finish())
+        self.passed = self.receiver.position;
+        self.passed_at = Instant::now();
+
+        let decoded = self.receiver.decoder.decode(&self.context.reading, changes).await?;
+        Ok(decoded.finish())
     }
 
+    /// The spooled events after `handed_out`, as many as fit into a page.
     async fn read_spool(&mut self, events_max: usize) -> Result<Read<Position>, SourceError> {
-        let Context { copies, config, reading, .. } = &*self.context;
-        let sql = format!(
-            "SELECT row_key, number, spool_bytes FROM {} AND number > {} ORDER BY number LIMIT {}",
-            Copies { mapping: copies, stream: &config.stream }.spool(),
-            self.handed_out,
-            events_max.clamp(1, self.limit.events_max),
+        let Context { copies, reading, .. } = &*self.context;
+        let list_spooled = format!(
+            "SELECT row_key, number, spool_bytes
+             FROM {spool}
+               AND number > {handed_out}
+             ORDER BY number
+             LIMIT {limit}",
+            spool = self.context.stream_copies().spool(),
+            handed_out = self.handed_out,
+            limit = events_max.clamp(1, self.limit.events_max),
         );
-        let listed = reading.query("read the spool", sql).await?;
+        let key_of = |row: &Row| row.text(0);
+        let number_of = |row: &Row| row.int(1);
+        let bytes_of = |row: &Row| row.int(2).unsigned_abs();
+
+        let listed = reading.query("read the spool", list_spooled).await?;
         if listed.is_empty() {
-            self.handed_out = self.passed.0.events;
+            self.handed_out = self.passed.events;
             return Ok(Read { page: Page::default(), origin: Origin::Spool(0) });
         }
-        let keys: Vec<String> = listed.iter().map(|row| row.text(0)).collect();
+
+        let keys: Vec<String> = listed.iter().map(key_of).collect();
         let fetch = self.fetcher.fetch(reading, &keys, self.limit.bytes_max).await?;
-        let (mut events, mut delays, mut bytes) = (PageBuilder::default(), Vec::new(), 0);
+
+        let mut events = PageBuilder::default();
+        let mut delays = Vec::new();
+        let mut bytes = 0;
         for (key, row) in keys.iter().zip(&listed).take(fetch.keys) {
-            self.handed_out = row.int(1);
+            self.handed_out = number_of(row);
             let Some(copy) = fetch.rows.get(key) else { continue };
-            delays.extend(copy.delayed_until().map(|due| (events.len() as u32, due)));
+            if let Some(due) = copy.delayed_until() {
+                delays.push((events.len() as u32, due));
+            }
             copy.push(copies, &mut events, (self.handed_out, 0), None);
-            bytes += row.int(2).unsigned_abs();
+            bytes += bytes_of(row);
         }
-        Ok(Read { page: Page { events: events.finish(), delays, ..Page::default() }, origin: Origin::Spool(bytes) })
+
+        let page = Page { events: events.finish(), delays, ..Page::default() };
+        Ok(Read { page, origin: Origin::Spool(bytes) })
     }
 
     /// Moves the batch into the spool, if that is due. Returns whether it was.
+    ///
+    /// # Errors
+    /// Besides those of the database: the stream has a problem, and everything before `spool_until` is now saved.
     async fn spool(&mut self) -> Result<bool, SourceError> {
         let end = self.receiver.position;
         if self.receiver.is_stuck {
@@ -214,82 +287,134 @@ impl Pump {
             self.problem.get_or_insert(problem);
             self.spool_until = Some(end.lsn);
         }
-        let Some(until) = self.spool_until.filter(|until| end.lsn >= *until || self.receiver.is_full()) else {
+
+        let Some(until) = self.spool_until else { return Ok(false) };
+        let is_finished = end.lsn >= until;
+        if !is_finished && !self.receiver.is_full() {
             return Ok(false);
-        };
+        }
+
         let page = self.take_batch().await?;
         let spool_bytes = self.unrecorded.spool(&page, end).await?;
+
         match self.problem.clone() {
-            Some(problem) if end.lsn >= until => {
-                let stop = self.context.update_slot(&format!("problem = {}", self.context.copies.stored(&problem)));
+            Some(problem) if is_finished => {
+                let stored_problem = self.context.copies.stored(&problem);
+                let stop = self.context.update_slot(&format!("problem = {stored_problem}"));
                 self.context.write("stop the stream", None, vec![stop]).await?;
                 return Err(slot::lost(&self.context.config.stream, &problem));
             }
-            None if end.lsn >= until || !self.has_room(spool_bytes) => self.spool_until = None,
+            None if is_finished || !self.has_room(spool_bytes) => self.spool_until = None,
             _ => {}
         }
         Ok(true)
     }
 
+    /// Whether a spool of this size may take more events. Logs a warning when it becomes full.
     fn has_room(&mut self, spool_bytes: u64) -> bool {
         let is_full = spool_bytes >= self.receiver.decoder.wal.options.spool_bytes_max;
-        if is_full && !self.is_spool_full {
+        if is_full && !self.growth.is_spool_full {
             tracing::warn!(
                 stream = %self.context.config.stream,
                 "the spool is full, so the replication slot grows; hint: restore the sink, or raise spool_bytes_max"
             );
         }
-        self.is_spool_full = is_full;
+        self.growth.is_spool_full = is_full;
         !is_full
     }
 
-    async fn watch_standbys(&mut self) -> Result<(), SourceError> {
-        let Some(slot) = &self.failover_slot else { return Ok(()) };
-        let checked = standbys::require_running(&self.context.reading, slot).await;
-        self.standby_failures = if checked.is_ok() { 0 } else { self.standby_failures + 1 };
-        if self.standby_failures > STANDBY_FAILURES_MAX { checked } else { Ok(()) }
-    }
-
+    /// The periodic work: checks the publication and the standbys, confirms the checkpoint, and limits the slot's size.
     async fn watch(&mut self, is_engine_waiting: bool) -> Result<(), SourceError> {
         // Read first, so that the baseline's snapshot shows every transaction before the position that is confirmed.
         let recorded = self.unrecorded.recorded();
-        let stored = recorded.checkpoint().lsn;
-        let context = self.context.clone();
+        let checkpoint = recorded.checkpoint().lsn;
+
         self.receiver.refresh().await?;
-        self.watch_standbys().await?;
-        let sql = format!("SELECT pg_current_wal_flush_lsn(), {}", context.copies.dialect.now());
-        let server = context.reading.query_one("read the WAL position", sql).await?;
-        let (current, now) = (slot::lsn(&server, 0).unwrap_or_default(), server.int(1));
+        self.standbys.check(&self.context.reading).await?;
+        let server = ServerProgress::read(&self.context).await?;
+
         // The slot of a stopped stream grows until it is lost, so what it has is saved first.
-        if let (None, Some(problem)) = (&self.problem, &self.receiver.tracker.problem) {
-            (self.problem, self.spool_until) = (Some(problem.clone()), Some(current));
+        if self.problem.is_none()
+            && let Some(problem) = &self.receiver.tracker.problem
+        {
+            self.problem = Some(problem.clone());
+            self.spool_until = Some(server.flushed);
         }
+
         let waiting = self.unrecorded.waiting().await;
-        self.receiver.tracker.baseline.pass(stored);
-        if self.problem.is_none() && stored.0 > *self.confirmed.borrow() {
-            let baseline = context.store_baseline(&self.receiver.tracker);
-            let durable = self.unrecorded.make_durable(recorded, baseline).await?;
+
+        self.receiver.tracker.baseline.pass(checkpoint);
+        if self.problem.is_none() && checkpoint.0 > *self.confirmed.borrow() {
+            let store_baseline = self.context.store_baseline(&self.receiver.tracker);
+            let durable = self.unrecorded.make_durable(recorded, store_baseline).await?;
             self.confirmed.send_replace(durable.into_checkpoint().lsn.0);
         }
-        let unconfirmed = current.bytes_since(stored);
-        let is_growing = unconfirmed >= std::mem::replace(&mut self.unconfirmed_bytes, unconfirmed);
+
+        self.start_spooling_if_behind(checkpoint, server.flushed, &waiting, is_engine_waiting);
+        self.report_lag(&waiting, server.now).await
+    }
+
+    /// Starts to spool up to `flushed` if the unconfirmed WAL is too large, still grows, and the engine is the cause.
+    fn start_spooling_if_behind(&mut self, checkpoint: Lsn, flushed: Lsn, waiting: &Waiting, is_engine_waiting: bool) {
+        let unconfirmed_bytes = flushed.bytes_since(checkpoint);
+        let is_growing = unconfirmed_bytes >= self.growth.unconfirmed_bytes;
+        self.growth.unconfirmed_bytes = unconfirmed_bytes;
+
         let is_engine_behind = !is_engine_waiting
-            || self.handed_out < self.passed.0.events
+            || self.has_spooled_events()
             || waiting.read_at.is_some_and(|at| at.elapsed() >= WATCH_INTERVAL);
-        let must_spool = unconfirmed > self.wal_bytes_max && is_growing && is_engine_behind;
+        let must_spool = unconfirmed_bytes > self.growth.wal_bytes_max && is_growing && is_engine_behind;
+
         if must_spool && self.spool_until.is_none() && self.has_room(waiting.spool_bytes) {
-            tracing::info!(stream = %context.config.stream, wal_bytes = unconfirmed, "the sink is behind, moving events from the WAL to the spool");
-            self.spool_until = Some(current);
+            tracing::info!(
+                stream = %self.context.config.stream, wal_bytes = unconfirmed_bytes,
+                "the sink is behind, moving events from the WAL to the spool"
+            );
+            self.spool_until = Some(flushed);
         }
-        // Only the relay can see the events in the WAL, so it stores their age for `postbox status`.
-        let oldest = waiting.committed_at.or(self.receiver.batch.first().map(|change| change.committed_at));
-        let oldest = oldest.filter(|time| now - time > WATCH_INTERVAL.as_micros() as i64);
-        let report = (oldest.map_or(0, |_| waiting.events + self.receiver.batch.len()), oldest);
-        if self.reported_waiting.replace(report) != Some(report) {
-            let since = oldest.map_or("NULL".into(), |time| time.to_string());
-            let update = context.update_slot(&format!("waiting = {}, waiting_since = {since}", report.0));
-            context.write_progress("store the stream's lag", None, false, vec![update]).await?;
+    }
+
+    /// Only the relay can see the events in the WAL, so it stores their age for `postbox status`.
+    async fn report_lag(&mut self, waiting: &Waiting, now: i64) -> Result<(), SourceError> {
+        let oldest = waiting.committed_at.or(self.receiver.first_committed_at());
+        let since = oldest.filter(|time| now - time > WATCH_INTERVAL.as_micros() as i64);
+        let events = if since.is_some() { waiting.events + self.receiver.batch.len() } else { 0 };
+
+        let lag = Some(Lag { events, since });
+        if self.reported_lag == lag {
+            return Ok(());
         }
-        Ok(())
+        self.reported_lag = lag;
+
+        let since = since.map_or("NULL".into(), |time| time.to_string());
+        let store_lag = self.context.update_slot(&format!("waiting = {events}, waiting_since = {since}"));
+        self.context.write_progress("store the stream's lag", None, false, vec![store_lag]).await
+    }
+}
+
+impl StandbyWatch {
+    /// Fails once more than [`STANDBY_FAILURES_MAX`] checks in a row have failed.
+    async fn check(&mut self, connection: &Connection) -> Result<(), SourceError> {
+        let Some(slot) = &self.failover_slot else { return Ok(()) };
+
+        let checked = standbys::require_running(connection, slot).await;
+        self.failures = if checked.is_ok() { 0 } else { self.failures + 1 };
+        if self.failures > STANDBY_FAILURES_MAX { checked } else { Ok(()) }
+    }
+}
+
+/// How far the server's WAL and clock have come.
+struct ServerProgress {
+    /// The end of the WAL that is on disk.
+    flushed: Lsn,
+    /// In microseconds since the Unix epoch.
+    now: i64,
+}
+
+impl ServerProgress {
+    async fn read(context: &Context) -> Result<ServerProgress, SourceError> {
+        let read_progress = format!("SELECT pg_current_wal_flush_lsn(), {now}", now = context.copies.dialect.now());
+        let row = context.reading.query_one("read the WAL position", read_progress).await?;
+        Ok(ServerProgress { flushed: slot::lsn(&row, 0).unwrap_or_default(), now: row.int(1) })
     }
 }

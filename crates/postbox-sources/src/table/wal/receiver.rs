@@ -1,7 +1,9 @@
 //! Follows the replication stream, and collects the stream's changes into a batch of bounded size.
+//!
+//! `pgoutput` parses each message, and the tracker decides which relations hold events. The pump, or `reread`, takes the
+//! batch and has it decoded.
 
 use super::Context;
-use super::copies::Copies;
 use super::decode::{Change, Content, Decoder};
 use super::pgoutput::{self, EncodedRelation, Output, Relation};
 use super::position::{Lsn, Position};
@@ -22,15 +24,20 @@ const BACKLOG_PAUSE: Duration = Duration::from_millis(5);
 const BACKLOG_LINGER: Duration = Duration::from_millis(20);
 /// A smaller change is copied out of the receive buffer, so that a few events cannot keep many buffers in memory.
 const SHARED_BYTES_MIN: usize = 64 << 10;
+/// The `events_until` of a relation whose inserts are all events.
+const ALWAYS: Lsn = Lsn(u64::MAX);
+/// The `events_until` of a relation that holds no events.
+const NEVER: Lsn = Lsn(0);
 
 pub(super) struct Receiver {
     context: Arc<Context>,
     replication: Replication,
     pub(super) decoder: Decoder,
     pub(super) tracker: Tracker,
-    /// Each announced relation by its id, with the position before which its inserts are events.
-    relations: HashMap<u32, (Arc<Relation>, Lsn)>,
+    /// Each announced relation by its id.
+    relations: HashMap<u32, Announced>,
     transaction: Option<Transaction>,
+
     /// The position after the batch.
     pub(super) position: Position,
     pub(super) batch: Vec<Change>,
@@ -38,25 +45,39 @@ pub(super) struct Receiver {
     limit: ClaimLimit,
     /// When the batch should be handed out, even if it is not full.
     pub(super) ready_at: Option<Instant>,
+    /// The end of a [`BACKLOG_PAUSE`].
     next_read_at: Option<Instant>,
     /// The publication did not exist at `position`, so the slot cannot be read any further.
     pub(super) is_stuck: bool,
-    has_warned: bool,
+
+    has_warned_of_non_transactional: bool,
     /// The server repeats a warning for as long as its cause lasts.
     last_warning: String,
 }
 
+/// A relation that the server has described.
+#[derive(Clone)]
+struct Announced {
+    relation: Arc<Relation>,
+    /// Its inserts before this position are events.
+    events_until: Lsn,
+}
+
+/// The transaction whose changes are arriving.
 struct Transaction {
     commit: Lsn,
     committed_at: i64,
     xid: u32,
+    /// The inserts and messages so far, whether or not they are events.
     changes: u64,
 }
 
 impl Receiver {
     pub(super) fn new(
         context: Arc<Context>,
-        (replication, decoder, tracker): (Replication, Decoder, Tracker),
+        replication: Replication,
+        decoder: Decoder,
+        tracker: Tracker,
         position: Position,
         limit: ClaimLimit,
     ) -> Receiver {
@@ -74,7 +95,7 @@ impl Receiver {
             ready_at: None,
             next_read_at: None,
             is_stuck: false,
-            has_warned: false,
+            has_warned_of_non_transactional: false,
             last_warning: String::new(),
         }
     }
@@ -84,8 +105,15 @@ impl Receiver {
         self.is_stuck || self.batch.len() >= self.limit.events_max || self.batch_bytes >= self.limit.bytes_max
     }
 
+    /// The commit time of the batch's first change.
+    pub(super) fn first_committed_at(&self) -> Option<i64> {
+        self.batch.first().map(|change| change.committed_at)
+    }
+
+    /// Takes the batch, and starts an empty one.
     pub(super) fn take(&mut self) -> Vec<Change> {
-        (self.batch_bytes, self.ready_at) = (0, None);
+        self.batch_bytes = 0;
+        self.ready_at = None;
         std::mem::take(&mut self.batch)
     }
 
@@ -100,7 +128,7 @@ impl Receiver {
 
     /// Processes the messages that have arrived, until the batch is full. Not cancel-safe.
     pub(super) async fn process(&mut self) -> Result<(), SourceError> {
-        let before = self.batch.len();
+        let length_before = self.batch.len();
         while !self.is_full() {
             match self.replication.buffered()? {
                 None => break,
@@ -118,12 +146,24 @@ impl Receiver {
                 },
             }
         }
-        if let Some(last) = self.batch[before..].last() {
-            let (now, is_backlog) = (Instant::now(), last.read_at - last.committed_at > BACKLOG_AGE);
-            self.ready_at = if is_backlog { self.ready_at.or(Some(now + BACKLOG_LINGER)) } else { Some(now) };
-            self.next_read_at = (is_backlog && !self.is_full()).then(|| now + BACKLOG_PAUSE);
+
+        if let Some(last) = self.batch[length_before..].last() {
+            let is_backlog = last.read_at - last.committed_at > BACKLOG_AGE;
+            self.schedule(is_backlog);
         }
         Ok(())
+    }
+
+    /// Recent changes are ready at once. In a backlog, throughput matters more, so the batch gets time to fill up.
+    fn schedule(&mut self, is_backlog: bool) {
+        let now = Instant::now();
+        if is_backlog {
+            self.ready_at.get_or_insert(now + BACKLOG_LINGER);
+            self.next_read_at = if self.is_full() { None } else { Some(now + BACKLOG_PAUSE) };
+        } else {
+            self.ready_at = Some(now);
+            self.next_read_at = None;
+        }
     }
 
     /// Compares the catalog with what the stream relies on. See [`Tracker::refresh`].
@@ -144,27 +184,30 @@ impl Receiver {
     async fn recognize(&mut self, id: u32, mut encoded: EncodedRelation) -> Result<(), SourceError> {
         let connection = &self.context.reading;
         self.decoder.encoding.decode(connection, encoded.names.iter_mut().collect()).await?;
-        let (mut relation, xid) = (encoded.finish(), self.transaction.as_ref().ok_or_else(malformed)?.xid);
-        let origin = self.tracker.classify(connection, &self.decoder.tables(), (id, &mut relation), xid).await?;
+        let mut relation = encoded.finish();
+
+        let xid = self.transaction.as_ref().ok_or_else(malformed)?.xid;
+        let origin = self.tracker.classify(connection, &self.decoder.tables(), id, &mut relation, xid).await?;
         let events_until = match origin {
             Origin::Outbox => {
                 self.decoder.follow(connection, &relation).await?;
-                Lsn(u64::MAX)
+                ALWAYS
             }
             Origin::Former(lsn) => lsn,
             Origin::Unknown(doubt) => {
                 relation.doubt = Some(doubt);
-                Lsn(u64::MAX)
+                ALWAYS
             }
-            Origin::Other => Lsn(0),
+            Origin::Other => NEVER,
         };
-        self.relations.insert(id, (Arc::new(relation), events_until));
+
+        self.relations.insert(id, Announced { relation: Arc::new(relation), events_until });
         self.distrust_after_problem();
         Ok(())
     }
 
+    /// Handles the messages that need no query, which are all but the announcement of a relation.
     fn apply(&mut self, output: Output, sent_at: i64) -> Result<(), SourceError> {
-        let is_wanted = |prefix: &Bytes| self.decoder.message_prefix.as_deref() == Some(&prefix[..]);
         match output {
             Output::Begin { commit, committed_at, xid } => {
                 self.transaction = Some(Transaction { commit, committed_at, xid, changes: 0 })
@@ -173,53 +216,85 @@ impl Receiver {
                 self.transaction = None;
                 self.position.advance(end);
             }
-            Output::Insert { relation, tuple } => {
-                let (relation, events_until) = self.relations.get(&relation).ok_or_else(malformed)?.clone();
-                if let Some(committed_at) = self.pass_change()?.filter(|_| self.position.lsn < events_until) {
-                    let values =
-                        pgoutput::values(detach(tuple)).filter(|values| values.len() == relation.columns.len());
-                    self.add(Content::Row { values: values.ok_or_else(malformed)?, relation }, committed_at, sent_at);
-                }
-            }
+            Output::Insert { relation, tuple } => self.apply_insert(relation, tuple, sent_at)?,
             Output::Message { is_transactional: true, prefix, content } => {
-                let is_wanted = is_wanted(&prefix);
-                if let Some(committed_at) = self.pass_change()?.filter(|_| is_wanted) {
-                    let position = format!("{}:{}:{committed_at}", self.position.lsn, self.position.changes);
-                    self.add(Content::Message { position, content: detach(content) }, committed_at, sent_at);
-                }
+                self.apply_message(&prefix, content, sent_at)?
             }
-            Output::Message { prefix, .. } if is_wanted(&prefix) && !self.has_warned => {
-                self.has_warned = true;
-                tracing::warn!(
-                    stream = %self.context.config.stream,
-                    "ignoring non-transactional messages, which survive a rollback; hint: call pg_logical_emit_message(true, ..)"
-                );
-            }
-            Output::Message { .. } | Output::Relation { .. } | Output::Other => {}
+            Output::Message { is_transactional: false, prefix, .. } => self.warn_of_non_transactional(&prefix),
+            Output::Relation { .. } | Output::Other => {}
         }
         Ok(())
+    }
+
+    fn apply_insert(&mut self, relation_id: u32, tuple: Bytes, sent_at: i64) -> Result<(), SourceError> {
+        let Announced { relation, events_until } = self.relations.get(&relation_id).ok_or_else(malformed)?.clone();
+        let Some(committed_at) = self.pass_change()? else { return Ok(()) };
+        if self.position.lsn >= events_until {
+            return Ok(());
+        }
+
+        let values = pgoutput::values(detach(tuple)).ok_or_else(malformed)?;
+        if values.len() != relation.columns.len() {
+            return Err(malformed());
+        }
+        self.add(Content::Row { values, relation }, committed_at, sent_at);
+        Ok(())
+    }
+
+    fn apply_message(&mut self, prefix: &[u8], content: Bytes, sent_at: i64) -> Result<(), SourceError> {
+        let Some(committed_at) = self.pass_change()? else { return Ok(()) };
+        if !self.is_own_prefix(prefix) {
+            return Ok(());
+        }
+
+        let Position { lsn, changes, .. } = self.position;
+        let position = format!("{lsn}:{changes}:{committed_at}");
+        self.add(Content::Message { position, content: detach(content) }, committed_at, sent_at);
+        Ok(())
+    }
+
+    fn warn_of_non_transactional(&mut self, prefix: &[u8]) {
+        if self.is_own_prefix(prefix) && !self.has_warned_of_non_transactional {
+            self.has_warned_of_non_transactional = true;
+            tracing::warn!(
+                stream = %self.context.config.stream,
+                "ignoring non-transactional messages, which survive a rollback; \
+                 hint: call pg_logical_emit_message(true, ..)"
+            );
+        }
+    }
+
+    /// Whether the messages with this prefix are the source's events.
+    fn is_own_prefix(&self, prefix: &[u8]) -> bool {
+        self.decoder.message_prefix.as_deref() == Some(prefix)
     }
 
     /// Counts a change of the current transaction. Returns its commit time, unless the checkpoint has already passed it.
     fn pass_change(&mut self) -> Result<Option<i64>, SourceError> {
         let transaction = self.transaction.as_mut().ok_or_else(malformed)?;
         transaction.changes += 1;
+
         let next = Position { lsn: transaction.commit, changes: transaction.changes, ..self.position };
-        let is_new = next > self.position;
-        self.position = self.position.max(next);
-        Ok(is_new.then_some(transaction.committed_at))
+        if next <= self.position {
+            return Ok(None);
+        }
+        self.position = next;
+        Ok(Some(transaction.committed_at))
     }
 
+    /// Gives a change the next event number, and appends it to the batch.
     fn add(&mut self, content: Content, committed_at: i64, read_at: i64) {
         self.position.events += 1;
         self.batch_bytes += content.bytes();
+
         let number = self.position.events;
-        let key = Copies { mapping: &self.context.copies, stream: &self.context.config.stream }.key(number);
+        let key = self.context.stream_copies().key(number);
         let xid = self.transaction.as_ref().map(|transaction| transaction.xid);
         self.batch.push(Change { id: (number, 0), key, committed_at, xid, read_at, content });
     }
 }
 
+/// See [`SHARED_BYTES_MIN`].
 fn detach(bytes: Bytes) -> Bytes {
     if bytes.len() < SHARED_BYTES_MIN { Bytes::copy_from_slice(&bytes) } else { bytes }
 }

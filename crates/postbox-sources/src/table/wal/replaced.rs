@@ -2,32 +2,47 @@
 //! slot, so the two must overlap: the new slot is created first, and the old reader stops only after passing its start.
 
 use super::plan::Plan;
+use super::position::Lsn;
 use super::slot;
-use crate::db::sql::{Connection, Dialect, Row};
+use crate::db::sql::{Connection, Dialect};
 use crate::error::refused;
 use postbox_engine::SourceError;
 
 const SQL: Dialect = Dialect::Postgres;
 
-/// The name, the confirmed position and the reader of the replaced slot, if it still exists.
-async fn read(connection: &Connection, name: &str) -> Result<Option<Row>, SourceError> {
-    let sql = format!(
-        "SELECT slot_name, confirmed_flush_lsn, active_pid FROM pg_replication_slots WHERE slot_name = {}",
-        SQL.literal(name)
+/// The slot that `replaces_slot` names.
+struct OldSlot {
+    /// How far its reader has come.
+    confirmed: Option<Lsn>,
+    has_reader: bool,
+}
+
+/// `None` if the slot does not exist.
+async fn read(connection: &Connection, name: &str) -> Result<Option<OldSlot>, SourceError> {
+    let read_slot = format!(
+        "SELECT slot_name, confirmed_flush_lsn, active_pid
+         FROM pg_replication_slots
+         WHERE slot_name = {name}",
+        name = SQL.literal(name)
     );
-    Ok(connection.query("read the replication slot", sql).await?.pop())
+    let row = connection.query("read the replication slot", read_slot).await?.pop();
+    Ok(row.map(|row| OldSlot { confirmed: slot::lsn(&row, 1), has_reader: row.optional_int(2).is_some() }))
 }
 
 /// Fails if a new stream would leave a gap after the old reader, or run beside it.
 pub(super) async fn require_overlap(connection: &Connection, plan: &Plan) -> Result<(), SourceError> {
-    let replaced = plan.decoder.wal.options.replaces_slot.as_ref();
-    let Some(old) = replaced.filter(|_| plan.slot.stored.is_none()) else { return Ok(()) };
-    let Some(row) = read(connection, old).await? else {
+    let Some(old) = &plan.decoder.wal.options.replaces_slot else { return Ok(()) };
+    if plan.slot.stored.is_some() {
+        return Ok(());
+    }
+
+    let Some(old_slot) = read(connection, old).await? else {
         return Err(refused(format!(
             "replication slot {old} does not exist, so nothing shows where its reader has stopped; hint: correct \
              replaces_slot in [source.wal] or, if no reader has used this database, remove the key"
         )));
     };
+
     let new = &plan.slot.name;
     let problem = match &plan.slot.live {
         None if plan.publication.coverage(connection).await?.is_none() => format!(
@@ -39,11 +54,11 @@ pub(super) async fn require_overlap(connection: &Connection, plan: &Plan) -> Res
              run SELECT pg_create_logical_replication_slot({}, 'pgoutput')",
             SQL.literal(new)
         ),
-        Some(live) if slot::lsn(&row, 1).is_none_or(|passed| passed < live.confirmed) => format!(
+        Some(live) if old_slot.confirmed.is_none_or(|passed| passed < live.confirmed) => format!(
             "the reader of slot {old} has not reached the start of slot {new}, so events between them would be lost; hint: \
              keep it running until it has sent a newer event, and confirmed that"
         ),
-        Some(_) if row.optional_int(2).is_some() => {
+        Some(_) if old_slot.has_reader => {
             format!(
                 "replication slot {old} is in use; hint: its reader has passed the start of slot {new}, so stop it now"
             )
@@ -56,8 +71,11 @@ pub(super) async fn require_overlap(connection: &Connection, plan: &Plan) -> Res
 /// A problem and a hint, if the old slot is no longer needed.
 pub(super) async fn warning(connection: &Connection, plan: &Plan) -> Result<Option<(String, String)>, SourceError> {
     let Some(old) = &plan.decoder.wal.options.replaces_slot else { return Ok(None) };
-    Ok(read(connection, old).await?.map(|_| {
-        let problem = format!("the replaced slot {old} keeps all WAL since its reader stopped");
-        (problem, format!("SELECT pg_drop_replication_slot({})", SQL.literal(old)))
-    }))
+    if read(connection, old).await?.is_none() {
+        return Ok(None);
+    }
+
+    let problem = format!("the replaced slot {old} keeps all WAL since its reader stopped");
+    let hint = format!("SELECT pg_drop_replication_slot({slot})", slot = SQL.literal(old));
+    Ok(Some((problem, hint)))
 }

@@ -2,8 +2,8 @@
 //! to save the events of a stream that is being recovered.
 
 use super::baseline::Doubt;
-use super::copies::{Copies, Reason};
-use super::decode::Decoder;
+use super::copies::Reason;
+use super::decode::{Decoder, Outbox};
 use super::plan::{self, Plan};
 use super::position::{Lsn, Position};
 use super::publication::Coverage;
@@ -12,7 +12,7 @@ use super::scan::Scan;
 use super::tracker::Tracker;
 use super::{Context, slot};
 use crate::shared::capture::Page;
-use postbox_engine::{ClaimLimit, SourceError};
+use postbox_engine::{ClaimLimit, Event, SourceError};
 use std::collections::HashSet;
 use std::sync::Arc;
 use tokio::sync::watch;
@@ -20,9 +20,11 @@ use tokio::sync::watch;
 /// Bounds the memory of one batch.
 const LIMIT: ClaimLimit = ClaimLimit { events_max: 2_000, bytes_max: 4 << 20 };
 
+/// One pass over a slot, on a replication connection of its own.
 struct Reread {
     context: Arc<Context>,
     receiver: Receiver,
+    /// The end of the WAL when the pass began.
     until: Lsn,
     is_done: bool,
     /// Keeps the connection's status reports running.
@@ -38,16 +40,21 @@ impl Reread {
     ) -> Result<Reread, SourceError> {
         let Context { copies, reading, .. } = &**context;
         let end = reading.query_one("read the WAL position", "SELECT pg_current_wal_insert_lsn()".into()).await?;
+        let until = slot::lsn(&end, 0).unwrap_or_default();
         context.write("flush the WAL", None, Vec::new()).await?; // the server sends only what is on disk
+
         let mut decoder = Decoder::open(reading, copies, context.event_bytes_max).await?;
         decoder.earlier_ids = tracker.baseline.earlier_ids();
-        let (session, (confirm, confirmed)) = (plan::connect(reading, &copies.table).await?, watch::channel(0));
+
+        let session = plan::connect(reading, &copies.table).await?;
+        let (confirm, confirmed) = watch::channel(0);
         let replication = plan.replicate(reading, session, from.lsn, confirmed).await?;
+
         let tracker = Tracker { is_fixed: true, ..tracker.clone() };
         Ok(Reread {
             context: context.clone(),
-            receiver: Receiver::new(context.clone(), (replication, decoder, tracker), from, LIMIT),
-            until: slot::lsn(&end, 0).unwrap_or_default(),
+            receiver: Receiver::new(context.clone(), replication, decoder, tracker, from, LIMIT),
+            until,
             is_done: false,
             _confirmed: confirm,
         })
@@ -60,7 +67,8 @@ impl Reread {
             self.is_done = self.receiver.is_stuck || self.receiver.position.lsn >= self.until;
             if self.is_done || self.receiver.is_full() {
                 let changes = self.receiver.take();
-                return Ok(Some(self.receiver.decoder.decode(&self.context.reading, changes).await?.finish()));
+                let decoded = self.receiver.decoder.decode(&self.context.reading, changes).await?;
+                return Ok(Some(decoded.finish()));
             }
             self.receiver.wait().await?;
         }
@@ -81,36 +89,59 @@ pub(super) async fn audit(
     context: &Arc<Context>,
     plan: &mut Plan,
     tracker: &Tracker,
-    (doubt, now): (&Doubt, &Coverage),
+    doubt: &Doubt,
+    now: &Coverage,
 ) -> Result<Option<String>, SourceError> {
-    let (cause, mut missing) = (doubt.cause, HashSet::new());
+    let cause = doubt.cause;
+
+    // Every doubted row counts as missing until the slot shows its insert.
+    let mut missing = HashSet::new();
     for outbox in plan.decoder.outboxes.clone() {
-        let any_row = format!("SELECT 1 FROM {} LIMIT 1", outbox.mapping.name);
+        let any_row = format!("SELECT 1 FROM {table} LIMIT 1", table = outbox.mapping.name);
         if doubt.looks_undone && context.reading.query("read the table", any_row).await?.is_empty() {
             return Ok(Some(format!("{cause}, and the table keeps no rows that could show what was missed")));
         }
-        let selection = format!("WHERE {}", tracker.doubted_rows(doubt, now, &outbox.mapping));
-        let mut scan = Scan::open(&outbox, None, &selection).await?;
-        loop {
-            let changes = scan.next(Default::default).await?;
-            if changes.is_empty() {
-                break;
-            }
-            let page = plan.decoder.decode(&context.reading, changes).await?.finish();
-            missing.extend(page.events.iter().map(postbox_engine::Event::event_id));
+
+        let doubted = tracker.doubted_rows(doubt, now, &outbox.mapping);
+        collect_event_ids(context, &mut plan.decoder, &outbox, &doubted, &mut missing).await?;
+    }
+    if missing.is_empty() {
+        return Ok(None);
+    }
+
+    let from = Position { lsn: plan.slot.confirmed(), ..Position::default() };
+    let tracker = Tracker { baseline: tracker.baseline.advance(now), ..tracker.clone() };
+    let mut reread = Reread::open(context, plan, &tracker, from).await?;
+    while let Some(page) = reread.next().await? {
+        for event in page.events.iter() {
+            missing.remove(&event.event_id());
         }
     }
-    if !missing.is_empty() {
-        let from = Position { lsn: plan.slot.confirmed(), ..Position::default() };
-        let tracker = Tracker { baseline: tracker.baseline.advance(now), ..tracker.clone() };
-        let mut reread = Reread::open(context, plan, &tracker, from).await?;
-        while let Some(page) = reread.next().await? {
-            page.events.iter().for_each(|event| _ = missing.remove(&event.event_id()));
-        }
-        reread.close(plan).await?;
+    reread.close(plan).await?;
+
+    match missing.len() {
+        0 => Ok(None),
+        rows => Ok(Some(format!("{cause}, and the WAL has no insert for {rows} of the rows written since"))),
     }
-    let rows = missing.len();
-    Ok((rows > 0).then(|| format!("{cause}, and the WAL has no insert for {rows} of the rows written since")))
+}
+
+/// Adds the event id of each row of a table that meets `condition`.
+async fn collect_event_ids(
+    context: &Context,
+    decoder: &mut Decoder,
+    outbox: &Outbox,
+    condition: &str,
+    ids: &mut HashSet<[u8; 16]>,
+) -> Result<(), SourceError> {
+    let mut scan = Scan::open(outbox, None, &format!("WHERE {condition}")).await?;
+    loop {
+        let changes = scan.next(Default::default).await?;
+        if changes.is_empty() {
+            return Ok(());
+        }
+        let page = decoder.decode(&context.reading, changes).await?.finish();
+        ids.extend(page.events.iter().map(Event::event_id));
+    }
 }
 
 /// Moves every event after `position` into the spool. Returns whether the slot can be read any further.
@@ -120,14 +151,16 @@ pub(super) async fn save(
     tracker: &Tracker,
     position: &mut Position,
 ) -> Result<bool, SourceError> {
-    let copies = Copies { mapping: &context.copies, stream: &context.config.stream };
+    let copies = context.stream_copies();
     let mut reread = Reread::open(context, plan, tracker, *position).await?;
     reread.receiver.decoder.require_all_columns();
+
     while let Some(page) = reread.next().await? {
         *position = reread.receiver.position;
         let insert = copies.insert(page.with_due_times(), Reason::Spooled);
         context.write_progress("write to the spool", Some(*position), false, insert.into_iter().collect()).await?;
     }
+
     let is_readable = !reread.receiver.is_stuck;
     reread.close(plan).await?;
     Ok(is_readable)

@@ -13,6 +13,10 @@ use postbox_engine::{HeldId, SourceError};
 use std::sync::Arc;
 
 const ACTION: &str = "read the existing rows";
+/// The first fetch is small, because nothing is known about the size of the rows yet.
+const ROWS_FIRST: usize = 8;
+/// A fetch asks for at most this many times the rows of the one before.
+const GROWTH_MAX: usize = 8;
 const ROWS_MAX: usize = 2_000;
 /// One fetch aims at this size, judging by the rows of the one before.
 const BYTES: usize = 2 << 20;
@@ -23,6 +27,7 @@ pub(crate) struct Scan {
     relation: Arc<Relation>,
     /// Whether the values are selected as bytes, because they may not be convertible to UTF-8.
     is_hex: bool,
+    /// The number of rows that the next fetch asks for.
     rows: usize,
     /// The server's time when the scan began.
     now: i64,
@@ -38,7 +43,8 @@ pub(crate) fn existing_rows(outbox: &Mapping, since: Option<Moment>, now: i64) -
         (None, _) => Ok(pending.into()),
         (Some(Moment::Ago(age)), _) if age.is_zero() => Ok("false".into()),
         (Some(since), Some(time)) => {
-            Ok(format!("{pending} AND {} >= {}", time.sql, outbox.dialect.timestamp(since.micros(now))))
+            let since = outbox.dialect.timestamp(since.micros(now));
+            Ok(format!("{pending} AND {created_at} >= {since}", created_at = time.sql))
         }
         (Some(_), None) => Err(refused(format!(
             "table {} has no created_at, so its rows cannot be selected by age; hint: set created_at or pending in \
@@ -59,35 +65,12 @@ pub(crate) fn oldest_first(outbox: &Mapping) -> String {
 impl Scan {
     /// `selection` follows the table's name. `snapshot` names an exported snapshot.
     pub(crate) async fn open(outbox: &Outbox, snapshot: Option<&str>, selection: &str) -> Result<Scan, SourceError> {
-        let (mapping, dialect) = (&outbox.mapping, outbox.mapping.dialect);
-        let connection = mapping.table.connect(Purpose::Admin).await?;
+        let connection = outbox.mapping.table.connect(Purpose::Admin).await?;
         let now = connection.now().await?;
-        // The session's zone is that of the table's zoneless times, but the WAL has other times in UTC.
-        let columns = outbox.relation.columns.iter().enumerate().map(|(n, attribute)| {
-            let name = dialect.identifier(&attribute.name);
-            let value = match mapping.description.column(&attribute.name).map_or("", |column| &column.type_name) {
-                type_name if type_name.starts_with("timestamp") && type_name.ends_with("with time zone") => {
-                    format!("regexp_replace(({name} AT TIME ZONE 'UTC')::text, '([0-9])( BC)?$', '\\1+00\\2')")
-                }
-                _ => name,
-            };
-            if outbox.encoding.is_utf8() {
-                return format!("{value} AS postbox_{n}");
-            }
-            // Unlike a cast, concat() gives the same text as the WAL.
-            let bytes = outbox.encoding.stored_bytes_sql(&format!("concat({value})"));
-            format!("CASE WHEN num_nulls({value}) = 0 THEN {bytes} END AS postbox_{n}")
-        });
-        let import = snapshot.map(|name| format!("SET TRANSACTION SNAPSHOT {};", dialect.literal(name)));
-        let sql = format!(
-            "SET DateStyle = ISO; SET IntervalStyle = postgres; SET idle_in_transaction_session_timeout = '10min'; COMMIT;
-             BEGIN ISOLATION LEVEL REPEATABLE READ READ ONLY; {} DECLARE existing NO SCROLL CURSOR FOR SELECT {} FROM {} {selection}",
-            import.unwrap_or_default(),
-            join(columns, ", "),
-            mapping.name,
-        );
-        connection.query(ACTION, sql).await?;
-        Ok(Scan { connection, relation: outbox.relation.clone(), is_hex: !outbox.encoding.is_utf8(), rows: 8, now })
+        connection.query(ACTION, declare_cursor_sql(outbox, snapshot, selection)).await?;
+
+        let is_hex = !outbox.encoding.is_utf8();
+        Ok(Scan { connection, relation: outbox.relation.clone(), is_hex, rows: ROWS_FIRST, now })
     }
 
     /// The next rows, or none at the end. `identify` gives each its id and the key of its copy.
@@ -95,17 +78,69 @@ impl Scan {
         &mut self,
         mut identify: impl FnMut() -> (HeldId, String),
     ) -> Result<Vec<Change>, SourceError> {
-        let rows = self.connection.query(ACTION, format!("FETCH {} FROM existing", self.rows)).await?;
+        let rows = self.connection.query(ACTION, format!("FETCH {count} FROM existing", count = self.rows)).await?;
+
         let bytes: usize = rows.iter().map(Row::bytes).sum();
-        self.rows = (BYTES * rows.len() / bytes.max(1)).clamp(1, ROWS_MAX.min(8 * self.rows));
+        let rows_that_fit = BYTES * rows.len() / bytes.max(1);
+        self.rows = rows_that_fit.clamp(1, ROWS_MAX.min(GROWTH_MAX * self.rows));
+
         let change = |row: &Row| {
-            let stored =
-                |text: String| if self.is_hex { decode_hex(text.as_bytes()).into() } else { Bytes::from(text) };
-            let value = |n| row.optional_string(n).map(stored);
-            let values = (0..self.relation.columns.len()).map(value).collect();
-            let ((id, key), content) = (identify(), Content::Row { relation: self.relation.clone(), values });
+            let content = Content::Row { relation: self.relation.clone(), values: self.values(row) };
+            let (id, key) = identify();
             Change { id, key, committed_at: self.now, xid: None, read_at: self.now, content }
         };
         Ok(rows.iter().map(change).collect())
     }
+
+    /// A row's values in the database's encoding.
+    fn values(&self, row: &Row) -> Vec<Option<Bytes>> {
+        let stored = |text: String| if self.is_hex { decode_hex(text.as_bytes()).into() } else { Bytes::from(text) };
+        (0..self.relation.columns.len()).map(|column| row.optional_string(column).map(stored)).collect()
+    }
+}
+
+/// Makes the session write values as the WAL has them, and declares the cursor `existing` in a transaction of its own.
+fn declare_cursor_sql(outbox: &Outbox, snapshot: Option<&str>, selection: &str) -> String {
+    let columns = outbox.relation.columns.iter().enumerate().map(|(n, column)| {
+        let value = value_sql(outbox, &column.name);
+        format!("{value} AS postbox_{n}")
+    });
+    let import_snapshot = match snapshot {
+        Some(name) => format!("SET TRANSACTION SNAPSHOT {name};", name = outbox.mapping.dialect.literal(name)),
+        None => String::new(),
+    };
+
+    format!(
+        "SET DateStyle = ISO;
+         SET IntervalStyle = postgres;
+         SET idle_in_transaction_session_timeout = '10min';
+         COMMIT;
+         BEGIN ISOLATION LEVEL REPEATABLE READ READ ONLY;
+         {import_snapshot}
+         DECLARE existing NO SCROLL CURSOR FOR
+         SELECT {columns}
+         FROM {table} {selection}",
+        columns = join(columns, ", "),
+        table = outbox.mapping.name,
+    )
+}
+
+/// Selects a column with the text that it has in the WAL.
+fn value_sql(outbox: &Outbox, column: &str) -> String {
+    let name = outbox.mapping.dialect.identifier(column);
+    let type_name = outbox.mapping.description.column(column).map_or("", |column| &column.type_name);
+
+    // The session's zone is that of the table's zoneless times, but the WAL has other times in UTC.
+    let value = if type_name.starts_with("timestamp") && type_name.ends_with("with time zone") {
+        format!("regexp_replace(({name} AT TIME ZONE 'UTC')::text, '([0-9])( BC)?$', '\\1+00\\2')")
+    } else {
+        name
+    };
+    if outbox.encoding.is_utf8() {
+        return value;
+    }
+
+    // Unlike a cast, concat() gives the same text as the WAL.
+    let bytes = outbox.encoding.stored_bytes_sql(&format!("concat({value})"));
+    format!("CASE WHEN num_nulls({value}) = 0 THEN {bytes} END")
 }

@@ -7,14 +7,18 @@ use crate::table::mapping::Mapping;
 use postbox_engine::SourceError;
 
 const ACTION: &str = "read the replication slot";
+/// The first version that can synchronize slots to standbys.
+const VERSION_WITH_FAILOVER_SLOTS: i64 = 170_000;
 /// Whether the server is Amazon RDS or Aurora, which take their settings from a parameter group.
 pub(super) const IS_AMAZON_SQL: &str = "(current_setting('rds.logical_replication', true) IS NOT NULL)::int";
 
+/// A stream's slot from three sides: the server's settings, the server's slot, and postbox's own record.
 pub(crate) struct Slot {
     pub(crate) stream: String,
     pub(crate) name: String,
     /// The name that the stream gets if none is configured.
     pub(super) derived_name: String,
+    /// Whether `[source.wal]` has the key `slot`.
     is_configured: bool,
     pub(crate) server: Server,
     /// `None` if the server has no such slot.
@@ -25,9 +29,11 @@ pub(crate) struct Slot {
     was_created: bool,
 }
 
+/// The state and the settings of the server that matter to a slot.
 pub(crate) struct Server {
     pub(super) cluster: String,
     pub(super) timeline: String,
+    /// The end of the WAL. Zero on a standby.
     pub(crate) current: Lsn,
     pub(crate) is_standby: bool,
     /// As in `server_version_num`.
@@ -48,8 +54,10 @@ pub(crate) struct Live {
     pub(crate) confirmed: Lsn,
     /// The oldest WAL that the slot keeps. `None` once the server has invalidated the slot.
     pub(crate) restart: Option<Lsn>,
+    /// How much more WAL can be written before the slot is in danger. `None` without a limit, and for a lost slot.
     pub(crate) safe_bytes: Option<u64>,
     pub(crate) is_failover: bool,
+    /// Whether the slot was copied from a primary while this server was its standby.
     is_synchronized: bool,
 }
 
@@ -71,73 +79,56 @@ pub(crate) struct Stored {
 /// A valid name for a slot or a publication. `unique` tells apart the names that would otherwise be the same.
 pub(super) fn derived_name(subject: &str, unique: Option<u64>) -> String {
     let plain = |c: char| if c.is_ascii_alphanumeric() { c.to_ascii_lowercase() } else { '_' };
+    // With the prefix and the suffix, 46 characters fill the 63 that a name may have.
+    let subject: String = subject.chars().map(plain).take(46).collect();
     let suffix = unique.map(|hash| format!("_{:08x}", hash as u32)).unwrap_or_default();
-    format!("postbox_{}{suffix}", subject.chars().map(plain).take(46).collect::<String>())
+    format!("postbox_{subject}{suffix}")
 }
 
 /// The statement that changes a stream's row in `wal_slot`.
 pub(crate) fn update(copies: &Mapping, stream: &str, assignments: &str) -> String {
     format!(
-        "UPDATE {} SET {assignments} WHERE stream = {}",
-        copies.table.wal_table("slot"),
-        copies.dialect.literal(stream)
+        "UPDATE {wal_slot}
+         SET {assignments}
+         WHERE stream = {stream}",
+        wal_slot = copies.table.wal_table("slot"),
+        stream = copies.dialect.literal(stream)
     )
 }
 
 impl Slot {
     pub(crate) async fn read(connection: &Connection, copies: &Mapping, stream: &str) -> Result<Slot, SourceError> {
-        let (table, dialect) = (&copies.table, copies.dialect);
-        let own = format!("{} w WHERE w.stream = {}", table.wal_table("slot"), dialect.literal(stream));
-        let sql = format!(
-            "SELECT (SELECT slot FROM {own}), (SELECT (existing IS NULL)::int FROM {own}), current_database(),
-               (SELECT system_identifier FROM pg_control_system()), pg_is_in_recovery()::int,
-               CASE WHEN NOT pg_is_in_recovery() THEN left(pg_walfile_name(pg_current_wal_lsn()), 8) END,
-               CASE WHEN NOT pg_is_in_recovery() THEN pg_current_wal_lsn() END,
-               current_setting('server_version_num'), pg_size_bytes(current_setting('max_slot_wal_keep_size')),
-               {IS_AMAZON_SQL}"
+        let table = &copies.table;
+        let own_row = format!(
+            "{wal_slot} w WHERE w.stream = {stream}",
+            wal_slot = table.wal_table("slot"),
+            stream = copies.dialect.literal(stream)
         );
-        let row = connection.query_one(ACTION, sql).await?;
+        let Overview { stored_name, was_created, database, server } = Overview::read(connection, &own_row).await?;
+
         // Slot names are shared by all databases of a server.
-        let place = format!("{}.{}", row.text(2), table.location.schema);
-        let derived = derived_name(stream, Some(postbox_engine::key_of(&place, stream)));
-        let configured = table.wal.as_ref().and_then(|wal| wal.options.slot.clone());
-        let is_configured = configured.is_some();
-        let name = row.optional_string(0).or(configured).unwrap_or(derived.clone());
-        let server = Server {
-            cluster: row.text(3),
-            is_standby: row.flag(4),
-            timeline: row.text(5),
-            current: lsn(&row, 6).unwrap_or_default(),
-            version: row.int(7),
-            is_amazon: row.flag(9),
-            has_failover_slots: row.int(7) >= 170_000,
-            keep_bytes: u64::try_from(row.int(8)).ok(),
-        };
+        let qualified_schema = format!("{database}.{schema}", schema = table.location.schema);
+        let derived_name = derived_name(stream, Some(postbox_engine::key_of(&qualified_schema, stream)));
+        let configured_name = table.wal.as_ref().and_then(|wal| wal.options.slot.clone());
+        let is_configured = configured_name.is_some();
+        let name = stored_name.or(configured_name).unwrap_or(derived_name.clone());
+
         // A relay stores its checkpoint before it confirms it. Read in this order, the slot is never ahead by accident.
-        let live = Live::read(connection, &dialect.literal(&name)).await?;
-        let sql = format!(
-            "SELECT publication, is_own::int, existing, problem, cluster, timeline, membership, mapped_fields, waiting,
-               waiting_since, (SELECT checkpoint FROM {} l WHERE l.stream = w.stream) FROM {own}",
-            table.side_table("lease")
-        );
-        let stored = connection.query(ACTION, sql).await?.first().map(Stored::new).transpose()?;
-        Ok(Slot {
-            stream: stream.into(),
-            name,
-            derived_name: derived,
-            is_configured,
-            server,
-            live,
-            stored,
-            was_created: row.flag(1),
-        })
+        let live = Live::read(connection, &copies.dialect.literal(&name)).await?;
+        let stored = Stored::read(connection, copies, &own_row).await?;
+
+        Ok(Slot { stream: stream.into(), name, derived_name, is_configured, server, live, stored, was_created })
     }
 
     /// Why the stream cannot continue without a gap, if so.
     pub(crate) fn loss(&self) -> Option<String> {
-        let stored = self.stored.as_ref().filter(|stored| self.was_created && stored.existing.is_none())?;
+        let stored = self.stored.as_ref()?;
+        let is_established = self.was_created && stored.existing.is_none();
+        if !is_established || self.server.is_standby {
+            return None;
+        }
+
         let problem = match &self.live {
-            _ if self.server.is_standby => return None,
             _ if stored.cluster != self.server.cluster => {
                 "belongs to another server, from which this database was restored or upgraded"
             }
@@ -188,24 +179,31 @@ impl Slot {
         }
     }
 
+    /// Fails if there is a [`Slot::loss`].
     pub(crate) fn require_intact(&self) -> Result<(), SourceError> {
-        self.loss().map_or(Ok(()), |loss| Err(lost(&self.stream, &loss)))
+        match self.loss() {
+            Some(loss) => Err(lost(&self.stream, &loss)),
+            None => Ok(()),
+        }
     }
 
     /// The statement that disconnects the slot's reader, and waits for it to exit.
     pub(crate) fn terminate_reader(&self) -> String {
-        format!("SELECT pg_terminate_backend(active_pid, 5000) FROM {}", self.in_this_database())
+        format!("SELECT pg_terminate_backend(active_pid, 5000) FROM {slot}", slot = self.in_this_database())
     }
 
     /// The statement that drops the slot if it exists.
     pub(crate) fn drop(&self) -> String {
-        format!("SELECT pg_drop_replication_slot(slot_name) FROM {}", self.in_this_database())
+        format!("SELECT pg_drop_replication_slot(slot_name) FROM {slot}", slot = self.in_this_database())
     }
 
+    /// `pg_replication_slots WHERE ..` for the slot, unless it belongs to another database.
     fn in_this_database(&self) -> String {
         format!(
-            "pg_replication_slots WHERE slot_name = '{}' AND database = current_database()",
-            self.name.replace('\'', "''")
+            "pg_replication_slots
+             WHERE slot_name = '{name}'
+               AND database = current_database()",
+            name = self.name.replace('\'', "''")
         )
     }
 }
@@ -218,16 +216,71 @@ pub(super) fn lost(stream: &str, loss: &str) -> SourceError {
     ))
 }
 
+/// What [`Slot::read`] learns before it looks at the slot itself.
+struct Overview {
+    /// The slot that the stream has used so far.
+    stored_name: Option<String>,
+    was_created: bool,
+    database: String,
+    server: Server,
+}
+
+impl Overview {
+    /// `own_row` is `wal_slot w WHERE ..` for the stream.
+    async fn read(connection: &Connection, own_row: &str) -> Result<Overview, SourceError> {
+        let read_overview = format!(
+            "SELECT
+               (SELECT slot FROM {own_row}),
+               (SELECT (existing IS NULL)::int FROM {own_row}),
+               current_database(),
+               (SELECT system_identifier FROM pg_control_system()),
+               pg_is_in_recovery()::int,
+               CASE WHEN NOT pg_is_in_recovery() THEN left(pg_walfile_name(pg_current_wal_lsn()), 8) END,
+               CASE WHEN NOT pg_is_in_recovery() THEN pg_current_wal_lsn() END,
+               current_setting('server_version_num'),
+               pg_size_bytes(current_setting('max_slot_wal_keep_size')),
+               {IS_AMAZON_SQL}"
+        );
+        let row = connection.query_one(ACTION, read_overview).await?;
+
+        let version = row.int(7);
+        Ok(Overview {
+            stored_name: row.optional_string(0),
+            was_created: row.flag(1),
+            database: row.text(2),
+            server: Server {
+                cluster: row.text(3),
+                is_standby: row.flag(4),
+                timeline: row.text(5),
+                current: lsn(&row, 6).unwrap_or_default(),
+                version,
+                has_failover_slots: version >= VERSION_WITH_FAILOVER_SLOTS,
+                keep_bytes: u64::try_from(row.int(8)).ok(),
+                is_amazon: row.flag(9),
+            },
+        })
+    }
+}
+
 impl Live {
     /// `name` is SQL. The columns that older servers lack are read as JSON.
     async fn read(connection: &Connection, name: &str) -> Result<Option<Live>, SourceError> {
-        let sql = format!(
-            "SELECT (plugin = 'pgoutput' AND database = current_database())::int, active_pid, confirmed_flush_lsn,
+        let read_slot = format!(
+            "SELECT
+               (plugin = 'pgoutput' AND database = current_database())::int,
+               active_pid,
+               confirmed_flush_lsn,
                CASE WHEN wal_status <> 'lost' AND to_jsonb(s) ->> 'invalidation_reason' IS NULL THEN restart_lsn END,
-               safe_wal_size, (to_jsonb(s) ->> 'failover')::bool::int, (to_jsonb(s) ->> 'synced')::bool::int
-             FROM pg_replication_slots s WHERE slot_name = {name}"
+               safe_wal_size,
+               (to_jsonb(s) ->> 'failover')::bool::int,
+               (to_jsonb(s) ->> 'synced')::bool::int
+             FROM pg_replication_slots s
+             WHERE slot_name = {name}"
         );
-        Ok(connection.query(ACTION, sql).await?.first().map(|row| Live {
+        let rows = connection.query(ACTION, read_slot).await?;
+        let Some(row) = rows.first() else { return Ok(None) };
+
+        Ok(Some(Live {
             is_usable: row.flag(0),
             reader_pid: row.optional_int(1),
             confirmed: lsn(row, 2).unwrap_or_default(),
@@ -240,8 +293,20 @@ impl Live {
 }
 
 impl Stored {
-    fn new(row: &Row) -> Result<Stored, SourceError> {
-        Ok(Stored {
+    /// `own_row` is `wal_slot w WHERE ..` for the stream.
+    async fn read(connection: &Connection, copies: &Mapping, own_row: &str) -> Result<Option<Stored>, SourceError> {
+        let read_stored = format!(
+            "SELECT publication, is_own::int, existing, problem,
+               cluster, timeline, membership, mapped_fields,
+               waiting, waiting_since,
+               (SELECT checkpoint FROM {lease} l WHERE l.stream = w.stream)
+             FROM {own_row}",
+            lease = copies.table.side_table("lease")
+        );
+        let rows = connection.query(ACTION, read_stored).await?;
+        let Some(row) = rows.first() else { return Ok(None) };
+
+        Ok(Some(Stored {
             publication: row.text(0),
             is_own: row.flag(1),
             existing: row.optional_string(2),
@@ -253,10 +318,11 @@ impl Stored {
             waiting: row.int(8).unsigned_abs(),
             waiting_since: row.optional_int(9),
             position: Position::parse(row.optional_text(10).as_deref())?,
-        })
+        }))
     }
 }
 
+/// A cell of the type `pg_lsn`.
 pub(super) fn lsn(row: &Row, column: usize) -> Option<Lsn> {
     Lsn::parse(&row.optional_text(column)?)
 }

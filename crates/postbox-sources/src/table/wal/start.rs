@@ -4,7 +4,7 @@
 //! count only once the first checkpoint is stored. After a crash in between, the next relay starts over.
 
 use super::baseline::Baseline;
-use super::copies::{Copies, Reason, spool_bytes};
+use super::copies::{Reason, spool_bytes};
 use super::plan::{self, Plan, Start};
 use super::position::{Lsn, Position};
 use super::publication::Coverage;
@@ -14,7 +14,6 @@ use super::tracker::{self, Tracker};
 use super::{Context, keys, reread};
 use crate::admin::acts::Moment;
 use crate::error::refused;
-use crate::table::mapping::Mapping;
 use postbox_engine::SourceError;
 use postbox_postgres::internal::error::failed;
 use postbox_postgres::internal::replication::Replication;
@@ -23,6 +22,7 @@ use std::sync::Arc;
 use tokio::sync::watch;
 use tokio_postgres::SimpleQueryMessage;
 
+/// A stream whose replication is running. The pump continues from here.
 pub(super) struct Started {
     pub(super) plan: Plan,
     pub(super) replication: Replication,
@@ -30,6 +30,11 @@ pub(super) struct Started {
     pub(super) tracker: Tracker,
 }
 
+/// For each of the source's tables, the SQL condition for the rows to send. `None` sends no row of that table.
+type Conditions = [Option<String>];
+
+/// Prepares the stream's slot and starts to receive its changes.
+///
 /// `baseline` is the stored one, which a stream lacks until a relay that knows baselines has run it.
 pub(super) async fn start(
     context: &Arc<Context>,
@@ -38,23 +43,21 @@ pub(super) async fn start(
 ) -> Result<Started, SourceError> {
     let Context { copies, reading, config, .. } = &**context;
     let session = plan::connect(reading, &copies.table).await?;
+
     let mut plan = Plan::read(reading, copies, &config.stream, context.event_bytes_max).await?;
     plan.verify(reading, copies).await?;
     keys::require_unique(reading, &plan.decoder.tables(), baseline.as_ref()).await?;
     plan.decoder.earlier_ids = baseline.as_ref().map(Baseline::earlier_ids).unwrap_or_default();
+
     let mut position = plan.slot.stored.as_ref().map(|stored| stored.position).unwrap_or_default();
-    // The previous relay may be frozen, or may have failed before it could store a checkpoint for its last copies.
-    let spool = Copies { mapping: copies, stream: &config.stream }.spool();
-    let mut clean_up = vec![format!("DELETE FROM {spool} AND number > {}", position.events)];
-    clean_up.extend(plan.slot.stored.as_ref().map(|_| plan.slot.terminate_reader()));
-    context.write("take over from the previous relay", None, clean_up).await?;
+    take_over_from_previous_relay(context, &plan.slot, position).await?;
+
     let tracker = match plan.start {
         Start::Resume => {
-            let rows_of = |table: &Arc<Mapping>| baseline.as_ref()?.key_state(table)?.resend.clone();
-            let rows = Vec::from_iter(plan.decoder.tables().iter().map(rows_of));
+            let conditions = rows_to_resend(&plan, baseline.as_ref());
             let tracker = Box::pin(resume(context, &mut plan, baseline, &mut position)).await?;
-            if tracker.problem.is_none() && rows.iter().any(Option::is_some) {
-                Box::pin(resend(context, &mut plan, &tracker, &rows, &mut position)).await?;
+            if tracker.problem.is_none() && conditions.iter().any(Option::is_some) {
+                Box::pin(resend(context, &mut plan, &tracker, &conditions, &mut position)).await?;
             }
             tracker
         }
@@ -66,24 +69,49 @@ pub(super) async fn start(
         Start::Create => Box::pin(create(context, &mut plan, &session, &mut position)).await?,
         Start::Recover => Box::pin(recover(context, &mut plan, &session, baseline, &mut position)).await?,
     };
-    let server = &plan.slot.server;
-    let finish = context.update_slot(&format!(
-        "existing = NULL, cluster = '{}', timeline = '{}', membership = '{}', mapped_fields = '{}'",
-        server.cluster,
-        server.timeline,
-        tracker.membership,
-        plan.decoder.outboxes.first().map(|outbox| outbox.mapping.recognized_fields()).unwrap_or_default(),
-    ));
-    let mut statements = vec![register(context, &plan, plan.slot.name == plan.slot.derived_name, None), finish];
-    statements.extend(context.store_baseline(&tracker));
+
+    let statements = finish_start_sql(context, &plan, &tracker);
     context.write("store the slot's position", Some(position), statements).await?;
+
     for (problem, hint) in plan.warnings(reading).await? {
         tracing::warn!(stream = %config.stream, "{problem}; hint: {hint}");
     }
+
     let replication = plan.replicate(reading, session, position.lsn, confirmed).await?;
     // Only now can no other client move the slot. The server would silently start from there.
     Slot::read(reading, copies, &config.stream).await?.require_intact()?;
+
     Ok(Started { plan, replication, position, tracker })
+}
+
+/// The previous relay may be frozen, or may have failed before it could store a checkpoint for its last copies.
+async fn take_over_from_previous_relay(context: &Context, slot: &Slot, position: Position) -> Result<(), SourceError> {
+    let mut clean_up = vec![context.stream_copies().delete_spooled_after(position.events)];
+    if slot.stored.is_some() {
+        clean_up.push(slot.terminate_reader());
+    }
+    context.write("take over from the previous relay", None, clean_up).await
+}
+
+/// The statements that mark the start as complete, and store what the next start compares the server with.
+fn finish_start_sql(context: &Context, plan: &Plan, tracker: &Tracker) -> Vec<String> {
+    let cluster = &plan.slot.server.cluster;
+    let timeline = &plan.slot.server.timeline;
+    let membership = &tracker.membership;
+    let first_table = plan.decoder.outboxes.first();
+    let mapped_fields = first_table.map(|outbox| outbox.mapping.recognized_fields()).unwrap_or_default();
+    let finish = context.update_slot(&format!(
+        "existing = NULL,
+           cluster = '{cluster}',
+           timeline = '{timeline}',
+           membership = '{membership}',
+           mapped_fields = '{mapped_fields}'"
+    ));
+
+    let is_own = plan.slot.name == plan.slot.derived_name;
+    let mut statements = vec![register_sql(context, plan, is_own, None), finish];
+    statements.extend(context.store_baseline(tracker));
+    statements
 }
 
 /// A tracker for a stream that has missed nothing up to `now`.
@@ -111,6 +139,7 @@ async fn resume(
         );
         position.advance(plan.slot.confirmed());
     }
+
     let membership = plan.slot.stored.as_ref().map(|stored| stored.membership.clone()).unwrap_or_default();
     let now = plan.publication.coverage(&context.reading).await?;
     let mut tracker = Tracker {
@@ -121,11 +150,21 @@ async fn resume(
         is_fixed: false,
     };
     let Some(now) = now else { return Ok(tracker) };
-    if let Some(doubt) = baseline.and_then(|baseline| baseline.doubt(&now)).filter(|_| tracker.problem.is_none()) {
+
+    let doubt = baseline.and_then(|baseline| baseline.doubt(&now));
+    if tracker.problem.is_none()
+        && let Some(doubt) = doubt
+    {
         tracing::info!(stream = %context.config.stream, "{}; looking for missing events", doubt.cause);
-        tracker.problem = reread::audit(context, plan, &tracker, (&doubt, &now)).await?;
+        tracker.problem = reread::audit(context, plan, &tracker, &doubt, &now).await?;
     }
+
     Ok(Tracker { baseline: tracker.baseline.advance(&now), ..tracker })
+}
+
+/// The conditions for the rows that `postbox rebase` has marked to be sent again.
+fn rows_to_resend(plan: &Plan, baseline: Option<&Baseline>) -> Vec<Option<String>> {
+    plan.decoder.tables().iter().map(|table| baseline?.key_state(table)?.resend.clone()).collect()
 }
 
 /// Queues rows behind what the slot has. A slot that cannot be read stops the stream later, and its recovery sends them.
@@ -133,12 +172,13 @@ async fn resend(
     context: &Arc<Context>,
     plan: &mut Plan,
     tracker: &Tracker,
-    rows: &[Option<String>],
+    conditions: &Conditions,
     position: &mut Position,
 ) -> Result<(), SourceError> {
-    if reread::save(context, plan, tracker, position).await? {
+    let is_readable = reread::save(context, plan, tracker, position).await?;
+    if is_readable {
         let now = plan.publication.require(&context.reading).await?;
-        position.events = spool_existing(context, plan, (None, rows), &now, position.events).await?;
+        position.events = spool_existing(context, plan, None, conditions, &now, position.events).await?;
     }
     Ok(())
 }
@@ -153,45 +193,54 @@ async fn recover(
 ) -> Result<Tracker, SourceError> {
     plan.publication.create(&context.reading).await?;
     let before = trust(plan, &baseline.unwrap_or_default(), &plan.publication.require(&context.reading).await?);
-    if plan.slot.stored.as_ref().is_some_and(|stored| stored.cluster != plan.slot.server.cluster) {
-        *position = Position { events: position.events, ..Position::default() }; // that of another server's WAL
+
+    let is_other_server = plan.slot.stored.as_ref().is_some_and(|stored| stored.cluster != plan.slot.server.cluster);
+    if is_other_server {
+        // The checkpoint is a position in the other server's WAL, so only the event number still applies.
+        *position = Position { events: position.events, ..Position::default() };
     }
     position.advance(plan.slot.confirmed());
-    if !reread::save(context, plan, &before, position).await? {
+
+    let is_readable = reread::save(context, plan, &before, position).await?;
+    if !is_readable {
         tracing::warn!(stream = %context.config.stream, slot = %plan.slot.name, "the slot cannot be read any further");
         return create(context, plan, session, position).await;
     }
+
     let now = plan.publication.require(&context.reading).await?;
     let existing = existing_rows(context, plan).await?;
-    let rows = in_each_table(plan, &existing);
-    position.events = spool_existing(context, plan, (None, &rows), &now, position.events).await?;
+    let conditions = in_each_table(plan, &existing);
+    position.events = spool_existing(context, plan, None, &conditions, &now, position.events).await?;
+
     Ok(trust(plan, &before.baseline, &now))
 }
 
 /// The statement that adds the stream's row to `wal_slot`, unless it has one.
-fn register(context: &Context, plan: &Plan, is_own: bool, existing: Option<&str>) -> String {
+fn register_sql(context: &Context, plan: &Plan, is_own: bool, existing: Option<&str>) -> String {
     let dialect = context.copies.dialect;
     format!(
-        "INSERT INTO {} (stream, slot, publication, is_own, existing) VALUES ({}, {}, {}, {is_own}, {}) ON CONFLICT (stream) DO NOTHING",
-        context.copies.table.wal_table("slot"),
-        dialect.literal(&context.config.stream),
-        dialect.literal(&plan.slot.name),
-        dialect.literal(&plan.publication.name),
-        dialect.optional(existing),
+        "INSERT INTO {wal_slot} (stream, slot, publication, is_own, existing)
+         VALUES ({stream}, {slot}, {publication}, {is_own}, {existing})
+         ON CONFLICT (stream) DO NOTHING",
+        wal_slot = context.copies.table.wal_table("slot"),
+        stream = dialect.literal(&context.config.stream),
+        slot = dialect.literal(&plan.slot.name),
+        publication = dialect.literal(&plan.publication.name),
+        existing = dialect.optional(existing),
     )
 }
 
 /// The condition for the rows to send first. `postbox recover` has chosen them for a stream that had a slot before.
 async fn existing_rows(context: &Context, plan: &Plan) -> Result<String, SourceError> {
-    let chosen =
-        plan.slot.stored.as_ref().filter(|_| plan.slot.is_recovering()).and_then(|stored| stored.existing.clone());
-    match (chosen, plan.decoder.outboxes.first()) {
-        (Some(condition), _) => Ok(condition),
-        (None, Some(outbox)) => {
-            scan::existing_rows(&outbox.mapping, context.config.begin.map(Moment::Ago), context.reading.now().await?)
-        }
-        (None, None) => Ok("false".into()),
+    if plan.slot.is_recovering()
+        && let Some(chosen) = plan.slot.stored.as_ref().and_then(|stored| stored.existing.clone())
+    {
+        return Ok(chosen);
     }
+
+    let Some(outbox) = plan.decoder.outboxes.first() else { return Ok("false".into()) };
+    let now = context.reading.now().await?;
+    scan::existing_rows(&outbox.mapping, context.config.begin.map(Moment::Ago), now)
 }
 
 /// Creates the slot, copies the existing rows, and moves the position after them.
@@ -201,83 +250,124 @@ async fn create(
     session: &Session,
     position: &mut Position,
 ) -> Result<Tracker, SourceError> {
-    let (stream, slot) = (&context.config.stream, plan.slot.name.clone());
     plan.publication.create(&context.reading).await?;
     plan.publication.require(&context.reading).await?;
+
     let existing = existing_rows(context, plan).await?;
-    let intent =
-        vec![register(context, plan, true, Some(&existing)), context.update_slot("is_own = true"), plan.slot.drop()];
+    let intent = vec![
+        register_sql(context, plan, true, Some(&existing)),
+        context.update_slot("is_own = true"),
+        plan.slot.drop(),
+    ];
     context.write("prepare the replication slot", None, intent).await?;
-    tracing::info!(%stream, %slot, "creating the replication slot, which waits for the transactions that are running");
-    let options = if plan.slot.server.has_failover_slots { "(SNAPSHOT 'export', FAILOVER)" } else { "EXPORT_SNAPSHOT" };
-    let command =
-        format!("CREATE_REPLICATION_SLOT {} LOGICAL pgoutput {options}", context.copies.dialect.identifier(&slot));
-    let created = session.simple_query(&command).await.map_err(|error| failed("create the replication slot", error))?;
-    let created = created.iter().find_map(|message| match message {
-        SimpleQueryMessage::Row(row) => Some((Lsn::parse(row.get(1)?)?, row.get(2)?)),
-        _ => None,
-    });
-    let (lsn, snapshot) = created.ok_or_else(|| refused("PostgreSQL did not report the new slot's position"))?;
-    let copied = async {
+
+    let created = create_slot(context, &plan.slot, session).await?;
+
+    let copy_existing = async {
         let now = plan.publication.require(&context.reading).await?;
-        let rows = in_each_table(plan, &existing);
-        Ok((spool_existing(context, plan, (Some(snapshot), &rows), &now, position.events).await?, now))
+        let conditions = in_each_table(plan, &existing);
+        let snapshot = Some(created.snapshot.as_str());
+        let events = spool_existing(context, plan, snapshot, &conditions, &now, position.events).await?;
+        Ok((events, now))
     };
-    match copied.await {
+    match copy_existing.await {
         Ok((events, now)) => {
-            *position = Position { lsn, changes: 0, events };
+            *position = Position { lsn: created.lsn, changes: 0, events };
             Ok(trust(plan, &Baseline::default(), &now))
         }
         Err(error) => {
             // The relay may exit now. If this fails too, the next start or `postbox retire` drops the slot.
-            let spool = Copies { mapping: &context.copies, stream }.spool();
-            let undo = vec![plan.slot.drop(), format!("DELETE FROM {spool} AND number > {}", position.events)];
+            let undo = vec![plan.slot.drop(), context.stream_copies().delete_spooled_after(position.events)];
             let _ = context.write("drop the unfinished slot", None, undo).await;
             Err(error)
         }
     }
 }
 
-fn in_each_table(plan: &Plan, condition: &str) -> Vec<Option<String>> {
-    vec![(condition != "false").then(|| condition.into()); plan.decoder.outboxes.len()]
+/// The server's reply to `CREATE_REPLICATION_SLOT`.
+struct CreatedSlot {
+    /// The slot has every transaction that commits after this position.
+    lsn: Lsn,
+    /// The name of the exported snapshot, which shows all earlier transactions.
+    snapshot: String,
 }
 
-/// Copies the rows of each table that meet its condition, in an exported snapshot or as they are now. Returns the number
-/// of the last event.
+async fn create_slot(context: &Context, slot: &Slot, session: &Session) -> Result<CreatedSlot, SourceError> {
+    tracing::info!(
+        stream = %context.config.stream, slot = %slot.name,
+        "creating the replication slot, which waits for the transactions that are running"
+    );
+
+    let name = context.copies.dialect.identifier(&slot.name);
+    let options = if slot.server.has_failover_slots { "(SNAPSHOT 'export', FAILOVER)" } else { "EXPORT_SNAPSHOT" };
+    let command = format!("CREATE_REPLICATION_SLOT {name} LOGICAL pgoutput {options}");
+    let reply = session.simple_query(&command).await.map_err(|error| failed("create the replication slot", error))?;
+
+    let created = reply.iter().find_map(|message| {
+        let SimpleQueryMessage::Row(row) = message else { return None };
+        Some(CreatedSlot { lsn: Lsn::parse(row.get(1)?)?, snapshot: row.get(2)?.to_owned() })
+    });
+    created.ok_or_else(|| refused("PostgreSQL did not report the new slot's position"))
+}
+
+/// The same condition for every table. No table is scanned if the condition is `false`.
+fn in_each_table(plan: &Plan, condition: &str) -> Vec<Option<String>> {
+    let condition = if condition == "false" { None } else { Some(condition.to_owned()) };
+    vec![condition; plan.decoder.outboxes.len()]
+}
+
+/// Copies the rows of each table that meet its condition, in an exported snapshot or as they are now. Their events are
+/// numbered after `last_number`. Returns the number of the last event.
 async fn spool_existing(
     context: &Context,
     plan: &mut Plan,
-    (snapshot, conditions): (Option<&str>, &[Option<String>]),
+    snapshot: Option<&str>,
+    conditions: &Conditions,
     coverage: &Coverage,
-    mut number: i64,
+    mut last_number: i64,
 ) -> Result<i64, SourceError> {
-    let copies = Copies { mapping: &context.copies, stream: &context.config.stream };
-    let mut bytes = 0;
+    let copies = context.stream_copies();
+    let mut spooled_bytes = 0;
+
     for (outbox, condition) in plan.decoder.outboxes.clone().iter().zip(conditions) {
         let Some(condition) = condition else { continue };
-        let (table, order) = (outbox.mapping.description.label(), scan::oldest_first(&outbox.mapping));
-        let selection = format!("WHERE {condition} AND {} ORDER BY {order}", coverage.not_ignored_sql());
+        let table = outbox.mapping.description.label();
+        let selection = format!(
+            "WHERE {condition}
+               AND {not_ignored}
+             ORDER BY {oldest_first}",
+            not_ignored = coverage.not_ignored_sql(),
+            oldest_first = scan::oldest_first(&outbox.mapping),
+        );
         let mut scan = Scan::open(outbox, snapshot, &selection).await?;
-        let before = number;
+
+        let number_before = last_number;
         loop {
             let identify = || {
-                number += 1;
-                ((number, 0), copies.key(number))
+                last_number += 1;
+                ((last_number, 0), copies.key(last_number))
             };
             let changes = scan.next(identify).await?;
             let page = plan.decoder.decode(&context.reading, changes).await?.finish();
             let Some(insert) = copies.insert(page.with_due_times(), Reason::Spooled) else { break };
-            bytes += page.events.iter().map(spool_bytes).sum::<u64>();
-            if bytes > plan.decoder.wal.options.spool_bytes_max {
-                return Err(refused(format!(
-                    "the existing rows of {table} exceed spool_bytes_max; hint: raise that limit in [source.wal], or send \
-                     fewer rows: set begin under [stream.{0}] or, after a lost slot, run `postbox recover {0} --since TIME`",
-                    copies.stream
-                )));
+
+            spooled_bytes += page.events.iter().map(spool_bytes).sum::<u64>();
+            if spooled_bytes > plan.decoder.wal.options.spool_bytes_max {
+                return Err(too_many_existing_rows(&table, copies.stream));
             }
             context.write_progress("copy the existing rows", None, false, vec![insert]).await?;
         }
-        tracing::info!(stream = %copies.stream, table, rows = number - before, "the existing rows will be sent first");
+
+        let rows = last_number - number_before;
+        tracing::info!(stream = %copies.stream, table, rows, "the existing rows will be sent first");
     }
-    Ok(number)
+    Ok(last_number)
+}
+
+fn too_many_existing_rows(table: &str, stream: &str) -> SourceError {
+    refused(format!(
+        "the existing rows of {table} exceed spool_bytes_max; hint: raise that limit in [source.wal], or send \
+         fewer rows: set begin under [stream.{stream}] or, after a lost slot, run \
+         `postbox recover {stream} --since TIME`"
+    ))
 }

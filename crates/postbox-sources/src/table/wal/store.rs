@@ -15,14 +15,25 @@ use postbox_engine::{HeldId, HeldPage, HeldQuery, HeldState, Loaded, SourceError
 use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
 
+/// Records a stream's progress, and loads its held events.
 pub(crate) struct WalStore {
     pub(super) context: Arc<Context>,
     pub(super) held: HeldEvents,
 }
 
-impl WalStore {
-    fn copies(&self) -> Copies<'_> {
-        Copies { mapping: &self.context.copies, stream: &self.context.config.stream }
+/// The statements for the copies of a page that the checkpoint passes. Only the events with the ids in `held` need a
+/// copy from then on: those from the WAL get one, and those from the spool keep theirs.
+fn push_copy_statements(statements: &mut Vec<String>, copies: Copies<'_>, read: &Read<Position>, held: &HashSet<i64>) {
+    let Read { page, origin } = read;
+    let held_events = page.with_due_times().filter(|(event, _)| held.contains(&event.id()));
+
+    match origin {
+        Origin::Log { .. } => statements.extend(copies.insert(held_events, Reason::Held)),
+        Origin::Spool(_) => {
+            let Some((first, last)) = page.events.first().zip(page.events.last()) else { return };
+            let held_keys: Vec<&str> = held_events.filter_map(|(event, _)| event.origin()).collect();
+            statements.extend(copies.unspool(first.id(), last.id(), &held_keys));
+        }
     }
 }
 
@@ -32,29 +43,26 @@ impl StateStore for WalStore {
 
     async fn record(&self, progress: Progress<'_, Position>) -> Result<(), SourceError> {
         let Progress { passed, checkpoint, changes } = progress;
-        let copies = self.copies();
+        let copies = self.context.stream_copies();
         let first_deliveries = || changes.held.iter().filter(|change| change.event.replay() == 0);
         let held: HashSet<i64> = first_deliveries().map(|change| change.event.id()).collect();
+
         let mut statements = Vec::new();
         let mut due_times = HashMap::new();
-        for Read { page, origin } in passed {
-            let held = || page.with_due_times().filter(|(event, _)| held.contains(&event.id()));
-            due_times.extend(page.delays.iter().map(|(n, due)| (page.events[*n as usize].id(), *due)));
-            match (origin, page.events.first().zip(page.events.last())) {
-                (Origin::Log { .. }, _) => statements.extend(copies.insert(held(), Reason::Held)),
-                (Origin::Spool(_), Some((first, last))) => {
-                    let held: Vec<&str> = held().filter_map(|(event, _)| event.origin()).collect();
-                    statements.extend(copies.unspool(first.id(), last.id(), &held));
-                }
-                (Origin::Spool(_), None) => {}
-            }
+        for read in passed {
+            let page = &read.page;
+            due_times.extend(page.delays.iter().map(|(index, due)| (page.events[*index as usize].id(), *due)));
+            push_copy_statements(&mut statements, copies, read, &held);
         }
+
         let done = first_deliveries().filter(|change| change.state == HeldState::Done);
-        let done = Vec::from_iter(done.filter_map(|change| change.event.origin()));
-        statements.extend(copies.mapping.mark_published(&done));
+        let done_keys = Vec::from_iter(done.filter_map(|change| change.event.origin()));
+        statements.extend(copies.mapping.mark_published(&done_keys));
+
         let relay = Some(self.context.config.relay.as_str());
         let writer = HeldWriter { mapping: copies.mapping, stream: copies.stream, relay };
         statements.extend(writer.upsert(&changes.held, &due_times));
+
         let has_events = changes.events > 0;
         self.context.write_progress("record delivery progress", checkpoint.copied(), has_events, statements).await
     }
@@ -66,9 +74,13 @@ impl StateStore for WalStore {
     /// An unreadable event is decoded again, in case the configuration has been corrected.
     async fn held(&self, query: &HeldQuery) -> Result<HeldPage, SourceError> {
         let mut page = self.held.page(query, None).await?;
-        if page.events.iter().any(|held| held.event.unreadable().is_some() && held.event.dead_id().is_none()) {
+
+        let has_unreadable =
+            page.events.iter().any(|held| held.event.unreadable().is_some() && held.event.dead_id().is_none());
+        if has_unreadable {
             let Context { reading, copies, event_bytes_max, .. } = &*self.context;
-            Decoder::open(reading, copies, *event_bytes_max).await?.revise(reading, &mut page.events).await?;
+            let mut decoder = Decoder::open(reading, copies, *event_bytes_max).await?;
+            decoder.revise(reading, &mut page.events).await?;
         }
         Ok(page)
     }
@@ -84,7 +96,7 @@ impl SpoolStore for WalStore {
     }
 
     async fn spool(&self, page: &Page, end: &Position) -> Result<u64, SourceError> {
-        let insert = self.copies().insert(page.with_due_times(), Reason::Spooled);
+        let insert = self.context.stream_copies().insert(page.with_due_times(), Reason::Spooled);
         self.context.write_progress("write to the spool", Some(*end), false, insert.into_iter().collect()).await?;
         Ok(page.events.iter().map(spool_bytes).sum())
     }

@@ -12,6 +12,7 @@ use crate::table::mapping::Mapping;
 use postbox_engine::{SourceError, SourceErrorKind};
 use std::sync::Arc;
 
+/// What a running stream relies on, and whether that still holds.
 #[derive(Clone)]
 pub(crate) struct Tracker {
     pub(super) publication: Publication,
@@ -42,12 +43,19 @@ pub(crate) fn problem(
     membership: &str,
     baseline: Option<&Baseline>,
 ) -> Option<String> {
-    let Some(now) = now else { return Some(format!("publication {} was dropped", publication.name)) };
-    let defect = now.defects.first().map(|defect| &*defect.problem);
-    let recreated = || format!("publication {} or its table was recreated", publication.name);
-    let problem = defect.or_else(|| baseline?.new_filter(now)).map(Into::into);
-    let is_recreated = now.membership != membership || baseline.is_some_and(|stored| stored.has_recreated_table(now));
-    problem.or_else(|| is_recreated.then(recreated))
+    let name = &publication.name;
+    let Some(now) = now else { return Some(format!("publication {name} was dropped")) };
+
+    if let Some(defect) = now.defects.first() {
+        return Some(defect.problem.clone());
+    }
+    if let Some(filter) = baseline.and_then(|stored| stored.new_filter(now)) {
+        return Some(filter.into());
+    }
+    if now.membership != membership || baseline.is_some_and(|stored| stored.has_recreated_table(now)) {
+        return Some(format!("publication {name} or its table was recreated"));
+    }
+    None
 }
 
 impl Tracker {
@@ -63,34 +71,48 @@ impl Tracker {
         if self.is_fixed {
             return Ok(());
         }
+
         let now = self.publication.coverage(connection).await?;
         keys::require_unique(connection, tables, Some(&self.baseline)).await?;
         if self.problem.is_none() {
             self.problem = problem(&self.publication, now.as_ref(), &self.membership, Some(&self.baseline));
         }
         let Some(now) = now else { return Ok(()) };
-        if let (None, Some(doubt)) = (&self.problem, self.baseline.doubt(&now)) {
-            let newest = |table: &Arc<Mapping>| {
-                format!("(SELECT 1 FROM {} WHERE {} LIMIT 1)", table.name, self.doubted_rows(&doubt, &now, table))
-            };
-            let sql = join(tables.iter().map(newest), " UNION ALL ");
-            if doubt.looks_undone || !connection.query("find the newest rows", sql).await?.is_empty() {
+
+        if self.problem.is_none()
+            && let Some(doubt) = self.baseline.doubt(&now)
+        {
+            let any_doubted_row = self.any_doubted_row_sql(&doubt, &now, tables);
+            if doubt.looks_undone || !connection.query("find the newest rows", any_doubted_row).await?.is_empty() {
                 let message = format!("{}, so the relay restarts the stream to look for missing events", doubt.cause);
                 return Err(SourceError::new(SourceErrorKind::Disconnected, message));
             }
         }
+
         self.baseline = self.baseline.advance(&now);
         Ok(())
+    }
+
+    /// Returns a row for each table that has rows which the change may have kept out of the WAL.
+    fn any_doubted_row_sql(&self, doubt: &Doubt, now: &Coverage, tables: &[Arc<Mapping>]) -> String {
+        let in_table = |table: &Arc<Mapping>| {
+            let doubted = self.doubted_rows(doubt, now, table);
+            format!("(SELECT 1 FROM {table} WHERE {doubted} LIMIT 1)", table = table.name)
+        };
+        join(tables.iter().map(in_table), " UNION ALL ")
     }
 
     /// The condition for the rows that the WAL must have if a change was harmless.
     pub(super) fn doubted_rows(&self, doubt: &Doubt, now: &Coverage, outbox: &Mapping) -> String {
         format!(
-            "{} AND tableoid IN ({}) AND {} AND {}",
-            self.baseline.written_since_sql(),
-            join(&doubt.members, ","),
-            now.published_sql(outbox),
-            outbox.marker().map_or("true", |marker| &marker.pending),
+            "{is_written_since}
+               AND tableoid IN ({members})
+               AND {is_published}
+               AND {is_pending}",
+            is_written_since = self.baseline.written_since_sql(),
+            members = join(&doubt.members, ","),
+            is_published = now.published_sql(outbox),
+            is_pending = outbox.marker().map_or("true", |marker| &marker.pending),
         )
     }
 
@@ -99,47 +121,65 @@ impl Tracker {
         &mut self,
         connection: &Connection,
         tables: &[Arc<Mapping>],
-        (id, relation): (u32, &mut Relation),
+        id: u32,
+        relation: &mut Relation,
         xid: u32,
     ) -> Result<Origin, SourceError> {
-        let named = tables
+        let same_name = tables
             .iter()
-            .find(|table| (&relation.schema, &relation.name) == (&table.description.schema, &table.description.name));
+            .find(|table| table.description.schema == relation.schema && table.description.name == relation.name);
         let is_known = self.baseline.has_member(id) || self.baseline.member_until(id).is_some();
         let has_column = |name: &&str| relation.columns.iter().any(|column| column.name == *name);
         let similar = Vec::from_iter(tables.iter().filter(|table| table.identifying_columns().iter().all(has_column)));
-        if named.is_none() && !is_known && similar.is_empty() {
+        if same_name.is_none() && !is_known && similar.is_empty() {
             return Ok(Origin::Other);
         }
+
         self.refresh(connection, tables).await?;
-        relation.other_table = named.map_or_else(|| self.baseline.owner(id), |table| table.other_name());
-        if named.is_some() || self.baseline.has_member(id) {
+        relation.other_table = match same_name {
+            Some(table) => table.other_name(),
+            None => self.baseline.owner(id),
+        };
+        if same_name.is_some() || self.baseline.has_member(id) {
             return Ok(Origin::Outbox);
         }
         if let Some(lsn) = self.baseline.member_until(id) {
             return Ok(Origin::Former(lsn));
         }
+
+        // The relation has the columns of an outbox, so it may have been a child between two looks at the catalog.
         let parent = similar.iter().find(|table| table.description.is_partitioned || self.baseline.has_had_children());
-        let Some(outbox) = parent.filter(|_| !self.publication.ignores(&relation.schema, &relation.name)) else {
+        let Some(parent) = parent else { return Ok(Origin::Other) };
+        if self.publication.ignores(&relation.schema, &relation.name) {
             return Ok(Origin::Other);
-        };
-        relation.other_table = outbox.other_name();
-        // Leaving a parent gives each inherited column a new version. So if one of them is no newer than the insert, the
-        // table was no child at that time either.
-        let sql = format!(
-            "SELECT 1 FROM pg_attribute WHERE attrelid = {id} AND attname IN {}
-               AND age(xmin) NOT BETWEEN 0 AND age('{xid}'::xid) - 1",
-            outbox.dialect.literals(outbox.identifying_columns())
-        );
-        if !connection.query("classify a table", sql).await?.is_empty() {
+        }
+
+        relation.other_table = parent.other_name();
+        if !connection.query("classify a table", older_columns_sql(parent, id, xid)).await?.is_empty() {
             return Ok(Origin::Other);
         }
         Ok(Origin::Unknown(format!(
-            "the row was inserted into {}.{}, which may have been a child of {} at that time; hint: if it was, run \
-             `postbox events retry`; otherwise discard the event, and list the table in ignore_tables",
-            relation.schema,
-            relation.name,
-            outbox.description.label()
+            "the row was inserted into {schema}.{name}, which may have been a child of {parent} at that time; \
+             hint: if it was, run `postbox events retry`; otherwise discard the event, and list the table in \
+             ignore_tables",
+            schema = relation.schema,
+            name = relation.name,
+            parent = parent.description.label()
         )))
     }
+}
+
+/// Finds the relation's identifying columns that have not changed since the transaction `xid`.
+///
+/// Leaving a parent gives each inherited column a new version. So if one of them is no newer than the insert, the table
+/// was no child at that time either.
+fn older_columns_sql(parent: &Mapping, relation_id: u32, xid: u32) -> String {
+    format!(
+        "SELECT 1
+         FROM pg_attribute
+         WHERE attrelid = {relation_id}
+           AND attname IN {columns}
+           AND age(xmin) NOT BETWEEN 0 AND age('{xid}'::xid) - 1",
+        columns = parent.dialect.literals(parent.identifying_columns())
+    )
 }

@@ -15,6 +15,7 @@ use std::sync::Arc;
 
 const SQL: Dialect = Dialect::Postgres;
 const ACTION: &str = "read a copy of the replication slot";
+/// The messages that one fetch asks for.
 const ROWS: usize = 500;
 
 /// The ids of the events after the stream's checkpoint.
@@ -25,15 +26,23 @@ pub(crate) async fn in_the_wal(
     coverage: &Coverage,
 ) -> Result<HashSet<[u8; 16]>, SourceError> {
     let mut ids = HashSet::new();
-    let Some(stored) = slot.stored.as_ref().filter(|_| slot.is_readable()) else { return Ok(ids) };
+    let Some(stored) = &slot.stored else { return Ok(ids) };
+    if !slot.is_readable() {
+        return Ok(ids);
+    }
+
     let cursor = open(copies, slot, &stored.publication).await?;
-    let (mut relations, mut is_unsent) = (HashMap::new(), false);
+    let mut relations = HashMap::new();
+    // Whether the checkpoint has yet to pass the current transaction.
+    let mut is_unsent = false;
     let malformed = || refused("PostgreSQL sent a replication message that postbox cannot read");
+
     loop {
         let rows = cursor.query(ACTION, format!("FETCH {ROWS} FROM unsent")).await?;
         let mut changes = Vec::new();
         for row in &rows {
-            match pgoutput::parse(decode_hex(row.text(0).as_bytes()).into()).ok_or_else(malformed)? {
+            let message = decode_hex(row.text(0).as_bytes());
+            match pgoutput::parse(message.into()).ok_or_else(malformed)? {
                 Output::Begin { commit, .. } => is_unsent = commit >= stored.position.lsn,
                 Output::Relation { id, mut relation } if coverage.members.iter().any(|member| member.id == id) => {
                     decoder.encoding.decode(connection, relation.names.iter_mut().collect()).await?;
@@ -41,49 +50,54 @@ pub(crate) async fn in_the_wal(
                 }
                 Output::Insert { relation, tuple } if is_unsent => {
                     let Some(relation) = relations.get(&relation).cloned() else { continue };
-                    let content = Content::Row { relation, values: pgoutput::values(tuple).ok_or_else(malformed)? };
-                    changes.push(Change {
-                        id: (0, 0),
-                        key: String::new(),
-                        committed_at: 0,
-                        xid: None,
-                        read_at: 0,
-                        content,
-                    });
+                    let values = pgoutput::values(tuple).ok_or_else(malformed)?;
+                    changes.push(unnumbered(Content::Row { relation, values }));
                 }
                 _ => {}
             }
         }
-        ids.extend(decoder.decode(connection, changes).await?.finish().events.iter().map(Event::event_id));
+
+        let page = decoder.decode(connection, changes).await?.finish();
+        ids.extend(page.events.iter().map(Event::event_id));
         if rows.len() < ROWS {
             return Ok(ids);
         }
     }
 }
 
-/// The copy ends with the connection.
+/// A change that is decoded only for its event id, so it needs no number and no times.
+fn unnumbered(content: Content) -> Change {
+    Change { id: (0, 0), key: String::new(), committed_at: 0, xid: None, read_at: 0, content }
+}
+
+/// Copies the slot, and declares the cursor `unsent` for its messages. The copy ends with the connection.
 async fn open(copies: &Mapping, slot: &Slot, publication: &str) -> Result<Connection, SourceError> {
     let connection = copies.table.connect(Purpose::Admin).await?;
     if connection.is_pooled {
         return Err(refused(format!("cannot {ACTION} through a pooler; hint: connect to PostgreSQL directly")));
     }
+
     let copy = SQL.literal(&format!("postbox_reconcile_{}", uuid::Uuid::now_v7().simple()));
     // Decoding stops at the flushed position, and a commit with a transaction id flushes those before it.
-    let create = format!(
-        "SET synchronous_commit = local; SELECT pg_logical_emit_message(true, 'postbox_flush', ''); COMMIT;
-         SELECT pg_copy_logical_replication_slot({}, {copy}, true)",
-        SQL.literal(&slot.name)
+    let copy_slot = format!(
+        "SET synchronous_commit = local;
+         SELECT pg_logical_emit_message(true, 'postbox_flush', '');
+         COMMIT;
+         SELECT pg_copy_logical_replication_slot({slot}, {copy}, true)",
+        slot = SQL.literal(&slot.name)
     );
-    let hint = "connect as a role with REPLICATION, and leave one of max_replication_slots free";
-    connection
-        .query(ACTION, create)
-        .await
-        .map_err(|error| connection.blame(error, &format!("slot {}", slot.name), hint))?;
-    let declare = format!(
-        "BEGIN; DECLARE unsent NO SCROLL CURSOR FOR SELECT data
-         FROM pg_logical_slot_peek_binary_changes({copy}, NULL, NULL, 'proto_version', '1', 'publication_names', {})",
-        SQL.literal(&SQL.identifier(publication))
+    if let Err(error) = connection.query(ACTION, copy_slot).await {
+        let hint = "connect as a role with REPLICATION, and leave one of max_replication_slots free";
+        return Err(connection.blame(error, &format!("slot {}", slot.name), hint));
+    }
+
+    let declare_cursor = format!(
+        "BEGIN; DECLARE unsent NO SCROLL CURSOR FOR
+         SELECT data
+         FROM pg_logical_slot_peek_binary_changes(
+           {copy}, NULL, NULL, 'proto_version', '1', 'publication_names', {publication})",
+        publication = SQL.literal(&SQL.identifier(publication))
     );
-    connection.query(ACTION, declare).await?;
+    connection.query(ACTION, declare_cursor).await?;
     Ok(connection)
 }

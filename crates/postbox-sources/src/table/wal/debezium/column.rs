@@ -73,7 +73,10 @@ impl Column {
                 ));
             }
         };
-        let (name, version) = (name.map(|name| format!("io.debezium.{name}")), name.map(|_| 1));
+
+        // Only a named schema has a version.
+        let version = name.map(|_| 1);
+        let name = name.map(|name| format!("io.debezium.{name}"));
         let default = self.default_value(parser).unwrap_or(Value::Null);
         Ok((parser, Schema { of, optional: self.nullable, name, version, allowed: self.enum_labels.clone(), default }))
     }
@@ -94,6 +97,7 @@ impl Column {
             (true, Parser::Boolean | Parser::Integer | Parser::Double, _) => "0",
             (true, Parser::Date | Parser::Timestamp { .. } | Parser::Zoned { .. }, _) => "1970-01-01",
         };
+
         match parser.parse(text.as_bytes())? {
             Value::Text(text) => Some(Value::Text(text.into_owned().into())),
             Value::Boolean(flag) => Some(Value::Boolean(flag)),
@@ -142,7 +146,9 @@ fn decode_hex(hex: &str) -> Option<Vec<u8>> {
     let digit = |byte: u8| char::from(byte).to_digit(16);
     let mut bytes = Vec::with_capacity(hex.len() / 2);
     for pair in hex.as_bytes().chunks(2) {
-        bytes.push(u8::try_from(digit(pair[0])? << 4 | digit(*pair.get(1)?)?).ok()?);
+        let high = digit(pair[0])?;
+        let low = digit(*pair.get(1)?)?;
+        bytes.push(u8::try_from(high << 4 | low).ok()?);
     }
     Some(bytes)
 }

@@ -34,6 +34,7 @@ enum Format {
 pub(super) struct Serializer {
     /// `key`, `value` or `header`, for errors.
     part: &'static str,
+    /// Whether `bytea` is sent as it is, which the binary converter does.
     passes_bytes: bool,
     /// `None` for the binary converter without a delegate.
     format: Option<Format>,
@@ -63,6 +64,7 @@ impl Serializer {
                  \"binary\", or let `postbox import debezium` derive it"
             )
         })?;
+
         let passes_bytes = converter == Converter::Binary;
         if delegate.is_some_and(|delegate| !passes_bytes || delegate == Converter::Binary) {
             return Err(format!(
@@ -70,6 +72,7 @@ impl Serializer {
                  hint: remove `{part}_delegate`"
             ));
         }
+
         let format = match delegate.unwrap_or(converter) {
             Converter::String => Some(Format::Text),
             Converter::Json => Some(Format::Json),
@@ -128,6 +131,7 @@ impl Encoder {
             Encoder::JsonWithSchema(before) => (before.as_str(), "}"),
             Encoder::Bytes | Encoder::Text => return self.encode_plain(value),
         };
+
         // A quarter more covers the escaped quotes of a typical JSON payload.
         let length = if let Value::Text(text) = &value { text.len() + text.len() / 4 } else { 0 };
         let mut out = String::with_capacity(before.len() + length + 32);
@@ -137,6 +141,7 @@ impl Encoder {
         Some(out.into_bytes().into())
     }
 
+    /// Serializes a value without JSON. Borrowed text is not copied.
     fn encode_plain<'a>(&self, value: Value<'a>) -> Option<Cow<'a, [u8]>> {
         match value {
             Value::Null => None,

@@ -74,6 +74,7 @@ impl Schema {
                 write_list(["[", ",", "]"], fields, out, |(name, schema), out| schema.write_json(Some(name), out));
             }
         }
+
         let _ = write!(out, r#","optional":{}"#, self.optional); // writing to a string cannot fail
         if let Some(name) = &self.name {
             out.push_str(r#","name":"#);
@@ -162,6 +163,7 @@ fn write_double(number: f64, out: &mut String) {
     if number.is_infinite() {
         return out.push_str(if number < 0.0 { "-Infinity" } else { "Infinity" });
     }
+
     let plain = number == 0.0 || number.is_nan() || (1e-3..1e7).contains(&number.abs());
     let text = if plain { format!("{number:?}") } else { format!("{number:E}") };
     out.push_str(&if text.contains('.') { text } else { text.replace('E', ".0E") });
@@ -184,7 +186,11 @@ fn write_json_string(text: &str, out: &mut String) {
             '\t' => out.push_str("\\t"),
             '\u{8}' => out.push_str("\\b"),
             '\u{c}' => out.push_str("\\f"),
-            other => other.encode_utf16(&mut [0; 2]).iter().for_each(|unit| _ = write!(out, "\\u{unit:04X}")),
+            other => {
+                for unit in other.encode_utf16(&mut [0; 2]) {
+                    let _ = write!(out, "\\u{unit:04X}");
+                }
+            }
         }
         rest = characters.as_str();
     }

@@ -22,6 +22,7 @@ pub(super) enum Expansion {
     Mismatch,
 }
 
+/// A parsed JSON value, before its schema is known.
 enum Node {
     Scalar(Type, Value<'static>),
     /// An integer beyond 64 bits. Debezium infers a double, and then fails to store the number as one.
@@ -38,13 +39,18 @@ struct NoSchema;
 pub(super) fn expand(text: &str, name: Option<&str>, keep_nulls: bool) -> Result<Expansion, String> {
     // Like Jackson, ignore what follows the document.
     let raw = <&RawValue>::deserialize(&mut serde_json::Deserializer::from_str(text));
-    let Some(raw) = raw.ok().filter(|_| text.starts_with(['{', '['])) else { return Ok(Expansion::Unchanged) };
+    let Ok(raw) = raw else { return Ok(Expansion::Unchanged) };
+    if !text.starts_with(['{', '[']) {
+        return Ok(Expansion::Unchanged);
+    }
+
     let node = parse(raw, DEPTH_MAX).ok_or_else(|| {
         format!(
             "the JSON document is nested more than {DEPTH_MAX} levels deep, or has an invalid Unicode escape; \
              hint: publish a corrected event and discard this one"
         )
     })?;
+
     Ok(match infer(&node, name, keep_nulls) {
         Err(NoSchema) => Expansion::Unchanged,
         Ok(None) => Expansion::Schemaless,
@@ -57,7 +63,9 @@ pub(super) fn expand(text: &str, name: Option<&str>, keep_nulls: bool) -> Result
 
 /// Parses one level at a time, because `serde_json::Value` loses the order of members and the spelling of numbers.
 fn parse(raw: &RawValue, depth_left: usize) -> Option<Node> {
-    let (text, depth_left) = (raw.get(), depth_left.checked_sub(1)?);
+    let text = raw.get();
+    let depth_left = depth_left.checked_sub(1)?;
+
     Some(match text.bytes().next()? {
         b'{' => {
             let members = serde_json::Deserializer::from_str(text).deserialize_map(Members).ok()?;
@@ -72,9 +80,11 @@ fn parse(raw: &RawValue, depth_left: usize) -> Option<Node> {
         b'n' => Node::Null,
         b't' | b'f' => Node::Scalar(Type::Boolean, Value::Boolean(text == "true")),
         _ if text.contains(['.', 'e', 'E']) => Node::Scalar(Type::Double, Value::Double(text.parse().ok()?)),
-        _ => text.parse::<i64>().map_or(Node::Huge, |number| {
-            Node::Scalar(if i32::try_from(number).is_ok() { Type::Int32 } else { Type::Int64 }, Value::Integer(number))
-        }),
+        _ => match text.parse::<i64>() {
+            Ok(number) if i32::try_from(number).is_ok() => Node::Scalar(Type::Int32, Value::Integer(number)),
+            Ok(number) => Node::Scalar(Type::Int64, Value::Integer(number)),
+            Err(_) => Node::Huge,
+        },
     })
 }
 
@@ -83,11 +93,14 @@ struct Members;
 
 impl<'de> Visitor<'de> for Members {
     type Value = Vec<(String, &'de RawValue)>;
+
     fn expecting(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.write_str("a JSON object")
     }
+
     fn visit_map<A: MapAccess<'de>>(self, mut map: A) -> Result<Self::Value, A::Error> {
-        let (mut members, mut positions) = (Self::Value::new(), HashMap::new());
+        let mut members = Self::Value::new();
+        let mut positions = HashMap::new();
         while let Some((name, raw)) = map.next_entry::<String, &RawValue>()? {
             let position = *positions.entry(name.clone()).or_insert(members.len());
             match members.get_mut(position) {
@@ -118,11 +131,13 @@ fn infer(node: &Node, name: Option<&str>, keep_nulls: bool) -> Result<Option<Sch
     })
 }
 
+/// The schema of an array's items. The first item that is not null decides it, and further objects add their fields.
 fn infer_items(items: &[Node], name: Option<&str>, keep_nulls: bool) -> Result<Schema, NoSchema> {
     let mut present = items.iter().filter(|item| !matches!(item, Node::Null));
     let first = present.next().unwrap_or(&Node::Null);
-    let name = name.filter(|_| matches!(first, Node::Object(_)));
+    let name = if matches!(first, Node::Object(_)) { name } else { None };
     let mut schema = infer(first, name, keep_nulls)?.ok_or(NoSchema)?;
+
     for item in present {
         match (item, &schema.of) {
             (Node::Object(_), Type::Struct(_)) => {

@@ -113,6 +113,7 @@ impl DebeziumOptions {
         let value = self.value_serializer()?;
         self.header_serializer()?;
         TopicRule::new(&self.topic_regex, &self.topic_replacement)?;
+
         let mut members = vec!["payload"];
         for field in self.additional()?.iter().filter(|field| field.placement == Placement::Envelope) {
             if members.contains(&field.alias) {
@@ -123,6 +124,7 @@ impl DebeziumOptions {
             }
             members.push(field.alias);
         }
+
         if members.len() > 1 && value.writes_schemas() && self.topic_prefix.is_none() {
             return Err("`topic_prefix` is missing, but the name of the envelope's schema starts with it; \
                         hint: set it to the connector's `topic.prefix`"
@@ -171,6 +173,7 @@ impl AdditionalField<'_> {
                  `column:placement:alias`, where the placement is header, envelope or partition"
             )
         };
+
         let parts: Vec<&str> = entry.split(':').map(str::trim).collect();
         let (column, placement, alias) = match parts[..] {
             _ if parts.contains(&"") => return Err(invalid()),
@@ -178,6 +181,7 @@ impl AdditionalField<'_> {
             [column, placement, alias] => (column, placement, alias),
             _ => return Err(invalid()),
         };
+
         let placement = match placement.to_ascii_lowercase().as_str() {
             "header" => Placement::Header,
             "envelope" => Placement::Envelope,

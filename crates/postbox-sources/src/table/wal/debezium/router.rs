@@ -6,7 +6,7 @@ use super::expand::{Expansion, expand};
 use super::options::Placement;
 use super::row::{Field, Row, Shape};
 use super::topic::TopicRule;
-use super::value::{Envelope, ValueRule};
+use super::value::{Envelope, EnvelopeName, ValueRule};
 use super::{Column, DebeziumOptions, column::Parser};
 use postbox_engine::Verbatim;
 
@@ -17,13 +17,21 @@ const HEADER_BYTES: usize = 64;
 pub(crate) struct Router {
     route_by: Field,
     topic: TopicRule,
-    key: (Field, Encoder),
+    key: Field,
+    key_encoder: Encoder,
     value: ValueRule,
-    /// `id` and then the additional headers, with their names.
-    headers: Vec<(String, Field, Encoder)>,
+    /// `id` and then the additional headers.
+    headers: Vec<Header>,
     partition: Option<Field>,
     /// The field, and how many of its units make a millisecond.
     timestamp: Option<(Field, i64)>,
+}
+
+/// A field that becomes a header of each record.
+struct Header {
+    name: String,
+    field: Field,
+    encoder: Encoder,
 }
 
 /// A record.
@@ -44,7 +52,8 @@ impl Router {
         columns: &[Column],
     ) -> Result<Router, String> {
         let prefix = options.topic_prefix.as_deref().unwrap_or_default();
-        Router::for_shape(options, &Shape::Table(columns), (format!("{prefix}.{schema}.{table}."), ".Value"))
+        let envelope_name = EnvelopeName { prefix: format!("{prefix}.{schema}.{table}."), suffix: ".Value" };
+        Router::for_shape(options, &Shape::Table(columns), envelope_name)
     }
 
     /// Routes a row, given as PostgreSQL's text output in column order (DateStyle ISO, TimeZone UTC, bytea as hex).
@@ -57,7 +66,8 @@ impl Router {
     pub(crate) fn route_message(options: &DebeziumOptions, prefix: &str, content: &[u8]) -> Result<Routed, String> {
         match expand(&String::from_utf8_lossy(content), None, options.keep_message_nulls)? {
             Expansion::Object(Schema { of: Type::Struct(fields), .. }, Value::Struct(members)) => {
-                let router = Router::for_shape(options, &Shape::Message(&fields), (String::new(), ""))?;
+                let envelope_name = EnvelopeName { prefix: String::new(), suffix: "" };
+                let router = Router::for_shape(options, &Shape::Message(&fields), envelope_name)?;
                 router.route_row(&Row::Message(&members))
             }
             _ => Err(format!(
@@ -67,18 +77,19 @@ impl Router {
         }
     }
 
-    fn for_shape(
-        options: &DebeziumOptions,
-        shape: &Shape<'_>,
-        envelope_name: (String, &'static str),
-    ) -> Result<Router, String> {
-        let (names, header_serializer) = (options.fields(), options.header_serializer()?);
+    /// Finds each configured field in the input, and prepares its encoder.
+    fn for_shape(options: &DebeziumOptions, shape: &Shape<'_>, envelope_name: EnvelopeName) -> Result<Router, String> {
+        let names = options.fields();
+        let header_serializer = options.header_serializer()?;
         let header = |name: &str, field: Field| {
             let encoder = header_serializer.encoder(&field.name, Some(&field.schema))?;
-            Ok::<_, String>((name.to_owned(), field, encoder))
+            Ok::<_, String>(Header { name: name.to_owned(), field, encoder })
         };
+
         let mut headers = vec![header("id", shape.require(names.id, "id_column")?)?];
-        let (mut members, mut partition, additional) = (Vec::new(), None, options.additional()?);
+        let mut members = Vec::new();
+        let mut partition = None;
+        let additional = options.additional()?;
         for entry in &additional {
             if options.ignore_missing_fields && shape.find(entry.column)?.is_none() {
                 continue;
@@ -92,6 +103,7 @@ impl Router {
                 }
             }
         }
+
         // The envelope exists even if all its additional columns are missing.
         let envelope = if additional.iter().any(|entry| entry.placement == Placement::Envelope) {
             let key = "schema_version_column";
@@ -101,13 +113,15 @@ impl Router {
         } else {
             None
         };
+
         let key = shape.require(names.key, "key_column")?;
         let key_encoder = options.key_serializer()?.encoder(&key.name, Some(&key.schema))?;
         let route_by = shape.require(names.route_by, "route_by_column")?;
         Ok(Router {
             route_by: route_by.of_type(&Type::String, "text", "route_by_column")?,
             topic: TopicRule::new(&options.topic_regex, &options.topic_replacement)?,
-            key: (key, key_encoder),
+            key,
+            key_encoder,
             value: ValueRule::new(options, shape, envelope)?,
             headers,
             partition,
@@ -122,19 +136,22 @@ impl Router {
                 self.route_by.name
             ));
         };
+
         let partition = self.partition.as_ref().map(|field| not_negative(field, row, "partition")).transpose()?;
         let timestamp_ms = match &self.timestamp {
             Some((field, units_per_ms)) => not_negative(field, row, "timestamp")?.map(|units| units / units_per_ms),
             None => None,
         };
-        let key = self.key.1.encode(self.key.0.read(row)?);
+
+        let key = self.key_encoder.encode(self.key.read(row)?);
         let mut verbatim = Verbatim::new(key.as_deref())
             .with_partition(partition.flatten().and_then(|partition| partition.try_into().ok()))
             .with_timestamp_ms(timestamp_ms)
             .encoder(HEADER_BYTES * self.headers.len());
-        for (name, field, encoder) in &self.headers {
+        for Header { name, field, encoder } in &self.headers {
             verbatim.header(name, encoder.encode(field.read(row)?).as_deref());
         }
+
         Ok(Routed {
             topic: self.topic.topic(&route),
             value: self.value.value(row, &route)?,
@@ -143,6 +160,7 @@ impl Router {
     }
 }
 
+/// The field, and how many of its units make a millisecond.
 fn timestamp_field(shape: &Shape<'_>, name: &str) -> Result<(Field, i64), String> {
     let field = shape.require(name, "timestamp_column")?;
     match field.parser {
@@ -153,6 +171,7 @@ fn timestamp_field(shape: &Shape<'_>, name: &str) -> Result<(Field, i64), String
     }
 }
 
+/// Reads an integer field. `purpose` names it in the error.
 fn not_negative(field: &Field, row: &Row<'_>, purpose: &str) -> Result<Option<i64>, String> {
     match field.integer(row)? {
         Some(..0) => Err(format!(

@@ -27,15 +27,16 @@ pub(super) struct Field {
 impl Shape<'_> {
     /// Finds a field. Fails if its type is not supported.
     pub(super) fn find(&self, name: &str) -> Result<Option<Field>, String> {
-        let field = |index, (parser, schema)| Field { name: name.into(), schema, parser, index };
         match self {
             Shape::Table(columns) => {
-                let index = columns.iter().position(|column| column.name == name);
-                index.map(|index| Ok(field(index, columns[index].describe()?))).transpose()
+                let Some(index) = columns.iter().position(|column| column.name == name) else { return Ok(None) };
+                let (parser, schema) = columns[index].describe()?;
+                Ok(Some(Field { name: name.into(), schema, parser, index }))
             }
             Shape::Message(members) => {
-                let index = members.iter().position(|(member, _)| member == name);
-                Ok(index.map(|index| field(index, (Parser::Text, members[index].1.clone()))))
+                let Some(index) = members.iter().position(|(member, _)| member == name) else { return Ok(None) };
+                let (_, schema) = &members[index];
+                Ok(Some(Field { name: name.into(), schema: schema.clone(), parser: Parser::Text, index }))
             }
         }
     }
@@ -84,11 +85,17 @@ impl Field {
 
     /// Reads the field, and replaces NULL with the column's default as Kafka Connect does.
     pub(super) fn read<'a>(&self, row: &Row<'a>) -> Result<Value<'a>, String> {
-        self.stored(row).map(|value| if matches!(value, Value::Null) { self.schema.default.clone() } else { value })
+        match self.stored(row)? {
+            Value::Null => Ok(self.schema.default.clone()),
+            value => Ok(value),
+        }
     }
 
     /// Reads an integer field as it is stored.
     pub(super) fn integer(&self, row: &Row<'_>) -> Result<Option<i64>, String> {
-        self.stored(row).map(|value| if let Value::Integer(number) = value { Some(number) } else { None })
+        match self.stored(row)? {
+            Value::Integer(number) => Ok(Some(number)),
+            _ => Ok(None),
+        }
     }
 }

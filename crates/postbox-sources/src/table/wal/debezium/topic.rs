@@ -11,6 +11,7 @@ pub(super) struct TopicRule {
     replacement: Vec<Piece>,
 }
 
+/// A part of `topic_replacement`.
 enum Piece {
     Text(String),
     Group(usize),
@@ -30,6 +31,7 @@ impl TopicRule {
             DEFAULT_REGEX => None,
             _ => Some((compile(&format!(r"\A(?:{pattern})\z"))?, compile(pattern)?)),
         };
+
         let groups = match &regexes {
             Some((_, regex)) => regex.capture_names().collect(),
             None => vec![None, Some("routedByValue")],
@@ -49,14 +51,20 @@ impl TopicRule {
             self.replace(|_| route, &mut topic);
             return topic;
         };
+
         // Java tests the whole value, but then replaces the first match, which can be shorter.
-        let Some(groups) = regex.captures(route).filter(|_| whole.is_match(route)) else { return route.into() };
+        let Some(groups) = regex.captures(route) else { return route.into() };
+        if !whole.is_match(route) {
+            return route.into();
+        }
+
         let matched = groups.get(0).map_or(0..0, |matched| matched.range());
         topic.push_str(&route[..matched.start]);
         self.replace(|n| groups.get(n).map_or("", |group| group.as_str()), &mut topic);
         topic + &route[matched.end..]
     }
 
+    /// Appends the replacement. `group` gives the text of a group by its number.
     fn replace<'a>(&self, group: impl Fn(usize) -> &'a str, out: &mut String) {
         for piece in &self.replacement {
             match piece {

@@ -7,6 +7,7 @@ use super::expand::{Expansion, expand};
 use super::row::{Field, Row, Shape};
 use std::borrow::Cow;
 
+/// How the values of one table's records are built.
 pub(super) struct ValueRule {
     payload: Field,
     serializer: Serializer,
@@ -18,12 +19,18 @@ pub(super) struct ValueRule {
     tombstone_on_empty: bool,
 }
 
+/// An object around the payload, for the additional fields with the placement `envelope`.
 pub(super) struct Envelope {
     /// The members after `payload`, with their aliases.
     pub(super) members: Vec<(String, Field)>,
     pub(super) version: Option<Field>,
-    /// The text before and after the routing value in the name of the schema.
-    pub(super) name: (String, &'static str),
+    pub(super) name: EnvelopeName,
+}
+
+/// The text before and after the routing value in the name of the envelope's schema.
+pub(super) struct EnvelopeName {
+    pub(super) prefix: String,
+    pub(super) suffix: &'static str,
 }
 
 impl ValueRule {
@@ -32,15 +39,18 @@ impl ValueRule {
         shape: &Shape<'_>,
         envelope: Option<Envelope>,
     ) -> Result<ValueRule, String> {
-        let (payload, serializer) =
-            (shape.require(options.fields().payload, "payload_column")?, options.value_serializer()?);
+        let payload = shape.require(options.fields().payload, "payload_column")?;
+        let serializer = options.value_serializer()?;
         let encoder = serializer.encoder(&payload.name, Some(&payload.schema))?;
+
+        // Refuses a member that cannot be serialized now, instead of at each row.
         if let Some(envelope) = &envelope {
             let serializer = serializer.for_envelope();
             for field in envelope.members.iter().map(|(_, field)| field).chain([&payload]) {
                 serializer.encoder(&field.name, Some(&field.schema))?;
             }
         }
+
         Ok(ValueRule {
             payload,
             serializer,
@@ -54,10 +64,12 @@ impl ValueRule {
 
     /// Returns the serialized value, or `None` for a tombstone.
     pub(super) fn value(&self, row: &Row<'_>, route: &str) -> Result<Option<Vec<u8>>, String> {
-        let (name, payload) = (&self.payload.name, self.payload.read(row)?);
+        let name = &self.payload.name;
+        let payload = self.payload.read(row)?;
         if self.tombstone_on_empty && is_empty(&payload) {
             return Ok(None);
         }
+
         let expansion = match &payload {
             Value::Text(text) if self.expands => expand(text, Some(name), self.keeps_nulls)?,
             _ => Expansion::Unchanged,
@@ -65,6 +77,7 @@ impl ValueRule {
         if let (Expansion::Unchanged, Some(encoder)) = (&expansion, &self.encoder) {
             return Ok(encoder.encode(payload).map(Cow::into_owned));
         }
+
         let (schema, value) = match (expansion, &self.envelope) {
             (Expansion::Object(schema, value), None) => (Some(schema), value),
             (Expansion::Object(schema, value), Some(envelope)) => envelope.wrap(schema, value, row, route)?,
@@ -94,6 +107,7 @@ fn is_empty(payload: &Value<'_>) -> bool {
 }
 
 impl Envelope {
+    /// The envelope's schema and value for one row.
     fn wrap<'a>(
         &'a self,
         schema: Schema,
@@ -101,14 +115,17 @@ impl Envelope {
         row: &Row<'a>,
         route: &str,
     ) -> Result<(Option<Schema>, Value<'a>), String> {
-        let (mut fields, mut members) = (vec![("payload".into(), schema)], vec![("payload".into(), payload)]);
+        let mut fields = vec![("payload".into(), schema)];
+        let mut members = vec![("payload".into(), payload)];
         for (alias, field) in &self.members {
             fields.push((alias.clone(), field.schema.clone()));
             members.push((alias.into(), field.read(row)?));
         }
+
+        let EnvelopeName { prefix, suffix } = &self.name;
         let schema = Schema {
             optional: false,
-            name: Some(format!("{}{route}{}", self.name.0, self.name.1)),
+            name: Some(format!("{prefix}{route}{suffix}")),
             version: self.version.as_ref().map(|field| field.integer(row)).transpose()?.flatten(),
             ..Schema::optional(Type::Struct(fields))
         };

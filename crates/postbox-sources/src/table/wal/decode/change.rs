@@ -8,6 +8,7 @@ use postbox_engine::HeldId;
 use serde::{Deserialize, Serialize};
 use std::sync::Arc;
 
+/// An inserted row or a logical message, which becomes one event.
 pub(crate) struct Change {
     pub(crate) id: HeldId,
     /// The key that a copy of the event has in `wal_event`.
@@ -102,6 +103,7 @@ impl Content {
         serde_json::to_vec(&original).expect("strings and numbers always serialize")
     }
 
+    /// `None` unless this is the output of [`Content::to_json`].
     pub(super) fn from_json(json: &[u8]) -> Option<Content> {
         let (other_table, originals) = match serde_json::from_slice(json).ok()? {
             Original::Row(row) => (None, row),
@@ -110,10 +112,15 @@ impl Content {
                 return Some(Content::Message { position, content: content.into_bytes()? });
             }
         };
-        let (mut columns, mut values) = (Vec::new(), Vec::new());
+
+        let mut columns = Vec::new();
+        let mut values = Vec::new();
         for OriginalColumn { attribute, value } in originals {
             columns.push(attribute);
-            values.push(value.map_or(Some(None), |value| value.into_bytes().map(Some))?);
+            values.push(match value {
+                Some(value) => Some(value.into_bytes()?),
+                None => None,
+            });
         }
         Some(Content::Row { relation: Arc::new(Relation { columns, other_table, ..Relation::default() }), values })
     }

@@ -30,15 +30,18 @@ impl Encoding {
 
     /// SQL for the stored bytes of some text, in bytea's text form.
     pub(crate) fn stored_bytes_sql(&self, text: &str) -> String {
-        format!("convert_to({text}, '{}')", self.0)
+        format!("convert_to({text}, '{encoding}')", encoding = self.0)
     }
 
+    /// Converts a text to the database's encoding.
     pub(crate) async fn encode(&self, connection: &Connection, text: &str) -> Result<Vec<u8>, SourceError> {
         if text.is_ascii() || !self.needs_conversion() {
             return Ok(text.into());
         }
-        let sql = format!("SELECT {}", self.stored_bytes_sql(&SQL.literal(text)));
-        Ok(decode_hex(connection.query_one(ACTION, sql).await?.text(0).as_bytes()))
+
+        let convert = format!("SELECT {bytes}", bytes = self.stored_bytes_sql(&SQL.literal(text)));
+        let hex = connection.query_one(ACTION, convert).await?.text(0);
+        Ok(decode_hex(hex.as_bytes()))
     }
 
     /// A message does not say whether its writer passed text or bytes, so content that is valid UTF-8 stays as it is.
@@ -50,6 +53,7 @@ impl Encoding {
         if !self.needs_conversion() {
             return Ok(());
         }
+
         let mut texts = Vec::new();
         for change in changes {
             match &mut change.content {
@@ -63,24 +67,45 @@ impl Encoding {
 
     /// Replaces each text with its UTF-8 form, or else with bytes that are not valid UTF-8.
     pub(crate) async fn decode(&self, connection: &Connection, mut texts: Vec<&mut Bytes>) -> Result<(), SourceError> {
-        texts.retain(|text| self.needs_conversion() && !text.is_ascii());
-        let (mut done, mut count) = (0, texts.len());
+        if !self.needs_conversion() {
+            return Ok(());
+        }
+        texts.retain(|text| !text.is_ascii());
+
+        // One bad text fails its whole query. The part is halved until that text is alone, and then grows again.
+        let mut done = 0;
+        let mut part_length = texts.len();
         while done < texts.len() {
-            let end = texts.len().min(done + count);
+            let end = texts.len().min(done + part_length);
             let part = &mut texts[done..end];
-            let values = join(part.iter().enumerate().map(|(n, text)| format!("({n}, {})", SQL.bytes(text))), ", ");
-            let sql = format!("SELECT convert_from(column2, '{}') FROM (VALUES {values}) v ORDER BY column1", self.0);
-            match connection.query(ACTION, sql).await {
-                Ok(rows) => part.iter_mut().zip(rows).for_each(|(text, row)| **text = row.text(0).into()),
+            match connection.query(ACTION, self.to_utf8_sql(part)).await {
+                Ok(rows) => {
+                    for (text, row) in part.iter_mut().zip(rows) {
+                        **text = row.text(0).into();
+                    }
+                }
                 Err(error) if data_error_code(&error).is_none() => return Err(error),
                 Err(_) if part.len() == 1 => *part[0] = [&[UNCONVERTED], &part[0][..]].concat().into(),
                 Err(_) => {
-                    count = part.len() / 2;
+                    part_length = part.len() / 2;
                     continue;
                 }
             }
-            (done, count) = (end, 2 * count);
+            done = end;
+            part_length *= 2;
         }
         Ok(())
+    }
+
+    /// Selects the UTF-8 form of each text, in order.
+    fn to_utf8_sql(&self, texts: &[&mut Bytes]) -> String {
+        let values = texts.iter().enumerate().map(|(n, text)| format!("({n}, {bytes})", bytes = SQL.bytes(text)));
+        format!(
+            "SELECT convert_from(column2, '{encoding}')
+             FROM (VALUES {values}) v
+             ORDER BY column1",
+            encoding = self.0,
+            values = join(values, ", "),
+        )
     }
 }

@@ -7,13 +7,14 @@ use crate::shared::size_limit;
 use crate::table::definition::Wal;
 use crate::table::mapping::Mapping;
 use crate::table::wal::debezium::{Routed, Router};
-use crate::table::wal::keys::{EarlierIds, EarlierIdsByTable};
+use crate::table::wal::keys::EarlierIdsByTable;
 use postbox_engine::{EventParts, PageBuilder};
 use uuid::Uuid;
 
 /// A [`Page`] whose events can still be adjusted.
 pub(crate) struct Decoded {
     pub(super) page: PageBuilder,
+    /// The index and the due time of each event that is not due yet.
     delays: Vec<(u32, i64)>,
 }
 
@@ -42,22 +43,26 @@ impl<'a> EventBuilder<'a> {
         EventBuilder { copies, wal, earlier_ids, event_bytes_max, decoded }
     }
 
+    /// Adds the event for a change, or an unreadable event if something is wrong with it.
     pub(super) fn push(&mut self, change: &Change, layout: &Layout, values: Values<'_>, evaluated: Evaluated) {
         let mut row = layout.row(change.key.clone(), values, evaluated);
         let routed = self.route(change, layout, values);
         if routed.is_some() {
             row.default_event_type("unknown"); // Debezium's records do not have it
         }
+
         row.with_parts(&layout.mapping, change.id, Some(change.committed_at), |parts| {
             let mut parts = parts; // a shorter lifetime, so that it can borrow from `routed`
-            let earlier = |ids: &EarlierIds| ids.of(&layout.mapping, Uuid::from_bytes(parts.event_id), change);
-            let ids =
-                if self.earlier_ids.is_empty() { None } else { self.earlier_ids.get(&layout.mapping.other_name()) };
-            parts.event_id = ids.and_then(earlier).map_or(parts.event_id, Uuid::into_bytes);
-            let (mut problem, mut verbatim) = (parts.unreadable.map(str::to_owned), None);
+            if let Some(id) = self.earlier_id(change, &layout.mapping, Uuid::from_bytes(parts.event_id)) {
+                parts.event_id = id.into_bytes();
+            }
+
+            let mut problem = parts.unreadable.map(str::to_owned);
+            let mut verbatim = None;
             match &routed {
                 Some(Ok(routed)) => {
-                    (parts.destination, parts.payload) = (Some(&*routed.topic), routed.value.as_deref());
+                    parts.destination = Some(&*routed.topic);
+                    parts.payload = routed.value.as_deref();
                     verbatim = Some(&routed.verbatim);
                 }
                 Some(Err(error)) => problem = Some(error.clone()),
@@ -66,14 +71,25 @@ impl<'a> EventBuilder<'a> {
             if let Some(problem) = problem.or_else(|| self.problem(change, &parts)) {
                 return self.push_original(change, parts, &problem);
             }
-            let due = row.available_at().filter(|due| *due > change.read_at);
-            self.decoded.delays.extend(due.map(|due| (self.decoded.page.len() as u32, due)));
-            self.decoded.page.push(&parts);
-            self.decoded.page.set_last_origin(&change.key);
+
+            let Decoded { page, delays } = &mut self.decoded;
+            if let Some(due) = row.available_at().filter(|due| *due > change.read_at) {
+                delays.push((page.len() as u32, due));
+            }
+            page.push(&parts);
+            page.set_last_origin(&change.key);
             if let Some(verbatim) = verbatim {
-                self.decoded.page.set_last_verbatim(verbatim);
+                page.set_last_verbatim(verbatim);
             }
         });
+    }
+
+    /// The id from before a rebase, if the event keeps that instead of `id`.
+    fn earlier_id(&self, change: &Change, mapping: &Mapping, id: Uuid) -> Option<Uuid> {
+        if self.earlier_ids.is_empty() {
+            return None; // the usual case, which need not build the table's name
+        }
+        self.earlier_ids.get(&mapping.other_name())?.of(mapping, id, change)
     }
 
     /// The record in Debezium's format, if that is configured.
@@ -81,7 +97,9 @@ impl<'a> EventBuilder<'a> {
         let options = &self.wal.options;
         match &change.content {
             Content::Row { .. } => {
-                Some(layout.router.as_ref()?.route(&Vec::from_iter(values.iter().map(Option::as_deref))))
+                let router = layout.router.as_ref()?;
+                let values = Vec::from_iter(values.iter().map(Option::as_deref));
+                Some(router.route(&values))
             }
             Content::Message { content, .. } => {
                 Some(Router::route_message(options.debezium.as_ref()?, options.message_prefix.as_deref()?, content))
@@ -95,6 +113,12 @@ impl<'a> EventBuilder<'a> {
         if size > self.event_bytes_max {
             return Some(size_limit::reason(size));
         }
+
+        // A row's texts come from the database, so only a message can have a character that it cannot store.
+        if !matches!(change.content, Content::Message { .. }) {
+            return None;
+        }
+
         let destination = parts.destination.unwrap_or_default();
         let texts = [
             parts.aggregate_type,
@@ -105,9 +129,10 @@ impl<'a> EventBuilder<'a> {
             destination,
         ];
         let is_storable = |text: &&str| !text.contains('\0') && (self.copies.stores_unicode || text.is_ascii());
-        (matches!(change.content, Content::Message { .. }) && !texts.iter().all(is_storable)).then(|| {
-            "a name in the message has a character that the database cannot store; hint: correct the writer".into()
-        })
+        if texts.iter().all(is_storable) {
+            return None;
+        }
+        Some("a name in the message has a character that the database cannot store; hint: correct the writer".into())
     }
 
     /// Adds an event of which not even the id is known.
@@ -127,10 +152,15 @@ impl<'a> EventBuilder<'a> {
         self.push_original(change, parts, problem);
     }
 
+    /// Adds an unreadable event, whose payload is the original change.
     fn push_original(&mut self, change: &Change, parts: EventParts<'_>, problem: &str) {
         let original = change.content.to_json();
-        let (payload, content_type) = (Some(&original[..]), "application/json");
-        self.decoded.page.push(&EventParts { payload, content_type, unreadable: Some(problem), ..parts });
+        self.decoded.page.push(&EventParts {
+            payload: Some(&original[..]),
+            content_type: "application/json",
+            unreadable: Some(problem),
+            ..parts
+        });
         self.decoded.page.set_last_origin(&change.key);
     }
 

@@ -25,18 +25,23 @@ pub(super) fn to_row(
     let invalid = |problem: &str| format!("{problem}; hint: correct the writer, and discard the event");
     let object: BTreeMap<String, &RawValue> =
         serde_json::from_slice(content).map_err(|_| invalid("the message is not a JSON object"))?;
-    let (mut members, mut values) = (Vec::new(), Vec::new());
+
+    let mut members = Vec::new();
+    let mut values = Vec::new();
     if !object.keys().any(|name| name.eq_ignore_ascii_case("id")) {
         members.push(("id".into(), "text"));
         values.push(Some(position.to_owned().into()));
     }
+
     for (name, json) in object {
-        let (json, unreadable) = (json.get(), || invalid(&format!("the message's member {name:?} is not valid")));
+        let json = json.get();
+        let unreadable = || invalid(&format!("the message's member {name:?} is not valid"));
         let value = match json.as_bytes()[0] {
             b'n' => None,
             b'"' => Some(Bytes::from(serde_json::from_str::<String>(json).map_err(|_| unreadable())?)),
             _ => Some(content.slice_ref(json.as_bytes())),
         };
+
         let type_name = type_name(&name, json, options);
         if type_name == "bytea" && value.as_ref().is_some_and(|text| !is_hex(text)) {
             return Err(unreadable());
@@ -52,6 +57,8 @@ fn type_name(name: &str, json: &str, options: &TableOptions) -> &'static str {
     let is_configured_time =
         [&options.created_at, &options.available_at].into_iter().flatten().any(|time| time == name);
     let kind = if is_configured_time { Some(ColumnKind::Timestamp) } else { usual_kind(name) };
+
+    // The first byte tells the JSON type. `n` is null, and `t` and `f` are booleans.
     match (json.as_bytes()[0], kind) {
         (b'"', Some(ColumnKind::Timestamp)) if rfc3339::parse(json.trim_matches('"')).is_none() => TIMESTAMP,
         (b'"' | b'n', Some(ColumnKind::Timestamp)) => TIMESTAMP_WITH_ZONE,
@@ -75,8 +82,11 @@ pub(super) fn options(wal: &Wal, message: &Description) -> TableOptions {
         |text: &str| !text.is_empty() && text.trim_matches('"').chars().all(|c| c.is_alphanumeric() || c == '_');
     let is_missing =
         |text: &mut String| is_name(text) && text.parse::<i64>().is_err() && message.column(text).is_none();
-    for field in options.event_fields().into_iter().filter(|_| wal.has_table() && wal.options.debezium.is_none()) {
-        field.take_if(is_missing);
+
+    if wal.has_table() && wal.options.debezium.is_none() {
+        for field in options.event_fields() {
+            field.take_if(is_missing);
+        }
     }
     options.order = None;
     options
@@ -96,6 +106,7 @@ pub(super) fn describe(prefix: &str, members: &Members) -> Description {
     };
     let unique =
         |(name, _): &(String, &str)| Index { is_unique: true, columns: vec![name.clone()], ..Index::default() };
+
     Description {
         schema: "messages".into(),
         name: prefix.into(),

@@ -1,5 +1,9 @@
 //! Turns rows and logical messages into events. A change that cannot be mapped becomes an unreadable event, which routing
 //! makes dead. Its payload is the original change, so the slot can move on.
+//!
+//! A batch of changes (`change`) is first converted to UTF-8 (`encoding`). The decoder then finds the `layout` of each
+//! change, which says where the event's fields come from, and `event` builds the page. A layout is cached for each
+//! version of a table (`outbox`, `renames`), and for each shape of a logical `message`.
 
 mod change;
 mod encoding;
@@ -23,6 +27,7 @@ use crate::table::ids::Ids;
 use crate::table::mapping::Mapping;
 use crate::table::wal::debezium::Router;
 use crate::table::wal::keys::EarlierIdsByTable;
+use bytes::Bytes;
 use event::EventBuilder;
 use layout::Layout;
 use message::Members;
@@ -36,6 +41,21 @@ const LAYOUTS_MAX: usize = 256;
 /// A layout, or why the columns cannot be mapped.
 type Mapped = Result<Arc<Layout>, String>;
 
+/// A change with its layout, and its values in the order of that layout's columns.
+struct MappedChange<'a> {
+    change: &'a Change,
+    layout: Mapped,
+    values: Cow<'a, [Option<Bytes>]>,
+}
+
+impl MappedChange<'_> {
+    /// Whether one query can evaluate the expressions of both. A change without a layout shares none.
+    fn shares_layout(&self, other: &MappedChange<'_>) -> bool {
+        matches!((&self.layout, &other.layout), (Ok(own), Ok(other)) if Arc::ptr_eq(own, other))
+    }
+}
+
+/// Decodes the changes of one source.
 pub(crate) struct Decoder {
     copies: Arc<Mapping>,
     pub(crate) wal: Arc<Wal>,
@@ -61,21 +81,25 @@ impl Decoder {
         copies: &Arc<Mapping>,
         event_bytes_max: i64,
     ) -> Result<Decoder, SourceError> {
-        let sql = "SELECT current_setting('TimeZone'), current_setting('server_encoding')";
-        let settings = connection.query_one("read the session's settings", sql.into()).await?;
+        let read_settings = "SELECT current_setting('TimeZone'), current_setting('server_encoding')";
+        let settings = connection.query_one("read the session's settings", read_settings.into()).await?;
+        let time_zone = settings.text(0);
+        let encoding = Encoding(settings.text(1));
+
         let mut decoder = Decoder {
             copies: copies.clone(),
             wal: copies.table.wal.clone().expect("the copies belong to a WAL source"),
             outboxes: Vec::new(),
-            encoding: Encoding(settings.text(1)),
+            encoding,
             message_prefix: None,
             earlier_ids: EarlierIdsByTable::new(),
-            is_utc: ["UTC", "Etc/UTC", "GMT"].contains(&&*settings.text(0)),
+            is_utc: ["UTC", "Etc/UTC", "GMT"].contains(&time_zone.as_str()),
             requires_all_columns: false,
             event_bytes_max,
             row_layouts: Vec::new(),
             message_layouts: Vec::new(),
         };
+
         if let Some(prefix) = &decoder.wal.options.message_prefix {
             decoder.message_prefix = Some(decoder.encoding.encode(connection, prefix).await?);
         }
@@ -83,8 +107,10 @@ impl Decoder {
         Ok(decoder)
     }
 
+    /// Reads the tables from the catalog, and forgets the layouts of their earlier versions. Changes nothing if it fails.
     async fn load_outboxes(&mut self, connection: &Connection) -> Result<(), SourceError> {
-        let (mut outboxes, mut layouts) = (Vec::new(), Vec::new());
+        let mut outboxes = Vec::new();
+        let mut layouts = Vec::new();
         for table in self.wal.tables() {
             let outbox = Outbox::load(connection, &table, &self.copies, &self.encoding).await?;
             if let Some(earlier) = self.outboxes.first() {
@@ -92,10 +118,12 @@ impl Decoder {
             }
             outbox.require_logged_columns()?;
             outbox.require_same_mapping(outboxes.first().unwrap_or(&outbox))?;
+
             let layout = self.row_layout(connection, &outbox, &outbox.relation.columns).await?;
             layouts.push((outbox.relation.clone(), Ok(Arc::new(layout))));
             outboxes.push(outbox);
         }
+
         self.outboxes = outboxes;
         self.row_layouts = layouts;
         Ok(())
@@ -112,9 +140,11 @@ impl Decoder {
 
     /// The rules for the ids of the first table's events, or else of the messages.
     pub(crate) fn ids(&self) -> Ids {
-        let of_messages =
-            || Ids::new(&self.copies.known.namespace, &message::describe(&self.wal.subject(), &Vec::new()).label());
-        self.outboxes.first().map_or_else(of_messages, |outbox| outbox.mapping.ids.clone())
+        if let Some(outbox) = self.outboxes.first() {
+            return outbox.mapping.ids.clone();
+        }
+        let messages = message::describe(&self.wal.subject(), &Vec::new());
+        Ids::new(&self.copies.known.namespace, &messages.label())
     }
 
     /// Follows a change of the table's columns, or refuses it.
@@ -127,7 +157,8 @@ impl Decoder {
 
     /// From now on, a row is dead if it lacks a mapped column. Otherwise it counts as older than that column.
     pub(super) fn require_all_columns(&mut self) {
-        if !std::mem::replace(&mut self.requires_all_columns, true) {
+        if !self.requires_all_columns {
+            self.requires_all_columns = true;
             self.row_layouts.clear();
         }
     }
@@ -142,30 +173,34 @@ impl Decoder {
         self.map(connection, &changes).await
     }
 
+    /// Turns changes in UTF-8 into events, one for each.
     async fn map(&mut self, connection: &Connection, changes: &[Change]) -> Result<Decoded, SourceError> {
-        let mut rows: Vec<(_, _, Cow<'_, [_]>)> = Vec::with_capacity(changes.len());
+        let mut rows = Vec::with_capacity(changes.len());
         for change in changes {
-            rows.push(match &change.content {
-                Content::Row { relation, values } => (change, self.of_row(connection, relation).await?, values.into()),
+            let (layout, values) = match &change.content {
+                Content::Row { relation, values } => (self.of_row(connection, relation).await?, Cow::from(values)),
                 Content::Message { position, content } => {
                     match message::to_row(content, position, &self.wal.outbox.options) {
-                        Ok((members, values)) => (change, self.of_message(connection, members).await?, values.into()),
-                        Err(problem) => (change, Err(problem), Cow::default()),
+                        Ok((members, values)) => (self.of_message(connection, members).await?, Cow::from(values)),
+                        Err(problem) => (Err(problem), Cow::default()),
                     }
                 }
-            });
+            };
+            rows.push(MappedChange { change, layout, values });
         }
+
         let mut events = EventBuilder::new(&self.copies, &self.wal, &self.earlier_ids, self.event_bytes_max);
-        for run in rows.chunk_by(|a, b| matches!((&a.1, &b.1), (Ok(a), Ok(b)) if Arc::ptr_eq(a, b))) {
-            match &run[0].1 {
+        for run in rows.chunk_by(|row, next| row.shares_layout(next)) {
+            let first = &run[0];
+            match &first.layout {
                 Ok(layout) => {
-                    let values: Vec<_> = run.iter().map(|(_, _, values)| &**values).collect();
-                    for ((change, _, values), evaluated) in run.iter().zip(layout.evaluate(connection, &values).await?)
-                    {
-                        events.push(change, layout, values, evaluated);
+                    let values: Vec<_> = run.iter().map(|row| &*row.values).collect();
+                    let results = layout.evaluate(connection, &values).await?;
+                    for (row, evaluated) in run.iter().zip(results) {
+                        events.push(row.change, layout, &row.values, evaluated);
                     }
                 }
-                Err(problem) => events.push_unmapped(run[0].0, problem),
+                Err(problem) => events.push_unmapped(first.change, problem),
             }
         }
         Ok(events.finish())
@@ -175,8 +210,15 @@ impl Decoder {
     pub(super) async fn revise(&mut self, connection: &Connection, held: &mut [HeldEvent]) -> Result<(), SourceError> {
         for HeldEvent { event, .. } in held.iter_mut().filter(|held| held.event.dead_id().is_none()) {
             let Some(content) = event.unreadable().and(event.payload()).and_then(Content::from_json) else { continue };
-            let (key, committed_at) = (event.origin().unwrap_or_default().into(), event.created_at());
-            let change = Change { id: event.held_id(), key, committed_at, xid: None, read_at: i64::MAX, content };
+            let change = Change {
+                id: event.held_id(),
+                key: event.origin().unwrap_or_default().into(),
+                committed_at: event.created_at(),
+                xid: None,
+                read_at: i64::MAX,
+                content,
+            };
+
             let mut page = self.map(connection, &[change]).await?.page;
             page.set_last_key(event.key());
             *event = page.finish().pop().expect("each change becomes one event");
@@ -184,6 +226,7 @@ impl Decoder {
         Ok(())
     }
 
+    /// The cached layout for the rows of a relation.
     async fn of_row(&mut self, connection: &Connection, relation: &Arc<Relation>) -> Result<Mapped, SourceError> {
         let is_same = |known: &Arc<Relation>| {
             Arc::ptr_eq(known, relation)
@@ -195,12 +238,14 @@ impl Decoder {
             known.clone_from(relation); // the next row then needs only the pointer comparison
             return Ok(mapped.clone());
         }
+
         let Some(outbox) = self.outbox_of(relation) else {
             return Ok(Err(match &relation.other_table {
                 Some(table) => format!("the event is a row of {table}; hint: list that table in other_tables again"),
                 None => "the event is a row, but [source.wal] has no table; hint: set table".into(),
             }));
         };
+
         let (layout, columns) = Box::pin(self.earlier_layout(connection, outbox, &relation.columns)).await;
         let mapped = match (layout, &relation.doubt) {
             (Ok(layout), None) => Ok(Arc::new(layout)),
@@ -210,6 +255,7 @@ impl Decoder {
                 Box::pin(self.failing_layout(connection, &outbox.mapping.table, description, error)).await?
             }
         };
+
         self.row_layouts.push((relation.clone(), mapped.clone()));
         Ok(mapped)
     }
@@ -223,16 +269,21 @@ impl Decoder {
         columns: &[Attribute],
     ) -> (Result<Layout, SourceError>, Vec<Attribute>) {
         let as_written = self.row_layout(connection, outbox, columns).await;
-        let lacks = |layout: &Layout| outbox.mapping.field_missing_from(&layout.mapping);
-        if as_written.as_ref().is_ok_and(|layout| lacks(layout).is_none()) {
+        let missing_field = |layout: &Layout| outbox.mapping.field_missing_from(&layout.mapping);
+        if as_written.as_ref().is_ok_and(|layout| missing_field(layout).is_none()) {
             return (as_written, columns.into());
         }
+
+        // A field may be absent only if each of the row's columns is accounted for. Otherwise one of them may hold it.
+        let renamed = renames::current_names(columns, &outbox.history);
         let exists = |column: &Attribute| outbox.relation.columns.iter().any(|now| now.name == column.name);
-        let (layout, columns, is_understood) = match renames::current_names(columns, &outbox.history) {
-            Some(renamed) => (self.row_layout(connection, outbox, &renamed).await, renamed, true),
-            None => (as_written, columns.into(), columns.iter().all(exists)),
+        let is_understood = renamed.is_some() || columns.iter().all(exists);
+        let (layout, columns) = match renamed {
+            Some(renamed) => (self.row_layout(connection, outbox, &renamed).await, renamed),
+            None => (as_written, columns.into()),
         };
-        let layout = layout.and_then(|layout| match lacks(&layout) {
+
+        let layout = layout.and_then(|layout| match missing_field(&layout) {
             Some(field) if self.requires_all_columns || !is_understood => {
                 Err(refused(format!("the WAL has the row without the column for {field}")))
             }
@@ -241,25 +292,29 @@ impl Decoder {
         (layout, columns)
     }
 
+    /// The layout for rows with exactly these columns, with Debezium's format if that is configured.
     async fn row_layout(
         &self,
         connection: &Connection,
         outbox: &Outbox,
         columns: &[Attribute],
     ) -> Result<Layout, SourceError> {
-        let (description, typed) = outbox.describe(connection, columns).await?;
+        let (description, debezium_columns) = outbox.describe(connection, columns).await?;
         let router = self.wal.options.debezium.as_ref().map(|options| {
-            Router::new(options, &description.schema, &description.name, &typed)
+            Router::new(options, &description.schema, &description.name, &debezium_columns)
                 .map_err(|problem| refused(format!("table {}: {problem}", description.label())))
         });
         let router = router.transpose()?;
+
         self.layout(connection, Mapping::new(&outbox.mapping.table, description, &self.copies.known)?, router).await
     }
 
+    /// The cached layout for the messages with these members.
     async fn of_message(&mut self, connection: &Connection, members: Members) -> Result<Mapped, SourceError> {
         if let Some((_, mapped)) = self.message_layouts.iter().find(|(known, _)| *known == members) {
             return Ok(mapped.clone());
         }
+
         let description = message::describe(self.wal.options.message_prefix.as_deref().unwrap_or_default(), &members);
         let table =
             Arc::new(Table { options: message::options(&self.wal, &description), ..(*self.wal.outbox).clone() });
@@ -267,6 +322,7 @@ impl Decoder {
             Ok(layout) => Ok(Arc::new(layout)),
             Err(error) => Box::pin(self.failing_layout(connection, &table, description, error)).await?,
         };
+
         if self.message_layouts.len() == LAYOUTS_MAX {
             self.message_layouts.clear();
         }
@@ -283,14 +339,20 @@ impl Decoder {
         description: Description,
         error: SourceError,
     ) -> Result<Mapped, SourceError> {
-        let (problem, mut table) = (problem_of(connection, error)?, table.clone());
+        let problem = problem_of(connection, error)?;
+
+        let mut table = table.clone();
         table.options = table.options.only_identity();
         match self.plain_layout(connection, &Arc::new(table), description).await {
             Ok(layout) => Ok(Ok(Arc::new(layout.failing(problem)))),
-            Err(error) => problem_of(connection, error).map(|_| Err(problem)),
+            Err(error) => {
+                problem_of(connection, error)?; // a failure of the database stays an error
+                Ok(Err(problem))
+            }
         }
     }
 
+    /// A layout without Debezium's format.
     async fn plain_layout(
         &self,
         connection: &Connection,

@@ -14,9 +14,11 @@ use std::sync::Arc;
 const ACTION: &str = "describe the table";
 const SQL: Dialect = Dialect::Postgres;
 
+/// One of the source's tables.
 #[derive(Clone)]
 pub(crate) struct Outbox {
     pub(crate) mapping: Arc<Mapping>,
+    /// The table's `oid`.
     id: u32,
     /// The columns that the WAL carries, which excludes generated ones.
     pub(crate) relation: Arc<Relation>,
@@ -33,24 +35,31 @@ impl Outbox {
         encoding: &Encoding,
     ) -> Result<Outbox, SourceError> {
         let mapping = Box::pin(Mapping::load(connection, table, &copies.known)).await?;
-        let sql = format!(
-            "SELECT attname, atttypid, atttypmod, attrelid, attisdropped::int FROM pg_attribute
-             WHERE attrelid = {}::regclass AND attnum > 0 AND attgenerated = '' ORDER BY attnum",
-            SQL.literal(&mapping.name)
+
+        let read_columns = format!(
+            "SELECT attname, atttypid, atttypmod, attrelid, attisdropped::int
+             FROM pg_attribute
+             WHERE attrelid = {table}::regclass
+               AND attnum > 0
+               AND attgenerated = ''
+             ORDER BY attnum",
+            table = SQL.literal(&mapping.name)
         );
-        let rows = connection.query(ACTION, sql).await?;
-        let attribute =
-            |row: &Row| Attribute { name: row.text(0), type_id: row.int(1) as u32, type_modifier: row.int(2) as i32 };
-        let history = Vec::from_iter(rows.iter().map(|row| (!row.flag(4)).then(|| attribute(row))));
-        let Description { schema, name, .. } = &mapping.description;
+        let rows = connection.query(ACTION, read_columns).await?;
+        let id = rows.first().map_or(0, |row| row.int(3) as u32);
+        let history = Vec::from_iter(rows.iter().map(|row| {
+            let column = Attribute { name: row.text(0), type_id: row.int(1) as u32, type_modifier: row.int(2) as i32 };
+            let is_dropped = row.flag(4);
+            if is_dropped { None } else { Some(column) }
+        }));
+
         let relation = Relation {
-            schema: schema.clone(),
-            name: name.clone(),
+            schema: mapping.description.schema.clone(),
+            name: mapping.description.name.clone(),
             columns: history.iter().flatten().cloned().collect(),
             doubt: None,
             other_table: mapping.other_name(),
         };
-        let id = rows.first().map_or(0, |row| row.int(3) as u32);
         Ok(Outbox { mapping: Arc::new(mapping), id, relation: Arc::new(relation), history, encoding: encoding.clone() })
     }
 
@@ -74,11 +83,12 @@ impl Outbox {
     /// The tables of a stream share what it stores about its mapping, so each field must have the same source in all.
     pub(super) fn require_same_mapping(&self, first: &Outbox) -> Result<(), SourceError> {
         let pairs = self.mapping.fields.all().into_iter().zip(first.mapping.fields.all());
-        for ((key, own), (_, firsts)) in pairs {
-            let [own, firsts] = [own, firsts].map(|field| field.map_or("no column", |field| &field.label));
-            if own != firsts {
+        for ((key, own_field), (_, first_field)) in pairs {
+            let own = own_field.map_or("no column", |field| &field.label);
+            let expected = first_field.map_or("no column", |field| &field.label);
+            if own != expected {
                 return Err(refused(format!(
-                    "{key} is {firsts} in table {}, but {own} in table {}; hint: in [source.wal], set {key} to a column \
+                    "{key} is {expected} in table {}, but {own} in table {}; hint: in [source.wal], set {key} to a column \
                      that all tables have or, to do without it, to \"\"",
                     first.mapping.description.label(),
                     self.mapping.description.label(),
@@ -88,40 +98,88 @@ impl Outbox {
         Ok(())
     }
 
-    /// Describes the table as it was when it had these columns.
+    /// Describes the table as it was when it had these columns: for the mapping, and for Debezium's format.
     pub(super) async fn describe(
         &self,
         connection: &Connection,
-        columns: &[Attribute],
+        attributes: &[Attribute],
     ) -> Result<(Description, Vec<debezium::Column>), SourceError> {
-        let values = columns.iter().enumerate().map(|(n, Attribute { name, type_id, type_modifier })| {
-            format!("({n}, {}, {type_id}::oid, {type_modifier})", SQL.literal(name))
+        let rows = if attributes.is_empty() {
+            Vec::new()
+        } else {
+            connection.query(ACTION, self.types_sql(attributes)).await?
+        };
+
+        let current = &self.mapping.description;
+        let mut columns = Vec::new();
+        let mut debezium_columns = Vec::new();
+        for (Attribute { name, type_modifier, .. }, row) in attributes.iter().zip(&rows) {
+            let found = TypeRow::new(row);
+            let unchanged =
+                current.columns.iter().find(|column| column.name == *name && column.type_name == found.type_name);
+            columns.push(match unchanged {
+                Some(column) => column.clone(),
+                None => Column::new(name, &found.type_name, postgres_kind(&found.base_type, &found.category)),
+            });
+            debezium_columns.push(debezium::Column {
+                name: name.clone(),
+                type_name: found.base_type,
+                type_modifier: *type_modifier,
+                nullable: !found.is_not_null,
+                default: found.default,
+                enum_labels: found.enum_labels,
+            });
+        }
+        Ok((Description { columns, ..current.clone() }, debezium_columns))
+    }
+
+    /// Selects a [`TypeRow`] for each of these columns. A type that no longer exists counts as `text`.
+    fn types_sql(&self, attributes: &[Attribute]) -> String {
+        let values = attributes.iter().enumerate().map(|(n, Attribute { name, type_id, type_modifier })| {
+            format!("({n}, {name}, {type_id}::oid, {type_modifier})", name = SQL.literal(name))
         });
-        let sql = format!(
-            "SELECT format_type(coalesce(own.oid, 'text'::regtype), c.modifier), t.typname, t.typcategory, a.attnotnull::int,
+        format!(
+            "SELECT
+               format_type(coalesce(own.oid, 'text'::regtype), c.modifier),
+               t.typname,
+               t.typcategory,
+               a.attnotnull::int,
                pg_get_expr(d.adbin, d.adrelid),
                (SELECT string_agg(enumlabel, ',' ORDER BY enumsortorder) FROM pg_enum WHERE enumtypid = t.oid)
-             FROM (VALUES {}) c (n, name, type_id, modifier) LEFT JOIN pg_type own ON own.oid = c.type_id
-             JOIN pg_type t ON t.oid = coalesce({}, 'text'::regtype)
-             LEFT JOIN pg_attribute a ON a.attrelid = {} AND a.attname = c.name
-             LEFT JOIN pg_attrdef d ON d.adrelid = a.attrelid AND d.adnum = a.attnum ORDER BY c.n",
-            join(values, ", "),
-            base_type_sql("own.oid"),
-            self.id
-        );
-        let rows = if columns.is_empty() { Vec::new() } else { connection.query(ACTION, sql).await? };
-        let current = &self.mapping.description;
-        let described = columns.iter().zip(&rows).map(|(Attribute { name, type_modifier, .. }, row)| {
-            let (type_name, base_type) = (row.text(0), row.text(1));
-            let unchanged = current.columns.iter().find(|column| column.name == *name && column.type_name == type_name);
-            let earlier = || Column::new(name, &type_name, postgres_kind(&base_type, &row.text(2)));
-            let column = unchanged.cloned().unwrap_or_else(earlier);
-            let (name, type_modifier, nullable, default) =
-                (name.clone(), *type_modifier, !row.flag(3), row.optional_string(4));
-            let enum_labels = row.optional_string(5);
-            (column, debezium::Column { name, type_name: base_type, type_modifier, nullable, default, enum_labels })
-        });
-        let (columns, for_debezium) = described.unzip();
-        Ok((Description { columns, ..current.clone() }, for_debezium))
+             FROM (VALUES {values}) c (n, name, type_id, modifier)
+             LEFT JOIN pg_type own ON own.oid = c.type_id
+             JOIN pg_type t ON t.oid = coalesce({base_type}, 'text'::regtype)
+             LEFT JOIN pg_attribute a ON a.attrelid = {table_id} AND a.attname = c.name
+             LEFT JOIN pg_attrdef d ON d.adrelid = a.attrelid AND d.adnum = a.attnum
+             ORDER BY c.n",
+            values = join(values, ", "),
+            base_type = base_type_sql("own.oid"),
+            table_id = self.id
+        )
+    }
+}
+
+/// The type that a column had, with the constraint and the default that a column of its name has now.
+struct TypeRow {
+    type_name: String,
+    /// The type behind any domains.
+    base_type: String,
+    category: String,
+    is_not_null: bool,
+    default: Option<String>,
+    enum_labels: Option<String>,
+}
+
+impl TypeRow {
+    /// Reads a row of [`Outbox::types_sql`].
+    fn new(row: &Row) -> TypeRow {
+        TypeRow {
+            type_name: row.text(0),
+            base_type: row.text(1),
+            category: row.text(2),
+            is_not_null: row.flag(3),
+            default: row.optional_string(4),
+            enum_labels: row.optional_string(5),
+        }
     }
 }

@@ -6,23 +6,33 @@ use crate::table::wal::pgoutput::Attribute;
 /// `current` is the table's columns in their order, with `None` where one was dropped. The result is `None` unless the row
 /// fits them in exactly one way.
 pub(super) fn current_names(earlier: &[Attribute], current: &[Option<Attribute>]) -> Option<Vec<Attribute>> {
-    let exists = |name: &str| current.iter().flatten().any(|column| column.name == name);
-    // New columns are always last, so the row's columns are the first ones.
-    let align = |columns: Vec<Option<&Attribute>>| {
-        let renamed = earlier.iter().enumerate().map(|(n, old)| match columns.get(n)? {
-            Some(new) if new.name == old.name => Some(old.clone()),
-            _ if exists(&old.name) => None,
-            Some(new) => (new.type_id == old.type_id).then(|| Attribute { name: new.name.clone(), ..old.clone() }),
-            None => Some(old.clone()),
-        });
-        renamed.collect::<Option<Vec<_>>>()
-    };
-    let before_drops = align(current.iter().map(Option::as_ref).collect());
-    let after_drops = align(current.iter().flatten().map(Some).collect());
-    match (before_drops, after_drops) {
+    // The row may have been written before or after the columns were dropped.
+    let with_dropped = Vec::from_iter(current.iter().map(Option::as_ref));
+    let without_dropped = Vec::from_iter(current.iter().flatten().map(Some));
+
+    match (align(earlier, &with_dropped), align(earlier, &without_dropped)) {
         (Some(one), Some(other)) => (one == other).then_some(one),
         (one, other) => one.or(other),
     }
+}
+
+/// Gives each earlier column the name of the current one in its place, or returns `None` if they do not fit. New columns
+/// are always last, so the row's columns are the first ones.
+fn align(earlier: &[Attribute], current: &[Option<&Attribute>]) -> Option<Vec<Attribute>> {
+    let exists = |name: &str| current.iter().flatten().any(|column| column.name == name);
+
+    let mut renamed = Vec::new();
+    for (place, old) in earlier.iter().enumerate() {
+        let name = match current.get(place)? {
+            Some(new) if new.name == old.name => &old.name,
+            _ if exists(&old.name) => return None, // the name is in another place now
+            Some(new) if new.type_id == old.type_id => &new.name,
+            Some(_) => return None,
+            None => &old.name, // the column was dropped
+        };
+        renamed.push(Attribute { name: name.clone(), ..old.clone() });
+    }
+    Some(renamed)
 }
 
 #[cfg(test)]
