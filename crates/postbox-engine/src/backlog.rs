@@ -21,7 +21,7 @@ use crate::meter::REFUSED_MAX;
 use crate::planted::{self, Bug};
 use crate::{ClaimLimit, Claimed, Event, HeldId};
 use keys::HeldKey;
-use page::{DelayedEvent, Entry, Page, entry, page};
+use page::{DelayedEvent, Entry, Page, find_entry, find_page};
 use parking::Parked;
 use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
 use std::time::Duration;
@@ -37,6 +37,8 @@ pub struct Backlog<M> {
     policy: DeadPolicy,
     /// Whether each dead event produces a dead letter.
     letters: bool,
+
+    // The events read from the log.
     /// Pages that the cursor has not passed, oldest first.
     pages: VecDeque<Page<M>>,
     /// Ticket of the next event read.
@@ -45,18 +47,26 @@ pub struct Backlog<M> {
     next_unseen: u64,
     /// Events that were claimed and then released. They are claimed before unseen events.
     released_tickets: BTreeSet<u64>,
-    /// The held keys.
+
+    // Held keys.
+    /// The keys whose new events must queue.
     keys: HashMap<u64, HeldKey, KeyIsHash>,
     /// Held keys whose waiting rows may be claimed.
     open_keys: BTreeSet<u64>,
+    /// Slow keys, which claim only a share of their waiting rows at a time.
     parked: Parked,
+
+    // Claims.
     /// Held events that are currently claimed, by ticket.
     claimed_held: BTreeMap<u64, HeldEvent>,
     /// The dead letters in `claimed_held`. The flag is set if the event died again meanwhile and needs another letter.
     claimed_letters: BTreeMap<HeldId, bool>,
+    /// Ticket of the next held event claimed, without [`HELD_BIT`].
     next_held_ticket: u64,
     /// Number of events in `pages` that are currently claimed.
     claimed_in_pages: usize,
+
+    // What has happened since the last held query.
     /// Keys with a verdict on a held event that the result of the last held query may not reflect.
     settled_keys: BTreeSet<u64>,
     /// Key and row state of each held event released since the held rows were last queried.
@@ -64,12 +74,16 @@ pub struct Backlog<M> {
     /// Delayed events in `pages` were due but did not fit into the last claim. The next held query leaves room for
     /// them.
     delayed_starved: bool,
+
+    // Reloads after admin operations.
     /// The newest admin operation that `keys` reflects.
     newest_operation: i64,
     /// An admin operation may have changed held rows since they were loaded.
     needs_reload: bool,
     /// Held events with a lower ticket were claimed during the last reload, so the reload skipped their rows.
     reload_ticket: u64,
+
+    // Writes and accounting.
     /// Unwritten changes that do not depend on a cursor move.
     changes: Vec<HeldChange>,
     /// Size of `pages`.
@@ -152,16 +166,12 @@ impl<M: Clone> Backlog<M> {
     /// Appends the next page of the log.
     pub fn push(&mut self, page: LogPage<M>) {
         let LogPage { events, delays, mark } = page;
-        let (first, undecided) = (self.next_ticket, events.len());
-        let max_id = events.iter().map(Event::id).max().unwrap_or_default();
-        self.next_ticket += events.len() as u64;
-        let bytes = events.iter().map(Event::bytes).sum();
-        self.buffered.events += undecided;
-        self.buffered.bytes += bytes;
-        let entries =
-            events.into_iter().map(|event| Entry { event: Some(event), is_claimed: false, until: None }).collect();
-        let (held, delayed) = (Vec::new(), Vec::new());
-        let mut page = Page { first, entries, undecided, woken: 0, bytes, sent: None, mark, held, delayed, max_id };
+        let mut page = Page::new(self.next_ticket, events, mark);
+
+        self.next_ticket += page.entries.len() as u64;
+        self.buffered.events += page.entries.len();
+        self.buffered.bytes += page.bytes;
+
         if !planted::is(Bug::DelayIgnored) {
             page.defer(delays);
         }
@@ -170,37 +180,48 @@ impl<M: Clone> Backlog<M> {
 
     /// Claims ready events from the pages, in order within each key. Events of a held key become waiting rows instead.
     pub fn claim(&mut self, limit: ClaimLimit) -> Vec<Claimed> {
-        let (mut taken, mut bytes) = (Vec::new(), 0);
-        while taken.len() < limit.events_max {
-            let fresh_first = planted::is(Bug::FreshBeforeAgain) && self.next_unseen < self.next_ticket;
-            let ticket = match self.released_tickets.first() {
-                Some(&ticket) if !fresh_first => ticket,
-                _ if self.next_unseen < self.next_ticket => self.next_unseen,
-                _ => break,
-            };
-            let entry = entry(&mut self.pages, ticket).filter(|entry| !entry.is_claimed);
-            let entry = entry.and_then(|e| Some((e.event.as_ref()?, &mut e.is_claimed)));
-            let Some((event, is_claimed)) = entry else {
-                self.mark_seen(ticket);
+        let mut claimed = Vec::new();
+        let mut bytes = 0;
+
+        while claimed.len() < limit.events_max {
+            let Some(ticket) = self.next_candidate() else { break };
+            let unclaimed = find_entry(&mut self.pages, ticket).filter(|entry| !entry.is_claimed);
+            let Some(Entry { event: Some(event), is_claimed, .. }) = unclaimed else {
+                self.mark_seen(ticket); // the event is already decided or claimed
                 continue;
             };
+
             if !self.keys.is_empty() && self.keys.contains_key(&event.key()) {
                 self.mark_seen(ticket);
                 self.hold_as_waiting(ticket);
                 continue;
             }
+
             bytes += event.bytes();
-            if bytes > limit.bytes_max && !taken.is_empty() {
+            if bytes > limit.bytes_max && !claimed.is_empty() {
                 break;
             }
+
             *is_claimed = true;
             self.claimed_in_pages += 1;
-            taken.push(first_claim(ticket, event, false));
+            claimed.push(first_claim(ticket, event, false));
             self.mark_seen(ticket);
         }
-        taken
+        claimed
     }
 
+    /// The ticket that a claim examines next. Released events come first, because they are older than unseen ones.
+    fn next_candidate(&self) -> Option<u64> {
+        let has_unseen = self.next_unseen < self.next_ticket;
+        let unseen_first = planted::is(Bug::FreshBeforeAgain) && has_unseen;
+
+        match self.released_tickets.first() {
+            Some(&ticket) if !unseen_first => Some(ticket),
+            _ => has_unseen.then_some(self.next_unseen),
+        }
+    }
+
+    /// Moves [`Backlog::next_candidate`] past `ticket`.
     fn mark_seen(&mut self, ticket: u64) {
         if !self.released_tickets.remove(&ticket) {
             self.next_unseen = ticket + 1;
@@ -223,34 +244,45 @@ impl<M: Clone> Backlog<M> {
         let held = std::mem::take(&mut self.changes);
         let mut changes = Changes { mark: None, events: 0, max_id: 0, sent: None, held };
         self.being_written = Size::default();
-        let decided = |page: &Page<M>| page.undecided == 0 || planted::is(Bug::CursorPassesUndecided);
-        while self.pages.front().is_some_and(decided) {
+
+        let is_decided = |page: &Page<M>| page.undecided == 0 || planted::is(Bug::CursorPassesUndecided);
+        while self.pages.front().is_some_and(is_decided) {
             let page = self.pages.pop_front().expect("the loop condition saw this page");
-            let passed = page.entries.len();
-            self.buffered.events -= passed;
-            self.buffered.bytes -= page.bytes;
-            self.being_written.events += passed;
-            self.being_written.bytes += page.bytes;
-            changes.events += u32::try_from(passed).expect("a page has fewer than 2^32 events");
-            changes.max_id = changes.max_id.max(page.max_id);
-            self.sent = self.sent.max(page.sent);
-            changes.held.extend(page.held);
-            changes.held.extend(page.delayed.into_iter().map(DelayedEvent::into_row));
-            changes.mark = Some(page.mark);
+            self.pass_page(page, &mut changes);
         }
+
         if self.letters {
             self.dedup_letters(&mut changes.held);
         }
         changes.sent = self.sent;
-        (changes.mark.is_some() || !changes.held.is_empty()).then_some(changes)
+
+        let has_changes = changes.mark.is_some() || !changes.held.is_empty();
+        has_changes.then_some(changes)
+    }
+
+    /// Moves the cursor in `changes` past a decided page, and adds the page's held rows.
+    fn pass_page(&mut self, page: Page<M>, changes: &mut Changes<M>) {
+        let events = page.entries.len();
+        self.buffered.events -= events;
+        self.buffered.bytes -= page.bytes;
+        self.being_written.events += events;
+        self.being_written.bytes += page.bytes;
+        self.sent = self.sent.max(page.sent);
+
+        changes.events += u32::try_from(events).expect("a page has fewer than 2^32 events");
+        changes.max_id = changes.max_id.max(page.max_id);
+        changes.held.extend(page.held);
+        changes.held.extend(page.delayed.into_iter().map(DelayedEvent::into_row));
+        changes.mark = Some(page.mark);
     }
 
     /// Marks an event as decided and returns it, or `None` if it was already decided.
     fn decide(&mut self, ticket: u64) -> Option<Event> {
-        let page = page(&mut self.pages, ticket)?;
+        let page = find_page(&mut self.pages, ticket)?;
         let entry = page.entry(ticket)?;
         let event = entry.event.take()?;
         let is_claimed = std::mem::take(&mut entry.is_claimed);
+
         page.woken -= usize::from(entry.until.is_some());
         page.undecided -= 1;
         self.claimed_in_pages -= usize::from(is_claimed);
@@ -259,14 +291,14 @@ impl<M: Clone> Backlog<M> {
 
     /// Turns an undecided event into a waiting row of its key.
     fn hold_as_waiting(&mut self, ticket: u64) {
-        if let Some(event) = self.decide(ticket) {
-            let key = event.key();
-            self.hold(ticket, HeldChange::new(event, HeldState::Waiting));
-            if self.parked.contains(key) {
-                self.refresh_key(key); // no retry precedes the row, so nothing else would open the key
-            } else if self.queued_keys.len() < REFUSED_MAX && !self.queued_keys.contains(&key) {
-                self.queued_keys.push(key);
-            }
+        let Some(event) = self.decide(ticket) else { return };
+        let key = event.key();
+        self.hold(ticket, HeldChange::new(event, HeldState::Waiting));
+
+        if self.parked.contains(key) {
+            self.refresh_key(key); // no retry precedes the row, so nothing else would open the key
+        } else if self.queued_keys.len() < REFUSED_MAX && !self.queued_keys.contains(&key) {
+            self.queued_keys.push(key);
         }
     }
 
@@ -284,10 +316,12 @@ impl<M: Clone> Backlog<M> {
             HeldState::Waiting => self.keys.entry(key).or_default().rows += 1,
             _ => {}
         }
-        let page = page(&mut self.pages, ticket).expect("an undecided event keeps its page");
+
+        let page = find_page(&mut self.pages, ticket).expect("an undecided event keeps its page");
         page.held.push(change);
     }
 
+    /// Adds a change to an existing held row, or a dead letter. It is written without waiting for the cursor.
     fn queue_change(&mut self, change: HeldChange) {
         let due = if planted::is(Bug::RetryBeforeDue) { Duration::ZERO } else { change.due };
         self.changes.push(HeldChange { due, ..change });
@@ -296,6 +330,14 @@ impl<M: Clone> Backlog<M> {
 
 /// The claim of an event with no earlier attempts.
 fn first_claim(ticket: u64, event: &Event, delayed: bool) -> Claimed {
-    let (event, failing) = (event.clone(), Duration::ZERO);
-    Claimed { ticket, event, attempts: 0, failing, crashes: 0, letter: None, replay: false, delayed }
+    Claimed {
+        ticket,
+        event: event.clone(),
+        attempts: 0,
+        failing: Duration::ZERO,
+        crashes: 0,
+        letter: None,
+        replay: false,
+        delayed,
+    }
 }

@@ -85,9 +85,11 @@ struct Page {
 
 /// An event's fixed-size fields and its offsets into the page's buffers.
 struct Record {
+    /// Offset of the event's first string in [`Page::texts`].
     texts: usize,
     /// End offset of each string, relative to `texts`.
     ends: [u32; TEXTS],
+    /// Offset of the payload in [`Page::payloads`].
     payload: usize,
     payload_len: u32,
     flags: u8,
@@ -100,7 +102,19 @@ struct Record {
     event_id: [u8; 16],
 }
 
+// The positions of an event's strings in `Record::ends`.
+const AGGREGATE_TYPE: usize = 0;
+const AGGREGATE_ID: usize = 1;
+const EVENT_TYPE: usize = 2;
+const CONTENT_TYPE: usize = 3;
+const HEADERS: usize = 4;
+const DESTINATION: usize = 5;
+/// Comes last, so that it can be set after the event was pushed.
+const ORIGIN: usize = 6;
+/// The number of strings of an event.
 const TEXTS: usize = 7;
+
+// The bits of `Record::flags`.
 const HAS_PAYLOAD: u8 = 1;
 const HAS_DESTINATION: u8 = 2;
 const HAS_SEQ: u8 = 4;
@@ -130,22 +144,26 @@ impl Event {
     fn record(&self) -> &Record {
         &self.page.events[self.index as usize]
     }
+
     #[inline]
-    fn text(&self, n: usize) -> &str {
+    fn text(&self, position: usize) -> &str {
         let record = self.record();
-        let from = if n == 0 { 0 } else { record.ends[n - 1] as usize };
-        &self.page.texts[record.texts + from..record.texts + record.ends[n] as usize]
+        let start = if position == 0 { 0 } else { record.ends[position - 1] as usize };
+        let end = record.ends[position] as usize;
+        &self.page.texts[record.texts + start..record.texts + end]
     }
 
     #[inline]
     pub fn id(&self) -> i64 {
         self.record().id
     }
+
     /// The number of the replay request: 0 for the original delivery, negative for a dead letter.
     #[inline]
     pub fn replay(&self) -> i64 {
         self.record().replay
     }
+
     pub(crate) fn parts(&self) -> EventParts<'_> {
         EventParts {
             id: self.id(),
@@ -164,6 +182,7 @@ impl Event {
             replay: self.replay(),
         }
     }
+
     /// A copy that represents this event's dead letter. It has a negative replay number and its own ordering key.
     pub fn letter(&self) -> Event {
         let mut page = PageBuilder::default();
@@ -176,55 +195,70 @@ impl Event {
         }
         page.finish().pop().expect("a page of one event holds one event")
     }
+
     /// For a dead letter, the id of the dead event's held row. `None` for any other event.
     pub fn dead_id(&self) -> Option<HeldId> {
         (self.replay() < 0).then(|| (self.id(), -1 - self.replay()))
     }
+
     /// The id of this event's held row, unique within the stream.
     #[inline]
     pub fn held_id(&self) -> HeldId {
         (self.id(), self.replay())
     }
+
     /// The ordering key, see [`key_of`] and [`replay_key_of`].
     #[inline]
     pub fn key(&self) -> u64 {
         self.record().key
     }
+
     pub fn event_id(&self) -> [u8; 16] {
         self.record().event_id
     }
+
     pub fn aggregate_type(&self) -> &str {
-        self.text(0)
+        self.text(AGGREGATE_TYPE)
     }
+
     pub fn aggregate_id(&self) -> &str {
-        self.text(1)
+        self.text(AGGREGATE_ID)
     }
+
     pub fn event_type(&self) -> &str {
-        self.text(2)
+        self.text(EVENT_TYPE)
     }
+
     pub fn content_type(&self) -> &str {
-        self.text(3)
+        self.text(CONTENT_TYPE)
     }
+
     /// The row's headers: a JSON object, unparsed.
     pub fn headers(&self) -> &str {
-        if self.unreadable().is_some() { "{}" } else { self.text(4) }
+        if self.unreadable().is_some() { "{}" } else { self.text(HEADERS) }
     }
+
     /// Why the event's row could not be read, if so. Such an event cannot be published.
     pub fn unreadable(&self) -> Option<&str> {
-        (self.record().flags & UNREADABLE != 0).then(|| self.text(4))
+        (self.record().flags & UNREADABLE != 0).then(|| self.text(HEADERS))
     }
+
     /// Why the event must wait, if so. See [`block_last`].
     pub(crate) fn blocked(&self) -> Option<&str> {
-        self.unreadable().filter(|_| self.record().flags & BLOCKED != 0)
+        let reason = self.unreadable()?;
+        (self.record().flags & BLOCKED != 0).then_some(reason)
     }
+
     pub fn destination(&self) -> Option<&str> {
-        (self.record().flags & HAS_DESTINATION != 0).then(|| self.text(5))
+        (self.record().flags & HAS_DESTINATION != 0).then(|| self.text(DESTINATION))
     }
+
     /// The key of the event's row, if that row is in a table that postbox did not define. See
     /// [`PageBuilder::set_last_origin`].
     pub fn origin(&self) -> Option<&str> {
-        (self.record().flags & HAS_ORIGIN != 0).then(|| self.text(6))
+        (self.record().flags & HAS_ORIGIN != 0).then(|| self.text(ORIGIN))
     }
+
     /// The encoded [`crate::Verbatim`], if the source dictates the record. See [`PageBuilder::set_last_verbatim`].
     #[inline]
     pub fn verbatim_bytes(&self) -> Option<&[u8]> {
@@ -232,28 +266,36 @@ impl Event {
         if record.flags & HAS_VERBATIM == 0 {
             return None;
         }
-        take_part(&mut &self.page.payloads[record.payload + record.payload_len as usize..]).flatten()
+
+        let mut after_payload = &self.page.payloads[record.payload + record.payload_len as usize..];
+        take_part(&mut after_payload).flatten()
     }
+
     /// `None` is a tombstone.
     pub fn payload(&self) -> Option<&[u8]> {
         let record = self.record();
         let payload = || &self.page.payloads[record.payload..record.payload + record.payload_len as usize];
         (record.flags & HAS_PAYLOAD != 0).then(payload)
     }
+
     pub fn aggregate_seq(&self) -> Option<i64> {
         (self.record().flags & HAS_SEQ != 0).then_some(self.record().aggregate_seq)
     }
+
     pub fn schema_version(&self) -> i32 {
         self.record().schema_version
     }
+
     /// Microseconds since 1970-01-01 UTC.
     pub fn created_at(&self) -> i64 {
         self.record().created_at
     }
+
     /// The source's best lower bound on the commit time, in microseconds since 1970-01-01 UTC.
     pub fn committed_at(&self) -> i64 {
         self.created_at().max(self.page.invisible_at)
     }
+
     /// The event's size in memory, in bytes. Every `bytes_max` limit uses this measure.
     pub fn bytes(&self) -> usize {
         let record = self.record();
@@ -278,9 +320,11 @@ impl PageBuilder {
     pub fn bytes(&self) -> usize {
         self.0.texts.len() + self.0.payloads.len()
     }
+
     pub fn len(&self) -> usize {
         self.0.events.len()
     }
+
     pub fn is_empty(&self) -> bool {
         self.0.events.is_empty()
     }
@@ -291,40 +335,57 @@ impl PageBuilder {
     }
 
     /// Copies an event into the page.
-    pub fn push(&mut self, e: &EventParts<'_>) {
+    pub fn push(&mut self, parts: &EventParts<'_>) {
         let Page { texts, payloads, events, .. } = &mut self.0;
         let length = |bytes: usize| u32::try_from(bytes).expect("an event is smaller than 4 GiB");
-        let (texts_start, payload_start) = (texts.len(), payloads.len());
-        let (headers, destination) = (e.unreadable.unwrap_or(e.headers), e.destination.unwrap_or_default());
-        let fields = [e.aggregate_type, e.aggregate_id, e.event_type, e.content_type, headers, destination, ""];
+
+        // In the order of the position constants, from `AGGREGATE_TYPE` to `ORIGIN`.
+        let fields = [
+            parts.aggregate_type,
+            parts.aggregate_id,
+            parts.event_type,
+            parts.content_type,
+            parts.unreadable.unwrap_or(parts.headers),
+            parts.destination.unwrap_or_default(),
+            "",
+        ];
+        let texts_start = texts.len();
         let mut ends = [0; TEXTS];
         for (end, field) in ends.iter_mut().zip(fields) {
             texts.push_str(field);
             *end = length(texts.len() - texts_start);
         }
-        payloads.extend_from_slice(e.payload.unwrap_or_default());
+
+        let payload_start = payloads.len();
+        payloads.extend_from_slice(parts.payload.unwrap_or_default());
+
         let flag = |on: bool, bit: u8| if on { bit } else { 0 };
-        let flags = flag(e.payload.is_some(), HAS_PAYLOAD)
-            | flag(e.destination.is_some(), HAS_DESTINATION)
-            | flag(e.aggregate_seq.is_some(), HAS_SEQ)
-            | flag(e.unreadable.is_some(), UNREADABLE);
+        let flags = flag(parts.payload.is_some(), HAS_PAYLOAD)
+            | flag(parts.destination.is_some(), HAS_DESTINATION)
+            | flag(parts.aggregate_seq.is_some(), HAS_SEQ)
+            | flag(parts.unreadable.is_some(), UNREADABLE);
+
+        // A dead letter has its own key, so it neither blocks nor waits for other events.
+        let is_dead_letter = parts.replay < 0;
+        let key = if is_dead_letter {
+            xxh3_64_with_seed(&parts.id.to_le_bytes(), parts.replay.cast_unsigned())
+        } else {
+            replay_key_of(parts.aggregate_type, parts.aggregate_id, parts.replay)
+        };
+
         events.push(Record {
             texts: texts_start,
             ends,
             payload: payload_start,
             payload_len: length(payloads.len() - payload_start),
             flags,
-            schema_version: e.schema_version,
-            id: e.id,
-            // A dead letter has its own key, so it neither blocks nor waits for other events.
-            key: match e.replay {
-                ..0 => xxh3_64_with_seed(&e.id.to_le_bytes(), e.replay.cast_unsigned()),
-                _ => replay_key_of(e.aggregate_type, e.aggregate_id, e.replay),
-            },
-            created_at: e.created_at,
-            aggregate_seq: e.aggregate_seq.unwrap_or_default(),
-            replay: e.replay,
-            event_id: e.event_id,
+            schema_version: parts.schema_version,
+            id: parts.id,
+            key,
+            created_at: parts.created_at,
+            aggregate_seq: parts.aggregate_seq.unwrap_or_default(),
+            replay: parts.replay,
+            event_id: parts.event_id,
         });
     }
 
@@ -342,10 +403,10 @@ impl PageBuilder {
     /// a header whose name postbox uses is renamed instead of refused.
     pub fn set_last_origin(&mut self, row_key: &str) {
         if let Some(event) = self.0.events.last_mut() {
-            self.0.texts.truncate(event.texts + event.ends[TEXTS - 2] as usize);
+            self.0.texts.truncate(event.texts + event.ends[ORIGIN - 1] as usize);
             self.0.texts.push_str(row_key);
             let end = self.0.texts.len() - event.texts;
-            event.ends[TEXTS - 1] = u32::try_from(end).expect("an event is smaller than 4 GiB");
+            event.ends[ORIGIN] = u32::try_from(end).expect("an event is smaller than 4 GiB");
             event.flags |= HAS_ORIGIN;
         }
     }
@@ -377,6 +438,7 @@ impl PageBuilder {
             invisible_at: 0,
         };
         let page = Arc::new(std::mem::replace(&mut self.0, next));
+
         let count = u32::try_from(page.events.len()).expect("a page has fewer than 2^32 events");
         (0..count).map(|index| Event { page: page.clone(), index }).collect()
     }

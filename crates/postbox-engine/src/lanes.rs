@@ -2,6 +2,9 @@
 //!
 //! A lane is the queue of one key's claimed events. It advances only on success. After a failure the rest of the lane
 //! is released to the source, and after an outage the lane is sent again from its head.
+//!
+//! Each event occupies a slot, and a lane is a linked list of slots. Slots and lanes live in vectors and are reused, so
+//! that queueing an event allocates nothing. The relay calls `admit`, `next_batch`, `complete` and `settled` in turn.
 
 #[cfg(feature = "planted")]
 mod fingerprint;
@@ -18,18 +21,23 @@ use std::collections::hash_map::{Entry, HashMap};
 #[derive(Clone, Debug)]
 pub struct Lanes {
     slots: Vec<Slot>,
+    /// Indices of the unused `slots`.
     free: Vec<u32>,
     lanes: Vec<Lane>,
+    /// Indices of the unused `lanes`.
     free_lanes: Vec<u32>,
+    /// The lane of each key that has events.
     by_key: HashMap<u64, u32, KeyIsHash>,
     /// Sendable slots, oldest first, as (slot, generation). Entries with an outdated generation are skipped.
     ready: VecDeque<(u32, u32)>,
+    /// Verdicts that the relay has not taken yet.
     settled: Vec<Settlement>,
     /// Lanes changed by the current call, which resolves them before it returns.
     touched: Vec<u32>,
     events: usize,
     bytes: usize,
     in_flight: usize,
+    /// Whether several events of a key may be in flight.
     pipelined: bool,
     draining: bool,
     /// Counts the calls of [`Lanes::slow_keys`], which stand in for a clock.
@@ -47,9 +55,12 @@ pub struct Batch {
 impl Batch {
     /// Moves the events at `indices`, which must be ascending, into a new batch.
     pub fn split_off(&mut self, indices: &[usize]) -> Batch {
-        let (mut taken, mut indices) = (Batch { slots: Vec::new(), events: Vec::new() }, indices.iter().peekable());
-        let all = std::mem::take(&mut self.slots).into_iter().zip(std::mem::take(&mut self.events));
-        for (index, (slot, event)) in all.enumerate() {
+        let slots = std::mem::take(&mut self.slots);
+        let events = std::mem::take(&mut self.events);
+        let mut indices = indices.iter().peekable();
+
+        let mut taken = Batch { slots: Vec::new(), events: Vec::new() };
+        for (index, (slot, event)) in slots.into_iter().zip(events).enumerate() {
             let batch = if indices.next_if_eq(&&index).is_some() { &mut taken } else { &mut *self };
             batch.slots.push(slot);
             batch.events.push(event);
@@ -69,17 +80,22 @@ pub enum Outcome {
     Again,
 }
 
+/// One event in a lane.
 #[derive(Clone, Debug)]
 struct Slot {
+    /// `None` if the slot is unused.
     claimed: Option<Claimed>,
     state: State,
     lane: u32,
+    /// The next slot in the lane, or `NONE`.
     next: u32,
+    /// Incremented to invalidate the slot's entries in `ready`.
     generation: u32,
     /// The round in which the event was admitted.
     round: u32,
 }
 
+/// How far a slot's event has come. `Done`, `Failed` and `Again` hold an [`Outcome`] until the lane is resolved.
 #[derive(Clone, Debug, PartialEq)]
 enum State {
     Queued,
@@ -89,6 +105,7 @@ enum State {
     Again,
 }
 
+/// The queue of one key, as a linked list of slots.
 #[derive(Clone, Debug)]
 struct Lane {
     key: u64,
@@ -100,6 +117,7 @@ struct Lane {
     stuck: bool,
 }
 
+/// The index that stands for no slot.
 const NONE: u32 = u32::MAX;
 
 impl Lanes {
@@ -128,10 +146,12 @@ impl Lanes {
     pub fn events(&self) -> usize {
         self.events
     }
+
     /// Total size of those events, in bytes.
     pub fn bytes(&self) -> usize {
         self.bytes
     }
+
     /// Number of events in batches that have not completed.
     pub fn in_flight(&self) -> usize {
         self.in_flight
@@ -142,19 +162,21 @@ impl Lanes {
         for claimed in events {
             self.events += 1;
             self.bytes += claimed.event.bytes();
-            let lane = self.lane(claimed.event.key());
-            let slot = self.slot(claimed, lane);
-            let l = &mut self.lanes[lane as usize];
-            let (first, stuck) = (l.head == NONE, l.stuck);
-            if first {
-                l.head = slot;
+            let lane_index = self.lane(claimed.event.key());
+            let slot = self.slot(claimed, lane_index);
+
+            let lane = &mut self.lanes[lane_index as usize];
+            let is_head = lane.head == NONE;
+            if is_head {
+                lane.head = slot;
             } else {
-                self.slots[l.tail as usize].next = slot;
+                self.slots[lane.tail as usize].next = slot;
             }
-            l.tail = slot;
+            lane.tail = slot;
+
             if self.draining {
-                self.touched.push(lane);
-            } else if !stuck && (first || self.pipelined) {
+                self.touched.push(lane_index);
+            } else if !lane.stuck && (is_head || self.pipelined) {
                 self.ready.push_back((slot, self.slots[slot as usize].generation));
             }
         }
@@ -171,6 +193,7 @@ impl Lanes {
         *entry.insert(allocate(&mut self.lanes, &mut self.free_lanes, new))
     }
 
+    /// Stores an event in a slot that is not linked yet. A reused slot keeps its generation.
     fn slot(&mut self, claimed: Claimed, lane: u32) -> u32 {
         let generation = self.free.last().map_or(0, |slot| self.slots[*slot as usize].generation);
         let new =
@@ -182,28 +205,35 @@ impl Lanes {
     pub fn next_batch(&mut self, events_max: usize, bytes_max: usize) -> Option<Batch> {
         let mut batch = Batch { slots: Vec::new(), events: Vec::new() };
         let mut bytes = 0;
-        while let Some(&(slot, generation)) = self.ready.front() {
-            let s = &mut self.slots[slot as usize];
-            let current = s.generation == generation && s.state == State::Queued;
-            let Some(claimed) = s.claimed.as_ref().filter(|_| current) else {
-                self.ready.pop_front();
-                continue;
+
+        while let Some(&(index, generation)) = self.ready.front() {
+            let slot = &mut self.slots[index as usize];
+            let claimed = match &slot.claimed {
+                Some(claimed) if slot.generation == generation && slot.state == State::Queued => claimed,
+                _ => {
+                    self.ready.pop_front(); // the entry is outdated
+                    continue;
+                }
             };
-            let lane = &mut self.lanes[s.lane as usize];
+
+            let lane = &mut self.lanes[slot.lane as usize];
             if lane.stuck {
                 self.ready.pop_front();
                 continue;
             }
+
             bytes += claimed.event.bytes();
             if batch.slots.len() == events_max || (bytes > bytes_max && !batch.slots.is_empty()) {
                 break;
             }
-            s.state = State::Sent;
+
+            slot.state = State::Sent;
             lane.in_flight += 1;
-            batch.slots.push(slot);
+            batch.slots.push(index);
             batch.events.push(claimed.clone());
             self.ready.pop_front();
         }
+
         self.in_flight += batch.slots.len();
         (!batch.slots.is_empty()).then_some(batch)
     }
@@ -215,18 +245,21 @@ impl Lanes {
     pub fn complete(&mut self, batch: &Batch, outcomes: Vec<Outcome>) {
         assert_eq!(batch.slots.len(), outcomes.len(), "one outcome per message");
         self.in_flight -= batch.slots.len();
-        for (&slot, outcome) in batch.slots.iter().zip(outcomes) {
-            let s = &mut self.slots[slot as usize];
-            debug_assert_eq!(s.state, State::Sent);
-            let lane = &mut self.lanes[s.lane as usize];
+
+        for (&index, outcome) in batch.slots.iter().zip(outcomes) {
+            let slot = &mut self.slots[index as usize];
+            debug_assert_eq!(slot.state, State::Sent);
+
+            let lane = &mut self.lanes[slot.lane as usize];
             lane.in_flight -= 1;
             lane.stuck |= outcome != Outcome::Published;
-            s.state = match outcome {
+
+            slot.state = match outcome {
                 Outcome::Published => State::Done,
                 Outcome::Verdict(verdict) => State::Failed(verdict),
                 Outcome::Again => State::Again,
             };
-            self.touched.push(s.lane);
+            self.touched.push(slot.lane);
         }
         self.resolve_touched();
     }
@@ -235,7 +268,9 @@ impl Lanes {
     pub fn drain(&mut self) {
         self.draining = true;
         self.ready.clear();
-        self.touched.extend(self.slots.iter().filter(|s| s.claimed.is_some()).map(|s| s.lane));
+
+        let in_use = self.slots.iter().filter(|slot| slot.claimed.is_some());
+        self.touched.extend(in_use.map(|slot| slot.lane));
         self.resolve_touched();
     }
 
@@ -286,6 +321,7 @@ impl Lanes {
         if planted::is(Bug::LaneGoesOn) && self.head(lane).is_some() {
             return self.restart(lane);
         }
+
         while let Some((head, _)) = self.head(lane) {
             let verdict = match &self.slots[head as usize].state {
                 State::Done if decided => Verdict::Published,
@@ -302,15 +338,16 @@ impl Lanes {
     fn restart(&mut self, lane: u32) {
         let lane = &mut self.lanes[lane as usize];
         lane.stuck = false;
-        let mut slot = lane.head;
-        while slot != NONE {
-            let s = &mut self.slots[slot as usize];
-            s.state = State::Queued;
-            s.generation = s.generation.wrapping_add(1);
-            if self.pipelined || slot == lane.head {
-                self.ready.push_back((slot, s.generation));
+
+        let mut index = lane.head;
+        while index != NONE {
+            let slot = &mut self.slots[index as usize];
+            slot.state = State::Queued;
+            slot.generation = slot.generation.wrapping_add(1);
+            if self.pipelined || index == lane.head {
+                self.ready.push_back((index, slot.generation));
             }
-            slot = s.next;
+            index = slot.next;
         }
     }
 
@@ -320,24 +357,27 @@ impl Lanes {
         (lane.head != NONE).then_some((lane.head, lane.in_flight == 0))
     }
 
-    fn pop(&mut self, lane: u32, verdict: Verdict) {
-        let l = &mut self.lanes[lane as usize];
-        let slot = l.head;
-        l.head = self.slots[slot as usize].next;
-        if l.head == NONE {
-            self.by_key.remove(&l.key);
-            self.free_lanes.push(lane);
+    /// Settles the lane's head with `verdict`, and frees the lane if that leaves it empty.
+    fn pop(&mut self, lane_index: u32, verdict: Verdict) {
+        let lane = &mut self.lanes[lane_index as usize];
+        let slot = lane.head;
+        lane.head = self.slots[slot as usize].next;
+        if lane.head == NONE {
+            self.by_key.remove(&lane.key);
+            self.free_lanes.push(lane_index);
         }
+
         let ticket = self.free_slot(slot);
         self.settled.push(Settlement { ticket, verdict });
     }
 
     /// Frees a slot that has left its lane, and returns its event's ticket.
-    fn free_slot(&mut self, slot: u32) -> u64 {
-        let s = &mut self.slots[slot as usize];
-        let claimed = s.claimed.take().expect("a slot in a lane is in use");
-        s.generation = s.generation.wrapping_add(1);
-        self.free.push(slot);
+    fn free_slot(&mut self, index: u32) -> u64 {
+        let slot = &mut self.slots[index as usize];
+        let claimed = slot.claimed.take().expect("a slot in a lane is in use");
+        slot.generation = slot.generation.wrapping_add(1);
+        self.free.push(index);
+
         self.events -= 1;
         self.bytes -= claimed.event.bytes();
         claimed.ticket
@@ -368,13 +408,16 @@ impl std::hash::BuildHasher for KeyIsHash {
         IdentityHasher::default()
     }
 }
+
 impl std::hash::Hasher for IdentityHasher {
     fn finish(&self) -> u64 {
         self.0
     }
-    fn write_u64(&mut self, n: u64) {
-        self.0 = n;
+
+    fn write_u64(&mut self, key: u64) {
+        self.0 = key;
     }
+
     fn write(&mut self, _: &[u8]) {
         unreachable!("keys are u64")
     }

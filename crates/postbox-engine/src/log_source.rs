@@ -9,7 +9,7 @@ mod write;
 
 use crate::backlog::Backlog;
 use crate::failpoint::{self, Failpoint};
-use crate::held::DeadPolicy;
+use crate::held::{DeadPolicy, Loaded};
 use crate::log::{Changes, Log};
 use crate::planted::{self, Bug};
 use crate::poison::{Hands, Isolation, NO_SUSPECT, Permit};
@@ -28,6 +28,7 @@ use tokio::time::{Instant, sleep_until};
 pub struct LogSource<L: Log> {
     log: Arc<L>,
     policy: DeadPolicy,
+    /// Whether each dead event produces a dead letter.
     letters: bool,
     /// The most that the relay claims at a time.
     window: ClaimLimit,
@@ -55,6 +56,20 @@ struct Writing<M> {
     failed: bool,
 }
 
+impl<M> Writing<M> {
+    fn idle() -> Writing<M> {
+        Writing { changes: None, failed: false }
+    }
+}
+
+/// The lease as the log last granted it.
+struct Lease {
+    /// When the request was sent. The log counts `ttl` from some time after this.
+    requested: Instant,
+    ttl: Duration,
+}
+
+/// A running call of [`Log::acquire`].
 type AcquireAttempt = Pin<Box<dyn Future<Output = Result<Result<Duration, Duration>, SourceError>> + Send>>;
 type WriteGuard<'a, M> = tokio::sync::MutexGuard<'a, Writing<M>>;
 
@@ -123,12 +138,13 @@ impl<L: Log> LogSource<L> {
             write_pause: Duration::ZERO,
             permits: Arc::default(),
             inner,
-            writing: tokio::sync::Mutex::new(Writing { changes: None, failed: false }),
+            writing: tokio::sync::Mutex::new(Writing::idle()),
             attempt: tokio::sync::Mutex::new(None),
             changed: Notify::new(),
             has_worked: AtomicBool::new(false),
         }
     }
+
     /// Sets the most that the relay claims at a time. A page of the log should not be larger. The limit bounds memory
     /// use and the duplicates after a crash; see [`repeated_max`](crate::repeated_max).
     pub fn for_hand(self, hand: ClaimLimit) -> LogSource<L> {
@@ -166,6 +182,7 @@ impl<L: Log> LogSource<L> {
         })
     }
 
+    /// Wakes the claim if an operator has changed held rows, so that it reloads the held keys.
     fn note_admin_operation(&self, newest: i64) {
         let mut inner = self.inner();
         inner.backlog.acted(newest);
@@ -179,71 +196,84 @@ impl<L: Log> LogSource<L> {
     /// Renews the lease, and reacts to the outages and admin operations since the last renewal.
     async fn renew_lease(&self, window: Option<Duration>) -> Result<Duration, SourceError> {
         let requested = Instant::now();
-        let (ttl, acts) = self.classify(match window {
+        let renewed = match window {
             Some(window) => self.log.renew_with_window(window).await,
             None => self.log.renew().await,
-        })?;
-        let permit = {
-            let mut inner = self.inner();
-            std::mem::take(&mut inner.outage_reported).then(|| inner.permit.take()).flatten()
         };
+        let (ttl, newest_operation) = self.classify(renewed)?;
+
+        let permit = self.take_permit_after_outage();
         if permit.as_ref().is_some_and(Permit::is_exclusive) {
             self.classify(self.log.suspect(Some(NO_SUSPECT)).await)?; // before another source can claim
         }
         drop(permit);
+
         if !planted::is(Bug::ActsIgnored) {
-            self.note_admin_operation(acts);
+            self.note_admin_operation(newest_operation);
         }
-        if self.inner().pause_read_at != acts {
+        if self.inner().pause_read_at != newest_operation {
             let is_paused = self.classify(self.log.is_paused().await)?;
             let mut inner = self.inner();
-            (inner.is_paused, inner.pause_read_at) = (is_paused, acts);
+            inner.is_paused = is_paused;
+            inner.pause_read_at = newest_operation;
         }
+
         Ok(ttl.saturating_sub(requested.elapsed()))
+    }
+
+    /// Takes the relay's permit if an outage was reported since the last renewal.
+    fn take_permit_after_outage(&self) -> Option<Permit> {
+        let mut inner = self.inner();
+        let outage_reported = std::mem::take(&mut inner.outage_reported);
+        if outage_reported { inner.permit.take() } else { None }
+    }
+
+    /// Stands by until this relay gets the lease.
+    async fn wait_for_lease(&self) -> Result<Lease, SourceError> {
+        loop {
+            let requested = Instant::now();
+            let acquired = self.classify(self.try_acquire().await)?;
+            self.has_worked.store(true, Relaxed);
+
+            match acquired {
+                Ok(ttl) => return Ok(Lease { requested, ttl }),
+                Err(remaining) => tokio::time::sleep(remaining.clamp(STAND_BY_POLL / 10, STAND_BY_POLL)).await,
+            }
+        }
     }
 
     /// Tries once to acquire the lease.
     async fn try_acquire(&self) -> Result<Result<Duration, Duration>, SourceError> {
-        let (log, mut attempt) = (self.log.clone(), self.attempt.lock().await);
+        let log = self.log.clone();
+        let mut attempt = self.attempt.lock().await;
         let acquired = attempt.insert(Box::pin(async move { log.acquire().await })).await;
         *attempt = None;
         acquired
     }
-}
 
-impl<L: Log> Source for LogSource<L> {
-    async fn acquire(&self) -> Result<Duration, SourceError> {
-        // State from an earlier lease term must never be written under a new epoch, even if this call is cancelled.
-        *self.writing.lock().await = Writing { changes: None, failed: false };
-        *self.inner() = Inner::new(self.policy, self.letters);
-        let (mut requested, mut ttl) = loop {
-            let requested = Instant::now();
-            let acquired = self.classify(self.try_acquire().await)?;
-            self.has_worked.store(true, Relaxed);
-            match acquired {
-                Ok(ttl) => break (requested, ttl),
-                Err(remaining) => tokio::time::sleep(remaining.clamp(STAND_BY_POLL / 10, STAND_BY_POLL)).await,
-            }
-        };
-        failpoint::pass(Failpoint::Leased)?;
-        let mut writing = self.writing.lock().await;
-        *writing = Writing { changes: None, failed: false };
-        // There may be millions of held rows, so keep renewing the lease while they load.
+    /// Loads the held keys. There may be millions of held rows, so the lease is renewed while they load.
+    async fn load_while_renewing(&self, lease: &mut Lease) -> Result<Loaded, SourceError> {
         let mut loading = Box::pin(self.log.load(&[]));
-        let loaded = loop {
+        loop {
             tokio::select! {
                 biased; // a finished load needs no renewal
-                loaded = &mut loading => break self.classify(loaded)?,
-                () = sleep_until(requested + ttl / 3) => {
-                    requested = Instant::now();
-                    (ttl, _) = self.classify(self.log.renew().await)?;
+                loaded = &mut loading => return self.classify(loaded),
+                () = sleep_until(lease.requested + lease.ttl / 3) => {
+                    lease.requested = Instant::now();
+                    let (ttl, _) = self.classify(self.log.renew().await)?;
+                    lease.ttl = ttl;
                 }
             }
-        };
-        let is_paused = self.classify(self.log.is_paused().await)?;
+        }
+    }
+
+    /// The state with which a lease term begins.
+    fn new_term(&self, loaded: &Loaded, is_paused: bool) -> Inner<L::Mark> {
         let mut inner = Inner::new(self.policy, self.letters);
-        inner.backlog.load(&loaded);
-        (inner.is_paused, inner.pause_read_at) = (is_paused, loaded.acts);
+        inner.backlog.load(loaded);
+        inner.is_paused = is_paused;
+        inner.pause_read_at = loaded.acts;
+
         let crashes = self.log.crashes();
         inner.isolation = Isolation::after(crashes, self.window);
         if crashes.hand_max() < self.window.events_max {
@@ -252,13 +282,52 @@ impl<L: Log> Source for LogSource<L> {
                 "repeated relay crashes, sending fewer events at a time to isolate the cause"
             );
         }
+
         let now = Instant::now();
         inner.held_query_at = loaded.next_due.map(|due| now + due);
         if inner.backlog.has_open() {
             inner.held_query_at = Some(now);
         }
+        inner
+    }
+
+    /// Applies verdicts in memory, and gives up the permit once no event is claimed. An exclusive permit is returned
+    /// instead of dropped, because the caller must first clear the suspect.
+    fn apply_verdicts(&self, settlements: &[Settlement], sent: Instant) -> Option<Permit> {
+        let mut inner = self.inner();
+        inner.backlog.settle(settlements, sent);
+
+        let any_released = settlements.iter().any(|settlement| settlement.verdict == Verdict::Release);
+        if inner.backlog.has_open()
+            || inner.backlog.must_load()
+            || (any_released && !planted::is(Bug::ReleasedHeldForgotten))
+        {
+            inner.query_held_by(Instant::now());
+        }
+
+        if inner.backlog.in_hand() == 0 { inner.permit.take().filter(Permit::is_exclusive) } else { None }
+    }
+}
+
+impl<L: Log> Source for LogSource<L> {
+    async fn acquire(&self) -> Result<Duration, SourceError> {
+        // State from an earlier lease term must never be written under a new epoch, even if this call is cancelled.
+        *self.writing.lock().await = Writing::idle();
+        *self.inner() = Inner::new(self.policy, self.letters);
+
+        let mut lease = self.wait_for_lease().await?;
+        failpoint::pass(Failpoint::Leased)?;
+
+        // The guard blocks writes until the state of the new term is in place.
+        let mut writing = self.writing.lock().await;
+        *writing = Writing::idle();
+
+        let loaded = self.load_while_renewing(&mut lease).await?;
+        let is_paused = self.classify(self.log.is_paused().await)?;
+        let inner = self.new_term(&loaded, is_paused);
         *self.inner() = inner;
-        Ok(ttl.saturating_sub(requested.elapsed()))
+
+        Ok(lease.ttl.saturating_sub(lease.requested.elapsed()))
     }
 
     async fn renew(&self) -> Result<Duration, SourceError> {
@@ -303,6 +372,7 @@ impl<L: Log> Source for LogSource<L> {
                 let (events, permit) = self.claim_ready(limit).await?;
                 return Ok(self.finish_claim(events, permit));
             };
+
             let reduced = ClaimLimit { events_max: limit.events_max.min(isolation.crashes.hand_max()), ..limit };
             match tokio::time::timeout_at(isolation.idle_deadline(), self.claim_ready(reduced)).await {
                 Ok(taken) => {
@@ -316,25 +386,15 @@ impl<L: Log> Source for LogSource<L> {
     }
 
     async fn settle(&self, settlements: &[Settlement], sent: Instant) -> Result<(), SourceError> {
-        let exclusive = {
-            let mut inner = self.inner();
-            inner.backlog.settle(settlements, sent);
-            let released = settlements.iter().any(|s| s.verdict == Verdict::Release);
-            if inner.backlog.has_open()
-                || inner.backlog.must_load()
-                || (released && !planted::is(Bug::ReleasedHeldForgotten))
-            {
-                inner.query_held_by(Instant::now());
-            }
-            if inner.backlog.in_hand() == 0 { inner.permit.take().filter(Permit::is_exclusive) } else { None }
-        };
+        let exclusive_permit = self.apply_verdicts(settlements, sent);
         self.changed.notify_waiters();
 
         let collections = self.inner().collections;
         while let Some(due) = self.write_or_defer(collections, settlements).await? {
             sleep_until(due).await;
         }
-        if exclusive.is_some() {
+
+        if exclusive_permit.is_some() {
             // Clear the suspect before dropping the permit, so that it is not blamed for another source's crash.
             self.classify(self.log.suspect(Some(NO_SUSPECT)).await)?;
         }
@@ -350,9 +410,11 @@ impl<L: Log> Source for LogSource<L> {
         if let Some(attempt) = self.attempt.lock().await.take() {
             let _ = attempt.await; // if it succeeds, the lease is released below
         }
+
         // If this fails (lease lost, database unavailable), some events are sent twice. Release the lease anyway.
         let _ = self.write_down().await;
         self.inner().permit = None;
+
         failpoint::pass(Failpoint::Leaving)?;
         self.log.release().await
     }

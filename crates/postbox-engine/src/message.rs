@@ -22,31 +22,43 @@ impl Message {
     pub fn id_text(&self) -> String {
         uuid_text(self.event.event_id()).map(char::from).iter().collect()
     }
+
     /// The bytes to send; `None` is a tombstone.
     pub fn body(&self) -> Option<&[u8]> {
         self.body.as_deref().or_else(|| self.event.payload())
     }
+
     /// The record key, for a sink that has one: the key of the event's [`Verbatim`], or else the aggregate id. `None`
     /// is a null key.
     #[inline]
     pub fn key(&self) -> Option<&[u8]> {
-        self.verbatim().map_or_else(|| Some(self.event.aggregate_id().as_bytes()), |record| record.key)
+        match self.verbatim() {
+            Some(record) => record.key,
+            None => Some(self.event.aggregate_id().as_bytes()),
+        }
     }
+
     /// The partition that the event's [`Verbatim`] names. A dead letter has none, because it goes to another topic.
     #[inline]
     pub fn partition(&self) -> Option<i32> {
-        self.verbatim()?.partition.filter(|_| self.event.dead_id().is_none())
+        let record = self.verbatim()?;
+        if self.event.dead_id().is_some() { None } else { record.partition }
     }
+
     /// The timestamp of the event's [`Verbatim`], in milliseconds since 1970-01-01 UTC. A dead letter has none, because
     /// the timestamp may be the reason why the event is dead.
     #[inline]
     pub fn timestamp_ms(&self) -> Option<i64> {
-        self.verbatim()?.timestamp_ms.filter(|_| self.event.dead_id().is_none())
+        let record = self.verbatim()?;
+        if self.event.dead_id().is_some() { None } else { record.timestamp_ms }
     }
+
     #[inline]
     fn verbatim(&self) -> Option<Verbatim<'_>> {
-        Some(Verbatim::decode(self.event.verbatim_bytes()?)?.0)
+        let (record, _) = Verbatim::decode(self.event.verbatim_bytes()?)?;
+        Some(record)
     }
+
     /// The approximate size on the wire, in bytes.
     pub fn bytes(&self) -> usize {
         self.body().map_or(0, <[u8]>::len) + self.headers.bytes() + self.key().map_or(0, <[u8]>::len) + 64
@@ -58,9 +70,9 @@ pub(crate) fn uuid_text(id: [u8; 16]) -> [u8; 36] {
     const HEX: &[u8; 16] = b"0123456789abcdef";
     let mut out = [b'-'; 36];
     let mut at = 0;
-    for (n, byte) in id.into_iter().enumerate() {
-        if matches!(n, 4 | 6 | 8 | 10) {
-            at += 1;
+    for (index, byte) in id.into_iter().enumerate() {
+        if matches!(index, 4 | 6 | 8 | 10) {
+            at += 1; // leaves a dash
         }
         out[at] = HEX[usize::from(byte >> 4)];
         out[at + 1] = HEX[usize::from(byte & 15)];
@@ -118,7 +130,9 @@ impl Headers {
     /// A copy with only the reserved headers.
     pub(crate) fn only_reserved(&self) -> Headers {
         let mut own = Headers::with_capacity(self.0.len());
-        self.iter().filter(|(name, _)| Headers::is_own(name)).for_each(|(name, value)| own.push(name, value));
+        for (name, value) in self.iter().filter(|(name, _)| Headers::is_own(name)) {
+            own.push(name, value);
+        }
         own
     }
 
@@ -126,6 +140,7 @@ impl Headers {
     pub fn with_capacity(bytes: usize) -> Headers {
         Headers(Vec::with_capacity(bytes))
     }
+
     /// Appends a header.
     ///
     /// # Panics
@@ -133,40 +148,51 @@ impl Headers {
     pub fn push(&mut self, name: &str, value: &[u8]) {
         self.push_nullable(name, Some(value));
     }
+
     #[inline]
     pub(crate) fn push_nullable(&mut self, name: &str, value: Option<&[u8]>) {
         put_part(&mut self.0, Some(name.as_bytes()));
         put_part(&mut self.0, value);
     }
+
     /// Appends a header, and removes earlier headers with this name in any spelling, which would be the same over HTTP.
     pub(crate) fn replace(&mut self, name: &str, value: &[u8]) {
         if self.iter().any(|(other, _)| is_same_name(other, name)) {
             let mut rest = Headers::with_capacity(self.0.capacity());
-            self.iter()
-                .filter(|(other, _)| !is_same_name(other, name))
-                .for_each(|(other, value)| rest.push(other, value));
+            for (other, value) in self.iter().filter(|(other, _)| !is_same_name(other, name)) {
+                rest.push(other, value);
+            }
             *self = rest;
         }
         self.push(name, value);
     }
+
     /// Iterates over names and values in order.
     pub fn iter(&self) -> impl Iterator<Item = (&str, &[u8])> {
         let text = |name| std::str::from_utf8(name).expect("names are made from str");
         self.raw().map(move |(name, value)| (text(name), value))
     }
+
     /// Like [`Headers::iter`], but returns names as bytes, which skips UTF-8 validation.
     pub fn raw(&self) -> impl Iterator<Item = (&[u8], &[u8])> {
         self.raw_nullable().filter_map(|(name, value)| Some((name, value?)))
     }
+
     /// Like [`Headers::raw`], but includes the headers whose value is null.
     pub fn raw_nullable(&self) -> impl Iterator<Item = (&[u8], Option<&[u8]>)> {
         let mut rest = &self.0[..];
-        std::iter::from_fn(move || Some((take_part(&mut rest)??, take_part(&mut rest)?)))
+        std::iter::from_fn(move || {
+            let name = take_part(&mut rest).flatten()?;
+            let value = take_part(&mut rest)?;
+            Some((name, value))
+        })
     }
+
     /// The first value with exactly this name (case-sensitive).
     pub fn get(&self, name: &str) -> Option<&[u8]> {
-        self.iter().find(|(n, _)| *n == name).map(|(_, v)| v)
+        self.iter().find(|(other, _)| *other == name).map(|(_, value)| value)
     }
+
     /// The encoded size of all headers, in bytes.
     pub fn bytes(&self) -> usize {
         self.0.len()
@@ -174,9 +200,9 @@ impl Headers {
 }
 
 /// Ignores case, and treats dashes as underscores.
-pub(crate) fn is_same_name(a: &str, b: &str) -> bool {
-    let plain = |byte: u8| if byte == b'-' { b'_' } else { byte.to_ascii_lowercase() };
-    a.len() == b.len() && a.bytes().map(plain).eq(b.bytes().map(plain))
+pub(crate) fn is_same_name(left: &str, right: &str) -> bool {
+    let normalize = |byte: u8| if byte == b'-' { b'_' } else { byte.to_ascii_lowercase() };
+    left.len() == right.len() && left.bytes().map(normalize).eq(right.bytes().map(normalize))
 }
 
 /// The length that marks a null part.
@@ -205,6 +231,6 @@ pub(crate) fn take_part<'a>(rest: &mut &'a [u8]) -> Option<Option<&'a [u8]>> {
 impl std::fmt::Debug for Headers {
     /// Names only: values may be secret.
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_list().entries(self.iter().map(|(n, _)| n)).finish()
+        f.debug_list().entries(self.iter().map(|(name, _)| name)).finish()
     }
 }

@@ -98,8 +98,8 @@ impl Stopped {
     /// Combines the results of two relays into the worse one, adding up abandoned events.
     pub fn and(self, other: Stopped) -> Stopped {
         match (self, other) {
-            (Stopped::Abandoned { in_flight: n }, Stopped::Abandoned { in_flight: m }) => {
-                Stopped::Abandoned { in_flight: n + m }
+            (Stopped::Abandoned { in_flight: ours }, Stopped::Abandoned { in_flight: theirs }) => {
+                Stopped::Abandoned { in_flight: ours + theirs }
             }
             (abandoned @ Stopped::Abandoned { .. }, _) | (_, abandoned @ Stopped::Abandoned { .. }) => abandoned,
             (Stopped::LeaseKept, _) | (_, Stopped::LeaseKept) => Stopped::LeaseKept,
@@ -145,9 +145,11 @@ impl<S: Source, K: Sink> Relay<S, K> {
     pub async fn run(self, stop: impl Future<Output = ()> + Send) -> Result<Stopped, SourceError> {
         let mut stop: Pin<&mut (dyn Future<Output = ()> + Send)> = pin!(stop);
         let mut rng = Rng::new(self.options.seed);
-        let (mut failures, stream) = (0, self.options.stream.clone());
+        let mut failures = 0;
+        let stream = self.options.stream.clone();
         let mut errors = TermErrors::default();
         self.counters.set_meter(self.source.meter());
+
         loop {
             self.sink.prepare();
             let acquired = tokio::select! {
@@ -155,6 +157,7 @@ impl<S: Source, K: Sink> Relay<S, K> {
                 () = &mut stop => return Ok(self.release_lease(Stopped::Clean).await),
                 acquired = self.acquire(errors.repeated()) => acquired,
             };
+
             let began = Instant::now();
             let end = match acquired {
                 Ok(valid_for) => {
@@ -165,9 +168,8 @@ impl<S: Source, K: Sink> Relay<S, K> {
                 }
                 Err(error) => End::Lost(error),
             };
-            self.counters.leading.store(false, Relaxed);
-            self.counters.in_hand.store(0, Relaxed);
-            self.counters.paused.store(false, Relaxed);
+            self.reset_gauges();
+
             let error = match end {
                 End::Stopped(stopped) => return Ok(self.release_lease(stopped).await),
                 // If the dead event cannot be persisted, back off and keep this source. A new one would resend the
@@ -182,6 +184,7 @@ impl<S: Source, K: Sink> Relay<S, K> {
                 },
                 End::Lost(error) => error,
             };
+
             self.counters.failed(&error);
             Counters::add(&self.counters.failures, 1);
             match error.kind {
@@ -191,6 +194,7 @@ impl<S: Source, K: Sink> Relay<S, K> {
                     tracing::warn!(%stream, %error, "source unavailable")
                 }
             }
+
             failures = if began.elapsed() > Retry::OUTAGE_PAUSE_MAX { 1 } else { failures + 1 };
             let pause = self.options.retry.outage_pause(failures, &mut rng);
             tokio::select! {
@@ -207,21 +211,30 @@ impl<S: Source, K: Sink> Relay<S, K> {
         }
     }
 
+    /// Shows the relay as standing by, between two lease terms.
+    fn reset_gauges(&self) {
+        self.counters.leading.store(false, Relaxed);
+        self.counters.in_hand.store(0, Relaxed);
+        self.counters.paused.store(false, Relaxed);
+    }
+
     /// Acquires the lease. An error that keeps ending terms is stored first, because it may end this one at once.
     async fn acquire(&self, repeated_error: Option<&str>) -> Result<Duration, SourceError> {
         let valid_for = self.source.acquire().await?;
         if repeated_error.is_none() {
             return Ok(valid_for);
         }
+
         self.source.trouble(repeated_error);
         self.source.renew().await
     }
 
     /// Persists all verdicts. `subject` names them in the error for a timeout.
     async fn persist(&self, subject: &str) -> Result<(), SourceError> {
-        let timed_out =
-            |_| Err(SourceError::new(SourceErrorKind::Unavailable, format!("timed out persisting {subject}")));
-        tokio::time::timeout(SHUTDOWN_TIMEOUT, self.source.write_down()).await.unwrap_or_else(timed_out)
+        match tokio::time::timeout(SHUTDOWN_TIMEOUT, self.source.write_down()).await {
+            Ok(written) => written,
+            Err(_) => Err(SourceError::new(SourceErrorKind::Unavailable, format!("timed out persisting {subject}"))),
+        }
     }
 
     /// Releases the lease. On failure, the next relay only has to wait for it to expire.
@@ -231,6 +244,7 @@ impl<S: Source, K: Sink> Relay<S, K> {
             Ok(Err(error)) => error.to_string(),
             Err(_) => format!("the source did not answer within {SHUTDOWN_TIMEOUT:?}"),
         };
+
         tracing::warn!(stream = %self.options.stream, %error, "could not release the lease, leaving it to expire");
         if stopped == Stopped::Clean { Stopped::LeaseKept } else { stopped }
     }

@@ -2,19 +2,26 @@
 //!
 //! Routing does no I/O, and an invalid event fails only itself. This is the hot path, so rules are compiled in advance.
 //! Only a configured check or encoder, and the structured CloudEvents envelope, may parse a payload.
+//!
+//! [`Route::message`] finds the first rule that matches (`pattern`), fills in its topic (`topic`), and builds the
+//! headers and body (`envelope`, `row_headers`). The relay then lets an `encoder` replace the body.
 
 pub(crate) mod encoder;
 mod envelope;
+mod pattern;
 pub(crate) mod row_headers;
+mod topic;
 
 use crate::dead_reason::DeadCode;
 use crate::{Event, Headers, Letter, Message};
 use bytes::Bytes;
 use envelope::Texts;
+use pattern::Pattern;
 pub(crate) use row_headers::correlation_id;
 use serde::Deserialize;
 use std::collections::HashSet;
 use std::sync::{Arc, Mutex, PoisonError};
+use topic::{Part, Topic};
 
 /// Maximum characters in the `dead-reason` header. Many servers reject more than 8 KB of headers.
 const REASON_MAX: usize = 1_000;
@@ -165,16 +172,19 @@ impl Route {
         Route { check: Some(Check(Arc::new(check))), ..self }
     }
 
+    /// Like [`Route::message`], but without the check.
     fn unchecked(&self, event: &Event, replay: bool) -> Result<Option<Message>, RouteError> {
         match self.build(event, replay) {
             // Headers that stand for a field have reserved names. Looking for them only now costs other events nothing.
             Err(error @ RouteError::BadHeaders(_)) if event.origin().is_none() => {
-                self.build(&row_headers::with_fields_filled(event)?.ok_or(error)?, replay)
+                let filled = row_headers::with_fields_filled(event)?.ok_or(error)?;
+                self.build(&filled, replay)
             }
             built => built,
         }
     }
 
+    /// Chooses the rule and the destination, and applies the rule's envelope.
     fn build(&self, event: &Event, replay: bool) -> Result<Option<Message>, RouteError> {
         let texts = Texts::of(event);
         let rule = self.rules.iter().find(|rule| rule.matches(&texts, event.destination()));
@@ -184,6 +194,7 @@ impl Route {
         if let Some(reason) = event.unreadable() {
             return Err(RouteError::Unreadable(reason.to_owned()));
         }
+
         let destination = match (rule, event.destination()) {
             (Some(rule), own) if own.is_none() || rule.maps_destinations => match &rule.topic {
                 Topic::Fixed(topic) => topic.clone(),
@@ -192,13 +203,19 @@ impl Route {
             },
             (_, Some(own)) => self.names().intern(|name| name.push_str(own)),
             (_, None) => {
-                let (aggregate_type, event_type) = (texts.aggregate_type.into(), texts.event_type.into());
-                return Err(RouteError::NoRule { aggregate_type, event_type });
+                return Err(RouteError::NoRule {
+                    aggregate_type: texts.aggregate_type.into(),
+                    event_type: texts.event_type.into(),
+                });
             }
         };
+
         let verbatim = event.verbatim_bytes().map(|encoded| envelope::verbatim(encoded, replay)).transpose()?;
         let (headers, body) = match rule.map_or(Envelope::Plain, |rule| rule.envelope) {
-            Envelope::Plain => (verbatim.map_or_else(|| envelope::plain(event, &texts, replay), Ok)?, None),
+            Envelope::Plain => match verbatim {
+                Some(headers) => (headers, None),
+                None => (envelope::plain(event, &texts, replay)?, None),
+            },
             Envelope::Debezium => (envelope::debezium(event, &texts, replay)?, None),
             Envelope::CloudEventsBinary => (envelope::binary(event, &texts, replay)?, None),
             Envelope::CloudEventsStructured => envelope::structured(event, &texts, replay)?,
@@ -211,32 +228,37 @@ impl Route {
     /// An unroutable event keeps only its id and payload. A poison event keeps only its id, because its contents could
     /// crash the relay again. `bare` omits the payload and the row's headers, which `topic` may reject too.
     pub(crate) fn dead_letter(&self, event: &Event, letter: &Letter, topic: Arc<str>, bare: bool) -> Message {
-        let poison = DeadCode::from_stored(&letter.reason) == DeadCode::Poison;
-        let routed = if poison { None } else { self.unchecked(event, false).ok().flatten() };
-        let (from, mut message) = match routed {
-            Some(message) => (Some(message.destination.clone()), message),
-            None => {
-                let body = poison.then(Bytes::new);
-                (None, Message { event: event.clone(), destination: topic.clone(), headers: Headers::default(), body })
-            }
-        };
+        let is_poison = DeadCode::from_stored(&letter.reason) == DeadCode::Poison;
+        let routed = if is_poison { None } else { self.unchecked(event, false).ok().flatten() };
+        let original_topic = routed.as_ref().map(|message| message.destination.clone());
+        let mut message = routed.unwrap_or_else(|| Message {
+            event: event.clone(),
+            destination: topic.clone(),
+            headers: Headers::default(),
+            body: is_poison.then(Bytes::new),
+        });
+
         // Neither an unroutable event nor a verbatim record has the id that `postbox events` shows.
-        if (from.is_none() || event.verbatim_bytes().is_some()) && message.headers.get("event_id").is_none() {
+        let may_lack_id = original_topic.is_none() || event.verbatim_bytes().is_some();
+        if may_lack_id && message.headers.get("event_id").is_none() {
             let id = message.id_text();
             message.headers.push("event_id", id.as_bytes());
         }
+
         if bare {
             message.body = Some(Bytes::new());
             message.headers = message.headers.only_reserved(); // the row may have a header that the sink rejects
         }
+
         // Some sinks do not allow line breaks in a header.
         let reason: String =
             letter.reason.chars().map(|c| if c.is_control() { ' ' } else { c }).take(REASON_MAX).collect();
         message.headers.replace("dead-reason", reason.as_bytes());
         message.headers.replace("dead-attempts", letter.attempts.to_string().as_bytes());
-        if let Some(from) = from {
-            message.headers.replace("dead-topic", from.as_bytes());
+        if let Some(original_topic) = original_topic {
+            message.headers.replace("dead-topic", original_topic.as_bytes());
         }
+
         Message { destination: topic, ..message }
     }
 
@@ -261,10 +283,12 @@ impl Route {
         self.rules.iter().any(|rule| matches!(rule.topic, Topic::Template { .. }))
     }
 
+    /// Fills in a topic template.
     fn fill(&self, parts: &[Part], event: &Event, texts: &Texts<'_>) -> Result<Arc<str>, RouteError> {
         if event.destination().is_none() && parts.contains(&Part::Destination) {
             return Err(RouteError::NoDestination { topic: parts.iter().map(Part::text).collect() });
         }
+
         Ok(self.names().intern(|name| {
             for part in parts {
                 name.push_str(match part {
@@ -298,9 +322,9 @@ struct CompiledRule {
 impl CompiledRule {
     fn new(rule: Rule) -> Result<CompiledRule, RouteError> {
         let topic = if rule.ignore { Topic::ignored(rule.topic)? } else { Topic::new(rule.topic)? };
-        let filled_in = matches!(&topic, Topic::Template { parts } if parts.contains(&Part::Destination));
+        let uses_destination = matches!(&topic, Topic::Template { parts } if parts.contains(&Part::Destination));
         Ok(CompiledRule {
-            maps_destinations: rule.destination.is_some() || filled_in,
+            maps_destinations: rule.destination.is_some() || uses_destination,
             aggregate_type: Pattern::new(rule.aggregate_type),
             event_type: Pattern::new(rule.event_type),
             destination: rule.destination.map(|pattern| Pattern::new(Some(pattern))),
@@ -308,124 +332,11 @@ impl CompiledRule {
             envelope: rule.envelope,
         })
     }
+
     fn matches(&self, texts: &Texts<'_>, own: Option<&str>) -> bool {
         self.aggregate_type.matches(texts.aggregate_type)
             && self.event_type.matches(texts.event_type)
             && self.destination.as_ref().is_none_or(|pattern| own.is_some_and(|own| pattern.matches(own)))
-    }
-}
-
-#[derive(Clone, Debug)]
-enum Pattern {
-    Any,
-    Exact(String),
-    /// The literal text before the first `*`, between the wildcards, and after the last.
-    Glob {
-        first: String,
-        middle: Vec<String>,
-        last: String,
-    },
-}
-
-impl Pattern {
-    fn new(pattern: Option<String>) -> Pattern {
-        let Some(pattern) = pattern else { return Pattern::Any };
-        let mut parts = pattern.split('*').map(str::to_owned);
-        let first = parts.next().unwrap_or_default();
-        let mut middle: Vec<String> = parts.collect();
-        match middle.pop() {
-            None => Pattern::Exact(pattern),
-            Some(last) if first.is_empty() && last.is_empty() && middle.is_empty() => Pattern::Any,
-            Some(last) => Pattern::Glob { first, middle, last },
-        }
-    }
-
-    fn matches(&self, text: &str) -> bool {
-        match self {
-            Pattern::Any => true,
-            Pattern::Exact(exact) => exact == text,
-            Pattern::Glob { first, middle, last } => {
-                let rest = text.strip_prefix(first.as_str()).and_then(|rest| rest.strip_suffix(last.as_str()));
-                // Taking the leftmost match of each piece leaves the most room for the next.
-                let skip = |rest: &'_ str, piece: &String| rest.find(piece.as_str()).map(|at| at + piece.len());
-                rest.is_some_and(|mut rest| {
-                    middle.iter().all(|piece| skip(rest, piece).map(|end| rest = &rest[end..]).is_some())
-                })
-            }
-        }
-    }
-}
-
-#[derive(Clone, Debug)]
-enum Topic {
-    Fixed(Arc<str>),
-    Template { parts: Vec<Part> },
-    Ignored,
-}
-
-#[derive(Clone, Debug, PartialEq)]
-enum Part {
-    Text(String),
-    AggregateType,
-    EventType,
-    Destination,
-}
-
-impl Part {
-    fn fixed(&self) -> Option<&str> {
-        match self {
-            Part::Text(text) => Some(text),
-            Part::AggregateType | Part::EventType | Part::Destination => None,
-        }
-    }
-
-    fn text(&self) -> &str {
-        match self {
-            Part::Text(text) => text,
-            Part::AggregateType => "{aggregate_type}",
-            Part::EventType => "{event_type}",
-            Part::Destination => "{destination}",
-        }
-    }
-}
-
-impl Topic {
-    fn ignored(topic: String) -> Result<Topic, RouteError> {
-        if topic.is_empty() {
-            return Ok(Topic::Ignored);
-        }
-        Err(RouteError::BadTopic {
-            topic,
-            reason: "cannot be combined with `ignore = true`, so remove one of them".into(),
-        })
-    }
-
-    fn new(topic: String) -> Result<Topic, RouteError> {
-        let bad = |reason: String| RouteError::BadTopic { topic: topic.clone(), reason };
-        if topic.is_empty() {
-            return Err(bad("is empty, which requires `ignore = true`".into()));
-        }
-        let (mut parts, mut rest) = (Vec::new(), topic.as_str());
-        while let Some((text, tail)) = rest.split_once('{') {
-            let (name, tail) = tail.split_once('}').ok_or_else(|| bad("unclosed `{`".into()))?;
-            if !text.is_empty() {
-                parts.push(Part::Text(text.to_owned()));
-            }
-            parts.push(match name {
-                "aggregate_type" => Part::AggregateType,
-                "event_type" => Part::EventType,
-                "destination" => Part::Destination,
-                other => return Err(bad(format!("unknown placeholder {{{other}}}"))),
-            });
-            rest = tail;
-        }
-        if parts.is_empty() {
-            return Ok(Topic::Fixed(topic.into()));
-        }
-        if !rest.is_empty() {
-            parts.push(Part::Text(rest.to_owned()));
-        }
-        Ok(Topic::Template { parts })
     }
 }
 
@@ -440,12 +351,14 @@ struct NameCache {
 const NAMES_MAX: usize = 1024;
 
 impl NameCache {
+    /// Returns the shared copy of the name that `write` produces. A known name costs no allocation.
     fn intern(&mut self, write: impl FnOnce(&mut String)) -> Arc<str> {
         self.buffer.clear();
         write(&mut self.buffer);
         if let Some(name) = self.known.get(self.buffer.as_str()) {
             return name.clone();
         }
+
         if self.known.len() >= NAMES_MAX {
             self.known.clear(); // safe, because this is only a cache
         }

@@ -16,7 +16,7 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::oneshot;
-use tokio::task::JoinSet;
+use tokio::task::{JoinError, JoinSet};
 use tokio::time::{Instant, sleep_until};
 
 /// One process's membership in the group of relays that serve a stream.
@@ -31,6 +31,7 @@ pub trait Group: Send + Sync + 'static {
     fn run<F: Future + Send + 'static>(&self, relay: F) -> impl Future<Output = F::Output> + Send + 'static {
         relay
     }
+
     /// Leaves the group, so that the other relays need not wait for this relay's heartbeat to expire.
     fn leave(&self) -> impl Future<Output = ()> + Send;
 }
@@ -48,11 +49,13 @@ pub struct Stream<G, K> {
 
 /// A shard whose relay is running in this process.
 struct RunningShard {
+    /// The stream's shard count when the relay started.
     shards: u16,
     /// Dropping the sender stops the relay cleanly.
     stop: Option<oneshot::Sender<()>>,
 }
 
+/// A shard, and how its relay ended.
 type Ended = (u16, Result<Stopped, SourceError>);
 
 impl<G: Group, K: Sink> Stream<G, K> {
@@ -89,18 +92,23 @@ impl<G: Group, K: Sink> Stream<G, K> {
         outcome
     }
 
+    /// Polls the group and rebalances until `stop` resolves or a relay fails.
     async fn supervise(&self, stop: impl Future<Output = ()> + Send) -> Result<Stopped, SourceError> {
         let mut stop = pin!(stop);
         let mut rng = Rng::new(self.options.seed);
-        let (mut running, mut relays) = (BTreeMap::new(), JoinSet::new());
-        let (mut polls, mut failures, mut poll_at) = (0u64, 0, Instant::now());
+        let mut running = BTreeMap::new();
+        let mut relays = JoinSet::new();
+        let mut successful_polls = 0u64;
+        let mut failures = 0;
+        let mut poll_at = Instant::now();
         let mut outcome = Ok(Stopped::Clean);
+
         loop {
             tokio::select! {
                 biased; // a stop signal takes priority
                 () = &mut stop => break,
                 Some(ended) = relays.join_next() => {
-                    let (shard, ended): Ended = ended.unwrap_or_else(|panic| std::panic::resume_unwind(panic.into_panic()));
+                    let (shard, ended) = resume_panic(ended);
                     running.remove(&shard);
                     match ended {
                         Ok(Stopped::Abandoned { in_flight }) => tracing::warn!(
@@ -116,15 +124,19 @@ impl<G: Group, K: Sink> Stream<G, K> {
                 }
                 view = async { sleep_until(poll_at).await; self.group.look().await } => match view {
                     Ok(view) => {
-                        (polls, failures) = (polls + 1, 0);
-                        self.rebalance(&view, polls > 1, &mut running, &mut relays);
+                        successful_polls += 1;
+                        failures = 0;
+
+                        let retry_refused = successful_polls > 1; // only an error at startup ends the stream
+                        self.rebalance(&view, retry_refused, &mut running, &mut relays);
                         poll_at = Instant::now() + poll_interval(&view);
                     }
                     Err(error) => {
                         self.counters.failed(&error);
-                        if error.kind == SourceErrorKind::Refused && polls == 0 {
+                        if error.kind == SourceErrorKind::Refused && successful_polls == 0 {
                             return Err(error);
                         }
+
                         failures += 1;
                         if running.is_empty() {
                             tracing::warn!(stream = %self.options.stream, %error, "source unavailable");
@@ -134,14 +146,25 @@ impl<G: Group, K: Sink> Stream<G, K> {
                 },
             }
         }
-        running.clear();
+
+        running.clear(); // stops every relay
+        self.drain_and_leave(relays, outcome).await
+    }
+
+    /// Waits for the stopping relays, and returns the worst of their results and `outcome`.
+    async fn drain_and_leave(
+        &self,
+        mut relays: JoinSet<Ended>,
+        mut outcome: Result<Stopped, SourceError>,
+    ) -> Result<Stopped, SourceError> {
         let drained = async {
             while let Some(ended) = relays.join_next().await {
-                let (_, ended): Ended = ended.unwrap_or_else(|panic| std::panic::resume_unwind(panic.into_panic()));
+                let (_, ended) = resume_panic(ended);
                 outcome = outcome.and_then(|before| ended.map(|ended| before.and(ended)));
             }
             outcome
         };
+
         // Leave while draining, so that other relays take over each shard without waiting for the slowest.
         let leaving = tokio::time::timeout(SHUTDOWN_TIMEOUT, self.group.leave()); // on failure, the heartbeat expires
         tokio::join!(drained, leaving).0
@@ -164,7 +187,9 @@ impl<G: Group, K: Sink> Stream<G, K> {
         if view.closed == Some(Closed::Halted) && planted::is(Bug::HaltIgnored) {
             return;
         }
+
         self.sink.prepare(); // even without a shard, because this process may have to take over
+
         let shards = u16::try_from(view.owners.len()).expect("the shard count fits in u16");
         let share = view.share();
         for (shard, relay) in running.iter_mut() {
@@ -172,6 +197,7 @@ impl<G: Group, K: Sink> Stream<G, K> {
                 relay.stop = None;
             }
         }
+
         for shard in share {
             // A shard that is still stopping restarts at a later poll, if it is still assigned here.
             running.entry(shard).or_insert_with(|| {
@@ -186,6 +212,7 @@ impl<G: Group, K: Sink> Stream<G, K> {
         }
     }
 
+    /// Creates a shard's relay, with its part of the stream's limits.
     fn relay(&self, shard: u16, shards: u16, retry_refused: bool) -> Relay<G::Source, K> {
         let RelayOptions { ref stream, events_max, bytes_max, seed, .. } = self.options;
         let options = RelayOptions {
@@ -195,13 +222,20 @@ impl<G: Group, K: Sink> Stream<G, K> {
             seed: seed.wrapping_add(shard.into()),
             ..self.options.clone()
         };
+
         let source = Arc::new(self.group.source(shard, shards, options.hand()));
         let mut relay = Relay::new(source, self.sink.clone(), self.route.clone(), options)
             .with_throttle(self.throttle.divided(shards));
-        (relay.counters, relay.retry_refused) = (self.counters.shard(shard), retry_refused);
+        relay.counters = self.counters.shard(shard);
+        relay.retry_refused = retry_refused;
         relay.observer = self.observer.clone();
         relay
     }
+}
+
+/// The result of a relay's task. A panic in the task continues in the caller.
+fn resume_panic(joined: Result<Ended, JoinError>) -> Ended {
+    joined.unwrap_or_else(|panic| std::panic::resume_unwind(panic.into_panic()))
 }
 
 /// The poll interval of a stream's only relay. It bounds how long a new relay or a reshard waits to be noticed.

@@ -2,7 +2,7 @@
 //!
 //! Such an event has no held row yet. It is sent as if it had one, without waiting for the rest of its page.
 
-use super::page::{DelayedEvent, Page, page};
+use super::page::{DelayedEvent, find_page};
 use super::{Backlog, first_claim};
 use crate::{ClaimLimit, Claimed};
 use std::collections::BTreeSet;
@@ -16,49 +16,69 @@ impl<M: Clone> Backlog<M> {
     pub(super) fn claim_due(&mut self, claimed: &mut Vec<Claimed>, now: i64, limit: ClaimLimit) -> Option<Duration> {
         // Leading pages that wait only for woken events wake no more; their other delayed events become held rows.
         // Otherwise one event after another could keep the cursor from passing.
-        let open = self.pages.iter().position(|page| page.undecided > page.woken)?;
-        let (mut bytes, mut more) = (claimed.iter().map(|c| c.event.bytes()).sum::<usize>(), false);
+        let first_open_page = self.pages.iter().position(|page| page.undecided > page.woken)?;
+
+        let mut bytes: usize = claimed.iter().map(|claimed| claimed.event.bytes()).sum();
+        // Once one due event must wait for the next claim, so must all that follow it.
+        let mut has_more = false;
+        // Keys with a due event that will become a held row, which their later events must not overtake.
         let mut held_soon = BTreeSet::new();
-        for n in 0..self.pages.len() {
-            let delayed = &mut self.pages[n].delayed;
-            let (due, mut stay) =
-                (delayed.split_off(delayed.partition_point(|delayed| delayed.until > now)), Vec::new());
+
+        for index in 0..self.pages.len() {
+            let due = self.pages[index].take_due(now);
+            let mut staying = Vec::new();
+
             for delayed in due.into_iter().rev() {
-                let (key, ticket, size) = (delayed.event.key(), delayed.ticket, delayed.event.bytes());
-                let soon = n < open || held_soon.contains(&key);
-                let fits = claimed.is_empty() || claimed.len() < limit.events_max && bytes + size <= limit.bytes_max;
-                self.delayed_starved |= !(soon || fits);
-                // A released or unseen event may precede this one in its key.
-                more |= !(soon || fits && self.released_tickets.is_empty() && ticket < self.next_unseen);
-                if soon {
+                let key = delayed.event.key();
+                if index < first_open_page || held_soon.contains(&key) {
                     held_soon.insert(key);
-                }
-                if soon || more {
-                    stay.push(delayed);
+                    staying.push(delayed);
                     continue;
                 }
-                self.pages[n].wake(delayed);
+
+                let ticket = delayed.ticket;
+                let size = delayed.event.bytes();
+                let fits = claimed.is_empty() || (claimed.len() < limit.events_max && bytes + size <= limit.bytes_max);
+                // A released or unseen event may precede this one in its key.
+                let may_overtake = !self.released_tickets.is_empty() || ticket >= self.next_unseen;
+                self.delayed_starved |= !fits;
+                has_more |= !fits || may_overtake;
+                if has_more {
+                    staying.push(delayed);
+                    continue;
+                }
+
+                self.pages[index].wake(delayed);
                 if self.keys.contains_key(&key) {
                     self.hold_as_waiting(ticket);
                     continue;
                 }
-                let entry = self.pages[n].entry(ticket).expect("the ticket belongs to this page");
+
+                let entry = self.pages[index].entry(ticket).expect("the ticket belongs to this page");
                 entry.is_claimed = true;
-                claimed.extend(entry.event.as_ref().map(|event| first_claim(ticket, event, true)));
-                (self.claimed_in_pages, bytes) = (self.claimed_in_pages + 1, bytes + size);
+                if let Some(event) = &entry.event {
+                    claimed.push(first_claim(ticket, event, true));
+                }
+                self.claimed_in_pages += 1;
+                bytes += size;
             }
-            self.pages[n].delayed.extend(stay.into_iter().rev());
+            self.pages[index].delayed.extend(staying.into_iter().rev());
         }
-        let next = |page: &Page<M>| page.delayed.iter().rev().map(|delayed| delayed.until).find(|until| *until > now);
-        let next = || self.pages.range(open..).filter_map(next).min();
-        if more { Some(Duration::ZERO) } else { Some(Duration::from_micros(next()?.abs_diff(now))) }
+
+        if has_more {
+            return Some(Duration::ZERO);
+        }
+        let next_due = self.pages.range(first_open_page..).filter_map(|page| page.next_due_after(now)).min()?;
+        Some(Duration::from_micros(next_due.abs_diff(now)))
     }
 
     /// Returns a released event to its page's delayed events, where the next `claim_due` finds it.
     pub(super) fn defer_again(&mut self, ticket: u64, until: i64) {
         let Some(event) = self.decide(ticket) else { return };
-        let page = page(&mut self.pages, ticket).expect("`decide` found this page");
+        let page = find_page(&mut self.pages, ticket).expect("`decide` found this page");
+
         let delayed = DelayedEvent { until, ticket, event };
-        page.delayed.insert(page.delayed.partition_point(|other| other.order() < delayed.order()), delayed);
+        let position = page.delayed.partition_point(|other| other.order() < delayed.order());
+        page.delayed.insert(position, delayed);
     }
 }

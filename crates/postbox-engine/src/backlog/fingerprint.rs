@@ -11,7 +11,7 @@ use crate::log::Changes;
 use std::hash::{Hash, Hasher};
 
 impl<M: Hash> Hash for Backlog<M> {
-    fn hash<H: Hasher>(&self, h: &mut H) {
+    fn hash<H: Hasher>(&self, hasher: &mut H) {
         let Backlog {
             policy,
             letters: _, // constant
@@ -38,6 +38,7 @@ impl<M: Hash> Hash for Backlog<M> {
             sent: _,
             queued_keys: _, // telemetry only
         } = self;
+
         (
             *policy as u8,
             pages,
@@ -50,50 +51,52 @@ impl<M: Hash> Hash for Backlog<M> {
             changes,
             claimed_letters,
         )
-            .hash(h);
+            .hash(hasher);
+
         // Tickets count from the start of the lease term. Only their distance from the newest one matters.
-        released_tickets.iter().for_each(|ticket| (next_ticket - ticket).hash(h));
+        released_tickets.iter().for_each(|ticket| (next_ticket - ticket).hash(hasher));
+
         let mut keys: Vec<_> = keys.iter().map(|(key, HeldKey { rows, blocked })| (key, rows, blocked)).collect();
         keys.sort_unstable();
         let mut held: Vec<_> =
             claimed_held.iter().map(|(ticket, held)| (held.event.held_id(), ticket < reload_ticket, held)).collect();
         held.sort_unstable_by_key(|(id, ..)| *id);
-        (keys, held).hash(h);
+        (keys, held).hash(hasher);
     }
 }
 
 impl<M: Hash> Hash for Page<M> {
-    fn hash<H: Hasher>(&self, h: &mut H) {
+    fn hash<H: Hasher>(&self, hasher: &mut H) {
         let Page { first: _, entries, undecided: _, woken: _, bytes: _, sent, mark, held, delayed, max_id: _ } = self;
-        (entries, sent.is_some(), mark, held).hash(h);
-        delayed.iter().for_each(|delayed| delayed.event.id().hash(h));
+        (entries, sent.is_some(), mark, held).hash(hasher);
+        delayed.iter().for_each(|delayed| delayed.event.id().hash(hasher));
     }
 }
 
 impl Hash for Entry {
-    fn hash<H: Hasher>(&self, h: &mut H) {
+    fn hash<H: Hasher>(&self, hasher: &mut H) {
         let Entry { event, is_claimed, until: _ } = self; // the model has no time
-        (event.as_ref().map(crate::Event::id), is_claimed).hash(h);
+        (event.as_ref().map(crate::Event::id), is_claimed).hash(hasher);
     }
 }
 
 impl<M: Hash> Hash for Changes<M> {
-    fn hash<H: Hasher>(&self, h: &mut H) {
+    fn hash<H: Hasher>(&self, hasher: &mut H) {
         let Changes { mark, events, max_id, sent: _, held } = self;
-        (mark, events, max_id, held).hash(h);
+        (mark, events, max_id, held).hash(hasher);
     }
 }
 
 impl Hash for HeldChange {
-    fn hash<H: Hasher>(&self, h: &mut H) {
+    fn hash<H: Hasher>(&self, hasher: &mut H) {
         let HeldChange { event, state, attempts, failing: _, due: _, error: _, sent: _, act } = self;
-        (event.held_id(), state, attempts, act).hash(h);
+        (event.held_id(), state, attempts, act).hash(hasher);
     }
 }
 
 impl Hash for HeldEvent {
-    fn hash<H: Hasher>(&self, h: &mut H) {
+    fn hash<H: Hasher>(&self, hasher: &mut H) {
         let HeldEvent { event, attempts, failing: _, letter: _, state, act } = self;
-        (event.held_id(), attempts, state, act).hash(h);
+        (event.held_id(), attempts, state, act).hash(hasher);
     }
 }

@@ -34,12 +34,15 @@ impl<M: Clone> Backlog<M> {
         if !std::mem::take(&mut self.needs_reload) {
             return None;
         }
+
         // An admin operation can override a change that is still unwritten, so reload again after the write.
         self.needs_reload = !self.changes.is_empty();
         self.released_held.clear();
         self.reload_ticket = HELD_BIT | self.next_held_ticket;
+
         let claimed = self.claimed_held.values().map(|held| &held.event);
-        Some(claimed.chain(self.changes.iter().map(|change| &change.event)).map(Event::held_id).collect())
+        let unwritten = self.changes.iter().map(|change| &change.event);
+        Some(claimed.chain(unwritten).map(Event::held_id).collect())
     }
 
     /// Rebuilds the held keys from the stored rows and the unwritten state in memory.
@@ -49,35 +52,42 @@ impl<M: Clone> Backlog<M> {
     pub fn load(&mut self, loaded: &Loaded) {
         self.newest_operation = self.newest_operation.max(loaded.acts);
         self.keys = loaded.keys.iter().map(|&(key, rows, blocked)| (key, HeldKey { rows, blocked })).collect();
+
+        // Add the rows that the load could not see, or was told to skip.
         let unwritten = self.pages.iter().flat_map(|page| &page.held).chain(&self.changes);
-        let in_memory =
-            unwritten.map(|change| (change.event.key(), change.state)).chain(self.released_held.iter().copied());
-        for (key, state) in in_memory {
+        let unwritten = unwritten.map(|change| (change.event.key(), change.state));
+        for (key, state) in unwritten.chain(self.released_held.iter().copied()) {
             let blocks = state == HeldState::Retry || (state == HeldState::Dead && self.policy == DeadPolicy::Block);
             if blocks || state == HeldState::Waiting {
-                let key = self.keys.entry(key).or_default();
-                (key.rows, key.blocked) = (key.rows + 1, key.blocked | blocks);
+                let held_key = self.keys.entry(key).or_default();
+                held_key.rows += 1;
+                held_key.blocked |= blocks;
             }
         }
+
+        // A claimed retry counts as no row, but keeps its key blocked.
         for held in self.claimed_held.values().filter(|held| held.state == HeldState::Retry) {
             self.keys.entry(held.event.key()).or_default().blocked = true;
         }
-        self.open_keys = self.keys.iter().filter(|(_, key)| key.is_open()).map(|(key, _)| *key).collect();
+
+        self.open_keys = self.keys.iter().filter(|(_, held_key)| held_key.is_open()).map(|(key, _)| *key).collect();
     }
 
     /// Builds the next query for held events. Pass its result to [`Backlog::claim_held`].
     pub fn held_query(&mut self, limit: ClaimLimit) -> HeldQuery {
         self.settled_keys = self.changes.iter().map(|change| change.event.key()).collect();
         self.released_held.clear();
-        let share = if std::mem::take(&mut self.delayed_starved) { 2 } else { 1 };
-        let (events_max, bytes_max) = (limit.events_max.div_ceil(share), limit.bytes_max / share);
-        let limit = ClaimLimit { events_max, bytes_max };
+
+        // Leave half of the claim to delayed events in memory if the last one had no room for them.
+        let parts = if std::mem::take(&mut self.delayed_starved) { 2 } else { 1 };
+        let limit = ClaimLimit { events_max: limit.events_max.div_ceil(parts), bytes_max: limit.bytes_max / parts };
+
         let ready = self.open_keys.iter().filter(|key| !self.parked.is_busy(**key));
         let (parked, others): (Vec<u64>, Vec<u64>) = ready.partition(|key| self.parked.contains(**key));
         HeldQuery {
             limit: if parked.is_empty() { limit } else { self.parked.share(limit) },
             open: [parked, others].concat(),
-            skip: self.claimed_held.values().map(|h| h.event.held_id()).collect(),
+            skip: self.claimed_held.values().map(|held| held.event.held_id()).collect(),
         }
     }
 
@@ -94,12 +104,19 @@ impl<M: Clone> Backlog<M> {
         if claimed.len() < fetched || !self.released_held.is_empty() || self.must_load() {
             return (claimed, Some(Duration::ZERO));
         }
+
         // A parked key's share may have left no room for the other open keys.
-        let cut_short = claimed.iter().any(|c| self.parked.contains(c.event.key())) && self.has_open();
-        let next = self.claim_due(&mut claimed, due_until, limit);
-        (claimed, next_due.into_iter().chain(next).chain(cut_short.then_some(Duration::ZERO)).min())
+        let cut_short = claimed.iter().any(|claimed| self.parked.contains(claimed.event.key())) && self.has_open();
+        let next_due_in_memory = self.claim_due(&mut claimed, due_until, limit);
+        if cut_short {
+            return (claimed, Some(Duration::ZERO));
+        }
+
+        let next_query = [next_due, next_due_in_memory].into_iter().flatten().min();
+        (claimed, next_query)
     }
 
+    /// Claims the rows that are still valid, or none if one of them reveals a new admin operation.
     fn claim_rows(&mut self, events: Vec<HeldEvent>) -> Vec<Claimed> {
         let newest = events.iter().filter(|held| held.state != HeldState::Replay).map(|held| held.act).max();
         if newest.is_some_and(|act| act > self.newest_operation) {
@@ -107,16 +124,19 @@ impl<M: Clone> Backlog<M> {
             self.newest_operation = newest.unwrap_or_default();
             return Vec::new();
         }
+
         let mut queued = BTreeSet::new();
         events.into_iter().filter_map(|held| self.claim_row(held, &mut queued)).collect()
     }
 
-    /// `queued` collects the keys for which a row of this page became waiting. Later rows must not overtake that row.
+    /// Claims one row, unless it is stale or must wait. `queued` collects the keys for which a row of this page became
+    /// waiting. Later rows must not overtake that row.
     fn claim_row(&mut self, held: HeldEvent, queued: &mut BTreeSet<u64>) -> Option<Claimed> {
         let key = held.event.key();
         if self.settled_keys.contains(&key) && !planted::is(Bug::HeldRowsStale) {
             return None;
         }
+
         match held.state {
             HeldState::Retry => self.row_claimed(key),
             HeldState::Waiting if self.open_keys.contains(&key) && !queued.contains(&key) => self.row_claimed(key),
@@ -124,28 +144,44 @@ impl<M: Clone> Backlog<M> {
             HeldState::Delayed | HeldState::Replay if self.keys.contains_key(&key) => {
                 self.keys.entry(key).or_default().rows += 1;
                 queued.insert(key);
-                let waits = HeldChange::new(held.event, HeldState::Waiting);
+
+                let waiting = HeldChange::new(held.event, HeldState::Waiting);
                 self.queue_change(HeldChange {
                     attempts: held.attempts,
                     failing: held.failing,
                     act: held.act,
-                    ..waits
+                    ..waiting
                 });
                 return None;
             }
             HeldState::Delayed | HeldState::Replay => {}
             HeldState::Waiting | HeldState::Dead | HeldState::Discarded | HeldState::Done => return None,
         }
+
+        Some(self.register_claim(held))
+    }
+
+    /// Gives a held event a ticket, and remembers it until it is settled.
+    fn register_claim(&mut self, held: HeldEvent) -> Claimed {
         let ticket = HELD_BIT | self.next_held_ticket;
         self.next_held_ticket += 1;
-        let (replay, delayed) = (held.event.replay() != 0, held.state == HeldState::Delayed);
-        let (event, attempts, failing, letter) = (held.event.clone(), held.attempts, held.failing, held.letter.clone());
-        let claimed = Claimed { ticket, event, attempts, failing, crashes: 0, letter, replay, delayed };
+
+        let claimed = Claimed {
+            ticket,
+            event: held.event.clone(),
+            attempts: held.attempts,
+            failing: held.failing,
+            crashes: 0,
+            letter: held.letter.clone(),
+            replay: held.event.replay() != 0,
+            delayed: held.state == HeldState::Delayed,
+        };
+
         if held.event.dead_id().is_some() {
             self.claimed_letters.insert(held.event.held_id(), false);
         }
-        self.parked.row_claimed(key);
+        self.parked.row_claimed(held.event.key());
         self.claimed_held.insert(ticket, held);
-        Some(claimed)
+        claimed
     }
 }

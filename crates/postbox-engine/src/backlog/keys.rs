@@ -25,7 +25,7 @@ impl HeldKey {
 impl<M: Clone> Backlog<M> {
     /// The held keys, sorted, in the format of [`Loaded::keys`](crate::Loaded::keys).
     pub fn trouble(&self) -> Vec<(u64, u32, bool)> {
-        let mut keys: Vec<_> = self.keys.iter().map(|(key, k)| (*key, k.rows, k.blocked)).collect();
+        let mut keys: Vec<_> = self.keys.iter().map(|(key, held)| (*key, held.rows, held.blocked)).collect();
         keys.sort_unstable();
         keys
     }
@@ -37,35 +37,37 @@ impl<M: Clone> Backlog<M> {
 
     /// Counts a retry or dead row that blocks the key.
     pub(super) fn block(&mut self, key: u64) {
-        let k = self.keys.entry(key).or_default();
-        k.rows += 1;
-        k.blocked = true;
+        let held = self.keys.entry(key).or_default();
+        held.rows += 1;
+        held.blocked = true;
         self.refresh_key(key);
     }
 
     /// Records that one of the key's rows was claimed. A claimed retry keeps the key blocked.
     pub(super) fn row_claimed(&mut self, key: u64) {
-        let k = self.keys.entry(key).or_default();
-        k.rows = k.rows.saturating_sub(1);
+        let held = self.keys.entry(key).or_default();
+        held.rows = held.rows.saturating_sub(1);
         self.refresh_key(key);
     }
 
+    /// Unblocks the key if the event that was just settled is the one that blocked it.
     pub(super) fn unblock_if(&mut self, key: u64, was_blocking: bool) {
-        if let Some(k) = self.keys.get_mut(&key) {
-            k.blocked &= !was_blocking;
+        if let Some(held) = self.keys.get_mut(&key) {
+            held.blocked &= !was_blocking;
             self.refresh_key(key);
         }
     }
 
     /// Updates `open_keys`, and forgets the key once nothing holds it.
     pub(super) fn refresh_key(&mut self, key: u64) {
-        let Some(k) = self.keys.get(&key) else { return };
-        if k.is_open() {
+        let Some(held) = self.keys.get(&key) else { return };
+        if held.is_open() {
             self.open_keys.insert(key);
         } else {
             self.open_keys.remove(&key);
         }
-        if k.rows == 0 && !k.blocked {
+
+        if held.rows == 0 && !held.blocked {
             self.keys.remove(&key);
             self.parked.forget(key);
         }

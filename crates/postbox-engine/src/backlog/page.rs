@@ -18,11 +18,14 @@ pub(super) struct Page<M> {
     pub(super) bytes: usize,
     /// An upper bound on the entries' send times. If set, reading the page again would cause duplicates.
     pub(super) sent: Option<Instant>,
+    /// The cursor position after this page.
     pub(super) mark: M,
     /// Rows to insert when the cursor passes this page.
     pub(super) held: Vec<HeldChange>,
-    /// These become held rows when the cursor passes this page, unless they are woken first.
+    /// These become held rows when the cursor passes this page, unless they are woken first. Sorted by
+    /// [`DelayedEvent::order`].
     pub(super) delayed: Vec<DelayedEvent>,
+    /// The highest event id, or zero if the page is empty.
     pub(super) max_id: i64,
 }
 
@@ -57,16 +60,50 @@ impl DelayedEvent {
     }
 }
 
-pub(super) fn page<M>(pages: &mut VecDeque<Page<M>>, ticket: u64) -> Option<&mut Page<M>> {
+/// The page that `ticket` belongs to, unless the cursor has passed it.
+pub(super) fn find_page<M>(pages: &mut VecDeque<Page<M>>, ticket: u64) -> Option<&mut Page<M>> {
     let index = pages.partition_point(|p| p.first <= ticket).checked_sub(1)?;
     pages.get_mut(index)
 }
 
-pub(super) fn entry<M>(pages: &mut VecDeque<Page<M>>, ticket: u64) -> Option<&mut Entry> {
-    page(pages, ticket)?.entry(ticket)
+pub(super) fn find_entry<M>(pages: &mut VecDeque<Page<M>>, ticket: u64) -> Option<&mut Entry> {
+    find_page(pages, ticket)?.entry(ticket)
 }
 
 impl<M> Page<M> {
+    /// A page of undecided events, whose tickets start at `first`.
+    pub(super) fn new(first: u64, events: Vec<Event>, mark: M) -> Page<M> {
+        let undecided = events.len();
+        let max_id = events.iter().map(Event::id).max().unwrap_or_default();
+        let bytes = events.iter().map(Event::bytes).sum();
+
+        let unclaimed = |event| Entry { event: Some(event), is_claimed: false, until: None };
+        let entries = events.into_iter().map(unclaimed).collect();
+        Page {
+            first,
+            entries,
+            undecided,
+            woken: 0,
+            bytes,
+            sent: None,
+            mark,
+            held: Vec::new(),
+            delayed: Vec::new(),
+            max_id,
+        }
+    }
+
+    /// Removes the delayed events that are due at `now`, and returns them with the earliest last.
+    pub(super) fn take_due(&mut self, now: i64) -> Vec<DelayedEvent> {
+        let not_due = self.delayed.partition_point(|delayed| delayed.until > now);
+        self.delayed.split_off(not_due)
+    }
+
+    /// The earliest due time of a delayed event that is later than `now`.
+    pub(super) fn next_due_after(&self, now: i64) -> Option<i64> {
+        self.delayed.iter().rev().map(|delayed| delayed.until).find(|until| *until > now)
+    }
+
     pub(super) fn entry(&mut self, ticket: u64) -> Option<&mut Entry> {
         self.entries.get_mut(usize::try_from(ticket - self.first).ok()?)
     }
@@ -85,7 +122,10 @@ impl<M> Page<M> {
     /// Makes a due event an undecided entry again.
     pub(super) fn wake(&mut self, DelayedEvent { until, ticket, event }: DelayedEvent) {
         let entry = self.entry(ticket).expect("the ticket belongs to this page");
-        (entry.event, entry.until) = (Some(event), Some(until));
-        (self.undecided, self.woken) = (self.undecided + 1, self.woken + 1);
+        entry.event = Some(event);
+        entry.until = Some(until);
+
+        self.undecided += 1;
+        self.woken += 1;
     }
 }

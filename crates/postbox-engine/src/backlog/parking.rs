@@ -41,7 +41,8 @@ impl Parked {
 
     /// Reduces `limit` to one parked key's share. All shares together fill at most half of the window.
     pub(super) fn share(&self, limit: ClaimLimit) -> ClaimLimit {
-        let (window, parts) = (self.window.unwrap_or(limit), (2 * self.claimed.len()).max(SLOW_KEYS_MAX));
+        let window = self.window.unwrap_or(limit);
+        let parts = (2 * self.claimed.len()).max(SLOW_KEYS_MAX);
         ClaimLimit {
             events_max: limit.events_max.min(window.events_max.div_ceil(parts)),
             bytes_max: limit.bytes_max.min(window.bytes_max.div_ceil(parts)),
@@ -54,13 +55,15 @@ impl<M: Clone> Backlog<M> {
     /// caller must release their unsent events next.
     pub(crate) fn park(&mut self, slow: &[u64], window: ClaimLimit) -> Vec<u64> {
         let held_bytes: usize = self.claimed_held.values().map(|held| held.event.bytes()).sum();
-        if self.buffered.events + self.claimed_held.len() < window.events_max / 2
-            && self.buffered.bytes + held_bytes < window.bytes_max / 2
-        {
+        let events = self.buffered.events + self.claimed_held.len();
+        let bytes = self.buffered.bytes + held_bytes;
+        if events < window.events_max / 2 && bytes < window.bytes_max / 2 {
             return Vec::new(); // other keys still find room
         }
+
         self.parked.window = Some(window);
         self.parked.claimed.retain(|key, _| self.keys.contains_key(key)); // an operator may have emptied a queue
+
         let new: Vec<u64> = slow.iter().copied().filter(|key| !self.parked.contains(*key)).collect();
         for &key in &new {
             let claimed = self.claimed_held.values().filter(|held| held.event.key() == key).count();

@@ -1,6 +1,6 @@
 //! Applies the relay's verdicts to the backlog, and queues the held rows and dead letters that result.
 
-use super::page::{entry, page};
+use super::page::{find_entry, find_page};
 use super::{Backlog, HELD_BIT};
 use crate::held::{DeadPolicy, HeldChange, HeldEvent, HeldState};
 use crate::planted::{self, Bug};
@@ -13,21 +13,25 @@ impl<M: Clone> Backlog<M> {
     /// Applies verdicts to claimed events. `sent` is an upper bound on when they were passed to the sink. Unknown
     /// tickets are ignored, which makes the call idempotent.
     pub fn settle(&mut self, settlements: &[Settlement], sent: Instant) {
-        for s in settlements {
-            if s.ticket & HELD_BIT == 0 {
-                self.settle_in_page(s.ticket, &s.verdict, sent);
-            } else if let Some(held) = self.claimed_held.remove(&s.ticket) {
-                self.needs_reload |= s.ticket < self.reload_ticket && s.verdict != Verdict::Published;
-                self.settle_held(held, &s.verdict, sent);
+        for Settlement { ticket, verdict } in settlements {
+            if ticket & HELD_BIT == 0 {
+                self.settle_in_page(*ticket, verdict, sent);
+            } else if let Some(held) = self.claimed_held.remove(ticket) {
+                let skipped_by_reload = *ticket < self.reload_ticket;
+                self.needs_reload |= skipped_by_reload && *verdict != Verdict::Published;
+                self.settle_held(held, verdict, sent);
             }
         }
     }
 
+    /// Applies a verdict to an event that has no held row yet.
     fn settle_in_page(&mut self, ticket: u64, verdict: &Verdict, sent: Instant) {
-        let Some(entry) = entry(&mut self.pages, ticket).filter(|entry| entry.is_claimed) else { return };
+        let Some(entry) = find_entry(&mut self.pages, ticket).filter(|entry| entry.is_claimed) else { return };
+
         if *verdict == Verdict::Release && !planted::is(Bug::ReleaseIsPublished) {
             entry.is_claimed = false;
             self.claimed_in_pages -= 1;
+
             let until = entry.until;
             let key = entry.event.as_ref().map(Event::key);
             if key.is_some_and(|key| self.keys.contains_key(&key) || self.parked.contains(key)) {
@@ -39,25 +43,32 @@ impl<M: Clone> Backlog<M> {
             }
             return;
         }
+
         let Some(event) = self.decide(ticket) else { return };
-        if let Some(page) = page(&mut self.pages, ticket) {
+        if let Some(page) = find_page(&mut self.pages, ticket) {
             page.sent = page.sent.max(Some(sent));
         }
-        if let Some(failed) = failure_row(event, verdict, sent, (0, Duration::ZERO)) {
+
+        if let Some(failed) = failure_row(event, verdict, sent, EarlierFailures::default()) {
             let letter = self.dead_letter_row(&failed);
             self.hold(ticket, failed);
-            letter.into_iter().for_each(|letter| self.hold(ticket, letter));
+            if let Some(letter) = letter {
+                self.hold(ticket, letter);
+            }
         }
     }
 
+    /// Applies a verdict to an event that was claimed from its held row.
     fn settle_held(&mut self, held: HeldEvent, verdict: &Verdict, sent: Instant) {
         let HeldEvent { event, attempts, failing, letter: _, state, act } = held;
         let key = event.key();
         self.settled_keys.insert(key);
         self.parked.row_settled(key);
+
         let died_again = self.claimed_letters.remove(&event.held_id()) == Some(true);
         // Only the event that blocked a key can unblock it.
         let was_blocking = state == HeldState::Retry;
+
         match verdict {
             // The event died again while its dead letter was claimed. Queue a new letter with the attempts reset.
             Verdict::Published | Verdict::Dead { .. } if died_again => {
@@ -74,10 +85,14 @@ impl<M: Clone> Backlog<M> {
                     (Verdict::Dead { .. }, DeadPolicy::Skip) => self.unblock_if(key, was_blocking),
                     _ => self.block(key),
                 }
-                let failed = failure_row(event, verdict, sent, (attempts, failing)).expect("the verdict is a failure");
+
+                let earlier = EarlierFailures { attempts, failing };
+                let failed = failure_row(event, verdict, sent, earlier).expect("the verdict is a failure");
                 let letter = self.dead_letter_row(&failed);
                 self.queue_change(HeldChange { act, ..failed });
-                letter.into_iter().for_each(|letter| self.queue_change(letter));
+                if let Some(letter) = letter {
+                    self.queue_change(letter);
+                }
             }
             // The row is unchanged, so a later held query returns it again.
             Verdict::Release => {
@@ -96,11 +111,13 @@ impl<M: Clone> Backlog<M> {
         if !self.letters || failed.state != HeldState::Dead || failed.event.dead_id().is_some() {
             return None;
         }
+
         let letter = failed.event.letter();
         if let Some(died_again) = self.claimed_letters.get_mut(&letter.held_id()) {
             *died_again = true;
             return None; // queued when the claimed letter is settled
         }
+
         self.needs_reload |= self.keys.contains_key(&letter.key()); // this row revives an earlier, failed letter
         Some(HeldChange::new(letter, HeldState::Replay))
     }
@@ -108,24 +125,34 @@ impl<M: Clone> Backlog<M> {
     /// Keeps only the last change of each dead letter. A letter has two if it was settled just before its event died
     /// again.
     pub(super) fn dedup_letters(&mut self, held: &mut Vec<HeldChange>) {
-        let (mut seen, before) = (BTreeSet::new(), held.len());
+        let count_before = held.len();
+        let mut seen = BTreeSet::new();
         held.reverse();
         held.retain(|change| change.event.dead_id().is_none() || seen.insert(change.event.held_id()));
         held.reverse();
-        self.needs_reload |= held.len() < before; // the dropped change may have blocked its key
+
+        self.needs_reload |= held.len() < count_before; // the dropped change may have blocked its key
     }
 }
 
-/// The held row for a `Retry` or `Dead` verdict. `before` holds the previous attempts and total backoff. The new
-/// backoff is added only if the verdict cost an attempt.
-fn failure_row(event: Event, verdict: &Verdict, sent: Instant, before: (u32, Duration)) -> Option<HeldChange> {
+/// An event's failed attempts before the current verdict, and the total backoff between them.
+#[derive(Clone, Copy, Default)]
+struct EarlierFailures {
+    attempts: u32,
+    failing: Duration,
+}
+
+/// The held row for a `Retry` or `Dead` verdict. The new backoff is added to the total only if the verdict cost an
+/// attempt.
+fn failure_row(event: Event, verdict: &Verdict, sent: Instant, earlier: EarlierFailures) -> Option<HeldChange> {
     let (state, due, attempts, error) = match verdict {
         Verdict::Retry { after, attempts, error } => (HeldState::Retry, *after, *attempts, error),
         Verdict::Dead { attempts, error } => (HeldState::Dead, Duration::ZERO, *attempts, error),
         Verdict::Published | Verdict::Release => return None,
     };
+
     // An event that could not be routed never reached the sink.
     let sent = (attempts > 0).then_some(sent);
-    let failing = if attempts > before.0 { before.1.saturating_add(due) } else { before.1 };
+    let failing = if attempts > earlier.attempts { earlier.failing.saturating_add(due) } else { earlier.failing };
     Some(HeldChange { event, state, attempts, failing, due, error: Some(error.clone()), sent, act: 0 })
 }

@@ -7,7 +7,7 @@ use crate::{Claimed, Settlement, Verdict};
 use std::hash::{Hash, Hasher};
 
 impl Hash for Lanes {
-    fn hash<H: Hasher>(&self, h: &mut H) {
+    fn hash<H: Hasher>(&self, hasher: &mut H) {
         let Lanes {
             slots,
             lanes,
@@ -24,65 +24,67 @@ impl Hash for Lanes {
             in_flight: _,
             round: _, // the model has no time
         } = self;
-        (pipelined, draining, settled).hash(h);
+        (pipelined, draining, settled).hash(hasher);
+
         let mut in_use: Vec<_> = by_key.iter().collect();
         in_use.sort_unstable();
         for (key, &lane) in in_use {
             let Lane { key: _, head, tail: _, in_flight: _, stuck } = &lanes[lane as usize];
-            (key, stuck).hash(h);
+            (key, stuck).hash(hasher);
             let mut at = *head;
             while at != NONE {
                 let Slot { claimed, state, lane: _, next, generation: _, round: _ } = &slots[at as usize];
-                (claimed, state).hash(h);
+                (claimed, state).hash(hasher);
                 at = *next;
             }
         }
+
         // Outdated entries never affect behaviour.
         let current = ready.iter().filter(|(slot, generation)| {
             let slot = &slots[*slot as usize];
             slot.generation == *generation && slot.state == State::Queued && !lanes[slot.lane as usize].stuck
         });
-        current.for_each(|(slot, _)| slots[*slot as usize].claimed.hash(h));
+        current.for_each(|(slot, _)| slots[*slot as usize].claimed.hash(hasher));
     }
 }
 
 impl Hash for State {
-    fn hash<H: Hasher>(&self, h: &mut H) {
-        std::mem::discriminant(self).hash(h);
+    fn hash<H: Hasher>(&self, hasher: &mut H) {
+        std::mem::discriminant(self).hash(hasher);
         if let State::Failed(verdict) = self {
-            verdict.hash(h);
+            verdict.hash(hasher);
         }
     }
 }
 
 impl Hash for Batch {
-    fn hash<H: Hasher>(&self, h: &mut H) {
+    fn hash<H: Hasher>(&self, hasher: &mut H) {
         let Batch { slots: _, events } = self;
-        events.hash(h);
+        events.hash(hasher);
     }
 }
 
 /// An event has one claim at a time, so its id identifies the claim. The ticket only reflects history, and `replay` and
 /// `delayed` follow from the event's row.
 impl Hash for Claimed {
-    fn hash<H: Hasher>(&self, h: &mut H) {
+    fn hash<H: Hasher>(&self, hasher: &mut H) {
         let Claimed { ticket: _, event, attempts, failing: _, crashes: _, letter: _, replay: _, delayed: _ } = self;
-        (event.held_id(), attempts).hash(h);
+        (event.held_id(), attempts).hash(hasher);
     }
 }
 
 impl Hash for Settlement {
-    fn hash<H: Hasher>(&self, h: &mut H) {
-        (self.ticket, &self.verdict).hash(h);
+    fn hash<H: Hasher>(&self, hasher: &mut H) {
+        (self.ticket, &self.verdict).hash(hasher);
     }
 }
 
 /// The backoff and the error message do not affect any decision in the model.
 impl Hash for Verdict {
-    fn hash<H: Hasher>(&self, h: &mut H) {
-        std::mem::discriminant(self).hash(h);
+    fn hash<H: Hasher>(&self, hasher: &mut H) {
+        std::mem::discriminant(self).hash(hasher);
         if let Verdict::Retry { attempts, .. } | Verdict::Dead { attempts, .. } = self {
-            attempts.hash(h);
+            attempts.hash(hasher);
         }
     }
 }

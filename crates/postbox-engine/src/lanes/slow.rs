@@ -1,6 +1,6 @@
 //! Finds slow keys, whose events wait behind each other while the sink could serve other keys.
 
-use super::{Lanes, NONE};
+use super::{Lane, Lanes, NONE};
 use crate::{Settlement, Verdict};
 
 /// With more keys than this in the way, the sink is working through an ordinary backlog, and no key counts as slow.
@@ -16,12 +16,19 @@ impl Lanes {
     pub(crate) fn slow_keys(&mut self) -> Vec<u64> {
         let round = self.round;
         self.round = round.wrapping_add(1);
-        let slow = self.lanes.iter().filter(|lane| lane.head != NONE && !lane.stuck).filter(|lane| {
+
+        let is_slow = |lane: &Lane| {
+            if lane.head == NONE || lane.stuck {
+                return false;
+            }
             let second = self.slots[lane.head as usize].next;
             second != NONE && self.slots[second as usize].round != round
-        });
-        let slow: Vec<u64> = slow.map(|lane| lane.key).take(SLOW_KEYS_MAX + 1).collect();
-        if slow.len().max(self.ready.len()) > SLOW_KEYS_MAX { Vec::new() } else { slow }
+        };
+        let slow_lanes = self.lanes.iter().filter(|lane| is_slow(lane));
+        let slow: Vec<u64> = slow_lanes.map(|lane| lane.key).take(SLOW_KEYS_MAX + 1).collect();
+
+        let is_ordinary_backlog = slow.len().max(self.ready.len()) > SLOW_KEYS_MAX;
+        if is_ordinary_backlog { Vec::new() } else { slow }
     }
 
     /// Releases the events behind the head of a key that [`Lanes::slow_keys`] has just returned. None of them was sent.
@@ -29,6 +36,7 @@ impl Lanes {
         let Some(&lane) = self.by_key.get(&key) else { return };
         let lane = &mut self.lanes[lane as usize];
         lane.tail = lane.head;
+
         let mut slot = std::mem::replace(&mut self.slots[lane.head as usize].next, NONE);
         while slot != NONE {
             let ticket = self.free_slot(slot);

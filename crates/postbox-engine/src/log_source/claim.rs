@@ -17,12 +17,16 @@ impl<L: Log> LogSource<L> {
     /// Waits for ready events and claims them. The caller applies any limits for poison isolation.
     pub(super) async fn claim_ready(&self, limit: ClaimLimit) -> Result<(Vec<Claimed>, Permit), SourceError> {
         // After a claim of held events, the log has priority until it returns a page or `LOG_TURN` elapses.
-        let (mut log_first, mut page_read) = (self.inner().last_claim_was_held, false);
+        let mut log_first = self.inner().last_claim_was_held;
+        let mut page_read = false;
+
         loop {
             let changed = self.changed.notified();
+
             // Get the permit first. Events that waited for it after being claimed would miss the failure of an earlier
             // event of their key.
             let permit = self.permits.enter().await;
+
             let held_query_at = self.inner().held_query_at;
             if !log_first && held_query_at.is_some_and(|at| at <= Instant::now()) {
                 let events = self.claim_held(limit).await?;
@@ -31,27 +35,18 @@ impl<L: Log> LogSource<L> {
                     return Ok((events, permit));
                 }
             }
-            let (events, full) = {
-                let mut inner = self.inner();
-                let events = inner.backlog.claim(limit);
-                let behind = inner.backlog.put_behind();
-                if !behind.is_empty() {
-                    self.log.meter().record_queued_keys(&behind);
-                }
-                let (unrecorded, bytes) = inner.backlog.unrecorded();
-                let full = unrecorded >= UNRECORDED_WINDOWS.saturating_mul(self.window.events_max)
-                    || bytes >= UNRECORDED_WINDOWS.saturating_mul(self.window.bytes_max);
-                (events, full)
-            };
+
+            let (events, is_full) = self.claim_buffered(limit);
             if !events.is_empty() {
                 self.inner().last_claim_was_held = false;
                 return Ok((events, permit));
             }
-            if log_first && (page_read || full) {
+            if log_first && (page_read || is_full) {
                 log_first = false;
                 continue;
             }
             drop(permit);
+
             // Advance the cursor past pages with nothing to send, where every event is delayed or waiting.
             let collections = self.inner().collections;
             let write_at = self.write_or_defer(collections, &[]).await?;
@@ -69,7 +64,7 @@ impl<L: Log> LogSource<L> {
                 () = held_due => log_first = false,
                 () = changed, if !log_first => {} // usually a settled held event, which must not end the log's turn
                 () = tokio::time::sleep_until(write_at.unwrap_or_else(Instant::now)), if write_at.is_some() => {}
-                page = self.log.read(limit), if !full => {
+                page = self.log.read(limit), if !is_full => {
                     let page = self.classify(page)?;
                     failpoint::pass(Failpoint::Read)?;
                     self.push(page);
@@ -79,20 +74,39 @@ impl<L: Log> LogSource<L> {
         }
     }
 
+    /// Claims events from the pages in memory. Also returns whether the backlog is too full to read another page.
+    fn claim_buffered(&self, limit: ClaimLimit) -> (Vec<Claimed>, bool) {
+        let mut inner = self.inner();
+        let events = inner.backlog.claim(limit);
+
+        let queued_keys = inner.backlog.put_behind();
+        if !queued_keys.is_empty() {
+            self.log.meter().record_queued_keys(&queued_keys);
+        }
+
+        let (unrecorded_events, unrecorded_bytes) = inner.backlog.unrecorded();
+        let is_full = unrecorded_events >= UNRECORDED_WINDOWS.saturating_mul(self.window.events_max)
+            || unrecorded_bytes >= UNRECORDED_WINDOWS.saturating_mul(self.window.bytes_max);
+        (events, is_full)
+    }
+
+    /// Adds a page to the backlog, after scheduling its delayed events and checking its sequence numbers.
     fn push(&self, page: LogPage<L::Mark>) {
         let mut inner = self.inner();
-        if let Some(until) = page.delays.iter().map(|delay| delay.1).min() {
+        if let Some(first_due_us) = page.delays.iter().map(|&(_, until)| until).min() {
             // An estimate is enough: the held query returns the database's actual time.
-            let now = self.log.meter().database_us().unwrap_or(until);
-            let wait = until.saturating_sub(now).max(0).unsigned_abs();
-            inner.query_held_by(Instant::now() + Duration::from_micros(wait));
+            let now_us = self.log.meter().database_us().unwrap_or(first_due_us);
+            let wait_us = first_due_us.saturating_sub(now_us).max(0).unsigned_abs();
+            inner.query_held_by(Instant::now() + Duration::from_micros(wait_us));
         }
+
         for event in &page.events {
             let Some(seq) = event.aggregate_seq() else { continue };
             if let Some(anomaly) = inner.sequences.next(event.key(), seq) {
                 self.log.meter().record_anomaly(anomaly, event, seq);
             }
         }
+
         if let Some(isolation) = &mut inner.isolation {
             isolation.count_read(page.events.len());
         }
@@ -104,6 +118,7 @@ impl<L: Log> LogSource<L> {
         // Write first. A row with an unwritten verdict is stale, and its event would be sent too early or twice.
         let written = if planted::is(Bug::HeldRowsStale) { None } else { Some(self.write().await?) };
         let mut requery = RequeryGuard { source: self, armed: true, loading: false };
+
         let known = self.inner().backlog.load_query();
         if let Some(known) = known {
             requery.loading = true;
@@ -111,6 +126,7 @@ impl<L: Log> LogSource<L> {
             self.inner().backlog.load(&loaded);
             requery.loading = false;
         }
+
         let query = {
             let mut inner = self.inner();
             inner.held_query_at = None;
@@ -121,6 +137,7 @@ impl<L: Log> LogSource<L> {
             failpoint::pass(Failpoint::Retrying)?;
         }
         requery.armed = false;
+
         let mut inner = self.inner();
         let (claimed, next) = inner.backlog.claim_held(page, limit);
         if let Some(next) = next {
@@ -135,6 +152,7 @@ impl<L: Log> LogSource<L> {
 /// Reschedules the held query if it fails or the claim is cancelled.
 struct RequeryGuard<'a, L: Log> {
     source: &'a LogSource<L>,
+    /// Cleared once the query has returned.
     armed: bool,
     /// A reload was in progress and must be repeated too.
     loading: bool,

@@ -28,7 +28,9 @@ impl<L: Log> LogSource<L> {
                 Some(_) => changed.await,
             }
         };
-        if !isolation.is_over(self.inner().backlog.unrecorded().0) {
+
+        let (unrecorded_events, _) = self.inner().backlog.unrecorded();
+        if !isolation.is_over(unrecorded_events) {
             return Ok(Some(isolation));
         }
         self.end_isolation().await?;
@@ -54,10 +56,13 @@ impl<L: Log> LogSource<L> {
             return Ok(self.finish_claim(events, permit));
         }
         drop(permit);
+
         let mut guard = ReleaseGuard { source: self, events };
         let claimed = &mut guard.events[0];
-        claimed.crashes = isolation.crashes_blamed_on(claimed.event.held_id());
-        let (event, blamed) = (claimed.event.held_id(), claimed.crashes);
+        let event = claimed.event.held_id();
+        let blamed = isolation.crashes_blamed_on(event);
+        claimed.crashes = blamed;
+
         let permit = self.isolate(event, isolation, blamed).await?;
         let events = std::mem::take(&mut guard.events);
         Ok(self.finish_claim(events, permit))
@@ -69,12 +74,14 @@ impl<L: Log> LogSource<L> {
         if blamed >= POISON_CRASHES || isolation.shared_only {
             return Ok(self.permits.enter().await); // the event will not be sent, or cannot be isolated
         }
+
         // While the sink is unavailable the event cannot be delivered, so blocking other sources gains nothing.
         let sink_unavailable = self.inner().sink_unavailable;
         if !sink_unavailable && let Some(exclusive) = self.permits.exclusive().await {
             self.classify(self.log.suspect(Some(event)).await)?;
             return Ok(exclusive);
         }
+
         // The event is not isolated. Clear the previous suspect too, so that no event is blamed for a crash.
         self.classify(self.log.suspect(Some(NO_SUSPECT)).await)?;
         if let Some(isolation) = &mut self.inner().isolation {
@@ -108,10 +115,12 @@ impl<L: Log> Drop for ReleaseGuard<'_, L> {
         if self.events.is_empty() {
             return;
         }
+
         let release = |claimed: &Claimed| Settlement { ticket: claimed.ticket, verdict: Verdict::Release };
-        let release: Vec<_> = self.events.iter().map(release).collect();
+        let releases: Vec<_> = self.events.iter().map(release).collect();
+
         let mut inner = self.source.inner();
-        inner.backlog.settle(&release, Instant::now());
+        inner.backlog.settle(&releases, Instant::now());
         inner.query_held_by(Instant::now());
     }
 }

@@ -30,7 +30,7 @@ impl<L: Log> LogSource<L> {
             self.write_once(&mut writing).await?;
         }
         if self.inner().collections > collections {
-            return Ok(None);
+            return Ok(None); // another write has already included these changes
         }
 
         let due = self.deferred_until(settlements);
@@ -59,28 +59,33 @@ impl<L: Log> LogSource<L> {
             return Err(error);
         }
 
+        self.note_written(&changes.held);
+        writing.changes = None;
+        self.changed.notify_waiters();
+        Ok(true)
+    }
+
+    /// Charges a successful write to the write budget, and schedules the held query for the rows that it stored.
+    fn note_written(&self, held: &[HeldChange]) {
         let now = Instant::now();
-        let due = |c: &HeldChange| match c.state {
-            HeldState::Retry | HeldState::Replay => Some(now + c.due),
+        let mut inner = self.inner();
+
+        let debt = inner.writes_paid_at.unwrap_or(now).saturating_duration_since(now) + self.write_pause;
+        inner.writes_paid_at = Some(now + debt.min(self.write_pause * BURST_WRITES));
+        inner.backlog.written();
+
+        let due_at = |change: &HeldChange| match change.state {
+            HeldState::Retry | HeldState::Replay => Some(now + change.due),
             // Only the log knows the remaining delay: the page may have been in memory for hours.
             HeldState::Delayed => Some(now),
             _ => None,
         };
-        let mut inner = self.inner();
-        let debt = inner.writes_paid_at.unwrap_or(now).saturating_duration_since(now) + self.write_pause;
-        inner.writes_paid_at = Some(now + debt.min(self.write_pause * BURST_WRITES));
-        inner.backlog.written();
-        if let Some(due) = changes.held.iter().filter_map(due).min() {
-            inner.query_held_by(due);
+        if let Some(first_due) = held.iter().filter_map(due_at).min() {
+            inner.query_held_by(first_due);
         }
         if inner.backlog.has_open() {
             inner.query_held_by(now);
         }
-        drop(inner);
-
-        writing.changes = None;
-        self.changed.notify_waiters();
-        Ok(true)
     }
 
     /// The time until which the write of these verdicts can wait for more, if nothing else waits for it.

@@ -18,13 +18,17 @@ const ROUND_TRIPS: u32 = 12;
 /// It also lasts at least this many sends, so that a slow sink is not interrupted by a short stall of the database.
 const SENDS: u32 = 2;
 
+/// The relay's view of its send window. The lease term reports renewals and sends to it.
 #[derive(Debug)]
 pub(super) struct SendWindow {
     /// The length that the last renewal requested, and when. The database starts the window later than this.
     length: Duration,
     requested: Instant,
+    /// How long the last successful renewal took.
     round_trip: Duration,
+    /// How long the last answered send took.
     last_send: Duration,
+    /// No send may start after this time.
     open_until: Instant,
     cutoff: Cutoff,
     renew_at: Instant,
@@ -97,7 +101,8 @@ impl Cutoff {
     /// Runs `send` until the cutoff, and returns `None` if that comes first. `send` is never polled after the cutoff,
     /// because a poll could transmit.
     pub(super) async fn limit<T>(&self, send: impl Future<Output = T>) -> Option<T> {
-        let (mut send, mut timer) = (pin!(send), pin!(sleep_until(Instant::now())));
+        let mut send = pin!(send);
+        let mut timer = pin!(sleep_until(Instant::now()));
         poll_fn(|cx| {
             let cutoff = *self.lock();
             if Instant::now() >= cutoff {
@@ -106,6 +111,7 @@ impl Cutoff {
             if let Poll::Ready(result) = send.as_mut().poll(cx) {
                 return Poll::Ready(Some(result));
             }
+
             if timer.deadline() != cutoff {
                 timer.as_mut().reset(cutoff);
             }

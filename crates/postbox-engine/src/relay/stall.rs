@@ -17,6 +17,7 @@ const SOURCE_ERROR_GAP_MAX: Duration = Duration::from_secs(120);
 /// The symptoms of one lease term.
 #[derive(Debug, Default)]
 pub(super) struct Stall {
+    /// The error of the current sink outage.
     outage: Option<String>,
     /// The error that ended the last terms, and until when it is shown.
     source: Option<(String, Instant)>,
@@ -29,17 +30,31 @@ pub(super) struct Stall {
 }
 
 impl Stall {
+    /// The symptoms with which a term begins: only an error that kept ending the earlier terms.
     pub(super) fn after(errors: &TermErrors, now: Instant) -> Stall {
         let shown_until = now + SOURCE_ERROR_SHOWN.max(2 * errors.lasted);
         Stall { source: errors.repeated().map(|error| (error.into(), shown_until)), ..Stall::default() }
     }
 
+    /// The most important symptom: a sink outage, a repeated source error, silence, and then refusals.
     pub(super) fn cause(&self, now: Instant) -> Option<&str> {
-        let source = self.source.as_ref().filter(|(_, until)| now < *until).map(|(error, _)| &**error);
-        let silence = self.waiting_since.filter(|since| now >= *since + PATIENCE).map(|_| SILENCE);
-        let refusing = self.refusing_since.filter(|since| now >= *since + PATIENCE);
-        let refusal = refusing.map(|_| self.refusal.as_deref().unwrap_or(EARLIER_REFUSALS));
-        self.outage.as_deref().or(source).or(silence).or(refusal)
+        if let Some(outage) = &self.outage {
+            return Some(outage);
+        }
+        if let Some((error, shown_until)) = &self.source
+            && now < *shown_until
+        {
+            return Some(error);
+        }
+
+        let has_lasted = |since: Instant| now >= since + PATIENCE;
+        if self.waiting_since.is_some_and(has_lasted) {
+            return Some(SILENCE);
+        }
+        if self.refusing_since.is_some_and(has_lasted) {
+            return Some(self.refusal.as_deref().unwrap_or(EARLIER_REFUSALS));
+        }
+        None
     }
 
     /// When time alone changes the cause.
@@ -56,6 +71,7 @@ impl Stall {
         self.outage = error.map(Into::into);
     }
 
+    /// A send has started.
     pub(super) fn sending(&mut self, now: Instant) {
         self.waiting_since.get_or_insert(now);
     }
@@ -65,6 +81,7 @@ impl Stall {
         self.waiting_since = others_in_flight.then_some(now);
     }
 
+    /// An event has failed with this error.
     pub(super) fn refused(&mut self, error: &str) {
         self.refusal = Some(error.into());
     }
@@ -85,6 +102,7 @@ impl Stall {
 pub(super) struct TermErrors {
     last: Option<String>,
     is_repeated: bool,
+    /// The length of the last term.
     lasted: Duration,
 }
 
@@ -98,7 +116,7 @@ impl TermErrors {
 
     /// The error that ended the last two terms, without progress in between.
     pub(super) fn repeated(&self) -> Option<&str> {
-        self.last.as_deref().filter(|_| self.is_repeated)
+        if self.is_repeated { self.last.as_deref() } else { None }
     }
 }
 
@@ -108,7 +126,8 @@ mod tests {
 
     #[test]
     fn refusals_stall_only_if_several_keys_fail_and_nothing_is_published() {
-        let (mut stall, now) = (Stall::default(), Instant::now());
+        let mut stall = Stall::default();
+        let now = Instant::now();
         stall.refused("first");
         stall.set_refused_keys(1, now);
         assert_eq!((stall.cause(now + PATIENCE), stall.changes_at(now)), (None, None));
@@ -122,7 +141,8 @@ mod tests {
 
     #[test]
     fn any_response_ends_a_silence() {
-        let (mut stall, now) = (Stall::default(), Instant::now());
+        let mut stall = Stall::default();
+        let now = Instant::now();
         stall.sending(now);
         stall.sending(now + PATIENCE);
         assert_eq!(stall.cause(now + PATIENCE), Some(SILENCE));
@@ -132,7 +152,8 @@ mod tests {
 
     #[test]
     fn a_source_error_stalls_when_it_repeats_without_progress() {
-        let (mut errors, now) = (TermErrors::default(), Instant::now());
+        let mut errors = TermErrors::default();
+        let now = Instant::now();
         for (error, progressed, expected) in [
             (Some("locked"), false, None),
             (Some("locked"), true, None),

@@ -13,6 +13,7 @@ const DOUBLINGS_MAX: u32 = 4;
 pub(super) struct AdaptiveTimeout {
     send_timeout: Duration,
     doublings: u32,
+    /// When a send last timed out, or took at least half of `send_timeout`.
     slow_at: Option<Instant>,
 }
 

@@ -31,6 +31,7 @@ pub enum Encoding {
     Failed(SendError),
 }
 
+/// A route's encoder. The wrapper lets [`Route`] derive `Debug`.
 #[derive(Clone)]
 pub(super) struct Installed(Arc<dyn Encoder>);
 
@@ -47,7 +48,7 @@ pub fn with_encoder(route: Route, encoder: Arc<dyn Encoder>) -> Route {
 }
 
 impl Route {
-    /// The error is `None` while the encoder is loading.
+    /// Applies the encoder, if there is one. The error is `None` while the encoder is loading.
     pub(crate) fn encode(&self, mut message: Message) -> Result<Message, Option<SendError>> {
         let Some(Installed(encoder)) = &self.encoder else { return Ok(message) };
         match encoder.encode(&message) {

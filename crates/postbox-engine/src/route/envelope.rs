@@ -27,8 +27,12 @@ impl<'a> Texts<'a> {
             "" => JSON,
             given => given,
         };
-        let (aggregate_type, event_type) = (event.aggregate_type(), event.event_type());
-        Texts { aggregate_type, event_type, media_type, headers: event.headers() }
+        Texts {
+            aggregate_type: event.aggregate_type(),
+            event_type: event.event_type(),
+            media_type,
+            headers: event.headers(),
+        }
     }
 
     /// A buffer sized for the row's headers plus `more` bytes, to avoid reallocation.
@@ -49,10 +53,12 @@ pub(super) fn plain(event: &Event, texts: &Texts<'_>, replay: bool) -> Built<Hea
 fn metadata(event: &Event, texts: &Texts<'_>, replay: bool, more: usize) -> Headers {
     let seq = event.aggregate_seq();
     let has_optional = texts.media_type != JSON || event.schema_version() != 1 || seq.is_some() || replay;
-    let mut headers = texts.buffer(more + if has_optional { 256 + texts.media_type.len() } else { 128 });
+    let metadata_bytes = if has_optional { 256 + texts.media_type.len() } else { 128 };
+    let mut headers = texts.buffer(more + metadata_bytes);
     headers.push("event_id", &uuid_text(event.event_id()));
     headers.push("event_type", texts.event_type.as_bytes());
     headers.push("aggregate_type", texts.aggregate_type.as_bytes());
+
     if texts.media_type != JSON {
         headers.push("content_type", texts.media_type.as_bytes());
     }
@@ -83,10 +89,12 @@ pub(super) fn verbatim(encoded: &[u8], replay: bool) -> Built<Headers> {
 pub(super) fn debezium(event: &Event, texts: &Texts<'_>, replay: bool) -> Built<Headers> {
     let mut headers = metadata(event, texts, replay, 48);
     if event.origin().is_some() {
+        // The id comes first, so that a foreign row's own `id` header is renamed instead of refused.
         headers.push("id", &uuid_text(event.event_id()));
         row_headers::push(event, &mut headers)?;
         return Ok(headers);
     }
+
     row_headers::push(event, &mut headers)?;
     if let Some((own, _)) = headers.iter().find(|(name, _)| name.eq_ignore_ascii_case("id")) {
         return Err(RouteError::BadHeaders(format!("the name {own:?} is reserved with envelope = \"debezium\"")));
@@ -98,6 +106,7 @@ pub(super) fn debezium(event: &Event, texts: &Texts<'_>, replay: bool) -> Built<
 /// CloudEvents 1.0, binary content mode.
 pub(super) fn binary(event: &Event, texts: &Texts<'_>, replay: bool) -> Built<Headers> {
     let mut headers = texts.buffer(384 + texts.media_type.len() + event.aggregate_id().len());
+
     headers.push("ce_specversion", b"1.0");
     headers.push("ce_id", &uuid_text(event.event_id()));
     headers.push("ce_source", source(texts.aggregate_type).as_bytes());
@@ -115,6 +124,7 @@ pub(super) fn binary(event: &Event, texts: &Texts<'_>, replay: bool) -> Built<He
     if replay {
         headers.push("ce_replay", b"true");
     }
+
     // JSON is only assumed if a table has no column for the type, so its rows may name another.
     let is_assumed = event.origin().is_some() && texts.media_type == JSON;
     if !is_assumed {
@@ -133,8 +143,15 @@ pub(super) fn structured(event: &Event, texts: &Texts<'_>, replay: bool) -> Buil
     headers.push("content-type", b"application/cloudevents+json");
     row_headers::push(event, &mut headers)?;
 
+    let document = cloudevents_document(event, texts, replay)?;
+    Ok((headers, Some(Bytes::from(document))))
+}
+
+/// The JSON document of a structured CloudEvent: the attributes, then the payload.
+fn cloudevents_document(event: &Event, texts: &Texts<'_>, replay: bool) -> Built<String> {
     let payload = event.payload().unwrap_or_default();
     let mut out = String::with_capacity(payload.len() * 4 / 3 + 256 + event.aggregate_id().len());
+
     let id = uuid_text(event.event_id());
     let id = std::str::from_utf8(&id).expect("hex digits and dashes");
     let _ = write!(out, r#"{{"specversion":"1.0","id":"{id}""#); // writing to a string cannot fail
@@ -160,20 +177,21 @@ pub(super) fn structured(event: &Event, texts: &Texts<'_>, replay: bool) -> Buil
     if replay {
         out.push_str(r#","replay":true"#);
     }
-    match event.payload().map(|payload| embeddable(texts.media_type, payload).ok_or(payload)) {
-        None => {} // a tombstone has no data
-        Some(Ok(json)) => {
+
+    // A tombstone has no data.
+    if let Some(payload) = event.payload() {
+        if let Some(json) = embeddable(texts.media_type, payload) {
             out.push_str(r#","data":"#);
             out.push_str(json);
-        }
-        Some(Err(bytes)) => {
+        } else {
             out.push_str(r#","data_base64":""#);
-            base64(bytes, &mut out);
+            base64(payload, &mut out);
             out.push('"');
         }
     }
+
     out.push('}');
-    Ok((headers, Some(Bytes::from(out))))
+    Ok(out)
 }
 
 /// Returns the payload as text if it is declared as JSON and is valid. Invalid JSON would corrupt the surrounding
@@ -181,8 +199,13 @@ pub(super) fn structured(event: &Event, texts: &Texts<'_>, replay: bool) -> Buil
 fn embeddable<'a>(media_type: &str, payload: &'a [u8]) -> Option<&'a str> {
     let media = media_type.split(';').next().unwrap_or_default().trim();
     let is_json = media.eq_ignore_ascii_case(JSON) || media.to_ascii_lowercase().ends_with("+json");
-    let text = is_json.then(|| std::str::from_utf8(payload).ok())??;
-    serde_json::from_str::<serde::de::IgnoredAny>(text).ok().map(|_| text)
+    if !is_json {
+        return None;
+    }
+
+    let text = std::str::from_utf8(payload).ok()?;
+    let is_valid = serde_json::from_str::<serde::de::IgnoredAny>(text).is_ok();
+    is_valid.then_some(text)
 }
 
 /// The CloudEvents `source` attribute: a relative URI reference such as `/order`.
@@ -202,7 +225,10 @@ fn source(aggregate_type: &str) -> String {
 /// The CloudEvents `type` attribute, which is required and must not be empty.
 fn event_type<'a>(texts: &Texts<'a>) -> Built<&'a str> {
     let problem = "the event type is empty, which CloudEvents forbids; hint: set event_type, or use another envelope";
-    Some(texts.event_type).filter(|text| !text.is_empty()).ok_or_else(|| RouteError::Unfit(problem.into()))
+    if texts.event_type.is_empty() {
+        return Err(RouteError::Unfit(problem.into()));
+    }
+    Ok(texts.event_type)
 }
 
 /// The CloudEvents `sequence` extension, which consumers compare as a string. 19 digits fit every `i64`.
@@ -218,7 +244,10 @@ struct Number {
 
 impl Number {
     fn new(value: i64) -> Number {
-        let (mut digits, mut from, mut rest) = ([b'-'; 20], 20, value.unsigned_abs());
+        // Digits are written from the end, so the byte before them is already the sign of a negative number.
+        let mut digits = [b'-'; 20];
+        let mut from = 20;
+        let mut rest = value.unsigned_abs();
         loop {
             from -= 1;
             digits[from] = b'0' + u8::try_from(rest % 10).expect("below ten");
@@ -229,6 +258,7 @@ impl Number {
         }
         Number { digits, from: from - usize::from(value < 0) }
     }
+
     fn bytes(&self) -> &[u8] {
         &self.digits[self.from..]
     }
@@ -237,17 +267,24 @@ impl Number {
 /// Formats microseconds since the Unix epoch as RFC 3339 in UTC. Uses Howard Hinnant's `civil_from_days`, so that the
 /// engine needs no calendar or clock library.
 fn rfc3339(micros: i64) -> String {
-    let (seconds, micros) = (micros.div_euclid(1_000_000), micros.rem_euclid(1_000_000));
-    let (days, second) = (seconds.div_euclid(86_400), seconds.rem_euclid(86_400));
+    let seconds = micros.div_euclid(1_000_000);
+    let micros = micros.rem_euclid(1_000_000);
+    let days = seconds.div_euclid(86_400);
+    let second_of_day = seconds.rem_euclid(86_400);
+
     let shifted = days + 719_468; // days since 0000-03-01: a year that begins in March ends with its leap day
-    let (era, day_of_era) = (shifted.div_euclid(146_097), shifted.rem_euclid(146_097));
+    let era = shifted.div_euclid(146_097);
+    let day_of_era = shifted.rem_euclid(146_097);
     let year_of_era = (day_of_era - day_of_era / 1_460 + day_of_era / 36_524 - day_of_era / 146_096) / 365;
     let day_of_year = day_of_era - (365 * year_of_era + year_of_era / 4 - year_of_era / 100);
     let shifted_month = (5 * day_of_year + 2) / 153;
     let day = day_of_year - (153 * shifted_month + 2) / 5 + 1;
     let month = if shifted_month < 10 { shifted_month + 3 } else { shifted_month - 9 };
     let year = year_of_era + era * 400 + i64::from(month <= 2);
-    let (hour, minute, second) = (second / 3_600, second / 60 % 60, second % 60);
+
+    let hour = second_of_day / 3_600;
+    let minute = second_of_day / 60 % 60;
+    let second = second_of_day % 60;
     format!("{year:04}-{month:02}-{day:02}T{hour:02}:{minute:02}:{second:02}.{micros:06}Z")
 }
 

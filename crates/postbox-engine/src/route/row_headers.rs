@@ -31,8 +31,12 @@ pub(super) fn push(event: &Event, into: &mut Headers) -> Result<(), RouteError> 
     if text.is_empty() || text == "{}" {
         return Ok(());
     }
-    let (is_foreign, mut ours) = (event.origin().is_some(), into.raw().count());
+
+    let is_foreign = event.origin().is_some();
+    // The number of leading headers whose meaning the row must not change.
+    let mut ours = into.raw().count();
     let mut is_original_id = is_foreign && text.starts_with(ID_HEADER_MARK);
+
     for_each(text, is_foreign, |name, value| {
         match value {
             None => {}
@@ -54,11 +58,16 @@ const NEVER_FROM_A_ROW: [&str; 5] = ["event_id", "event_type", "aggregate_type",
 /// Appends a row's header without changing the meaning of the first `count` headers. If its name is taken, it is
 /// renamed, or omitted if it says the same.
 fn push_foreign(into: &mut Headers, count: usize, name: &str, value: &str) {
-    let ours = into.iter().take(count).find(|(ours, _)| is_same_name(ours, name));
-    match ours.map(|(_, ours)| ours == value.as_bytes()) {
-        Some(true) => {}
-        None if !NEVER_FROM_A_ROW.iter().any(|ours| is_same_name(ours, name)) => into.replace(name, value.as_bytes()),
-        _ => into.replace(&format!("{ROW_HEADER_PREFIX}{name}"), value.as_bytes()),
+    let our_value = into.iter().take(count).find(|(ours, _)| is_same_name(ours, name)).map(|(_, value)| value);
+    if our_value == Some(value.as_bytes()) {
+        return;
+    }
+
+    let is_taken = our_value.is_some() || NEVER_FROM_A_ROW.iter().any(|ours| is_same_name(ours, name));
+    if is_taken {
+        into.replace(&format!("{ROW_HEADER_PREFIX}{name}"), value.as_bytes());
+    } else {
+        into.replace(name, value.as_bytes());
     }
 }
 
@@ -68,29 +77,43 @@ fn push_foreign(into: &mut Headers, count: usize, name: &str, value: &str) {
 /// # Errors
 /// Such a header contradicts its field, or the version is not a positive integer.
 pub(super) fn with_fields_filled(event: &Event) -> Result<Option<Event>, RouteError> {
-    let (mut version, mut content_type) = (event.schema_version(), event.content_type().to_owned());
-    let (mut others, mut has_moved) = (Vec::new(), false);
+    let mut version = event.schema_version();
+    let mut content_type = event.content_type().to_owned();
+    let mut other_members = Vec::new();
+    let mut has_moved = false;
+
     for_each(event.headers(), false, |name, value| {
         let Some(value) = value else { return Ok(()) };
+
+        // A header is consistent with a field that has its default or the same value.
         let is_consistent = match &*name.to_ascii_lowercase().replace('-', "_") {
             "schema_version" => {
                 let given = value.parse().ok().filter(|version| *version >= 1);
                 let given = given.ok_or_else(|| format!("the value of {name:?} is not a positive integer"))?;
-                [1, given].contains(&std::mem::replace(&mut version, given))
+                let previous = std::mem::replace(&mut version, given);
+                previous == 1 || previous == given
             }
             "content_type" if value.contains(char::is_control) => {
                 return Err(format!("the value of {name:?} has a control character"));
             }
-            "content_type" => ["", JSON, value].contains(&&*std::mem::replace(&mut content_type, value.into())),
+            "content_type" => {
+                let previous = std::mem::replace(&mut content_type, value.into());
+                ["", JSON, value].contains(&previous.as_str())
+            }
             _ => {
-                others.push(format!("{}:{}", Value::from(name), Value::from(value)));
+                other_members.push(format!("{}:{}", Value::from(name), Value::from(value)));
                 return Ok(());
             }
         };
+
         has_moved = true;
-        is_consistent.then_some(()).ok_or_else(|| format!("{name:?} contradicts the event's column of that name"))
+        if !is_consistent {
+            return Err(format!("{name:?} contradicts the event's column of that name"));
+        }
+        Ok(())
     })?;
-    let headers = &format!("{{{}}}", others.join(","));
+
+    let headers = &format!("{{{}}}", other_members.join(","));
     let parts = EventParts { schema_version: version, content_type: &content_type, headers, ..event.parts() };
     Ok(has_moved.then(|| Event::new(&parts)))
 }
@@ -105,12 +128,14 @@ fn for_each(
     if !text.trim_start().starts_with('{') {
         return Err(RouteError::BadHeaders("expected a JSON object".into()));
     }
+
     let mut json = serde_json::Deserializer::from_str(text);
     json.deserialize_map(Pairs { visit, is_foreign })
         .and_then(|()| json.end())
         .map_err(|e| RouteError::BadHeaders(e.to_string()))
 }
 
+/// Passes each member of a JSON object to `visit`, without building a map.
 struct Pairs<F> {
     visit: F,
     is_foreign: bool,
@@ -121,6 +146,7 @@ impl<'de, F: FnMut(&str, Option<&str>) -> Result<(), String>> Visitor<'de> for P
     fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("a JSON object")
     }
+
     fn visit_map<A: MapAccess<'de>>(mut self, mut map: A) -> Result<(), A::Error> {
         while let Some(name) = map.next_key_seed(Text)? {
             check_name(&name, self.is_foreign).map_err(A::Error::custom)?;
@@ -142,8 +168,8 @@ struct Text;
 
 impl<'de> DeserializeSeed<'de> for Text {
     type Value = Cow<'de, str>;
-    fn deserialize<D: Deserializer<'de>>(self, d: D) -> Result<Self::Value, D::Error> {
-        d.deserialize_str(self)
+    fn deserialize<D: Deserializer<'de>>(self, deserializer: D) -> Result<Self::Value, D::Error> {
+        deserializer.deserialize_str(self)
     }
 }
 
@@ -152,9 +178,11 @@ impl<'de> Visitor<'de> for Text {
     fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("a string")
     }
+
     fn visit_borrowed_str<E>(self, text: &'de str) -> Result<Self::Value, E> {
         Ok(Cow::Borrowed(text))
     }
+
     fn visit_str<E>(self, text: &str) -> Result<Self::Value, E> {
         Ok(Cow::Owned(text.to_owned()))
     }
@@ -163,9 +191,10 @@ impl<'de> Visitor<'de> for Text {
 /// Requires an RFC 9110 token, which HTTP and every broker accept. The tables of other libraries also have class names
 /// and prefixes there, which only a webhook refuses.
 fn check_name(name: &str, is_foreign: bool) -> Result<(), String> {
-    let token =
-        |b: u8| b.is_ascii_alphanumeric() || b"!#$%&'*+-.^_`|~".contains(&b) || is_foreign && b"\\:".contains(&b);
-    if name.is_empty() || !name.bytes().all(token) {
+    let is_allowed = |byte: u8| {
+        byte.is_ascii_alphanumeric() || b"!#$%&'*+-.^_`|~".contains(&byte) || (is_foreign && b"\\:".contains(&byte))
+    };
+    if name.is_empty() || !name.bytes().all(is_allowed) {
         return Err(format!("{name:?} is not a valid name (allowed: ASCII letters, digits, and !#$%&'*+-.^_`|~)"));
     }
     Ok(())

@@ -16,7 +16,9 @@ const ENCODER_BACKOFF: Duration = Duration::from_millis(10);
 
 /// Why an event has no message.
 enum Unsent {
+    /// The event is skipped on purpose, and counts as published.
     Ignored,
+    /// The event can never be sent, for this reason.
     Dead(String),
     /// The event waits in the source, and uses no attempt.
     Held(SendError),
@@ -28,33 +30,43 @@ impl<S: Source, K: Sink> LeaseTerm<'_, S, K> {
     /// Builds the messages, and removes the other events from the batch.
     pub(super) fn route(&mut self, batch: &mut Batch) -> Vec<Message> {
         let mut messages = Vec::with_capacity(batch.events.len());
-        let (mut unsent, mut outcomes) = (Vec::new(), Vec::new());
-        let (mut dead, mut behind) = (BTreeSet::new(), BTreeSet::new());
-        for (n, claimed) in batch.events.iter().enumerate() {
+        // The positions and outcomes of the events that get no message.
+        let mut unsent = Vec::new();
+        let mut outcomes = Vec::new();
+        // Keys with an event in this batch that is dead, and keys whose later events must stay in their lane.
+        let mut dead_keys = BTreeSet::new();
+        let mut waiting_keys = BTreeSet::new();
+
+        for (index, claimed) in batch.events.iter().enumerate() {
             let key = claimed.event.key();
-            let routed = (!self.halted && !behind.contains(&key)).then(|| self.message(claimed));
-            let outcome = match routed {
-                None => Outcome::Again,
-                Some(Ok(_) | Err(Unsent::Ignored)) if dead.contains(&key) => {
-                    behind.insert(key); // the source's dead policy decides whether this key must wait
+            if self.halted || waiting_keys.contains(&key) {
+                unsent.push(index);
+                outcomes.push(Outcome::Again);
+                continue;
+            }
+
+            let outcome = match self.message(claimed) {
+                Ok(_) | Err(Unsent::Ignored) if dead_keys.contains(&key) => {
+                    waiting_keys.insert(key); // the source's dead policy decides whether this key must wait
                     Outcome::Again
                 }
-                Some(Ok(message)) => {
+                Ok(message) => {
                     messages.push(message);
                     continue;
                 }
-                Some(Err(reason)) => {
+                Err(reason) => {
                     match reason {
                         Unsent::Ignored => {}
-                        Unsent::Dead(_) => _ = dead.insert(key),
-                        Unsent::Held(_) | Unsent::Later(_) => _ = behind.insert(key),
+                        Unsent::Dead(_) => _ = dead_keys.insert(key),
+                        Unsent::Held(_) | Unsent::Later(_) => _ = waiting_keys.insert(key),
                     }
                     self.outcome_of(claimed, reason)
                 }
             };
-            unsent.push(n);
+            unsent.push(index);
             outcomes.push(outcome);
         }
+
         if !unsent.is_empty() {
             let unsent = batch.split_off(&unsent);
             self.observe(Duration::ZERO, &unsent, &[], &outcomes);
@@ -63,8 +75,10 @@ impl<S: Source, K: Sink> LeaseTerm<'_, S, K> {
         messages
     }
 
+    /// Builds one event's message or dead letter.
     fn message(&self, claimed: &Claimed) -> Result<Message, Unsent> {
-        let (route, options) = (&self.relay.route, &self.relay.options);
+        let route = &self.relay.route;
+        let options = &self.relay.options;
         if let Some(reason) = claimed.event.blocked() {
             let error = SendError::new(SendErrorKind::PlaceUnavailable, reason);
             return Err(Unsent::Held(SendError { retry_after: Some(BLOCKED_BACKOFF), ..error }));
@@ -72,23 +86,24 @@ impl<S: Source, K: Sink> LeaseTerm<'_, S, K> {
         if claimed.crashes >= POISON_CRASHES {
             return Err(Unsent::Dead(poison_error(claimed.crashes)));
         }
+
         if let Some(letter) = &claimed.letter {
-            let topic = options.dead_topic.clone().ok_or(Unsent::Ignored)?; // the letter is dropped if the topic was unset
-            return Ok(route.dead_letter(
-                &claimed.event,
-                letter,
-                topic,
-                claimed.attempts >= options.retry.bare_after(),
-            ));
+            // The letter is dropped if the topic was unset.
+            let topic = options.dead_topic.clone().ok_or(Unsent::Ignored)?;
+            let bare = claimed.attempts >= options.retry.bare_after();
+            return Ok(route.dead_letter(&claimed.event, letter, topic, bare));
         }
-        let message = route.message(&claimed.event, claimed.replay).map_err(|error| Unsent::Dead(error.to_string()))?;
-        route.encode(message.ok_or(Unsent::Ignored)?).map_err(|error| match error {
+
+        let routed = route.message(&claimed.event, claimed.replay).map_err(|error| Unsent::Dead(error.to_string()))?;
+        let message = routed.ok_or(Unsent::Ignored)?;
+        route.encode(message).map_err(|error| match error {
             Some(error) if error.kind == SendErrorKind::Rejected => Unsent::Dead(error.message),
             Some(error) if error.kind == SendErrorKind::PlaceUnavailable => Unsent::Held(error),
             outage => Unsent::Later(outage),
         })
     }
 
+    /// Counts and logs an event without a message, and returns its outcome.
     fn outcome_of(&mut self, claimed: &Claimed, reason: Unsent) -> Outcome {
         match reason {
             Unsent::Ignored => {
@@ -107,7 +122,7 @@ impl<S: Source, K: Sink> LeaseTerm<'_, S, K> {
                 Outcome::Again
             }
             Unsent::Later(None) => {
-                self.encoder_due = Some(Instant::now() + ENCODER_BACKOFF);
+                self.pacing.encoder_due = Some(Instant::now() + ENCODER_BACKOFF);
                 Outcome::Again
             }
         }
