@@ -63,8 +63,10 @@ pub struct KafkaSink {
     state: Mutex<State>,
 }
 
+/// What each call of `send` reads and updates before its future is polled.
 struct State {
     session: Option<Arc<Session>>,
+    /// The batching mode for the next session.
     batching: Batching,
     /// Resolves when the most recent call has enqueued all its messages, failed or been dropped.
     last_turn: oneshot::Receiver<()>,
@@ -84,13 +86,16 @@ impl KafkaSink {
     /// # Errors
     /// An option is invalid or needs a feature that this build lacks, or a file cannot be read.
     pub fn with_settings(settings: &KafkaSettings) -> Result<KafkaSink, BuildError> {
-        let (config, tokens) = (&settings.config, settings.token_source()?);
+        let config = &settings.config;
+        let tokens = settings.token_source()?;
         let login = if tokens.is_some() { Login::Token } else { Login::Password };
         let principal = match (&settings.oidc, &settings.msk_iam) {
             (Some(_), _) => Principal::Acl("User:<subject of the token>".into()),
             (None, Some(_)) => Principal::Iam,
             (None, None) => Principal::Acl(config.principal()),
         };
+
+        // The sender is dropped at once, so the first call need not wait for a turn.
         let (_, last_turn) = oneshot::channel();
         let batching = Batching::Full { bytes: config.batch_bytes_max };
         Ok(KafkaSink {
@@ -119,6 +124,7 @@ impl KafkaSink {
         metadata
     }
 
+    /// Counts the caller as a user of the current session, until the guard is dropped.
     fn acquire_session(&self, state: &mut State) -> Result<SessionGuard, SendError> {
         let session = self.session(state)?;
         session.users().fetch_add(1, SeqCst);
@@ -129,18 +135,19 @@ impl KafkaSink {
     fn session(&self, state: &mut State) -> Result<Arc<Session>, SendError> {
         // Replace an ended session only after all its calls have returned. Until then the relay may not know about a
         // failure, and a new call could carry events that must not overtake the failed ones.
-        if let Some(session) = state.session.take_if(|s| s.has_ended() && s.users().load(SeqCst) == 0) {
+        let finished = state.session.take_if(|session| session.has_ended() && session.users().load(SeqCst) == 0);
+        if let Some(session) = finished {
             state.batching = session.next_batching();
             self.topics.mark_stale();
         }
-        Ok(match &state.session {
-            Some(session) => session.clone(),
-            None => {
-                let created = Session::new(&self.client, state.batching, self.cluster.clone(), self.topics.clone());
-                let created = Arc::new(created.map_err(|e| SendError::new(SendErrorKind::Unavailable, e.to_string()))?);
-                state.session.insert(created).clone()
-            }
-        })
+
+        if let Some(session) = &state.session {
+            return Ok(session.clone());
+        }
+
+        let created = Session::new(&self.client, state.batching, self.cluster.clone(), self.topics.clone())
+            .map_err(|error| SendError::new(SendErrorKind::Unavailable, error.to_string()))?;
+        Ok(state.session.insert(Arc::new(created)).clone())
     }
 
     /// Returns a warning if the configuration sends plain text to remote brokers.
@@ -174,6 +181,7 @@ impl KafkaSink {
                 Ok(()) => Some(self.cluster.not_listed(name)),
             };
             let found: Vec<String> = names.iter().filter_map(problem).collect();
+
             tries += 1;
             // A newly created topic may not have reached every broker's metadata yet.
             if found.is_empty() || tries == TOPIC_CHECKS_MAX {
@@ -211,6 +219,7 @@ impl Sink for KafkaSink {
 
 /// One call of `send`.
 struct Call {
+    /// The call's position among the calls of its session.
     number: u64,
     guard: SessionGuard,
     /// Resolves when the previous call drops its `turn`. A cancelled call aborts the session first.
@@ -220,16 +229,20 @@ struct Call {
 }
 
 impl Call {
+    /// Waits for this call's turn, enqueues the batch, and waits for its delivery reports.
     async fn send(self, batch: &[Message]) -> Vec<Result<(), SendError>> {
         // `guard` is bound last so that it is dropped first. If this call is cancelled, the session must end before the
         // next call gets its turn.
         let Call { number, previous_turn, turn, guard } = self;
         let session = &guard.session;
+
         let _ = previous_turn.await;
         if let Err(error) = session.refresh_topics(batch).await {
             guard.finish();
             return batch.iter().map(|_| Err(error.clone())).collect();
         }
+
+        // Enqueue every message, then let the next call do the same.
         let started = Instant::now();
         let mut ticket = session.open_batch(number, batch).await;
         let mut left: Vec<usize> = (0..batch.len()).collect();
@@ -243,6 +256,8 @@ impl Call {
         }
         session.flush_unless_busy();
         drop(turn);
+
+        // Wait for the delivery reports. The health check ends the wait if no broker will send them.
         loop {
             let end = session.wait_for_end();
             let ended = session.has_ended();
@@ -253,11 +268,13 @@ impl Call {
             }
             session.check_health(started);
         }
+
         let outcomes = ticket.outcomes();
         if outcomes.iter().any(|outcome| outcome.as_ref().is_err_and(|error| error.kind == SendErrorKind::Behind)) {
             // The relay resends these at once, which would be a busy loop.
             tokio::time::sleep(BLOCKED_DELAY).await;
         }
+
         session.record_outcomes(batch, &outcomes);
         session.finish_call(number, batch);
         guard.finish();

@@ -18,10 +18,12 @@ pub(super) struct Batches {
     permits: Semaphore,
 }
 
+/// The delivery reports of one batch.
 #[derive(Default)]
 struct Slot {
     /// The number of outstanding reports, plus one while the [`Ticket`] exists. Zero means that the slot is free.
     pending: AtomicU32,
+    /// The index and error of each failed message.
     failed: Mutex<Vec<(u32, SendError)>>,
     done: Notify,
 }
@@ -44,6 +46,7 @@ impl Batches {
         let messages = u32::try_from(messages).expect("a batch has fewer than 4 billion messages");
         self.permits.acquire().await.expect("the semaphore is never closed").forget();
         let slot = lock(&self.free).pop().expect("a permit stands for a free slot");
+
         self.slots[slot].pending.store(messages + 1, Release);
         Ticket { batches: self, slot, messages, not_enqueued: messages }
     }
@@ -55,15 +58,19 @@ impl Batches {
 
     /// Records the outcome of the message identified by `opaque`.
     pub(super) fn report(&self, opaque: usize, outcome: Result<(), SendError>) {
-        let (slot, message) = (opaque >> 32, opaque as u32);
+        // The inverse of `Ticket::opaque`.
+        let slot = opaque >> 32;
+        let message = opaque as u32;
         if let Err(error) = outcome {
             lock(&self.slots[slot].failed).push((message, error));
         }
         self.close(slot, 1);
     }
 
+    /// Subtracts `count` from the slot's pending reports, and wakes its caller or frees the slot if they were the last.
     fn close(&self, slot: usize, count: u32) {
-        match self.slots[slot].pending.fetch_sub(count, AcqRel) - count {
+        let still_pending = self.slots[slot].pending.fetch_sub(count, AcqRel) - count;
+        match still_pending {
             // If the caller is not waiting yet, `Notify` stores a permit, so the wakeup is not lost.
             1 => self.slots[slot].done.notify_one(),
             0 => {
@@ -81,6 +88,7 @@ pub(super) struct Ticket {
     batches: Arc<Batches>,
     slot: usize,
     messages: u32,
+    /// Messages that are neither enqueued nor failed yet. No report will come for them if the ticket is dropped.
     not_enqueued: u32,
 }
 
@@ -89,15 +97,18 @@ impl Ticket {
     pub(super) fn opaque(&self, message: usize) -> usize {
         self.slot << 32 | message
     }
+
     /// Records that one message was enqueued and will get a delivery report.
     pub(super) fn enqueued(&mut self) {
         self.not_enqueued -= 1;
     }
+
     /// Fails a message that was not enqueued and will get no delivery report.
     pub(super) fn fail(&mut self, message: usize, error: SendError) {
         self.enqueued();
         self.batches.report(self.opaque(message), Err(error));
     }
+
     /// Waits for all delivery reports. Cancel safe.
     pub(super) async fn reports(&self) {
         let slot = &self.batches.slots[self.slot];
@@ -106,6 +117,7 @@ impl Ticket {
             slot.done.notified().await;
         }
     }
+
     /// Returns one outcome per message. Call it only after [`Ticket::reports`] has completed.
     pub(super) fn outcomes(self) -> Vec<Result<(), SendError>> {
         let mut outcomes: Vec<_> = (0..self.messages).map(|_| Ok(())).collect();

@@ -46,6 +46,7 @@ impl Cluster {
         use SendErrorKind::{Failed, PlaceUnavailable, Rejected, Unavailable, Unknown};
         let error = |kind, text: String| SendError::new(kind, text);
         let denied = |text| SendError { retry_after: Some(TOPIC_BACKOFF), ..error(PlaceUnavailable, text) };
+
         match code {
             Code::MessageSizeTooLarge | Code::MessageBatchTooLarge if alone => {
                 let text = format!(
@@ -67,10 +68,8 @@ impl Cluster {
             // Neither code is about a record: Azure Event Hubs throttles with 44, and 43 depends on the topic or codec.
             Code::PolicyViolation | Code::UnsupportedForMessageFormat => {
                 let hint = "check the broker's quotas, and that it supports the configured compression";
-                (
-                    error(Unavailable, format!("topic {topic} accepts no messages: {code}; hint: {hint}")),
-                    FollowUp::Nothing,
-                )
+                let text = format!("topic {topic} accepts no messages: {code}; hint: {hint}");
+                (error(Unavailable, text), FollowUp::Nothing)
             }
             Code::InvalidRecord if alone => {
                 (error(Rejected, format!("topic {topic} refused the message: {code}")), FollowUp::Nothing)
@@ -89,10 +88,10 @@ impl Cluster {
             Code::InvalidTopic => {
                 (error(Rejected, format!("brokers refused the topic name {topic}")), FollowUp::Nothing)
             }
-            Code::PurgeQueue => (
-                error(Unavailable, ended.map_or_else(|| code.to_string(), |why| format!("not sent: {why}"))),
-                FollowUp::Nothing,
-            ),
+            Code::PurgeQueue => {
+                let text = ended.map_or_else(|| code.to_string(), |why| format!("not sent: {why}"));
+                (error(Unavailable, text), FollowUp::Nothing)
+            }
             Code::ClusterAuthorizationFailed | Code::NotEnoughReplicas | Code::BrokerTransportFailure => {
                 (error(Unavailable, format!("Kafka at {}: {code}", self.brokers)), FollowUp::Nothing)
             }
@@ -118,6 +117,7 @@ impl Cluster {
         }
     }
 
+    /// The error text for a topic that does not exist.
     pub(super) fn missing(&self, topic: &str) -> String {
         format!(
             "topic {topic} does not exist; \
@@ -125,13 +125,17 @@ impl Cluster {
             self.brokers
         )
     }
+
     /// Brokers list only the topics that the user may describe, so an unlisted topic may also lack an ACL.
     pub(super) fn not_listed(&self, topic: &str) -> String {
         format!("{}, or, if the topic exists, {}", self.missing(topic), self.grant_hint(topic, "grant access with"))
     }
+
+    /// The error text for a topic that this client may not write to.
     pub(super) fn forbidden(&self, topic: &str) -> String {
         format!("permission denied to write to topic {topic}; hint: {}", self.grant_hint(topic, "run"))
     }
+
     /// Explains how to grant write access. `verb` introduces the command, if there is one.
     fn grant_hint(&self, topic: &str, verb: &str) -> String {
         match &self.principal {
@@ -145,9 +149,13 @@ impl Cluster {
             }
         }
     }
+
+    /// The error text for a failed request for an OAUTHBEARER token.
     pub(super) fn no_token(&self, error: &AuthError) -> String {
         format!("cannot authenticate to Kafka at {}: {error}", self.brokers)
     }
+
+    /// The error text for an outage. `last` is the last connection error, or empty if there was none.
     pub(super) fn unreachable(&self, last: &str) -> String {
         // Without a valid token, connection errors are only a symptom.
         if let Some(error) = self.tokens.as_ref().and_then(TokenSource::failure) {

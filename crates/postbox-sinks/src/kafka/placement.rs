@@ -21,7 +21,8 @@ impl<'a> Placement<'a> {
             (None, Some(key)) => Placement::Key(key),
             // The producer would choose at random, which the gate cannot predict and which reorders an aggregate.
             (None, None) => {
-                Placement::Partition(topics::partition(message.event.aggregate_id().as_bytes(), partitions.max(1)))
+                let aggregate_id = message.event.aggregate_id().as_bytes();
+                Placement::Partition(topics::partition(aggregate_id, partitions.max(1)))
             }
         }
     }
@@ -47,7 +48,11 @@ pub(super) fn missing_partition_error(message: &Message, partitions: usize) -> O
         let text = format!("the partitions of topic {} are not known yet", message.destination);
         return Some(SendError::new(SendErrorKind::Unavailable, text));
     }
-    let partition = requested_partition(message).filter(|partition| partitions > 0 && *partition >= partitions)?;
+
+    let partition = requested_partition(message)?;
+    if partitions == 0 || partition < partitions {
+        return None;
+    }
     let text = format!(
         "topic {} has {partitions} partitions, so partition {partition} does not exist; hint: add partitions with \
          `kafka-topics --alter`, then run `postbox events retry`",

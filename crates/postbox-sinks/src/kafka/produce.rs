@@ -44,25 +44,35 @@ impl<'a> Topic<'a> {
         // configuration selects the producer's default topic configuration.
         let topic = unsafe { native::rd_kafka_topic_new(producer.client().native_ptr(), name.as_ptr(), null_mut()) };
         let topic = NonNull::new(topic).ok_or(Code::InvalidTopic)?;
+
         let now = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default().as_millis();
         Ok(Topic { producer, topic, now: i64::try_from(now).unwrap_or_default() })
     }
 
     /// Copies the message into the producer's queue without blocking. After an error, no delivery report follows.
-    pub(super) fn produce(&self, message: &Message, placement: Placement<'_>, opaque: usize) -> Result<(), Code> {
+    pub(super) fn produce(&self, message: &Message, placement: Placement<'_>, mut opaque: usize) -> Result<(), Code> {
         use native::rd_kafka_vtype_t::{
             RD_KAFKA_VTYPE_END, RD_KAFKA_VTYPE_HEADERS, RD_KAFKA_VTYPE_KEY, RD_KAFKA_VTYPE_MSGFLAGS,
             RD_KAFKA_VTYPE_OPAQUE, RD_KAFKA_VTYPE_PARTITION, RD_KAFKA_VTYPE_RKT, RD_KAFKA_VTYPE_TIMESTAMP,
             RD_KAFKA_VTYPE_VALUE,
         };
-        let (key, partition, opaque) = match placement {
-            Placement::Key(key) => (Some(key), UNASSIGNED, opaque),
-            Placement::Partition(n) => (message.key(), i32::try_from(n).unwrap_or(i32::MAX), opaque | OWN_PARTITION),
+
+        let (key, partition) = match placement {
+            Placement::Key(key) => (Some(key), UNASSIGNED),
+            Placement::Partition(partition) => {
+                opaque |= OWN_PARTITION;
+                (message.key(), i32::try_from(partition).unwrap_or(i32::MAX))
+            }
         };
-        // librdkafka replaces a timestamp of 0 with the current time.
-        let (timestamp, opaque) =
-            message.timestamp_ms().map_or((self.now, opaque), |own| (own.max(1), opaque | OWN_TIMESTAMP));
-        let ((key, key_length), (body, length)) = (nullable(key), nullable(message.body()));
+        let timestamp: i64 = match message.timestamp_ms() {
+            Some(own) => {
+                opaque |= OWN_TIMESTAMP;
+                own.max(1) // librdkafka replaces a timestamp of 0 with the current time.
+            }
+            None => self.now,
+        };
+        let (key, key_length) = nullable(key);
+        let (body, body_length) = nullable(message.body());
         // SAFETY: each tag is followed by arguments of the types that librdkafka documents, and END comes last.
         // Headers, key and body are copied before the calls return. librdkafka owns the header list only on success.
         let error = unsafe {
@@ -78,6 +88,7 @@ impl<'a> Topic<'a> {
                     value_length.cast_signed(),
                 );
             }
+
             let error = native::rd_kafka_producev(
                 self.producer.client().native_ptr(),
                 RD_KAFKA_VTYPE_RKT,
@@ -86,7 +97,7 @@ impl<'a> Topic<'a> {
                 native::RD_KAFKA_MSG_F_COPY,
                 RD_KAFKA_VTYPE_VALUE,
                 body,
-                length,
+                body_length,
                 RD_KAFKA_VTYPE_KEY,
                 key,
                 key_length,

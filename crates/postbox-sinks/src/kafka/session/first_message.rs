@@ -11,6 +11,7 @@ use std::sync::atomic::{AtomicUsize, Ordering::SeqCst};
 use std::sync::{Arc, Mutex};
 use std::time::Instant;
 
+/// Tracks one producer's first message to each partition.
 #[derive(Default)]
 pub(super) struct FirstMessageGate {
     topics: Mutex<State>,
@@ -20,11 +21,13 @@ pub(super) struct FirstMessageGate {
 
 #[derive(Default)]
 struct State {
+    /// For each topic, the state of each of its partitions.
     partitions: HashMap<Arc<str>, Vec<FirstMessage>>,
     /// When tracking began. The state expires, because brokers forget idle producers.
     since: Option<Instant>,
 }
 
+/// How far a partition's first message has come.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum FirstMessage {
     None,
@@ -33,6 +36,7 @@ enum FirstMessage {
 }
 
 impl State {
+    /// The state of the partition that `placement` selects.
     fn first(&mut self, topic: &str, placement: Placement<'_>) -> Option<&mut FirstMessage> {
         let states = self.partitions.get_mut(topic)?;
         let partition = placement.index(states.len());
@@ -53,10 +57,12 @@ impl FirstMessageGate {
         if *accepted == Some(true) {
             return true;
         }
+
         let mut topics = lock(&self.topics);
         if accepted.is_none() {
             *accepted = Some(self.all_accepted(&mut topics, topic, partitions.max(1)));
         }
+
         let Some(first) = topics.first(topic, placement) else { return false };
         if *first == FirstMessage::None {
             *first = FirstMessage::InFlight;
@@ -73,6 +79,7 @@ impl FirstMessageGate {
             // Resetting is safe: each partition just waits for a first message again.
             *topics = State::default();
         }
+
         let states = topics.partitions.entry(topic.clone()).or_default();
         if states.len() != partitions && !states.contains(&FirstMessage::InFlight) {
             *states = vec![FirstMessage::None; partitions];
@@ -85,9 +92,10 @@ impl FirstMessageGate {
         if self.in_flight.load(SeqCst) == 0 {
             return;
         }
-        if let Some(first) =
-            lock(&self.topics).first(topic, placement).filter(|first| **first == FirstMessage::InFlight)
-        {
+
+        let mut topics = lock(&self.topics);
+        let Some(first) = topics.first(topic, placement) else { return };
+        if *first == FirstMessage::InFlight {
             *first = if accepted { FirstMessage::Accepted } else { FirstMessage::None };
             self.in_flight.fetch_sub(1, SeqCst);
         }

@@ -2,14 +2,14 @@
 //!
 //! One request covers all the topics, because later calls wait for their turn during the lookup.
 
-use super::{Client, OUTAGE_TIMEOUT, Session};
+use super::{Client, OUTAGE_TIMEOUT, Session, lock};
 use crate::kafka::placement::requested_partition;
 use crate::kafka::produce;
 use crate::kafka::topics::{self, TopicStatus};
-use postbox_engine::{Message, SendError};
+use postbox_engine::{Message, SendError, SendErrorKind};
 use rdkafka::bindings as native;
 use rdkafka::error::{IsError, KafkaError, KafkaResult};
-use rdkafka::metadata::MetadataTopic;
+use rdkafka::metadata::{Metadata, MetadataTopic};
 use rdkafka::producer::Producer;
 use rdkafka::types::RDKafkaErrorCode as Code;
 use std::collections::HashMap;
@@ -18,6 +18,7 @@ use std::ptr::{null, null_mut};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering::Relaxed};
 use std::time::{Duration, Instant};
+use tokio::sync::oneshot;
 
 /// A missing topic is looked up several times, because automatic topic creation completes shortly after the first
 /// request.
@@ -44,6 +45,8 @@ impl MetadataTimeout {
     pub(super) fn timeout(&self) -> Duration {
         OUTAGE_TIMEOUT * (1 << self.0.load(Relaxed))
     }
+
+    /// Records that a request to a connected broker failed with a timeout of `given`.
     pub(super) fn timed_out(&self, given: Duration) {
         let doublings = self.0.load(Relaxed);
         if given == OUTAGE_TIMEOUT * (1 << doublings) {
@@ -51,6 +54,8 @@ impl MetadataTimeout {
             let _ = self.0.compare_exchange(doublings, (doublings + 1).min(DOUBLINGS_MAX), Relaxed, Relaxed);
         }
     }
+
+    /// Resets the timeout after a quick response.
     pub(super) fn record_response(&self, took: Duration) {
         if took < OUTAGE_TIMEOUT / 2 {
             self.0.store(0, Relaxed);
@@ -58,53 +63,48 @@ impl MetadataTimeout {
     }
 }
 
+/// What one round of lookups has found that applies to all its topics.
+#[derive(Clone, Copy)]
+struct LookupRound {
+    /// Whether a missing topic may be looked up again.
+    may_retry: bool,
+    /// Whether some partition of the stream's topics has a leader. Only checked if a cached topic lacks one.
+    any_has_leader: bool,
+}
+
 impl Session {
+    /// Fetches the metadata of all topics. If no broker responds, ends the session and returns the error.
+    pub(in crate::kafka) async fn metadata(&self) -> Result<Metadata, SendError> {
+        self.request_metadata(|producer, timeout| producer.client().fetch_metadata(None, timeout)).await
+    }
+
     /// Looks up the batch's unknown and stale topics. If no broker responds, ends the session and returns the error.
     pub(in crate::kafka) async fn refresh_topics(&self, batch: &[Message]) -> Result<(), SendError> {
         if self.has_ended() {
             return Ok(()); // `enqueue` reports the error for each message.
         }
-        let shared = &self.shared;
+
         let mut pending = self.topics_to_refresh(batch);
-        self.new_topics.fetch_add(pending.values().filter(|new| **new).count(), Relaxed);
-        let (began, mut requests) = (Instant::now(), 0);
+        self.new_topics.fetch_add(pending.values().filter(|is_new| **is_new).count(), Relaxed);
+
+        let began = Instant::now();
+        let mut requests = 0;
         while !pending.is_empty() {
             let names: Vec<Arc<str>> = pending.keys().cloned().collect();
             let responses =
                 self.request_metadata(move |producer, timeout| fetch_topics(producer, &names, timeout)).await?;
+
             let lacks_leader = |response: &TopicMetadata| !response.leaderless.is_empty();
             let any_leaderless =
-                pending.iter().any(|(topic, new)| !new && responses.get(&**topic).is_some_and(lacks_leader));
+                pending.iter().any(|(topic, is_new)| !is_new && responses.get(&**topic).is_some_and(lacks_leader));
             // If none of the stream's topics has a leader, let the stream pause instead of holding every event.
             let any_has_leader = any_leaderless
                 && (responses.values().any(|response| response.leaderless.len() < response.partitions)
                     || self.other_topic_has_leader(&pending).await?);
+
             requests += 1;
-            let again = may_retry_lookup(requests, began.elapsed());
-            pending.retain(|topic, new| {
-                let response = responses.get(&**topic);
-                let partitions = response.map_or(0, |response| response.partitions);
-                match response.map_or(Some(Code::UnknownTopicOrPartition), |response| response.error) {
-                    None | Some(Code::LeaderNotAvailable) if partitions == 0 && again => return true,
-                    // A newly created topic has no leaders yet, so it is not marked as degraded.
-                    None | Some(Code::LeaderNotAvailable) => match response {
-                        Some(response) if !*new && any_has_leader && !response.leaderless.is_empty() => {
-                            shared.topics.mark_degraded(topic, partitions, response.leaderless.clone());
-                        }
-                        _ => shared.topics.mark_available(topic, partitions),
-                    },
-                    // A broker that has just started may not know the topic yet.
-                    Some(Code::UnknownTopicOrPartition)
-                        if again && (*new || matches!(shared.topics.status(topic), TopicStatus::Available { .. })) =>
-                    {
-                        return true;
-                    }
-                    Some(code) => {
-                        shared.topics.mark_refused(topic, shared.cluster.classify_metadata_error(code, topic))
-                    }
-                }
-                false
-            });
+            let round = LookupRound { may_retry: may_retry_lookup(requests, began.elapsed()), any_has_leader };
+            pending.retain(|topic, is_new| !self.cache_topic(topic, *is_new, responses.get(&**topic), round));
             if !pending.is_empty() {
                 tokio::time::sleep(LOOKUP_DELAY).await;
             }
@@ -112,11 +112,99 @@ impl Session {
         Ok(())
     }
 
+    /// Stores a topic's metadata in the topic cache. Returns `false` if the topic should be looked up again instead.
+    fn cache_topic(
+        &self,
+        topic: &Arc<str>,
+        is_new: bool,
+        response: Option<&TopicMetadata>,
+        round: LookupRound,
+    ) -> bool {
+        let shared = &self.shared;
+        let partitions = response.map_or(0, |response| response.partitions);
+        let error = response.map_or(Some(Code::UnknownTopicOrPartition), |response| response.error);
+
+        match error {
+            None | Some(Code::LeaderNotAvailable) if partitions == 0 && round.may_retry => return false,
+            // A newly created topic has no leaders yet, so it is not marked as degraded.
+            None | Some(Code::LeaderNotAvailable) => match response {
+                Some(response) if !is_new && round.any_has_leader && !response.leaderless.is_empty() => {
+                    shared.topics.mark_degraded(topic, partitions, response.leaderless.clone());
+                }
+                _ => shared.topics.mark_available(topic, partitions),
+            },
+            // A broker that has just started may not know the topic yet.
+            Some(Code::UnknownTopicOrPartition)
+                if round.may_retry
+                    && (is_new || matches!(shared.topics.status(topic), TopicStatus::Available { .. })) =>
+            {
+                return false;
+            }
+            Some(code) => shared.topics.mark_refused(topic, shared.cluster.classify_metadata_error(code, topic)),
+        }
+        true
+    }
+
+    /// Runs a blocking metadata request with the adaptive timeout. A failure ends the session.
+    async fn request_metadata<T: Send + 'static>(
+        &self,
+        request: impl FnOnce(&Client, Duration) -> KafkaResult<T> + Send + 'static,
+    ) -> Result<T, SendError> {
+        // Without a token librdkafka does not connect, and the request would time out with no cause to report.
+        if let Some(tokens) = &self.shared.cluster.tokens
+            && let Err(error) = tokens.ready().await
+        {
+            let why = self.shared.cluster.no_token(&error);
+            self.abort(&why);
+            return Err(SendError::new(SendErrorKind::Unavailable, why));
+        }
+
+        let producer = self.producer.clone();
+        let began = Instant::now();
+        let timeout = self.shared.topics.metadata_timeout.timeout();
+
+        // Use a detached thread, because runtime shutdown would wait for a blocking task.
+        let (sender, receiver) = oneshot::channel();
+        std::thread::spawn(move || drop(sender.send(request(&producer, timeout))));
+        let received = receiver.await.map_err(|error| error.to_string());
+        let response = received.and_then(|fetched| fetched.map_err(|error| error.to_string()));
+
+        let is_connected = lock(&self.shared.connection).down_since.is_none();
+        match response {
+            Ok(metadata) => {
+                self.shared.mark_connected();
+                self.shared.topics.metadata_timeout.record_response(began.elapsed());
+                Ok(metadata)
+            }
+            Err(error) => {
+                if is_connected {
+                    self.shared.topics.metadata_timeout.timed_out(timeout);
+                }
+                Err(self.abort_as_unreachable(&error, began))
+            }
+        }
+    }
+
+    /// Ends the session after a request that started at `began` has failed. A recent connection error is the better
+    /// explanation, so it replaces `error`.
+    fn abort_as_unreachable(&self, error: &str, began: Instant) -> SendError {
+        // A connection error from long before this request is unrelated to its failure.
+        let is_recent =
+            lock(&self.shared.connection_error_at).is_some_and(|at| at.elapsed() < began.elapsed() + OUTAGE_TIMEOUT);
+        let last_error = if is_recent { lock(&self.shared.connection).last_error.clone() } else { String::new() };
+
+        let cause = if last_error.is_empty() { error } else { last_error.as_str() };
+        let why = self.shared.cluster.unreachable(cause);
+        self.abort(&why);
+        SendError::new(SendErrorKind::Unavailable, why)
+    }
+
     /// Whether any topic that the stream has used, apart from those in `requested`, has a partition leader.
     async fn other_topic_has_leader(&self, requested: &HashMap<Arc<str>, bool>) -> Result<bool, SendError> {
         let others = self.shared.topics.usable();
         // A request by name could automatically recreate a deleted topic.
         let all = self.metadata().await?;
+
         let has_leader = |topic: &MetadataTopic| topic.partitions().iter().any(|partition| partition.leader() >= 0);
         let is_other = |name: &str| others.contains(name) && !requested.contains_key(name);
         Ok(all.topics().iter().any(|topic| is_other(topic.name()) && has_leader(topic)))
@@ -127,7 +215,8 @@ impl Session {
         let mut pending = HashMap::new();
         let mut last: Option<(&Arc<str>, Option<usize>)> = None;
         for message in batch {
-            let (topic, partition) = (&message.destination, requested_partition(message));
+            let topic = &message.destination;
+            let partition = requested_partition(message);
             // Consecutive messages usually share a topic, so check each run once.
             let checked = last.is_some_and(|(last, highest)| Arc::ptr_eq(last, topic) && partition <= highest);
             if checked || topics::check_name(topic).is_err() {
@@ -171,6 +260,7 @@ pub(super) fn warm_up(producer: &Client) {
 struct TopicMetadata {
     error: Option<Code>,
     partitions: usize,
+    /// The partitions without a leader.
     leaderless: Vec<usize>,
 }
 
@@ -187,6 +277,7 @@ fn fetch_topics(
     let known: Vec<_> = names.iter().filter_map(|name| produce::Topic::new(producer, name).ok()).collect();
     let timeout = i32::try_from(timeout.as_millis()).unwrap_or(i32::MAX);
     let mut response = null();
+
     // SAFETY: the borrow keeps the producer alive. A successful response holds `topic_cnt` topics, each with a
     // NUL-terminated name and `partition_cnt` partitions. Everything is copied before the response is destroyed.
     let topics = unsafe {
@@ -195,6 +286,7 @@ fn fetch_topics(
         if error.is_error() {
             return Err(KafkaError::MetadataFetch(error.into()));
         }
+
         let count = usize::try_from((*response).topic_cnt).unwrap_or_default();
         let topics = (0..count).map(|n| {
             let topic = &*(*response).topics.add(n);

@@ -15,6 +15,7 @@ use rdkafka::types::RDKafkaErrorCode as Code;
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex};
 
+/// A session's second producer, with its own first-message gate.
 pub(super) struct SideProducer {
     config: ClientConfig,
     /// Created on first use.
@@ -31,10 +32,12 @@ impl SideProducer {
         SideProducer { config, producer: Mutex::default(), keys_in_flight: Mutex::default(), gate: Arc::default() }
     }
 
+    /// Registers the keys of a call's batch as in flight, until [`SideProducer::finish_call`].
     pub(super) fn begin_call(&self, call: u64, batch: &[Message]) {
         let keys = batch.iter().map(|message| message.event.key()).collect();
         lock(&self.keys_in_flight).insert(call, keys);
     }
+
     pub(super) fn finish_call(&self, call: u64) {
         lock(&self.keys_in_flight).remove(&call);
     }
@@ -50,18 +53,23 @@ impl SideProducer {
         opaque: usize,
     ) -> Result<(), SendError> {
         let (message, before) = batch.split_last().expect("the batch ends with the message to send");
-        let key = message.event.key();
-        let in_other_call = |(other, keys): (&u64, &Vec<u64>)| *other != call && keys.contains(&key);
         let defer = |text| Err(SendError::new(SendErrorKind::Behind, text));
-        if before.iter().any(|m| m.event.key() == key) || lock(&self.keys_in_flight).iter().any(in_other_call) {
+
+        let key = message.event.key();
+        let in_this_call = before.iter().any(|earlier| earlier.event.key() == key);
+        let in_other_call = |(other, keys): (&u64, &Vec<u64>)| *other != call && keys.contains(&key);
+        if in_this_call || lock(&self.keys_in_flight).iter().any(in_other_call) {
             return defer("waiting for in-flight messages with the same key");
         }
+
         let failed = |error: String| SendError::new(SendErrorKind::Unavailable, error);
         let producer = self.producer(shared).map_err(|error| failed(error.to_string()))?;
+
         let placement = Placement::of(message, partitions);
         if !self.gate.admit(&mut None, &message.destination, partitions, placement) {
             return defer("waiting for the partition's first acknowledgement");
         }
+
         let topic = Topic::new(&producer, &message.destination);
         let sent = topic.and_then(|topic| topic.produce(message, placement, opaque));
         sent.or_else(|code| {
@@ -73,11 +81,13 @@ impl SideProducer {
         })
     }
 
+    /// Returns the producer, creating it on first use.
     fn producer(&self, shared: &Arc<Shared>) -> rdkafka::error::KafkaResult<Arc<Client>> {
         let mut producer = lock(&self.producer);
         if let Some((producer, _)) = &*producer {
             return Ok(producer.clone());
         }
+
         let created: Client = self.config.create_with_context(Context {
             shared: shared.clone(),
             batching: Batching::Side,
