@@ -12,13 +12,14 @@ use std::time::Duration;
 /// Generates a fixed number of 500-byte events across 10,000 aggregates, then stays idle.
 pub struct MemoryLog {
     events: u64,
+    /// How many events this lease term has read.
     made: AtomicU64,
 }
 
 /// Events per page, as in the database sources.
-const PAGE: u64 = 2_000;
+const PAGE_EVENTS: u64 = 2_000;
 const AGGREGATES: u64 = 10_000;
-const PAYLOAD: usize = 500;
+const PAYLOAD_BYTES: usize = 500;
 /// The lease can be long, because no other relay competes for it.
 const LEASE: Duration = Duration::from_secs(3600);
 
@@ -28,19 +29,26 @@ impl MemoryLog {
         MemoryLog { events, made: AtomicU64::new(0) }
     }
 
+    /// Generates the events numbered `from..to`. They go to the aggregates in rotation.
     fn page(&self, from: u64, to: u64) -> LogPage<u64> {
-        let (mut page, mut payload) = (PageBuilder::default(), Vec::with_capacity(PAYLOAD));
-        for n in from..to {
-            let (aggregate, seq) = (n % AGGREGATES, n / AGGREGATES + 1);
+        let mut page = PageBuilder::default();
+        let mut payload = Vec::with_capacity(PAYLOAD_BYTES);
+
+        for number in from..to {
+            let aggregate = number % AGGREGATES;
+            let seq = number / AGGREGATES + 1;
             let id = format!("a{aggregate}");
+
             payload.clear();
             payload.extend_from_slice(format!("{{\"agg\":\"{id}\",\"seq\":{seq},\"pad\":\"").as_bytes());
-            payload.resize(PAYLOAD - 2, b'x');
+            payload.resize(PAYLOAD_BYTES - 2, b'x');
             payload.extend_from_slice(b"\"}");
+
             let mut event_id = [0; 16];
-            event_id[8..].copy_from_slice(&n.to_be_bytes());
+            event_id[8..].copy_from_slice(&number.to_be_bytes());
+
             page.push(&EventParts {
-                id: i64::try_from(n).unwrap_or(i64::MAX),
+                id: i64::try_from(number).unwrap_or(i64::MAX),
                 event_id,
                 aggregate_type: "bench",
                 aggregate_id: &id,
@@ -53,6 +61,7 @@ impl MemoryLog {
                 ..EventParts::default()
             });
         }
+
         LogPage { events: page.finish(), delays: Vec::new(), mark: to }
     }
 }
@@ -64,27 +73,34 @@ impl Log for MemoryLog {
         self.made.store(0, Relaxed);
         Ok(Ok(LEASE))
     }
+
     async fn renew(&self) -> Result<(Duration, i64), SourceError> {
         Ok((LEASE, 0))
     }
+
     async fn release(&self) -> Result<(), SourceError> {
         Ok(())
     }
+
     async fn load(&self, _: &[HeldId]) -> Result<Loaded, SourceError> {
         Ok(Loaded::default())
     }
+
     async fn read(&self, _: ClaimLimit) -> Result<LogPage<u64>, SourceError> {
         let from = self.made.load(Relaxed);
-        let to = (from + PAGE).min(self.events);
+        let to = (from + PAGE_EVENTS).min(self.events);
         if from == to {
             std::future::pending::<()>().await;
         }
+
         self.made.store(to, Relaxed);
         Ok(self.page(from, to))
     }
+
     async fn held(&self, _: &HeldQuery) -> Result<HeldPage, SourceError> {
         Ok(HeldPage::default())
     }
+
     async fn record(&self, _: &Changes<u64>) -> Result<(), SourceError> {
         Ok(())
     }
@@ -127,7 +143,7 @@ mod tests {
         let mut ids = Vec::new();
         while ids.len() < 5_000 {
             let claim = source.claim(ClaimLimit { events_max: 5_000, bytes_max: usize::MAX }).await.unwrap();
-            assert!(claim.events.iter().all(|c| c.event.payload().unwrap().len() == PAYLOAD));
+            assert!(claim.events.iter().all(|c| c.event.payload().unwrap().len() == PAYLOAD_BYTES));
             ids.extend(claim.events.iter().map(|c| c.event.id()));
         }
         assert_eq!(ids, (0..5_000).collect::<Vec<_>>());

@@ -22,6 +22,8 @@ pub(crate) const LOCK_CLASS: i32 = 0x7062_6172;
 const OPEN_MAX: usize = 8;
 /// A temporary file that has not changed for this long is considered abandoned.
 const ABANDONED_AFTER: Duration = Duration::from_secs(3_600);
+/// [`Lines::next_chunk`] stops once it has read this much.
+const CHUNK_BYTES: usize = 1 << 20;
 
 type Encoder = GzEncoder<BufWriter<File>>;
 
@@ -32,6 +34,7 @@ pub(crate) struct ArchiveBatch {
     name: String,
     /// Makes temporary names unique, because a writer that timed out may still be running when the next one starts.
     writer: String,
+    /// The open file of each month.
     open: BTreeMap<String, Encoder>,
     /// Temporary files and the month that each is for.
     files: Vec<(PathBuf, String)>,
@@ -51,41 +54,60 @@ impl ArchiveBatch {
 
     fn write(&mut self, month: &str, bytes: &[u8]) -> io::Result<()> {
         if !self.open.contains_key(month) {
-            if self.open.len() == OPEN_MAX {
-                self.close()?;
-            }
-            let folder = self.folder.join(month);
-            // Never create the archive's root directory: it may be on a disk that is not mounted.
-            fs::create_dir(&folder).or_else(|e| if folder.is_dir() { Ok(()) } else { Err(e) })?;
-            remove_abandoned(&folder, &self.writer);
-            let file = folder.join(format!(".{}-{}-{}.part", self.name, self.files.len(), self.writer));
-            self.files.push((file.clone(), month.into()));
-            // Fast compression is small enough, and keeps the CPU from becoming retention's bottleneck.
-            self.open.insert(month.into(), GzEncoder::new(BufWriter::new(File::create(file)?), Compression::fast()));
+            self.open_file(month)?;
         }
-        let lines = self.open.get_mut(month).expect("opened above");
-        lines.write_all(bytes)
+
+        let encoder = self.open.get_mut(month).expect("opened above");
+        encoder.write_all(bytes)
+    }
+
+    /// Starts a new temporary file for the month.
+    fn open_file(&mut self, month: &str) -> io::Result<()> {
+        if self.open.len() == OPEN_MAX {
+            self.close()?;
+        }
+
+        // Never create the archive's root directory: it may be on a disk that is not mounted.
+        let folder = self.folder.join(month);
+        if let Err(error) = fs::create_dir(&folder)
+            && !folder.is_dir()
+        {
+            return Err(error);
+        }
+        remove_abandoned(&folder, &self.writer);
+
+        let file = folder.join(format!(".{}-{}-{}.part", self.name, self.files.len(), self.writer));
+        self.files.push((file.clone(), month.into()));
+
+        // Fast compression is small enough, and keeps the CPU from becoming retention's bottleneck.
+        let encoder = GzEncoder::new(BufWriter::new(File::create(file)?), Compression::fast());
+        self.open.insert(month.into(), encoder);
+        Ok(())
     }
 
     /// Closes the open files and syncs them to disk.
     fn close(&mut self) -> io::Result<()> {
-        for lines in std::mem::take(&mut self.open).into_values() {
-            lines.finish()?.into_inner()?.sync_all()?;
+        for encoder in std::mem::take(&mut self.open).into_values() {
+            encoder.finish()?.into_inner()?.sync_all()?;
         }
         Ok(())
     }
 
     /// Commits the batch. After this returns, the archived events survive a crash.
     pub(crate) fn end(mut self) -> Result<(), SourceError> {
-        let ended = self.close().and_then(|()| {
-            while let Some((file, month)) = self.files.last() {
-                commit_file(file, &self.folder.join(month), &self.name)?;
-                self.files.pop();
-            }
-            Ok(())
-        });
-        ended.map_err(|error| failed(&self.folder, error))?;
+        self.commit_files().map_err(|error| failed(&self.folder, error))?;
         failpoint::pass(Failpoint::Archiving)
+    }
+
+    /// Syncs and renames the files. A file stays in the list until it is renamed, so that `drop` removes it after an error.
+    fn commit_files(&mut self) -> io::Result<()> {
+        self.close()?;
+
+        while let Some((file, month)) = self.files.last() {
+            commit_file(file, &self.folder.join(month), &self.name)?;
+            self.files.pop();
+        }
+        Ok(())
     }
 }
 
@@ -117,9 +139,9 @@ fn sanitize(name: &str) -> String {
 /// Gives a temporary file its final name, or removes it if an identical file exists. That happens after a crash between
 /// archiving and deleting.
 fn commit_file(file: &Path, folder: &Path, name: &str) -> io::Result<()> {
-    for n in 1.. {
-        let number = if n == 1 { String::new() } else { format!("-{n}") };
-        let target = folder.join(format!("{name}{number}.jsonl.gz"));
+    for number in 1.. {
+        let suffix = if number == 1 { String::new() } else { format!("-{number}") };
+        let target = folder.join(format!("{name}{suffix}.jsonl.gz"));
         if !target.exists() {
             fs::rename(file, &target)?;
             break;
@@ -129,6 +151,7 @@ fn commit_file(file: &Path, folder: &Path, name: &str) -> io::Result<()> {
             break;
         }
     }
+
     // Best effort: network file systems often cannot sync directories.
     for folder in [Some(folder), folder.parent()].into_iter().flatten() {
         let _ = File::open(folder).and_then(|folder| folder.sync_all());
@@ -140,6 +163,7 @@ fn same_content(one: &Path, other: &Path) -> io::Result<bool> {
     if fs::metadata(one)?.len() != fs::metadata(other)?.len() {
         return Ok(false);
     }
+
     let mut one = BufReader::new(File::open(one)?).bytes();
     let mut other = BufReader::new(File::open(other)?).bytes();
     loop {
@@ -151,46 +175,47 @@ fn same_content(one: &Path, other: &Path) -> io::Result<bool> {
     }
 }
 
-/// Lists the files of the months from `since` to `until`, in event order. `place` is the outbox's file name prefix.
+/// Lists the files of the months from `since` to `until`, in event order. `prefix` is the outbox's file name prefix.
 pub(crate) fn files(
     folder: &Path,
-    place: &str,
+    prefix: &str,
     since: Option<&str>,
     until: Option<&str>,
 ) -> Result<Vec<PathBuf>, SourceError> {
-    let begin = format!("{}-", sanitize(place));
+    let own_start = format!("{}-", sanitize(prefix));
+    let name = |file: &PathBuf| file.file_name().unwrap_or_default().to_string_lossy().into_owned();
+
+    let mut files = files_of_months(folder, since, until).map_err(|error| unreadable(folder, &error))?;
+    files.retain(|file| name(file).ends_with(".jsonl.gz"));
+
+    // A restored or renamed database has files under its previous name.
+    if let Some(other) = files.iter().find(|file| !name(file).starts_with(&own_start)) {
+        let message = format!(
+            "archive file {} does not belong to outbox {prefix}; hint: if this outbox was renamed, rename its files \
+             to match; otherwise give each outbox its own archive directory",
+            name(other)
+        );
+        return Err(SourceError::new(SourceErrorKind::Refused, message));
+    }
+
+    files.sort();
+    Ok(files)
+}
+
+/// Lists everything in the directories of the months from `since` to `until`, in no particular order.
+fn files_of_months(folder: &Path, since: Option<&str>, until: Option<&str>) -> io::Result<Vec<PathBuf>> {
     let in_range = |month: &str| since.is_none_or(|since| month >= since) && until.is_none_or(|until| month <= until);
-    let find = || -> io::Result<Vec<PathBuf>> {
-        let mut files = Vec::new();
-        for month in fs::read_dir(folder)? {
-            let month = month?;
-            if month.file_type()?.is_dir() && in_range(&month.file_name().to_string_lossy()) {
-                for file in fs::read_dir(month.path())? {
-                    files.push(file?.path());
-                }
+
+    let mut files = Vec::new();
+    for month in fs::read_dir(folder)? {
+        let month = month?;
+        if month.file_type()?.is_dir() && in_range(&month.file_name().to_string_lossy()) {
+            for file in fs::read_dir(month.path())? {
+                files.push(file?.path());
             }
         }
-        Ok(files)
-    };
-    let mut files = find().map_err(|error| unreadable(folder, &error))?;
-    let name = |file: &PathBuf| file.file_name().unwrap_or_default().to_string_lossy().into_owned();
-    files.retain(|file| name(file).ends_with(".jsonl.gz"));
-    let (mut own, others): (Vec<_>, Vec<_>) = files.into_iter().partition(|file| name(file).starts_with(&begin));
-    match others.first() {
-        // A restored or renamed database has files under its previous name.
-        Some(other) => {
-            let message = format!(
-                "archive file {} does not belong to outbox {place}; hint: if this outbox was renamed, rename its files \
-                 to match; otherwise give each outbox its own archive directory",
-                name(other)
-            );
-            Err(SourceError::new(SourceErrorKind::Refused, message))
-        }
-        None => {
-            own.sort();
-            Ok(own)
-        }
     }
+    Ok(files)
 }
 
 /// Reads a file of the archive.
@@ -208,16 +233,16 @@ impl Lines {
     /// Reads the next lines, stopping once they reach 1 MiB. Returns none at the end of the file. Lines are bytes,
     /// because a SQL_ASCII database can contain invalid UTF-8.
     pub(crate) fn next_chunk(mut self) -> Result<(Lines, Vec<Vec<u8>>), SourceError> {
-        let mut some = Vec::new();
+        let mut chunk = Vec::new();
         let mut bytes = 0;
-        while bytes < 1 << 20
+        while bytes < CHUNK_BYTES
             && let Some(line) = self.lines.next()
         {
             let line = line.map_err(|error| unreadable(&self.path, &error))?;
             bytes += line.len();
-            some.push(line);
+            chunk.push(line);
         }
-        Ok((self, some))
+        Ok((self, chunk))
     }
 }
 

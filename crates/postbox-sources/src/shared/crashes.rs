@@ -26,7 +26,8 @@ pub(crate) fn from_columns(relays: i32, suspect: Option<&str>, alone: i32) -> Cr
 /// The SQL condition that a crash would not be blamed on an event. `column` holds the only event in flight. Between two
 /// sends, and sometimes after poison isolation has ended, it holds [`NO_SUSPECT`].
 pub(crate) fn blames_no_event_sql(column: &str) -> String {
-    format!("coalesce({column}, '{0}') = '{0}'", format_id(NO_SUSPECT))
+    let no_suspect = format_id(NO_SUSPECT);
+    format!("coalesce({column}, '{no_suspect}') = '{no_suspect}'")
 }
 
 /// The `SET` assignments for acquiring a lease. `crashed` is the SQL condition that the previous holder crashed.
@@ -34,11 +35,14 @@ pub(crate) fn blames_no_event_sql(column: &str) -> String {
 /// A crash is blamed on the only event in flight, unless the lease has a delivery error: during a sink outage, relays
 /// are killed for unrelated reasons. A [`LeaseError::Retention`] is not a delivery error.
 pub(crate) fn count_crash_sql(crashed: &str) -> String {
-    let blamed = format!("{crashed} AND hand IS NOT NULL AND (error IS NULL OR {})", LeaseError::Retention.predicate());
+    let is_retention_error = LeaseError::Retention.predicate();
+    let blamed = format!("{crashed} AND hand IS NOT NULL AND (error IS NULL OR {is_retention_error})");
+
     format!(
-        "crashes = crashes + CASE WHEN {crashed} THEN 1 ELSE 0 END, \
-         suspect = CASE WHEN {blamed} THEN hand ELSE suspect END, \
-         alone = CASE WHEN {blamed} THEN 1 + CASE WHEN hand = suspect THEN alone ELSE 0 END ELSE alone END, hand = NULL"
+        "crashes = crashes + CASE WHEN {crashed} THEN 1 ELSE 0 END,
+        suspect = CASE WHEN {blamed} THEN hand ELSE suspect END,
+        alone = CASE WHEN {blamed} THEN 1 + CASE WHEN hand = suspect THEN alone ELSE 0 END ELSE alone END,
+        hand = NULL"
     )
 }
 
@@ -46,8 +50,10 @@ pub(crate) fn count_crash_sql(crashed: &str) -> String {
 /// expressions that may be NULL. A NULL `event` clears the crash history.
 pub(crate) fn set_in_flight_sql(event: &str, error: &str) -> String {
     format!(
-        "hand = {event}, error = {error}, crashes = CASE WHEN {event} IS NULL THEN 0 ELSE crashes END, \
-         suspect = CASE WHEN {event} IS NULL THEN NULL ELSE suspect END, \
-         alone = CASE WHEN {event} IS NULL THEN 0 ELSE alone END"
+        "hand = {event},
+        error = {error},
+        crashes = CASE WHEN {event} IS NULL THEN 0 ELSE crashes END,
+        suspect = CASE WHEN {event} IS NULL THEN NULL ELSE suspect END,
+        alone = CASE WHEN {event} IS NULL THEN 0 ELSE alone END"
     )
 }

@@ -3,6 +3,7 @@
 
 use crate::db::sql::ColumnKind;
 
+/// The names that one field usually has, in the form that [`normalize`] returns.
 pub(crate) type Names = &'static [&'static str];
 
 pub(crate) const POSITION: Names = &["position", "globalposition", "globalindex", "globalsequence", "seqid"];
@@ -57,6 +58,7 @@ pub(crate) const ATTEMPTS: Names = &["attempts", "attemptcount", "retries", "ret
 pub(crate) const LAST_ERROR: Names = &["lasterror", "error", "errormessage"];
 
 const STATUS: Names = &["status", "state", "statusname"];
+/// Words that mean "published", both in a column's name and as a status.
 const DONE_VERBS: Names = &["published", "processed", "sent", "dispatched", "delivered", "relayed", "completed"];
 const OTHER_DONE_VALUES: Names = &["done", "complete", "succeeded", "success"];
 const PENDING_VALUES: Names = &["pending", "new", "created", "ready", "unpublished", "unprocessed", "unsent"];

@@ -11,6 +11,7 @@ pub(crate) fn with_id<'a>(headers: &'a str, name: Option<&str>, id: &str) -> Cow
         text => text,
     };
     let (Some(name), Some(members)) = (name, headers.strip_prefix('{')) else { return headers.into() };
+
     let separator = if members.trim_start().starts_with('}') { "" } else { "," };
     let id = serde_json::to_string(id).expect("a string always serializes");
     format!("{ID_HEADER_MARK}{{\"{name}\":{id}{separator}{members}").into()

@@ -12,6 +12,7 @@ pub(crate) const ROWS_MAX: i64 = 1_000;
 /// The reason in the held row and in `postbox events log`.
 pub(crate) const REASON: &str = "the event was deleted from the outbox";
 
+/// Warns that the orphans `ids` were discarded, if there are any.
 pub(crate) fn log(stream: &str, ids: &[i64]) {
     if let Some(first_id) = ids.first() {
         tracing::warn!(%stream, events = ids.len(), first_id, "held events were deleted from the outbox; their aggregates continue");

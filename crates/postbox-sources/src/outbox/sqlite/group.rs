@@ -1,6 +1,6 @@
 //! The engine's `Group` on SQLite. A stream has one shard, which the holder of its lease serves.
 
-use super::admin::{clear_heartbeat, poll_halted};
+use super::admin::streams::{clear_heartbeat, poll_halted};
 use super::log::SqliteLog;
 use super::options::Options;
 use crate::outbox::stream::Stream;

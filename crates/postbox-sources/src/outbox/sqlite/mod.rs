@@ -14,6 +14,7 @@ mod log;
 mod options;
 mod retention;
 mod schema;
+mod selection;
 mod state;
 
 pub(crate) use admin::interface::SqliteAdmin;

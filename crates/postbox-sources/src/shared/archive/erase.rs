@@ -1,6 +1,6 @@
 //! Removes one aggregate's lines from the archive. Each file is replaced atomically, so the erasure can be repeated.
 
-use super::{ABANDONED_AFTER, Lines, files, unreadable};
+use super::{ABANDONED_AFTER, Encoder, Lines, files, unreadable};
 use crate::admin::erasure::Erasure;
 use crate::error::refused;
 use flate2::Compression;
@@ -14,6 +14,7 @@ use std::time::{Duration, Instant};
 /// How long an erasure waits for a file that a relay is writing.
 const WRITER_WAIT: Duration = Duration::from_secs(20);
 
+/// The fields of an archived line that identify its aggregate.
 #[derive(serde::Deserialize)]
 struct Names {
     aggregate_type: serde_json::Value,
@@ -32,16 +33,20 @@ pub(crate) fn erase(erasure: &Erasure, prefix: &str) -> Result<(), SourceError> 
     let unfinished = |error: SourceError| {
         refused(format!("the outbox is erased, but its archive is not: {}; then repeat the command", error.message))
     };
-    let rewrite_all = || {
-        wait_for_writers(folder)?;
-        for file in files(folder, prefix, None, None)? {
-            if scan(erasure, &file, |_| Ok(()))? > 0 {
-                rewrite(erasure, &file)?;
-            }
+
+    rewrite_all(erasure, folder, prefix).map_err(unfinished)
+}
+
+/// Rewrites the files that have lines of the aggregate.
+fn rewrite_all(erasure: &Erasure, folder: &Path, prefix: &str) -> Result<(), SourceError> {
+    wait_for_writers(folder)?;
+
+    for file in files(folder, prefix, None, None)? {
+        if scan(erasure, &file, |_| Ok(()))? > 0 {
+            rewrite(erasure, &file)?;
         }
-        Ok(())
-    };
-    rewrite_all().map_err(unfinished)
+    }
+    Ok(())
 }
 
 /// Passes each line of another aggregate to `keep`, and counts the others.
@@ -52,6 +57,7 @@ fn scan(erasure: &Erasure, file: &Path, mut keep: impl FnMut(&[u8]) -> io::Resul
         let names: Names = serde_json::from_str(&String::from_utf8_lossy(&line)).map_err(|_| {
             refused(format!("a line of {} is not an event; hint: restore or remove the file", file.display()))
         })?;
+
         match names.aggregate_type.as_str().zip(names.aggregate_id.as_str()) {
             Some((kind, id)) if erasure.matches(kind, id) => count += 1,
             _ => keep(&line).map_err(|error| unwritable(file, &error))?,
@@ -60,26 +66,32 @@ fn scan(erasure: &Erasure, file: &Path, mut keep: impl FnMut(&[u8]) -> io::Resul
     Ok(count)
 }
 
+/// Replaces a file with a copy that lacks the aggregate's lines.
 fn rewrite(erasure: &Erasure, file: &Path) -> Result<(), SourceError> {
-    let failed = |error: io::Error| unwritable(file, &error);
     // While this file exists, another erasure waits.
     let temporary = file.with_file_name(".erasure.part");
-    let created = File::create_new(&temporary).map_err(failed)?;
+    let created = File::create_new(&temporary).map_err(|error| unwritable(file, &error))?;
+
     let replace = || {
-        let mut lines = GzEncoder::new(BufWriter::new(created), Compression::fast());
-        scan(erasure, file, |line| lines.write_all(line).and_then(|()| lines.write_all(b"\n")))?;
-        let finish = || {
-            let written = lines.finish()?.into_inner()?;
-            written.set_permissions(fs::metadata(file)?.permissions())?;
-            written.sync_all()?;
-            fs::rename(&temporary, file)
-        };
-        finish().map_err(failed)
+        let mut copy = GzEncoder::new(BufWriter::new(created), Compression::fast());
+        scan(erasure, file, |line| copy.write_all(line).and_then(|()| copy.write_all(b"\n")))?;
+        commit_copy(copy, &temporary, file).map_err(|error| unwritable(file, &error))
     };
     replace().inspect_err(|_| _ = fs::remove_file(&temporary))?;
+
     // Best effort: network file systems often cannot sync directories.
-    _ = file.parent().map(|folder| File::open(folder).and_then(|folder| folder.sync_all()));
+    if let Some(folder) = file.parent() {
+        _ = File::open(folder).and_then(|folder| folder.sync_all());
+    }
     Ok(())
+}
+
+/// Makes the copy at `temporary` durable, and puts it in the place of `file`.
+fn commit_copy(copy: Encoder, temporary: &Path, file: &Path) -> io::Result<()> {
+    let written = copy.finish()?.into_inner()?;
+    written.set_permissions(fs::metadata(file)?.permissions())?;
+    written.sync_all()?;
+    fs::rename(temporary, file)
 }
 
 /// A temporary file may have the aggregate's events. It is either finished soon, or abandoned and removed.
@@ -107,7 +119,10 @@ fn temporary_files(folder: &Path) -> io::Result<Vec<PathBuf>> {
         let month = month?.path();
         if month.is_dir() {
             for file in fs::read_dir(month)? {
-                found.extend(Some(file?.path()).filter(|file| file.extension().is_some_and(|end| end == "part")));
+                let file = file?.path();
+                if file.extension().is_some_and(|extension| extension == "part") {
+                    found.push(file);
+                }
             }
         }
     }

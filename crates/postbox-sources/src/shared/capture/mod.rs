@@ -37,8 +37,8 @@ impl Page {
     /// Each event, with its due time if it is delayed.
     pub fn with_due_times(&self) -> impl Iterator<Item = (&Event, Option<i64>)> {
         let mut delays = self.delays.iter().peekable();
-        let due = move |n| delays.next_if(|(delayed, _)| *delayed == n).map(|(_, due)| *due);
-        self.events.iter().zip((0..).map(due))
+        let due_time = move |index| delays.next_if(|(delayed, _)| *delayed == index).map(|(_, due)| *due);
+        self.events.iter().zip((0..).map(due_time))
     }
 }
 
@@ -48,6 +48,7 @@ pub struct Read<C> {
     pub origin: Origin<C>,
 }
 
+/// Where the events of an unrecorded page can be read again after a crash. `C` is the log's checkpoint.
 pub enum Origin<C> {
     /// The events are only in the change log, before `end`. `committed_at` is the commit time of the first, if known.
     Log { end: C, read_at: Instant, committed_at: Option<i64> },
@@ -56,6 +57,7 @@ pub enum Origin<C> {
 }
 
 impl<C> Read<C> {
+    /// A page that was just read from the change log, and ends at `end`.
     pub fn from_log(page: Page, end: C, committed_at: Option<i64>) -> Read<C> {
         Read { page, origin: Origin::Log { end, read_at: Instant::now(), committed_at } }
     }
@@ -70,6 +72,7 @@ pub struct Progress<'a, C> {
     pub changes: &'a Changes<Mark>,
 }
 
+/// The position in the log that the reader `R` reads.
 pub type CheckpointOf<R> = <<R as ChangeReader>::Store as StateStore>::Checkpoint;
 
 /// Reads a change log during one lease term, in a task of its own.

@@ -8,6 +8,7 @@ use std::sync::{Arc, OnceLock};
 use tokio::sync::Mutex;
 use tokio::task::{JoinHandle, JoinSet};
 
+/// The [`Term`] of a change log. The reader's task answers reads, and [`Unrecorded`] makes the writes.
 pub struct CaptureTerm<R: ChangeReader> {
     unrecorded: Arc<Unrecorded<R::Store>>,
     requests: Requests<Mark>,
@@ -15,9 +16,11 @@ pub struct CaptureTerm<R: ChangeReader> {
     failure: Arc<OnceLock<String>>,
     /// The write of a cancelled `record`. It runs to its end, so that no later write starts from an unknown state.
     recording: Mutex<Option<JoinHandle<Result<(), SourceError>>>>,
+    /// Aborts the reader's task when the term is dropped.
     _reader: JoinSet<()>,
 }
 
+/// The reader's task: numbers each page, keeps it in `unrecorded`, and only then hands it to the engine.
 async fn read_pages<R: ChangeReader>(
     mut reader: R,
     unrecorded: Arc<Unrecorded<R::Store>>,
@@ -30,11 +33,13 @@ async fn read_pages<R: ChangeReader>(
             Ok(read) => read,
             Err(error) => break error,
         };
+
         mark += 1;
         let page = LogPage { events: read.page.events.clone(), delays: read.page.delays.clone(), mark };
         unrecorded.push(read);
         demand.answer(Ok(page)).await;
     };
+
     if R::HOLDS_LOG {
         failure.get_or_init(|| error.message); // before `demand` is dropped, which wakes a waiting read
     } else {
@@ -56,20 +61,27 @@ impl<R: ChangeReader> Term for CaptureTerm<R> {
         let (reader, unrecorded) = R::open(holder, lease).await?;
         let (requests, demand) = Requests::channel();
         let failure = Arc::new(OnceLock::new());
+
         let mut task = JoinSet::new();
         task.spawn(read_pages(reader, unrecorded.clone(), demand, failure.clone()));
+
         Ok(CaptureTerm { unrecorded, requests, failure, recording: Mutex::default(), _reader: task })
     }
 
     fn require_running(&self) -> Result<(), SourceError> {
-        self.failure.get().map_or(Ok(()), |message| Err(disconnected(message)))
+        match self.failure.get() {
+            Some(message) => Err(disconnected(message)),
+            None => Ok(()),
+        }
     }
 
     async fn lasting_name(&self, id: i64) -> Option<String> {
         if !R::Store::RENUMBERS {
             return None;
         }
-        self.unrecorded.find(id).await.map(|event| uuid::Uuid::from_bytes(event.event_id()).to_string())
+
+        let event = self.unrecorded.find(id).await?;
+        Some(uuid::Uuid::from_bytes(event.event_id()).to_string())
     }
 
     fn suspect_id(&self) -> Option<i64> {
@@ -83,7 +95,10 @@ impl<R: ChangeReader> Term for CaptureTerm<R> {
     async fn read(&self, events_max: usize) -> Result<LogPage<Mark>, SourceError> {
         match self.requests.read(events_max).await {
             Some(page) => page,
-            None => self.require_running().and(Err(disconnected("the reader has stopped"))),
+            None => {
+                self.require_running()?; // reports the reader's own error, if it has one
+                Err(disconnected("the reader has stopped"))
+            }
         }
     }
 
@@ -99,6 +114,7 @@ impl<R: ChangeReader> Term for CaptureTerm<R> {
             let changes = changes.clone();
             tokio::spawn(async move { unrecorded.record(&changes).await })
         });
+
         let result = task.await;
         *recording = None;
         result.unwrap_or_else(|error| Err(disconnected("a write has stopped").caused_by(error)))

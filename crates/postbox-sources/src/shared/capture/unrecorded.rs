@@ -6,6 +6,7 @@ use std::sync::PoisonError;
 use tokio::sync::{Mutex, MutexGuard, watch};
 use tokio::time::Instant;
 
+/// The pages between the reader and the store. The reader's task adds pages, and the engine's `record` removes them.
 pub struct Unrecorded<S: StateStore> {
     pub(super) store: S,
     /// Locked during each write, so that checkpoints reach the store in order.
@@ -19,6 +20,7 @@ pub struct Unrecorded<S: StateStore> {
 }
 
 struct State<C> {
+    /// The unrecorded pages, oldest first.
     pages: Vec<Read<C>>,
     spool_bytes: u64,
 }
@@ -45,7 +47,9 @@ impl<C> Durable<C> {
 #[derive(Default)]
 pub struct Waiting {
     pub events: usize,
+    /// When the oldest of their pages was read.
     pub read_at: Option<Instant>,
+    /// The first commit time that is known among them.
     pub committed_at: Option<i64>,
     /// The size of the whole spool.
     pub spool_bytes: u64,
@@ -63,16 +67,19 @@ impl<S: StateStore> Unrecorded<S> {
         }
     }
 
+    /// Adds the next page, without waiting for a running write.
     pub(super) fn push(&self, read: Read<S::Checkpoint>) {
         self.incoming.lock().unwrap_or_else(PoisonError::into_inner).push(read);
     }
 
+    /// Waits for a running write, and adds the pages that have arrived meanwhile.
     async fn lock(&self) -> MutexGuard<'_, State<S::Checkpoint>> {
         let mut state = self.state.lock().await;
         state.pages.append(&mut self.incoming.lock().unwrap_or_else(PoisonError::into_inner));
         state
     }
 
+    /// The unrecorded event with this id.
     pub(super) async fn find(&self, id: i64) -> Option<Event> {
         let state = self.lock().await;
         state.pages.iter().flat_map(|read| &read.page.events).find(|event| event.id() == id).cloned()
@@ -86,32 +93,37 @@ impl<S: StateStore> Unrecorded<S> {
     pub(super) async fn record(&self, changes: &Changes<Mark>) -> Result<(), SourceError> {
         let mut state = self.lock().await;
         let recorded = *self.recorded.borrow();
-        let count = changes.mark.map_or(0, |last| last.saturating_sub(recorded));
-        let passed = &state.pages[..count as usize];
+        let passed_count = changes.mark.map_or(0, |last| last.saturating_sub(recorded));
+        let passed = &state.pages[..passed_count as usize];
+
         let mut checkpoint = None;
-        let mut freed = 0;
+        let mut freed_bytes = 0;
         for read in passed {
             match &read.origin {
                 Origin::Log { end, .. } => checkpoint = Some(end),
-                Origin::Spool(bytes) => freed += bytes,
+                Origin::Spool(bytes) => freed_bytes += bytes,
             }
         }
+
         self.store.record(Progress { passed, checkpoint, changes }).await?;
+
         if let Some(checkpoint) = checkpoint {
             self.checkpoint.send_replace(checkpoint.clone());
         }
-        state.pages.drain(..count as usize);
-        state.spool_bytes = state.spool_bytes.saturating_sub(freed);
-        self.recorded.send_replace(recorded + count);
+        state.pages.drain(..passed_count as usize);
+        state.spool_bytes = state.spool_bytes.saturating_sub(freed_bytes);
+        self.recorded.send_replace(recorded + passed_count);
         Ok(())
     }
 }
 
 impl<S: SpoolStore> Unrecorded<S> {
+    /// The checkpoint of the last write that has succeeded.
     pub fn recorded(&self) -> Recorded<S::Checkpoint> {
         Recorded(self.checkpoint.borrow().clone())
     }
 
+    /// Flushes the store, after which `recorded` may be confirmed to the log.
     pub async fn make_durable(
         &self,
         recorded: Recorded<S::Checkpoint>,
@@ -121,9 +133,11 @@ impl<S: SpoolStore> Unrecorded<S> {
         Ok(Durable(recorded.0))
     }
 
+    /// Sums up the pages that are not in the spool.
     pub async fn waiting(&self) -> Waiting {
         let state = self.lock().await;
         let mut waiting = Waiting { spool_bytes: state.spool_bytes, ..Waiting::default() };
+
         for read in &state.pages {
             if let Origin::Log { read_at, committed_at, .. } = read.origin {
                 waiting.events += read.page.events.len();
@@ -139,6 +153,7 @@ impl<S: SpoolStore> Unrecorded<S> {
     pub async fn spool(&self, next: &Page, end: S::Checkpoint) -> Result<u64, SourceError> {
         let mut state = self.lock().await;
         let State { pages, spool_bytes } = &mut *state;
+
         // One page at a time, because the statements are much larger than the events.
         for read in pages {
             if let Origin::Log { end, .. } = &read.origin {
@@ -147,10 +162,12 @@ impl<S: SpoolStore> Unrecorded<S> {
                 *spool_bytes += bytes;
             }
         }
+
         *spool_bytes += self.spool_page(next, &end).await?;
         Ok(*spool_bytes)
     }
 
+    /// Copies one page into the spool and moves the checkpoint to `end`. Returns the size of the copies.
     async fn spool_page(&self, page: &Page, end: &S::Checkpoint) -> Result<u64, SourceError> {
         let bytes = self.store.spool(page, end).await?;
         self.checkpoint.send_replace(end.clone());

@@ -20,6 +20,7 @@ impl LeaseError {
         // A sink's message can start with anything, and SQLite's LIKE ignores ASCII case.
         let ambiguous =
             message.get(..RETENTION_PREFIX.len()).is_some_and(|start| start.eq_ignore_ascii_case(RETENTION_PREFIX));
+
         match self {
             LeaseError::Retention => format!("{RETENTION_PREFIX} {message}"),
             LeaseError::Delivery if ambiguous => format!("delivery: {message}"),

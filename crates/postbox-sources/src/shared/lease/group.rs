@@ -1,4 +1,4 @@
-//! The engine's [`Group`] for a source with one shard, which any relay serves that acquires the lease.
+//! The engine's [`Group`] for a source with one shard, which is served by the relay that acquires the lease.
 
 use super::{LeaseStore, LeasedLog, Term};
 use crate::config::SourceConfig;
@@ -14,10 +14,12 @@ const WRITE_PAUSE: Duration = Duration::from_millis(250);
 /// The time within which a relay notices that a stream has halted or resumed.
 const HALT_DETECTION_TIME: Duration = Duration::from_secs(1);
 
+/// One stream of such a source. It creates a [`LeasedLog`] each time the engine starts the shard.
 pub struct LeasedGroup<T: Term> {
     config: Arc<SourceConfig>,
     event_bytes_max: usize,
     in_flight: Arc<Hands>,
+    /// Creates a store for each log, because holders do not share one.
     new_store: Box<dyn Fn() -> T::Leases + Send + Sync>,
     /// Watches for dead events, if they halt the stream.
     watch: T::Leases,
@@ -41,6 +43,7 @@ impl<T: Term> LeasedGroup<T> {
         if config.archive.is_some() {
             return Err(refused("archive: this source cannot archive events; hint: remove the key"));
         }
+
         let config = Arc::new(config.clone());
         Ok(LeasedGroup { config, event_bytes_max, in_flight, watch: new_store(), new_store: Box::new(new_store) })
     }

@@ -1,4 +1,5 @@
-//! The engine's [`Log`] for any [`Term`].
+//! The engine's [`Log`] for any [`Term`]. `acquire` takes the lease from the [`LeaseStore`] and starts a term. Later calls
+//! go to that term or to its [`Lease`], until `release` or the next `acquire` ends it.
 
 use super::{Attempt, Holder, Lease, LeaseOf, LeaseStore, Term};
 use crate::config::SourceConfig;
@@ -13,14 +14,17 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 use tokio::time::Instant;
 
+/// One relay's log of one stream, across all its lease terms.
 pub struct LeasedLog<T: Term> {
     store: T::Leases,
     holder: Arc<Holder>,
+    /// The current term. Each call clones the `Arc`, so that the lock is never held across an `await`.
     running: Mutex<Option<Arc<Running<T>>>>,
     /// The relay's current error, which the next write to the lease stores.
     error: Mutex<Option<String>>,
 }
 
+/// A term that has started, and the lease that it runs under.
 struct Running<T: Term> {
     term: T,
     lease: Arc<LeaseOf<T::Leases>>,
@@ -52,6 +56,7 @@ impl<T: Term> LeasedLog<T> {
         LeasedLog { store, holder: Arc::new(holder), running: Mutex::default(), error: Mutex::default() }
     }
 
+    /// The current term. Without one, the error says that the lease is lost.
     fn running(&self) -> Result<Arc<Running<T>>, SourceError> {
         lock(&self.running).clone().ok_or_else(SourceError::lease_lost)
     }
@@ -65,20 +70,24 @@ impl<T: Term> LeasedLog<T> {
         lock(&self.error).clone()
     }
 
+    /// Starts a term and renews the lease meanwhile. Releases the lease if the start fails.
     async fn start_term(&self, lease: Arc<LeaseOf<T::Leases>>) -> Result<(), SourceError> {
         let started = tokio::select! {
             biased; // a term that has started needs no renewal yet
             started = T::start(&self.holder, &lease) => started,
             Err(error) = self.keep_renewing(&lease) => Err(error),
         };
+
         if let Err(error) = &started {
             // The relay may exit now. Left to expire, the lease would count as a crash.
             let _ = self.store.release(&self.holder, Some(&lease), Some(&error.message)).await;
         }
+
         *lock(&self.running) = Some(Arc::new(Running { term: started?, lease }));
         Ok(())
     }
 
+    /// Renews the lease until that fails, because the engine does not renew before `acquire` returns.
     async fn keep_renewing(&self, lease: &LeaseOf<T::Leases>) -> Result<Infallible, SourceError> {
         loop {
             tokio::time::sleep(self.holder.config.lease / 3).await;
@@ -86,11 +95,14 @@ impl<T: Term> LeasedLog<T> {
         }
     }
 
+    /// Returns the lease's duration and the number of the stream's newest admin operation.
     async fn renew_lease(&self, send_window: Option<Duration>) -> Result<(Duration, i64), SourceError> {
         let running = self.running()?;
+
         let asked = Instant::now();
         let renewal = running.guard(running.lease.renew(self.error().as_deref(), send_window).await)?;
         running.term.require_running()?; // after the renewal, which tells if another relay has taken over
+
         self.holder.meter.clock_was(asked, renewal.now);
         Ok((self.holder.config.lease, renewal.operation))
     }
@@ -105,11 +117,16 @@ impl<T: Term> Log for LeasedLog<T> {
             Attempt::Wait(remaining) => return Ok(Err(remaining)),
             Attempt::Acquired(lease) => self.start_term(Arc::new(lease)).await?,
         }
+
         // The engine counts the lease from the start of this call. The checks before the lease was taken can be slow, so
         // start again from a renewal instead of reporting a lease that has already run out.
         let elapsed = started.elapsed();
         let duration = self.holder.config.lease;
-        Ok(Ok(if elapsed > duration / 3 { elapsed + self.renew().await?.0 } else { duration }))
+        if elapsed > duration / 3 {
+            let (renewed_for, _) = self.renew().await?;
+            return Ok(Ok(elapsed + renewed_for));
+        }
+        Ok(Ok(duration))
     }
 
     async fn renew(&self) -> Result<(Duration, i64), SourceError> {
@@ -140,16 +157,19 @@ impl<T: Term> Log for LeasedLog<T> {
     fn crashes(&self) -> Crashes {
         let Ok(running) = self.running() else { return Crashes::default() };
         let stored = running.lease.crashes();
-        Crashes { suspect: running.term.suspect_id().map(|id| (id, 0)).or(stored.suspect), ..stored }
+        let renumbered_suspect = running.term.suspect_id().map(|id| (id, 0));
+        Crashes { suspect: renumbered_suspect.or(stored.suspect), ..stored }
     }
 
     async fn suspect(&self, event: Option<HeldId>) -> Result<(), SourceError> {
         let running = self.running()?;
-        let lasting = match event {
+
+        let lasting_name = match event {
             Some((id, 0)) if event != Some(NO_SUSPECT) => running.term.lasting_name(id).await,
             _ => None,
         };
-        let name = lasting.or(event.map(crashes::format_id));
+        let name = lasting_name.or(event.map(crashes::format_id));
+
         running.guard(running.lease.store_suspect(name.as_deref(), self.error().as_deref()).await)
     }
 
@@ -170,7 +190,8 @@ impl<T: Term> Log for LeasedLog<T> {
 
     async fn read(&self, limit: ClaimLimit) -> Result<LogPage<T::Mark>, SourceError> {
         let running = self.running()?;
-        running.guard(running.term.read(limit.events_max.min(self.holder.window.events_max)).await)
+        let events_max = limit.events_max.min(self.holder.window.events_max);
+        running.guard(running.term.read(events_max).await)
     }
 
     async fn held(&self, query: &HeldQuery) -> Result<HeldPage, SourceError> {

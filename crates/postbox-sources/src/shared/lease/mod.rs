@@ -32,6 +32,7 @@ pub struct Holder {
     /// The most that the engine claims at a time. A page is no larger.
     pub window: ClaimLimit,
     pub meter: Arc<SourceMeter>,
+    /// Whether `release` has anything to free.
     may_hold_lease: AtomicBool,
     has_failed_write: AtomicBool,
 }
@@ -48,6 +49,7 @@ impl Holder {
     }
 }
 
+/// The result of [`LeaseStore::try_acquire`].
 pub enum Attempt<L> {
     Acquired(L),
     /// Another relay holds the lease for this long, or the stream is halted.
@@ -110,6 +112,7 @@ pub trait Lease: Send + Sync + 'static {
     }
 }
 
+/// The lease that the store `S` hands out.
 pub type LeaseOf<S> = <S as LeaseStore>::Lease;
 
 /// The work of one lease term. Dropping it stops its tasks. [`postbox_engine::Log`] describes the methods of the same name.

@@ -9,7 +9,7 @@ use crate::admin::{
     Activity, Admin, Attempt, Filter, Finding, Migrated, Pause, PauseChange, Progress, RoutingSample, SearchIndex,
     StreamStatus, Trace, find_part, progress,
 };
-use crate::outbox::sqlite::admin::{self, indexes, pause, repair, scan};
+use crate::outbox::sqlite::admin::{self, erase, indexes, pause, repair, reports, scan, streams};
 use crate::outbox::sqlite::{acts, events, schema};
 use async_trait::async_trait;
 use postbox::schema::SQLITE;
@@ -22,6 +22,7 @@ pub(crate) struct SqliteAdmin {
     pub(crate) schema: String,
 }
 
+/// A blocking function of `acts`, which reports its progress to the last argument.
 type Operation<T> = fn(&Path, &str, &Act, &Filter, &mut dyn FnMut(u64)) -> Result<T, SourceError>;
 
 impl SqliteAdmin {
@@ -31,6 +32,7 @@ impl SqliteAdmin {
         tokio::task::spawn_blocking(move || work(&path, &schema)).await.expect("the SQLite task does not panic")
     }
 
+    /// Runs an operation on a blocking thread, and forwards its progress to `report`.
     async fn run<T: Send + 'static>(
         &self,
         operation: Operation<T>,
@@ -40,6 +42,7 @@ impl SqliteAdmin {
     ) -> Result<T, SourceError> {
         let act = act.clone();
         let filter = filter.clone();
+
         let work = |counts: tokio::sync::mpsc::UnboundedSender<u64>| {
             self.blocking(move |path, schema| {
                 operation(path, schema, &act, &filter, &mut |count| _ = counts.send(count))
@@ -64,11 +67,11 @@ impl Admin for SqliteAdmin {
     }
 
     async fn lease_errors(&self) -> Result<Vec<LeaseReport>, SourceError> {
-        admin::lease_errors(&self.path, &self.schema).await
+        reports::lease_errors(&self.path, &self.schema).await
     }
 
     async fn scan(&self, stream: &str, selection: &Selection, visit: Visit<'_>) -> Result<Scanned, SourceError> {
-        scan::scan((&self.path, &self.schema), stream, selection, visit).await
+        scan::scan(&self.path, &self.schema, stream, selection, visit).await
     }
 
     async fn install_warning(&self) -> Option<String> {
@@ -105,7 +108,7 @@ impl Admin for SqliteAdmin {
     }
 
     async fn activity(&self, position: Option<i64>) -> Result<Option<Activity>, SourceError> {
-        admin::activity(&self.path, &self.schema, position).await.map(Some)
+        reports::activity(&self.path, &self.schema, position).await.map(Some)
     }
 
     async fn pauses(&self) -> Result<Vec<Pause>, SourceError> {
@@ -121,7 +124,7 @@ impl Admin for SqliteAdmin {
     }
 
     async fn erase(&self, erasure: &Erasure) -> Result<Erased, SourceError> {
-        crate::outbox::sqlite::admin::erase::erase(&self.path, &self.schema, erasure).await
+        erase::erase(&self.path, &self.schema, erasure).await
     }
 
     async fn records(&self, limit: usize) -> Result<Vec<Record>, SourceError> {
@@ -141,7 +144,7 @@ impl Admin for SqliteAdmin {
     }
 
     async fn latencies(&self, event_id: &str) -> Result<Vec<(String, Duration)>, SourceError> {
-        admin::latencies(&self.path, &self.schema, event_id).await
+        reports::latencies(&self.path, &self.schema, event_id).await
     }
 
     async fn migrate(&self, part: &str) -> Result<Migrated, SourceError> {
@@ -167,6 +170,6 @@ impl Admin for SqliteAdmin {
     }
 
     async fn retire(&self, stream: &str) -> Result<u64, SourceError> {
-        admin::retire(&self.path, &self.schema, stream).await
+        streams::retire(&self.path, &self.schema, stream).await
     }
 }

@@ -11,8 +11,8 @@ use postbox_engine::SourceError;
 use rusqlite::{Connection, OpenFlags, OptionalExtension, TransactionBehavior};
 use std::path::Path;
 
-fn exists(c: &Connection, name: &str) -> rusqlite::Result<bool> {
-    c.prepare("SELECT 1 FROM sqlite_schema WHERE name = ?1")?.exists([name])
+fn exists(connection: &Connection, name: &str) -> rusqlite::Result<bool> {
+    connection.prepare("SELECT 1 FROM sqlite_schema WHERE name = ?1")?.exists([name])
 }
 
 /// A row of `sqlite_schema`.
@@ -25,21 +25,25 @@ struct Object {
 /// See [`crate::AnyAdmin::repair`].
 pub(crate) fn repair(path: &Path, schema: &str) -> Result<Vec<String>, SourceError> {
     let database = Database::open_unchecked(path, schema, OpenFlags::empty())?;
-    database.transact("repair the tables", TransactionBehavior::Immediate, |c| {
-        let (mut changes, mut recreated) = (Vec::new(), Vec::new());
-        if !exists(c, &format!("{schema}_migration"))? {
+    database.transact("repair the tables", TransactionBehavior::Immediate, |connection| {
+        let mut changes = Vec::new();
+        if !exists(connection, &format!("{schema}_migration"))? {
             restore_versions(&database)?;
             changes.push(format!("recreated table {schema}_migration"));
         }
+
         let objects = expected(&database)?;
-        refuse_renamed(c, &objects)?;
+        refuse_renamed(connection, &objects)?;
+
+        let mut recreated = Vec::new();
         for Object { kind, name, sql } in &objects {
-            if !exists(c, name)? {
-                c.execute_batch(sql)?;
+            if !exists(connection, name)? {
+                connection.execute_batch(sql)?;
                 changes.push(format!("recreated {kind} {name}"));
                 recreated.extend(name.strip_prefix(&format!("{schema}_")));
             }
         }
+
         restore_streams(&database, &recreated)?;
         Ok(changes)
     })
@@ -55,18 +59,19 @@ fn restore_versions(database: &Database) -> Result<(), Failure> {
             }
         }
     }
+
     if records.is_empty() {
         let path = database.path.display();
         return Err(refused(format!("{path}: postbox is not installed; hint: run `postbox migrate`")).into());
     }
-    Ok(database
-        .connection
-        .execute_batch(&prefixed(&(CREATE_MIGRATION_TABLE.to_owned() + &records), &database.schema))?)
+
+    let restore_table = CREATE_MIGRATION_TABLE.to_owned() + &records;
+    Ok(database.connection.execute_batch(&prefixed(&restore_table, &database.schema))?)
 }
 
 /// Renaming a table rewrites its indexes, triggers and views, which then no longer name the expected table.
-fn refuse_renamed(c: &Connection, objects: &[Object]) -> Result<(), Failure> {
-    let mut stored = c.prepare("SELECT sql FROM sqlite_schema WHERE name = ?1")?;
+fn refuse_renamed(connection: &Connection, objects: &[Object]) -> Result<(), Failure> {
+    let mut stored = connection.prepare("SELECT sql FROM sqlite_schema WHERE name = ?1")?;
     for object in objects.iter().filter(|object| object.kind != "table") {
         let Some(sql) = stored.query_row([&object.name], |row| row.get::<_, String>(0)).optional()? else { continue };
         for table in objects.iter().filter(|table| table.kind == "table") {
@@ -81,31 +86,41 @@ fn refuse_renamed(c: &Connection, objects: &[Object]) -> Result<(), Failure> {
 
 /// Makes the streams' remaining state agree with the `recreated` tables.
 fn restore_streams(database: &Database, recreated: &[&str]) -> rusqlite::Result<()> {
-    let c = &database.connection;
+    let connection = &database.connection;
     if recreated.contains(&"outbox") {
         // New ids must continue after those that the streams have passed.
-        let sql =
-            "INSERT INTO sqlite_sequence SELECT ?1 || '_outbox', coalesce(max(last_id), 0) FROM \"postbox_cursor\"";
-        c.execute(&database.sql(sql), [&database.schema])?;
+        let restore_sequence = r#"INSERT INTO sqlite_sequence
+            SELECT ?1 || '_outbox', coalesce(max(last_id), 0)
+            FROM "postbox_cursor""#;
+        connection.execute(&database.sql(restore_sequence), [&database.schema])?;
     }
+
     if recreated.contains(&"act") && has_operations(database)? {
         // Pauses share their numbers with this table, and the newest pause must keep the highest.
-        let sql = "INSERT INTO sqlite_sequence SELECT ?1 || '_act', coalesce(max(id), 0) FROM \"postbox_pause\"";
-        c.execute(&database.sql(sql), [&database.schema])?;
+        let restore_sequence = r#"INSERT INTO sqlite_sequence
+            SELECT ?1 || '_act', coalesce(max(id), 0)
+            FROM "postbox_pause""#;
+        connection.execute(&database.sql(restore_sequence), [&database.schema])?;
     }
+
     if recreated.contains(&"lease") {
         // A stream without a lease row counts as new, and its `begin` setting could skip pending events.
-        let sql = "INSERT INTO \"postbox_lease\" (stream, epoch, lasts) SELECT stream, max(epoch) + 1, 0
-            FROM (SELECT stream, epoch FROM \"postbox_cursor\" UNION ALL SELECT stream, 0 FROM \"postbox_held\") \
-            GROUP BY stream";
-        c.execute_batch(&database.sql(sql))?;
+        let restore_leases = r#"INSERT INTO "postbox_lease" (stream, epoch, lasts)
+            SELECT stream, max(epoch) + 1, 0
+            FROM (
+              SELECT stream, epoch FROM "postbox_cursor"
+              UNION ALL
+              SELECT stream, 0 FROM "postbox_held")
+            GROUP BY stream"#;
+        connection.execute_batch(&database.sql(restore_leases))?;
     }
+
     if recreated.contains(&"cursor") {
         // All events are read again, and would wait behind their own held rows. Replay -1 is the dead letter.
         // The new epoch keeps a running relay from recording its old position.
-        let sql =
-            "DELETE FROM \"postbox_held\" WHERE replay IN (0, -1); UPDATE \"postbox_lease\" SET epoch = epoch + 1";
-        c.execute_batch(&database.sql(sql))?;
+        let restart_streams = r#"DELETE FROM "postbox_held" WHERE replay IN (0, -1);
+            UPDATE "postbox_lease" SET epoch = epoch + 1"#;
+        connection.execute_batch(&database.sql(restart_streams))?;
     }
     Ok(())
 }
@@ -120,8 +135,13 @@ fn expected(database: &Database) -> Result<Vec<Object>, Failure> {
             reference.execute_batch(&prefixed(step.template, &database.schema))?;
         }
     }
-    let mut rows =
-        reference.prepare("SELECT type, name, sql FROM sqlite_schema WHERE sql IS NOT NULL ORDER BY rowid")?;
-    let objects = rows.query_map([], |row| Ok(Object { kind: row.get(0)?, name: row.get(1)?, sql: row.get(2)? }))?;
+
+    let select_objects = "SELECT type, name, sql
+        FROM sqlite_schema
+        WHERE sql IS NOT NULL
+        ORDER BY rowid";
+    let mut statement = reference.prepare(select_objects)?;
+    let objects =
+        statement.query_map([], |row| Ok(Object { kind: row.get(0)?, name: row.get(1)?, sql: row.get(2)? }))?;
     Ok(objects.collect::<Result<_, _>>()?)
 }

@@ -6,10 +6,10 @@ use crate::admin::inbox::{Inbox, InboxUse};
 use crate::admin::scan::{Scanned, Visit};
 use crate::outbox::sqlite::connection::error::Failure;
 use crate::outbox::sqlite::connection::{Database, clock};
-use crate::outbox::sqlite::events::{Criteria, Parameters, conditions, state_in, streams, text};
+use crate::outbox::sqlite::events::{optional_text, text};
 use crate::outbox::sqlite::schema::with_outbox;
+use crate::outbox::sqlite::selection::{Criteria, Parameters, conditions, state_in, streams};
 use postbox_engine::{Event, EventParts, SourceError};
-use rusqlite::types::ValueRef;
 use rusqlite::{Connection, OpenFlags, Row, params_from_iter};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -18,43 +18,66 @@ use uuid::Uuid;
 /// The retention in the inbox's trigger.
 const INBOX_RETENTION: Duration = Duration::from_secs(30 * 86_400);
 
+/// Passes each selected event that the stream has published to `visit`, in the order of their ids.
 pub(crate) async fn scan(
-    (path, schema): (&Path, &str),
+    path: &Path,
+    schema: &str,
     stream: &str,
     selection: &Selection,
     visit: Visit<'_>,
 ) -> Result<Scanned, SourceError> {
+    // Relative times are resolved once, so that every page has the same range.
     let now = with_outbox(path, schema, "read the clock", clock).await?;
     let fixed = |moment: Option<Moment>| moment.map(|moment| Moment::At(moment.micros(now * 1_000)));
     let selection = Selection { since: fixed(selection.since), until: fixed(selection.until), ..selection.clone() };
+
     let mut scanned = Scanned::default();
     let mut after = 0;
     loop {
         let selection = selection.clone();
         let stream = stream.to_owned();
-        let read = move |database: &Database, c: &Connection| {
-            streams(database, c, Some(&stream))?;
-            let mut values = Parameters::default();
-            let sql = format!(
-                "SELECT o.id, {}, event_id, aggregate_type, aggregate_id, event_type, destination, created_at
-                 FROM \"postbox_outbox\" o WHERE o.id > {after} AND {} ORDER BY o.id LIMIT {PIECE}",
-                state_in(&values.add(stream)),
-                conditions(Criteria { selection: &selection, filter: &Filter::default(), now }, None, &mut values),
-            );
-            let mut statement = c.prepare(&database.sql(&sql))?;
-            Ok(statement.query_map(params_from_iter(values.0), event)?.collect::<rusqlite::Result<Vec<_>>>()?)
+        let read = move |database: &Database, connection: &Connection| {
+            read_page(database, connection, stream, &selection, now, after)
         };
         let page = with_outbox(path, schema, "list events", read).await?;
+
         for (event, _) in page.iter().filter(|(_, state)| scanned.is_published(state)) {
             visit(event, Some(event.created_at()));
         }
+
         let Some((last, _)) = page.get(PIECE - 1) else { return Ok(scanned) };
         after = last.id();
     }
 }
 
-fn event(row: &Row<'_>) -> rusqlite::Result<(Event, String)> {
-    let destination = (row.get_ref(6)? != ValueRef::Null).then(|| text(row, 6)).transpose()?;
+/// The next selected events after id `after`, each with its state in the stream.
+fn read_page(
+    database: &Database,
+    connection: &Connection,
+    stream: String,
+    selection: &Selection,
+    now: i64,
+    after: i64,
+) -> Result<Vec<(Event, String)>, Failure> {
+    streams(database, connection, Some(&stream))?; // refuses an unknown stream
+
+    let mut values = Parameters::default();
+    let state = state_in(&values.add(stream));
+    let is_selected = conditions(Criteria { selection, filter: &Filter::default(), now }, None, &mut values);
+    let select_page = format!(
+        r#"SELECT o.id, {state}, event_id, aggregate_type, aggregate_id, event_type, destination, created_at
+        FROM "postbox_outbox" o
+        WHERE o.id > {after} AND {is_selected}
+        ORDER BY o.id
+        LIMIT {PIECE}"#
+    );
+
+    let mut statement = connection.prepare(&database.sql(&select_page))?;
+    Ok(statement.query_map(params_from_iter(values.0), event_and_state)?.collect::<rusqlite::Result<_>>()?)
+}
+
+fn event_and_state(row: &Row<'_>) -> rusqlite::Result<(Event, String)> {
+    let destination = optional_text(row, 6)?;
     let event = Event::new(&EventParts {
         id: row.get(0)?,
         event_id: text(row, 2)?.parse::<Uuid>().unwrap_or_default().into_bytes(),
@@ -68,6 +91,7 @@ fn event(row: &Row<'_>) -> rusqlite::Result<(Event, String)> {
     Ok((event, row.get(1)?))
 }
 
+/// A consumer's inbox. Its file need not have an outbox.
 pub(crate) struct SqliteInbox {
     pub(crate) path: PathBuf,
     pub(crate) schema: String,
@@ -92,13 +116,16 @@ impl SqliteInbox {
 impl Inbox for SqliteInbox {
     async fn received(&self, consumer: &str, events: &[Uuid]) -> Result<Vec<Uuid>, SourceError> {
         let mut values = Parameters::default();
-        let sql = format!(
-            "SELECT event_id FROM \"postbox_inbox\" WHERE consumer = {} AND event_id IN {}",
-            values.add(consumer.to_owned()),
-            values.add_all(&Vec::from_iter(events.iter().map(Uuid::to_string))),
+        let consumer = values.add(consumer.to_owned());
+        let events = values.add_all(&Vec::from_iter(events.iter().map(Uuid::to_string)));
+        let select_received = format!(
+            r#"SELECT event_id
+            FROM "postbox_inbox"
+            WHERE consumer = {consumer} AND event_id IN {events}"#
         );
-        self.read(move |database, c| {
-            let mut statement = c.prepare(&database.sql(&sql))?;
+
+        self.read(move |database, connection| {
+            let mut statement = connection.prepare(&database.sql(&select_received))?;
             let ids = statement.query_map(params_from_iter(values.0), |row| text(row, 0))?;
             Ok(ids.collect::<rusqlite::Result<Vec<_>>>()?.iter().filter_map(|id| id.parse().ok()).collect())
         })
@@ -107,10 +134,12 @@ impl Inbox for SqliteInbox {
 
     async fn describe(&self, consumer: &str) -> Result<InboxUse, SourceError> {
         let consumer = consumer.to_owned();
-        self.read(move |database, c| {
-            let sql = "SELECT EXISTS (SELECT 1 FROM \"postbox_inbox\" WHERE consumer = ?1),
-                EXISTS (SELECT 1 FROM \"postbox_inbox_position\" WHERE consumer = ?1)";
-            let (has_ids, has_positions) = c.query_row(&database.sql(sql), [consumer], |row| row.try_into())?;
+        self.read(move |database, connection| {
+            let find_consumer = r#"SELECT
+                EXISTS (SELECT 1 FROM "postbox_inbox" WHERE consumer = ?1),
+                EXISTS (SELECT 1 FROM "postbox_inbox_position" WHERE consumer = ?1)"#;
+            let (has_ids, has_positions) =
+                connection.query_row(&database.sql(find_consumer), [consumer], |row| row.try_into())?;
             Ok(InboxUse { has_ids, has_positions, retention: INBOX_RETENTION })
         })
         .await

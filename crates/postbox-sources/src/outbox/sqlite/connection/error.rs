@@ -1,5 +1,6 @@
 //! Converts SQLite's errors into `SourceError`s that name the file, the failed action and the fix.
 
+use crate::db::ledger::NAME_TAKEN;
 use postbox_engine::{SourceError, SourceErrorKind};
 use rusqlite::{Error, ErrorCode};
 use std::path::Path;
@@ -21,14 +22,14 @@ pub(crate) enum Failure {
 }
 
 impl From<Error> for Failure {
-    fn from(e: Error) -> Failure {
-        Failure::Sqlite(e)
+    fn from(error: Error) -> Failure {
+        Failure::Sqlite(error)
     }
 }
 
 impl From<SourceError> for Failure {
-    fn from(e: SourceError) -> Failure {
-        Failure::Source(e)
+    fn from(error: SourceError) -> Failure {
+        Failure::Source(error)
     }
 }
 
@@ -41,16 +42,14 @@ pub(crate) fn is_busy(error: &SourceError) -> bool {
 /// Classifies a SQLite error and adds a hint. `action` completes "could not ...".
 pub(crate) fn failed(path: &Path, action: &str, cause: Error) -> SourceError {
     use SourceErrorKind::{Refused, Unavailable};
+
     // The cause is left out, because its text quotes the whole migration.
     if let Error::SqlInputError { msg, .. } = &cause
         && msg.ends_with("already exists")
     {
-        return refused(format!(
-            "{}: could not {action}: {msg}; hint: {}",
-            path.display(),
-            crate::db::ledger::NAME_TAKEN
-        ));
+        return refused(format!("{}: could not {action}: {msg}; hint: {NAME_TAKEN}", path.display()));
     }
+
     let (kind, problem, hint) = match cause.sqlite_error_code() {
         // There is no space for the shared-memory file (`-shm`).
         _ if cause.sqlite_error().is_some_and(|e| e.extended_code == rusqlite::ffi::SQLITE_IOERR_SHMSIZE) => {
@@ -84,6 +83,7 @@ pub(crate) fn failed(path: &Path, action: &str, cause: Error) -> SourceError {
         Some(ErrorCode::SystemIoFailure) => (Unavailable, "the disk failed", Some("check the system log")),
         _ => (Unavailable, "unexpected SQLite error", None),
     };
+
     let hint = hint.map(|hint| format!("; hint: {hint}")).unwrap_or_default();
     SourceError::new(kind, format!("{}: could not {action}: {problem} ({cause}){hint}", path.display()))
         .caused_by(cause)

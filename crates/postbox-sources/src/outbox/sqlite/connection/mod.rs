@@ -1,18 +1,22 @@
 //! A connection to the database file, used by all other SQLite modules. It applies the table prefix, adds context to
 //! errors, and detects that the file was replaced or removed.
+//!
+//! Statements are written for the default prefix, and [`Database::sql`] rewrites them as text. A table's name must therefore
+//! be in double quotes, as in `"postbox_outbox"`. The temporary tables keep their names, so those have no quotes.
 
 pub(super) mod error;
+mod file;
 
 use crate::outbox::sqlite::connection::error::{Failure, failed, refused, unavailable};
+use crate::outbox::sqlite::connection::file::{FileId, track_file};
 use postbox_engine::SourceError;
 use rusqlite::{Connection, OpenFlags, TransactionBehavior};
 use std::borrow::Cow;
-use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering::Relaxed};
 use std::sync::mpsc::{self, RecvTimeoutError};
-use std::sync::{Arc, Mutex, PoisonError};
-use std::time::{Duration, SystemTime};
+use std::time::Duration;
 
 /// How long a statement waits for another process's write lock. Half the default lease, so that a waiting relay can
 /// still renew.
@@ -26,6 +30,7 @@ pub(super) struct Database {
     pub(super) connection: Connection,
     pub(super) path: PathBuf,
     pub(super) schema: String,
+    /// The file that was at `path` when the connection was opened.
     file: FileId,
     /// The limit on attempts to get the write lock, which are one millisecond apart.
     lock_timeout: Arc<AtomicU32>,
@@ -44,11 +49,13 @@ impl Database {
             )));
         }
         if path.exists() {
-            track_file(path)?;
+            track_file(path)?; // before SQLite can apply a stale `-wal` file
         }
+
         let flags = flags | OpenFlags::SQLITE_OPEN_READ_WRITE | OpenFlags::SQLITE_OPEN_NO_MUTEX;
         let mut connection =
             Connection::open_with_flags(path, flags).map_err(|e| failed(path, "open the database", e))?;
+
         // SQLite's built-in busy timeout sleeps up to 100 ms between attempts, so continuous writers would starve it.
         let lock_timeout = Arc::new(AtomicU32::new(LOCK_TIMEOUT.as_millis() as u32));
         let tries_max = Arc::clone(&lock_timeout);
@@ -57,6 +64,7 @@ impl Database {
             tries.unsigned_abs() < tries_max.load(Relaxed)
         };
         connection.busy_handler(Some(wait)).map_err(|e| failed(path, "configure the connection", e))?;
+
         Ok(Database { connection, path: path.into(), schema: schema.into(), file: track_file(path)?, lock_timeout })
     }
 
@@ -71,7 +79,9 @@ impl Database {
     /// Runs `work`, and interrupts its statement if that is still running after `timeout`.
     pub(super) fn within<T>(&self, timeout: Option<Duration>, work: impl FnOnce() -> T) -> T {
         let Some(timeout) = timeout else { return work() };
-        let (handle, (finished, watched)) = (self.connection.get_interrupt_handle(), mpsc::channel::<()>());
+        let handle = self.connection.get_interrupt_handle();
+        let (finished, watched) = mpsc::channel::<()>();
+
         std::thread::scope(|scope| {
             scope.spawn(move || {
                 if watched.recv_timeout(timeout) == Err(RecvTimeoutError::Timeout) {
@@ -89,9 +99,9 @@ impl Database {
         action: &str,
         work: impl FnOnce(&Connection) -> Result<T, Failure>,
     ) -> Result<T, SourceError> {
-        work(&self.connection).map_err(|e| match e {
-            Failure::Sqlite(e) => failed(&self.path, action, e),
-            Failure::Source(e) => e,
+        work(&self.connection).map_err(|failure| match failure {
+            Failure::Sqlite(error) => failed(&self.path, action, error),
+            Failure::Source(error) => error,
         })
     }
 
@@ -102,8 +112,8 @@ impl Database {
         behavior: TransactionBehavior,
         work: impl FnOnce(&Connection) -> Result<T, Failure>,
     ) -> Result<T, SourceError> {
-        self.run(action, |c| {
-            let tx = rusqlite::Transaction::new_unchecked(c, behavior)?;
+        self.run(action, |connection| {
+            let tx = rusqlite::Transaction::new_unchecked(connection, behavior)?;
             let value = work(&tx)?;
             tx.commit()?;
             Ok(value)
@@ -119,8 +129,9 @@ impl Database {
     pub(super) fn reset_stream_sql(&self, stream: &str) -> String {
         // Held rows are deleted too, because their ids belong to different events in this outbox.
         let stream = stream.replace('\'', "''");
-        let both = ["cursor", "held"].map(|table| format!("DELETE FROM \"postbox_{table}\" WHERE stream = '{stream}'"));
-        prefixed(&both.join("; "), &self.schema).into_owned()
+        let deletes =
+            ["cursor", "held"].map(|table| format!(r#"DELETE FROM "postbox_{table}" WHERE stream = '{stream}'"#));
+        prefixed(&deletes.join("; "), &self.schema).into_owned()
     }
 
     /// Checks that the path still refers to the open file.
@@ -134,8 +145,8 @@ impl Database {
                 "{}: the file was replaced while the relay was running; opening the new file",
                 self.path.display()
             ))),
-            Err(e) => Err(unavailable(format!(
-                "{}: the file is no longer accessible ({e}); hint: {MISSING_FILE_HINT}",
+            Err(error) => Err(unavailable(format!(
+                "{}: the file is no longer accessible ({error}); hint: {MISSING_FILE_HINT}",
                 self.path.display()
             ))),
         }
@@ -143,8 +154,8 @@ impl Database {
 }
 
 /// SQLite's clock, in milliseconds since the Unix epoch.
-pub(super) fn clock(database: &Database, c: &Connection) -> Result<i64, Failure> {
-    Ok(c.query_row(&database.sql("SELECT {now}"), [], |r| r.get(0))?)
+pub(super) fn clock(database: &Database, connection: &Connection) -> Result<i64, Failure> {
+    Ok(connection.query_row(&database.sql("SELECT {now}"), [], |row| row.get(0))?)
 }
 
 /// Converts stored milliseconds to a duration. Negative values become zero.
@@ -157,53 +168,10 @@ pub(super) fn millis(ms: i64) -> Duration {
 const MISSING_FILE_HINT: &str =
     "restore the file or mount its disk; for a new installation, postbox migrate creates it";
 
-/// The database file and the `-wal` file that this process last saw at each path.
-static SEEN: Mutex<BTreeMap<PathBuf, (FileId, Option<FileId>)>> = Mutex::new(BTreeMap::new());
-
-/// Records the current database file and its `-wal` file in [`SEEN`].
-///
-/// # Errors
-/// The database was replaced, but the old `-wal` file remains. SQLite would apply its pages to the new database.
-fn track_file(path: &Path) -> Result<FileId, SourceError> {
-    let shown = path.display();
-    let file = FileId::of(path).map_err(|e| unavailable(format!("{shown}: {e}")))?;
-    let mut wal = path.as_os_str().to_owned();
-    wal.push("-wal");
-    let wal = FileId::of(Path::new(&wal)).ok();
-    let mut seen = SEEN.lock().unwrap_or_else(PoisonError::into_inner);
-    let stale_wal = seen.get(path).is_some_and(|before| before.0 != file && wal.is_some() && before.1 == wal);
-    // SQLite itself removes the `-wal` file of an empty database.
-    if stale_wal && std::fs::metadata(path).is_ok_and(|file| file.len() > 0) {
-        return Err(unavailable(format!(
-            "{shown}: the file was replaced, but the old {shown}-wal remains and would corrupt the new file; \
-             hint: remove {shown}-wal and {shown}-shm, or restore the old file"
-        )));
-    }
-    seen.insert(path.into(), (file, wal));
-    Ok(file)
-}
-
 /// Replaces the default prefix `"postbox_` with `schema`, escaped for a quoted identifier.
 pub(super) fn prefixed<'a>(statement: &'a str, schema: &str) -> Cow<'a, str> {
     if schema == "postbox" {
         return Cow::Borrowed(statement);
     }
     Cow::Owned(statement.replace("\"postbox_", &format!("\"{}_", schema.replace('"', "\"\""))))
-}
-
-/// Device, inode and creation time, which distinguish successive files at the same path.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-struct FileId(u64, u64, Option<SystemTime>);
-
-impl FileId {
-    #[cfg(unix)]
-    fn of(path: &Path) -> std::io::Result<FileId> {
-        use std::os::unix::fs::MetadataExt;
-        std::fs::metadata(path).map(|m| FileId(m.dev(), m.ino(), m.created().ok())) // inodes are reused
-    }
-    /// Windows does not let an open file be replaced.
-    #[cfg(not(unix))]
-    fn of(path: &Path) -> std::io::Result<FileId> {
-        std::fs::metadata(path).map(|_| FileId(0, 0, None))
-    }
 }

@@ -1,12 +1,19 @@
 //! Implements `Log`. [`SqliteLog`] sends its requests to a dedicated thread (`worker`), so async code never blocks on the
-//! disk or on another process's lock. On that thread, `lease` holds the lease and records progress, and `page` reads events.
+//! disk or on another process's lock.
+//!
+//! On that thread, `acquire` takes the lease and `cursor` finds the position to start from. `lease` then renews the lease
+//! and records progress. `page` reads new events, and `held` reads and writes the rows of held events.
 
+mod acquire;
+mod cursor;
+pub(super) mod held;
 pub(super) mod lease;
-pub(super) mod page;
+mod page;
 mod worker;
 
 use super::Options;
 use crate::outbox::stream::ReadOptions;
+use crate::shared::crashes::LeaseError;
 use postbox_engine::{
     Changes, ClaimLimit, Crashes, HeldId, HeldPage, HeldQuery, Loaded, Log, LogPage, SourceError, SourceMeter,
 };
@@ -41,10 +48,12 @@ impl SqliteLog {
         let (requests, inbox) = std::sync::mpsc::channel();
         let meter = Arc::<SourceMeter>::default();
         let worker = Worker::new(Arc::new(options), meter.clone(), reading);
+
         std::thread::Builder::new()
             .name("postbox-sqlite".into())
             .spawn(move || worker.run(&inbox))
             .expect("failed to spawn the SQLite thread");
+
         SqliteLog {
             requests,
             reading: Mutex::new(None),
@@ -52,6 +61,10 @@ impl SqliteLog {
             crashes: std::sync::Mutex::default(),
             meter,
         }
+    }
+
+    fn last_error(&self) -> Option<String> {
+        self.last_error.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
     /// Runs `work` on the worker thread. It completes even if the future is dropped.
@@ -63,6 +76,7 @@ impl SqliteLog {
         let call = Request::Call(Box::new(move |worker| {
             drop(reply.send(work(worker)));
         }));
+
         self.requests.send(call).expect(WORKER_PANICKED);
         receiver.await.expect(WORKER_PANICKED)
     }
@@ -73,41 +87,51 @@ impl Log for SqliteLog {
 
     async fn acquire(&self) -> Result<Result<Duration, Duration>, SourceError> {
         *self.reading.lock().await = None; // a new lease term reads again from the stored cursor
+
         let acquired = self.call(Worker::acquire).await?;
         Ok(acquired.map(|(lease, crashes)| {
             *self.crashes.lock().unwrap_or_else(PoisonError::into_inner) = crashes;
             lease
         }))
     }
+
     fn crashes(&self) -> Crashes {
         *self.crashes.lock().unwrap_or_else(PoisonError::into_inner)
     }
+
     async fn suspect(&self, event: Option<HeldId>) -> Result<(), SourceError> {
-        let last_error = self.last_error.lock().unwrap_or_else(PoisonError::into_inner).clone();
+        let last_error = self.last_error();
         self.call(move |worker| worker.term()?.suspect(event, last_error.as_deref())).await
     }
+
     async fn renew(&self) -> Result<(Duration, i64), SourceError> {
-        let last_error = self.last_error.lock().unwrap_or_else(PoisonError::into_inner).clone();
+        let last_error = self.last_error();
         self.call(move |worker| worker.renew(last_error.as_deref())).await
     }
+
     async fn is_paused(&self) -> Result<bool, SourceError> {
         self.call(|worker| worker.term()?.is_paused()).await
     }
+
     fn trouble(&self, error: Option<&str>) {
         *self.last_error.lock().unwrap_or_else(PoisonError::into_inner) =
-            error.map(|text| crate::shared::crashes::LeaseError::Delivery.encode(text));
+            error.map(|text| LeaseError::Delivery.encode(text));
     }
+
     fn meter(&self) -> Arc<SourceMeter> {
         self.meter.clone()
     }
+
     async fn release(&self) -> Result<(), SourceError> {
-        let last_error = self.last_error.lock().unwrap_or_else(PoisonError::into_inner).clone();
+        let last_error = self.last_error();
         self.call(move |worker| worker.release(last_error.as_deref())).await
     }
+
     async fn load(&self, known: &[HeldId]) -> Result<Loaded, SourceError> {
         let known = known.to_vec();
         self.call(move |worker| worker.term()?.load(&known)).await
     }
+
     async fn read(&self, limit: ClaimLimit) -> Result<LogPage<i64>, SourceError> {
         let mut reading = self.reading.lock().await;
         if reading.is_none() {
@@ -115,15 +139,19 @@ impl Log for SqliteLog {
             self.requests.send(Request::Read(limit, reply)).expect(WORKER_PANICKED);
             *reading = Some(receiver);
         }
+
         let receiver = reading.as_mut().expect("set above");
         let page = receiver.await; // if cancelled here, the reply stays for the next call
         *reading = None;
+
         page.map_err(|_| SourceError::lease_lost())? // no reply means that the lease term ended
     }
+
     async fn held(&self, query: &HeldQuery) -> Result<HeldPage, SourceError> {
         let query = query.clone();
         self.call(move |worker| worker.held(&query)).await
     }
+
     async fn record(&self, changes: &Changes<i64>) -> Result<(), SourceError> {
         let changes = changes.clone();
         self.call(move |worker| worker.term()?.record(&changes)).await

@@ -16,9 +16,11 @@ const POLL_INTERVAL: Duration = Duration::from_millis(16);
 /// How long to wait for a request when no poll and no retention step is scheduled.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(3600);
 
+/// The reply to a read.
 pub(crate) type Page = Result<LogPage<i64>, SourceError>;
 
 pub(crate) enum Request {
+    /// Any work other than a read. The closure sends its own reply.
     Call(Box<dyn FnOnce(&mut Worker) + Send>),
     /// Answered once there is a page, or an error.
     Read(ClaimLimit, oneshot::Sender<Page>),
@@ -29,6 +31,7 @@ pub(crate) struct Worker {
     term: Option<LeaseTerm>,
     /// The epoch of this relay's last lease term. It lets the relay reacquire its own unexpired lease after an error.
     epoch: Option<i64>,
+    /// The read that waits for new events, and where to send its page.
     reading: Option<(ClaimLimit, oneshot::Sender<Page>)>,
     /// When to poll next for the waiting read. Other requests do not postpone it.
     poll_at: Instant,
@@ -60,6 +63,7 @@ impl Worker {
             if self.poll_at <= Instant::now() {
                 self.poll();
             }
+
             match inbox.recv_timeout(self.until_next()) {
                 Ok(Request::Call(call)) => call(&mut self),
                 Ok(Request::Read(limit, reply)) => {
@@ -72,9 +76,11 @@ impl Worker {
         }
     }
 
+    /// The time until the next poll or retention step.
     fn until_next(&self) -> Duration {
-        let maintenance = self.term.as_ref().and_then(|t| t.retention.due());
-        let maintenance = maintenance.map_or(IDLE_TIMEOUT, |due| due.saturating_duration_since(Instant::now()));
+        let retention_due = self.term.as_ref().and_then(|term| term.retention.due());
+        let maintenance = retention_due.map_or(IDLE_TIMEOUT, |due| due.saturating_duration_since(Instant::now()));
+
         match self.reading {
             Some(_) => self.poll_at.saturating_duration_since(Instant::now()).min(maintenance),
             None => maintenance,
@@ -83,11 +89,16 @@ impl Worker {
 
     /// Answers the waiting read if there is something to read.
     fn poll(&mut self) {
-        let Some((limit, reply)) = self.reading.take().filter(|(_, reply)| !reply.is_closed()) else { return };
+        let Some((limit, reply)) = self.reading.take() else { return };
+        if reply.is_closed() {
+            return;
+        }
+
         let started = Instant::now();
         let bytes_max = self.event_bytes_max;
         let read = self.term().and_then(|term| term.read(limit, bytes_max));
         self.meter.polls.observe([started.elapsed().as_micros() as u64]);
+
         match read.transpose() {
             None => {
                 self.poll_at = Instant::now() + self.poll_interval;
@@ -105,6 +116,7 @@ impl Worker {
         self.term()?.held(query, bytes_max)
     }
 
+    /// Runs the search for orphans and one step of retention, if they are due.
     fn run_maintenance(&mut self) {
         let Some(term) = &mut self.term else { return };
         self.orphans.sweep(&term.database, &self.options);
@@ -117,10 +129,12 @@ impl Worker {
     pub(crate) fn acquire(&mut self) -> Result<Result<(Duration, Crashes), Duration>, SourceError> {
         self.reading = None;
         self.term = None;
+
         let acquired = LeaseTerm::acquire(&self.options, self.epoch)?;
         if let Ok(term) = &acquired {
             self.meter.clock_was(tokio::time::Instant::now(), term.now_us()?);
         }
+
         Ok(acquired.map(|term| {
             self.epoch = Some(term.epoch());
             let crashes = term.crashes;
@@ -131,16 +145,19 @@ impl Worker {
 
     /// See [`postbox_engine::Log::renew`].
     pub(crate) fn renew(&mut self, last_error: Option<&str>) -> Result<(Duration, i64), SourceError> {
-        let retention = self.meter.retention_trouble();
-        let renewed = self.term()?.renew(last_error.or(retention.as_deref()))?;
+        let retention_error = self.meter.retention_trouble();
+        let renewed = self.term()?.renew(last_error.or(retention_error.as_deref()))?;
+
         let started = tokio::time::Instant::now();
         let now_us = self.term()?.now_us()?;
         self.meter.clock_was(started, now_us);
         Ok(renewed)
     }
 
+    /// See [`postbox_engine::Log::release`].
     pub(crate) fn release(&mut self, last_error: Option<&str>) -> Result<(), SourceError> {
         self.reading = None;
+
         match (self.term.take(), self.epoch.take()) {
             (Some(term), _) => term.release(last_error),
             (None, None) => Ok(()),
@@ -148,11 +165,15 @@ impl Worker {
             // halted.
             (None, own_epoch) => {
                 let options = Arc::new(Options { halts: false, ..(*self.options).clone() });
-                LeaseTerm::acquire(&options, own_epoch)?.map_or(Ok(()), |term| term.release(last_error))
+                match LeaseTerm::acquire(&options, own_epoch)? {
+                    Ok(term) => term.release(last_error),
+                    Err(_wait) => Ok(()), // another relay holds the lease
+                }
             }
         }
     }
 
+    /// The current lease term. Without one, the error says that the lease is lost.
     pub(crate) fn term(&mut self) -> Result<&mut LeaseTerm, SourceError> {
         self.term.as_mut().ok_or_else(SourceError::lease_lost)
     }

@@ -31,11 +31,16 @@ const PIECE_BYTES: usize = 3 << 18;
 /// SQL condition: event `o` is in the archived batch.
 pub(crate) const IS_ARCHIVED: &str = "o.id IN (SELECT id FROM temp.postbox_archived)";
 
+/// Creates or empties the list of the batch's ids.
+const RESET_ARCHIVED_IDS: &str = "CREATE TEMP TABLE IF NOT EXISTS postbox_archived (id INTEGER PRIMARY KEY);
+    DELETE FROM temp.postbox_archived";
+
+/// The progress of one batch. Retention replaces it once the batch's events are deleted.
 #[derive(Default)]
 pub(crate) struct Archive {
     batch: Option<ArchiveBatch>,
     /// The id of the last event examined.
-    at: i64,
+    last_id: i64,
     events: i64,
     bytes: usize,
     /// Set once the batch is durable: the expired events up to this id are archived and match [`IS_ARCHIVED`].
@@ -55,75 +60,129 @@ impl Archive {
     fn step(
         &mut self,
         database: &Database,
-        c: &Connection,
+        connection: &Connection,
         options: &Options,
         keep: Duration,
     ) -> Result<bool, Failure> {
         let Some(folder) = &options.archive else { return Ok(false) };
+
         if self.batch.is_none() {
-            // Start one batch per quarter of the retention period, to avoid writing a file every minute.
-            let late = keep + keep / 4;
-            // Only one relay archives: the owner of the first stream, by name, that archives and has a live lease.
-            let sql = format!(
-                "SELECT id FROM \"postbox_outbox\" o WHERE id <= ?1 AND {}
-                 AND ?2 = (SELECT min(stream) FROM \"postbox_lease\" WHERE archives AND owner IS NOT NULL \
-                 AND until > {{now}}) ORDER BY id LIMIT 1",
-                not_held_within(late)
-            );
-            let first = |row: &Row<'_>| row.get::<_, i64>(0);
-            let first = c
-                .prepare(&database.sql(&sql))?
-                .query_row(params![slowest_cursor(database, c, late)?, options.stream], first)
-                .optional()?;
-            let Some(first) = first else { return Ok(false) };
-            c.execute_batch(
-                "CREATE TEMP TABLE IF NOT EXISTS postbox_archived (id INTEGER PRIMARY KEY); DELETE \
-                FROM temp.postbox_archived",
-            )?;
+            let Some(first) = first_id_of_next_batch(database, connection, options, keep)? else { return Ok(false) };
+            connection.execute_batch(RESET_ARCHIVED_IDS)?;
             self.batch = Some(ArchiveBatch::begin(folder, &format!("{}-{first:012}", file_prefix(database))));
-            self.at = first - 1;
+            self.last_id = first - 1;
         }
+
+        let page_events = self.append_page(database, connection, keep)?;
+        if page_events > 0 && self.events < BATCH_EVENTS_MAX && self.bytes < BATCH_BYTES_MAX {
+            return Ok(true);
+        }
+
+        self.batch.take().expect("begun above").end()?;
+        tracing::info!(events = self.events, folder = %folder.display(), "archived expired events");
+        self.ready = Some(self.last_id);
+        Ok(false)
+    }
+
+    /// Appends the next expired events to the batch and lists their ids. Returns their number.
+    fn append_page(&mut self, database: &Database, connection: &Connection, keep: Duration) -> Result<i64, Failure> {
         let batch = self.batch.as_mut().expect("begun above");
-        let all = c.prepare(&database.sql("SELECT * FROM \"postbox_outbox\""))?;
-        let names = Vec::from_iter(all.column_names());
-        // Two columns for each: the value, or the type of a value that is too long to load.
-        let columns = names.iter().map(|name| quote(name)).map(|name| {
-            let long = format!("octet_length(o.{name}) > {VALUE_BYTES_MAX}");
-            format!(", CASE WHEN {long} THEN NULL ELSE o.{name} END, CASE WHEN {long} THEN typeof(o.{name}) END")
-        });
-        let columns: String = columns.collect();
-        let sql = format!(
-            "SELECT strftime('%Y-%m', o.created_at / 1000.0, 'unixepoch'), o.id, (SELECT json_group_array(h.stream)
-             FROM \"postbox_lease\" l JOIN \"postbox_held\" h ON h.stream = l.stream AND h.id = o.id
-             WHERE h.replay = 0 AND h.state = 'discarded') AS discarded{columns} FROM \"postbox_outbox\" o
-             WHERE id > ?1 AND id <= ?2 AND {} ORDER BY id LIMIT {PAGE_EVENTS_MAX}",
-            not_held_within(keep)
-        );
-        let mut statement = c.prepare(&database.sql(&sql))?;
-        let mut rows = statement.query(params![self.at, slowest_cursor(database, c, keep)?])?;
-        let mut list = c.prepare("INSERT INTO temp.postbox_archived VALUES (?1)")?;
-        let (mut events, mut bytes) = (0, 0);
+
+        // The application may have added columns. The statement is prepared only to learn their names.
+        let select_all = connection.prepare(&database.sql(r#"SELECT * FROM "postbox_outbox""#))?;
+        let names = Vec::from_iter(select_all.column_names());
+
+        let mut select_expired = connection.prepare(&database.sql(&expired_events_sql(&names, keep)))?;
+        let mut rows = select_expired.query(params![self.last_id, slowest_cursor(database, connection, keep)?])?;
+        let mut insert_id = connection.prepare("INSERT INTO temp.postbox_archived VALUES (?1)")?;
+
+        let mut events = 0;
+        let mut bytes = 0;
         while bytes < PAGE_BYTES_MAX
             && let Some(row) = rows.next()?
         {
-            let month: String = row.get(0)?;
-            self.at = row.get(1)?;
+            let month: String = row.get(MONTH_COLUMN)?;
+            self.last_id = row.get(ID_COLUMN)?;
             write_line(database, row, &names, |piece| {
                 bytes += piece.len();
                 batch.append(&month, piece.as_bytes())
             })?;
-            list.execute([self.at])?;
+            insert_id.execute([self.last_id])?;
             events += 1;
         }
-        (self.events, self.bytes) = (self.events + events, self.bytes + bytes);
-        if events > 0 && self.events < BATCH_EVENTS_MAX && self.bytes < BATCH_BYTES_MAX {
-            return Ok(true);
-        }
-        self.batch.take().expect("begun above").end()?;
-        tracing::info!(events = self.events, folder = %folder.display(), "archived expired events");
-        self.ready = Some(self.at);
-        Ok(false)
+
+        self.events += events;
+        self.bytes += bytes;
+        Ok(events)
     }
+}
+
+/// The id at which this relay should start a batch now, if it should.
+///
+/// Only one relay archives: the owner of the first stream, by name, that archives and has a live lease.
+fn first_id_of_next_batch(
+    database: &Database,
+    connection: &Connection,
+    options: &Options,
+    keep: Duration,
+) -> Result<Option<i64>, Failure> {
+    // Start one batch per quarter of the retention period, to avoid writing a file every minute.
+    let overdue_after = keep + keep / 4;
+    let is_not_held = not_held_within(overdue_after);
+    let select_first = format!(
+        r#"SELECT id
+        FROM "postbox_outbox" o
+        WHERE id <= ?1
+          AND {is_not_held}
+          AND ?2 = (
+            SELECT min(stream)
+            FROM "postbox_lease"
+            WHERE archives AND owner IS NOT NULL AND until > {{now}})
+        ORDER BY id
+        LIMIT 1"#
+    );
+
+    let mut statement = connection.prepare(&database.sql(&select_first))?;
+    let passed = slowest_cursor(database, connection, overdue_after)?;
+    Ok(statement.query_row(params![passed, options.stream], |row| row.get(0)).optional()?)
+}
+
+// The positions of the columns of `expired_events_sql`.
+const MONTH_COLUMN: usize = 0;
+const ID_COLUMN: usize = 1;
+const DISCARDED_COLUMN: usize = 2;
+const FIRST_VALUE_COLUMN: usize = 3;
+
+/// SQL for a page of expired events with ids after `?1` and up to `?2`. Each of the outbox's columns `names` becomes
+/// two: its value, and the type of a value that is too long to load.
+fn expired_events_sql(names: &[&str], keep: Duration) -> String {
+    let mut values = String::new();
+    for name in names {
+        let name = quote(name);
+        let is_long = format!("octet_length(o.{name}) > {VALUE_BYTES_MAX}");
+        values += &format!(
+            ", CASE WHEN {is_long} THEN NULL ELSE o.{name} END, CASE WHEN {is_long} THEN typeof(o.{name}) END"
+        );
+    }
+
+    let is_not_held = not_held_within(keep);
+    format!(
+        r#"SELECT strftime('%Y-%m', o.created_at / 1000.0, 'unixepoch'), o.id,
+          (SELECT json_group_array(h.stream)
+           FROM "postbox_lease" l
+           JOIN "postbox_held" h ON h.stream = l.stream AND h.id = o.id
+           WHERE h.replay = 0 AND h.state = 'discarded') AS discarded{values}
+        FROM "postbox_outbox" o
+        WHERE id > ?1 AND id <= ?2 AND {is_not_held}
+        ORDER BY id
+        LIMIT {PAGE_EVENTS_MAX}"#
+    )
+}
+
+/// Whether the last relay of any stream had an archive configured.
+pub(crate) fn any_stream_archives(database: &Database, connection: &Connection) -> Result<bool, Failure> {
+    let find_archiving = r#"SELECT EXISTS (SELECT 1 FROM "postbox_lease" WHERE archives)"#;
+    Ok(connection.prepare(&database.sql(find_archiving))?.query_row([], |row| row.get(0))?)
 }
 
 /// The prefix of the names of this outbox's archive files.
@@ -139,16 +198,18 @@ fn write_line(
     mut write: impl FnMut(&str) -> Result<(), SourceError>,
 ) -> Result<(), Failure> {
     let mut line = String::from("{");
-    for (name, column) in names.iter().zip((3..).step_by(2)) {
+    for (name, column) in names.iter().zip((FIRST_VALUE_COLUMN..).step_by(2)) {
         line += &format!("{}:", json!(name));
-        let Some(long) = row.get::<_, Option<String>>(column + 1)? else {
+        let Some(long_type) = row.get::<_, Option<String>>(column + 1)? else {
             line += &format!("{},", to_json(row.get_ref(column)?));
             continue;
         };
-        let (open, close) = if long == "blob" { ("\"", "\",") } else { ("{\"base64\":\"", "\"},") };
+
+        // Write the line so far, then stream the long value.
+        let (open, close) = if long_type == "blob" { ("\"", "\",") } else { ("{\"base64\":\"", "\"},") };
         write(&(line + open))?;
         let table = format!("{}_outbox", database.schema);
-        let value = database.connection.blob_open("main", &*table, *name, row.get(1)?, true)?;
+        let value = database.connection.blob_open("main", &*table, *name, row.get(ID_COLUMN)?, true)?;
         for at in (0..value.len()).step_by(PIECE_BYTES) {
             let mut piece = vec![0; PIECE_BYTES.min(value.len() - at)];
             value.read_at_exact(&mut piece, at)?;
@@ -156,7 +217,9 @@ fn write_line(
         }
         line = close.into();
     }
-    Ok(write(&format!("{line}\"discarded\":{}}}\n", row.get::<_, String>(2)?))?)
+
+    let discarded: String = row.get(DISCARDED_COLUMN)?;
+    Ok(write(&format!("{line}\"discarded\":{discarded}}}\n"))?)
 }
 
 fn to_json(value: ValueRef<'_>) -> serde_json::Value {

@@ -7,22 +7,31 @@ use std::time::Duration;
 
 /// SQL condition: no stream holds event `o`, or held it within the last `ago`.
 pub(crate) fn not_held_within(ago: Duration) -> String {
+    let ago_ms = millis(ago);
     format!(
-        "NOT EXISTS (SELECT 1 FROM \"postbox_lease\" l CROSS JOIN \"postbox_held\" h ON h.stream = l.stream \
-         AND h.id = o.id
-         WHERE h.state NOT IN ('done', 'discarded') OR h.at > {{now}} - {})",
-        millis(ago)
+        r#"NOT EXISTS (
+          SELECT 1
+          FROM "postbox_lease" l
+          CROSS JOIN "postbox_held" h ON h.stream = l.stream AND h.id = o.id
+          WHERE h.state NOT IN ('done', 'discarded') OR h.at > {{now}} - {ago_ms})"#
     )
 }
 
+/// Milliseconds, capped so that SQL arithmetic cannot overflow.
 fn millis(time: Duration) -> i64 {
     i64::try_from(time.as_millis()).unwrap_or(i64::MAX / 2)
 }
 
 /// The cursor of the slowest stream as it was `ago` before the current time.
-pub(crate) fn slowest_cursor(database: &Database, c: &Connection, ago: Duration) -> Result<i64, Failure> {
-    let sql = "SELECT coalesce(min(passed), 0) FROM (SELECT coalesce((
-        SELECT c.last_id FROM \"postbox_cursor\" c WHERE c.stream = l.stream AND c.at <= {now} - ?1
-        ORDER BY c.at DESC, c.last_id DESC LIMIT 1), 0) AS passed FROM \"postbox_lease\" l)";
-    Ok(c.prepare(&database.sql(sql))?.query_row([millis(ago)], |r| r.get(0))?)
+pub(crate) fn slowest_cursor(database: &Database, connection: &Connection, ago: Duration) -> Result<i64, Failure> {
+    let select_slowest = r#"SELECT coalesce(min(passed), 0)
+        FROM (
+          SELECT coalesce((
+            SELECT c.last_id
+            FROM "postbox_cursor" c
+            WHERE c.stream = l.stream AND c.at <= {now} - ?1
+            ORDER BY c.at DESC, c.last_id DESC
+            LIMIT 1), 0) AS passed
+          FROM "postbox_lease" l)"#;
+    Ok(connection.prepare(&database.sql(select_slowest))?.query_row([millis(ago)], |row| row.get(0))?)
 }

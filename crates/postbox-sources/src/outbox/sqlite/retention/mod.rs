@@ -1,26 +1,26 @@
-//! Deletes expired events and redundant cursor rows. The worker thread runs it in small steps between requests.
+//! Schedules the deletion of expired events and redundant cursor rows. The worker thread runs it in small steps
+//! between requests.
 //!
 //! An event expires one retention period after every stream has passed it. An event that is held, or was held within
 //! that period, is never deleted. With an archive, events are archived first.
 
 pub(super) mod archive;
-pub(super) mod expiry;
+mod delete;
+mod expiry;
 
 use crate::admin::Filter;
 use crate::admin::acts::Act;
 use crate::outbox::sqlite::connection::Database;
-use crate::outbox::sqlite::connection::error::{Failure, is_busy};
+use crate::outbox::sqlite::connection::error::is_busy;
 use crate::outbox::sqlite::options::Options;
-use crate::outbox::sqlite::retention::archive::{Archive, IS_ARCHIVED};
-use crate::outbox::sqlite::retention::expiry::{not_held_within, slowest_cursor};
+use crate::outbox::sqlite::retention::archive::{Archive, any_stream_archives};
+use crate::outbox::sqlite::retention::delete::{Swept, sweep, thin};
 use crate::outbox::sqlite::state::operation;
-use postbox_engine::failpoint::{self, Failpoint};
+use crate::shared::crashes::LeaseError;
 use postbox_engine::{SourceError, SourceMeter};
-use rusqlite::{Connection, TransactionBehavior, params};
+use rusqlite::TransactionBehavior;
 use std::time::{Duration, Instant};
 
-/// Rows examined per step. That holds the write lock for a few milliseconds, between the application's commits.
-const BATCH_SIZE: i64 = 500;
 /// The delay between steps while work remains.
 const STEP_INTERVAL: Duration = Duration::from_millis(20);
 /// The delay after all work is done.
@@ -35,9 +35,6 @@ const LOCKED_MAX: Duration = Duration::from_secs(300);
 const ERROR_BACKOFF: Duration = Duration::from_secs(10);
 /// How long a step waits for the write lock. Reads and lease renewals wait meanwhile.
 const LOCK_TIMEOUT: Duration = Duration::from_millis(50);
-/// How long every cursor row is kept, in milliseconds. After that, one row per second is enough to trace when an event
-/// was sent.
-const THIN_AFTER_MS: i64 = 5 * 60 * 1000;
 
 /// The progress and schedule of retention within one lease term.
 #[derive(Default)]
@@ -65,78 +62,120 @@ impl Retention {
 
     /// Runs one step and schedules the next. After a failure the rows stay, and the next step tries again.
     pub(super) fn step(&mut self, database: &Database, options: &Options, meter: &SourceMeter) {
-        let done = database.with_lock_timeout(LOCK_TIMEOUT, |database| {
-            let archiving = match options.retention.filter(|_| self.archive.ready.is_none()) {
-                Some(keep) => self.archive.page(database, options, keep),
-                None => Ok(false),
-            };
-            let left = self.delete(database, options)?;
-            let quiet = !left.0.more && left.1.is_none() && !matches!(archiving, Ok(true));
-            // Discarding scans every dead event under the write lock, so it runs rarely.
-            let due =
-                |after| self.dead_discarded_at.is_none_or(|at: Instant| at.elapsed() > rescan_interval(Some(after)));
-            if let Some(after) = options.dead_retention.filter(|after| quiet && due(*after)) {
-                let act = Act::discard_expired_dead(&options.stream, &options.relay, after);
-                act.log_discarded(operation::apply(database, &act, &Filter::default(), &mut |_| ())?);
-                self.dead_discarded_at = Some(Instant::now());
-            }
-            Ok((left, archiving))
-        });
-        let done = done.and_then(|((swept, thinned), archiving)| {
-            self.swept = swept.to;
-            if !swept.more
-                && (options.archive.is_some()
-                    || self.rescanned_at.is_none_or(|at| at.elapsed() > rescan_interval(options.retention)))
-            {
-                (self.swept, self.rescanned_at) = (0, Some(Instant::now()));
-            }
-            self.thinned = thinned.unwrap_or(self.thinned);
-            // A full archive does not stall thinning.
-            Ok((swept.more || thinned.is_some(), swept.more, archiving?))
-        });
-        let delay = match done {
-            Ok((more, sweeping, archiving)) => {
-                self.succeeded_at = Some(Instant::now());
-                let mut batch_finished = false;
-                if !sweeping && !archiving {
-                    // This batch is deleted, and another may follow.
-                    batch_finished = std::mem::take(&mut self.archive).ready.is_some();
-                }
-                if !archiving {
-                    // Not earlier: on a full disk, the first pages of every retry succeed.
-                    meter.retention_is(None);
-                }
-                if more || archiving || batch_finished { STEP_INTERVAL } else { IDLE_INTERVAL }
-            }
-            // Retention yields to active writers.
-            Err::<_, SourceError>(error)
-                if is_busy(&error) && self.succeeded_at.get_or_insert_with(Instant::now).elapsed() < LOCKED_MAX =>
-            {
-                LOCKED_BACKOFF
-            }
-            Err(error) => {
-                let last_error = Some(crate::shared::crashes::LeaseError::Retention.encode(&error.message));
-                if meter.retention_is(last_error.clone()) != last_error {
-                    tracing::warn!(%error, "retention failed");
-                }
-                ERROR_BACKOFF
-            }
+        let stepped = database.with_lock_timeout(LOCK_TIMEOUT, |database| self.work(database, options));
+
+        let delay = match stepped {
+            Ok(remaining) => self.after_success(remaining, meter),
+            Err(error) => self.after_failure(&error, meter),
         };
         self.next = Some(Instant::now() + delay);
     }
 
+    /// Archives one page and deletes one batch. Discards expired dead events if nothing else is left to do.
+    fn work(&mut self, database: &Database, options: &Options) -> Result<Remaining, SourceError> {
+        // An error is returned only at the end, so that a full archive does not stall thinning.
+        let archiving = match options.retention {
+            Some(keep) if self.archive.ready.is_none() => self.archive.page(database, options, keep),
+            _ => Ok(false),
+        };
+        let (swept, thinned) = self.delete(database, options)?;
+
+        let is_quiet = !swept.more && thinned.is_none() && !matches!(archiving, Ok(true));
+        if is_quiet {
+            self.discard_expired_dead(database, options)?;
+        }
+
+        self.advance_sweep(swept, options);
+        self.thinned = thinned.unwrap_or(self.thinned);
+        Ok(Remaining { sweeping: swept.more, thinning: thinned.is_some(), archiving: archiving? })
+    }
+
+    /// Runs [`sweep`] and [`thin`] in one transaction, and returns the result of each.
     fn delete(&self, database: &Database, options: &Options) -> Result<(Swept, Option<i64>), SourceError> {
-        let keep = options.retention.filter(|_| options.archive.is_none() || self.archive.ready.is_some());
-        database.transact("delete old events", TransactionBehavior::Immediate, |c| {
-            let none = Swept { to: self.swept, more: false };
-            let archived = "SELECT EXISTS (SELECT 1 FROM \"postbox_lease\" WHERE archives)";
-            let elsewhere = options.archive.is_none()
-                && c.prepare(&database.sql(archived))?.query_row([], |r| r.get::<_, bool>(0))?;
-            let keep = keep.filter(|_| !elsewhere);
-            let swept = keep.map_or(Ok(none), |keep| sweep(database, c, self.swept, keep, self.archive.ready))?;
-            Ok((swept, thin(database, c, &options.stream, self.thinned)?))
+        let has_archive = options.archive.is_some();
+
+        database.transact("delete old events", TransactionBehavior::Immediate, |connection| {
+            // Without an archive of its own, this relay leaves the deletion to a stream that has one.
+            let may_delete =
+                if has_archive { self.archive.ready.is_some() } else { !any_stream_archives(database, connection)? };
+            let swept = match options.retention {
+                Some(keep) if may_delete => sweep(database, connection, self.swept, keep, self.archive.ready)?,
+                _ => Swept { to: self.swept, more: false },
+            };
+
+            let thinned = thin(database, connection, &options.stream, self.thinned)?;
+            Ok((swept, thinned))
         })
     }
+
+    /// Discarding scans every dead event under the write lock, so it runs rarely.
+    fn discard_expired_dead(&mut self, database: &Database, options: &Options) -> Result<(), SourceError> {
+        let Some(dead_retention) = options.dead_retention else { return Ok(()) };
+
+        let is_due = self.dead_discarded_at.is_none_or(|at| at.elapsed() > rescan_interval(Some(dead_retention)));
+        if is_due {
+            let act = Act::discard_expired_dead(&options.stream, &options.relay, dead_retention);
+            act.log_discarded(operation::apply(database, &act, &Filter::default(), &mut |_| ())?);
+            self.dead_discarded_at = Some(Instant::now());
+        }
+        Ok(())
+    }
+
+    /// Continues after the batch, or starts the next full scan if this one is complete and another is due.
+    fn advance_sweep(&mut self, swept: Swept, options: &Options) {
+        self.swept = swept.to;
+        if swept.more {
+            return;
+        }
+
+        let is_rescan_due = options.archive.is_some()
+            || self.rescanned_at.is_none_or(|at| at.elapsed() > rescan_interval(options.retention));
+        if is_rescan_due {
+            self.swept = 0;
+            self.rescanned_at = Some(Instant::now());
+        }
+    }
+
+    /// Returns the delay until the next step.
+    fn after_success(&mut self, remaining: Remaining, meter: &SourceMeter) -> Duration {
+        let Remaining { sweeping, thinning, archiving } = remaining;
+        self.succeeded_at = Some(Instant::now());
+
+        let mut batch_finished = false;
+        if !sweeping && !archiving {
+            // This batch is deleted, and another may follow.
+            batch_finished = std::mem::take(&mut self.archive).ready.is_some();
+        }
+        if !archiving {
+            // Not earlier: on a full disk, the first pages of every retry succeed.
+            meter.retention_is(None);
+        }
+
+        if sweeping || thinning || archiving || batch_finished { STEP_INTERVAL } else { IDLE_INTERVAL }
+    }
+
+    /// Reports the error, and returns the delay until the next step.
+    fn after_failure(&mut self, error: &SourceError, meter: &SourceMeter) -> Duration {
+        // Retention yields to active writers.
+        if is_busy(error) && self.succeeded_at.get_or_insert_with(Instant::now).elapsed() < LOCKED_MAX {
+            return LOCKED_BACKOFF;
+        }
+
+        let last_error = Some(LeaseError::Retention.encode(&error.message));
+        let previous_error = meter.retention_is(last_error.clone());
+        if previous_error != last_error {
+            tracing::warn!(%error, "retention failed");
+        }
+        ERROR_BACKOFF
+    }
+}
+
+/// The kinds of work that a step has not finished.
+#[derive(Clone, Copy)]
+struct Remaining {
+    sweeping: bool,
+    thinning: bool,
+    archiving: bool,
 }
 
 /// The time between full scans, and thus how long an event may outlive `keep`.
@@ -144,74 +183,11 @@ fn rescan_interval(keep: Option<Duration>) -> Duration {
     keep.map_or(Duration::ZERO, |keep| (keep / 8).min(RESCAN_INTERVAL_MAX))
 }
 
-/// The result of one [`sweep`].
-#[derive(Clone, Copy)]
-struct Swept {
-    to: i64,
-    /// More expired events may follow `to`.
-    more: bool,
-}
-
-/// Deletes the expired events in the next batch after id `from`. With an archive, `archived` is the last archived id,
-/// and only archived events are deleted.
-fn sweep(
-    database: &Database,
-    c: &Connection,
-    from: i64,
-    keep: Duration,
-    archived: Option<i64>,
-) -> Result<Swept, Failure> {
-    let bound = slowest_cursor(database, c, keep)?.min(archived.unwrap_or(i64::MAX));
-    let sql = "SELECT max(id), count(*) FROM (SELECT id FROM \"postbox_outbox\" WHERE id > ?1 AND id <= ?2 \
-        ORDER BY id LIMIT ?3)";
-    let (last, count): (Option<i64>, i64) =
-        c.prepare(&database.sql(sql))?.query_row(params![from, bound, BATCH_SIZE], |r| Ok((r.get(0)?, r.get(1)?)))?;
-    let Some(last) = last else { return Ok(Swept { to: from, more: false }) };
-    let listed = if archived.is_some() { IS_ARCHIVED } else { "true" };
-    let not_held_within = not_held_within(keep);
-    let sql =
-        format!("DELETE FROM \"postbox_outbox\" AS o WHERE id > ?1 AND id <= ?2 AND {not_held_within} AND {listed}");
-    c.prepare(&database.sql(&sql))?.execute(params![from, last])?;
-    failpoint::pass(Failpoint::Emptying)?;
-    let sql = "DELETE FROM \"postbox_held\" WHERE state IN ('done', 'discarded') AND stream IN (SELECT stream \
-        FROM \"postbox_lease\")
-        AND id > ?1 AND id <= ?2 AND NOT EXISTS (SELECT 1 FROM \"postbox_outbox\" o WHERE o.id = \"postbox_held\".id)";
-    c.prepare(&database.sql(sql))?.execute(params![from, last])?;
-    // Delete the cursor rows that cover only deleted events. Traces still need the rows that cover a held event. A
-    // stream's newest row is its cursor, and stays because it is not below the bound. Its initial row (epoch -1) stays
-    // to identify skipped events.
-    let sql = "DELETE FROM \"postbox_cursor\" WHERE (stream, last_id) IN (
-        SELECT c.stream, c.last_id FROM \"postbox_lease\" l JOIN \"postbox_cursor\" c ON c.stream = l.stream
-        WHERE c.last_id >= ?1 AND c.last_id < ?2 AND c.epoch >= 0 AND NOT EXISTS (SELECT 1 FROM \"postbox_outbox\" o \
-        WHERE o.id <= c.last_id
-          AND o.id > coalesce((SELECT max(p.last_id) FROM \"postbox_cursor\" p WHERE p.stream = c.stream \
-          AND p.last_id < c.last_id), 0)))";
-    c.prepare(&database.sql(sql))?.execute(params![from, last])?;
-    Ok(Swept { to: last, more: count == BATCH_SIZE })
-}
-
-/// Keeps only the last cursor row of each second among those older than [`THIN_AFTER_MS`]. Returns the position to
-/// continue from, or `None` when done.
-fn thin(database: &Database, c: &Connection, stream: &str, from: i64) -> Result<Option<i64>, Failure> {
-    let sql = "SELECT max(last_id), count(*) FROM (SELECT last_id FROM \"postbox_cursor\"
-        WHERE stream = ?1 AND last_id > ?2 AND at < {now} - ?3 ORDER BY last_id LIMIT ?4)";
-    let (last, count): (Option<i64>, i64) = c
-        .prepare(&database.sql(sql))?
-        .query_row(params![stream, from, THIN_AFTER_MS, BATCH_SIZE], |r| Ok((r.get(0)?, r.get(1)?)))?;
-    let Some(last) = last else { return Ok(None) };
-    let sql = "DELETE FROM \"postbox_cursor\" WHERE stream = ?1 AND last_id IN (
-        SELECT c.last_id FROM \"postbox_cursor\" c JOIN \"postbox_cursor\" n ON n.stream = ?1 AND n.last_id = (
-          SELECT min(m.last_id) FROM \"postbox_cursor\" m WHERE m.stream = ?1 AND m.last_id > c.last_id)
-        WHERE c.stream = ?1 AND c.last_id > ?2 AND c.last_id <= ?3 AND c.at / 1000 = n.at / 1000 \
-        AND c.epoch = n.epoch)";
-    c.prepare(&database.sql(sql))?.execute(params![stream, from, last])?;
-    Ok((count == BATCH_SIZE).then_some(last))
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
     use crate::outbox::sqlite::log::lease::LeaseTerm;
+    use crate::outbox::sqlite::retention::expiry::not_held_within;
     use crate::outbox::sqlite::schema::{migrate, open_outbox};
     use std::sync::Arc;
 

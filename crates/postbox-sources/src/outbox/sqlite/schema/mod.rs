@@ -16,6 +16,7 @@ const OUTBOX: &Part = &SQLITE[0];
 /// The newest version of the outbox that this build knows.
 pub const VERSION: i64 = OUTBOX.steps.len() as i64;
 
+/// SQLite stores this text and the printed scripts contain it, so even its white space must stay as it is.
 pub(super) const CREATE_MIGRATION_TABLE: &str = "CREATE TABLE IF NOT EXISTS \"postbox_migration\" (\
     part TEXT NOT NULL, version INTEGER NOT NULL, checksum TEXT NOT NULL, at INTEGER NOT NULL, PRIMARY KEY (part, \
     version)) STRICT;";
@@ -41,26 +42,29 @@ pub fn migrate(path: &Path, schema: &str) -> Result<i64, SourceError> {
 pub fn install(path: &Path, schema: &str, part: &Part) -> Result<i64, SourceError> {
     let newest = part.steps.len() as i64;
     let database = Database::open_unchecked(path, schema, OpenFlags::SQLITE_OPEN_CREATE)?;
-    let current = |c: &Connection| {
-        let journal: String = c.pragma_query_value(None, "journal_mode", |row| row.get(0))?;
+
+    let current = |connection: &Connection| {
+        let journal: String = connection.pragma_query_value(None, "journal_mode", |row| row.get(0))?;
         let found = require_intact(&database, part)?;
         Ok((found >= newest && journal == "wal").then_some(found))
     };
     if let Some(found) = database.run("read the schema version", current)? {
         return Ok(found); // avoids the write lock, which a writer may hold for a long time
     }
+
     enter_wal(&database)?;
     // A migration must be durable when it returns.
     database.run("configure the connection", |c| Ok(c.pragma_update(None, "synchronous", "FULL")?))?;
     database.with_lock_timeout(LOCK_TIMEOUT, |database| apply(database, schema, part))
 }
 
+/// Runs the pending migrations in one transaction, and returns the previous version.
 fn apply(database: &Database, schema: &str, part: &Part) -> Result<i64, SourceError> {
-    database.transact("migrate", TransactionBehavior::Immediate, |c| {
-        c.execute_batch(&prefixed(CREATE_MIGRATION_TABLE, schema))?;
+    database.transact("migrate", TransactionBehavior::Immediate, |connection| {
+        connection.execute_batch(&prefixed(CREATE_MIGRATION_TABLE, schema))?;
         let found = recorded_version(database, part)?;
         for migration in part.steps.iter().filter(|step| i64::from(step.version) > found) {
-            c.execute_batch(&step(part, migration, schema))?;
+            connection.execute_batch(&step_sql(part, migration, schema))?;
         }
         Ok(found)
     })
@@ -76,7 +80,7 @@ pub(super) fn upgrade_script(schema: &str, part: &Part, installed: i32) -> Strin
     let mut script =
         format!("PRAGMA journal_mode = WAL;\nBEGIN IMMEDIATE;\n{}\n", prefixed(CREATE_MIGRATION_TABLE, schema));
     let pending = part.steps.iter().filter(|migration| migration.version > installed);
-    script.extend(pending.map(|migration| step(part, migration, schema)));
+    script.extend(pending.map(|migration| step_sql(part, migration, schema)));
     script.push_str("COMMIT;\n");
     script
 }
@@ -95,8 +99,11 @@ pub fn version(path: &Path, schema: &str) -> Result<i64, SourceError> {
 /// `None` for any other file, including one that cannot be opened.
 pub fn install_warning(path: &Path, schema: &str) -> Option<String> {
     let database = Database::open_unchecked(path, schema, OpenFlags::empty()).ok()?;
-    let sql = "SELECT count(*) > 0 AND NOT max(name = ?1) FROM sqlite_schema";
-    let is_first: bool = database.connection.query_row(sql, [format!("{schema}_migration")], |row| row.get(0)).ok()?;
+    let has_only_other_tables = "SELECT count(*) > 0 AND NOT max(name = ?1) FROM sqlite_schema";
+    let migration_table = format!("{schema}_migration");
+    let is_first: bool =
+        database.connection.query_row(has_only_other_tables, [migration_table], |row| row.get(0)).ok()?;
+
     is_first.then(|| {
         format!(
             "{} already contains tables. After this migration, every program that opens the file needs SQLite 3.38 or later, \
@@ -106,15 +113,18 @@ pub fn install_warning(path: &Path, schema: &str) -> Option<String> {
     })
 }
 
-fn part_version(c: &Connection, schema: &str, part: &Part) -> rusqlite::Result<i64> {
-    let table = c
-        .query_row("SELECT 1 FROM sqlite_schema WHERE name = ?1", [format!("{schema}_migration")], |_| Ok(()))
-        .optional()?;
+/// The newest recorded version of a part, without any check; 0 when the part is not installed.
+fn part_version(connection: &Connection, schema: &str, part: &Part) -> rusqlite::Result<i64> {
+    let find_table = "SELECT 1 FROM sqlite_schema WHERE name = ?1";
+    let table = connection.query_row(find_table, [format!("{schema}_migration")], |_| Ok(())).optional()?;
     if table.is_none() {
         return Ok(0);
     }
-    let newest = "SELECT coalesce(max(version), 0) FROM \"postbox_migration\" WHERE part = ?1";
-    c.query_row(&prefixed(newest, schema), [part.name], |r| r.get(0))
+
+    let newest_version = r#"SELECT coalesce(max(version), 0)
+        FROM "postbox_migration"
+        WHERE part = ?1"#;
+    connection.query_row(&prefixed(newest_version, schema), [part.name], |row| row.get(0))
 }
 
 /// Opens an existing file and checks that this build can work with its outbox.
@@ -160,14 +170,20 @@ pub(super) fn require_intact(database: &Database, part: &Part) -> Result<i64, Fa
 
 /// The names of the required objects up to `version` that do not exist.
 pub(super) fn missing(database: &Database, part: &Part, version: i64) -> rusqlite::Result<Vec<String>> {
+    // An object's name is the first quoted word of its CREATE statement.
     let lines = part.steps.iter().take(version as usize).flat_map(|step| step.template.lines());
     let required =
         |line: &&str| ["CREATE TABLE ", "CREATE VIEW ", APPEND_TRIGGER].iter().any(|start| line.starts_with(start));
+    let names = lines.filter(required).filter_map(|line| line.split('"').nth(1));
+
     // The trigger follows a renamed table, and then protects nothing.
-    let sql = "SELECT 1 FROM sqlite_schema WHERE name = ?1 AND tbl_name IN (?1, ?2 || '_outbox')";
-    let mut present = database.connection.prepare(sql)?;
+    let find_object = "SELECT 1
+        FROM sqlite_schema
+        WHERE name = ?1 AND tbl_name IN (?1, ?2 || '_outbox')";
+    let mut present = database.connection.prepare(find_object)?;
+
     let mut missing = Vec::new();
-    for name in lines.filter(required).filter_map(|line| line.split('"').nth(1)) {
+    for name in names {
         let name = name.replacen("postbox", &database.schema, 1);
         if !present.exists([&name, &database.schema])? {
             missing.push(name);
@@ -181,21 +197,29 @@ pub(super) fn recorded_version(database: &Database, part: &Part) -> Result<i64, 
     if part_version(&database.connection, &database.schema, part)? == 0 {
         return Ok(0);
     }
-    let sql = database.sql("SELECT * FROM \"postbox_migration\" WHERE part = ?1 ORDER BY version");
-    let mut rows = database.connection.prepare(&sql)?;
-    let applied = rows.query_map([part.name], |row| {
+
+    // `*`, because the table of a version 1 file has no column `compatible_from`.
+    let select_applied = database.sql(
+        r#"SELECT *
+        FROM "postbox_migration"
+        WHERE part = ?1
+        ORDER BY version"#,
+    );
+    let mut statement = database.connection.prepare(&select_applied)?;
+    let applied = statement.query_map([part.name], |row| {
         Ok(Applied {
             version: row.get("version")?,
             checksum: row.get("checksum")?,
             compatible_from: row.get("compatible_from").ok(),
         })
     })?;
+
     let version = ledger::verify(&applied.collect::<Result<Vec<_>, _>>()?, part, checksum);
     Ok(version.map_err(|why| refused(format!("{}: {why}", database.path.display())))?.into())
 }
 
 /// One version's script, followed by the statement that records it in the migration table.
-fn step(part: &Part, step: &Migration, schema: &str) -> String {
+fn step_sql(part: &Part, step: &Migration, schema: &str) -> String {
     prefixed(&(step.template.to_owned() + &record_version_sql(part, step)), schema).into_owned()
 }
 
@@ -205,6 +229,7 @@ pub(super) fn record_version_sql(part: &Part, step: &Migration) -> String {
     let name = part.name;
     let version = step.version;
     let checksum = checksum(step);
+
     let extend = match (name, version) {
         ("outbox", 2) => "\nALTER TABLE \"postbox_migration\" ADD COLUMN compatible_from INTEGER;",
         _ => "",
@@ -233,7 +258,8 @@ fn enter_wal(database: &Database) -> Result<(), SourceError> {
     let deadline = Instant::now() + LOCK_TIMEOUT;
     let mut warned = false;
     loop {
-        let mode = database.connection.pragma_update_and_check(None, "journal_mode", "WAL", |r| r.get::<_, String>(0));
+        let mode =
+            database.connection.pragma_update_and_check(None, "journal_mode", "WAL", |row| row.get::<_, String>(0));
         match mode {
             Ok(mode) if mode == "wal" => return Ok(()),
             Ok(mode) => {
@@ -242,14 +268,15 @@ fn enter_wal(database: &Database) -> Result<(), SourceError> {
                     database.path.display()
                 )));
             }
-            Err(e) if e.sqlite_error_code() == Some(ErrorCode::DatabaseBusy) && Instant::now() < deadline => {
-                if !std::mem::replace(&mut warned, true) {
+            Err(error) if error.sqlite_error_code() == Some(ErrorCode::DatabaseBusy) && Instant::now() < deadline => {
+                if !warned {
+                    warned = true;
                     let file = database.path.display();
                     tracing::warn!("{file}: waiting for the write lock, which another connection holds");
                 }
                 std::thread::sleep(Duration::from_millis(5));
             }
-            Err(e) => return Err(failed(&database.path, "set journal_mode WAL", e)),
+            Err(error) => return Err(failed(&database.path, "set journal_mode WAL", error)),
         }
     }
 }

@@ -2,3 +2,4 @@
 
 pub(super) mod operation;
 pub(super) mod orphans;
+pub(super) mod replay;

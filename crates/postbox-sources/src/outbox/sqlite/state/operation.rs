@@ -1,44 +1,85 @@
-//! Retries, discards and replays events that are in the outbox, for operators and for retention.
+//! Retries, discards and replays events that are in the outbox, for operators and for retention. `replay` has the SQL
+//! of replays.
 //!
 //! Each batch is one IMMEDIATE transaction, so it never interleaves with a relay's settle. The relay notices the change
 //! at its next lease renewal.
 
 use crate::admin::Filter;
-use crate::admin::acts::{Act, Counts, Done, FINISHED_STATES, NOT_DISCARDED_REPLAY, PIECE, Verb, due};
-use crate::outbox::sqlite::connection::error::{Failure, refused};
+use crate::admin::acts::{Act, Counts, Done, NOT_DISCARDED_REPLAY, PIECE, Verb};
+use crate::outbox::sqlite::connection::error::Failure;
 use crate::outbox::sqlite::connection::{Database, clock};
-use crate::outbox::sqlite::events::{Criteria, Parameters, conditions, state_in, streams, text};
+use crate::outbox::sqlite::selection::{Criteria, Parameters, conditions, streams};
+use crate::outbox::sqlite::state::replay::{self, Route};
 use postbox_engine::failpoint::{self, Failpoint};
-use postbox_engine::{SourceError, replay_key_of};
+use postbox_engine::{HeldId, SourceError};
 use rusqlite::TransactionBehavior::Immediate;
-use rusqlite::{Connection, params, params_from_iter};
+use rusqlite::{Connection, Row, params, params_from_iter};
 use std::time::Duration;
 
 /// Counts the selected events by state.
 pub(crate) fn count(database: &Database, act: &Act, filter: &Filter) -> Result<Counts, SourceError> {
-    database.run("count the events", |c| {
-        let criteria = Criteria { selection: &act.selection, filter, now: clock(database, c)? };
+    database.run("count the events", |connection| {
+        let criteria = Criteria { selection: &act.selection, filter, now: clock(database, connection)? };
         let mut values = Parameters::default();
-        let sql = if act.verb == Verb::Replay {
-            let state = replayable(&replay_streams(database, c, act)?, &mut values);
-            let conditions = conditions(criteria, None, &mut values);
-            format!("SELECT {state}, count(*) FROM \"postbox_outbox\" o WHERE {conditions} GROUP BY 1")
+        let count_by_state = if act.verb == Verb::Replay {
+            replay::count_sql(&Route::of_replay(database, connection, act)?, criteria, &mut values)
         } else {
-            let affected = affected(act, criteria, 0, &mut values);
-            let conditions = conditions(criteria, Some("h"), &mut values);
-            let streams = values.add_all(&streams(database, c, act.selection.stream.as_deref())?);
-            format!(
-                "SELECT {}, count(*) FROM \"postbox_held\" h CROSS JOIN \"postbox_outbox\" o ON o.id = h.id
-                 WHERE h.stream IN {streams} AND h.state <> 'done' AND {NOT_DISCARDED_REPLAY} AND ({affected} \
-                 OR {conditions}) GROUP BY 1",
-                act.counted_state(&affected)
-            )
+            let streams = streams(database, connection, act.selection.stream.as_deref())?;
+            count_held_sql(act, criteria, &streams, &mut values)
         };
-        let mut statement = c.prepare(&database.sql(&sql))?;
-        let counts =
-            statement.query_map(params_from_iter(values.0), |row| Ok((row.get(0)?, row.get::<_, i64>(1)? as u64)))?;
+
+        let mut statement = connection.prepare(&database.sql(&count_by_state))?;
+        let counts = statement.query_map(params_from_iter(values.0), state_count)?;
         Ok(counts.collect::<rusqlite::Result<_>>()?)
     })
+}
+
+/// Reads a state and its number of events.
+pub(crate) fn state_count(row: &Row<'_>) -> rusqlite::Result<(String, u64)> {
+    let state = row.get(0)?;
+    let events: i64 = row.get(1)?;
+    Ok((state, events as u64))
+}
+
+/// SQL that counts the held rows that a retry or a discard selects or changes.
+fn count_held_sql(act: &Act, criteria: Criteria<'_>, streams: &[String], values: &mut Parameters) -> String {
+    let is_affected = affected_sql(act, criteria, 0, values);
+    let is_selected = conditions(criteria, Some("h"), values);
+    let streams = values.add_all(streams);
+    let state = act.counted_state(&is_affected);
+
+    format!(
+        r#"SELECT {state}, count(*)
+        FROM "postbox_held" h
+        CROSS JOIN "postbox_outbox" o ON o.id = h.id
+        WHERE h.stream IN {streams}
+          AND h.state <> 'done'
+          AND {NOT_DISCARDED_REPLAY}
+          AND ({is_affected} OR {is_selected})
+        GROUP BY 1"#
+    )
+}
+
+/// What an operation reads once, so that all its batches select alike.
+struct Plan {
+    /// The newest event. A replay ignores later ones.
+    newest_id: i64,
+    routes: Vec<Route>,
+    now: i64,
+}
+
+fn plan(database: &Database, connection: &Connection, act: &Act) -> Result<Plan, Failure> {
+    let select_newest = r#"SELECT coalesce(max(id), 0) FROM "postbox_outbox""#;
+    let newest_id = connection.query_row(&database.sql(select_newest), [], |row| row.get(0))?;
+
+    let routes = if act.verb == Verb::Replay {
+        vec![Route::of_replay(database, connection, act)?]
+    } else {
+        let streams = streams(database, connection, act.selection.stream.as_deref())?;
+        streams.into_iter().map(|stream| Route { from: stream.clone(), to: stream }).collect()
+    };
+
+    Ok(Plan { newest_id, routes, now: clock(database, connection)? })
 }
 
 /// Applies the operation in batches. `progress` receives the number of events changed so far.
@@ -48,211 +89,179 @@ pub(crate) fn apply(
     filter: &Filter,
     progress: &mut dyn FnMut(u64),
 ) -> Result<Done, SourceError> {
-    let plan = |c: &Connection| {
-        let newest = "SELECT coalesce(max(id), 0) FROM \"postbox_outbox\"";
-        let newest: i64 = c.query_row(&database.sql(newest), [], |row| row.get(0))?;
-        let streams = match act.verb {
-            Verb::Replay => vec![replay_streams(database, c, act)?],
-            _ => streams(database, c, act.selection.stream.as_deref())?.into_iter().map(|s| (s.clone(), s)).collect(),
-        };
-        Ok((clock(database, c)?, newest, streams))
-    };
-    let (now, newest, streams) = database.run("list the streams", plan)?;
-    let criteria = Criteria { selection: &act.selection, filter, now };
+    let plan = database.run("list the streams", |c| plan(database, c, act))?;
+    let criteria = Criteria { selection: &act.selection, filter, now: plan.now };
+
     let mut done = Done::default();
-    for route in &streams {
-        let mut next = Some((0, 0));
+    for route in &plan.routes {
+        let mut next: Option<HeldId> = Some((0, 0));
         while let Some(after) = next {
-            next = database.transact("change events", Immediate, |c| {
-                let next = match act.verb {
-                    Verb::Replay => replay(database, c, act, route, (after.0, newest, criteria), &mut done),
-                    _ => change(database, c, act, &route.0, (after, criteria), &mut done),
-                }?;
+            next = database.transact("change events", Immediate, |connection| {
+                let batch = Batch { database, connection, act };
+                let next = if act.verb == Verb::Replay {
+                    // A replay walks the outbox, so only the id of the position matters.
+                    let (after_id, _) = after;
+                    let end = replay::enqueue_next(&batch, route, criteria, after_id, plan.newest_id, &mut done)?;
+                    end.map(|id| (id, 0))
+                } else {
+                    batch.change_held(&route.from, criteria, after, &mut done)?
+                };
                 failpoint::pass(Failpoint::Acting)?;
                 Ok(next)
             })?;
+
             progress(done.events);
-            yield_to_writers(next.is_some());
+            if next.is_some() {
+                yield_to_writers();
+            }
         }
     }
     Ok(done)
 }
 
 /// Sleeps between batches. SQLite's busy timeout retries only ten times a second, so writers would otherwise starve.
-pub(crate) fn yield_to_writers(more: bool) {
-    if more {
-        std::thread::sleep(Duration::from_millis(20));
+pub(crate) fn yield_to_writers() {
+    std::thread::sleep(Duration::from_millis(20));
+}
+
+/// One transaction of an operation.
+pub(crate) struct Batch<'a> {
+    pub(crate) database: &'a Database,
+    pub(crate) connection: &'a Connection,
+    pub(crate) act: &'a Act,
+}
+
+impl Batch<'_> {
+    /// Retries or discards the next held rows after `after`. Returns the last row if more may follow.
+    fn change_held(
+        &self,
+        stream: &str,
+        criteria: Criteria<'_>,
+        after: HeldId,
+        done: &mut Done,
+    ) -> Result<Option<HeldId>, Failure> {
+        let Batch { database, connection, act } = *self;
+
+        let mut values = Parameters::default();
+        let select_rows = next_affected_sql(act, criteria, stream, after, done.record, &mut values);
+        let mut statement = connection.prepare(&database.sql(&select_rows))?;
+        let rows = statement.query_map(params_from_iter(values.0), |row| row.try_into())?;
+        let rows: Vec<HeldId> = rows.collect::<rusqlite::Result<_>>()?;
+        let Some(&last) = rows.last() else { return Ok(None) };
+
+        let record_id = self.write_record(stream, rows.len(), done)?;
+        let mut update = connection.prepare(&database.sql(&change_row_sql(act.verb)))?;
+        for (id, replay) in &rows {
+            update.execute(params![record_id, stream, id, replay])?;
+        }
+
+        Ok((rows.len() == PIECE).then_some(last))
+    }
+
+    /// Writes the batch's audit record and returns its id. Updating `lease.acts` makes the relay reload held rows.
+    pub(super) fn write_record(&self, stream: &str, events: usize, done: &mut Done) -> Result<i64, Failure> {
+        let Batch { database, connection, act } = *self;
+
+        let insert_record = r#"INSERT INTO "postbox_act" (request, stream, verb, selection, who, why, events)
+            VALUES (nullif(?1, 0), ?2, ?3, ?4, ?5, ?6, ?7)"#;
+        let values = params![done.record, stream, act.verb.name(), act.words, act.who, act.why, events as i64];
+        connection.prepare(&database.sql(insert_record))?.execute(values)?;
+        let id = connection.last_insert_rowid();
+
+        let notify_relay = r#"UPDATE "postbox_lease" SET acts = ?1 WHERE stream = ?2"#;
+        connection.execute(&database.sql(notify_relay), params![id, stream])?;
+
+        // The first record stands for the whole command.
+        if done.record == 0 {
+            done.record = id;
+        }
+        done.events += events as u64;
+        Ok(id)
     }
 }
 
-/// The origin and target streams of a replay.
-pub(crate) fn replay_streams(database: &Database, c: &Connection, act: &Act) -> Result<(String, String), Failure> {
-    Ok(crate::admin::acts::replay_streams(&streams(database, c, None)?, act).map_err(refused)?)
-}
+/// SQL for the id and replay number of the next held rows that the operation changes.
+fn next_affected_sql(
+    act: &Act,
+    criteria: Criteria<'_>,
+    stream: &str,
+    (after_id, after_replay): HeldId,
+    request: i64,
+    values: &mut Parameters,
+) -> String {
+    let stream = values.add(stream.to_owned());
+    let after_id = values.add(after_id);
+    let after_replay = values.add(after_replay);
+    let is_affected = affected_sql(act, criteria, request, values);
 
-/// SQL for the state of event `o` in the origin stream. If only the target stream has not finished with the event, its
-/// state there counts instead, which excludes the event from the replay.
-fn replayable((from, to): &(String, String), values: &mut Parameters) -> String {
-    let finished = values.add_all(&FINISHED_STATES.map(Into::into));
-    let [from, to] = [from, to].map(|stream| state_in(&values.add(stream.clone())));
-    format!("CASE WHEN {from} IN {finished} AND {to} NOT IN {finished} THEN {to} ELSE {from} END")
+    format!(
+        r#"SELECT h.id, h.replay
+        FROM "postbox_held" h
+        CROSS JOIN "postbox_outbox" o ON o.id = h.id
+        WHERE h.stream = {stream}
+          AND (h.id, h.replay) > ({after_id}, {after_replay})
+          AND {is_affected}
+        ORDER BY h.id, h.replay
+        LIMIT {PIECE}"#
+    )
 }
 
 /// SQL condition for the held rows `h`, joined with their events `o`, that the operation changes.
 ///
 /// Retrying a dead event retries all dead and failed events of its key, which would otherwise block it. `request` is
 /// the id of the command's first audit record. It finds the keys that earlier batches have already changed.
-fn affected(act: &Act, criteria: Criteria<'_>, request: i64, values: &mut Parameters) -> String {
+fn affected_sql(act: &Act, criteria: Criteria<'_>, request: i64, values: &mut Parameters) -> String {
+    let state = act.state();
     let states = values.add_all(&act.states());
-    let selected = format!("{} IN {states} AND {}", act.state(), conditions(criteria, Some("h"), values));
+    let matches = conditions(criteria, Some("h"), values);
+    let is_selected = format!("{state} IN {states} AND {matches}");
+
     if act.verb != Verb::Retry {
-        let old = act.unchanged.map(|time| {
-            let millis = i64::try_from(time.as_millis()).unwrap_or(i64::MAX / 2);
-            format!(" AND h.at <= {{now}} - {}", values.add(millis))
-        });
-        return format!("({selected}{})", old.unwrap_or_default());
+        let and_is_old = match act.unchanged {
+            Some(time) => {
+                let unchanged_ms = values.add(i64::try_from(time.as_millis()).unwrap_or(i64::MAX / 2));
+                format!(" AND h.at <= {{now}} - {unchanged_ms}")
+            }
+            None => String::new(),
+        };
+        return format!("({is_selected}{and_is_old})");
     }
+
     let request = values.add(request);
-    let conditions = conditions(criteria, Some("s"), values);
+    let sibling_matches = conditions(criteria, Some("s"), values);
     format!(
-        "({selected} AND {NOT_DISCARDED_REPLAY} OR h.state IN ('dead', 'retry') AND (
-           (h.stream, h.key) IN (SELECT s.stream, s.key FROM \"postbox_held\" s \
-           CROSS JOIN \"postbox_outbox\" o ON o.id = s.id
-                   WHERE s.state = 'dead' AND s.state IN {states} AND {conditions})
-           OR (h.stream, h.key) IN (SELECT s.stream, s.key FROM \"postbox_held\" s WHERE s.state = 'waiting'
-                   AND s.act IN (SELECT id FROM \"postbox_act\" WHERE {request} IN (id, request)))))"
+        r#"({is_selected} AND {NOT_DISCARDED_REPLAY}
+          OR h.state IN ('dead', 'retry') AND (
+            (h.stream, h.key) IN (
+              SELECT s.stream, s.key
+              FROM "postbox_held" s
+              CROSS JOIN "postbox_outbox" o ON o.id = s.id
+              WHERE s.state = 'dead' AND s.state IN {states} AND {sibling_matches})
+            OR (h.stream, h.key) IN (
+              SELECT s.stream, s.key
+              FROM "postbox_held" s
+              WHERE s.state = 'waiting'
+                AND s.act IN (SELECT id FROM "postbox_act" WHERE {request} IN (id, request)))))"#
     )
 }
 
-/// Writes the audit record of one batch and returns its id. Updating `lease.acts` makes the relay reload held rows.
-fn record(
-    database: &Database,
-    c: &Connection,
-    act: &Act,
-    stream: &str,
-    events: usize,
-    done: &mut Done,
-) -> Result<i64, Failure> {
-    let sql = "INSERT INTO \"postbox_act\" (request, stream, verb, selection, who, why, events) \
-        VALUES (nullif(?1, 0), ?2, ?3, ?4, ?5, ?6, ?7)";
-    c.prepare(&database.sql(sql))?.execute(params![
-        done.record,
-        stream,
-        act.verb.name(),
-        act.words,
-        act.who,
-        act.why,
-        events as i64
-    ])?;
-    let id = c.last_insert_rowid();
-    c.execute(&database.sql("UPDATE \"postbox_lease\" SET acts = ?1 WHERE stream = ?2"), params![id, stream])?;
-    done.record = if done.record == 0 { id } else { done.record };
-    done.events += events as u64;
-    Ok(id)
-}
-
-type Next = Result<Option<(i64, i64)>, Failure>;
-
-/// Retries or discards the next batch of held rows after `after`. Returns the last row if more may follow.
-fn change(
-    database: &Database,
-    c: &Connection,
-    act: &Act,
-    stream: &str,
-    (after, criteria): ((i64, i64), Criteria<'_>),
-    done: &mut Done,
-) -> Next {
-    let mut values = Parameters::default();
-    let stream_at = values.add(stream.to_owned());
-    let id = values.add(after.0);
-    let replay = values.add(after.1);
-    let affected = affected(act, criteria, done.record, &mut values);
-    let sql = format!(
-        "SELECT h.id, h.replay FROM \"postbox_held\" h CROSS JOIN \"postbox_outbox\" o ON o.id = h.id
-         WHERE h.stream = {stream_at} AND (h.id, h.replay) > ({id}, {replay}) AND {affected} ORDER BY h.id, h.replay \
-         LIMIT {PIECE}"
-    );
-    let mut statement = c.prepare(&database.sql(&sql))?;
-    let rows = statement.query_map(params_from_iter(values.0), |row| Ok((row.get(0)?, row.get(1)?)))?;
-    let rows: Vec<(i64, i64)> = rows.collect::<rusqlite::Result<_>>()?;
-    let Some(&last) = rows.last() else { return Ok(None) };
-    let next = (rows.len() == PIECE).then_some(last);
-    let id = record(database, c, act, stream, rows.len(), done)?;
+/// SQL that retries or discards one held row.
+fn change_row_sql(verb: Verb) -> String {
     // A discarded event may have an `available_at` in the future.
-    let later =
-        "(SELECT o.available_at FROM \"postbox_outbox\" o WHERE o.id = \"postbox_held\".id AND o.available_at > {now})";
-    let change = match act.verb {
-        Verb::Retry => {
-            format!("state = iif({later} IS NULL, 'waiting', 'delayed'), due_at = {later}, attempts = 0, failing = 0")
-        }
+    let future_due = r#"(
+        SELECT o.available_at
+        FROM "postbox_outbox" o
+        WHERE o.id = "postbox_held".id AND o.available_at > {now})"#;
+    let assignments = match verb {
+        Verb::Retry => format!(
+            "state = iif({future_due} IS NULL, 'waiting', 'delayed'), due_at = {future_due}, attempts = 0, failing = 0"
+        ),
         _ => "state = 'discarded', due_at = NULL".into(),
     };
-    let sql = format!(
-        "UPDATE \"postbox_held\" SET {change}, act = ?1, at = {{now}} WHERE stream = ?2 AND id = ?3 AND replay = ?4"
-    );
-    let mut update = c.prepare(&database.sql(&sql))?;
-    for (event, replay) in rows {
-        update.execute(params![id, stream, event, replay])?;
-    }
-    Ok(next)
-}
 
-/// Enqueues the selected events in the next batch of the outbox. Returns the batch's end if more may follow.
-fn replay(
-    database: &Database,
-    c: &Connection,
-    act: &Act,
-    route: &(String, String),
-    (after, newest, criteria): (i64, i64, Criteria<'_>),
-    done: &mut Done,
-) -> Next {
-    let end = "SELECT max(id) FROM (SELECT id FROM \"postbox_outbox\" WHERE id > ?1 AND id <= ?2 ORDER BY id LIMIT ?3)";
-    let end = match act.selection.events[..] {
-        [] => c.query_row(&database.sql(end), params![after, newest, PIECE as i64], |row| row.get(0))?,
-        _ => Some(newest), // events selected by id form a single batch
-    };
-    let Some(end) = end else { return Ok(None) };
-    let mut values = Parameters::default();
-    let state = replayable(route, &mut values);
-    let conditions = conditions(criteria, None, &mut values);
-    let sql = format!(
-        "SELECT o.id, o.aggregate_type, o.aggregate_id, coalesce(o.available_at, 0) FROM \"postbox_outbox\" o \
-         WHERE o.id > {} AND o.id <= {} AND {conditions} AND {state} IN {} ORDER BY o.id",
-        values.add(after),
-        values.add(end),
-        values.add_all(&act.states())
-    );
-    let mut statement = c.prepare(&database.sql(&sql))?;
-    let events = statement
-        .query_map(params_from_iter(values.0), |row| Ok((row.get(0)?, text(row, 1)?, text(row, 2)?, row.get(3)?)))?;
-    let events: Vec<ReplayEvent> = events.collect::<rusqlite::Result<_>>()?;
-    if !events.is_empty() {
-        enqueue_replay(database, c, act, &route.1, (&events, criteria.now), done)?;
-    }
-    Ok((end < newest).then_some((end, 0)))
-}
-
-/// An event to replay: id, aggregate type, aggregate id and `available_at`.
-pub(crate) type ReplayEvent = (i64, String, String, i64);
-
-/// Inserts the held rows that make `stream` send the events again.
-pub(crate) fn enqueue_replay(
-    database: &Database,
-    c: &Connection,
-    act: &Act,
-    stream: &str,
-    (events, now): (&[ReplayEvent], i64),
-    done: &mut Done,
-) -> Result<(), Failure> {
-    let first = done.events;
-    let id = record(database, c, act, stream, events.len(), done)?;
-    let sql = "INSERT INTO \"postbox_held\" (stream, id, key, state, attempts, due_at, relay, at, replay, act) \
-        VALUES (?1, ?2, ?3, 'replay', 0, ?4, '', {now}, ?5, ?6)";
-    let mut insert = c.prepare(&database.sql(sql))?;
-    for (n, (event, aggregate_type, aggregate_id, available_at)) in (first..).zip(events) {
-        let key = replay_key_of(aggregate_type, aggregate_id, done.record).cast_signed();
-        let due = (now + due(n, act.rate) / 1_000).max(*available_at);
-        insert.execute(params![stream, event, key, due, done.record, id])?;
-    }
-    Ok(())
+    format!(
+        r#"UPDATE "postbox_held"
+        SET {assignments}, act = ?1, at = {{now}}
+        WHERE stream = ?2 AND id = ?3 AND replay = ?4"#
+    )
 }

@@ -1,12 +1,12 @@
-//! Finds and discards one stream's orphans on SQLite; see [`crate::common::orphans`].
+//! Finds and discards one stream's orphans on SQLite; see [`crate::shared::orphans`].
 
 use crate::outbox::sqlite::connection::Database;
 use crate::outbox::sqlite::connection::error::Failure;
-use crate::outbox::sqlite::log::page::EVENT_EXISTS;
+use crate::outbox::sqlite::log::held::EVENT_EXISTS;
 use crate::outbox::sqlite::options::Options;
 use crate::shared::orphans::{self, INTERVAL, REASON, ROWS_MAX};
 use postbox_engine::SourceError;
-use rusqlite::{Connection, TransactionBehavior, params};
+use rusqlite::{Connection, Row, TransactionBehavior, params};
 use std::time::{Duration, Instant};
 
 /// How long to wait for the write lock. New events and the lease wait meanwhile.
@@ -18,6 +18,7 @@ const STATES: [&str; 3] = ["retry", "dead", "waiting"];
 /// Before every (key, id).
 const START: (i64, i64) = (i64::MIN, i64::MIN);
 
+/// The schedule of the search, which the worker thread runs between requests.
 pub(crate) struct Orphans {
     due: Instant,
     /// The position of the rotation in each of [`STATES`].
@@ -34,14 +35,17 @@ impl Orphans {
         if Instant::now() < self.due {
             return;
         }
+
         match self.round(database, options) {
             Ok(ids) if !ids.is_empty() => return orphans::log(&options.stream, &ids),
             Ok(_) => {}
             Err(error) => tracing::debug!(%error, "the search for deleted events failed and will be repeated"),
         }
+
         self.due = Instant::now() + INTERVAL;
     }
 
+    /// Finds orphans without the write lock, and takes it only to discard them. Returns their ids.
     fn round(&mut self, database: &Database, options: &Options) -> Result<Vec<i64>, SourceError> {
         let ids = database.run("search for deleted events", |c| self.find(database, c, &options.stream))?;
         if !ids.is_empty() {
@@ -54,44 +58,81 @@ impl Orphans {
         Ok(ids)
     }
 
-    fn find(&mut self, database: &Database, c: &Connection, stream: &str) -> Result<Vec<i64>, Failure> {
-        let due = format!(
-            "SELECT id FROM (SELECT id FROM \"postbox_held\" WHERE stream = ?1 AND due_at <= {{now}} ORDER BY due_at \
-             LIMIT {ROWS_MAX}) h
-             WHERE NOT {EVENT_EXISTS}"
+    /// Checks the first due rows, and the next rows of the rotation in each state.
+    fn find(&mut self, database: &Database, connection: &Connection, stream: &str) -> Result<Vec<i64>, Failure> {
+        let mut ids = due_orphans(database, connection, stream)?;
+
+        let select_next = format!(
+            r#"SELECT key, id, {EVENT_EXISTS}
+            FROM "postbox_held" h
+            WHERE stream = ?1 AND state = ?2 AND (key, id) > (?3, ?4)
+            ORDER BY key, id
+            LIMIT {ROWS_MAX}"#
         );
-        let mut ids: Vec<i64> =
-            c.prepare(&database.sql(&due))?.query_map([stream], |r| r.get(0))?.collect::<Result<_, _>>()?;
-        let mut next = c.prepare(&database.sql(&format!(
-            "SELECT key, id, {EVENT_EXISTS} FROM \"postbox_held\" h WHERE stream = ?1 AND state = ?2 \
-             AND (key, id) > (?3, ?4)
-             ORDER BY key, id LIMIT {ROWS_MAX}"
-        )))?;
+        let from_row = |row: &Row<'_>| Ok(Checked { key: row.get(0)?, id: row.get(1)?, event_exists: row.get(2)? });
+        let mut statement = connection.prepare(&database.sql(&select_next))?;
+
         for (state, after) in STATES.iter().zip(&mut self.after) {
-            let rows = next.query_map(params![stream, state, after.0, after.1], |r| r.try_into())?;
-            let rows: Vec<(i64, i64, bool)> = rows.collect::<Result<_, _>>()?;
-            ids.extend(rows.iter().filter(|(.., exists)| !exists).map(|(_, id, _)| id));
-            *after = rows.get(ROWS_MAX as usize - 1).map_or(START, |&(key, id, _)| (key, id));
+            let (after_key, after_id) = *after;
+            let rows = statement.query_map(params![stream, state, after_key, after_id], from_row)?;
+            let rows: Vec<Checked> = rows.collect::<Result<_, _>>()?;
+            ids.extend(rows.iter().filter(|row| !row.event_exists).map(|row| row.id));
+
+            // After a short page, the rotation starts over.
+            *after = rows.get(ROWS_MAX as usize - 1).map_or(START, |last| (last.key, last.id));
         }
+
         ids.sort_unstable();
         ids.dedup();
         Ok(ids)
     }
 }
 
-/// The relay reloads its held rows when `lease.acts` changes.
-fn discard(database: &Database, c: &Connection, options: &Options, ids: &[i64]) -> Result<(), Failure> {
-    let sql = "INSERT INTO \"postbox_act\" (stream, verb, selection, events, who, why) \
-        VALUES (?1, 'discard', 'deleted events', ?2, ?3, ?4)";
-    c.execute(&database.sql(sql), params![options.stream, ids.len() as i64, options.relay, REASON])?;
-    let act = c.last_insert_rowid();
-    c.execute(&database.sql("UPDATE \"postbox_lease\" SET acts = ?2 WHERE stream = ?1"), params![options.stream, act])?;
-    let mut close = c.prepare(&database.sql(&format!(
-        "UPDATE \"postbox_held\" AS h SET state = 'discarded', due_at = NULL, error = ?3, act = ?4, at = {{now}}
-         WHERE stream = ?1 AND id = ?2 AND state NOT IN ('done', 'discarded') AND NOT {EVENT_EXISTS}"
-    )))?;
+/// A held row that the rotation has visited.
+struct Checked {
+    key: i64,
+    id: i64,
+    event_exists: bool,
+}
+
+/// The orphans among the rows that have been due the longest.
+fn due_orphans(database: &Database, connection: &Connection, stream: &str) -> Result<Vec<i64>, Failure> {
+    let select_orphans = format!(
+        r#"SELECT id
+        FROM (
+          SELECT id
+          FROM "postbox_held"
+          WHERE stream = ?1 AND due_at <= {{now}}
+          ORDER BY due_at
+          LIMIT {ROWS_MAX}) h
+        WHERE NOT {EVENT_EXISTS}"#
+    );
+    let mut statement = connection.prepare(&database.sql(&select_orphans))?;
+    Ok(statement.query_map([stream], |row| row.get(0))?.collect::<Result<_, _>>()?)
+}
+
+/// Discards the orphans and writes an audit record. The relay reloads its held rows when `lease.acts` changes.
+fn discard(database: &Database, connection: &Connection, options: &Options, ids: &[i64]) -> Result<(), Failure> {
+    let insert_record = r#"INSERT INTO "postbox_act" (stream, verb, selection, events, who, why)
+        VALUES (?1, 'discard', 'deleted events', ?2, ?3, ?4)"#;
+    connection
+        .execute(&database.sql(insert_record), params![options.stream, ids.len() as i64, options.relay, REASON])?;
+    let act = connection.last_insert_rowid();
+
+    let notify_relay = r#"UPDATE "postbox_lease" SET acts = ?2 WHERE stream = ?1"#;
+    connection.execute(&database.sql(notify_relay), params![options.stream, act])?;
+
+    let discard_orphan = format!(
+        r#"UPDATE "postbox_held" AS h
+        SET state = 'discarded', due_at = NULL, error = ?3, act = ?4, at = {{now}}
+        WHERE stream = ?1
+          AND id = ?2
+          AND state NOT IN ('done', 'discarded')
+          AND NOT {EVENT_EXISTS}"#
+    );
+    let mut statement = connection.prepare(&database.sql(&discard_orphan))?;
     for id in ids {
-        close.execute(params![options.stream, id, REASON, act])?;
+        statement.execute(params![options.stream, id, REASON, act])?;
     }
     Ok(())
 }
