@@ -1,7 +1,8 @@
 //! Tells whether a relay is still connected, for early takeover.
 //!
-//! A relay holds a shared advisory lock on its name, which the server releases when the relay's connections close. A free
-//! lock is only a hint that the relay has crashed. The send window on the lease keeps a wrong hint from doing harm.
+//! A relay holds a shared advisory lock on its name, which the server releases when the relay's connections close. A
+//! free lock is only a hint that the relay has crashed. The send window on the lease keeps a wrong hint from doing
+//! harm.
 
 use crate::admin::leases::Takeover;
 use crate::shared::crashes::blames_no_event_sql;
@@ -25,20 +26,25 @@ pub(crate) const RELAY_COLUMNS: &[&str] = &["server_started"];
 
 /// Selects no row if `table` lacks one of the columns, or if the role may not call the functions. `table` is quoted.
 pub(crate) fn is_supported_sql(table: &str, columns: &[&str]) -> String {
+    let table = literal(table);
+    let names = columns.join("', '");
+    let count = columns.len();
+
     format!(
-        "SELECT 1 FROM pg_catalog.pg_attribute WHERE attrelid = pg_catalog.to_regclass({}) AND attname IN ('{}') \
-         HAVING count(*) = {} AND has_function_privilege('pg_catalog.pg_advisory_lock_shared(int, int)', 'EXECUTE') \
-         AND has_function_privilege('pg_catalog.pg_try_advisory_xact_lock(int, int)', 'EXECUTE') \
-         AND has_function_privilege('{SERVER_STARTED}', 'EXECUTE')",
-        literal(table),
-        columns.join("', '"),
-        columns.len()
+        "SELECT 1
+         FROM pg_catalog.pg_attribute
+         WHERE attrelid = pg_catalog.to_regclass({table}) AND attname IN ('{names}')
+         HAVING count(*) = {count}
+           AND has_function_privilege('pg_catalog.pg_advisory_lock_shared(int, int)', 'EXECUTE')
+           AND has_function_privilege('pg_catalog.pg_try_advisory_xact_lock(int, int)', 'EXECUTE')
+           AND has_function_privilege('{SERVER_STARTED}', 'EXECUTE')"
     )
 }
 
 /// Takes the relay's lock for as long as the session lasts.
 pub(crate) fn lock_sql(relay: &str) -> String {
-    format!("SELECT pg_catalog.pg_advisory_lock_shared({LOCK_CLASS}, hashtext({}))", literal(relay))
+    let relay = literal(relay);
+    format!("SELECT pg_catalog.pg_advisory_lock_shared({LOCK_CLASS}, hashtext({relay}))")
 }
 
 /// Takes the relay's lock if early takeover is supported, and returns whether it is.
@@ -54,6 +60,7 @@ pub(crate) async fn announce(
         }
         session.batch_execute(&lock_sql(relay)).await.map(|()| true)
     };
+
     with_timeout(STATEMENT_TIMEOUT, ANNOUNCING, announced).await
 }
 
@@ -62,8 +69,10 @@ pub(crate) async fn announce(
 /// Locks survive neither a restart nor a failover, so a row that was written on another server never meets it.
 pub(crate) fn is_gone_sql(condition: &str, relay: &str) -> String {
     format!(
-        "CASE WHEN {condition} AND server_started = {SERVER_STARTED} \
-         THEN pg_catalog.pg_try_advisory_xact_lock({LOCK_CLASS}, hashtext({relay})) ELSE false END"
+        "CASE WHEN {condition} AND server_started = {SERVER_STARTED}
+           THEN pg_catalog.pg_try_advisory_xact_lock({LOCK_CLASS}, hashtext({relay}))
+           ELSE false
+         END"
     )
 }
 
@@ -79,30 +88,47 @@ pub(crate) struct LeaseRow<'a> {
 
 /// The SQL condition that the relay `standby` may make a lease expire with its send window.
 ///
-/// A lease with an event in flight never meets it. The crash would be blamed on that event, which needs stronger evidence
-/// than a closed connection.
+/// A lease with an event in flight never meets it. The crash would be blamed on that event, which needs stronger
+/// evidence than a closed connection.
 pub(crate) fn may_shorten_sql(row: &LeaseRow<'_>, standby: &str) -> String {
     let LeaseRow { holder, expiry, in_flight, now } = row;
+    let blames_no_event = blames_no_event_sql(in_flight);
+
     let condition = format!(
-        "{holder} <> {standby} AND window_epoch = epoch AND {} AND {expiry} > greatest(window_until, {now})",
-        blames_no_event_sql(in_flight)
+        "{holder} <> {standby}
+           AND window_epoch = epoch
+           AND {blames_no_event}
+           AND {expiry} > greatest(window_until, {now})"
     );
     is_gone_sql(&condition, holder)
 }
 
-/// An SQL expression for the [`Takeover`] of the lease row with the alias `l`. It reads the columns of early takeover through
-/// JSON, because an older table lacks them. A holder that has its lock but no send window is about to store one.
+/// An SQL expression for the [`Takeover`] of the lease row with the alias `l`. It reads the columns of early takeover
+/// through JSON, because an older table lacks them. A holder that has its lock but no send window is about to store
+/// one.
 pub(crate) fn takeover_sql(row: &LeaseRow<'_>) -> String {
+    let columns = LEASE_COLUMNS.join(",");
+    let blames_no_event = blames_no_event_sql(row.in_flight);
+    let holder = row.holder;
+
     format!(
-        "(SELECT CASE WHEN NOT jsonb_exists_all(j, '{{{}}}') THEN 'old_schema' \
-         WHEN (j->>'window_epoch')::bigint IS DISTINCT FROM l.epoch THEN CASE WHEN is_locked THEN 'connected' END \
-         WHEN (j->>'server_started')::timestamptz <> {SERVER_STARTED} THEN 'other_server' WHEN NOT {} THEN 'isolating' \
-         WHEN is_locked THEN 'connected' ELSE 'disconnected' END \
-         FROM (SELECT to_jsonb(l) AS j, EXISTS (SELECT FROM pg_catalog.pg_locks WHERE locktype = 'advisory' \
-         AND classid = {LOCK_CLASS} AND objid = hashtext(l.{})::oid AND mode = 'ShareLock') AS is_locked) facts)",
-        LEASE_COLUMNS.join(","),
-        blames_no_event_sql(row.in_flight),
-        row.holder,
+        "(SELECT CASE
+            WHEN NOT jsonb_exists_all(j, '{{{columns}}}') THEN 'old_schema'
+            WHEN (j->>'window_epoch')::bigint IS DISTINCT FROM l.epoch THEN CASE WHEN is_locked THEN 'connected' END
+            WHEN (j->>'server_started')::timestamptz <> {SERVER_STARTED} THEN 'other_server'
+            WHEN NOT {blames_no_event} THEN 'isolating'
+            WHEN is_locked THEN 'connected'
+            ELSE 'disconnected'
+          END
+          FROM (
+            SELECT to_jsonb(l) AS j, EXISTS (
+              SELECT FROM pg_catalog.pg_locks
+              WHERE locktype = 'advisory'
+                AND classid = {LOCK_CLASS}
+                AND objid = hashtext(l.{holder})::oid
+                AND mode = 'ShareLock'
+            ) AS is_locked
+          ) facts)"
     )
 }
 

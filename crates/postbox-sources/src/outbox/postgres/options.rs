@@ -15,6 +15,7 @@ pub struct PostgresOptions {
     pub listen_url: Option<String>,
     /// The schema with the outbox, unquoted.
     pub schema: String,
+
     /// The stream's name, under which its progress is stored.
     pub stream: Arc<str>,
     /// The shard to read, from 0 to `shards - 1`.
@@ -25,12 +26,14 @@ pub struct PostgresOptions {
     pub relay: Arc<str>,
     /// How long the lease stays valid without renewal, for example after a crash.
     pub ttl: Duration,
+
     /// How long events are kept after the cursor has passed them.
     pub retention: Duration,
     /// The directory in which events are archived before deletion. `None` disables the archive.
     pub archive: Option<PathBuf>,
     /// How long an event stays dead before the relay discards it. `None` keeps dead events forever.
     pub dead_retention: Option<Duration>,
+
     /// A new stream starts with the events committed this long ago, as estimated from the cursors of other streams.
     /// `None` starts with the oldest event.
     pub begin: Option<Duration>,
@@ -38,6 +41,7 @@ pub struct PostgresOptions {
     pub dead: DeadPolicy,
     /// Whether the relay has a configured sink, was asked to print events, or prints them by default.
     pub told: Told,
+
     /// The maximum number of events in a page. Smaller pages need more round trips, and larger pages more memory.
     pub page_events_max: usize,
     /// The maximum size of a page in bytes. A page may exceed it by one event.
@@ -70,7 +74,7 @@ impl PostgresOptions {
         }
     }
 
-    /// `url` is the location's URL with its password.
+    /// The settings of a configured stream. `url` is the location's URL with its password.
     pub(super) fn of_stream(url: String, config: &SourceConfig) -> PostgresOptions {
         PostgresOptions {
             listen_url: config.location.listen_url_with_password(),

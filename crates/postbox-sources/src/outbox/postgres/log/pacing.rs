@@ -1,8 +1,8 @@
 //! Decides when the reader polls. No I/O.
 //!
-//! The reader sleeps until a writer notifies it, and polls again only while writers may skip their notification, or an id
-//! has been drawn whose event it has not seen. While events arrive without a break, it tells all writers to skip `NOTIFY`,
-//! and polls at a fixed interval.
+//! The reader sleeps until a writer notifies it, and polls again only while writers may skip their notification, or an
+//! id has been drawn whose event it has not seen. While events arrive without a break, it tells all writers to skip
+//! `NOTIFY`, and polls at a fixed interval.
 //!
 //! A wrong decision here only delays an event, because the reader polls at least once a second.
 
@@ -12,9 +12,10 @@ use std::time::{Duration, Instant};
 pub(super) const INTERVAL: Duration = Duration::from_millis(5);
 /// Many readers together poll no more often than this.
 const INTERVAL_PER_READER: Duration = Duration::from_millis(1);
-/// Under load, the interval is at least this multiple of a response's extra time, which leaves a saturated server to its
-/// writers.
+/// Under load, the interval is at least this multiple of a response's extra time, which leaves a saturated server to
+/// its writers.
 const SLOWDOWN_FACTOR: u32 = 16;
+/// Neither many readers nor a slow server stretch a shorter configured interval beyond this.
 const INTERVAL_MAX: Duration = Duration::from_millis(64);
 
 /// The longest pause while an event may come without a notification.
@@ -26,12 +27,14 @@ const UNSEEN_FOR: Duration = Duration::from_secs(3);
 
 /// The outbox is busy once this many polls have seen writes without a break.
 const BUSY_POLLS: u32 = 20;
+/// The shortest time without writes that counts as a break.
 const BREAK_MIN: Duration = Duration::from_millis(40);
 /// A break also lasts this many intervals, so that the reader's own pause of two intervals is none.
 const BREAK_INTERVALS: u32 = 3;
 
 /// The duration of the wake lease. After a relay crashes, writers skip `NOTIFY` for at most this long.
 pub(super) const WAKE_LEASE: Duration = Duration::from_secs(5);
+/// How often a busy reader extends the wake lease.
 const WAKE_RENEW_INTERVAL: Duration = Duration::from_secs(1);
 
 /// What to do with the wake lease before the next poll.
@@ -55,19 +58,60 @@ pub(super) struct Observation {
     pub(super) took: Option<Duration>,
 }
 
+/// The server's response times, which show whether it is saturated.
+#[derive(Debug)]
+struct ResponseTimes {
+    last_two: [Duration; 2],
+    fastest: Duration,
+}
+
+impl ResponseTimes {
+    fn record(&mut self, took: Duration) {
+        self.last_two = [self.last_two[1], took];
+        self.fastest = self.fastest.min(took);
+    }
+
+    /// How much longer than its best the server takes now. Of the last two responses the shorter one counts, because
+    /// one may be an outlier.
+    fn extra(&self) -> Duration {
+        self.last_two[0].min(self.last_two[1]).saturating_sub(self.fastest)
+    }
+}
+
+/// The ids that were drawn and whose events have not appeared. Their transactions still run, or have rolled back.
+#[derive(Debug)]
+struct UnseenIds {
+    count: u64,
+    grew_at: Instant,
+}
+
+impl UnseenIds {
+    fn record(&mut self, now: Instant, seen: Observation) {
+        if seen.drawn > seen.events {
+            self.grew_at = now;
+        }
+
+        self.count = self.count.saturating_add(seen.drawn).saturating_sub(seen.events);
+        if now - self.grew_at > UNSEEN_FOR {
+            self.count = 0;
+        }
+    }
+}
+
+/// What recent polls have seen, from which the time of the next one follows.
 #[derive(Debug)]
 pub(super) struct PollPacer {
     interval: Duration,
-    /// The last two response times. The shorter one counts, because one may be an outlier.
-    responses: [Duration; 2],
-    fastest_response: Duration,
+    responses: ResponseTimes,
+    unseen: UnseenIds,
     polled_at: Option<Instant>,
+
+    /// When a poll last saw writes.
     written_at: Instant,
     /// The polls that have seen writes since the last break.
     streak: u32,
-    /// The number of ids without an event, and when it last grew.
-    unseen: u64,
-    unseen_at: Instant,
+
+    /// Whether writers skipped `NOTIFY` at the last poll or peek.
     writers_skip: bool,
     /// Whether a notification has come since the last poll.
     is_notified: bool,
@@ -81,13 +125,11 @@ impl PollPacer {
     pub(super) fn new(now: Instant, interval: Duration) -> PollPacer {
         PollPacer {
             interval,
-            responses: [Duration::ZERO; 2],
-            fastest_response: Duration::MAX,
+            responses: ResponseTimes { last_two: [Duration::ZERO; 2], fastest: Duration::MAX },
+            unseen: UnseenIds { count: 1, grew_at: now },
             polled_at: None,
             written_at: now,
             streak: 0,
-            unseen: 1,
-            unseen_at: now,
             writers_skip: false,
             is_notified: true,
             unannounced_at: None,
@@ -101,28 +143,20 @@ impl PollPacer {
 
     /// Whether an unchanged id sequence would show that there is nothing to read.
     pub(super) fn may_peek(&self, now: Instant) -> bool {
-        !self.is_busy() && self.unseen == 0 && self.polled_at.is_some_and(|at| now - at < PAUSE_ASLEEP)
+        !self.is_busy() && self.unseen.count == 0 && self.polled_at.is_some_and(|at| now - at < PAUSE_ASLEEP)
     }
 
     pub(super) fn notified(&mut self) {
         self.is_notified = true;
     }
 
-    /// `now` is the start of the poll.
+    /// Records what a poll or a peek has seen. `now` is its start.
     pub(super) fn observe(&mut self, now: Instant, seen: Observation) -> WakeAction {
         if let Some(took) = seen.took {
-            self.responses = [self.responses[1], took];
-            self.fastest_response = self.fastest_response.min(took);
+            self.responses.record(took);
             self.polled_at = Some(now);
         }
-
-        if seen.drawn > seen.events {
-            self.unseen_at = now;
-        }
-        self.unseen = self.unseen.saturating_add(seen.drawn).saturating_sub(seen.events);
-        if now - self.unseen_at > UNSEEN_FOR {
-            self.unseen = 0;
-        }
+        self.unseen.record(now, seen);
 
         let is_announced = std::mem::take(&mut self.is_notified) || self.writers_skip || seen.writers_skip;
         if seen.drawn > 0 && seen.events > 0 && !is_announced {
@@ -134,6 +168,7 @@ impl PollPacer {
         let is_quiet = now - self.written_at >= BREAK_MIN.max(self.interval * BREAK_INTERVALS);
         let is_break = is_quiet && !(has_writes && self.writers_skip);
         self.writers_skip = seen.writers_skip;
+
         if is_break {
             self.streak = 0;
             self.wake_renewed_at = None;
@@ -155,17 +190,17 @@ impl PollPacer {
     pub(super) fn pause(&self, now: Instant, readers: u32, is_listening: bool) -> Duration {
         let interval = (INTERVAL_PER_READER * readers).min(INTERVAL_MAX).max(self.interval);
         if self.is_busy() {
-            let extra = self.responses[0].min(self.responses[1]).saturating_sub(self.fastest_response);
-            return (extra * SLOWDOWN_FACTOR).min(INTERVAL_MAX).max(interval);
+            return (self.responses.extra() * SLOWDOWN_FACTOR).min(INTERVAL_MAX).max(interval);
         }
 
         let quiet = now - self.written_at;
-        let pause = if !is_listening || self.unannounced_at.is_some_and(|at| now - at < UNSEEN_FOR) {
+        let has_silent_writers = self.unannounced_at.is_some_and(|at| now - at < UNSEEN_FOR);
+        let pause = if !is_listening || has_silent_writers {
             (quiet / 2).min(PAUSE_AWAKE)
         } else if self.writers_skip {
             Duration::ZERO
-        } else if self.unseen > 0 {
-            (now - self.unseen_at).min(PAUSE_AWAKE)
+        } else if self.unseen.count > 0 {
+            (now - self.unseen.grew_at).min(PAUSE_AWAKE)
         } else {
             quiet.clamp(PAUSE_AWAKE, PAUSE_ASLEEP)
         };

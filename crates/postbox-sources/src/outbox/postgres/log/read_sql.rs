@@ -9,94 +9,276 @@ use postbox::schema::quote;
 
 /// The reading statements.
 pub(super) struct ReadSql {
+    /// Returns the events that became visible since a snapshot.
     pub(super) poll: String,
+    /// Reads the wake lease and the id sequence. It touches no partition, and needs no guard because it never moves the
+    /// position.
     pub(super) peek: String,
+    /// Takes the snapshot that ends a large window.
     pub(super) open: String,
+    /// Finds and verifies the id range of a window.
     pub(super) ids: String,
+    /// Finds the end of a gap in the ids.
     pub(super) next_id: String,
+    /// Reads the part of a large window below its id floor.
     pub(super) late: String,
+    /// Reads one id range of a large window.
     pub(super) page: String,
+    /// Writes the cursor row that precedes a large window.
     pub(super) barrier: String,
+    /// Extends the wake lease. Writers skip `NOTIFY` until it expires.
     pub(super) hold: String,
     pub(super) release_wake: String,
 }
 
 impl ReadSql {
-    /// A poll returns `poll_events_max` events at most; above that, the window is large.
     pub(super) fn new(options: &PostgresOptions, layout: &Layout, event_bytes_max: i64) -> ReadSql {
-        let PostgresOptions { shard, shards, poll_events_max: poll_max, page_events_max: page_max, .. } = *options;
-        let (schema, generation, guard) = (quote(&options.schema), layout.generation, &layout.guard);
-        let sequence_value = sequence_value_sql(&schema);
+        let parts = Fragments::new(options, layout, event_bytes_max);
+        let Fragments { sequence_value, writers_skip, guard, .. } = &parts;
+        let bounds = id_bounds::bounds_sql(&options.schema, layout.generation, options.shard, options.shards);
 
-        // Read before the id sequence, which then covers every writer that has skipped its notification.
-        let wake = regclass(&options.schema, "wake");
-        let writers_skip = format!(
-            "CASE WHEN has_sequence_privilege({wake}, 'SELECT, USAGE')
-             THEN (pg_sequence_last_value({wake}) > date_part('epoch', clock_timestamp()) * 1000)::integer::bigint
-             ELSE -1 END"
-        );
-
-        // Skip older generations, whose transaction ids come from another cluster, and `outbox_kept`, which all streams
-        // have passed.
-        let live = format!("bin >= {} AND ", 6 * generation);
-        // In a sharded stream, parameter `n` selects all shards, or else parameter `n + 1` lists them. Each event is
-        // returned with its shard.
-        let slot = format!("{schema}.slot(aggregate_type, aggregate_id) % {shards}");
-        let from = |n: usize| {
-            let shard_filter = format!("(${n}::boolean OR {slot} = ANY (${}::integer[])) AND ", n + 1);
-            format!("FROM {schema}.outbox WHERE {live}{}", if shards > 1 { &shard_filter } else { "" })
-        };
-        let (mut event, mut sent) = (stored_columns(event_bytes_max), sent_columns());
-        if shards > 1 {
-            (event, sent) = (format!("({slot})::bigint AS shard, {event}"), format!("shard, {sent}"));
-        }
-        let (n, from_poll, from_page) = (poll_max + 1, from(3), from(5));
         ReadSql {
-            // Plan: index ranges on (txid, id) only. s2 is the snapshot in $2, or the current one; OFFSET 0 computes it
-            // once. The ranges exclude transactions that run at both snapshots or began after s2, because a bulk writer
-            // may have millions of uncommitted rows.
-            poll: format!(
-                "SELECT s.s2::text, s.writers_skip, s.drawn, found, k, {sent} \
-                 FROM (SELECT coalesce(nullif($2::text, '')::pg_snapshot, pg_current_snapshot()) AS s2, \
-                 {writers_skip} AS writers_skip, {sequence_value} AS drawn {guard}) s \
-                 LEFT JOIN LATERAL (SELECT * FROM (SELECT count(*) OVER () AS found, row_number() OVER () AS k, u.* FROM (\
-                 (SELECT {event} {from_poll} txid >= pg_snapshot_xmax($1::pg_snapshot) AND txid < pg_snapshot_xmax(s.s2) \
-                 AND pg_visible_in_snapshot(txid, s.s2) ORDER BY txid, id LIMIT {n}) \
-                 UNION ALL \
-                 (SELECT r.* FROM (SELECT x FROM pg_snapshot_xip($1::pg_snapshot) x WHERE pg_visible_in_snapshot(x, s.s2) OFFSET 0) t \
-                 CROSS JOIN LATERAL (SELECT {event} {from_poll} txid >= t.x AND txid <= t.x ORDER BY txid, id LIMIT {n}) r LIMIT {n})\
-                 ) u) w WHERE found < {n} OR k = 1 ORDER BY id) o ON true"
-            ),
-            // Touches no partition. It needs no guard, because it never moves the position.
+            poll: poll_sql(&parts, options.poll_events_max),
             peek: format!("SELECT {writers_skip}, {sequence_value}"),
-            // Reads the sequence after taking the snapshot, so that its value covers every visible id.
-            open: format!("SELECT s.s2::text, {sequence_value} FROM (SELECT pg_current_snapshot() AS s2 OFFSET 0) s"),
-            ids: format!("{} {guard}", id_bounds::bounds_sql(&options.schema, generation, shard, shards)),
-            next_id: format!(
-                "SELECT (SELECT id FROM {schema}.outbox WHERE {live} id > $1 ORDER BY id LIMIT 1) {guard}"
-            ),
-            // The part of a large window below its floor: transactions that were running at `since`.
-            late: format!(
-                "SELECT {sent} FROM (SELECT x FROM pg_snapshot_xip($1::pg_snapshot) x WHERE pg_visible_in_snapshot(x, $2::pg_snapshot) OFFSET 0) t \
-                 CROSS JOIN LATERAL (SELECT {event} {from_page} txid >= t.x AND txid <= t.x AND id > $3 AND id <= $4 ORDER BY txid, id LIMIT {page_max}) r \
-                 ORDER BY id LIMIT {page_max} {guard}"
-            ),
-            // Plan: the primary key only. Given a range on txid, the planner would use (txid, id) and sort.
-            page: format!(
-                "SELECT {sent} FROM (SELECT {event} {from_page} id > $1 AND id <= $2 AND NOT pg_visible_in_snapshot(txid, $3::pg_snapshot) \
-                 AND pg_visible_in_snapshot(txid, $4::pg_snapshot) ORDER BY id {guard}) o ORDER BY id"
-            ),
-            // Before a large window opens, stores the same position again with a new id floor and transaction id.
-            barrier: format!(
-                "WITH fence AS MATERIALIZED (SELECT 1 FROM {schema}.lease WHERE stream = $1 AND shard = $2 AND epoch = $3 FOR SHARE) \
-                 INSERT INTO {schema}.cursor (stream, shard, epoch, since, until, last_id, max_id, id_floor, events, relay, system_id, database, generation, sent_at, shards) \
-                 SELECT $1, $2, $3, c.since, c.until, c.last_id, c.max_id, $4::bigint, 0, c.relay, c.system_id, c.database, c.generation, c.sent_at, c.shards FROM fence, \
-                 (SELECT * FROM {schema}.cursor WHERE stream = $1 AND shard = $2 ORDER BY seq DESC LIMIT 1) c RETURNING seq"
-            ),
-            // Extends the wake lease. Writers skip NOTIFY until it expires.
+            open: open_sql(&parts),
+            ids: format!("{bounds} {guard}"),
+            next_id: next_id_sql(&parts),
+            late: late_sql(&parts, options.page_events_max),
+            page: page_sql(&parts),
+            barrier: barrier_sql(&parts.schema),
             hold: "SELECT setval($1::text::regclass, (extract(epoch FROM clock_timestamp()) * 1000)::bigint + $2)"
                 .into(),
             release_wake: "SELECT setval($1::text::regclass, 1)".into(),
         }
     }
+}
+
+/// The pieces of SQL that several statements share.
+struct Fragments<'a> {
+    /// The schema name, quoted.
+    schema: String,
+    /// See [`Layout::guard`].
+    guard: &'a str,
+    sequence_value: String,
+    writers_skip: String,
+    /// A condition that skips older generations, whose transaction ids come from another cluster, and `outbox_kept`,
+    /// which all streams have passed.
+    is_live: String,
+    /// The shard of an event. Only a sharded stream has it.
+    shard: Option<String>,
+    /// The columns to read from the table, and those to send. In a sharded stream, both start with the event's shard.
+    stored: String,
+    sent: String,
+}
+
+impl<'a> Fragments<'a> {
+    fn new(options: &PostgresOptions, layout: &'a Layout, event_bytes_max: i64) -> Fragments<'a> {
+        let schema = quote(&options.schema);
+        let first_bin = 6 * layout.generation;
+        let shards = options.shards;
+        let shard = (shards > 1).then(|| format!("{schema}.slot(aggregate_type, aggregate_id) % {shards}"));
+
+        let mut stored = stored_columns(event_bytes_max);
+        let mut sent = sent_columns();
+        if let Some(shard) = &shard {
+            stored = format!("({shard})::bigint AS shard, {stored}");
+            sent = format!("shard, {sent}");
+        }
+
+        Fragments {
+            guard: &layout.guard,
+            sequence_value: sequence_value_sql(&schema),
+            writers_skip: writers_skip_sql(&options.schema),
+            is_live: format!("bin >= {first_bin}"),
+            schema,
+            shard,
+            stored,
+            sent,
+        }
+    }
+
+    /// The condition that an event is live and belongs to a shard being read. In a sharded stream, the parameter with
+    /// the number `all_shards` selects all shards, or else the next parameter lists them.
+    fn is_wanted(&self, all_shards: usize) -> String {
+        let is_live = &self.is_live;
+        let shard_list = all_shards + 1;
+
+        match &self.shard {
+            Some(shard) => {
+                format!("{is_live} AND (${all_shards}::boolean OR {shard} = ANY (${shard_list}::integer[]))")
+            }
+            None => is_live.clone(),
+        }
+    }
+}
+
+/// An expression that is 1 if writers skip `NOTIFY`, 0 if they do not, and -1 if the role may not read the wake lease.
+///
+/// Select it before the id sequence, which then covers every writer that has skipped its notification.
+fn writers_skip_sql(schema: &str) -> String {
+    let wake = regclass(schema, "wake");
+
+    format!(
+        "CASE WHEN has_sequence_privilege({wake}, 'SELECT, USAGE')
+           THEN (pg_sequence_last_value({wake}) > date_part('epoch', clock_timestamp()) * 1000)::integer::bigint
+           ELSE -1
+         END"
+    )
+}
+
+/// Selects the events that the snapshot `s2` sees and the snapshot $1 does not. `s2` is the snapshot in $2, or the
+/// current one; the guard's `OFFSET` computes it once. If there are more than `events_max`, the window is large and
+/// only one event is returned. Every row starts with the columns of `PollHead`.
+///
+/// Plan: index ranges on (txid, id) only. The ranges exclude transactions that run at both snapshots or began after
+/// `s2`, because a bulk writer may have millions of uncommitted rows.
+fn poll_sql(parts: &Fragments<'_>, events_max: usize) -> String {
+    let Fragments { schema, guard, sequence_value, writers_skip, stored, sent, .. } = parts;
+    let is_wanted = parts.is_wanted(3);
+    let n = events_max + 1;
+
+    // The events of transactions that began after the snapshot $1.
+    let began_since = format!(
+        "SELECT {stored}
+         FROM {schema}.outbox
+         WHERE {is_wanted}
+           AND txid >= pg_snapshot_xmax($1::pg_snapshot)
+           AND txid < pg_snapshot_xmax(s.s2)
+           AND pg_visible_in_snapshot(txid, s.s2)
+         ORDER BY txid, id
+         LIMIT {n}"
+    );
+
+    // The events of transactions that were running at the snapshot $1 and have ended.
+    let ended_since = format!(
+        "SELECT r.*
+         FROM (SELECT x FROM pg_snapshot_xip($1::pg_snapshot) x WHERE pg_visible_in_snapshot(x, s.s2) OFFSET 0) t
+         CROSS JOIN LATERAL (
+           SELECT {stored}
+           FROM {schema}.outbox
+           WHERE {is_wanted} AND txid >= t.x AND txid <= t.x
+           ORDER BY txid, id
+           LIMIT {n}
+         ) r
+         LIMIT {n}"
+    );
+
+    format!(
+        "SELECT s.s2::text, s.writers_skip, s.drawn, found, k, {sent}
+         FROM (
+           SELECT coalesce(nullif($2::text, '')::pg_snapshot, pg_current_snapshot()) AS s2,
+             {writers_skip} AS writers_skip,
+             {sequence_value} AS drawn
+           {guard}
+         ) s
+         LEFT JOIN LATERAL (
+           SELECT *
+           FROM (
+             SELECT count(*) OVER () AS found, row_number() OVER () AS k, u.*
+             FROM (({began_since}) UNION ALL ({ended_since})) u
+           ) w WHERE found < {n} OR k = 1 ORDER BY id) o ON true"
+    )
+}
+
+/// Reads the sequence after taking the snapshot, so that its value covers every visible id.
+fn open_sql(parts: &Fragments<'_>) -> String {
+    let sequence_value = &parts.sequence_value;
+
+    format!(
+        "SELECT s.s2::text, {sequence_value}
+         FROM (SELECT pg_current_snapshot() AS s2 OFFSET 0) s"
+    )
+}
+
+/// Selects the first id above $1, or null.
+fn next_id_sql(parts: &Fragments<'_>) -> String {
+    let Fragments { schema, guard, is_live, .. } = parts;
+
+    format!(
+        "SELECT (
+           SELECT id
+           FROM {schema}.outbox
+           WHERE {is_live} AND id > $1
+           ORDER BY id
+           LIMIT 1
+         )
+         {guard}"
+    )
+}
+
+/// Selects the events with an id in ($3, $4] whose transactions were running at the snapshot $1 and had ended by $2.
+fn late_sql(parts: &Fragments<'_>, events_max: usize) -> String {
+    let Fragments { schema, guard, stored, sent, .. } = parts;
+    let is_wanted = parts.is_wanted(5);
+
+    format!(
+        "SELECT {sent}
+         FROM (
+           SELECT x
+           FROM pg_snapshot_xip($1::pg_snapshot) x
+           WHERE pg_visible_in_snapshot(x, $2::pg_snapshot)
+           OFFSET 0
+         ) t
+         CROSS JOIN LATERAL (
+           SELECT {stored}
+           FROM {schema}.outbox
+           WHERE {is_wanted}
+             AND txid >= t.x AND txid <= t.x
+             AND id > $3 AND id <= $4
+           ORDER BY txid, id
+           LIMIT {events_max}
+         ) r
+         ORDER BY id
+         LIMIT {events_max}
+         {guard}"
+    )
+}
+
+/// Selects the events with an id in ($1, $2] that became visible between the snapshots $3 and $4.
+///
+/// Plan: the primary key only. Given a range on txid, the planner would use (txid, id) and sort.
+fn page_sql(parts: &Fragments<'_>) -> String {
+    let Fragments { schema, guard, stored, sent, .. } = parts;
+    let is_wanted = parts.is_wanted(5);
+
+    format!(
+        "SELECT {sent}
+         FROM (
+           SELECT {stored}
+           FROM {schema}.outbox
+           WHERE {is_wanted}
+             AND id > $1 AND id <= $2
+             AND NOT pg_visible_in_snapshot(txid, $3::pg_snapshot)
+             AND pg_visible_in_snapshot(txid, $4::pg_snapshot)
+           ORDER BY id
+           {guard}
+         ) o
+         ORDER BY id"
+    )
+}
+
+/// Before a large window opens, stores the same position again with a new id floor ($4) and transaction id.
+fn barrier_sql(schema: &str) -> String {
+    format!(
+        "WITH fence AS MATERIALIZED (
+           SELECT 1
+           FROM {schema}.lease
+           WHERE stream = $1 AND shard = $2 AND epoch = $3
+           FOR SHARE
+         )
+         INSERT INTO {schema}.cursor (
+           stream, shard, epoch, since, until, last_id, max_id, id_floor, events,
+           relay, system_id, database, generation, sent_at, shards
+         )
+         SELECT $1, $2, $3, c.since, c.until, c.last_id, c.max_id, $4::bigint, 0,
+           c.relay, c.system_id, c.database, c.generation, c.sent_at, c.shards
+         FROM fence, (
+           SELECT *
+           FROM {schema}.cursor
+           WHERE stream = $1 AND shard = $2
+           ORDER BY seq DESC
+           LIMIT 1
+         ) c
+         RETURNING seq"
+    )
 }

@@ -36,7 +36,8 @@ pub(super) struct SharingKey {
 impl PartialEq for SharingKey {
     fn eq(&self, other: &SharingKey) -> bool {
         Arc::ptr_eq(&self.state_session, &other.state_session)
-            && (self.generation, self.shards) == (other.generation, other.shards)
+            && self.generation == other.generation
+            && self.shards == other.shards
     }
 }
 
@@ -46,13 +47,16 @@ pub(super) struct Feed {
     pub(super) sharing_key: SharingKey,
     /// The position up to which events have been sent.
     pub(super) at: Mark,
+
     out: mpsc::Sender<Result<LogPage<Mark>, SourceError>>,
     page: PageBuilder,
+    /// The index in `page` and the `available_at` of each delayed event.
     delays: Vec<(u32, i64)>,
     /// A page that did not fit into the channel.
     parked: Option<LogPage<Mark>>,
     /// The position and time of the last page sent.
     offered: (Mark, Instant),
+
     /// Whether the leader has adopted this feed since it was lent.
     pub(super) served: bool,
     /// Whether this feed delayed the others and must leave the shared read.
@@ -65,30 +69,31 @@ impl Feed {
     pub(super) fn new(shard: i16, sharing_key: SharingKey, at: Mark) -> (Feed, Pages) {
         let (out, pages) = mpsc::channel(PAGES_READY_MAX);
         let offered = (at.clone(), Instant::now());
-        let (page, delays, parked, served, slow) = (PageBuilder::default(), Vec::new(), None, false, false);
-        (
-            Feed {
-                shard,
-                sharing_key,
-                at,
-                out,
-                page,
-                delays,
-                parked,
-                offered,
-                served,
-                slow,
-                blocked_others: Duration::ZERO,
-            },
-            pages,
-        )
+
+        let feed = Feed {
+            shard,
+            sharing_key,
+            at,
+            out,
+            page: PageBuilder::default(),
+            delays: Vec::new(),
+            parked: None,
+            offered,
+            served: false,
+            slow: false,
+            blocked_others: Duration::ZERO,
+        };
+        (feed, pages)
     }
 
     /// Copies an event into the next page. Returns the page's size in events and in bytes.
     pub(super) fn push_event(&mut self, event: Columns<'_>) -> (usize, usize) {
         let index = u32::try_from(self.page.len()).expect("the page size is bounded");
         let (_, available_at) = push_event(event, 0, &mut self.page);
-        self.delays.extend(available_at.map(|until| (index, until)));
+        if let Some(available_at) = available_at {
+            self.delays.push((index, available_at));
+        }
+
         (self.page.len(), self.page.bytes())
     }
 
@@ -113,13 +118,17 @@ impl Feed {
         if self.out.is_closed() {
             return Err(term_ended());
         }
+
         self.at = mark.clone();
         if self.page.is_empty() && !ends_window && !self.must_advance(idle_max) {
             return Ok(());
         }
+
         self.page.invisible_at(invisible_at);
-        let (events, delays) = (self.page.finish(), std::mem::take(&mut self.delays));
+        let events = self.page.finish();
+        let delays = std::mem::take(&mut self.delays);
         self.offered = (mark.clone(), Instant::now());
+
         match self.out.try_send(Ok(LogPage { events, delays, mark: mark.clone() })) {
             Ok(()) => Ok(()),
             Err(mpsc::error::TrySendError::Closed(_)) => Err(term_ended()),
@@ -134,22 +143,25 @@ impl Feed {
     /// idle shard reports its position periodically if other shards had events or transactions were running at its last
     /// report.
     fn must_advance(&self, idle_max: Duration) -> bool {
-        let (mark, at) = &self.offered;
-        let behind = mark.sequence_value != self.at.sequence_value
-            || !mark.since.ends_with(':')
-            || &*mark.since == EMPTY_SNAPSHOT;
+        let (reported, reported_at) = &self.offered;
+        let had_running_transactions = !reported.since.ends_with(':');
+        let is_behind = reported.sequence_value != self.at.sequence_value
+            || had_running_transactions
+            || &*reported.since == EMPTY_SNAPSHOT;
+
         // Count the ids read within a large window, and otherwise the ids allocated.
-        let others = if self.at.until.is_some() {
-            self.at.last_id - mark.last_id
+        let skipped = if self.at.until.is_some() {
+            self.at.last_id - reported.last_id
         } else {
-            self.at.sequence_value - mark.sequence_value
+            self.at.sequence_value - reported.sequence_value
         };
-        behind && at.elapsed() > idle_max || others > SKIPPED_EVENTS_MAX
+
+        (is_behind && reported_at.elapsed() > idle_max) || skipped > SKIPPED_EVENTS_MAX
     }
 
     /// Whether this feed can share a reader with `other` from the position `at`.
     pub(super) fn can_join(&self, other: &Feed, at: &Mark) -> bool {
-        let is_aligned = (&self.at.since, &self.at.until, self.at.last_id) == (&at.since, &at.until, at.last_id);
+        let is_aligned = self.at.since == at.since && self.at.until == at.until && self.at.last_id == at.last_id;
         is_aligned && self.shard != other.shard && !self.is_parked()
     }
 
@@ -172,7 +184,8 @@ impl Feed {
 
     /// Discards the unfinished page. Its events are read again from the feed's position.
     pub(super) fn discard_page(&mut self) {
-        (self.page, self.delays) = Default::default();
+        self.page = PageBuilder::default();
+        self.delays = Vec::new();
     }
 
     /// Sends the reader's final error.
@@ -216,7 +229,9 @@ impl DerefMut for FeedHandle {
 
 impl Drop for FeedHandle {
     fn drop(&mut self) {
-        if let (Some(mut feed), Some((return_path, coordinator))) = (self.feed.take(), self.return_path.take()) {
+        if let Some(mut feed) = self.feed.take()
+            && let Some((return_path, coordinator)) = self.return_path.take()
+        {
             feed.discard_page();
             let _ = return_path.send((feed, coordinator.announce_join()));
         }
@@ -227,10 +242,16 @@ impl Drop for FeedHandle {
 #[derive(Default)]
 pub(super) struct ReaderCoordinator {
     state: Mutex<State>,
+    /// Notified when an announced reader has joined or withdrawn.
     arrived: Notify,
 }
 
-type LeaderContact = (Arc<Notify>, SharingKey);
+/// How to wake the leader, and the key that a reader needs to join it.
+#[derive(Clone)]
+struct LeaderContact {
+    wake: Arc<Notify>,
+    sharing_key: SharingKey,
+}
 
 #[derive(Default)]
 struct State {
@@ -240,7 +261,15 @@ struct State {
     has_leader: bool,
     /// Wakes the leader. Present while readers with the same sharing key may join.
     leader_contact: Option<LeaderContact>,
+    /// The feeds that the leader has not taken yet.
     lent: Vec<FeedHandle>,
+}
+
+impl State {
+    /// The time of the newest announcement, unless no reader may join now.
+    fn newest_awaited_join(&self) -> Option<Instant> {
+        if self.leader_contact.is_some() { self.pending_join.iter().max().copied() } else { None }
+    }
 }
 
 impl ReaderCoordinator {
@@ -252,7 +281,7 @@ impl ReaderCoordinator {
     pub(super) fn announce_join(self: &Arc<ReaderCoordinator>) -> PendingJoin {
         let now = Instant::now();
         self.state().pending_join.push(now);
-        PendingJoin(self.clone(), now)
+        PendingJoin { coordinator: self.clone(), announced_at: now }
     }
 
     /// Makes the caller the leader, unless there already is one.
@@ -265,8 +294,10 @@ impl ReaderCoordinator {
         if state.has_leader {
             return None;
         }
-        let leader_contact = (wake.clone(), sharing_key.clone());
-        (state.has_leader, state.leader_contact) = (true, Some(leader_contact.clone()));
+
+        let leader_contact = LeaderContact { wake: wake.clone(), sharing_key: sharing_key.clone() };
+        state.has_leader = true;
+        state.leader_contact = Some(leader_contact.clone());
         Some(Leadership { coordinator: self.clone(), leader_contact })
     }
 
@@ -276,36 +307,42 @@ impl ReaderCoordinator {
         own: &mut Vec<FeedHandle>,
     ) -> Option<oneshot::Receiver<ReturnedFeed>> {
         let mut state = self.state();
-        let (wake, _) = state
-            .leader_contact
-            .clone()
-            .filter(|(_, sharing_key)| own.first().is_some_and(|own| own.sharing_key == *sharing_key))?;
-        let (return_path, back) = oneshot::channel();
+        let leader = state.leader_contact.clone()?;
+        if own.first()?.sharing_key != leader.sharing_key {
+            return None;
+        }
+
+        let (return_path, returned) = oneshot::channel();
         let mut lent = own.pop()?;
         lent.return_path = Some((return_path, self.clone()));
         state.lent.push(lent);
-        wake.notify_one();
-        Some(back)
+
+        leader.wake.notify_one();
+        Some(returned)
     }
 }
 
 /// The announcement of a reader that is about to join.
-pub(super) struct PendingJoin(Arc<ReaderCoordinator>, Instant);
+pub(super) struct PendingJoin {
+    coordinator: Arc<ReaderCoordinator>,
+    announced_at: Instant,
+}
 
 impl PendingJoin {
     /// The coordinator that the reader will join.
     pub(super) fn coordinator(&self) -> Arc<ReaderCoordinator> {
-        self.0.clone()
+        self.coordinator.clone()
     }
 }
 
 impl Drop for PendingJoin {
     fn drop(&mut self) {
-        let mut state = self.0.state();
-        let index = state.pending_join.iter().position(|since| *since == self.1).expect("a pending join is registered");
-        state.pending_join.swap_remove(index);
+        let mut state = self.coordinator.state();
+        let index = state.pending_join.iter().position(|at| *at == self.announced_at);
+        state.pending_join.swap_remove(index.expect("a pending join is registered"));
         drop(state);
-        self.0.arrived.notify_waiters();
+
+        self.coordinator.arrived.notify_waiters();
     }
 }
 
@@ -328,15 +365,14 @@ impl Leadership {
         let all_are_here = async {
             loop {
                 let arrived = self.coordinator.arrived.notified();
-                let newest =
-                    |state: &State| state.pending_join.iter().max().filter(|_| state.leader_contact.is_some()).copied();
-                let Some(newest) = newest(&self.coordinator.state()) else { return };
+                let Some(newest) = self.coordinator.state().newest_awaited_join() else { return };
                 if tokio::time::timeout_at((newest + GATHER_MAX).into(), arrived).await.is_err() {
                     return; // that reader may take much longer
                 }
             }
         };
         let _ = tokio::time::timeout(GATHER_MAX, all_are_here).await; // late readers read by themselves
+
         let mut state = self.coordinator.state();
         state.leader_contact = None;
         std::mem::take(&mut state.lent)
@@ -346,7 +382,9 @@ impl Leadership {
 impl Drop for Leadership {
     fn drop(&mut self) {
         let mut state = self.coordinator.state();
-        (state.has_leader, state.leader_contact) = (false, None);
+        state.has_leader = false;
+        state.leader_contact = None;
+
         let lent = std::mem::take(&mut state.lent);
         drop(state); // returning a feed locks the state again
         drop(lent);

@@ -12,6 +12,7 @@ use postbox_postgres::internal::session::{Role, Session, connect};
 use postbox_postgres::internal::values::raw_columns;
 use std::collections::BTreeMap;
 use std::path::PathBuf;
+use tokio_postgres::Row;
 
 /// Events in one page.
 const PAGE: i64 = 1_000;
@@ -40,29 +41,26 @@ pub(super) fn newest_event_sql(table: &str) -> String {
 
 impl Archiver {
     /// Connects and takes the advisory lock. Returns `None` if another relay holds it.
-    pub(super) async fn acquire(o: &PostgresOptions) -> Result<Option<Archiver>, SourceError> {
-        let schema = quote(&o.schema);
-        let folder = o.archive.clone().expect("an archive is configured");
-        let session = connect(&o.url, Role::Admin).await?;
+    pub(super) async fn acquire(options: &PostgresOptions) -> Result<Option<Archiver>, SourceError> {
+        let schema = quote(&options.schema);
+        let folder = options.archive.clone().expect("an archive is configured");
+        let session = connect(&options.url, Role::Admin).await?;
+
         // The archive's disk determines how long a page takes, so the server must not time out.
         let settings = "SET TimeZone = 'UTC'; SET statement_timeout = 0; SET tcp_user_timeout = '5min'";
         with_timeout(STATEMENT_TIMEOUT, "configure the session", session.batch_execute(settings)).await?;
-        // JSON and arrays are stored as text and bytes as base64, so that a replay restores them exactly.
-        let sql = format!(
-            "SELECT pg_try_advisory_lock({LOCK_CLASS}, hashtext($1)), current_database() || '.' || $1, \
-             (SELECT string_agg(format(CASE WHEN type = 'json' OR type LIKE '%[]' THEN 'o.%1$I::text AS %1$I' \
-             WHEN type = 'bytea' THEN 'translate(encode(o.%1$I, ''base64''), E''\\n'', '''') AS %1$I' ELSE 'o.%1$I' END, attname), ', ' ORDER BY attnum) \
-             FROM pg_attribute CROSS JOIN LATERAL format_type(atttypid, NULL) type WHERE attrelid = '{}.outbox'::regclass AND attnum > 0 AND NOT attisdropped AND attname <> 'bin')",
-            schema.replace('\'', "''")
-        );
-        let query = async { session.query_one(&sql, &[&o.schema]).await };
-        let row = with_timeout(STATEMENT_TIMEOUT, "check whether another relay archives", query).await?;
-        let (free, file_prefix, columns) = (row.get(0), row.get(1), row.get(2));
-        Ok(if free {
-            Some(Archiver { session, folder, schema, file_prefix, columns, written: BTreeMap::new() })
-        } else {
-            None
-        })
+
+        let try_lock = try_lock_sql(&schema);
+        let action = "check whether another relay archives";
+        let row = with_timeout(STATEMENT_TIMEOUT, action, session.query_one(&try_lock, &[&options.schema])).await?;
+        let has_lock: bool = row.get(0);
+        let file_prefix = row.get(1);
+        let columns = row.get(2);
+
+        if !has_lock {
+            return Ok(None);
+        }
+        Ok(Some(Archiver { session, folder, schema, file_prefix, columns, written: BTreeMap::new() }))
     }
 
     /// Whether the connection, and with it the advisory lock, is lost.
@@ -72,9 +70,12 @@ impl Archiver {
 
     /// Archives a whole partition if the SQL condition `expired` holds. Returns its newest event.
     pub(super) async fn write_partition(&mut self, bin: &str, expired: &str) -> Result<Option<String>, SourceError> {
-        let sql = format!("SELECT {} WHERE {expired}", newest_event_sql(bin));
-        let row = with_timeout(STATEMENT_TIMEOUT, "inspect a partition", self.session.query_opt(&sql, &[])).await?;
+        let newest_event = newest_event_sql(bin);
+        let newest_if_expired = format!("SELECT {newest_event} WHERE {expired}");
+        let query = self.session.query_opt(&newest_if_expired, &[]);
+        let row = with_timeout(STATEMENT_TIMEOUT, "inspect a partition", query).await?;
         let Some(newest) = row.and_then(|row| row.get::<_, Option<String>>(0)) else { return Ok(None) };
+
         if self.written.get(bin) != Some(&newest) {
             self.write(bin, "true").await?;
             self.written.insert(bin.into(), newest.clone());
@@ -84,52 +85,137 @@ impl Archiver {
 
     /// Archives the events `o` of a table for which the condition holds.
     pub(super) async fn write(&self, table: &str, condition: &str) -> Result<(), SourceError> {
-        let schema = &self.schema;
-        let sql = format!("SELECT coalesce(min(id), 0), coalesce(max(id), 0) FROM {table} o WHERE {condition}");
-        let row =
-            with_timeout(STATEMENT_TIMEOUT, "find the events to archive", self.session.query_one(&sql, &[])).await?;
-        let (first, last): (i64, i64) = (row.get(0), row.get(1));
-        let sql = format!(
-            "SELECT substring(line FROM piece FOR {BYTES_MAX}), month, id, piece = 1 FROM (\
-             SELECT json_send(row_to_json(r)) || '\\x0a'::bytea AS line, to_char(o.created_at, 'YYYY-MM') AS month, o.id FROM {table} o CROSS JOIN LATERAL (SELECT {}, \
-             (SELECT array_agg(h.stream) FROM {schema}.held h WHERE h.stream = ANY (ARRAY(SELECT DISTINCT stream FROM {schema}.lease)) \
-             AND h.id = o.id AND h.replay = 0 AND h.state = 'discarded') AS discarded) r \
-             WHERE o.id > $1 AND {condition} ORDER BY o.id LIMIT {PAGE}) e CROSS JOIN LATERAL generate_series(1, length(line), {BYTES_MAX}) piece",
-            self.columns
+        let id_range = format!(
+            "SELECT coalesce(min(id), 0), coalesce(max(id), 0)
+             FROM {table} o
+             WHERE {condition}"
         );
-        let mut batch = ArchiveBatch::begin(&self.folder, &format!("{}-{first:012}-{last:012}", self.file_prefix));
-        let (mut at, mut events) = (first - 1, 0);
-        while at < last {
+        let query = self.session.query_one(&id_range, &[]);
+        let row = with_timeout(STATEMENT_TIMEOUT, "find the events to archive", query).await?;
+        let first: i64 = row.get(0);
+        let last: i64 = row.get(1);
+
+        let read_page = self.page_sql(table, condition);
+        let prefix = &self.file_prefix;
+        let mut batch = ArchiveBatch::begin(&self.folder, &format!("{prefix}-{first:012}-{last:012}"));
+        let mut read_to = first - 1;
+        let mut events = 0;
+
+        while read_to < last {
+            let page_start = read_to;
             let doing = "read the events to archive";
-            let query = self.session.query_raw(&sql, [&at]);
+            let query = self.session.query_raw(&read_page, [&page_start]);
             let mut rows = Box::pin(with_timeout(STATEMENT_TIMEOUT, doing, query).await?);
-            let (mut lines, mut bytes, before) = (Vec::new(), 0, at);
+
+            let mut pieces = Vec::new();
+            let mut bytes = 0;
             while let Some(row) = with_timeout(STATEMENT_TIMEOUT, doing, rows.try_next()).await? {
-                let line = raw_columns(&row).next().flatten().expect("a row is not null").to_vec();
-                bytes += line.len();
-                lines.push((row.get(1), line));
-                at = row.get(2);
-                events += u64::from(row.get::<_, bool>(3));
+                let piece = Piece::read(&row);
+                read_to = piece.id;
+                events += u64::from(piece.is_first);
+                bytes += piece.bytes.len();
+                pieces.push(piece);
+
                 if bytes >= BYTES_MAX {
-                    (batch, bytes) = (compress(batch, std::mem::take(&mut lines)).await?, 0);
+                    batch = compress(batch, std::mem::take(&mut pieces)).await?;
+                    bytes = 0;
                 }
             }
-            batch = compress(batch, lines).await?;
-            if at == before {
+            batch = compress(batch, pieces).await?;
+
+            if read_to == page_start {
                 break; // the remaining events were held and moved in the meantime
             }
         }
+
         let ended = tokio::task::spawn_blocking(|| batch.end());
         ended.await.expect("writing the archive does not panic")?;
         tracing::info!(events, folder = %self.folder.display(), "archived expired events");
         Ok(())
     }
+
+    /// Selects the page of events after the id $1 as [`Piece`]s of JSON lines. A line also lists the streams that have
+    /// discarded its event.
+    fn page_sql(&self, table: &str, condition: &str) -> String {
+        let Archiver { schema, columns, .. } = self;
+
+        format!(
+            "SELECT substring(line FROM piece FOR {BYTES_MAX}), month, id, piece = 1
+             FROM (
+               SELECT json_send(row_to_json(r)) || '\\x0a'::bytea AS line,
+                 to_char(o.created_at, 'YYYY-MM') AS month,
+                 o.id
+               FROM {table} o
+               CROSS JOIN LATERAL (
+                 SELECT {columns}, (
+                   SELECT array_agg(h.stream)
+                   FROM {schema}.held h
+                   WHERE h.stream = ANY (ARRAY(SELECT DISTINCT stream FROM {schema}.lease))
+                     AND h.id = o.id AND h.replay = 0 AND h.state = 'discarded'
+                 ) AS discarded
+               ) r
+               WHERE o.id > $1 AND {condition}
+               ORDER BY o.id
+               LIMIT {PAGE}
+             ) e
+             CROSS JOIN LATERAL generate_series(1, length(line), {BYTES_MAX}) piece"
+        )
+    }
 }
 
-/// Compresses and writes the lines on the blocking thread pool.
-async fn compress(mut batch: ArchiveBatch, lines: Vec<(String, Vec<u8>)>) -> Result<ArchiveBatch, SourceError> {
+/// Up to `BYTES_MAX` bytes of an event's line in the archive.
+struct Piece {
+    bytes: Vec<u8>,
+    /// The month in which the event was created, as `YYYY-MM`.
+    month: String,
+    id: i64,
+    /// Whether the line starts with this piece.
+    is_first: bool,
+}
+
+impl Piece {
+    fn read(row: &Row) -> Piece {
+        Piece {
+            bytes: raw_columns(row).next().flatten().expect("a row is not null").to_vec(),
+            month: row.get(1),
+            id: row.get(2),
+            is_first: row.get(3),
+        }
+    }
+}
+
+/// Tries to take the advisory lock for the unquoted schema $1. Also selects an [`Archiver`]'s `file_prefix` and
+/// `columns`.
+///
+/// JSON and arrays are stored as text and bytes as base64, so that a replay restores them exactly.
+fn try_lock_sql(schema: &str) -> String {
+    let escaped_schema = schema.replace('\'', "''");
+
+    format!(
+        "SELECT pg_try_advisory_lock({LOCK_CLASS}, hashtext($1)), current_database() || '.' || $1, (
+           SELECT string_agg(format(
+             CASE
+               WHEN type = 'json' OR type LIKE '%[]' THEN 'o.%1$I::text AS %1$I'
+               WHEN type = 'bytea' THEN 'translate(encode(o.%1$I, ''base64''), E''\\n'', '''') AS %1$I'
+               ELSE 'o.%1$I'
+             END,
+             attname
+           ), ', ' ORDER BY attnum)
+           FROM pg_attribute
+           CROSS JOIN LATERAL format_type(atttypid, NULL) type
+           WHERE attrelid = '{escaped_schema}.outbox'::regclass
+             AND attnum > 0 AND NOT attisdropped AND attname <> 'bin'
+         )"
+    )
+}
+
+/// Compresses and writes the pieces on the blocking thread pool.
+async fn compress(mut batch: ArchiveBatch, pieces: Vec<Piece>) -> Result<ArchiveBatch, SourceError> {
     let writing = tokio::task::spawn_blocking(move || {
-        lines.iter().try_for_each(|(month, line)| batch.append(month, line)).map(|()| batch)
+        for piece in &pieces {
+            batch.append(&piece.month, &piece.bytes)?;
+        }
+        Ok(batch)
     });
     writing.await.expect("writing the archive does not panic")
 }

@@ -20,12 +20,14 @@ pub(super) const BUSY_INTERVAL: Duration = Duration::from_secs(1);
 /// Rows scanned per statement.
 pub(super) const ROWS_MAX: i64 = 20_000;
 
+/// What the task keeps from one round to the next.
 pub(super) struct RetentionTask {
     pub(super) options: Arc<PostgresOptions>,
     pub(super) session: Arc<Session>,
     /// The schema name, quoted.
     pub(super) schema: String,
     pub(super) generation: i16,
+
     /// The `seq` up to which the cursor rows are thinned.
     pub(super) thinned_to: i64,
     /// The id up to which `held` was scanned for rows whose event is gone.
@@ -38,6 +40,7 @@ pub(super) struct RetentionTask {
     pub(super) deletable_ids: Option<String>,
     /// When to next delete the cursor rows of removed shards.
     pub(super) sweep_at: Instant,
+
     /// Present while this relay has events to archive and holds the advisory lock.
     pub(super) archiver: Option<Archiver>,
     /// Consecutive failures to lock a table.
@@ -48,35 +51,29 @@ pub(super) struct RetentionTask {
 
 impl RetentionTask {
     pub(super) fn new(options: Arc<PostgresOptions>, session: Arc<Session>, generation: i16) -> RetentionTask {
-        let (schema, sweep_at) = (quote(&options.schema), Instant::now());
-        let (thinned_to, held_scanned_to, kept_scanned_to, move_progress, deletable_ids, archiver) =
-            (0, -1, 0, BTreeMap::new(), None, None);
-        let (lock_failures, other_relay_archives) = (0, false);
         RetentionTask {
+            schema: quote(&options.schema),
             options,
             session,
-            schema,
             generation,
-            thinned_to,
-            held_scanned_to,
-            kept_scanned_to,
-            move_progress,
-            deletable_ids,
-            sweep_at,
-            archiver,
-            lock_failures,
-            other_relay_archives,
+            thinned_to: 0,
+            held_scanned_to: -1,
+            kept_scanned_to: 0,
+            move_progress: BTreeMap::new(),
+            deletable_ids: None,
+            sweep_at: Instant::now(),
+            archiver: None,
+            lock_failures: 0,
+            other_relay_archives: false,
         }
     }
 
     /// The retention period as a SQL interval: the longer of the configured and the migrated value. While the two
     /// differ, no relay truncates a partition too early for either.
     pub(super) fn retention_sql(&self) -> String {
-        format!(
-            "make_interval(secs => greatest({}, {}.retention_seconds()))",
-            partitions::retention_seconds(self.options.retention),
-            self.schema
-        )
+        let schema = &self.schema;
+        let configured = partitions::retention_seconds(self.options.retention);
+        format!("make_interval(secs => greatest({configured}, {schema}.retention_seconds()))")
     }
 
     /// Runs statements under an exclusive table lock. Returns false, without waiting, if the table is in use.
@@ -87,7 +84,9 @@ impl RetentionTask {
         statements: &str,
     ) -> Result<bool, SourceError> {
         let body = format!("BEGIN LOCK TABLE {table} IN ACCESS EXCLUSIVE MODE NOWAIT; {statements}; END");
-        let done = self.unless_busy(doing, &format!("DO {}", literal(&body))).await?.is_some();
+        let body = literal(&body);
+        let done = self.unless_busy(doing, &format!("DO {body}")).await?.is_some();
+
         self.lock_failures = if done { 0 } else { self.lock_failures + 1 };
         Ok(done)
     }
@@ -97,6 +96,7 @@ impl RetentionTask {
         const BUSY: [SqlState; 3] =
             [SqlState::LOCK_NOT_AVAILABLE, SqlState::T_R_SERIALIZATION_FAILURE, SqlState::T_R_DEADLOCK_DETECTED];
         let is_busy = |error: &SourceError| sqlstate(error).is_some_and(|code| BUSY.contains(code));
+
         match with_timeout(STATEMENT_TIMEOUT, doing, self.session.query(sql, &[])).await {
             Err(error) if is_busy(&error) => Ok(None),
             done => done.map(Some),
@@ -112,11 +112,15 @@ impl RetentionTask {
     /// complete. Returns `None` if another relay archives, or the partition no longer counts as expired.
     pub(super) async fn archive_partition(&mut self, bin: &str, expired: &str) -> Result<Option<String>, SourceError> {
         if self.options.archive.is_none() {
-            return Ok((!self.others_archive().await?).then(|| "true".into()));
+            return Ok(if self.others_archive().await? { None } else { Some("true".into()) });
         }
+
         let Some(archiver) = self.archiver().await? else { return Ok(None) };
-        let seen = archiver.write_partition(bin, expired).await?;
-        Ok(seen.map(|seen| format!("{} = {}", newest_event_sql(bin), literal(&seen))))
+        let Some(newest_archived) = archiver.write_partition(bin, expired).await? else { return Ok(None) };
+
+        let newest = newest_event_sql(bin);
+        let newest_archived = literal(&newest_archived);
+        Ok(Some(format!("{newest} = {newest_archived}")))
     }
 
     /// Archives kept events, except those restored from the archive. Returns false if another relay archives.
@@ -124,7 +128,9 @@ impl RetentionTask {
         if self.options.archive.is_none() {
             return Ok(!self.others_archive().await?);
         }
-        let kept = format!("{}.outbox_kept", self.schema);
+
+        let schema = &self.schema;
+        let kept = format!("{schema}.outbox_kept");
         let Some(archiver) = self.archiver().await? else { return Ok(false) };
         archiver.write(&kept, &format!("o.id = ANY ('{ids}'::bigint[]) AND o.txid <> '0'")).await?;
         Ok(true)
@@ -133,10 +139,12 @@ impl RetentionTask {
     /// Whether the relay of any stream or shard has an archive. A relay without one must leave the removal to that
     /// relay.
     async fn others_archive(&self) -> Result<bool, SourceError> {
-        let sql = format!("SELECT EXISTS (SELECT FROM {}.lease WHERE archives)", self.schema);
-        Ok(self.query_one("check whether another relay archives", &sql).await?.get(0))
+        let schema = &self.schema;
+        let any_archives = format!("SELECT EXISTS (SELECT FROM {schema}.lease WHERE archives)");
+        Ok(self.query_one("check whether another relay archives", &any_archives).await?.get(0))
     }
 
+    /// Returns the archiver, after taking the archive lock if necessary. Returns `None` if another relay holds it.
     async fn archiver(&mut self) -> Result<Option<&mut Archiver>, SourceError> {
         if self.archiver.as_ref().is_none_or(|archiver| archiver.is_closed()) {
             self.archiver = Archiver::acquire(&self.options).await?;

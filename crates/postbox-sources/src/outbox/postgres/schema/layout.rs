@@ -11,8 +11,8 @@ use std::fmt;
 use tokio_postgres::Client;
 
 /// The columns that are read in binary form, with their types.
-const COLUMNS: &str = "('txid', 'xid8'), ('id', 'int8'), ('event_id', 'uuid'), ('aggregate_seq', 'int8'), \
-    ('schema_version', 'int4'), ('payload', 'json'), ('payload_binary', 'bytea'), ('headers', 'jsonb'), \
+const COLUMNS: &str = "('txid', 'xid8'), ('id', 'int8'), ('event_id', 'uuid'), ('aggregate_seq', 'int8'),
+    ('schema_version', 'int4'), ('payload', 'json'), ('payload_binary', 'bytea'), ('headers', 'jsonb'),
     ('available_at', 'timestamptz'), ('created_at', 'timestamptz')";
 
 /// A verified definition.
@@ -30,11 +30,11 @@ pub(crate) enum Defect {
     Partition(String),
     /// `bin()` and the number of partitions disagree.
     Generation,
+    /// The default of `txid` or `bin` was changed.
     Defaults,
-    Sequence {
-        cache: i64,
-        increment: i64,
-    },
+    /// The id sequence caches values or does not count upwards.
+    Sequence { cache: i64, increment: i64 },
+    /// `slot()` was replaced.
     ShardFunction,
     /// The names and expected types of changed columns.
     Columns(String),
@@ -47,13 +47,14 @@ impl fmt::Display for Defect {
             Defect::Partition(name) => write!(f, "the partition {name} was dropped or detached; hint: {REPAIR}"),
             Defect::Generation => write!(
                 f,
-                "the function bin() does not match the outbox's partitions; hint: detach partitions that postbox did not create, and {REPAIR}"
+                "the function bin() does not match the outbox's partitions; \
+                 hint: detach partitions that postbox did not create, and {REPAIR}"
             ),
             Defect::Defaults => write!(f, "the default of outbox.txid or outbox.bin was changed; hint: {REPAIR}"),
             Defect::Sequence { cache, increment } => write!(
                 f,
-                "the sequence outbox_id_seq has CACHE {cache} and INCREMENT {increment}, so ids would not follow the order of \
-                 writes; hint: {REPAIR}, or ALTER SEQUENCE .. CACHE 1 INCREMENT 1"
+                "the sequence outbox_id_seq has CACHE {cache} and INCREMENT {increment}, so ids would not follow \
+                 the order of writes; hint: {REPAIR}, or ALTER SEQUENCE .. CACHE 1 INCREMENT 1"
             ),
             Defect::ShardFunction => {
                 write!(f, "the function slot(), which assigns events to shards, was replaced; hint: {REPAIR}")
@@ -67,52 +68,94 @@ impl fmt::Display for Defect {
 
 /// SQL for the oid of a table or sequence of the schema.
 pub(crate) fn regclass(schema: &str, name: &str) -> String {
-    format!("{}::regclass", literal(&format!("{}.{name}", quote(schema))))
+    let schema = quote(schema);
+    let relation = literal(&format!("{schema}.{name}"));
+    format!("{relation}::regclass")
 }
 
+/// SQL for the oid of a function of the schema.
 fn regprocedure(schema: &str, signature: &str) -> String {
-    format!("{}::regprocedure", literal(&format!("{}.{signature}", quote(schema))))
+    let schema = quote(schema);
+    let function = literal(&format!("{schema}.{signature}"));
+    format!("{function}::regprocedure")
 }
 
 /// Selects `bin` and `name` of the partitions, up to `generation` (SQL), that are not attached.
 pub(crate) fn detached_partitions_sql(schema: &str, generation: &str) -> String {
+    let outbox = regclass(schema, "outbox");
+
     format!(
-        "SELECT bin, name FROM generate_series(-1, 6 * ({generation}) + 5) bin, concat('outbox_', coalesce(nullif(bin, -1)::text, 'kept')) name \
-         WHERE NOT EXISTS (SELECT FROM pg_inherits i JOIN pg_class c ON c.oid = i.inhrelid \
-         WHERE i.inhparent = {} AND c.relname = name AND NOT i.inhdetachpending)",
-        regclass(schema, "outbox")
+        "SELECT bin, name
+         FROM generate_series(-1, 6 * ({generation}) + 5) bin,
+           concat('outbox_', coalesce(nullif(bin, -1)::text, 'kept')) name
+         WHERE NOT EXISTS (
+           SELECT FROM pg_inherits i
+           JOIN pg_class c ON c.oid = i.inhrelid
+           WHERE i.inhparent = {outbox} AND c.relname = name AND NOT i.inhdetachpending
+         )"
     )
 }
 
 /// Returns the generation of partitions, and all defects.
 pub(crate) async fn inspect(client: &Client, schema: &str) -> Result<(i16, Vec<Defect>), SourceError> {
-    let (name, outbox) = (quote(schema), regclass(schema, "outbox"));
-    let sql = format!(
-        "SELECT (SELECT (count(*) / 6 - 1)::smallint FROM pg_inherits WHERE inhparent = {outbox}), {name}.bin(), \
-         (SELECT min(name) FROM ({}) u), \
-         (SELECT count(*) <> 2 FROM pg_attrdef d JOIN pg_attribute a ON (a.attrelid, a.attnum) = (d.adrelid, d.adnum) WHERE d.adrelid = {outbox} \
-          AND (a.attname::text, pg_get_expr(d.adbin, d.adrelid)) IN (('txid', 'pg_current_xact_id()'), ('bin', {}::text))), \
-         seqcache, seqincrement, \
-         EXISTS (SELECT FROM generate_series(1, 4) n WHERE {name}.slot('a', n::text) IS DISTINCT FROM hashtextextended('a/' || n, 0) & 255), \
-         (SELECT string_agg(name || ' ' || type, ', ') FROM (VALUES {COLUMNS}) c (name, type) \
-          WHERE NOT EXISTS (SELECT FROM pg_attribute WHERE attrelid = {outbox} AND attname = name AND atttypid = type::regtype)) \
-         FROM pg_sequence WHERE seqrelid = {}",
-        detached_partitions_sql(schema, &format!("{name}.bin() / 6")),
-        regprocedure(schema, "bin()"),
-        regclass(schema, "outbox_id_seq"),
-    );
-    let row = with_timeout(STATEMENT_TIMEOUT, "inspect the outbox table", client.query_typed_one(&sql, &[])).await?;
-    let (generation, bin, cache, increment): (i16, Option<i16>, i64, i64) =
-        (row.get(0), row.get(1), row.get(4), row.get(5));
+    let inspect = inspect_sql(schema);
+    let row =
+        with_timeout(STATEMENT_TIMEOUT, "inspect the outbox table", client.query_typed_one(&inspect, &[])).await?;
+
+    let generation: i16 = row.get(0);
+    let current_bin: Option<i16> = row.get(1);
+    let detached_partition: Option<String> = row.get(2);
+    let has_changed_defaults: bool = row.get(3);
+    let cache: i64 = row.get(4);
+    let increment: i64 = row.get(5);
+    let has_changed_slot: bool = row.get(6);
+    let changed_columns: Option<String> = row.get(7);
+
     let defects = [
-        row.get::<_, Option<String>>(2).map(Defect::Partition),
-        bin.is_none_or(|bin| bin.div_euclid(6) != generation).then_some(Defect::Generation),
-        row.get::<_, bool>(3).then_some(Defect::Defaults),
+        detached_partition.map(Defect::Partition),
+        current_bin.is_none_or(|bin| bin.div_euclid(6) != generation).then_some(Defect::Generation),
+        has_changed_defaults.then_some(Defect::Defaults),
         (cache != 1 || increment < 1).then_some(Defect::Sequence { cache, increment }),
-        row.get::<_, bool>(6).then_some(Defect::ShardFunction),
-        row.get::<_, Option<String>>(7).map(Defect::Columns),
+        has_changed_slot.then_some(Defect::ShardFunction),
+        changed_columns.map(Defect::Columns),
     ];
     Ok((generation, defects.into_iter().flatten().collect()))
+}
+
+/// Selects the facts from which [`inspect`] derives the defects. A generation has six partitions.
+fn inspect_sql(schema: &str) -> String {
+    let name = quote(schema);
+    let outbox = regclass(schema, "outbox");
+    let sequence = regclass(schema, "outbox_id_seq");
+    let bin_function = regprocedure(schema, "bin()");
+    let detached = detached_partitions_sql(schema, &format!("{name}.bin() / 6"));
+
+    format!(
+        "SELECT
+           (SELECT (count(*) / 6 - 1)::smallint FROM pg_inherits WHERE inhparent = {outbox}),
+           {name}.bin(),
+           (SELECT min(name) FROM ({detached}) u),
+           (SELECT count(*) <> 2
+            FROM pg_attrdef d
+            JOIN pg_attribute a ON (a.attrelid, a.attnum) = (d.adrelid, d.adnum)
+            WHERE d.adrelid = {outbox}
+              AND (a.attname::text, pg_get_expr(d.adbin, d.adrelid))
+                IN (('txid', 'pg_current_xact_id()'), ('bin', {bin_function}::text))),
+           seqcache,
+           seqincrement,
+           EXISTS (
+             SELECT FROM generate_series(1, 4) n
+             WHERE {name}.slot('a', n::text) IS DISTINCT FROM hashtextextended('a/' || n, 0) & 255
+           ),
+           (SELECT string_agg(name || ' ' || type, ', ')
+            FROM (VALUES {COLUMNS}) c (name, type)
+            WHERE NOT EXISTS (
+              SELECT FROM pg_attribute
+              WHERE attrelid = {outbox} AND attname = name AND atttypid = type::regtype
+            ))
+         FROM pg_sequence
+         WHERE seqrelid = {sequence}"
+    )
 }
 
 /// Returns the generation of partitions.
@@ -121,54 +164,82 @@ pub(crate) async fn inspect(client: &Client, schema: &str) -> Result<(i16, Vec<D
 /// `Refused` with the first defect.
 pub(crate) async fn verify(client: &Client, schema: &str) -> Result<i16, SourceError> {
     let (generation, defects) = inspect(client, schema).await?;
-    defects.first().map_or(Ok(generation), |defect| Err(refused(format!("schema {schema}: {defect}"))))
+
+    match defects.first() {
+        Some(defect) => Err(refused(format!("schema {schema}: {defect}"))),
+        None => Ok(generation),
+    }
 }
 
 /// Verifies the definition for a lease term. The fingerprint comes first, so that no change can fall between the two.
 pub(crate) async fn pin(client: &Client, schema: &str) -> Result<Layout, SourceError> {
-    let (outbox, sequence) = (regclass(schema, "outbox"), regclass(schema, "outbox_id_seq"));
-    // Any change to a catalog row gives it a new xmin. Columns 1 and 16 are txid and bin.
-    let fingerprint = format!(
-        "(SELECT sum(hashtext(version::text)) FROM (SELECT xmin FROM pg_inherits WHERE inhparent = {outbox} \
-         UNION ALL SELECT xmin FROM pg_attrdef WHERE adrelid = {outbox} AND adnum IN (1, 16) \
-         UNION ALL SELECT xmin FROM pg_sequence WHERE seqrelid = {sequence} \
-         UNION ALL SELECT xmin FROM pg_proc WHERE oid = {}) c (version))",
-        regprocedure(schema, "slot(text, text)")
-    );
-    let sql = format!("SELECT {fingerprint}");
-    let now: i64 =
-        with_timeout(STATEMENT_TIMEOUT, "inspect the outbox table", client.query_typed_one(&sql, &[])).await?.get(0);
+    let fingerprint = fingerprint_sql(schema);
+    let read_fingerprint = format!("SELECT {fingerprint}");
+    let query = client.query_typed_one(&read_fingerprint, &[]);
+    let pinned: i64 = with_timeout(STATEMENT_TIMEOUT, "inspect the outbox table", query).await?.get(0);
+
+    let generation = verify(client, schema).await?;
+
     // Plain SQL cannot raise an error, but a failed cast quotes its input.
-    let guard = format!("OFFSET (CASE WHEN {fingerprint} = {now} THEN '0' ELSE '{LAYOUT_CHANGED}' END)::bigint");
-    Ok(Layout { generation: verify(client, schema).await?, guard })
+    let guard = format!("OFFSET (CASE WHEN {fingerprint} = {pinned} THEN '0' ELSE '{LAYOUT_CHANGED}' END)::bigint");
+    Ok(Layout { generation, guard })
+}
+
+/// An expression that changes with the definition, because any change to a catalog row gives it a new `xmin`. Columns 1
+/// and 16 are `txid` and `bin`.
+fn fingerprint_sql(schema: &str) -> String {
+    let outbox = regclass(schema, "outbox");
+    let sequence = regclass(schema, "outbox_id_seq");
+    let slot_function = regprocedure(schema, "slot(text, text)");
+
+    format!(
+        "(SELECT sum(hashtext(version::text))
+          FROM (
+            SELECT xmin FROM pg_inherits WHERE inhparent = {outbox}
+            UNION ALL SELECT xmin FROM pg_attrdef WHERE adrelid = {outbox} AND adnum IN (1, 16)
+            UNION ALL SELECT xmin FROM pg_sequence WHERE seqrelid = {sequence}
+            UNION ALL SELECT xmin FROM pg_proc WHERE oid = {slot_function}
+          ) c (version))"
+    )
 }
 
 /// Selects the partitions that a server crash would empty.
 pub(crate) fn unlogged_partitions_sql(schema: &str) -> String {
+    let outbox = regclass(schema, "outbox");
+
     format!(
-        "SELECT c.oid::regclass::text FROM pg_inherits i JOIN pg_class c ON c.oid = i.inhrelid WHERE i.inhparent = {} AND c.relpersistence = 'u'",
-        regclass(schema, "outbox")
+        "SELECT c.oid::regclass::text
+         FROM pg_inherits i
+         JOIN pg_class c ON c.oid = i.inhrelid
+         WHERE i.inhparent = {outbox} AND c.relpersistence = 'u'"
     )
 }
 
 /// Selects whether the trigger of schema version 2 should protect the outbox and does not.
 pub(crate) fn guard_missing_sql(schema: &str) -> String {
+    let outbox = regclass(schema, "outbox");
+    let schema = quote(schema);
+
     format!(
-        "SELECT EXISTS (SELECT FROM {}.migration WHERE part = 'outbox' AND version = 2) AND EXISTS (SELECT FROM pg_partition_tree({}) \
-         WHERE NOT EXISTS (SELECT FROM pg_trigger WHERE tgrelid = relid AND tgname = 'guard' AND tgenabled IN ('O', 'A')))",
-        quote(schema),
-        regclass(schema, "outbox")
+        "SELECT EXISTS (SELECT FROM {schema}.migration WHERE part = 'outbox' AND version = 2)
+           AND EXISTS (
+             SELECT FROM pg_partition_tree({outbox})
+             WHERE NOT EXISTS (
+               SELECT FROM pg_trigger
+               WHERE tgrelid = relid AND tgname = 'guard' AND tgenabled IN ('O', 'A')
+             )
+           )"
     )
 }
 
 /// SQL for the id sequence's last value: no id so far is above it, and every later id is.
 ///
-/// While `nextval` writes its WAL record, the column `last_value` is up to 32 too high. Only the function waits for that.
-/// It returns null before the first id, and the column, which `OFFSET 0` reads first, was then exact.
+/// While `nextval` writes its WAL record, the column `last_value` is up to 32 too high. Only the function waits for
+/// that. It returns null before the first id, and the column, which `OFFSET 0` reads first, was then exact.
 pub(crate) fn sequence_value_sql(schema: &str) -> String {
     format!(
-        "(SELECT coalesce(pg_sequence_last_value(id_sequence), before_first) \
-          FROM (SELECT tableoid AS id_sequence, last_value - 1 AS before_first \
+        "(SELECT coalesce(pg_sequence_last_value(id_sequence), before_first)
+          FROM (SELECT tableoid AS id_sequence, last_value - 1 AS before_first
                 FROM {schema}.outbox_id_seq OFFSET 0) unlocked)"
     )
 }

@@ -1,7 +1,7 @@
 //! The connections and the lease owner name that all streams of one process share on one database.
 //!
-//! They keep one connection, for held events, membership and `LISTEN`. Retention opens another while it has slow work. Each
-//! shard adds two of its own, and a temporary third while it loads its held keys.
+//! They keep one connection, for held events, membership and `LISTEN`. Retention opens another while it has slow work.
+//! Each shard adds two of its own, and a temporary third while it loads its held keys.
 
 use super::lease;
 use crate::outbox::postgres::options::PostgresOptions;
@@ -11,6 +11,7 @@ use postbox_postgres::internal::session::{Role, Session, connect};
 use postbox_postgres::internal::shared::SharedSession;
 use std::sync::{Arc, Mutex, PoisonError, Weak};
 
+/// The shared connections. Each is opened when it is first needed.
 pub(crate) struct RelayConnections {
     url: String,
     listen_url: Option<String>,
@@ -19,6 +20,7 @@ pub(crate) struct RelayConnections {
     pub(crate) owner: String,
     state_session: Arc<SharedSession>,
     retention: SharedSession,
+    /// Weak, so that listening stops with the last subscription.
     listener: Mutex<Weak<Listener>>,
 }
 
@@ -26,6 +28,7 @@ impl RelayConnections {
     /// Creates the set without connecting.
     pub(crate) fn new(options: &PostgresOptions) -> Arc<RelayConnections> {
         let random = uuid::Uuid::now_v7().simple().to_string();
+
         Arc::new(RelayConnections {
             url: options.url.clone(),
             listen_url: options.listen_url.clone(),
@@ -62,6 +65,7 @@ impl RelayConnections {
     ) -> Result<Arc<Session>, SourceError> {
         let shared = if role == Role::Retention { &self.retention } else { &*self.state_session };
         let session = shared.get(&self.url).await?;
+
         match lease::require_same_server(&session, settler_pid, options, &self.owner, epoch).await {
             Ok(()) => Ok(session),
             Err(error) => {
@@ -96,6 +100,7 @@ impl RelayConnections {
             };
             Listener::start(session, url.clone(), self.schema.clone())
         });
+
         *listener = Arc::downgrade(&shared);
         Subscription::new(shared)
     }

@@ -6,7 +6,7 @@ use postbox_engine::SourceError;
 use postbox_postgres::internal::error::{STATEMENT_TIMEOUT, with_timeout};
 use postbox_postgres::internal::session::Session;
 use std::sync::Arc;
-use tokio_postgres::Row;
+use tokio_postgres::types::ToSql;
 
 /// A checkpoint in the outbox. The cursor has passed every event visible in the snapshot `since`. Of the further events
 /// visible in the snapshot `until`, it has passed those with an id up to `last_id`.
@@ -24,28 +24,44 @@ pub(crate) const EMPTY_SNAPSHOT: &str = "3:3:";
 
 /// Returns the shard's latest checkpoint and the greatest id that it has passed, or `None` if it has no cursor yet.
 pub(crate) async fn load(settler: &Session, options: &PostgresOptions) -> Result<Option<(Mark, i64)>, SourceError> {
-    let sql = format!(
-        "SELECT since::text, until::text, last_id, id_floor, max_id FROM {}.cursor WHERE stream = $1 AND shard = $2 ORDER BY seq DESC LIMIT 1",
-        quote(&options.schema)
+    let schema = quote(&options.schema);
+    let newest_cursor = format!(
+        "SELECT since::text, until::text, last_id, id_floor, max_id
+         FROM {schema}.cursor
+         WHERE stream = $1 AND shard = $2
+         ORDER BY seq DESC
+         LIMIT 1"
     );
-    let row = with_timeout(
-        STATEMENT_TIMEOUT,
-        "read the cursor",
-        settler.query_opt(&sql, &[&&*options.stream, &options.shard]),
-    )
-    .await?;
-    let text = |r: &Row, n| r.get::<_, Option<&str>>(n).map(Arc::from);
-    Ok(row.map(|r| {
-        let since = text(&r, 0).expect("since is not null");
-        (Mark { since, until: text(&r, 1), last_id: r.get(2), sequence_value: r.get(3) }, r.get(4))
-    }))
+    let stream = &*options.stream;
+    let parameters: [&(dyn ToSql + Sync); 2] = [&stream, &options.shard];
+
+    let row =
+        with_timeout(STATEMENT_TIMEOUT, "read the cursor", settler.query_opt(&newest_cursor, &parameters)).await?;
+    let Some(row) = row else { return Ok(None) };
+
+    let mark = Mark {
+        since: row.get::<_, Option<&str>>(0).expect("since is not null").into(),
+        until: row.get::<_, Option<&str>>(1).map(Arc::from),
+        last_id: row.get(2),
+        sequence_value: row.get(3),
+    };
+    let max_id = row.get(4);
+    Ok(Some((mark, max_id)))
 }
 
 /// Selects the newest cursor row of every shard.
 pub(crate) fn newest_cursors_sql(schema: &str) -> String {
+    let schema = quote(schema);
+
     format!(
-        "SELECT c.* FROM {0}.lease l CROSS JOIN LATERAL \
-         (SELECT * FROM {0}.cursor WHERE stream = l.stream AND shard = l.shard ORDER BY seq DESC LIMIT 1) c",
-        quote(schema)
+        "SELECT c.*
+         FROM {schema}.lease l
+         CROSS JOIN LATERAL (
+           SELECT *
+           FROM {schema}.cursor
+           WHERE stream = l.stream AND shard = l.shard
+           ORDER BY seq DESC
+           LIMIT 1
+         ) c"
     )
 }

@@ -8,48 +8,141 @@ use super::cursor::newest_cursors_sql;
 use postbox::schema::quote;
 use postbox_engine::SourceError;
 use postbox_postgres::internal::error::{STATEMENT_TIMEOUT, refused, with_timeout};
-use postbox_postgres::internal::wire::Wire;
+use postbox_postgres::internal::wire::{Columns, Wire};
 use tokio_postgres::Client;
+use tokio_postgres::types::ToSql;
 
 /// The number of transaction ids that one statement covers, limited so that a large backlog cannot cause a timeout.
 const TRANSACTIONS_MAX: u64 = 1_000_000;
 
+/// Checks one range of transactions in a window.
+///
 /// Parameters, all text: stream, `since`, `until` (empty: now), the sequence's value (empty: no upper bound is wanted)
 /// and the transaction id to continue at. Columns: the floor, the greatest id above the sequence's value, the first
 /// transaction with a reused id, and the transaction id to continue at.
+///
+/// The subqueries refer to the window as `w`, to its floor as `p.floor`, and to the range as `p.start` and `r.stop`.
 pub(crate) fn bounds_sql(schema: &str, generation: i16, shard: i16, shards: i16) -> String {
     let schema = quote(schema);
-    let outbox = format!("{schema}.outbox WHERE bin >= {}", 6 * generation);
-    let cursor = format!("{schema}.cursor WHERE stream = $1 AND generation = {generation}");
-    // Every shard's rows give a floor for all events.
-    let floor = format!(
-        "SELECT max(f.id_floor) FROM generate_series(0, {shards} - 1) s CROSS JOIN LATERAL \
-         (SELECT id_floor FROM {cursor} AND shard = s AND xid < pg_snapshot_xmax(w.since) ORDER BY xid DESC LIMIT 1) f"
-    );
-    // Each floor applies until a higher one takes over.
-    let floors = format!(
-        "SELECT xid, id_floor, lead(xid) OVER (ORDER BY id_floor) AS next FROM (SELECT '0'::xid8 AS xid, p.floor AS id_floor WHERE p.floor > 0 \
-         UNION ALL (SELECT DISTINCT ON (id_floor) xid, id_floor FROM {cursor} AND shard = {shard} \
-         AND xid >= pg_snapshot_xmax(w.since) AND xid < r.stop AND id_floor > coalesce(p.floor, 0) ORDER BY id_floor, xid)) f"
-    );
-    let reused = format!(
-        "SELECT o.txid FROM ({floors}) f CROSS JOIN LATERAL (SELECT txid FROM {outbox} AND txid >= p.start AND txid < r.stop \
-         AND txid > f.xid AND txid <= coalesce(f.next, r.stop) AND id <= f.id_floor ORDER BY txid, id LIMIT 1) o \
-         UNION ALL (SELECT txid FROM {outbox} AND id < 1 AND NOT pg_visible_in_snapshot(txid, w.since) ORDER BY id) ORDER BY 1 LIMIT 1"
-    );
-    let beyond = format!(
-        "SELECT max(o.id) FROM (SELECT p.start, r.stop UNION ALL SELECT x, x FROM pg_snapshot_xip(w.since) x WHERE pg_visible_in_snapshot(x, w.until)) t \
-         CROSS JOIN LATERAL (SELECT id FROM {outbox} AND txid >= t.start AND txid <= t.stop AND id > w.drawn \
-         AND pg_visible_in_snapshot(txid, w.until) ORDER BY txid, id OFFSET 0) o"
-    );
+    let first_bin = 6 * generation;
+    let live_events = format!("{schema}.outbox WHERE bin >= {first_bin}");
+    let stream_cursors = format!("{schema}.cursor WHERE stream = $1 AND generation = {generation}");
+
+    let floor = floor_sql(&stream_cursors, shards);
+    let greatest_id = greatest_id_sql(&live_events);
+    let first_reuse = first_reuse_sql(&live_events, &later_floors_sql(&stream_cursors, shard));
+
     format!(
-        "SELECT coalesce(p.floor, (SELECT id - 1 FROM {outbox} AND id > 0 ORDER BY id LIMIT 1), 0), ({beyond}), ({reused})::text, \
-         nullif(r.stop, pg_snapshot_xmax(w.until))::text \
-         FROM (SELECT $2::text::pg_snapshot AS since, coalesce(nullif($3::text, '')::pg_snapshot, pg_current_snapshot()) AS until, \
-         nullif($4::text, '')::bigint AS drawn OFFSET 0) w, \
-         LATERAL (SELECT ({floor}) AS floor, (SELECT txid FROM {outbox} AND txid >= greatest($5::text::xid8, pg_snapshot_xmax(w.since)) \
-         AND txid < pg_snapshot_xmax(w.until) ORDER BY txid, id LIMIT 1) AS start OFFSET 0) p, \
-         LATERAL (SELECT least((p.start::text::numeric + {TRANSACTIONS_MAX})::text::xid8, pg_snapshot_xmax(w.until)) AS stop OFFSET 0) r"
+        "SELECT
+           coalesce(p.floor, (SELECT id - 1 FROM {live_events} AND id > 0 ORDER BY id LIMIT 1), 0),
+           ({greatest_id}),
+           ({first_reuse})::text,
+           nullif(r.stop, pg_snapshot_xmax(w.until))::text
+         FROM (
+           SELECT $2::text::pg_snapshot AS since,
+             coalesce(nullif($3::text, '')::pg_snapshot, pg_current_snapshot()) AS until,
+             nullif($4::text, '')::bigint AS drawn
+           OFFSET 0
+         ) w, LATERAL (
+           SELECT ({floor}) AS floor, (
+             SELECT txid
+             FROM {live_events}
+               AND txid >= greatest($5::text::xid8, pg_snapshot_xmax(w.since))
+               AND txid < pg_snapshot_xmax(w.until)
+             ORDER BY txid, id
+             LIMIT 1
+           ) AS start
+           OFFSET 0
+         ) p, LATERAL (
+           SELECT least((p.start::text::numeric + {TRANSACTIONS_MAX})::text::xid8, pg_snapshot_xmax(w.until)) AS stop
+           OFFSET 0
+         ) r"
+    )
+}
+
+/// Selects the highest id floor from before the window. Every shard's rows give a floor for all events.
+fn floor_sql(stream_cursors: &str, shards: i16) -> String {
+    format!(
+        "SELECT max(f.id_floor)
+         FROM generate_series(0, {shards} - 1) s
+         CROSS JOIN LATERAL (
+           SELECT id_floor
+           FROM {stream_cursors}
+             AND shard = s
+             AND xid < pg_snapshot_xmax(w.since)
+           ORDER BY xid DESC
+           LIMIT 1
+         ) f"
+    )
+}
+
+/// Selects the window's floor and the higher ones written during it. Each applies to the transactions after `xid`,
+/// until a higher one takes over at `next`.
+fn later_floors_sql(stream_cursors: &str, shard: i16) -> String {
+    format!(
+        "SELECT xid, id_floor, lead(xid) OVER (ORDER BY id_floor) AS next
+         FROM (
+           SELECT '0'::xid8 AS xid, p.floor AS id_floor
+           WHERE p.floor > 0
+           UNION ALL (
+             SELECT DISTINCT ON (id_floor) xid, id_floor
+             FROM {stream_cursors}
+               AND shard = {shard}
+               AND xid >= pg_snapshot_xmax(w.since) AND xid < r.stop
+               AND id_floor > coalesce(p.floor, 0)
+             ORDER BY id_floor, xid
+           )
+         ) f"
+    )
+}
+
+/// Selects the first pending transaction with an id that is not above its floor, or is below 1.
+fn first_reuse_sql(live_events: &str, floors: &str) -> String {
+    format!(
+        "SELECT o.txid
+         FROM ({floors}) f
+         CROSS JOIN LATERAL (
+           SELECT txid
+           FROM {live_events}
+             AND txid >= p.start AND txid < r.stop
+             AND txid > f.xid AND txid <= coalesce(f.next, r.stop)
+             AND id <= f.id_floor
+           ORDER BY txid, id
+           LIMIT 1
+         ) o
+         UNION ALL (
+           SELECT txid
+           FROM {live_events}
+             AND id < 1
+             AND NOT pg_visible_in_snapshot(txid, w.since)
+           ORDER BY id
+         )
+         ORDER BY 1
+         LIMIT 1"
+    )
+}
+
+/// Selects the greatest id above the sequence's value, in the range and in the transactions that were running at
+/// `since`.
+fn greatest_id_sql(live_events: &str) -> String {
+    format!(
+        "SELECT max(o.id)
+         FROM (
+           SELECT p.start, r.stop
+           UNION ALL
+           SELECT x, x
+           FROM pg_snapshot_xip(w.since) x
+           WHERE pg_visible_in_snapshot(x, w.until)
+         ) t
+         CROSS JOIN LATERAL (
+           SELECT id
+           FROM {live_events}
+             AND txid >= t.start AND txid <= t.stop
+             AND id > w.drawn
+             AND pg_visible_in_snapshot(txid, w.until)
+           ORDER BY txid, id
+           OFFSET 0
+         ) o"
     )
 }
 
@@ -73,38 +166,76 @@ pub(crate) async fn bounds(
     since: &str,
     end: Option<(&str, i64)>,
 ) -> Result<Bounds, SourceError> {
-    let (until, sequence_value) =
-        end.map_or(("", String::new()), |(until, sequence_value)| (until, sequence_value.to_string()));
-    let mut bounds = Bounds { floor: i64::MAX, upper: end.map_or(0, |(_, sequence_value)| sequence_value) };
+    let until = end.map_or("", |(until, _)| until);
+    let sequence_value = end.map(|(_, sequence_value)| sequence_value);
+    let sequence_text = sequence_value.map(|value| value.to_string()).unwrap_or_default();
+
+    let mut bounds = Bounds { floor: i64::MAX, upper: sequence_value.unwrap_or(0) };
     let mut next = Some("0".to_owned());
     while let Some(from) = next {
-        let parameters = [stream, since, until, &sequence_value, &from];
-        let answer = wire.query_one("ids", &parameters, |mut row| {
-            bounds.floor = bounds.floor.min(row.i64().unwrap_or_default());
-            bounds.upper = bounds.upper.max(row.i64().unwrap_or_default());
-            row.text().map_or_else(|| Ok(row.text().map(String::from)), |_| Err(reused_id_error()))
-        });
-        next = answer.await??;
+        let parameters = [stream, since, until, &sequence_text, &from];
+        let range = wire.query_one("ids", &parameters, CheckedRange::read).await?;
+        if range.has_reused_id {
+            return Err(reused_id_error());
+        }
+
+        bounds.floor = bounds.floor.min(range.floor);
+        bounds.upper = bounds.upper.max(range.greatest_id);
+        next = range.continue_at;
     }
     Ok(bounds)
+}
+
+/// The row that [`bounds_sql`] returns.
+struct CheckedRange {
+    floor: i64,
+    /// The greatest id above the sequence's value, or 0.
+    greatest_id: i64,
+    has_reused_id: bool,
+    /// The first transaction of the next range, unless the window ends here.
+    continue_at: Option<String>,
+}
+
+impl CheckedRange {
+    fn read(mut row: Columns<'_>) -> CheckedRange {
+        CheckedRange {
+            floor: row.i64().unwrap_or_default(),
+            greatest_id: row.i64().unwrap_or_default(),
+            has_reused_id: row.text().is_some(),
+            continue_at: row.text().map(String::from),
+        }
+    }
 }
 
 /// The first transaction that wrote a reused id and is still pending in some stream.
 pub(crate) async fn first_reuse(client: &Client, schema: &str) -> Result<Option<u64>, SourceError> {
     let action = "check the ids of pending events";
-    let cursors =
-        format!("SELECT stream, since::text, generation, shard, shards FROM ({}) c", newest_cursors_sql(schema));
+    let newest_cursors = newest_cursors_sql(schema);
+    let list_cursors = format!(
+        "SELECT stream, since::text, generation, shard, shards
+         FROM ({newest_cursors}) c"
+    );
+
     let mut found = Vec::new();
-    for cursor in with_timeout(STATEMENT_TIMEOUT, action, client.query(&cursors, &[])).await? {
-        let (stream, since): (&str, &str) = (cursor.get(0), cursor.get(1));
-        let sql = bounds_sql(schema, cursor.get(2), cursor.get(3), cursor.get(4));
+    for cursor in with_timeout(STATEMENT_TIMEOUT, action, client.query(&list_cursors, &[])).await? {
+        let stream: &str = cursor.get(0);
+        let since: &str = cursor.get(1);
+        let generation = cursor.get(2);
+        let shard = cursor.get(3);
+        let shards = cursor.get(4);
+
+        let check_range = bounds_sql(schema, generation, shard, shards);
         let mut next = Some("0".to_owned());
         while let Some(from) = next {
-            let row =
-                with_timeout(STATEMENT_TIMEOUT, action, client.query_one(&sql, &[&stream, &since, &"", &"", &from]))
-                    .await?;
-            found.extend(row.get::<_, Option<&str>>(2).and_then(|txid| txid.parse::<u64>().ok()));
-            next = row.get(3);
+            let parameters: [&(dyn ToSql + Sync); 5] = [&stream, &since, &"", &"", &from];
+            let row = with_timeout(STATEMENT_TIMEOUT, action, client.query_one(&check_range, &parameters)).await?;
+            let reusing_txid: Option<&str> = row.get(2);
+            let continue_at = row.get(3);
+
+            if let Some(txid) = reusing_txid.and_then(|txid| txid.parse::<u64>().ok()) {
+                found.push(txid);
+            }
+            next = continue_at;
         }
     }
     Ok(found.into_iter().min())

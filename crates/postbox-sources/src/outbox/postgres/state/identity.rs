@@ -36,6 +36,8 @@ pub(crate) enum Verdict {
     NeedsRebase(String),
 }
 
+/// Returns the identity of the connected database, if the stored cursor and events belong to it.
+///
 /// # Errors
 /// `Refused`, with the reason and a hint, if a check fails.
 pub(crate) async fn verify_identity(session: &Session, schema: &str) -> Result<Identity, SourceError> {
@@ -52,6 +54,7 @@ pub(crate) async fn verify_identity(session: &Session, schema: &str) -> Result<I
 pub(crate) async fn inspect(session: &Session, schema: &str) -> Result<Verdict, SourceError> {
     let generation = layout::verify(session, schema).await?;
     let (identity, datname) = current_identity(session).await?;
+
     if let Some(reason) = foreign_cursor(session, schema, identity, &datname).await? {
         return Ok(Verdict::NeedsRebase(format!("the cursor of schema {schema} cannot be trusted: {reason}")));
     }
@@ -65,29 +68,41 @@ pub(crate) async fn foreign_cursor(
     current: Identity,
     datname: &str,
 ) -> Result<Option<String>, SourceError> {
-    let name = quote(schema);
-    let sql = format!(
-        "SELECT system_id, database, pg_snapshot_xmax(since) > pg_snapshot_xmax(pg_current_snapshot()) \
-         FROM {name}.cursor ORDER BY seq DESC LIMIT 1"
+    let schema = quote(schema);
+    let newest_cursor = format!(
+        "SELECT system_id, database, pg_snapshot_xmax(since) > pg_snapshot_xmax(pg_current_snapshot())
+         FROM {schema}.cursor
+         ORDER BY seq DESC
+         LIMIT 1"
     );
-    let row = with_timeout(STATEMENT_TIMEOUT, "read the cursor", session.query_opt(&sql, &[])).await?;
-    let stored = row.map(|r| StoredIdentity { system_id: r.get(0), database: r.get(1), ahead: r.get(2) });
-    Ok(stored.and_then(|s| mismatch_reason(&s, current.system_id, current.database, datname)))
+
+    let row = with_timeout(STATEMENT_TIMEOUT, "read the cursor", session.query_opt(&newest_cursor, &[])).await?;
+    let Some(row) = row else { return Ok(None) };
+
+    let stored = StoredIdentity { system_id: row.get(0), database: row.get(1), ahead: row.get(2) };
+    Ok(mismatch_reason(&stored, current.system_id, current.database, datname))
 }
 
 /// Returns the identity of the connected database, with generation 0, and the database's name.
 pub(crate) async fn current_identity(session: &Session) -> Result<(Identity, String), SourceError> {
-    let sql = "SELECT oid, datname::text FROM pg_database WHERE datname = current_database()";
-    let row = with_timeout(STATEMENT_TIMEOUT, "read the database's oid", session.query_one(sql, &[])).await?;
-    Ok((Identity { system_id: system_id(session).await?, database: row.get(0), generation: 0 }, row.get(1)))
+    let this_database = "SELECT oid, datname::text
+        FROM pg_database
+        WHERE datname = current_database()";
+
+    let row = with_timeout(STATEMENT_TIMEOUT, "read the database's oid", session.query_one(this_database, &[])).await?;
+    let database = row.get(0);
+    let datname = row.get(1);
+
+    let system_id = system_id(session).await?;
+    Ok((Identity { system_id, database, generation: 0 }, datname))
 }
 
+/// Reads the cluster's system identifier. Returns 0 if the role may not read it.
 async fn system_id(session: &Session) -> Result<i64, SourceError> {
-    let answer = session.query_one("SELECT system_identifier FROM pg_control_system()", &[]);
-    match answer.await {
+    match session.query_one("SELECT system_identifier FROM pg_control_system()", &[]).await {
         Ok(row) => Ok(row.get(0)),
-        Err(e) if e.code() == Some(&SqlState::INSUFFICIENT_PRIVILEGE) => Ok(0),
-        Err(e) => Err(failed("read the cluster's identifier", e)),
+        Err(error) if error.code() == Some(&SqlState::INSUFFICIENT_PRIVILEGE) => Ok(0),
+        Err(error) => Err(failed("read the cluster's identifier", error)),
     }
 }
 
@@ -95,6 +110,7 @@ async fn system_id(session: &Session) -> Result<i64, SourceError> {
 const REBASE_HINT: &str = "nothing is lost while the relays wait, and the tables' owner can resume the outbox in \
      this database; hint: run `postbox rebase`";
 
+/// Explains to the operator why the stored identity is not that of this database, if it is not.
 fn mismatch_reason(stored: &StoredIdentity, system_id: i64, database: u32, datname: &str) -> Option<String> {
     if stored.system_id != system_id && stored.system_id != 0 && system_id != 0 {
         return Some(format!(
@@ -103,12 +119,14 @@ fn mismatch_reason(stored: &StoredIdentity, system_id: i64, database: u32, datna
             stored.system_id
         ));
     }
+
     if stored.database != database {
         return Some(format!(
             "database {datname} is a copy of another database in this cluster, so pending events would be sent \
              twice; {REBASE_HINT}"
         ));
     }
+
     stored.ahead.then(|| {
         format!(
             "it is ahead of the server's transaction ids, because the server was restored to an earlier time or \
@@ -119,26 +137,42 @@ fn mismatch_reason(stored: &StoredIdentity, system_id: i64, database: u32, datna
 
 /// The transaction ids and event ids must be this cluster's, and the sequence must be ahead of every id in use.
 async fn inspect_ids(session: &Session, schema: &str, identity: Identity) -> Result<Verdict, SourceError> {
-    let (name, generation) = (quote(schema), identity.generation);
-    let sql = format!(
-        "SELECT (SELECT txid::text FROM {name}.outbox WHERE bin >= 6 * {generation} AND txid >= pg_snapshot_xmax(pg_current_snapshot()) \
-          ORDER BY txid, id LIMIT 1), \
-         greatest((SELECT id FROM {name}.outbox ORDER BY id DESC LIMIT 1), (SELECT max(id_floor) FROM ({}) c), 0), {}",
-        newest_cursors_sql(schema),
-        sequence_value_sql(&name)
+    let name = quote(schema);
+    let generation = identity.generation;
+    let newest_cursors = newest_cursors_sql(schema);
+    let sequence_value = sequence_value_sql(&name);
+    let read_ids = format!(
+        "SELECT
+           (SELECT txid::text
+            FROM {name}.outbox
+            WHERE bin >= 6 * {generation} AND txid >= pg_snapshot_xmax(pg_current_snapshot())
+            ORDER BY txid, id
+            LIMIT 1),
+           greatest(
+             (SELECT id FROM {name}.outbox ORDER BY id DESC LIMIT 1),
+             (SELECT max(id_floor) FROM ({newest_cursors}) c),
+             0
+           ),
+           {sequence_value}"
     );
-    let row = with_timeout(STATEMENT_TIMEOUT, "check the outbox's ids", session.query_one(&sql, &[])).await?;
-    if let Some(txid) = row.get::<_, Option<String>>(0) {
+
+    let row = with_timeout(STATEMENT_TIMEOUT, "check the outbox's ids", session.query_one(&read_ids, &[])).await?;
+    let future_txid: Option<String> = row.get(0);
+    let used: i64 = row.get(1);
+    let sequence_value: i64 = row.get(2);
+
+    if let Some(txid) = future_txid {
         return Ok(Verdict::NeedsRebase(format!(
             "the outbox of schema {schema} has rows from another cluster: this server has not reached their \
              transaction id {txid}; {REBASE_HINT}"
         )));
     }
-    let (used, sequence_value): (i64, i64) = (row.get(1), row.get(2));
+
     if used > sequence_value {
         return Err(refused(format!(
-            "the outbox has used id {used}, which is beyond its sequence {name}.outbox_id_seq (at {sequence_value}): the sequence was \
-             moved back by RESTART or setval, or a writer set the column id; hint: run `postbox repair`"
+            "the outbox has used id {used}, which is beyond its sequence {name}.outbox_id_seq (at {sequence_value}): \
+             the sequence was moved back by RESTART or setval, or a writer set the column id; \
+             hint: run `postbox repair`"
         )));
     }
     Ok(Verdict::Trusted(identity))

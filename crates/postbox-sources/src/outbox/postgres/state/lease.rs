@@ -20,6 +20,7 @@ use postbox_postgres::internal::session::Session;
 use std::time::Duration;
 use tokio_postgres::types::ToSql;
 
+/// The columns of the `lease` table that early takeover reads.
 pub(crate) const LEASE_ROW: LeaseRow<'_> =
     LeaseRow { holder: "owner", expiry: "until", in_flight: "hand", now: "clock_timestamp()" };
 
@@ -31,20 +32,26 @@ pub(crate) async fn register_stream(
     shards: i16,
     identity: Identity,
 ) -> Result<i16, SourceError> {
-    let (stream, relay, begin) = (&*options.stream, &*options.relay, options.begin.map(|ago| ago.as_secs_f64()));
+    let stream = &*options.stream;
+    let relay = &*options.relay;
+    let begin = options.begin.map(|ago| ago.as_secs_f64());
     let Identity { system_id, database, generation } = identity;
-    let values: [&(dyn ToSql + Sync); 7] = [&stream, &shards, &begin, &relay, &system_id, &database, &generation];
-    with_timeout(options.ttl, "register the stream", session.execute(&sql.register_stream, &values)).await?;
+    let parameters: [&(dyn ToSql + Sync); 7] = [&stream, &shards, &begin, &relay, &system_id, &database, &generation];
+    with_timeout(options.ttl, "register the stream", session.execute(&sql.register_stream, &parameters)).await?;
+
     let row = with_timeout(options.ttl, "read the stream's shards", session.query_one(&sql.shards, &[&stream])).await?;
-    match (options.told, row.get(1)) {
-        (Told::Nothing, true) => return Err(crate::error::sink_not_configured(stream)),
-        (Told::Place, false) => {
-            let name = async { session.execute(&sql.named, &[&stream]).await };
-            with_timeout(options.ttl, "record that the stream has a sink", name).await?;
-        }
-        _ => {}
+    let stored_shards: Option<i16> = row.get(0);
+    let has_sink: bool = row.get(1);
+
+    if options.told == Told::Nothing && has_sink {
+        return Err(crate::error::sink_not_configured(stream));
     }
-    row.get::<_, Option<i16>>(0).ok_or_else(|| unavailable("the stream's lease rows were deleted"))
+    if options.told == Told::Place && !has_sink {
+        let action = "record that the stream has a sink";
+        with_timeout(options.ttl, action, session.execute(&sql.record_sink, &[&stream])).await?;
+    }
+
+    stored_shards.ok_or_else(|| unavailable("the stream's lease rows were deleted"))
 }
 
 /// The message for a configured shard count that differs from the count in the database.
@@ -56,27 +63,49 @@ pub(crate) fn shard_count_mismatch(stream: &str, found: i16, configured: u16) ->
     )
 }
 
-/// Tries to acquire the lease. Returns the new epoch and the crash history, or the time that the current holder has
-/// left. `previous_epoch` identifies the caller's last lease term, whose lease it may reacquire before expiry.
+/// The outcome of an attempt to acquire a lease.
+pub(crate) enum Acquisition {
+    Acquired {
+        epoch: i64,
+        crashes: Crashes,
+    },
+    /// The lease is not available. `remaining` is the time that its holder has left.
+    Held {
+        remaining: Duration,
+    },
+}
+
+/// Tries to acquire the lease. `previous_epoch` identifies the caller's last lease term, whose lease it may reacquire
+/// before expiry.
 pub(crate) async fn acquire(
     session: &Session,
     sql: &LeaseSql,
     options: &PostgresOptions,
     owner: &str,
     previous_epoch: Option<i64>,
-) -> Result<Result<(i64, Crashes), Duration>, SourceError> {
-    let (stream, ttl, lacks_sink) = (&*options.stream, options.ttl.as_secs_f64(), options.told == Told::Nothing);
+) -> Result<Acquisition, SourceError> {
+    let stream = &*options.stream;
+    let ttl = options.ttl.as_secs_f64();
+    let lacks_sink = options.told == Told::Nothing;
     let archives = options.archive.is_some();
-    let values: [&(dyn ToSql + Sync); 8] =
+    let parameters: [&(dyn ToSql + Sync); 8] =
         [&stream, &options.shard, &owner, &ttl, &options.shards, &previous_epoch, &lacks_sink, &archives];
-    if let Some(row) = with_timeout(options.ttl, "acquire the lease", session.query_opt(&sql.acquire, &values)).await? {
-        return Ok(Ok((row.get(0), crashes::from_columns(row.get(1), row.get(2), row.get(3)))));
+
+    let acquired = with_timeout(options.ttl, "acquire the lease", session.query_opt(&sql.acquire, &parameters)).await?;
+    if let Some(row) = acquired {
+        let epoch = row.get(0);
+        let crashed_relays = row.get(1);
+        let suspect = row.get(2);
+        let crashes_alone = row.get(3);
+
+        let crashes = crashes::from_columns(crashed_relays, suspect, crashes_alone);
+        return Ok(Acquisition::Acquired { epoch, crashes });
     }
-    let row =
-        with_timeout(options.ttl, "read the lease", session.query_opt(&sql.remaining, &[&stream, &options.shard]))
-            .await?;
-    let remaining = row.and_then(|r| r.get::<_, Option<f64>>(0)).unwrap_or_default();
-    Ok(Err(Duration::from_secs_f64(remaining)))
+
+    let parameters: [&(dyn ToSql + Sync); 2] = [&stream, &options.shard];
+    let row = with_timeout(options.ttl, "read the lease", session.query_opt(&sql.remaining, &parameters)).await?;
+    let seconds = row.and_then(|row| row.get::<_, Option<f64>>(0)).unwrap_or_default();
+    Ok(Acquisition::Held { remaining: Duration::from_secs_f64(seconds) })
 }
 
 /// Makes the lease expire with its send window, if the holder has disconnected.
@@ -86,8 +115,12 @@ pub(crate) async fn shorten(
     options: &PostgresOptions,
     owner: &str,
 ) -> Result<(), SourceError> {
-    let values: [&(dyn ToSql + Sync); 3] = [&&*options.stream, &options.shard, &owner];
-    if with_timeout(options.ttl, "check the lease's holder", session.execute(&sql.shorten, &values)).await? > 0 {
+    let stream = &*options.stream;
+    let parameters: [&(dyn ToSql + Sync); 3] = [&stream, &options.shard, &owner];
+
+    let shorten = session.execute(&sql.shorten, &parameters);
+    let shortened = with_timeout(options.ttl, "check the lease's holder", shorten).await?;
+    if shortened > 0 {
         tracing::info!(stream = %options.stream, shard = options.shard, "the lease holder has disconnected, taking over early");
     }
     Ok(())
@@ -102,46 +135,57 @@ pub(crate) async fn require_same_server(
     owner: &str,
     epoch: i64,
 ) -> Result<(), SourceError> {
-    let sql = format!(
-        "SELECT pg_backend_pid() FROM {}.lease WHERE stream = $1 AND shard = $2 AND epoch = $3 AND owner = $4",
-        quote(&options.schema)
+    let schema = quote(&options.schema);
+    let find_lease = format!(
+        "SELECT pg_backend_pid()
+         FROM {schema}.lease
+         WHERE stream = $1 AND shard = $2 AND epoch = $3 AND owner = $4"
     );
-    let found = with_timeout(
-        options.ttl,
-        "verify the lease on another connection",
-        session.query_opt(&sql, &[&&*options.stream, &options.shard, &epoch, &owner]),
-    )
-    .await?;
+    let stream = &*options.stream;
+    let parameters: [&(dyn ToSql + Sync); 4] = [&stream, &options.shard, &epoch, &owner];
+
+    let query = session.query_opt(&find_lease, &parameters);
+    let found = with_timeout(options.ttl, "verify the lease on another connection", query).await?;
     let row = found.ok_or_else(|| {
         unavailable(
             "PostgreSQL: connections to the same URL do not see the same lease: either the URL reaches two servers, \
-         or another relay has acquired the lease",
+             or another relay has acquired the lease",
         )
     })?;
-    require_own_backend(session, row.get(0), settler_pid).await
+
+    let backend_pid = row.get(0);
+    require_own_backend(session, backend_pid, settler_pid).await
 }
 
 /// Whether an operator has paused the stream. This is never the case on a schema that cannot record a pause.
 pub(crate) async fn is_paused(session: &Session, schema: &str, stream: &str) -> Result<bool, SourceError> {
-    let sql = format!(
-        "SELECT verb = 'pause' FROM {}.act WHERE stream = $1 AND verb IN ('pause', 'resume') ORDER BY id DESC LIMIT 1",
-        quote(schema)
+    let schema = quote(schema);
+    let last_is_pause = format!(
+        "SELECT verb = 'pause'
+         FROM {schema}.act
+         WHERE stream = $1 AND verb IN ('pause', 'resume')
+         ORDER BY id DESC
+         LIMIT 1"
     );
-    let row = with_timeout(STATEMENT_TIMEOUT, "read whether the stream is paused", session.query_opt(&sql, &[&stream]))
-        .await?;
+
+    let action = "read whether the stream is paused";
+    let row = with_timeout(STATEMENT_TIMEOUT, action, session.query_opt(&last_is_pause, &[&stream])).await?;
     Ok(row.is_some_and(|row| row.get(0)))
 }
 
-/// The statements on the `lease` table.
+/// The statements on the `lease` table. In all of them, $1 is the stream.
 pub(crate) struct LeaseSql {
-    pub(crate) register_stream: String,
-    pub(crate) shards: String,
-    pub(crate) named: String,
-    pub(crate) acquire: String,
-    pub(crate) remaining: String,
+    register_stream: String,
+    /// Selects the stream's shard count, and whether the stream has a sink.
+    shards: String,
+    record_sink: String,
+    acquire: String,
+    /// Selects the seconds until the shard can be acquired.
+    remaining: String,
     shorten: String,
     pub(crate) renew: String,
     pub(crate) renew_with_window: String,
+    /// Records the only event in flight during poison isolation.
     pub(crate) suspect: String,
     pub(crate) release: String,
     /// Releases the lease after a term has failed to start. `until` tells when that was.
@@ -151,68 +195,149 @@ pub(crate) struct LeaseSql {
 impl LeaseSql {
     pub(crate) fn new(schema: &str) -> LeaseSql {
         let schema = quote(schema);
-        let renew = |window: &str| {
-            format!(
-                "UPDATE {schema}.lease SET until = clock_timestamp() + make_interval(secs => $4), error = $5{window} \
-                 WHERE stream = $1 AND shard = $2 AND epoch = $3 AND until > clock_timestamp() RETURNING {NOW_US}, acts"
-            )
-        };
+        let may_shorten = may_shorten_sql(&LEASE_ROW, "$3");
+        let extend_window = extend_window_sql("clock_timestamp() + make_interval(secs => $6)");
+        let set_in_flight = set_in_flight_sql("$4::text", "$5::text");
+
         LeaseSql {
-            // A new stream that skips older events gets an initial cursor row per shard, with epoch -1. The position is
-            // copied from the furthest cursor row that is at least $3 seconds old. That row saw only events committed
-            // by then, so no newer event is skipped. After a rebase, every new stream skips the events of earlier
-            // generations, even if it starts with the oldest event.
-            register_stream: format!(
-                "WITH first AS (INSERT INTO {schema}.lease (stream, shard, shards) VALUES ($1, 0, $2) ON CONFLICT DO NOTHING RETURNING shards), \
-                 others AS (INSERT INTO {schema}.lease (stream, shard, shards) SELECT $1, n, shards FROM first, generate_series(1, $2::smallint - 1) n), \
-                 point AS (SELECT * FROM (SELECT 1 AS n, pg_current_snapshot() AS since, pg_current_xact_id() AS xid, 0::bigint AS id_floor, \
-                 coalesce((SELECT id FROM {schema}.outbox ORDER BY id DESC LIMIT 1), 0) AS max_id WHERE $3::float8 = 0 UNION ALL \
-                 (SELECT 2, since, xid, id_floor, max_id FROM {schema}.cursor WHERE $3::float8 > 0 AND at <= clock_timestamp() - make_interval(secs => $3::float8) \
-                 AND system_id = $5 AND database = $6 AND generation = $7 ORDER BY pg_snapshot_xmax(since) DESC, at DESC LIMIT 1) UNION ALL \
-                 SELECT 3, '{EMPTY_SNAPSHOT}', pg_current_xact_id(), 0, 0 WHERE $7::smallint > 0) p ORDER BY p.n LIMIT 1) \
-                 INSERT INTO {schema}.cursor (stream, shard, shards, epoch, since, xid, id_floor, max_id, events, relay, system_id, database, generation) \
-                 SELECT $1, shard, $2, -1, since, xid, id_floor, max_id, 0, $4, $5, $6, $7 FROM first, point, generate_series(0, $2::smallint - 1) shard"
-            ),
+            register_stream: register_stream_sql(&schema),
             shards: format!(
-                "SELECT max(shards), coalesce(bool_or(named), false) FROM {schema}.lease WHERE stream = $1"
+                "SELECT max(shards), coalesce(bool_or(named), false)
+                 FROM {schema}.lease
+                 WHERE stream = $1"
             ),
-            // Records that the stream has a sink. Also revokes the lease, because its holder may be a relay without a
-            // sink that is printing the events.
-            named: format!(
-                "UPDATE {schema}.lease SET named = true, epoch = epoch + (owner IS NOT NULL)::int, owner = NULL, until = NULL WHERE stream = $1 AND NOT named"
-            ),
-            // A lease that expires impossibly late was taken before the server's clock moved back, and counts as
-            // expired.
-            //
-            // Reacquiring an unexpired lease requires both the epoch and the owner to match. The owner is not enough,
-            // because all relays of a process share it, and a stopped relay may still have a request in flight. The
-            // epoch is not enough, because a server that lost its last writes can issue an epoch twice.
-            acquire: format!(
-                "UPDATE {schema}.lease SET owner = $3, epoch = epoch + 1, until = clock_timestamp() + make_interval(secs => $4), \
-                 lasts = make_interval(secs => $4), archives = $8, {} WHERE stream = $1 AND shard = $2 AND shards = $5 AND NOT ($7 AND named) \
-                 AND (closed IS NULL OR closed <= clock_timestamp()) AND (until IS NULL OR until <= clock_timestamp() OR until > clock_timestamp() + 2 * lasts OR (epoch = $6 AND owner = $3)) RETURNING epoch, crashes, suspect, alone",
-                count_crash_sql("(owner <> $3) IS TRUE")
-            ),
+            record_sink: record_sink_sql(&schema),
+            acquire: acquire_sql(&schema),
             remaining: format!(
-                "SELECT greatest(0, extract(epoch FROM greatest(until, closed) - clock_timestamp()))::float8 FROM {schema}.lease WHERE stream = $1 AND shard = $2"
+                "SELECT greatest(0, extract(epoch FROM greatest(until, closed) - clock_timestamp()))::float8
+                 FROM {schema}.lease
+                 WHERE stream = $1 AND shard = $2"
             ),
             shorten: format!(
-                "UPDATE {schema}.lease SET until = window_until WHERE stream = $1 AND shard = $2 AND {}",
-                may_shorten_sql(&LEASE_ROW, "$3")
+                "UPDATE {schema}.lease
+                 SET until = window_until
+                 WHERE stream = $1 AND shard = $2 AND {may_shorten}"
             ),
-            renew: renew(""),
-            renew_with_window: renew(&extend_window_sql("clock_timestamp() + make_interval(secs => $6)")),
+            renew: renew_sql(&schema, ""),
+            renew_with_window: renew_sql(&schema, &extend_window),
             suspect: format!(
-                "UPDATE {schema}.lease SET {} WHERE stream = $1 AND shard = $2 AND epoch = $3",
-                set_in_flight_sql("$4::text", "$5::text")
+                "UPDATE {schema}.lease
+                 SET {set_in_flight}
+                 WHERE stream = $1 AND shard = $2 AND epoch = $3"
             ),
             release: format!(
-                "UPDATE {schema}.lease SET until = NULL, owner = NULL, error = $4 WHERE stream = $1 AND shard = $2 AND epoch = $3"
+                "UPDATE {schema}.lease
+                 SET until = NULL, owner = NULL, error = $4
+                 WHERE stream = $1 AND shard = $2 AND epoch = $3"
             ),
             give_up: format!(
-                "UPDATE {schema}.lease SET until = clock_timestamp(), owner = NULL, error = $4 \
+                "UPDATE {schema}.lease
+                 SET until = clock_timestamp(), owner = NULL, error = $4
                  WHERE stream = $1 AND shard = $2 AND epoch = $3"
             ),
         }
     }
+}
+
+/// Creates the lease rows of a new stream with $2 shards. Does nothing if shard 0 exists.
+///
+/// A new stream that skips older events also gets an initial cursor row per shard, with epoch -1. Its position,
+/// `point`, is the first of these that applies:
+///
+/// 1. The current snapshot, if the stream starts now ($3 is 0).
+/// 2. The furthest cursor row that is at least $3 seconds old. That row saw only events committed by then, so no newer
+///    event is skipped.
+/// 3. The empty snapshot, after a rebase. Every new stream then skips the events of earlier generations, even if it
+///    starts with the oldest event.
+fn register_stream_sql(schema: &str) -> String {
+    format!(
+        "WITH first AS (
+           INSERT INTO {schema}.lease (stream, shard, shards)
+           VALUES ($1, 0, $2)
+           ON CONFLICT DO NOTHING
+           RETURNING shards
+         ), others AS (
+           INSERT INTO {schema}.lease (stream, shard, shards)
+           SELECT $1, n, shards
+           FROM first, generate_series(1, $2::smallint - 1) n
+         ), point AS (
+           SELECT *
+           FROM (
+             SELECT 1 AS n, pg_current_snapshot() AS since, pg_current_xact_id() AS xid, 0::bigint AS id_floor,
+               coalesce((SELECT id FROM {schema}.outbox ORDER BY id DESC LIMIT 1), 0) AS max_id
+             WHERE $3::float8 = 0
+             UNION ALL (
+               SELECT 2, since, xid, id_floor, max_id
+               FROM {schema}.cursor
+               WHERE $3::float8 > 0
+                 AND at <= clock_timestamp() - make_interval(secs => $3::float8)
+                 AND system_id = $5 AND database = $6 AND generation = $7
+               ORDER BY pg_snapshot_xmax(since) DESC, at DESC
+               LIMIT 1
+             )
+             UNION ALL
+             SELECT 3, '{EMPTY_SNAPSHOT}', pg_current_xact_id(), 0, 0
+             WHERE $7::smallint > 0
+           ) p
+           ORDER BY p.n
+           LIMIT 1
+         )
+         INSERT INTO {schema}.cursor (
+           stream, shard, shards, epoch, since, xid, id_floor, max_id, events, relay, system_id, database, generation
+         )
+         SELECT $1, shard, $2, -1, since, xid, id_floor, max_id, 0, $4, $5, $6, $7
+         FROM first, point, generate_series(0, $2::smallint - 1) shard"
+    )
+}
+
+/// Records that the stream has a sink. Also revokes the lease, because its holder may be a relay without a sink that is
+/// printing the events.
+fn record_sink_sql(schema: &str) -> String {
+    format!(
+        "UPDATE {schema}.lease
+         SET named = true, epoch = epoch + (owner IS NOT NULL)::int, owner = NULL, until = NULL
+         WHERE stream = $1 AND NOT named"
+    )
+}
+
+/// Gives the lease to the owner $3 for $4 seconds, if it is free. A relay without a sink ($7) cannot acquire a stream
+/// that has one.
+///
+/// A lease that expires impossibly late was taken before the server's clock moved back, and counts as expired.
+///
+/// Reacquiring an unexpired lease requires both the epoch ($6) and the owner to match. The owner is not enough, because
+/// all relays of a process share it, and a stopped relay may still have a request in flight. The epoch is not enough,
+/// because a server that lost its last writes can issue an epoch twice.
+fn acquire_sql(schema: &str) -> String {
+    let count_crash = count_crash_sql("(owner <> $3) IS TRUE");
+
+    format!(
+        "UPDATE {schema}.lease
+         SET owner = $3,
+           epoch = epoch + 1,
+           until = clock_timestamp() + make_interval(secs => $4),
+           lasts = make_interval(secs => $4),
+           archives = $8,
+           {count_crash}
+         WHERE stream = $1 AND shard = $2 AND shards = $5
+           AND NOT ($7 AND named)
+           AND (closed IS NULL OR closed <= clock_timestamp())
+           AND (
+             until IS NULL
+             OR until <= clock_timestamp()
+             OR until > clock_timestamp() + 2 * lasts
+             OR (epoch = $6 AND owner = $3)
+           )
+         RETURNING epoch, crashes, suspect, alone"
+    )
+}
+
+/// Extends an unexpired lease to $4 seconds from now. `extend_window` has further assignments, each after a comma.
+fn renew_sql(schema: &str, extend_window: &str) -> String {
+    format!(
+        "UPDATE {schema}.lease
+         SET until = clock_timestamp() + make_interval(secs => $4), error = $5{extend_window}
+         WHERE stream = $1 AND shard = $2 AND epoch = $3 AND until > clock_timestamp()
+         RETURNING {NOW_US}, acts"
+    )
 }

@@ -19,7 +19,8 @@ use std::sync::atomic::AtomicI16;
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::time::Duration;
-use tokio_postgres::Statement;
+use tokio_postgres::types::ToSql;
+use tokio_postgres::{Row, Statement};
 
 /// A relay's row is refreshed only when less than this fraction of its TTL remains, so that idle relays rarely write.
 const REFRESH_THRESHOLD: f64 = 0.7;
@@ -62,6 +63,7 @@ impl Membership {
     pub(crate) async fn heartbeat(&self) -> Result<View, SourceError> {
         let state_session = self.connections.state_session().await?;
         let view = self.heartbeat_on(&state_session).await;
+
         if view.as_ref().is_err_and(|error| error.kind != SourceErrorKind::Refused) {
             self.connections.discard_state_session(&state_session).await; // behind a proxy, it may never close
         }
@@ -69,34 +71,37 @@ impl Membership {
     }
 
     async fn heartbeat_on(&self, state_session: &Arc<Session>) -> Result<View, SourceError> {
-        let (statement, options) = (self.prepared(state_session).await?, &self.options);
-        let (stream, ttl) = (&*options.stream, options.ttl.as_secs_f64());
-        let rows = with_timeout(
-            HEARTBEAT_TIMEOUT,
-            "send the relay's heartbeat",
-            state_session.client.query(
-                &statement,
-                &[
-                    &stream,
-                    &self.connections.owner,
-                    &ttl,
-                    &REFRESH_THRESHOLD,
-                    &self.halts,
-                    &(options.told == Told::Nothing),
-                ],
-            ),
-        )
-        .await?;
-        let (mut relays, mut owners, mut halted) = (vec![self.connections.owner.clone()], Vec::new(), false);
-        for row in &rows {
-            match (row.get::<_, Option<i16>>(0), row.get::<_, Option<String>>(1)) {
-                (None, Some(relay)) => relays.push(relay),
-                (None, None) => halted = true,
-                (Some(-1), _) => return Err(crate::error::sink_not_configured(stream)),
-                (Some(_), owner) => owners.push(owner),
+        let statement = self.prepared(state_session).await?;
+
+        let options = &self.options;
+        let stream = &*options.stream;
+        let ttl = options.ttl.as_secs_f64();
+        let lacks_sink = options.told == Told::Nothing;
+        let parameters: [&(dyn ToSql + Sync); 6] =
+            [&stream, &self.connections.owner, &ttl, &REFRESH_THRESHOLD, &self.halts, &lacks_sink];
+
+        let heartbeat = state_session.client.query(&statement, &parameters);
+        let rows = with_timeout(HEARTBEAT_TIMEOUT, "send the relay's heartbeat", heartbeat).await?;
+        self.view_of(&rows)
+    }
+
+    /// Turns the rows of a heartbeat into the engine's view of the group.
+    fn view_of(&self, rows: &[Row]) -> Result<View, SourceError> {
+        let options = &self.options;
+        let mut relays = vec![self.connections.owner.clone()];
+        let mut owners = Vec::new();
+        let mut halted = false;
+
+        for row in rows {
+            match HeartbeatRow::read(row) {
+                HeartbeatRow::Relay(relay) => relays.push(relay),
+                HeartbeatRow::Shard { owner } => owners.push(owner),
+                HeartbeatRow::SinkRequired => return Err(crate::error::sink_not_configured(&options.stream)),
+                HeartbeatRow::Halted => halted = true,
             }
         }
         relays.sort();
+
         let index_of = |owner: &String| relays.binary_search(owner).ok();
         let view = View {
             owners: owners.iter().map(|owner| owner.as_ref().and_then(index_of)).collect(),
@@ -105,10 +110,12 @@ impl Membership {
             lives: if self.halts { HALT_POLL_INTERVAL } else { options.ttl.mul_f64(REFRESH_THRESHOLD) },
             closed: owners.is_empty().then_some(Closed::Dividing),
         };
+
         if owners.is_empty() {
             *self.verified() = None; // resharding or retired: the next heartbeat registers the stream again
         }
         self.check_shard_count(i16::try_from(view.owners.len()).unwrap_or(i16::MAX))?;
+
         Ok(if halted { View { owners: vec![], closed: Some(Closed::Halted), ..view } } else { view })
     }
 
@@ -120,23 +127,23 @@ impl Membership {
         {
             return Ok(statement);
         }
+
         let options = &self.options;
         migrate::require(state_session, &options.schema).await?;
         let identity = verify_identity(state_session, &options.schema).await?;
+
+        // The shard count is checked before the first heartbeat.
         let shards = i16::try_from(self.shards.unwrap_or(1)).unwrap_or(i16::MAX);
-        self.check_shard_count(
-            lease::register_stream(state_session, &self.lease_sql, options, shards, identity).await?,
-        )?; // before the first heartbeat
+        let stored_shards = lease::register_stream(state_session, &self.lease_sql, options, shards, identity).await?;
+        self.check_shard_count(stored_shards)?;
+
         let schema = quote(&options.schema);
-        let is_announced = presence::announce(
-            state_session,
-            &format!("{schema}.relay"),
-            presence::RELAY_COLUMNS,
-            &self.connections.owner,
-        )
-        .await?;
-        let sql = heartbeat_sql(&schema, is_announced);
-        let statement = with_timeout(options.ttl, "prepare the heartbeat", state_session.prepare(&sql)).await?;
+        let table = format!("{schema}.relay");
+        let owner = &self.connections.owner;
+        let is_announced = presence::announce(state_session, &table, presence::RELAY_COLUMNS, owner).await?;
+
+        let heartbeat = heartbeat_sql(&schema, is_announced);
+        let statement = with_timeout(options.ttl, "prepare the heartbeat", state_session.prepare(&heartbeat)).await?;
         *self.verified() = Some((Arc::downgrade(state_session), statement.clone()));
         Ok(statement)
     }
@@ -147,15 +154,19 @@ impl Membership {
         if stored_shards == 0 {
             return Ok(()); // resharding is in progress
         }
+
         let before = self.stored_shards.load(Relaxed);
-        let configured = self.shards.filter(|shards| i32::from(*shards) != i32::from(stored_shards));
-        if let (Some(configured), true) = (configured, before != stored_shards) {
+        if let Some(configured) = self.shards
+            && i32::from(configured) != i32::from(stored_shards)
+            && before != stored_shards
+        {
             let message = lease::shard_count_mismatch(&self.options.stream, stored_shards, configured);
             if before == 0 {
                 return Err(refused(message));
             }
             tracing::warn!("{message}");
         }
+
         self.stored_shards.store(stored_shards, Relaxed);
         Ok(())
     }
@@ -163,10 +174,14 @@ impl Membership {
     /// See [`postbox_engine::Group::leave`].
     pub(crate) async fn leave(&self) {
         let Ok(state_session) = self.connections.state_session().await else { return };
+
+        let schema = quote(&self.options.schema);
+        let deregister = format!("DELETE FROM {schema}.relay WHERE stream = $1 AND owner = $2");
         let stream = &*self.options.stream;
-        let sql = format!("DELETE FROM {}.relay WHERE stream = $1 AND owner = $2", quote(&self.options.schema));
-        let left = async { state_session.execute(&sql, &[&stream, &self.connections.owner]).await };
-        if let Err(error) = with_timeout(self.options.ttl, "leave the stream", left).await {
+        let parameters: [&(dyn ToSql + Sync); 2] = [&stream, &self.connections.owner];
+
+        let delete = state_session.execute(&deregister, &parameters);
+        if let Err(error) = with_timeout(self.options.ttl, "leave the stream", delete).await {
             tracing::debug!(%error, "could not deregister the relay; its heartbeat will expire");
         }
     }
@@ -176,33 +191,94 @@ impl Membership {
     }
 }
 
-/// Returns the other live relays, then the shards in order. Most heartbeats write nothing. $6 means that this relay has no
-/// configured sink. If the stream has a sink, such a relay does not join and gets a row with shard -1. A row of nulls means
-/// that the stream is halted.
+/// A row that [`heartbeat_sql`] returns, in the order of the statement's branches.
+enum HeartbeatRow {
+    /// Another live relay.
+    Relay(String),
+    /// The next shard, with the holder of its lease.
+    Shard { owner: Option<String> },
+    /// The stream has a sink and this relay has none, so it has not joined.
+    SinkRequired,
+    /// The stream has a dead event and halts.
+    Halted,
+}
+
+impl HeartbeatRow {
+    fn read(row: &Row) -> HeartbeatRow {
+        let shard: Option<i16> = row.get(0);
+        let owner: Option<String> = row.get(1);
+
+        match (shard, owner) {
+            (None, Some(relay)) => HeartbeatRow::Relay(relay),
+            (None, None) => HeartbeatRow::Halted,
+            (Some(-1), _) => HeartbeatRow::SinkRequired,
+            (Some(_), owner) => HeartbeatRow::Shard { owner },
+        }
+    }
+}
+
+/// Refreshes this relay's row, deletes the rows of departed relays, and selects [`HeartbeatRow`]s. Most heartbeats
+/// write nothing.
 ///
-/// `is_announced` says that the session holds the relay's advisory lock.
+/// Parameters: stream, this relay, its TTL, `REFRESH_THRESHOLD`, whether the stream halts on dead events, and whether
+/// this relay lacks a configured sink. `is_announced` says that the session holds the relay's advisory lock.
 fn heartbeat_sql(schema: &str, is_announced: bool) -> String {
-    let named = format!("SELECT FROM {schema}.lease WHERE stream = $1 AND named");
-    let (column, value, assignment, is_gone) = match is_announced {
-        true => (
-            ", server_started",
-            format!(", {SERVER_STARTED}"),
-            ", server_started = excluded.server_started",
-            is_gone_sql("owner <> $2 AND until > clock_timestamp()", "owner"),
-        ),
-        false => ("", String::new(), "", "false".into()),
-    };
+    let has_sink = format!("SELECT FROM {schema}.lease WHERE stream = $1 AND named");
+    let refresh = refresh_sql(schema, &has_sink, is_announced);
+    let is_gone =
+        if is_announced { is_gone_sql("owner <> $2 AND until > clock_timestamp()", "owner") } else { "false".into() };
+
     format!(
-        "WITH lives AS (INSERT INTO {schema}.relay (stream, owner, until{column}) SELECT $1, $2, clock_timestamp() + make_interval(secs => $3){value} \
-         WHERE NOT ($6 AND EXISTS ({named})) AND NOT EXISTS (SELECT FROM {schema}.relay WHERE stream = $1 AND owner = $2 AND until > clock_timestamp() + make_interval(secs => $3 * $4::float8)) \
-         ON CONFLICT (stream, owner) DO UPDATE SET until = excluded.until{assignment}), \
-         gone AS (DELETE FROM {schema}.relay WHERE stream = $1 AND owner <> $2 AND (until < clock_timestamp() - interval '1 hour' OR {is_gone}) RETURNING owner) \
-         SELECT NULL::smallint AS shard, owner FROM {schema}.relay WHERE stream = $1 AND owner <> $2 AND until > clock_timestamp() \
-         AND owner <> ALL (ARRAY(SELECT owner FROM gone)) \
-         UNION ALL (SELECT shard, CASE WHEN until > clock_timestamp() AND until <= clock_timestamp() + 2 * lasts THEN owner END \
-         FROM {schema}.lease WHERE stream = $1 AND (closed IS NULL OR closed <= clock_timestamp()) ORDER BY shard) \
-         UNION ALL SELECT (-1)::smallint, NULL WHERE $6 AND EXISTS ({named}) \
-         UNION ALL SELECT NULL, NULL WHERE $5 AND EXISTS (SELECT FROM {schema}.held h WHERE stream = $1 AND state = 'dead' AND replay = 0 \
-         AND EXISTS (SELECT FROM {schema}.outbox o WHERE o.id = h.id))"
+        "WITH lives AS (
+           {refresh}
+         ), gone AS (
+           DELETE FROM {schema}.relay
+           WHERE stream = $1
+             AND owner <> $2
+             AND (until < clock_timestamp() - interval '1 hour' OR {is_gone})
+           RETURNING owner
+         )
+         SELECT NULL::smallint AS shard, owner
+         FROM {schema}.relay
+         WHERE stream = $1
+           AND owner <> $2
+           AND until > clock_timestamp()
+           AND owner <> ALL (ARRAY(SELECT owner FROM gone))
+         UNION ALL (
+           SELECT shard, CASE WHEN until > clock_timestamp() AND until <= clock_timestamp() + 2 * lasts THEN owner END
+           FROM {schema}.lease
+           WHERE stream = $1 AND (closed IS NULL OR closed <= clock_timestamp())
+           ORDER BY shard
+         )
+         UNION ALL
+         SELECT (-1)::smallint, NULL
+         WHERE $6 AND EXISTS ({has_sink})
+         UNION ALL
+         SELECT NULL, NULL
+         WHERE $5 AND EXISTS (
+           SELECT FROM {schema}.held h
+           WHERE stream = $1 AND state = 'dead' AND replay = 0
+             AND EXISTS (SELECT FROM {schema}.outbox o WHERE o.id = h.id)
+         )"
+    )
+}
+
+/// Writes this relay's row, unless it is still fresh, or the relay lacks the sink that the stream has. An announced
+/// relay also stores which server has its lock.
+fn refresh_sql(schema: &str, has_sink: &str, is_announced: bool) -> String {
+    let started_column = if is_announced { ", server_started" } else { "" };
+    let started_value = if is_announced { format!(", {SERVER_STARTED}") } else { String::new() };
+    let set_started = if is_announced { ", server_started = excluded.server_started" } else { "" };
+
+    format!(
+        "INSERT INTO {schema}.relay (stream, owner, until{started_column})
+         SELECT $1, $2, clock_timestamp() + make_interval(secs => $3){started_value}
+         WHERE NOT ($6 AND EXISTS ({has_sink}))
+           AND NOT EXISTS (
+             SELECT FROM {schema}.relay
+             WHERE stream = $1 AND owner = $2 AND until > clock_timestamp() + make_interval(secs => $3 * $4::float8)
+           )
+         ON CONFLICT (stream, owner) DO UPDATE
+         SET until = excluded.until{set_started}"
     )
 }

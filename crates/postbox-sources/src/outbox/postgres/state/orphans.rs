@@ -1,4 +1,5 @@
-//! Discards one shard's orphans, the held rows whose events were deleted from the outbox. See [`crate::common::orphans`].
+//! Discards one shard's orphans, the held rows whose events were deleted from the outbox. See
+//! [`crate::shared::orphans`].
 
 use super::held::event_exists_sql;
 use crate::outbox::postgres::options::PostgresOptions;
@@ -9,44 +10,91 @@ use postbox_engine::SourceError;
 use postbox_postgres::internal::error::{STATEMENT_TIMEOUT, with_timeout};
 use postbox_postgres::internal::session::Session;
 use std::sync::Arc;
+use tokio_postgres::types::ToSql;
 
-/// A scan position that sorts before every (key, id).
-const START: (i64, i64) = (i64::MIN, i64::MIN);
+/// The held row after which the scan continues.
+#[derive(Clone, Copy)]
+struct ScanPosition {
+    key: i64,
+    id: i64,
+}
+
+/// A scan position that sorts before every row.
+const START: ScanPosition = ScanPosition { key: i64::MIN, id: i64::MIN };
 
 /// Searches for orphans periodically until the lease term ends.
 pub(crate) async fn run(session: Arc<Session>, options: Arc<PostgresOptions>, layout: Layout) {
     let mut after = START;
+
     loop {
         tokio::time::sleep(INTERVAL).await;
-        let round = async {
-            // A bulk DELETE leaves many orphans, so the search continues for as long as it finds some.
-            while discard(&session, &options, &layout, &find(&session, &options, &mut after).await?).await? {}
-            Ok::<_, SourceError>(())
-        };
-        if let Err(error) = round.await {
+        if let Err(error) = search(&session, &options, &layout, &mut after).await {
             tracing::debug!(%error, "the search for deleted events failed and will be repeated");
         }
     }
 }
 
-/// Returns the ids of the orphans in one batch of rows. Advances the scan position `after`, which wraps at the end.
-async fn find(session: &Session, options: &PostgresOptions, after: &mut (i64, i64)) -> Result<Vec<i64>, SourceError> {
-    let schema = quote(&options.schema);
-    let held = format!("SELECT key, id, event_id FROM {schema}.held WHERE stream = $1 AND shard = $2");
-    let sql = format!(
-        "WITH due AS ({held} AND state IN ('retry', 'delayed', 'replay') AND due_at <= statement_timestamp() ORDER BY due_at, id LIMIT {ROWS_MAX}), \
-         next AS ({held} AND state IN ('retry', 'waiting', 'dead') AND (key, id) > ($3, $4) ORDER BY key, id LIMIT {ROWS_MAX}) \
-         SELECT ARRAY(SELECT id FROM (TABLE due UNION TABLE next) h WHERE NOT {}), \
-         (SELECT ARRAY[key, id] FROM next ORDER BY key, id OFFSET {ROWS_MAX} - 1)",
-        event_exists_sql(&schema)
-    );
-    let query = async { session.query_one(&sql, &[&&*options.stream, &options.shard, &after.0, &after.1]).await };
-    let row = with_timeout(STATEMENT_TIMEOUT, "search for deleted events", query).await?;
-    *after = row.get::<_, Option<Vec<i64>>>(1).map_or(START, |last| (last[0], last[1]));
-    Ok(row.get(0))
+/// A bulk `DELETE` leaves many orphans, so the search continues for as long as it finds some.
+async fn search(
+    session: &Session,
+    options: &PostgresOptions,
+    layout: &Layout,
+    after: &mut ScanPosition,
+) -> Result<(), SourceError> {
+    loop {
+        let ids = find(session, options, after).await?;
+        if !discard(session, options, layout, &ids).await? {
+            return Ok(());
+        }
+    }
 }
 
-/// Returns whether any row was discarded. The layout's guard keeps a detached partition from counting as deleted.
+/// Returns the ids of the orphans in one batch of rows. Advances the scan position `after`, which wraps at the end.
+async fn find(session: &Session, options: &PostgresOptions, after: &mut ScanPosition) -> Result<Vec<i64>, SourceError> {
+    let find_orphans = find_sql(&quote(&options.schema));
+    let stream = &*options.stream;
+    let parameters: [&(dyn ToSql + Sync); 4] = [&stream, &options.shard, &after.key, &after.id];
+
+    let query = session.query_one(&find_orphans, &parameters);
+    let row = with_timeout(STATEMENT_TIMEOUT, "search for deleted events", query).await?;
+    let ids = row.get(0);
+    let last_scanned: Option<Vec<i64>> = row.get(1);
+
+    *after = last_scanned.map_or(START, |last| ScanPosition { key: last[0], id: last[1] });
+    Ok(ids)
+}
+
+/// Checks the rows that are due, and the next batch of rows after the key $3 and id $4. Selects the orphans' ids, and
+/// the key and id of the batch's last row if the batch is full.
+fn find_sql(schema: &str) -> String {
+    let event_exists = event_exists_sql(schema);
+    let held = format!(
+        "SELECT key, id, event_id
+         FROM {schema}.held
+         WHERE stream = $1 AND shard = $2"
+    );
+
+    format!(
+        "WITH due AS (
+           {held}
+             AND state IN ('retry', 'delayed', 'replay')
+             AND due_at <= statement_timestamp()
+           ORDER BY due_at, id
+           LIMIT {ROWS_MAX}
+         ), next AS (
+           {held}
+             AND state IN ('retry', 'waiting', 'dead')
+             AND (key, id) > ($3, $4)
+           ORDER BY key, id
+           LIMIT {ROWS_MAX}
+         )
+         SELECT
+           ARRAY(SELECT id FROM (TABLE due UNION TABLE next) h WHERE NOT {event_exists}),
+           (SELECT ARRAY[key, id] FROM next ORDER BY key, id OFFSET {ROWS_MAX} - 1)"
+    )
+}
+
+/// Returns whether any row was discarded.
 async fn discard(
     session: &Session,
     options: &PostgresOptions,
@@ -56,20 +104,52 @@ async fn discard(
     if ids.is_empty() {
         return Ok(false);
     }
-    let schema = quote(&options.schema);
-    // One statement, because the connection is shared. The relay reloads its held rows when `lease.acts` changes.
-    let sql = format!(
-        "WITH locked AS (SELECT FROM {schema}.lease WHERE stream = $1 ORDER BY shard FOR UPDATE), \
-         act AS (INSERT INTO {schema}.act (stream, verb, selection, events, who, why) \
-         SELECT $1, 'discard', 'deleted events', cardinality($2::bigint[]), $3, '{REASON}' WHERE (SELECT count(*) FROM locked) > 0 {} RETURNING id), \
-         notified AS (UPDATE {schema}.lease SET acts = act.id FROM act WHERE stream = $1) \
-         UPDATE {schema}.held h SET state = 'discarded', due_at = NULL, error = '{REASON}', act = act.id, changed_at = clock_timestamp() \
-         FROM act WHERE h.stream = $1 AND h.id = ANY ($2) AND h.state NOT IN ('done', 'discarded') AND NOT {} RETURNING h.id",
-        layout.guard,
-        event_exists_sql(&schema)
-    );
-    let query = async { session.query(&sql, &[&&*options.stream, &ids, &&*options.relay]).await };
+
+    let discard_orphans = discard_sql(&quote(&options.schema), &layout.guard);
+    let stream = &*options.stream;
+    let relay = &*options.relay;
+    let parameters: [&(dyn ToSql + Sync); 3] = [&stream, &ids, &relay];
+
+    let query = session.query(&discard_orphans, &parameters);
     let rows = with_timeout(STATEMENT_TIMEOUT, "discard deleted events", query).await?;
+
     orphans::log(&options.stream, &Vec::from_iter(rows.iter().map(|row| row.get(0))));
     Ok(!rows.is_empty())
+}
+
+/// Discards the orphans with the ids $2 as an admin operation. The relay reloads its held rows when `lease.acts`
+/// changes.
+///
+/// This is one statement, because the connection is shared. The layout's `guard` keeps a detached partition from
+/// counting as deleted.
+fn discard_sql(schema: &str, guard: &str) -> String {
+    let event_exists = event_exists_sql(schema);
+
+    format!(
+        "WITH locked AS (
+           SELECT FROM {schema}.lease
+           WHERE stream = $1
+           ORDER BY shard
+           FOR UPDATE
+         ), act AS (
+           INSERT INTO {schema}.act (stream, verb, selection, events, who, why)
+           SELECT $1, 'discard', 'deleted events', cardinality($2::bigint[]), $3, '{REASON}'
+           WHERE (SELECT count(*) FROM locked) > 0
+           {guard}
+           RETURNING id
+         ), notified AS (
+           UPDATE {schema}.lease
+           SET acts = act.id
+           FROM act
+           WHERE stream = $1
+         )
+         UPDATE {schema}.held h
+         SET state = 'discarded', due_at = NULL, error = '{REASON}', act = act.id, changed_at = clock_timestamp()
+         FROM act
+         WHERE h.stream = $1
+           AND h.id = ANY ($2)
+           AND h.state NOT IN ('done', 'discarded')
+           AND NOT {event_exists}
+         RETURNING h.id"
+    )
 }

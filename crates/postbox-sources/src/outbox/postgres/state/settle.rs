@@ -19,10 +19,21 @@ use std::sync::atomic::AtomicI64;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 use tokio::time::Instant;
-use tokio_postgres::Statement;
 use tokio_postgres::error::SqlState;
 use tokio_postgres::types::ToSql;
+use tokio_postgres::{Row, Statement};
 use uuid::Uuid;
+
+/// Caps durations at 100 years, in microseconds, so that timestamps stay within PostgreSQL's range.
+const DUE_MAX: i64 = 3_155_760_000_000_000;
+
+/// The years 1 and 9999 in Unix microseconds. A writer may set any `created_at`, so the value is clamped to keep the
+/// timestamp arithmetic from overflowing.
+const CREATED_MIN: i64 = -62_135_596_800_000_000;
+const CREATED_MAX: i64 = 253_402_300_799_000_000;
+
+/// The action of both settle statements, for error messages.
+const RECORDING: &str = "record delivery progress";
 
 /// What a relay needs to write a shard's state while it holds the lease.
 pub(crate) struct LeaseTerm {
@@ -36,13 +47,17 @@ pub(crate) struct LeaseTerm {
 
 /// The statements prepared on the settling connection.
 pub(crate) struct Statements {
-    pub(crate) record: Statement,
-    pub(crate) record_held: Statement,
+    /// Writes a cursor row.
+    record: Statement,
+    /// Writes held rows, with or without a cursor row.
+    record_held: Statement,
     pub(crate) renew: Statement,
     /// Present if the lease allows early takeover.
     pub(crate) renew_with_window: Option<Statement>,
 }
 
+/// Writes the changed held rows and the new position, in one statement.
+///
 /// # Errors
 /// `LeaseLost` means that nothing was recorded. After `Unavailable`, the changes may or may not have been recorded.
 pub(crate) async fn record(
@@ -53,60 +68,53 @@ pub(crate) async fn record(
     if changes.mark.is_none() && changes.held.is_empty() {
         return Ok(());
     }
-    let max_id = term.max_id.fetch_max(changes.max_id, Relaxed).max(changes.max_id);
-    let events = i32::try_from(changes.events).unwrap_or(i32::MAX);
-    let Identity { system_id, database, generation } = term.identity;
+
     let mark = changes.mark.as_ref();
-    let since = mark.map(|m| SnapshotText(&m.since));
-    let until = mark.and_then(|m| m.until.as_deref()).map(SnapshotText);
-    let (last_id, sequence_value) = mark.map_or((0, 0), |m| (m.last_id, m.sequence_value));
-    let (stream, relay) = (&*options.stream, &*options.relay);
-    let sent = age(changes.sent);
-    let cursor: [&(dyn ToSql + Sync); 14] = [
-        &stream,
-        &options.shard,
-        &term.epoch,
-        &since,
-        &until,
-        &last_id,
-        &max_id,
-        &sequence_value,
-        &events,
-        &relay,
-        &system_id,
-        &database,
-        &generation,
-        &sent,
-    ];
-    failpoint::pass(Failpoint::Settling)?;
-    let row = if changes.held.is_empty() {
-        with_timeout(
-            options.ttl,
-            "record delivery progress",
-            term.settler.client.query_opt(&term.statements.record, &cursor),
-        )
-        .await?
-    } else {
-        let held = HeldColumns::of(&changes.held, &term.settler);
-        let cursor_advances = mark.is_some();
-        let mut all = cursor.to_vec();
-        all.extend(held.parameters());
-        all.push(&cursor_advances);
-        all.extend([&held.replays as &(dyn ToSql + Sync), &held.acts, &held.failing]);
-        match with_timeout(
-            options.ttl,
-            "record delivery progress",
-            term.settler.client.query_opt(&term.statements.record_held, &all),
-        )
-        .await
-        {
-            Err(error) if sqlstate(&error) == Some(&SqlState::NOT_NULL_VIOLATION) => {
-                return Err(id_bounds::reused_id_error());
-            }
-            settled => settled?,
-        }
+    let cursor = CursorRow {
+        stream: &options.stream,
+        shard: options.shard,
+        epoch: term.epoch,
+        since: mark.map(|mark| SnapshotText(&mark.since)),
+        until: mark.and_then(|mark| mark.until.as_deref()).map(SnapshotText),
+        last_id: mark.map_or(0, |mark| mark.last_id),
+        max_id: term.max_id.fetch_max(changes.max_id, Relaxed).max(changes.max_id),
+        id_floor: mark.map_or(0, |mark| mark.sequence_value),
+        events: i32::try_from(changes.events).unwrap_or(i32::MAX),
+        relay: &options.relay,
+        identity: term.identity,
+        sent_ago_us: age(changes.sent),
     };
-    row.map(|_| ()).ok_or_else(SourceError::lease_lost)
+    failpoint::pass(Failpoint::Settling)?;
+
+    let written = if changes.held.is_empty() {
+        let parameters = cursor.parameters();
+        with_timeout(options.ttl, RECORDING, term.settler.client.query_opt(&term.statements.record, &parameters))
+            .await?
+    } else {
+        record_with_held(term, options, &cursor, changes).await?
+    };
+    written.map(drop).ok_or_else(SourceError::lease_lost)
+}
+
+/// Writes the held rows, and also the cursor row if `changes` has a position. Returns no row if the lease is lost.
+async fn record_with_held(
+    term: &LeaseTerm,
+    options: &PostgresOptions,
+    cursor: &CursorRow<'_>,
+    changes: &Changes<Mark>,
+) -> Result<Option<Row>, SourceError> {
+    let held = HeldColumns::of(&changes.held, &term.settler);
+    let cursor_advances = changes.mark.is_some();
+
+    let mut parameters = cursor.parameters().to_vec();
+    parameters.extend(held.parameters(&cursor_advances));
+
+    let write = term.settler.client.query_opt(&term.statements.record_held, &parameters);
+    match with_timeout(options.ttl, RECORDING, write).await {
+        // This is how the statement refuses to overwrite the row of another event. See `record_held_sql`.
+        Err(error) if sqlstate(&error) == Some(&SqlState::NOT_NULL_VIOLATION) => Err(id_bounds::reused_id_error()),
+        written => written,
+    }
 }
 
 /// Microseconds since the event was sent to the sink. The database subtracts them from its own clock.
@@ -114,13 +122,44 @@ fn age(sent: Option<Instant>) -> Option<i64> {
     sent.map(|sent| micros(sent.elapsed()))
 }
 
-/// Caps durations at 100 years, in microseconds, so that timestamps stay within PostgreSQL's range.
-const DUE_MAX: i64 = 3_155_760_000_000_000;
+/// The values of a new cursor row.
+struct CursorRow<'a> {
+    stream: &'a str,
+    shard: i16,
+    epoch: i64,
+    /// `None` if only held rows are written.
+    since: Option<SnapshotText<'a>>,
+    until: Option<SnapshotText<'a>>,
+    last_id: i64,
+    max_id: i64,
+    id_floor: i64,
+    events: i32,
+    relay: &'a str,
+    identity: Identity,
+    sent_ago_us: Option<i64>,
+}
 
-/// The years 1 and 9999 in Unix microseconds. A writer may set any `created_at`, so the value is clamped to keep the
-/// timestamp arithmetic from overflowing.
-const CREATED_MIN: i64 = -62_135_596_800_000_000;
-const CREATED_MAX: i64 = 253_402_300_799_000_000;
+impl CursorRow<'_> {
+    /// The first parameters of both settle statements.
+    fn parameters(&self) -> [&(dyn ToSql + Sync); 14] {
+        [
+            &self.stream,              // $1
+            &self.shard,               // $2
+            &self.epoch,               // $3
+            &self.since,               // $4
+            &self.until,               // $5
+            &self.last_id,             // $6
+            &self.max_id,              // $7
+            &self.id_floor,            // $8
+            &self.events,              // $9
+            &self.relay,               // $10
+            &self.identity.system_id,  // $11
+            &self.identity.database,   // $12
+            &self.identity.generation, // $13
+            &self.sent_ago_us,         // $14
+        ]
+    }
+}
 
 /// The changed held rows as one array per column, for `unnest`.
 #[derive(Default)]
@@ -154,6 +193,7 @@ impl<'a> HeldColumns<'a> {
             rows.event_ids.push(Uuid::from_bytes(event.event_id()).to_string());
             rows.event_types.push(event.event_type());
             rows.created.push(event.created_at().clamp(CREATED_MIN, CREATED_MAX));
+
             rows.states.push(change.state.name());
             rows.attempts.push(i32::try_from(change.attempts).unwrap_or(i32::MAX));
             rows.due.push(due(change));
@@ -166,20 +206,25 @@ impl<'a> HeldColumns<'a> {
         rows
     }
 
-    fn parameters(&self) -> [&(dyn ToSql + Sync); 12] {
+    /// The parameters that follow those of the [`CursorRow`].
+    fn parameters<'p>(&'p self, cursor_advances: &'p bool) -> [&'p (dyn ToSql + Sync); 16] {
         [
-            &self.ids,
-            &self.keys,
-            &self.aggregate_types,
-            &self.aggregate_ids,
-            &self.event_ids,
-            &self.event_types,
-            &self.created,
-            &self.states,
-            &self.attempts,
-            &self.due,
-            &self.errors,
-            &self.sent,
+            &self.ids,             // $15
+            &self.keys,            // $16
+            &self.aggregate_types, // $17
+            &self.aggregate_ids,   // $18
+            &self.event_ids,       // $19
+            &self.event_types,     // $20
+            &self.created,         // $21
+            &self.states,          // $22
+            &self.attempts,        // $23
+            &self.due,             // $24
+            &self.errors,          // $25
+            &self.sent,            // $26
+            cursor_advances,       // $27
+            &self.replays,         // $28
+            &self.acts,            // $29
+            &self.failing,         // $30
         ]
     }
 }
@@ -194,6 +239,7 @@ fn micros(time: Duration) -> i64 {
     i64::try_from(time.as_micros()).unwrap_or(DUE_MAX).min(DUE_MAX)
 }
 
+/// Prepares the statements of a lease term concurrently.
 pub(crate) async fn prepare(
     settler: &Session,
     sql: &SettleSql,
@@ -201,16 +247,17 @@ pub(crate) async fn prepare(
     early_takeover: bool,
     timeout: Duration,
 ) -> Result<Statements, SourceError> {
+    let prepare_window =
+        async { if early_takeover { settler.prepare(&lease_sql.renew_with_window).await.map(Some) } else { Ok(None) } };
     let all = async {
         tokio::try_join!(
             settler.prepare(&sql.record),
             settler.prepare(&sql.record_held),
             settler.prepare(&lease_sql.renew),
-            async {
-                if early_takeover { settler.prepare(&lease_sql.renew_with_window).await.map(Some) } else { Ok(None) }
-            }
+            prepare_window
         )
     };
+
     let (record, record_held, renew, renew_with_window) = with_timeout(timeout, "prepare to settle", all).await?;
     Ok(Statements { record, record_held, renew, renew_with_window })
 }
@@ -223,36 +270,29 @@ pub(crate) async fn write_first_cursor(
     identity: Identity,
     epoch: i64,
 ) -> Result<Mark, SourceError> {
-    let sequence_value: i64 =
-        with_timeout(options.ttl, "read the id sequence", settler.query_one(&sql.sequence_value, &[])).await?.get(0);
-    let (stream, relay, none, zero, no_events) =
-        (&*options.stream, &*options.relay, None::<SnapshotText<'_>>, 0i64, 0i32);
-    let since = SnapshotText(EMPTY_SNAPSHOT);
-    with_timeout(
-        options.ttl,
-        "create the stream's cursor",
-        settler.query_opt(
-            &sql.record,
-            &[
-                &stream,
-                &options.shard,
-                &epoch,
-                &since,
-                &none,
-                &zero,
-                &zero,
-                &sequence_value,
-                &no_events,
-                &relay,
-                &identity.system_id,
-                &identity.database,
-                &identity.generation,
-                &None::<i64>,
-            ],
-        ),
-    )
-    .await?
-    .ok_or_else(SourceError::lease_lost)?;
+    let row = with_timeout(options.ttl, "read the id sequence", settler.query_one(&sql.sequence_value, &[])).await?;
+    let sequence_value: i64 = row.get(0);
+
+    let cursor = CursorRow {
+        stream: &options.stream,
+        shard: options.shard,
+        epoch,
+        since: Some(SnapshotText(EMPTY_SNAPSHOT)),
+        until: None,
+        last_id: 0,
+        max_id: 0,
+        id_floor: sequence_value,
+        events: 0,
+        relay: &options.relay,
+        identity,
+        sent_ago_us: None,
+    };
+    let parameters = cursor.parameters();
+
+    let write = settler.query_opt(&sql.record, &parameters);
+    let written = with_timeout(options.ttl, "create the stream's cursor", write).await?;
+    written.ok_or_else(SourceError::lease_lost)?;
+
     Ok(Mark { since: EMPTY_SNAPSHOT.into(), until: None, last_id: 0, sequence_value })
 }
 
@@ -266,22 +306,45 @@ pub(crate) struct SettleSql {
 impl SettleSql {
     pub(crate) fn new(schema: &str) -> SettleSql {
         let schema = quote(schema);
-        // FOR SHARE waits for a competing relay's UPDATE and then rechecks the epoch. No row means that the lease is
-        // lost.
-        let fence = format!(
-            "WITH fence AS MATERIALIZED (SELECT shards FROM {schema}.lease WHERE stream = $1 AND shard = $2 AND epoch = $3 FOR SHARE)"
-        );
-        let cursor = format!(
-            "INSERT INTO {schema}.cursor (stream, shard, epoch, since, until, last_id, max_id, id_floor, events, relay, system_id, database, generation, sent_at, shards) \
-             SELECT $1, $2, $3, $4::pg_snapshot, $5::pg_snapshot, $6::bigint, $7::bigint, $8::bigint, $9::integer, $10::text, $11::bigint, $12::oid, \
-             $13::smallint, now() - $14::bigint * interval '1 microsecond', fence.shards FROM fence"
-        );
+        let sequence_value = sequence_value_sql(&schema);
+        let fence = fence_sql(&schema);
+        let insert_cursor = insert_cursor_sql(&schema);
+
         SettleSql {
-            sequence_value: format!("SELECT {}", sequence_value_sql(&schema)),
-            record: format!("{fence} {cursor} RETURNING seq"),
-            record_held: record_held(&schema, &fence, &cursor),
+            sequence_value: format!("SELECT {sequence_value}"),
+            record: format!(
+                "{fence}
+                 {insert_cursor}
+                 RETURNING seq"
+            ),
+            record_held: record_held_sql(&schema, &fence, &insert_cursor),
         }
     }
+}
+
+/// The start of both settle statements. Their writes select from `fence`, which has no row if the lease is lost.
+///
+/// `FOR SHARE` waits for a competing relay's `UPDATE` and then rechecks the epoch.
+fn fence_sql(schema: &str) -> String {
+    format!(
+        "WITH fence AS MATERIALIZED
+           (SELECT shards FROM {schema}.lease WHERE stream = $1 AND shard = $2 AND epoch = $3 FOR SHARE)"
+    )
+}
+
+/// Inserts the [`CursorRow`].
+fn insert_cursor_sql(schema: &str) -> String {
+    format!(
+        "INSERT INTO {schema}.cursor (
+           stream, shard, epoch, since, until, last_id, max_id, id_floor,
+           events, relay, system_id, database, generation,
+           sent_at, shards
+         )
+         SELECT $1, $2, $3, $4::pg_snapshot, $5::pg_snapshot, $6::bigint, $7::bigint, $8::bigint,
+           $9::integer, $10::text, $11::bigint, $12::oid, $13::smallint,
+           now() - $14::bigint * interval '1 microsecond', fence.shards
+         FROM fence"
+    )
 }
 
 /// SQL that atomically upserts held rows and, if the cursor advances ($27), inserts a cursor row.
@@ -292,20 +355,57 @@ impl SettleSql {
 ///
 /// A row of another event with the same id must not be overwritten. In that case `event_id` becomes null, which fails
 /// the statement.
-fn record_held(schema: &str, fence: &str, cursor: &str) -> String {
+fn record_held_sql(schema: &str, fence: &str, insert_cursor: &str) -> String {
     format!(
-        "{fence}, held AS (INSERT INTO {schema}.held AS h (stream, shard, relay, id, key, aggregate_type, aggregate_id, event_id, event_type, \
-         event_created_at, state, attempts, due_at, error, sent_at, replay, act, failing) \
-         SELECT $1, $2, $10, u.id, u.key, u.at, u.ai, u.eid::uuid, u.et, timestamptz '1970-01-01 00:00:00+00' + u.made * interval '1 microsecond', \
-         u.state, u.attempts, coalesce((SELECT o.available_at FROM {schema}.outbox o WHERE u.state = 'delayed' AND o.id = u.id ORDER BY o.id LIMIT 1), \
-         clock_timestamp() + u.due * interval '1 microsecond'), u.error, \
-         now() - u.sent * interval '1 microsecond', u.replay, u.act, u.failing * interval '1 microsecond' \
-         FROM fence, unnest($15::bigint[], $16::bigint[], $17::text[], $18::text[], $19::text[], $20::text[], $21::bigint[], $22::text[], \
-         $23::integer[], $24::bigint[], $25::text[], $26::bigint[], $28::bigint[], $29::bigint[], $30::bigint[]) \
-         AS u (id, key, at, ai, eid, et, made, state, attempts, due, error, sent, replay, act, failing) \
-         ON CONFLICT (stream, id, replay) DO UPDATE SET shard = excluded.shard, state = excluded.state, attempts = excluded.attempts, failing = excluded.failing, due_at = excluded.due_at, \
-         error = coalesce(excluded.error, h.error), sent_at = coalesce(excluded.sent_at, h.sent_at), relay = excluded.relay, \
-         event_id = CASE WHEN h.event_id = excluded.event_id THEN h.event_id END, \
-         changed_at = clock_timestamp() WHERE h.event_id <> excluded.event_id OR h.act = excluded.act OR excluded.state IN ('done', 'replay')), moved AS ({cursor} WHERE $27::boolean) SELECT 1 FROM fence"
+        "{fence}, held AS (
+           INSERT INTO {schema}.held AS h (
+             stream, shard, relay, id, key, aggregate_type, aggregate_id, event_id, event_type,
+             event_created_at, state, attempts, due_at, error, sent_at, replay, act, failing
+           )
+           SELECT $1, $2, $10, u.id, u.key, u.at, u.ai, u.eid::uuid, u.et,
+             timestamptz '1970-01-01 00:00:00+00' + u.made * interval '1 microsecond',
+             u.state,
+             u.attempts,
+             coalesce(
+               (SELECT o.available_at
+                FROM {schema}.outbox o
+                WHERE u.state = 'delayed' AND o.id = u.id
+                ORDER BY o.id
+                LIMIT 1),
+               clock_timestamp() + u.due * interval '1 microsecond'
+             ),
+             u.error,
+             now() - u.sent * interval '1 microsecond',
+             u.replay,
+             u.act,
+             u.failing * interval '1 microsecond'
+           FROM fence, unnest(
+             $15::bigint[], $16::bigint[], $17::text[], $18::text[], $19::text[], $20::text[], $21::bigint[],
+             $22::text[], $23::integer[], $24::bigint[], $25::text[], $26::bigint[],
+             $28::bigint[], $29::bigint[], $30::bigint[]
+           ) AS u (
+             id, key, at, ai, eid, et, made,
+             state, attempts, due, error, sent,
+             replay, act, failing
+           )
+           ON CONFLICT (stream, id, replay) DO UPDATE
+           SET shard = excluded.shard,
+             state = excluded.state,
+             attempts = excluded.attempts,
+             failing = excluded.failing,
+             due_at = excluded.due_at,
+             error = coalesce(excluded.error, h.error),
+             sent_at = coalesce(excluded.sent_at, h.sent_at),
+             relay = excluded.relay,
+             event_id = CASE WHEN h.event_id = excluded.event_id THEN h.event_id END,
+             changed_at = clock_timestamp()
+           WHERE h.event_id <> excluded.event_id
+             OR h.act = excluded.act
+             OR excluded.state IN ('done', 'replay')
+         ), moved AS (
+           {insert_cursor}
+           WHERE $27::boolean
+         )
+         SELECT 1 FROM fence"
     )
 }

@@ -8,7 +8,7 @@ use postbox_postgres::internal::error::{STATEMENT_TIMEOUT, with_timeout};
 use std::time::Instant;
 
 impl Reader {
-    /// Returns when the next poll is due. The last one has `begun` at that time, and has `seen` this.
+    /// Returns when the next poll is due. `begun` is the start of the last poll, and `seen` is what it found.
     pub(super) async fn wait_for_writes(
         &mut self,
         mut begun: Instant,
@@ -22,10 +22,9 @@ impl Reader {
             }
 
             // A notification that came during the poll is still there: `Notify` keeps one.
-            let pause = self.pacer.pause(begun, self.readers(), self.sees_wake && self.wake.is_listening());
-            let is_notified =
-                tokio::time::timeout_at((begun + pause).into(), self.wake.notified.notified()).await.is_ok();
-
+            let is_listening = self.sees_wake && self.wake.is_listening();
+            let due = begun + self.pacer.pause(begun, self.readers(), is_listening);
+            let is_notified = tokio::time::timeout_at(due.into(), self.wake.notified.notified()).await.is_ok();
             if is_notified {
                 self.pacer.notified();
             }
@@ -49,7 +48,7 @@ impl Reader {
         Ok((sequence_value == Some(self.at.sequence_value)).then_some(seen))
     }
 
-    /// Decodes that column of a poll or a peek.
+    /// Decodes the wake lease column of a poll or a peek, and remembers whether the role may read the wake lease.
     pub(super) fn writers_skip(&mut self, column: Option<i64>) -> bool {
         self.sees_wake = column != Some(-1);
         column == Some(1)
