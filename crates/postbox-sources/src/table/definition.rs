@@ -1,4 +1,4 @@
-//! A validated table source: its server, its table and the names of its side tables. Nothing here connects.
+//! A validated table source: its server, its table and the names of its side tables. Building one does not connect.
 
 use super::catalog;
 use super::options::{TableOptions, WalOptions};
@@ -56,13 +56,19 @@ pub(super) struct Wal {
     pub(super) options: WalOptions,
     /// The user's table. Its name is empty if the source reads only messages.
     pub(super) outbox: Arc<Table>,
+    /// The tables of `other_tables`, which share the mapping of `outbox`.
     others: Vec<Arc<Table>>,
 }
 
 impl Wal {
     /// The user's tables. The first one gives the stream its subject.
     pub(super) fn tables(&self) -> Vec<Arc<Table>> {
-        self.has_table().then_some(&self.outbox).into_iter().chain(&self.others).cloned().collect()
+        let mut tables = Vec::new();
+        if self.has_table() {
+            tables.push(self.outbox.clone());
+        }
+        tables.extend(self.others.iter().cloned());
+        tables
     }
 
     pub(super) fn has_table(&self) -> bool {
@@ -74,8 +80,11 @@ impl Wal {
         if !self.has_table() {
             return self.options.message_prefix.clone().unwrap_or_default();
         }
-        let (schema, table) = catalog::split(&self.outbox.options.name);
-        schema.filter(|schema| schema != "public").map_or(table.clone(), |schema| format!("{schema}.{table}"))
+
+        match catalog::split(&self.outbox.options.name) {
+            (Some(schema), table) if schema != "public" => format!("{schema}.{table}"),
+            (_, table) => table,
+        }
     }
 }
 
@@ -88,11 +97,13 @@ impl Table {
         if kind == TableKind::Wal {
             return Err(refused("a WAL source needs further options; hint: use `Table::wal`"));
         }
+
         let server = Server::new(location)?;
         let location = location.clone();
         let mut table =
             Table { location, server, kind, options, preset: None, is_own: false, is_other: false, wal: None };
         table.select_preset()?;
+
         if kind == TableKind::EventStore && table.dialect() == Dialect::MySql {
             return Err(refused(
                 "type = \"event_store\" needs PostgreSQL, because MySQL cannot show whether a missing position may \
@@ -121,6 +132,8 @@ impl Table {
         if location.is_mysql() || location.sqlite_path().is_some() {
             return Err(refused("type = \"wal\" needs PostgreSQL; hint: use a postgres:// URL, or type = \"table\""));
         }
+
+        // postbox's table of copies is an ordinary outbox.
         let copies = TableOptions {
             order: Some("number".into()),
             delete_after: Some(retention),
@@ -128,6 +141,8 @@ impl Table {
             ..TableOptions::new(format!("{}.wal_event", Dialect::Postgres.identifier(&location.schema)))
         };
         let copies = Table::new(location, TableKind::Outbox, copies)?;
+
+        // The user's tables are on the same server, and use the same side tables.
         let outbox = Table { kind: TableKind::Wal, options: options.validated_mapping()?, ..copies.clone() };
         outbox.validate_id_header()?;
         let other = |name: &String| {
@@ -135,66 +150,61 @@ impl Table {
             Arc::new(Table { options, is_other: true, ..outbox.clone() })
         };
         let others = options.other_tables.iter().map(other).collect();
+
         Ok(Table { wal: Some(Arc::new(Wal { options, outbox: Arc::new(outbox), others })), ..copies })
     }
 
     /// Applies the parts of the preset that are needed before connecting. The rest depends on the table's columns.
     fn select_preset(&mut self) -> Result<(), SourceError> {
-        let (section, dialect) = (self.section(), self.dialect());
+        let section = self.section();
         let Some(name) = &self.options.preset else { return Ok(()) };
         let preset = Preset::named(name).map_err(|problem| refused(format!("{section}: {problem}")))?;
         let Some(preset) = preset else { return Ok(()) };
         if preset.is_event_store != (self.kind == TableKind::EventStore) {
             return Err(refused(format!("{section}: the preset is for another type; hint: {}", preset.usage())));
         }
+
         if self.options.name.trim().is_empty() {
-            self.options.name = preset.usual_table(dialect).into();
+            self.options.name = preset.usual_table(self.dialect()).into();
         }
         self.options.time_zone = self.options.time_zone.take().or(preset.time_zone.clone());
         self.preset = Some(preset);
         Ok(())
     }
 
+    /// Refuses a missing name, and options that this kind of table would ignore.
     fn validate_options(&self) -> Result<(), SourceError> {
-        let (options, section) = (&self.options, self.section());
-        if options.name.trim().is_empty() {
+        let section = self.section();
+        if self.options.name.trim().is_empty() {
             return Err(refused(format!("{section} has no name; hint: set name to the name of your table")));
         }
-        let outbox_only = [
-            ("order", options.order.is_some()),
-            ("done", options.done.is_some()),
-            ("done_value", options.done_value.is_some()),
-            ("pending_values", !options.pending_values.is_empty()),
-            ("pending", options.pending.is_some()),
-            ("done_set", options.done_set.is_some()),
-            ("attempts", options.attempts.is_some()),
-            ("last_error", options.last_error.is_some()),
-            ("delete_after", options.delete_after.is_some()),
-        ];
-        let (unused, why) = match self.kind {
+
+        let (unused_key, why) = match self.kind {
             TableKind::Outbox | TableKind::Wal => {
-                (options.sequence.as_ref().map(|_| "sequence"), "it is only for an event store")
+                (self.options.sequence.is_some().then_some("sequence"), "it is only for an event store")
             }
-            TableKind::EventStore => (
-                outbox_only.into_iter().find_map(|(key, is_set)| is_set.then_some(key)),
-                "an event store is read in position order and never written",
-            ),
+            TableKind::EventStore => {
+                (first_outbox_key(&self.options), "an event store is read in position order and never written")
+            }
         };
-        if let Some(key) = unused {
+        if let Some(key) = unused_key {
             return Err(refused(format!("{section}: {key} does not apply, because {why}; hint: remove the key")));
         }
+
         self.validate_id_header()
     }
 
     fn validate_id_header(&self) -> Result<(), SourceError> {
-        let (options, section) = (&self.options, self.section());
+        let Some(name) = &self.options.id_header else { return Ok(()) };
+
         let is_token = |byte: u8| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte);
-        match &options.id_header {
-            Some(name) if name.is_empty() || !name.bytes().all(is_token) => Err(refused(format!(
+        if name.is_empty() || !name.bytes().all(is_token) {
+            let section = self.section();
+            return Err(refused(format!(
                 "{section}: id_header {name:?} is not a header name; hint: use ASCII letters, digits, -, _ and ."
-            ))),
-            _ => Ok(()),
+            )));
         }
+        Ok(())
     }
 
     /// Whether somebody else has defined the table.
@@ -228,6 +238,22 @@ impl Table {
     pub(super) async fn connect(&self, purpose: Purpose) -> Result<Connection, SourceError> {
         Connection::open(&self.server, purpose, self.options.time_zone.as_deref()).await
     }
+}
+
+/// The first option that is set and applies only to an outbox.
+fn first_outbox_key(options: &TableOptions) -> Option<&'static str> {
+    let outbox_only = [
+        ("order", options.order.is_some()),
+        ("done", options.done.is_some()),
+        ("done_value", options.done_value.is_some()),
+        ("pending_values", !options.pending_values.is_empty()),
+        ("pending", options.pending.is_some()),
+        ("done_set", options.done_set.is_some()),
+        ("attempts", options.attempts.is_some()),
+        ("last_error", options.last_error.is_some()),
+        ("delete_after", options.delete_after.is_some()),
+    ];
+    outbox_only.into_iter().find_map(|(key, is_set)| is_set.then_some(key))
 }
 
 impl std::fmt::Debug for Table {

@@ -33,41 +33,52 @@ pub(crate) fn open_group(
     event_bytes_max: usize,
     in_flight: Arc<Hands>,
 ) -> Result<BoxGroup, SourceError> {
-    let shared = Arc::new(table.clone());
-    let leases = move || TableLeases::new(shared.clone());
+    let shared_table = Arc::new(table.clone());
+    let leases = move || TableLeases::new(shared_table.clone());
     let group = match table.wal {
         Some(_) => BoxGroup::new(LeasedGroup::<CaptureTerm<Pump>>::new(leases, config, event_bytes_max, in_flight)?),
         None => BoxGroup::new(LeasedGroup::<PolledTerm>::new(leases, config, event_bytes_max, in_flight)?),
     };
-    refuse_unsupported(table, config).map(|()| group)
+
+    if table.wal.is_some() {
+        require_suitable_for_wal(config)?;
+    } else if table.kind == TableKind::Outbox {
+        require_suitable_for_outbox(table, config)?;
+    }
+    Ok(group)
 }
 
-fn refuse_unsupported(table: &Table, config: &SourceConfig) -> Result<(), SourceError> {
+fn require_suitable_for_wal(config: &SourceConfig) -> Result<(), SourceError> {
     let stream = &config.stream;
-    let is_outbox = table.kind == TableKind::Outbox && table.wal.is_none();
-    let problem = if table.wal.is_some() && config.halts {
-        format!(
+    if config.halts {
+        return Err(refused(format!(
             "stream.{stream}.dead: a halted stream reads no WAL, so its slot would grow until it is lost; hint: use \
              \"block\", which holds up only the dead event's aggregate"
-        )
-    } else if table.wal.is_some() && config.told == Told::Nothing {
-        format!(
+        )));
+    }
+    if config.told == Told::Nothing {
+        return Err(refused(format!(
             "stream {stream} has no sink, so its events would be printed and then be gone from the slot; hint: set sink \
              under [stream.{stream}], to \"stdout\" if that is what you want"
-        )
-    } else if is_outbox && config.begin.is_some() {
-        format!(
+        )));
+    }
+    Ok(())
+}
+
+fn require_suitable_for_outbox(table: &Table, config: &SourceConfig) -> Result<(), SourceError> {
+    let stream = &config.stream;
+    if config.begin.is_some() {
+        return Err(refused(format!(
             "stream.{stream}.begin: this source sends every pending row; hint: remove the key, and mark the rows that \
              should not be sent as published"
-        )
-    } else if is_outbox && !table.is_own && config.told == Told::Nothing {
-        format!(
-            "stream {stream} has no sink, so the pending rows of {} would be printed and marked as published; hint: set \
-             sink under [stream.{stream}], to \"stdout\" if that is what you want",
-            table.options.name
-        )
-    } else {
-        return Ok(());
-    };
-    Err(refused(problem))
+        )));
+    }
+    if !table.is_own && config.told == Told::Nothing {
+        let name = &table.options.name;
+        return Err(refused(format!(
+            "stream {stream} has no sink, so the pending rows of {name} would be printed and marked as published; hint: set \
+             sink under [stream.{stream}], to \"stdout\" if that is what you want"
+        )));
+    }
+    Ok(())
 }

@@ -10,17 +10,19 @@ use uuid::Uuid;
 pub(crate) struct SqlInbox {
     connection: Connection,
     dialect: Dialect,
-    /// Quoted.
+    /// The quoted name of the schema that has the inbox's tables.
     schema: String,
 }
 
 impl SqlInbox {
     pub(crate) async fn open(location: &Location) -> Result<SqlInbox, SourceError> {
         let server = Server::new(location)?;
-        let (connection, dialect) = (Connection::open(&server, Purpose::Admin, None).await?, server.dialect());
+        let connection = Connection::open(&server, Purpose::Admin, None).await?;
+        let dialect = server.dialect();
         Ok(SqlInbox { connection, dialect, schema: dialect.identifier(&location.schema) })
     }
 
+    /// Runs a query, and blames `--inbox` if the server rejects it.
     async fn query(&self, sql: String) -> Result<Vec<Row>, SourceError> {
         let hint = "check that --inbox names the consumer's database, that `postbox migrate inbox` has run there, and that the \
                     user may read the inbox";
@@ -34,35 +36,47 @@ impl SqlInbox {
 #[async_trait::async_trait]
 impl Inbox for SqlInbox {
     async fn received(&self, consumer: &str, events: &[Uuid]) -> Result<Vec<Uuid>, SourceError> {
-        let (dialect, ids) = (self.dialect, Vec::from_iter(events.iter().map(Uuid::to_string)));
-        let (kind, tables) = match dialect {
+        let dialect = self.dialect;
+        let (id_kind, tables) = match dialect {
             Dialect::Postgres => (ColumnKind::Uuid, &["inbox", "inbox_dead"][..]),
             Dialect::MySql => (ColumnKind::BinaryUuid, &["inbox"][..]),
         };
-        let select = |table| {
+        let ids: Vec<String> = events.iter().map(Uuid::to_string).collect();
+
+        let select_received = |table| {
             format!(
-                "SELECT {} FROM {}.{table} WHERE consumer = {} AND {}",
-                dialect.text("event_id", kind),
-                self.schema,
-                dialect.literal(consumer),
-                dialect.one_of("event_id", kind, &ids),
+                "SELECT {event_id}
+                 FROM {schema}.{table}
+                 WHERE consumer = {consumer} AND {is_wanted}",
+                event_id = dialect.text("event_id", id_kind),
+                schema = self.schema,
+                consumer = dialect.literal(consumer),
+                is_wanted = dialect.one_of("event_id", id_kind, &ids),
             )
         };
-        let rows = self.query(Vec::from_iter(tables.iter().map(select)).join(" UNION ALL ")).await?;
+        let selects: Vec<String> = tables.iter().map(select_received).collect();
+        let rows = self.query(selects.join(" UNION ALL ")).await?;
         Ok(rows.iter().filter_map(|row| row.text(0).parse().ok()).collect())
     }
 
     async fn describe(&self, consumer: &str) -> Result<InboxUse, SourceError> {
-        let (schema, consumer) = (&self.schema, self.dialect.literal(consumer));
-        let uses =
+        let schema = &self.schema;
+        let consumer = self.dialect.literal(consumer);
+        let has_rows_in =
             |table| self.dialect.flag(&format!("EXISTS (SELECT 1 FROM {schema}.{table} WHERE consumer = {consumer})"));
-        let seconds = match self.dialect {
+
+        let has_ids = has_rows_in("inbox");
+        let has_positions = has_rows_in("inbox_position");
+        let retention_seconds = match self.dialect {
             Dialect::Postgres => format!("extract(epoch FROM {schema}.inbox_retention())::bigint"),
             Dialect::MySql => format!("{schema}.inbox_retention() * 86400"),
         };
-        let row =
-            self.query(format!("SELECT {}, {}, {seconds}", uses("inbox"), uses("inbox_position"))).await?.remove(0);
-        let retention = Duration::from_secs(row.int(2).unsigned_abs());
-        Ok(InboxUse { has_ids: row.flag(0), has_positions: row.flag(1), retention })
+
+        let row = self.query(format!("SELECT {has_ids}, {has_positions}, {retention_seconds}")).await?.remove(0);
+        Ok(InboxUse {
+            has_ids: row.flag(0),
+            has_positions: row.flag(1),
+            retention: Duration::from_secs(row.int(2).unsigned_abs()),
+        })
     }
 }

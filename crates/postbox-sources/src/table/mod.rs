@@ -2,10 +2,12 @@
 //! store on PostgreSQL. They share everything except the way in which they find new rows. The WAL source builds on them:
 //! it maps columns in the same way, and keeps the events that it cannot send at once in a table.
 //!
-//! The layers, lowest first: `catalog` (describes the table), `presets` (libraries' tables),
-//! `definition` (the settings), `mapping` (which column holds which field), `rows` (fetches events by key), `state` (lease and held rows,
-//! in side tables), `read` (finds new rows, and guards against changes), `maintenance`, `leases`, `held_events`,
-//! `polled` and `wal` (the two kinds of lease term), `group` and `admin`.
+//! The layers, lowest first: `catalog` (describes a table), `ids` (derives event ids), `inbox` (a consumer's inbox),
+//! `options` (the settings), `presets` (libraries' tables), `definition` (a validated source), `mapping` (which column
+//! holds which field), `rows` (fetches events by key), `state` (lease and held rows, in side tables), `maintenance`,
+//! `leases`, `held_events`, `polled` (finds new rows), `admin` (the commands), `wal` (the WAL's reader, and its part of
+//! the commands) and `group` (chooses between polling and the WAL). Three imports point up: `options` uses
+//! `wal::debezium`, and `leases` and `held_events` use parts of `polled`.
 
 mod admin;
 mod catalog;

@@ -5,7 +5,7 @@ use crate::table::wal::debezium::DebeziumOptions;
 use postbox_engine::SourceError;
 use std::time::Duration;
 
-/// The keys of [`TableOptions::event_fields`].
+/// The keys of [`TableOptions::event_fields`], in the same order.
 const EVENT_FIELDS: [&str; 12] = [
     "event_id",
     "aggregate_type",
@@ -133,7 +133,8 @@ impl TableOptions {
             "pending" => Some(&mut self.pending),
             "done_set" => Some(&mut self.done_set),
             _ => {
-                EVENT_FIELDS.into_iter().zip(self.event_fields()).find(|(name, _)| *name == key).map(|(_, field)| field)
+                let index = EVENT_FIELDS.iter().position(|name| *name == key)?;
+                self.event_fields().into_iter().nth(index)
             }
         }
     }
@@ -147,7 +148,9 @@ impl TableOptions {
 
     /// Options that map nothing but the event's id and its aggregate.
     pub(super) fn only_identity(mut self) -> TableOptions {
-        self.event_fields().into_iter().skip(3).for_each(|field| *field = Some(String::new()));
+        for field in self.event_fields().into_iter().skip(3) {
+            *field = Some(String::new());
+        }
         TableOptions { payload: Some("(NULL)".into()), order: None, ..self }
     }
 
@@ -215,52 +218,81 @@ impl WalOptions {
 
     /// Checks the options, and returns the mapping that they imply.
     pub(super) fn validated_mapping(&self) -> Result<TableOptions, SourceError> {
-        let refuse = |problem: &str| Err(refused(format!("[source.wal]: {problem}")));
         let mut mapping = TableOptions { name: self.mapping.name.trim().into(), ..self.mapping.clone() };
-        let is_slot_name = |name: &str| name.bytes().all(|b| b.is_ascii_lowercase() || b.is_ascii_digit() || b == b'_');
-        let fits = |name: &str| (1..=63).contains(&name.len()) && !name.contains('\0');
-        if mapping.name.is_empty() && self.message_prefix.as_ref().is_none_or(String::is_empty) {
-            return refuse("there is nothing to read; hint: set table, message_prefix or both");
-        }
-        if mapping.preset.is_some() || mapping.filter.is_some() {
-            return refuse("preset and filter apply only to polled tables; hint: remove them, or use type = \"table\"");
-        }
-        if mapping.name.is_empty() && !self.other_tables.is_empty() {
-            return refuse("other_tables needs a first table; hint: move one of its names to table");
-        }
-        if self.other_tables.iter().any(|name| name.trim().is_empty()) {
-            return refuse("other_tables has an empty name; hint: remove it");
-        }
-        if let Some(slot) = self.slot.as_ref().filter(|slot| !fits(slot) || !is_slot_name(slot)) {
-            return refuse(&format!("invalid slot {slot:?}; hint: use 1 to 63 lower-case letters, digits and _"));
-        }
-        if self.replaces_slot.is_some() && self.replaces_slot == self.slot {
-            return refuse("replaces_slot and slot are the same; hint: give slot the name of a new slot");
-        }
-        if let Some(name) = self.publication.as_ref().filter(|name| !fits(name)) {
-            return refuse(&format!("invalid publication {name:?}; hint: use a name of 1 to 63 bytes"));
-        }
-        let Some(debezium) = &self.debezium else { return Ok(mapping) };
-        debezium.validate().map_err(|problem| refused(format!("[source.wal.debezium]: {problem}")))?;
-        let fields = debezium.fields();
-        for (key, option, column) in [
-            ("event_id", &mut mapping.event_id, fields.id),
-            ("aggregate_id", &mut mapping.aggregate_id, fields.key),
-            ("aggregate_type", &mut mapping.aggregate_type, fields.route_by),
-            ("payload", &mut mapping.payload, fields.payload),
-            ("headers", &mut mapping.headers, ""),
-            ("destination", &mut mapping.destination, ""),
-        ] {
-            if option.replace(column.into()).is_some() {
-                return refuse(&format!(
-                    "{key} conflicts with [source.wal.debezium], which builds the records; hint: remove the key"
-                ));
-            }
-        }
-        // Debezium gives no meaning to such columns.
-        for option in [&mut mapping.available_at, &mut mapping.aggregate_seq, &mut mapping.schema_version] {
-            option.get_or_insert_default();
+        self.validate_tables(&mapping)?;
+        self.validate_replication_names()?;
+
+        if let Some(debezium) = &self.debezium {
+            debezium.validate().map_err(|problem| refused(format!("[source.wal.debezium]: {problem}")))?;
+            map_as_debezium(&mut mapping, debezium)?;
         }
         Ok(mapping)
     }
+
+    /// Checks the options that say what to read.
+    fn validate_tables(&self, mapping: &TableOptions) -> Result<(), SourceError> {
+        if mapping.name.is_empty() && self.message_prefix.as_ref().is_none_or(String::is_empty) {
+            return refuse_wal("there is nothing to read; hint: set table, message_prefix or both");
+        }
+        if mapping.preset.is_some() || mapping.filter.is_some() {
+            return refuse_wal(
+                "preset and filter apply only to polled tables; hint: remove them, or use type = \"table\"",
+            );
+        }
+        if mapping.name.is_empty() && !self.other_tables.is_empty() {
+            return refuse_wal("other_tables needs a first table; hint: move one of its names to table");
+        }
+        if self.other_tables.iter().any(|name| name.trim().is_empty()) {
+            return refuse_wal("other_tables has an empty name; hint: remove it");
+        }
+        Ok(())
+    }
+
+    /// Checks the names of the slots and of the publication against PostgreSQL's rules.
+    fn validate_replication_names(&self) -> Result<(), SourceError> {
+        let is_identifier = |name: &str| (1..=63).contains(&name.len()) && !name.contains('\0');
+        let is_slot_byte = |byte: u8| byte.is_ascii_lowercase() || byte.is_ascii_digit() || byte == b'_';
+        let is_slot_name = |name: &str| is_identifier(name) && name.bytes().all(is_slot_byte);
+
+        if let Some(slot) = self.slot.as_ref().filter(|slot| !is_slot_name(slot)) {
+            return refuse_wal(&format!("invalid slot {slot:?}; hint: use 1 to 63 lower-case letters, digits and _"));
+        }
+        if self.replaces_slot.is_some() && self.replaces_slot == self.slot {
+            return refuse_wal("replaces_slot and slot are the same; hint: give slot the name of a new slot");
+        }
+        if let Some(name) = self.publication.as_ref().filter(|name| !is_identifier(name)) {
+            return refuse_wal(&format!("invalid publication {name:?}; hint: use a name of 1 to 63 bytes"));
+        }
+        Ok(())
+    }
+}
+
+/// Maps the columns that Debezium's event router reads. Refuses a mapping that sets one of those fields itself.
+fn map_as_debezium(mapping: &mut TableOptions, debezium: &DebeziumOptions) -> Result<(), SourceError> {
+    let fields = debezium.fields();
+    for (key, option, column) in [
+        ("event_id", &mut mapping.event_id, fields.id),
+        ("aggregate_id", &mut mapping.aggregate_id, fields.key),
+        ("aggregate_type", &mut mapping.aggregate_type, fields.route_by),
+        ("payload", &mut mapping.payload, fields.payload),
+        ("headers", &mut mapping.headers, ""),
+        ("destination", &mut mapping.destination, ""),
+    ] {
+        if option.is_some() {
+            return refuse_wal(&format!(
+                "{key} conflicts with [source.wal.debezium], which builds the records; hint: remove the key"
+            ));
+        }
+        *option = Some(column.into());
+    }
+
+    // Debezium gives no meaning to such columns.
+    for option in [&mut mapping.available_at, &mut mapping.aggregate_seq, &mut mapping.schema_version] {
+        option.get_or_insert_default();
+    }
+    Ok(())
+}
+
+fn refuse_wal(problem: &str) -> Result<(), SourceError> {
+    Err(refused(format!("[source.wal]: {problem}")))
 }

@@ -1,4 +1,4 @@
-//! Translates an operator's selection of events into SQL, for the source table and for held rows.
+//! Translates streams, states and an operator's selection of events into SQL, for the mapped table and for held rows.
 
 use super::Session;
 use crate::admin::Filter;
@@ -7,74 +7,149 @@ use crate::db::sql::{ColumnKind, Dialect, error_filter, header_filter, join, nam
 use crate::error::refused;
 use crate::table::mapping::{Field, Guarantee, Mapping};
 use crate::table::polled::checkpoint::Checkpoint;
+use crate::table::polled::pending;
 use crate::table::state::held;
+use crate::table::state::lease::Stored;
 use postbox_engine::SourceError;
 use std::collections::HashMap;
 use uuid::Uuid;
 
+/// The version of the UUIDs that are derived from other ids.
+const DERIVED_UUID_VERSION: usize = 8;
+
 impl Session {
     /// The named stream, or else all streams.
     pub(crate) fn stream_names(&self, name: Option<&str>) -> Result<Vec<String>, SourceError> {
-        select_streams(self.streams.iter().map(|stored| stored.stream.clone()).collect(), name).map_err(refused)
+        let names = self.streams.iter().map(|stored| stored.stream.clone()).collect();
+        select_streams(names, name).map_err(refused)
+    }
+
+    /// Fails unless a relay has served the stream.
+    pub(crate) fn require_stream(&self, name: &str) -> Result<(), SourceError> {
+        self.stream_names(Some(name)).map(drop)
+    }
+
+    /// The stream's lease row, as it was when the session began.
+    pub(crate) fn stored(&self, stream: &str) -> Option<&Stored> {
+        self.streams.iter().find(|stored| stored.stream == stream)
     }
 
     /// The condition for the rows that a stream has not read, or has not marked as published.
     pub(super) fn pending_sql(&self, stream: &str) -> Result<String, SourceError> {
         if let Some(marker) = self.mapping.marker() {
-            return Ok(format!("{}{}", marker.pending, self.mapping.and_in_stream(stream)));
+            return Ok(marker.pending.clone() + &self.mapping.and_in_stream(stream));
         }
-        let stored = self.streams.iter().find(|stored| stored.stream == stream);
-        let checkpoint = Checkpoint::parse(stored.and_then(|stored| stored.checkpoint.as_deref()))?;
+
+        let checkpoint = Checkpoint::parse(self.stored(stream).and_then(|stored| stored.checkpoint.as_deref()))?;
         Ok(checkpoint.unread_sql(&self.mapping.key.sql) + &self.mapping.and_filter())
+    }
+
+    /// `TABLE WHERE ..` for the rows that are pending and not held.
+    pub(super) fn unread_rows(&self, stream: &str) -> Result<String, SourceError> {
+        if let Some(marker) = self.mapping.marker() {
+            return Ok(pending::unheld_rows(&self.mapping, marker, stream));
+        }
+
+        let table = &self.mapping.name;
+        let is_pending = self.pending_sql(stream)?;
+        Ok(format!("{table} WHERE {is_pending}"))
     }
 
     /// A row's state in a stream. A row that is neither pending nor published, for example by its status, is `skipped`.
     pub(super) fn state_sql(&self, stream: &str) -> Result<String, SourceError> {
-        let start = self.streams.iter().find(|stored| stored.stream == stream).and_then(|stored| stored.start_position);
-        let published = match self.mapping.marker() {
+        let mapping = &*self.mapping;
+        let is_published = match mapping.marker() {
             Some(marker) => marker.published.clone(),
-            None => start.map(|start| format!("{} > {start}", self.mapping.key.sql)),
+            None => {
+                let start = self.stored(stream).and_then(|stored| stored.start_position);
+                start.map(|start| format!("{position} > {start}", position = mapping.key.sql))
+            }
         };
+
         Ok(format!(
-            "coalesce((SELECT nullif(h.state, 'done') FROM {} ORDER BY h.id + 0 DESC LIMIT 1),
-               CASE WHEN {} THEN 'pending' WHEN {}{} THEN 'published' ELSE 'skipped' END)",
-            held::first_deliveries(&self.mapping, stream),
-            self.pending_sql(stream)?,
-            published.as_deref().unwrap_or("true"),
-            self.mapping.and_filter(),
+            "coalesce(
+               (SELECT nullif(h.state, 'done')
+                FROM {first_deliveries}
+                ORDER BY h.id + 0 DESC
+                LIMIT 1),
+               CASE
+                 WHEN {is_pending} THEN 'pending'
+                 WHEN {is_published}{and_filter} THEN 'published'
+                 ELSE 'skipped'
+               END)",
+            first_deliveries = held::first_deliveries(mapping, stream),
+            is_pending = self.pending_sql(stream)?,
+            is_published = is_published.as_deref().unwrap_or("true"),
+            and_filter = mapping.and_filter(),
         ))
     }
 
     /// The `ORDER BY` list that puts the newest rows first.
     pub(super) fn newest_first(&self) -> String {
         let mapping = &self.mapping;
-        let leading = mapping.order.leading.as_ref().filter(|_| mapping.order.guarantee == Guarantee::Serial);
-        let fields = leading.or(mapping.fields.created_at.as_ref()).into_iter().chain([&mapping.key]);
+        let serial = if mapping.order.guarantee == Guarantee::Serial { mapping.order.leading.as_ref() } else { None };
+        let leading = serial.or(mapping.fields.created_at.as_ref());
+
+        let fields = leading.into_iter().chain([&mapping.key]);
         join(fields.map(|field| format!("{} DESC", field.sql)), ", ")
     }
 
     /// The condition on held rows `h`. It ignores the selection's states and stream.
     pub(super) fn held_filter(&self, selection: &Selection, now: i64) -> String {
-        let dialect = self.mapping.dialect;
-        let mut all =
-            name_filter(dialect, selection, ["h.event_type", "h.aggregate_type", "h.aggregate_id"].map(Into::into));
+        let mapping = &*self.mapping;
+        let dialect = mapping.dialect;
+
+        let names = ["h.event_type", "h.aggregate_type", "h.aggregate_id"].map(Into::into);
+        let mut conditions = name_filter(dialect, selection, names);
         if !selection.events.is_empty() {
-            all.push(format!("h.event_id IN {}", dialect.literals(selection.events.iter().map(Uuid::to_string))));
+            let ids = dialect.literals(selection.events.iter().map(Uuid::to_string));
+            conditions.push(format!("h.event_id IN {ids}"));
         }
-        all.extend(selection.since.map(|since| format!("h.created_at >= {}", since.micros(now))));
-        all.extend(selection.until.map(|until| format!("h.created_at < {}", until.micros(now))));
+        if let Some(since) = selection.since {
+            conditions.push(format!("h.created_at >= {}", since.micros(now)));
+        }
+        if let Some(until) = selection.until {
+            conditions.push(format!("h.created_at < {}", until.micros(now)));
+        }
         if !self.filter.headers.is_empty() {
-            let mapping = &*self.mapping;
-            let headers = mapped_header_filter(mapping, &self.filter).join(" AND ");
-            all.push(format!("h.row_key IN (SELECT {} FROM {} WHERE {headers})", mapping.key_text(), mapping.name));
+            let key = mapping.key_text();
+            let table = &mapping.name;
+            let has_headers = mapped_header_filter(mapping, &self.filter).join(" AND ");
+            conditions.push(format!("h.row_key IN (SELECT {key} FROM {table} WHERE {has_headers})"));
         }
-        all.extend(error_filter(dialect, "h.error", &self.filter));
-        all.join(" AND ")
+        conditions.extend(error_filter(dialect, "h.error", &self.filter));
+        conditions.join(" AND ")
     }
 
-    /// The condition on the source table. It ignores the selection's states and stream.
+    /// The condition on the mapped table. It ignores the selection's states and stream.
     pub(super) fn table_filter(&self, selection: &Selection, now: i64) -> Result<String, SourceError> {
-        RowFilter { mapping: &self.mapping, known_ids: &self.known_ids, filter: &self.filter }.condition(selection, now)
+        self.row_filter(&self.mapping, selection, now)
+    }
+
+    /// Like `table_filter`, for any table.
+    pub(crate) fn row_filter(&self, mapping: &Mapping, selection: &Selection, now: i64) -> Result<String, SourceError> {
+        let mut conditions = name_filter(mapping.dialect, selection, name_columns(mapping));
+        if !selection.events.is_empty() {
+            conditions.push(id_filter(mapping, &selection.events, &self.known_ids));
+        }
+        conditions.extend(mapped_header_filter(mapping, &self.filter));
+        if self.filter.error.is_some() {
+            // Only held rows have an error.
+            conditions.push("false".into());
+        }
+
+        for (operator, moment) in [(">=", selection.since), ("<", selection.until)] {
+            let Some(moment) = moment else { continue };
+            let Some(created_at) = &mapping.fields.created_at else {
+                let table = mapping.description.label();
+                return Err(refused(format!(
+                    "table {table} has no created_at; hint: select events without --since and --until"
+                )));
+            };
+            let time = mapping.dialect.timestamp(moment.micros(now));
+            conditions.push(format!("{created_at} {operator} {time}", created_at = created_at.sql));
+        }
+        Ok(conditions.join(" AND "))
     }
 }
 
@@ -83,87 +158,85 @@ pub(crate) fn stream_list(dialect: Dialect, streams: &[String]) -> String {
     dialect.literals(streams.iter().map(String::as_str).chain([""]))
 }
 
-/// Selects the rows of a mapped table.
-pub(crate) struct RowFilter<'a> {
-    pub(crate) mapping: &'a Mapping,
-    pub(crate) known_ids: &'a HashMap<Uuid, String>,
-    pub(crate) filter: &'a Filter,
+/// SQL for the event type, the aggregate type and the aggregate id, with the defaults for columns that the table lacks.
+fn name_columns(mapping: &Mapping) -> [String; 3] {
+    let fields = &mapping.fields;
+    let exact = |field: &Field| mapping.dialect.exact(&mapping.text(Some(field)));
+    let table_name = mapping.dialect.literal(&mapping.description.name);
+    let id = id_text(mapping);
+
+    let event_type = fields.event_type.as_ref().or(fields.destination.as_ref()).map_or(table_name.clone(), exact);
+    let aggregate_type = fields.aggregate_type.as_ref().map_or(table_name, exact);
+    let aggregate_id = match &fields.aggregate_id {
+        Some(field) => format!("coalesce({column}, {id})", column = exact(field)),
+        None => id,
+    };
+    [event_type, aggregate_type, aggregate_id]
 }
 
-impl RowFilter<'_> {
-    pub(crate) fn condition(&self, selection: &Selection, now: i64) -> Result<String, SourceError> {
-        let (mapping, fields, dialect) = (self.mapping, &self.mapping.fields, self.mapping.dialect);
-        let exact = |field: &Field| dialect.exact(&mapping.text(Some(field)));
-        let table = dialect.literal(&mapping.description.name);
-        let id = self.id_text();
-        let names = [
-            fields.event_type.as_ref().or(fields.destination.as_ref()).map_or(table.clone(), exact),
-            fields.aggregate_type.as_ref().map_or(table, exact),
-            fields.aggregate_id.as_ref().map_or(id.clone(), |field| format!("coalesce({}, {id})", exact(field))),
-        ];
-        let mut all = name_filter(dialect, selection, names);
-        if !selection.events.is_empty() {
-            all.push(self.id_filter(&selection.events));
+/// The id as `rows` reads it.
+fn id_text(mapping: &Mapping) -> String {
+    match &mapping.fields.event_id {
+        Some(field) => mapping.dialect.exact(&mapping.text(Some(field))),
+        None => mapping.key_text(),
+    }
+}
+
+/// The condition for the rows whose ids have these UUIDs. Where it can, it recovers the ids, so that an index finds them.
+fn id_filter(mapping: &Mapping, uuids: &[Uuid], known_ids: &HashMap<Uuid, String>) -> String {
+    let id = mapping.id_field();
+    let integers: Vec<i64> = uuids.iter().filter_map(|uuid| mapping.ids.integer(*uuid)).collect();
+    let is_derived = |uuid: &Uuid| uuid.get_version_num() == DERIVED_UUID_VERSION;
+
+    match id.kind {
+        ColumnKind::Uuid | ColumnKind::BinaryUuid => {
+            let texts: Vec<String> = uuids.iter().map(Uuid::to_string).collect();
+            return mapping.dialect.one_of(&id.sql, id.kind, &texts);
         }
-        all.extend(mapped_header_filter(mapping, self.filter));
-        all.extend(self.filter.error.as_ref().map(|_| "false".into())); // only held rows have an error
-        for (operator, moment) in [(">=", selection.since), ("<", selection.until)] {
-            let Some(moment) = moment else { continue };
-            let Some(time) = &fields.created_at else {
-                let table = mapping.description.label();
-                return Err(refused(format!(
-                    "table {table} has no created_at; hint: select events without --since and --until"
-                )));
-            };
-            all.push(format!("{} {operator} {}", time.sql, dialect.timestamp(moment.micros(now))));
+        ColumnKind::Integer if integers.len() == uuids.len() => {
+            return format!("{id} IN ({integers})", id = id.sql, integers = join(integers, ","));
         }
-        Ok(all.join(" AND "))
+        // Only a number beyond 64 bits is hashed.
+        ColumnKind::Integer if !uuids.iter().any(is_derived) => return "false".into(),
+        _ => {}
     }
 
-    /// The id as `rows` reads it.
-    fn id_text(&self) -> String {
-        match &self.mapping.fields.event_id {
-            Some(field) => self.mapping.dialect.exact(&self.mapping.text(Some(field))),
-            None => self.mapping.key_text(),
-        }
+    let mut texts: Vec<String> = uuids.iter().flat_map(spellings).collect();
+    texts.extend(integers.iter().map(i64::to_string));
+    texts.extend(uuids.iter().filter_map(|uuid| known_ids.get(uuid).cloned()));
+    let column = if id.kind == ColumnKind::Text { id.sql.clone() } else { id_text(mapping) };
+    let by_text = format!("{column} IN {texts}", texts = mapping.dialect.literals(texts));
+
+    let is_unknown_hash =
+        |uuid: &Uuid| is_derived(uuid) && mapping.ids.integer(*uuid).is_none() && !known_ids.contains_key(uuid);
+    // The last 7 bytes of such a UUID are bytes 9 to 15 of the hash.
+    let hash_part = |uuid: Uuid| uuid.simple().to_string()[18..].to_owned();
+    let hash_parts: Vec<String> = uuids.iter().copied().filter(is_unknown_hash).map(hash_part).collect();
+    if hash_parts.is_empty() {
+        return by_text;
     }
 
-    /// The condition for the rows whose ids have these UUIDs.
-    fn id_filter(&self, uuids: &[Uuid]) -> String {
-        let (mapping, dialect, id) = (self.mapping, self.mapping.dialect, self.mapping.id_field());
-        let integers: Vec<i64> = uuids.iter().filter_map(|uuid| mapping.ids.integer(*uuid)).collect();
-        match id.kind {
-            ColumnKind::Uuid | ColumnKind::BinaryUuid => {
-                return dialect.one_of(&id.sql, id.kind, &Vec::from_iter(uuids.iter().map(Uuid::to_string)));
-            }
-            ColumnKind::Integer if integers.len() == uuids.len() => {
-                return format!("{} IN ({})", id.sql, join(integers, ","));
-            }
-            // Only a number beyond 64 bits is hashed.
-            ColumnKind::Integer if uuids.iter().all(|uuid| uuid.get_version_num() != 8) => return "false".into(),
-            _ => {}
-        }
-        let spellings =
-            |uuid: &Uuid| [uuid.to_string(), uuid.simple().to_string()].map(|text| [text.to_uppercase(), text]);
-        let texts = uuids.iter().flat_map(spellings).flatten().chain(integers.iter().map(i64::to_string));
-        let texts = texts.chain(uuids.iter().filter_map(|uuid| self.known_ids.get(uuid).cloned()));
-        let column = if id.kind == ColumnKind::Text { id.sql.clone() } else { self.id_text() };
-        let by_text = format!("{column} IN {}", dialect.literals(texts));
-        let is_hash = |uuid: &&Uuid| {
-            uuid.get_version_num() == 8 && mapping.ids.integer(**uuid).is_none() && !self.known_ids.contains_key(uuid)
-        };
-        // The last 7 bytes of such a UUID are bytes 9 to 15 of the hash.
-        let hashes: Vec<String> =
-            uuids.iter().filter(is_hash).map(|uuid| uuid.simple().to_string()[18..].into()).collect();
-        if hashes.is_empty() {
-            return by_text;
-        }
-        let hashed = format!("concat({}, {})", dialect.literal(&mapping.ids.prefix), self.id_text());
-        let hash = match dialect {
-            Dialect::Postgres => format!("encode(sha256(convert_to({hashed}, 'UTF8')), 'hex')"),
-            Dialect::MySql => format!("sha2({hashed}, 256)"),
-        };
-        format!("({by_text} OR substr({hash}, 19, 14) IN {})", dialect.literals(hashes))
+    let hash = id_hash_sql(mapping);
+    let hash_parts = mapping.dialect.literals(hash_parts);
+    format!("({by_text} OR substr({hash}, 19, 14) IN {hash_parts})")
+}
+
+/// The ways in which a text column may hold a UUID: with and without hyphens, in upper and in lower case.
+fn spellings(uuid: &Uuid) -> [String; 4] {
+    let hyphenated = uuid.to_string();
+    let simple = uuid.simple().to_string();
+    [hyphenated.to_uppercase(), hyphenated, simple.to_uppercase(), simple]
+}
+
+/// SQL for the hash from which a row's UUID is derived, in hexadecimal digits.
+fn id_hash_sql(mapping: &Mapping) -> String {
+    let prefix = mapping.dialect.literal(&mapping.ids.prefix);
+    let id = id_text(mapping);
+    let hashed = format!("concat({prefix}, {id})");
+
+    match mapping.dialect {
+        Dialect::Postgres => format!("encode(sha256(convert_to({hashed}, 'UTF8')), 'hex')"),
+        Dialect::MySql => format!("sha2({hashed}, 256)"),
     }
 }
 

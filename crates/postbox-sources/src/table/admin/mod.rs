@@ -1,4 +1,8 @@
-//! Implements [`Admin`] for a table. Each call maps the table again, so it sees the same schema as a relay would.
+//! Implements [`Admin`] for a table. Each call opens a [`Session`], which maps the table again, so it sees the same schema
+//! as a relay would.
+//!
+//! The modules here implement what all table sources share. What depends on how a source finds its events is behind
+//! [`Backend`], which `polled` and `table::wal::admin` implement.
 
 pub(super) mod backend;
 pub(super) mod backlog;
@@ -6,12 +10,13 @@ pub(super) mod check;
 mod erase;
 mod events;
 pub(super) mod filter;
+mod held_rows;
 mod operations;
 mod pause;
 pub(super) mod polled;
-mod scan;
+mod samples;
 mod status;
-mod streams;
+pub(super) mod streams;
 
 use super::definition::Table;
 use super::mapping::Mapping;
@@ -23,7 +28,7 @@ use crate::admin::leases::{HeldLease, LeaseReport};
 use crate::admin::scan::{Scanned, Visit};
 use crate::admin::{
     Admin, Attempt, Filter, Finding, Migrated, Pause, PauseChange, Preview, Progress, Resend, Roles, RoutingSample,
-    SlotStatus, StreamStatus, Trace, rfc3339,
+    SlotStatus, StreamStatus, Trace,
 };
 use crate::db::sql::{Connection, Purpose};
 use crate::error::refused;
@@ -51,11 +56,14 @@ pub(super) struct TableAdmin {
 pub(super) struct Session {
     backend: Arc<dyn Backend>,
     pub(super) connection: Connection,
+    /// The table that has the events or, for a WAL source, their copies.
     pub(super) mapping: Arc<Mapping>,
     /// The streams that read the table.
     pub(super) streams: Vec<Stored>,
-    pub(super) known_ids: HashMap<Uuid, String>,
-    pub(super) filter: Filter,
+    /// A copy of `TableAdmin::known_ids`.
+    known_ids: HashMap<Uuid, String>,
+    /// What the selected events must match besides.
+    filter: Filter,
 }
 
 impl TableAdmin {
@@ -63,12 +71,14 @@ impl TableAdmin {
         TableAdmin { table: Arc::new(table.clone()), backend, idle: Mutex::default(), known_ids: Mutex::default() }
     }
 
+    /// Reuses the idle connection if it still works.
     pub(super) async fn open(&self) -> Result<Session, SourceError> {
         let idle = self.idle.lock().unwrap_or_else(PoisonError::into_inner).take();
         let connection = match idle {
             Some(connection) if connection.now().await.is_ok() => connection,
             _ => self.table.connect(Purpose::Admin).await?,
         };
+
         let mapping = schema::open(&connection, &self.table).await?;
         let streams = lease::streams(&connection, &mapping).await?;
         let known_ids = self.known_ids.lock().unwrap_or_else(PoisonError::into_inner).clone();
@@ -91,6 +101,7 @@ impl TableAdmin {
         Ok(session)
     }
 
+    /// Ends a session, and keeps its connection for the next call if that is safe.
     pub(super) fn finish<T>(&self, result: Result<T, SourceError>, session: Session) -> Result<T, SourceError> {
         if result.is_ok() && session.filter.timeout.is_none() {
             *self.idle.lock().unwrap_or_else(PoisonError::into_inner) = Some(session.connection);
@@ -99,7 +110,7 @@ impl TableAdmin {
     }
 }
 
-/// Runs a method of a new [`Session`].
+/// Opens a [`Session`], optionally with a filter, runs one of its methods, and finishes it.
 macro_rules! in_session {
     ($admin:ident.$method:ident($($argument:expr),*)) => {
         in_session!($admin.$method($($argument),*), &Filter::default())
@@ -137,15 +148,14 @@ impl Admin for TableAdmin {
 
     async fn lease_errors(&self) -> Result<Vec<LeaseReport>, SourceError> {
         let session = self.open().await?;
-        let report = |stored: &Stored| {
-            Some(LeaseReport {
-                stream: stored.stream.clone(),
-                shard: 0,
-                error: stored.error.clone()?,
-                is_failed_start: false,
-            })
-        };
-        self.finish(Ok(session.streams.iter().filter_map(report).collect()), session)
+
+        let mut reports = Vec::new();
+        for stored in &session.streams {
+            if let Some(error) = stored.error.clone() {
+                reports.push(LeaseReport { stream: stored.stream.clone(), shard: 0, error, is_failed_start: false });
+            }
+        }
+        self.finish(Ok(reports), session)
     }
 
     async fn held_leases(&self) -> Result<Vec<HeldLease>, SourceError> {
@@ -154,7 +164,9 @@ impl Admin for TableAdmin {
     }
 
     async fn scan(&self, stream: &str, selection: &Selection, visit: Visit<'_>) -> Result<Scanned, SourceError> {
-        in_session!(self.scan(stream, selection, visit))
+        let session = self.open().await?;
+        session.require_stream(stream)?;
+        self.finish(self.backend.scan(&session, stream, selection, visit).await, session)
     }
 
     async fn check_stream(&self, stream: &str) -> Result<Vec<Finding>, SourceError> {
@@ -182,9 +194,11 @@ impl Admin for TableAdmin {
         if self.table.is_own {
             return Ok(None);
         }
+
         let session = self.open().await?;
         let ids = self.backend.ids(&session).await?;
         let uuid = ids.uuid(original_id);
+
         let mut known = self.known_ids.lock().unwrap_or_else(PoisonError::into_inner);
         if known.len() >= KNOWN_IDS_MAX {
             known.clear();

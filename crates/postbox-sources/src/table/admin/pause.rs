@@ -1,7 +1,8 @@
-//! Pauses and resumes the streams of a table.
+//! Pauses and resumes the streams of a table. A stream is paused if its newest `pause` or `resume` in the log of admin
+//! operations is a `pause`.
 
 use super::Session;
-use super::operations::record;
+use super::operations::record_from_row;
 use crate::admin::{Pause, PauseChange};
 use crate::error::refused;
 use crate::table::state::lease;
@@ -10,20 +11,26 @@ use postbox_engine::SourceError;
 
 impl Session {
     pub(super) async fn pauses(&self) -> Result<Vec<Pause>, SourceError> {
+        let operation = self.mapping.table.side_table("operation");
+
         let mut pauses = Vec::new();
         for stream in self.stream_names(None)? {
-            let sql = format!(
-                "SELECT id, recorded_at, verb, stream, selection, events, who, why FROM {} WHERE stream = {}
-                 AND verb IN ('pause', 'resume') ORDER BY id DESC LIMIT 1",
-                self.mapping.table.side_table("operation"),
-                self.mapping.dialect.literal(&stream),
+            let stream = self.mapping.dialect.literal(&stream);
+            let select_newest = format!(
+                "SELECT id, recorded_at, verb, stream, selection, events, who, why
+                 FROM {operation}
+                 WHERE stream = {stream}
+                   AND verb IN ('pause', 'resume')
+                 ORDER BY id DESC
+                 LIMIT 1"
             );
-            let newest = self.connection.query("list the paused streams", sql).await?;
-            pauses.extend(newest.iter().map(record).filter_map(Pause::after));
+            let newest = self.connection.query("list the paused streams", select_newest).await?;
+            pauses.extend(newest.iter().map(record_from_row).filter_map(Pause::after));
         }
         Ok(pauses)
     }
 
+    /// Returns the id of the record in the log, or `None` if the stream was in that state already.
     pub(super) async fn set_paused(&self, change: &PauseChange) -> Result<Option<i64>, SourceError> {
         let PauseChange { stream, pauses, who, why } = change;
         if *pauses && !self.mapping.has_operations {
@@ -31,13 +38,21 @@ impl Session {
                 "pausing needs version 2 of the side tables; hint: upgrade all relays, then run `postbox migrate`",
             ));
         }
-        self.stream_names(Some(stream))?;
+        self.require_stream(stream)?;
+
         let id = operation::begin(&self.connection, &self.mapping, stream).await?;
-        let changes = lease::is_paused(&self.connection, &self.mapping.table, stream).await? != *pauses;
-        let (verb, why) = (change.verb(), why.as_deref());
-        let record = LogRecord { stream, id, request: id, verb, selection: "", events: 0, who, why };
-        let statements = record.statements(&self.mapping).into_iter().filter(|_| changes).chain(["COMMIT".into()]);
-        self.connection.batch("pause or resume the stream", Vec::from_iter(statements)).await?;
-        Ok(changes.then_some(id))
+        let is_paused = lease::is_paused(&self.connection, &self.mapping.table, stream).await?;
+        let is_change = is_paused != *pauses;
+
+        let mut statements = Vec::new();
+        if is_change {
+            let verb = change.verb();
+            let record =
+                LogRecord { stream, id, request: id, verb, selection: "", events: 0, who, why: why.as_deref() };
+            statements.extend(record.statements(&self.mapping));
+        }
+        statements.push("COMMIT".into());
+        self.connection.batch("pause or resume the stream", statements).await?;
+        Ok(is_change.then_some(id))
     }
 }

@@ -1,9 +1,9 @@
-//! The status of the streams that read a table.
+//! The status of the streams that read a table: how many events are pending or held, and since when. All times are
+//! microseconds since the Unix epoch, by the server's clock.
 
 use super::Session;
 use crate::admin::StreamStatus;
 use crate::db::sql::{Row, data_error_code};
-use crate::table::polled::pending;
 use crate::table::state::held::duration;
 use crate::table::state::lease::Stored;
 use postbox_engine::SourceError;
@@ -12,51 +12,53 @@ const ACTION: &str = "read the status";
 /// The age of the oldest pending event is taken from this many rows at the head of the queue.
 const HEAD_ROWS: usize = 1_000;
 
+/// What one query reports about a whole stream.
+struct Summary {
+    now: i64,
+    /// The rows that are pending and not held.
+    pending: u64,
+    /// The error of the held event that failed last.
+    last_error: Option<String>,
+}
+
+/// A stream's held events in one state.
+struct HeldGroup {
+    state: String,
+    count: u64,
+    waiting_since: i64,
+    first_due_at: Option<i64>,
+}
+
 impl Session {
     pub(super) async fn status(&self) -> Result<Vec<StreamStatus>, SourceError> {
-        let mut all = Vec::new();
+        let mut statuses = Vec::new();
         for stored in &self.streams {
-            all.push(self.stream_status(stored).await?);
+            statuses.push(self.stream_status(stored).await?);
         }
-        Ok(all)
+        Ok(statuses)
     }
 
     async fn stream_status(&self, stored: &Stored) -> Result<StreamStatus, SourceError> {
-        let (mapping, dialect) = (&*self.mapping, self.mapping.dialect);
-        let held = format!("{} WHERE stream = {}", mapping.table.side_table("held"), dialect.literal(&stored.stream));
-        let unfinished = format!("{held} AND state IN ('retry', 'waiting', 'delayed', 'dead', 'replay')");
-        // A held event's row is still pending in an outbox. Subtracting is much cheaper than a probe for each row.
-        let held_pending = match mapping.marker() {
-            Some(_) => format!("(SELECT count(*) FROM {unfinished} AND replay = 0 AND marked = 0)"),
-            None => "0".into(),
-        };
-        let summary = format!(
-            "SELECT {}, (SELECT count(*) FROM {} WHERE {}) - {held_pending},
-               (SELECT error FROM {held} AND state IN ('retry', 'dead') ORDER BY changed_at DESC LIMIT 1)",
-            dialect.now(),
-            mapping.name,
-            self.pending_sql(&stored.stream)?
-        );
-        let summary = self.connection.query_one(ACTION, summary).await?;
-        let now = summary.int(0);
-        // The events of a replay can be much older than their wait.
-        let states = format!(
-            "SELECT state, count(*), min(CASE WHEN replay = 0 THEN created_at ELSE changed_at END), min(due_at) FROM {unfinished} GROUP BY state"
-        );
-        let states = self.connection.query(ACTION, states).await?;
-        let state = |name: &str| states.iter().find(|row| row.text(0) == name);
-        let count = |name| state(name).map_or(0, |row| row.int(1).unsigned_abs());
+        let Summary { now, pending, last_error } = self.summary(&stored.stream).await?;
+        let held = self.held_groups(&stored.stream).await?;
+        let pending_since = self.pending_since(&stored.stream, now).await?;
+
+        let group = |state: &str| held.iter().find(|group| group.state == state);
+        let count = |state| group(state).map_or(0, |group| group.count);
+        // A time in the future has no age.
         let age = |time: Option<i64>| time.filter(|time| *time <= now).map(|time| duration(now - time));
-        let oldest = |name| age(state(name).map(|row| row.int(2).min(now)));
-        let overdue = age(state("delayed").and_then(|row| row.optional_int(3)));
-        let oldest_pending = age(self.oldest_pending(&stored.stream, now).await?).max(overdue);
+        let oldest = |state| age(group(state).map(|group| group.waiting_since.min(now)));
+
+        let overdue = age(group("delayed").and_then(|group| group.first_due_at));
+        let oldest_pending = age(pending_since).max(overdue);
         let oldest_held = oldest("retry").max(oldest("waiting"));
+
         let mut status = StreamStatus {
             stream: stored.stream.clone(),
             owner: stored.live_owner().map(Into::into),
             oldest_unpublished: oldest_pending.max(oldest_held),
             oldest_pending,
-            pending: summary.int(1).max(0).unsigned_abs(),
+            pending,
             retry: count("retry"),
             waiting: count("waiting"),
             delayed: count("delayed"),
@@ -65,38 +67,100 @@ impl Session {
             oldest_held,
             oldest_dead: oldest("dead"),
             last_settled: age(stored.settled_at.map(|time| time.min(now))),
-            last_error: stored.error.clone().or(summary.optional_string(2)),
+            last_error: stored.error.clone().or(last_error),
             ..StreamStatus::default()
         };
         self.backend.complete_status(self, &mut status, now).await?;
         Ok(status)
     }
 
+    async fn summary(&self, stream: &str) -> Result<Summary, SourceError> {
+        let mapping = &*self.mapping;
+
+        // A held event's row is still pending in an outbox. Subtracting is much cheaper than a probe for each row.
+        let unfinished = self.unfinished_held_sql(stream);
+        let held_and_pending = match mapping.marker() {
+            Some(_) => format!("(SELECT count(*) FROM {unfinished} AND replay = 0 AND marked = 0)"),
+            None => "0".into(),
+        };
+
+        let select_summary = format!(
+            "SELECT {now},
+               (SELECT count(*) FROM {table} WHERE {is_pending}) - {held_and_pending},
+               (SELECT error
+                FROM {held} AND state IN ('retry', 'dead')
+                ORDER BY changed_at DESC
+                LIMIT 1)",
+            now = mapping.dialect.now(),
+            table = mapping.name,
+            is_pending = self.pending_sql(stream)?,
+            held = self.all_held_sql(stream),
+        );
+        let row = self.connection.query_one(ACTION, select_summary).await?;
+        Ok(Summary { now: row.int(0), pending: row.int(1).max(0).unsigned_abs(), last_error: row.optional_string(2) })
+    }
+
+    async fn held_groups(&self, stream: &str) -> Result<Vec<HeldGroup>, SourceError> {
+        // The events of a replay can be much older than their wait.
+        let unfinished = self.unfinished_held_sql(stream);
+        let group_by_state = format!(
+            "SELECT state, count(*), min(CASE WHEN replay = 0 THEN created_at ELSE changed_at END), min(due_at)
+             FROM {unfinished}
+             GROUP BY state"
+        );
+        let from_row = |row: &Row| HeldGroup {
+            state: row.text(0),
+            count: row.int(1).unsigned_abs(),
+            waiting_since: row.int(2),
+            first_due_at: row.optional_int(3),
+        };
+
+        let rows = self.connection.query(ACTION, group_by_state).await?;
+        Ok(rows.iter().map(from_row).collect())
+    }
+
     /// Since when the oldest pending event has been ready. `None` if there is none, or the table has no such time.
-    async fn oldest_pending(&self, stream: &str, now: i64) -> Result<Option<i64>, SourceError> {
-        let (mapping, fields) = (&*self.mapping, &self.mapping.fields);
+    async fn pending_since(&self, stream: &str, now: i64) -> Result<Option<i64>, SourceError> {
+        let mapping = &*self.mapping;
+        let fields = &mapping.fields;
         if fields.created_at.is_none() && fields.available_at.is_none() {
             return Ok(None);
         }
-        let sql = format!(
-            "SELECT {} AS postbox_created, {} AS postbox_available FROM {} ORDER BY {} LIMIT {HEAD_ROWS}",
-            mapping.micros(fields.created_at.as_ref()),
-            mapping.micros(fields.available_at.as_ref()),
-            self.unread_rows(stream)?,
-            mapping.order.oldest_first,
+
+        let select_head = format!(
+            "SELECT {created_at} AS postbox_created, {available_at} AS postbox_available
+             FROM {unread_rows}
+             ORDER BY {oldest_first}
+             LIMIT {HEAD_ROWS}",
+            created_at = mapping.micros(fields.created_at.as_ref()),
+            available_at = mapping.micros(fields.available_at.as_ref()),
+            unread_rows = self.unread_rows(stream)?,
+            oldest_first = mapping.order.oldest_first,
         );
-        let ready_at = |row: &Row| row.micros(0).map(|created| created.min(now)).max(row.micros(1));
-        match self.connection.query(ACTION, sql).await {
-            Err(error) if data_error_code(&error).is_some() => Ok(None), // the relay is about to make that row dead
-            rows => Ok(rows?.iter().filter_map(ready_at).min()),
+        let ready_at = |row: &Row| {
+            let created_at = row.micros(0).map(|time| time.min(now));
+            let available_at = row.micros(1);
+            created_at.max(available_at)
+        };
+
+        match self.connection.query(ACTION, select_head).await {
+            Ok(rows) => Ok(rows.iter().filter_map(ready_at).min()),
+            // A row has an invalid time, and the relay is about to make it dead.
+            Err(error) if data_error_code(&error).is_some() => Ok(None),
+            Err(error) => Err(error),
         }
     }
 
-    /// `TABLE WHERE ..` for the rows that are pending and not held.
-    pub(super) fn unread_rows(&self, stream: &str) -> Result<String, SourceError> {
-        Ok(match self.mapping.marker() {
-            Some(marker) => pending::unheld_rows(&self.mapping, marker, stream),
-            None => format!("{} WHERE {}", self.mapping.name, self.pending_sql(stream)?),
-        })
+    /// `TABLE WHERE ..` for a stream's held rows.
+    fn all_held_sql(&self, stream: &str) -> String {
+        let held = self.mapping.table.side_table("held");
+        let stream = self.mapping.dialect.literal(stream);
+        format!("{held} WHERE stream = {stream}")
+    }
+
+    /// `TABLE WHERE ..` for the held rows that are neither published nor discarded.
+    fn unfinished_held_sql(&self, stream: &str) -> String {
+        let held = self.all_held_sql(stream);
+        format!("{held} AND state IN ('retry', 'waiting', 'delayed', 'dead', 'replay')")
     }
 }

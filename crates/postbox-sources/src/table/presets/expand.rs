@@ -4,9 +4,11 @@ use crate::db::sql::{Dialect, join};
 use crate::table::catalog::Description;
 use std::collections::BTreeMap;
 
+/// What the names in a preset's text can refer to.
 pub(super) struct Names<'a> {
     pub(super) table: &'a Description,
     pub(super) dialect: Dialect,
+    /// The expressions that the preset's rules define, by name.
     pub(super) defined: BTreeMap<&'a str, &'a str>,
 }
 
@@ -16,19 +18,33 @@ impl Names<'_> {
         let one_line = join(text.split_whitespace(), " ");
         let mut parts = one_line.split('@');
         let mut sql = parts.next().unwrap_or_default().to_owned();
+
+        // Each further part is a name, followed by plain SQL.
         for part in parts {
-            let (is_optional, part) = part.strip_prefix('?').map_or((false, part), |rest| (true, rest));
-            let (name, rest) =
-                part.split_at(part.find(|c: char| !c.is_alphanumeric() && c != '_').unwrap_or(part.len()));
-            sql += &match (self.defined.get(name), self.table.similar_column(name)) {
-                (Some(definition), _) => format!("({})", self.expand(definition)?),
-                _ if name == "TABLE" => self.dialect.literal(&self.table.name),
-                (None, Some(column)) => self.dialect.identifier(&column.name),
-                (None, None) if is_optional => "NULL".into(),
-                (None, None) => return Err(name.into()),
-            };
+            let is_optional = part.starts_with('?');
+            let part = part.strip_prefix('?').unwrap_or(part);
+            let name_end = part.find(|c: char| !c.is_alphanumeric() && c != '_').unwrap_or(part.len());
+            let (name, rest) = part.split_at(name_end);
+
+            sql += &self.resolve(name, is_optional)?;
             sql += rest;
         }
         Ok(sql)
+    }
+
+    /// The SQL for one name. A definition hides a column of the same name, and a missing optional column is NULL.
+    fn resolve(&self, name: &str, is_optional: bool) -> Result<String, String> {
+        if let Some(definition) = self.defined.get(name) {
+            return Ok(format!("({})", self.expand(definition)?));
+        }
+        if name == "TABLE" {
+            return Ok(self.dialect.literal(&self.table.name));
+        }
+
+        match self.table.similar_column(name) {
+            Some(column) => Ok(self.dialect.identifier(&column.name)),
+            None if is_optional => Ok("NULL".into()),
+            None => Err(name.into()),
+        }
     }
 }

@@ -15,6 +15,7 @@ use std::sync::LazyLock;
 /// The value of `preset` that switches recognition off.
 const NONE: &str = "none";
 
+/// Pairs each name with the text of its file.
 macro_rules! presets {
     ($($name:literal)*) => { [$(($name, include_str!(concat!("../../../presets/", $name, ".toml")))),*] };
 }
@@ -29,6 +30,7 @@ static PRESETS: LazyLock<Vec<Preset>> = LazyLock::new(|| {
     files.map(parse).into()
 });
 
+/// How to recognize and map the table of one library.
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(super) struct Preset {
@@ -39,8 +41,10 @@ pub(super) struct Preset {
     columns: Vec<String>,
     #[serde(default)]
     pub(super) is_event_store: bool,
+    /// The table's usual name.
     #[serde(default)]
     table: String,
+    /// Its usual name on MySQL, if that differs.
     mysql_table: Option<String>,
     pub(super) time_zone: Option<String>,
     /// The sequences from which the library may draw its positions.
@@ -54,19 +58,31 @@ pub(super) struct Preset {
     rules: Vec<Rule>,
 }
 
+/// Settings that apply if a condition holds.
 #[derive(Deserialize)]
 struct Rule {
     #[serde(default)]
     when: Condition,
     /// Why such a table cannot be relayed.
     refusal: Option<String>,
+    /// Named expressions that the keys can use as `@name`.
     #[serde(default)]
     define: BTreeMap<String, String>,
     pending_values: Option<Vec<String>>,
+    /// The text options of [`TableOptions`], by key.
     #[serde(flatten)]
     keys: BTreeMap<String, String>,
 }
 
+/// The rules that apply to one table, merged.
+#[derive(Default)]
+struct Settings<'a> {
+    keys: BTreeMap<&'a str, &'a str>,
+    defined: BTreeMap<&'a str, &'a str>,
+    pending_values: Option<&'a Vec<String>>,
+}
+
+/// When a rule applies. Every part that is set must hold.
 #[derive(Default, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 struct Condition {
@@ -83,19 +99,24 @@ impl Condition {
     fn suits_table(&self, table: &Description, dialect: Dialect) -> bool {
         let has_type = |type_name: &String| self.column_type.as_ref().is_none_or(|wanted| wanted == type_name);
         let has_column = |name: &String| table.similar_column(name).is_some_and(|column| has_type(&column.type_name));
-        self.mysql.is_none_or(|mysql| mysql == (dialect == Dialect::MySql)) && self.column.iter().all(has_column)
+        let suits_server = self.mysql.is_none_or(|mysql| mysql == (dialect == Dialect::MySql));
+        suits_server && self.column.as_ref().is_none_or(has_column)
     }
 
+    /// Fails if the condition holds for only some of the sinks, because a source has one mapping.
     fn suits_sinks(&self, sinks: &[String]) -> Result<bool, String> {
-        match sinks.iter().filter(|sink| self.sinks.contains(sink)).count() {
-            0 => Ok(self.sinks.is_empty()),
-            matching if matching == sinks.len() => Ok(true),
-            _ => {
-                Err("the preset builds other messages for each kind of broker, and the streams of this source differ; \
-                      hint: give each kind a source of its own, in [sources.NAME]"
-                    .into())
-            }
+        let matching = sinks.iter().filter(|sink| self.sinks.contains(sink)).count();
+        if matching == 0 {
+            return Ok(self.sinks.is_empty());
         }
+        if matching < sinks.len() {
+            return Err(
+                "the preset builds other messages for each kind of broker, and the streams of this source differ; \
+                        hint: give each kind a source of its own, in [sources.NAME]"
+                    .into(),
+            );
+        }
+        Ok(true)
     }
 }
 
@@ -105,14 +126,16 @@ impl Preset {
         if normalize(name) == NONE {
             return Ok(None);
         }
+
         let Some(preset) = PRESETS.iter().find(|preset| normalize(preset.name) == normalize(name)) else {
             let usable = PRESETS.iter().filter(|preset| preset.refusal().is_none());
-            return Err(format!(
-                "there is no preset {name:?}; hint: use one of {}",
-                join(usable.map(|p| p.name), ", ")
-            ));
+            let names = join(usable.map(|preset| preset.name), ", ");
+            return Err(format!("there is no preset {name:?}; hint: use one of {names}"));
         };
-        preset.refusal().map_or(Ok(Some(preset)), Err)
+        match preset.refusal() {
+            Some(refusal) => Err(refusal),
+            None => Ok(Some(preset)),
+        }
     }
 
     /// The library whose columns the table has.
@@ -137,13 +160,16 @@ impl Preset {
     }
 
     pub(super) fn usual_table(&self, dialect: Dialect) -> &str {
-        self.mysql_table.as_ref().filter(|_| dialect == Dialect::MySql).unwrap_or(&self.table)
+        match &self.mysql_table {
+            Some(mysql_table) if dialect == Dialect::MySql => mysql_table,
+            _ => &self.table,
+        }
     }
 
     /// Whether any rule sets `key` to text that contains `part`.
     pub(super) fn mentions(&self, key: &str, part: &str) -> bool {
-        let values = self.rules.iter().flat_map(|rule| rule.keys.get(key).into_iter().chain(rule.define.get(key)));
-        values.into_iter().any(|value| value.contains(part))
+        let has_part = |settings: &BTreeMap<String, String>| settings.get(key).is_some_and(|text| text.contains(part));
+        self.rules.iter().any(|rule| has_part(&rule.keys) || has_part(&rule.define))
     }
 
     /// Fills in the options that are not set. A field that neither has stays unmapped, instead of being recognized.
@@ -153,9 +179,37 @@ impl Preset {
         table: &Description,
         dialect: Dialect,
     ) -> Result<TableOptions, String> {
-        let (mut keys, mut defined, mut pending_values) = (BTreeMap::new(), BTreeMap::new(), None);
-        for rule in self.rules.iter().filter(|rule| rule.when.suits_table(table, dialect)) {
-            if !rule.when.suits_sinks(&configured.sinks)? {
+        let Settings { mut keys, defined, pending_values } = self.settings(&configured.sinks, table, dialect)?;
+        keys.retain(|key, _| !is_displaced(key, configured));
+        let names = Names { table, dialect, defined };
+
+        let mut options = configured.clone();
+        for (key, text) in keys {
+            let option = options.text_option(key).expect("a test checks the keys of every preset");
+            if option.is_none() {
+                let sql = names.expand(text).map_err(|column| self.missing_column_message(&column, key))?;
+                *option = Some(sql);
+            }
+        }
+        if options.pending_values.is_empty() && configured.done.is_none() {
+            options.pending_values = pending_values.cloned().unwrap_or_default();
+        }
+
+        // An empty string means that the table has no such column.
+        for field in options.event_fields() {
+            field.get_or_insert_default();
+        }
+        options.attempts.get_or_insert_default();
+        options.last_error.get_or_insert_default();
+        Ok(options)
+    }
+
+    /// Merges the rules that apply. Fails if one of them refuses the table.
+    fn settings(&self, sinks: &[String], table: &Description, dialect: Dialect) -> Result<Settings<'_>, String> {
+        let mut settings = Settings::default();
+        for rule in &self.rules {
+            let applies = rule.when.suits_table(table, dialect) && rule.when.suits_sinks(sinks)?;
+            if !applies {
                 continue;
             }
             if let Some(reason) = &rule.refusal {
@@ -163,28 +217,15 @@ impl Preset {
                     "the preset does not apply, because {reason}; hint: map the table without a preset"
                 ));
             }
-            keys.extend(rule.keys.iter().map(|(key, value)| (&**key, &**value)));
-            defined.extend(rule.define.iter().map(|(name, value)| (&**name, &**value)));
-            pending_values = rule.pending_values.as_ref().or(pending_values);
+
+            settings.keys.extend(rule.keys.iter().map(|(key, text)| (key.as_str(), text.as_str())));
+            settings.defined.extend(rule.define.iter().map(|(name, text)| (name.as_str(), text.as_str())));
+            settings.pending_values = rule.pending_values.as_ref().or(settings.pending_values);
         }
-        keys.retain(|key, _| !is_displaced(key, configured));
-        let (mut options, names) = (configured.clone(), Names { table, dialect, defined });
-        for (key, value) in keys {
-            let option = options.text_option(key).expect("a test checks the keys of every preset");
-            if option.is_none() {
-                *option = Some(names.expand(value).map_err(|column| self.lacks(&column, key))?);
-            }
-        }
-        if options.pending_values.is_empty() && configured.done.is_none() {
-            options.pending_values = pending_values.cloned().unwrap_or_default();
-        }
-        options.event_fields().into_iter().for_each(|field| _ = field.get_or_insert_default());
-        options.attempts.get_or_insert_default();
-        options.last_error.get_or_insert_default();
-        Ok(options)
+        Ok(settings)
     }
 
-    fn lacks(&self, column: &str, key: &str) -> String {
+    fn missing_column_message(&self, column: &str, key: &str) -> String {
         format!(
             "it lacks the column {column}, which the table of {} has; hint: check name and preset or, if the column has \
              another name, set {key}",
@@ -199,7 +240,7 @@ fn is_displaced(key: &str, configured: &TableOptions) -> bool {
     match key {
         "done_value" => has_marker,
         "done_set" => has_marker || configured.done_value.is_some(),
-        "pending" => has_marker && !configured.deletes_when_done() || !configured.pending_values.is_empty(),
+        "pending" => (has_marker && !configured.deletes_when_done()) || !configured.pending_values.is_empty(),
         _ => false,
     }
 }

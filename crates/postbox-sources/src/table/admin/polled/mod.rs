@@ -1,7 +1,14 @@
 //! The [`Backend`] of a source that polls: an existing outbox, postbox's own outbox on MySQL, or an event store. The mapped
 //! table has every event, and a stream has no replication slot.
 
+mod check;
+mod describe;
+mod rebase;
+mod replay;
+mod scan;
+
 use super::backend::Backend;
+use super::samples::Sample;
 use super::{Session, TableAdmin};
 use crate::admin::acts::{Act, Counts, Done, Selection};
 use crate::admin::erasure::Erasure;
@@ -11,9 +18,13 @@ use crate::error::refused;
 use crate::table::definition::{Table, TableKind};
 use crate::table::ids::Ids;
 use crate::table::mapping::Mapping;
+use crate::table::rows::{Detail, Fetcher};
 use async_trait::async_trait;
 use postbox_engine::SourceError;
 use std::sync::Arc;
+
+/// A preview does not fetch the content of a larger event.
+const PREVIEW_BYTES_MAX: i64 = 16 << 20;
 
 pub(crate) struct PolledBackend;
 
@@ -34,7 +45,7 @@ impl Backend for PolledBackend {
     }
 
     async fn check(&self, table: &Arc<Table>, findings: &mut Vec<Finding>) -> Result<(), SourceError> {
-        super::check::run(table, findings).await
+        check::run(table, findings).await
     }
 
     async fn finish_migration(&self, _: &TableAdmin) -> Result<(), SourceError> {
@@ -46,7 +57,15 @@ impl Backend for PolledBackend {
     }
 
     async fn preview(&self, session: &Session, stream: &str) -> Result<Option<Preview>, SourceError> {
-        session.preview_table(stream).await
+        // The layout of postbox's own outbox needs no review.
+        if session.mapping.table.is_own {
+            return Ok(None);
+        }
+
+        let Sample { keys, is_pending } = session.sample(stream, 1).await?;
+        let fetcher = Fetcher::new(session.mapping.clone(), Detail::Full, PREVIEW_BYTES_MAX);
+        let event = fetcher.events(&session.connection, &keys).await?.pop();
+        Ok(event.map(|event| Preview { event, is_pending }))
     }
 
     async fn scan(
@@ -56,11 +75,11 @@ impl Backend for PolledBackend {
         selection: &Selection,
         visit: Visit<'_>,
     ) -> Result<Scanned, SourceError> {
-        session.scan_table(stream, selection, visit).await
+        scan::run(session, stream, selection, visit).await
     }
 
     async fn count_replay(&self, session: &Session, act: &Act, now: i64) -> Result<Counts, SourceError> {
-        session.count_replay(act, now).await
+        replay::count(session, act, now).await
     }
 
     async fn replay(
@@ -70,7 +89,7 @@ impl Backend for PolledBackend {
         now: i64,
         progress: Progress<'_>,
     ) -> Result<Done, SourceError> {
-        session.replay(act, now, progress).await
+        replay::run(session, act, now, progress).await
     }
 
     fn explain_missing_event(&self, mapping: &Mapping, event_id: &str) -> Option<String> {
@@ -122,7 +141,7 @@ impl Backend for PolledBackend {
     }
 
     async fn rebase(&self, session: &Session) -> Result<Option<u64>, SourceError> {
-        session.rebase_table().await
+        rebase::run(session).await
     }
 
     async fn plan_recovery(&self, _: &Session, _: &str, _: Resend) -> Result<Option<String>, SourceError> {

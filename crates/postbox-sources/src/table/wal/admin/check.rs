@@ -1,13 +1,13 @@
 //! `postbox check` for a WAL source: the server's settings, the mapping, and what each stream's slot does.
 
 use crate::admin::Finding;
+use crate::db::sql::Connection;
 use crate::shared::size_limit::UNLIMITED;
 use crate::table::admin::check::{
-    check_privileges, connect, describe_columns, examine, failed, passed, warning, without_baseline,
+    check_privileges, check_time_zone, connect, describe_columns, examine, failed, passed, warning, without_baseline,
 };
 use crate::table::admin::{Session, backlog};
 use crate::table::definition::{Table, Wal};
-use crate::table::mapping::time_zone::{self, Ambiguity};
 use crate::table::state::schema;
 use crate::table::wal::baseline::Baseline;
 use crate::table::wal::decode::Decoder;
@@ -16,126 +16,154 @@ use crate::table::wal::{keys, tracker};
 use postbox_engine::SourceError;
 use std::sync::Arc;
 
-pub(super) async fn run(table: &Arc<Table>, wal: &Wal, findings: &mut Vec<Finding>) -> Result<(), SourceError> {
+/// Checks what all streams of the source need.
+pub(super) async fn source(table: &Arc<Table>, wal: &Wal, findings: &mut Vec<Finding>) -> Result<(), SourceError> {
     let connection = connect(table, findings).await?;
     if !connection.is_pooled {
-        let replication = plan::connect(&connection, table).await;
-        findings.push(replication.map_or_else(|e| failed(&e), |_| passed("replication: the relay can connect".into())));
+        let replication = match plan::connect(&connection, table).await {
+            Ok(_) => passed("replication: the relay can connect".into()),
+            Err(error) => failed(&error),
+        };
+        findings.push(replication);
     }
+
+    // The mapping is worth seeing before anything is installed. `schema::open` reports missing side tables below.
     let known = schema::require(&connection, table).await.map(|installed| installed.known).unwrap_or_default();
     for outbox in wal.tables() {
-        let Some(outbox) = examine(&connection, &outbox, &known, findings).await else { return Ok(()) };
-        findings.push(passed(format!("table {}: its inserts are read from the WAL", outbox.description.label())));
-        findings.extend(describe_columns(&outbox).into_iter().map(passed));
-        if let Some(Ambiguity { problem, hint, .. }) = time_zone::ambiguity(&connection, &outbox).await? {
-            findings.push(warning(&problem, hint));
-        }
-        let sql = format!("SELECT FROM {} LIMIT 0", outbox.name);
-        connection.query("read the table", sql).await?;
+        let Some(mapping) = examine(&connection, &outbox, &known, findings).await else { return Ok(()) };
+        findings.push(passed(format!("table {}: its inserts are read from the WAL", mapping.description.label())));
+        findings.extend(describe_columns(&mapping).into_iter().map(passed));
+        findings.extend(check_time_zone(&connection, &mapping).await?);
+
+        let read_nothing = format!("SELECT FROM {table} LIMIT 0", table = mapping.name);
+        connection.query("read the table", read_nothing).await?;
     }
-    findings.extend(
-        wal.options.message_prefix.iter().map(|prefix| {
-            passed(format!("messages: transactional logical messages with the prefix {prefix:?} are read"))
-        }),
-    );
-    findings.extend(
-        wal.options.debezium.iter().map(|_| passed("format: records as Debezium's event router writes them".into())),
-    );
+
+    if let Some(prefix) = &wal.options.message_prefix {
+        findings.push(passed(format!("messages: transactional logical messages with the prefix {prefix:?} are read")));
+    }
+    if wal.options.debezium.is_some() {
+        findings.push(passed("format: records as Debezium's event router writes them".into()));
+    }
     findings.push(passed("order: exact per aggregate, in commit order".into()));
+
     let copies = schema::open(&connection, table).await?;
     Decoder::open(&connection, &copies, UNLIMITED).await?;
-    check_privileges(&connection, &copies, &["slot", "event"].map(|name| table.wal_table(name))).await?;
+    let wal_tables = [table.wal_table("slot"), table.wal_table("event")];
+    check_privileges(&connection, &copies, &wal_tables).await?;
     findings.push(passed(format!("schema {}: postbox's tables are installed and writable", table.location.schema)));
-    findings.extend((!copies.has_baseline).then(without_baseline));
+    if !copies.has_baseline {
+        findings.push(without_baseline());
+    }
     Ok(())
 }
 
-impl Session {
-    pub(super) async fn check_slot(&self, stream: &str) -> Result<Vec<Finding>, SourceError> {
-        let plan = Plan::read(&self.connection, &self.mapping, stream, UNLIMITED).await?;
-        let (slot, publication) = (&plan.slot.name, &plan.publication.name);
-        let mut findings = vec![match (plan.verify(&self.connection, &self.mapping).await, plan.start) {
-            (Err(error), _) => return Ok(vec![failed(&error)]),
-            (_, Start::Resume) => passed(format!("slot {slot}: intact, with publication {publication}")),
-            (_, Start::TakeOver) => passed(format!(
-                "slot {slot}: will be taken over at its confirmed position, with publication {publication}"
-            )),
-            (_, Start::Recover) => {
-                passed(format!("slot {slot}: the relay will save its events, and finish the recovery"))
-            }
-            (_, Start::Create) if plan.decoder.outboxes.is_empty() => {
-                passed(format!("slot {slot}: the relay will create it"))
-            }
-            (_, Start::Create) => passed(format!(
-                "slot {slot}: the relay will create it, with publication {publication}, and first send the existing rows \
-                 that begin and pending select"
-            )),
-        }];
-        for outbox in plan.decoder.outboxes.iter().filter(|_| plan.start == Start::Create) {
-            findings.push(backlog::of_new_stream(&self.connection, &outbox.mapping).await?);
-        }
-        findings.extend(self.check_changes(&plan).await?);
-        findings
-            .extend(plan.warnings(&self.connection).await?.into_iter().map(|(problem, hint)| warning(&problem, hint)));
-        if plan.start == Start::Create && plan.slot.stored.is_none() && plan.decoder.wal.options.slot.is_some() {
-            let remedy = "to continue where another reader stopped, set slot to a name in pg_replication_slots".into();
-            findings
-                .push(warning(&format!("the configured slot {slot} does not exist, so nothing is taken over"), remedy));
-        }
-        if plan.slot.server.keep_bytes.is_none() {
-            let remedy = "set max_slot_wal_keep_size to what the disk can spare".into();
-            findings.push(warning("a stopped relay's slot can fill the server's disk", remedy));
-        }
-        findings.extend(self.check_failover(&plan).await?);
-        Ok(findings)
+/// Checks one stream's slot and publication, whether or not they exist yet.
+pub(super) async fn stream(session: &Session, stream: &str) -> Result<Vec<Finding>, SourceError> {
+    let connection = &session.connection;
+    let plan = Plan::read(connection, &session.mapping, stream, UNLIMITED).await?;
+    if let Err(error) = plan.verify(connection, &session.mapping).await {
+        return Ok(vec![failed(&error)]);
     }
 
-    /// Compares the publication with what the stream has relied on so far.
-    async fn check_changes(&self, plan: &Plan) -> Result<Option<Finding>, SourceError> {
-        let stream = &plan.slot.stream;
-        let lease = self.streams.iter().find(|lease| lease.stream == *stream);
-        let baseline: Option<Baseline> = lease.map(|lease| lease.baseline(&self.mapping)).transpose()?.flatten();
-        keys::require_unique(&self.connection, &plan.decoder.tables(), baseline.as_ref()).await?;
-        let (Start::Resume, Some(stored)) = (plan.start, &plan.slot.stored) else { return Ok(None) };
-        let now = plan.publication.coverage(&self.connection).await?;
-        if let Some(problem) = tracker::problem(&plan.publication, now.as_ref(), &stored.membership, baseline.as_ref())
-        {
-            return Ok(Some(Finding {
-                ok: false,
-                what: format!("events may be missing: {problem}"),
-                remedy: Some(format!(
-                    "let a relay save what the slot still has, and then run `postbox recover {stream}`"
-                )),
-            }));
+    let creates_slot = plan.start == Start::Create;
+    let mut findings = vec![passed(describe_start(&plan))];
+    if creates_slot {
+        for outbox in &plan.decoder.outboxes {
+            findings.push(backlog::of_new_stream(connection, &outbox.mapping).await?);
         }
-        let doubt = baseline.zip(now).and_then(|(baseline, now)| baseline.doubt(&now));
-        Ok(doubt.map(|doubt| {
-            warning(doubt.cause, "a relay will look for missing events, and stop if there are any".into())
-        }))
+    }
+    findings.extend(check_changes(session, &plan).await?);
+
+    for (problem, hint) in plan.warnings(connection).await? {
+        findings.push(warning(&problem, hint));
+    }
+    if creates_slot && plan.slot.stored.is_none() && plan.decoder.wal.options.slot.is_some() {
+        findings.push(warning(
+            &format!("the configured slot {} does not exist, so nothing is taken over", plan.slot.name),
+            "to continue where another reader stopped, set slot to a name in pg_replication_slots".into(),
+        ));
+    }
+    if plan.slot.server.keep_bytes.is_none() {
+        let remedy = "set max_slot_wal_keep_size to what the disk can spare".into();
+        findings.push(warning("a stopped relay's slot can fill the server's disk", remedy));
+    }
+    findings.extend(check_failover(connection, &plan).await?);
+    Ok(findings)
+}
+
+/// Says what the next relay will do with the slot.
+fn describe_start(plan: &Plan) -> String {
+    let slot = &plan.slot.name;
+    let publication = &plan.publication.name;
+
+    match plan.start {
+        Start::Resume => format!("slot {slot}: intact, with publication {publication}"),
+        Start::TakeOver => {
+            format!("slot {slot}: will be taken over at its confirmed position, with publication {publication}")
+        }
+        Start::Recover => format!("slot {slot}: the relay will save its events, and finish the recovery"),
+        Start::Create if plan.decoder.outboxes.is_empty() => format!("slot {slot}: the relay will create it"),
+        Start::Create => format!(
+            "slot {slot}: the relay will create it, with publication {publication}, and first send the existing rows \
+             that begin and pending select"
+        ),
+    }
+}
+
+/// Compares the publication with what the stream has relied on so far.
+async fn check_changes(session: &Session, plan: &Plan) -> Result<Option<Finding>, SourceError> {
+    let stream = &plan.slot.stream;
+    let baseline: Option<Baseline> = match session.stored(stream) {
+        Some(lease) => lease.baseline(&session.mapping)?,
+        None => None,
+    };
+    keys::require_unique(&session.connection, &plan.decoder.tables(), baseline.as_ref()).await?;
+
+    if plan.start != Start::Resume {
+        return Ok(None);
+    }
+    let Some(stored) = &plan.slot.stored else { return Ok(None) };
+
+    let coverage = plan.publication.coverage(&session.connection).await?;
+    if let Some(problem) = tracker::problem(&plan.publication, coverage.as_ref(), &stored.membership, baseline.as_ref())
+    {
+        return Ok(Some(Finding {
+            ok: false,
+            what: format!("events may be missing: {problem}"),
+            remedy: Some(format!("let a relay save what the slot still has, and then run `postbox recover {stream}`")),
+        }));
     }
 
-    /// Only the primary's settings can be seen from here. Unlike a logical reader, a standby connects to no database.
-    async fn check_failover(&self, plan: &Plan) -> Result<Option<Finding>, SourceError> {
-        let sql = "SELECT (EXISTS (SELECT FROM pg_replication_slots WHERE slot_type = 'physical') OR EXISTS (
-                     SELECT FROM pg_stat_activity WHERE datid IS NULL AND pid IN (SELECT pid FROM pg_stat_replication)))::int,
-                   current_setting('synchronized_standby_slots', true)";
-        let row = self.connection.query_one("find the standbys", sql.into()).await?;
-        let hint = match &plan.slot.live {
-            _ if !row.flag(0) => return Ok(None),
-            _ if !plan.slot.server.has_failover_slots => {
-                "upgrade to PostgreSQL 17, or plan for `postbox recover` after each failover".into()
-            }
-            Some(live) if !live.is_failover => format!(
-                "stop the relays, and run ALTER_REPLICATION_SLOT {} (FAILOVER) in a replication connection",
-                plan.slot.name
-            ),
-            _ if row.text(1).is_empty() => "list the standbys' physical slots in synchronized_standby_slots".into(),
-            _ => {
-                return Ok(Some(passed(
-                    "failover: the slot follows each standby that has sync_replication_slots on".into(),
-                )));
-            }
-        };
-        Ok(Some(warning("the server has a standby, but the slot may not survive a failover", hint)))
+    let doubt = baseline.zip(coverage).and_then(|(baseline, coverage)| baseline.doubt(&coverage));
+    Ok(doubt
+        .map(|doubt| warning(doubt.cause, "a relay will look for missing events, and stop if there are any".into())))
+}
+
+/// Only the primary's settings can be seen from here. Unlike a logical reader, a standby connects to no database.
+async fn check_failover(connection: &Connection, plan: &Plan) -> Result<Option<Finding>, SourceError> {
+    let find_standbys = "SELECT
+           (EXISTS (SELECT FROM pg_replication_slots WHERE slot_type = 'physical')
+            OR EXISTS (
+              SELECT FROM pg_stat_activity
+              WHERE datid IS NULL AND pid IN (SELECT pid FROM pg_stat_replication)))::int,
+           current_setting('synchronized_standby_slots', true)";
+    let row = connection.query_one("find the standbys", find_standbys.into()).await?;
+    let has_standby = row.flag(0);
+    let synchronized_slots = row.text(1);
+    if !has_standby {
+        return Ok(None);
     }
+
+    let slot = &plan.slot;
+    let hint = if !slot.server.has_failover_slots {
+        "upgrade to PostgreSQL 17, or plan for `postbox recover` after each failover".into()
+    } else if slot.live.as_ref().is_some_and(|live| !live.is_failover) {
+        format!("stop the relays, and run ALTER_REPLICATION_SLOT {} (FAILOVER) in a replication connection", slot.name)
+    } else if synchronized_slots.is_empty() {
+        "list the standbys' physical slots in synchronized_standby_slots".into()
+    } else {
+        return Ok(Some(passed("failover: the slot follows each standby that has sync_replication_slots on".into())));
+    };
+    Ok(Some(warning("the server has a standby, but the slot may not survive a failover", hint)))
 }

@@ -12,12 +12,14 @@ use crate::admin::acts::{Act, Counts, Done, Selection};
 use crate::admin::erasure::Erasure;
 use crate::admin::scan::{Scanned, Visit};
 use crate::admin::{Finding, Preview, Progress, Resend, SlotStatus, StreamStatus};
+use crate::shared::size_limit::UNLIMITED;
 use crate::table::admin::backend::Backend;
 use crate::table::admin::filter::stream_list;
 use crate::table::admin::{Session, TableAdmin};
 use crate::table::definition::{Table, Wal};
 use crate::table::ids::Ids;
 use crate::table::mapping::Mapping;
+use crate::table::wal::decode::Decoder;
 use async_trait::async_trait;
 use postbox_engine::SourceError;
 use std::sync::Arc;
@@ -43,21 +45,21 @@ impl Backend for WalBackend {
     }
 
     async fn check(&self, table: &Arc<Table>, findings: &mut Vec<Finding>) -> Result<(), SourceError> {
-        Box::pin(check::run(table, &self.wal, findings)).await
+        Box::pin(check::source(table, &self.wal, findings)).await
     }
 
     async fn finish_migration(&self, admin: &TableAdmin) -> Result<(), SourceError> {
         let session = admin.open().await?;
-        let created = Box::pin(session.create_publication()).await;
+        let created = Box::pin(slots::create_publication(&session)).await;
         admin.finish(created, session)
     }
 
     async fn ids(&self, session: &Session) -> Result<Ids, SourceError> {
-        Ok(session.decoder().await?.ids())
+        Ok(open_decoder(session).await?.ids())
     }
 
     async fn preview(&self, session: &Session, _: &str) -> Result<Option<Preview>, SourceError> {
-        session.preview_row().await
+        rows::preview(session).await
     }
 
     async fn scan(
@@ -67,11 +69,11 @@ impl Backend for WalBackend {
         selection: &Selection,
         visit: Visit<'_>,
     ) -> Result<Scanned, SourceError> {
-        session.scan_retained(stream, selection, visit).await
+        scan::run(session, stream, selection, visit).await
     }
 
     async fn count_replay(&self, session: &Session, act: &Act, now: i64) -> Result<Counts, SourceError> {
-        session.count_retained(act, now).await
+        rows::count_replay(session, act, now).await
     }
 
     async fn replay(
@@ -81,7 +83,7 @@ impl Backend for WalBackend {
         now: i64,
         progress: Progress<'_>,
     ) -> Result<Done, SourceError> {
-        session.replay_retained(act, now, progress).await
+        rows::replay(session, act, now, progress).await
     }
 
     fn explain_missing_event(&self, _: &Mapping, event_id: &str) -> Option<String> {
@@ -109,31 +111,31 @@ impl Backend for WalBackend {
     }
 
     async fn retiring_statements(&self, session: &Session, stream: &str) -> Result<Vec<String>, SourceError> {
-        session.retire_slot(stream).await
+        slots::retiring_statements(session, stream).await
     }
 
     async fn check_stream(&self, session: &Session, stream: &str) -> Result<Vec<Finding>, SourceError> {
-        session.check_slot(stream).await
+        check::stream(session, stream).await
     }
 
     async fn complete_status(&self, session: &Session, status: &mut StreamStatus, now: i64) -> Result<(), SourceError> {
-        session.add_slot_status(status, now).await
+        slots::complete_status(session, status, now).await
     }
 
     async fn slots(&self, admin: &TableAdmin) -> Result<Vec<SlotStatus>, SourceError> {
         let session = admin.open().await?;
-        let slots = Box::pin(session.slots()).await;
-        admin.finish(slots, session)
+        let statuses = Box::pin(slots::statuses(&session)).await;
+        admin.finish(statuses, session)
     }
 
     async fn log_positions(&self, admin: &TableAdmin, stream: &str) -> Result<Option<(u64, u64)>, SourceError> {
         let session = admin.open().await?;
-        let positions = Box::pin(session.log_positions(stream)).await;
+        let positions = Box::pin(slots::log_positions(&session, stream)).await;
         admin.finish(positions, session).map(Some)
     }
 
     async fn rebase(&self, session: &Session) -> Result<Option<u64>, SourceError> {
-        session.rebase_wal().await
+        rebase::run(session).await
     }
 
     async fn plan_recovery(
@@ -142,10 +144,15 @@ impl Backend for WalBackend {
         stream: &str,
         resend: Resend,
     ) -> Result<Option<String>, SourceError> {
-        session.describe_recovery(stream, resend).await
+        recovery::describe(session, stream, resend).await
     }
 
     async fn recover(&self, session: &Session, stream: &str, resend: Resend) -> Result<(), SourceError> {
-        session.recover_slot(stream, resend).await
+        recovery::run(session, stream, resend).await
     }
+}
+
+/// Maps the user's tables. The session itself has mapped only `wal_event`.
+async fn open_decoder(session: &Session) -> Result<Decoder, SourceError> {
+    Decoder::open(&session.connection, &session.mapping, UNLIMITED).await
 }

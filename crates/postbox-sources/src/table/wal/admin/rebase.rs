@@ -1,41 +1,65 @@
-//! `postbox rebase` for a table whose keys have started over.
+//! `postbox rebase` for a WAL source whose table's keys have started over.
 
+use super::open_decoder;
 use crate::db::sql::{Dialect, join};
 use crate::table::admin::Session;
 use crate::table::wal::baseline::Baseline;
 use crate::table::wal::keys;
 use postbox_engine::SourceError;
 use std::collections::BTreeMap;
+use uuid::Uuid;
 
-impl Session {
-    /// Gives derived ids a new namespace. The rows with reused keys are sent again, because a running relay may have sent
-    /// some before it noticed. Returns their number.
-    pub(super) async fn rebase_wal(&self) -> Result<Option<u64>, SourceError> {
-        let tables = self.decoder().await?.tables();
-        let (table, sql) = (&self.mapping.table, Dialect::Postgres);
-        let (mut statements, mut selections) = (Vec::new(), BTreeMap::<&str, Vec<String>>::new());
-        for stored in &self.streams {
-            let Some(mut baseline) = stored.baseline::<Baseline>(&self.mapping)? else { continue };
-            for outbox in &tables {
-                let reuse = keys::reuse(&self.connection, outbox, &baseline).await?;
-                baseline.rebase(outbox, reuse.as_ref());
-                reuse.into_iter().for_each(|reuse| selections.entry(&outbox.name).or_default().push(reuse.rows));
+/// For each table, the SQL conditions for its rows with reused keys. Each stream contributes at most one.
+type ReusedRows<'a> = BTreeMap<&'a str, Vec<String>>;
+
+/// Gives derived ids a new namespace. The rows with reused keys are sent again, because a running relay may have sent
+/// some before it noticed. Returns their number.
+pub(super) async fn run(session: &Session) -> Result<Option<u64>, SourceError> {
+    let tables = open_decoder(session).await?.tables();
+
+    let mut statements = Vec::new();
+    let mut reused_rows = ReusedRows::new();
+    for stored in &session.streams {
+        let Some(mut baseline) = stored.baseline::<Baseline>(&session.mapping)? else { continue };
+        for table in &tables {
+            let reuse = keys::reuse(&session.connection, table, &baseline).await?;
+            baseline.rebase(table, reuse.as_ref());
+            if let Some(reuse) = reuse {
+                reused_rows.entry(&table.name).or_default().push(reuse.rows);
             }
-            let json = serde_json::to_string(&baseline).expect("strings and numbers always serialize");
-            statements.push(format!(
-                "UPDATE {} SET epoch = epoch + 1, error = NULL, baseline = {} WHERE stream = {}",
-                table.side_table("lease"),
-                sql.literal(&json),
-                sql.literal(&stored.stream)
-            ));
         }
-        if selections.is_empty() {
-            return Ok(None);
-        }
-        statements.push(format!("UPDATE {} SET namespace = '{}'", table.side_table("identity"), uuid::Uuid::now_v7()));
-        let count = |(table, rows)| format!("(SELECT count(*) FROM {table} WHERE {})", join(rows, " OR "));
-        statements.push(format!("SELECT {}", join(selections.into_iter().map(count), " + ")));
-        let rows = self.connection.transaction("rebase the streams", statements).await?;
-        Ok(rows.first().map(|row| row.int(0).unsigned_abs()))
+        statements.push(store_baseline_sql(session, &stored.stream, &baseline));
     }
+    if reused_rows.is_empty() {
+        return Ok(None);
+    }
+
+    let identity = session.mapping.table.side_table("identity");
+    statements.push(format!("UPDATE {identity} SET namespace = '{namespace}'", namespace = Uuid::now_v7()));
+    statements.push(count_sql(reused_rows));
+    let rows = session.connection.transaction("rebase the streams", statements).await?;
+    Ok(rows.first().map(|row| row.int(0).unsigned_abs()))
+}
+
+/// The new epoch fences a relay that still works with the old baseline.
+fn store_baseline_sql(session: &Session, stream: &str, baseline: &Baseline) -> String {
+    let json = serde_json::to_string(baseline).expect("strings and numbers always serialize");
+    format!(
+        "UPDATE {lease}
+         SET epoch = epoch + 1, error = NULL, baseline = {baseline}
+         WHERE stream = {stream}",
+        lease = session.mapping.table.side_table("lease"),
+        baseline = Dialect::Postgres.literal(&json),
+        stream = Dialect::Postgres.literal(stream),
+    )
+}
+
+/// Counts the rows of all tables together.
+fn count_sql(reused_rows: ReusedRows<'_>) -> String {
+    let mut counts = Vec::new();
+    for (table, conditions) in reused_rows {
+        let is_reused = join(conditions, " OR ");
+        counts.push(format!("(SELECT count(*) FROM {table} WHERE {is_reused})"));
+    }
+    format!("SELECT {sum}", sum = join(counts, " + "))
 }

@@ -6,14 +6,16 @@ use crate::db::sql::Dialect;
 use crate::error::refused;
 use crate::shared::size_limit::UNLIMITED;
 use crate::table::admin::Session;
+use crate::table::admin::streams::RECOVER_ACTION;
 use crate::table::wal::plan::Plan;
-use crate::table::wal::{scan, slot};
+use crate::table::wal::scan;
+use crate::table::wal::slot::{self, Slot};
 use postbox_engine::SourceError;
 
-const ACTION: &str = "recover the stream";
-
+/// What the recovery of one stream involves.
 struct Recovery {
     plan: Plan,
+    /// Why the stream has stopped.
     loss: String,
     /// The SQL condition for the rows to send again.
     existing: String,
@@ -21,74 +23,97 @@ struct Recovery {
     fix: Option<String>,
 }
 
-impl Session {
-    async fn recovery(&self, stream: &str, resend: Resend) -> Result<Option<Recovery>, SourceError> {
-        self.stream_names(Some(stream))?;
-        let plan = Plan::read(&self.connection, &self.mapping, stream, UNLIMITED).await?;
+impl Recovery {
+    /// `None` if the stream has not lost its position.
+    async fn find(session: &Session, stream: &str, resend: Resend) -> Result<Option<Recovery>, SourceError> {
+        let connection = &session.connection;
+        session.require_stream(stream)?;
+
+        let plan = Plan::read(connection, &session.mapping, stream, UNLIMITED).await?;
         let unfinished = plan.slot.is_recovering().then(|| "an earlier recovery has not finished".into());
         let Some(loss) = plan.slot.loss().or(unfinished) else { return Ok(None) };
         plan.require_bounded()?;
+
         let existing = match (resend, plan.decoder.outboxes.first()) {
             (Resend::Nothing, _) | (_, None) => "false".into(),
             (Resend::All, Some(outbox)) => scan::existing_rows(&outbox.mapping, None, 0)?,
             (Resend::Since(time), Some(outbox)) => {
-                scan::existing_rows(&outbox.mapping, Some(time), self.connection.now().await?)?
+                scan::existing_rows(&outbox.mapping, Some(time), connection.now().await?)?
             }
         };
-        let fix =
-            plan.publication.coverage(&self.connection).await?.map(|coverage| coverage.fix()).transpose()?.flatten();
+        let fix = match plan.publication.coverage(connection).await? {
+            Some(coverage) => coverage.fix()?,
+            None => None,
+        };
         Ok(Some(Recovery { plan, loss, existing, fix }))
     }
+}
 
-    pub(super) async fn describe_recovery(&self, stream: &str, resend: Resend) -> Result<Option<String>, SourceError> {
-        let Some(Recovery { plan, loss, existing, fix }) = self.recovery(stream, resend).await? else {
-            return Ok(None);
-        };
-        let mut lines = vec![format!("Stream {stream} has stopped: {loss}.")];
-        for outbox in &plan.decoder.outboxes {
-            let (table, name) = (outbox.mapping.description.label(), &outbox.mapping.name);
-            let sql = format!("SELECT count(*) FILTER (WHERE {existing}), count(*) FROM {name}");
-            let rows = self.connection.query_one(ACTION, sql).await?;
-            lines.push(format!(
-                "Can be recovered: {} of the {} rows in {table} will be sent again, with the same event ids. Consumers may \
-                 have seen them, and their order is approximate.",
-                rows.int(0),
-                rows.int(1)
-            ));
-        }
-        let slot = &plan.slot.name;
-        lines.push(match plan.slot.is_readable() {
-            true => format!(
-                "Kept: events that are held or in the spool, and all that replication slot {slot} still has. The relay \
-                 replaces the slot only if it cannot be read to its end.\n\
-                 Cannot be recovered: events that the slot has missed, if their rows were deleted, are not selected, or \
-                 are in a child that has left the table. Their number is unknown."
-            ),
-            false => format!(
-                "Kept: events that are held or in the spool.\n\
-                 Cannot be recovered: unsent rows that were deleted or are not selected, and unsent logical messages. Their \
-                 number is unknown. That gap lasts until a relay has replaced replication slot {slot}."
-            ),
-        });
-        lines.extend(fix.map(|fix| format!("This runs {fix}.")));
-        Ok(Some(lines.join("\n")))
+/// Tells the operator what `run` would do, and what it cannot recover.
+pub(super) async fn describe(session: &Session, stream: &str, resend: Resend) -> Result<Option<String>, SourceError> {
+    let Some(Recovery { plan, loss, existing, fix }) = Recovery::find(session, stream, resend).await? else {
+        return Ok(None);
+    };
+
+    let mut lines = vec![format!("Stream {stream} has stopped: {loss}.")];
+    for outbox in &plan.decoder.outboxes {
+        let count_rows =
+            format!("SELECT count(*) FILTER (WHERE {existing}), count(*) FROM {table}", table = outbox.mapping.name);
+        let row = session.connection.query_one(RECOVER_ACTION, count_rows).await?;
+        let resent = row.int(0);
+        let total = row.int(1);
+
+        let table = outbox.mapping.description.label();
+        lines.push(format!(
+            "Can be recovered: {resent} of the {total} rows in {table} will be sent again, with the same event ids. Consumers may \
+             have seen them, and their order is approximate."
+        ));
     }
 
-    pub(super) async fn recover_slot(&self, stream: &str, resend: Resend) -> Result<(), SourceError> {
-        let Some(Recovery { plan, existing, fix, .. }) = self.recovery(stream, resend).await? else {
-            return Err(refused(format!("stream {stream} has not lost its position, so nothing was changed")));
-        };
-        if let Some(fix) = fix {
-            self.connection.query(ACTION, fix).await?;
-        }
-        plan.publication.create(&self.connection).await?;
-        plan.publication.require(&self.connection).await?;
-        let assignments = format!(
-            "slot = {}, existing = {}, problem = NULL, waiting = 0, waiting_since = NULL",
-            Dialect::Postgres.literal(plan.slot.replacement()?),
-            Dialect::Postgres.literal(&existing),
-        );
-        let statements = [slot::update(&self.mapping, stream, &assignments), "COMMIT".into()];
-        self.connection.batch(ACTION, statements).await.map(drop)
+    lines.push(kept_and_lost(&plan.slot));
+    if let Some(fix) = fix {
+        lines.push(format!("This runs {fix}."));
     }
+    Ok(Some(lines.join("\n")))
+}
+
+/// Says which events survive, which depends on whether the slot can still be read.
+fn kept_and_lost(slot: &Slot) -> String {
+    let name = &slot.name;
+    if slot.is_readable() {
+        format!(
+            "Kept: events that are held or in the spool, and all that replication slot {name} still has. The relay \
+             replaces the slot only if it cannot be read to its end.\n\
+             Cannot be recovered: events that the slot has missed, if their rows were deleted, are not selected, or \
+             are in a child that has left the table. Their number is unknown."
+        )
+    } else {
+        format!(
+            "Kept: events that are held or in the spool.\n\
+             Cannot be recovered: unsent rows that were deleted or are not selected, and unsent logical messages. Their \
+             number is unknown. That gap lasts until a relay has replaced replication slot {name}."
+        )
+    }
+}
+
+/// Runs in the transaction in which `Session::recover` has fenced the relay, and commits it.
+pub(super) async fn run(session: &Session, stream: &str, resend: Resend) -> Result<(), SourceError> {
+    let connection = &session.connection;
+    let Some(Recovery { plan, existing, fix, .. }) = Recovery::find(session, stream, resend).await? else {
+        return Err(refused(format!("stream {stream} has not lost its position, so nothing was changed")));
+    };
+
+    if let Some(fix) = fix {
+        connection.query(RECOVER_ACTION, fix).await?;
+    }
+    plan.publication.create(connection).await?;
+    plan.publication.require(connection).await?;
+
+    let assignments = format!(
+        "slot = {replacement}, existing = {existing}, problem = NULL, waiting = 0, waiting_since = NULL",
+        replacement = Dialect::Postgres.literal(plan.slot.replacement()?),
+        existing = Dialect::Postgres.literal(&existing),
+    );
+    let statements = [slot::update(&session.mapping, stream, &assignments), "COMMIT".into()];
+    connection.batch(RECOVER_ACTION, statements).await.map(drop)
 }

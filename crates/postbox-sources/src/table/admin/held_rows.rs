@@ -1,0 +1,118 @@
+//! Reads held rows for the commands that list and trace events.
+
+use super::Session;
+use super::events::LIST_ACTION;
+use crate::admin::acts::Listed;
+use crate::admin::{Trace, rfc3339};
+use crate::db::sql::Row;
+use postbox_engine::SourceError;
+
+/// A row of `table_held`, with the admin operation that last changed it. Times are microseconds since the Unix epoch.
+pub(super) struct HeldRow {
+    stream: String,
+    /// 0 for an event's first delivery.
+    pub(super) replay: i64,
+    pub(super) row_key: String,
+    /// As stored, which is `done` for a published event.
+    stored_state: String,
+    pub(super) attempts: u32,
+    /// Stays set after the event is published.
+    last_error: Option<String>,
+    relay: Option<String>,
+    changed_at: i64,
+    event_id: String,
+    event_type: String,
+    aggregate_type: String,
+    aggregate_id: String,
+    created_at: i64,
+    /// The operation in words: what was done, by whom and why.
+    operator: Option<String>,
+}
+
+impl Session {
+    /// The stream's held rows `h` that meet a condition, which may end with `ORDER BY` and `LIMIT`.
+    pub(super) async fn held_rows(&self, stream: &str, condition: &str) -> Result<Vec<HeldRow>, SourceError> {
+        let held = self.mapping.table.side_table("held");
+        let operation = self.mapping.table.side_table("operation");
+        let stream = self.mapping.dialect.literal(stream);
+
+        let select_held = format!(
+            "SELECT h.stream, h.replay, h.row_key, h.state, h.attempts, h.error, h.relay, h.changed_at,
+               h.event_id, h.event_type, h.aggregate_type, h.aggregate_id, h.created_at,
+               o.verb, o.who, o.why
+             FROM {held} h
+             LEFT JOIN {operation} o ON o.stream = h.stream AND o.id = h.operation
+             WHERE h.stream = {stream}
+               AND {condition}"
+        );
+        let rows = self.connection.query(LIST_ACTION, select_held).await?;
+        Ok(rows.iter().map(HeldRow::from_row).collect())
+    }
+}
+
+impl HeldRow {
+    fn from_row(row: &Row) -> HeldRow {
+        let verb = row.optional_text(13);
+        let who = row.text(14);
+        let why = row.optional_text(15).map(|why| format!(": {why}")).unwrap_or_default();
+
+        HeldRow {
+            stream: row.text(0),
+            replay: row.int(1),
+            row_key: row.text(2),
+            stored_state: row.text(3),
+            attempts: row.int(4) as u32,
+            last_error: row.optional_string(5),
+            relay: row.optional_string(6),
+            changed_at: row.int(7),
+            event_id: row.text(8),
+            event_type: row.text(9),
+            aggregate_type: row.text(10),
+            aggregate_id: row.text(11),
+            created_at: row.int(12),
+            operator: verb.map(|verb| format!("{verb} by {who}{why}")),
+        }
+    }
+
+    fn is_published(&self) -> bool {
+        self.stored_state == "done"
+    }
+
+    /// The state as commands show it.
+    fn state(&self) -> String {
+        if self.is_published() { "published".into() } else { self.stored_state.clone() }
+    }
+
+    /// The last error, unless the event has been published since.
+    pub(super) fn error(&self) -> Option<String> {
+        if self.is_published() { None } else { self.last_error.clone() }
+    }
+
+    pub(super) fn listed(&self) -> Listed {
+        Listed {
+            stream: self.stream.clone(),
+            event_id: self.event_id.clone(),
+            event_type: self.event_type.clone(),
+            aggregate_type: self.aggregate_type.clone(),
+            aggregate_id: self.aggregate_id.clone(),
+            state: self.state(),
+            attempts: self.attempts,
+            written_at: rfc3339(self.created_at),
+            error: self.error(),
+        }
+    }
+
+    pub(super) fn trace(&self) -> Trace {
+        Trace {
+            stream: self.stream.clone(),
+            state: self.state(),
+            written_at: rfc3339(self.created_at),
+            sent_at: None,
+            published_at: self.is_published().then(|| rfc3339(self.changed_at)),
+            relay: self.relay.clone(),
+            attempts: self.attempts,
+            error: self.error(),
+            operator: self.operator.clone(),
+        }
+    }
+}

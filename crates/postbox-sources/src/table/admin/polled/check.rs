@@ -1,0 +1,220 @@
+//! `postbox check` for a polled table: shows how the table is mapped, looks for rows that would not be sent, and tests the
+//! stored streams and the relay's privileges. It changes no row.
+
+use super::describe;
+use crate::admin::Finding;
+use crate::db::sql::{ColumnKind, Connection, Dialect, join};
+use crate::table::admin::backlog;
+use crate::table::admin::check::{
+    check_privileges, check_time_zone, connect, examine, failed, passed, warning, without_baseline,
+};
+use crate::table::catalog;
+use crate::table::definition::Table;
+use crate::table::mapping::{Mapping, Marker, Progress};
+use crate::table::polled::checkpoint::Checkpoint;
+use crate::table::polled::marking::{self, Rehearsals};
+use crate::table::polled::{baseline, positions};
+use crate::table::rows::{Detail, Fetcher};
+use crate::table::state::lease;
+use crate::table::state::schema::{self, Installed};
+use postbox_engine::SourceError;
+use std::sync::Arc;
+
+pub(super) async fn run(table: &Arc<Table>, findings: &mut Vec<Finding>) -> Result<(), SourceError> {
+    let connection = connect(table, findings).await?;
+
+    let installed = match schema::require(&connection, table).await {
+        Ok(installed) => {
+            findings.push(side_tables(table, &installed));
+            Some(installed)
+        }
+        Err(error) if table.is_own => return Err(error),
+        // The mapping is worth seeing before anything is installed.
+        Err(error) => {
+            findings.push(failed(&error));
+            None
+        }
+    };
+
+    let known = installed.as_ref().map(|installed| installed.known.clone()).unwrap_or_default();
+    let Some(mut mapping) = examine(&connection, table, &known, findings).await else { return Ok(()) };
+    mapping.has_baseline = installed.as_ref().is_some_and(|installed| installed.has_baseline);
+    let mapping = Arc::new(mapping);
+    if !table.is_own {
+        findings.extend(describe::mapping(&mapping));
+    }
+    findings.extend(check_time_zone(&connection, &mapping).await?);
+
+    Fetcher::new(mapping.clone(), Detail::Full, 0).check(&connection).await?;
+    match &mapping.progress {
+        Progress::Marker(marker) => {
+            findings.push(describe::pending_index(&mapping, marker));
+            if !table.is_own {
+                findings.extend(backlog::of_outbox(&connection, &mapping, marker).await?);
+            }
+            findings.extend(other_statuses(&connection, &mapping, marker).await?);
+            findings.extend(zero_markers(&connection, &mapping, marker).await?);
+            marking::rehearse(&connection, &mapping, &[]).await?;
+        }
+        Progress::Position(sequence) => {
+            positions::verify_sequence(&connection, &mapping, sequence, &Checkpoint::parse(None)?).await?;
+            findings.extend(describe::position_warnings(&mapping));
+            if !mapping.history.has_run() {
+                findings.push(backlog::of_new_stream(&connection, &mapping).await?);
+            }
+        }
+    }
+    findings.extend(storage(&connection, &mapping).await?);
+
+    if installed.is_some() {
+        verify_streams(&connection, &mapping).await?;
+        check_privileges(&connection, &mapping, &[]).await?;
+        findings.push(passed("privileges: the relay can read events and record their delivery".into()));
+    }
+    Ok(())
+}
+
+/// Says whether the side tables are up to date.
+fn side_tables(table: &Table, installed: &Installed) -> Finding {
+    if !installed.has_operations {
+        warning(
+            "pausing and the history of attempts need version 2 of the side tables",
+            "upgrade all relays, then run: postbox migrate".into(),
+        )
+    } else if !installed.has_baseline {
+        without_baseline()
+    } else {
+        passed(format!("schema {}: postbox's tables are installed", table.location.schema))
+    }
+}
+
+/// Fails if a relay would refuse to continue one of the stored streams.
+async fn verify_streams(connection: &Connection, mapping: &Arc<Mapping>) -> Result<(), SourceError> {
+    for stored in lease::streams(connection, mapping).await? {
+        stored.verify(mapping)?;
+        baseline::verify(connection, mapping, &stored).await?.require_safe()?;
+
+        // A rehearsal fires the table's triggers, so it needs a reason.
+        let has_stopped_with_error = stored.error.is_some() && stored.live_owner().is_none();
+        if has_stopped_with_error {
+            Rehearsals::open(connection, mapping, &stored.stream, true).await?;
+        }
+    }
+    Ok(())
+}
+
+/// Reports rows that a previous relay left in a status such as `processing` or `failed`.
+async fn other_statuses(
+    connection: &Connection,
+    mapping: &Mapping,
+    marker: &Marker,
+) -> Result<Option<Finding>, SourceError> {
+    let Some(field) = &marker.field else { return Ok(None) };
+    let Some(is_published) = &marker.published else { return Ok(None) };
+    if !marker.is_status && field.kind != ColumnKind::Integer {
+        return Ok(None);
+    }
+
+    let count_by_status = format!(
+        "SELECT status, count(*)
+         FROM (
+           SELECT {status} AS status
+           FROM {table}
+           WHERE ({is_unmarked} OR {is_published}) IS NOT TRUE{and_filter}
+           LIMIT 100000
+         ) others
+         GROUP BY status
+         ORDER BY 2 DESC
+         LIMIT 10",
+        status = mapping.text(Some(field)),
+        table = mapping.name,
+        is_unmarked = marker.unmarked.as_ref().unwrap_or(&marker.pending),
+        and_filter = mapping.and_filter(),
+    );
+    let mut counts = Vec::new();
+    for row in connection.query("count the rows by status", count_by_status).await? {
+        let status = row.optional_text(0).unwrap_or("NULL".into());
+        let count = row.int(1);
+        counts.push(format!("{status} ({count})"));
+    }
+    if counts.is_empty() {
+        return Ok(None);
+    }
+
+    let column = &field.label;
+    let counts = join(counts, ", ");
+    Ok(Some(warning(
+        &format!("rows with another {column} are neither pending nor published, and will not be sent: {counts}"),
+        "only if they must still be sent, add their values to pending_values in [source.table]".into(),
+    )))
+}
+
+/// Reports rows whose writer has left a zero time in the marker instead of NULL.
+async fn zero_markers(
+    connection: &Connection,
+    mapping: &Mapping,
+    marker: &Marker,
+) -> Result<Option<Finding>, SourceError> {
+    if mapping.table.is_own {
+        return Ok(None);
+    }
+    let Some(is_zero) = mapping.has_zero_marker() else { return Ok(None) };
+    let Some(field) = &marker.field else { return Ok(None) };
+
+    let find_one = format!(
+        "SELECT 1
+         FROM {table}
+         WHERE {is_zero} AND ({is_pending}) IS NOT TRUE
+         LIMIT 1",
+        table = mapping.name,
+        is_pending = marker.pending,
+    );
+    if connection.query("look for zero times", find_one).await?.is_empty() {
+        return Ok(None);
+    }
+
+    let column = &field.label;
+    let pending = format!("{marker} IS NULL OR {is_zero}", marker = field.sql);
+    Ok(Some(warning(
+        &format!("rows with a zero time in {column}, such as 0001-01-01, count as published and are not sent"),
+        format!("to send them, set pending = {pending:?} in [source.table]"),
+    )))
+}
+
+/// Reports what PostgreSQL itself may lose, and a sequence whose reset the relay could overlook.
+async fn storage(connection: &Connection, mapping: &Mapping) -> Result<Vec<Finding>, SourceError> {
+    if mapping.dialect != Dialect::Postgres {
+        return Ok(Vec::new());
+    }
+
+    let with_members = catalog::members_sql(&mapping.dialect.literal(&mapping.name));
+    let sequence = mapping.key_sequence().map_or(0, |sequence| sequence.id);
+    let find_unsafe_relations = format!(
+        "{with_members}
+         SELECT oid::regclass, relkind, relpersistence
+         FROM pg_class
+         WHERE oid IN (SELECT id FROM members UNION SELECT {sequence})
+           AND CASE relkind
+             WHEN 'S' THEN NOT has_sequence_privilege(oid, 'SELECT')
+             ELSE relkind = 'r' AND relpersistence <> 'p'
+           END"
+    );
+
+    let mut findings = Vec::new();
+    for row in connection.query("read the table's storage", find_unsafe_relations).await? {
+        let name = row.text(0);
+        let is_sequence = row.text(1) == "S";
+        findings.push(if is_sequence {
+            warning(
+                &format!("the relay may not read the sequence {name}, so it can overlook a reset"),
+                format!("GRANT SELECT ON SEQUENCE {name} to the relay's role"),
+            )
+        } else {
+            warning(
+                &format!("a crash of the server empties the unlogged table {name}"),
+                format!("ALTER TABLE {name} SET LOGGED"),
+            )
+        });
+    }
+    Ok(findings)
+}
