@@ -15,6 +15,7 @@ use uuid::Uuid;
 /// The start of a sandbox's schema name, and on SQLite also of its file name.
 pub const PREFIX: &str = "postbox_verify_";
 const ACTION: &str = "use the scratch schema";
+/// The name under which the sandbox uses its inbox.
 const CONSUMER: &str = "verify";
 
 /// A test event. Its aggregate type is `verify`.
@@ -41,6 +42,7 @@ impl TestEvent {
     }
 }
 
+/// Where the sandbox lives.
 enum Server {
     Postgres(String),
     #[cfg(feature = "mysql")]
@@ -63,8 +65,12 @@ impl Sandbox {
     pub fn new(location: &Location, retention: Duration) -> Result<Sandbox, SourceError> {
         let schema = &location.schema;
         let is_scratch = schema.strip_prefix(PREFIX).is_some_and(|rest| rest.bytes().all(|b| b.is_ascii_hexdigit()));
-        let server = match location.database()? {
-            _ if !is_scratch => return Err(refused(format!("{schema} is not the name of a scratch schema"))),
+        let database = location.database()?;
+        if !is_scratch {
+            return Err(refused(format!("{schema} is not the name of a scratch schema")));
+        }
+
+        let server = match database {
             Database::Postgres(url) => Server::Postgres(url),
             #[cfg(feature = "mysql")]
             Database::MySql => Server::MySql(Box::new(crate::db::mysql::Target::new(location)?)),
@@ -93,6 +99,7 @@ impl Sandbox {
         matches!(self.server, Server::Postgres(_))
     }
 
+    /// The qualified name of one of the sandbox's tables or functions.
     fn table(&self, name: &str) -> String {
         let separator = if matches!(self.server, Server::Sqlite(_)) { '_' } else { '.' };
         format!("{}{separator}{name}", self.location.schema)
@@ -103,15 +110,17 @@ impl Sandbox {
     /// # Errors
     /// The database is unavailable, or replicates every table.
     pub async fn probe(&self) -> Result<(), SourceError> {
-        let publications = match self.server {
+        let count_publications = match self.server {
             Server::Postgres(_) => "SELECT count(*) FROM pg_publication WHERE puballtables",
             #[cfg(feature = "mysql")]
             Server::MySql(_) => "SELECT 0",
             Server::Sqlite(_) => return Ok(()),
         };
-        if self.run(vec![publications.into()]).await? > 0 {
+
+        if self.run(vec![count_publications.into()]).await? > 0 {
             return Err(refused(
-                "the database has a publication FOR ALL TABLES, whose subscribers would receive the test rows or stop at \
+                "the database has a publication FOR ALL TABLES, whose subscribers \
+                 would receive the test rows or stop at \
                  them; hint: run the command with the URL of another database on the same server",
             ));
         }
@@ -124,6 +133,7 @@ impl Sandbox {
     /// The database is unavailable, or the role may not create a schema.
     pub async fn create(&self) -> Result<(), SourceError> {
         self.install("outbox").await?;
+
         let create =
             |name| format!("CREATE TABLE {} (event_id char(36) NOT NULL, n char(36) PRIMARY KEY)", self.table(name));
         self.run(["data", "effect"].map(create).into()).await.map(drop)
@@ -148,21 +158,23 @@ impl Sandbox {
     /// A statement fails.
     pub async fn write(&self, events: &[TestEvent], commits: bool) -> Result<(), SourceError> {
         let values = |row: fn(&TestEvent) -> String| Vec::from_iter(events.iter().map(row)).join(", ");
-        let data = values(|event| format!("('{0}', '{0}')", event.id));
-        let rows = values(|event| {
+        let data_rows = values(|TestEvent { id, .. }| format!("('{id}', '{id}')"));
+        let outbox_rows = values(|event| {
+            let TestEvent { id, aggregate, .. } = event;
             let event_type = event.event_type.replace('\'', "''");
-            format!("('{}', 'verify', '{}', '{event_type}', '{}')", event.id, event.aggregate, event.payload())
+            let payload = event.payload();
+            format!("('{id}', 'verify', '{aggregate}', '{event_type}', '{payload}')")
         });
-        let statements = vec![
-            "BEGIN".into(),
-            format!("INSERT INTO {} VALUES {data}", self.table("data")),
-            format!(
-                "INSERT INTO {} (event_id, aggregate_type, aggregate_id, event_type, payload) VALUES {rows}",
-                self.table("outbox")
-            ),
-            if commits { "COMMIT" } else { "ROLLBACK" }.into(),
-        ];
-        self.run(statements).await.map(drop)
+
+        let data = self.table("data");
+        let outbox = self.table("outbox");
+        let insert_data = format!("INSERT INTO {data} VALUES {data_rows}");
+        let insert_events = format!(
+            "INSERT INTO {outbox} (event_id, aggregate_type, aggregate_id, event_type, payload)
+             VALUES {outbox_rows}"
+        );
+        let end = if commits { "COMMIT" } else { "ROLLBACK" };
+        self.run(vec!["BEGIN".into(), insert_data, insert_events, end.into()]).await.map(drop)
     }
 
     /// The number of rows that [`Sandbox::write`] has left for an event.
@@ -170,41 +182,48 @@ impl Sandbox {
     /// # Errors
     /// The query fails.
     pub async fn stored(&self, id: Uuid) -> Result<u64, SourceError> {
-        self.run(vec![format!("SELECT ({}) + ({})", self.count_sql("data", id), self.count_sql("outbox", id))]).await
+        let count_data = self.count_sql("data", id);
+        let count_events = self.count_sql("outbox", id);
+        self.run(vec![format!("SELECT ({count_data}) + ({count_events})")]).await
     }
 
     fn count_sql(&self, table: &str, id: Uuid) -> String {
         format!("SELECT count(*) FROM {} WHERE event_id = '{id}'", self.table(table))
     }
 
-    /// Handles a delivery as a consumer does: its effect is stored only if the inbox accepts the id. Returns how often the
-    /// event has had its effect so far.
+    /// Handles a delivery as a consumer does: its effect is stored only if the inbox accepts the id. Returns how often
+    /// the event has had its effect so far.
     ///
     /// # Errors
     /// A statement fails.
     pub async fn consume(&self, id: Uuid) -> Result<u64, SourceError> {
-        let effect = format!("INSERT INTO {} SELECT '{id}', '{}'", self.table("effect"), Uuid::now_v7());
-        let accepts = format!("{}('{CONSUMER}', '{id}')", self.table("accept"));
-        let statements = match &self.server {
-            Server::Sqlite(path) => {
-                let inbox = postbox::rusqlite::Inbox::new(CONSUMER).schema(&self.location.schema);
-                on_sqlite(path, move |connection| {
-                    let tx = connection.transaction_with_behavior(rusqlite::TransactionBehavior::Immediate)?;
-                    if inbox.accept(&tx, id)? {
-                        tx.execute_batch(&effect)?;
-                    }
-                    Ok(tx.commit()?)
-                })
-                .await?;
-                Vec::new()
-            }
-            _ => vec![
-                "BEGIN".into(),
-                format!("{effect} FROM (SELECT {accepts} AS is_new) delivery WHERE is_new"),
-                "COMMIT".into(),
-            ],
-        };
-        self.run([statements, vec![self.count_sql("effect", id)]].concat()).await
+        let effects = self.table("effect");
+        let effect_id = Uuid::now_v7();
+        let insert_effect = format!("INSERT INTO {effects} SELECT '{id}', '{effect_id}'");
+        let count_effects = self.count_sql("effect", id);
+
+        // SQLite has no stored functions, so the client library does the inbox's work there.
+        if let Server::Sqlite(path) = &self.server {
+            let inbox = postbox::rusqlite::Inbox::new(CONSUMER).schema(&self.location.schema);
+            on_sqlite(path, move |connection| {
+                let tx = connection.transaction_with_behavior(rusqlite::TransactionBehavior::Immediate)?;
+                if inbox.accept(&tx, id)? {
+                    tx.execute_batch(&insert_effect)?;
+                }
+                Ok(tx.commit()?)
+            })
+            .await?;
+            return self.run(vec![count_effects]).await;
+        }
+
+        let accept = self.table("accept");
+        let accepts = format!("{accept}('{CONSUMER}', '{id}')");
+        let insert_if_new = format!(
+            "{insert_effect}
+             FROM (SELECT {accepts} AS is_new) delivery
+             WHERE is_new"
+        );
+        self.run(vec!["BEGIN".into(), insert_if_new, "COMMIT".into(), count_effects]).await
     }
 
     /// Deletes everything that the sandbox has created. Safe to call if it has created nothing.
@@ -213,64 +232,81 @@ impl Sandbox {
     /// The database is unavailable, or a file cannot be deleted.
     pub async fn remove(&self) -> Result<(), SourceError> {
         let schema = &self.location.schema;
-        let sql = match &self.server {
+        let drop_all = match &self.server {
             Server::Postgres(_) => format!("DROP SCHEMA IF EXISTS {schema} CASCADE"),
             #[cfg(feature = "mysql")]
             Server::MySql(_) => format!("DROP DATABASE IF EXISTS {schema}"),
-            Server::Sqlite(path) => {
-                return ["", "-wal", "-shm"].iter().try_for_each(|suffix| {
-                    let mut file = path.as_os_str().to_owned();
-                    file.push(suffix);
-                    match std::fs::remove_file(file) {
-                        Err(error) if error.kind() != std::io::ErrorKind::NotFound => Err(refused(error.to_string())),
-                        _ => Ok(()),
-                    }
-                });
-            }
+            Server::Sqlite(path) => return remove_sqlite_files(path),
         };
-        self.run(vec![sql]).await.map(drop)
+        self.run(vec![drop_all]).await.map(drop)
     }
 
     /// Runs the statements on a new connection. Returns the number that the last one selects, or else 0.
     async fn run(&self, statements: Vec<String>) -> Result<u64, SourceError> {
         match &self.server {
-            Server::Postgres(url) => {
-                let session = Box::pin(connect_admin(url)).await?;
-                let messages = session.simple_query(&statements.join("; ")).await.map_err(|e| failed(ACTION, e))?;
-                let number = messages.iter().rev().find_map(|message| match message {
-                    SimpleQueryMessage::Row(row) => row.get(0)?.parse().ok(),
-                    _ => None,
-                });
-                Ok(number.unwrap_or_default())
-            }
+            Server::Postgres(url) => run_on_postgres(url, statements).await,
             #[cfg(feature = "mysql")]
-            Server::MySql(target) => {
-                use mysql_async::prelude::Queryable;
-                let (mut connection, mut number) = (Box::pin(target.connect()).await?, None);
-                for statement in statements {
-                    number =
-                        connection.query_first(statement).await.map_err(|e| crate::db::mysql::failed(ACTION, e))?;
-                }
-                let _ = connection.disconnect().await; // the statements have finished
-                Ok(number.unwrap_or_default())
-            }
-            Server::Sqlite(path) => {
-                on_sqlite(path, move |connection| {
-                    let mut number: Option<i64> = None;
-                    for statement in statements {
-                        number =
-                            connection.prepare(&statement)?.query([])?.next()?.map(|row| row.get(0)).transpose()?;
-                    }
-                    Ok(number.unwrap_or_default().unsigned_abs())
-                })
-                .await
-            }
+            Server::MySql(target) => run_on_mysql(target, statements).await,
+            Server::Sqlite(path) => run_on_sqlite(path, statements).await,
         }
     }
 }
 
+async fn run_on_postgres(url: &str, statements: Vec<String>) -> Result<u64, SourceError> {
+    let session = Box::pin(connect_admin(url)).await?;
+    let messages = session.simple_query(&statements.join("; ")).await.map_err(|e| failed(ACTION, e))?;
+
+    let number = messages.iter().rev().find_map(|message| match message {
+        SimpleQueryMessage::Row(row) => row.get(0)?.parse().ok(),
+        _ => None,
+    });
+    Ok(number.unwrap_or_default())
+}
+
+#[cfg(feature = "mysql")]
+async fn run_on_mysql(target: &crate::db::mysql::Target, statements: Vec<String>) -> Result<u64, SourceError> {
+    use mysql_async::prelude::Queryable;
+
+    let mut connection = Box::pin(target.connect()).await?;
+    let mut number: Option<u64> = None;
+    for statement in statements {
+        number = connection.query_first(statement).await.map_err(|e| crate::db::mysql::failed(ACTION, e))?;
+    }
+
+    let _ = connection.disconnect().await; // the statements have finished
+    Ok(number.unwrap_or_default())
+}
+
+async fn run_on_sqlite(path: &Path, statements: Vec<String>) -> Result<u64, SourceError> {
+    on_sqlite(path, move |connection| {
+        let mut number: Option<i64> = None;
+        for statement in statements {
+            let mut prepared = connection.prepare(&statement)?;
+            let mut rows = prepared.query([])?;
+            number = rows.next()?.map(|row| row.get(0)).transpose()?;
+        }
+        Ok(number.unwrap_or_default().unsigned_abs())
+    })
+    .await
+}
+
+/// Deletes the database file with its write-ahead log and shared memory file, as far as they exist.
+fn remove_sqlite_files(path: &Path) -> Result<(), SourceError> {
+    for suffix in ["", "-wal", "-shm"] {
+        let mut file = path.as_os_str().to_owned();
+        file.push(suffix);
+        if let Err(error) = std::fs::remove_file(file)
+            && error.kind() != std::io::ErrorKind::NotFound
+        {
+            return Err(refused(error.to_string()));
+        }
+    }
+    Ok(())
+}
+
 type AnyError = Box<dyn std::error::Error + Send + Sync>;
 
+/// Runs `work` on the blocking thread pool, with a new connection to a file that must exist.
 async fn on_sqlite<T: Send + 'static>(
     path: &Path,
     work: impl FnOnce(&mut rusqlite::Connection) -> Result<T, AnyError> + Send + 'static,

@@ -67,6 +67,7 @@ impl Verb {
             Verb::Replay => "replay",
         }
     }
+
     /// The event states that this operation accepts. The defaults come first; see [`Act::states`].
     pub fn states(self) -> &'static [&'static str] {
         match self {
@@ -75,6 +76,8 @@ impl Verb {
             Verb::Replay => &["published", "skipped"],
         }
     }
+
+    /// How many of `states` apply when the selection names none.
     fn default_state_count(self) -> usize {
         if self == Verb::Replay { 1 } else { 2 }
     }
@@ -119,10 +122,10 @@ impl Act {
         }
     }
 
-    /// Logs the result of [`Act::forsake`].
+    /// Logs the result of [`Act::discard_expired_dead`].
     pub(crate) fn log_discarded(&self, done: Done) {
         if done.events > 0 {
-            let (events, record) = (done.events, done.record);
+            let Done { events, record } = done;
             let why = self.why.as_deref().unwrap_or_default();
             tracing::warn!(
                 events,
@@ -134,21 +137,29 @@ impl Act {
 
     /// The states of the events that this operation changes: the selected states, or else the verb's defaults.
     pub fn states(&self) -> Vec<String> {
-        match &self.selection.states[..] {
-            // A backfill sends only the events that the stream skipped, so that it duplicates none.
-            [] if self.to.is_some() && self.selection.stream.is_none() && self.archive.is_none() => {
-                vec!["skipped".into()]
-            }
-            [] => self.verb.states()[..self.verb.default_state_count()].iter().map(ToString::to_string).collect(),
-            named => named.to_vec(),
+        if !self.selection.states.is_empty() {
+            return self.selection.states.clone();
         }
+
+        // A backfill sends only the events that the stream skipped, so that it duplicates none.
+        let is_backfill = self.to.is_some() && self.selection.stream.is_none() && self.archive.is_none();
+        if is_backfill {
+            return vec!["skipped".into()];
+        }
+
+        let defaults = &self.verb.states()[..self.verb.default_state_count()];
+        defaults.iter().map(ToString::to_string).collect()
     }
 
     /// SQL for the state under which this operation selects held row `h`. Discarding `replay` covers all unfinished
     /// replays, including failed and waiting ones. It excludes dead letters, whose replay numbers are negative.
     pub(crate) fn state(&self) -> &'static str {
         if self.verb == Verb::Discard && self.selection.states.iter().any(|state| state == "replay") {
-            "CASE WHEN h.replay > 0 AND h.state IN ('retry', 'waiting', 'dead') THEN 'replay' WHEN h.replay < 0 AND h.state = 'replay' THEN 'letter' ELSE h.state END"
+            "CASE
+               WHEN h.replay > 0 AND h.state IN ('retry', 'waiting', 'dead') THEN 'replay'
+               WHEN h.replay < 0 AND h.state = 'replay' THEN 'letter'
+               ELSE h.state
+             END"
         } else {
             "h.state"
         }
@@ -161,9 +172,10 @@ impl Act {
 
     /// SQL for the key in [`Counts`] of held row `h`, given the condition that the operation changes the row.
     pub(crate) fn counted_state(&self, affected: &str) -> String {
-        match self.includes_failed() {
-            true => format!("CASE WHEN h.state = 'retry' AND {affected} THEN '{INCLUDED_RETRY}' ELSE h.state END"),
-            false => self.state().into(),
+        if self.includes_failed() {
+            format!("CASE WHEN h.state = 'retry' AND {affected} THEN '{INCLUDED_RETRY}' ELSE h.state END")
+        } else {
+            self.state().into()
         }
     }
 }
@@ -171,8 +183,8 @@ impl Act {
 /// The number of selected events in each state.
 pub type Counts = BTreeMap<String, u64>;
 
-/// The key in [`Counts`] for events in state `retry` that a retry changes only because their aggregate has a selected dead
-/// event. It occurs only if the retry does not select that state.
+/// The key in [`Counts`] for events in state `retry` that a retry changes only because their aggregate has a selected
+/// dead event. It occurs only if the retry does not select that state.
 pub const INCLUDED_RETRY: &str = "included_retry";
 
 /// A summary of one event and its state in one stream.
@@ -264,11 +276,14 @@ pub struct Record {
     pub why: Option<String>,
 }
 
-/// When the `n`th event of a replay is due, in microseconds from the replay's start. Due times are rounded down to 100
-/// ms, so that a high rate needs few queries.
-pub(crate) fn due(n: u64, rate: Option<f64>) -> i64 {
-    const SLOT: i64 = 100_000;
-    rate.map_or(0, |rate| (n as f64 * 1e6 / rate) as i64 / SLOT * SLOT)
+/// When the event at `position` in a replay is due, in microseconds from the replay's start. Due times are rounded down
+/// to 100 ms, so that a high rate needs few queries.
+pub(crate) fn due(position: u64, rate: Option<f64>) -> i64 {
+    const SLOT_MICROS: i64 = 100_000;
+    let Some(per_second) = rate else { return 0 };
+
+    let exact = (position as f64 * 1e6 / per_second) as i64;
+    exact / SLOT_MICROS * SLOT_MICROS
 }
 
 /// The states in which a stream has finished with an event and does not hold it.
@@ -297,10 +312,10 @@ pub(crate) fn select_streams(all: Vec<String>, name: Option<&str>) -> Result<Vec
 /// # Errors
 /// A stream does not exist, or there are several and the operation names none.
 pub(crate) fn replay_streams(all: &[String], act: &Act) -> Result<(String, String), String> {
-    let one = |name: &str| select_streams(all.to_vec(), Some(name)).map(|mut found| found.remove(0));
+    let existing = |name: &str| select_streams(all.to_vec(), Some(name)).map(|mut found| found.remove(0));
     match (&act.selection.stream, &act.to, all) {
-        (Some(from), to, _) => Ok((one(from)?, one(to.as_ref().unwrap_or(from))?)),
-        (None, Some(to), _) => Ok((one(to)?, one(to)?)),
+        (Some(from), to, _) => Ok((existing(from)?, existing(to.as_ref().unwrap_or(from))?)),
+        (None, Some(to), _) => Ok((existing(to)?, existing(to)?)),
         (None, None, [only]) => Ok((only.clone(), only.clone())),
         (None, None, []) => Err("nothing to replay: no relay has run on this database".into()),
         (None, None, _) => {

@@ -8,12 +8,13 @@ use crate::error::refused;
 use postbox_engine::SourceError;
 use std::path::PathBuf;
 
-/// The logs of released schemas accept only their own verbs. So an erasure is stored as a discard whose selection starts
-/// with this word, which no other selection does.
+/// The logs of released schemas accept only their own verbs. So an erasure is stored as a discard whose selection
+/// starts with this word, which no other selection does.
 const MARK: &str = "erase ";
 /// The states in which no stream will send an event by itself, as a SQL list.
 pub(crate) const FINISHED_SQL: &str = "('published', 'skipped', 'discarded', 'done')";
 
+/// A request to delete everything that postbox stores of one aggregate.
 #[derive(Clone, Debug)]
 pub struct Erasure {
     /// `TYPE/ID`.
@@ -22,8 +23,11 @@ pub struct Erasure {
     pub is_preview: bool,
     /// Whether unfinished events are erased too. Otherwise they make the erasure fail.
     pub discards: bool,
+    /// The folder of the archive, if one is configured.
     pub archive: Option<PathBuf>,
+    /// The operator's name, for the log of admin operations.
     pub who: String,
+    /// The reason, for the same log.
     pub why: Option<String>,
 }
 
@@ -45,9 +49,12 @@ pub struct Erased {
 impl Erasure {
     /// The selection for the log.
     pub(crate) fn words(&self) -> String {
-        format!("{MARK}--aggregate {}{}", self.aggregate, if self.discards { " --discard" } else { "" })
+        let aggregate = &self.aggregate;
+        let discard = if self.discards { " --discard" } else { "" };
+        format!("{MARK}--aggregate {aggregate}{discard}")
     }
 
+    /// Whether the type and the id are one way to read `TYPE/ID`.
     pub(crate) fn matches(&self, aggregate_type: &str, aggregate_id: &str) -> bool {
         aggregate_splits(&self.aggregate).any(|names| names == (aggregate_type, aggregate_id))
     }
@@ -55,8 +62,9 @@ impl Erasure {
     /// A SQL condition. `equals` compares the type and the id with one way to read `TYPE/ID`. Unlike a search, it never
     /// reads the whole text as a type.
     pub(crate) fn condition(&self, mut equals: impl FnMut(&str, &str) -> String) -> String {
-        let readings = aggregate_splits(&self.aggregate).map(|(kind, id)| equals(kind, id));
-        format!("({})", Vec::from_iter(readings.chain(["1 = 0".into()])).join(" OR "))
+        let mut readings: Vec<String> = aggregate_splits(&self.aggregate).map(|(kind, id)| equals(kind, id)).collect();
+        readings.push("1 = 0".into()); // keeps the SQL valid if the text has no slash
+        format!("({})", readings.join(" OR "))
     }
 
     /// Whether there is anything to do after counting.
@@ -75,20 +83,23 @@ impl Erasure {
 
     /// Fails if a relay writes an archive that this configuration does not name.
     pub(crate) fn require_archive(&self, relay_archives: bool) -> Result<(), SourceError> {
-        match relay_archives && self.archive.is_none() {
-            true => Err(refused(
-                "a relay archives this outbox, but source.archive is not set here; hint: run the command with that relay's \
-                 configuration and its archive folder",
-            )),
-            false => Ok(()),
+        if relay_archives && self.archive.is_none() {
+            return Err(refused(
+                "a relay archives this outbox, but source.archive is not set here; hint: run the command with that \
+                 relay's configuration and its archive folder",
+            ));
         }
+        Ok(())
     }
 }
 
 /// Gives the record of an erasure its own verb.
-pub fn as_logged(record: Record) -> Record {
-    match record.selection.strip_prefix(MARK).filter(|_| record.verb == "discard") {
-        Some(selection) => Record { verb: "erase".into(), selection: selection.into(), ..record.clone() },
-        None => record,
+pub fn as_logged(mut record: Record) -> Record {
+    if record.verb == "discard"
+        && let Some(selection) = record.selection.strip_prefix(MARK)
+    {
+        record.selection = selection.to_owned();
+        record.verb = "erase".into();
     }
+    record
 }

@@ -28,6 +28,7 @@ pub struct Attempt {
     pub error: String,
 }
 
+/// One line of the stored text.
 #[derive(Deserialize)]
 struct Entry {
     /// Microseconds since the Unix epoch.
@@ -42,6 +43,7 @@ struct Entry {
 pub(crate) fn parse(stream: &str, text: &str) -> Vec<Attempt> {
     let mut entries: Vec<Entry> = text.split('\n').skip(1).filter_map(|line| serde_json::from_str(line).ok()).collect();
     entries.sort_by_key(|entry| entry.at);
+
     let attempt = |Entry { at, attempts, state, relay, error }| Attempt {
         stream: stream.into(),
         at: super::rfc3339(at),
@@ -58,17 +60,26 @@ pub(crate) fn parse(stream: &str, text: &str) -> Vec<Attempt> {
 /// `None` if the change is not a failure.
 #[cfg_attr(not(feature = "postgres"), allow(dead_code, reason = "SQLite writes its entries in a trigger"))]
 pub(crate) fn entry(change: &HeldChange, relay: Option<&str>) -> Option<(&'static str, String)> {
-    let error = change.error.as_deref().filter(|_| matches!(change.state, HeldState::Retry | HeldState::Dead))?;
-    let error = String::from_iter(error.chars().take(ERROR_CHARS_MAX));
-    let fields = serde_json::json!({ "attempts": change.attempts, "state": change.state.name(), "relay": relay, "error": error });
-    let mut rest = String::from(",");
+    if !matches!(change.state, HeldState::Retry | HeldState::Dead) {
+        return None;
+    }
+    let error = String::from_iter(change.error.as_deref()?.chars().take(ERROR_CHARS_MAX));
+    let fields = serde_json::json!({
+        "attempts": change.attempts,
+        "state": change.state.name(),
+        "relay": relay,
+        "error": error,
+    });
+
+    // The fields continue the object that the time opens, so a comma replaces their opening brace.
+    let mut after_time = String::from(",");
     for unit in fields.to_string()[1..].encode_utf16() {
         match u8::try_from(unit).ok().filter(u8::is_ascii) {
-            Some(byte) => rest.push(byte.into()),
-            None => rest += &format!("\\u{unit:04x}"),
+            Some(byte) => after_time.push(byte.into()),
+            None => after_time += &format!("\\u{unit:04x}"),
         }
     }
-    Some(("\n{\"at\":", rest))
+    Some(("\n{\"at\":", after_time))
 }
 
 #[cfg(test)]

@@ -123,7 +123,8 @@ pub trait Admin: Send + Sync {
         Ok(None)
     }
 
-    /// The UUID of the event whose row has this id, whether or not the row exists. `None` if the source's ids are UUIDs.
+    /// The UUID of the event whose row has this id, whether or not the row exists. `None` if the source's ids are
+    /// UUIDs.
     async fn event_uuid(&self, original_id: &str) -> Result<Option<uuid::Uuid>, SourceError> {
         Ok(None)
     }
@@ -180,8 +181,8 @@ pub trait Admin: Send + Sync {
         Ok(Vec::new())
     }
 
-    /// Pauses or resumes a stream that has run before. Relays notice the change at their next lease renewal. Returns the
-    /// id of the record in the log of admin operations, or `None` if the stream was in that state already.
+    /// Pauses or resumes a stream that has run before. Relays notice the change at their next lease renewal. Returns
+    /// the id of the record in the log of admin operations, or `None` if the stream was in that state already.
     async fn set_paused(&self, change: &PauseChange) -> Result<Option<i64>, SourceError> {
         Err(unsupported(change.verb(), self.name()))
     }
@@ -227,7 +228,8 @@ pub trait Admin: Send + Sync {
         Err(unsupported("the heartbeat", self.name()))
     }
 
-    /// Creates or upgrades a schema part: `outbox`, `inbox`, `queue`, `requests` or `audit`. Safe to repeat and to run concurrently.
+    /// Creates or upgrades a schema part: `outbox`, `inbox`, `queue`, `requests` or `audit`. Safe to repeat and to run
+    /// concurrently.
     async fn migrate(&self, part: &str) -> Result<Migrated, SourceError> {
         Err(unsupported("migrate", self.name()))
     }
@@ -237,8 +239,8 @@ pub trait Admin: Send + Sync {
         Err(unsupported("printing migrations", self.name()))
     }
 
-    /// Like [`Admin::migrate_script`], for a database that has version `installed` of the part. MySQL and SQLite need it,
-    /// because their scripts cannot skip the applied versions by themselves.
+    /// Like [`Admin::migrate_script`], for a database that has version `installed` of the part. MySQL and SQLite need
+    /// it, because their scripts cannot skip the applied versions by themselves.
     fn upgrade_script(&self, part: &str, installed: i32) -> Result<String, SourceError> {
         Err(unsupported("printing an upgrade", self.name()))
     }
@@ -254,14 +256,14 @@ pub trait Admin: Send + Sync {
         Err(unsupported("repair", self.name()))
     }
 
-    /// Resumes an outbox after a restore, copy or cluster upgrade. Returns the number of pending events, or `None` if no
-    /// rebase was needed. Needs the privileges of the tables' owner.
+    /// Resumes an outbox after a restore, copy or cluster upgrade. Returns the number of pending events, or `None` if
+    /// no rebase was needed. Needs the privileges of the tables' owner.
     async fn rebase(&self) -> Result<Option<u64>, SourceError> {
         Err(unsupported("rebase", self.name()))
     }
 
-    /// Describes what [`Admin::recover`] would do, and which events it cannot recover. `None` if the stream has not lost
-    /// its position. Changes nothing.
+    /// Describes what [`Admin::recover`] would do, and which events it cannot recover. `None` if the stream has not
+    /// lost its position. Changes nothing.
     async fn plan_recovery(&self, stream: &str, resend: Resend) -> Result<Option<String>, SourceError> {
         Err(unsupported("recover", self.name()))
     }
@@ -271,19 +273,20 @@ pub trait Admin: Send + Sync {
         Err(unsupported("recover", self.name()))
     }
 
-    /// Changes a stream's number of shards, and returns the previous number. Relays and writers may keep running. Refuses an
-    /// unknown stream, and a backlog that is too large for the new number.
+    /// Changes a stream's number of shards, and returns the previous number. Relays and writers may keep running.
+    /// Refuses an unknown stream, and a backlog that is too large for the new number.
     async fn reshard(&self, stream: &str, shards: u16, updates: StatusUpdates<'_>) -> Result<u16, SourceError> {
         Err(unsupported("resharding", self.name()))
     }
 
-    /// Deletes a stream's leases and progress, and returns 0. If the stream holds events that were never sent, it changes
-    /// nothing and returns their number.
+    /// Deletes a stream's leases and progress, and returns 0. If the stream holds events that were never sent, it
+    /// changes nothing and returns their number.
     async fn retire(&self, stream: &str) -> Result<u64, SourceError> {
         Err(unsupported("retire", self.name()))
     }
 }
 
+/// The error of a method that a source does not implement.
 pub(crate) fn unsupported(task: &str, source: &str) -> SourceError {
     refused(format!("{task} is not supported by this source ({source})"))
 }

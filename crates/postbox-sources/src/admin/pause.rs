@@ -29,6 +29,7 @@ impl PauseChange {
     }
 }
 
+/// The verb of a pause in the log of admin operations.
 pub(crate) const PAUSE: &str = "pause";
 
 /// The pause that is in force for a stream.

@@ -13,5 +13,7 @@ pub(crate) async fn forward<T, F: Future>(
             report(value);
         }
     };
-    tokio::join!(work(sender), reporting).0
+
+    let (output, ()) = tokio::join!(work(sender), reporting);
+    output
 }

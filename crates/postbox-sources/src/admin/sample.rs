@@ -4,15 +4,32 @@
 const EVENTS_MAX: usize = 1_000;
 
 /// `$1` is the stream. Discarded events are left out, so that discarding a misaddressed event clears the finding.
+///
+/// The list of three states matches the partial index on `held`, and the next condition narrows it to failed events.
 pub(crate) fn sql(outbox: &str, held: &str) -> String {
     let columns = "o.aggregate_type, o.event_type, o.destination";
     format!(
-        "SELECT {columns} FROM ( \
-         SELECT 0 AS priority, {columns} FROM {outbox} o WHERE o.id IN (SELECT id FROM {held} WHERE stream = $1 \
-         AND state IN ('retry', 'waiting', 'dead') AND state <> 'waiting' LIMIT {EVENTS_MAX}) \
-         UNION ALL SELECT 1, {columns} FROM (SELECT o.id, {columns} FROM {outbox} o ORDER BY id DESC LIMIT {EVENTS_MAX}) o \
-         WHERE coalesce((SELECT state FROM {held} h WHERE h.stream = $1 AND h.id = o.id AND h.replay = 0), '') <> 'discarded' \
-         ) o WHERE octet_length(o.aggregate_type) + octet_length(o.event_type) + coalesce(octet_length(o.destination), 0) < 8192 \
-         GROUP BY {columns} ORDER BY min(priority), count(*) DESC"
+        "SELECT {columns}
+         FROM (
+           SELECT 0 AS priority, {columns}
+           FROM {outbox} o
+           WHERE o.id IN (
+             SELECT id
+             FROM {held}
+             WHERE stream = $1 AND state IN ('retry', 'waiting', 'dead') AND state <> 'waiting'
+             LIMIT {EVENTS_MAX})
+           UNION ALL
+           SELECT 1, {columns}
+           FROM (SELECT o.id, {columns} FROM {outbox} o ORDER BY id DESC LIMIT {EVENTS_MAX}) o
+           WHERE coalesce((
+             SELECT state
+             FROM {held} h
+             WHERE h.stream = $1 AND h.id = o.id AND h.replay = 0
+           ), '') <> 'discarded'
+         ) o
+         WHERE octet_length(o.aggregate_type) + octet_length(o.event_type)
+           + coalesce(octet_length(o.destination), 0) < 8192
+         GROUP BY {columns}
+         ORDER BY min(priority), count(*) DESC"
     )
 }

@@ -17,6 +17,7 @@ pub struct Scanned {
 }
 
 impl Scanned {
+    /// The result of a source that cannot scan.
     pub(crate) fn blind(reason: &str) -> Scanned {
         Scanned { others: Counts::new(), blind_spot: Some(reason.into()) }
     }
@@ -24,10 +25,11 @@ impl Scanned {
     /// Counts an event, unless it is published. Returns whether it is.
     #[cfg_attr(not(any(feature = "postgres", feature = "sqlite")), allow(dead_code, reason = "no source can scan"))]
     pub(crate) fn is_published(&mut self, state: &str) -> bool {
-        if state != "published" {
+        let is_published = state == "published";
+        if !is_published {
             *self.others.entry(state.into()).or_default() += 1;
         }
-        state == "published"
+        is_published
     }
 }
 

@@ -39,8 +39,14 @@ impl ErrorMatch {
 pub(crate) fn matches_pattern(pattern: &str, text: &str) -> bool {
     let Some((first, pattern)) = pattern.split_once('*') else { return pattern == text };
     let (middle, last) = pattern.rsplit_once('*').unwrap_or(("", pattern));
-    let between = text.strip_prefix(first).and_then(|rest| rest.strip_suffix(last));
-    between.and_then(|rest| middle.split('*').try_fold(rest, |rest, piece| Some(rest.split_once(piece)?.1))).is_some()
+    let Some(mut rest) = text.strip_prefix(first).and_then(|rest| rest.strip_suffix(last)) else { return false };
+
+    // The pieces between the stars must occur in order. The earliest match of each leaves the most text for the next.
+    for piece in middle.split('*') {
+        let Some((_, after)) = rest.split_once(piece) else { return false };
+        rest = after;
+    }
+    true
 }
 
 /// A pattern for `LIKE .. ESCAPE '!'`.
@@ -71,6 +77,7 @@ impl SearchIndex {
         }
     }
 
+    /// The inverse of `name`. `None` for the name of any other index.
     pub(crate) fn named(name: &str) -> Option<SearchIndex> {
         match name.strip_prefix(INDEX_PREFIX)? {
             "aggregate" => Some(SearchIndex::Aggregate),

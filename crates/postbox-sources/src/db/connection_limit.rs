@@ -13,6 +13,7 @@ pub struct Limit {
     pub connections: i64,
 }
 
+/// A superuser is exempt from the limits of the role and of the database.
 const POSTGRES: &str = "
     SELECT 'max_connections', current_setting('max_connections')::integer
                             - current_setting('superuser_reserved_connections')::integer
@@ -43,7 +44,7 @@ pub async fn read(location: &Location) -> Result<Option<Limit>, SourceError> {
     let Ok(server) = Server::new(location) else { return Ok(None) };
     let connection = Connection::open(&server, Purpose::Admin, None).await?;
 
-    let sql = if server.dialect() == Dialect::Postgres { POSTGRES } else { MYSQL };
-    let row = connection.query_one("read the connection limits", sql.into()).await?;
+    let lowest_limit = if server.dialect() == Dialect::Postgres { POSTGRES } else { MYSQL };
+    let row = connection.query_one("read the connection limits", lowest_limit.into()).await?;
     Ok(Some(Limit { name: row.text(0), connections: row.int(1) }))
 }

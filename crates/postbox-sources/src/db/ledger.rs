@@ -20,16 +20,20 @@ pub(crate) fn verify(applied: &[Applied], part: &Part, checksum: fn(&Migration) 
     let known = part.steps.len() as i32;
     if let Some(newer) = applied.iter().find(|row| row.compatible_from.unwrap_or(row.version) > known) {
         return Err(format!(
-            "the {name} has version {}, which is not compatible with this build (version {known}); hint: use a newer postbox",
+            "the {name} has version {}, which is not compatible with this build (version {known}); \
+             hint: use a newer postbox",
             newer.version
         ));
     }
+
     for (step, row) in part.steps.iter().zip(applied) {
         let expected = checksum(step);
-        if (step.version, &expected) != (row.version, &row.checksum) {
+        if step.version != row.version || expected != row.checksum {
             return Err(format!(
-                "checksum mismatch in the {name}: the migration table has {} for version {}, and this build has {expected} \
-                 for version {}; hint: another build of postbox created the schema, so use that build or migrate into a new schema",
+                "checksum mismatch in the {name}: the migration table has {} for version {}, and \
+                 this build has {expected} \
+                 for version {}; \
+                 hint: another build of postbox created the schema, so use that build or migrate into a new schema",
                 row.checksum, row.version, step.version,
             ));
         }

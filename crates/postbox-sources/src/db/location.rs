@@ -8,7 +8,8 @@ use std::path::PathBuf;
 /// The database and schema of an outbox.
 #[derive(Clone)]
 pub struct Location {
-    /// `sqlite:FILE`, `mysql://..`, `postgres://..`, libpq's `host=.. dbname=..`, or `memory:EVENTS` to benchmark without a database.
+    /// `sqlite:FILE`, `mysql://..`, `postgres://..`, libpq's `host=.. dbname=..`, or `memory:EVENTS` to benchmark
+    /// without a database.
     pub url: String,
     /// PostgreSQL only: a separate URL for the `LISTEN` connection, for example to bypass a pooler.
     pub listen_url: Option<String>,
@@ -57,21 +58,26 @@ impl Location {
 
     /// Whether both locations refer to the same outbox, as far as can be determined without connecting.
     pub fn is_same(&self, other: &Location) -> bool {
-        let address = |location: &Location| match location.database().ok()? {
+        self.schema == other.schema && self.address().is_some_and(|here| other.address() == Some(here))
+    }
+
+    /// What identifies the database, whoever connects to it. `None` if that is unknown.
+    fn address(&self) -> Option<PathBuf> {
+        match self.database().ok()? {
             Database::Memory { .. } => None, // each memory source generates its own events
-            Database::Sqlite(path) => Some(path.canonicalize().or_else(|_| std::path::absolute(&path)).ok()?),
+            Database::Sqlite(path) => path.canonicalize().or_else(|_| std::path::absolute(&path)).ok(),
             #[cfg(feature = "postgres")]
             Database::Postgres(url) => Some(postbox_postgres::internal::target::database_address(&url)?.into()),
             #[cfg(not(feature = "postgres"))]
             Database::Postgres(_) => None,
             #[cfg(feature = "mysql")]
-            Database::MySql => Some(crate::db::mysql::Target::new(location).ok()?.address().into()),
+            Database::MySql => Some(crate::db::mysql::Target::new(self).ok()?.address().into()),
             #[cfg(not(feature = "mysql"))]
             Database::MySql => None,
-        };
-        self.schema == other.schema && address(self).is_some_and(|here| address(other) == Some(here))
+        }
     }
 
+    /// Parses and validates the URL, without connecting.
     pub(crate) fn database(&self) -> Result<Database, SourceError> {
         let url = scheme::unquoted(&self.url);
         if let Some(events) = url.strip_prefix("memory:") {
@@ -82,23 +88,17 @@ impl Location {
         }
         if self.is_mongodb() {
             return Err(refused(
-                "this needs a SQL database, but the URL names MongoDB; hint: use a postgres://, mysql:// or sqlite: URL",
+                "this needs a SQL database, but the URL names MongoDB; \
+                 hint: use a postgres://, mysql:// or sqlite: URL",
             ));
         }
-        let keywords =
-            !url.contains("://") && ["host=", "dbname=", "user=", "service="].iter().any(|k| url.contains(k));
-        let problem = match scheme::split(url) {
-            Some(split) if split.product == Product::Sqlite => return sqlite_file(split).map(Database::Sqlite),
-            Some(split) if split.product == Product::MySql => return Ok(Database::MySql),
-            None if !keywords => match url.split_once("://") {
-                Some((scheme, _)) => format!("unsupported database URL scheme {scheme}://"),
-                None => "the database URL has no scheme".into(),
-            },
-            _ => return self.postgres(self.with_password(url)),
-        };
-        Err(refused(format!(
-            "{problem}; hint: use postgres://USER@HOST:PORT/DATABASE, mysql://.., mongodb://.. or sqlite:FILE"
-        )))
+
+        match scheme::split(url) {
+            Some(split) if split.product == Product::Sqlite => sqlite_file(split).map(Database::Sqlite),
+            Some(split) if split.product == Product::MySql => Ok(Database::MySql),
+            None if !is_libpq_keywords(url) => Err(unknown_scheme(url)),
+            _ => self.postgres(self.with_password(url)),
+        }
     }
 
     #[cfg(feature = "postgres")]
@@ -120,17 +120,19 @@ impl Location {
     /// Appends the separately configured password, or the path of its file, to `url`.
     fn with_password(&self, url: &str) -> String {
         let url = scheme::unquoted(url);
-        let keywords = scheme::split(url).is_none();
+        let has_keywords = scheme::split(url).is_none();
         let encoded = |bytes: &[u8]| bytes.iter().map(|byte| format!("%{byte:02X}")).collect::<String>();
+
         let option = match &self.password {
             None => return url.to_owned(),
-            Some(Password::Text(text)) if keywords => {
+            Some(Password::Text(text)) if has_keywords => {
                 format!("password='{}'", text.replace('\\', "\\\\").replace('\'', "\\'"))
             }
             Some(Password::Text(text)) => format!("password={}", encoded(text.as_bytes())),
             Some(Password::File(path)) => format!("password_file={}", encoded(path.as_os_str().as_encoded_bytes())),
         };
-        let separator = if keywords {
+
+        let separator = if has_keywords {
             ' '
         } else if url.contains('?') {
             '&'
@@ -139,6 +141,20 @@ impl Location {
         };
         format!("{url}{separator}{option}")
     }
+}
+
+/// Whether the text has libpq's form `host=.. dbname=..`.
+fn is_libpq_keywords(url: &str) -> bool {
+    !url.contains("://") && ["host=", "dbname=", "user=", "service="].iter().any(|keyword| url.contains(keyword))
+}
+
+/// Names only the scheme, because the rest of the URL may hold a password.
+fn unknown_scheme(url: &str) -> SourceError {
+    let problem = match url.split_once("://") {
+        Some((scheme, _)) => format!("unsupported database URL scheme {scheme}://"),
+        None => "the database URL has no scheme".into(),
+    };
+    refused(format!("{problem}; hint: use postgres://USER@HOST:PORT/DATABASE, mysql://.., mongodb://.. or sqlite:FILE"))
 }
 
 fn sqlite_file(url: SplitUrl<'_>) -> Result<PathBuf, SourceError> {
@@ -165,6 +181,7 @@ impl std::fmt::Debug for Location {
 }
 
 impl Database {
+    /// The error for a build without the Cargo feature of this database.
     pub(crate) fn not_built_error(&self) -> SourceError {
         let (name, feature) = match self {
             Database::Memory { .. } => ("memory", "default"),

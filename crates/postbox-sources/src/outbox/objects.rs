@@ -1,5 +1,5 @@
-//! Compares the objects in a schema with its recorded migrations, on PostgreSQL and MySQL. A dump can lack routines, and a
-//! logical copy lacks the values of sequences.
+//! Compares the objects in a schema with its recorded migrations, on PostgreSQL and MySQL. A dump can lack routines,
+//! and a logical copy lacks the values of sequences.
 
 use crate::admin::Finding;
 use crate::db::location::Location;
@@ -19,7 +19,9 @@ pub async fn check(location: &Location, findings: &mut Vec<Finding>) {
     };
 
     match Box::pin(problems).await {
-        Ok(problems) => drop(findings.splice(..0, problems)),
+        Ok(problems) => {
+            findings.splice(..0, problems);
+        }
         Err(error) if findings.iter().all(|finding| finding.ok) => {
             findings.push(Finding { ok: false, what: error.message, remedy: None })
         }
@@ -30,16 +32,19 @@ pub async fn check(location: &Location, findings: &mut Vec<Finding>) {
 /// Creates the missing objects again. Returns one line per change.
 pub async fn repair(location: &Location) -> Result<Vec<String>, SourceError> {
     match Server::new(location)? {
-        Server::Postgres(url) if inventory::problems(&url, &location.schema).await.is_ok_and(|all| all.is_empty()) => {
-            Ok(Vec::new())
+        Server::Postgres(url) => {
+            let is_intact = inventory::problems(&url, &location.schema).await.is_ok_and(|problems| problems.is_empty());
+            if is_intact {
+                return Ok(Vec::new());
+            }
+            Box::pin(repair::repair(&url, &location.schema)).await
         }
-        Server::Postgres(url) => Box::pin(repair::repair(&url, &location.schema)).await,
         #[cfg(feature = "mysql")]
         Server::MySql(target) => Box::pin(crate::db::mysql::inventory::repair(&target, &location.schema, false)).await,
     }
 }
 
-/// Does the same if a MySQL dump has left the routines out.
+/// Like [`repair`](fn@repair), but only if a MySQL dump has left the routines out.
 #[cfg_attr(not(feature = "mysql"), allow(unused_variables, clippy::unused_async, reason = "only MySQL has such dumps"))]
 pub async fn restore_routines(location: &Location) -> Result<Vec<String>, SourceError> {
     #[cfg(feature = "mysql")]

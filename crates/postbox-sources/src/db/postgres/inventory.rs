@@ -13,7 +13,9 @@ const ACTION: &str = "compare the sequences with their tables";
 /// The tables whose column `id` has a sequence.
 const NUMBERED: [&str; 2] = ["queue_operation", "audit"];
 
+/// How a table's sequence compares with its ids.
 enum Sequence {
+    /// Ahead of all ids, or not installed.
     Current,
     /// Below this id.
     Behind(i64),
@@ -21,6 +23,7 @@ enum Sequence {
     Hidden,
 }
 
+/// One finding for each damaged part, and one if the sequence of the queue is behind.
 pub(crate) async fn problems(url: &str, schema: &str) -> Result<Vec<Finding>, SourceError> {
     let session = connect_admin(url).await?;
     let mut problems = Vec::new();
@@ -33,7 +36,8 @@ pub(crate) async fn problems(url: &str, schema: &str) -> Result<Vec<Finding>, So
         if !missing.is_empty() {
             let ok = !missing.iter().any(objects::Object::is_required);
             let names = ledger::damaged(&Vec::from_iter(missing.iter().map(ToString::to_string)));
-            let what = format!("{}schema {}: {names}", if ok { "warning: " } else { "" }, quote(schema));
+            let prefix = if ok { "warning: " } else { "" };
+            let what = format!("{prefix}schema {}: {names}", quote(schema));
             problems.push(Finding { ok, what, remedy: None });
         }
     }
@@ -46,6 +50,7 @@ pub(crate) async fn problems(url: &str, schema: &str) -> Result<Vec<Finding>, So
     Ok(problems)
 }
 
+/// Moves each sequence that is behind past its ids. Returns one line per change.
 pub(crate) async fn advance_sequences(url: &str, schema: &str) -> Result<Vec<String>, SourceError> {
     let session = connect_admin(url).await?;
     let mut changes = Vec::new();
@@ -57,15 +62,7 @@ pub(crate) async fn advance_sequences(url: &str, schema: &str) -> Result<Vec<Str
                 changes.push(format!("skipped the sequence of table {table}, which only its owner can read"))
             }
             Sequence::Behind(id) => {
-                let name = format!("{}.{table}_id_seq", quote(schema));
-                let values = [(&name as _, Type::TEXT), (&id as _, Type::INT8)];
-                let set = with_timeout(
-                    STATEMENT_TIMEOUT,
-                    "set a sequence",
-                    session.query_typed("SELECT setval($1, $2)", &values),
-                );
-                set.await
-                    .map_err(|error| refused(format!("{}; hint: connect as the tables' owner", error.problem())))?;
+                set_sequence(&session, schema, table, id).await?;
                 changes.push(format!("moved the sequence of table {table} past its ids"));
             }
         }
@@ -73,22 +70,35 @@ pub(crate) async fn advance_sequences(url: &str, schema: &str) -> Result<Vec<Str
     Ok(changes)
 }
 
+async fn set_sequence(session: &Session, schema: &str, table: &str, id: i64) -> Result<(), SourceError> {
+    let name = format!("{}.{table}_id_seq", quote(schema));
+    let values = [(&name as _, Type::TEXT), (&id as _, Type::INT8)];
+
+    let set =
+        with_timeout(STATEMENT_TIMEOUT, "set a sequence", session.query_typed("SELECT setval($1, $2)", &values)).await;
+    set.map(drop).map_err(|error| refused(format!("{}; hint: connect as the tables' owner", error.problem())))
+}
+
 async fn sequence(session: &Session, schema: &str, table: &str) -> Result<Sequence, SourceError> {
     let name = format!("{}.{table}", quote(schema));
-    let sql = "SELECT has_table_privilege(to_regclass($1), 'SELECT')
-                 AND has_sequence_privilege(to_regclass($1 || '_id_seq'), 'SELECT')";
-    match with_timeout(STATEMENT_TIMEOUT, ACTION, session.query_typed_one(sql, &[(&name, Type::TEXT)])).await?.get(0) {
+    let test_privileges = "SELECT has_table_privilege(to_regclass($1), 'SELECT')
+           AND has_sequence_privilege(to_regclass($1 || '_id_seq'), 'SELECT')";
+    let may_read: Option<bool> =
+        with_timeout(STATEMENT_TIMEOUT, ACTION, session.query_typed_one(test_privileges, &[(&name, Type::TEXT)]))
+            .await?
+            .get(0);
+    match may_read {
         None => return Ok(Sequence::Current),
         Some(false) => return Ok(Sequence::Hidden),
         Some(true) => {}
     }
 
-    let sql = format!(
+    let find_id_ahead = format!(
         "SELECT max(id)
          FROM {name}
          WHERE id >= (SELECT last_value + is_called::int FROM {name}_id_seq)"
     );
     let highest: Option<i64> =
-        with_timeout(STATEMENT_TIMEOUT, ACTION, session.query_typed_one(&sql, &[])).await?.get(0);
+        with_timeout(STATEMENT_TIMEOUT, ACTION, session.query_typed_one(&find_id_ahead, &[])).await?.get(0);
     Ok(highest.map_or(Sequence::Current, Sequence::Behind))
 }

@@ -13,7 +13,7 @@ use postbox_postgres::internal::values::literal;
 use std::time::Duration;
 use tokio_postgres::error::SqlState;
 use tokio_postgres::types::Type;
-use tokio_postgres::{Client, IsolationLevel};
+use tokio_postgres::{Client, IsolationLevel, Row, SimpleQueryMessage};
 use xxhash_rust::xxh3::xxh3_64;
 
 const OUTBOX: &Part = &POSTGRES[0];
@@ -49,26 +49,31 @@ pub async fn install(
 ) -> Result<Migrated, SourceError> {
     let schema = validate_name(schema)?;
     check_server(client).await?;
+
     let failed = |e| failed(e, schema);
     let tx = client.build_transaction().isolation_level(IsolationLevel::ReadCommitted).read_only(false);
     let tx = tx.start().await.map_err(failed)?;
     tx.batch_execute(&prelude_sql(schema)).await.map_err(failed)?;
+
     let from = verified_version(tx.client(), schema, part).await?;
     for step in part.steps.iter().filter(|step| step.version > from) {
-        let sql = [extend_ledger_sql(step, schema), step.sql(schema), record_step_sql(part, step, schema)].concat();
-        tx.batch_execute(&sql).await.map_err(failed)?;
+        let apply_step =
+            [extend_ledger_sql(step, schema), step.sql(schema), record_step_sql(part, step, schema)].concat();
+        tx.batch_execute(&apply_step).await.map_err(failed)?;
     }
-    let mut differs = false;
+
+    let mut retention_differs = false;
     if part.name == OUTBOX.name {
         let installed: i64 =
             tx.query_typed_one(&partitions::read_retention_sql(schema), &[]).await.map_err(failed)?.get(0);
-        differs = installed != partitions::retention_seconds(retention);
+        retention_differs = installed != partitions::retention_seconds(retention);
     }
-    if differs {
+    if retention_differs {
         tx.batch_execute(&partitions::set_retention_sql(schema, retention)).await.map_err(failed)?;
     }
+
     tx.commit().await.map_err(failed)?;
-    Ok(Migrated { from, to: from.max(part.steps.len() as i32), retention_changed: differs && from > 0 })
+    Ok(Migrated { from, to: from.max(part.steps.len() as i32), retention_changed: retention_differs && from > 0 })
 }
 
 /// Returns an idempotent SQL script that installs a part. Run it with `psql -v ON_ERROR_STOP=1`.
@@ -76,28 +81,44 @@ pub async fn install(
 /// # Errors
 /// `Refused` if the schema name is invalid.
 pub fn script(schema: &str, part: &Part, retention: Duration) -> Result<String, SourceError> {
-    let (name, version) = (part.name, part.steps.len());
+    let prelude = prelude_sql(validate_name(schema)?);
+    let quoted_schema = quote(schema);
+    let part_name = part.name;
+    let version = part.steps.len();
     let mut text = format!(
-        "-- postbox, schema {}: {name}, version {version}. One transaction, safe to run again. Run as the role that will own the schema:\n\
-         --   psql -v ON_ERROR_STOP=1 -f FILE\nBEGIN;\n{}",
-        quote(schema),
-        prelude_sql(validate_name(schema)?),
+        "-- postbox, schema {quoted_schema}: {part_name}, version {version}. One transaction, safe to run again. \
+         Run as the role that will own the schema:\n\
+         --   psql -v ON_ERROR_STOP=1 -f FILE\n\
+         BEGIN;\n\
+         {prelude}"
     );
+
     for step in part.steps {
-        text += &format!(
-            "DO $postbox$ BEGIN\nIF NOT EXISTS (SELECT FROM {}.migration WHERE part = '{name}' AND version = {}) THEN\n\
-             {}EXECUTE $step$\n{}$step$;\n{}END IF;\nEND $postbox$;\n",
-            quote(schema),
-            step.version,
-            extend_ledger_sql(step, schema),
-            step.sql(schema),
-            record_step_sql(part, step, schema),
-        );
+        text += &step_unless_applied_sql(part, step, schema);
     }
-    if name == OUTBOX.name {
+    if part.name == OUTBOX.name {
         text += &partitions::set_retention_sql(schema, retention);
     }
     Ok(text + "COMMIT;\n")
+}
+
+/// A script cannot know the installed version in advance, so each step looks itself up in the `migration` table.
+fn step_unless_applied_sql(part: &Part, step: &Migration, schema: &str) -> String {
+    let extend_ledger = extend_ledger_sql(step, schema);
+    let statements = step.sql(schema);
+    let record_step = record_step_sql(part, step, schema);
+
+    let schema = quote(schema);
+    let part_name = part.name;
+    let version = step.version;
+    format!(
+        "DO $postbox$ BEGIN\n\
+         IF NOT EXISTS (SELECT FROM {schema}.migration WHERE part = '{part_name}' AND version = {version}) THEN\n\
+         {extend_ledger}EXECUTE $step$\n\
+         {statements}$step$;\n\
+         {record_step}END IF;\n\
+         END $postbox$;\n"
+    )
 }
 
 /// The version of the outbox in this schema, or 0 if none is installed.
@@ -107,12 +128,20 @@ pub fn script(schema: &str, part: &Part, retention: Duration) -> Result<String, 
 pub async fn version(client: &Client, schema: &str) -> Result<i32, SourceError> {
     let failed = |e| failed(e, schema);
     let table = format!("{}.migration", quote(validate_name(schema)?));
-    let found = client.query_typed("SELECT to_regclass($1) IS NOT NULL", &[(&table, Type::TEXT)]).await;
-    if !found.map_err(failed)?[0].get::<_, bool>(0) {
+
+    let rows =
+        client.query_typed("SELECT to_regclass($1) IS NOT NULL", &[(&table, Type::TEXT)]).await.map_err(failed)?;
+    let has_table: bool = rows[0].get(0);
+    if !has_table {
         return Ok(0);
     }
-    let newest = format!("SELECT coalesce(max(version), 0) FROM {table} WHERE part = 'outbox'");
-    Ok(client.query_typed(&newest, &[]).await.map_err(failed)?[0].get(0))
+
+    let read_version = format!(
+        "SELECT coalesce(max(version), 0)
+         FROM {table}
+         WHERE part = 'outbox'"
+    );
+    Ok(client.query_typed(&read_version, &[]).await.map_err(failed)?[0].get(0))
 }
 
 /// Checks that this build can work with the installed schema, without migrating it.
@@ -134,12 +163,20 @@ pub async fn require(client: &Client, schema: &str) -> Result<(), SourceError> {
 /// Rejects tables with active row-level security. Queries on them would fail anyway (`row_security = off`), but this
 /// error names the tables and the fix.
 async fn require_all_rows_visible(client: &Client, schema: &str) -> Result<(), SourceError> {
-    let sql = "SELECT string_agg(format('%I.%I', n.nspname, c.relname), ', ' ORDER BY c.relname), quote_ident(current_user) \
-               FROM pg_class c JOIN pg_namespace n ON n.oid = c.relnamespace WHERE n.nspname = $1 AND c.relrowsecurity \
-               AND c.relname ~ '^(outbox(_[0-9]+|_kept)?|cursor|lease|held|relay|act|migration)$' AND row_security_active(c.oid)";
-    let row =
-        client.query_typed_one(sql, &[(&validate_name(schema)?, Type::TEXT)]).await.map_err(|e| failed(e, schema))?;
-    let (Some(tables), role) = (row.get::<_, Option<&str>>(0), row.get::<_, &str>(1)) else { return Ok(()) };
+    let name = validate_name(schema)?;
+    let find_restricted =
+        "SELECT string_agg(format('%I.%I', n.nspname, c.relname), ', ' ORDER BY c.relname), quote_ident(current_user)
+         FROM pg_class c
+         JOIN pg_namespace n ON n.oid = c.relnamespace
+         WHERE n.nspname = $1
+           AND c.relrowsecurity
+           AND c.relname ~ '^(outbox(_[0-9]+|_kept)?|cursor|lease|held|relay|act|migration)$'
+           AND row_security_active(c.oid)";
+    let row = client.query_typed_one(find_restricted, &[(&name, Type::TEXT)]).await.map_err(|e| failed(e, schema))?;
+    let tables: Option<&str> = row.get(0);
+    let role: &str = row.get(1);
+
+    let Some(tables) = tables else { return Ok(()) };
     Err(refused(format!(
         "row-level security on {tables} could hide events from role {role}; \
          hint: ALTER ROLE {role} BYPASSRLS, or ALTER TABLE .. DISABLE ROW LEVEL SECURITY"
@@ -149,17 +186,22 @@ async fn require_all_rows_visible(client: &Client, schema: &str) -> Result<(), S
 /// SQL that precedes the steps. It overrides session settings that could change their meaning, takes the migration
 /// lock, and creates the schema and the `migration` table.
 pub(crate) fn prelude_sql(schema: &str) -> String {
-    let (name, literal) = (quote(schema), literal(schema));
+    let schema_name = literal(schema);
+    let schema = quote(schema);
     format!(
         "SET LOCAL standard_conforming_strings = on;\n\
          SET LOCAL client_min_messages = warning;\n\
          SET LOCAL lock_timeout = '{LOCK_TIMEOUT}';\n\
          DO $postbox$ BEGIN\n\
-         PERFORM pg_advisory_xact_lock({LOCK_CLASS}, hashtext({literal}));\n\
-         IF NOT EXISTS (SELECT FROM pg_namespace WHERE nspname = {literal}) THEN\n  CREATE SCHEMA {name};\nEND IF;\n\
-         IF NOT EXISTS (SELECT FROM pg_tables WHERE schemaname = {literal} AND tablename = 'migration') THEN\n  \
-         CREATE TABLE {name}.migration (part text, version integer, checksum text NOT NULL,\n    \
-         applied_at timestamptz NOT NULL DEFAULT now(), applied_by text NOT NULL DEFAULT current_user, PRIMARY KEY (part, version));\nEND IF;\n\
+         PERFORM pg_advisory_xact_lock({LOCK_CLASS}, hashtext({schema_name}));\n\
+         IF NOT EXISTS (SELECT FROM pg_namespace WHERE nspname = {schema_name}) THEN\n  \
+           CREATE SCHEMA {schema};\n\
+         END IF;\n\
+         IF NOT EXISTS (SELECT FROM pg_tables WHERE schemaname = {schema_name} AND tablename = 'migration') THEN\n  \
+           CREATE TABLE {schema}.migration (part text, version integer, checksum text NOT NULL,\n    \
+             applied_at timestamptz NOT NULL DEFAULT now(), applied_by text NOT NULL DEFAULT current_user, \
+             PRIMARY KEY (part, version));\n\
+         END IF;\n\
          END $postbox$;\n"
     )
 }
@@ -172,17 +214,20 @@ pub(crate) fn extend_ledger_sql(step: &Migration, schema: &str) -> String {
     }
 }
 
+/// Inserts the step's row into the `migration` table. Version 1 predates the column `compatible_from`.
 pub(crate) fn record_step_sql(part: &Part, step: &Migration, schema: &str) -> String {
     let (column, value) = match step.version {
         1 => ("", String::new()),
         _ => (", compatible_from", format!(", {}", step.compatible_from())),
     };
+
+    let schema = quote(schema);
+    let part_name = part.name;
+    let version = step.version;
+    let checksum = checksum(step);
     format!(
-        "INSERT INTO {}.migration (part, version, checksum{column}) VALUES ('{}', {}, '{}'{value});\n",
-        quote(schema),
-        part.name,
-        step.version,
-        checksum(step),
+        "INSERT INTO {schema}.migration (part, version, checksum{column}) \
+         VALUES ('{part_name}', {version}, '{checksum}'{value});\n"
     )
 }
 
@@ -193,20 +238,25 @@ pub(crate) fn checksum(step: &Migration) -> String {
 
 /// The recorded version of a part, if this program can work with it; 0 when the part is not installed.
 pub(crate) async fn recorded_version(client: &Client, schema: &str, part: &Part) -> Result<i32, SourceError> {
-    let sql = format!(
-        "SELECT version, checksum, (to_jsonb(m) ->> 'compatible_from')::integer FROM {}.migration m WHERE part = $1 ORDER BY version",
-        quote(schema)
+    // `to_jsonb` also works on a version 1 schema, which lacks the column.
+    let quoted_schema = quote(schema);
+    let read_ledger = format!(
+        "SELECT version, checksum, (to_jsonb(m) ->> 'compatible_from')::integer
+         FROM {quoted_schema}.migration m
+         WHERE part = $1
+         ORDER BY version"
     );
-    let rows = client.query_typed(&sql, &[(&part.name, Type::TEXT)]).await.map_err(|e| failed(e, schema))?;
-    let applied =
-        rows.iter().map(|row| Applied { version: row.get(0), checksum: row.get(1), compatible_from: row.get(2) });
-    ledger::verify(&Vec::from_iter(applied), part, checksum)
-        .map_err(|why| refused(format!("schema {}: {why}", quote(schema))))
+    let rows = client.query_typed(&read_ledger, &[(&part.name, Type::TEXT)]).await.map_err(|e| failed(e, schema))?;
+    let applied = |row: &Row| Applied { version: row.get(0), checksum: row.get(1), compatible_from: row.get(2) };
+    let steps: Vec<Applied> = rows.iter().map(applied).collect();
+
+    ledger::verify(&steps, part, checksum).map_err(|why| refused(format!("schema {quoted_schema}: {why}")))
 }
 
 /// As [`recorded_version`], and the part's tables, views and functions must still exist.
 pub(crate) async fn verified_version(client: &Client, schema: &str, part: &Part) -> Result<i32, SourceError> {
     let version = recorded_version(client, schema, part).await?;
+
     let missing = objects::missing(client, schema, part, version).await?;
     let missing: Vec<String> = missing.iter().filter(|object| object.is_required()).map(ToString::to_string).collect();
     if !missing.is_empty() {
@@ -217,40 +267,48 @@ pub(crate) async fn verified_version(client: &Client, schema: &str, part: &Part)
 
 /// Rejects a name that is not a valid identifier, or that would terminate a dollar-quoted function body.
 pub(crate) fn validate_name(schema: &str) -> Result<&str, SourceError> {
-    let reason = match schema {
-        "" => "it is empty",
-        s if s.len() > 63 => "it is longer than 63 bytes, so PostgreSQL would truncate it",
-        s if s.contains('\0') => "it contains a NUL byte",
-        s if ["$postbox$", "$step$", "$body$", "$name$"].iter().any(|tag| s.contains(tag)) => {
-            "it contains a dollar quote"
-        }
-        s => return Ok(s),
+    let reason = if schema.is_empty() {
+        "it is empty"
+    } else if schema.len() > 63 {
+        "it is longer than 63 bytes, so PostgreSQL would truncate it"
+    } else if schema.contains('\0') {
+        "it contains a NUL byte"
+    } else if ["$postbox$", "$step$", "$body$", "$name$"].iter().any(|tag| schema.contains(tag)) {
+        "it contains a dollar quote"
+    } else {
+        return Ok(schema);
     };
     Err(refused(format!("invalid schema or role name {}: {reason}; hint: choose another name", quote(schema))))
 }
 
 /// Requires a primary with `pg_snapshot` and `xid8`. Servers that are only wire-compatible lack these types.
 async fn check_server(client: &Client) -> Result<(), SourceError> {
-    let sql = "SELECT version(), pg_catalog.to_regtype('pg_catalog.xid8') IS NOT NULL
-        AND pg_catalog.to_regtype('pg_catalog.pg_snapshot') IS NOT NULL
-        AND pg_catalog.current_setting('server_version_num')::pg_catalog.int4 >= 140000, pg_catalog.pg_is_in_recovery()";
-    let rows = client.simple_query(sql).await.map_err(|e| {
+    let describe_server = "SELECT version(),
+           pg_catalog.to_regtype('pg_catalog.xid8') IS NOT NULL
+             AND pg_catalog.to_regtype('pg_catalog.pg_snapshot') IS NOT NULL
+             AND pg_catalog.current_setting('server_version_num')::pg_catalog.int4 >= 140000,
+           pg_catalog.pg_is_in_recovery()";
+    let messages = client.simple_query(describe_server).await.map_err(|e| {
         let refused =
             refused("this server is not PostgreSQL 14 or later: postbox requires the types xid8 and pg_snapshot");
         if e.as_db_error().is_some() { refused.caused_by(e) } else { failed(e, "") }
     })?;
-    let row = rows.iter().find_map(|m| match m {
-        tokio_postgres::SimpleQueryMessage::Row(row) => Some(row),
+
+    let row = messages.iter().find_map(|message| match message {
+        SimpleQueryMessage::Row(row) => Some(row),
         _ => None,
     });
     let row = row.expect("a SELECT without FROM has one row");
-    if row.get(1) != Some("t") {
+
+    let is_supported = row.get(1) == Some("t");
+    if !is_supported {
         let name = row.get(0).unwrap_or("this server");
         return Err(refused(format!(
             "{name} is not PostgreSQL 14 or later: postbox requires the types xid8 and pg_snapshot"
         )));
     }
-    if row.get(2) == Some("t") {
+    let is_standby = row.get(2) == Some("t");
+    if is_standby {
         return Err(refused("this server is a standby; hint: connect to the primary"));
     }
     Ok(())
@@ -260,6 +318,7 @@ fn refused(message: impl Into<String>) -> SourceError {
     SourceError::new(SourceErrorKind::Refused, message)
 }
 
+/// Explains an error of a migration. Only a lost connection and a lock timeout are worth retrying.
 fn failed(e: tokio_postgres::Error, schema: &str) -> SourceError {
     let name = quote(schema);
     let (kind, message) = match e.as_db_error() {
@@ -267,8 +326,8 @@ fn failed(e: tokio_postgres::Error, schema: &str) -> SourceError {
         Some(db) if *db.code() == SqlState::LOCK_NOT_AVAILABLE => (
             SourceErrorKind::Unavailable,
             format!(
-                "schema {name}: another transaction held a lock for too long, and nothing was changed; hint: try \
-             again"
+                "schema {name}: another transaction held a lock for too long, and nothing was changed; \
+                 hint: try again"
             ),
         ),
         Some(db) if *db.code() == SqlState::INSUFFICIENT_PRIVILEGE => (

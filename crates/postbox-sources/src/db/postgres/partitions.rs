@@ -24,14 +24,16 @@ pub(crate) fn read_retention_sql(schema: &str) -> String {
 /// Existing rows stay in their partitions. That is safe, because the retention task does not infer from a partition's
 /// number or its place in the rotation whether the partition has expired.
 pub(crate) fn set_retention_sql(schema: &str, retention: Duration) -> String {
-    let (name, seconds) = (quote(schema), retention_seconds(retention));
+    let schema = quote(schema);
+    let seconds = retention_seconds(retention);
     let period = (seconds + 3) / 4; // rounded up: four of the six periods must cover the retention
     format!(
-        "CREATE OR REPLACE FUNCTION {name}.retention_seconds() RETURNS bigint LANGUAGE sql STABLE PARALLEL SAFE\nRETURN {seconds};\n\
+        "CREATE OR REPLACE FUNCTION {schema}.retention_seconds() RETURNS bigint LANGUAGE sql STABLE PARALLEL SAFE\n\
+         RETURN {seconds};\n\
          DO $postbox$ BEGIN\n\
          EXECUTE format($body$CREATE OR REPLACE FUNCTION %s.bin() RETURNS smallint LANGUAGE sql STABLE PARALLEL SAFE\n\
-         RETURN (%s * 6 + date_part('epoch', now())::bigint / {period} %% 6)::smallint$body$, $name${name}$name$,\n  \
-         (SELECT count(*) / 6 - 1 FROM pg_inherits WHERE inhparent = $name${name}.outbox$name$::regclass));\n\
+         RETURN (%s * 6 + date_part('epoch', now())::bigint / {period} %% 6)::smallint$body$, $name${schema}$name$,\n  \
+         (SELECT count(*) / 6 - 1 FROM pg_inherits WHERE inhparent = $name${schema}.outbox$name$::regclass));\n\
          END $postbox$;\n"
     )
 }
@@ -56,15 +58,20 @@ pub(crate) fn retention_mismatch(installed: i64, configured: Duration) -> Option
 /// Selects the generation that receives writes. The outbox has six partitions per generation, plus `outbox_kept`.
 pub(crate) fn generation_sql(schema: &str) -> String {
     let outbox = format!("{}.outbox", quote(schema)).replace('\'', "''");
-    format!("SELECT (count(*) / 6 - 1)::smallint FROM pg_inherits WHERE inhparent = '{outbox}'::regclass")
+    format!(
+        "SELECT (count(*) / 6 - 1)::smallint
+         FROM pg_inherits
+         WHERE inhparent = '{outbox}'::regclass"
+    )
 }
 
 /// Selects the names of the partitions that retention truncates, in all generations.
 pub(crate) fn names_sql(schema: &str) -> String {
-    let table = |name: &str| format!("{}::regclass", literal(&format!("{}.{name}", quote(schema))));
-    format!(
-        "SELECT inhrelid::regclass::text FROM pg_inherits WHERE inhparent = {} AND inhrelid <> {}",
-        table("outbox"),
-        table("outbox_kept")
-    )
+    let schema = quote(schema);
+    let table = |name: &str| format!("{}::regclass", literal(&format!("{schema}.{name}")));
+    let outbox = table("outbox");
+    let kept = table("outbox_kept");
+
+    // On one line, because the script from `roles` prints it.
+    format!("SELECT inhrelid::regclass::text FROM pg_inherits WHERE inhparent = {outbox} AND inhrelid <> {kept}")
 }

@@ -8,6 +8,14 @@ use postbox::schema::quote;
 use postbox_engine::SourceError;
 use postbox_postgres::internal::values::literal;
 
+/// The outbox columns that a writer may set.
+const WRITER_COLUMNS: &str = "event_id, aggregate_type, aggregate_id, aggregate_seq, event_type, schema_version, \
+     payload, \
+     payload_binary, content_type, headers, destination, available_at, created_at";
+
+/// The outbox columns with defaults that an ORM reads back after an `INSERT`. None of them holds application data.
+pub(crate) const GENERATED_COLUMNS: &str = "id, event_id, created_at, schema_version, content_type";
+
 /// Returns an idempotent script that creates the writer and relay roles with `NOLOGIN` and grants their privileges. Run
 /// it after `postbox migrate`, then grant the two roles to the login roles of your applications and relays.
 ///
@@ -17,32 +25,40 @@ pub fn roles_script(schema: &str, writer: &str, relay: &str) -> Result<String, S
     for name in [schema, writer, relay] {
         validate_name(name)?;
     }
-    let (s, w, r) = (quote(schema), quote(writer), quote(relay));
+
     let mut text = create_roles_sql(&[writer, relay]);
+    let partition_names = partitions::names_sql(schema);
+    let relay_name = literal(relay);
+    let schema = quote(schema);
+    let writer = quote(writer);
+    let relay = quote(relay);
     text += &format!(
         "\n-- Writer: may call publish(), INSERT, and read generated values, as ORMs do with RETURNING.\n\
          -- It cannot read payloads or headers, or set the columns txid, id and bin.\n\
-         GRANT USAGE ON SCHEMA {s} TO {w};\n\
-         GRANT INSERT ({WRITER_COLUMNS}) ON {s}.outbox TO {w};\n\
-         GRANT SELECT ({GENERATED_COLUMNS}) ON {s}.outbox TO {w};\n\
-         GRANT EXECUTE ON ALL FUNCTIONS IN SCHEMA {s} TO {w}, {r}; -- in case EXECUTE was revoked from PUBLIC\n\
+         GRANT USAGE ON SCHEMA {schema} TO {writer};\n\
+         GRANT INSERT ({WRITER_COLUMNS}) ON {schema}.outbox TO {writer};\n\
+         GRANT SELECT ({GENERATED_COLUMNS}) ON {schema}.outbox TO {writer};\n\
+         GRANT EXECUTE ON ALL FUNCTIONS IN SCHEMA {schema} TO {writer}, {relay}; \
+           -- in case EXECUTE was revoked from PUBLIC\n\
          \n-- Relay: reads events, records progress, truncates partitions. It need not be a superuser.\n\
          -- It also calls pg_control_system(), which PUBLIC may execute by default.\n\
-         GRANT USAGE ON SCHEMA {s} TO {r};\n\
-         GRANT SELECT ON ALL TABLES IN SCHEMA {s} TO {r};\n\
-         GRANT INSERT, DELETE ON {s}.cursor TO {r};\n\
-         GRANT UPDATE (bin) ON {s}.outbox TO {r}; -- to move held events out of a partition before truncation\n\
-         GRANT INSERT, DELETE ON {s}.outbox_kept TO {r};\n\
-         GRANT INSERT, UPDATE, DELETE ON {s}.lease TO {r};\n\
-         GRANT INSERT, UPDATE, DELETE ON {s}.held, {s}.relay TO {r};\n\
-         GRANT INSERT, UPDATE ON {s}.act TO {r}; -- to run postbox events with the relay's configuration\n\
-         GRANT SELECT ON SEQUENCE {s}.outbox_id_seq TO {r};\n\
-         GRANT SELECT, UPDATE ON SEQUENCE {s}.wake TO {r};\n\
+         GRANT USAGE ON SCHEMA {schema} TO {relay};\n\
+         GRANT SELECT ON ALL TABLES IN SCHEMA {schema} TO {relay};\n\
+         GRANT INSERT, DELETE ON {schema}.cursor TO {relay};\n\
+         GRANT UPDATE (bin) ON {schema}.outbox TO {relay}; \
+           -- to move held events out of a partition before truncation\n\
+         GRANT INSERT, DELETE ON {schema}.outbox_kept TO {relay};\n\
+         GRANT INSERT, UPDATE, DELETE ON {schema}.lease TO {relay};\n\
+         GRANT INSERT, UPDATE, DELETE ON {schema}.held, {schema}.relay TO {relay};\n\
+         GRANT INSERT, UPDATE ON {schema}.act TO {relay}; -- to run postbox events with the relay's configuration\n\
+         GRANT SELECT ON SEQUENCE {schema}.outbox_id_seq TO {relay};\n\
+         GRANT SELECT, UPDATE ON SEQUENCE {schema}.wake TO {relay};\n\
          DO $postbox$ DECLARE bin text; BEGIN -- for each partition; `postbox rebase` creates new ones\n\
-         FOR bin IN {} LOOP\n  EXECUTE format('GRANT TRUNCATE ON %s TO %I', bin, {});\nEND LOOP;\nEND $postbox$;\n\
-         COMMIT;\n",
-        partitions::names_sql(schema),
-        literal(relay),
+         FOR bin IN {partition_names} LOOP\n  \
+           EXECUTE format('GRANT TRUNCATE ON %s TO %I', bin, {relay_name});\n\
+         END LOOP;\n\
+         END $postbox$;\n\
+         COMMIT;\n"
     );
     Ok(text)
 }
@@ -55,65 +71,87 @@ pub fn service_script(schema: &str, part: &str, service: &str) -> Result<String,
     for name in [schema, service] {
         validate_name(name)?;
     }
-    let (s, w) = (quote(schema), quote(service));
-    let grants = match part {
+
+    let create_role = create_roles_sql(&[service]);
+    let schema = quote(schema);
+    let service = quote(service);
+    let grants = part_grants_sql(&schema, part, &service);
+    Ok(format!(
+        "{create_role}\n\
+         GRANT USAGE ON SCHEMA {schema} TO {service};\n\
+         GRANT EXECUTE ON ALL FUNCTIONS IN SCHEMA {schema} TO {service};\n\
+         {grants}\
+         COMMIT;\n"
+    ))
+}
+
+/// The grants on one part's tables. `schema` and `service` are quoted.
+fn part_grants_sql(schema: &str, part: &str, service: &str) -> String {
+    match part {
         "inbox" => format!(
-            "GRANT SELECT, INSERT ON {s}.inbox TO {w};\nGRANT SELECT, INSERT, UPDATE ON {s}.inbox_position TO {w};\nGRANT SELECT, INSERT, UPDATE, DELETE ON {s}.inbox_dead TO {w};\n"
+            "GRANT SELECT, INSERT ON {schema}.inbox TO {service};\n\
+             GRANT SELECT, INSERT, UPDATE ON {schema}.inbox_position TO {service};\n\
+             GRANT SELECT, INSERT, UPDATE, DELETE ON {schema}.inbox_dead TO {service};\n"
         ),
         "queue" => format!(
-            "GRANT SELECT ON {s}.migration, {s}.queue_event TO {w};\nGRANT SELECT, INSERT ON {s}.inbox TO {w};\n\
-             GRANT SELECT, INSERT, UPDATE, DELETE ON {s}.queue, {s}.queue_applied, {s}.queue_consumer, {s}.queue_lane,\n  \
-             {s}.queue_lease, {s}.queue_operation, {s}.queue_position, {s}.queue_receiver TO {w};\n\
-             GRANT SELECT, DELETE ON {s}.inbox_dead TO {w}; -- for postbox events erase\n\
-             GRANT SELECT ON SEQUENCE {s}.queue_operation_id_seq TO {w};\n\
-             GRANT EXECUTE ON ALL PROCEDURES IN SCHEMA {s} TO {w};\n\
+            "GRANT SELECT ON {schema}.migration, {schema}.queue_event TO {service};\n\
+             GRANT SELECT, INSERT ON {schema}.inbox TO {service};\n\
+             GRANT SELECT, INSERT, UPDATE, DELETE ON {schema}.queue, {schema}.queue_applied, \
+               {schema}.queue_consumer, {schema}.queue_lane,\n  \
+               {schema}.queue_lease, {schema}.queue_operation, {schema}.queue_position, \
+               {schema}.queue_receiver TO {service};\n\
+             GRANT SELECT, DELETE ON {schema}.inbox_dead TO {service}; -- for postbox events erase\n\
+             GRANT SELECT ON SEQUENCE {schema}.queue_operation_id_seq TO {service};\n\
+             GRANT EXECUTE ON ALL PROCEDURES IN SCHEMA {schema} TO {service};\n\
              DO $postbox$ BEGIN\n\
-             GRANT SELECT, INSERT, UPDATE, DELETE ON {s}.queue_counter, {s}.queue_worker TO {w};\n\
+             GRANT SELECT, INSERT, UPDATE, DELETE ON {schema}.queue_counter, {schema}.queue_worker TO {service};\n\
              BEGIN\n\
-             GRANT SELECT, INSERT, UPDATE, DELETE ON {s}.queue_topic TO {w};\n\
+             GRANT SELECT, INSERT, UPDATE, DELETE ON {schema}.queue_topic TO {service};\n\
              EXCEPTION WHEN undefined_table THEN NULL;\n\
              END;\n\
              EXCEPTION WHEN undefined_table THEN NULL; -- the migration that adds these tables also grants them\n\
              END $postbox$;\n"
         ),
-        "requests" => format!("GRANT SELECT, INSERT, UPDATE (response) ON {s}.request TO {w};\n"),
+        "requests" => format!("GRANT SELECT, INSERT, UPDATE (response) ON {schema}.request TO {service};\n"),
         _ => format!(
-            "GRANT INSERT (entity, entity_id, action, data), SELECT (id, at) ON {s}.audit TO {w}; -- the audit log is append-only\n"
+            "GRANT INSERT (entity, entity_id, action, data), SELECT (id, at) ON {schema}.audit TO {service}; \
+             -- the audit log is append-only\n"
         ),
-    };
-    let text = create_roles_sql(&[service]);
-    Ok(format!(
-        "{text}\nGRANT USAGE ON SCHEMA {s} TO {w};\nGRANT EXECUTE ON ALL FUNCTIONS IN SCHEMA {s} TO {w};\n{grants}COMMIT;\n"
-    ))
+    }
 }
 
 /// The grants for a part besides the outbox. A relay fills the queue, so it needs those too.
 pub(crate) fn part_script(schema: &str, part: &str, roles: &Roles) -> Result<String, SourceError> {
-    let relay = roles.relay.iter().filter(|_| part == "queue");
-    [&roles.writer].into_iter().chain(relay).map(|role| service_script(schema, part, role)).collect()
+    let mut text = service_script(schema, part, &roles.writer)?;
+    if part == "queue"
+        && let Some(relay) = &roles.relay
+    {
+        text += &service_script(schema, part, relay)?;
+    }
+    Ok(text)
 }
 
 /// SQL that begins the transaction and creates the roles that do not exist.
 fn create_roles_sql(roles: &[&str]) -> String {
     let first = quote(roles[0]);
     let mut text = format!(
-        "BEGIN;\nSET LOCAL standard_conforming_strings = on;\n\n\
+        "BEGIN;\n\
+         SET LOCAL standard_conforming_strings = on;\n\
+         \n\
          -- These roles are NOLOGIN. Grant them to the login roles of your service and relay (GRANT {first} TO ..),\n\
          -- or enable login: ALTER ROLE {first} LOGIN PASSWORD '..'\n"
     );
+
     for role in roles {
+        let role_name = literal(role);
+        let role = quote(role);
         text += &format!(
-            "DO $postbox$ BEGIN\nIF NOT EXISTS (SELECT FROM pg_roles WHERE rolname = {}) THEN\n  CREATE ROLE {} NOLOGIN;\nEND IF;\nEND $postbox$;\n",
-            literal(role),
-            quote(role),
+            "DO $postbox$ BEGIN\n\
+             IF NOT EXISTS (SELECT FROM pg_roles WHERE rolname = {role_name}) THEN\n  \
+               CREATE ROLE {role} NOLOGIN;\n\
+             END IF;\n\
+             END $postbox$;\n"
         );
     }
     text
 }
-
-/// The outbox columns that a writer may set.
-const WRITER_COLUMNS: &str = "event_id, aggregate_type, aggregate_id, aggregate_seq, event_type, schema_version, payload, \
-     payload_binary, content_type, headers, destination, available_at, created_at";
-
-/// The outbox columns with defaults that an ORM reads back after an `INSERT`. None of them holds application data.
-pub(crate) const GENERATED_COLUMNS: &str = "id, event_id, created_at, schema_version, content_type";

@@ -9,9 +9,6 @@ use postbox_postgres::internal::error::{STATEMENT_TIMEOUT, with_timeout};
 use postbox_postgres::internal::values::lossy_text;
 use tokio_postgres::Row;
 
-/// Receives the number of events examined or changed so far.
-pub(super) type Progress<'a> = &'a mut (dyn FnMut(u64) + Send);
-
 /// Locks the stream's leases and records the batch. Returns the id of its `act` row. No relay can settle events of this
 /// stream until the transaction ends. After an error the connection closes, which rolls the transaction back.
 pub(super) async fn begin_batch(
@@ -20,100 +17,138 @@ pub(super) async fn begin_batch(
     stream: &str,
     done: &Done,
 ) -> Result<i64, SourceError> {
-    let sql = format!("SELECT FROM {}.lease WHERE stream = $1 ORDER BY shard FOR UPDATE", admin.schema);
-    with_timeout(STATEMENT_TIMEOUT, "lock the stream's leases", admin.session.query(&sql, &[&stream])).await?;
+    let schema = &admin.schema;
+    let lock_leases = lock_leases_sql(schema);
+    with_timeout(STATEMENT_TIMEOUT, "lock the stream's leases", admin.session.query(&lock_leases, &[&stream])).await?;
+
+    // Later batches refer to the row of the first one, which has no `request`.
     let mut values = Parameters::default();
-    let all = [
-        format!("nullif({}, 0::bigint)", values.add(done.record)),
-        values.add(stream.to_owned()),
-        values.add(act.verb.name()),
-        values.add(act.words.clone()),
-        values.add(act.who.clone()),
-        values.add(act.why.clone()),
-    ];
-    let sql = format!(
-        "INSERT INTO {}.act (request, stream, verb, selection, who, why) VALUES ({}) RETURNING id",
-        admin.schema,
-        all.join(", ")
+    let request = values.add(done.record);
+    let stream = values.add(stream.to_owned());
+    let verb = values.add(act.verb.name());
+    let selection = values.add(act.words.clone());
+    let who = values.add(act.who.clone());
+    let why = values.add(act.why.clone());
+    let record_batch = format!(
+        "INSERT INTO {schema}.act (request, stream, verb, selection, who, why)
+         VALUES (nullif({request}, 0::bigint), {stream}, {verb}, {selection}, {who}, {why})
+         RETURNING id"
     );
-    Ok(admin.one("record the admin operation", &sql, &values).await?.get(0))
+    Ok(admin.one("record the admin operation", &record_batch, &values).await?.get(0))
+}
+
+/// Locks the leases of the stream `$1`. The fixed order prevents deadlocks between commands.
+pub(super) fn lock_leases_sql(schema: &str) -> String {
+    format!(
+        "SELECT FROM {schema}.lease
+         WHERE stream = $1
+         ORDER BY shard
+         FOR UPDATE"
+    )
 }
 
 /// Records the number of changed events, signals the change to relays through the lease rows, and commits.
 pub(super) async fn commit_batch(
     admin: &AdminSession,
     stream: &str,
-    id: i64,
+    act_id: i64,
     events: i64,
     done: &mut Done,
 ) -> Result<(), SourceError> {
-    let sql = format!(
-        "WITH told AS (UPDATE {0}.lease SET acts = $1 WHERE stream = $3) UPDATE {0}.act SET events = $2 WHERE id = $1",
-        admin.schema
+    let schema = &admin.schema;
+    let record_events = format!(
+        "WITH told AS (
+           UPDATE {schema}.lease SET acts = $1 WHERE stream = $3
+         )
+         UPDATE {schema}.act SET events = $2 WHERE id = $1"
     );
-    with_timeout(
-        STATEMENT_TIMEOUT,
-        "record the number of changed events",
-        admin.session.execute(&sql, &[&id, &events, &stream]),
-    )
-    .await?;
+    let doing = "record the number of changed events";
+    with_timeout(STATEMENT_TIMEOUT, doing, admin.session.execute(&record_events, &[&act_id, &events, &stream])).await?;
+
     failpoint::pass(Failpoint::Acting)?;
     with_timeout(STATEMENT_TIMEOUT, "commit", admin.session.batch_execute("COMMIT")).await?;
-    done.record = if done.record == 0 { id } else { done.record };
+
+    done.record = request_id(done, act_id);
     done.events += events.unsigned_abs();
     Ok(())
+}
+
+/// An operation is known by the `act` row of its first batch.
+fn request_id(done: &Done, act_id: i64) -> i64 {
+    if done.record == 0 { act_id } else { done.record }
 }
 
 /// A candidate for a replay.
 pub(super) struct ReplayEvent {
     pub(super) id: i64,
-    aggregate: (String, String),
+    aggregate_type: String,
+    aggregate_id: String,
     /// The state in the original stream, unless only the target stream has yet to finish the event.
     pub(super) state: String,
 }
 
 impl ReplayEvent {
+    /// Reads the columns `id`, `aggregate_type`, `aggregate_id` and `state`.
+    pub(super) fn from_row(row: &Row) -> ReplayEvent {
+        ReplayEvent {
+            id: row.get(0),
+            aggregate_type: lossy_text(row, 1),
+            aggregate_id: lossy_text(row, 2),
+            state: row.get(3),
+        }
+    }
+
     /// The ordering key of the event's first delivery.
     pub(super) fn key(&self) -> i64 {
-        key_of(&self.aggregate.0, &self.aggregate.1).cast_signed()
+        key_of(&self.aggregate_type, &self.aggregate_id).cast_signed()
     }
-}
 
-pub(super) fn replay_event(row: &Row) -> ReplayEvent {
-    ReplayEvent { id: row.get(0), aggregate: (lossy_text(row, 1), lossy_text(row, 2)), state: row.get(3) }
+    /// The ordering key within the replay `request`.
+    fn replay_key(&self, request: i64) -> i64 {
+        replay_key_of(&self.aggregate_type, &self.aggregate_id, request).cast_signed()
+    }
 }
 
 /// Inserts `held` rows that make the stream `to` send the events again. Returns their number.
 pub(super) async fn queue_replays(
     admin: &AdminSession,
     act: &Act,
-    found: &[ReplayEvent],
+    events: &[ReplayEvent],
     to: &str,
     act_id: i64,
     done: &Done,
 ) -> Result<i64, SourceError> {
-    let request = if done.record == 0 { act_id } else { done.record };
-    let key = |f: &ReplayEvent| replay_key_of(&f.aggregate.0, &f.aggregate.1, request).cast_signed();
-    let times = (done.events..).map(|n| admin.now + due(n, act.rate));
+    let schema = &admin.schema;
+    let request = request_id(done, act_id);
+    let due_times = (done.events..).map(|position| admin.now + due(position, act.rate));
+
     let mut values = Parameters::default();
-    let sql = format!(
-        "INSERT INTO {0}.held (stream, id, shard, key, aggregate_type, aggregate_id, event_id, event_type, event_created_at, state, due_at, replay, act) \
-         SELECT {1}, o.id, {0}.slot(o.aggregate_type, o.aggregate_id) % (SELECT max(shards) FROM {0}.lease WHERE stream = {1}), u.key, o.aggregate_type, o.aggregate_id, o.event_id, o.event_type, o.created_at, 'replay', \
-         greatest(timestamptz '1970-01-01 00:00:00+00' + u.due * interval '1 microsecond', o.available_at), {2}, {3} \
-         FROM unnest({4}::bigint[], {5}::bigint[], {6}::bigint[], {7}::boolean[]) u (id, key, due, skipped) \
-         CROSS JOIN LATERAL (SELECT * FROM {0}.outbox WHERE id = u.id ORDER BY id LIMIT 1) o \
-         WHERE NOT (u.skipped AND EXISTS (SELECT FROM {0}.held r WHERE r.stream = {1} AND r.id = u.id AND r.replay > 0 AND r.state <> 'discarded'))",
-        admin.schema,
-        values.add(to.to_owned()),
-        values.add(request),
-        values.add(act_id),
-        values.add(found.iter().map(|f| f.id).collect::<Vec<_>>()),
-        values.add(found.iter().map(key).collect::<Vec<_>>()),
-        values.add(times.take(found.len()).collect::<Vec<_>>()),
-        // Another command may have replayed the skipped events since they were read.
-        values.add(found.iter().map(|f| f.state == "skipped").collect::<Vec<_>>()),
+    let stream = values.add(to.to_owned());
+    let replay = values.add(request);
+    let act_id = values.add(act_id);
+    let ids = values.add(Vec::from_iter(events.iter().map(|event| event.id)));
+    let keys = values.add(Vec::from_iter(events.iter().map(|event| event.replay_key(request))));
+    let due_times = values.add(Vec::from_iter(due_times.take(events.len())));
+    let skipped = values.add(Vec::from_iter(events.iter().map(|event| event.state == "skipped")));
+
+    // Another command may have replayed the skipped events since they were read, so the last condition checks again.
+    let insert_replays = format!(
+        "INSERT INTO {schema}.held (
+           stream, id, shard, key, aggregate_type, aggregate_id, event_id, event_type, event_created_at,
+           state, due_at, replay, act)
+         SELECT {stream}, o.id,
+           {schema}.slot(o.aggregate_type, o.aggregate_id)
+             % (SELECT max(shards) FROM {schema}.lease WHERE stream = {stream}),
+           u.key, o.aggregate_type, o.aggregate_id, o.event_id, o.event_type, o.created_at, 'replay',
+           greatest(timestamptz '1970-01-01 00:00:00+00' + u.due * interval '1 microsecond', o.available_at),
+           {replay}, {act_id}
+         FROM unnest({ids}::bigint[], {keys}::bigint[], {due_times}::bigint[], {skipped}::boolean[])
+           u (id, key, due, skipped)
+         CROSS JOIN LATERAL (SELECT * FROM {schema}.outbox WHERE id = u.id ORDER BY id LIMIT 1) o
+         WHERE NOT (u.skipped AND EXISTS (
+           SELECT
+           FROM {schema}.held r
+           WHERE r.stream = {stream} AND r.id = u.id AND r.replay > 0 AND r.state <> 'discarded'))"
     );
-    let values = values.all();
-    let inserting = admin.session.execute(&sql, &values);
-    Ok(with_timeout(STATEMENT_TIMEOUT, "queue the events for replay", inserting).await?.cast_signed())
+    Ok(admin.execute("queue the events for replay", &insert_replays, &values).await?.cast_signed())
 }

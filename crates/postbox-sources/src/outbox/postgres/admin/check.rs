@@ -17,10 +17,10 @@ use std::time::Duration;
 /// a failure to connect, are returned as findings.
 pub async fn check(url: &str, listen_url: Option<&str>, schema: &str, retention: Duration) -> Vec<Finding> {
     let mut findings = Vec::new();
-    match check_database(url, schema, retention, &mut findings).await {
-        Ok(()) => {}
-        Err(error) => findings.push(bad(error.message, None)),
+    if let Err(error) = check_database(url, schema, retention, &mut findings).await {
+        findings.push(bad(error.message, None));
     }
+
     if let Some(listen_url) = listen_url {
         findings.push(match connect_admin(listen_url).await {
             Ok(session) if session.is_pooled() => bad(format!("listen_url: {}", pooler_error("the relay")), None),
@@ -39,36 +39,54 @@ async fn check_database(
 ) -> Result<(), SourceError> {
     let Some(session) = check_requirements(url, schema, findings).await? else { return Ok(()) };
     check_protection(&session, schema, findings).await?;
+    check_versions(&session, schema, findings).await;
+    findings.push(check_retention(&session, schema, retention).await?);
+    findings.push(check_notifications(&session).await?);
+    Ok(())
+}
+
+/// Reports each installed part that is damaged or can be upgraded.
+async fn check_versions(session: &Session, schema: &str, findings: &mut Vec<Finding>) {
     for part in POSTGRES {
-        let (name, newest) = (part.name, part.steps.len() as i32);
-        match migrate::verified_version(&session, schema, part).await {
-            Ok(version) if (1..newest).contains(&version) => findings.push(Finding {
-                remedy: Some(format!("upgrade all relays, then run: postbox migrate {name}")),
-                ..good(match name {
-                    "outbox" => format!("outbox: version {newest} is needed for {}", missing_features(version)),
-                    "queue" => format!("queue: version {newest} is available"),
-                    _ => format!("{name}: passing ids of any type and jsonb to its functions needs version {newest}"),
-                })
-            }),
+        let newest = part.steps.len() as i32;
+        match migrate::verified_version(session, schema, part).await {
+            Ok(version) if (1..newest).contains(&version) => findings.push(upgrade_advice(part.name, version, newest)),
             Ok(_) => {}
             Err(error) => findings.push(bad(error.message, None)),
         }
     }
-    let sql = partitions::read_retention_sql(schema);
-    let installed =
-        with_timeout(STATEMENT_TIMEOUT, "read the retention period", session.query_one(&sql, &[])).await?.get(0);
-    findings.push(match partitions::retention_mismatch(installed, retention) {
+}
+
+/// An older version still works, so the finding passes.
+fn upgrade_advice(part: &str, version: i32, newest: i32) -> Finding {
+    let what = match part {
+        "outbox" => format!("outbox: version {newest} is needed for {}", missing_features(version)),
+        "queue" => format!("queue: version {newest} is available"),
+        _ => format!("{part}: passing ids of any type and jsonb to its functions needs version {newest}"),
+    };
+    Finding { remedy: Some(format!("upgrade all relays, then run: postbox migrate {part}")), ..good(what) }
+}
+
+async fn check_retention(session: &Session, schema: &str, retention: Duration) -> Result<Finding, SourceError> {
+    let read_retention = partitions::read_retention_sql(schema);
+    let doing = "read the retention period";
+    let installed: i64 = with_timeout(STATEMENT_TIMEOUT, doing, session.query_one(&read_retention, &[])).await?.get(0);
+
+    Ok(match partitions::retention_mismatch(installed, retention) {
         None => good(format!("retention: published events are kept for at least {installed} s")),
         Some(what) => bad(what, Some("postbox migrate".into())),
-    });
-    findings.push(good(if writers_notify(&session).await? {
-        "notifications: writers notify, so an idle relay sleeps".into()
+    })
+}
+
+async fn check_notifications(session: &Session) -> Result<Finding, SourceError> {
+    let what = if writers_notify(session).await? {
+        "notifications: writers notify, so an idle relay sleeps"
     } else {
-        "notifications: an idle relay polls four times a second, because this server allows prepared transactions, which cannot use NOTIFY; \
-         hint: if no writer prepares transactions, run `ALTER DATABASE .. SET postbox.wake = on`"
-            .into()
-    }));
-    Ok(())
+        "notifications: an idle relay polls four times a second, because this server allows prepared transactions, \
+         which cannot use NOTIFY; hint: if no writer prepares transactions, run \
+         `ALTER DATABASE .. SET postbox.wake = on`"
+    };
+    Ok(good(what.into()))
 }
 
 /// What an outbox of this version cannot do.
@@ -84,7 +102,6 @@ fn missing_features(version: i32) -> &'static str {
 
 /// Reports what puts new events at risk. Relays keep running, because stopping them would protect nothing.
 async fn check_protection(session: &Session, schema: &str, findings: &mut Vec<Finding>) -> Result<(), SourceError> {
-    let (doing, repair) = ("inspect the outbox table", || Some("postbox repair".to_owned()));
     if migrate::version(session, schema).await? < 2 {
         let what =
             "warning: rejecting rows with an explicit txid or bin, which are never published, needs schema version 2";
@@ -93,17 +110,20 @@ async fn check_protection(session: &Session, schema: &str, findings: &mut Vec<Fi
             ..good(what.into())
         });
     }
-    if with_timeout(STATEMENT_TIMEOUT, doing, session.query_one(&layout::guard_missing_sql(schema), &[])).await?.get(0)
-    {
+
+    let doing = "inspect the outbox table";
+    let repair = || Some("postbox repair".to_owned());
+    let inspect_guard = layout::guard_missing_sql(schema);
+    let is_guard_missing: bool =
+        with_timeout(STATEMENT_TIMEOUT, doing, session.query_one(&inspect_guard, &[])).await?.get(0);
+    if is_guard_missing {
         findings.push(bad("the outbox's trigger guard is disabled or missing".into(), repair()));
     }
-    for row in
-        with_timeout(STATEMENT_TIMEOUT, doing, session.query(&layout::unlogged_partitions_sql(schema), &[])).await?
-    {
-        findings.push(bad(
-            format!("{} is UNLOGGED: a server crash would delete its events", row.get::<_, &str>(0)),
-            repair(),
-        ));
+
+    let list_unlogged = layout::unlogged_partitions_sql(schema);
+    for row in with_timeout(STATEMENT_TIMEOUT, doing, session.query(&list_unlogged, &[])).await? {
+        let table: &str = row.get(0);
+        findings.push(bad(format!("{table} is UNLOGGED: a server crash would delete its events"), repair()));
     }
     Ok(())
 }
@@ -124,70 +144,132 @@ async fn check_requirements(
     findings: &mut Vec<Finding>,
 ) -> Result<Option<Session>, SourceError> {
     let session = connect_admin(url).await?;
-    let sql =
-        "SELECT current_setting('server_version'), current_database()::text, current_user::text, pg_is_in_recovery()";
-    let row = with_timeout(STATEMENT_TIMEOUT, "read the server version and role", session.query_one(sql, &[])).await?;
-    let (version, database, role): (String, String, String) = (row.get(0), row.get(1), row.get(2));
+    let Server { version, database, role, is_standby } = describe_server(&session).await?;
     findings.push(good(format!("PostgreSQL {version}: connected to database {database} as role {role}")));
-    findings.extend(session.is_pooled().then(|| bad(pooler_error("the relay").message, None)));
-    if row.get(3) {
+
+    if session.is_pooled() {
+        findings.push(bad(pooler_error("the relay").message, None));
+    }
+    if is_standby {
         findings.push(bad("this server is a standby".into(), Some("connect to the primary".into())));
         return Ok(None);
     }
-    let writable = with_timeout(
-        STATEMENT_TIMEOUT,
-        "check whether the server accepts writes",
-        session.query_one("SHOW transaction_read_only", &[]),
-    )
-    .await?;
-    if writable.get::<_, &str>(0) == "on" {
-        let what = "sessions are read-only: default_transaction_read_only is on (some providers set it while the disk is nearly full)";
+    if is_read_only(&session).await? {
+        let what = "sessions are read-only: default_transaction_read_only is on (some providers set it while the disk \
+                    is nearly full)";
         findings.push(bad(what.into(), Some(read_only_fix(&session, &role, &database).await?)));
         return Ok(None);
     }
+
     migrate::require(&session, schema).await?;
     let version = migrate::verified_version(&session, schema, &POSTGRES[0]).await?;
     findings.push(good(format!("schema {schema}: version {version}")));
-    check_privileges(&session, schema, &role, findings).await?;
-    match verify_identity(&session, schema).await {
-        Ok(_) if id_bounds::first_reuse(&session, schema).await?.is_some() => findings.push(bad(id_bounds::reused_id_error().message, None)),
-        Ok(identity) if identity.system_id == 0 => findings.push(good(
-            "cursor: belongs to this database; the cluster cannot be verified, because pg_control_system is unavailable".into(),
-        )),
-        Ok(_) => findings.push(good("cursor: belongs to this cluster and this database".into())),
-        Err(error) => findings.push(bad(error.message, None)),
-    }
+
+    findings.push(check_privileges(&session, schema, &role).await?);
+    findings.push(check_cursor(&session, schema).await?);
     Ok(Some(session))
+}
+
+/// What the session is connected to, and as whom.
+struct Server {
+    version: String,
+    database: String,
+    role: String,
+    is_standby: bool,
+}
+
+async fn describe_server(session: &Session) -> Result<Server, SourceError> {
+    let describe =
+        "SELECT current_setting('server_version'), current_database()::text, current_user::text, pg_is_in_recovery()";
+    let row =
+        with_timeout(STATEMENT_TIMEOUT, "read the server version and role", session.query_one(describe, &[])).await?;
+    Ok(Server { version: row.get(0), database: row.get(1), role: row.get(2), is_standby: row.get(3) })
+}
+
+async fn is_read_only(session: &Session) -> Result<bool, SourceError> {
+    let doing = "check whether the server accepts writes";
+    let row = with_timeout(STATEMENT_TIMEOUT, doing, session.query_one("SHOW transaction_read_only", &[])).await?;
+    Ok(row.get::<_, &str>(0) == "on")
+}
+
+/// Whether relays can trust the stored cursors.
+async fn check_cursor(session: &Session, schema: &str) -> Result<Finding, SourceError> {
+    let identity = match verify_identity(session, schema).await {
+        Ok(identity) => identity,
+        Err(error) => return Ok(bad(error.message, None)),
+    };
+    if id_bounds::first_reuse(session, schema).await?.is_some() {
+        return Ok(bad(id_bounds::reused_id_error().message, None));
+    }
+
+    let what = if identity.system_id == 0 {
+        "cursor: belongs to this database; the cluster cannot be verified, because pg_control_system is unavailable"
+    } else {
+        "cursor: belongs to this cluster and this database"
+    };
+    Ok(good(what.into()))
 }
 
 /// The fix that resets `default_transaction_read_only` at the level where it was set.
 async fn read_only_fix(session: &Session, role: &str, database: &str) -> Result<String, SourceError> {
-    let sql = "SELECT source FROM pg_settings WHERE name = 'default_transaction_read_only'";
-    let row =
-        with_timeout(STATEMENT_TIMEOUT, "find out why sessions are read-only", session.query_one(sql, &[])).await?;
-    let (role, database) = (quote(role), quote(database));
-    let target = match row.get(0) {
+    let find_level = "SELECT source FROM pg_settings WHERE name = 'default_transaction_read_only'";
+    let doing = "find out why sessions are read-only";
+    let row = with_timeout(STATEMENT_TIMEOUT, doing, session.query_one(find_level, &[])).await?;
+    let level: &str = row.get(0);
+
+    let role = quote(role);
+    let database = quote(database);
+    let target = match level {
         "database" => format!("DATABASE {database}"),
         "user" => format!("ROLE {role}"),
         "database user" => format!("ROLE {role} IN DATABASE {database}"),
         "client" => return Ok("remove default_transaction_read_only from the database URL".into()),
         _ => return Ok("ALTER SYSTEM SET default_transaction_read_only = off; then SELECT pg_reload_conf()".into()),
     };
+
     // The operator's own session is read-only too.
     Ok(format!("BEGIN READ WRITE; ALTER {target} RESET default_transaction_read_only; COMMIT"))
 }
 
-/// Checks each privilege that a relay uses. `schema::roles` grants the same set.
-async fn check_privileges(
-    session: &Session,
-    schema: &str,
-    role: &str,
-    findings: &mut Vec<Finding>,
-) -> Result<(), SourceError> {
-    let s = quote(schema);
-    let mut wanted = vec![];
+/// A privilege that a relay uses.
+struct Privilege {
+    /// The middle of the name of the function that tests it, as in `has_table_privilege`.
+    kind: &'static str,
+    object: String,
+    name: &'static str,
+}
+
+/// Checks each privilege that a relay uses.
+async fn check_privileges(session: &Session, schema: &str, role: &str) -> Result<Finding, SourceError> {
+    let list_partitions = partitions::names_sql(schema);
+    let rows = with_timeout(STATEMENT_TIMEOUT, "list the partitions", session.query(&list_partitions, &[])).await?;
+    let partition_names = rows.iter().map(|row| row.get(0)).collect();
+
+    let mut missing = Vec::new();
+    for Privilege { kind, object, name } in relay_privileges(&quote(schema), partition_names) {
+        let test_privilege = format!("SELECT has_{kind}_privilege($1::text, $2::text)");
+        let row = session.query_one(&test_privilege, &[&object, &name]).await;
+        let is_granted: bool = row.map_err(|e| failed("check the role's privileges", e))?.get(0);
+        if !is_granted {
+            missing.push(format!("{name} on {object}"));
+        }
+    }
+
+    if missing.is_empty() {
+        return Ok(good(format!("role {role}: has the privileges of a relay")));
+    }
+    let remedy = "grant the relay role to this role; `postbox migrate --print --roles WRITER,RELAY` prints the SQL for \
+                  the schema's owner to run";
+    Ok(bad(format!("role {role} lacks {}", missing.join(", ")), Some(remedy.into())))
+}
+
+/// `db::postgres::roles` grants the same set. `schema` is quoted.
+fn relay_privileges(schema: &str, partition_names: Vec<String>) -> Vec<Privilege> {
+    let mut all = Vec::new();
+    let mut add = |kind, object, name| all.push(Privilege { kind, object, name });
+
     for table in ["outbox", "cursor", "lease", "relay", "held", "act", "migration"] {
-        wanted.push(("table", format!("{s}.{table}"), "SELECT"));
+        add("table", format!("{schema}.{table}"), "SELECT");
     }
     for (table, privileges) in [
         ("cursor", "INSERT DELETE"),
@@ -197,33 +279,18 @@ async fn check_privileges(
         ("relay", "INSERT UPDATE DELETE"),
         ("act", "INSERT UPDATE"),
     ] {
-        wanted.extend(privileges.split(' ').map(|privilege| ("table", format!("{s}.{table}"), privilege)));
-    }
-    wanted.push(("any_column", format!("{s}.outbox"), "UPDATE"));
-    let bins =
-        with_timeout(STATEMENT_TIMEOUT, "list the partitions", session.query(&partitions::names_sql(schema), &[]))
-            .await?;
-    wanted.extend(bins.iter().map(|bin| ("table", bin.get(0), "TRUNCATE")));
-    wanted.push(("sequence", format!("{s}.outbox_id_seq"), "SELECT"));
-    wanted.push(("sequence", format!("{s}.wake"), "UPDATE"));
-    let mut missing = Vec::new();
-    for (kind, name, privilege) in wanted {
-        let sql = format!("SELECT has_{kind}_privilege($1::text, $2::text)");
-        let row = session
-            .query_one(&sql, &[&name, &privilege])
-            .await
-            .map_err(|e| failed("check the role's privileges", e))?;
-        if !row.get::<_, bool>(0) {
-            missing.push(format!("{privilege} on {name}"));
+        for privilege in privileges.split(' ') {
+            add("table", format!("{schema}.{table}"), privilege);
         }
     }
-    findings.push(if missing.is_empty() {
-        good(format!("role {role}: has the privileges of a relay"))
-    } else {
-        let remedy = "grant the relay role to this role; `postbox migrate --print --roles WRITER,RELAY` prints the SQL for the schema's owner to run";
-        bad(format!("role {role} lacks {}", missing.join(", ")), Some(remedy.into()))
-    });
-    Ok(())
+
+    add("any_column", format!("{schema}.outbox"), "UPDATE");
+    for partition in partition_names {
+        add("table", partition, "TRUNCATE");
+    }
+    add("sequence", format!("{schema}.outbox_id_seq"), "SELECT");
+    add("sequence", format!("{schema}.wake"), "UPDATE");
+    all
 }
 
 fn good(what: String) -> Finding {

@@ -1,7 +1,11 @@
 //! Erases one aggregate from the outbox, its held rows and its archive.
+//!
+//! It first finds and counts the events without any lock. One transaction then deletes them, and the archive files are
+//! rewritten last.
 
+use super::conditions::equals;
 use super::pool::Pool;
-use super::session::{AdminSession, Parameters, equals};
+use super::session::{AdminSession, Parameters};
 use crate::admin::Filter;
 use crate::admin::acts::Selection;
 use crate::admin::erasure::{Erased, Erasure, FINISHED_SQL};
@@ -22,119 +26,189 @@ struct Targets {
     file_prefix: String,
 }
 
+/// What an erasure must know about the database before it searches.
+struct Setup {
+    file_prefix: String,
+    relay_archives: bool,
+    may_delete: bool,
+    has_inbox: bool,
+}
+
 /// After an error the connection closes, which rolls the transaction back.
 pub(super) async fn erase(pool: &Pool, erasure: &Erasure) -> Result<Erased, SourceError> {
     let admin = AdminSession::open(pool, &Selection::default(), &Filter::default(), false).await?;
+
     let (targets, mut found) = find(&admin, erasure).await?;
     found.archived = in_archive(erasure, &targets, archive::erase::count).await?;
-    found.unpublished += unpublished(&admin, &targets.ids).await?;
+    found.unpublished += count_unpublished(&admin, &targets.ids).await?;
+
     if erasure.proceeds(&found)? {
         found.record = Some(delete(&admin, erasure, &targets, &found).await?);
     }
     if !erasure.is_preview {
         in_archive(erasure, &targets, archive::erase::erase).await?;
     }
+
     admin.release(pool).await;
     Ok(found)
 }
 
 /// Without a search index, this reads the whole outbox. It therefore runs before any lock is taken.
 async fn find(admin: &AdminSession, erasure: &Erasure) -> Result<(Targets, Erased), SourceError> {
-    let (schema, none) = (&admin.schema, Parameters::default());
-    let sql = format!(
-        "SELECT current_database() || '.' || {}, EXISTS (SELECT FROM {schema}.lease WHERE archives),
-           has_table_privilege({}, 'DELETE'), to_regclass({}) IS NOT NULL",
-        literal(&admin.name),
-        literal(&format!("{schema}.outbox")),
-        literal(&format!("{schema}.inbox_dead")),
-    );
-    let facts = admin.one(ACTION, &sql, &none).await?;
-    erasure.require_archive(facts.get(1))?;
-    if !facts.get::<_, bool>(2) {
+    let setup = read_setup(admin).await?;
+    erasure.require_archive(setup.relay_archives)?;
+    if !setup.may_delete {
         return Err(refused(
-            "this role may not delete from the outbox; hint: set the database URL to the role that runs `postbox migrate`",
+            "this role may not delete from the outbox; \
+             hint: set the database URL to the role that runs `postbox migrate`",
         ));
     }
-    let sql = format!("SELECT id FROM {schema}.outbox WHERE {}", condition(erasure));
-    let ids = Vec::from_iter(admin.read_with_custom_plan(ACTION, &sql, &none).await?.iter().map(|row| row.get(0)));
-    let mut letters = facts.get::<_, bool>(3).then(|| inbox_dead_sql(schema, erasure));
-    let mut dead = 0;
-    if let Some(rows) = &letters {
-        dead = admin.one(ACTION, &format!("SELECT count(*) FROM {rows}"), &none).await?.get::<_, i64>(0).unsigned_abs();
+
+    let schema = &admin.schema;
+    let no_values = Parameters::default();
+    let is_of_aggregate = aggregate_condition(erasure);
+    let find_ids = format!("SELECT id FROM {schema}.outbox WHERE {is_of_aggregate}");
+    let ids: Vec<i64> =
+        admin.read_with_custom_plan(ACTION, &find_ids, &no_values).await?.iter().map(|row| row.get(0)).collect();
+
+    let mut letters = None;
+    let mut letter_count = 0;
+    if setup.has_inbox {
+        let rows = inbox_dead_sql(schema, erasure);
+        let count_letters = format!("SELECT count(*) FROM {rows}");
+        letter_count = admin.one(ACTION, &count_letters, &no_values).await?.get::<_, i64>(0).unsigned_abs();
+        if letter_count > 0 {
+            letters = Some(rows);
+        }
     }
-    letters.take_if(|_| dead == 0);
-    let found = Erased { events: ids.len() as u64 + dead, unpublished: dead, ..Erased::default() };
-    Ok((Targets { ids, letters, file_prefix: facts.get(0) }, found))
+
+    let found = Erased { events: ids.len() as u64 + letter_count, unpublished: letter_count, ..Erased::default() };
+    Ok((Targets { ids, letters, file_prefix: setup.file_prefix }, found))
 }
 
-fn condition(erasure: &Erasure) -> String {
-    let is = |column: &str, text: &str| equals(column, &format!("{}::text", literal(text)));
-    erasure.condition(|kind, id| format!("{} AND {}", is("aggregate_type", kind), is("aggregate_id", id)))
-}
-
-/// The events that any stream has yet to send, for the first time, as a replay or as a dead letter.
-async fn unpublished(admin: &AdminSession, ids: &[i64]) -> Result<u64, SourceError> {
-    let (streams, mut values) = (admin.streams(None).await?, Parameters::default());
-    let ids = values.add(ids.to_vec());
-    let sql = format!(
-        "SELECT count(*) FROM (
-           SELECT id FROM ({}) e WHERE state NOT IN {FINISHED_SQL}
-           UNION SELECT id FROM {}.held WHERE stream = ANY ({}) AND id = ANY ({ids}) AND state NOT IN {FINISHED_SQL}) open",
-        admin.event_states_sql(&format!("o.id = ANY ({ids}::bigint[])"), &streams, &mut values),
-        admin.schema,
-        values.add(streams.clone()),
+async fn read_setup(admin: &AdminSession) -> Result<Setup, SourceError> {
+    let schema = &admin.schema;
+    let schema_name = literal(&admin.name);
+    let outbox = literal(&format!("{schema}.outbox"));
+    let inbox_dead = literal(&format!("{schema}.inbox_dead"));
+    let describe = format!(
+        "SELECT current_database() || '.' || {schema_name},
+           EXISTS (SELECT FROM {schema}.lease WHERE archives),
+           has_table_privilege({outbox}, 'DELETE'),
+           to_regclass({inbox_dead}) IS NOT NULL"
     );
-    Ok(admin.one(ACTION, &sql, &values).await?.get::<_, i64>(0).unsigned_abs())
+
+    let row = admin.one(ACTION, &describe, &Parameters::default()).await?;
+    Ok(Setup { file_prefix: row.get(0), relay_archives: row.get(1), may_delete: row.get(2), has_inbox: row.get(3) })
 }
 
-/// Returns the id of the log record.
+/// SQL condition: an outbox row or a held row belongs to the aggregate.
+fn aggregate_condition(erasure: &Erasure) -> String {
+    let column_is = |column: &str, text: &str| equals(column, &format!("{}::text", literal(text)));
+    erasure.condition(|aggregate_type, aggregate_id| {
+        let has_type = column_is("aggregate_type", aggregate_type);
+        let has_id = column_is("aggregate_id", aggregate_id);
+        format!("{has_type} AND {has_id}")
+    })
+}
+
+/// Counts the events that any stream has yet to send, for the first time, as a replay or as a dead letter.
+async fn count_unpublished(admin: &AdminSession, ids: &[i64]) -> Result<u64, SourceError> {
+    let streams = admin.streams(None).await?;
+
+    let schema = &admin.schema;
+    let mut values = Parameters::default();
+    let ids = values.add(ids.to_vec());
+    let states = admin.event_states_sql(&format!("o.id = ANY ({ids}::bigint[])"), &streams, &mut values);
+    let streams = values.add(streams);
+    let count_unfinished = format!(
+        "SELECT count(*)
+         FROM (
+           SELECT id
+           FROM ({states}) e
+           WHERE state NOT IN {FINISHED_SQL}
+           UNION
+           SELECT id
+           FROM {schema}.held
+           WHERE stream = ANY ({streams}) AND id = ANY ({ids}) AND state NOT IN {FINISHED_SQL}
+         ) open"
+    );
+    Ok(admin.one(ACTION, &count_unfinished, &values).await?.get::<_, i64>(0).unsigned_abs())
+}
+
+/// Deletes the targets in one transaction. Returns the id of the log record.
 async fn delete(
     admin: &AdminSession,
     erasure: &Erasure,
     targets: &Targets,
     found: &Erased,
 ) -> Result<i64, SourceError> {
-    let schema = &admin.schema;
     // An archive file that a relay is writing must be finished first.
-    let begin = format!(
-        "BEGIN; SELECT pg_advisory_xact_lock({LOCK_CLASS}, hashtext({}));
-         SELECT FROM {schema}.lease ORDER BY stream, shard FOR UPDATE",
-        literal(&admin.name)
+    let schema = &admin.schema;
+    let schema_name = literal(&admin.name);
+    let begin_and_lock = format!(
+        "BEGIN;
+         SELECT pg_advisory_xact_lock({LOCK_CLASS}, hashtext({schema_name}));
+         SELECT FROM {schema}.lease ORDER BY stream, shard FOR UPDATE"
     );
-    with_timeout(STATEMENT_TIMEOUT, ACTION, admin.session.batch_execute(&begin)).await?;
+    with_timeout(STATEMENT_TIMEOUT, ACTION, admin.session.batch_execute(&begin_and_lock)).await?;
+
     // An operator may have queued a replay since the count.
-    let unpublished = unpublished(admin, &targets.ids).await?;
-    erasure.proceeds(&Erased { unpublished, ..found.clone() })?;
+    let unpublished = count_unpublished(admin, &targets.ids).await?;
+    let recounted = Erased { unpublished, ..found.clone() };
+    erasure.proceeds(&recounted)?;
+
     let mut values = Parameters::default();
-    let ids = values.add(targets.ids.clone());
-    let letters = targets.letters.as_ref().map(|rows| format!("letters AS (DELETE FROM {rows}),")).unwrap_or_default();
-    // A new epoch makes a relay drop the events that it has already read. It keeps other relays out until the lease ends.
-    let sql = format!(
-        "WITH {letters}
-           events AS (DELETE FROM {schema}.outbox WHERE id = ANY ({ids}::bigint[])),
-           held AS (DELETE FROM {schema}.held WHERE id = ANY ({ids}) OR state IN {FINISHED_SQL} AND {}),
-           act AS (
-             INSERT INTO {schema}.act (stream, verb, selection, events, who, why)
-             SELECT coalesce(min(stream), ''), 'discard', {}, {}, {}, {} FROM {schema}.lease RETURNING id),
-           fenced AS (UPDATE {schema}.lease SET epoch = epoch + 1 WHERE owner IS NOT NULL AND {})
-         SELECT id FROM act",
-        condition(erasure),
-        values.add(erasure.words()),
-        values.add((found.events + found.archived).cast_signed()),
-        values.add(erasure.who.clone()),
-        values.add(erasure.why.clone()),
-        unpublished > 0,
-    );
-    let record = admin.one(ACTION, &sql, &values).await?.get(0);
+    let delete_targets = delete_sql(schema, erasure, targets, &recounted, &mut values);
+    let record = admin.one(ACTION, &delete_targets, &values).await?.get(0);
+
     with_timeout(STATEMENT_TIMEOUT, ACTION, admin.session.batch_execute("COMMIT")).await?;
     Ok(record)
 }
 
+/// Deletes the targets and logs the erasure. If some events are unpublished, a new epoch makes a relay drop the events
+/// that it has already read. It keeps other relays out until the lease ends.
+fn delete_sql(schema: &str, erasure: &Erasure, targets: &Targets, found: &Erased, values: &mut Parameters) -> String {
+    let ids = values.add(targets.ids.clone());
+    let selection = values.add(erasure.words());
+    let events = values.add((found.events + found.archived).cast_signed());
+    let who = values.add(erasure.who.clone());
+    let why = values.add(erasure.why.clone());
+
+    let delete_letters = match &targets.letters {
+        Some(rows) => format!("letters AS (DELETE FROM {rows}),"),
+        None => String::new(),
+    };
+    let is_of_aggregate = aggregate_condition(erasure);
+    let has_unpublished = found.unpublished > 0;
+    format!(
+        "WITH {delete_letters} events AS (
+           DELETE FROM {schema}.outbox
+           WHERE id = ANY ({ids}::bigint[])
+         ), held AS (
+           DELETE FROM {schema}.held
+           WHERE id = ANY ({ids}) OR state IN {FINISHED_SQL} AND {is_of_aggregate}
+         ), act AS (
+           INSERT INTO {schema}.act (stream, verb, selection, events, who, why)
+           SELECT coalesce(min(stream), ''), 'discard', {selection}, {events}, {who}, {why}
+           FROM {schema}.lease
+           RETURNING id
+         ), fenced AS (
+           UPDATE {schema}.lease
+           SET epoch = epoch + 1
+           WHERE owner IS NOT NULL AND {has_unpublished}
+         )
+         SELECT id FROM act"
+    )
+}
+
+/// Runs `work` on the archive's files, on the blocking thread pool.
 async fn in_archive<T: Send + 'static>(
     erasure: &Erasure,
     targets: &Targets,
     work: fn(&Erasure, &str) -> Result<T, SourceError>,
 ) -> Result<T, SourceError> {
-    let (erasure, prefix) = (erasure.clone(), targets.file_prefix.clone());
-    tokio::task::spawn_blocking(move || work(&erasure, &prefix)).await.expect("reading the archive does not panic")
+    let erasure = erasure.clone();
+    let file_prefix = targets.file_prefix.clone();
+    tokio::task::spawn_blocking(move || work(&erasure, &file_prefix)).await.expect("reading the archive does not panic")
 }

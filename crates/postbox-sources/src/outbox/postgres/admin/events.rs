@@ -13,47 +13,70 @@ use tokio_postgres::Row;
 
 /// The full content of one event. If several events have this id, returns the newest.
 pub(crate) async fn show(pool: &Pool, event_id: &str) -> Result<Option<Shown>, SourceError> {
-    let (session, schema) = (pool.verified().await?, &pool.schema);
-    let sql = format!(
-        "SELECT event_id::text, event_type, aggregate_type, aggregate_id, aggregate_seq, schema_version, content_type, headers::text, destination, \
-         {}, payload::text, payload_binary FROM {}.outbox WHERE event_id = $1::text::uuid ORDER BY id DESC LIMIT 1",
-        rfc3339("created_at"),
-        quote(schema)
+    let session = pool.verified().await?;
+
+    let schema = quote(&pool.schema);
+    let written_at = rfc3339("created_at");
+    let read_event = format!(
+        "SELECT event_id::text, event_type, aggregate_type, aggregate_id, aggregate_seq, schema_version,
+           content_type, headers::text, destination, {written_at}, payload::text, payload_binary
+         FROM {schema}.outbox
+         WHERE event_id = $1::text::uuid
+         ORDER BY id DESC
+         LIMIT 1"
     );
-    let row = with_timeout(STATEMENT_TIMEOUT, "read the event", session.query_opt(&sql, &[&event_id])).await?;
+    let row = with_timeout(STATEMENT_TIMEOUT, "read the event", session.query_opt(&read_event, &[&event_id])).await?;
+
     pool.release(session);
-    Ok(row.map(|row| Shown {
+    Ok(row.as_ref().map(shown))
+}
+
+fn shown(row: &Row) -> Shown {
+    Shown {
         event_id: row.get(0),
-        event_type: lossy_text(&row, 1),
-        aggregate_type: lossy_text(&row, 2),
-        aggregate_id: lossy_text(&row, 3),
+        event_type: lossy_text(row, 1),
+        aggregate_type: lossy_text(row, 2),
+        aggregate_id: lossy_text(row, 3),
         aggregate_seq: row.get(4),
         schema_version: row.get(5),
-        content_type: lossy_text(&row, 6),
-        headers: lossy_text(&row, 7),
-        destination: optional_lossy_text(&row, 8),
+        content_type: lossy_text(row, 6),
+        headers: lossy_text(row, 7),
+        destination: optional_lossy_text(row, 8),
         written_at: row.get(9),
-        payload: optional_lossy_text(&row, 10)
-            .map(Payload::Json)
-            .or_else(|| row.get::<_, Option<_>>(11).map(Payload::Binary)),
-    }))
+        payload: match optional_lossy_text(row, 10) {
+            Some(json) => Some(Payload::Json(json)),
+            None => row.get::<_, Option<_>>(11).map(Payload::Binary),
+        },
+    }
 }
 
 /// The most recent admin operations, newest first.
 pub(crate) async fn records(pool: &Pool, limit: usize) -> Result<Vec<Record>, SourceError> {
-    let (session, schema) = (pool.verified().await?, &pool.schema);
-    let sql = format!(
-        "SELECT a.id, {}, a.verb, (SELECT string_agg(DISTINCT b.stream, ', ' ORDER BY b.stream) FROM {s}.act b WHERE b.id = a.id OR b.request = a.id), \
-         a.selection, a.events + (SELECT coalesce(sum(events), 0)::bigint FROM {s}.act WHERE request = a.id), a.who, a.why \
-         FROM {s}.act a WHERE a.request IS NULL ORDER BY a.id DESC LIMIT {limit}",
-        rfc3339("a.at"),
-        s = quote(schema)
+    let session = pool.verified().await?;
+
+    // An operation has one row per batch. The later ones name the first as their `request`, and are added to it.
+    let schema = quote(&pool.schema);
+    let at = rfc3339("a.at");
+    let list_operations = format!(
+        "SELECT a.id, {at}, a.verb,
+           (SELECT string_agg(DISTINCT b.stream, ', ' ORDER BY b.stream)
+            FROM {schema}.act b
+            WHERE b.id = a.id OR b.request = a.id),
+           a.selection,
+           a.events + (SELECT coalesce(sum(events), 0)::bigint FROM {schema}.act WHERE request = a.id),
+           a.who, a.why
+         FROM {schema}.act a
+         WHERE a.request IS NULL
+         ORDER BY a.id DESC
+         LIMIT {limit}"
     );
-    let rows = with_timeout(STATEMENT_TIMEOUT, "list admin operations", session.query(&sql, &[])).await?;
+    let rows = with_timeout(STATEMENT_TIMEOUT, "list admin operations", session.query(&list_operations, &[])).await?;
+
     pool.release(session);
     Ok(rows.iter().map(record).collect())
 }
 
+/// Reads a row of the log of admin operations, whose columns are in the order of the fields.
 pub(super) fn record(row: &Row) -> Record {
     Record {
         id: row.get(0),
@@ -69,22 +92,43 @@ pub(super) fn record(row: &Row) -> Record {
 
 /// The failures of an event and of its replays. `to_jsonb` also works on schemas that lack the column.
 pub(super) async fn attempts(pool: &Pool, event_id: &str) -> Result<Vec<Attempt>, SourceError> {
-    let (session, schema) = (pool.verified().await?, quote(&pool.schema));
-    let sql = format!(
-        "SELECT l.stream, coalesce(h.history, '') FROM {schema}.outbox o CROSS JOIN (SELECT DISTINCT stream FROM {schema}.lease) l \
-         CROSS JOIN LATERAL (SELECT to_jsonb(h) ->> 'history' AS history FROM {schema}.held h \
-         WHERE h.stream = l.stream AND h.id = o.id AND h.replay >= 0 OFFSET 0) h WHERE o.event_id = $1::text::uuid"
+    let session = pool.verified().await?;
+
+    let schema = quote(&pool.schema);
+    let read_histories = format!(
+        "SELECT l.stream, coalesce(h.history, '')
+         FROM {schema}.outbox o
+         CROSS JOIN (SELECT DISTINCT stream FROM {schema}.lease) l
+         CROSS JOIN LATERAL (
+           SELECT to_jsonb(h) ->> 'history' AS history
+           FROM {schema}.held h
+           WHERE h.stream = l.stream AND h.id = o.id AND h.replay >= 0
+           OFFSET 0
+         ) h
+         WHERE o.event_id = $1::text::uuid"
     );
-    let rows = with_timeout(STATEMENT_TIMEOUT, "read the event's attempts", session.query(&sql, &[&event_id])).await?;
+    let doing = "read the event's attempts";
+    let rows = with_timeout(STATEMENT_TIMEOUT, doing, session.query(&read_histories, &[&event_id])).await?;
     pool.release(session);
-    Ok(rows.iter().flat_map(|row| history::parse(row.get(0), &lossy_text(row, 1))).collect())
+
+    let mut attempts = Vec::new();
+    for row in &rows {
+        let stream: &str = row.get(0);
+        let stored_history = lossy_text(row, 1);
+        attempts.extend(history::parse(stream, &stored_history));
+    }
+    Ok(attempts)
 }
 
+/// See [`Admin::routing_samples`](crate::admin::Admin::routing_samples).
 pub(super) async fn routing_samples(pool: &Pool, stream: &str) -> Result<Vec<RoutingSample>, SourceError> {
-    let (session, schema) = (pool.verified().await?, quote(&pool.schema));
-    let sql = sample::sql(&format!("{schema}.outbox"), &format!("{schema}.held"));
-    let rows = with_timeout(STATEMENT_TIMEOUT, "sample the events", session.query(&sql, &[&stream])).await?;
+    let session = pool.verified().await?;
+
+    let schema = quote(&pool.schema);
+    let sample_events = sample::sql(&format!("{schema}.outbox"), &format!("{schema}.held"));
+    let rows = with_timeout(STATEMENT_TIMEOUT, "sample the events", session.query(&sample_events, &[&stream])).await?;
     pool.release(session);
+
     let sample = |row: &Row| RoutingSample {
         aggregate_type: lossy_text(row, 0),
         event_type: lossy_text(row, 1),

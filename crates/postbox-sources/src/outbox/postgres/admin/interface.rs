@@ -2,7 +2,9 @@
 //! because connecting is part of what it tests. So do the rare schema tasks, which change session settings.
 
 use super::pool::Pool;
-use super::{check, commands, events, indexes, operations, pause, rebase, repair, reshard, scan, search, status};
+use super::{
+    check, commands, erase, events, indexes, operations, pause, rebase, repair, reshard, scan, search, status,
+};
 use crate::admin::acts::{Act, Counts, Done, Listed, Record, Selection, Shown};
 use crate::admin::erasure::{Erased, Erasure};
 use crate::admin::leases::{HeldLease, LeaseReport};
@@ -11,7 +13,7 @@ use crate::admin::{
     Activity, Admin, Attempt, Filter, Finding, Migrated, Pause, PauseChange, Progress, Roles, RoutingSample,
     SearchIndex, StatusUpdates, StreamStatus, Trace, find_part,
 };
-use crate::db::postgres::{migrate, roles};
+use crate::db::postgres::{install, migrate, roles};
 use crate::error::refused;
 use async_trait::async_trait;
 use postbox::schema::POSTGRES;
@@ -110,7 +112,7 @@ impl Admin for PostgresAdmin {
     }
 
     async fn erase(&self, erasure: &Erasure) -> Result<Erased, SourceError> {
-        Box::pin(super::erase::erase(&self.pool, erasure)).await
+        Box::pin(erase::erase(&self.pool, erasure)).await
     }
 
     async fn records(&self, limit: usize) -> Result<Vec<Record>, SourceError> {
@@ -134,8 +136,8 @@ impl Admin for PostgresAdmin {
     }
 
     async fn migrate(&self, part: &str) -> Result<Migrated, SourceError> {
-        crate::db::postgres::install(&self.pool.url, &self.pool.schema, find_part(POSTGRES, part)?, self.retention)
-            .await
+        let part = find_part(POSTGRES, part)?;
+        install(&self.pool.url, &self.pool.schema, part, self.retention).await
     }
 
     fn migrate_script(&self, part: &str) -> Result<String, SourceError> {

@@ -2,20 +2,28 @@
 //!
 //! Each public function here opens its own connection. [`open_admin`](crate::open_admin) reuses connections instead.
 
+// `interface` and `standalone` are the two ways in. Both get their connections from `pool`. Commands that select events
+// build on `session`, `conditions` and `event_states`, and those that change them also on `batch`.
+
 mod archive_replay;
 mod batch;
 mod check;
 mod commands;
+mod conditions;
 mod erase;
+mod event_states;
 mod events;
+mod held_changes;
 mod indexes;
 mod interface;
 pub(super) mod operations;
 mod pause;
+mod pending;
 pub(super) mod pool;
 pub(super) mod rebase;
 mod renumber;
 pub(crate) mod repair;
+mod replay;
 pub(super) mod reshard;
 mod scan;
 mod search;

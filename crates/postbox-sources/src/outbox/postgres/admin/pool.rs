@@ -16,6 +16,7 @@ use std::time::Duration;
 /// An idle connection that takes longer to answer is replaced.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 
+/// The source of all admin connections to one outbox.
 pub(crate) struct Pool {
     pub(super) url: String,
     pub(super) schema: String,
@@ -80,6 +81,7 @@ impl Pool {
         }
     }
 
+    /// The state connection of a relay in this process, unless the last status query was slow.
     fn relay_session(&self) -> Option<Arc<Session>> {
         open_state_session(&self.url).filter(|_| !self.is_slow.load(Relaxed))
     }

@@ -16,38 +16,45 @@ use tokio_postgres::Row;
 
 const DOING: &str = "repair the schema";
 
-/// See [`crate::AnyAdmin::repair`]. After an error the connection closes, which rolls the transaction back.
+/// See [`Admin::repair`](crate::admin::Admin::repair). After an error the connection closes, which rolls the
+/// transaction back.
 pub(crate) async fn repair(url: &str, schema: &str) -> Result<Vec<String>, SourceError> {
     let session = connect(url, Role::Admin).await?;
     let (identity, database) = current_identity(&session).await?;
-    let mut repair = Repair { session: &session, schema, name: quote(schema), changes: Vec::new() };
+    let mut repair = Repair { session: &session, name: schema, schema: quote(schema), changes: Vec::new() };
+
     repair.begin().await?;
     repair.recreate_objects().await?;
-    if migrate::version(&session, schema).await? > 0 {
-        repair.run(&format!("LOCK TABLE {}.outbox IN ACCESS EXCLUSIVE MODE", repair.name)).await?;
-        repair.restore_storage().await?;
+
+    let has_outbox = migrate::version(&session, schema).await? > 0;
+    if has_outbox {
+        repair.lock_outbox().await?;
+        repair.restore_partitions().await?;
+        repair.restore_sequence().await?;
         repair.restore_definition().await?;
         let generation = layout::verify(&session, schema).await?;
+
         // A cursor from another database says nothing about what is pending; `postbox rebase` handles that case.
         if foreign_cursor(&session, schema, identity, &database).await?.is_none() {
             repair.changes.extend(renumber::run(&session, schema, generation).await?);
         }
         if !repair.changes.is_empty() {
-            // Fences relays that have read the old ids. Their leases stay, because their sends may still be in flight.
-            repair
-                .run(&format!("UPDATE {}.lease SET epoch = epoch + 1, owner = NULL, error = NULL", repair.name))
-                .await?;
+            repair.fence_relays().await?;
         }
     }
+
     repair.run("COMMIT").await?;
     Ok(repair.changes)
 }
 
+/// The transaction of a repair.
 struct Repair<'a> {
     session: &'a Session,
-    schema: &'a str,
-    /// The schema, quoted.
-    name: String,
+    /// The schema's name, without quotes.
+    name: &'a str,
+    /// The schema's `name`, quoted.
+    schema: String,
+    /// One line for the operator about each change so far.
     changes: Vec<String>,
 }
 
@@ -60,171 +67,254 @@ impl Repair<'_> {
         self.session.query_typed(sql, &[]).await.map_err(|e| failed(DOING, e))
     }
 
+    /// Runs `sql`, and reports it to the operator as `what`.
     async fn change(&mut self, what: impl Into<String>, sql: &str) -> Result<(), SourceError> {
         self.changes.push(what.into());
         self.run(sql).await
     }
 
     async fn exists(&self, relation: &str) -> Result<bool, SourceError> {
-        let relation = literal(&format!("{}.{relation}", self.name));
+        let relation = literal(&format!("{}.{relation}", self.schema));
         Ok(self.query(&format!("SELECT to_regclass({relation}) IS NOT NULL")).await?[0].get(0))
     }
 
-    /// Works as the owner of the other tables, whose `SECURITY DEFINER` functions must be able to use what is recreated.
+    /// Works as the owner of the other tables, whose `SECURITY DEFINER` functions must be able to use what is
+    /// recreated.
     async fn begin(&mut self) -> Result<(), SourceError> {
-        let sql = format!(
-            "SELECT relowner::regrole::text, pg_has_role(relowner, 'MEMBER'), relname = 'migration' FROM pg_class \
-             WHERE relnamespace = to_regnamespace({}) AND relname IN ('migration', 'outbox', 'inbox', 'request', 'audit') \
-             ORDER BY 3 DESC LIMIT 1",
-            literal(&self.name)
+        let schema = literal(&self.schema);
+        let find_owner = format!(
+            "SELECT relowner::regrole::text, pg_has_role(relowner, 'MEMBER'), relname = 'migration'
+             FROM pg_class
+             WHERE relnamespace = to_regnamespace({schema})
+               AND relname IN ('migration', 'outbox', 'inbox', 'request', 'audit')
+             ORDER BY 3 DESC
+             LIMIT 1"
         );
-        let row = self.query(&sql).await?.pop().ok_or_else(|| self.not_installed())?;
+        let row = self.query(&find_owner).await?.pop().ok_or_else(|| self.not_installed())?;
         let owner: &str = row.get(0);
-        if !row.get::<_, bool>(1) {
+        let may_act_as_owner: bool = row.get(1);
+        let has_migration_table: bool = row.get(2);
+        if !may_act_as_owner {
             return Err(refused(format!("only the tables' owner can repair them; hint: connect as role {owner}")));
         }
-        let prelude = migrate::prelude_sql(self.schema);
-        self.run(&format!(
-            "BEGIN; SET LOCAL ROLE {owner}; SET LOCAL statement_timeout = 0; {prelude} SET LOCAL lock_timeout = '3s'"
-        ))
-        .await?;
-        if !row.get::<_, bool>(2) {
+
+        let prelude = migrate::prelude_sql(self.name);
+        let begin = format!(
+            "BEGIN;
+             SET LOCAL ROLE {owner};
+             SET LOCAL statement_timeout = 0;
+             {prelude}
+             SET LOCAL lock_timeout = '3s'"
+        );
+        self.run(&begin).await?;
+
+        if !has_migration_table {
             self.restore_versions().await?;
         }
         Ok(())
     }
 
     fn not_installed(&self) -> SourceError {
-        refused(format!("schema {} is not installed; hint: run `postbox migrate`", self.name))
+        refused(format!("schema {} is not installed; hint: run `postbox migrate`", self.schema))
     }
 
     /// Fills a new `migration` table with each version whose tables, views and functions all exist.
     async fn restore_versions(&mut self) -> Result<(), SourceError> {
-        let mut sql = String::new();
+        let mut record_versions = String::new();
         for part in POSTGRES {
             for step in part.steps {
-                let missing = objects::missing(self.session, self.schema, part, step.version).await?;
+                let missing = objects::missing(self.session, self.name, part, step.version).await?;
                 if !missing.iter().any(objects::Object::is_required) {
-                    sql += &(migrate::extend_ledger_sql(step, self.schema)
-                        + &migrate::record_step_sql(part, step, self.schema));
+                    record_versions += &migrate::extend_ledger_sql(step, self.name);
+                    record_versions += &migrate::record_step_sql(part, step, self.name);
                 }
             }
         }
-        if sql.is_empty() {
+
+        if record_versions.is_empty() {
             return Err(self.not_installed());
         }
-        self.change("recreated table migration", &sql).await
+        self.change("recreated table migration", &record_versions).await
     }
 
+    /// Runs the migrations' statements again for each object that is missing.
     async fn recreate_objects(&mut self) -> Result<(), SourceError> {
-        let (mut recreated, before) = (Vec::new(), self.changes.len());
+        let changes_before = self.changes.len();
+        let mut recreated_tables = Vec::new();
+
         for part in POSTGRES {
-            let version = migrate::recorded_version(self.session, self.schema, part).await?;
+            let version = migrate::recorded_version(self.session, self.name, part).await?;
             ledger::require_known(part, version).map_err(refused)?;
-            for object in objects::missing(self.session, self.schema, part, version).await? {
+
+            for object in objects::missing(self.session, self.name, part, version).await? {
                 // A renamed table keeps the name of its primary key.
                 let key = format!("{}_pkey", object.name);
                 if object.is_table() && self.exists(&key).await? {
                     return Err(refused(ledger::renamed(object.name, &key)));
                 }
-                self.run(&object.sql(self.schema)).await?;
-                self.changes.extend(object.is_definition().then(|| format!("recreated {object}")));
-                recreated.extend(object.is_table().then_some(object.name));
-            }
-        }
-        // These versions change the tables of version 1. Triggers are dropped together with their function.
-        for (version, function) in [(4, "extend_tables"), (5, "add_takeover_columns")] {
-            if self.changes.len() > before && migrate::version(self.session, self.schema).await? >= version {
-                self.run(&format!("SELECT {}.{function}()", self.name)).await?;
-            }
-        }
-        self.restore_streams(&recreated).await
-    }
 
-    /// Makes the streams' remaining state agree with the `recreated` tables.
-    async fn restore_streams(&self, recreated: &[&str]) -> Result<(), SourceError> {
-        let name = &self.name;
-        if recreated.contains(&"lease") {
-            // A stream without a lease row counts as new, and its `begin` setting could skip pending events.
-            self.run(&format!(
-                "INSERT INTO {name}.lease (stream, shard, shards, epoch) SELECT stream, generate_series(0, shards - 1), shards, epoch \
-                 FROM (SELECT DISTINCT ON (stream) stream, shards, max(epoch) OVER (PARTITION BY stream) + 1 AS epoch \
-                 FROM (SELECT stream, seq, shards, epoch FROM {name}.cursor \
-                 UNION ALL SELECT stream, 0, max(shard) + 1, 0 FROM {name}.held GROUP BY stream) known ORDER BY stream, seq DESC) newest"
-            ))
-            .await?;
+                self.run(&object.sql(self.name)).await?;
+                if object.is_definition() {
+                    self.changes.push(format!("recreated {object}"));
+                }
+                if object.is_table() {
+                    recreated_tables.push(object.name);
+                }
+            }
         }
-        if recreated.contains(&"cursor") {
-            // These events are read again, and would wait behind their own held rows. Replay -1 is the dead letter.
-            self.run(&format!(
-                "DELETE FROM {name}.held h USING {name}.outbox o \
-                 WHERE h.replay IN (0, -1) AND o.id = h.id AND o.event_id = h.event_id AND o.bin >= {name}.bin() / 6 * 6"
-            ))
-            .await?;
+
+        if self.changes.len() > changes_before {
+            self.extend_tables().await?;
+        }
+        if recreated_tables.contains(&"lease") {
+            self.restore_leases().await?;
+        }
+        if recreated_tables.contains(&"cursor") {
+            self.forget_held_events().await?;
         }
         Ok(())
     }
 
-    /// The partitions and the id sequence.
-    async fn restore_storage(&mut self) -> Result<(), SourceError> {
-        let name = self.name.clone();
-        let generation = format!(
-            "greatest(0, coalesce((SELECT generation FROM {name}.cursor ORDER BY seq DESC LIMIT 1), {name}.bin() / 6))"
-        );
-        for row in self.query(&layout::detached_partitions_sql(self.schema, &generation)).await? {
-            let (bin, table): (i32, &str) = (row.get(0), row.get(1));
-            let (verb, sql) = match self.exists(table).await? {
-                true => ("attached", format!("ALTER TABLE {name}.outbox ATTACH PARTITION {name}.{table}")),
-                false => ("recreated", format!("CREATE TABLE {name}.{table} PARTITION OF {name}.outbox")),
-            };
-            self.change(format!("{verb} table {table}"), &format!("{sql} FOR VALUES IN ({bin})")).await?;
+    /// Repeats what later versions change in the tables of version 1. Triggers are dropped together with their
+    /// function.
+    async fn extend_tables(&self) -> Result<(), SourceError> {
+        let schema = &self.schema;
+        for (version, function) in [(4, "extend_tables"), (5, "add_takeover_columns")] {
+            if migrate::version(self.session, self.name).await? >= version {
+                self.run(&format!("SELECT {schema}.{function}()")).await?;
+            }
         }
-        for row in self.query(&layout::unlogged_partitions_sql(self.schema)).await? {
+        Ok(())
+    }
+
+    /// Refills a recreated `lease` table from the cursors and the held rows. A stream without a lease row counts as
+    /// new, and its `begin` setting could skip pending events.
+    async fn restore_leases(&self) -> Result<(), SourceError> {
+        let schema = &self.schema;
+        let insert_leases = format!(
+            "INSERT INTO {schema}.lease (stream, shard, shards, epoch)
+             SELECT stream, generate_series(0, shards - 1), shards, epoch
+             FROM (
+               SELECT DISTINCT ON (stream) stream, shards, max(epoch) OVER (PARTITION BY stream) + 1 AS epoch
+               FROM (
+                 SELECT stream, seq, shards, epoch FROM {schema}.cursor
+                 UNION ALL
+                 SELECT stream, 0, max(shard) + 1, 0 FROM {schema}.held GROUP BY stream
+               ) known
+               ORDER BY stream, seq DESC
+             ) newest"
+        );
+        self.run(&insert_leases).await
+    }
+
+    /// Without their cursors, streams read the current generation's events again. These would wait behind their own
+    /// held rows. Replay -1 is the dead letter.
+    async fn forget_held_events(&self) -> Result<(), SourceError> {
+        let schema = &self.schema;
+        let delete_held = format!(
+            "DELETE FROM {schema}.held h
+             USING {schema}.outbox o
+             WHERE h.replay IN (0, -1)
+               AND o.id = h.id
+               AND o.event_id = h.event_id
+               AND o.bin >= {schema}.bin() / 6 * 6"
+        );
+        self.run(&delete_held).await
+    }
+
+    async fn lock_outbox(&self) -> Result<(), SourceError> {
+        let schema = &self.schema;
+        self.run(&format!("LOCK TABLE {schema}.outbox IN ACCESS EXCLUSIVE MODE")).await
+    }
+
+    /// Attaches or recreates missing partitions, and makes unlogged ones logged.
+    async fn restore_partitions(&mut self) -> Result<(), SourceError> {
+        let schema = self.schema.clone();
+        let generation = format!(
+            "greatest(0, coalesce(
+               (SELECT generation FROM {schema}.cursor ORDER BY seq DESC LIMIT 1),
+               {schema}.bin() / 6))"
+        );
+
+        for row in self.query(&layout::detached_partitions_sql(self.name, &generation)).await? {
+            let bin: i32 = row.get(0);
+            let table: &str = row.get(1);
+            if self.exists(table).await? {
+                let attach =
+                    format!("ALTER TABLE {schema}.outbox ATTACH PARTITION {schema}.{table} FOR VALUES IN ({bin})");
+                self.change(format!("attached table {table}"), &attach).await?;
+            } else {
+                let create =
+                    format!("CREATE TABLE {schema}.{table} PARTITION OF {schema}.outbox FOR VALUES IN ({bin})");
+                self.change(format!("recreated table {table}"), &create).await?;
+            }
+        }
+
+        for row in self.query(&layout::unlogged_partitions_sql(self.name)).await? {
             let table: &str = row.get(0);
             self.change(format!("made table {table} logged"), &format!("ALTER TABLE {table} SET LOGGED")).await?;
         }
-        if !self.exists("outbox_id_seq").await? {
-            let id = format!("ALTER TABLE {name}.outbox ALTER id");
-            let sql = format!("{id} DROP IDENTITY IF EXISTS; {id} DROP DEFAULT; {id} ADD GENERATED ALWAYS AS IDENTITY");
-            self.change("recreated sequence outbox_id_seq", &sql).await?;
+        Ok(())
+    }
+
+    /// Recreates a dropped id sequence. `renumber` then moves it past the ids in use.
+    async fn restore_sequence(&mut self) -> Result<(), SourceError> {
+        if self.exists("outbox_id_seq").await? {
+            return Ok(());
+        }
+
+        let alter_id = format!("ALTER TABLE {}.outbox ALTER id", self.schema);
+        let add_identity = format!(
+            "{alter_id} DROP IDENTITY IF EXISTS;
+             {alter_id} DROP DEFAULT;
+             {alter_id} ADD GENERATED ALWAYS AS IDENTITY"
+        );
+        self.change("recreated sequence outbox_id_seq", &add_identity).await
+    }
+
+    /// Restores defaults, functions, sequence settings and the write guard.
+    async fn restore_definition(&mut self) -> Result<(), SourceError> {
+        let schema = self.schema.clone();
+
+        for defect in layout::inspect(self.session, self.name).await?.1 {
+            let (what, fix) = match defect {
+                Defect::Generation => {
+                    let seconds: i64 = self.query(&partitions::read_retention_sql(self.name)).await?[0].get(0);
+                    let retention = Duration::from_secs(seconds.unsigned_abs());
+                    ("function bin", partitions::set_retention_sql(self.name, retention))
+                }
+                Defect::Defaults => {
+                    let set_defaults = format!(
+                        "ALTER TABLE {schema}.outbox
+                           ALTER txid SET DEFAULT pg_current_xact_id(),
+                           ALTER bin SET DEFAULT {schema}.bin()"
+                    );
+                    ("the defaults of txid and bin", set_defaults)
+                }
+                Defect::Sequence { .. } => {
+                    let reset_sequence = format!("ALTER SEQUENCE {schema}.outbox_id_seq CACHE 1 INCREMENT 1");
+                    ("the settings of outbox_id_seq", reset_sequence)
+                }
+                Defect::ShardFunction => {
+                    let objects = objects::of(&POSTGRES[0].steps[0]);
+                    let slot = objects.iter().find(|object| object.name == "slot").expect("version 1 creates slot()");
+                    ("function slot", slot.sql(self.name).replacen("CREATE", "CREATE OR REPLACE", 1))
+                }
+                Defect::Partition(_) | Defect::Columns(_) => continue, // the final verification reports these
+            };
+            self.change(format!("restored {what}"), &fix).await?;
+        }
+
+        let is_guard_missing: bool = self.query(&layout::guard_missing_sql(self.name)).await?[0].get(0);
+        if is_guard_missing {
+            self.change("restored trigger guard", &format!("SELECT {schema}.install_guard()")).await?;
         }
         Ok(())
     }
 
-    /// Defaults, functions, sequence settings and the write guard.
-    async fn restore_definition(&mut self) -> Result<(), SourceError> {
-        let name = self.name.clone();
-        for defect in layout::inspect(self.session, self.schema).await?.1 {
-            let (what, sql) = match defect {
-                Defect::Generation => {
-                    let seconds: i64 = self.query(&partitions::read_retention_sql(self.schema)).await?[0].get(0);
-                    (
-                        "function bin",
-                        partitions::set_retention_sql(self.schema, Duration::from_secs(seconds.unsigned_abs())),
-                    )
-                }
-                Defect::Defaults => (
-                    "the defaults of txid and bin",
-                    format!(
-                        "ALTER TABLE {name}.outbox ALTER txid SET DEFAULT pg_current_xact_id(), ALTER bin SET DEFAULT {name}.bin()"
-                    ),
-                ),
-                Defect::Sequence { .. } => (
-                    "the settings of outbox_id_seq",
-                    format!("ALTER SEQUENCE {name}.outbox_id_seq CACHE 1 INCREMENT 1"),
-                ),
-                Defect::ShardFunction => {
-                    let objects = objects::of(&POSTGRES[0].steps[0]);
-                    let slot = objects.iter().find(|object| object.name == "slot").expect("version 1 creates slot()");
-                    ("function slot", slot.sql(self.schema).replacen("CREATE", "CREATE OR REPLACE", 1))
-                }
-                Defect::Partition(_) | Defect::Columns(_) => continue, // the final verification reports these
-            };
-            self.change(format!("restored {what}"), &sql).await?;
-        }
-        if self.query(&layout::guard_missing_sql(self.schema)).await?[0].get(0) {
-            self.change("restored trigger guard", &format!("SELECT {name}.install_guard()")).await?;
-        }
-        Ok(())
+    /// Fences relays that have read the old ids. Their leases stay, because their sends may still be in flight.
+    async fn fence_relays(&self) -> Result<(), SourceError> {
+        let schema = &self.schema;
+        self.run(&format!("UPDATE {schema}.lease SET epoch = epoch + 1, owner = NULL, error = NULL")).await
     }
 }

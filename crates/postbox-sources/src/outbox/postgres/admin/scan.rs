@@ -1,13 +1,15 @@
 //! Lists every published event of a time range, for `postbox reconcile`.
 
 use super::pool::Pool;
-use super::session::{AdminSession, Parameters, Rows};
+use super::session::{AdminSession, Parameters};
 use crate::admin::Filter;
 use crate::admin::acts::Selection;
 use crate::admin::scan::{Scanned, Visit};
 use postbox_engine::{Event, EventParts, SourceError};
 use postbox_postgres::internal::values::{lossy_text, optional_lossy_text};
+use tokio_postgres::Row;
 
+/// Passes the stream's published events to `visit`, one batch of ids at a time, and counts the others.
 pub(super) async fn scan(
     pool: &Pool,
     stream: &str,
@@ -16,30 +18,48 @@ pub(super) async fn scan(
 ) -> Result<Scanned, SourceError> {
     let admin = AdminSession::open(pool, selection, &Filter::default(), true).await?;
     let streams = admin.streams(Some(stream)).await?;
-    let (mut scanned, mut at) = (Scanned::default(), admin.ids.0);
-    while at < admin.ids.1 {
-        let (end, mut values) = (admin.batch_end(selection, at).await?, Parameters::default());
-        let selected = admin.conditions(selection, "o", Rows::Outbox, &mut values);
-        let states =
-            admin.event_states_sql(&format!("o.id > {at} AND o.id <= {end} AND {selected}"), &streams, &mut values);
-        let sql = format!(
-            "SELECT state, uuid_send(event_id), aggregate_type, aggregate_id, event_type, destination,
-               (extract(epoch FROM greatest(least(created_at, now()), 'epoch')) * 1000000)::bigint FROM ({states}) e"
-        );
-        for row in admin.rows("list events", &sql, &values).await?.iter().filter(|row| scanned.is_published(row.get(0)))
-        {
-            let event = Event::new(&EventParts {
-                event_id: row.get::<_, &[u8]>(1).try_into().expect("a UUID has 16 bytes"),
-                aggregate_type: &lossy_text(row, 2),
-                aggregate_id: &lossy_text(row, 3),
-                event_type: &lossy_text(row, 4),
-                destination: optional_lossy_text(row, 5).as_deref(),
-                ..EventParts::default()
-            });
-            visit(&event, Some(row.get(6)));
+    let mut scanned = Scanned::default();
+
+    let mut position = admin.ids.above;
+    while position < admin.ids.up_to {
+        let batch = admin.next_batch(selection, position).await?;
+        let mut values = Parameters::default();
+        let states = admin.batch_states_sql(selection, batch, &streams, &mut values);
+
+        for row in &admin.rows("list events", &list_events_sql(&states), &values).await? {
+            visit_row(row, &mut scanned, visit);
         }
-        at = end;
+        position = batch.up_to;
     }
+
     admin.release(pool).await;
     Ok(scanned)
+}
+
+/// A writer can set any `created_at`, so the time is clamped between the Unix epoch and now.
+fn list_events_sql(states: &str) -> String {
+    format!(
+        "SELECT state, uuid_send(event_id), aggregate_type, aggregate_id, event_type, destination,
+           (extract(epoch FROM greatest(least(created_at, now()), 'epoch')) * 1000000)::bigint
+         FROM ({states}) e"
+    )
+}
+
+/// Visits a row of `list_events_sql` if its event is published, and otherwise counts it.
+fn visit_row(row: &Row, scanned: &mut Scanned, visit: Visit<'_>) {
+    let state: &str = row.get(0);
+    if !scanned.is_published(state) {
+        return;
+    }
+
+    let event = Event::new(&EventParts {
+        event_id: row.get::<_, &[u8]>(1).try_into().expect("a UUID has 16 bytes"),
+        aggregate_type: &lossy_text(row, 2),
+        aggregate_id: &lossy_text(row, 3),
+        event_type: &lossy_text(row, 4),
+        destination: optional_lossy_text(row, 5).as_deref(),
+        ..EventParts::default()
+    });
+    let written_at: i64 = row.get(6);
+    visit(&event, Some(written_at));
 }

@@ -1,8 +1,9 @@
 //! Lists the events of a selection. It first finds the ids of matching rows, which lets the planner choose a search
 //! index, and then works out the states of only those rows.
 
+use super::conditions::{Rows, state_index_condition};
 use super::pool::Pool;
-use super::session::{AdminSession, Parameters, Rows, rfc3339, state_index_condition};
+use super::session::{AdminSession, IdRange, Parameters, rfc3339};
 use crate::admin::Filter;
 use crate::admin::acts::{FINISHED_STATES, Listed, PIECE, Selection};
 use postbox_engine::SourceError;
@@ -12,6 +13,7 @@ use tokio_postgres::Row;
 /// With this many unread rows, pending events are common enough to be found from the newest row down.
 const UNREAD_MAX: i64 = 50_000;
 
+/// The columns that `listed` reads.
 const LISTED: &str =
     "stream, event_id::text, event_type, aggregate_type, aggregate_id, state, attempts, written_at, error";
 
@@ -38,10 +40,12 @@ pub(super) async fn list(
 ) -> Result<Vec<Listed>, SourceError> {
     let in_log = |state: &String| state == "pending" || FINISHED_STATES.contains(&state.as_str());
     let only_held = !selection.states.is_empty() && !selection.states.iter().any(in_log);
+
     let admin = AdminSession::open(pool, selection, filter, !only_held).await?;
     let streams = admin.streams(selection.stream.as_deref()).await?;
     let search = Search { admin: &admin, selection, streams };
     let events = if only_held { search.held(limit).await? } else { search.outbox(limit).await? };
+
     admin.release(pool).await;
     Ok(events)
 }
@@ -53,85 +57,128 @@ struct Search<'a> {
 }
 
 impl Search<'_> {
+    /// Lists events in states that only held rows have, without reading the outbox.
     async fn held(&self, limit: usize) -> Result<Vec<Listed>, SourceError> {
+        let schema = &self.admin.schema;
+        let index_prefix = state_index_condition(&self.selection.states);
         let mut values = Parameters::default();
-        let rows = format!(
-            "SELECT *, event_created_at AS created_at FROM {}.held h WHERE {}stream = ANY ({}) AND {}",
-            self.admin.schema,
-            state_index_condition(&self.selection.states),
-            values.add(self.streams.clone()),
-            self.admin.conditions(self.selection, "h", Rows::Held, &mut values),
+        let streams = values.add(self.streams.clone());
+        let selected = self.admin.conditions(self.selection, "h", Rows::Held, &mut values);
+        let held_rows = format!(
+            "SELECT *, event_created_at AS created_at
+             FROM {schema}.held h
+             WHERE {index_prefix}stream = ANY ({streams}) AND {selected}"
         );
-        self.newest(&rows, values, limit).await
+        self.newest(&held_rows, values, limit).await
     }
 
+    /// Walks from the newest id down, in growing batches, until enough events are in a selected state.
     async fn outbox(&self, limit: usize) -> Result<Vec<Listed>, SourceError> {
-        let (mut above, mut up_to) = self.admin.ids;
+        let mut remaining = self.admin.ids;
         if self.selection.states == ["pending"] && !self.streams.is_empty() {
-            above = above.max(self.read_up_to().await?);
+            remaining.above = remaining.above.max(self.read_up_to().await?);
         }
-        let (mut events, mut batch) = (Vec::new(), limit.clamp(1, PIECE));
-        while events.len() < limit && up_to > above {
-            let ids = self.matching_ids(above, up_to, batch).await?;
-            up_to = ids.last().filter(|_| ids.len() == batch).map_or(above, |oldest| oldest - 1);
+
+        let mut events = Vec::new();
+        let mut batch_size = limit.clamp(1, PIECE);
+        while events.len() < limit && remaining.up_to > remaining.above {
+            let ids = self.matching_ids(remaining, batch_size).await?;
+            remaining.up_to = match ids.last() {
+                Some(oldest) if ids.len() == batch_size => oldest - 1,
+                _ => remaining.above, // a short batch is the last one
+            };
+
             let mut values = Parameters::default();
-            let condition = format!("o.id = ANY ({})", values.add(ids));
-            let rows = self.admin.event_states_sql(&condition, &self.streams, &mut values);
-            events.extend(self.newest(&rows, values, limit - events.len()).await?);
-            batch = PIECE.min(batch * 8);
+            let ids = values.add(ids);
+            let states = self.admin.event_states_sql(&format!("o.id = ANY ({ids})"), &self.streams, &mut values);
+            events.extend(self.newest(&states, values, limit - events.len()).await?);
+            batch_size = PIECE.min(batch_size * 8);
         }
         Ok(events)
     }
 
-    /// The newest ids with `above < id <= up_to` that match everything but the states.
-    async fn matching_ids(&self, above: i64, up_to: i64, limit: usize) -> Result<Vec<i64>, SourceError> {
+    /// The newest ids in `range` that match everything but the states.
+    async fn matching_ids(&self, range: IdRange, limit: usize) -> Result<Vec<i64>, SourceError> {
+        let schema = &self.admin.schema;
+        let IdRange { above, up_to } = range;
         let mut values = Parameters::default();
-        let sql = format!(
-            "SELECT id FROM {}.outbox o WHERE id > {above} AND id <= {up_to} AND {} ORDER BY id DESC LIMIT {limit}",
-            self.admin.schema,
-            self.admin.conditions(self.selection, "o", Rows::Outbox, &mut values),
+        let selected = self.admin.conditions(self.selection, "o", Rows::Outbox, &mut values);
+        let find_ids = format!(
+            "SELECT id
+             FROM {schema}.outbox o
+             WHERE id > {above} AND id <= {up_to} AND {selected}
+             ORDER BY id DESC
+             LIMIT {limit}"
         );
-        Ok(self
-            .admin
-            .read_with_custom_plan("search the events", &sql, &values)
-            .await?
-            .iter()
-            .map(|row| row.get(0))
-            .collect())
+
+        let rows = self.admin.read_with_custom_plan("search the events", &find_ids, &values).await?;
+        Ok(rows.iter().map(|row| row.get(0)).collect())
     }
 
-    /// An id up to which no event is pending. It looks only at the transactions that a cursor has not passed.
+    /// An id up to which no event is pending. It looks only at the transactions that a cursor has not passed: those
+    /// that began after its snapshot, and those that were in progress then.
     async fn read_up_to(&self) -> Result<i64, SourceError> {
-        let (s, mut values) = (&self.admin.schema, Parameters::default());
-        let unread = |range: &str| {
+        let schema = &self.admin.schema;
+        let unread = |transactions: &str| {
             format!(
-                "(SELECT id FROM {s}.outbox WHERE {range} AND bin >= 6 * generation ORDER BY txid, id LIMIT {UNREAD_MAX}) o"
+                "(SELECT id
+                  FROM {schema}.outbox
+                  WHERE {transactions} AND bin >= 6 * generation
+                  ORDER BY txid, id
+                  LIMIT {UNREAD_MAX}) o"
             )
         };
-        let sql = format!(
-            "WITH at AS MATERIALIZED (SELECT DISTINCT coalesce(c.since::text, '1:1:') AS since, coalesce(c.generation, 0) AS generation FROM {s}.lease l \
-             LEFT JOIN LATERAL (SELECT * FROM {s}.cursor c WHERE c.stream = l.stream AND c.shard = l.shard ORDER BY c.seq DESC LIMIT 1) c ON true \
-             WHERE l.stream = ANY ({})) \
-             SELECT CASE WHEN count(*) < {UNREAD_MAX} THEN coalesce(min(id) - 1, {}) ELSE 0 END FROM (SELECT o.id FROM at CROSS JOIN LATERAL {} \
-             UNION ALL SELECT o.id FROM at CROSS JOIN pg_snapshot_xip(since::pg_snapshot) x CROSS JOIN LATERAL {} LIMIT {UNREAD_MAX}) unread",
-            values.add(self.streams.clone()),
-            i64::MAX,
-            unread("txid >= pg_snapshot_xmax(since::pg_snapshot)"),
-            unread("txid >= x AND txid <= x"),
+        let begun_later = unread("txid >= pg_snapshot_xmax(since::pg_snapshot)");
+        let in_progress = unread("txid >= x AND txid <= x");
+
+        let mut values = Parameters::default();
+        let streams = values.add(self.streams.clone());
+        let all_ids = i64::MAX;
+        let find_bound = format!(
+            "WITH at AS MATERIALIZED (
+               SELECT DISTINCT coalesce(c.since::text, '1:1:') AS since, coalesce(c.generation, 0) AS generation
+               FROM {schema}.lease l
+               LEFT JOIN LATERAL (
+                 SELECT *
+                 FROM {schema}.cursor c
+                 WHERE c.stream = l.stream AND c.shard = l.shard
+                 ORDER BY c.seq DESC
+                 LIMIT 1
+               ) c ON true
+               WHERE l.stream = ANY ({streams})
+             )
+             SELECT CASE WHEN count(*) < {UNREAD_MAX} THEN coalesce(min(id) - 1, {all_ids}) ELSE 0 END
+             FROM (
+               SELECT o.id
+               FROM at
+               CROSS JOIN LATERAL {begun_later}
+               UNION ALL
+               SELECT o.id
+               FROM at
+               CROSS JOIN pg_snapshot_xip(since::pg_snapshot) x
+               CROSS JOIN LATERAL {in_progress}
+               LIMIT {UNREAD_MAX}
+             ) unread"
         );
-        Ok(self.admin.one("find the oldest pending event", &sql, &values).await?.get(0))
+        Ok(self.admin.one("find the oldest pending event", &find_bound, &values).await?.get(0))
     }
 
-    /// The newest results of the query `rows` that are in a selected state.
-    async fn newest(&self, rows: &str, mut values: Parameters, limit: usize) -> Result<Vec<Listed>, SourceError> {
-        let states = match &self.selection.states[..] {
+    /// The newest results of the query `candidates` that are in a selected state.
+    async fn newest(&self, candidates: &str, mut values: Parameters, limit: usize) -> Result<Vec<Listed>, SourceError> {
+        let has_state = match &self.selection.states[..] {
             [] => "true".into(),
             states => format!("state = ANY ({})", values.add(states.to_vec())),
         };
-        let sql = format!(
-            "SELECT {LISTED} FROM (SELECT *, {} AS written_at FROM ({rows}) e) e WHERE {states} ORDER BY id DESC, stream LIMIT {limit}",
-            rfc3339("created_at")
+        let written_at = rfc3339("created_at");
+        let list_events = format!(
+            "SELECT {LISTED}
+             FROM (SELECT *, {written_at} AS written_at FROM ({candidates}) e) e
+             WHERE {has_state}
+             ORDER BY id DESC, stream
+             LIMIT {limit}"
         );
-        Ok(self.admin.read("list events", &sql, &values).await?.iter().map(listed).collect())
+
+        let rows = self.admin.read("list events", &list_events, &values).await?;
+        Ok(rows.iter().map(listed).collect())
     }
 }

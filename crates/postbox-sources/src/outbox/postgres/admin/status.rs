@@ -21,12 +21,17 @@ const SLOW: Duration = Duration::from_millis(500);
 
 /// One row for each shard of every stream that a relay has registered.
 pub(crate) async fn status(pool: &Pool) -> Result<Vec<StreamStatus>, SourceError> {
-    let (session, schema) = (pool.verified().await?, &pool.schema);
-    let (mut streams, _) = streams(&session, schema).await?;
+    let session = pool.verified().await?;
+    let (mut streams, _) = streams(&session, &pool.schema).await?;
+
     // The statistics depend on the cursor, and relays refuse an untrusted cursor, so report that as the error.
-    match verify_identity(&session, schema).await {
+    match verify_identity(&session, &pool.schema).await {
         Ok(_) => pool.release(session),
-        Err(error) => streams.iter_mut().for_each(|stream| stream.last_error = Some(error.message.clone())),
+        Err(error) => {
+            for stream in &mut streams {
+                stream.last_error = Some(error.message.clone());
+            }
+        }
     }
     Ok(streams)
 }
@@ -47,37 +52,46 @@ pub(super) async fn poll(pool: &Pool) -> Result<Vec<StreamStatus>, SourceError> 
     Ok(streams)
 }
 
+/// The delivery errors that relays have stored with their leases.
 pub(super) async fn lease_errors(pool: &Pool) -> Result<Vec<LeaseReport>, SourceError> {
     let session = pool.for_polling().await?;
-    let sql = format!(
-        "SELECT stream, shard, error, (owner IS NULL AND until > clock_timestamp() - interval '1 minute') IS TRUE \
-         FROM {}.lease WHERE {}",
-        quote(&pool.schema),
-        LeaseError::Delivery.predicate()
+
+    let schema = quote(&pool.schema);
+    let has_delivery_error = LeaseError::Delivery.predicate();
+    let read_errors = format!(
+        "SELECT stream, shard, error, (owner IS NULL AND until > clock_timestamp() - interval '1 minute') IS TRUE
+         FROM {schema}.lease
+         WHERE {has_delivery_error}"
     );
-    let rows = with_timeout(STATEMENT_TIMEOUT, "read the leases", session.query(&sql, &[])).await?;
+    let rows = with_timeout(STATEMENT_TIMEOUT, "read the leases", session.query(&read_errors, &[])).await?;
     pool.release(session);
-    Ok(rows
-        .iter()
-        .map(|row| LeaseReport {
-            stream: row.get(0),
-            shard: row.get(1),
-            error: row.get(2),
-            is_failed_start: row.get(3),
-        })
-        .collect())
+
+    let report = |row: &Row| LeaseReport {
+        stream: row.get(0),
+        shard: row.get(1),
+        error: row.get(2),
+        is_failed_start: row.get(3),
+    };
+    Ok(rows.iter().map(report).collect())
 }
 
+/// The leases that have an owner and have not expired.
 pub(super) async fn held_leases(pool: &Pool) -> Result<Vec<HeldLease>, SourceError> {
     let session = pool.for_polling().await?;
-    let sql = format!(
-        "SELECT stream, shard, extract(epoch FROM until - now())::float8, extract(epoch FROM lasts)::float8, {} \
-         FROM {}.lease l WHERE owner IS NOT NULL AND until > now()",
-        takeover_sql(&LEASE_ROW),
-        quote(&pool.schema),
+
+    let schema = quote(&pool.schema);
+    let takeover_state = takeover_sql(&LEASE_ROW);
+    let read_leases = format!(
+        "SELECT stream, shard,
+           extract(epoch FROM until - now())::float8,
+           extract(epoch FROM lasts)::float8,
+           {takeover_state}
+         FROM {schema}.lease l
+         WHERE owner IS NOT NULL AND until > now()"
     );
-    let rows = with_timeout(STATEMENT_TIMEOUT, "read the leases", session.query(&sql, &[])).await?;
+    let rows = with_timeout(STATEMENT_TIMEOUT, "read the leases", session.query(&read_leases, &[])).await?;
     pool.release(session);
+
     let seconds = |value: Option<f64>| Duration::try_from_secs_f64(value.unwrap_or_default()).unwrap_or_default();
     let lease = |row: &Row| HeldLease {
         stream: row.get(0),
@@ -91,14 +105,24 @@ pub(super) async fn held_leases(pool: &Pool) -> Result<Vec<HeldLease>, SourceErr
 
 /// Reads the view `lag` and, in the same statement, whether the server accepts writes.
 async fn streams(session: &Session, schema: &str) -> Result<(Vec<StreamStatus>, bool), SourceError> {
-    let ages = ["oldest_unpublished", "oldest_held", "oldest_dead", "last_settled", "oldest_bin", "oldest_pending"];
-    let ages: String = ages.map(|age| format!(", extract(epoch FROM {age})::float8")).concat();
-    let sql = format!(
-        "SELECT stream, shard, owner, pending, pending_is_estimate, retry, waiting, delayed, dead, last_error, replay{ages}, ({READ_ONLY_SQL}) = 'off' FROM {}.lag ORDER BY 1, 2",
-        quote(schema)
+    let schema = quote(schema);
+    let read_status = format!(
+        "SELECT stream, shard, owner, pending, pending_is_estimate, retry, waiting, delayed, dead, last_error, replay,
+           extract(epoch FROM oldest_unpublished)::float8,
+           extract(epoch FROM oldest_held)::float8,
+           extract(epoch FROM oldest_dead)::float8,
+           extract(epoch FROM last_settled)::float8,
+           extract(epoch FROM oldest_bin)::float8,
+           extract(epoch FROM oldest_pending)::float8,
+           ({READ_ONLY_SQL}) = 'off'
+         FROM {schema}.lag
+         ORDER BY 1, 2"
     );
-    let rows = with_timeout(STATEMENT_TIMEOUT, "read the status", session.query(&sql, &[])).await?;
-    Ok((rows.iter().map(stream_status).collect(), rows.iter().all(|row| row.get(17))))
+    let rows = with_timeout(STATEMENT_TIMEOUT, "read the status", session.query(&read_status, &[])).await?;
+
+    let streams = rows.iter().map(stream_status).collect();
+    let is_writable = rows.iter().all(|row| row.get(17));
+    Ok((streams, is_writable))
 }
 
 fn stream_status(row: &Row) -> StreamStatus {
@@ -127,16 +151,19 @@ fn stream_status(row: &Row) -> StreamStatus {
 
 /// The delivery history of an event in each stream. Empty if the event is not in the outbox.
 pub(crate) async fn trace(pool: &Pool, event_id: &str) -> Result<Vec<Trace>, SourceError> {
-    let (session, schema) = (pool.verified().await?, &pool.schema);
-    let sql = format!(
-        "SELECT coalesce(stream, ''), state, {}, {}, {}, relay, attempts, error, operator FROM {}.trace($1::text::uuid)",
-        rfc3339("written_at"),
-        rfc3339("sent_at"),
-        rfc3339("published_at"),
-        quote(schema)
+    let session = pool.verified().await?;
+
+    let schema = quote(&pool.schema);
+    let written_at = rfc3339("written_at");
+    let sent_at = rfc3339("sent_at");
+    let published_at = rfc3339("published_at");
+    let read_trace = format!(
+        "SELECT coalesce(stream, ''), state, {written_at}, {sent_at}, {published_at}, relay, attempts, error, operator
+         FROM {schema}.trace($1::text::uuid)"
     );
-    let rows = with_timeout(STATEMENT_TIMEOUT, "trace the event", session.query(&sql, &[&event_id])).await?;
+    let rows = with_timeout(STATEMENT_TIMEOUT, "trace the event", session.query(&read_trace, &[&event_id])).await?;
     pool.release(session);
+
     let trace = |row: &Row| Trace {
         stream: row.get(0),
         state: row.get(1),
@@ -153,33 +180,65 @@ pub(crate) async fn trace(pool: &Pool, event_id: &str) -> Result<Vec<Trace>, Sou
 
 /// The time from write to publication, for each stream that has published the event.
 pub(super) async fn latencies(pool: &Pool, event_id: &str) -> Result<Vec<(String, Duration)>, SourceError> {
-    let (session, schema) = (pool.for_polling().await?, &pool.schema);
-    let sql = format!(
-        "SELECT stream, greatest(extract(epoch FROM published_at - written_at), 0)::float8 FROM {}.trace($1::text::uuid) WHERE published_at IS NOT NULL",
-        quote(schema)
+    let session = pool.for_polling().await?;
+
+    let schema = quote(&pool.schema);
+    let read_latencies = format!(
+        "SELECT stream, greatest(extract(epoch FROM published_at - written_at), 0)::float8
+         FROM {schema}.trace($1::text::uuid)
+         WHERE published_at IS NOT NULL"
     );
-    let rows = with_timeout(STATEMENT_TIMEOUT, "trace the event", session.query(&sql, &[&event_id])).await?;
+    let rows = with_timeout(STATEMENT_TIMEOUT, "trace the event", session.query(&read_latencies, &[&event_id])).await?;
     pool.release(session);
+
     Ok(rows.iter().map(|row| (row.get(0), Duration::from_secs_f64(row.get(1)))).collect())
 }
 
-/// The progress in the cursor rows after `position`. Only the newest rows of each shard are sampled for latency.
+/// The progress in the cursor rows after `position`.
 pub(super) async fn activity(pool: &Pool, position: Option<i64>) -> Result<Activity, SourceError> {
-    let (session, s) = (pool.for_polling().await?, quote(&pool.schema));
-    let sql = format!(
-        "WITH newest AS MATERIALIZED (SELECT coalesce(max(seq), 0) AS seq FROM {s}.cursor), \
-         moves AS (SELECT stream, events, at, max_id, row_number() OVER (PARTITION BY stream, shard ORDER BY seq DESC) AS age \
-         FROM {s}.cursor WHERE seq > $1::bigint AND seq <= (SELECT seq FROM newest) AND events > 0) \
-         SELECT newest.seq, m.* FROM newest LEFT JOIN (SELECT stream, sum(events)::bigint, avg(CASE WHEN age <= 50 THEN \
-         (SELECT greatest(extract(epoch FROM at - o.created_at), 0)::float8 FROM {s}.outbox o WHERE o.id = max_id LIMIT 1) END) \
-         FROM moves GROUP BY stream) m ON true"
-    );
-    let rows = with_timeout(STATEMENT_TIMEOUT, "read the recent progress", session.query(&sql, &[&position])).await?;
+    let session = pool.for_polling().await?;
+
+    let read_activity = activity_sql(&quote(&pool.schema));
+    let doing = "read the recent progress";
+    let rows = with_timeout(STATEMENT_TIMEOUT, doing, session.query(&read_activity, &[&position])).await?;
     pool.release(session);
-    let stream = |row: &Row| {
-        let (stream, latency) = (row.get::<_, Option<_>>(1)?, row.get::<_, Option<f64>>(3));
-        let events = row.get::<_, i64>(2).unsigned_abs();
-        Some(StreamActivity { stream, events, latency: latency.map(Duration::from_secs_f64) })
-    };
-    Ok(Activity { position: rows[0].get(0), streams: rows.iter().filter_map(stream).collect() })
+
+    Ok(Activity { position: rows[0].get(0), streams: rows.iter().filter_map(stream_activity).collect() })
+}
+
+/// Returns at least one row, so that the caller learns the newest position even if no stream has moved. Only the newest
+/// rows of each shard are sampled for latency.
+fn activity_sql(schema: &str) -> String {
+    format!(
+        "WITH newest AS MATERIALIZED (
+           SELECT coalesce(max(seq), 0) AS seq
+           FROM {schema}.cursor
+         ), moves AS (
+           SELECT stream, events, at, max_id, row_number() OVER (PARTITION BY stream, shard ORDER BY seq DESC) AS age
+           FROM {schema}.cursor
+           WHERE seq > $1::bigint AND seq <= (SELECT seq FROM newest) AND events > 0
+         )
+         SELECT newest.seq, m.*
+         FROM newest
+         LEFT JOIN (
+           SELECT stream,
+             sum(events)::bigint,
+             avg(CASE WHEN age <= 50 THEN (
+               SELECT greatest(extract(epoch FROM at - o.created_at), 0)::float8
+               FROM {schema}.outbox o
+               WHERE o.id = max_id
+               LIMIT 1
+             ) END)
+           FROM moves
+           GROUP BY stream
+         ) m ON true"
+    )
+}
+
+/// `None` for the row that only carries the position.
+fn stream_activity(row: &Row) -> Option<StreamActivity> {
+    let stream = row.get::<_, Option<String>>(1)?;
+    let events: i64 = row.get(2);
+    let latency: Option<f64> = row.get(3);
+    Some(StreamActivity { stream, events: events.unsigned_abs(), latency: latency.map(Duration::from_secs_f64) })
 }
