@@ -119,9 +119,8 @@ impl Sandbox {
 
         if self.run(vec![count_publications.into()]).await? > 0 {
             return Err(refused(
-                "the database has a publication FOR ALL TABLES, whose subscribers \
-                 would receive the test rows or stop at \
-                 them; hint: run the command with the URL of another database on the same server",
+                "the database has a publication FOR ALL TABLES, whose subscribers would receive the test rows or \
+                 stop at them; hint: run the command with the URL of another database on the same server",
             ));
         }
         Ok(())

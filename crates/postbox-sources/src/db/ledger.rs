@@ -30,9 +30,8 @@ pub(crate) fn verify(applied: &[Applied], part: &Part, checksum: fn(&Migration) 
         let expected = checksum(step);
         if step.version != row.version || expected != row.checksum {
             return Err(format!(
-                "checksum mismatch in the {name}: the migration table has {} for version {}, and \
-                 this build has {expected} \
-                 for version {}; \
+                "checksum mismatch in the {name}: the migration table has {} for version {}, \
+                 and this build has {expected} for version {}; \
                  hint: another build of postbox created the schema, so use that build or migrate into a new schema",
                 row.checksum, row.version, step.version,
             ));

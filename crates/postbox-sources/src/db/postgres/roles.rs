@@ -10,8 +10,7 @@ use postbox_postgres::internal::values::literal;
 
 /// The outbox columns that a writer may set.
 const WRITER_COLUMNS: &str = "event_id, aggregate_type, aggregate_id, aggregate_seq, event_type, schema_version, \
-     payload, \
-     payload_binary, content_type, headers, destination, available_at, created_at";
+     payload, payload_binary, content_type, headers, destination, available_at, created_at";
 
 /// The outbox columns with defaults that an ORM reads back after an `INSERT`. None of them holds application data.
 pub(crate) const GENERATED_COLUMNS: &str = "id, event_id, created_at, schema_version, content_type";
