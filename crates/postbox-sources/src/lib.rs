@@ -33,6 +33,12 @@ pub mod acts {
     pub use crate::admin::acts::*;
 }
 
+/// Settings that reproduce the Kafka records of Debezium's outbox event router, so that consumers need no change.
+#[cfg(feature = "postgres")]
+pub mod debezium {
+    pub use crate::table::debezium::{Converter, DebeziumOptions};
+}
+
 pub use config::{SourceConfig, Told};
 pub use db::location::{Location, Password};
 pub use db::mysql;
@@ -52,8 +58,6 @@ pub use released::open::open_dynamodb_admin;
 pub use released::open::open_table_admin;
 pub use released::source::{AnyGroup, AnySource, SizeLimited};
 pub use shared::boxed::{BoxGroup, BoxSource};
-#[cfg(feature = "postgres")]
-pub use table::wal::debezium;
 
 /// Settings for property tests, which give the same cases on every run.
 #[cfg(all(test, feature = "postgres"))]

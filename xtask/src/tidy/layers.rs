@@ -50,6 +50,26 @@ const STACKS: &[Stack] = &[
         rows: &[&["schema"], &["options"], &["state"], &["admin"], &["retention"], &["log"]],
         is_complete: true,
     },
+    Stack {
+        folder: "crates/postbox-sources/src/table/",
+        rows: &[
+            &["catalog", "ids", "inbox", "debezium"],
+            &["options"],
+            &["presets"],
+            &["definition"],
+            &["mapping"],
+            &["rows"],
+            &["state"],
+            &["maintenance"],
+            &["leases"],
+            &["held_events"],
+            &["polled"],
+            &["admin"],
+            &["wal"],
+            &["group"],
+        ],
+        is_complete: true,
+    },
 ];
 
 /// No module names a higher layer, or another module of its own row.

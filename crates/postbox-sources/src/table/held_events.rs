@@ -2,12 +2,12 @@
 
 use super::leases::TableLease;
 use super::maintenance::Maintenance;
-use super::polled::Shared;
 use super::rows::{Detail, Fetcher};
 use super::state::held::HeldRows;
 use crate::shared::lease::Holder;
 use crate::shared::{orphans, size_limit};
 use postbox_engine::{HeldId, HeldPage, HeldQuery, Loaded, SourceError};
+use std::collections::HashMap;
 use std::sync::Arc;
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
@@ -41,13 +41,12 @@ impl HeldEvents {
         self.rows().load(self.lease.config.policy, known).await
     }
 
-    /// `polled` knows which rows of a polled table may be impossible to mark.
-    pub(super) async fn page(&self, query: &HeldQuery, polled: Option<&Shared>) -> Result<HeldPage, SourceError> {
-        let obstacles = |keys: Vec<String>| async move {
-            let Some(Shared { rehearsals, .. }) = polled else { return Ok(Default::default()) };
-            let doubted = rehearsals.doubted(keys.iter().map(String::as_str));
-            rehearsals.obstacles(&self.lease.reading, doubted).await
-        };
+    /// `obstacles` receives the keys of the page's rows, and says why any of them cannot be marked as published.
+    pub(super) async fn page<F: Future<Output = Result<HashMap<String, String>, SourceError>>>(
+        &self,
+        query: &HeldQuery,
+        obstacles: impl FnOnce(Vec<String>) -> F,
+    ) -> Result<HeldPage, SourceError> {
         let (mut page, orphans) = Box::pin(self.rows().page(&self.fetcher, query, obstacles)).await?;
 
         // If the maintenance is busy, a later query finds the orphans again.

@@ -4,10 +4,9 @@
 use super::definition::{Table, TableKind};
 use super::maintenance::Maintenance;
 use super::mapping::Mapping;
-use super::polled::{marking, positions};
 use super::rows::{Detail, Fetcher};
 use super::state::lease::{self, Candidate, Remembered, Stored};
-use super::state::schema;
+use super::state::{rehearsal, schema, start};
 use crate::config::SourceConfig;
 use crate::db::sql::{Connection, Purpose};
 use crate::shared::crashes;
@@ -90,7 +89,7 @@ impl TableLeases {
 
         let start = match candidate.config.begin {
             Some(age) if self.table.kind == TableKind::EventStore => {
-                positions::start_position(candidate.connection, candidate.mapping, age).await?
+                start::start_position(candidate.connection, candidate.mapping, age).await?
             }
             _ => None,
         };
@@ -236,7 +235,7 @@ async fn verify(connection: &Connection, mapping: &Arc<Mapping>, stored: &Stored
     }
 
     Fetcher::new(mapping.clone(), Detail::Full, 0).check(connection).await?;
-    marking::rehearse(connection, mapping, &[]).await.map(drop)
+    rehearsal::rehearse(connection, mapping, &[]).await.map(drop)
 }
 
 /// Stores an error with the stream, so that `postbox status` shows it.

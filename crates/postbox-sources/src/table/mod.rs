@@ -3,14 +3,14 @@
 //! it maps columns in the same way, and keeps the events that it cannot send at once in a table.
 //!
 //! The layers, lowest first: `catalog` (describes a table), `ids` (derives event ids), `inbox` (a consumer's inbox),
-//! `options` (the settings), `presets` (libraries' tables), `definition` (a validated source), `mapping` (which column
-//! holds which field), `rows` (fetches events by key), `state` (lease and held rows, in side tables), `maintenance`,
-//! `leases`, `held_events`, `polled` (finds new rows), `admin` (the commands), `wal` (the WAL's reader, and its part of
-//! the commands) and `group` (chooses between polling and the WAL). Three imports point up: `options` uses
-//! `wal::debezium`, and `leases` and `held_events` use parts of `polled`.
+//! `debezium` (its record format), `options` (the settings), `presets` (libraries' tables), `definition` (a validated
+//! source), `mapping` (which column holds which field), `rows` (fetches events by key), `state` (lease and held rows, in
+//! side tables), `maintenance`, `leases`, `held_events`, `polled` (finds new rows), `admin` (the commands), `wal` (the
+//! WAL's reader, and its part of the commands) and `group` (chooses between polling and the WAL).
 
 mod admin;
 mod catalog;
+pub(crate) mod debezium;
 mod definition;
 mod group;
 mod held_events;
@@ -24,7 +24,7 @@ mod polled;
 mod presets;
 mod rows;
 mod state;
-pub(crate) mod wal;
+mod wal;
 
 pub use definition::{Table, TableKind};
 pub use options::{TableOptions, WalOptions};

@@ -3,7 +3,6 @@
 
 use super::Session;
 use crate::admin::Resend;
-use crate::db::sql::Dialect;
 use crate::error::refused;
 use crate::table::state::lease;
 use postbox_engine::SourceError;
@@ -52,7 +51,7 @@ impl Session {
     /// it refuses, the connection is closed, which rolls the fence back.
     pub(super) async fn recover(&self, stream: &str, resend: Resend) -> Result<(), SourceError> {
         let leases = self.mapping.table.side_table("lease");
-        let name = Dialect::Postgres.literal(stream);
+        let name = self.mapping.dialect.literal(stream);
         let fence_relay = format!(
             "BEGIN;
              UPDATE {leases}

@@ -3,12 +3,10 @@
 
 use crate::db::sql::join;
 use crate::error::refused;
+use crate::table::state::start::START;
 use postbox_engine::SourceError;
 use std::collections::BTreeMap;
 use std::fmt;
-
-/// Below every position. It is also a valid SQL literal, which `i64::MIN` is not.
-pub(crate) const START: i64 = -i64::MAX;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Checkpoint {

@@ -19,5 +19,5 @@ mod settle;
 mod term;
 mod unrecorded;
 
-pub(super) use reader::{PAGE_BYTES_MAX, Shared};
+pub(super) use reader::PAGE_BYTES_MAX;
 pub(super) use term::PolledTerm;

@@ -3,13 +3,12 @@
 //! Every list starts at the oldest pending row and takes no locks. There is no watermark for a late commit to fall
 //! behind, so a committed row cannot be missed while it is pending.
 
-use super::marking;
 use super::unrecorded::Unrecorded;
 use crate::db::sql::{Connection, Dialect, Row};
 use crate::error::refused;
 use crate::table::catalog::Index;
 use crate::table::mapping::{Field, Guarantee, Mapping, Marker};
-use crate::table::state::held;
+use crate::table::state::{held, rehearsal};
 use postbox_engine::SourceError;
 use std::collections::HashSet;
 
@@ -38,9 +37,9 @@ pub(super) async fn list_new(
     // If the row that was marked last is listed, either someone made it pending again, or marking it had no effect.
     if let Some(marked) = marked
         && keys.contains(&marked)
-        && let Some(key) = marking::rehearse(connection, mapping, &[marked]).await?.first()
+        && let Some(key) = rehearsal::rehearse(connection, mapping, &[marked]).await?.first()
     {
-        return Err(marking::no_effect(mapping, key));
+        return Err(rehearsal::no_effect(mapping, key));
     }
     Ok(keys)
 }

@@ -4,7 +4,7 @@
 //! ends, so the reader notes who holds that lock, waits until they are all gone, and reads once more. Waiting for the
 //! snapshot's xmin is not enough, because a transaction can draw a position before it has a transaction id.
 
-use super::checkpoint::{Checkpoint, START};
+use super::checkpoint::Checkpoint;
 use super::closed::ClosedGaps;
 use crate::db::sql::{Connection, Dialect, Row, join, table_changed};
 use crate::error::refused;
@@ -332,34 +332,4 @@ async fn last_drawn(connection: &Connection, sequence: &Sequence) -> Result<i64,
     let name = &sequence.name;
     let read_sequence = format!("SELECT last_value - (NOT is_called)::int FROM {name}");
     Ok(connection.query_one("read the sequence", read_sequence).await?.int(0))
-}
-
-/// The last position that a new stream skips, if it begins with the events that were written `age` ago.
-pub(crate) async fn start_position(
-    connection: &Connection,
-    mapping: &Mapping,
-    age: Duration,
-) -> Result<Option<i64>, SourceError> {
-    let table = &mapping.name;
-    let position = &mapping.key.sql;
-    let first_recent = if age.is_zero() {
-        "NULL".into()
-    } else if let Some(created_at) = &mapping.fields.created_at {
-        format!(
-            "(SELECT min({position})
-              FROM {table}
-              WHERE {created_at} >= now() - interval '{seconds} seconds')",
-            created_at = created_at.sql,
-            seconds = age.as_secs_f64(),
-        )
-    } else {
-        let table = mapping.description.label();
-        return Err(refused(format!(
-            "begin is an age, but table {table} has no created_at; hint: use \"oldest\" or \"now\""
-        )));
-    };
-
-    let find_start = format!("SELECT coalesce({first_recent} - 1, (SELECT max({position}) FROM {table}))");
-    let row = connection.query_one("find the stream's first position", find_start).await?;
-    Ok(row.optional_int(0).filter(|start| *start > START))
 }

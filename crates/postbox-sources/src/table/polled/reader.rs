@@ -4,7 +4,7 @@
 //! The lease term runs the reader in a task of its own. Each page stays in [`Unrecorded`] until `settle` persists it.
 
 use super::baseline::{self, Watch};
-use super::checkpoint::{Checkpoint, START};
+use super::checkpoint::Checkpoint;
 use super::closed::ClosedGaps;
 use super::marking::Rehearsals;
 use super::pacing::Pacing;
@@ -15,6 +15,7 @@ use crate::db::sql::Connection;
 use crate::table::mapping::Mapping;
 use crate::table::rows::{Fetch, Fetcher};
 use crate::table::state::held::HeldRows;
+use crate::table::state::start::START;
 use postbox_engine::{LogPage, PageBuilder, SourceError, SourceMeter};
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -39,13 +40,13 @@ pub(crate) struct Mark {
 }
 
 /// What a reader shares with the rest of its lease term.
-pub(crate) struct Shared {
+pub(super) struct Shared {
     pub(super) connection: Arc<Connection>,
     pub(super) mapping: Arc<Mapping>,
     pub(super) stream: String,
     pub(super) unrecorded: Unrecorded,
     pub(super) watch: Watch,
-    pub(crate) rehearsals: Rehearsals,
+    pub(super) rehearsals: Rehearsals,
 }
 
 /// Gives each row its event id, which is its number in the order of reading. Held events are sent in that order.

@@ -89,7 +89,13 @@ impl Term for PolledTerm {
     }
 
     async fn held(&self, query: &HeldQuery) -> Result<HeldPage, SourceError> {
-        self.held.page(query, Some(&self.shared)).await
+        let Shared { rehearsals, connection, .. } = &*self.shared;
+        let obstacles = |keys: Vec<String>| async move {
+            let doubted = rehearsals.doubted(keys.iter().map(String::as_str));
+            rehearsals.obstacles(connection, doubted).await
+        };
+
+        self.held.page(query, obstacles).await
     }
 
     async fn record(&self, changes: &Changes<Mark>) -> Result<(), SourceError> {

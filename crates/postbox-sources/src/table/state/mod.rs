@@ -8,7 +8,9 @@ pub(super) mod held;
 pub(super) mod lease;
 pub(super) mod operation;
 pub(super) mod record;
+pub(super) mod rehearsal;
 pub(super) mod schema;
+pub(super) mod start;
 
 /// The SQL list of the states in which a held event is finished. Its row is then no longer hidden from the reader.
 pub(super) const FINISHED: &str = "('done', 'discarded')";

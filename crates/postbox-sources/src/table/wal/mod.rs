@@ -12,7 +12,6 @@
 pub(super) mod admin;
 pub(super) mod baseline;
 pub(super) mod copies;
-pub mod debezium;
 pub(super) mod decode;
 pub(super) mod keys;
 mod members;

@@ -73,7 +73,8 @@ impl StateStore for WalStore {
 
     /// An unreadable event is decoded again, in case the configuration has been corrected.
     async fn held(&self, query: &HeldQuery) -> Result<HeldPage, SourceError> {
-        let mut page = self.held.page(query, None).await?;
+        let no_obstacles = |_| async { Ok(Default::default()) }; // postbox can always mark its own copies
+        let mut page = self.held.page(query, no_obstacles).await?;
 
         let has_unreadable =
             page.events.iter().any(|held| held.event.unreadable().is_some() && held.event.dead_id().is_none());

@@ -12,10 +12,11 @@ use crate::table::catalog;
 use crate::table::definition::Table;
 use crate::table::mapping::{Mapping, Marker, Progress};
 use crate::table::polled::checkpoint::Checkpoint;
-use crate::table::polled::marking::{self, Rehearsals};
+use crate::table::polled::marking::Rehearsals;
 use crate::table::polled::{baseline, positions};
 use crate::table::rows::{Detail, Fetcher};
 use crate::table::state::lease;
+use crate::table::state::rehearsal;
 use crate::table::state::schema::{self, Installed};
 use postbox_engine::SourceError;
 use std::sync::Arc;
@@ -54,7 +55,7 @@ pub(super) async fn run(table: &Arc<Table>, findings: &mut Vec<Finding>) -> Resu
             }
             findings.extend(other_statuses(&connection, &mapping, marker).await?);
             findings.extend(zero_markers(&connection, &mapping, marker).await?);
-            marking::rehearse(&connection, &mapping, &[]).await?;
+            rehearsal::rehearse(&connection, &mapping, &[]).await?;
         }
         Progress::Position(sequence) => {
             positions::verify_sequence(&connection, &mapping, sequence, &Checkpoint::parse(None)?).await?;

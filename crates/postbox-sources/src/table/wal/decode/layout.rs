@@ -2,9 +2,9 @@
 //! values go back to the server, in one query per page.
 
 use crate::db::sql::{ColumnKind, Connection, Dialect, Row, data_error_code, join};
+use crate::table::debezium::Router;
 use crate::table::mapping::{Field, Mapping};
 use crate::table::rows::{Fetched, cell_fields};
-use crate::table::wal::debezium::Router;
 use bytes::Bytes;
 use postbox_engine::{SourceError, SourceErrorKind};
 
