@@ -56,18 +56,20 @@ impl MongodbOptions {
     /// # Errors
     /// This build lacks MongoDB, or the collection's name cannot be used at this location.
     pub fn validate(&self, location: &Location) -> Result<(), SourceError> {
-        let name = &self.collection;
-        let is_own = ["state", "inbox"].iter().any(|suffix| *name == format!("{}_{suffix}", location.schema));
         if !cfg!(feature = "mongodb") {
-            Err(refused("this build lacks MongoDB support; hint: rebuild with `--features mongodb`"))
-        } else if !location.is_mongodb() {
-            Err(refused("[source.mongodb] needs a MongoDB URL; hint: set url to mongodb://HOST/DATABASE"))
-        } else if name.is_empty() || name.contains(['#', '$', '\0']) || is_own {
-            Err(refused(format!(
-                "the collection {name:?} cannot be an outbox; hint: use a name of your own, without # and $"
-            )))
-        } else {
-            Ok(())
+            return Err(refused("this build lacks MongoDB support; hint: rebuild with `--features mongodb`"));
         }
+        if !location.is_mongodb() {
+            return Err(refused("[source.mongodb] needs a MongoDB URL; hint: set url to mongodb://HOST/DATABASE"));
+        }
+
+        let name = &self.collection;
+        let is_reserved = ["state", "inbox"].iter().any(|suffix| *name == format!("{}_{suffix}", location.schema));
+        if name.is_empty() || name.contains(['#', '$', '\0']) || is_reserved {
+            return Err(refused(format!(
+                "the collection {name:?} cannot be an outbox; hint: use a name of your own, without # and $"
+            )));
+        }
+        Ok(())
     }
 }

@@ -24,12 +24,21 @@ pub(super) async fn run(connector: Arc<Connector>) -> Vec<Finding> {
         Ok(aws) => aws,
         Err(error) => return vec![finding(Err(error))],
     };
+
     let mut findings = vec![finding(check_stream(aws).await), finding(check_state_table(aws, &outbox).await)];
     findings.dedup();
-    if findings.iter().all(|finding| finding.ok) {
-        findings.push(finding(check_items(aws).await));
-        findings.extend(check_replicas(aws).await.unwrap_or_else(|error| Some(finding(Err(error)))));
-        findings.extend(check_positions(aws, &outbox).await.unwrap_or_else(|error| vec![finding(Err(error))]));
+    if findings.iter().any(|finding| !finding.ok) {
+        return findings;
+    }
+
+    findings.push(finding(check_items(aws).await));
+    match check_replicas(aws).await {
+        Ok(warning) => findings.extend(warning),
+        Err(error) => findings.push(finding(Err(error))),
+    }
+    match check_positions(aws, &outbox).await {
+        Ok(positions) => findings.extend(positions),
+        Err(error) => findings.push(finding(Err(error))),
     }
     findings
 }
@@ -37,7 +46,11 @@ pub(super) async fn run(connector: Arc<Connector>) -> Vec<Finding> {
 async fn check_stream(aws: &Aws) -> Result<String, SourceError> {
     let table = &aws.options.table;
     let arn = aws.stream_arn().await?;
-    let read = async { shards::peek(aws, &Checkpoint::start(arn.clone(), &shards::list(aws, &arn).await?), 1).await };
+    let read = async {
+        let listing = shards::list(aws, &arn).await?;
+        shards::peek(aws, &Checkpoint::start(arn.clone(), &listing), 1).await
+    };
+
     match read.await {
         Ok(_) => Ok(format!("table {table}: its stream has new images and can be read")),
         Err(ReadError::Failed(error)) => Err(error),
@@ -50,7 +63,11 @@ async fn check_replicas(aws: &Aws) -> Result<Option<Finding>, SourceError> {
     let name = &aws.options.table;
     let table = call("DescribeTable", name, aws.tables.describe_table().table_name(name).send()).await?.table;
     let is_global = table.is_some_and(|table| !table.replicas().is_empty() || table.global_table_version.is_some());
-    Ok(is_global.then(|| Finding {
+    if !is_global {
+        return Ok(None);
+    }
+
+    Ok(Some(Finding {
         ok: true,
         what: format!(
             "warning: table {name} has replicas, and replication can merge two writes of one item, which loses an event \
@@ -76,6 +93,7 @@ pub(super) async fn sample(aws: &Aws) -> Result<Vec<Item>, SourceError> {
 async fn check_items(aws: &Aws) -> Result<String, SourceError> {
     let table = aws.describe_existing(&aws.options.table).await?;
     let items = sample(aws).await?;
+
     let key_contains = |item: &&Item, name: &str| {
         let text = |name: &str| item.get(name).and_then(|value| value.as_s().or(value.as_n()).ok());
         let mut key = table.key_schema().iter().filter_map(|key| text(&key.attribute_name));
@@ -84,6 +102,7 @@ async fn check_items(aws: &Aws) -> Result<String, SourceError> {
     let per_event = items.iter().filter(|item| key_contains(item, "event_id")).count();
     let is_aggregate_item = |item: &&Item| key_contains(item, "aggregate_id") && !key_contains(item, "event_id");
     let per_aggregate = items.iter().filter(is_aggregate_item).count();
+
     let sampled = items.len();
     let verdict = if per_event > 0 {
         format!("{per_event} of {sampled} sampled items are keyed by their event, and such events have NO order")
@@ -92,24 +111,29 @@ async fn check_items(aws: &Aws) -> Result<String, SourceError> {
     } else {
         "an aggregate is in order only if all its events overwrite one item".into()
     };
+
     let invalid = items.iter().find_map(|item| item::parse(item, 0, 0).event.unreadable().map(str::to_owned));
     let warning = invalid.map(|problem| format!("; warning: a sampled item is not an event: {problem}"));
     Ok(format!("order: DynamoDB Streams orders only the writes to one item; {verdict}{}", warning.unwrap_or_default()))
 }
 
+/// Tests the checkpoint of each stream, and warns if there are too many streams.
 async fn check_positions(aws: &Aws, outbox: &Arc<dyn Outbox>) -> Result<Vec<Finding>, SourceError> {
     let leases = lease::all(&**outbox).await?;
     let arn = aws.stream_arn().await?;
+
     let mut findings = Vec::new();
     for stored in &leases {
         let stream = &stored.stream;
         let checkpoint = Checkpoint::decode(&stored.checkpoint)?;
-        findings.push(finding(match shards::peek(aws, &checkpoint, 1).await {
+        let position = match shards::peek(aws, &checkpoint, 1).await {
             Err(error) => Err(error.for_stream(stream)),
             Ok(_) if checkpoint.arn != arn => Err(still_draining(stream)),
             Ok(_) => Ok(format!("stream {stream}: its checkpoint is within the 24 hours that DynamoDB retains")),
-        }));
+        };
+        findings.push(finding(position));
     }
+
     if leases.len() > READERS_MAX {
         let warning = format!("warning: {} streams read the table, and AWS may throttle more than two", leases.len());
         findings.push(finding(Ok(warning)));

@@ -16,6 +16,7 @@ const ATTEMPTS_MAX: u32 = 5;
 const FIRST_BACKOFF: Duration = Duration::from_millis(50);
 const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(10);
 
+/// A DynamoDB outbox: its settings, and its clients once there are any.
 pub(super) struct Connector {
     pub(super) options: Arc<DynamodbOptions>,
     clients: OnceCell<Aws>,
@@ -49,17 +50,21 @@ impl Aws {
         if config.region().is_none() {
             return Err(refused("no AWS region is configured; hint: set region in [source.dynamodb], or AWS_REGION"));
         }
+
         let retries = RetryConfig::standard().with_max_attempts(ATTEMPTS_MAX).with_initial_backoff(FIRST_BACKOFF);
         let timeouts = TimeoutConfig::builder().operation_attempt_timeout(ATTEMPT_TIMEOUT).build();
         let config = config.into_builder().retry_config(retries).timeout_config(timeouts).build();
+
         let mut tables = aws_sdk_dynamodb::config::Builder::from(&config);
         if let Some(endpoint) = &options.endpoint {
             tables = tables.endpoint_url(endpoint);
         }
+
         let mut streams = aws_sdk_dynamodbstreams::config::Builder::from(&config);
         if let Some(endpoint) = options.streams_endpoint.as_ref().or(options.endpoint.as_ref()) {
             streams = streams.endpoint_url(endpoint);
         }
+
         Ok(Aws {
             tables: aws_sdk_dynamodb::Client::from_conf(tables.build()),
             streams: aws_sdk_dynamodbstreams::Client::from_conf(streams.build()),
@@ -89,7 +94,9 @@ impl Aws {
             "`aws dynamodb update-table --table-name {name} --stream-specification \
              StreamEnabled=true,StreamViewType=NEW_IMAGE`"
         );
-        let view = table.stream_specification.filter(|stream| stream.stream_enabled).and_then(|s| s.stream_view_type);
+
+        let enabled_stream = table.stream_specification.filter(|stream| stream.stream_enabled);
+        let view = enabled_stream.and_then(|stream| stream.stream_view_type);
         match (view, table.latest_stream_arn) {
             (Some(StreamViewType::NewImage | StreamViewType::NewAndOldImages), Some(arn)) => Ok(arn),
             (Some(view), Some(_)) => Err(refused(format!(

@@ -61,10 +61,13 @@ impl From<Fault> for SourceError {
             "LimitExceededException" => (Unavailable, "a shard supports only two readers; raise poll_interval"),
             _ => (Unavailable, "check `region`, `endpoint`, the AWS credentials and the network"),
         };
+
         // The outermost error only says "service error" or "dispatch failure".
         let mut causes: Vec<String> =
             std::iter::successors(cause.source(), |error| (*error).source()).map(ToString::to_string).collect();
-        causes.truncate(if code.is_some() { 1 } else { usize::MAX });
+        if code.is_some() {
+            causes.truncate(1);
+        }
         let reason = if causes.is_empty() { cause.to_string() } else { causes.join(": ") };
         SourceError::new(kind, format!("DynamoDB {request} failed: {reason}; hint: {hint}")).caused_by(cause)
     }

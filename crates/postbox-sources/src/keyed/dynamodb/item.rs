@@ -27,6 +27,7 @@ impl<'a> Attributes<'a> {
         self.item.get(name).filter(|value| !value.is_null())
     }
 
+    /// Returns `value`, and notes a problem if it is missing.
     fn expect<T>(&mut self, value: Option<T>, name: &str, expected: &str) -> Option<T> {
         if value.is_none() {
             self.problem.get_or_insert_with(|| {
@@ -54,6 +55,7 @@ impl<'a> Attributes<'a> {
         self.expect(number, name, "an integer")
     }
 
+    /// Reads a time in milliseconds as microseconds.
     fn micros(&mut self, name: &str) -> Option<i64> {
         self.integer(name).map(|millis: i64| millis.saturating_mul(1_000))
     }
@@ -85,11 +87,13 @@ fn own_id(item: &Item) -> Option<Uuid> {
 pub(super) fn parse(item: &Item, id: i64, seen_at: i64) -> Written {
     let mut attributes = Attributes { item, problem: None };
     attributes.expect(own_id(item), "event_id", "a UUID");
+
     let binary = attributes.get("payload").and_then(|payload| payload.as_b().ok()).map(AsRef::as_ref);
     let text = if binary.is_some() { None } else { attributes.document("payload") };
     let headers = attributes.document("headers");
     let default_type = if binary.is_some() { "application/octet-stream" } else { "application/json" };
     let available_at = attributes.micros("available_at_ms");
+
     let event = Event::new(&EventParts {
         id,
         event_id: event_id(item).into_bytes(),

@@ -21,6 +21,7 @@ const WORDING: Wording = Wording {
     not_erased: "the items of the outbox table, and the records of its stream, which can still be sent",
 };
 
+/// The error for a stream that still reads the table's previous DynamoDB stream.
 pub(super) fn still_draining(stream: &str) -> SourceError {
     refused(format!(
         "the table has a new DynamoDB stream, and stream {stream} has not read the old one to its end; hint: run a \
@@ -42,6 +43,7 @@ impl Outbox for Connector {
         let aws = self.connect().await?;
         let arn = aws.stream_arn().await?;
         let listing = shards::list(aws, &arn).await?;
+
         let mut start = Checkpoint::start(arn, &listing);
         // Items have their time in milliseconds.
         start.skip_before = begin.map(|age| Moment::Ago(age).micros(now()) / 1_000 * 1_000);
@@ -61,6 +63,7 @@ impl Outbox for Connector {
         let aws = self.connect().await?;
         let checkpoint = Checkpoint::decode(checkpoint)?;
         let arn = aws.stream_arn().await?; // without a stream, there is nothing to continue with
+
         match shards::peek(aws, &checkpoint, 1).await {
             Ok(_) if arn != checkpoint.arn => Err(still_draining(stream).into()),
             Ok(_) => Ok(None),
@@ -75,7 +78,10 @@ impl Outbox for Connector {
             Resend::Since(moment) => Some(Some(moment.micros(now()))),
             Resend::Nothing => None,
         };
-        Ok(shards::restart(self.connect().await?, &Checkpoint::decode(lost)?, scan).await?.encode())
+
+        let aws = self.connect().await?;
+        let lost = Checkpoint::decode(lost)?;
+        Ok(shards::restart(aws, &lost, scan).await?.encode())
     }
 
     async fn check(self: Arc<Self>) -> Vec<Finding> {
@@ -84,7 +90,8 @@ impl Outbox for Connector {
 
     /// A scan has no order, so these are not the newest events.
     async fn sample(&self) -> Result<Vec<Event>, SourceError> {
-        Ok(check::sample(self.connect().await?).await?.iter().map(|item| item::parse(item, 0, 0).event).collect())
+        let items = check::sample(self.connect().await?).await?;
+        Ok(items.iter().map(|item| item::parse(item, 0, 0).event).collect())
     }
 
     async fn migrate(&self, part: &str) -> Result<Migrated, SourceError> {
@@ -92,6 +99,7 @@ impl Outbox for Connector {
     }
 }
 
+/// The plan that `postbox recover` shows to the operator.
 fn describe_recovery(stream: &str, table: &str, reason: &str, resend: Resend) -> String {
     let scan = |items: &str| {
         format!(

@@ -13,6 +13,8 @@ use std::collections::HashMap;
 
 /// DynamoDB's limit for a batch read.
 const KEYS_MAX: usize = 100;
+/// The reasons for a canceled transaction after which another attempt can succeed.
+const RETRIED_REASONS: [&str; 3] = ["TransactionConflict", "ThrottlingError", "ProvisionedThroughputExceeded"];
 
 #[async_trait]
 impl Items for Connector {
@@ -29,11 +31,13 @@ impl Items for Connector {
         for keys in keys.chunks(KEYS_MAX) {
             let keys = Vec::from_iter(keys.iter().cloned().map(write::key));
             let mut left = KeysAndAttributes::builder().set_keys(Some(keys)).consistent_read(true).build().ok();
+
             let mut pauses = PAUSES_MS.into_iter();
             while let Some(keys) = left {
                 pause(pauses.next().ok_or_else(|| self.contended("BatchGetItem"))?).await;
                 let request = self.connect().await?.tables.batch_get_item().request_items(table, keys);
                 let response = call("BatchGetItem", table, request.send()).await?;
+
                 found.extend(response.responses.into_iter().flat_map(HashMap::into_values).flatten());
                 left = response.unprocessed_keys.and_then(|mut left| left.remove(table));
             }
@@ -52,10 +56,14 @@ impl Items for Connector {
                 .expression_attribute_values(":first", AttributeValue::S(first))
                 .expression_attribute_values(":last", AttributeValue::S(last)),
         };
+
         let mut start = None;
         loop {
             let page = call("Query", table, request.clone().set_exclusive_start_key(start).send()).await?;
-            page.items.into_iter().flatten().try_for_each(|item| each(write::item(item)?))?;
+            for item in page.items.into_iter().flatten() {
+                each(write::item(item)?)?;
+            }
+
             start = page.last_evaluated_key;
             if start.is_none() {
                 return Ok(());
@@ -66,13 +74,18 @@ impl Items for Connector {
     async fn update(&self, update: Update) -> Result<Option<Item>, SourceError> {
         let table = &self.options.state_table;
         let update = write::update(update, table);
-        let request = (self.connect().await?.tables.update_item().table_name(table))
+        let aws = self.connect().await?;
+        let request = aws
+            .tables
+            .update_item()
+            .table_name(table)
             .set_key(Some(update.key))
             .update_expression(update.update_expression)
             .set_condition_expression(update.condition_expression)
             .set_expression_attribute_names(update.expression_attribute_names)
             .set_expression_attribute_values(update.expression_attribute_values)
             .return_values(ReturnValue::AllNew);
+
         for millis in PAUSES_MS {
             pause(millis).await;
             match call("UpdateItem", table, request.clone().send()).await {
@@ -89,9 +102,11 @@ impl Items for Connector {
         let table = &self.options.state_table;
         let actions = writes.into_iter().map(|action| write::action(action, table)).collect();
         let request = self.connect().await?.tables.transact_write_items().set_transact_items(Some(actions));
+
         for millis in PAUSES_MS {
             pause(millis).await;
             let Err(error) = Box::pin(request.clone().send()).await else { return Ok(true) };
+
             let reasons = match error.as_service_error() {
                 Some(TransactWriteItemsError::TransactionCanceledException(canceled)) => {
                     canceled.cancellation_reasons()
@@ -102,7 +117,7 @@ impl Items for Connector {
             if has("ConditionalCheckFailed") {
                 return Ok(false);
             }
-            if !["TransactionConflict", "ThrottlingError", "ProvisionedThroughputExceeded"].into_iter().any(has) {
+            if !RETRIED_REASONS.into_iter().any(has) {
                 return Err(Fault::new("TransactWriteItems", table, error).into());
             }
         }

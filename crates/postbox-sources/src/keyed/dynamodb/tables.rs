@@ -20,9 +20,11 @@ pub(super) async fn migrate(aws: &Aws, part: &str) -> Result<Migrated, SourceErr
     if part != "outbox" {
         return Err(refused(format!("there is no {part} for DynamoDB; hint: run `postbox migrate` without a part")));
     }
+
     let table = &aws.options.table;
     let created_state = create(aws, &aws.options.state_table, &STATE_KEY, None).await?;
     verify_state_table(aws).await?;
+
     let stream = StreamSpecification::builder().stream_enabled(true).stream_view_type(StreamViewType::NewImage);
     let created_outbox = create(aws, table, &STATE_KEY[..1], stream.build().ok()).await?;
     if created_outbox {
@@ -30,6 +32,8 @@ pub(super) async fn migrate(aws: &Aws, part: &str) -> Result<Migrated, SourceErr
         let request = aws.tables.update_time_to_live().table_name(table).set_time_to_live_specification(expiry);
         call("UpdateTimeToLive", table, request.send()).await?;
     }
+
+    // Fails if an existing table has no usable stream.
     aws.stream_arn().await?;
     let from = if created_state || created_outbox { 0 } else { VERSION };
     Ok(Migrated { from, to: VERSION, retention_changed: false })
@@ -50,27 +54,42 @@ async fn create(
             .attribute_definitions(attribute.build().expect("the name and type are set"))
             .key_schema(element.build().expect("the name and type are set"));
     }
-    let created = aws.describe(table).await?.is_none()
-        && match call("CreateTable", table, request.set_stream_specification(stream).send()).await {
+
+    let created = if aws.describe(table).await?.is_some() {
+        false
+    } else {
+        match call("CreateTable", table, request.set_stream_specification(stream).send()).await {
+            Ok(_) => true,
             Err(fault) if fault.is("ResourceInUseException") => false, // a concurrent migration
-            result => result.map(|_| true)?,
-        };
+            Err(fault) => return Err(fault.into()),
+        }
+    };
+
+    wait_until_created(aws, table).await?;
+    Ok(created)
+}
+
+async fn wait_until_created(aws: &Aws, table: &str) -> Result<(), SourceError> {
     for _ in 0..CREATION_TIMEOUT_S {
         if aws.describe(table).await?.is_some_and(|table| table.table_status != Some(TableStatus::Creating)) {
-            return Ok(created);
+            return Ok(());
         }
         tokio::time::sleep(Duration::from_secs(1)).await;
     }
+
     let problem = format!("table {table} is still being created; hint: run `postbox migrate` again later");
     Err(SourceError::new(SourceErrorKind::Unavailable, problem))
 }
 
+/// Fails unless the state table exists and has the keys that postbox uses.
 pub(super) async fn verify_state_table(aws: &Aws) -> Result<(), SourceError> {
     let name = &aws.options.state_table;
     let table = aws.describe_existing(name).await?;
+
     let has = |(name, kind): &(&str, KeyType)| {
-        let is_string =
-            |a: &AttributeDefinition| a.attribute_name == *name && a.attribute_type == ScalarAttributeType::S;
+        let is_string = |attribute: &AttributeDefinition| {
+            attribute.attribute_name == *name && attribute.attribute_type == ScalarAttributeType::S
+        };
         table.key_schema().iter().any(|key| key.attribute_name == *name && key.key_type == *kind)
             && table.attribute_definitions().iter().any(is_string)
     };

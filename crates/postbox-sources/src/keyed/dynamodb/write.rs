@@ -51,26 +51,35 @@ impl Placeholders {
     }
 }
 
+/// Builds the update and condition expressions. DynamoDB refuses an empty clause or map, so those are left out.
 pub(super) fn update(update: Update, table: &str) -> types::Update {
     let mut used = Placeholders::default();
-    let [mut set, mut add, mut remove, mut conditions] = [const { Vec::new() }; 4];
+
+    let mut set = Vec::new();
+    let mut remove = Vec::new();
     for (name, value) in update.assignments {
         match value {
             Some(value) => set.push(used.equation(&name, value)),
             None => remove.push(used.name(&name)),
         }
     }
+
+    let mut add = Vec::new();
     for (name, amount) in update.increments {
         add.push(format!("{} {}", used.name(name), used.value(Value::Number(amount.to_string()))));
     }
+
+    let mut conditions = Vec::new();
     for (name, value) in update.conditions {
         conditions.push(match value {
             Some(value) => used.equation(name, value),
             None => format!("attribute_not_exists({})", used.name(name)),
         });
     }
+
     let clauses = [("SET", set), ("ADD", add), ("REMOVE", remove)].into_iter().filter(|(_, parts)| !parts.is_empty());
     let expression = Vec::from_iter(clauses.map(|(verb, parts)| format!("{verb} {}", parts.join(", "))));
+
     types::Update::builder()
         .table_name(table)
         .set_key(Some(key(update.key)))
@@ -82,6 +91,7 @@ pub(super) fn update(update: Update, table: &str) -> types::Update {
         .expect("the table, key and expression are set")
 }
 
+/// One write of a transaction.
 pub(super) fn action(write: Write, table: &str) -> TransactWriteItem {
     let action = TransactWriteItem::builder();
     let delete = types::Delete::builder().table_name(table);

@@ -20,6 +20,7 @@ const BATCH_CHANGES: u32 = 4_000;
 /// How long a command waits for a change, because it only looks for the end.
 pub(super) const NO_WAIT: Duration = Duration::from_millis(10);
 
+/// An open change stream.
 pub(super) struct Changes {
     stream: ChangeStream<RawDocumentBuf>,
     /// The last token's `_data`, which sorts in the order of the stream.
@@ -32,6 +33,7 @@ pub(super) enum Next {
     Idle(Position, Time),
 }
 
+/// One change event, as the server sent it.
 pub(super) struct Change(RawDocumentBuf);
 
 /// Which operations a stream reports. It always reports the end of its collection.
@@ -68,6 +70,7 @@ impl Connection {
     }
 }
 
+/// Tells a position that the oplog has lost from any other failure.
 fn read_error(error: mongodb::error::Error) -> ReadError {
     match code(&error) {
         Some(code) if LOST_CODES.contains(&code) => {
@@ -89,6 +92,7 @@ impl Changes {
             doc! { "$match": { "operationType": { "$nin": ignored } } },
             doc! { "$project": { "operationType": 1, "fullDocument": 1, "clusterTime": 1, "wallTime": 1, "to": 1 } },
         ];
+
         let request = collection.watch().pipeline(pipeline).max_await_time(wait).batch_size(batch);
         let request = match from {
             Position::At(time) => request.start_at_operation_time(Timestamp::from(*time)),
@@ -96,19 +100,26 @@ impl Changes {
                 request.resume_after(bson::deserialize_from_slice::<ResumeToken>(token.as_bytes()).context(ACTION)?)
             }
         };
-        Ok(Changes { stream: request.await.map_err(read_error)?.with_type(), last_token: String::new() })
+
+        let stream = request.await.map_err(read_error)?.with_type();
+        Ok(Changes { stream, last_token: String::new() })
     }
 
-    /// Not cancel-safe.
+    /// The next change, or the position that the server has reached without one. Not cancel-safe.
     pub(super) async fn next(&mut self) -> Result<Next, ReadError> {
         if let Some(change) = self.stream.next_if_any().await.map_err(read_error)? {
             self.advance(change.get_document("_id").context(ACTION)?)?;
             return Ok(Next::Change(Change(change)));
         }
+
         let closed = || SourceError::new(SourceErrorKind::Disconnected, "MongoDB has closed the change stream");
-        let token = self.stream.resume_token().filter(|_| self.stream.is_alive()).ok_or_else(closed)?;
+        let token = match self.stream.resume_token() {
+            Some(token) if self.stream.is_alive() => token,
+            _ => return Err(closed().into()),
+        };
         let token = bson::serialize_to_raw_document_buf(&token).context(ACTION)?;
         self.advance(&token)?;
+
         let position = Position::After(Raw(token));
         let time = position.time().ok_or_else(|| {
             refused("the server's resume tokens have an unknown format; hint: use MongoDB itself, not an imitation")
@@ -116,7 +127,8 @@ impl Changes {
         Ok(Next::Idle(position, time))
     }
 
-    /// If the driver must resume twice in a row, as during an election, it forgets its token and starts over.
+    /// Fails if the stream has gone backwards. If the driver must resume twice in a row, as during an election,
+    /// it forgets its token and starts over.
     fn advance(&mut self, token: &RawDocument) -> Result<(), SourceError> {
         let token = token.get_str("_data").context(ACTION)?;
         if token < self.last_token.as_str() {
@@ -125,6 +137,7 @@ impl Changes {
                 "the change stream has gone back to its start",
             ));
         }
+
         token.clone_into(&mut self.last_token);
         Ok(())
     }

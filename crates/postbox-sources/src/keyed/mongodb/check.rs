@@ -16,29 +16,33 @@ use std::sync::Arc;
 
 pub(super) async fn run(source: Arc<Mongodb>) -> Vec<Finding> {
     let mut findings = Vec::new();
-    if let Err(error) = Box::pin(each(&source, &mut findings)).await {
+    if let Err(error) = Box::pin(run_checks(&source, &mut findings)).await {
         findings.push(finding(Err(error)));
     }
     findings
 }
 
-async fn each(source: &Arc<Mongodb>, findings: &mut Vec<Finding>) -> Result<(), SourceError> {
+/// Stops at the first error that makes the later checks pointless.
+async fn run_checks(source: &Arc<Mongodb>, findings: &mut Vec<Finding>) -> Result<(), SourceError> {
     let outbox: Arc<dyn Outbox> = source.clone();
     let connection = source.connect().await?;
     let name = connection.replica_set_name().await?;
     findings.push(finding(Ok(format!("MongoDB: replica set {name} has a primary"))));
+
     state::try_requests(&outbox).await?;
     findings.push(finding(Ok(format!("collection {}: can be read and written", connection.state.namespace()))));
+
     let leases = lease::all(&*outbox).await?;
     // A stream still reads the last inserts into a dropped collection.
     if leases.is_empty() || connection.outbox_id().await?.is_some() {
-        findings.push(finding(Ok(change_stream(connection).await?)));
-        findings.push(finding(documents(source, connection).await));
-        findings.extend(event_ids(source, connection).await?);
+        findings.push(finding(Ok(check_change_stream(connection).await?)));
+        findings.push(finding(check_documents(source, connection).await));
+        findings.extend(check_event_ids(source, connection).await?);
     }
     if leases.is_empty() {
-        findings.extend(first_start(source, connection).await?);
+        findings.extend(check_first_start(source, connection).await?);
     }
+
     for stored in leases {
         let stream = &stored.stream;
         let unread = outbox.unread(&stored.checkpoint, 1).await.map_err(|error| error.for_stream(stream));
@@ -47,10 +51,12 @@ async fn each(source: &Arc<Mongodb>, findings: &mut Vec<Finding>) -> Result<(), 
     Ok(())
 }
 
-async fn change_stream(connection: &Connection) -> Result<String, SourceError> {
+async fn check_change_stream(connection: &Connection) -> Result<String, SourceError> {
     connection.existing_outbox_id().await?;
     let name = connection.outbox.namespace();
-    match connection.changes(&Position::At(connection.committed_time().await?), Operations::None, NO_WAIT).await {
+    let present = Position::At(connection.committed_time().await?);
+
+    match connection.changes(&present, Operations::None, NO_WAIT).await {
         Ok(_) => Ok(format!("collection {name}: its change stream can be read")),
         Err(ReadError::Failed(error)) => Err(error),
         Err(ReadError::Lost(reason)) => Err(refused(format!("collection {name}: {reason}; hint: run the check again"))),
@@ -58,10 +64,11 @@ async fn change_stream(connection: &Connection) -> Result<String, SourceError> {
 }
 
 /// Fails if none of the newest documents is an event, because the fields then have other names.
-async fn documents(source: &Mongodb, connection: &Connection) -> Result<String, SourceError> {
+async fn check_documents(source: &Mongodb, connection: &Connection) -> Result<String, SourceError> {
     let events = source.sample().await?;
     let problems = Vec::from_iter(events.iter().filter_map(|event| event.unreadable()));
     let newest = connection.sample(NEWEST).await?;
+
     match (problems.first(), newest.first()) {
         (_, None) => Ok("the collection is empty, so its fields cannot be checked".into()),
         (Some(problem), _) if problems.len() == events.len() => {
@@ -89,17 +96,18 @@ async fn documents(source: &Mongodb, connection: &Connection) -> Result<String, 
 }
 
 /// Reports a field that looks like the event id, and may repeat.
-async fn event_ids(source: &Mongodb, connection: &Connection) -> Result<Option<Finding>, SourceError> {
+async fn check_event_ids(source: &Mongodb, connection: &Connection) -> Result<Option<Finding>, SourceError> {
     let unique = connection.unique_id_fields().await?;
     let trusted = source.id_fields().await?;
     let newest = connection.sample(NEWEST).await?;
 
     let mut ids = newest.iter().filter_map(|document| source.fields.find(document, None).entry(Field::EventId));
-    let doubtful =
-        ids.find(|(name, id)| !source.fields.is_declared_id(name, *id) && unique.iter().all(|known| known != name));
+    let lacks_index = |name: &str| unique.iter().all(|known| known != name);
+    let doubtful = ids.find(|(name, id)| !source.fields.is_declared_id(name, *id) && lacks_index(name));
     let Some((name, _)) = doubtful else { return Ok(None) };
 
-    let text = if trusted.is_none_or(|trusted| trusted.iter().any(|known| known == name)) {
+    let is_used_as_id = trusted.is_none_or(|trusted| trusted.iter().any(|known| known == name));
+    let text = if is_used_as_id {
         format!(
             "warning: the event id {name:?} has no unique index, and consumers drop an event whose id repeats; hint: create the \
              index, or set event_id = \"_id\" in [source.mongodb] while no event is pending"
@@ -113,7 +121,8 @@ async fn event_ids(source: &Mongodb, connection: &Connection) -> Result<Option<F
     Ok(Some(finding(Ok(text))))
 }
 
-async fn first_start(source: &Mongodb, connection: &Connection) -> Result<Option<Finding>, SourceError> {
+/// Says what a new stream will do about the documents that precede it.
+async fn check_first_start(source: &Mongodb, connection: &Connection) -> Result<Option<Finding>, SourceError> {
     if let Some(origin) = source.origin().await?
         && let Err(ReadError::Lost(_)) = connection.unread(&origin, 1).await
     {
@@ -128,10 +137,14 @@ async fn first_start(source: &Mongodb, connection: &Connection) -> Result<Option
 
     let count = connection.outbox.estimated_document_count().await.context("count the documents")?;
     let newest = connection.sample(NEWEST).await?;
+    if count == 0 {
+        return Ok(None);
+    }
+
     let mut names =
         newest.iter().flat_map(|document| document.iter().map_while(Result::ok)).map(|(name, _)| name.as_str());
     let what = format!("a new stream first sends the {count} existing documents, unless it has `begin`");
-    Ok((count > 0).then(|| match names.find(|name| names::is_done_marker(name)) {
+    Ok(Some(match names.find(|name| names::is_done_marker(name)) {
         None => finding(Ok(what)),
         Some(marker) => Finding {
             ok: true,

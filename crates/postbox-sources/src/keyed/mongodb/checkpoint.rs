@@ -1,4 +1,6 @@
 //! A stream's position, in its stored form. No I/O.
+//!
+//! A checkpoint is stored as JSON in the stream's lease, so the names of these fields and variants must not change.
 
 use crate::keyed::items::damaged;
 use base64::Engine;
@@ -41,6 +43,7 @@ pub(super) enum Position {
     After(Raw),
 }
 
+/// The progress through the documents that existed before the stream started.
 #[derive(Clone, Deserialize, Serialize)]
 pub(super) struct Scan {
     /// The names under which documents have their time and their sequence number, which order them before their `_id`.
@@ -73,13 +76,16 @@ impl Checkpoint {
 
 impl Time {
     pub(super) fn next(self) -> Time {
-        self.1.checked_add(1).map_or(Time(self.0 + 1, 0), |counter| Time(self.0, counter))
+        let Time(seconds, counter) = self;
+        counter.checked_add(1).map_or(Time(seconds + 1, 0), |counter| Time(seconds, counter))
     }
 
+    /// The time as one number that sorts in the same order.
     pub(super) fn number(self) -> u64 {
         u64::from(self.0) << 32 | u64::from(self.1)
     }
 
+    /// Microseconds since the Unix epoch, rounded down to a second.
     pub(super) fn micros(self) -> i64 {
         i64::from(self.0) * 1_000_000
     }

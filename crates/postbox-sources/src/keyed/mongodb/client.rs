@@ -21,6 +21,7 @@ pub(super) const APP_NAME: &str = "postbox-relay";
 /// How long a request waits for a primary, and a write for a majority. An election takes about 12 s, and the engine retries.
 const WAIT_MAX: Duration = Duration::from_secs(10);
 
+/// A MongoDB outbox: its settings, and its connection once there is one.
 #[derive(Clone)]
 pub(crate) struct Mongodb {
     location: Location,
@@ -45,10 +46,11 @@ impl Mongodb {
     /// Does not connect.
     pub(crate) fn new(location: &Location, options: &MongodbOptions) -> Result<Mongodb, SourceError> {
         options.validate(location)?;
-        let (url, named) = super::url::parse(scheme::unquoted(&location.url))?;
-        let database = options.database.clone().or(named).ok_or_else(|| {
+        let (url, database_in_url) = super::url::parse(scheme::unquoted(&location.url))?;
+        let database = options.database.clone().or(database_in_url).ok_or_else(|| {
             refused("the MongoDB URL names no database; hint: add /DATABASE after the hosts, or set database in [source.mongodb]")
         })?;
+
         let fields = Arc::new(Fields::new(options));
         Ok(Mongodb {
             location: location.clone(),
@@ -69,11 +71,13 @@ impl Mongodb {
         if let Some(password) = &self.location.password {
             options.credential.get_or_insert_default().password = Some(read_password(password)?);
         }
+
         // These override the URL, because the guarantees depend on them.
         options.selection_criteria = Some(ReadPreference::Primary.into());
         options.read_concern = Some(ReadConcern::majority());
         let mut majority = WriteConcern::majority();
-        (majority.journal, majority.w_timeout) = (Some(true), Some(WAIT_MAX));
+        majority.journal = Some(true);
+        majority.w_timeout = Some(WAIT_MAX);
         options.write_concern = Some(majority);
         options.retry_writes = Some(true);
         options.app_name = Some(APP_NAME.into());
@@ -101,6 +105,7 @@ impl Mongodb {
             database,
             written_at: Arc::default(),
         };
+
         connection.replica_set_name().await?;
         Ok(connection)
     }
@@ -139,6 +144,7 @@ impl Connection {
         Ok(session)
     }
 
+    /// Remembers the time of the session's write, so that later sessions see it.
     pub(super) fn note_write(&self, session: &ClientSession) {
         let mut written_at = self.written_at.lock().unwrap_or_else(PoisonError::into_inner);
         *written_at = session.operation_time().max(*written_at);
@@ -159,12 +165,15 @@ impl Connection {
             Bson::Binary(id) => Uuid::from_slice(&id.bytes).ok(),
             _ => None,
         });
-        id.filter(|_| entry.get_str("type").is_ok_and(|kind| kind == "collection")).map(Some).ok_or_else(|| {
-            refused(format!(
+        let is_ordinary = entry.get_str("type").is_ok_and(|kind| kind == "collection");
+
+        match id {
+            Some(id) if is_ordinary => Ok(Some(id)),
+            _ => Err(refused(format!(
                 "{} is a view or a time series, which has no change stream; hint: set collection to an ordinary collection",
                 self.outbox.namespace()
-            ))
-        })
+            ))),
+        }
     }
 
     pub(super) async fn existing_outbox_id(&self) -> Result<Uuid, SourceError> {

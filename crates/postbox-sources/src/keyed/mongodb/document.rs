@@ -18,12 +18,15 @@ const BSON: &str = "application/bson";
 /// Carries an id that is not a UUID, as it does for a table.
 const ID_HEADER: &str = "outbox_id";
 
+/// Reads the documents of one collection.
 pub(super) struct Parser {
     fields: Arc<Fields>,
+    /// Part of the event id that is derived from an id that can repeat in another collection.
     collection: Uuid,
     id_fields: Option<Vec<String>>,
 }
 
+/// A document whose fields and event id have been found, but not yet converted.
 pub(super) struct Document<'a> {
     parser: &'a Parser,
     raw: &'a RawDocument,
@@ -68,17 +71,24 @@ impl Parser {
 
     pub(super) fn read<'a>(&'a self, raw: &'a RawDocument) -> Document<'a> {
         let found = self.fields.find(raw, self.id_fields.as_deref());
-        let own = found.get(Field::EventId).filter(|id| id.as_str() != Some(""));
-        let id = own.or(found.id).and_then(|id| scalar(id).or_else(|| string_or_json(id))).unwrap_or_default();
+
+        let own_id = found.get(Field::EventId).filter(|id| id.as_str() != Some(""));
+        let id = own_id.or(found.id);
+        let id = id.and_then(|id| scalar(id).or_else(|| string_or_json(id))).unwrap_or_default();
+
         let event_id = self.uuid(&id);
         let original_id = Uuid::try_parse(&id).is_err().then_some(id);
         Document { parser: self, raw, found, event_id, original_id }
     }
 
-    /// Keeps the event's ids and its place in the queue of its key.
+    /// Reads an unreadable event's document again. Keeps the event's ids and its place in the queue of its key.
     pub(super) fn revise(&self, unreadable: &Event) -> Option<Event> {
-        let raw = RawDocument::from_bytes(unreadable.payload().filter(|_| unreadable.content_type() == BSON)?).ok()?;
+        if unreadable.content_type() != BSON {
+            return None;
+        }
+        let raw = RawDocument::from_bytes(unreadable.payload()?).ok()?;
         let document = Document { event_id: Uuid::from_bytes(unreadable.event_id()), ..self.read(raw) };
+
         let mut page = PageBuilder::default();
         document.with_parts(unreadable.id(), unreadable.created_at(), |parts| page.push(parts));
         page.set_last_key(unreadable.key());
@@ -106,6 +116,25 @@ impl<'a> Converter<'a, '_> {
         self.get(field, "a string, an integer, an ObjectId or a UUID", scalar)
     }
 
+    /// Fails if another field could be the payload, or if a field has two usual names whose values differ.
+    fn reject_ambiguity(&mut self) {
+        let found = self.found;
+        if let (None, Some(name)) = (found.entry(Field::Payload), found.unused) {
+            self.fail(Field::Payload, &format!("the document has no payload, but the unknown field {name:?}"));
+        }
+        if let Some(rival) = found.rival_payload {
+            self.fail_for_rival(Field::Payload, rival);
+        }
+        if let Some((field, rival)) = found.rival {
+            self.fail_for_rival(field, rival);
+        }
+    }
+
+    fn fail_for_rival(&mut self, field: Field, rival: &str) {
+        let guess = self.found.entry(field).map_or("", |(name, _)| name);
+        self.fail(field, &format!("the document's {} could be its field {guess:?} or {rival:?}", field.key()));
+    }
+
     fn fail(&mut self, field: Field, problem: &str) {
         let hint = format!("set {} in [source.mongodb], restart the relay and run `postbox events retry`", field.key());
         self.problem.get_or_insert_with(|| format!("{problem}; hint: {hint}"));
@@ -121,7 +150,11 @@ impl Document<'_> {
     pub(super) fn created_at(&self) -> Option<i64> {
         let of_object_id = || Some(self.found.id?.as_object_id()?.timestamp().timestamp_millis() * 1_000);
         let of_uuid = || {
-            let (seconds, nanos) = self.event_id.get_timestamp().filter(|_| self.original_id.is_none())?.to_unix();
+            // A derived id says nothing about time.
+            if self.original_id.is_some() {
+                return None;
+            }
+            let (seconds, nanos) = self.event_id.get_timestamp()?.to_unix();
             Some((seconds as i64).saturating_mul(1_000_000) + i64::from(nanos / 1_000))
         };
         self.found.get(Field::CreatedAt).and_then(time).or_else(of_object_id).or_else(of_uuid)
@@ -133,13 +166,16 @@ impl Document<'_> {
         Written { event: self.with_parts(id, seen_at, Event::new), available_at }
     }
 
+    /// Converts the fields and passes them to `build`. The first problem is the one reported, so their order matters.
     fn with_parts<T>(&self, id: i64, seen_at: i64, build: impl FnOnce(&EventParts<'_>) -> T) -> T {
-        let (found, fields) = (&self.found, &self.parser.fields);
+        let found = &self.found;
+        let fields = &self.parser.fields;
         let mut values = Converter { found, problem: None };
         if found.is_damaged {
             values.problem =
                 Some("the document is not valid BSON; hint: write it again, and discard this event".into());
         }
+
         let aggregate_type = values.name(Field::AggregateType).unwrap_or(fields.collection.as_str().into());
         let aggregate_id = match values.name(Field::AggregateId) {
             Some(id) => id,
@@ -149,22 +185,21 @@ impl Document<'_> {
                 Cow::default()
             }
         };
-        if let (None, Some(name)) = (found.entry(Field::Payload), found.unused) {
-            values.fail(Field::Payload, &format!("the document has no payload, but the unknown field {name:?}"));
-        }
-        for (field, rival) in found.rival_payload.map(|name| (Field::Payload, name)).into_iter().chain(found.rival) {
-            let guess = found.entry(field).map_or("", |(name, _)| name);
-            values.fail(field, &format!("the document's {} could be its field {guess:?} or {rival:?}", field.key()));
-        }
+        values.reject_ambiguity();
+
         let binary = found.get(Field::Payload).and_then(|payload| Some(payload.as_binary()?.bytes));
         let text = if binary.is_some() { None } else { values.get(Field::Payload, "valid BSON", string_or_json) };
         let default_type = if binary.is_some() { "application/octet-stream" } else { "application/json" };
+
         let headers = values.get(Field::Headers, "valid BSON", string_or_json);
         let original_id = self.original_id.as_deref();
         let event_type = values.name(Field::EventType);
-        let (content_type, destination) = (values.name(Field::ContentType), values.name(Field::Destination));
+        let content_type = values.name(Field::ContentType);
+        let destination = values.name(Field::Destination);
         let version = |value| json::integer(value)?.try_into().ok();
+        // Only validated here. `event` reads the value.
         values.get(Field::AvailableAt, "a date", time);
+
         let parts = EventParts {
             id,
             replay: 0,
@@ -185,6 +220,7 @@ impl Document<'_> {
             created_at: found.get(Field::CreatedAt).and_then(time).unwrap_or(seen_at),
             unreadable: None,
         };
+
         match values.problem.as_deref() {
             None => build(&parts),
             unreadable => {

@@ -12,6 +12,7 @@ pub(super) const NAMESPACE_EXISTS: i32 = 48;
 pub(super) const DUPLICATE_KEY: i32 = 11_000;
 const NO_REPLICA_SET: i32 = 40_573;
 
+/// The server's error code, if the error has one.
 pub(super) fn code(error: &Error) -> Option<i32> {
     match &*error.kind {
         ErrorKind::Command(failure) => Some(failure.code),
@@ -32,6 +33,7 @@ impl<T, E: Into<Error>> Context<T> for Result<T, E> {
     }
 }
 
+/// Decides whether an error is worth a retry, and adds a hint. `action` completes "could not".
 pub(super) fn failure(action: &str, error: Error) -> SourceError {
     use SourceErrorKind::{Refused, Unavailable};
     let (kind, hint) = match (&*error.kind, code(&error)) {
@@ -52,15 +54,21 @@ pub(super) fn failure(action: &str, error: Error) -> SourceError {
         ),
         _ => (Unavailable, "check that the replica set has a primary and a majority of its members"),
     };
-    let reason = match &*error.kind {
+
+    let reason = reason(&error);
+    SourceError::new(kind, format!("MongoDB: could not {action}: {}; hint: {hint}", reason.trim_end_matches('.')))
+}
+
+/// What went wrong, for the middle of the message.
+fn reason(error: &Error) -> String {
+    match &*error.kind {
         // The server's message repeats the command, and with it the payloads.
         ErrorKind::Command(failure) if failure.code == UNAUTHORIZED => "not authorized".into(),
         ErrorKind::Command(failure) => format!("{} ({})", failure.message, failure.code_name),
         ErrorKind::Write(WriteFailure::WriteConcernError(failure)) => failure.message.clone(),
-        ErrorKind::InsertMany(_) if code(&error) == Some(DUPLICATE_KEY) => "a document with this id exists".into(),
+        ErrorKind::InsertMany(_) if code(error) == Some(DUPLICATE_KEY) => "a document with this id exists".into(),
         // The rest of the message describes the topology in the driver's own terms.
         ErrorKind::ServerSelection { .. } => "no primary was found".into(),
         other => other.to_string(),
-    };
-    SourceError::new(kind, format!("MongoDB: could not {action}: {}; hint: {hint}", reason.trim_end_matches('.')))
+    }
 }

@@ -25,6 +25,7 @@ pub(super) const INTERRUPTED: &str =
 /// A document and its sort key.
 pub(super) struct Existing(RawDocumentBuf);
 
+/// A cursor over the documents that a scan has yet to read.
 pub(super) struct Scanner {
     connection: Connection,
     collection: Uuid,
@@ -64,15 +65,18 @@ impl Connection {
             let names = sample.iter().filter_map(|document| Some(fields.find(document, None).entry(field)?.0));
             BTreeSet::from_iter(names).into_iter().map(String::from).collect()
         });
+
         let group = doc! { "_id": null, "last": { "$max": sort_key(&sort_fields, true) }, "count": { "$sum": 1_i64 } };
         let mut session = self.session().await?;
         let mut cursor = self.aggregate(vec![doc! { "$group": group }], &mut session).await?;
-        let Some(all) = cursor.next(&mut session).await.transpose().context(ACTION)? else { return Ok(None) };
-        let last = Raw(all.get_document("last").context(ACTION)?.to_owned());
-        let left = all.get_i64("count").context(ACTION)?.unsigned_abs();
+        let Some(totals) = cursor.next(&mut session).await.transpose().context(ACTION)? else { return Ok(None) };
+
+        let last = Raw(totals.get_document("last").context(ACTION)?.to_owned());
+        let left = totals.get_i64("count").context(ACTION)?.unsigned_abs();
         Ok(Some(Scan { sort_fields, parses_times: true, after: None, last, left, since }))
     }
 
+    /// Some documents from one end of the collection, `OLDEST` or `NEWEST`.
     pub(super) async fn sample(&self, end: i32) -> Result<Vec<RawDocumentBuf>, SourceError> {
         let mut session = self.session().await?;
         let request = self.outbox.find(doc! {}).sort(doc! { "$natural": end }).limit(SAMPLED_DOCUMENTS);
@@ -80,6 +84,7 @@ impl Connection {
         futures_util::TryStreamExt::try_collect(cursor.stream(&mut session)).await.context(ACTION)
     }
 
+    /// Runs a pipeline on the outbox. Strings are compared by their bytes, whatever the collection's collation is.
     async fn aggregate(
         &self,
         pipeline: Vec<Document>,
@@ -101,12 +106,15 @@ impl Scanner {
             Document::try_from(&**key).context(ACTION).map(|key| doc! { operator: ["$key", { "$literal": key }] })
         };
         let mut bounds = vec![compare("$lte", &scan.last)?];
-        bounds.extend(scan.after.as_ref().map(|after| compare("$gt", after)).transpose()?);
+        if let Some(after) = &scan.after {
+            bounds.push(compare("$gt", after)?);
+        }
         let pipeline = vec![
             doc! { "$project": { "_id": 0, "key": sort_key(&scan.sort_fields, scan.parses_times), "document": "$$ROOT" } },
             doc! { "$match": { "$expr": { "$and": bounds } } },
             doc! { "$sort": { "key": 1 } },
         ];
+
         let mut session = connection.session().await?;
         session.advance_operation_time(checkpoint.witness.into());
         let cursor = connection.aggregate(pipeline, &mut session).await?;
@@ -119,6 +127,7 @@ impl Scanner {
             let is_same = self.connection.outbox_id().await? == Some(self.collection);
             return if is_same { Ok(None) } else { Err(ReadError::Lost(INTERRUPTED.into())) };
         };
+
         found.get_document("key").and(found.get_document("document")).context(ACTION)?;
         Ok(Some(Existing(found)))
     }

@@ -24,28 +24,39 @@ const WAIT: Duration = Duration::from_secs(1);
 /// An idle stream stores its position this often, so that other collections' changes do not push it out of the oplog.
 const IDLE_CHECKPOINT_INTERVAL: Duration = Duration::from_secs(5);
 
+/// The room that an idle position takes, which limits how many of them can queue up.
+const IDLE_STEP_BYTES: usize = 1 << 10;
+
+/// One advance of the checkpoint, as the task sends it to the feed.
 enum Step {
     Existing(Existing),
+    /// The scan of the existing documents has ended.
     Scanned,
     Inserted(Change),
+    /// There is no insert up to this position.
     Idle(Position),
 }
 
+/// A step with its share of `AHEAD_BYTES`, which is released when the feed takes the step.
 type Fetched = Result<(Step, OwnedSemaphorePermit), ReadError>;
 
+/// The receiving side. Its checkpoint covers only the steps that it has handed out.
 pub(super) struct ChangeFeed {
     parser: Parser,
     checkpoint: Checkpoint,
     /// The change that the checkpoint's position has yet to pass. Only the last of a page needs its token read.
     passed: Option<Change>,
     steps: mpsc::UnboundedReceiver<Fetched>,
+    /// What has been received but not yet taken.
     next: Option<Fetched>,
     /// Aborted when the feed is dropped.
     _task: JoinSet<()>,
 }
 
+/// The task that reads from MongoDB.
 struct Fetcher {
     steps: mpsc::UnboundedSender<Fetched>,
+    /// One permit for each byte that may still be read ahead.
     room: Arc<Semaphore>,
     patience: Patience,
 }
@@ -73,7 +84,7 @@ impl Fetcher {
                     self.send(change.bytes(), Step::Inserted(change)).await;
                 }
                 Next::Idle(position, time) if is_behind || sent_at.elapsed() >= IDLE_CHECKPOINT_INTERVAL => {
-                    self.send(1 << 10, Step::Idle(position)).await;
+                    self.send(IDLE_STEP_BYTES, Step::Idle(position)).await;
                     sent_at = Instant::now();
                     is_behind = time < present;
                 }
@@ -82,9 +93,13 @@ impl Fetcher {
         }
     }
 
+    /// Waits until there is room for the step, and queues it.
     async fn send(&self, bytes: usize, step: Step) {
         let permit = self.room.clone().acquire_many_owned(bytes.min(AHEAD_BYTES) as u32).await;
-        let _ = self.steps.send(Ok((step, permit.expect("the semaphore is never closed")))); // or the task is aborted
+        let permit = permit.expect("the semaphore is never closed");
+
+        // This fails only if the feed was dropped, which also aborts the task.
+        let _ = self.steps.send(Ok((step, permit)));
     }
 }
 
@@ -107,21 +122,28 @@ impl ChangeFeed {
     ) -> ChangeFeed {
         let (sender, steps) = mpsc::unbounded_channel();
         let fetcher = Fetcher { steps: sender, patience, room: Arc::new(Semaphore::new(AHEAD_BYTES)) };
-        let (connection, start) = (connection.clone(), checkpoint.clone());
+        let connection = connection.clone();
+        let start = checkpoint.clone();
+
         let mut task = JoinSet::new();
         task.spawn(async move {
             if let Err(error) = Box::pin(fetcher.run(&connection, &start)).await {
                 let _ = fetcher.steps.send(Err(error));
             }
         });
+
         let parser = Parser::new(fields, checkpoint.collection, checkpoint.id_fields.clone());
         ChangeFeed { parser, checkpoint: checkpoint.with_ids_of(fields), passed: None, steps, next: None, _task: task }
     }
 
-    /// An error stays for `wait`.
+    /// The next step, if one is ready. An error stays for `wait`.
     fn next_step(&mut self) -> Option<Step> {
-        self.next = self.next.take().or_else(|| self.steps.try_recv().ok());
-        self.next.take_if(|next| next.is_ok())?.ok().map(|(step, _)| step)
+        if self.next.is_none() {
+            self.next = self.steps.try_recv().ok();
+        }
+
+        let (step, _permit) = self.next.take_if(|next| next.is_ok())?.ok()?;
+        Some(step)
     }
 }
 
@@ -144,15 +166,19 @@ impl Feed for ChangeFeed {
             match self.next_step()? {
                 Step::Existing(existing) => {
                     let scan = self.checkpoint.scan.as_mut().expect("only a scan yields existing documents");
-                    (scan.after, scan.left) = (Some(existing.key()), scan.left.saturating_sub(1));
+                    scan.after = Some(existing.key());
+                    scan.left = scan.left.saturating_sub(1);
+
                     let document = self.parser.read(existing.document());
-                    if scan.since.zip(document.created_at()).is_none_or(|(since, created)| created >= since) {
+                    let is_wanted =
+                        scan.since.zip(document.created_at()).is_none_or(|(since, created)| created >= since);
+                    if is_wanted {
                         return Some(document.event(number(document.event_id()), now()));
                     }
                 }
                 Step::Scanned => {
-                    if let Some(documents) = self.checkpoint.scan.take().map(|scan| scan.left).filter(|left| *left > 0)
-                    {
+                    let documents = self.checkpoint.scan.take().map_or(0, |scan| scan.left);
+                    if documents > 0 {
                         tracing::warn!(documents, "existing documents were deleted before they could be sent");
                     }
                 }
@@ -162,7 +188,10 @@ impl Feed for ChangeFeed {
                     self.passed = Some(change);
                     return Some(written);
                 }
-                Step::Idle(position) => (self.checkpoint.position, self.passed) = (position, None),
+                Step::Idle(position) => {
+                    self.checkpoint.position = position;
+                    self.passed = None;
+                }
             }
         }
     }

@@ -56,6 +56,7 @@ impl Field {
     }
 }
 
+/// The names under which the documents of a collection may have each field.
 pub(super) struct Fields {
     pub(super) collection: String,
     /// Paths with dots. An empty one means that no document has the field.
@@ -81,7 +82,7 @@ pub(super) struct Found<'a> {
 }
 
 impl<'a> Found<'a> {
-    /// Also a null.
+    /// The field's name in the document and its value. Unlike `get`, it also returns a null.
     pub(super) fn entry(&self, field: Field) -> Option<(&'a str, RawBsonRef<'a>)> {
         self.values[field as usize]
     }
@@ -113,6 +114,7 @@ impl Fields {
             options.created_at,
             options.available_at,
         ];
+
         let mut usual = HashMap::new();
         for (field, (key, names)) in FIELDS.iter().enumerate() {
             let own = names::normalize(key);
@@ -121,6 +123,7 @@ impl Fields {
             let ranked = names.iter().enumerate().filter(|(_, name)| counts(name));
             usual.extend(ranked.map(|(rank, name)| (*name, (field, rank))));
         }
+
         Fields { collection: options.collection, configured, usual }
     }
 
@@ -131,13 +134,14 @@ impl Fields {
     /// Whether the field is the event id by the configuration, or by postbox's own format.
     pub(super) fn is_declared_id(&self, name: &str, value: RawBsonRef<'_>) -> bool {
         let is_uuid = || json::text(value).is_some_and(|text| Uuid::try_parse(&text).is_ok_and(|id| !id.is_nil()));
-        self.configured_id() == Some(name) || name == "event_id" && is_uuid()
+        self.configured_id() == Some(name) || (name == "event_id" && is_uuid())
     }
 
     pub(super) fn configured_id(&self) -> Option<&str> {
         self.configured[Field::EventId as usize].as_deref()
     }
 
+    /// Finds the fields by their usual names, of which the lowest rank wins, and then by their configured paths.
     /// `id_fields` is that of the stream's checkpoint.
     pub(super) fn find<'a>(&'a self, document: &'a RawDocument, id_fields: Option<&[String]>) -> Found<'a> {
         let mut found = Found::default();
@@ -159,25 +163,35 @@ impl Fields {
                     rivals[field] = Some(if rank < ranks[field] { earlier } else { name });
                 }
                 if rank < ranks[field] {
-                    (ranks[field], found.values[field]) = (rank, Some((name, value)));
+                    ranks[field] = rank;
+                    found.values[field] = Some((name, value));
                 }
             } else if self.is_free(name) {
                 found.unused = found.unused.or(Some(name));
             }
         }
-        for (field, path) in self.configured.iter().enumerate() {
-            if let Some(path) = path.as_deref().filter(|path| !path.is_empty()) {
-                let child = |parent: RawBsonRef<'a>, name: &str| parent.as_document()?.get(name).ok()?;
-                let value = path.split('.').try_fold(RawBsonRef::Document(document), child);
-                found.values[field] = value.map(|value| (path, value)).or(found.values[field]);
-            }
-        }
+
+        self.find_configured(document, &mut found);
 
         // postbox's own name has the rank 0, and settles the question.
-        let mut guessed = DECISIVE.into_iter().filter(|field| id_fields.is_some() && ranks[*field as usize] > 0);
-        found.rival = guessed.find_map(|field| Some((field, rivals[field as usize]?)));
+        if id_fields.is_some() {
+            let mut guessed = DECISIVE.into_iter().filter(|field| ranks[*field as usize] > 0);
+            found.rival = guessed.find_map(|field| Some((field, rivals[field as usize]?)));
+        }
         found.rival_payload = self.rival_payload(document, &found);
         found
+    }
+
+    /// Follows each configured path. A value that is there replaces the one that was found by a usual name.
+    fn find_configured<'a>(&'a self, document: &'a RawDocument, found: &mut Found<'a>) {
+        let child = |parent: RawBsonRef<'a>, name: &str| parent.as_document()?.get(name).ok()?;
+
+        for (field, path) in self.configured.iter().enumerate() {
+            let Some(path) = path.as_deref().filter(|path| !path.is_empty()) else { continue };
+            if let Some(value) = path.split('.').try_fold(RawBsonRef::Document(document), child) {
+                found.values[field] = Some((path, value));
+            }
+        }
     }
 
     /// Another usual name is a rival if it holds data. An unknown field is one if the guess holds only a name or a note.
@@ -188,14 +202,19 @@ impl Fields {
         }
 
         let is_rival = |&(name, other): &(&str, RawBsonRef<'_>)| {
+            if name == guess || matches!(other, RawBsonRef::Null) || !self.is_free(name) {
+                return false;
+            }
+
             let is_doubtful = || !holds_data(value) && (holds_data(other) || guess.eq_ignore_ascii_case("event"));
             match self.usual.get(&*names::normalize(name)) {
-                _ if name == guess || matches!(other, RawBsonRef::Null) || !self.is_free(name) => false,
                 Some((field, _)) => *field == Field::Payload as usize && (holds_data(other) || is_doubtful()),
                 None => is_doubtful(),
             }
         };
-        document.into_iter().flatten().map(|(name, value)| (name.as_str(), value)).find(is_rival).map(|(name, _)| name)
+
+        let mut entries = document.into_iter().flatten().map(|(name, value)| (name.as_str(), value));
+        entries.find(is_rival).map(|(name, _)| name)
     }
 
     /// Whether neither a library nor the configuration explains the name.
@@ -204,6 +223,7 @@ impl Fields {
     }
 }
 
+/// Whether the value looks like a payload rather than a name or a note.
 fn holds_data(value: RawBsonRef<'_>) -> bool {
     match value {
         RawBsonRef::Document(_) | RawBsonRef::Array(_) => true,

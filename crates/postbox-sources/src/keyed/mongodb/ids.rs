@@ -18,7 +18,10 @@ const ACTION: &str = "list the indexes";
 impl Checkpoint {
     /// Notes which field is the id under this configuration, and when that has changed.
     pub(super) fn with_ids_of(mut self, fields: &Fields) -> Checkpoint {
-        let guessed = self.id_fields.as_ref().map_or("", |unique| unique.first().map_or("_id", String::as_str));
+        let guessed = match &self.id_fields {
+            Some(unique) => unique.first().map_or("_id", String::as_str),
+            None => "",
+        };
         let field = fields.configured_id().unwrap_or(guessed).to_owned();
 
         if self.id_field.as_ref().is_some_and(|earlier| *earlier != field) {
@@ -30,6 +33,7 @@ impl Checkpoint {
 }
 
 impl Connection {
+    /// The fields that have a usual name of an event id, and a unique index of their own on all documents.
     pub(super) async fn unique_id_fields(&self) -> Result<Vec<String>, SourceError> {
         if self.outbox_id().await?.is_none() {
             return Ok(Vec::new());
@@ -40,7 +44,10 @@ impl Connection {
         let unique_field = |index: IndexModel| {
             let options = index.options?;
             let is_unique = options.unique? && options.partial_filter_expression.is_none() && index.keys.len() == 1;
-            index.keys.keys().next().filter(|name| is_unique && names::is_event_id(name)).cloned()
+            if !is_unique {
+                return None;
+            }
+            index.keys.keys().next().filter(|name| names::is_event_id(name)).cloned()
         };
         Ok(indexes.into_iter().filter_map(unique_field).collect())
     }

@@ -13,6 +13,8 @@ use std::time::Duration;
 use uuid::Uuid;
 
 const RETENTION: Duration = Duration::from_secs(30 * 24 * 3_600);
+/// Stands for the retention of an inbox without a TTL index: about 100 years.
+const FOREVER: Duration = RETENTION.saturating_mul(100 * 12);
 const ACTION: &str = "read the inbox";
 
 impl Connection {
@@ -28,6 +30,7 @@ impl Connection {
         if self.inbox_retention().await?.is_some() {
             return Ok(false);
         }
+
         let options = IndexOptions::builder().expire_after(RETENTION).build();
         let index = IndexModel::builder().keys(doc! { "received_at": 1 }).options(options).build();
         self.inbox.create_index(index).await.context("create the inbox's index").map(|_| true)
@@ -40,21 +43,17 @@ impl Inbox for Mongodb {
         let ids = Vec::from_iter(events.iter().map(|id| doc! { "consumer": consumer, "event_id": id.to_string() }));
         let cursor = self.connect().await?.inbox.find(doc! { "_id": { "$in": ids } }).await.context(ACTION)?;
         let found: Vec<Document> = cursor.try_collect().await.context(ACTION)?;
-        Ok(found
-            .iter()
-            .filter_map(|row| row.get_document("_id").ok()?.get_str("event_id").ok()?.parse().ok())
-            .collect())
+
+        let event_id = |row: &Document| row.get_document("_id").ok()?.get_str("event_id").ok()?.parse::<Uuid>().ok();
+        Ok(found.iter().filter_map(event_id).collect())
     }
 
     async fn describe(&self, consumer: &str) -> Result<InboxUse, SourceError> {
         let connection = self.connect().await?;
         let [first, last] = [Bson::MinKey, Bson::MaxKey].map(|id| doc! { "consumer": consumer, "event_id": id });
         let any = connection.inbox.find_one(doc! { "_id": { "$gte": first, "$lte": last } }).await.context(ACTION)?;
+
         let retention = if any.is_some() { connection.inbox_retention().await? } else { Some(RETENTION) };
-        Ok(InboxUse {
-            has_ids: any.is_some(),
-            has_positions: false,
-            retention: retention.unwrap_or(100 * 12 * RETENTION),
-        })
+        Ok(InboxUse { has_ids: any.is_some(), has_positions: false, retention: retention.unwrap_or(FOREVER) })
     }
 }

@@ -44,18 +44,23 @@ pub(super) fn encode(value: RawBsonRef<'_>) -> Option<String> {
     String::from_utf8(json).ok()
 }
 
+/// Appends the value to `json`. `None` if it is not valid BSON.
 fn write(value: RawBsonRef<'_>, json: &mut Vec<u8>) -> Option<()> {
     if let Some(text) = text(value) {
         return serde_json::to_writer(json, &text).ok();
-    } else if let Some(number) = integer(value) {
+    }
+    if let Some(number) = integer(value) {
         return serde_json::to_writer(json, &number).ok();
     }
+
     match value {
         RawBsonRef::Document(document) => {
             json.push(b'{');
-            for (n, element) in document.iter().enumerate() {
+            for (index, element) in document.iter().enumerate() {
                 let (name, value) = element.ok()?;
-                json.extend((n > 0).then_some(b','));
+                if index > 0 {
+                    json.push(b',');
+                }
                 serde_json::to_writer(&mut *json, name.as_str()).ok()?;
                 json.push(b':');
                 write(value, json)?;
@@ -64,8 +69,10 @@ fn write(value: RawBsonRef<'_>, json: &mut Vec<u8>) -> Option<()> {
         }
         RawBsonRef::Array(array) => {
             json.push(b'[');
-            for (n, value) in array.into_iter().enumerate() {
-                json.extend((n > 0).then_some(b','));
+            for (index, value) in array.into_iter().enumerate() {
+                if index > 0 {
+                    json.push(b',');
+                }
                 write(value.ok()?, json)?;
             }
             json.push(b']');

@@ -42,12 +42,9 @@ impl Outbox for Mongodb {
     }
 
     async fn follow(&self, checkpoint: &str, _: Arc<SourceMeter>) -> Result<Box<dyn Feed>, ReadError> {
-        Ok(Box::new(ChangeFeed::start(
-            self.connect().await?,
-            &self.fields,
-            self.patience.clone(),
-            Checkpoint::decode(checkpoint)?,
-        )))
+        let connection = self.connect().await?;
+        let checkpoint = Checkpoint::decode(checkpoint)?;
+        Ok(Box::new(ChangeFeed::start(connection, &self.fields, self.patience.clone(), checkpoint)))
     }
 
     async fn unread(&self, checkpoint: &str, events_max: usize) -> Result<Unread, ReadError> {
@@ -77,19 +74,26 @@ impl Outbox for Mongodb {
         let connection = self.connect().await?;
         let is_changed = match part {
             "outbox" => {
-                let is_created =
-                    connection.create(connection.state.name()).await? | connection.create(self.name()).await?;
+                let created_state = connection.create(connection.state.name()).await?;
+                let created_outbox = connection.create(self.name()).await?;
                 self.store_origin().await?;
-                is_created
+                created_state || created_outbox
             }
-            "inbox" => connection.create(connection.inbox.name()).await? | connection.expire_inbox().await?,
+            "inbox" => {
+                let created_inbox = connection.create(connection.inbox.name()).await?;
+                let created_index = connection.expire_inbox().await?;
+                created_inbox || created_index
+            }
             _ => return Err(refused(format!("there is no {part} for MongoDB; hint: migrate outbox or inbox"))),
         };
+
         Ok(Migrated { from: if is_changed { 0 } else { VERSION }, to: VERSION, retention_changed: false })
     }
 
     fn revise(&self, unreadable: &Event, checkpoint: &str) -> Option<Event> {
-        Parser::new(&self.fields, Uuid::nil(), Checkpoint::decode(checkpoint).ok()?.id_fields).revise(unreadable)
+        let id_fields = Checkpoint::decode(checkpoint).ok()?.id_fields;
+        // A revised event keeps its id, so the id of the collection does not matter.
+        Parser::new(&self.fields, Uuid::nil(), id_fields).revise(unreadable)
     }
 
     async fn scan(&self, store: &Store, selection: &Selection, visit: Visit<'_>) -> Result<Scanned, SourceError> {
@@ -106,7 +110,8 @@ impl Outbox for Mongodb {
 
     async fn positions(&self, checkpoint: Option<&str>) -> Result<(u64, u64), SourceError> {
         let end = self.patience.wait(self.connect().await?.committed_time()).await?;
-        let time = checkpoint.map(Checkpoint::decode).transpose()?.and_then(|checkpoint| checkpoint.position.time());
+        let checkpoint = checkpoint.map(Checkpoint::decode).transpose()?;
+        let time = checkpoint.and_then(|checkpoint| checkpoint.position.time());
         Ok((time.map_or(0, Time::number), end.number()))
     }
 
@@ -118,8 +123,10 @@ impl Outbox for Mongodb {
         const ACTION: &str = "publish the event";
         let connection = self.connect().await?;
         connection.existing_outbox_id().await?;
+
         let mut session = connection.session().await?;
         session.start_transaction().await.context(ACTION)?;
+
         let outbox = postbox::mongodb::Outbox::new(&connection.database).collection(self.name());
         match outbox.publish(&mut session, event).await {
             Ok(_) => session.commit_transaction().await.context(ACTION),
@@ -135,6 +142,7 @@ impl Connection {
         if self.describe(name).await?.is_some() {
             return Ok(false);
         }
+
         match self.database.create_collection(name).await {
             Err(error) if code(&error) == Some(NAMESPACE_EXISTS) => Ok(false),
             created => created.context("create a collection").map(|()| true),

@@ -11,17 +11,21 @@ const DOUBLINGS_MAX: u32 = 10;
 /// The limit doubles with each timeout, because a healthy server can need long to sort documents or to search
 /// its oplog.
 #[derive(Clone, Default)]
-pub(super) struct Patience(Arc<AtomicU32>);
+pub(super) struct Patience {
+    /// How often the limit has doubled. All clones share it.
+    doublings: Arc<AtomicU32>,
+}
 
 impl Patience {
     pub(super) async fn wait<T, E: From<SourceError>>(
         &self,
         request: impl Future<Output = Result<T, E>>,
     ) -> Result<T, E> {
-        let timeouts = self.0.load(Relaxed);
-        let limit = FIRST_LIMIT * (1 << timeouts);
+        let doublings = self.doublings.load(Relaxed);
+        let limit = FIRST_LIMIT * (1 << doublings);
+
         tokio::time::timeout(limit, request).await.unwrap_or_else(|_| {
-            self.0.store(DOUBLINGS_MAX.min(timeouts + 1), Relaxed);
+            self.doublings.store(DOUBLINGS_MAX.min(doublings + 1), Relaxed);
             let problem =
                 format!("MongoDB has not answered for {} s; hint: check its load, and the network", limit.as_secs());
             Err(SourceError::new(SourceErrorKind::Disconnected, problem).into())

@@ -17,6 +17,7 @@ use tokio::time::Instant;
 /// Counting stops after this time. The oplog can have many changes of other collections.
 const COUNTING_TIME_MAX: Duration = Duration::from_secs(2);
 
+/// The cluster time of the session's last request. Only a replica set reports one.
 fn operation_time(session: &ClientSession) -> Result<Time, SourceError> {
     session.operation_time().map(Time::from).ok_or_else(|| refused(super::error::STANDALONE))
 }
@@ -25,11 +26,13 @@ impl Connection {
     /// A checkpoint at the present. A majority has every earlier change, so a scan that follows misses none.
     pub(super) async fn checkpoint_now(&self) -> Result<Checkpoint, SourceError> {
         let collection = self.existing_outbox_id().await?;
+
         let key = Key { partition: "#".into(), sort: "witness".into() };
         let mut session = self.session().await?;
         let request = self.state.update_one(doc! { "_id": state::id(&key) }, doc! { "$inc": { "writes": 1_i64 } });
         request.upsert(true).session(&mut session).await.context("write postbox's state")?;
         self.note_write(&session);
+
         let witness = operation_time(&session)?;
         Ok(Checkpoint {
             collection,
@@ -60,9 +63,11 @@ impl Connection {
             Err(ReadError::Lost(_)) => {}
             Err(error) => return Err(error),
         }
+
         if self.outbox_id().await? == Some(checkpoint.collection) {
             return Ok(());
         }
+
         // The inserts before a drop can still be read.
         match (&checkpoint.scan, self.ending(&checkpoint.position).await?) {
             (None, Some(_)) => Ok(()),
@@ -75,6 +80,7 @@ impl Connection {
     pub(super) async fn ending(&self, from: &Position) -> Result<Option<Change>, ReadError> {
         // The drop that a caller has seen in the catalog may not have reached a majority yet. It has after a write.
         let end = self.wait_for_majority().await?;
+
         // MongoDB refuses the token of an insert for a stream that leaves inserts out.
         let from = from.time().map_or_else(|| from.clone(), Position::At);
         let mut changes = self.changes(&from, Operations::None, NO_WAIT).await?;
@@ -94,14 +100,18 @@ impl Connection {
         self.committed_time().await
     }
 
+    /// Counts the events after the checkpoint, with up to `events_max` inserts. Fails with `Lost` if it is no longer valid.
     pub(super) async fn unread(&self, checkpoint: &Checkpoint, events_max: usize) -> Result<Unread, ReadError> {
         self.verify(checkpoint).await?;
         let end = self.committed_time().await?;
+
         let mut unread = Unread::default();
         if let Some(scan) = &checkpoint.scan {
-            (unread.events, unread.oldest) = (scan.left.max(1), Some(checkpoint.witness.micros()));
+            unread.events = scan.left.max(1);
+            unread.oldest = Some(checkpoint.witness.micros());
             unread.has_uncounted = true;
         }
+
         let deadline = Instant::now() + COUNTING_TIME_MAX;
         let mut changes = self.changes(&checkpoint.position, Operations::Inserts, NO_WAIT).await?;
         for _ in 0..events_max {

@@ -21,6 +21,7 @@ use uuid::Uuid;
 
 const ACTION: &str = "read the published documents";
 
+/// All documents of the collection as events, in the order of a scan.
 struct Documents {
     scanner: Scanner,
     parser: Parser,
@@ -57,23 +58,33 @@ impl Mongodb {
             return Ok(Scanned::blind("the stream is still sending the collection's existing documents"));
         }
         connection.verify(&checkpoint).await?;
+
+        // The state of each event that is not published. The second part of a row's id is its replay.
         let mut states = HashMap::new();
         store
-            .each_row(|held| states.extend((held.row.id.1 == 0).then(|| (held.event_id, held.row.state.name()))))
+            .each_row(|held| {
+                if held.row.id.1 == 0 {
+                    states.insert(held.event_id, held.row.state.name());
+                }
+            })
             .await?;
+
         // A snapshot, so that the inserts up to its time are all the documents that can be pending.
         let mut session = connection.database.client().start_session().snapshot(true).await.context(ACTION)?;
         let request = connection.outbox.find(doc! {}).read_concern(ReadConcern::snapshot());
         let mut cursor = request.session(&mut session).await.context(ACTION)?;
         let snapshot = session.snapshot_time().ok_or_else(|| refused("MongoDB has not named its snapshot's time"))?;
+
         let parser = Parser::new(&self.fields, checkpoint.collection, checkpoint.id_fields.clone());
         for pending in connection.pending(&checkpoint, &parser, snapshot.into()).await? {
             states.entry(pending).or_insert("pending");
         }
+
         let since = selection.since.map(|moment| moment.micros(now())).max(checkpoint.begin);
         let until = selection.until.map(|moment| moment.micros(now()));
         let [undated, with_other_id] = NOT_REPLAYABLE;
         let mut scanned = Scanned::default();
+
         while let Some(raw) = cursor.next(&mut session).await.transpose().context(ACTION)? {
             let document = parser.read(&raw);
             let created_at = document.created_at();

@@ -15,6 +15,7 @@ async fn continuation(
         connection.verify(lost).await?;
         connection.ending(&lost.position).await
     };
+
     match ending.await {
         Ok(Some(change)) if matches!(resend, Resend::All) && change.removes(connection.outbox.name()) => {
             Ok(Some(Position::At(change.time()?.next())))
@@ -25,6 +26,7 @@ async fn continuation(
 }
 
 impl Mongodb {
+    /// The plan that is shown to the operator. `None` if the stream has not lost its position.
     pub(super) async fn describe_recovery(
         &self,
         stream: &str,
@@ -37,6 +39,7 @@ impl Mongodb {
             Err(ReadError::Lost(reason)) => reason,
             Err(error) => return Err(error),
         };
+
         connection.existing_outbox_id().await?;
         let name = connection.outbox.namespace();
         let scan = |documents: &str, also_missed: &str| {
@@ -47,6 +50,7 @@ impl Mongodb {
                  not tell how many there are."
             )
         };
+
         let plan = match (continuation(connection, lost, resend).await?, resend) {
             (Some(_), _) => format!(
                 "Every insert into the old collection has been read. The relay will send every insert into the new {name}, \
@@ -58,9 +62,11 @@ impl Mongodb {
             }
             (None, Resend::Nothing) => "Only new inserts will be sent, so every missed event stays undelivered.".into(),
         };
+
         Ok(Some(format!("Stream {stream} has lost its position: {reason}.\n{plan}\nHeld events are kept.")))
     }
 
+    /// The checkpoint that replaces a lost one. It keeps the choice of id field.
     pub(super) async fn recovered(&self, lost: &Checkpoint, resend: Resend) -> Result<Checkpoint, ReadError> {
         let connection = self.connect().await?;
         let continued = continuation(connection, lost, resend).await?;
@@ -71,17 +77,19 @@ impl Mongodb {
             ids_changed_at: lost.ids_changed_at,
             ..connection.checkpoint_now().await?
         };
+
         let since = match (continued, resend) {
             (Some(position), _) => {
                 // A collection in between needs an id of its own, or its event ids could equal those of the newest.
-                let collection =
-                    if connection.ending(&position).await?.is_some() { uuid::Uuid::now_v7() } else { start.collection };
+                let has_ended_too = connection.ending(&position).await?.is_some();
+                let collection = if has_ended_too { uuid::Uuid::now_v7() } else { start.collection };
                 return Ok(Checkpoint { collection, position, witness: lost.witness, ..start });
             }
             (None, Resend::Nothing) => return Ok(start),
             (None, Resend::All) => None,
             (None, Resend::Since(moment)) => Some(moment.micros(now())),
         };
+
         Ok(Checkpoint { scan: connection.plan_scan(&self.fields, since).await?, ..start })
     }
 }

@@ -25,10 +25,12 @@ impl Mongodb {
         if origin.collection != connection.existing_outbox_id().await? {
             return Ok(None);
         }
+
         match connection.unread(&origin, 1).await {
             Ok(_) => Ok(Some(origin)),
             Err(ReadError::Lost(_)) => {
-                Ok(lease::all(self).await?.iter().all(|stored| stored.epoch == 0).then_some(origin))
+                let no_stream_has_run = lease::all(self).await?.iter().all(|stored| stored.epoch == 0);
+                Ok(no_stream_has_run.then_some(origin))
             }
             Err(ReadError::Failed(error)) => Err(error),
         }
@@ -39,14 +41,17 @@ impl Mongodb {
         if self.origin().await?.is_some() {
             return Ok(());
         }
+
         let connection = self.connect().await?;
         let origin = connection.checkpoint_now().await?;
         if connection.sample(NEWEST).await?.is_empty() {
-            self.update(Update::new(self.origin_key()).set("checkpoint", text(origin.encode()))).await?;
+            let store_origin = Update::new(self.origin_key()).set("checkpoint", text(origin.encode()));
+            self.update(store_origin).await?;
         }
         Ok(())
     }
 
+    /// The checkpoint of a new stream. `begin` is the age of the oldest document to send.
     pub(super) async fn first_checkpoint(&self, begin: Option<Duration>) -> Result<Checkpoint, SourceError> {
         let id_fields = self.id_fields().await?;
         if begin.is_none()
@@ -54,6 +59,7 @@ impl Mongodb {
         {
             return Ok(Checkpoint { id_fields, ..origin });
         }
+
         let connection = self.connect().await?;
         // Documents have their time in milliseconds.
         let since = begin.map(|age| Moment::Ago(age).micros(now()) / 1_000 * 1_000);

@@ -20,6 +20,7 @@ const ABANDONED_AFTER: Duration = Duration::from_secs(1);
 const READ: &str = "read postbox's state";
 const WRITE: &str = "write postbox's state";
 
+/// The `_id` of an item. MongoDB compares subdocuments field by field, so `pk` must stay before `sk`.
 pub(super) fn id(key: &Key) -> Document {
     doc! { "pk": &key.partition, "sk": &key.sort }
 }
@@ -57,18 +58,26 @@ impl Statement {
     fn new(update: &Update) -> Statement {
         let mut filter = doc! { "_id": id(&update.key) };
         for (name, value) in &update.conditions {
-            filter.insert(*name, value.as_ref().map_or_else(|| doc! { "$exists": false }.into(), to_bson));
+            let expected = match value {
+                Some(value) => to_bson(value),
+                None => doc! { "$exists": false }.into(),
+            };
+            filter.insert(*name, expected);
         }
-        let (mut set, mut unset) = (Document::new(), Document::new());
+
+        let mut set = Document::new();
+        let mut unset = Document::new();
         for (name, value) in &update.assignments {
             match value {
                 Some(value) => set.insert(name, to_bson(value)),
                 None => unset.insert(name, true),
             };
         }
+
         // An update that changes nothing would not conflict with a concurrent one, so it would not fence.
         let mut add = doc! { "writes": 1_i64 };
         add.extend(update.increments.iter().map(|(name, amount)| (name.to_string(), Bson::Int64(*amount))));
+
         let upsert = update.conditions.iter().all(|(_, value)| value.is_none());
         Statement { filter, change: doc! { "$set": set, "$unset": unset, "$inc": add }, upsert }
     }
@@ -90,6 +99,7 @@ impl Items for Mongodb {
             found.push(item);
             Ok(())
         };
+
         let request = self.connect().await?.find(doc! { "$in": Vec::from_iter(keys.iter().map(id)) }, &mut keep);
         self.patience.wait(Box::pin(request)).await?;
         Ok(found)
@@ -104,14 +114,17 @@ impl Items for Mongodb {
     async fn update(&self, update: Update) -> Result<Option<Item>, SourceError> {
         let connection = self.connect().await?;
         let mut session = connection.session().await?;
-        let own = session.id().clone();
+        let own_session = session.id().clone();
+
         let Statement { filter, change, upsert } = Statement::new(&update);
         let request = connection.state.find_one_and_update(filter, change).upsert(upsert);
         let request = request.return_document(ReturnDocument::After).session(&mut session);
-        let update =
-            async { Ok::<_, SourceError>(connection.past_abandoned_transactions(&own, request.into_future()).await) };
+        let update = async {
+            Ok::<_, SourceError>(connection.past_abandoned_transactions(&own_session, request.into_future()).await)
+        };
         let updated = self.patience.wait(Box::pin(update)).await?;
         connection.note_write(&session);
+
         match updated {
             Err(error) if code(&error) == Some(DUPLICATE_KEY) => Ok(None), // the item exists, and fails a condition
             updated => updated.context(WRITE)?.map(to_item).transpose(),
@@ -122,20 +135,24 @@ impl Items for Mongodb {
         if let [Write::Update(only)] = &writes[..] {
             return Ok(self.update(only.clone()).await?.is_some());
         }
+
         let connection = self.connect().await?;
         let mut session = connection.session().await?;
-        let own = session.id().clone();
+        let own_session = session.id().clone();
+
         let attempts = async {
             for millis in PAUSES_MS {
                 pause(millis).await;
-                match connection.attempt(&mut session, &writes).await {
+                match connection.try_transaction(&mut session, &writes).await {
                     Err(error) if error.contains_label(TRANSIENT_TRANSACTION_ERROR) && code(&error).is_some() => {}
                     result => return result.map_err(|error| failure(WRITE, error)),
                 }
             }
             Err(self.contended("transaction"))
         };
-        let applied = self.patience.wait(connection.past_abandoned_transactions(&own, Box::pin(attempts))).await;
+
+        let applied =
+            self.patience.wait(connection.past_abandoned_transactions(&own_session, Box::pin(attempts))).await;
         connection.note_write(&session);
         applied
     }
@@ -147,6 +164,7 @@ impl Items for Mongodb {
 }
 
 impl Connection {
+    /// Passes each item whose `_id` matches `ids` to `each`, in key order.
     async fn find(&self, ids: Document, each: EachItem<'_>) -> Result<(), SourceError> {
         let mut session = self.session().await?;
         let request = self.state.find(doc! { "_id": ids }).sort(doc! { "_id": 1 });
@@ -157,7 +175,8 @@ impl Connection {
         Ok(())
     }
 
-    async fn attempt(&self, session: &mut ClientSession, writes: &[Write]) -> mongodb::error::Result<bool> {
+    /// Commits the writes if all their conditions hold, and otherwise aborts. Returns whether it committed.
+    async fn try_transaction(&self, session: &mut ClientSession, writes: &[Write]) -> mongodb::error::Result<bool> {
         session.start_transaction().await?;
         match self.apply(session, writes).await {
             Ok(true) => session.commit_transaction().await.map(|()| true),
@@ -165,7 +184,7 @@ impl Connection {
         }
     }
 
-    /// Whether all conditions held.
+    /// Sends the writes within the open transaction. Returns whether all conditions held.
     async fn apply(&self, session: &mut ClientSession, writes: &[Write]) -> mongodb::error::Result<bool> {
         let mut deleted = Vec::new();
         let mut updates = Vec::new();
@@ -185,6 +204,7 @@ impl Connection {
                     bytes += write.bytes();
                 }
             }
+
             if bytes > COMMAND_BYTES_MAX {
                 bytes = 0;
                 if !self.update_all(session, std::mem::take(&mut updates)).await? {
@@ -192,6 +212,7 @@ impl Connection {
                 }
             }
         }
+
         if !deleted.is_empty() {
             self.state.delete_many(doc! { "_id": { "$in": deleted } }).session(&mut *session).await?;
         }
@@ -203,7 +224,9 @@ impl Connection {
         let count = updates.len();
         let command = doc! { "update": self.state.name(), "updates": updates };
         let reply = self.database.run_command(command).session(session).await?;
-        if let Some(error) = reply.get_array("writeErrors").ok().and_then(|errors| errors.first()?.as_document()) {
+
+        let first_error = reply.get_array("writeErrors").ok().and_then(|errors| errors.first()?.as_document());
+        if let Some(error) = first_error {
             return Err(std::io::Error::other(error.get_str("errmsg").unwrap_or("a write failed").to_owned()).into());
         }
         Ok(reply.get_i32("n")? as usize == count)
@@ -223,6 +246,7 @@ impl Connection {
                 }
             }
         };
+
         tokio::select! {
             result = &mut write => result,
             never = Box::pin(clean_up) => never,
@@ -241,6 +265,7 @@ impl Connection {
         ];
         let request = admin.aggregate(pipeline).read_concern(mongodb::options::ReadConcern::local());
         let sessions: Vec<Document> = request.await?.try_collect().await?;
+
         // An empty list would end all sessions of the user.
         if !sessions.is_empty() {
             admin.run_command(doc! { "killSessions": sessions }).await?;

@@ -54,24 +54,35 @@ pub(super) fn parse(url: &str) -> Result<(String, Option<String>), SourceError> 
     let is_kept =
         |option: &&str| !option.is_empty() && !IGNORED.iter().any(|name| name.eq_ignore_ascii_case(name_of(option)));
     let options = Vec::from_iter(options.split('&').filter(is_kept));
-    let with = |options: &[&str]| format!("{address}?{}", options.join("&")).trim_end_matches('?').to_owned();
 
-    if let Ok(parsed) = ConnectionString::parse(with(&options)) {
-        return Ok((with(&options), parsed.default_database));
+    let url = with_options(address, &options);
+    match ConnectionString::parse(&url) {
+        Ok(parsed) => Ok((url, parsed.default_database)),
+        Err(_) => Err(invalid_url(address, &options)),
     }
+}
 
-    // The driver's error can quote the URL, and with it the password.
-    let valid = (0..options.len()).rfind(|count| ConnectionString::parse(with(&options[..*count])).is_ok());
-    Err(match valid.filter(|_| options.iter().all(|option| !option.contains('@'))) {
-        Some(count) => refused(format!(
+fn with_options(address: &str, options: &[&str]) -> String {
+    format!("{address}?{}", options.join("&")).trim_end_matches('?').to_owned()
+}
+
+/// Names the option that is wrong. The driver's own error can quote the URL, and with it the password.
+fn invalid_url(address: &str, options: &[&str]) -> SourceError {
+    let is_valid_up_to = |count: &usize| ConnectionString::parse(with_options(address, &options[..*count])).is_ok();
+    let valid_count = (0..options.len()).rfind(is_valid_up_to);
+    // A `?` in the password makes the rest of the password look like an option.
+    let may_hold_password = options.iter().any(|option| option.contains('@'));
+
+    match valid_count {
+        Some(count) if !may_hold_password => refused(format!(
             "the MongoDB URL's option {:?} is unknown or invalid; hint: correct it, or leave it out for postbox",
             name_of(options[count])
         )),
-        None => refused(
+        _ => refused(
             "the MongoDB URL is invalid; hint: write it like mongodb://USER:PASSWORD@HOST:PORT/DATABASE?replicaSet=NAME, \
              percent-encode the password, and check the options",
         ),
-    })
+    }
 }
 
 #[cfg(test)]

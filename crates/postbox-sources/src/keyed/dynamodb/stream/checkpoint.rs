@@ -12,6 +12,7 @@ use std::collections::{BTreeMap, HashSet};
 /// DynamoDB may trim a record after 24 hours.
 const RETENTION: i64 = 24 * 3_600 * 1_000_000;
 
+/// Stored as JSON in the stream's lease, so the names of the fields must not change.
 #[derive(Clone, Debug, Default, Deserialize, Serialize)]
 pub(crate) struct Checkpoint {
     pub(crate) arn: String,
@@ -40,6 +41,7 @@ pub(crate) struct Position {
     finished: bool,
 }
 
+/// The shards that `DescribeStream` has reported, from all its pages.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Listing {
     pub(super) shards: Vec<Shard>,
@@ -109,23 +111,27 @@ impl Checkpoint {
             Step::Listed(listing) => self.merge(listing),
             Step::Read { shard, sequence, time } => {
                 let position = self.shards.entry(shard.clone()).or_default();
-                (position.after, position.time) = (Some(sequence.clone()), *time);
+                position.after = Some(sequence.clone());
+                position.time = *time;
             }
             Step::Finished { shard, at } => {
                 let finished = Position { time: *at, finished: true, ..Position::default() };
                 let time = self.shards.insert(shard.clone(), finished).map_or(0, |before| before.time);
                 for child in self.shards.values_mut().filter(|child| child.parent.as_ref() == Some(shard)) {
-                    (child.parent, child.time) = (None, child.time.max(time));
+                    child.parent = None;
+                    child.time = child.time.max(time);
                 }
             }
             Step::Scanned(scan) => self.scan.clone_from(scan),
         }
     }
 
+    /// Adds the shards that are new in the listing. Known shards keep their position.
     pub(super) fn merge(&mut self, listing: &Listing) {
         let listed: HashSet<&String> = listing.shards.iter().map(|shard| &shard.id).collect();
         let is_first = self.listed_at == 0;
         let time = if is_first { listing.at } else { self.listed_at };
+
         for shard in &listing.shards {
             // In the first listing, an unlisted parent has been trimmed. Later, it may just be missing from one listing.
             let must_wait = |parent: &String| match self.shards.get(parent) {
@@ -135,8 +141,11 @@ impl Checkpoint {
             let parent = shard.parent.clone().filter(must_wait);
             self.shards.entry(shard.id.clone()).or_insert(Position { time, parent, ..Position::default() });
         }
+
+        // A finished shard is forgotten once it is unlisted and older than the retention.
         self.shards.retain(|id, shard| !shard.finished || listed.contains(id) || shard.time > listing.at - RETENTION);
-        (self.listed_at, self.disabled) = (listing.at, listing.disabled);
+        self.listed_at = listing.at;
+        self.disabled = listing.disabled;
     }
 
     /// The unfinished shards that wait for no parent.
@@ -149,6 +158,7 @@ impl Checkpoint {
         if self.disabled && self.scan.is_none() && self.shards.values().all(|position| position.finished) {
             return Some(format!("{} was disabled, and has been read to its end", self.arn));
         }
+
         let overdue = self.shards.values().filter(|position| position.may_be_trimmed(now));
         let gone = overdue.filter_map(|child| child.parent.as_ref()).find(|id| !self.shards.contains_key(*id))?;
         Some(format!("shard {gone} was trimmed before it was read"))

@@ -1,7 +1,7 @@
 //! The task that polls the shards and discovers new ones. It runs at most one round of requests ahead of the reader.
 
 use super::ReadError;
-use super::checkpoint::{Checkpoint, Step};
+use super::checkpoint::{Checkpoint, Position, Step};
 use super::shards::{self, CONCURRENT_SHARDS, Entry, RECORDS_MAX, Shards};
 use crate::keyed::dynamodb::client::Aws;
 use crate::keyed::now;
@@ -26,11 +26,26 @@ pub(super) struct Fetcher {
     aws: Aws,
     meter: Arc<SourceMeter>,
     checkpoint: Checkpoint,
-    /// For each shard that is being read, its iterator and the time of its next poll.
-    polls: HashMap<String, (Option<String>, Instant)>,
+    /// The next poll of each shard that is being read.
+    polls: HashMap<String, NextPoll>,
+    /// The shards that get no more records, as of the last listing.
     closed: HashSet<String>,
     next_listing: Instant,
     listing_pause: Duration,
+}
+
+struct NextPoll {
+    /// `None` if the shard needs a new iterator.
+    iterator: Option<String>,
+    at: Instant,
+}
+
+/// A readable shard, as a candidate for one round of requests.
+struct ShardPoll<'a> {
+    shard: &'a String,
+    position: &'a Position,
+    iterator: Option<String>,
+    at: Instant,
 }
 
 impl Fetcher {
@@ -47,7 +62,9 @@ impl Fetcher {
             match self.next().await {
                 Ok(entries) if entries.is_empty() => {}
                 Ok(entries) => {
-                    entries.iter().for_each(|entry| self.advance(&entry.step));
+                    for entry in &entries {
+                        self.advance(&entry.step);
+                    }
                     slot.send(Ok(entries));
                 }
                 Err(error) => return slot.send(Err(error)),
@@ -55,6 +72,7 @@ impl Fetcher {
         }
     }
 
+    /// Applies a step to the task's own checkpoint, which runs ahead of the reader's.
     fn advance(&mut self, step: &Step) {
         self.checkpoint.apply(step);
         if let Step::Finished { shard, .. } = step {
@@ -64,10 +82,12 @@ impl Fetcher {
         }
     }
 
+    /// One round of requests: a page of the scan if there is one, else a listing if it is due, else a poll.
     async fn next(&mut self) -> Fetched {
         if let Some(scan) = &self.checkpoint.scan {
             return scan.next(&self.aws).await;
         }
+
         if self.next_listing <= Instant::now() {
             let listing = shards::list(&self.aws, &self.checkpoint.arn).await?;
             self.closed = listing.shards.iter().filter(|shard| shard.closed).map(|shard| shard.id.clone()).collect();
@@ -75,6 +95,7 @@ impl Fetcher {
             self.listing_pause = (2 * self.listing_pause).min(LISTING_PAUSE_MAX);
             return Ok(vec![Entry::step(Step::Listed(listing))]);
         }
+
         match self.checkpoint.loss(now()) {
             Some(reason) => Err(ReadError::Lost(reason)),
             None => self.poll().await,
@@ -85,27 +106,31 @@ impl Fetcher {
     async fn poll(&mut self) -> Fetched {
         let started = Instant::now();
         let mut due = Vec::new();
-        for shard in self.checkpoint.readable() {
-            let (iterator, at) = self.polls.entry(shard.0.clone()).or_insert((None, started));
-            due.push((*at, shard, iterator.clone()));
+        for (shard, position) in self.checkpoint.readable() {
+            let next = self.polls.entry(shard.clone()).or_insert(NextPoll { iterator: None, at: started });
+            due.push(ShardPoll { shard, position, iterator: next.iterator.clone(), at: next.at });
         }
-        due.sort_by_key(|(at, ..)| *at);
-        let wake = due.first().map_or(self.next_listing, |(at, ..)| self.next_listing.min(*at));
-        due.truncate(due.partition_point(|(at, ..)| *at <= started).min(CONCURRENT_SHARDS));
+        due.sort_by_key(|poll| poll.at);
+
+        let wake = due.first().map_or(self.next_listing, |poll| self.next_listing.min(poll.at));
+        let due_count = due.partition_point(|poll| poll.at <= started);
+        due.truncate(due_count.min(CONCURRENT_SHARDS));
         if due.is_empty() {
             sleep_until(wake).await;
             return Ok(Vec::new());
         }
+
         let shards = Shards { aws: &self.aws, checkpoint: &self.checkpoint };
-        let reads = due.iter().map(|(_, shard, iterator)| shards.read(*shard, iterator.clone(), RECORDS_MAX));
+        let reads = due.iter().map(|poll| shards.read((poll.shard, poll.position), poll.iterator.clone(), RECORDS_MAX));
         let reads = Vec::from_iter(reads);
         let results = try_join_all(reads).await?;
-        let mut entries = Vec::new();
         self.meter.polls.observe([started.elapsed().as_micros() as u64]);
-        for ((_, (shard, _), _), records) in due.into_iter().zip(results) {
+
+        let mut entries = Vec::new();
+        for (ShardPoll { shard, .. }, records) in due.into_iter().zip(results) {
             let is_busy = !records.entries.is_empty() || self.closed.contains(shard);
             let pause = self.aws.options.poll_interval / if is_busy { BUSY_FACTOR } else { 1 };
-            self.polls.insert(shard.clone(), (records.iterator, started + pause));
+            self.polls.insert(shard.clone(), NextPoll { iterator: records.iterator, at: started + pause });
             entries.extend(records.entries);
         }
         Ok(entries)

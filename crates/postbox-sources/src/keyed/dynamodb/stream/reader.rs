@@ -36,7 +36,8 @@ impl Feed for Reader {
     async fn wait(&mut self) -> Result<(), ReadError> {
         if self.entries.is_empty() {
             let stopped = || SourceError::new(SourceErrorKind::Disconnected, "the reader has stopped");
-            self.entries = self.results.recv().await.ok_or_else(stopped)??.into();
+            let fetched = self.results.recv().await.ok_or_else(stopped)?;
+            self.entries = fetched?.into();
         }
         Ok(())
     }
@@ -46,7 +47,8 @@ impl Feed for Reader {
             let Entry { step, item, time } = self.entries.pop_front()?;
             self.checkpoint.apply(&step);
             if let Some(item) = item {
-                return Some(item::parse(&item, number(item::event_id(&item)), time));
+                let id = number(item::event_id(&item));
+                return Some(item::parse(&item, id, time));
             }
         }
     }

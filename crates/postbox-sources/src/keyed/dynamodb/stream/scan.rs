@@ -35,16 +35,19 @@ impl Scan {
         Scan { since, key, after: None }
     }
 
+    /// Reads one page. Its last entry moves the scan past the page, or ends the scan.
     pub(super) async fn next(&self, aws: &Aws) -> Result<Vec<Entry>, ReadError> {
-        let value = |(name, value)| match value {
+        let to_attribute = |(name, value)| match value {
             KeyValue::S(text) => (name, AttributeValue::S(text)),
             KeyValue::N(number) => (name, AttributeValue::N(number)),
             KeyValue::B(bytes) => (name, AttributeValue::B(Blob::new(bytes))),
         };
+
         let table = &aws.options.table;
-        let start = self.after.clone().map(|key| key.into_iter().map(value).collect());
+        let start = self.after.clone().map(|key| key.into_iter().map(to_attribute).collect());
         let request = aws.tables.scan().table_name(table).consistent_read(true).set_exclusive_start_key(start);
         let page = call("Scan", table, request.send()).await?;
+
         let entry = |item: Item| {
             let is_wanted = self.since.zip(item::created_at(&item)).is_none_or(|(since, created)| created >= since);
             Entry { step: Step::Scanned(Some(self.past(&item))), item: is_wanted.then_some(item), time: now() }
@@ -53,6 +56,7 @@ impl Scan {
         Ok(page.items.into_iter().flatten().map(entry).chain([end]).collect())
     }
 
+    /// This scan, positioned after the item.
     fn past(&self, item: &Item) -> Scan {
         let value = |name: &String| match item.get(name)? {
             AttributeValue::S(text) => Some((name.clone(), KeyValue::S(text.clone()))),
