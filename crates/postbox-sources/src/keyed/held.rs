@@ -10,21 +10,25 @@ use super::items::{Update, WRITES_MAX, Write, number, text};
 use super::reader::without_excess;
 use super::state::index::Index;
 use super::state::lease::Acquired;
-use super::state::row::Row;
+use super::state::row::{Row, Stamp};
 use super::{Written, now};
 use crate::admin::acts::Verb;
 use crate::shared::capture::{Progress, Read};
-use postbox_engine::{HeldChange, HeldEvent, HeldId, HeldPage, HeldQuery, HeldState, SourceError, SourceErrorKind};
+use postbox_engine::{
+    Event, HeldChange, HeldEvent, HeldId, HeldPage, HeldQuery, HeldState, SourceError, SourceErrorKind,
+};
 use std::collections::HashMap;
 use std::sync::Arc;
 
 /// Leaves room within DynamoDB's 4 MB for the checkpoint, and for keys and expressions.
 const TRANSACTION_BYTES_MAX: usize = 3 << 20;
 
+/// A stream's held rows during one lease term. The index follows every write that succeeds.
 pub(super) struct HeldRows {
     lease: Arc<Acquired>,
     relay: String,
     pub(super) index: Index,
+    /// The highest event id that the stored checkpoint has passed.
     last_id: i64,
     is_loaded: bool,
     /// A write has an unknown outcome, so the index may be wrong.
@@ -35,23 +39,27 @@ pub(super) struct HeldRows {
 #[derive(Default)]
 struct Transaction {
     writes: Vec<Write>,
+    /// The changes to the index. `None` removes the row.
     rows: Vec<(HeldId, Option<Row>)>,
-    /// The change in the number of dead events, among the committed rows and among the new ones.
+    /// The change in the number of dead events among the committed rows.
     dead: i64,
+    /// The number of dead events among the new rows. They count only once the checkpoint is written.
     new_dead: i64,
 }
 
 impl Transaction {
-    /// Adds `other` unless the result would be too large.
+    /// Adds `other` unless the result would be too large. An empty transaction accepts any size.
     fn try_add(&mut self, other: Transaction) -> bool {
         let bytes: usize = self.writes.iter().chain(&other.writes).map(Write::bytes).sum();
         let fits = self.writes.len() + other.writes.len() < WRITES_MAX && bytes <= TRANSACTION_BYTES_MAX;
         if !fits && !self.writes.is_empty() {
             return false;
         }
+
         self.writes.extend(other.writes);
         self.rows.extend(other.rows);
-        (self.dead, self.new_dead) = (self.dead + other.dead, self.new_dead + other.new_dead);
+        self.dead += other.dead;
+        self.new_dead += other.new_dead;
         true
     }
 }
@@ -75,6 +83,7 @@ impl HeldRows {
         self.apply_operations().await
     }
 
+    /// Brings the index up to date with the log of admin operations.
     async fn apply_operations(&mut self) -> Result<(), SourceError> {
         for batch in self.lease.store.batches_after(self.index.operation).await? {
             if batch.number != self.index.operation + 1 {
@@ -82,7 +91,10 @@ impl HeldRows {
             }
 
             if batch.verb == Verb::Replay.name() {
-                self.lease.store.rows(&batch.rows).await?.into_iter().for_each(|row| self.index.set(row.id, Some(row)));
+                // A replay creates rows, of which the log has only the ids.
+                for row in self.lease.store.rows(&batch.rows).await? {
+                    self.index.set(row.id, Some(row));
+                }
                 self.index.operation = batch.number;
             } else {
                 self.index.apply(&batch);
@@ -91,48 +103,73 @@ impl HeldRows {
         Ok(())
     }
 
+    /// The held events to send next, read from their stored copies.
     pub(super) async fn page(&mut self, query: &HeldQuery, event_bytes_max: usize) -> Result<HeldPage, SourceError> {
         self.refresh().await?;
+
         let ready = self.index.ready(query, now());
         let copies = match self.lease.store.events(&ready.rows).await {
             Err(error) => return self.lease.verify().await.and(Err(error)), // a new owner may have deleted them
             Ok(copies) => copies,
         };
+
         let events = ready.rows.iter().zip(copies).map(|(row, (event, letter))| {
             let Row { attempts, failing, state, operation, .. } = *row;
-            let is_revisable = event.unreadable().is_some() && event.dead_id().is_none();
-            let revise = || self.lease.store.outbox.revise(&event, &self.lease.taken.checkpoint);
-            let event = is_revisable.then(revise).flatten().unwrap_or(event);
+            let event = self.revised(event);
             let event = without_excess(&event, event_bytes_max).unwrap_or(event);
             HeldEvent { event, attempts, failing, letter, state, act: operation }
         });
         Ok(HeldPage { events: events.collect(), next_due: ready.next_due, due_until: ready.due_until })
     }
 
+    /// An unreadable event as the current configuration reads it. Any other event is returned unchanged.
+    fn revised(&self, event: Event) -> Event {
+        let is_revisable = event.unreadable().is_some() && event.dead_id().is_none();
+        if !is_revisable {
+            return event;
+        }
+        self.lease.store.outbox.revise(&event, &self.lease.taken.checkpoint).unwrap_or(event)
+    }
+
+    /// Stores delivery results in as many transactions as they need. The last one also stores the checkpoint.
     pub(super) async fn record(&mut self, progress: Progress<'_, String>) -> Result<(), SourceError> {
         let Progress { passed, checkpoint, changes } = progress;
         let originals = if changes.held.is_empty() { HashMap::new() } else { originals(passed) };
+        let last_id = self.last_id.max(changes.max_id);
+
         // A dead letter follows its dead event, and must be written with it.
         let is_letter_of = |dead: &HeldChange, next: &HeldChange| next.event.dead_id() == Some(dead.event.held_id());
         let groups = Vec::from_iter(changes.held.chunk_by(is_letter_of));
-        let last_id = self.last_id.max(changes.max_id);
-        let (mut written, mut new_dead) = (0, 0);
+
+        let mut groups_written = 0;
+        let mut new_dead_written = 0;
         loop {
             let mut transaction = Transaction::default();
-            let taken =
-                groups[written..].iter().take_while(|group| transaction.try_add(self.plan(group, &originals))).count();
-            let is_last = written + taken == groups.len();
-            let added_dead = transaction.new_dead;
-            let mut update = self.lease.fenced();
-            if let Some(checkpoint) = checkpoint.filter(|_| is_last) {
-                update = update.set("checkpoint", text(checkpoint)).set("last_id", number(last_id));
-                update = update.set("settled_at", number(now()));
-                transaction.dead += new_dead + added_dead;
+            let mut groups_taken = 0;
+            for group in &groups[groups_written..] {
+                if !transaction.try_add(self.plan(group, &originals)) {
+                    break;
+                }
+                groups_taken += 1;
             }
-            if !self.commit(update, transaction).await? {
-                continue;
+            let is_last = groups_written + groups_taken == groups.len();
+            let new_dead_taken = transaction.new_dead;
+
+            let mut lease_update = self.lease.fenced();
+            if is_last && let Some(checkpoint) = checkpoint {
+                lease_update = lease_update
+                    .set("checkpoint", text(checkpoint))
+                    .set("last_id", number(last_id))
+                    .set("settled_at", number(now()));
+                transaction.dead += new_dead_written + new_dead_taken;
             }
-            (written, new_dead) = (written + taken, new_dead + added_dead);
+
+            if !self.commit(lease_update, transaction).await? {
+                continue; // an admin operation came first, so plan the same groups again
+            }
+            groups_written += groups_taken;
+            new_dead_written += new_dead_taken;
+
             if is_last {
                 self.last_id = last_id;
                 return Ok(());
@@ -144,22 +181,29 @@ impl HeldRows {
     pub(super) async fn delete(&mut self, condition: impl Fn(&Row) -> bool) -> Result<(), SourceError> {
         loop {
             let mut transaction = Transaction::default();
-            let deletion = |row: &Row| Transaction {
-                writes: row.delete(&self.lease.store),
-                rows: vec![(row.id, None)],
-                ..Transaction::default()
-            };
-            let rows = self.index.rows().filter(|row| condition(row));
-            if rows.take_while(|row| transaction.try_add(deletion(row))).count() == 0 {
+            for row in self.index.rows().filter(|row| condition(row)) {
+                let deletion = Transaction {
+                    writes: row.delete(&self.lease.store),
+                    rows: vec![(row.id, None)],
+                    ..Transaction::default()
+                };
+                if !transaction.try_add(deletion) {
+                    break;
+                }
+            }
+            if transaction.rows.is_empty() {
                 return Ok(());
             }
+
             self.commit(self.lease.fenced(), transaction).await?;
         }
     }
 
+    /// The writes for a group of changes that must be stored together.
     fn plan(&self, changes: &[HeldChange], originals: &HashMap<HeldId, Written>) -> Transaction {
         let store = &self.lease.store;
-        let stamp = (self.relay.as_str(), now());
+        let stamp = Stamp { by: &self.relay, at: now() };
+
         let mut transaction = Transaction::default();
         for change in changes {
             let id = change.event.held_id();
@@ -167,6 +211,7 @@ impl HeldRows {
             let unrecorded = originals.get(&id).cloned();
             let is_new = unrecorded.is_some();
             let letter = || Written { event: change.event.clone(), available_at: None };
+
             let (row, writes) = match (old, change.state) {
                 (Some(old), HeldState::Done) => (None, old.delete(store)),
                 // A later admin operation wins, except over a publication or a new dead letter.
@@ -180,8 +225,13 @@ impl HeldRows {
                 }
                 _ => continue,
             };
+
             let dead = row.map_or(0, |row| row.dead_count()) - old.map_or(0, |old| old.dead_count());
-            *(if is_new { &mut transaction.new_dead } else { &mut transaction.dead }) += dead;
+            if is_new {
+                transaction.new_dead += dead;
+            } else {
+                transaction.dead += dead;
+            }
             transaction.writes.extend(writes);
             transaction.rows.push((id, row));
         }
@@ -190,19 +240,27 @@ impl HeldRows {
 
     /// Returns false, with nothing written and the index refreshed, if an admin operation came first.
     async fn commit(&mut self, lease: Update, mut transaction: Transaction) -> Result<bool, SourceError> {
+        // The flag stays set if the write fails or this future is dropped.
         if std::mem::replace(&mut self.failed, true) {
             return Err(SourceError::new(SourceErrorKind::Disconnected, "an earlier write to the state failed"));
         }
+
         let lease = lease.require("operation", number(self.index.operation)).add("dead", transaction.dead);
         transaction.writes.push(lease.into());
+
         let writing = self.lease.writing.lock().await;
         let is_committed = self.lease.store.outbox.transact(transaction.writes).await?;
         drop(writing);
         self.failed = false;
+
         if is_committed {
-            transaction.rows.into_iter().for_each(|(id, row)| self.index.set(id, row));
+            for (id, row) in transaction.rows {
+                self.index.set(id, row);
+            }
             return Ok(true);
         }
+
+        // A condition failed: either the lease is lost, or there is a newer admin operation.
         let newest = self.lease.verify().await?.operation;
         self.apply_operations().await?;
         if self.index.operation < newest {

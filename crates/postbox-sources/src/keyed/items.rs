@@ -59,10 +59,12 @@ pub(crate) fn text(value: impl Into<String>) -> Value {
     Value::Text(value.into())
 }
 
+/// Text that is cut to [`TEXT_CHARS_MAX`] characters.
 pub(crate) fn short_text(value: &str) -> Value {
     text(String::from_iter(value.chars().take(TEXT_CHARS_MAX)))
 }
 
+/// An item as it was read. The reader already knows its partition.
 pub(crate) struct Item {
     pub(crate) sort: String,
     pub(crate) attributes: HashMap<String, Value>,
@@ -89,6 +91,7 @@ impl Item {
     }
 }
 
+/// The error for an attribute that is missing or cannot be parsed.
 pub(crate) fn damaged(attribute: &str) -> SourceError {
     refused(format!(
         "an item of postbox's state has no valid {attribute}; hint: use the postbox version that wrote it, and let \
@@ -159,6 +162,7 @@ impl Write {
     }
 }
 
+/// Sleeps for one of the [`PAUSES_MS`].
 pub(crate) async fn pause(millis: u64) {
     if millis > 0 {
         tokio::time::sleep(Duration::from_millis(millis)).await;

@@ -19,10 +19,16 @@ const SLOW_STEP: Duration = Duration::from_secs(5);
 
 pub(super) struct KeyedLeases {
     store: Store,
-    /// The epoch and renewal count of another relay's lease, and when this relay first saw them.
-    watched: Mutex<Option<((i64, i64), Instant)>>,
+    watched: Mutex<Option<Watched>>,
     /// Why the last attempt has not acquired the lease.
     reason: Mutex<&'static str>,
+}
+
+/// Another relay's lease, and when this relay first saw it with this epoch and renewal count.
+struct Watched {
+    epoch: i64,
+    renewals: i64,
+    since: Instant,
 }
 
 impl KeyedLeases {
@@ -32,12 +38,19 @@ impl KeyedLeases {
 
     /// Logs the reason if it is new.
     fn wait(&self, pause: Duration, reason: &'static str) -> Attempt<Acquired> {
-        if std::mem::replace(&mut *self.reason.lock().unwrap_or_else(PoisonError::into_inner), reason) != reason {
+        if self.replace_reason(reason) != reason {
             tracing::info!(stream = %self.store.stream, "cannot acquire the lease: {reason}");
         }
         Attempt::Wait(pause)
     }
 
+    /// Returns the previous reason.
+    fn replace_reason(&self, reason: &'static str) -> &'static str {
+        let mut current = self.reason.lock().unwrap_or_else(PoisonError::into_inner);
+        std::mem::replace(&mut *current, reason)
+    }
+
+    /// Waits for one request of an acquisition, and warns for as long as it is slow.
     async fn step<T>(&self, action: &str, request: impl Future<Output = T>) -> T {
         let mut request = Box::pin(request);
         loop {
@@ -63,12 +76,17 @@ impl KeyedLeases {
     /// A relay with a sink does not wait for one without, which would print events that are meant for that sink.
     fn must_wait(&self, holder: &Holder, stored: &Stored) -> Option<Duration> {
         let evicts = !stored.has_sink && holder.config.told == Told::Place;
-        stored.holder.as_ref().filter(|other| **other != holder.id && !evicts)?;
-        let seen = (stored.epoch, stored.renewals);
+        let is_held_by_another = stored.holder.as_ref().is_some_and(|other| *other != holder.id);
+        if !is_held_by_another || evicts {
+            return None;
+        }
+
+        // A renewal or a new owner starts the wait again.
         let mut watched = self.watched.lock().unwrap_or_else(PoisonError::into_inner);
-        watched.take_if(|(before, _)| *before != seen);
-        let (_, since) = watched.get_or_insert((seen, Instant::now()));
-        stored.duration.checked_sub(since.elapsed())
+        watched.take_if(|before| before.epoch != stored.epoch || before.renewals != stored.renewals);
+        let watched =
+            watched.get_or_insert(Watched { epoch: stored.epoch, renewals: stored.renewals, since: Instant::now() });
+        stored.duration.checked_sub(watched.since.elapsed())
     }
 }
 
@@ -93,6 +111,7 @@ impl LeaseStore for KeyedLeases {
             return Ok(self.wait(RETRY_PAUSE, "a dead event halts the stream"));
         }
 
+        // A stream that has lost its position fails here, before the lease is written.
         let unread = self.step("find the checkpoint in its log", self.store.outbox.unread(&stored.checkpoint, 1)).await;
         unread.map_err(|error| error.for_stream(&config.stream))?;
 
@@ -101,13 +120,16 @@ impl LeaseStore for KeyedLeases {
         holder.meter.clock_was(Instant::now(), now());
         let Some(taken) = taken else { return Ok(self.wait(RETRY_PAUSE, "another relay has written it first")) };
 
-        *self.reason.lock().unwrap_or_else(PoisonError::into_inner) = "";
+        self.replace_reason("");
         Ok(Attempt::Acquired(Acquired::new(self.store.clone(), taken)))
     }
 
     async fn release(&self, holder: &Holder, _: Option<&Acquired>, error: Option<&str>) -> Result<(), SourceError> {
-        let free = Update::new(self.store.lease_key()).require("holder", text(&holder.id)).set("holder", None);
-        self.store.outbox.update(free.set("error", error.map(short_text))).await.map(drop)
+        let free = Update::new(self.store.lease_key())
+            .require("holder", text(&holder.id))
+            .set("holder", None)
+            .set("error", error.map(short_text));
+        self.store.outbox.update(free).await.map(drop)
     }
 
     async fn has_dead_event(&self, _: &Arc<SourceConfig>) -> Result<bool, SourceError> {
@@ -118,8 +140,9 @@ impl LeaseStore for KeyedLeases {
 #[async_trait]
 impl Lease for Acquired {
     async fn renew(&self, error: Option<&str>, _: Option<Duration>) -> Result<Renewal, SourceError> {
-        let update = self.fenced().add("renewals", 1).set("renewed_at", number(now()));
-        let operation = self.write(update.set("error", error.map(short_text))).await?;
+        let update =
+            self.fenced().add("renewals", 1).set("renewed_at", number(now())).set("error", error.map(short_text));
+        let operation = self.write(update).await?;
         Ok(Renewal { operation, now: now() })
     }
 

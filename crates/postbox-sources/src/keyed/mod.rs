@@ -27,6 +27,7 @@ use crate::shared::lease::LeasedGroup;
 use postbox_engine::{Hands, SourceError};
 use std::sync::Arc;
 
+/// Opens a stream for a relay, which reads the change log while it holds the lease.
 pub(crate) fn open_group(
     outbox: Arc<dyn Outbox>,
     config: &SourceConfig,
@@ -43,6 +44,7 @@ pub(crate) fn now() -> i64 {
     jiff::Timestamp::now().as_microsecond()
 }
 
+/// A duration as it is stored. Saturates at `i64::MAX`.
 fn micros(duration: std::time::Duration) -> i64 {
     i64::try_from(duration.as_micros()).unwrap_or(i64::MAX)
 }

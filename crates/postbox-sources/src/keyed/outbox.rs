@@ -112,6 +112,7 @@ pub(crate) struct Written {
     pub(crate) available_at: Option<i64>,
 }
 
+/// A count of the events after a checkpoint.
 #[derive(Default)]
 pub(crate) struct Unread {
     pub(crate) events: u64,
@@ -144,6 +145,7 @@ impl From<SourceError> for ReadError {
 }
 
 impl ReadError {
+    /// The error for an operator. A lost position gets the hint to recover the stream.
     pub(crate) fn for_stream(self, stream: &str) -> SourceError {
         match self {
             ReadError::Lost(reason) => refused(format!(

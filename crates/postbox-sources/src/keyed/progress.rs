@@ -61,12 +61,17 @@ impl StateStore for KeyedStore {
     }
 }
 
+/// Runs [`expire`] at intervals. Logs only the first of consecutive failures.
 async fn expire_forever(store: Store, held: Arc<Mutex<HeldRows>>, config: Arc<SourceConfig>, meter: Arc<SourceMeter>) {
     let interval = EXPIRY_INTERVAL.min(config.retention).min(config.dead_retention.unwrap_or(EXPIRY_INTERVAL));
     loop {
         tokio::time::sleep(interval).await;
+
         let error = expire(&store, &held, &config).await.err().map(|error| error.message);
-        if let (None, Some(error)) = (meter.retention_is(error.clone()), error) {
+        let previous_error = meter.retention_is(error.clone());
+        if previous_error.is_none()
+            && let Some(error) = error
+        {
             tracing::warn!(stream = %config.stream, %error, "could not remove expired held events");
         }
     }
@@ -78,12 +83,16 @@ async fn expire(store: &Store, held: &Mutex<HeldRows>, config: &SourceConfig) ->
         let before = Moment::Ago(age).micros(now());
         move |row: &Row| row.state == state && row.changed_at <= before
     };
+
     let mut rows = held.lock().await;
     rows.delete(expired(HeldState::Discarded, config.retention)).await?;
+
     let is_due = |age: &Duration| rows.index.rows().any(expired(HeldState::Dead, *age));
     let Some(age) = config.dead_retention.filter(is_due) else { return Ok(()) };
     drop(rows);
+
     let act = Act::discard_expired_dead(&config.stream, &config.relay, age);
-    act.log_discarded(store.apply(&act, &mut |_| {}).await?);
+    let done = store.apply(&act, &mut |_| {}).await?;
+    act.log_discarded(done);
     held.lock().await.refresh().await
 }

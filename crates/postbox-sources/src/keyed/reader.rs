@@ -25,6 +25,12 @@ struct Numbering {
 }
 
 impl Numbering {
+    /// Continues after the checkpoint's `last_id`. The first id is set aside, whether or not there is a suspect.
+    fn after(last_id: i64, suspect: Option<Uuid>) -> Numbering {
+        let reserved_id = last_id + 1;
+        Numbering { last: reserved_id, reserved: suspect.map(|event| (event, reserved_id)) }
+    }
+
     fn next(&mut self, event: Uuid) -> i64 {
         if let Some((_, id)) = self.reserved.take_if(|(suspect, _)| *suspect == event) {
             return id;
@@ -48,9 +54,12 @@ impl ChangeReader for Reader {
         let taken = &lease.taken;
         let feed = lease.store.outbox.follow(&taken.checkpoint, holder.meter.clone()).await;
         let feed = feed.map_err(|error| error.for_stream(&holder.config.stream))?;
+
         let suspect = taken.suspect.as_deref().and_then(|name| name.parse().ok());
-        let ids = Numbering { last: taken.last_id + 1, reserved: suspect.map(|event| (event, taken.last_id + 1)) };
-        let store = KeyedStore::new(holder, lease, ids.reserved.map(|(_, id)| id));
+        let ids = Numbering::after(taken.last_id, suspect);
+        let suspect_id = ids.reserved.map(|(_, id)| id);
+
+        let store = KeyedStore::new(holder, lease, suspect_id);
         let unrecorded = Unrecorded::new(store, taken.checkpoint.clone(), 0);
         Ok((Reader { holder: holder.clone(), feed, ids }, Arc::new(unrecorded)))
     }
@@ -58,12 +67,18 @@ impl ChangeReader for Reader {
     async fn next(&mut self, demand: &mut Demand<Mark>) -> Result<Read<String>, SourceError> {
         self.feed.wait().await.map_err(|error| error.for_stream(&self.holder.config.stream))?;
         let events_max = demand.wait().await;
+
         let now = now();
         let mut page = Page::default();
         let mut bytes = 0;
-        while page.events.is_empty() || page.events.len() < events_max && bytes < self.holder.window.bytes_max {
+        while page.events.is_empty() || (page.events.len() < events_max && bytes < self.holder.window.bytes_max) {
             let Some(Written { event, available_at }) = self.feed.take(&mut |id| self.ids.next(id)) else { break };
-            page.delays.extend(available_at.filter(|due| *due > now).map(|due| (page.events.len() as u32, due)));
+            if let Some(due) = available_at
+                && due > now
+            {
+                page.delays.push((page.events.len() as u32, due));
+            }
+
             bytes += event.bytes();
             match without_excess(&event, self.holder.event_bytes_max) {
                 Some(emptied) => {
@@ -73,6 +88,7 @@ impl ChangeReader for Reader {
                 None => page.events.push(event),
             }
         }
+
         Ok(Read::from_log(page, self.feed.checkpoint(), None))
     }
 }
@@ -83,6 +99,7 @@ pub(super) fn without_excess(event: &Event, bytes_max: usize) -> Option<Event> {
     if bytes <= bytes_max {
         return None;
     }
+
     Some(Event::new(&EventParts {
         id: event.id(),
         replay: event.replay(),

@@ -1,26 +1,30 @@
 //! Lists, shows, traces, retries and discards held events. Nothing records that an event was published, so an event that
 //! is not held is reported as unknown.
 
-use crate::admin::acts::{Act, Counts, Done, Listed, Payload, Record, Selection, Shown, select_streams};
+use crate::admin::acts::{
+    Act, Counts, Done, INCLUDED_RETRY, Listed, Payload, Record, Selection, Shown, select_streams,
+};
 use crate::admin::erasure::{Erased, Erasure};
 use crate::admin::{Attempt, Filter, Pause, Progress, Trace, history, rfc3339};
 use crate::error::refused;
 use crate::keyed::state::lease::{self, Stored};
-use crate::keyed::state::operation::{state_name, unpublished};
+use crate::keyed::state::operation::{Batch, state_name, unpublished};
 use crate::keyed::state::row::Described;
 use crate::keyed::state::store::Store;
 use crate::keyed::{Outbox, now};
 use postbox_engine::SourceError;
 use serde_json::Value;
 use std::cmp::Reverse;
-use std::collections::HashSet;
+use std::collections::{HashSet, VecDeque};
 use std::sync::Arc;
 
+/// The states that `list` accepts.
 const HELD_STATES: [&str; 6] = ["retry", "waiting", "delayed", "dead", "replay", "discarded"];
 
 /// How many copies are in memory at a time while their headers are compared.
 const COPIES_MAX: usize = 25;
 
+/// The reason that messages give when a command needs more than the held events.
 pub(super) fn only_held(outbox: &Arc<dyn Outbox>) -> String {
     format!(
         "a {} source knows only held events, and not which others are pending or published",
@@ -33,20 +37,26 @@ async fn narrowed(store: &Store, selection: &Selection, filter: &Filter) -> Resu
     if filter.headers.is_empty() && filter.error.is_none() {
         return Ok(selection.clone());
     }
+
     let mut rows = Vec::new();
     let now = now();
     let keep = |held: Described| {
         let has_error =
-            filter.error.as_ref().is_none_or(|wanted| held.error.as_ref().is_some_and(|e| wanted.matches(e)));
-        rows.extend((has_error && held.matches(selection, now)).then_some((held.row, held.event_id)));
+            filter.error.as_ref().is_none_or(|wanted| held.error.as_ref().is_some_and(|error| wanted.matches(error)));
+        if has_error && held.matches(selection, now) {
+            rows.push((held.row, held.event_id));
+        }
     };
     store.each_row(keep).await?;
+
     // An empty list would select every event.
     let mut events = vec![uuid::Uuid::nil()];
     if filter.headers.is_empty() {
         events.extend(rows.iter().map(|(_, id)| *id));
         return Ok(Selection { events, ..selection.clone() });
     }
+
+    // Only an event's copy has its headers.
     for rows in rows.chunks(COPIES_MAX) {
         let copies = store.events(&Vec::from_iter(rows.iter().map(|(row, _)| *row))).await?;
         let matching = copies.iter().filter(|(event, _)| has_headers(event.headers(), &filter.headers));
@@ -81,14 +91,12 @@ async fn find(
     let now = now();
     for (store, stored) in streams(outbox, selection.stream.as_deref()).await? {
         let selection = &narrowed(&store, selection, filter).await?;
-        let mut found = std::collections::VecDeque::new();
+        let mut found = VecDeque::new();
         let keep = |held: Described| {
-            let has_state = selection.states.is_empty() || selection.states.iter().any(|s| s == held.row.state.name());
-            if held.row.is_committed(stored.last_id)
-                && held.row.is_listed()
-                && has_state
-                && held.matches(selection, now)
-            {
+            let has_state =
+                selection.states.is_empty() || selection.states.iter().any(|state| state == held.row.state.name());
+            let is_visible = held.row.is_committed(stored.last_id) && held.row.is_listed();
+            if is_visible && has_state && held.matches(selection, now) {
                 found.push_front(held);
                 found.truncate(limit);
             }
@@ -102,7 +110,9 @@ async fn find(
 /// The event's row in each stream. Fails if no stream holds the event.
 async fn find_one(outbox: &Arc<dyn Outbox>, event_id: &str) -> Result<Vec<(Store, Option<Described>)>, SourceError> {
     let id = event_id.parse().map_err(|_| refused(format!("the event id {event_id:?} is not a UUID")))?;
-    let found = find(outbox, &Selection { events: vec![id], ..Selection::default() }, &Filter::default(), 1).await?;
+    let selection = Selection { events: vec![id], ..Selection::default() };
+
+    let found = find(outbox, &selection, &Filter::default(), 1).await?;
     if found.iter().all(|(_, rows)| rows.is_empty()) {
         return Err(not_held(outbox, event_id));
     }
@@ -125,6 +135,7 @@ pub(super) async fn list(
         let reason = only_held(outbox);
         return Err(refused(format!("cannot list {state} events: {reason}; hint: set --state to one of: {states}")));
     }
+
     let mut all = Vec::new();
     for (store, rows) in find(outbox, selection, filter, limit).await? {
         all.extend(rows.into_iter().map(|held| Listed {
@@ -139,6 +150,7 @@ pub(super) async fn list(
             error: held.error,
         }));
     }
+
     all.sort_by(|a, b| b.written_at.cmp(&a.written_at));
     all.truncate(limit);
     Ok(all)
@@ -146,6 +158,7 @@ pub(super) async fn list(
 
 pub(super) async fn trace(outbox: &Arc<dyn Outbox>, event_id: &str) -> Result<Vec<Trace>, SourceError> {
     let found = find_one(outbox, event_id).await?;
+
     let mut traces = Vec::new();
     let created_at = found.iter().find_map(|(_, held)| Some(held.as_ref()?.created_at)).unwrap_or_default();
     for (store, held) in found {
@@ -161,11 +174,7 @@ pub(super) async fn trace(outbox: &Arc<dyn Outbox>, event_id: &str) -> Result<Ve
             operator: None,
         };
         if let Some(Described { row, error, relay, .. }) = held {
-            let batches = if row.operation > 0 { store.batches_after(row.operation - 1).await? } else { Vec::new() };
-            let operator = batches.first().map(|batch| {
-                let why = batch.why.as_ref().map(|why| format!(": {why}")).unwrap_or_default();
-                format!("{} by {}{why}", batch.verb, batch.who)
-            });
+            let operator = describe_operation(&store, row.operation).await?;
             trace = Trace { state: row.state.name().into(), relay, attempts: row.attempts, error, operator, ..trace };
         }
         traces.push(trace);
@@ -173,10 +182,24 @@ pub(super) async fn trace(outbox: &Arc<dyn Outbox>, event_id: &str) -> Result<Ve
     Ok(traces)
 }
 
+/// The verb, operator and reason of the admin operation with this number. 0 means that there was none.
+async fn describe_operation(store: &Store, operation: i64) -> Result<Option<String>, SourceError> {
+    if operation <= 0 {
+        return Ok(None);
+    }
+
+    let batches = store.batches_after(operation - 1).await?;
+    let Some(Batch { verb, who, why, .. }) = batches.first() else { return Ok(None) };
+    let why = why.as_ref().map(|why| format!(": {why}")).unwrap_or_default();
+    Ok(Some(format!("{verb} by {who}{why}")))
+}
+
 pub(super) async fn show(outbox: &Arc<dyn Outbox>, event_id: &str) -> Result<Shown, SourceError> {
-    let held = find_one(outbox, event_id).await?.into_iter().find_map(|(store, held)| Some((store, held?.row)));
+    let found = find_one(outbox, event_id).await?;
+    let held = found.into_iter().find_map(|(store, held)| Some((store, held?.row)));
     let (store, row) = held.ok_or_else(|| not_held(outbox, event_id))?;
     let (event, _) = store.events(&[row]).await?.pop().ok_or_else(|| not_held(outbox, event_id))?;
+
     let payload = event.payload().map(|bytes| match str::from_utf8(bytes) {
         Ok(text) if event.content_type().contains("json") => Payload::Json(text.into()),
         _ => Payload::Binary(bytes.into()),
@@ -197,8 +220,13 @@ pub(super) async fn show(outbox: &Arc<dyn Outbox>, event_id: &str) -> Result<Sho
 }
 
 pub(super) async fn attempts(outbox: &Arc<dyn Outbox>, event_id: &str) -> Result<Vec<Attempt>, SourceError> {
-    let found = find_one(outbox, event_id).await?.into_iter();
-    Ok(found.filter_map(|(store, held)| Some(history::parse(&store.stream, &held?.history))).flatten().collect())
+    let mut attempts = Vec::new();
+    for (store, held) in find_one(outbox, event_id).await? {
+        if let Some(held) = held {
+            attempts.extend(history::parse(&store.stream, &held.history));
+        }
+    }
+    Ok(attempts)
 }
 
 pub(super) async fn pauses(outbox: &Arc<dyn Outbox>) -> Result<Vec<Pause>, SourceError> {
@@ -211,15 +239,18 @@ pub(super) async fn pauses(outbox: &Arc<dyn Outbox>) -> Result<Vec<Pause>, Sourc
     Ok(pauses)
 }
 
+/// The newest `limit` admin operations. All batches of an operation make one record.
 pub(super) async fn records(outbox: &Arc<dyn Outbox>, limit: usize) -> Result<Vec<Record>, SourceError> {
     let mut all: Vec<Record> = Vec::new();
     for (store, _) in streams(outbox, None).await? {
         let mut batches = store.batches_after(0).await?;
         batches.sort_by_key(|batch| batch.request);
-        all.extend(batches.chunk_by(|a, b| a.request == b.request).map(|batches| {
-            batches[0].record(&store.stream, batches.iter().map(|batch| batch.rows.len() as i64).sum())
-        }));
+        for operation in batches.chunk_by(|a, b| a.request == b.request) {
+            let events = operation.iter().map(|batch| batch.rows.len() as i64).sum();
+            all.push(operation[0].record(&store.stream, events));
+        }
     }
+
     all.sort_by_key(|record| Reverse(record.at.clone()));
     all.truncate(limit);
     Ok(all)
@@ -230,11 +261,13 @@ pub(super) async fn count(outbox: &Arc<dyn Outbox>, act: &Act, filter: &Filter) 
     for (store, stored) in streams(outbox, act.selection.stream.as_deref()).await? {
         let act = &Act { selection: narrowed(&store, &act.selection, filter).await?, ..act.clone() };
         let selected = store.select(act, stored.last_id, &mut HashSet::new()).await?;
+
         let affected = selected.affected.iter().map(|row| match state_name(act, row) {
-            "retry" if act.includes_failed() => crate::admin::acts::INCLUDED_RETRY,
+            "retry" if act.includes_failed() => INCLUDED_RETRY,
             state => state,
         });
-        for state in affected.chain(selected.unaffected.iter().map(|row| state_name(act, row))) {
+        let unaffected = selected.unaffected.iter().map(|row| state_name(act, row));
+        for state in affected.chain(unaffected) {
             *counts.entry(state.into()).or_default() += 1;
         }
     }
@@ -252,7 +285,9 @@ pub(super) async fn apply(
         let act = &Act { selection: narrowed(&store, &act.selection, filter).await?, ..act.clone() };
         let done = store.apply(act, &mut |events| progress(total.events + events)).await?;
         total.events += done.events;
-        total.record = if total.record == 0 { done.record } else { total.record };
+        if total.record == 0 {
+            total.record = done.record;
+        }
     }
     Ok(total)
 }
@@ -260,15 +295,18 @@ pub(super) async fn apply(
 pub(super) async fn erase(outbox: &Arc<dyn Outbox>, erasure: &Erasure) -> Result<Erased, SourceError> {
     let out_of_reach = Some(outbox.wording().not_erased.into());
     let streams = streams(outbox, None).await?;
+
     let mut found = Erased { out_of_reach, ..Erased::default() };
     for (store, _) in &streams {
         let rows = store.erasable(erasure).await?;
         found.events += rows.len() as u64;
         found.unpublished += unpublished(&rows);
     }
+
     if erasure.proceeds(&found)? {
         for (store, _) in &streams {
-            found.record = found.record.or(store.erase(erasure).await?);
+            let record = store.erase(erasure).await?;
+            found.record = found.record.or(record);
         }
     }
     Ok(found)

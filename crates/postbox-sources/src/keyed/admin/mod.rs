@@ -66,7 +66,8 @@ impl Admin for KeyedAdmin {
     }
 
     async fn preview(&self, _stream: &str) -> Result<Option<Preview>, SourceError> {
-        Ok(self.0.sample().await?.into_iter().next().map(|event| Preview { event, is_pending: false }))
+        let first = self.0.sample().await?.into_iter().next();
+        Ok(first.map(|event| Preview { event, is_pending: false }))
     }
 
     async fn lease_errors(&self) -> Result<Vec<LeaseReport>, SourceError> {

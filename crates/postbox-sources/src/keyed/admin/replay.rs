@@ -8,7 +8,7 @@ use crate::error::refused;
 use crate::keyed::items::Write;
 use crate::keyed::state::lease;
 use crate::keyed::state::operation::{BATCH_ROWS, Batch, CONFLICTS_MAX};
-use crate::keyed::state::row::{Row, has_names};
+use crate::keyed::state::row::{Row, Stamp, has_names};
 use crate::keyed::state::store::Store;
 use crate::keyed::{Outbox, Written, now};
 use postbox_engine::{Event, EventParts, HeldChange, HeldState, SourceError};
@@ -16,8 +16,10 @@ use std::collections::HashSet;
 use std::sync::Arc;
 use std::time::Duration;
 
+/// A batch ends at this size, so that its transaction stays small.
 const BATCH_BYTES: usize = 2 << 20;
 
+/// What a scan of the published events has found.
 struct Selected {
     store: Store,
     /// The events to send.
@@ -25,7 +27,8 @@ struct Selected {
     counts: Counts,
 }
 
-async fn select(outbox: &Arc<dyn Outbox>, act: &Act, filter: &Filter) -> Result<Selected, SourceError> {
+/// The stream that replays its own events. Refuses any other kind of replay.
+async fn replaying_stream(outbox: &Arc<dyn Outbox>, act: &Act) -> Result<Store, SourceError> {
     let hint = outbox.wording().instead_of_replay;
     if !outbox.keeps_events() {
         return Err(refused(format!("replay is not supported: {}; hint: {hint}", only_held(outbox))));
@@ -39,6 +42,13 @@ async fn select(outbox: &Arc<dyn Outbox>, act: &Act, filter: &Filter) -> Result<
         )));
     }
 
+    Ok(Store::new(outbox, &from))
+}
+
+/// Scans the stream's published events for those that the operation selects.
+async fn select(outbox: &Arc<dyn Outbox>, act: &Act, filter: &Filter) -> Result<Selected, SourceError> {
+    let store = replaying_stream(outbox, act).await?;
+
     let selection = &act.selection;
     let named = HashSet::<_>::from_iter(selection.events.iter().map(|id| id.into_bytes()));
     let mut ids = HashSet::new();
@@ -47,20 +57,21 @@ async fn select(outbox: &Arc<dyn Outbox>, act: &Act, filter: &Filter) -> Result<
         let is_selected = (named.is_empty() || named.contains(&event.event_id()))
             && has_names(selection, event.event_type(), event.aggregate_type(), event.aggregate_id())
             && has_headers(event.headers(), &filter.headers);
+        if !is_selected {
+            return;
+        }
 
-        let state = match written_at {
-            _ if !is_selected => return,
-            _ if event.unreadable().is_some() => "unreadable",
-            None if selection.since.or(selection.until).is_some() => "undated",
-            _ => {
-                ids.insert(event.event_id());
-                "published"
-            }
+        let state = if event.unreadable().is_some() {
+            "unreadable"
+        } else if written_at.is_none() && selection.since.or(selection.until).is_some() {
+            "undated"
+        } else {
+            ids.insert(event.event_id());
+            "published"
         };
         *counts.entry(state.into()).or_default() += 1;
     };
 
-    let store = Store::new(outbox, &from);
     let scanned = outbox.scan(&store, selection, &mut visit).await?;
     if let Some(reason) = scanned.blind_spot {
         return Err(refused(format!("cannot replay: {reason}; hint: try again afterwards")));
@@ -112,6 +123,7 @@ pub(super) async fn apply(
     Ok(replay.done)
 }
 
+/// A replay that is being queued, one batch at a time.
 struct Replay<'a> {
     store: &'a Store,
     act: &'a Act,
@@ -123,24 +135,26 @@ impl Replay<'_> {
     /// Writes the rows and their log record in one transaction.
     async fn queue(&mut self, events: &[Event]) -> Result<(), SourceError> {
         let Replay { store, act, began, done } = *self;
+        let stamp = Stamp { by: &act.who, at: began };
 
         for _ in 0..CONFLICTS_MAX {
             let number = store.existing_lease().await?.operation + 1;
             let request = if done.record == 0 { number } else { done.record };
 
             let mut ids = Vec::new();
-            let mut rows = Vec::new();
-            for (n, event) in (done.events..).zip(events) {
-                let event = renumbered(event, n.cast_signed() + 1, request);
-                let due = Duration::from_micros(acts::due(n, act.rate).unsigned_abs());
+            let mut row_writes = Vec::new();
+            for (position, event) in (done.events..).zip(events) {
+                let event = renumbered(event, position.cast_signed() + 1, request);
+                let due = Duration::from_micros(acts::due(position, act.rate).unsigned_abs());
                 let change = HeldChange { due, ..HeldChange::new(event.clone(), HeldState::Replay) };
 
                 ids.push(event.held_id());
-                rows.extend(Row::create(store, &Written { event, available_at: None }, &change, (&act.who, began)).1);
+                let (_, writes) = Row::create(store, &Written { event, available_at: None }, &change, stamp);
+                row_writes.extend(writes);
             }
 
             let log = store.log(&Batch::of(act, number, request, ids)).map(Write::from);
-            if store.outbox.transact(log.into_iter().chain(rows).collect()).await? {
+            if store.outbox.transact(log.into_iter().chain(row_writes).collect()).await? {
                 self.done = Done { record: request, events: done.events + events.len() as u64 };
                 return Ok(());
             }

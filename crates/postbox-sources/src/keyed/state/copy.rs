@@ -3,7 +3,7 @@
 //! A copy is one line of JSON followed by the payload. It is split into parts, because an event can fill an item.
 
 use crate::keyed::items::damaged;
-use postbox_engine::{Event, EventParts, HeldId};
+use postbox_engine::{Event, EventParts, HeldId, SourceError};
 use serde::{Deserialize, Serialize};
 
 /// The first part is in the row's item. It is small, because every read and write of the row pays for it.
@@ -11,6 +11,7 @@ const FIRST_PART_BYTES: usize = 2 << 10;
 /// Leaves room for the key within DynamoDB's 400 KB.
 const PART_BYTES: usize = 350 << 10;
 
+/// The JSON line. Its field names are stored data.
 #[derive(Deserialize, Serialize)]
 struct Header {
     event_id: uuid::Uuid,
@@ -38,18 +39,21 @@ pub(super) fn encode(event: &Event) -> Vec<Vec<u8>> {
         unreadable: event.unreadable().map(Into::into),
         has_payload: event.payload().is_some(),
     };
+
     let mut bytes = serde_json::to_vec(&header).expect("a header has only string keys");
     bytes.push(b'\n');
     bytes.extend_from_slice(event.payload().unwrap_or_default());
+
     let (first, rest) = bytes.split_at(bytes.len().min(FIRST_PART_BYTES));
     [first].into_iter().chain(rest.chunks(PART_BYTES)).map(Vec::from).collect()
 }
 
 /// `bytes` is all parts together.
-pub(super) fn decode((id, replay): HeldId, bytes: &[u8]) -> Result<Event, postbox_engine::SourceError> {
+pub(super) fn decode((id, replay): HeldId, bytes: &[u8]) -> Result<Event, SourceError> {
     let end = bytes.iter().position(|byte| *byte == b'\n').ok_or_else(|| damaged("copy"))?;
     // The parser's error is dropped, because it can quote a header.
     let header: Header = serde_json::from_slice(&bytes[..end]).map_err(|_| damaged("copy"))?;
+
     let [aggregate_type, aggregate_id, event_type, content_type, headers] = &header.texts;
     Ok(Event::new(&EventParts {
         id,

@@ -21,6 +21,7 @@ pub(crate) struct Stored {
     pub(crate) renewals: i64,
     /// Identifies the owning process, because two relays may have the same name. `None` if the lease is free.
     pub(crate) holder: Option<String>,
+    /// The name of the relay that took the lease last.
     owner: Option<String>,
     pub(crate) duration: Duration,
     renewed_at: i64,
@@ -40,6 +41,7 @@ pub(crate) struct Stored {
     pub(crate) crashes: u32,
     pub(crate) suspect: Option<String>,
     pub(crate) blamed: u32,
+    /// The event that gets the blame if the owner crashes now.
     in_flight: Option<String>,
 }
 
@@ -64,16 +66,21 @@ impl Store {
 
     /// Creates the lease item. `None` if another relay just did.
     pub(crate) async fn register(&self, start: &str) -> Result<Option<Stored>, SourceError> {
-        let new = Update::new(self.lease_key()).require("version", None).set("version", number(VERSION));
-        let counters = ["epoch", "renewals", "last_id", "operation", "dead"];
-        let new = counters.into_iter().fold(new, |new, name| new.set(name, number(0)));
-        self.outbox.update(new.set("checkpoint", text(start))).await?.as_ref().map(Stored::parse).transpose()
+        let mut new = Update::new(self.lease_key()).require("version", None).set("version", number(VERSION));
+        for counter in ["epoch", "renewals", "last_id", "operation", "dead"] {
+            new = new.set(counter, number(0));
+        }
+
+        let item = self.outbox.update(new.set("checkpoint", text(start))).await?;
+        item.as_ref().map(Stored::parse).transpose()
     }
 
     /// An update that fails if the lease has been acquired or renewed since `stored` was read, and starts a new epoch.
     pub(crate) fn next_epoch(&self, stored: &Stored) -> Update {
-        let unchanged = Update::new(self.lease_key()).require("epoch", number(stored.epoch));
-        unchanged.require("renewals", number(stored.renewals)).set("epoch", number(stored.epoch + 1))
+        Update::new(self.lease_key())
+            .require("epoch", number(stored.epoch))
+            .require("renewals", number(stored.renewals))
+            .set("epoch", number(stored.epoch + 1))
     }
 
     /// Takes the lease, unless it has changed since `stored` was read. Returns the item as it is afterwards.
@@ -85,7 +92,10 @@ impl Store {
     ) -> Result<Option<Stored>, SourceError> {
         let evicts = !stored.has_sink && config.told == Told::Place;
         let crashed = stored.holder.as_deref().is_some_and(|before| before != holder) && !evicts;
-        let mut update = (self.next_epoch(stored).require("holder", stored.holder.clone().map(text)))
+
+        let mut update = self
+            .next_epoch(stored)
+            .require("holder", stored.holder.clone().map(text))
             .set("holder", text(holder))
             .set("owner", short_text(&config.relay))
             .set("duration", number(micros(config.lease)))
@@ -93,13 +103,19 @@ impl Store {
             .set("has_sink", (stored.has_sink || evicts).then(|| number(1)))
             .set("in_flight", None)
             .add("crashes", crashed.into());
+
         // A crash is blamed on the only event in flight, unless the sink was unavailable: relays are then killed for
         // unrelated reasons.
-        if let Some(event) = stored.in_flight.as_ref().filter(|_| crashed && stored.error.is_none()) {
+        if crashed
+            && stored.error.is_none()
+            && let Some(event) = &stored.in_flight
+        {
             let blamed = if stored.suspect == stored.in_flight { stored.blamed + 1 } else { 1 };
             update = update.set("suspect", text(event)).set("blamed", number(blamed));
         }
-        self.outbox.update(update).await?.as_ref().map(Stored::parse).transpose()
+
+        let item = self.outbox.update(update).await?;
+        item.as_ref().map(Stored::parse).transpose()
     }
 }
 
@@ -135,7 +151,7 @@ impl Stored {
     /// never relies on it.
     pub(crate) fn live_owner(&self) -> Option<&str> {
         let is_live = self.holder.is_some() && now() < self.renewed_at.saturating_add(micros(self.duration));
-        self.owner.as_deref().filter(|_| is_live)
+        if is_live { self.owner.as_deref() } else { None }
     }
 }
 

@@ -1,4 +1,4 @@
-//! The layout of the state.
+//! Lays out a stream's state as items, for both the relay and the admin commands.
 //!
 //! | Partition | Sort key | Item |
 //! |---|---|---|
@@ -22,9 +22,11 @@ use std::sync::Arc;
 /// Sends each kind of request that a relay sends. The writes have a condition that fails.
 pub(crate) async fn try_requests(outbox: &Arc<dyn Outbox>) -> Result<(), SourceError> {
     let store = store::Store::new(outbox, &format!("check-{}", uuid::Uuid::now_v7()));
+
     store.lease().await?;
     store.get_all(&["check".into()]).await?;
     store.batches_after(0).await?;
+
     let impossible = Update::new(store.lease_key()).require("epoch", number(0)).set("epoch", number(0));
     outbox.update(impossible.clone()).await?;
     outbox.transact(vec![impossible.into(), Write::Delete(store.key("check".into()))]).await.map(drop)

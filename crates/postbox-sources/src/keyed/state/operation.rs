@@ -1,4 +1,5 @@
-//! Retries and discards held rows, for an operator or for `dead_retention`, and pauses and resumes the stream.
+//! Retries and discards held rows, for an operator or for `dead_retention`. Also erases rows, and pauses and
+//! resumes the stream.
 //!
 //! Each batch is one transaction that changes the rows, increments the lease's operation number and logs the batch.
 //! A relay's writes require the number that it knows, so it reads the new batches before it writes again.
@@ -19,6 +20,9 @@ pub(crate) const BATCH_ROWS: usize = WRITES_MAX - 2;
 const ERASED_ROWS: usize = BATCH_ROWS / 4;
 /// An operation gives up after this many consecutive batches whose rows a relay changed first.
 pub(crate) const CONFLICTS_MAX: u32 = 20;
+
+/// The verbs that a log record can have.
+const VERBS: [&str; 5] = ["retry", "discard", "replay", "pause", "resume"];
 
 /// The log record of one batch.
 pub(crate) struct Batch {
@@ -54,17 +58,20 @@ impl Batch {
 
     /// The operation's entry in the log of admin operations, if it has changed `events` events in all its batches.
     pub(crate) fn record(&self, stream: &str, events: i64) -> Record {
-        let verb = self.verb.clone();
-        let selection = self.selection.clone();
-        let who = self.who.clone();
-        let why = self.why.clone();
-        Record { id: self.request, at: rfc3339(self.at), verb, stream: stream.into(), selection, events, who, why }
+        Record {
+            id: self.request,
+            at: rfc3339(self.at),
+            verb: self.verb.clone(),
+            stream: stream.into(),
+            selection: self.selection.clone(),
+            events,
+            who: self.who.clone(),
+            why: self.why.clone(),
+        }
     }
 
     fn parse(item: &Item) -> Result<Batch, SourceError> {
-        let verb = item
-            .optional("verb")
-            .filter(|verb: &String| ["retry", "discard", "replay", "pause", "resume"].contains(&&**verb));
+        let verb = item.optional::<String>("verb").filter(|verb| VERBS.contains(&verb.as_str()));
         Ok(Batch {
             number: item.required("number")?,
             request: item.required("request")?,
@@ -87,16 +94,27 @@ pub(crate) struct Selected {
     pub(crate) unaffected: Vec<Row>,
 }
 
+/// A committed row, and how it relates to an operation.
+struct Candidate {
+    row: Row,
+    /// It matches the selection, apart from the states.
+    matches: bool,
+    /// It also has a state and an age that the operation changes.
+    is_selected: bool,
+}
+
 /// The state under which an operation selects a row. Discarding `replay` never includes dead letters.
 pub(crate) fn state_name(act: &Act, row: &Row) -> &'static str {
     let discards_replays = act.verb == Verb::Discard && act.selection.states.iter().any(|state| state == "replay");
-    match row.id.1 {
+    let (_, replay) = row.id;
+    match replay {
         1.. if discards_replays => "replay",
         ..=-1 if row.state == HeldState::Replay => "letter",
         _ => row.state.name(),
     }
 }
 
+/// How many of these rows have not been discarded.
 pub(crate) fn unpublished(rows: &[Row]) -> u64 {
     rows.iter().filter(|row| row.state != HeldState::Discarded).count() as u64
 }
@@ -118,27 +136,20 @@ impl Store {
         last_id: i64,
         revived: &mut HashSet<u64>,
     ) -> Result<Selected, SourceError> {
-        let states = act.states();
-        let now = now();
-        let mut rows = Vec::new();
-        self.each_row(|described: Described| {
-            let row = described.row;
-            if row.is_committed(last_id) && (row.state != HeldState::Discarded || row.id.1 == 0) {
-                let matches = described.matches(&act.selection, now);
-                let is_old = act.unchanged.is_none_or(|age| row.changed_at <= Moment::Ago(age).micros(now));
-                rows.push((
-                    row,
-                    matches,
-                    matches && is_old && states.iter().any(|state| state == state_name(act, &row)),
-                ));
+        let candidates = self.candidates(act, last_id).await?;
+
+        if act.verb == Verb::Retry {
+            for Candidate { row, is_selected, .. } in &candidates {
+                if *is_selected && row.state == HeldState::Dead {
+                    revived.insert(row.key);
+                }
             }
-        })
-        .await?;
-        let dead = rows.iter().filter(|(row, _, is_selected)| *is_selected && row.state == HeldState::Dead);
-        revived.extend(dead.map(|(row, ..)| row.key).filter(|_| act.verb == Verb::Retry));
+        }
+
         let mut selected = Selected::default();
-        for (row, matches, is_selected) in rows {
-            if is_selected || revived.contains(&row.key) && matches!(row.state, HeldState::Dead | HeldState::Retry) {
+        for Candidate { row, matches, is_selected } in candidates {
+            let is_revived = revived.contains(&row.key) && matches!(row.state, HeldState::Dead | HeldState::Retry);
+            if is_selected || is_revived {
                 selected.affected.push(row);
             } else if matches {
                 selected.unaffected.push(row);
@@ -147,23 +158,51 @@ impl Store {
         Ok(selected)
     }
 
+    /// Compares every committed row with the operation, except discarded replays and discarded dead letters.
+    async fn candidates(&self, act: &Act, last_id: i64) -> Result<Vec<Candidate>, SourceError> {
+        let states = act.states();
+        let now = now();
+
+        let mut candidates = Vec::new();
+        let compare = |described: Described| {
+            let row = described.row;
+            if !row.is_committed(last_id) || (row.state == HeldState::Discarded && !row.is_first_delivery()) {
+                return;
+            }
+
+            let matches = described.matches(&act.selection, now);
+            let is_old = act.unchanged.is_none_or(|age| row.changed_at <= Moment::Ago(age).micros(now));
+            let is_selected = matches && is_old && states.iter().any(|state| state == state_name(act, &row));
+            candidates.push(Candidate { row, matches, is_selected });
+        };
+        self.each_row(compare).await?;
+        Ok(candidates)
+    }
+
+    /// Retries or discards the selected rows in batches, and selects again after a conflict.
     /// Calls `progress` with the number of events changed so far.
     pub(crate) async fn apply(&self, act: &Act, progress: &mut (dyn FnMut(u64) + Send)) -> Result<Done, SourceError> {
         let mut done = Done::default();
         let mut conflicts = 0;
-        let (mut revived, mut changed) = (HashSet::new(), HashSet::new());
+        let mut revived = HashSet::new();
+        let mut changed = HashSet::new();
+
         'select: while conflicts < CONFLICTS_MAX {
             let lease = self.existing_lease().await?;
             let mut rows = self.select(act, lease.last_id, &mut revived).await?.affected;
             rows.retain(|row| !changed.contains(&row.id)); // a retried event may have failed again already
+
             for (number, rows) in (lease.operation + 1..).zip(rows.chunks(BATCH_ROWS)) {
                 let request = if done.record == 0 { number } else { done.record };
-                if !self.outbox.transact(self.batch(act, (number, request), rows)).await? {
+                let writes = self.batch_writes(act, number, request, rows);
+                if !self.outbox.transact(writes).await? {
                     conflicts += 1;
                     continue 'select;
                 }
+
                 changed.extend(rows.iter().map(|row| row.id));
-                (done, conflicts) = (Done { record: request, events: done.events + rows.len() as u64 }, 0);
+                done = Done { record: request, events: done.events + rows.len() as u64 };
+                conflicts = 0;
                 progress(done.events);
             }
             return Ok(done);
@@ -179,10 +218,12 @@ impl Store {
             let stored = self.existing_lease().await?;
             let mut rows = self.erasable(erasure).await?;
             erasure.proceeds(&Erased { unpublished: unpublished(&rows), ..Erased::default() })?;
+
             rows.truncate(ERASED_ROWS);
             if rows.is_empty() {
                 return Ok(request);
             }
+
             let id = stored.operation + 1;
             let [lease, record] = self.log(&Batch {
                 number: id,
@@ -194,22 +235,30 @@ impl Store {
                 who: erasure.who.clone(),
                 why: erasure.why.clone(),
             });
+
             let dead = rows.iter().map(Row::dead_count).sum::<i64>();
             // The count of dead events changes if a relay has changed one of these rows since they were read.
             let lease = lease.require("dead", number(stored.dead)).add("dead", -dead).add("epoch", 1);
             let deletes = rows.iter().flat_map(|row| row.delete(self));
-            match self.outbox.transact([lease.into(), record.into()].into_iter().chain(deletes).collect()).await? {
-                true => (request, conflicts) = (request.or(Some(id)), 0),
-                false => conflicts += 1,
+            let writes = [lease.into(), record.into()].into_iter().chain(deletes).collect();
+
+            if self.outbox.transact(writes).await? {
+                request = request.or(Some(id));
+                conflicts = 0;
+            } else {
+                conflicts += 1;
             }
         }
         Err(self.outbox.contended("erase"))
     }
 
+    /// The rows of the erasure's aggregate, in any state.
     pub(crate) async fn erasable(&self, erasure: &Erasure) -> Result<Vec<Row>, SourceError> {
         let mut rows = Vec::new();
         self.each_row(|held| {
-            rows.extend(erasure.matches(&held.aggregate_type, &held.aggregate_id).then_some(held.row))
+            if erasure.matches(&held.aggregate_type, &held.aggregate_id) {
+                rows.push(held.row);
+            }
         })
         .await?;
         Ok(rows)
@@ -228,19 +277,17 @@ impl Store {
             if stored.paused_by.is_some() == change.pauses {
                 return Ok(None);
             }
+
             let id = stored.operation + 1;
-            let verb = change.verb().into();
-            let who = change.who.clone();
-            let why = change.why.clone();
             let batch = Batch {
                 number: id,
                 request: id,
-                verb,
+                verb: change.verb().into(),
                 at: now(),
                 rows: Vec::new(),
                 selection: String::new(),
-                who,
-                why,
+                who: change.who.clone(),
+                why: change.why.clone(),
             };
             let [lease, record] = self.log(&batch);
             let lease = lease.set("paused_by", change.pauses.then(|| number(id)));
@@ -268,10 +315,12 @@ impl Store {
         [lease, record]
     }
 
-    fn batch(&self, act: &Act, (operation, request): (i64, i64), rows: &[Row]) -> Vec<Write> {
+    /// The transaction of one batch. It fails if a relay has changed the state of one of the rows.
+    fn batch_writes(&self, act: &Act, operation: i64, request: i64, rows: &[Row]) -> Vec<Write> {
         let batch = Batch::of(act, operation, request, rows.iter().map(|row| row.id).collect());
         let [lease, record] = self.log(&batch);
         let lease = lease.add("dead", -rows.iter().map(Row::dead_count).sum::<i64>());
+
         let change = |row: &Row| {
             row.after_operation(act.verb, operation, batch.at).update(self).require("state", text(row.state.name()))
         };

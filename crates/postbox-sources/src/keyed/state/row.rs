@@ -8,14 +8,16 @@ use crate::admin::search::matches_pattern;
 use crate::keyed::items::{Item, Update, Value, Write, damaged, number, short_text, text};
 use crate::keyed::{Written, micros};
 use postbox_engine::{Event, HeldChange, HeldId, HeldState, Letter, SourceError};
-use std::collections::BTreeSet;
+use std::collections::{BTreeSet, HashMap};
 use std::time::Duration;
 use uuid::Uuid;
 
 /// The part of a row that a relay keeps in memory.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Row {
+    /// The event's id and its replay number: 0 for a first delivery, positive for a replay, negative for a dead letter.
     pub(crate) id: HeldId,
+    /// The ordering key.
     pub(crate) key: u64,
     pub(crate) state: HeldState,
     pub(crate) attempts: u32,
@@ -26,6 +28,7 @@ pub(crate) struct Row {
     pub(crate) operation: i64,
     available_at: Option<i64>,
     pub(crate) bytes: u32,
+    /// How many items hold the event's copy, including the row's own.
     parts: u32,
 }
 
@@ -43,9 +46,18 @@ pub(crate) struct Described {
     pub(crate) history: String,
 }
 
+/// Who changes a row, and when.
+#[derive(Clone, Copy)]
+pub(crate) struct Stamp<'a> {
+    /// A relay, or the operator who started a replay.
+    pub(crate) by: &'a str,
+    pub(crate) at: i64,
+}
+
 /// Each failure is an attribute with this prefix and a slot number, so that recording one needs no read.
 const ATTEMPT_PREFIX: &str = "attempt_";
 
+/// The id is padded, so that sort keys are in the order of ids.
 fn row_key((id, replay): HeldId) -> String {
     format!("held#{id:019}#{replay}")
 }
@@ -56,7 +68,7 @@ impl Row {
         store: &Store,
         Written { event, available_at }: &Written,
         change: &HeldChange,
-        stamp: (&str, i64),
+        stamp: Stamp<'_>,
     ) -> (Row, Vec<Write>) {
         let parts = copy::encode(event);
         let row = Row {
@@ -72,8 +84,13 @@ impl Row {
             bytes: event.bytes() as u32,
             parts: parts.len() as u32,
         };
-        let (row, own) = row.change(store, change, stamp);
-        let own = (own.set("id", number(row.id.0)).set("replay", number(row.id.1)).set("order_key", number(row.key)))
+
+        let (row, own_item) = row.change(store, change, stamp);
+        let (id, replay) = row.id;
+        let own_item = own_item
+            .set("id", number(id))
+            .set("replay", number(replay))
+            .set("order_key", number(row.key))
             .set("available_at", row.available_at.map(number))
             .set("bytes", number(row.bytes))
             .set("parts", number(row.parts))
@@ -82,13 +99,16 @@ impl Row {
             .set("aggregate_id", short_text(event.aggregate_id()))
             .set("event_type", short_text(event.event_type()))
             .set("created_at", number(event.created_at()));
-        let items = [own].into_iter().chain(row.sort_keys().skip(1).map(|sort| Update::new(store.key(sort))));
+
+        let other_items = row.sort_keys().skip(1).map(|sort| Update::new(store.key(sort)));
+        let items = [own_item].into_iter().chain(other_items);
         let writes = items.zip(parts).map(|(item, part)| item.set("copy", Value::Bytes(part)).into());
         (row, writes.collect())
     }
 
-    /// The row after a change that `relay` makes at `now`, and the write that stores it.
-    pub(crate) fn change(self, store: &Store, change: &HeldChange, (relay, now): (&str, i64)) -> (Row, Update) {
+    /// The row after a change, and the write that stores it.
+    pub(crate) fn change(self, store: &Store, change: &HeldChange, stamp: Stamp<'_>) -> (Row, Update) {
+        let Stamp { by: relay, at: now } = stamp;
         let due_at = match change.state {
             HeldState::Delayed => self.available_at.or(Some(now)),
             HeldState::Retry | HeldState::Replay => Some(now.saturating_add(micros(change.due))),
@@ -96,15 +116,16 @@ impl Row {
         };
         let HeldChange { state, attempts, failing, .. } = *change;
         let row = Row { state, attempts, failing, due_at, changed_at: now, ..self };
+
         let mut update = row.update(store).set("relay", short_text(relay));
         if let Some((before, after)) = history::entry(change, Some(relay)) {
             let slot = attempts as usize % history::ATTEMPTS_MAX;
             update = update.set(&format!("{ATTEMPT_PREFIX}{slot}"), text(format!("{before}{now}{after}")));
         }
-        match &change.error {
-            Some(error) => (row, update.set("error", short_text(error))),
-            None => (row, update),
+        if let Some(error) = &change.error {
+            update = update.set("error", short_text(error));
         }
+        (row, update)
     }
 
     /// The row after an operator's retry or discard.
@@ -113,6 +134,7 @@ impl Row {
         if verb == Verb::Discard {
             return Row { state: HeldState::Discarded, ..row };
         }
+
         // An event may have been discarded before it was due.
         let due_at = self.available_at.filter(|due| *due > now);
         let state = if due_at.is_some() { HeldState::Delayed } else { HeldState::Waiting };
@@ -137,22 +159,56 @@ impl Row {
     /// The row's own item, followed by the other parts of its copy.
     fn sort_keys(&self) -> impl Iterator<Item = String> + use<> {
         let (id, replay) = self.id;
-        [row_key(self.id)].into_iter().chain((1..self.parts).map(move |n| format!("part#{id:019}#{replay}#{n}")))
+        let other_parts = (1..self.parts).map(move |part| format!("part#{id:019}#{replay}#{part}"));
+        [row_key(self.id)].into_iter().chain(other_parts)
+    }
+
+    /// For a dead letter, the sort key of its dead event's row.
+    fn dead_event_key(&self) -> Option<String> {
+        let (id, replay) = self.id;
+        (replay < 0).then(|| row_key((id, -1 - replay)))
+    }
+
+    /// False for a replay and for a dead letter.
+    pub(crate) fn is_first_delivery(&self) -> bool {
+        let (_, replay) = self.id;
+        replay == 0
+    }
+
+    /// The event with this row's id, from the items that hold its copy.
+    fn decode_copy(&self, items: &HashMap<String, Item>) -> Result<Event, SourceError> {
+        let mut parts = Vec::new();
+        for sort in self.sort_keys() {
+            let part = items.get(&sort).and_then(|item| item.bytes("copy"));
+            parts.push(part.ok_or_else(|| damaged("copy"))?);
+        }
+        copy::decode(self.id, &parts.concat())
+    }
+
+    /// For a dead letter, the error and attempts of its dead event.
+    fn letter(&self, items: &HashMap<String, Item>) -> Option<Letter> {
+        let Some(dead) = items.get(&self.dead_event_key()?) else { return Some(Letter::default()) };
+        Some(Letter {
+            reason: dead.optional::<String>("error").unwrap_or_default().into(),
+            attempts: dead.optional("attempts").unwrap_or(0),
+        })
     }
 
     /// A first delivery and its dead letter count once the checkpoint has passed them. A replay has numbers of its own.
     pub(crate) fn is_committed(&self, last_id: i64) -> bool {
-        self.id.0 <= last_id || !matches!(self.id.1, 0 | -1)
+        let (id, replay) = self.id;
+        id <= last_id || !matches!(replay, 0 | -1)
     }
 
     /// False for a dead letter and for a discarded replay.
     pub(crate) fn is_listed(&self) -> bool {
-        self.id.1 == 0 || self.id.1 > 0 && self.state != HeldState::Discarded
+        let (_, replay) = self.id;
+        replay == 0 || (replay > 0 && self.state != HeldState::Discarded)
     }
 
     /// What the row adds to the lease's count of dead events.
     pub(crate) fn dead_count(&self) -> i64 {
-        (self.state == HeldState::Dead && self.id.1 == 0).into()
+        (self.state == HeldState::Dead && self.is_first_delivery()).into()
     }
 }
 
@@ -171,6 +227,9 @@ impl Described {
             bytes: item.required("bytes")?,
             parts: item.required("parts")?,
         };
+        let attempt_names = item.attributes.keys().filter(|name| name.starts_with(ATTEMPT_PREFIX));
+        let history = attempt_names.filter_map(|name| item.optional::<String>(name)).collect();
+
         Ok(Described {
             row,
             event_id: item.required("event_id")?,
@@ -180,12 +239,7 @@ impl Described {
             created_at: item.required("created_at")?,
             error: item.optional("error"),
             relay: item.optional("relay"),
-            history: item
-                .attributes
-                .keys()
-                .filter(|name| name.starts_with(ATTEMPT_PREFIX))
-                .filter_map(|name| item.optional::<String>(name))
-                .collect(),
+            history,
         })
     }
 
@@ -218,25 +272,16 @@ impl Store {
 
     /// Passes every row to `each`, in the order of their ids. That includes the rows that are not committed.
     pub(crate) async fn each_row(&self, mut each: impl FnMut(Described) + Send) -> Result<(), SourceError> {
+        // `$` follows `#`, so the range covers every key with the prefix.
         self.query(["held#".into(), "held$".into()], |item| Described::parse(&item).map(&mut each)).await
     }
 
     /// The events of these rows. A dead letter comes with the error and attempts of its dead event.
     pub(crate) async fn events(&self, rows: &[Row]) -> Result<Vec<(Event, Option<Letter>)>, SourceError> {
-        let dead_key = |row: &Row| (row.id.1 < 0).then(|| row_key((row.id.0, -1 - row.id.1)));
-        let sorts: BTreeSet<String> = rows.iter().flat_map(|row| row.sort_keys().chain(dead_key(row))).collect();
+        let sorts: BTreeSet<String> = rows.iter().flat_map(|row| row.sort_keys().chain(row.dead_event_key())).collect();
         let items = self.get_all(&Vec::from_iter(sorts)).await?;
-        let event = |row: &Row| {
-            let part = |sort: String| items.get(&sort)?.bytes("copy");
-            let parts: Vec<&[u8]> = row.sort_keys().map(part).collect::<Option<_>>().ok_or_else(|| damaged("copy"))?;
-            let letter = |dead: &Item| Letter {
-                reason: dead.optional::<String>("error").unwrap_or_default().into(),
-                attempts: dead.optional("attempts").unwrap_or(0),
-            };
-            let letter = dead_key(row).map(|sort| items.get(&sort).map(letter).unwrap_or_default());
-            Ok((copy::decode(row.id, &parts.concat())?, letter))
-        };
-        rows.iter().map(event).collect()
+
+        rows.iter().map(|row| Ok((row.decode_copy(&items)?, row.letter(&items)))).collect()
     }
 }
 

@@ -17,6 +17,7 @@ impl Store {
         Store { outbox: outbox.clone(), stream: stream.into() }
     }
 
+    /// The partition of all the stream's items except its lease.
     fn partition(&self) -> String {
         format!("{}#{}", self.outbox.name(), self.stream)
     }
@@ -33,7 +34,8 @@ impl Store {
     /// The existing items with these sort keys, which must be distinct.
     pub(crate) async fn get_all(&self, sorts: &[String]) -> Result<HashMap<String, Item>, SourceError> {
         let keys = Vec::from_iter(sorts.iter().map(|sort| self.key(sort.clone())));
-        Ok(self.outbox.get_all(&keys).await?.into_iter().map(|item| (item.sort.clone(), item)).collect())
+        let items = self.outbox.get_all(&keys).await?;
+        Ok(items.into_iter().map(|item| (item.sort.clone(), item)).collect())
     }
 
     /// Passes the stream's items to `each`, in the order of their sort keys. The range includes both ends.
