@@ -23,7 +23,8 @@ use std::sync::Arc;
 /// Leaves room within DynamoDB's 4 MB for the checkpoint, and for keys and expressions.
 const TRANSACTION_BYTES_MAX: usize = 3 << 20;
 
-/// A stream's held rows during one lease term. The index follows every write that succeeds.
+/// A stream's held rows during one lease term, which is the time for which this relay holds the lease. A held row
+/// stores an event that could not be published yet. The index, a summary in memory, follows every write that succeeds.
 pub(super) struct HeldRows {
     lease: Arc<Acquired>,
     relay: String,
@@ -77,6 +78,7 @@ impl HeldRows {
         if !self.is_loaded {
             self.lease.store.each_row(|described| self.index.set(described.row.id, Some(described.row))).await?;
             let last_id = self.last_id;
+            // An earlier owner wrote these rows without their checkpoint, so their events will be read again.
             self.delete(|row| !row.is_committed(last_id)).await?;
             self.is_loaded = true;
         }
@@ -208,13 +210,15 @@ impl HeldRows {
         for change in changes {
             let id = change.event.held_id();
             let old = self.index.get(id);
+            // An event is new if it comes from the pages that this write passes, and not from an earlier held row.
             let unrecorded = originals.get(&id).cloned();
             let is_new = unrecorded.is_some();
             let letter = || Written { event: change.event.clone(), available_at: None };
 
             let (row, writes) = match (old, change.state) {
                 (Some(old), HeldState::Done) => (None, old.delete(store)),
-                // A later admin operation wins, except over a publication or a new dead letter.
+                // `change.act` is the row's admin operation number when the event was claimed. A later operation wins,
+                // except over a publication (above) or a new dead letter, whose state is `Replay`.
                 (Some(old), state) if old.operation == change.act || state == HeldState::Replay => {
                     let (row, update) = old.change(store, change, stamp);
                     (Some(row), vec![update.into()])
@@ -238,7 +242,8 @@ impl HeldRows {
         transaction
     }
 
-    /// Returns false, with nothing written and the index refreshed, if an admin operation came first.
+    /// Writes the transaction together with `lease`, a fenced update of the lease item. Returns false, with nothing
+    /// written and the index refreshed, if an admin operation came first.
     async fn commit(&mut self, lease: Update, mut transaction: Transaction) -> Result<bool, SourceError> {
         // The flag stays set if the write fails or this future is dropped.
         if std::mem::replace(&mut self.failed, true) {

@@ -37,6 +37,7 @@ pub(crate) trait Items: Send + Sync + 'static {
 
 pub(crate) type EachItem<'a> = &'a mut (dyn FnMut(Item) -> Result<(), SourceError> + Send);
 
+/// An item's address. A query reads the items of one partition, in the order of their sort keys.
 #[derive(Clone)]
 pub(crate) struct Key {
     pub(crate) partition: String,

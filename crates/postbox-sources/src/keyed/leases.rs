@@ -36,7 +36,7 @@ impl KeyedLeases {
         KeyedLeases { store, watched: Mutex::default(), reason: Mutex::default() }
     }
 
-    /// Logs the reason if it is new.
+    /// Tells the caller to try again after `pause`, without sleeping here. Logs the reason if it is new.
     fn wait(&self, pause: Duration, reason: &'static str) -> Attempt<Acquired> {
         if self.replace_reason(reason) != reason {
             tracing::info!(stream = %self.store.stream, "cannot acquire the lease: {reason}");
@@ -70,11 +70,13 @@ impl KeyedLeases {
         self.store.register(&start).await
     }
 
-    /// How much longer another relay may hold the lease. The owner counts from before its request, and this relay from
-    /// after it saw the result, so only the rates of their clocks matter.
+    /// How much longer another relay may hold the lease, or `None` if this relay may take it now. The owner counts from
+    /// before its request, and this relay from after it saw the result, so only the rates of their clocks matter.
     ///
     /// A relay with a sink does not wait for one without, which would print events that are meant for that sink.
     fn must_wait(&self, holder: &Holder, stored: &Stored) -> Option<Duration> {
+        // `Told::Place` means that this relay has a sink other than stdout. `has_sink` is set once such a relay has
+        // run.
         let evicts = !stored.has_sink && holder.config.told == Told::Place;
         let is_held_by_another = stored.holder.as_ref().is_some_and(|other| *other != holder.id);
         if !is_held_by_another || evicts {
@@ -100,6 +102,7 @@ impl LeaseStore for KeyedLeases {
             return Ok(Attempt::Wait(RETRY_PAUSE));
         };
 
+        // `Told::Nothing` means that this relay has no sink configured, and would print the events by accident.
         if stored.has_sink && config.told == Told::Nothing {
             return Err(sink_not_configured(&config.stream));
         }
@@ -115,8 +118,10 @@ impl LeaseStore for KeyedLeases {
         let unread = self.step("find the checkpoint in its log", self.store.outbox.unread(&stored.checkpoint, 1)).await;
         unread.map_err(|error| error.for_stream(&config.stream))?;
 
+        // Set before the write, because a write can succeed without a reply.
         holder.set_may_hold_lease(true);
         let taken = self.step("write the lease", self.store.take_lease(&stored, config, &holder.id)).await?;
+        // The meter expects the database's clock. These sources use this host's clock instead.
         holder.meter.clock_was(Instant::now(), now());
         let Some(taken) = taken else { return Ok(self.wait(RETRY_PAUSE, "another relay has written it first")) };
 
@@ -155,6 +160,7 @@ impl Lease for Acquired {
         crashes::from_columns(taken.crashes as i32, taken.suspect.as_deref(), taken.blamed as i32)
     }
 
+    /// Stores the event that gets the blame if this relay crashes now. `None` also clears the crash history.
     async fn store_suspect(&self, name: Option<&str>, error: Option<&str>) -> Result<(), SourceError> {
         let mut update = self.fenced().set("in_flight", name.map(text)).set("error", error.map(short_text));
         if name.is_none() {

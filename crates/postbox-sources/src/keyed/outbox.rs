@@ -21,7 +21,7 @@ pub(crate) trait Outbox: Items {
     /// The outbox's name, which cannot contain `#`.
     fn name(&self) -> &str;
 
-    /// The checkpoint of a new stream, which starts with the events of the last `begin`, or with all.
+    /// The checkpoint of a new stream. `begin` is the age of the oldest event to send, or `None` for all events.
     async fn start(&self, begin: Option<Duration>) -> Result<String, ReadError>;
 
     /// Reads on from a checkpoint.
@@ -48,6 +48,7 @@ pub(crate) trait Outbox: Items {
         None
     }
 
+    /// Passes the stream's published events to `visit`. By default, reports that the source cannot list them.
     async fn scan(&self, store: &Store, selection: &Selection, visit: Visit<'_>) -> Result<Scanned, SourceError> {
         Ok(Scanned::blind(&format!("this source ({}) keeps no record of published events", self.wording().source)))
     }
@@ -62,11 +63,13 @@ pub(crate) trait Outbox: Items {
         Ok(None)
     }
 
-    /// The place of a checkpoint in the log, and the log's end. In a log without numbers, every checkpoint is at the end.
+    /// The place of a checkpoint in the log, and the log's end. In a log without numbers, the end is 1 and every
+    /// checkpoint is at the end. `None` stands for a stream that does not exist yet, and is at 0.
     async fn positions(&self, checkpoint: Option<&str>) -> Result<(u64, u64), SourceError> {
         Ok((checkpoint.is_some().into(), 1))
     }
 
+    /// The event id that the source derives from an application's own id. `None` if the source derives no ids.
     async fn event_uuid(&self, original_id: &str) -> Result<Option<Uuid>, SourceError> {
         Ok(None)
     }

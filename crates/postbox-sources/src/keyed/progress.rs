@@ -1,4 +1,5 @@
-//! The state store of one lease term: its held rows, and the task that removes expired rows.
+//! The state store of one lease term, which is the time for which this relay holds the lease. It has the stream's held
+//! rows, and the task that removes expired rows.
 
 use super::held::HeldRows;
 use super::now;
@@ -22,6 +23,7 @@ const EXPIRY_INTERVAL: Duration = Duration::from_secs(60);
 pub(super) struct KeyedStore {
     holder: Arc<Holder>,
     rows: Arc<Mutex<HeldRows>>,
+    /// The id that `reader` has reserved for the event that is suspected of crashing relays, if there is one.
     suspect_id: Option<i64>,
     /// Aborted when the store is dropped.
     _expiry: JoinSet<()>,
@@ -40,6 +42,7 @@ impl KeyedStore {
 impl StateStore for KeyedStore {
     type Checkpoint = String;
 
+    /// Events are numbered as they are read, so an event gets another id when the next term reads it again.
     const RENUMBERS: bool = true;
 
     fn suspect_id(&self) -> Option<i64> {
@@ -68,6 +71,7 @@ async fn expire_forever(store: Store, held: Arc<Mutex<HeldRows>>, config: Arc<So
         tokio::time::sleep(interval).await;
 
         let error = expire(&store, &held, &config).await.err().map(|error| error.message);
+        // `retention_is` stores the new error, or clears it, and returns the previous one.
         let previous_error = meter.retention_is(error.clone());
         if previous_error.is_none()
             && let Some(error) = error
@@ -91,6 +95,7 @@ async fn expire(store: &Store, held: &Mutex<HeldRows>, config: &SourceConfig) ->
     let Some(age) = config.dead_retention.filter(is_due) else { return Ok(()) };
     drop(rows);
 
+    // The discard is an admin operation, so it is logged like an operator's. `refresh` then applies it to the index.
     let act = Act::discard_expired_dead(&config.stream, &config.relay, age);
     let done = store.apply(&act, &mut |_| {}).await?;
     act.log_discarded(done);

@@ -45,6 +45,8 @@ impl ChangeReader for Reader {
     type Leases = KeyedLeases;
     type Store = KeyedStore;
 
+    /// The database trims its change log whatever the checkpoint is, so a read error can wait until the earlier pages
+    /// are recorded.
     const HOLDS_LOG: bool = false;
 
     async fn open(
@@ -55,17 +57,20 @@ impl ChangeReader for Reader {
         let feed = lease.store.outbox.follow(&taken.checkpoint, holder.meter.clone()).await;
         let feed = feed.map_err(|error| error.for_stream(&holder.config.stream))?;
 
+        // The lease names the suspect by its UUID, because an event's number changes from one lease term to the next.
         let suspect = taken.suspect.as_deref().and_then(|name| name.parse().ok());
         let ids = Numbering::after(taken.last_id, suspect);
         let suspect_id = ids.reserved.map(|(_, id)| id);
 
         let store = KeyedStore::new(holder, lease, suspect_id);
+        // `Unrecorded` keeps the pages whose results are not stored yet. It starts with 0 spooled bytes.
         let unrecorded = Unrecorded::new(store, taken.checkpoint.clone(), 0);
         Ok((Reader { holder: holder.clone(), feed, ids }, Arc::new(unrecorded)))
     }
 
     async fn next(&mut self, demand: &mut Demand<Mark>) -> Result<Read<String>, SourceError> {
         self.feed.wait().await.map_err(|error| error.for_stream(&self.holder.config.stream))?;
+        // Waits until the engine asks for a page.
         let events_max = demand.wait().await;
 
         let now = now();

@@ -95,6 +95,7 @@ async fn find(
         let keep = |held: Described| {
             let has_state =
                 selection.states.is_empty() || selection.states.iter().any(|state| state == held.row.state.name());
+            // Hides rows that were written ahead of the checkpoint, dead letters and discarded replays.
             let is_visible = held.row.is_committed(stored.last_id) && held.row.is_listed();
             if is_visible && has_state && held.matches(selection, now) {
                 found.push_front(held);
@@ -119,6 +120,7 @@ async fn find_one(outbox: &Arc<dyn Outbox>, event_id: &str) -> Result<Vec<(Store
     Ok(found.into_iter().map(|(store, mut rows)| (store, rows.pop())).collect())
 }
 
+/// The error for an event that no stream holds. It may be pending or published, or may not exist.
 fn not_held(outbox: &Arc<dyn Outbox>, event_id: &str) -> SourceError {
     let reason = only_held(outbox);
     refused(format!("the state of event {event_id} is unknown: {reason}; hint: look for it at the destination"))
@@ -244,6 +246,7 @@ pub(super) async fn records(outbox: &Arc<dyn Outbox>, limit: usize) -> Result<Ve
     let mut all: Vec<Record> = Vec::new();
     for (store, _) in streams(outbox, None).await? {
         let mut batches = store.batches_after(0).await?;
+        // `request` is the number of an operation's first batch, which all its batches share.
         batches.sort_by_key(|batch| batch.request);
         for operation in batches.chunk_by(|a, b| a.request == b.request) {
             let events = operation.iter().map(|batch| batch.rows.len() as i64).sum();
@@ -256,6 +259,7 @@ pub(super) async fn records(outbox: &Arc<dyn Outbox>, limit: usize) -> Result<Ve
     Ok(all)
 }
 
+/// Counts by state the held events that a retry or a discard (`act`) concerns, and changes nothing.
 pub(super) async fn count(outbox: &Arc<dyn Outbox>, act: &Act, filter: &Filter) -> Result<Counts, SourceError> {
     let mut counts = Counts::new();
     for (store, stored) in streams(outbox, act.selection.stream.as_deref()).await? {
@@ -263,6 +267,7 @@ pub(super) async fn count(outbox: &Arc<dyn Outbox>, act: &Act, filter: &Filter) 
         let selected = store.select(act, stored.last_id, &mut HashSet::new()).await?;
 
         let affected = selected.affected.iter().map(|row| match state_name(act, row) {
+            // These events are retried only because their aggregate has a selected dead event.
             "retry" if act.includes_failed() => INCLUDED_RETRY,
             state => state,
         });
@@ -285,6 +290,7 @@ pub(super) async fn apply(
         let act = &Act { selection: narrowed(&store, &act.selection, filter).await?, ..act.clone() };
         let done = store.apply(act, &mut |events| progress(total.events + events)).await?;
         total.events += done.events;
+        // Reports the first log record. 0 means that no stream has changed anything yet.
         if total.record == 0 {
             total.record = done.record;
         }
@@ -303,6 +309,7 @@ pub(super) async fn erase(outbox: &Arc<dyn Outbox>, erasure: &Erasure) -> Result
         found.unpublished += unpublished(&rows);
     }
 
+    // False for a preview, or if nothing was found. Fails if unpublished events would be erased without consent.
     if erasure.proceeds(&found)? {
         for (store, _) in &streams {
             let record = store.erase(erasure).await?;

@@ -51,7 +51,9 @@ impl Admin for KeyedAdmin {
         self.0.clone().check().await
     }
 
-    /// A stream whose unread events the status cannot count is at position 0. A paused one has nothing else to catch up on.
+    /// The stream's position in the change log, and the log's end, by which a caller tells whether the stream has
+    /// caught up. The position is 0 if the stream is lost, or has unread events that the status cannot count. Otherwise
+    /// a paused stream is reported at the end, because it will not advance.
     async fn log_positions(&self, stream: &str) -> Result<Option<(u64, u64)>, SourceError> {
         let Some(stored) = self.store(stream).lease().await? else { return self.0.positions(None).await.map(Some) };
         let is_behind = match self.0.unread(&stored.checkpoint, 1).await {

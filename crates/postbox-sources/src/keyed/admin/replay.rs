@@ -73,6 +73,7 @@ async fn select(outbox: &Arc<dyn Outbox>, act: &Act, filter: &Filter) -> Result<
     };
 
     let scanned = outbox.scan(&store, selection, &mut visit).await?;
+    // A blind spot is the reason why the source cannot list its published events at present.
     if let Some(reason) = scanned.blind_spot {
         return Err(refused(format!("cannot replay: {reason}; hint: try again afterwards")));
     }
@@ -83,7 +84,8 @@ async fn select(outbox: &Arc<dyn Outbox>, act: &Act, filter: &Filter) -> Result<
         )));
     }
 
-    // These are counted whatever their names.
+    // Adds the events that may have been published, but cannot be sent again safely. The scan does not pass them to
+    // `visit`, so their counts are not narrowed by id, type, aggregate or header.
     counts.extend(scanned.others.into_iter().filter(|(state, _)| NOT_REPLAYABLE.contains(&state.as_str())));
     Ok(Selected { store, ids, counts })
 }
@@ -99,6 +101,7 @@ pub(super) async fn apply(
     progress: Progress<'_>,
 ) -> Result<Done, SourceError> {
     let Selected { store, ids, .. } = select(outbox, act, filter).await?;
+    // The scan has kept only ids. This second pass reads the outbox oldest first, which is the order of the replay.
     let Some(mut kept) = outbox.kept(&store.existing_lease().await?.checkpoint).await? else {
         return Ok(Done::default());
     };
@@ -139,11 +142,13 @@ impl Replay<'_> {
 
         for _ in 0..CONFLICTS_MAX {
             let number = store.existing_lease().await?.operation + 1;
+            // The number of the first batch identifies the replay. `done.record` is 0 until that batch is written.
             let request = if done.record == 0 { number } else { done.record };
 
             let mut ids = Vec::new();
             let mut row_writes = Vec::new();
             for (position, event) in (done.events..).zip(events) {
+                // A held row's id is the event's place in the replay, from 1, and the replay's number.
                 let event = renumbered(event, position.cast_signed() + 1, request);
                 let due = Duration::from_micros(acts::due(position, act.rate).unsigned_abs());
                 let change = HeldChange { due, ..HeldChange::new(event.clone(), HeldState::Replay) };

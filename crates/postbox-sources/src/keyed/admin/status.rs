@@ -42,6 +42,7 @@ async fn of_stream(outbox: &Arc<dyn Outbox>, stored: &Stored, events_max: usize)
 
     let mut newest_error = None;
     let count = |Described { row, created_at, error, .. }: Described| {
+        // A row that was written ahead of the checkpoint does not count, because its event is still unread.
         if !row.is_committed(stored.last_id) {
             return;
         }
@@ -59,6 +60,7 @@ async fn of_stream(outbox: &Arc<dyn Outbox>, stored: &Stored, events_max: usize)
 
 /// Adds a held row to the count and the oldest age of its state.
 fn count_row(status: &mut StreamStatus, row: &Row, created_at: i64, now: i64) {
+    // A replay or a dead letter can be of a much older event, so its age counts from the row's last change.
     let held_since = if row.is_first_delivery() { created_at } else { row.changed_at };
     let age = Some(age_at(now, held_since));
 

@@ -13,7 +13,7 @@ pub(super) async fn plan_recovery(store: &Store, resend: Resend) -> Result<Optio
     outbox.plan_recovery(stream, &stored.checkpoint, resend).await.map_err(|error| error.for_stream(stream))
 }
 
-/// Replaces a lost checkpoint, and starts a new epoch.
+/// Replaces a lost checkpoint, and raises the lease's epoch, so that the writes of a relay that still runs fail.
 pub(super) async fn recover(store: &Store, resend: Resend) -> Result<(), SourceError> {
     let Store { outbox, stream } = store;
     let stored = store.existing_lease().await?;
@@ -51,7 +51,8 @@ pub(super) async fn retire(store: &Store) -> Result<u64, SourceError> {
     Ok(0)
 }
 
-/// Counts the committed first deliveries that have not been discarded.
+/// Counts the held events that have not been discarded. Leaves out replays, dead letters, and rows that were written
+/// ahead of the checkpoint.
 async fn count_unsent(store: &Store) -> Result<u64, SourceError> {
     let last_id = store.existing_lease().await?.last_id;
 
@@ -68,6 +69,7 @@ async fn count_unsent(store: &Store) -> Result<u64, SourceError> {
 /// Deletes all the stream's items. Fails as soon as the lease has another epoch.
 async fn delete_stream(store: &Store, epoch: i64) -> Result<(), SourceError> {
     let mut deletions = Vec::new();
+    // Every sort key starts with `held#`, `operation#` or `part#`, so this range covers them all.
     let everything = ["a".into(), "z".into()];
     let delete = |item: Item| {
         deletions.push(Write::Delete(store.key(item.sort)));
@@ -75,6 +77,7 @@ async fn delete_stream(store: &Store, epoch: i64) -> Result<(), SourceError> {
     };
     store.query(everything, delete).await?;
 
+    // Changes nothing, but fails its transaction if the epoch has changed. It takes one write of each transaction.
     let fence = Update::new(store.lease_key()).require("epoch", number(epoch)).set("epoch", number(epoch));
     for batch in deletions.chunks(WRITES_MAX - 1) {
         if !store.outbox.transact([batch, &[fence.clone().into()]].concat()).await? {

@@ -26,6 +26,7 @@ pub(super) async fn run(connector: Arc<Connector>) -> Vec<Finding> {
     };
 
     let mut findings = vec![finding(check_stream(aws).await), finding(check_state_table(aws, &outbox).await)];
+    // Both checks can fail with the same message, which is then shown once.
     findings.dedup();
     if findings.iter().any(|finding| !finding.ok) {
         return findings;
@@ -45,6 +46,7 @@ pub(super) async fn run(connector: Arc<Connector>) -> Vec<Finding> {
 
 async fn check_stream(aws: &Aws) -> Result<String, SourceError> {
     let table = &aws.options.table;
+    // Here, "stream" is the table's DynamoDB stream. Reading one record from each readable shard tests the permissions.
     let arn = aws.stream_arn().await?;
     let read = async {
         let listing = shards::list(aws, &arn).await?;
@@ -128,6 +130,7 @@ async fn check_positions(aws: &Aws, outbox: &Arc<dyn Outbox>) -> Result<Vec<Find
         let checkpoint = Checkpoint::decode(&stored.checkpoint)?;
         let position = match shards::peek(aws, &checkpoint, 1).await {
             Err(error) => Err(error.for_stream(stream)),
+            // The table has a new DynamoDB stream, and this postbox stream is still reading the previous one.
             Ok(_) if checkpoint.arn != arn => Err(still_draining(stream)),
             Ok(_) => Ok(format!("stream {stream}: its checkpoint is within the 24 hours that DynamoDB retains")),
         };

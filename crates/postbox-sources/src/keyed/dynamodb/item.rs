@@ -83,7 +83,8 @@ fn own_id(item: &Item) -> Option<Uuid> {
     item.get("event_id")?.as_s().ok()?.parse().ok()
 }
 
-/// `seen_at` is the event's time if the item has none.
+/// `id` is the event's number in its stream, not its UUID. `seen_at` is the event's time if the item has none, in
+/// microseconds since the Unix epoch.
 pub(super) fn parse(item: &Item, id: i64, seen_at: i64) -> Written {
     let mut attributes = Attributes { item, problem: None };
     attributes.expect(own_id(item), "event_id", "a UUID");
@@ -142,7 +143,8 @@ fn quoted(text: &str) -> String {
     Value::from(text).to_string()
 }
 
-/// The two SDKs have separate types for the same values.
+/// Converts an image, which is a stream record's copy of an item. The SDKs for DynamoDB and for DynamoDB Streams have
+/// separate types for the same values.
 pub(super) fn from_image(image: HashMap<String, StreamValue>) -> Item {
     image.into_iter().map(|(name, value)| (name, from_stream(value))).collect()
 }

@@ -45,7 +45,8 @@ impl Outbox for Connector {
         let listing = shards::list(aws, &arn).await?;
 
         let mut start = Checkpoint::start(arn, &listing);
-        // Items have their time in milliseconds.
+        // `begin` is the age of the oldest event to send, or `None` for all. The microseconds are rounded down to a
+        // whole millisecond, which is the precision of an item's time.
         start.skip_before = begin.map(|age| Moment::Ago(age).micros(now()) / 1_000 * 1_000);
         Ok(start.encode())
     }
@@ -73,6 +74,7 @@ impl Outbox for Connector {
     }
 
     async fn restart(&self, lost: &str, resend: Resend) -> Result<String, ReadError> {
+        // The outer option says whether to scan the table, and the inner one is the time of the oldest item to resend.
         let scan = match resend {
             Resend::All => Some(None),
             Resend::Since(moment) => Some(Some(moment.micros(now()))),

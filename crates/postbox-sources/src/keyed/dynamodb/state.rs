@@ -32,6 +32,7 @@ impl Items for Connector {
             let keys = Vec::from_iter(keys.iter().cloned().map(write::key));
             let mut left = KeysAndAttributes::builder().set_keys(Some(keys)).consistent_read(true).build().ok();
 
+            // A throttled response leaves some keys unprocessed, and those are requested again. The first pause is 0.
             let mut pauses = PAUSES_MS.into_iter();
             while let Some(keys) = left {
                 pause(pauses.next().ok_or_else(|| self.contended("BatchGetItem"))?).await;

@@ -26,6 +26,7 @@ pub(super) async fn migrate(aws: &Aws, part: &str) -> Result<Migrated, SourceErr
     verify_state_table(aws).await?;
 
     let stream = StreamSpecification::builder().stream_enabled(true).stream_view_type(StreamViewType::NewImage);
+    // The outbox table has only the partition key `pk`.
     let created_outbox = create(aws, table, &STATE_KEY[..1], stream.build().ok()).await?;
     if created_outbox {
         let expiry = TimeToLiveSpecification::builder().enabled(true).attribute_name("expires_at").build().ok();
@@ -35,6 +36,7 @@ pub(super) async fn migrate(aws: &Aws, part: &str) -> Result<Migrated, SourceErr
 
     // Fails if an existing table has no usable stream.
     aws.stream_arn().await?;
+    // Version 0 means that the outbox was not installed before.
     let from = if created_state || created_outbox { 0 } else { VERSION };
     Ok(Migrated { from, to: VERSION, retention_changed: false })
 }

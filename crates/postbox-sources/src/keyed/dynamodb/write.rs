@@ -51,7 +51,8 @@ impl Placeholders {
     }
 }
 
-/// Builds the update and condition expressions. DynamoDB refuses an empty clause or map, so those are left out.
+/// Builds the update expression, such as `SET #a = :v0 ADD #b :v1 REMOVE #c`, and the condition expression. DynamoDB
+/// refuses an empty clause or map, so those are left out.
 pub(super) fn update(update: Update, table: &str) -> types::Update {
     let mut used = Placeholders::default();
 

@@ -23,10 +23,11 @@ pub(super) const NO_WAIT: Duration = Duration::from_millis(10);
 /// An open change stream.
 pub(super) struct Changes {
     stream: ChangeStream<RawDocumentBuf>,
-    /// The last token's `_data`, which sorts in the order of the stream.
+    /// The `_data` of the last resume token, which sorts in the order of the stream. Empty before the first token.
     last_token: String,
 }
 
+/// The result of one read from a change stream.
 pub(super) enum Next {
     Change(Change),
     /// There is no change up to this position and its time.
@@ -44,7 +45,7 @@ pub(super) enum Operations {
 }
 
 impl Connection {
-    /// `wait` is how long the server waits for a change.
+    /// Opens the outbox collection's change stream. `wait` is how long the server waits for a change in each read.
     pub(super) async fn changes(
         &self,
         from: &Position,
@@ -58,7 +59,8 @@ impl Connection {
         Changes::open(&self.outbox, from, ignored, wait, BATCH_CHANGES).await
     }
 
-    /// The first change to the state collection from this time on, or a later time before which there is none.
+    /// The first change to postbox's state collection from this time on, or a later time before which there is none.
+    /// `position` uses it to test whether the oplog still has a write that postbox made.
     pub(super) async fn first_state_change(&self, from: Time) -> Result<Next, ReadError> {
         let mut changes = Changes::open(&self.state.clone_with_type(), &Position::At(from), &[], NO_WAIT, 1).await?;
         loop {
@@ -173,7 +175,8 @@ impl Change {
         Ok(self.0.get_timestamp("clusterTime").context(ACTION)?.into())
     }
 
-    /// Microseconds since the Unix epoch.
+    /// When the change was committed, in microseconds since the Unix epoch. Without a `wallTime`, this is the cluster
+    /// time, which has only whole seconds.
     pub(super) fn committed_at(&self) -> i64 {
         let wall_time = self.0.get_datetime("wallTime").map(|time| time.timestamp_millis() * 1_000);
         wall_time.unwrap_or_else(|_| self.time().map_or(0, Time::micros))

@@ -33,7 +33,8 @@ async fn run_checks(source: &Arc<Mongodb>, findings: &mut Vec<Finding>) -> Resul
     findings.push(finding(Ok(format!("collection {}: can be read and written", connection.state.namespace()))));
 
     let leases = lease::all(&*outbox).await?;
-    // A stream still reads the last inserts into a dropped collection.
+    // Each stream has one lease. A missing collection is an error only if there is no stream yet, because an existing
+    // stream can still read the last inserts into a dropped collection.
     if leases.is_empty() || connection.outbox_id().await?.is_some() {
         findings.push(finding(Ok(check_change_stream(connection).await?)));
         findings.push(finding(check_documents(source, connection).await));
@@ -72,6 +73,7 @@ async fn check_documents(source: &Mongodb, connection: &Connection) -> Result<St
     match (problems.first(), newest.first()) {
         (_, None) => Ok("the collection is empty, so its fields cannot be checked".into()),
         (Some(problem), _) if problems.len() == events.len() => {
+            // Cuts off the part of the hint about restarting and retrying, which is meant for an event that is dead.
             let problem = problem.split(", restart the relay").next().unwrap_or_default();
             Err(refused(format!("none of the {} newest documents is an event: {problem}", events.len())))
         }
@@ -98,6 +100,7 @@ async fn check_documents(source: &Mongodb, connection: &Connection) -> Result<St
 /// Reports a field that looks like the event id, and may repeat.
 async fn check_event_ids(source: &Mongodb, connection: &Connection) -> Result<Option<Finding>, SourceError> {
     let unique = connection.unique_id_fields().await?;
+    // The fields that streams accept as the event id without configuration. `None` accepts every usual name.
     let trusted = source.id_fields().await?;
     let newest = connection.sample(NEWEST).await?;
 
@@ -123,6 +126,7 @@ async fn check_event_ids(source: &Mongodb, connection: &Connection) -> Result<Op
 
 /// Says what a new stream will do about the documents that precede it.
 async fn check_first_start(source: &Mongodb, connection: &Connection) -> Result<Option<Finding>, SourceError> {
+    // The origin is the checkpoint that `postbox migrate` stored while the collection was empty (see `start`).
     if let Some(origin) = source.origin().await?
         && let Err(ReadError::Lost(_)) = connection.unread(&origin, 1).await
     {
@@ -144,6 +148,7 @@ async fn check_first_start(source: &Mongodb, connection: &Connection) -> Result<
     let mut names =
         newest.iter().flat_map(|document| document.iter().map_while(Result::ok)).map(|(name, _)| name.as_str());
     let what = format!("a new stream first sends the {count} existing documents, unless it has `begin`");
+    // A done marker is a field with which another publisher marks a document as sent. postbox ignores it.
     Ok(Some(match names.find(|name| names::is_done_marker(name)) {
         None => finding(Ok(what)),
         Some(marker) => Finding {

@@ -14,15 +14,17 @@ use uuid::Uuid;
 pub(super) struct Checkpoint {
     /// The id of the collection that is being read.
     pub(super) collection: Uuid,
-    /// The time of a write to the state collection when the stream started. It identifies the oplog.
+    /// The time of a write that postbox made to its state collection when the stream started. An oplog that covers this
+    /// time but lacks the write belongs to a restored or copied database (see `position`).
     pub(super) witness: Time,
-    /// The documents that are sent before the changes.
+    /// The existing documents that are sent before the changes. `None` if there are none left to send.
     pub(super) scan: Option<Scan>,
     pub(super) position: Position,
     /// Older documents were skipped because of the stream's `begin`. Microseconds since the Unix epoch.
     pub(super) begin: Option<i64>,
-    /// The usual names of an event id that had a unique index when the stream started. A stream of an earlier release has no
-    /// list, and takes the first usual name of every field.
+    /// The fields that may be the event id without being configured: those with a usual name for an id (see `fields`)
+    /// and a unique index when the stream started. `None` for a stream of an earlier release, which accepts any usual
+    /// name.
     pub(super) id_fields: Option<Vec<String>>,
     /// The field from which the last relay took ids.
     pub(super) id_field: Option<String>,
@@ -51,8 +53,9 @@ pub(super) struct Scan {
     /// A scan that an earlier release has begun goes on comparing text times as text.
     #[serde(default)]
     pub(super) parses_times: bool,
-    /// The sort keys of the last document read, and of the last one to read.
+    /// The sort key of the last document read. `None` before the first.
     pub(super) after: Option<Raw>,
+    /// The sort key of the last document to read.
     pub(super) last: Raw,
     /// About how many documents remain.
     pub(super) left: u64,
@@ -75,6 +78,7 @@ impl Checkpoint {
 }
 
 impl Time {
+    /// The earliest cluster time after this one.
     pub(super) fn next(self) -> Time {
         let Time(seconds, counter) = self;
         counter.checked_add(1).map_or(Time(seconds + 1, 0), |counter| Time(seconds, counter))
@@ -110,6 +114,7 @@ impl Position {
             Position::At(time) => Some(*time),
             Position::After(Raw(token)) => {
                 let digits = token.get_str("_data").ok()?.strip_prefix("82")?;
+                // The seconds and the counter have eight hexadecimal digits each.
                 let number = |range| u32::from_str_radix(digits.get(range)?, 16).ok();
                 Some(Time(number(0..8)?, number(8..16)?))
             }

@@ -26,8 +26,10 @@ const WAIT_MAX: Duration = Duration::from_secs(10);
 pub(crate) struct Mongodb {
     location: Location,
     url: String,
+    /// The timeout for requests, which doubles each time that it expires. `patience.wait(request)` applies it.
     pub(super) patience: Patience,
     database: String,
+    /// The outbox collection's name, and the names under which its documents have each part of an event.
     pub(super) fields: Arc<Fields>,
     connection: OnceCell<Connection>,
 }
@@ -36,9 +38,11 @@ pub(crate) struct Mongodb {
 pub(super) struct Connection {
     pub(super) database: Database,
     pub(super) outbox: Collection<RawDocumentBuf>,
+    /// postbox's own collection, with each stream's lease, checkpoint and held events.
     pub(super) state: Collection<Document>,
+    /// The ids of the events that consumers have received.
     pub(super) inbox: Collection<Document>,
-    /// The cluster time of this process's newest write.
+    /// The cluster time (MongoDB's logical clock) of the newest write passed to `note_write`. `None` before the first.
     written_at: Arc<Mutex<Option<Timestamp>>>,
 }
 
@@ -62,6 +66,7 @@ impl Mongodb {
         })
     }
 
+    /// Connects on the first call, and then returns the same connection. After a failure, the next call tries again.
     pub(super) async fn connect(&self) -> Result<&Connection, SourceError> {
         self.connection.get_or_try_init(|| self.patience.wait(Box::pin(self.open()))).await
     }
@@ -83,7 +88,9 @@ impl Mongodb {
         options.app_name = Some(APP_NAME.into());
         options.server_selection_timeout.get_or_insert(WAIT_MAX);
 
-        // The driver trusts either one file or its own list of public authorities, so the two are tried at once.
+        // The driver trusts either one CA file or its built-in list of public authorities, never both. If the URL
+        // enables TLS without a CA file, a second attempt uses the system's CA file, and the first attempt to succeed
+        // wins.
         let mut attempts = vec![Box::pin(self.open_with(options.clone()))];
         if let Some(Tls::Enabled(tls)) = &mut options.tls
             && tls.ca_file_path.is_none()
@@ -97,6 +104,7 @@ impl Mongodb {
 
     async fn open_with(&self, options: ClientOptions) -> Result<Connection, SourceError> {
         let database = Client::with_options(options).context("connect")?.database(&self.database);
+        // MongoDB has no schemas, so the schema name is a prefix of postbox's collections, as in `postbox_state`.
         let own = |suffix: &str| database.collection(&format!("{}_{suffix}", self.location.schema));
         let connection = Connection {
             outbox: database.collection(&self.fields.collection),
@@ -106,6 +114,7 @@ impl Mongodb {
             written_at: Arc::default(),
         };
 
+        // The driver connects lazily. This request proves that the options work, and that the server is a replica set.
         connection.replica_set_name().await?;
         Ok(connection)
     }
@@ -127,6 +136,7 @@ impl Connection {
         let hello = self.database.run_command(doc! { "hello": 1 }).await.context("connect")?;
         match (hello.get_str("setName"), hello.get_str("msg")) {
             (Ok(name), _) => Ok(name.into()),
+            // This is how `mongos`, the router of a sharded cluster, identifies itself.
             (_, Ok("isdbgrid")) => Err(refused(
                 "the URL names a sharded cluster, whose change stream can reorder the events of a transaction; hint: keep the \
                  service's data and its outbox on a replica set",

@@ -23,6 +23,7 @@ pub(super) struct Parser {
     fields: Arc<Fields>,
     /// Part of the event id that is derived from an id that can repeat in another collection.
     collection: Uuid,
+    /// The fields that may be the event id without being configured (see `ids`). `None` accepts every usual name.
     id_fields: Option<Vec<String>>,
 }
 
@@ -60,7 +61,8 @@ impl Parser {
         Parser { fields: fields.clone(), collection, id_fields }
     }
 
-    /// An ObjectId is unique everywhere, and any other id only in its collection. This rule must never change.
+    /// The event id for a document's id. A UUID is kept, and any other id is hashed. An ObjectId is unique everywhere,
+    /// so it is hashed alone. Other ids are hashed with the collection's id. This rule must never change.
     pub(super) fn uuid(&self, id: &str) -> Uuid {
         let is_object_id = id.len() == 24 && id.bytes().all(|byte| byte.is_ascii_hexdigit());
         Uuid::try_parse(id).unwrap_or_else(|_| {
@@ -72,6 +74,7 @@ impl Parser {
     pub(super) fn read<'a>(&'a self, raw: &'a RawDocument) -> Document<'a> {
         let found = self.fields.find(raw, self.id_fields.as_deref());
 
+        // A document without an event id of its own uses its `_id`.
         let own_id = found.get(Field::EventId).filter(|id| id.as_str() != Some(""));
         let id = own_id.or(found.id);
         let id = id.and_then(|id| scalar(id).or_else(|| string_or_json(id))).unwrap_or_default();
@@ -160,7 +163,8 @@ impl Document<'_> {
         self.found.get(Field::CreatedAt).and_then(time).or_else(of_object_id).or_else(of_uuid)
     }
 
-    /// `seen_at` is the event's time if the document has no field for it.
+    /// `id` is the event's number in its stream, not its UUID. `seen_at` is its time if the document has no field for
+    /// it.
     pub(super) fn event(&self, id: i64, seen_at: i64) -> Written {
         let available_at = self.found.get(Field::AvailableAt).and_then(time);
         Written { event: self.with_parts(id, seen_at, Event::new), available_at }
@@ -179,6 +183,7 @@ impl Document<'_> {
         let aggregate_type = values.name(Field::AggregateType).unwrap_or(fields.collection.as_str().into());
         let aggregate_id = match values.name(Field::AggregateId) {
             Some(id) => id,
+            // The configuration says that there is no aggregate id, so each event is an aggregate of its own.
             None if fields.is_switched_off(Field::AggregateId) => self.event_id.to_string().into(),
             None => {
                 values.fail(Field::AggregateId, "the document has no aggregate id, which orders its events");

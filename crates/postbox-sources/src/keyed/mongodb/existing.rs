@@ -33,7 +33,9 @@ pub(super) struct Scanner {
     cursor: SessionCursor<RawDocumentBuf>,
 }
 
-/// Sorting and comparing such subdocuments use one order, whichever types their values have.
+/// An expression for a document's sort key, `{time, seq, id}`. `fields` has the possible names of the time and of the
+/// sequence number, and the first name with a value counts. The key is one subdocument, because sorting and comparing
+/// subdocuments use the same order, whichever types their values have.
 fn sort_key(fields: &[Vec<String>; 2], parses_times: bool) -> Document {
     let first_present = |names: &Vec<String>| {
         names.iter().rev().fold(Bson::Null, |other, name| doc! { "$ifNull": [format!("${name}"), other] }.into())
@@ -43,9 +45,11 @@ fn sort_key(fields: &[Vec<String>; 2], parses_times: bool) -> Document {
     doc! { "$let": { "vars": {}, "in": { "time": time, "seq": seq, "id": "$_id" } } }
 }
 
-/// A date or an RFC 3339 text as a date, with the digits after its milliseconds. Any other value stays as it is.
+/// An expression that turns a date or an RFC 3339 text into `{date, rest}`. A BSON date ends at milliseconds, so `rest`
+/// has the next six digits of a text's fraction. Any other value becomes `date` unchanged.
 fn parsed_time(time: Bson) -> Document {
     let text = doc! { "$cond": [{ "$eq": [{ "$type": &time }, "string"] }, &time, ""] };
+    // Captures the text up to the seconds (0), the digits of the fraction (1) and the offset (2).
     let parts = doc! { "$regexFind": { "input": text, "regex": r"^(.{19})(?:[.,]([0-9]+))?(.*)$" } };
     let part = |index: i32| doc! { "$arrayElemAt": ["$$parts.captures", index] };
 
@@ -58,7 +62,8 @@ fn parsed_time(time: Bson) -> Document {
 }
 
 impl Connection {
-    /// Plans a scan of the documents that exist now. `None` if there are none.
+    /// Plans a scan of the documents that exist now. `None` if there are none. `since` is the time of the oldest
+    /// document to send, in microseconds since the Unix epoch, or `None` for all.
     pub(super) async fn plan_scan(&self, fields: &Fields, since: Option<i64>) -> Result<Option<Scan>, SourceError> {
         let sample = [self.sample(OLDEST).await?, self.sample(NEWEST).await?].concat();
         let sort_fields = [Field::CreatedAt, Field::AggregateSeq].map(|field| {
@@ -116,6 +121,7 @@ impl Scanner {
         ];
 
         let mut session = connection.session().await?;
+        // The witness is the cluster time at which the stream started. The scan must see every document up to then.
         session.advance_operation_time(checkpoint.witness.into());
         let cursor = connection.aggregate(pipeline, &mut session).await?;
         Ok(Scanner { connection: connection.clone(), collection: checkpoint.collection, session, cursor })

@@ -58,6 +58,7 @@ struct Fetcher {
     steps: mpsc::UnboundedSender<Fetched>,
     /// One permit for each byte that may still be read ahead.
     room: Arc<Semaphore>,
+    /// The timeout for each request, which doubles each time that it expires.
     patience: Patience,
 }
 
@@ -72,7 +73,8 @@ impl Fetcher {
             self.send(1, Step::Scanned).await;
         }
 
-        // Until the position has reached the present, every advance is stored. A short run has no time for the interval.
+        // Until the position has reached the present, every idle position is passed on. A short run of the relay could
+        // otherwise end before `IDLE_CHECKPOINT_INTERVAL`, without storing any.
         let present = self.patience.wait(connection.committed_time()).await?;
         let mut is_behind = true;
         let mut changes = self.patience.wait(connection.changes(&start.position, Operations::Inserts, WAIT)).await?;
@@ -80,6 +82,7 @@ impl Fetcher {
         loop {
             match self.patience.wait(changes.next()).await.map_err(only_disconnected)? {
                 Next::Change(change) => {
+                    // Any other change, such as a drop of the collection, ends the task with a lost position.
                     change.inserted()?;
                     self.send(change.bytes(), Step::Inserted(change)).await;
                 }
@@ -103,7 +106,8 @@ impl Fetcher {
     }
 }
 
-/// The driver may have resumed at an older position. The next term tells whether the checkpoint itself is lost.
+/// Reports a loss on an open change stream as a disconnection, because the driver may have resumed at an older position
+/// than the checkpoint. The next attempt to take the lease tests whether the checkpoint itself is lost.
 fn only_disconnected(error: ReadError) -> ReadError {
     match error {
         ReadError::Lost(_) => {
@@ -133,6 +137,7 @@ impl ChangeFeed {
         });
 
         let parser = Parser::new(fields, checkpoint.collection, checkpoint.id_fields.clone());
+        // `with_ids_of` records in the checkpoint which field supplies the event ids, and when that field changed.
         ChangeFeed { parser, checkpoint: checkpoint.with_ids_of(fields), passed: None, steps, next: None, _task: task }
     }
 

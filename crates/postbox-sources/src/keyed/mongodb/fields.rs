@@ -1,4 +1,6 @@
-//! Finds an event's fields in a document, by their configured or usual names.
+//! Finds an event's fields in a document, by their configured or usual names. The usual names are those that postbox
+//! recognizes without configuration. `shared::field_names` lists them for each field, and a name's rank is its place in
+//! that list.
 
 use super::json;
 use crate::config::mongodb::MongodbOptions;
@@ -40,7 +42,8 @@ const FIELDS: [(&str, &[&str]); 12] = [
     ("available_at", names::AVAILABLE_AT),
 ];
 
-/// These fields decide an event's order, handler, destination or time.
+/// These fields decide an event's order, handler, destination or time. If a document has different values under two
+/// usual names of such a field, `find` reports the second name as a rival, which makes the event unreadable.
 const DECISIVE: [Field; 6] = [
     Field::AggregateType,
     Field::AggregateId,
@@ -68,6 +71,7 @@ pub(super) struct Fields {
 /// The fields of one document.
 #[derive(Default)]
 pub(super) struct Found<'a> {
+    /// The document's `_id`.
     pub(super) id: Option<RawBsonRef<'a>>,
     /// Each field's name in the document, and its value.
     values: [Option<(&'a str, RawBsonRef<'a>)>; FIELDS.len()],
@@ -127,6 +131,7 @@ impl Fields {
         Fields { collection: options.collection, configured, usual }
     }
 
+    /// Whether the field is configured as `""`, which means that no document has it.
     pub(super) fn is_switched_off(&self, field: Field) -> bool {
         self.configured[field as usize].as_deref() == Some("")
     }
@@ -142,7 +147,9 @@ impl Fields {
     }
 
     /// Finds the fields by their usual names, of which the lowest rank wins, and then by their configured paths.
-    /// `id_fields` is that of the stream's checkpoint.
+    ///
+    /// `id_fields` lists the usual names that may be the event id, because they have a unique index (see `ids`).
+    /// `None`, as for a stream of an earlier release, accepts every usual name and reports no `rival`.
     pub(super) fn find<'a>(&'a self, document: &'a RawDocument, id_fields: Option<&[String]>) -> Found<'a> {
         let mut found = Found::default();
         let mut ranks = [usize::MAX; FIELDS.len()];
@@ -194,7 +201,9 @@ impl Fields {
         }
     }
 
-    /// Another usual name is a rival if it holds data. An unknown field is one if the guess holds only a name or a note.
+    /// Another field that could be the payload, when the payload was only guessed from a usual name. A second usual
+    /// name is a rival if it holds data. An unknown field is a rival if it holds data and the guessed field does not.
+    /// If the guessed field is named `event` and holds no data, both kinds are rivals whatever they hold.
     fn rival_payload<'a>(&self, document: &'a RawDocument, found: &Found<'a>) -> Option<&'a str> {
         let (guess, value) = found.entry(Field::Payload)?;
         if self.configured[Field::Payload as usize].is_some() || guess.eq_ignore_ascii_case("payload") {

@@ -20,6 +20,7 @@ impl Checkpoint {
     pub(super) fn with_ids_of(mut self, fields: &Fields) -> Checkpoint {
         let guessed = match &self.id_fields {
             Some(unique) => unique.first().map_or("_id", String::as_str),
+            // A stream of an earlier release has no list and accepts any usual name, so no single field can be named.
             None => "",
         };
         let field = fields.configured_id().unwrap_or(guessed).to_owned();
@@ -54,7 +55,8 @@ impl Connection {
 }
 
 impl Mongodb {
-    /// For a new stream. It follows the existing ones, so that an event has one id in all of them.
+    /// The fields that a new stream may use as the event id. The list is copied from an existing stream, so that an
+    /// event has one id in all streams. `None` if that stream is of an earlier release, which accepts any usual name.
     pub(super) async fn id_fields(&self) -> Result<Option<Vec<String>>, SourceError> {
         match lease::all(self).await?.first() {
             Some(stored) => Ok(Checkpoint::decode(&stored.checkpoint)?.id_fields),

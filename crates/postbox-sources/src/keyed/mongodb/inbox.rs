@@ -50,6 +50,7 @@ impl Inbox for Mongodb {
 
     async fn describe(&self, consumer: &str) -> Result<InboxUse, SourceError> {
         let connection = self.connect().await?;
+        // `MinKey` and `MaxKey` sort before and after every value, so the range covers all ids of this consumer.
         let [first, last] = [Bson::MinKey, Bson::MaxKey].map(|id| doc! { "consumer": consumer, "event_id": id });
         let any = connection.inbox.find_one(doc! { "_id": { "$gte": first, "$lte": last } }).await.context(ACTION)?;
 

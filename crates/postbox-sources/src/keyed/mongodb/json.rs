@@ -78,7 +78,9 @@ fn write(value: RawBsonRef<'_>, json: &mut Vec<u8>) -> Option<()> {
             json.push(b']');
         }
         RawBsonRef::Double(number) if number.is_finite() => serde_json::to_writer(json, &number).ok()?,
+        // JSON has no such numbers, so they become the strings "NaN", "Infinity" and "-Infinity".
         RawBsonRef::Double(number) => json.extend(format!("\"{number}\"").replace("inf", "Infinity").bytes()),
+        // A finite decimal ends in a digit and is written as a number. NaN and the infinities become strings.
         RawBsonRef::Decimal128(number) => match number.to_string() {
             digits if digits.ends_with(|c: char| c.is_ascii_digit()) => json.extend(digits.bytes()),
             name => serde_json::to_writer(json, &name).ok()?,

@@ -1,4 +1,5 @@
-//! The outbox collection and its change stream, as `keyed` needs them.
+//! The outbox collection and its change stream, as `keyed` needs them. `keyed::outbox` documents the methods.
+//! `patience.wait` runs a request with a timeout, which doubles each time that it expires.
 
 use super::check;
 use super::checkpoint::{Checkpoint, Time};
@@ -76,6 +77,7 @@ impl Outbox for Mongodb {
             "outbox" => {
                 let created_state = connection.create(connection.state.name()).await?;
                 let created_outbox = connection.create(self.name()).await?;
+                // If the collection is empty, stores the present as the checkpoint from which new streams start.
                 self.store_origin().await?;
                 created_state || created_outbox
             }
@@ -87,6 +89,7 @@ impl Outbox for Mongodb {
             _ => return Err(refused(format!("there is no {part} for MongoDB; hint: migrate outbox or inbox"))),
         };
 
+        // Version 0 means that the part was not installed before.
         Ok(Migrated { from: if is_changed { 0 } else { VERSION }, to: VERSION, retention_changed: false })
     }
 

@@ -8,8 +8,8 @@ use std::time::Duration;
 const FIRST_LIMIT: Duration = Duration::from_secs(30);
 const DOUBLINGS_MAX: u32 = 10;
 
-/// The limit doubles with each timeout, because a healthy server can need long to sort documents or to search
-/// its oplog.
+/// A timeout for requests. It doubles each time that it expires and never shrinks, because a healthy server can need a
+/// long time to sort documents or to search its oplog.
 #[derive(Clone, Default)]
 pub(super) struct Patience {
     /// How often the limit has doubled. All clones share it.
@@ -17,6 +17,7 @@ pub(super) struct Patience {
 }
 
 impl Patience {
+    /// Runs the request once. After a timeout, fails with `Disconnected` and doubles the limit for later requests.
     pub(super) async fn wait<T, E: From<SourceError>>(
         &self,
         request: impl Future<Output = Result<T, E>>,

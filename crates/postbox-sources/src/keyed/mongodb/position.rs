@@ -1,4 +1,5 @@
-//! Creates checkpoints, and tells whether the oplog still continues one.
+//! Creates checkpoints, and tells whether the oplog still continues one. A checkpoint's witness is the time of a write
+//! that postbox makes to its state collection, so that it can later recognize the oplog by that write.
 
 use super::changes::{Change, NO_WAIT, Next, Operations};
 use super::checkpoint::{Checkpoint, Position, Time};
@@ -23,7 +24,8 @@ fn operation_time(session: &ClientSession) -> Result<Time, SourceError> {
 }
 
 impl Connection {
-    /// A checkpoint at the present. A majority has every earlier change, so a scan that follows misses none.
+    /// Writes a witness, and returns a checkpoint just after it. A majority then has every earlier change, so a scan
+    /// that follows misses none.
     pub(super) async fn checkpoint_now(&self) -> Result<Checkpoint, SourceError> {
         let collection = self.existing_outbox_id().await?;
 
@@ -49,6 +51,7 @@ impl Connection {
     /// The time up to which a majority has committed.
     pub(super) async fn committed_time(&self) -> Result<Time, SourceError> {
         let mut session = self.session().await?;
+        // No document has this id. The read is made only for the cluster time in its reply.
         self.state.find_one(doc! { "_id": 0 }).session(&mut session).await.context("read postbox's state")?;
         operation_time(&session)
     }
@@ -60,6 +63,7 @@ impl Connection {
         match self.first_state_change(checkpoint.witness).await {
             Ok(Next::Change(change)) if change.time()? == checkpoint.witness => {}
             Ok(_) => return Err(ReadError::Lost("the database was restored or copied without its oplog".into())),
+            // The oplog has dropped the witness with age. The checkpoint's position can be newer, and still valid.
             Err(ReadError::Lost(_)) => {}
             Err(error) => return Err(error),
         }
@@ -68,7 +72,8 @@ impl Connection {
             return Ok(());
         }
 
-        // The inserts before a drop can still be read.
+        // The collection is gone or is another one. After a drop or a rename, the oplog still has the earlier inserts,
+        // but an unfinished scan cannot continue.
         match (&checkpoint.scan, self.ending(&checkpoint.position).await?) {
             (None, Some(_)) => Ok(()),
             (Some(_), _) => Err(ReadError::Lost(super::existing::INTERRUPTED.into())),
@@ -107,6 +112,7 @@ impl Connection {
 
         let mut unread = Unread::default();
         if let Some(scan) = &checkpoint.scan {
+            // `left` is an estimate, and an unfinished scan must not look like an empty backlog.
             unread.events = scan.left.max(1);
             unread.oldest = Some(checkpoint.witness.micros());
             unread.has_uncounted = true;

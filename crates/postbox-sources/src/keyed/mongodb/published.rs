@@ -37,6 +37,7 @@ impl Kept for Documents {
 }
 
 impl Mongodb {
+    /// A reader of all documents in the collection, for a replay. `None` if the collection is empty.
     pub(super) async fn kept_events(&self, checkpoint: Checkpoint) -> Result<Option<Box<dyn Kept>>, SourceError> {
         let connection = self.connect().await?;
         let Some(scan) = connection.plan_scan(&self.fields, None).await? else { return Ok(None) };
@@ -46,6 +47,7 @@ impl Mongodb {
         Ok(Some(Box::new(Documents { scanner, parser })))
     }
 
+    /// Passes each published event in the selection's time range to `visit`, and counts the other events by state.
     pub(super) async fn visit_published(
         &self,
         store: &Store,
@@ -55,11 +57,13 @@ impl Mongodb {
         let connection = self.connect().await?;
         let checkpoint = Checkpoint::decode(&store.existing_lease().await?.checkpoint)?.with_ids_of(&self.fields);
         if checkpoint.scan.is_some() {
+            // A blind result tells the caller that the published events cannot be listed, and why.
             return Ok(Scanned::blind("the stream is still sending the collection's existing documents"));
         }
         connection.verify(&checkpoint).await?;
 
-        // The state of each event that is not published. The second part of a row's id is its replay.
+        // The state of each event that is not published. The second part of a row's id is 0 for a first delivery. Rows
+        // of replays and dead letters have other numbers, and are left out.
         let mut states = HashMap::new();
         store
             .each_row(|held| {
@@ -92,6 +96,8 @@ impl Mongodb {
                 |time: i64| since.is_some_and(|since| time < since) || until.is_some_and(|until| time >= until);
             let state = match states.get(&document.event_id()) {
                 Some(state) => state,
+                // The field that supplies ids has changed since, so the document may have been sent with another id.
+                // `None` sorts first: once the field has changed, this also covers a document without a time.
                 None if created_at < checkpoint.ids_changed_at => with_other_id,
                 None if created_at.is_none() && checkpoint.begin.is_some() => undated, // perhaps skipped
                 None => "published",

@@ -5,7 +5,8 @@ use super::client::{Connection, Mongodb};
 use crate::admin::Resend;
 use crate::keyed::{ReadError, now};
 
-/// The position after a drop or a rename, if the oplog has every insert since then.
+/// The position just after the collection was dropped or renamed away, from which the oplog has every insert into its
+/// successor. `None` if there is no such position, or if the operator has not asked to resend all events.
 async fn continuation(
     connection: &Connection,
     lost: &Checkpoint,
@@ -80,7 +81,8 @@ impl Mongodb {
 
         let since = match (continued, resend) {
             (Some(position), _) => {
-                // A collection in between needs an id of its own, or its event ids could equal those of the newest.
+                // The successor may itself have been dropped or renamed since. It then gets a made-up id: event ids can
+                // be derived from the collection's id, and must differ from those of the current collection.
                 let has_ended_too = connection.ending(&position).await?.is_some();
                 let collection = if has_ended_too { uuid::Uuid::now_v7() } else { start.collection };
                 return Ok(Checkpoint { collection, position, witness: lost.witness, ..start });

@@ -1,4 +1,5 @@
 //! The requests to the state collection. An item is a document whose `_id` is `{pk: PARTITION, sk: SORT_KEY}`.
+//! `patience.wait` runs a request with a timeout, which doubles each time that it expires.
 
 use super::client::{APP_NAME, Connection, Mongodb};
 use super::error::{Context, DUPLICATE_KEY, code, failure};
@@ -25,7 +26,7 @@ pub(super) fn id(key: &Key) -> Document {
     doc! { "pk": &key.partition, "sk": &key.sort }
 }
 
-/// An ordering key can exceed 63 bits, and is then stored as text.
+/// A number that does not fit an `i64` is stored as text. A held row's ordering key, a `u64`, can be that large.
 fn to_bson(value: &Value) -> Bson {
     match value {
         Value::Text(text) => text.into(),
@@ -132,6 +133,7 @@ impl Items for Mongodb {
     }
 
     async fn transact(&self, writes: Vec<Write>) -> Result<bool, SourceError> {
+        // An update of one document is atomic without a transaction.
         if let [Write::Update(only)] = &writes[..] {
             return Ok(self.update(only.clone()).await?.is_some());
         }
@@ -232,7 +234,8 @@ impl Connection {
         Ok(reply.get_i32("n")? as usize == count)
     }
 
-    /// Runs a write. MongoDB keeps the transaction of a killed relay open for a minute, and the write would wait for it.
+    /// Runs a write and, for as long as it waits, aborts the idle transactions of other postbox sessions. MongoDB keeps
+    /// the transaction of a killed relay open for a minute, and the write would otherwise wait for it.
     async fn past_abandoned_transactions<T>(
         &self,
         own_session: &Document,
@@ -253,7 +256,8 @@ impl Connection {
         }
     }
 
-    /// A user needs no privilege for its own sessions. Aborting the transaction of a relay that is only slow is safe.
+    /// Kills postbox's sessions, except `own_session`, whose transaction has been idle for `ABANDONED_AFTER`. A user
+    /// needs no privilege for its own sessions. Aborting the transaction of a relay that is only slow is safe.
     async fn abort_abandoned_transactions(&self, own_session: &Document) -> mongodb::error::Result<()> {
         let admin = self.database.client().database("admin");
         let idle = doc! { "$gte": ABANDONED_AFTER.as_micros() as i64 };

@@ -69,6 +69,8 @@ fn with_options(address: &str, options: &[&str]) -> String {
 /// Names the option that is wrong. The driver's own error can quote the URL, and with it the password.
 fn invalid_url(address: &str, options: &[&str]) -> SourceError {
     let is_valid_up_to = |count: &usize| ConnectionString::parse(with_options(address, &options[..*count])).is_ok();
+    // The length of the longest prefix of the options that parses, which is the index of the option to report. `None`
+    // if the address itself is invalid.
     let valid_count = (0..options.len()).rfind(is_valid_up_to);
     // A `?` in the password makes the rest of the password look like an option.
     let may_hold_password = options.iter().any(|option| option.contains('@'));

@@ -10,12 +10,12 @@ use std::time::Duration;
 
 #[derive(Default)]
 pub(crate) struct Index {
-    /// The newest admin operation that the rows reflect.
+    /// The number of the newest admin operation that the rows reflect, or 0 if there has been none.
     pub(crate) operation: i64,
     rows: BTreeMap<HeldId, Row>,
     /// The rows that have a due time, by that time.
     due: BTreeSet<(i64, HeldId)>,
-    /// The rows in state `waiting`, by ordering key.
+    /// The rows in state `waiting`, by ordering key. Events with the same ordering key are sent in order.
     waiting: BTreeSet<(u64, HeldId)>,
 }
 
@@ -61,7 +61,8 @@ impl Index {
         self.rows.insert(id, row);
     }
 
-    /// Repeats an admin operation's changes.
+    /// Repeats in memory what one batch of an admin operation did to the stored rows. A pause or a resume has no rows,
+    /// so only its number counts. The caller handles a replay itself.
     pub(crate) fn apply(&mut self, batch: &Batch) {
         let verb = if batch.verb == Verb::Discard.name() { Verb::Discard } else { Verb::Retry };
         for id in &batch.rows {
@@ -102,6 +103,7 @@ impl Index {
 
         let later = self.due.range((now + 1, FIRST)..).next().map(|(due, _)| until(*due, now));
         let first_due_left = left.iter().filter_map(|row| row.due_at).min();
+        // If due rows are left, `due_until` ends just before the first of them. Times are in microseconds.
         Ready {
             rows,
             next_due: if left.is_empty() { later } else { Some(Duration::ZERO) },
@@ -109,7 +111,7 @@ impl Index {
         }
     }
 
-    /// The first rows that are due, and the first waiting rows of each open key.
+    /// The first rows that are due, and the first waiting rows of each open key: one whose waiting rows may be sent.
     fn candidates(&self, query: &HeldQuery, now: i64) -> Vec<Row> {
         let skip = HashSet::<&HeldId>::from_iter(&query.skip);
         // One more than the limit shows whether rows are left.

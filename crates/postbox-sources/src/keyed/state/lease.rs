@@ -17,6 +17,8 @@ pub(crate) const VERSION: i32 = 1;
 /// A lease item as it was read.
 pub(crate) struct Stored {
     pub(crate) stream: String,
+    /// Starts at 0, and grows with each acquisition and with `recover`, `retire` and `erase`. An owner's writes require
+    /// the epoch that it acquired.
     pub(crate) epoch: i64,
     pub(crate) renewals: i64,
     /// Identifies the owning process, because two relays may have the same name. `None` if the lease is free.
@@ -25,21 +27,24 @@ pub(crate) struct Stored {
     owner: Option<String>,
     pub(crate) duration: Duration,
     renewed_at: i64,
+    /// Whether a relay with a sink other than stdout has ever taken the lease.
     pub(crate) has_sink: bool,
     pub(crate) error: Option<String>,
     pub(crate) checkpoint: String,
     pub(crate) settled_at: Option<i64>,
     /// The highest event id that the checkpoint has passed. Held rows with a higher id are not committed.
     pub(crate) last_id: i64,
-    /// The number of the newest admin operation.
+    /// The number of the newest admin operation, or 0 if there has been none.
     pub(crate) operation: i64,
     /// The admin operation that paused the stream. `None` unless the stream is paused.
     pub(crate) paused_by: Option<i64>,
     /// The number of committed dead events, without dead letters.
     pub(crate) dead: i64,
-    /// See [`postbox_engine::Crashes`]. Events are in their stored form.
+    /// Consecutive owners that exited without releasing the lease. See `postbox_engine::Crashes`.
     pub(crate) crashes: u32,
+    /// The last event that was the only one in flight during a crash, in its stored form.
     pub(crate) suspect: Option<String>,
+    /// How many consecutive crashes were blamed on `suspect`.
     pub(crate) blamed: u32,
     /// The event that gets the blame if the owner crashes now.
     in_flight: Option<String>,
@@ -90,6 +95,8 @@ impl Store {
         config: &SourceConfig,
         holder: &str,
     ) -> Result<Option<Stored>, SourceError> {
+        // The first relay with a real sink (`Told::Place`) takes the lease from one that only prints, without waiting.
+        // In any other case, a lease that still names another holder was never released, which counts as a crash.
         let evicts = !stored.has_sink && config.told == Told::Place;
         let crashed = stored.holder.as_deref().is_some_and(|before| before != holder) && !evicts;
 

@@ -19,7 +19,8 @@ use super::items::{Update, Write, number};
 use postbox_engine::SourceError;
 use std::sync::Arc;
 
-/// Sends each kind of request that a relay sends. The writes have a condition that fails.
+/// For `postbox check`: sends each kind of request that a relay sends, to test the permissions. Nothing is changed,
+/// because the writes require the lease of a stream that does not exist.
 pub(crate) async fn try_requests(outbox: &Arc<dyn Outbox>) -> Result<(), SourceError> {
     let store = store::Store::new(outbox, &format!("check-{}", uuid::Uuid::now_v7()));
 

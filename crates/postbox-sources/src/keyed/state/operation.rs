@@ -27,7 +27,7 @@ const VERBS: [&str; 5] = ["retry", "discard", "replay", "pause", "resume"];
 /// The log record of one batch.
 pub(crate) struct Batch {
     pub(crate) number: i64,
-    /// The number of the operation's first batch.
+    /// The number of the operation's first batch, which identifies the whole operation.
     pub(crate) request: i64,
     /// `retry`, `discard`, `replay`, `pause` or `resume`. The last two change no rows.
     pub(crate) verb: String,
@@ -107,6 +107,7 @@ struct Candidate {
 pub(crate) fn state_name(act: &Act, row: &Row) -> &'static str {
     let discards_replays = act.verb == Verb::Discard && act.selection.states.iter().any(|state| state == "replay");
     let (_, replay) = row.id;
+    // The replay number is 0 for a first delivery, positive for a replay, and negative for a dead letter.
     match replay {
         1.. if discards_replays => "replay",
         ..=-1 if row.state == HeldState::Replay => "letter",
@@ -128,6 +129,9 @@ impl Store {
         Ok(batches)
     }
 
+    /// Finds the rows that an operation (`act`) concerns. `last_id` is the highest event id that the checkpoint has
+    /// passed: a row that was written ahead of the checkpoint is not committed, and is ignored.
+    ///
     /// Retrying a dead event retries all dead and failed events of its aggregate, which would otherwise block it.
     /// `revived` collects the keys of those aggregates.
     pub(crate) async fn select(
@@ -193,6 +197,7 @@ impl Store {
             rows.retain(|row| !changed.contains(&row.id)); // a retried event may have failed again already
 
             for (number, rows) in (lease.operation + 1..).zip(rows.chunks(BATCH_ROWS)) {
+                // `done.record` is 0 until the first batch has been written.
                 let request = if done.record == 0 { number } else { done.record };
                 let writes = self.batch_writes(act, number, request, rows);
                 if !self.outbox.transact(writes).await? {
@@ -217,6 +222,7 @@ impl Store {
         while conflicts < CONFLICTS_MAX {
             let stored = self.existing_lease().await?;
             let mut rows = self.erasable(erasure).await?;
+            // Fails if unpublished events would be erased without the operator's consent.
             erasure.proceeds(&Erased { unpublished: unpublished(&rows), ..Erased::default() })?;
 
             rows.truncate(ERASED_ROWS);

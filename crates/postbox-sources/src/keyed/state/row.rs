@@ -17,15 +17,17 @@ use uuid::Uuid;
 pub(crate) struct Row {
     /// The event's id and its replay number: 0 for a first delivery, positive for a replay, negative for a dead letter.
     pub(crate) id: HeldId,
-    /// The ordering key.
+    /// The ordering key. Events with the same key are sent in order.
     pub(crate) key: u64,
     pub(crate) state: HeldState,
     pub(crate) attempts: u32,
+    /// The total backoff between the failed attempts.
     pub(crate) failing: Duration,
     pub(crate) due_at: Option<i64>,
     pub(crate) changed_at: i64,
-    /// The last admin operation that changed the row.
+    /// The number of the last admin operation that changed the row, or 0 if none has.
     pub(crate) operation: i64,
+    /// The time before which the application does not want the event sent, if it has set one.
     available_at: Option<i64>,
     pub(crate) bytes: u32,
     /// How many items hold the event's copy, including the row's own.
@@ -118,6 +120,8 @@ impl Row {
         let row = Row { state, attempts, failing, due_at, changed_at: now, ..self };
 
         let mut update = row.update(store).set("relay", short_text(relay));
+        // A failure adds an entry to the history: JSON text in two parts, between which the time goes. The slots form a
+        // ring, so a new entry overwrites an old one.
         if let Some((before, after)) = history::entry(change, Some(relay)) {
             let slot = attempts as usize % history::ATTEMPTS_MAX;
             update = update.set(&format!("{ATTEMPT_PREFIX}{slot}"), text(format!("{before}{now}{after}")));
@@ -166,6 +170,7 @@ impl Row {
     /// For a dead letter, the sort key of its dead event's row.
     fn dead_event_key(&self) -> Option<String> {
         let (id, replay) = self.id;
+        // The dead letter of a row with replay number `n` has the number `-1 - n`. The same formula reverses that.
         (replay < 0).then(|| row_key((id, -1 - replay)))
     }
 
@@ -194,7 +199,9 @@ impl Row {
         })
     }
 
-    /// A first delivery and its dead letter count once the checkpoint has passed them. A replay has numbers of its own.
+    /// Whether the row counts. `last_id` is the highest event id that the stored checkpoint has passed. A first
+    /// delivery (replay number 0) and its dead letter (-1) can be written ahead of the checkpoint, and count once it
+    /// has passed them. A replay numbers its events by itself, so its rows always count.
     pub(crate) fn is_committed(&self, last_id: i64) -> bool {
         let (id, replay) = self.id;
         id <= last_id || !matches!(replay, 0 | -1)

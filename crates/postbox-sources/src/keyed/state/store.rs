@@ -6,6 +6,7 @@ use postbox_engine::SourceError;
 use std::collections::HashMap;
 use std::sync::Arc;
 
+/// One stream's state: its lease, held rows and admin operations. `state` has a table of their keys.
 #[derive(Clone)]
 pub(crate) struct Store {
     pub(crate) outbox: Arc<dyn Outbox>,

@@ -32,6 +32,7 @@ pub(crate) struct Checkpoint {
 pub(crate) struct Position {
     /// The sequence number of the last record read.
     #[serde(skip_serializing_if = "Option::is_none")]
+    /// The sequence number of the last record read. `None` before the first record, and once the shard is finished.
     pub(super) after: Option<String>,
     /// No unread record is older than this. For a finished shard, the time when it was finished.
     time: i64,
@@ -101,6 +102,7 @@ impl Checkpoint {
     /// start at their oldest retained record.
     pub(super) fn restart(mut self, listing: &Listing, intact: &HashSet<String>) -> Checkpoint {
         self.shards.retain(|id, position| position.finished || intact.contains(id));
+        // Makes `merge` treat the listing as the first, so that no new shard waits for a parent that has been trimmed.
         self.listed_at = 0;
         self.merge(listing);
         self
@@ -116,6 +118,7 @@ impl Checkpoint {
             }
             Step::Finished { shard, at } => {
                 let finished = Position { time: *at, finished: true, ..Position::default() };
+                // The children can now be read. Their records are no older than the parent's last known time.
                 let time = self.shards.insert(shard.clone(), finished).map_or(0, |before| before.time);
                 for child in self.shards.values_mut().filter(|child| child.parent.as_ref() == Some(shard)) {
                     child.parent = None;
@@ -159,6 +162,7 @@ impl Checkpoint {
             return Some(format!("{} was disabled, and has been read to its end", self.arn));
         }
 
+        // A shard has waited for longer than the retention for a parent that no listing has shown.
         let overdue = self.shards.values().filter(|position| position.may_be_trimmed(now));
         let gone = overdue.filter_map(|child| child.parent.as_ref()).find(|id| !self.shards.contains_key(*id))?;
         Some(format!("shard {gone} was trimmed before it was read"))

@@ -58,6 +58,7 @@ impl Fetcher {
 
     /// Runs until an error, which is the last result.
     pub(super) async fn run(mut self, results: mpsc::Sender<Fetched>) {
+        // Reserving room first keeps the task from fetching until the reader has taken the previous result.
         while let Ok(slot) = results.reserve().await {
             match self.next().await {
                 Ok(entries) if entries.is_empty() => {}
@@ -72,7 +73,8 @@ impl Fetcher {
         }
     }
 
-    /// Applies a step to the task's own checkpoint, which runs ahead of the reader's.
+    /// Applies a step to the task's own checkpoint, which runs ahead of the reader's. The end of a shard also brings
+    /// the next listing forward, to find the shard's children.
     fn advance(&mut self, step: &Step) {
         self.checkpoint.apply(step);
         if let Step::Finished { shard, .. } = step {
@@ -128,6 +130,7 @@ impl Fetcher {
 
         let mut entries = Vec::new();
         for (ShardPoll { shard, .. }, records) in due.into_iter().zip(results) {
+            // A closed shard is read quickly even if a response is empty, because its children wait for its end.
             let is_busy = !records.entries.is_empty() || self.closed.contains(shard);
             let pause = self.aws.options.poll_interval / if is_busy { BUSY_FACTOR } else { 1 };
             self.polls.insert(shard.clone(), NextPoll { iterator: records.iterator, at: started + pause });

@@ -46,6 +46,7 @@ impl Feed for Reader {
         loop {
             let Entry { step, item, time } = self.entries.pop_front()?;
             self.checkpoint.apply(&step);
+            // An entry without an item, such as a deletion or a listing of shards, only advances the checkpoint.
             if let Some(item) = item {
                 let id = number(item::event_id(&item));
                 return Some(item::parse(&item, id, time));

@@ -17,7 +17,8 @@ pub(crate) const RECORDS_MAX: i32 = 1_000;
 /// Shards that are read at the same time. Each response has up to 1 MB.
 pub(super) const CONCURRENT_SHARDS: usize = 8;
 
-/// Every idle shard costs this many more requests in each status query.
+/// How often `peek` reads a shard again after an empty response. Every idle shard costs this many more requests in each
+/// status query.
 const EMPTY_RESPONSES_MAX: u32 = 2;
 
 const EXPIRED: &str = "ExpiredIteratorException";
@@ -27,7 +28,7 @@ const TRIMMED: &str = "TrimmedDataAccessException";
 pub(super) struct Entry {
     pub(super) step: Step,
     pub(super) item: Option<Item>,
-    /// Roughly when the item was written.
+    /// Roughly when the item was written, in microseconds since the Unix epoch. 0 in an entry made by `Entry::step`.
     pub(super) time: i64,
 }
 
@@ -94,7 +95,8 @@ impl Shards<'_> {
                 let request = self.aws.streams.get_records().shard_iterator(iterator).limit(limit);
                 match call("GetRecords", &self.aws.options.table, request.send()).await {
                     Ok(page) => (page.records.unwrap_or_default(), page.next_shard_iterator),
-                    // The trim horizon moves, so it can overtake a new iterator. `open` decides whether that is a loss.
+                    // The trim horizon (a shard's oldest retained record) moves, so it can overtake a new iterator. The
+                    // next read calls `open` again, which decides whether that is a loss.
                     Err(fault) if fault.is(EXPIRED) || (fault.is(TRIMMED) && position.after.is_none()) => {
                         return Ok(Records { entries: Vec::new(), iterator: None });
                     }
@@ -156,6 +158,7 @@ impl Shards<'_> {
         // An update that keeps the id, for example to set a TTL, is no new event. That is known only with old images.
         let old_id = change.old_image.as_ref().and_then(|old| old.get("event_id")?.as_s().ok());
         let is_update = old_id.is_some() && old_id == item.get("event_id").and_then(|id| id.as_s().ok());
+        // `skip_before` comes from the setting `begin`, with which a new stream leaves out older events.
         let is_skipped = self.checkpoint.skip_before.is_some_and(|begin| written_at(&item, time) < begin);
         Ok(Entry { step, item: (!is_update && !is_skipped).then_some(item), time })
     }
