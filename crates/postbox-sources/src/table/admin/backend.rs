@@ -2,6 +2,10 @@
 //!
 //! For a polled source, `Session::mapping` is the table that has every event. For a WAL source, it is `wal_event`, which
 //! has only copies of held and spooled events. Listing, retrying, discarding and pausing work the same on both.
+//!
+//! A held event has failed, waits, is delayed or is replayed, and has a row in `table_held`. A spooled event was copied
+//! out of the WAL to be sent later. `table_held` is one of the side tables, in which `table::state` keeps the relay's
+//! state. Each `now` is the server's time, in microseconds since the Unix epoch.
 
 use super::{Session, TableAdmin};
 use crate::admin::acts::{Act, Counts, Done, Selection};
@@ -34,12 +38,12 @@ pub(crate) trait Backend: Send + Sync {
     /// Creates what the source needs besides the side tables.
     async fn finish_migration(&self, admin: &TableAdmin) -> Result<(), SourceError>;
 
-    // Where ids come from, and what the commands read that need the application's rows.
+    // Event ids, and the commands that need the application's rows.
 
     /// The rules that turn the application's ids into event ids.
     async fn ids(&self, session: &Session) -> Result<Ids, SourceError>;
 
-    /// One event as a relay would build it.
+    /// One event as a relay would build it. `None` if there is nothing to show.
     async fn preview(&self, session: &Session, stream: &str) -> Result<Option<Preview>, SourceError>;
 
     /// Visits the selected events that the stream counts as published.
@@ -69,7 +73,8 @@ pub(crate) trait Backend: Send + Sync {
     /// Describes the data that an erasure leaves behind, if any.
     fn out_of_reach(&self, table: &Table) -> Option<String>;
 
-    /// Whether the next stream sends the events that a retired stream has held.
+    /// Whether the rows of a stream's held events stay pending, so that another stream sends them once this one is
+    /// retired.
     fn hands_over_held_events(&self, mapping: &Mapping) -> bool;
 
     /// The statements that remove what a stream owns besides its lease and its held rows.
@@ -86,7 +91,7 @@ pub(crate) trait Backend: Send + Sync {
     /// The replication slots that the streams read.
     async fn slots(&self, admin: &TableAdmin) -> Result<Vec<SlotStatus>, SourceError>;
 
-    /// The stream's stored position in the server's log, and the log's end.
+    /// The stream's stored position in the server's log, and the log's end. `None` for a source that reads no log.
     async fn log_positions(&self, admin: &TableAdmin, stream: &str) -> Result<Option<(u64, u64)>, SourceError>;
 
     /// Lets the streams continue after the table's keys have started over. Returns the number of events to be sent, or

@@ -1,4 +1,8 @@
 //! The part of `postbox check` that says which rows a relay would send, and which it would not.
+//!
+//! An outbox's `Marker` (see `mapping::marker`) has the SQL that tells pending rows from those marked as published. An
+//! unmarked row is still not pending if the configured filter, or an exclusion column such as `cancelled_at`, rules it
+//! out.
 
 use super::check::{passed, warning};
 use crate::admin::Finding;
@@ -9,7 +13,7 @@ use postbox_engine::SourceError;
 /// Counting stops here, so that `check` ends soon on any table.
 const ROWS_MAX: i64 = 1_000_000;
 
-/// For a table whose rows have no marks: what a new stream starts with.
+/// For a table whose rows are never marked, such as an event store: counts the rows that a new stream would send.
 pub(crate) async fn of_new_stream(connection: &Connection, mapping: &Mapping) -> Result<Finding, SourceError> {
     let rows = Rows::count(connection, mapping, mapping.send_condition().unwrap_or("true")).await?;
     let table = mapping.description.label();
@@ -26,6 +30,8 @@ pub(super) async fn of_outbox(
     let pending = Rows::count(connection, mapping, is_pending).await?;
     let mut findings = vec![passed(format!("backlog: {pending} would be sent"))];
 
+    // `unmarked` is set only if there is a filter or an exclusion. `IS NOT TRUE` also counts the rows for which the
+    // pending condition is NULL.
     if let Some(is_unmarked) = &marker.unmarked {
         let excluded =
             Rows::count(connection, mapping, &format!("{is_unmarked} AND ({is_pending}) IS NOT TRUE")).await?;
@@ -52,6 +58,7 @@ pub(super) async fn of_outbox(
 /// What can keep an unmarked row from being pending, in words.
 fn exclusion_causes(mapping: &Mapping, marker: &Marker) -> String {
     let columns = marker.exclusions.iter().map(|field| field.label.clone());
+    // The mapping ends a configured expression with a line break, which a message must not have.
     let filter = mapping.filter.as_ref().map(|filter| format!("the filter {}", filter.replace('\n', "")));
     join(columns.chain(filter), " or ")
 }
@@ -65,8 +72,8 @@ struct Doubt {
     hint: String,
 }
 
-/// Rows that are sent although a column's name suggests that they should not be. An explicit `pending` or a preset has
-/// settled that question.
+/// Rows that are sent although a column such as `failed_at`, or a second column that looks like a marker, suggests that
+/// they should not be. An explicit `pending` or a preset has settled that question.
 fn doubtful_columns(mapping: &Mapping, marker: &Marker) -> Vec<Doubt> {
     if mapping.table.options.pending.is_some() || mapping.table.preset.is_some() {
         return Vec::new();
@@ -78,6 +85,7 @@ fn doubtful_columns(mapping: &Mapping, marker: &Marker) -> Vec<Doubt> {
 
     let mut doubts = Vec::new();
     for column in mapping.description.columns.iter().filter(|column| is_doubtful(&column.name)) {
+        // `is_wanted` is SQL for the rows that raise no doubt: the flag or time is unset, or the text is not `failed`.
         let (is_wanted, state) = match unset_condition(dialect, column) {
             Some(is_unset) => (is_unset, "is set"),
             None if column.kind == ColumnKind::Text => {
@@ -130,7 +138,7 @@ impl Rows {
     async fn count(connection: &Connection, mapping: &Mapping, condition: &str) -> Result<Rows, SourceError> {
         let created_at = mapping.micros(mapping.fields.created_at.as_ref());
         match Rows::query(connection, mapping, condition, &created_at).await {
-            // A row has an invalid time.
+            // A row has an invalid time, so count again without the times.
             Err(error) if data_error_code(&error).is_some() => {
                 Rows::query(connection, mapping, condition, "NULL").await
             }
@@ -138,7 +146,7 @@ impl Rows {
         }
     }
 
-    /// `time` is SQL for a row's creation time.
+    /// `time` is SQL for a row's creation time in microseconds, or `NULL`.
     async fn query(
         connection: &Connection,
         mapping: &Mapping,

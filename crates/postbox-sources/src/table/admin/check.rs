@@ -1,5 +1,8 @@
 //! The steps of `postbox check` that both backends use: connecting, mapping a table, and testing the relay's privileges.
 //! None of them changes a row.
+//!
+//! The backends are those for a polled table and for the WAL. The side tables are postbox's own tables beside the
+//! source table, in which `table::state` keeps leases, held events and the log of admin operations.
 
 use crate::admin::Finding;
 use crate::db::sql::{ColumnKind, Connection, Dialect, Purpose, join};
@@ -26,7 +29,8 @@ pub(crate) fn failed(error: &SourceError) -> Finding {
     Finding { ok: false, what: error.problem().into(), remedy: error.hint().map(Into::into) }
 }
 
-/// The warning for side tables that lack the column `baseline`.
+/// The warning for side tables that lack the column `baseline`. In it, a stream stores what it relies on in its table,
+/// so that the next relay notices a change.
 pub(crate) fn without_baseline() -> Finding {
     warning(
         "the side tables are out of date: relays notice changes to the table only while they run, and may lack early takeover",
@@ -34,7 +38,8 @@ pub(crate) fn without_baseline() -> Finding {
     )
 }
 
-/// Connects as a relay would. Through a pooler that a relay would refuse, reports that and continues as a command.
+/// Connects as a relay would, and adds a finding about the server. A relay refuses a connection pooler. Behind one,
+/// this reports the refusal and returns an admin connection, so that the other checks can still run.
 pub(crate) async fn connect(table: &Table, findings: &mut Vec<Finding>) -> Result<Connection, SourceError> {
     let command = table.connect(Purpose::Admin).await?;
     let connection = if command.is_pooled { command } else { table.connect(Purpose::Relay).await? };
@@ -77,7 +82,7 @@ async fn mysql_server(connection: &Connection) -> Result<Finding, SourceError> {
     Ok(passed(server))
 }
 
-/// Maps a table, or reports each of its problems.
+/// Maps a table, or reports each of its problems. `known` is what the side tables have stored about earlier mappings.
 pub(crate) async fn examine(
     connection: &Connection,
     table: &Arc<Table>,
@@ -164,7 +169,8 @@ fn unused_columns(mapping: &Mapping) -> String {
     join(names.filter(|name| !is_used(name)), ", ")
 }
 
-/// Runs each kind of write on no rows. The relay also inserts into and updates `other_tables`.
+/// Runs each kind of write on no rows. `other_tables` are further tables of postbox's that the relay inserts into and
+/// updates, as quoted names.
 pub(crate) async fn check_privileges(
     connection: &Connection,
     mapping: &Mapping,

@@ -1,5 +1,8 @@
-//! Erases one aggregate from what postbox owns: the outbox on MySQL, or a WAL source's copies. Of an existing table, postbox
-//! keeps only errors.
+//! Erases one aggregate from what postbox owns: the outbox on MySQL, or a WAL source's copies. An existing table's rows
+//! are not postbox's to erase, so only the stored errors of their events are cleared.
+//!
+//! A held row is a row of `table_held`, for an event that has failed, waits, is delayed or is replayed. Its `row_key`
+//! is the key of the event's row in the mapped table.
 
 use super::Session;
 use super::filter::stream_list;
@@ -27,6 +30,8 @@ impl Session {
         let owns_rows = scope.owned_rows.is_some();
 
         let mut found = self.count_erasable(&scope).await?;
+        // This fails if unpublished events would be lost without `--discard`. It is false for a preview, or if nothing
+        // was found.
         if !erasure.proceeds(&found)? {
             return Ok(found);
         }
@@ -41,7 +46,7 @@ impl Session {
             record = Some((stream, id));
         }
 
-        // Every stream's lease stays locked until the commit.
+        // Every stream's lease stays locked until the commit, so no relay can record anything meanwhile.
         let begin = if record.is_none() { "BEGIN;" } else { "" };
         let lock_leases = format!(
             "{begin} SELECT 1
@@ -63,6 +68,7 @@ impl Session {
             statements.push(self.fence_relays_sql(&scope));
         }
         if let Some((stream, id)) = record {
+            // The log has no verb for an erasure. It stores a discard, whose selection starts with `erase`.
             let log = LogRecord {
                 stream,
                 id,
@@ -119,6 +125,8 @@ impl Session {
         if let Some(owned_rows) = &scope.owned_rows {
             let key = mapping.key_text();
             let table = &mapping.name;
+            // An owned event is still to be published if its row is neither marked nor discarded, or if it has an
+            // unfinished held row, such as a replay.
             let discarded = format!("SELECT row_key FROM {held} AND state = 'discarded'");
             format!(
                 "SELECT count(*),
@@ -129,6 +137,8 @@ impl Session {
                  WHERE {owned_rows}"
             )
         } else {
+            // Of an existing table, an event counts if it is unfinished or has a stored error. The column `history`,
+            // which has the earlier errors, exists from version 2 of the side tables (`has_operations`).
             let errors = if mapping.has_operations { "coalesce(error, history)" } else { "error" };
             format!(
                 "SELECT count(DISTINCT row_key),
@@ -139,7 +149,9 @@ impl Session {
         }
     }
 
-    /// The rows of an existing table stay, so their held events must be discarded in the usual way.
+    /// An erasure does not delete the rows of an existing table, so their held events are discarded as by
+    /// `postbox events discard`. That commits in batches, and in an outbox marks each row as published, or deletes it
+    /// with `done = "delete"`.
     async fn discard_held(&self, erasure: &Erasure, streams: &[String]) -> Result<(), SourceError> {
         let act = Act {
             verb: Verb::Discard,
@@ -180,7 +192,8 @@ impl Session {
         }
     }
 
-    /// A new epoch makes each relay drop the events that it has already read.
+    /// Raises the epoch of each lease that has an owner. A relay can write only under the epoch that it acquired, so it
+    /// drops the events that it has already read.
     fn fence_relays_sql(&self, scope: &Scope) -> String {
         let lease = self.mapping.table.side_table("lease");
         let streams = &scope.streams;

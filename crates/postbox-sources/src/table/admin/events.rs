@@ -1,5 +1,9 @@
 //! Lists, shows and traces the events of a table. An event's state comes from its row in the mapped table and, if it has
 //! one, from its held row.
+//!
+//! The mapped table has the events or, for a WAL source, their copies. A held row is a row of `table_held`. Its column
+//! `replay` is 0 for an event's first delivery, positive for a replay, and negative for a dead letter, which lookups by
+//! event leave out. An event's `origin` is the key of its row in the mapped table, and equals a held row's `row_key`.
 
 use super::Session;
 use super::held_rows::HeldRow;
@@ -21,7 +25,7 @@ const UNHELD_STATES: [&str; 3] = ["pending", "published", "skipped"];
 struct Found {
     event: Event,
     state: String,
-    /// The time in the row's marker, if that has one.
+    /// When the row was marked as published, in microseconds since the Unix epoch. `None` if the row has no such time.
     published_at: Option<i64>,
 }
 
@@ -31,6 +35,7 @@ impl Session {
         let is_held = |state: &String| !UNHELD_STATES.contains(&state.as_str());
         let (held_states, other_states): (Vec<String>, Vec<String>) =
             selection.states.iter().cloned().partition(is_held);
+        // A selection without states means all events, which the mapped table has.
         let reads_table = held_states.is_empty() || !other_states.is_empty();
         let in_table = Selection { states: other_states, ..selection.clone() };
 
@@ -61,6 +66,7 @@ impl Session {
         Ok(listed)
     }
 
+    /// Describes a row, with the attempts and the error of its newest first delivery among `held`.
     fn listed(&self, stream: &str, found: &Found, held: &[HeldRow]) -> Listed {
         let event = &found.event;
         let first_delivery = held.iter().rfind(|held| held.replay == 0 && event.origin() == Some(&*held.row_key));
@@ -132,6 +138,7 @@ impl Session {
 
     /// The failures of an event and of its replays.
     pub(super) async fn attempts(&self, event_id: &str) -> Result<Vec<Attempt>, SourceError> {
+        // Side tables before version 2 lack the column `history`.
         if !self.mapping.has_operations {
             return Ok(Vec::new());
         }
@@ -156,7 +163,8 @@ impl Session {
         Ok(attempts)
     }
 
-    /// The time from an event's creation to its marker. A row has one marker, so only one stream is reported.
+    /// The time from an event's creation until its row was marked as published. A row has only one such mark, so only
+    /// one stream is reported.
     pub(super) async fn latencies(&self, event_id: &str) -> Result<Vec<(String, Duration)>, SourceError> {
         let Some(stream) = self.stream_names(None)?.pop() else { return Ok(Vec::new()) };
 
@@ -169,6 +177,7 @@ impl Session {
     }
 
     pub(super) async fn show(&self, event_id: &str) -> Result<Option<Shown>, SourceError> {
+        // The content does not depend on a stream. The empty name searches the rows of all streams.
         let Some(found) = self.find_one("", event_id).await? else { return Ok(None) };
         let key = found.event.origin().unwrap_or_default().to_owned();
         let Some(event) = self.events(&[key], Detail::Full).await?.pop() else { return Ok(None) };
@@ -224,7 +233,8 @@ impl Session {
         let rows = self.connection.query(LIST_ACTION, select_newest).await?;
         let keys: Vec<String> = rows.iter().map(|row| row.text(0)).collect();
 
-        // A row may be deleted between the two queries.
+        // A row may be deleted between the two queries. The events are in the order of the keys, so a key that is not
+        // the next event's is skipped.
         let mut events = self.events(&keys, Detail::Names).await?.into_iter().peekable();
         let mut found = Vec::new();
         for (row, key) in rows.iter().zip(&keys) {

@@ -1,4 +1,9 @@
 //! Translates streams, states and an operator's selection of events into SQL, for the mapped table and for held rows.
+//!
+//! The mapped table has the events or, for a WAL source, their copies. A held row is a row of `table_held`, for an
+//! event that has failed, waits, is delayed or is replayed. An outbox has a marker, which is the SQL that tells pending
+//! rows from published ones. An event store has none, and a checkpoint records the positions that a stream has read.
+//! Each `now` is the server's time, in microseconds since the Unix epoch.
 
 use super::Session;
 use crate::admin::Filter;
@@ -55,12 +60,14 @@ impl Session {
         Ok(format!("{table} WHERE {is_pending}"))
     }
 
-    /// A row's state in a stream. A row that is neither pending nor published, for example by its status, is `skipped`.
+    /// SQL for a row's state in a stream. The newest held row of the event's first delivery decides, unless that is
+    /// `done`. Otherwise the row is `pending` or `published`, or `skipped` if it is neither, for example by its status.
     pub(super) fn state_sql(&self, stream: &str) -> Result<String, SourceError> {
         let mapping = &*self.mapping;
         let is_published = match mapping.marker() {
             Some(marker) => marker.published.clone(),
             None => {
+                // A stream that was set to begin later has skipped the positions up to `start_position`.
                 let start = self.stored(stream).and_then(|stored| stored.start_position);
                 start.map(|start| format!("{position} > {start}", position = mapping.key.sql))
             }
@@ -87,6 +94,7 @@ impl Session {
     /// The `ORDER BY` list that puts the newest rows first.
     pub(super) fn newest_first(&self) -> String {
         let mapping = &self.mapping;
+        // A column that the database numbers is preferred to the time of creation. The key breaks ties.
         let serial = if mapping.order.guarantee == Guarantee::Serial { mapping.order.leading.as_ref() } else { None };
         let leading = serial.or(mapping.fields.created_at.as_ref());
 
@@ -153,7 +161,7 @@ impl Session {
     }
 }
 
-/// The streams as a SQL list, which is never empty.
+/// The streams as a SQL list. An empty name is added, because `IN ()` is a syntax error.
 pub(crate) fn stream_list(dialect: Dialect, streams: &[String]) -> String {
     dialect.literals(streams.iter().map(String::as_str).chain([""]))
 }
@@ -174,7 +182,7 @@ fn name_columns(mapping: &Mapping) -> [String; 3] {
     [event_type, aggregate_type, aggregate_id]
 }
 
-/// The id as `rows` reads it.
+/// SQL for a row's original id as text, in the form from which the event's UUID is derived.
 fn id_text(mapping: &Mapping) -> String {
     match &mapping.fields.event_id {
         Some(field) => mapping.dialect.exact(&mapping.text(Some(field))),
@@ -182,7 +190,11 @@ fn id_text(mapping: &Mapping) -> String {
     }
 }
 
-/// The condition for the rows whose ids have these UUIDs. Where it can, it recovers the ids, so that an index finds them.
+/// The condition for the rows whose ids have these UUIDs. Where it can, it recovers the ids, so that an index finds
+/// them.
+///
+/// `table::ids` keeps an id that is a UUID, embeds an integer in a UUID, and hashes any other id. A hash cannot be
+/// reversed, so unless `known_ids` has the id, the server must hash the id of every row.
 fn id_filter(mapping: &Mapping, uuids: &[Uuid], known_ids: &HashMap<Uuid, String>) -> String {
     let id = mapping.id_field();
     let integers: Vec<i64> = uuids.iter().filter_map(|uuid| mapping.ids.integer(*uuid)).collect();
@@ -196,7 +208,8 @@ fn id_filter(mapping: &Mapping, uuids: &[Uuid], known_ids: &HashMap<Uuid, String
         ColumnKind::Integer if integers.len() == uuids.len() => {
             return format!("{id} IN ({integers})", id = id.sql, integers = join(integers, ","));
         }
-        // Only a number beyond 64 bits is hashed.
+        // The UUID of a number is always derived, so no row can match. A derived UUID without an embedded integer is
+        // searched for below, because a number beyond 64 bits is hashed.
         ColumnKind::Integer if !uuids.iter().any(is_derived) => return "false".into(),
         _ => {}
     }
@@ -209,7 +222,8 @@ fn id_filter(mapping: &Mapping, uuids: &[Uuid], known_ids: &HashMap<Uuid, String
 
     let is_unknown_hash =
         |uuid: &Uuid| is_derived(uuid) && mapping.ids.integer(*uuid).is_none() && !known_ids.contains_key(uuid);
-    // The last 7 bytes of such a UUID are bytes 9 to 15 of the hash.
+    // The last 7 bytes of such a UUID are bytes 9 to 15 of the hash, without version or variant bits. They are the last
+    // 14 hexadecimal digits, which start at index 18 here and at position 19 in SQL.
     let hash_part = |uuid: Uuid| uuid.simple().to_string()[18..].to_owned();
     let hash_parts: Vec<String> = uuids.iter().copied().filter(is_unknown_hash).map(hash_part).collect();
     if hash_parts.is_empty() {

@@ -1,4 +1,7 @@
 //! Reads held rows for the commands that list and trace events.
+//!
+//! A held row records an event that has failed, waits, is delayed or is replayed. It has the event's state and names,
+//! and the payload stays in the source table.
 
 use super::Session;
 use super::events::LIST_ACTION;
@@ -10,8 +13,9 @@ use postbox_engine::SourceError;
 /// A row of `table_held`, with the admin operation that last changed it. Times are microseconds since the Unix epoch.
 pub(super) struct HeldRow {
     stream: String,
-    /// 0 for an event's first delivery.
+    /// 0 for an event's first delivery, positive for a replay, and negative for a dead letter.
     pub(super) replay: i64,
+    /// The key of the event's row in the source table, as text.
     pub(super) row_key: String,
     /// As stored, which is `done` for a published event.
     stored_state: String,
@@ -25,7 +29,7 @@ pub(super) struct HeldRow {
     aggregate_type: String,
     aggregate_id: String,
     created_at: i64,
-    /// The operation in words: what was done, by whom and why.
+    /// The admin operation in words: what was done, by whom and why. `None` if no operation has changed the row.
     operator: Option<String>,
 }
 

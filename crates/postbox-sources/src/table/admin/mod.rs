@@ -3,6 +3,10 @@
 //!
 //! The modules here implement what all table sources share. What depends on how a source finds its events is behind
 //! [`Backend`], which `polled` and `table::wal::admin` implement.
+//!
+//! The side tables are postbox's own tables beside the source table, with the leases, the held events and the log of
+//! admin operations. `table::state` owns them. An original id is the id in the application's row; `table::ids` converts
+//! it to the event's UUID.
 
 pub(super) mod backend;
 pub(super) mod backlog;
@@ -58,11 +62,11 @@ pub(super) struct Session {
     pub(super) connection: Connection,
     /// The table that has the events or, for a WAL source, their copies.
     pub(super) mapping: Arc<Mapping>,
-    /// The streams that read the table.
+    /// The lease rows of the streams that read the table, as they were when the session began.
     pub(super) streams: Vec<Stored>,
     /// A copy of `TableAdmin::known_ids`.
     known_ids: HashMap<Uuid, String>,
-    /// What the selected events must match besides.
+    /// The conditions on headers and errors that events must meet besides their `Selection`, and the query timeout.
     filter: Filter,
 }
 
@@ -71,7 +75,7 @@ impl TableAdmin {
         TableAdmin { table: Arc::new(table.clone()), backend, idle: Mutex::default(), known_ids: Mutex::default() }
     }
 
-    /// Reuses the idle connection if it still works.
+    /// Checks the side tables, maps the table and reads its streams. Reuses the idle connection if that still works.
     pub(super) async fn open(&self) -> Result<Session, SourceError> {
         let idle = self.idle.lock().unwrap_or_else(PoisonError::into_inner).take();
         let connection = match idle {
@@ -131,7 +135,7 @@ impl Admin for TableAdmin {
         in_session!(self.status())
     }
 
-    /// Closes the connection, which would otherwise be a running stream's fourth.
+    /// Like `status`, but closes the connection afterwards. A running stream already keeps three connections open.
     async fn poll_status(&self) -> Result<Vec<StreamStatus>, SourceError> {
         let status = self.status().await?;
         self.idle.lock().unwrap_or_else(PoisonError::into_inner).take();
@@ -152,6 +156,7 @@ impl Admin for TableAdmin {
         let mut reports = Vec::new();
         for stored in &session.streams {
             if let Some(error) = stored.error.clone() {
+                // A table source is not sharded, so its only lease is that of shard 0.
                 reports.push(LeaseReport { stream: stored.stream.clone(), shard: 0, error, is_failed_start: false });
             }
         }
@@ -190,6 +195,8 @@ impl Admin for TableAdmin {
         in_session!(self.routing_samples(stream))
     }
 
+    /// Converts an original id, and remembers the pair in `known_ids` for later lookups. `None` for postbox's own
+    /// outbox on MySQL, whose events are written with a UUID.
     async fn event_uuid(&self, original_id: &str) -> Result<Option<Uuid>, SourceError> {
         if self.table.is_own {
             return Ok(None);
@@ -272,6 +279,7 @@ impl Admin for TableAdmin {
 
     async fn migrate(&self, part: &str) -> Result<Migrated, SourceError> {
         let migrated = Box::pin(schema::migrate(&self.table, part)).await?;
+        // For an existing table, the part `outbox` means the side tables.
         if part == "outbox" {
             self.backend.finish_migration(self).await?;
         }
@@ -279,6 +287,7 @@ impl Admin for TableAdmin {
     }
 
     fn migrate_script(&self, part: &str) -> Result<String, SourceError> {
+        // Version 0 means that nothing is installed.
         schema::script(&self.table, part, 0)
     }
 
@@ -291,7 +300,8 @@ impl Admin for TableAdmin {
     }
 
     async fn repair(&self) -> Result<Vec<String>, SourceError> {
-        // It changes nothing, but its error says how to recover from a dropped side table.
+        // Nothing is repaired here. Opening a session fails if a side table was dropped, and that error says how to
+        // recover.
         let session = self.open().await?;
         self.finish(Ok(Vec::new()), session)
     }

@@ -1,5 +1,9 @@
 //! Counts, retries and discards held events, and reads the log of admin operations. A replay reads the application's rows,
 //! so the backend carries it out.
+//!
+//! An `Act` is the requested operation: a verb and a selection of events. A held event has a row in `table_held`,
+//! called `h` in the SQL, whose state is `done` once the event is published. Each `now` is the server's time in
+//! microseconds.
 
 use super::Session;
 use super::filter::stream_list;
@@ -58,6 +62,8 @@ impl Session {
         let affected = self.affected_sql(act, now);
         // The relay may change a row after it was selected, so each batch tests its rows again.
         let selected = self.selected_sql(act, now);
+        // A retry does not repeat the subquery of `affected`: an earlier batch may already have retried the aggregate's
+        // dead event.
         let still_affected = match act.verb {
             Verb::Retry => format!("({selected} OR h.state IN ('dead', 'retry'))"),
             _ => selected,
@@ -73,6 +79,7 @@ impl Session {
             }
 
             total.events += operation.done.events;
+            // Record ids start at 1. Zero means that no stream has changed an event yet.
             if total.record == 0 {
                 total.record = operation.done.record;
             }
@@ -135,7 +142,8 @@ impl Session {
         )
     }
 
-    /// The newest operations. The log has a row for each batch, and those of one request are added up.
+    /// The newest operations. The log has a row for each batch. The batches of one command share `request`, which is
+    /// the id of the first, and are added up.
     pub(super) async fn records(&self, limit: usize) -> Result<Vec<Record>, SourceError> {
         let operation = self.mapping.table.side_table("operation");
         let streams = stream_list(self.mapping.dialect, &self.stream_names(None)?);

@@ -33,6 +33,7 @@ impl Session {
     /// Returns the id of the record in the log, or `None` if the stream was in that state already.
     pub(super) async fn set_paused(&self, change: &PauseChange) -> Result<Option<i64>, SourceError> {
         let PauseChange { stream, pauses, who, why } = change;
+        // Before version 2, the side tables still admit relays that would ignore a pause.
         if *pauses && !self.mapping.has_operations {
             return Err(refused(
                 "pausing needs version 2 of the side tables; hint: upgrade all relays, then run `postbox migrate`",
@@ -40,12 +41,15 @@ impl Session {
         }
         self.require_stream(stream)?;
 
+        // This begins a transaction and locks the stream's lease row, so the `COMMIT` below is needed even without a
+        // change.
         let id = operation::begin(&self.connection, &self.mapping, stream).await?;
         let is_paused = lease::is_paused(&self.connection, &self.mapping.table, stream).await?;
         let is_change = is_paused != *pauses;
 
         let mut statements = Vec::new();
         if is_change {
+            // The record is the whole change. Its statements also update the lease row, where the relay notices it.
             let verb = change.verb();
             let record =
                 LogRecord { stream, id, request: id, verb, selection: "", events: 0, who, why: why.as_deref() };

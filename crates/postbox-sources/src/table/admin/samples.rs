@@ -11,9 +11,10 @@ use postbox_engine::SourceError;
 /// How many failed events, and how many other events, are sampled.
 const SAMPLES_MAX: usize = 1_000;
 
-/// Some rows of the mapped table.
+/// Some rows of the mapped table, which is the table that has the events or, for a WAL source, their copies.
 pub(super) struct Sample {
     pub(super) keys: Vec<String>,
+    /// False if nothing was pending, so that `keys` are those of the newest rows.
     pub(super) is_pending: bool,
 }
 
@@ -24,6 +25,8 @@ impl Session {
         self.backend.preview(self, stream).await
     }
 
+    /// The distinct combinations of aggregate type, event type and destination among the stream's failed events and a
+    /// `sample` of its rows.
     pub(super) async fn routing_samples(&self, stream: &str) -> Result<Vec<RoutingSample>, SourceError> {
         let failed = self.held_rows(stream, &format!("h.state IN ('retry', 'dead') LIMIT {SAMPLES_MAX}")).await?;
         let mut keys: Vec<String> = failed.into_iter().map(|held| held.row_key).collect();
@@ -47,6 +50,8 @@ impl Session {
     /// The next pending rows, or else the newest rows.
     pub(super) async fn sample(&self, stream: &str, limit: usize) -> Result<Sample, SourceError> {
         let mapping = &*self.mapping;
+        // An outbox has a marker, which tells its pending rows. In an event store, those are the rows that the stream's
+        // checkpoint does not cover.
         let pending = match mapping.marker() {
             Some(_) => pending::list(&self.connection, mapping, stream, limit).await?,
             None => self.first_keys(&self.unread_rows(stream)?, &mapping.order.oldest_first, limit).await?,

@@ -1,5 +1,8 @@
 //! The status of the streams that read a table: how many events are pending or held, and since when. All times are
 //! microseconds since the Unix epoch, by the server's clock.
+//!
+//! A held event has failed, waits, is delayed or is replayed, and has a row in `table_held`. The column `replay` of
+//! that row is 0 for the event's first delivery.
 
 use super::Session;
 use crate::admin::StreamStatus;
@@ -25,7 +28,9 @@ struct Summary {
 struct HeldGroup {
     state: String,
     count: u64,
+    /// The earliest time at which one of them was created or, for a replay or dead letter, last changed.
     waiting_since: i64,
+    /// When the first of them is due. `None` if none has a due time.
     first_due_at: Option<i64>,
 }
 
@@ -49,6 +54,7 @@ impl Session {
         let age = |time: Option<i64>| time.filter(|time| *time <= now).map(|time| duration(now - time));
         let oldest = |state| age(group(state).map(|group| group.waiting_since.min(now)));
 
+        // A delayed event counts as pending from the time at which it was due.
         let overdue = age(group("delayed").and_then(|group| group.first_due_at));
         let oldest_pending = age(pending_since).max(overdue);
         let oldest_held = oldest("retry").max(oldest("waiting"));
@@ -77,7 +83,9 @@ impl Session {
     async fn summary(&self, stream: &str) -> Result<Summary, SourceError> {
         let mapping = &*self.mapping;
 
-        // A held event's row is still pending in an outbox. Subtracting is much cheaper than a probe for each row.
+        // In an outbox, which has a marker, a held event's row is still pending, unless a discard has marked it
+        // (`marked = 1`). Subtracting those rows is much cheaper than a probe for each row. An event store's checkpoint
+        // has passed them.
         let unfinished = self.unfinished_held_sql(stream);
         let held_and_pending = match mapping.marker() {
             Some(_) => format!("(SELECT count(*) FROM {unfinished} AND replay = 0 AND marked = 0)"),
@@ -101,7 +109,7 @@ impl Session {
     }
 
     async fn held_groups(&self, stream: &str) -> Result<Vec<HeldGroup>, SourceError> {
-        // The events of a replay can be much older than their wait.
+        // A replayed event can be much older than its replay, so its wait counts from the held row's last change.
         let unfinished = self.unfinished_held_sql(stream);
         let group_by_state = format!(
             "SELECT state, count(*), min(CASE WHEN replay = 0 THEN created_at ELSE changed_at END), min(due_at)
@@ -137,6 +145,7 @@ impl Session {
             unread_rows = self.unread_rows(stream)?,
             oldest_first = mapping.order.oldest_first,
         );
+        // A delayed event is ready only from its `available_at`. `max` ignores a time that is `None`.
         let ready_at = |row: &Row| {
             let created_at = row.micros(0).map(|time| time.min(now));
             let available_at = row.micros(1);

@@ -1,5 +1,7 @@
 //! `postbox retire` and `postbox recover`. Each locks the stream's lease row, and then lets the backend do its part in the
 //! same transaction.
+//!
+//! The backend is the part of the commands that differs between a polled table and the WAL; see `backend`.
 
 use super::Session;
 use crate::admin::Resend;
@@ -24,7 +26,9 @@ impl Session {
             return Err(refused(format!("stream {stream} is in use by relay {owner}")));
         }
 
-        // A held row that stays pending goes to the next stream, so it does not keep this one from retiring.
+        // Count the unfinished first deliveries (`replay = 0`) in `table_held`. If such an event's row stays pending,
+        // the next stream sends it. Then only a row that an earlier discard has marked as published (`marked = 1`)
+        // would be lost.
         let and_not_pending = if self.backend.hands_over_held_events(&self.mapping) { " AND marked = 1" } else { "" };
         let count_unsent = format!(
             "SELECT count(*)
@@ -47,8 +51,9 @@ impl Session {
         Ok(0)
     }
 
-    /// A new epoch fences the relay that has the lease. The backend checks the stream after that, under the row's lock. If
-    /// it refuses, the connection is closed, which rolls the fence back.
+    /// Restarts a stream that has lost its position. Raising the lease's epoch rejects all further writes of the relay
+    /// that has the lease. The backend then checks the stream under the row's lock, and commits. If the backend
+    /// refuses, the connection is closed, which rolls the new epoch back.
     pub(super) async fn recover(&self, stream: &str, resend: Resend) -> Result<(), SourceError> {
         let leases = self.mapping.table.side_table("lease");
         let name = self.mapping.dialect.literal(stream);

@@ -20,7 +20,8 @@ pub(super) struct Description {
     pub(super) name: String,
     /// PostgreSQL only.
     pub(super) is_partitioned: bool,
-    /// The result of [`version_sql`] before the columns were read.
+    /// A text that changes with the table's definition; see `version_sql`. It is read before the columns, so that a
+    /// change in between is noticed later. Empty if this describes no table; see `is_message`.
     pub(super) version: String,
     pub(super) columns: Vec<Column>,
     pub(super) indexes: Vec<Index>,
@@ -59,10 +60,11 @@ impl Column {
 
 #[derive(Clone, Debug, Default)]
 pub(super) struct Sequence {
-    /// Zero on MySQL.
+    /// The sequence's OID. Zero on MySQL.
     pub(super) id: u32,
     /// Quoted for SQL. Empty on MySQL.
     pub(super) name: String,
+    /// How many numbers a session reserves at once. On MySQL, this and `increment` are always given as 1.
     pub(super) cache: i64,
     pub(super) increment: i64,
 }
@@ -79,7 +81,7 @@ pub(super) struct Index {
     pub(super) name: String,
     pub(super) is_primary: bool,
     pub(super) is_unique: bool,
-    /// An expression has an empty name.
+    /// The key columns, in the index's order. An expression has an empty name.
     pub(super) columns: Vec<String>,
     /// The condition of a partial index.
     pub(super) condition: Option<String>,
@@ -103,12 +105,13 @@ impl Description {
         exact.or_else(|| self.columns.iter().find(|column| column.name.eq_ignore_ascii_case(&name)))
     }
 
-    /// The column with this name in any naming style.
+    /// The column with this name in any naming style: `created_at` also finds `CreatedAt` and `CreatedAtUtc`.
     pub(super) fn similar_column(&self, name: &str) -> Option<&Column> {
         self.column(name).or_else(|| self.columns.iter().find(|column| normalize(&column.name) == normalize(name)))
     }
 
-    /// Whether this describes the members of a logical message, which no catalog has.
+    /// Whether this describes the JSON members of a logical message in the WAL, as if they were columns. The WAL source
+    /// builds such a description itself, without a version.
     pub(super) fn is_message(&self) -> bool {
         self.version.is_empty()
     }
@@ -169,7 +172,7 @@ struct Candidate {
     name: String,
     /// Whether an unqualified name reaches it.
     is_visible: bool,
-    /// Why it is unsuitable.
+    /// Why it is unsuitable, as the rest of a sentence that starts with its name. `None` if it can be relayed.
     problem: Option<String>,
     is_partitioned: bool,
 }
@@ -187,7 +190,8 @@ impl Candidate {
     }
 }
 
-/// The search for similar names reads the whole catalog, so it runs only if the exact name is not found.
+/// Finds the table, or fails with a list of similar names. The search for those reads the whole catalog, so it runs
+/// only if the exact name is not found.
 async fn find_table(connection: &Connection, dialect: Dialect, name: &str) -> Result<Candidate, SourceError> {
     let (schema, table) = split(name.trim());
     let [find_exact, find_similar] = match dialect {

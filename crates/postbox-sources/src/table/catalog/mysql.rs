@@ -8,8 +8,9 @@ const SQL: Dialect = Dialect::MySql;
 const NOT_INNODB: &str = "does not use InnoDB, so its rows are visible before their transaction commits; hint: ALTER \
      TABLE .. ENGINE = InnoDB";
 
-/// The queries for the table with exactly this name, and for tables with a similar name. Each row is a
-/// [`Candidate`](super::Candidate).
+/// The queries for the table with exactly this name, and for tables whose name differs in case or contains `outbox`.
+/// Each row is a `Candidate`: schema, name, whether it is in the current database, why it is unsuitable, and 0 for "not
+/// partitioned", which matters only on PostgreSQL.
 pub(super) fn tables_sql(schema: Option<&str>, table: &str) -> [String; 2] {
     let schema = schema.map_or("database()".into(), |schema| SQL.literal(schema));
     let name = SQL.literal(table);
@@ -35,7 +36,7 @@ fn is_table_sql(schema: &str, table: &str) -> String {
     format!("table_schema = {schema} AND table_name = {table}")
 }
 
-/// The table's engine, and a checksum of its columns.
+/// SQL for a text that changes with the table's definition: its engine, and a checksum of its columns.
 pub(super) fn version_sql(schema: &str, table: &str) -> String {
     let is_table = is_table_sql(schema, table);
     format!(
@@ -54,6 +55,7 @@ pub(super) async fn columns_and_indexes(
     let is_table = is_table_sql(schema, table);
     let columns = connection.query(ACTION, columns_sql(&is_table)).await?.iter().map(column).collect();
 
+    // One row for each column of each index. The NULL is the condition of a partial index, which MySQL does not have.
     let read_index_columns = format!(
         "SELECT index_name, index_name = 'PRIMARY', non_unique = 0, column_name, NULL
          FROM information_schema.statistics
@@ -64,7 +66,8 @@ pub(super) async fn columns_and_indexes(
     Ok((columns, indexes(&index_columns)))
 }
 
-/// The CHECK constraints that name this column. The servers differ in how `information_schema` shows them.
+/// The CHECK constraints that name this column. They are cut out of `SHOW CREATE TABLE`, because MySQL and MariaDB
+/// differ in how `information_schema` shows them. `table` is a quoted name.
 pub(super) async fn checks(connection: &Connection, table: &str, column: &str) -> Result<Vec<String>, SourceError> {
     let definition = connection.query_one(ACTION, format!("SHOW CREATE TABLE {table}")).await?.text(1);
     let checks = definition.lines().filter_map(|line| Some(line.split_once(" CHECK (")?.1));
@@ -94,6 +97,7 @@ fn column(row: &Row) -> Column {
     // MariaDB shows every default as an expression. MySQL shows a constant without its quotes.
     let is_default_expression = row.flag(7);
 
+    // An auto-increment column has no sequence object. It is described as a nameless sequence that counts in order.
     Column {
         name,
         kind: kind(&type_name, &data_type),

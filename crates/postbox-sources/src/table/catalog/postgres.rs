@@ -8,7 +8,12 @@ const SQL: Dialect = Dialect::Postgres;
 /// The columns that [`sequence`] reads, from `pg_sequence s`.
 const SEQUENCE: &str = "s.seqrelid::regclass::text, s.seqcache, s.seqincrement, s.seqrelid::oid";
 
-/// The queries for tables with exactly this name, and with a similar name. Each row is a [`Candidate`](super::Candidate).
+/// The queries for tables with exactly this name, and for those whose name differs in case or contains `outbox`. Each
+/// row is a `Candidate`: schema, name, whether the search path reaches it, why it is unsuitable, and whether it is
+/// partitioned.
+///
+/// Only plain and partitioned tables (`r`, `p`) are suitable. Views and foreign tables (`v`, `m`, `f`) are found too,
+/// so that the error can say what is wrong.
 pub(super) fn tables_sql(table: &str) -> [String; 2] {
     let name = SQL.literal(table);
     let exact = format!("c.relname = {name}");
@@ -32,7 +37,9 @@ fn name_literal(schema: &str, table: &str) -> String {
     SQL.literal(&format!("{}.{}", SQL.identifier(schema), SQL.identifier(table)))
 }
 
-/// Each change of a column gives its catalog row a new transaction id.
+/// SQL for a text that changes with the table. It has the table's OID, which changes if the table is replaced, and its
+/// file, which changes if it is truncated or rewritten. It also has the sum of the transaction ids (`xmin`) of the
+/// columns' catalog rows, because each change of a column gives its row a new one.
 pub(super) fn version_sql(schema: &str, table: &str) -> String {
     let name = name_literal(schema, table);
     format!(
@@ -78,6 +85,8 @@ pub(super) async fn columns_and_indexes(
     let table_id = format!("{}::regclass", name_literal(schema, table));
     let columns = connection.query(ACTION, columns_sql(&table_id)).await?.iter().map(column).collect();
 
+    // One row for each key column of each valid index. `indnkeyatts` leaves out `INCLUDE` columns, and the outer join
+    // keeps an expression, with NULL as its name.
     let read_index_columns = format!(
         "SELECT c.relname, i.indisprimary::int, i.indisunique::int, a.attname, pg_get_expr(i.indpred, i.indrelid)
          FROM pg_index i
@@ -91,7 +100,7 @@ pub(super) async fn columns_and_indexes(
     Ok((columns, indexes(&index_columns)))
 }
 
-/// The CHECK constraints that concern only this column.
+/// The CHECK constraints that concern only this column, including those of its domain. `table` is a quoted name.
 pub(super) async fn checks(connection: &Connection, table: &str, column: &str) -> Result<Vec<String>, SourceError> {
     let table = SQL.literal(table);
     let column = SQL.literal(column);
@@ -115,12 +124,15 @@ pub(crate) fn kind(name: &str, category: &str) -> ColumnKind {
         ("json" | "jsonb", _) => ColumnKind::Json,
         ("uuid", _) => ColumnKind::Uuid,
         ("bytea", _) => ColumnKind::Binary,
+        // The categories of strings and of enumerations.
         (_, "S" | "E") => ColumnKind::Text,
         _ => ColumnKind::Other,
     }
 }
 
-/// Selects what [`column()`] reads. A column's sequence is the one that its default calls, or that of an identity column.
+/// Selects what `column` reads. `own` is a column's declared type, and `t` is the type behind any domains. The length
+/// limit is the column's or else its domain's. A column's sequence is the one that its default calls, or that of an
+/// identity column (`deptype = 'i'`).
 fn columns_sql(table_id: &str) -> String {
     let base_type = base_type_sql("own.oid");
     format!(
@@ -182,7 +194,8 @@ fn column(row: &Row) -> Column {
     }
 }
 
-/// Reads the four columns of [`SEQUENCE`], which begin at `first`.
+/// Reads the four columns of `SEQUENCE`, which begin at `first`. `None` if they are NULL, as for a column without a
+/// sequence.
 fn sequence(row: &Row, first: usize) -> Option<Sequence> {
     Some(Sequence {
         name: row.optional_string(first)?,

@@ -25,6 +25,7 @@ pub(crate) struct Field {
 pub(super) struct Columns<'a> {
     pub(super) table: &'a Table,
     pub(super) description: &'a Description,
+    /// How the table's streams have mapped it before; see `known`.
     pub(super) history: &'a History,
     /// The values that the status column is known to take.
     pub(super) statuses: &'a BTreeSet<String>,
@@ -38,7 +39,9 @@ impl Field {
 }
 
 impl Columns<'_> {
-    /// Whether the rules apply that postbox 0.2 did not have.
+    /// Whether the newer rules for recognizing columns apply, which postbox 0.2 did not have. They do not if a stream
+    /// of 0.2 has mapped the table, because its messages must not change. Nor do they for postbox's own tables or for
+    /// WAL messages.
     pub(super) fn has_current_rules(&self) -> bool {
         self.history.has_current_rules() && self.table.is_foreign() && !self.description.is_message()
     }
@@ -48,7 +51,8 @@ impl Columns<'_> {
         Field { sql, kind: column.kind, label: column.name.clone(), column: Some(column.clone()) }
     }
 
-    /// The field for the configuration key `key`. `accept` narrows the columns that are recognized by their name.
+    /// The field for the configuration key `key`. An empty `configured` leaves the field unmapped. Without any, the
+    /// column with one of the usual `names` is taken, provided that `accept` agrees.
     pub(super) fn find(
         &self,
         key: &str,
@@ -66,7 +70,7 @@ impl Columns<'_> {
         }
     }
 
-    /// The one column that matches, if any.
+    /// The one column that matches, if any. Fails if several do, with a hint to set `key`.
     pub(super) fn only(&self, key: &str, matches: impl Fn(&Column) -> bool) -> Result<Option<&Column>, SourceError> {
         let candidates: Vec<&Column> = self.description.columns.iter().filter(|column| matches(column)).collect();
         if candidates.len() > 1 {

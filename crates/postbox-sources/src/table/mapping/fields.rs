@@ -1,4 +1,7 @@
 //! Finds the column or expression of each event field.
+//!
+//! `key` is the column that identifies a row. `has_current_rules` is false for a table that a stream of postbox 0.2 has
+//! mapped, and for postbox's own tables. The newer ways of recognizing columns are off for those; see `known`.
 
 use super::columns::{Columns, Field};
 use super::problems::Problems;
@@ -25,10 +28,12 @@ pub(crate) struct Fields {
     pub(crate) headers: Option<Field>,
     pub(crate) destination: Option<Field>,
     pub(crate) created_at: Option<Field>,
+    /// The time before which the event must not be sent.
     pub(crate) available_at: Option<Field>,
+    /// This and `last_error` are an outbox's own columns, into which the relay copies a failure.
     pub(crate) attempts: Option<Field>,
     pub(crate) last_error: Option<Field>,
-    /// Set if several columns could be the payload.
+    /// Set if several columns could be the payload. A stream stores the choice, to notice if those columns change.
     pub(super) choice: Option<Choice>,
     /// An id of the row's own that the stream does not use, because its consumers already know derived ids.
     pub(crate) unused_id: Option<Field>,
@@ -133,7 +138,8 @@ fn find_payload(columns: &Columns<'_>, key: &Field) -> Result<Payload, SourceErr
     let choice = (candidates.len() > 1)
         .then(|| Choice { key: "payload", columns: join(candidates.iter().map(|column| &column.name), ", ") });
 
-    // The first group of names that a candidate has decides.
+    // The groups are in order of preference, and the first one that has a candidate decides: a column `payload` wins
+    // over any other usual name.
     let groups: [Names; 3] = [&["payload"], names::PAYLOAD, names::PAYLOAD_JSON];
     let is_present = |names: &Names| candidates.iter().any(|column| has_name(column, names));
     let names = groups.into_iter().find(is_present).unwrap_or(names::PAYLOAD);
@@ -158,7 +164,7 @@ fn find_event_column(columns: &Columns<'_>, payload: Option<&Field>) -> Option<F
     names_event.then(|| columns.field(column))
 }
 
-/// Returns [`Fields::event_id`] and [`Fields::unused_id`].
+/// Finds the column with the event's id. Returns the values for `Fields::event_id` and `Fields::unused_id`.
 fn find_event_id(columns: &Columns<'_>, key: &Field) -> Result<(Option<Field>, Option<Field>), SourceError> {
     let table = columns.description;
     let configured = columns.table.options.event_id.as_deref();
@@ -176,7 +182,8 @@ fn find_event_id(columns: &Columns<'_>, key: &Field) -> Result<(Option<Field>, O
     };
     let mut found = columns.find("event_id", configured, names::EVENT_ID, is_id)?;
 
-    // Ids would be derived from an integer key. A row's own id replaces them, but only under the current rules.
+    // Without an id column, the UUID is derived from an integer key. A row's own id, such as `guid`, is used instead,
+    // but only under the current rules. Otherwise it is returned as unused. Several such columns count as none.
     let is_own_id = |column: &Column| {
         let is_usual = is_uuid(column) || is_unique(column) || names::normalize(&column.name) == "uuid";
         is_usual && !column.nullable && column.kind != ColumnKind::Integer && !repeats(column)
@@ -195,7 +202,8 @@ fn find_event_id(columns: &Columns<'_>, key: &Field) -> Result<(Option<Field>, O
     Ok((event_id, own))
 }
 
-/// Hibernate maps @Lob to this type. Its value is only a reference.
+/// Refuses a column that refers to a PostgreSQL large object, as Hibernate's `@Lob` does. Its value is only an id,
+/// which would be sent instead of the content.
 fn refuse_large_object(columns: &Columns<'_>, key: &str, field: &Field) -> Result<(), SourceError> {
     let Some(column) = field.column.as_ref().filter(|column| matches!(&*column.type_name, "oid" | "lo")) else {
         return Ok(());

@@ -1,5 +1,8 @@
 //! The SQL that ties a statement to the table and the rows as the relay knows them. A statement names a table and keys,
-//! and either can have come to mean something else.
+//! but the table may have been altered or replaced since, and a key may have been reused for another row.
+//!
+//! A guard is a statement that fails if the table has changed. A digest is a hash of a row's content, which shows
+//! whether a key still belongs to the same row.
 
 use super::{Field, Mapping};
 use crate::db::sql::{ColumnKind, Dialect, TABLE_CHANGED, join};
@@ -7,14 +10,18 @@ use crate::table::catalog;
 use crate::table::definition::TableKind;
 
 impl Mapping {
-    /// A statement that fails if the table was altered, truncated or replaced since it was mapped. It follows one that
-    /// has locked the table, in the same transaction. `None` on MySQL, whose catalog is too slow for each statement.
+    /// A statement that fails if the table was altered, truncated or replaced since it was mapped. It must follow a
+    /// statement that has locked the table, in the same transaction. `None` on MySQL, whose catalog is too slow for
+    /// each statement, and for a WAL source's own table of copies.
     pub(crate) fn guard(&self) -> Option<String> {
         if self.dialect != Dialect::Postgres || self.table.wal.is_some() {
             return None;
         }
 
         let is_unchanged = self.is_unchanged_sql();
+        // Plain SQL cannot raise an error, so a changed table makes this cast the text `TABLE_CHANGED` to a number. The
+        // server quotes that text in its error. For an unchanged table, the test is `1 = 0`, so the guard adds no row
+        // to the result.
         Some(format!("SELECT WHERE (CASE WHEN {is_unchanged} THEN '1' ELSE '{TABLE_CHANGED}' END)::int = 0"))
     }
 
@@ -24,7 +31,8 @@ impl Mapping {
         let schema = self.dialect.literal(&self.description.schema);
         let table = self.dialect.literal(&self.description.name);
 
-        // A second row makes the subquery fail.
+        // The first statement locks the table's definition until the transaction ends. The subquery of the second has
+        // two rows unless the table uses InnoDB, and two rows make the assignment fail.
         format!(
             "SELECT 1 FROM {name} WHERE false FOR UPDATE;
              SET @postbox_guard = (
@@ -73,7 +81,8 @@ impl Mapping {
         digested.into_iter().flatten().filter(is_column)
     }
 
-    /// SQL for a short text that differs between two rows with the same key.
+    /// SQL for a row's digest: a short text such as `d/123/456`, which differs between two rows with the same key. The
+    /// `d` keeps it valid and not empty if there is no column to hash.
     pub(crate) fn digest_sql(&self) -> String {
         let hash = |field: &Field| match (self.dialect, field.kind) {
             (Dialect::Postgres, ColumnKind::Timestamp) => format!("date_part('epoch', {})", field.sql),
@@ -84,7 +93,7 @@ impl Mapping {
         format!("concat_ws('/', {})", join(parts, ", "))
     }
 
-    /// Digests can be compared only while this stays the same.
+    /// A hash of the names and types of the digested columns. Digests can be compared only while it stays the same.
     pub(crate) fn digest_basis(&self) -> String {
         let columns = self.digested_fields().filter_map(|field| field.column.as_ref());
         let columns = join(columns.map(|column| format!("{} {}", column.name, column.type_name)), ", ");

@@ -48,6 +48,8 @@ pub(super) fn choose<'a>(columns: &'a Columns<'_>) -> Result<(Field, Option<&'a 
         return Err(columns.refuse(&problem, &format!("set {name} to a unique column, or create the index")));
     }
 
+    // The relay stores and looks up keys as text, so a key's text must identify its value exactly. A position must also
+    // be a number.
     let has_exact_text = match column.kind {
         ColumnKind::Integer => true,
         ColumnKind::Text | ColumnKind::Uuid | ColumnKind::Binary | ColumnKind::BinaryUuid => !is_store,
@@ -61,7 +63,7 @@ pub(super) fn choose<'a>(columns: &'a Columns<'_>) -> Result<(Field, Option<&'a 
     Ok((columns.field(&column), index))
 }
 
-/// An event store's serial column, or else the column with a usual name.
+/// An event store's serial column, or else the column with a usual name. `only` fails if several columns match.
 fn recognize_position<'a>(columns: &'a Columns<'_>) -> Result<Option<&'a Column>, SourceError> {
     if let Some(serial) = columns.only("position", |column| column.sequence.is_some())? {
         return Ok(Some(serial));

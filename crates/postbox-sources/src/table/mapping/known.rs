@@ -1,8 +1,9 @@
-//! What the side tables tell a mapping. A stream keeps the rules by which its table was first mapped, so that an upgrade
-//! changes neither its messages nor its ids.
+//! What the side tables, in which postbox keeps the relay's state, tell a mapping. A stream keeps the rules by which
+//! its table was first mapped, so that an upgrade changes neither its messages nor its ids.
 //!
-//! A stream stores this as words in `mapped_fields`: the fields that have a column, which `recognized` checks,
-//! [`RULES`], and its choices.
+//! A stream stores this in the column `mapped_fields` of its lease row, as words separated by spaces, for example
+//! `event_type payload rules=2`. The words are the fields that were recognized by a column's name, `RULES`, the
+//! inferred values of a status column, and the choices among rival columns. `recognized` writes and checks them.
 
 use crate::table::catalog::Description;
 use crate::table::definition::{Table, TableKind};
@@ -14,7 +15,7 @@ pub(crate) const RULES: &str = "rules=2";
 /// What the side tables have stored before the table is mapped.
 #[derive(Clone, Default)]
 pub(crate) struct Known {
-    /// The namespace of derived ids.
+    /// The random value from `table_identity` that is part of each derived event id; see `table::ids`.
     pub(crate) namespace: String,
     /// `source_table` and `mapped_fields` of each stream. A WAL source has only its own streams here.
     pub(crate) streams: Arc<[(String, String)]>,
@@ -30,6 +31,8 @@ impl Known {
     /// Picks out the streams that read this table.
     pub(super) fn history(&self, table: &Table, description: &Description) -> History {
         let is_wal = table.kind == TableKind::Wal || table.wal.is_some();
+        // A polled stream's `source_table` has the form `public.outbox (key id)`. A WAL source's streams are already
+        // picked out.
         let prefix = format!("{} (", description.label());
         let own = self.streams.iter().filter(|(source, _)| is_wal || source.starts_with(&prefix));
         History { streams: own.map(|(_, words)| words.clone()).collect() }
@@ -42,7 +45,8 @@ impl History {
         !self.streams.is_empty()
     }
 
-    /// All streams of a table share one mapping, so a new stream inherits the rules of an older one.
+    /// Whether every stream has stored `RULES`, which also holds if there is no stream yet. All streams of a table
+    /// share one mapping, so a new stream inherits the rules of an older one.
     pub(crate) fn has_current_rules(&self) -> bool {
         self.streams.iter().all(|words| words.split(' ').any(|word| word == RULES))
     }
@@ -53,7 +57,7 @@ impl History {
     }
 }
 
-/// A column's name as part of a stored word.
+/// Eight hexadecimal digits that stand for one or more column names in a stored word, which cannot contain spaces.
 pub(super) fn short_hash(names: &str) -> String {
     format!("{:08x}", postbox_engine::key_of("columns", names) as u32)
 }

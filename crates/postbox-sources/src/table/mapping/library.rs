@@ -1,4 +1,6 @@
 //! Applies a table's preset, and keeps a library's table from being read by the names of its columns alone.
+//!
+//! A preset is the built-in mapping for the table of a library such as MassTransit; see `table::presets`.
 
 use super::known::History;
 use crate::error::refused;
@@ -8,7 +10,8 @@ use crate::table::presets::Preset;
 use postbox_engine::SourceError;
 use std::sync::Arc;
 
-/// The library that the table seems to belong to, unless the configuration says.
+/// The preset of the library whose columns the table has. `None` if `preset` is configured, even as `none`, and for
+/// postbox's own tables and the WAL.
 pub(crate) fn unclaimed(table: &Table, description: &Description) -> Option<&'static Preset> {
     let is_open = table.options.preset.is_none() && table.kind != TableKind::Wal && table.is_foreign();
     if is_open { Preset::recognize(description) } else { None }
@@ -28,6 +31,7 @@ pub(super) fn apply(
         let options = preset.complete(&table.options, description, table.dialect()).map_err(refuse)?;
         return Ok(Arc::new(Table { options, ..(**table).clone() }));
     }
+    // Only a new stream is refused below. A table that a stream has already read keeps its mapping.
     if history.has_run() {
         return Ok(table.clone());
     }
@@ -36,6 +40,7 @@ pub(super) fn apply(
     if let Some(refusal) = preset.refusal() {
         return Err(refuse(refusal));
     }
+    // A user who has configured the mapping by hand may go without the preset.
     if !table.options.has_mapping() {
         return Err(refuse(format!(
             "it has the columns of {}, whose rows and messages follow rules of their own; hint: {}",

@@ -1,4 +1,7 @@
 //! Decides how an outbox table tells pending rows from published ones, and how the relay marks a row as published.
+//!
+//! `has_current_rules` is false for a table that a stream of postbox 0.2 has mapped, and for postbox's own tables. The
+//! newer ways of recognizing columns are off for those; see `known`.
 
 use super::columns::{Columns, Field, expression};
 use super::recognized::Choice;
@@ -14,7 +17,8 @@ use postbox_engine::SourceError;
 pub(crate) struct Marker {
     /// The SQL condition for rows that are still to be published.
     pub(crate) pending: String,
-    /// The same for all rows without a mark, if the filter or another column keeps some of them from being sent.
+    /// The condition for all rows without a mark: `pending` before the filter and the exclusions narrow it. `None` if
+    /// there are neither.
     pub(crate) unmarked: Option<String>,
     /// The SQL condition for published rows. A row with a status such as `failed` meets neither condition. `None` if
     /// only `pending` is known.
@@ -25,10 +29,12 @@ pub(crate) struct Marker {
     pub(crate) field: Option<Field>,
     /// A time that is written beside a status or a flag. It does not decide whether a row is pending.
     pub(crate) time: Option<Field>,
-    /// The columns that keep a row from being sent.
+    /// The flags and times, such as `cancelled_at`, that keep a row from being sent once they are set.
     pub(crate) exclusions: Vec<Field>,
+    /// Whether `field` is compared with status values, instead of being a flag or a time.
     pub(crate) is_status: bool,
-    /// See [`status::Statuses::word`].
+    /// The status values that were inferred, in the form in which a stream stores them; see `status`. `None` if none
+    /// were.
     pub(super) word: Option<String>,
 }
 
@@ -38,7 +44,8 @@ impl Marker {
         self.field.as_ref().filter(|field| field.kind == ColumnKind::Timestamp).or(self.time.as_ref())
     }
 
-    /// Set if the marker was chosen from two columns with usual names.
+    /// Set if the marker was chosen from two columns with usual names. A stream stores the choice, to notice if they
+    /// change.
     pub(super) fn choice(&self) -> Option<Choice> {
         let field = self.field.as_ref()?;
         let time = self.time.as_ref()?;
@@ -50,6 +57,7 @@ impl Marker {
 pub(super) fn find(columns: &Columns<'_>, filter: Option<&str>) -> Result<Marker, SourceError> {
     let options = &columns.table.options;
     let pending = options.pending.as_deref().map(expression);
+    // A row that is read from the WAL is never marked, so only the condition for the rows to send matters.
     if columns.table.kind == TableKind::Wal {
         return Ok(Marker { pending: pending.unwrap_or("true".into()), ..Marker::default() });
     }
@@ -73,6 +81,7 @@ pub(super) fn find(columns: &Columns<'_>, filter: Option<&str>) -> Result<Marker
 /// The marker without exclusions or a filter. A configured `pending` or `done_set` replaces the derived SQL.
 fn of_all_rows(columns: &Columns<'_>, pending: Option<String>) -> Result<Marker, SourceError> {
     let options = &columns.table.options;
+    // The line break ends a trailing SQL comment, which would otherwise hide the statement's `WHERE`.
     let assignments = options.done_set.as_ref().map(|text| format!("{text}\n"));
     if options.deletes_when_done() {
         if assignments.is_some() || options.done_value.is_some() || !options.pending_values.is_empty() {
@@ -82,6 +91,7 @@ fn of_all_rows(columns: &Columns<'_>, pending: Option<String>) -> Result<Marker,
         return deleting(columns, pending);
     }
 
+    // No column is needed if both `pending` and `done_set` are configured. An empty `done` turns recognition off.
     let (field, time) = match options.done.as_deref().map(str::trim) {
         Some(name) if !name.is_empty() => (Some(columns.configured("done", name)?), None),
         None if pending.is_none() || assignments.is_none() => recognize(columns)?,
@@ -104,7 +114,8 @@ fn of_all_rows(columns: &Columns<'_>, pending: Option<String>) -> Result<Marker,
     }
 }
 
-/// The column with a usual name. A status, or a flag with the same verb, can have a time beside it.
+/// Finds the marker's column by its name, and returns it with the time that is written beside it, if any. A status can
+/// have such a time, and so can a flag with the same verb, as in `is_sent` and `sent_at`.
 fn recognize(columns: &Columns<'_>) -> Result<(Option<Field>, Option<Field>), SourceError> {
     let is_marker = |column: &Column| names::is_done_marker(&column.name);
     let markers = columns.description.columns.iter().filter(|column| is_marker(column));
@@ -121,8 +132,8 @@ fn recognize(columns: &Columns<'_>) -> Result<(Option<Field>, Option<Field>), So
     Ok((columns.only("done", is_marker)?.map(|column| columns.field(column)), None))
 }
 
-/// Without a `pending` condition, every row counts as pending. In a table with a marker, that would send and delete the
-/// whole history.
+/// The marker for `done = "delete"`. Without a `pending` condition, every row counts as pending. That is refused if a
+/// column seems to mark published rows, because the whole history would be sent and deleted.
 fn deleting(columns: &Columns<'_>, pending: Option<String>) -> Result<Marker, SourceError> {
     let is_marker = |column: &&Column| names::is_done_marker(&column.name);
     let marker = columns.description.columns.iter().find(is_marker);

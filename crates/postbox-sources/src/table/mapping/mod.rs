@@ -1,5 +1,9 @@
 //! Maps a table's columns to the fields of an event, from the catalog and the configuration. A relay maps the table
 //! again at the start of each lease term, so it follows schema changes or refuses them.
+//!
+//! A marker is the SQL that tells an outbox's pending rows from published ones, and marks them. The side tables are
+//! postbox's own tables for the relay's state; see `table::state`. A WAL source has two kinds of mapping: one for each
+//! table that it decodes (`TableKind::Wal`), and one for `wal_event`, its outbox of copies (`table.wal` is set).
 
 mod columns;
 mod fields;
@@ -52,14 +56,18 @@ pub(super) struct Mapping {
     pub(super) filter: Option<String>,
     pub(super) order: Order,
     pub(super) progress: Progress,
+    /// Turns a row's id into the event's UUID.
     pub(super) ids: Ids,
+    /// What the side tables had stored when the table was mapped.
     pub(super) known: Known,
+    /// The part of `known` that concerns this table: how its streams have mapped it before.
     pub(super) history: History,
     /// Whether the database can store all of Unicode.
     pub(super) stores_unicode: bool,
     /// Whether the side tables support pauses and the history of attempts.
     pub(super) has_operations: bool,
-    /// Whether they can store a stream's baseline.
+    /// Whether the side tables can store a stream's baseline: what it relies on in the table, to notice later changes.
+    /// This and `has_operations` are false until the caller, usually `state::schema::open`, sets them.
     pub(super) has_baseline: bool,
 }
 
@@ -90,6 +98,7 @@ impl Mapping {
         let dialect = table.dialect();
         let description = catalog::describe(connection, dialect, &table.options.name).await?;
         let history = known.history(table, &description);
+        // A preset, which is the built-in mapping for a library's table, fills in the options that are not configured.
         let table = library::apply(table, &description, &history)?;
         let statuses = status::known_values(connection, &table, &description, &history).await?;
 
@@ -99,6 +108,7 @@ impl Mapping {
             let encoding = connection.query_one("read the encoding", "SHOW server_encoding".into()).await?.text(0);
             mapping.stores_unicode = encoding == "UTF8";
         }
+        // A key without a column is the placeholder for a problem that is already noted.
         if table.kind == TableKind::EventStore && mapping.key.column.is_some() {
             let sequence = problems.keep(sequence::find(connection, &mapping).await);
             mapping.progress = Progress::Position(sequence.unwrap_or_default());
@@ -107,6 +117,7 @@ impl Mapping {
         mapping.check_expressions(connection, &mut problems).await?;
         if problems.0.is_empty() {
             mapping.resolve_payload_type(connection, &mapping.name.clone()).await?;
+            // This only tests that `delete_after` can work on this table, so the time does not matter.
             problems.keep(mapping.expired_condition(0));
         }
 
@@ -155,6 +166,7 @@ impl Mapping {
             let marker = problems.keep(marker::find(&columns, filter.as_deref()));
             progress = Progress::Marker(Box::new(marker.unwrap_or_default()));
 
+            // A sequence number orders the events of one aggregate, so it is of no use without an aggregate id.
             let aggregate_seq = if fields.aggregate_id.is_some() { fields.aggregate_seq.as_ref() } else { None };
             let candidates = order::Candidates { key: &key, aggregate_seq, created_at: fields.created_at.as_ref() };
             order = problems.keep(order::choose(&columns, &candidates)).unwrap_or(order);
@@ -202,6 +214,7 @@ impl Mapping {
         let mut queries = Vec::new();
         for (key, field) in self.fields.all() {
             if let Some(Field { sql, column: None, .. }) = field {
+                // A time is converted as the relay converts it, so that an expression of the wrong type fails here.
                 let value = if key.ends_with("_at") { self.dialect.micros(sql) } else { sql.clone() };
                 queries.push((key, format!("SELECT {value} FROM {name} LIMIT 0")));
             }
@@ -213,6 +226,7 @@ impl Mapping {
         }
 
         let pending = self.marker().map(|marker| marker.unmarked.as_ref().unwrap_or(&marker.pending));
+        // An empty condition belongs to the placeholder for a marker that has a problem.
         if let Some(pending) = pending.filter(|sql| !sql.is_empty()) {
             if options.pending.is_some() {
                 queries.push(("pending", select_where(pending)));
@@ -228,7 +242,8 @@ impl Mapping {
         queries
     }
 
-    /// Asks the server whether a payload expression on `rows` is binary. As text, bytea would be sent in hexadecimal.
+    /// Asks the server whether a payload expression is binary, and if so changes the field's kind. As text, bytea would
+    /// be sent in hexadecimal. `rows` is the SQL after `FROM` on which the expression is evaluated.
     pub(super) async fn resolve_payload_type(
         &mut self,
         connection: &Connection,
@@ -269,7 +284,8 @@ impl Mapping {
         self.marker().map(|marker| &*marker.pending).or(self.filter.as_deref())
     }
 
-    /// The condition for the rows of a stream, preceded by `AND`. Empty unless each stream has rows of its own.
+    /// The condition for the rows of a stream, preceded by `AND`. Only `wal_event` has separate rows for each stream.
+    /// The result is empty for any other table, and for an empty name, which stands for all streams.
     pub(super) fn and_in_stream(&self, stream: &str) -> String {
         let has_own_rows = self.table.wal.is_some() && !stream.is_empty();
         if has_own_rows { format!(" AND stream = {}", self.dialect.literal(stream)) } else { String::new() }

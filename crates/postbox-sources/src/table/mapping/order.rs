@@ -10,7 +10,7 @@ pub(crate) struct Order {
     pub(crate) guarantee: Guarantee,
     /// The `ORDER BY` list that puts the oldest rows first.
     pub(crate) oldest_first: String,
-    /// The first column of that list, which an index should cover.
+    /// The first column of that list, which an index should cover. `None` if the list is a configured expression.
     pub(crate) leading: Option<Field>,
     /// The column or expression that decides the order, for messages.
     pub(crate) label: String,
@@ -23,6 +23,8 @@ impl Order {
     }
 }
 
+/// What the rows are ordered by. `Serial` and `Sequence` keep an aggregate's events in order, provided that its writers
+/// take turns.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Guarantee {
     /// By a number that the database draws at the INSERT.
@@ -49,12 +51,14 @@ pub(super) fn choose(columns: &Columns<'_>, fields: &Candidates<'_>) -> Result<O
     let configured = columns.table.options.order.as_deref().map(str::trim).filter(|text| !text.is_empty());
     let configured = match configured {
         Some(text) if columns.description.column(text).is_none() => {
+            // The line break ends a trailing SQL comment, which would otherwise hide the rest of the statement.
             let oldest_first = format!("{text}\n");
             return Ok(Order { guarantee: Guarantee::Configured, oldest_first, leading: None, label: text.into() });
         }
         Some(name) => Some(columns.configured("order", name)?),
         None => None,
     };
+    // A configured column still passes through the cases below, so that it gets the strongest guarantee that fits it.
     let is_allowed = |field: &Field| configured.as_ref().is_none_or(|chosen| chosen.sql == field.sql);
 
     let all_columns = columns.description.columns.iter().map(|column| columns.field(column));
@@ -65,6 +69,8 @@ pub(super) fn choose(columns: &Columns<'_>, fields: &Candidates<'_>) -> Result<O
 
     let dialect = columns.table.dialect();
     let by_age = approximate(dialect, fields.created_at.unwrap_or(fields.key), fields.key);
+    // A sequence number orders only one aggregate, so `oldest_first` stays the order by age. `polled::pending` applies
+    // the sequence number when it lists the rows.
     if let Some(seq) = fields.aggregate_seq.filter(|seq| is_allowed(seq)) {
         return Ok(Order { guarantee: Guarantee::Sequence, label: seq.label.clone(), ..by_age });
     }
@@ -75,6 +81,7 @@ pub(super) fn choose(columns: &Columns<'_>, fields: &Candidates<'_>) -> Result<O
     }
 }
 
+/// Whether the database numbers this column, and a number that is drawn later is always greater.
 fn is_serial(field: &Field) -> bool {
     field.column.as_ref().and_then(|column| column.sequence.as_ref()).is_some_and(Sequence::is_monotonic)
 }

@@ -2,6 +2,7 @@
 
 use postbox_engine::SourceError;
 
+/// The errors in the order in which they were found. The list is never empty when it is returned as an error.
 #[derive(Default)]
 pub(crate) struct Problems(pub(crate) Vec<SourceError>);
 

@@ -1,5 +1,8 @@
 //! Notices when a column that was recognized by its name is dropped or renamed, or gets a rival. Its field would otherwise
 //! fall back to a default or move to another column, and the messages would change without any error.
+//!
+//! For that, each stream stores words, separated by spaces, in the column `mapped_fields` of its lease row. An example
+//! is `event_type payload rules=2`. Each new mapping is compared with them.
 
 use super::Mapping;
 use super::known::{RULES, short_hash};
@@ -9,7 +12,9 @@ use postbox_engine::SourceError;
 /// Several columns with usual names, among which a rule has chosen. That is safe only as long as they stay the same.
 #[derive(Clone)]
 pub(super) struct Choice {
+    /// The configuration key that would settle the choice: `payload` or `done`.
     pub(super) key: &'static str,
+    /// The names of the candidates, separated by commas.
     pub(super) columns: String,
 }
 
@@ -21,8 +26,8 @@ impl Choice {
 }
 
 impl Mapping {
-    /// The words that a stream stores: the fields that are left to be recognized and have a column, and what
-    /// [`known`](super::known) reads.
+    /// The words that a stream stores: each field that is not configured and was recognized, the version of the rules,
+    /// the inferred status values, and the choices. `known` reads the version and the status values back.
     pub(crate) fn recognized_fields(&self) -> String {
         let mut words = Vec::new();
         for (key, field) in self.fields.all() {
@@ -83,8 +88,10 @@ impl Mapping {
         if mapped.is_empty() { all.collect() } else { mapped }
     }
 
-    /// Refuses a mapping that lacks one of the fields that `recognized_fields` returned earlier.
+    /// Refuses a mapping that has lost a recognized field, or chooses among other columns than before. `earlier` is
+    /// what `recognized_fields` returned for the previous mapping.
     pub(crate) fn require_fields(&self, earlier: &str) -> Result<(), SourceError> {
+        // If no words are stored, there is nothing to compare a choice with.
         let is_new = |choice: &Choice| !earlier.is_empty() && earlier.split(' ').all(|word| word != choice.word());
         if let Some(Choice { key, columns }) = self.choices().find(is_new) {
             return Err(refused(format!(
@@ -107,6 +114,7 @@ impl Mapping {
 
         for (key, field) in self.fields.all() {
             let was_recognized = earlier.split(' ').any(|word| word == key);
+            // `payload_binary` has no configuration key of its own, so the hint names `payload`.
             if was_recognized && field.is_none() && is_left_open(self, key) {
                 return Err(refused(format!(
                     "table {}: the column for {key} was dropped or renamed; hint: in {}, set {} to the new column, or to \

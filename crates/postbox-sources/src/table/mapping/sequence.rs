@@ -1,4 +1,6 @@
 //! Finds the sequence that generates an event store's positions, and refuses one that hands them out of order.
+//!
+//! A preset is the built-in mapping for the table of a library; see `table::presets`.
 
 use super::Mapping;
 use crate::db::sql::{Connection, join};
@@ -18,6 +20,8 @@ pub(super) async fn find(connection: &Connection, mapping: &Mapping) -> Result<S
         (None, None) => of_preset(connection, mapping).await?,
     };
 
+    // Without a sequence as the column's default, the application calls `nextval()` itself. `require_monotonic` would
+    // refuse this increment too, but here the writers must change as well.
     let is_drawn_by_writers = key.column.as_ref().is_some_and(|column| column.sequence.is_none());
     if sequence.increment > 1 && is_drawn_by_writers {
         return Err(refused(format!(
@@ -56,7 +60,9 @@ fn refuse(mapping: &Mapping, problem: &str, hint: &str) -> SourceError {
     refused(format!("table {}: {problem}; hint: in {}, {hint}", mapping.description.label(), mapping.table.section()))
 }
 
-/// A position from a cached block can commit long after its gap was given up.
+/// Refuses a sequence that hands out positions in blocks. The relay waits for a missing position only until the
+/// transactions that were using the sequence have ended. A position from a block can be used long after that, and would
+/// be skipped.
 pub(crate) fn require_monotonic(sequence: &Sequence) -> Result<(), SourceError> {
     if sequence.is_monotonic() {
         return Ok(());

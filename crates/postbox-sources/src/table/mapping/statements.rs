@@ -1,4 +1,7 @@
 //! The SQL that addresses rows of the mapped table by key, and the only statements that ever write to that table.
+//!
+//! The mapped table has the events. The side tables are postbox's own, for the relay's state. A marker is the SQL that
+//! tells an outbox's pending rows from published ones, and marks them. An event store has no marker.
 
 use super::{Field, Guarantee, Mapping};
 use crate::admin::acts::Moment;
@@ -22,7 +25,7 @@ impl Mapping {
         format!("{} WHERE {}", self.by_key(), self.key_is(keys))
     }
 
-    /// The table's name, with a hint to use the key's index.
+    /// The table's name, on MySQL with a hint to use the key's index.
     fn by_key(&self) -> String {
         let hint = self.key_index.as_ref().map(|index| self.dialect.force_index(index));
         format!("{}{}", self.name, hint.unwrap_or_default())
@@ -48,6 +51,7 @@ impl Mapping {
     /// The `ORDER BY` list that keeps the events of each aggregate in order, over any number of rows.
     pub(crate) fn replay_order(&self) -> String {
         let oldest_first = &self.order.oldest_first;
+        // With this guarantee, `oldest_first` sorts only by age, so the aggregate's sequence number must come first.
         match &self.fields.aggregate_seq {
             Some(sequence) if self.order.guarantee == Guarantee::Sequence => {
                 format!("{}, {oldest_first}", sequence.sql)
@@ -93,7 +97,7 @@ impl Mapping {
             assignments.push(format!("{} = {}", field.sql, attempts.min(integer_max(field))));
         }
         if let Some(field) = &self.fields.last_error {
-            // The column may have any character set.
+            // The column may have any character set, so `fit` is told to escape everything but ASCII.
             let chars_max = field.column.as_ref().and_then(|column| column.chars_max).unwrap_or(usize::MAX);
             assignments.push(format!("{} = {}", field.sql, self.dialect.literal(&fit(error, chars_max, false))));
         }
@@ -114,7 +118,8 @@ impl Mapping {
         text.map_or("NULL".into(), |text| self.stored(text))
     }
 
-    /// The condition for the published rows that retention deletes at the time `now`. `None` if retention is off.
+    /// The condition for the published rows that retention deletes at the time `now`, in microseconds since the Unix
+    /// epoch. `None` if retention is off.
     ///
     /// # Errors
     /// Retention is on, but the table does not show which rows are published, or how old they are.
@@ -133,6 +138,8 @@ impl Mapping {
             )));
         };
 
+        // A row with a zero time was probably never sent, and a configured `pending` can match a marked row. Both are
+        // kept.
         let and_not_zero = self.has_zero_marker().map(|zero| format!(" AND NOT {zero}")).unwrap_or_default();
         let and_filter = self.and_filter();
         let pending = &marker.pending;
@@ -146,6 +153,7 @@ impl Mapping {
     pub(crate) fn has_zero_marker(&self) -> Option<String> {
         let marker = self.marker().filter(|marker| marker.time.is_none())?;
         let published_at = &marker.timestamp()?.sql;
+        // The limit also covers the Unix epoch, in any time zone.
         Some(format!("({published_at} < '1970-01-03')"))
     }
 }

@@ -1,5 +1,8 @@
 //! Finds the values of a status column that mean "pending" and "published". A stream stores the values that it has
 //! inferred, because the rows that showed them can be deleted.
+//!
+//! A stream stores them as one word, such as `status=1a2b3c4d:sent,new`, in the column `mapped_fields` of its lease
+//! row. `History` has the stored words of the table's streams; see `known`.
 
 use super::columns::Columns;
 use super::known::{History, short_hash};
@@ -16,9 +19,11 @@ const ROWS_MAX: usize = 1_000_000;
 const VALUES_MAX: usize = 30;
 
 pub(super) struct Statuses {
+    /// The value that the relay writes into a published row.
     pub(super) done: String,
     pub(super) pending: Vec<String>,
-    /// The word that stores the inferred values, if there are any.
+    /// The word that stores the inferred values, if there are any. A value is inferred if it is neither configured nor
+    /// the column's default.
     pub(super) word: Option<String>,
 }
 
@@ -36,6 +41,7 @@ pub(super) async fn known_values(
 ) -> Result<BTreeSet<String>, SourceError> {
     let options = &table.options;
     let dialect = table.dialect();
+    // Nothing is inferred for postbox's own tables, or for a library's table that a preset maps.
     if table.kind != TableKind::Outbox || !table.is_foreign() || table.preset.is_some() {
         return Ok(BTreeSet::new());
     }
@@ -83,7 +89,8 @@ pub(super) fn find(columns: &Columns<'_>, column: &Column, time: Option<&Column>
         return Err(unknown_done_value(columns, column, time));
     };
 
-    // A default such as `draft` counts only for an operator who has looked at the column.
+    // The column's default counts as pending if it has a usual name. Any other default, such as `draft`, counts only if
+    // `done_value` is set, which shows that an operator has looked at the column.
     let default = column.default.clone().filter(|value| options.done_value.is_some() || names::is_pending_value(value));
     let pending = match &options.pending_values[..] {
         [] => Vec::from_iter(default.or_else(|| only(names::is_pending_value))),
@@ -116,7 +123,8 @@ fn list(columns: &Columns<'_>) -> String {
     if values.is_empty() { values } else { format!(" (it has {values})") }
 }
 
-/// An example is given only if the column can hold it, and no known value could be meant instead.
+/// The error for a status column without a known value for published rows. It suggests a value only if the column can
+/// hold it, and no known value could be meant instead.
 fn unknown_done_value(columns: &Columns<'_>, column: &Column, time: Option<&Column>) -> SourceError {
     let problem = format!(
         "the column {} is a status, and its value for a published row is unknown{}",
@@ -124,6 +132,7 @@ fn unknown_done_value(columns: &Columns<'_>, column: &Column, time: Option<&Colu
         list(columns)
     );
 
+    // The suggestion follows the time column, as `published` does `published_at`, and the case of the known values.
     let mut example = time.map_or("sent".into(), |time| names::verb(&time.name));
     if columns.statuses.iter().any(|value| !value.contains(char::is_lowercase)) {
         example.make_ascii_uppercase();
@@ -143,6 +152,7 @@ fn require_storable(columns: &Columns<'_>, column: &Column, key: &str, value: &s
     let cannot_hold =
         |hint: &str| Err(columns.refuse(&format!("{key}: the column {} cannot hold {value:?}", column.name), hint));
 
+    // An enumeration's labels have the form `'new','sent'`. The commas around both sides make only a whole label match.
     if let Some(labels) = &column.labels {
         let label = format!(",{},", dialect.literal(value));
         if !fold_case(&format!(",{labels},")).contains(&fold_case(&label)) {

@@ -11,7 +11,8 @@ const PROBES: [(&str, i64); 2] = [("2026-01-01", 1_767_225_600), ("2026-07-01", 
 pub(crate) struct Ambiguity {
     pub(crate) problem: String,
     pub(crate) hint: String,
-    /// The server's zone would send events at the wrong time, or contradicts the name of a column.
+    /// Whether the table is refused until `time_zone` is set, instead of getting a warning. That is so if a wrong zone
+    /// would send delayed events at the wrong time, or if a column's name ends in `utc`.
     pub(super) needs_answer: bool,
 }
 
@@ -52,6 +53,8 @@ struct ServerZone {
 
 async fn server_zone(connection: &Connection, dialect: Dialect) -> Result<ServerZone, SourceError> {
     let zone = if dialect == Dialect::Postgres { "current_setting('TimeZone')" } else { "@@time_zone" };
+    // Each probe tests that the server reads a midnight without a zone as midnight in UTC. The six zeros turn seconds
+    // into microseconds.
     let probes = PROBES.map(|(date, seconds)| {
         let midnight = dialect.micros(&format!("timestamp '{date} 00:00:00'"));
         format!("{midnight} = {seconds}000000")
@@ -62,7 +65,8 @@ async fn server_zone(connection: &Connection, dialect: Dialect) -> Result<Server
     Ok(ServerZone { name: row.text(0), is_utc: row.flag(1) })
 }
 
-/// The server's zone as a value for the key `time_zone`. PostgreSQL's own setting counts westwards, unlike that key.
+/// The server's zone as a value for the key `time_zone`. PostgreSQL's own setting counts westwards, unlike that key, so
+/// its `+02:00` becomes `-02:00`.
 fn as_configured(dialect: Dialect, zone: &str) -> String {
     match (dialect, Zone::parse(zone)) {
         (Dialect::Postgres, Ok(Zone::Offset(offset))) => {

@@ -1,4 +1,7 @@
 //! Turns the text of a preset into SQL for one table, whose columns may be written in any naming style.
+//!
+//! `@name` is an expression that the preset defines, or else a column. `@?name` is NULL if the table lacks that column,
+//! and `@TABLE` is the table's name as a string. For example, `@created_at` can become `"CreatedAt"`.
 
 use crate::db::sql::{Dialect, join};
 use crate::table::catalog::Description;

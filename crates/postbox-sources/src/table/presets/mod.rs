@@ -1,5 +1,8 @@
 //! What postbox knows about the tables of other libraries. Each library is one file in the crate's folder `presets`, whose
 //! README describes the format. This module has no I/O.
+//!
+//! Such a file is a preset. Its rules fill in the options that the user has not set, such as `payload`. Their values
+//! are SQL in which `@name` stands for a column or a defined expression; see `expand`.
 
 mod expand;
 
@@ -50,7 +53,7 @@ pub(super) struct Preset {
     /// The sequences from which the library may draw its positions.
     #[serde(default)]
     pub(super) sequences: Vec<String>,
-    /// What the user has to do besides.
+    /// What the user has to do besides selecting the preset. `postbox check` prints these lines.
     #[serde(default)]
     pub(super) notes: Vec<String>,
     /// Later rules override earlier ones.
@@ -86,6 +89,7 @@ struct Settings<'a> {
 #[derive(Default, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 struct Condition {
+    /// True for MySQL only, and false for PostgreSQL only.
     mysql: Option<bool>,
     /// The table has this column.
     column: Option<String>,
@@ -107,6 +111,7 @@ impl Condition {
     fn suits_sinks(&self, sinks: &[String]) -> Result<bool, String> {
         let matching = sinks.iter().filter(|sink| self.sinks.contains(sink)).count();
         if matching == 0 {
+            // A condition that names no sinks holds for all of them.
             return Ok(self.sinks.is_empty());
         }
         if matching < sinks.len() {
@@ -121,7 +126,8 @@ impl Condition {
 }
 
 impl Preset {
-    /// `None` for `none`. Case and separators do not matter.
+    /// The preset with this name, or `None` for `none`. Case and separators do not matter. Fails for an unknown name,
+    /// and for a library whose table cannot be relayed.
     pub(super) fn named(name: &str) -> Result<Option<&'static Preset>, String> {
         if normalize(name) == NONE {
             return Ok(None);
@@ -145,6 +151,8 @@ impl Preset {
 
     /// Why no table of this library can be relayed, with a hint.
     pub(super) fn refusal(&self) -> Option<String> {
+        // A refusal in the first rule applies to the whole library. One in a later rule depends on that rule's
+        // condition.
         let reason = self.rules.first()?.refusal.as_ref()?;
         Some(format!(
             "postbox cannot relay the table of {}, because {reason}; hint: leave that table to the library, and write \
@@ -166,13 +174,15 @@ impl Preset {
         }
     }
 
-    /// Whether any rule sets `key` to text that contains `part`.
+    /// Whether any rule sets or defines `key` as text that contains `part`. It ignores the rules' conditions, so that
+    /// the relay's grants can be worked out without a connection.
     pub(super) fn mentions(&self, key: &str, part: &str) -> bool {
         let has_part = |settings: &BTreeMap<String, String>| settings.get(key).is_some_and(|text| text.contains(part));
         self.rules.iter().any(|rule| has_part(&rule.keys) || has_part(&rule.define))
     }
 
-    /// Fills in the options that are not set. A field that neither has stays unmapped, instead of being recognized.
+    /// Fills in the options that are not set. A field that neither the user nor the preset sets stays unmapped, instead
+    /// of being recognized by a column's name.
     pub(super) fn complete(
         &self,
         configured: &TableOptions,
@@ -191,6 +201,7 @@ impl Preset {
                 *option = Some(sql);
             }
         }
+        // The preset's values belong to its own `done` column, and not to one that the user has configured.
         if options.pending_values.is_empty() && configured.done.is_none() {
             options.pending_values = pending_values.cloned().unwrap_or_default();
         }
@@ -234,7 +245,9 @@ impl Preset {
     }
 }
 
-/// Whether a configured key replaces this one too, because they describe the same marker.
+/// Whether the preset's value for `key` is dropped because the user has configured a related key. These keys together
+/// say how published rows are marked, so the preset's `done_value`, for example, would not fit the user's `done`
+/// column.
 fn is_displaced(key: &str, configured: &TableOptions) -> bool {
     let has_marker = configured.done.is_some();
     match key {

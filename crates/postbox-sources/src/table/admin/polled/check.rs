@@ -1,5 +1,9 @@
 //! `postbox check` for a polled table: shows how the table is mapped, looks for rows that would not be sent, and tests the
 //! stored streams and the relay's privileges. It changes no row.
+//!
+//! The side tables are postbox's own tables beside the source table; see `table::state`. A marker is the SQL that tells
+//! an outbox's pending rows from published ones. A baseline is what a stream has stored about the table, to notice
+//! changes that could lose events. A rehearsal marks rows as published in a transaction that is rolled back.
 
 use super::describe;
 use crate::admin::Finding;
@@ -29,6 +33,7 @@ pub(super) async fn run(table: &Arc<Table>, findings: &mut Vec<Finding>) -> Resu
             findings.push(side_tables(table, &installed));
             Some(installed)
         }
+        // postbox's own outbox is installed together with the side tables, so there is nothing more to check.
         Err(error) if table.is_own => return Err(error),
         // The mapping is worth seeing before anything is installed.
         Err(error) => {
@@ -46,6 +51,7 @@ pub(super) async fn run(table: &Arc<Table>, findings: &mut Vec<Finding>) -> Resu
     }
     findings.extend(check_time_zone(&connection, &mapping).await?);
 
+    // This selects every mapped column from no rows, so the size limit of 0 does not matter.
     Fetcher::new(mapping.clone(), Detail::Full, 0).check(&connection).await?;
     match &mapping.progress {
         Progress::Marker(marker) => {
@@ -55,9 +61,12 @@ pub(super) async fn run(table: &Arc<Table>, findings: &mut Vec<Finding>) -> Resu
             }
             findings.extend(other_statuses(&connection, &mapping, marker).await?);
             findings.extend(zero_markers(&connection, &mapping, marker).await?);
+            // Without keys, a rehearsal tests only the statements and the privileges.
             rehearsal::rehearse(&connection, &mapping, &[]).await?;
         }
         Progress::Position(sequence) => {
+            // With the checkpoint of a new stream, this tests only that the sequence exists and hands out positions in
+            // order.
             positions::verify_sequence(&connection, &mapping, sequence, &Checkpoint::parse(None)?).await?;
             findings.extend(describe::position_warnings(&mapping));
             if !mapping.history.has_run() {
@@ -95,7 +104,8 @@ async fn verify_streams(connection: &Connection, mapping: &Arc<Mapping>) -> Resu
         stored.verify(mapping)?;
         baseline::verify(connection, mapping, &stored).await?.require_safe()?;
 
-        // A rehearsal fires the table's triggers, so it needs a reason.
+        // A rehearsal fires the table's triggers, so it runs only for a stream that has stopped with an error. `open`
+        // rehearses a sample of rows, and fails if marking has no effect. Its `true` makes it skip locked rows.
         let has_stopped_with_error = stored.error.is_some() && stored.live_owner().is_none();
         if has_stopped_with_error {
             Rehearsals::open(connection, mapping, &stored.stream, true).await?;
@@ -112,6 +122,7 @@ async fn other_statuses(
 ) -> Result<Option<Finding>, SourceError> {
     let Some(field) = &marker.field else { return Ok(None) };
     let Some(is_published) = &marker.published else { return Ok(None) };
+    // Only a status or an integer flag can have a third value.
     if !marker.is_status && field.kind != ColumnKind::Integer {
         return Ok(None);
     }
@@ -188,6 +199,8 @@ async fn storage(connection: &Connection, mapping: &Mapping) -> Result<Vec<Findi
         return Ok(Vec::new());
     }
 
+    // `members` lists the table with its partitions and children. The query finds those that are not logged, and the
+    // key's sequence (`relkind` S) if the relay may not read it. The id 0 stands for no sequence, and matches nothing.
     let with_members = catalog::members_sql(&mapping.dialect.literal(&mapping.name));
     let sequence = mapping.key_sequence().map_or(0, |sequence| sequence.id);
     let find_unsafe_relations = format!(

@@ -1,5 +1,8 @@
 //! The findings of `postbox check` that follow from a polled table's mapping alone: its columns, which order it guarantees
 //! and which index it lacks. This module has no I/O. Its SQL is shown to the operator, so it stays on one line.
+//!
+//! An outbox has a marker: the SQL that finds its pending rows, and marks them as published. An event store has none. A
+//! preset is the built-in mapping for the table of a library; see `table::presets`.
 
 use crate::admin::Finding;
 use crate::db::sql::{Dialect, join};
@@ -45,6 +48,7 @@ fn selected_preset(preset: &Preset) -> Vec<Finding> {
 /// Warns if the table looks like a library's, but is mapped without its preset.
 fn proposed_preset(mapping: &Mapping) -> Option<Finding> {
     let preset = library::unclaimed(&mapping.table, &mapping.description)?;
+    // postbox cannot relay this library's table. `failed` only splits the message into its problem and its hint.
     if let Some(refusal) = preset.refusal() {
         let Finding { what, remedy, .. } = failed(&refused(refusal));
         return Some(warning(&what, remedy.unwrap_or_default()));
@@ -80,6 +84,7 @@ fn progress(mapping: &Mapping) -> Vec<String> {
     vec![format!("progress: rows WHERE {pending} are sent, and then marked with SET {assignments}"), retention.into()]
 }
 
+/// Says how reliably the events of one aggregate stay in order.
 fn order(mapping: &Mapping) -> Finding {
     if mapping.fields.aggregate_id.is_none() {
         return warning(
@@ -116,6 +121,7 @@ pub(super) fn pending_index(mapping: &Mapping, marker: &Marker) -> Finding {
     let leading_column = mapping.order.leading.as_ref().filter(|field| field.column.is_some());
     let leading = &leading_column.unwrap_or(&mapping.key).sql;
 
+    // MySQL has no partial indexes, so there the marker's column comes first instead.
     let statement = match (mapping.dialect, &marker.field) {
         (Dialect::Postgres, _) => {
             format!("{create} {name} ON {table} ({leading}) WHERE {pending}", pending = one_line(&marker.pending))
@@ -153,6 +159,7 @@ fn create_index(mapping: &Mapping) -> &'static str {
     if is_concurrent { "CREATE INDEX CONCURRENTLY" } else { "CREATE INDEX" }
 }
 
+/// Removes the line break with which the mapping ends each configured expression.
 fn one_line(sql: &str) -> String {
     sql.replace('\n', "")
 }

@@ -1,5 +1,8 @@
 //! The [`Backend`] of a source that polls: an existing outbox, postbox's own outbox on MySQL, or an event store. The mapped
 //! table has every event, and a stream has no replication slot.
+//!
+//! `Backend` documents each method. Those that concern only the WAL do nothing here. `is_own` means postbox's own
+//! outbox on MySQL.
 
 mod check;
 mod describe;
@@ -114,7 +117,8 @@ impl Backend for PolledBackend {
         Some(format!("the rows of {name}, which can still be sent"))
     }
 
-    /// In an outbox, the row of a held event stays pending.
+    /// Only an outbox has a marker, which tells pending rows from published ones. There, the row of a held event stays
+    /// pending, so the next stream finds it.
     fn hands_over_held_events(&self, mapping: &Mapping) -> bool {
         mapping.marker().is_some()
     }

@@ -1,4 +1,7 @@
 //! Replays the events of a polled table. A replay adds held rows that point to the table's rows, and copies nothing.
+//!
+//! Held rows are the rows of `table_held`, from which the relay sends events outside its normal reading. Each `now` is
+//! the server's time, in microseconds since the Unix epoch.
 
 use crate::admin::Progress;
 use crate::admin::acts::{self, Act, Counts, Done, FINISHED_STATES};
@@ -9,7 +12,8 @@ use crate::table::rows::Detail;
 use crate::table::state::operation::BATCH;
 use postbox_engine::SourceError;
 
-/// A replay lists all of its keys first, so that its order does not depend on a unique sort key.
+/// The most events in one replay. A replay lists all of its keys in memory first, so that its order does not depend on
+/// a unique sort key.
 const REPLAY_MAX: usize = 1_000_000;
 
 /// Which rows a replay takes, and where it sends them.
@@ -22,8 +26,11 @@ struct Replay {
 }
 
 impl Replay {
-    /// A row's state in the origin stream decides. If only the target has not finished with the event, its state there
-    /// counts instead, which excludes the event from the replay.
+    /// The origin is the stream whose events are selected, and the target is the stream that sends them again. They
+    /// differ only with `--to`.
+    ///
+    /// A row's state in the origin decides. But if the origin has published or skipped the event and the target has
+    /// not, the state in the target counts, which excludes the event from the replay.
     fn new(session: &Session, act: &Act, now: i64) -> Result<Replay, SourceError> {
         let (origin, target) = acts::replay_streams(&session.stream_names(None)?, act).map_err(refused)?;
         let in_origin = session.state_sql(&origin)?;
@@ -54,6 +61,7 @@ pub(super) async fn run(session: &Session, act: &Act, now: i64, progress: Progre
     let mapping = &*session.mapping;
     let Replay { state, selected, target_stream } = Replay::new(session, act, now)?;
 
+    // One key beyond the limit shows that the selection is too large.
     let select_keys = format!(
         "SELECT {key} AS postbox_key
          FROM {table}
@@ -79,6 +87,7 @@ pub(super) async fn run(session: &Session, act: &Act, now: i64, progress: Progre
     let mut operation = session.operation(&target_stream, act);
     for batch in keys.chunks(BATCH) {
         let events = session.events(batch, Detail::Names).await?;
+        // This commits the batch's held rows, with a record in the log of admin operations.
         operation.replay(&events, now, Vec::new()).await?;
         progress(operation.done.events);
     }

@@ -10,7 +10,8 @@ use postbox_engine::SourceError;
 /// The rows that one query reads.
 const PAGE_ROWS: usize = 4_000;
 
-/// Reads the table page by page, in the order of its key.
+/// Reads the table page by page, in the order of its key, and calls `visit` for each published event, without its
+/// headers and payload. The result counts the other rows by state.
 pub(super) async fn run(
     session: &Session,
     stream: &str,
@@ -19,6 +20,7 @@ pub(super) async fn run(
 ) -> Result<Scanned, SourceError> {
     let mapping = &*session.mapping;
     if mapping.deletes() {
+        // A blind result says why the source cannot list its published events.
         return Ok(Scanned::blind("with done = \"delete\", the table keeps no published row"));
     }
 
@@ -45,6 +47,7 @@ pub(super) async fn run(
         let mut published_keys = Vec::new();
         for row in &rows {
             let row_state = row.text(1);
+            // This call also counts each row that is not published.
             if scanned.is_published(&row_state) {
                 published_keys.push(row.text(0));
             }
@@ -53,6 +56,7 @@ pub(super) async fn run(
             visit(&event, has_time.then(|| event.created_at()));
         }
 
+        // A page that is not full is the last one.
         let Some(last_of_full_page) = rows.get(PAGE_ROWS - 1) else { return Ok(scanned) };
         let last_key = mapping.dialect.key_value(mapping.key.kind, &last_of_full_page.text(0));
         and_after_last_page = format!(" AND {key} > {last_key}");
