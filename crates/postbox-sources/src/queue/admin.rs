@@ -26,7 +26,8 @@ fn shown_payload(bytes: Vec<u8>) -> Payload {
 }
 
 impl Queue {
-    /// The rows of `queue_event` that match, in any state, as `TABLE WHERE ..`.
+    /// The matching rows, in any state, as `TABLE WHERE ..`. The table is the view `queue_event`, which shows the queue
+    /// with the states that operators see.
     pub(super) async fn selected(&self, selection: &Selection, filter: &Filter) -> Result<String, SourceError> {
         let dialect = self.dialect;
         let names = ["event_type", "aggregate_type", "aggregate_id"].map(|column| dialect.exact(column));
@@ -39,6 +40,7 @@ impl Queue {
 
         for (moment, operator) in [(selection.since, ">="), (selection.until, "<")] {
             let Some(moment) = moment else { continue };
+            // A moment may be relative to the present, so it is resolved by the server's clock.
             let now = self.query("read the clock", format!("SELECT {}", dialect.now())).await?[0].int(0);
             let bound = dialect.timestamp(moment.micros(now));
             conditions.push(format!("received_at {operator} {bound}"));
@@ -75,11 +77,14 @@ impl Admin for Queue {
         Box::pin(self.findings()).await.unwrap_or_else(failed)
     }
 
-    /// The inbox knows every event that has arrived. One that has left the queue was applied.
+    /// The inbox, which drops duplicates, has the id of each event that has arrived. An event that is there but no
+    /// longer in the queue counts as applied.
     async fn trace(&self, event_id: &str) -> Result<Vec<Trace>, SourceError> {
         let schema = &self.schema;
         let dialect = self.dialect;
         let id = self.event_sql(event_id)?;
+        // `queue_applied` keeps the times of about the last day: one row per batch on PostgreSQL, and per event on
+        // MySQL.
         let has_event = match dialect {
             Dialect::Postgres => format!("{id} = ANY (a.event_ids)"),
             Dialect::MySql => format!("a.event_id = {id}"),
@@ -119,6 +124,7 @@ impl Admin for Queue {
             operator: None,
         };
 
+        // A consumer's row from the queue comes last, and so overrides the inbox's `applied`.
         let last_of = |name: &String| rows.iter().rfind(|row| row.text(0) == *name).map(trace);
         Ok(self.consumers.iter().filter_map(last_of).collect())
     }

@@ -1,4 +1,5 @@
-//! The checks of the queue's database, for `postbox check`. An inlet also refuses to open on an unsuitable database.
+//! The checks of the queue's database, for `postbox check`. An `Inlet`, the connection that stores received events,
+//! also refuses to open on an unsuitable database. A finding with `ok: true` and a remedy is a warning.
 
 use super::status::LONG;
 use super::{MIGRATE_HINT, Queue};
@@ -100,9 +101,10 @@ impl Queue {
         }))
     }
 
-    /// PostgreSQL cannot remove the rows of events that were applied after an open transaction began. The start of another
-    /// role's transaction may be hidden, so the age of its id counts too. That of its snapshot does not, because every
-    /// running statement inherits it from the oldest transaction.
+    /// Warns of a long transaction, because PostgreSQL cannot vacuum the events that were applied after it began. A
+    /// transaction is long by its start time or, as another role's start time may be hidden, by the age of its id
+    /// (`backend_xid`). The age of its snapshot (`backend_xmin`) is no criterion, because every running statement
+    /// inherits that from the oldest transaction.
     async fn old_transaction(&self) -> Result<Option<Finding>, SourceError> {
         let seconds = LONG.as_secs();
         let find_oldest = format!(

@@ -23,11 +23,14 @@ impl Queue {
     pub(super) async fn erase_aggregate(&self, erasure: &Erasure) -> Result<Erased, SourceError> {
         let schema = &self.schema;
         let condition = erasure.condition_in(self.dialect);
+        // The crate `postbox-consumer` keeps its dead letters in the table `inbox_dead`, on PostgreSQL only.
         let dead_letters = (self.dialect == Dialect::Postgres).then(|| inbox_dead_sql(schema, erasure));
 
         let events = self.find_events(&condition, dead_letters.as_deref()).await?;
         let unapplied = events.iter().filter(|event| !event.is_finished).count();
         let mut found = Erased { events: events.len() as u64, unpublished: unapplied as u64, ..Erased::default() };
+        // A preview ends here, as does an erasure that found nothing. Unapplied events are an error without
+        // `--discard`.
         if !erasure.proceeds(&found)? {
             return Ok(found);
         }
@@ -40,6 +43,7 @@ impl Queue {
             Some(rows) if erasure.discards => format!("DELETE FROM {rows};"),
             _ => String::new(),
         };
+        // The log of operations gets one record for all consumers, under the name of the first configured one.
         let record = self.record_sql(Operation {
             verb: "discard",
             consumer: &self.consumers[0],
@@ -77,8 +81,9 @@ impl Queue {
         Ok(self.query(ACTION, find_events).await?.iter().map(event).collect())
     }
 
-    /// Settles the consumer's leases now, which deletes the applied events. Returns the statements for the other events,
-    /// which leave their lanes as discarded events before they are deleted.
+    /// Closes the workers' ended leases at once, in a transaction of its own, which deletes the applied events. Returns
+    /// the statements that delete the discarded events. With `discards`, they first discard all others, so that each
+    /// one's lane, the ordered queue of its aggregate, is updated.
     async fn erase_queued_sql(&self, consumer: &str, condition: &str, discards: bool) -> Result<String, SourceError> {
         let schema = &self.schema;
         let name = self.dialect.literal(consumer);
@@ -90,6 +95,7 @@ impl Queue {
         let rows = format!("{schema}.queue WHERE consumer = {name} AND {condition}");
         let mut statements = if discards { self.discard_sql(&name, &rows).await? } else { String::new() };
         statements += &format!("DELETE FROM {rows} AND state = 'discarded'");
+        // On MySQL, a large event's content may be in the table `queue_piece`.
         if self.has_pieces().await? {
             statements += &format!("; {}", self.delete_orphans_sql(consumer));
         }

@@ -13,7 +13,8 @@ pub struct QueueEvent {
     pub aggregate_type: String,
     /// `None` if the event belongs to no aggregate, and is therefore unordered.
     pub aggregate_id: Option<String>,
-    /// Takes the type's place in the lane, if the aggregate id alone orders the topic.
+    /// Replaces `aggregate_type` in `lane`. The receiver sets it to the topic's name if the aggregate id alone orders
+    /// the topic.
     pub order_scope: Option<String>,
     pub aggregate_seq: Option<i64>,
     pub schema_version: i32,
@@ -29,7 +30,7 @@ pub struct QueueEvent {
 pub enum Fate {
     #[default]
     Apply,
-    /// Only the inbox records it.
+    /// The message is not queued. Only the inbox, which drops duplicates, records its id.
     Ignore,
     /// It keeps its place in its aggregate, but is dead for this reason.
     Dead(String),
@@ -38,7 +39,9 @@ pub enum Fate {
 }
 
 impl QueueEvent {
-    /// Identifies the aggregate. Queues store the result, so this rule must never change.
+    /// The key of the event's lane, within which events are applied in order. It is a hash of the aggregate, or the
+    /// event's own id if the event is unordered or undecodable. Queues store the result, so this rule must never
+    /// change.
     pub fn lane(&self) -> Uuid {
         if matches!(self.fate, Fate::Undecodable(_)) {
             return self.event_id;
@@ -62,7 +65,11 @@ impl QueueEvent {
         is_unlisted && self.fate == Fate::Apply && !self.event_type.is_empty() && !policy.requires_sequence
     }
 
-    /// The state that the event is stored in, and its error. `raw` and `ignored` are only instructions for storing it.
+    /// The state that the event is stored in, and its error. `new` is ready for a worker, and `early` waits until all
+    /// lower `aggregate_seq` have arrived. `dead` blocks its lane, whereas `skipped` is dead without blocking.
+    ///
+    /// Two values are only instructions: `raw` is stored as `skipped` with the flag `is_raw`, and `ignored` is not
+    /// queued.
     pub(super) fn state(&self, policy: &Policy) -> (&'static str, Option<&str>) {
         const UNNUMBERED: &str = "the consumer requires sequence order, but the event has no aggregate_seq of 1 or more; \
             hint: publish with aggregate_seq, and retry this event to apply it anyway";

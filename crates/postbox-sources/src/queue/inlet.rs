@@ -22,11 +22,11 @@ const MYSQL_PART_EVENTS: usize = 1_000;
 pub struct Inlet {
     pub(super) queue: Arc<Queue>,
     pub(super) connection: Connection,
-    /// PostgreSQL only.
+    /// On PostgreSQL, a second connection that stores the batches. It opens with the first one.
     bulk: OnceCell<Bulk>,
     /// Set once the queue is known to have its third version.
     pub(super) has_topics: AtomicBool,
-    /// Tells this database from a restored or promoted copy.
+    /// Tells this database from a restored or promoted copy. The module `topics` reads it on first use.
     pub(super) identity: OnceCell<String>,
     pub(super) consumer: String,
     pub(super) policy: Policy,
@@ -36,9 +36,11 @@ pub struct Inlet {
 #[derive(Clone, Copy)]
 pub(super) struct Part<'a> {
     pub(super) events: &'a [QueueEvent],
+    /// The id of the receiver's lease term, which must still hold the lease. `None` stores without that check.
     pub(super) term: Option<Uuid>,
+    /// Stores the topic's position, provided that the topic's revision, which each batch raises, is the expected one.
     pub(super) checkpoint: Option<&'a CheckpointSql>,
-    /// Earlier parts only test the checkpoint's condition.
+    /// Whether this part ends the batch, and so stores the checkpoint. Earlier parts only test its condition.
     pub(super) is_last: bool,
 }
 
@@ -92,6 +94,7 @@ impl Inlet {
         checkpoint: Option<Checkpoint<'_>>,
         mut events: &[QueueEvent],
     ) -> Result<bool, SourceError> {
+        // A queue before its third version has no revisions, so it cannot be at the checkpoint's.
         let checkpoint = match checkpoint {
             Some(_) if !self.has_topics().await? => return Ok(false),
             Some(checkpoint) => Some(self.checkpoint_sql(checkpoint).await?),
@@ -99,6 +102,7 @@ impl Inlet {
         };
 
         loop {
+            // An empty batch also takes one round, which checks the term and stores the checkpoint.
             let (first, rest) = events.split_at(self.part_length(events));
             let part = Part { events: first, term, checkpoint: checkpoint.as_ref(), is_last: rest.is_empty() };
 

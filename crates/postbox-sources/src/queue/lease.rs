@@ -1,5 +1,8 @@
 //! The lease that keeps a single receiver active for each consumer. It is stored in the consumer's row of
 //! `queue_receiver`, and [`Inlet::store`] refuses the events of a term that has lost it.
+//!
+//! A term is one receiver's time with the lease, and has a unique id. `expires_us` is in microseconds since 1970, by
+//! the server's clock, and is 0 if the lease was released or never taken.
 
 use super::Inlet;
 use crate::error::refused;
@@ -13,7 +16,9 @@ const ERROR_CHARS_MAX: usize = 4_000;
 /// What the active receiver tells operators.
 #[derive(Clone, Debug, Default)]
 pub struct Report {
+    /// Why the receiver cannot read.
     pub error: Option<String>,
+    /// The messages that wait in the broker, if the receiver knows.
     pub backlog: Option<u64>,
 }
 
@@ -40,6 +45,7 @@ impl Inlet {
         let own_row = self.own_row(term);
         let read_topics = format!("SELECT topics FROM {schema}.queue_receiver WHERE {own_row}");
 
+        // The second statement finds the row only if the first one has taken the lease.
         let statements = vec![take_lease, read_topics];
         let Some(row) = self.transaction("acquire the receiver's lease", statements).await?.pop() else {
             return Ok(None);

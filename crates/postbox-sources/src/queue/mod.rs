@@ -1,5 +1,9 @@
 //! The receive queue in a consumer's database, on PostgreSQL and MySQL. Its rules are in the SQL of the schema part
 //! `queue`. An [`Inlet`] adds events for a receiver or a stream, and [`Queue`] serves commands and monitoring.
+//!
+//! A consumer is a named recipient with a queue of its own. A receiver is the process that reads the broker for it, and
+//! workers apply the events. A lane holds one aggregate's events in order. The queue's schema has three versions: the
+//! second adds workers' heartbeats, and the third each topic's position. This module works with all of them.
 
 mod admin;
 mod checks;
@@ -50,7 +54,8 @@ pub struct Queue {
     /// The schema's name, quoted for SQL.
     schema: String,
     consumers: Vec<String>,
-    /// A connection between two admin calls.
+    /// The connection that the last admin call has left for the next one. `None` while it is in use, and after an
+    /// error.
     idle: Mutex<Option<Connection>>,
 }
 
@@ -76,6 +81,7 @@ impl Queue {
         let parts = if self.dialect == Dialect::Postgres { schema::POSTGRES } else { schema::MYSQL };
         let part = find_part(parts, "queue")?;
 
+        // The table `migration` lists the installed versions. Without it, `verify` reports version 0: not installed.
         let has_ledger = connection.tables(&self.name).await?.iter().any(|table| table == "migration");
         let applied = if has_ledger {
             connection.applied_migrations(&self.name, part).await.map_err(with_queue_hint)?
@@ -91,7 +97,8 @@ impl Queue {
         Ok(connection)
     }
 
-    /// Runs admin statements, and returns the rows of all of them.
+    /// Runs admin statements, and returns the rows of all of them. Connects first if no connection is idle. `action`
+    /// completes "could not ..." in an error.
     async fn query(&self, action: &'static str, sql: String) -> Result<Vec<Row>, SourceError> {
         let idle = self.idle.lock().unwrap_or_else(PoisonError::into_inner).take();
         let connection = match idle.filter(|connection| !connection.is_closed()) {
@@ -146,9 +153,12 @@ impl Queue {
         )
     }
 
-    /// The statement that closes a consumer's ended leases. `name` is a literal.
+    /// The statement that records the outcomes of the workers' ended leases, and releases their lanes. `name` is the
+    /// consumer's name as a literal.
     async fn settle_sql(&self, name: &str) -> Result<String, SourceError> {
         let schema = &self.schema;
+        // On MySQL, `queue_settle` alone would count a live worker's expired lease as a failure. The arguments NULL and
+        // `{}` tell `queue_sweep` that the caller is no worker and holds no leases.
         Ok(match self.dialect {
             Dialect::Postgres => format!("SELECT {schema}.queue_settle({name})"),
             Dialect::MySql if self.has_workers().await? => format!("CALL {schema}.queue_sweep({name}, NULL, '{{}}')"),
@@ -194,6 +204,7 @@ impl Queue {
             return Some(cell.to_vec());
         }
 
+        // PostgreSQL breaks base64 into lines.
         let digits = Vec::from_iter(cell.iter().copied().filter(|byte| *byte != b'\n'));
         Some(BASE64_STANDARD.decode(digits).expect("the server's base64 is valid"))
     }
@@ -202,6 +213,7 @@ impl Queue {
 /// Fits an error's hint to the queue. The usual hint for a missing privilege prints the grants of an outbox, and a
 /// sequence that is behind has no hint at all.
 fn with_queue_hint(mut error: SourceError) -> SourceError {
+    // Logical replication copies rows but not sequences, so a new row of `queue_operation` can repeat an id.
     if error.message.contains("queue_operation_pkey") {
         error.message = format!("{}; hint: after logical replication, run `postbox rebase`", error.problem());
     }

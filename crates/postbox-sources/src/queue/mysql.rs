@@ -1,4 +1,8 @@
 //! Stores a batch on MySQL and MariaDB, which have no arrays. It does what `queue_enqueue` does on PostgreSQL.
+//!
+//! A lane holds one aggregate's events in order. In sequence order, an event is stored as `early`, and is released
+//! (promoted) into its lane once all lower `aggregate_seq` have arrived. `is_migrated` and `has_topics` both mean that
+//! the queue's schema has its third version.
 
 use super::inlet::{Part, distinct};
 use super::pieces::{PIECE_BYTES, Pieces};
@@ -15,13 +19,14 @@ const ACTION: &str = "store events";
 const SQL: Dialect = Dialect::MySql;
 /// An `INSERT` takes no further rows beyond this size.
 const STATEMENT_BYTES: usize = 1 << 20;
-/// The early events that one transaction releases. It is above the events of a part.
+/// The most early events that one transaction releases. It exceeds `MYSQL_PART_EVENTS`, the most that one inserts.
 const PROMOTIONS_MAX: usize = 2_000;
 /// A statement takes several times its size in memory, so a larger event goes in pieces.
 const ROW_BYTES_MAX: usize = 24 << 20;
 
 /// An open transaction that holds the receiver's row.
 struct Locked {
+    /// The highest id that the consumer's queue has assigned. New events get the following ones.
     last_id: i64,
     /// The server's `max_allowed_packet`.
     packet_bytes: usize,
@@ -29,7 +34,8 @@ struct Locked {
     known: HashSet<Uuid>,
 }
 
-/// Returns false if the term or the topic's revision has changed.
+/// Returns false if another receiver has taken the lease (the term has changed), or if the topic's revision, which each
+/// batch raises, is not the expected one.
 ///
 /// The first transaction inserts the events. Further ones follow until the batch has released all early events that it
 /// can, and only the last one stores the checkpoint. After a crash, the batch therefore comes again and continues.
@@ -55,6 +61,7 @@ pub(super) async fn store(inlet: &Inlet, mut part: Part<'_>) -> Result<bool, Sou
             closing_statements(inlet, part, &early_lanes, is_migrated),
         ];
         let room = inlet.connection.batch(ACTION, statements.into_iter().flatten()).await?;
+        // The last row is the unused part of `PROMOTIONS_MAX`. At 0, another round without events releases more.
         if room.last().is_some_and(|row| row.int(0) > 0) {
             return Ok(true);
         }
@@ -85,6 +92,7 @@ async fn lock(inlet: &Inlet, part: Part<'_>, is_migrated: bool) -> Result<Option
     };
     if !ids.is_empty() {
         sql += &find_known("inbox");
+        // An event can stay in the queue for longer than the inbox keeps its id.
         if is_migrated {
             sql += &find_known("queue FORCE INDEX (queue_event_id)");
         }
@@ -115,6 +123,7 @@ async fn new_row<'a>(
     let queue = &inlet.queue;
     let bytes = statement_bytes(event);
     let fits = bytes < packet_bytes && (bytes < ROW_BYTES_MAX || !inlet.has_topics().await?);
+    // Only the id of an ignored event is stored, so its size does not matter.
     if fits || event.state(&inlet.policy).0 == "ignored" {
         return Ok(Cow::Borrowed(event));
     }
@@ -192,11 +201,14 @@ fn without_content(event: &QueueEvent) -> QueueEvent {
     }
 }
 
-/// Releases early events and commits. It selects 0 if more of them may be ready.
+/// Releases early events, stores the checkpoint unless more of them may be ready, and commits. The statements select
+/// what is left of `PROMOTIONS_MAX`, which is 0 if more may be ready.
 fn closing_statements(inlet: &Inlet, part: Part<'_>, early_lanes: &BTreeSet<Uuid>, is_migrated: bool) -> Vec<String> {
     let schema = &inlet.queue.schema;
     let name = inlet.name();
 
+    // `queue_promote_some` takes one from `@postbox_room` for each event. The argument 0 gives up no missing
+    // `aggregate_seq`. `@postbox_moved` is an output that is not needed here.
     let mut statements = vec![format!("SET @postbox_room = {PROMOTIONS_MAX}, @postbox_moved = 0")];
     for lane in early_lanes {
         let lane = inlet.queue.uuid_sql(*lane);
@@ -259,6 +271,7 @@ fn insert_statements(inlet: &Inlet, events: &[Cow<'_, QueueEvent>], messages: us
     ));
 
     let unlisted = events.iter().filter(|event| event.is_unlisted(&inlet.policy)).count();
+    // Counts no failures, and the events whose type the consumer does not list as ignored.
     if unlisted > 0 {
         statements.push(format!("CALL {schema}.queue_count({name}, 0, {unlisted})"));
     }
@@ -283,6 +296,8 @@ impl QueueRow<'_> {
     /// The text stays on one line, because it is sent for each event.
     fn values_sql(self, queue: &Queue) -> String {
         let QueueRow { event, consumer, lane, id, state, error } = self;
+        // An undecodable message is stored as `skipped`, which is dead but blocks no lane. `is_raw` makes a retry
+        // decode it again.
         let is_raw = state == "raw";
         let state = if is_raw { "skipped" } else { state };
         let texts = [

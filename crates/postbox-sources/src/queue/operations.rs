@@ -41,6 +41,7 @@ impl Queue {
     /// Pauses or resumes a consumer. Returns the record's id, or `None` if the consumer was already in that state.
     pub(super) async fn change_pause(&self, change: &PauseChange) -> Result<Option<i64>, SourceError> {
         let schema = &self.schema;
+        // Admin commands treat a consumer as a stream.
         let consumer = &change.stream;
         let pauses = change.pauses;
         let own_row = self.consumers_sql(Some(consumer));
@@ -72,7 +73,7 @@ impl Queue {
         Ok(Some(self.query("change the consumer", change_pause).await?[0].int(0)))
     }
 
-    /// The newest records that meet a condition.
+    /// The configured consumers' newest records that meet an SQL condition on `queue_operation`.
     pub(super) async fn read_records(&self, condition: &str, limit: usize) -> Result<Vec<Record>, SourceError> {
         let read_records = format!(
             "SELECT id, {at}, verb, consumer, selection, events, who, why

@@ -16,6 +16,7 @@ const RESERVE_BYTES: usize = 512 << 10;
 pub(super) struct Pieces {
     pub(super) consumer: String,
     pub(super) event_id: Uuid,
+    /// The size of the headers and the payload together.
     pub(super) bytes: usize,
 }
 
@@ -33,7 +34,8 @@ impl Pieces {
         format!("DELETE FROM {schema}.queue_piece WHERE {key}")
     }
 
-    /// Moves the pieces into the event's row. The error says why the server cannot.
+    /// The statements that join the pieces into the event's `headers` and `payload`, and then delete them.
+    /// `packet_bytes` is the server's `max_allowed_packet`. The error says that the event is too large for it.
     pub(super) fn join_sql(&self, queue: &Queue, packet_bytes: usize) -> Result<String, String> {
         let needed = self.bytes + RESERVE_BYTES;
         if needed > packet_bytes {
@@ -52,7 +54,8 @@ impl Pieces {
             let piece = |n| {
                 format!("(SELECT bytes FROM {schema}.queue_piece WHERE {key} AND part = '{part}' AND number = {n})")
             };
-            // Unlike group_concat(), this cannot cut its result.
+            // Concatenates the pieces 0, 1, .. with one subquery each. The range may go beyond the last piece, and
+            // concat_ws() skips those NULLs. Unlike group_concat(), it cannot cut its result.
             format!("concat_ws(_binary '', {})", join((0..=self.bytes / PIECE_BYTES).map(piece), ", "))
         };
 
@@ -69,12 +72,12 @@ impl Pieces {
 }
 
 impl Queue {
-    /// Whether the table `queue_piece` exists.
+    /// Whether the table `queue_piece` exists. It comes with the queue's third version, which `has_topics` tests for.
     pub(super) async fn has_pieces(&self) -> Result<bool, SourceError> {
         Ok(self.dialect == Dialect::MySql && self.has_topics().await?)
     }
 
-    /// Completes the events among `rows` before their retry.
+    /// Joins the pieces of the events among `rows` before their retry. `rows` has the form `TABLE WHERE ..`.
     pub(super) async fn join_pieces(&self, rows: &str) -> Result<(), SourceError> {
         let schema = &self.schema;
         let find_pieces = format!(

@@ -16,7 +16,7 @@ use uuid::Uuid;
 /// The driver copies a parameter several times, so a larger payload is uploaded in pieces.
 const PARAMETER_BYTES_MAX: usize = 16 << 20;
 const PIECE_BYTES: usize = 1 << 20;
-/// Half of the time that the search for old events looks ahead.
+/// How often `OldEvents` is refreshed. The search looks one hour ahead, so this is half of that time.
 const OLD_EVENTS_INTERVAL: Duration = Duration::from_secs(1_800);
 
 /// An inlet's second connection, which uses the binary protocol.
@@ -25,7 +25,8 @@ pub(super) struct Bulk {
     old_events: Mutex<OldEvents>,
 }
 
-/// The queued events whose rows in the inbox may expire. An index on the id would slow every batch.
+/// The queued events whose ids the inbox, which drops duplicates, may soon forget or has forgotten. They are cached,
+/// because an index on `queue.event_id` would slow every batch.
 struct OldEvents {
     ids: HashSet<Uuid>,
     valid_until: Instant,
@@ -37,7 +38,8 @@ impl Bulk {
         Ok(Bulk { session: connect_admin(url).await?, old_events })
     }
 
-    /// Returns false, and stores no events, if the term or the topic's revision has changed.
+    /// Returns false, and stores no events, if another receiver has taken the lease (the term has changed), or if the
+    /// topic's revision, which each batch raises, is not the expected one.
     pub(super) async fn store(&self, inlet: &Inlet, part: Part<'_>) -> Result<bool, SourceError> {
         self.restore_inbox(inlet, part.events).await?;
 
@@ -50,7 +52,8 @@ impl Bulk {
         stored.map_err(|error| super::with_queue_hint(postgres_failed("store events", error)))
     }
 
-    /// Makes the inbox drop those events that are still queued from before its retention.
+    /// Puts the ids of those `events` back into the inbox that have been queued for about as long as its retention, or
+    /// longer. `queue_enqueue` then drops them as duplicates.
     async fn restore_inbox(&self, inlet: &Inlet, events: &[QueueEvent]) -> Result<(), SourceError> {
         let schema = &inlet.queue.schema;
         let name = inlet.name();
@@ -98,6 +101,7 @@ impl Bulk {
         );
         session.batch_execute(&begin_and_lock).await?;
 
+        // With 0, the server chooses the object's id.
         let object: u32 = session.client.query_typed_one("SELECT lo_create(0)", &[]).await?.get(0);
         for (piece, offset) in payload.chunks(PIECE_BYTES).zip((0..).step_by(PIECE_BYTES)) {
             let sql = format!("SELECT lo_put({object}, {offset}, $1)");
@@ -119,6 +123,7 @@ async fn enqueue(session: &Session, inlet: &Inlet, part: Part<'_>, uploaded: Opt
 
     let events = distinct(part.events);
     let sql = enqueue_sql(inlet, part, &events, uploaded);
+    // `$3` counts the messages including repeats, for the count of duplicates. `state` returns the state and the error.
     let parameters: [(&(dyn ToSql + Sync), Type); 16] = [
         (&inlet.consumer, Type::TEXT),
         (&part.term.map(|term| term.to_string()), Type::TEXT),
@@ -138,6 +143,7 @@ async fn enqueue(session: &Session, inlet: &Inlet, part: Part<'_>, uploaded: Opt
         (&column(&events, |event| if uploaded.is_some() { None } else { event.payload.as_deref() }), Type::BYTEA_ARRAY),
     ];
 
+    // Behind a pooler, `scoped` runs the statement in a transaction that has the session's settings.
     let rows = session.scoped(&sql, session.client.query_typed(&sql, &parameters)).await?;
     Ok(rows.first().is_some_and(|row| row.get::<_, Option<i32>>(0).is_some()))
 }
@@ -163,10 +169,12 @@ fn enqueue_sql(inlet: &Inlet, part: Part<'_>, events: &[&QueueEvent], uploaded: 
     )
 }
 
-/// Stores the checkpoint, and returns a row if the events may be stored too.
+/// The statement that stores the checkpoint, and returns a row if the events may be stored too. Without a checkpoint, a
+/// bare `SELECT` returns that row. `$1` is the consumer, and `$2` the term.
 fn admission_sql(inlet: &Inlet, part: Part<'_>) -> String {
     let Some(checkpoint) = part.checkpoint else { return "SELECT".into() };
     let schema = &inlet.queue.schema;
+    // Only a batch's last part stores the checkpoint. The earlier ones change nothing, and only test its condition.
     let assignments = if part.is_last { &checkpoint.assignments } else { "revision = revision" };
     let condition = &checkpoint.condition;
 
@@ -179,7 +187,9 @@ fn admission_sql(inlet: &Inlet, part: Part<'_>) -> String {
     )
 }
 
-/// Counts the unlisted events that are no duplicates. The statement's snapshot shows the inbox from before the batch.
+/// An expression that adds the events whose type the consumer does not list to its counter `ignored`; the 0 is for
+/// `failures`. Duplicates are left out, since the statement's snapshot shows the inbox from before the batch. `stored`
+/// is the result of `queue_enqueue`, which is NULL if it has refused the batch.
 fn count_unlisted_sql(inlet: &Inlet, events: &[&QueueEvent]) -> String {
     let schema = &inlet.queue.schema;
     let ids = join(events.iter().filter(|event| event.is_unlisted(&inlet.policy)).map(|event| event.event_id), ",");

@@ -1,4 +1,6 @@
-//! Which rules find the fields of a consumer's messages. They decide ids and lanes, so the database remembers them.
+//! A consumer's recognition is the set of rules that find an event's fields in a message. The rules decide the event's
+//! id and its lane, the ordered queue of its aggregate. Another id would apply a redelivered message twice, and another
+//! lane would let it overtake queued events, so the database remembers the rules.
 
 use super::{Inlet, MIGRATE_HINT, Policy, Queue};
 use crate::db::sql::Row;
@@ -41,6 +43,7 @@ impl Queue {
     }
 
     /// Messages from before this time, in microseconds since 1970, may have other ids under `policy` than in the inbox.
+    /// It is the current time if `policy` differs from the stored rules, and `None` if the rules have never changed.
     pub async fn ids_changed_at(&self, consumer: &str, policy: &Policy) -> Result<Option<i64>, SourceError> {
         let read_change_time = format!(
             "SELECT CASE WHEN id_field <> {id_field} OR recognition <> {recognition} THEN {now} ELSE ids_changed_us END
@@ -55,6 +58,7 @@ impl Queue {
         Ok(self.query(ACTION, read_change_time).await?.first().and_then(|row| row.optional_int(0)))
     }
 
+    /// The consumer's stored rules. A queue before its third version (`has_topics`) stores none, and uses `Legacy`.
     pub async fn recognition(&self, consumer: &str) -> Result<Recognition, SourceError> {
         if !self.has_topics().await? {
             return Ok(Recognition::Legacy);
@@ -64,7 +68,8 @@ impl Queue {
 }
 
 impl Inlet {
-    /// The rules for the active receiver. It changes to the configured ones once no event could be overtaken.
+    /// The rules for the active receiver. This also stores the configured id field and rules. A change of the rules
+    /// fails while a queued event could be overtaken.
     pub async fn recognition(&self) -> Result<Recognition, SourceError> {
         let mut stored = Recognition::Legacy;
         if self.has_topics().await? {
@@ -78,7 +83,8 @@ impl Inlet {
         }
     }
 
-    /// Stores the configured id field, and the time if it replaces another one.
+    /// Stores the key `fields.event_id`, and the time if it replaces another value. NULL means that no receiver has
+    /// stored one yet, which does not count as a change.
     async fn record_id_field(&self) -> Result<(), SourceError> {
         let record_field = format!(
             "UPDATE {schema}.queue_consumer
@@ -102,6 +108,7 @@ impl Inlet {
             )));
         }
 
+        // An event with an empty `aggregate_id` is unordered, so it cannot be overtaken.
         let queued = format!(
             "SELECT 1
              FROM {schema}.queue_event

@@ -14,20 +14,23 @@ pub struct Policy {
     pub backoff_max: Duration,
     /// The time that a worker has between `take` and `complete`.
     pub lease: Duration,
+    /// Whether a dead event holds back the later events of its aggregate.
     pub dead_blocks: bool,
+    /// Whether events are applied in the order of `aggregate_seq` (`order = "sequence"`), instead of their arrival.
     pub requires_sequence: bool,
     /// Whether a handler's own commit is refused. `None` keeps what is stored.
     pub refuses_commit: Option<bool>,
     /// `None` means all types.
     pub event_types: Option<Vec<String>>,
-    /// `None` keeps what is stored.
+    /// The rules that find an event's fields in a message; see the module `recognition`. `None` keeps what is stored.
     pub recognition: Option<Recognition>,
     /// The key `fields.event_id`, or empty.
     pub id_field: String,
 }
 
 impl Inlet {
-    /// New events would overtake those that are left from sequence order.
+    /// Fails if the consumer has `early` events, which wait for a lower `aggregate_seq`. It is called for a consumer
+    /// without sequence order, whose new events would overtake them.
     pub(super) async fn require_no_early_events(&self) -> Result<(), SourceError> {
         let schema = &self.queue.schema;
         let name = self.name();
@@ -60,6 +63,8 @@ impl Inlet {
 
         let mut columns = "consumer, attempts_max, backoff_ms, backoff_max_ms, lease_ms, dead_blocks".to_owned();
         let mut values = format!("{name}, {attempts_max}, {backoff}, {backoff_max}, {lease}, {dead_blocks}");
+        // The column exists from the queue's third version. Only a new consumer gets its value here, because
+        // `Inlet::recognition` must first check that a change is safe.
         if self.has_topics().await? {
             let recognition = self.policy.recognition.unwrap_or_default().name();
             columns += ", recognition";
@@ -88,13 +93,15 @@ impl Inlet {
 
         let mut statements = vec![add_receiver, add_consumer, update_policy];
         statements.extend(self.worker_policy_sql().await?);
+        // MySQL stores large events in pieces (module `pieces`), which stay behind when their event is deleted.
         if self.queue.dialect == Dialect::MySql && self.has_topics().await? {
             statements.push(self.queue.delete_orphans_sql(&self.consumer));
         }
         self.transaction("register the consumer", statements).await.map(drop)
     }
 
-    /// Stores the keys that the queue's first version lacks.
+    /// The statement that stores `refuses_commit` and `event_types`. The queue's first version lacks these columns, so
+    /// there the result is `None`, or an error if the policy needs them.
     async fn worker_policy_sql(&self) -> Result<Option<String>, SourceError> {
         let Policy { refuses_commit, event_types, .. } = &self.policy;
         if self.connection.query("read the queue's version", self.queue.has_workers_sql()).await?.is_empty() {
@@ -109,6 +116,7 @@ impl Inlet {
 
         let schema = &self.queue.schema;
         let name = self.name();
+        // Without a configured value, the column is assigned to itself.
         let refuses = refuses_commit.map_or("refuses_commit".into(), |refuses| refuses.to_string());
         let listed = event_types.as_ref().map(|types| serde_json::json!(types).to_string());
         let listed = self.queue.dialect.optional(listed.as_deref());

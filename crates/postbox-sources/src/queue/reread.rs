@@ -13,8 +13,9 @@ const BATCH_BYTES: i64 = 4 << 20;
 pub struct Reread {
     /// Has the topic, headers and payload of the message.
     pub event: QueueEvent,
-    /// The payload was not read.
+    /// Whether the payload exceeds `bytes_max`, and was therefore not read.
     pub is_too_large: bool,
+    /// The row's id in the table `queue`.
     id: i64,
 }
 
@@ -55,7 +56,8 @@ impl Inlet {
         Ok(self.connection.query(ACTION, read_messages).await?.iter().map(reread).collect())
     }
 
-    /// The lanes of the oldest messages that fit into a batch, as SQL values. Each message has a lane of its own.
+    /// The lanes of the oldest messages that fit into a batch, as SQL values. A lane normally groups an aggregate's
+    /// events, but an undecodable message has one of its own, whose key is its event id.
     async fn next_reread_lanes(&self) -> Result<Vec<String>, SourceError> {
         let read_sizes = format!(
             "SELECT id, {lane}, coalesce(octet_length(payload), 0) + octet_length(concat(headers))
@@ -85,7 +87,8 @@ impl Inlet {
         Ok(lanes)
     }
 
-    /// Deletes each message whose event is stored by now. One with an error becomes dead again.
+    /// Deletes each message without an error, whose event is stored by now. One with an error returns to the state
+    /// `skipped`, which is dead but blocks no other event.
     pub async fn finish_rereads(&self, outcomes: &[(&Reread, Option<&str>)]) -> Result<(), SourceError> {
         let queue = &self.queue;
         let schema = &queue.schema;

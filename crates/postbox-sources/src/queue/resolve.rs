@@ -18,6 +18,7 @@ const PAGE_EVENTS: usize = 100 * TRANSACTION_EVENTS;
 /// A selected event. These sort by lane, and then by id.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
 struct SelectedEvent {
+    /// Identifies the event's aggregate. The routine `queue_resolve` must be called in the order of the lanes.
     lane: Uuid,
     id: i64,
     state: String,
@@ -26,19 +27,23 @@ struct SelectedEvent {
 /// The events that one query has selected, sorted.
 struct Page {
     events: Vec<SelectedEvent>,
+    /// The highest id, after which the next page starts.
     last_id: i64,
 }
 
 /// One retry or discard in progress.
 struct Resolution<'a> {
     queue: &'a Queue,
+    /// The operator's request: the verb, the selection, and who asks.
     act: &'a Act,
     /// The selected events, as `TABLE WHERE ..`.
     rows: String,
-    /// Whether this is a retry on MySQL with the queue's third version, which has a procedure for early events.
+    /// Whether this is a retry on MySQL with the queue's third version. That version may store a large event in pieces,
+    /// and has a faster procedure for `early` events, which wait for a lower `aggregate_seq`.
     is_mysql_retry: bool,
     /// A change and its record share a transaction, which no other call may use.
     connection: Connection,
+    /// The events changed so far, and the id of the last record in the log of operations.
     done: Done,
 }
 
@@ -70,6 +75,7 @@ impl Queue {
         let connection = Box::pin(self.connect()).await?;
         let mut resolution = Resolution { queue: self, act, rows, is_mysql_retry, connection, done: Done::default() };
         for consumer in &self.consumers {
+            // In a queue, the selection's `stream` names a consumer.
             if act.selection.stream.as_ref().is_none_or(|only| only == consumer) {
                 resolution.resolve_consumer(consumer, progress).await?;
             }
@@ -105,8 +111,9 @@ impl Resolution<'_> {
         Ok(())
     }
 
-    /// Releases the lanes of ended leases, which nothing else would do without running workers. Returns the id of the
-    /// consumer's newest event, or `None` if the consumer is not registered.
+    /// Closes the workers' ended leases, because an event in a leased lane cannot be changed, and only running workers
+    /// would close them otherwise. Returns the id of the consumer's newest event, or `None` if the consumer is not
+    /// registered. `name` is the consumer's name as a literal.
     async fn settle(&self, name: &str) -> Result<Option<i64>, SourceError> {
         let lock = self.queue.lock_receiver_sql(name);
         let settle = self.queue.settle_sql(name).await?;

@@ -10,7 +10,8 @@ use std::time::Duration;
 const ACTION: &str = "read the consumers' status";
 /// A handler or a transaction that has run for this long is reported.
 pub(super) const LONG: Duration = Duration::from_secs(60);
-/// A lease from `take` outlives its crashed worker, so it is a sign of life for only this long.
+/// A worker that calls the SQL function `take` sends no heartbeats. Its lease on the events outlives a crash, so that
+/// lease is a sign of life for only this long.
 const TAKEN_MAX: Duration = Duration::from_secs(300);
 
 /// One consumer's queue, receiver and workers.
@@ -25,17 +26,22 @@ pub struct ConsumerStatus {
     pub backlog: Option<u64>,
     /// The age of the oldest event that is pending, waiting, failing or early.
     pub lag: Option<Duration>,
+    /// The events that are ready for a worker, or are being handled.
     pub pending: u64,
+    /// The events behind a failed event of their aggregate.
     pub waiting: u64,
+    /// The events that have failed or were deferred, and will run again.
     pub retry: u64,
+    /// The events that wait for a lower `aggregate_seq`.
     pub early: u64,
     pub dead: u64,
+    /// The total of messages that were no duplicates.
     pub received: u64,
     pub duplicates: u64,
     /// The time since a worker last applied an event, if that is less than about a day.
     pub last_applied: Option<Duration>,
     pub pause: Option<Pause>,
-    /// `None` on the queue's first version.
+    /// The workers and their leases. `None` on the first version of the queue's schema, which has no heartbeats.
     pub work: Option<Work>,
 }
 
@@ -44,8 +50,8 @@ impl ConsumerStatus {
         Some(self.work.as_ref()?.workers.iter().filter(|worker| worker.is_alive()).count())
     }
 
-    /// Whether events wait while no worker shows a sign of life. For one that calls `take`, that is a recent lease or a
-    /// recently applied event.
+    /// Whether events wait while no worker shows a sign of life. That is a heartbeat or, for a worker that calls
+    /// `take`, a recent lease or a recently applied event.
     pub fn lacks_worker(&self) -> bool {
         let Some(work) = &self.work else { return false };
         let has_taker = work.running.iter().any(|running| running.worker.is_none() && running.duration < TAKEN_MAX)

@@ -14,9 +14,11 @@ const NOTICE_MICROS: i64 = 86_400 * 1_000_000;
 #[derive(Clone, Debug, Default)]
 pub struct TopicProgress {
     pub revision: i64,
+    /// Where the last batch ended, as JSON. `None` if this broker has stored none, as when it cannot rewind.
     pub position: Option<String>,
     /// Whether the row was last written before a restore or a failover. Only an [`Inlet`] tells.
     pub is_from_other_database: bool,
+    /// The receiver's last warning, if it is less than a day old.
     pub notice: Option<String>,
 }
 
@@ -25,9 +27,10 @@ pub struct TopicProgress {
 pub struct Checkpoint<'a> {
     pub topic: &'a str,
     pub broker: &'a str,
-    /// Before the batch, which adds one.
+    /// The revision that the receiver expects to find. Storing the batch adds one.
     pub revision: i64,
     pub position: Option<&'a str>,
+    /// A warning for `postbox check`. `None` keeps the stored one.
     pub notice: Option<&'a str>,
 }
 
@@ -80,7 +83,9 @@ impl Queue {
         )
     }
 
-    /// Selects a [`TopicProgress`]. It leaves out another broker's position, which means nothing to this one.
+    /// Selects a `TopicProgress`. It leaves out another broker's position, which means nothing to this one. `identity`
+    /// is compared with `stored_in`, the identity of the database at the last batch. If either is missing, they count
+    /// as equal.
     fn progress_sql(&self, consumer: &str, topic: &str, broker: &str, identity: Option<&str>) -> String {
         let dialect = self.dialect;
         format!(
@@ -113,8 +118,8 @@ impl Queue {
         Ok(Some(rows.first().map(TopicProgress::from_row).unwrap_or_default()))
     }
 
-    /// Moves a consumer to new positions. The revision rises by two, because a receiver takes the next one for a commit
-    /// whose reply it has missed.
+    /// Moves a consumer to new positions. The revision rises by two, so that the receiver's next batch is refused.
+    /// After a rise by one, the receiver would assume that its own batch had committed and only the reply was lost.
     pub async fn seek(&self, seek: &Seek) -> Result<(), SourceError> {
         let consumer = &seek.consumer;
         let schema = &self.schema;
@@ -172,7 +177,8 @@ impl Inlet {
         Ok(Some(TopicProgress::default()))
     }
 
-    /// A repeated call finds the next revision if only the reply to its commit was lost.
+    /// The condition accepts the expected revision and the next one. A batch that is stored again finds the next one if
+    /// its commit succeeded and only the reply was lost.
     pub(super) async fn checkpoint_sql(&self, checkpoint: Checkpoint<'_>) -> Result<CheckpointSql, SourceError> {
         let Checkpoint { topic, broker, revision, position, notice } = checkpoint;
         let dialect = self.queue.dialect;
@@ -216,6 +222,9 @@ impl Inlet {
     /// Each query selects one part of the database's identity.
     fn identity_queries(&self) -> Vec<String> {
         let Queue { dialect, schema, name, .. } = &*self.queue;
+        // PostgreSQL: the ids of the table, the database and the cluster, and the timeline, which is the first eight
+        // characters of a WAL file's name. MySQL: the server's id, and the time at which one of the queue's routines
+        // was created, which loading a dump renews.
         match dialect {
             Dialect::Postgres => vec![
                 format!("SELECT {}::regclass::oid", dialect.literal(&format!("{schema}.queue_topic"))),

@@ -1,4 +1,8 @@
 //! What a consumer's workers are doing, from their heartbeats and leases. It needs the queue's second version.
+//!
+//! A lease is a worker's claim on a batch of events from one or more lanes, and a lane holds one aggregate's events.
+//! The client libraries' workers send heartbeats. A worker that calls the SQL function `take` is known only by its
+//! leases.
 
 use super::Queue;
 use crate::db::sql::{Dialect, Row};
@@ -23,7 +27,9 @@ pub struct Work {
     pub rate: f64,
     /// The events of a listed type that wait for a worker with a handler.
     pub unhandled: u64,
+    /// The total of failed attempts.
     pub failures: u64,
+    /// The total of events that were dropped because the consumer's `event_types` does not list their type.
     pub ignored: u64,
     /// Whether an event has been due for `SILENCE_MAX`, or has a lease.
     pub(super) needs_worker: bool,
@@ -86,7 +92,10 @@ impl Queue {
         let schema = &self.schema;
         let now = self.now_sql();
         let silence = SILENCE_MAX.as_secs();
+        // `queue_applied` has one row for each batch on PostgreSQL, and one for each event on MySQL.
         let applied = if self.dialect == Dialect::Postgres { "sum(cardinality(event_ids))" } else { "count(*)" };
+        // An event without a handler has the state `suspect` and the outcome `unhandled`. The last column is 1 if a
+        // lane has been due for `SILENCE_MAX`.
         let read_totals = format!(
             "SELECT
                (SELECT failures FROM {schema}.queue_counter WHERE consumer = {name}),
@@ -132,6 +141,9 @@ impl Queue {
     fn open_leases_sql(&self, name: &str) -> String {
         let schema = &self.schema;
         let ids = ["s.id", "s.worker", "e.event_id"].map(|column| self.uuid_text_sql(column)).join(", ");
+        // On PostgreSQL, a lease lists its `lanes` and the first event id in each (`firsts`). On MySQL, a lane names
+        // its lease and its first event (`head`). A lease from `take` has no `taken_at` there, so its start is computed
+        // from its expiry.
         match self.dialect {
             Dialect::Postgres => format!(
                 "SELECT {ids}, e.event_type, {age}
@@ -153,7 +165,7 @@ impl Queue {
         }
     }
 
-    /// Selects what [`age`] reads.
+    /// The microseconds since `timestamp`, which the function `age` reads.
     fn age_sql(&self, timestamp: &str) -> String {
         let now = self.dialect.now();
         let then = self.dialect.micros(timestamp);
@@ -200,7 +212,8 @@ impl OpenLease {
         self.worker.as_ref() == Some(&worker.id)
     }
 
-    /// A live worker says which of its leases have started. Any other lease counts from the time that it was taken.
+    /// A live worker's heartbeat says how long each lease has run, and the result is `None` for one that has not
+    /// started. Any other lease counts from the time that it was taken.
     fn running(self, workers: &[WorkerStatus]) -> Option<Running> {
         let worker = workers.iter().find(|worker| self.is_of(worker));
         let duration = match worker.filter(|worker| worker.is_alive()) {

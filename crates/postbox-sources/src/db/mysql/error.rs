@@ -1,4 +1,5 @@
-//! Converts the driver's errors into `SourceError`s, whose kind tells the engine whether an operator is needed.
+//! Converts the driver's errors into `SourceError`s, whose kind tells the engine whether an operator is needed:
+//! `Refused` needs one, whereas `Unavailable` may pass by itself.
 //!
 //! A message contains the failed action, the server's message, the error number and a hint. It never contains row data
 //! or a password.

@@ -1,5 +1,6 @@
-//! Finds the objects that recorded migrations have created and that are gone, and creates those again that hold no data. By
-//! default, a dump has neither routines nor events.
+//! Finds the objects that recorded migrations have created and that are gone, and creates those again that hold no
+//! data. By default, a dump has neither routines nor events. An event here is a job of MySQL's scheduler (`CREATE
+//! EVENT`).
 
 use super::error::{UNKNOWN_TABLE, failed, number};
 use super::migrate::{existing, installed, lock};
@@ -18,7 +19,8 @@ const ACTION: &str = "list postbox's objects";
 const UNKNOWN_ROUTINE: u16 = 1305;
 /// The errors for a missing privilege on a database, a table or a routine.
 const DENIED: [u16; 3] = [1044, 1142, 1370];
-/// Each migration begins with this, and its routines keep it.
+/// Each migration begins with these settings. A routine keeps those under which it was created, so a repair sets them
+/// too.
 const SETTINGS: &str = "SET sql_mode = 'TRADITIONAL', NAMES utf8mb4";
 const TABLE_HINT: &str = "rename it back, or restore the database from a backup that has it";
 
@@ -61,7 +63,8 @@ async fn missing(conn: &mut Conn, database: &str) -> Result<Vec<Missing>, Source
     Ok(missing)
 }
 
-/// Whether the catalog would list the object if it existed. It also leaves out what the user has no privilege for.
+/// Whether the catalog would list the object if it existed. The catalog also leaves out what the user has no privilege
+/// for, so a probe tells the two apart: the server answers either "unknown" or "denied".
 async fn would_be_visible(conn: &mut Conn, schema: &str, object: &Object) -> Result<bool, SourceError> {
     let probe = match &*object.kind {
         "table" => format!("SELECT 1 FROM {schema}.{} LIMIT 0", quote(&object.name)),
@@ -69,6 +72,8 @@ async fn would_be_visible(conn: &mut Conn, schema: &str, object: &Object) -> Res
         _ => format!("CALL {schema}.postbox_has_no_such_routine()"),
     };
 
+    // A successful `SHOW EVENTS` proves that the user can see events. A successful `SELECT` proves that the table
+    // exists.
     let Err(error) = conn.query_drop(probe).await else { return Ok(object.kind == "event") };
     match number(&error) {
         Some(UNKNOWN_TABLE | UNKNOWN_ROUTINE) => Ok(true),
@@ -104,8 +109,8 @@ pub(crate) async fn problems(target: &Target, database: &str) -> Result<Vec<Find
     Ok(findings)
 }
 
-/// Creates the missing objects again, and describes each change. With `only_routines`, the expiry of old ids stays off,
-/// because the lost routines may have had a longer retention.
+/// Creates the missing objects again, and describes each change. With `only_routines`, the scheduled events that delete
+/// old ids are not created, because the lost routines may have had a longer retention.
 pub(crate) async fn repair(target: &Target, database: &str, only_routines: bool) -> Result<Vec<String>, SourceError> {
     let mut conn = target.connect().await?;
     let result = repair_on(&mut conn, database, only_routines).await;
@@ -124,6 +129,7 @@ async fn repair_on(conn: &mut Conn, database: &str, only_routines: bool) -> Resu
     if let Some(table) = missing.iter().find(|missing| missing.has_data()) {
         return Err(refused(format!("database {database} lacks the {}; hint: {TABLE_HINT}", table.object)));
     }
+    // This build would recreate the objects of a newer schema in their old form.
     for part in MYSQL {
         ledger::require_known(part, installed(conn, database, part).await?).map_err(refused)?;
     }
@@ -134,6 +140,7 @@ async fn repair_on(conn: &mut Conn, database: &str, only_routines: bool) -> Resu
         let creation = conn.query_drop(template.replace("{schema}", &quote(database))).await;
         creation.map_err(|error| failed(&format!("create the {object}"), error))?;
 
+        // An operator changes a retention period by replacing a function such as `inbox_retention`.
         let note = if object.name.ends_with("_retention") {
             " with the default period; replace it if you had another"
         } else {

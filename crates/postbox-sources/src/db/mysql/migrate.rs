@@ -2,6 +2,9 @@
 //!
 //! MySQL commits each DDL statement separately. The table `migration_progress` therefore records how far an unfinished
 //! step got. The next run resumes there, and can tell the step's own objects from someone else's with the same names.
+//!
+//! A part is a separately installable piece of postbox's schema, such as the inbox, and a step is one of its versions.
+//! The table `migration`, also called the ledger, records the finished steps.
 
 use super::error::{UNKNOWN_COLUMN, UNKNOWN_DATABASE, UNKNOWN_TABLE, failed, number};
 use super::script::{checksum, create_ledger, quote, record};
@@ -79,6 +82,7 @@ pub(super) async fn lock(conn: &mut Conn, database: &str) -> Result<(), SourceEr
         .await
         .map_err(|error| failed("take the migration lock", error))?;
 
+    // get_lock() returns 1 on success, 0 after the timeout, and NULL after an error.
     if locked.flatten() != Some(1) {
         let message = format!(
             "MySQL: another migration of database {database} is still running; hint: retry later, or find its \
@@ -152,6 +156,8 @@ impl Step<'_> {
     async fn check_objects(&mut self, statements: &[String], progress: Progress) -> Result<Progress, SourceError> {
         let existing = existing(self.conn, self.database).await.map_err(|error| self.failed(error))?;
 
+        // Of the objects that the step creates, an own one exists and an earlier run has sent its statement. A foreign
+        // one exists although no run has. A dropped one was created by an earlier run, and is gone.
         let mut has_own_objects = false;
         let mut dropped = Vec::new();
         let mut foreign = Vec::new();
@@ -249,6 +255,7 @@ impl Step<'_> {
                 // Session settings must be repeated when a step resumes.
                 self.conn.query_drop(sql).await?;
             } else if index >= resumed.done && !template.starts_with("CREATE DATABASE ") {
+                // `create_bookkeeping` has made sure that the database exists, and CREATE DATABASE needs a privilege.
                 let repeated = index == resumed.done && resumed.in_flight;
                 self.run_once(&sql, index, repeated).await?;
             }

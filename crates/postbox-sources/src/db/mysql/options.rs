@@ -75,6 +75,7 @@ impl Options {
 
     /// Applies one parameter of the URL's query.
     fn set(&mut self, name: &str, value: Option<String>) -> Result<(), SourceError> {
+        // `normalize` ignores case and separators, so `ssl-mode`, `ssl_mode` and `sslMode` are the same.
         match &*normalize(name) {
             "sslmode" => self.ssl_mode = Some(ssl_mode(&value.unwrap_or_default())?),
             // The switches of JDBC, Go and Prisma. An explicit `ssl-mode` wins.
@@ -118,6 +119,7 @@ fn parse_url(url: &str) -> Result<url::Url, SourceError> {
     let url = url::Url::parse(&format!("mysql://{rest}")).map_err(|error| invalid(&error.to_string()))?;
 
     // An unencoded `#`, `/` or `?` in a password moves the rest of the password into a later part of the URL.
+    // The `@` that ends the credentials then appears in the fragment, the path or the query.
     let has_stray_at = |pair: &str| pair.contains('@') && !pair.starts_with("user=") && !pair.starts_with("password=");
     let is_in_query = url.username().is_empty() && url.query().unwrap_or_default().split('&').any(has_stray_at);
     if url.fragment().is_some() || url.path().contains('@') || is_in_query {

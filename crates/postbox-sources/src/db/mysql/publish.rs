@@ -19,6 +19,7 @@ pub(crate) async fn publish(target: &Target, database: &str, event: &postbox::Ev
     for statement in statements {
         let values: Vec<Value> = statement.parameters.into_iter().map(value).collect();
         tx.exec_drop(statement.sql, values).await.map_err(failed)?;
+        // The statement that claims an `aggregate_seq` changes no row if the aggregate has already reached that number.
         if let Some(problem) = statement.unchanged_error
             && tx.affected_rows() == 0
         {

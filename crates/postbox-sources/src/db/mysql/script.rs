@@ -1,4 +1,6 @@
 //! The migration scripts for MySQL and MariaDB, which the server's own command-line client runs.
+//!
+//! A part is a separately installable piece of postbox's schema, such as the inbox, and a step is one of its versions.
 
 use postbox::schema::{Migration, Part};
 use postbox_engine::key_of;
@@ -28,6 +30,8 @@ pub(crate) fn quote(name: &str) -> String {
     format!("`{}`", name.replace('`', "``"))
 }
 
+/// A hash of the step's SQL, which the table `migration` stores. `key_of`, the hash of aggregates, serves as a stable
+/// hash function here.
 pub(crate) fn checksum(step: &Migration) -> String {
     format!("{:016x}", key_of("mysql", step.template))
 }
@@ -40,7 +44,8 @@ pub(super) fn create_ledger(schema: &str) -> String {
     )
 }
 
-/// The statement that records a step in the table `migration`. `schema` is quoted.
+/// The statement that records a step in the table `migration`, unless it is recorded already. `schema` is quoted.
+/// `compatible_from` is the oldest version that a build must know to work with this step.
 pub(super) fn record(schema: &str, part: &Part, step: &Migration) -> String {
     format!(
         "INSERT INTO {schema}.migration (part, version, checksum, compatible_from, applied_at)\n  \
@@ -53,7 +58,8 @@ pub(super) fn record(schema: &str, part: &Part, step: &Migration) -> String {
     )
 }
 
-/// Fails unless the step's tables exist, or its functions if it has no table. A step that never ran is thus not recorded.
+/// Statements that fail unless the step's tables exist, or its functions if it has no table. They stand in for a step
+/// that is said to be installed, so that one that never ran is not recorded.
 fn probe(step: &Migration, schema: &str) -> String {
     let created = |prefix: &'static str| {
         step.template.lines().filter_map(move |line| line.strip_prefix(prefix)?.split([' ', '(']).next())

@@ -1,6 +1,6 @@
 //! Splits a migration into statements, as the `mysql` client does, and finds the object that each one creates.
 
-/// A table, function, procedure or event in postbox's database.
+/// A table, function, procedure or scheduled event (`CREATE EVENT`) in postbox's database.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Object {
     /// In lower case, such as `table`.
@@ -67,7 +67,8 @@ fn token_length(text: &str, first: char) -> usize {
     text.len()
 }
 
-/// The object that a statement of the form `CREATE KIND {schema}.name` creates.
+/// The object that a statement of the form `CREATE KIND {schema}.name` creates. `{schema}` is the migrations'
+/// placeholder for the database, and must not have been replaced yet.
 pub(super) fn created(statement: &str) -> Option<Object> {
     let mut words = statement.strip_prefix("CREATE ")?.split_whitespace();
     let kind = words.next()?.to_ascii_lowercase();

@@ -19,9 +19,9 @@ const KEEPALIVE_IDLE: Duration = Duration::from_secs(30);
 /// The protocol's maximum, so that the relay can read every row that the server has stored.
 const PACKET_BYTES_MAX: usize = 1 << 30;
 
-/// The driver recognizes a host name mismatch by the text "NotValidForName" in the error, which current versions of
-/// rustls no longer print. They do print the expected name, so expecting this name makes VERIFY_CA work. rustls checks
-/// the name only after it has verified the chain.
+/// The host name that VERIFY_CA expects, so that any name in the certificate is accepted. The driver ignores a mismatch
+/// only if the error contains "NotValidForName". Current versions of rustls no longer print that text, but they do
+/// print the expected name. rustls checks the name only after it has verified the chain.
 const ANY_HOST_NAME: &str = "NotValidForName.invalid";
 
 /// A server and the credentials for it.
@@ -38,6 +38,7 @@ impl Target {
     /// Parses the location's URL without connecting.
     pub(crate) fn new(location: &Location) -> Result<Target, SourceError> {
         let mut options = Options::parse(&location.url)?;
+        // A separately configured password overrides the one in the URL.
         let password = location.password.clone().or(options.password.take().map(Password::Text));
         Ok(Target { options, password, server_lacks_tls: Arc::default() })
     }

@@ -77,7 +77,7 @@ pub(crate) struct Connection {
     pub(super) dialect: Dialect,
     /// Whether the connection leads to a pooler in transaction mode, which only `Purpose::Admin` accepts.
     pub(crate) is_pooled: bool,
-    /// Present on a relay's connection to PostgreSQL.
+    /// The prepared statement that `poll` reuses. Only a relay's connection to PostgreSQL has one.
     plan: Option<Mutex<PollPlan>>,
 }
 
@@ -120,6 +120,7 @@ impl Connection {
         if self.is_closed() { error } else { attribute(error, key, hint) }
     }
 
+    /// Whether the connection is lost. The task closes its channel before it reports that error.
     pub(crate) fn is_closed(&self) -> bool {
         self.requests.is_closed()
     }
@@ -147,8 +148,8 @@ impl Connection {
     }
 
     /// Like `query`, but keeps at most `bytes_max` in memory. Also returns the size of all rows. The rows are `None` if
-    /// there were several and they did not fit. With `is_strict`, a warning about a value that MariaDB has replaced by
-    /// NULL is an error.
+    /// there were several and they did not fit. With `is_strict`, a warning from MySQL or MariaDB that a function has
+    /// failed, and has returned NULL or a cut value, is an error.
     pub(crate) async fn query_within(
         &self,
         action: &'static str,
@@ -198,7 +199,8 @@ impl Connection {
         let set_timeout = match self.dialect {
             Dialect::Postgres if self.is_pooled => return Ok(()),
             Dialect::Postgres => format!("SET statement_timeout = {millis}"),
-            // MariaDB and MySQL each run only their own comment.
+            // Only MariaDB runs `/*M! .. */`, and only MySQL runs `/*!80000 .. */`. `autocommit` is already 1, and
+            // gives either comment an assignment to follow.
             Dialect::MySql => format!(
                 "SET autocommit = 1 /*M! , max_statement_time = {seconds} */ /*!80000 , max_execution_time = {millis} */"
             ),

@@ -71,7 +71,8 @@ impl Dialect {
     pub(crate) fn micros(self, timestamp: &str) -> String {
         match self {
             Dialect::Postgres => format!("(date_part('epoch', {timestamp}::timestamptz) * 1000000)"),
-            // unix_timestamp() has no result after 2038 on some servers.
+            // unix_timestamp() has no result after 2038 on some servers. Where it returns 0 or NULL, the timestamp is
+            // read as UTC.
             Dialect::MySql => format!(
                 "coalesce(nullif(unix_timestamp({timestamp}), 0) * 1000000, timestampdiff(MICROSECOND, '1970-01-01', {timestamp}))"
             ),
@@ -83,6 +84,7 @@ impl Dialect {
         let seconds = format!("{}.{:06}", micros.max(0) / 1_000_000, micros.max(0) % 1_000_000);
         match self {
             Dialect::Postgres => format!("to_timestamp({seconds})"),
+            // from_unixtime() returns NULL for a time beyond its range.
             Dialect::MySql => format!("coalesce(from_unixtime({seconds}), '9999-12-31')"),
         }
     }
@@ -96,6 +98,7 @@ impl Dialect {
     pub(crate) fn text(self, value: &str, kind: ColumnKind) -> String {
         match (self, kind) {
             (Dialect::Postgres, _) => format!("{value}::text"),
+            // The 32 hexadecimal digits, with the four dashes of a UUID.
             (Dialect::MySql, ColumnKind::BinaryUuid) => format!(
                 "insert(insert(insert(insert(lower(hex({value})), 9, 0, '-'), 14, 0, '-'), 19, 0, '-'), 24, 0, '-')"
             ),
@@ -111,7 +114,8 @@ impl Dialect {
         }
     }
 
-    /// A key as the text that side tables store, and that [`Dialect::one_of`] accepts.
+    /// A row's key as text, which `one_of` accepts. The side tables, which hold the relay's state for a table source,
+    /// store keys in this form.
     pub(crate) fn key_text(self, column: &str, kind: ColumnKind) -> String {
         match (self, kind) {
             (Dialect::MySql, ColumnKind::Binary) => self.exact(&format!("lower(hex({column}))")),
@@ -124,6 +128,8 @@ impl Dialect {
         let keys = keys.iter().map(AsRef::as_ref);
         match self {
             Dialect::Postgres => {
+                // Builds `column = ANY ('{"a","b"}')`. Each key is escaped as an array element, and then the whole
+                // array as an SQL literal.
                 let element = |key: &str| format!("\"{}\"", key.replace('\\', "\\\\").replace('"', "\\\""));
                 let elements = join(keys.map(element), ",");
                 let array = self.literal(&format!("{{{elements}}}"));
@@ -147,7 +153,8 @@ impl Dialect {
         }
     }
 
-    /// Follows a derived table's query, so that each of its expressions is evaluated once.
+    /// Follows a derived table's query, so that each of its expressions is evaluated once. `OFFSET 0` keeps PostgreSQL
+    /// from merging that query into the outer one.
     pub(crate) fn evaluate_once(self) -> &'static str {
         if self == Dialect::Postgres { " OFFSET 0" } else { "" }
     }

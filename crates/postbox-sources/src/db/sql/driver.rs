@@ -11,7 +11,8 @@ use std::time::Duration;
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::timeout;
 
-/// How often an idle connection is used, so that MySQL can close the connection of a stalled process quickly.
+/// How often an idle connection is pinged. This allows a short `wait_timeout` on MySQL, which closes the connection of
+/// a stalled process and so releases its locks.
 const PING_INTERVAL: Duration = Duration::from_secs(10);
 
 pub(super) enum Driver {
@@ -51,6 +52,7 @@ pub(super) async fn drive(mut driver: Driver, mut requests: mpsc::UnboundedRecei
     let limit = purpose.statement_timeout() + Duration::from_secs(5);
 
     loop {
+        // `Ok(None)` means that the `Connection` was dropped, and `Err` that no request came for `PING_INTERVAL`.
         let Request { action, parts, rows, reply } = match timeout(PING_INTERVAL, requests.recv()).await {
             Ok(Some(request)) => request,
             Ok(None) => return,

@@ -6,7 +6,8 @@ use crate::admin::erasure::Erasure;
 use crate::admin::search::like;
 use crate::admin::{ErrorMatch, Filter};
 
-/// The conditions on the event type and the aggregate. The list is never empty.
+/// The conditions on the event type and the aggregate, given the SQL expressions for the three columns. The list is
+/// never empty.
 pub(crate) fn name_filter(
     dialect: Dialect,
     selection: &Selection,
@@ -14,10 +15,12 @@ pub(crate) fn name_filter(
 ) -> Vec<String> {
     let mut conditions = vec!["true".into()];
     if let Some(pattern) = &selection.event_type {
+        // `like` turns the operator's `*` into `%`, and escapes LIKE's own wildcards with `!`.
         let pattern = dialect.literal(&like(pattern));
         conditions.push(format!("{event_type} LIKE {pattern} ESCAPE '!'"));
     }
     if let Some(aggregate) = &selection.aggregate {
+        // The operator names either a whole aggregate type, or one aggregate as `TYPE/ID`.
         let name = dialect.literal(aggregate);
         conditions
             .push(format!("({aggregate_type} = {name} OR concat({aggregate_type}, '/', {aggregate_id}) = {name})"));
@@ -37,6 +40,7 @@ pub(crate) fn header_filter(dialect: Dialect, headers: &str, filter: &Filter) ->
 
 /// The value of the header `name`, or NULL.
 fn header_sql(dialect: Dialect, headers: &str, name: &str) -> String {
+    // The name in double quotes, as it appears in JSON text and in a JSON path.
     let key = dialect.literal(&format!("\"{name}\""));
     match dialect {
         // The column may be text, and then only the rows that mention the header have to be valid JSON.
@@ -65,7 +69,8 @@ pub(crate) fn error_filter(dialect: Dialect, error: &str, filter: &Filter) -> Op
 }
 
 impl Erasure {
-    /// [`Erasure::condition`] for a table with the columns `aggregate_type` and `aggregate_id`.
+    /// The condition for the rows of the aggregate `TYPE/ID`, in a table with the columns `aggregate_type` and
+    /// `aggregate_id`. `Erasure::condition` tries each way to split that text into a type and an id.
     pub(crate) fn condition_in(&self, dialect: Dialect) -> String {
         let is = |column: &str, text: &str| format!("{} = {}", dialect.exact(column), dialect.literal(text));
         self.condition(|kind, id| format!("{} AND {}", is("aggregate_type", kind), is("aggregate_id", id)))

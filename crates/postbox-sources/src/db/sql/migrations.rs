@@ -1,4 +1,5 @@
-//! Reads the table `migration` on either server.
+//! Reads the table `migration` on either server. It has one row for each applied step of a part. A part is a separately
+//! installable piece of postbox's schema, such as the inbox, and a step is one of its versions.
 
 use super::{Connection, Dialect};
 use crate::db::ledger::Applied;
@@ -30,6 +31,8 @@ impl Connection {
 
     /// The recorded steps of a part. The schema must have the table `migration`.
     pub(crate) async fn applied_migrations(&self, schema: &str, part: &Part) -> Result<Vec<Applied>, SourceError> {
+        // `compatible_from` is the oldest version that a build must know to work with this step. On PostgreSQL,
+        // `to_jsonb` yields NULL instead of an error if the table lacks that column.
         let compatible_from = match self.dialect {
             Dialect::Postgres => "to_jsonb(m) ->> 'compatible_from'", // the column exists only after some version 2
             Dialect::MySql => "compatible_from",

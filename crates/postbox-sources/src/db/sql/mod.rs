@@ -22,7 +22,9 @@ pub(crate) use zone::Zone;
 
 use postbox_engine::{SourceError, SourceErrorKind};
 
-/// Ends a lease term whose mapping or baseline is out of date. The next term accepts the change, or says why it cannot.
+/// The error that ends a table source's lease term when the table no longer fits its mapping (how its columns become
+/// events) or its baseline (the stored facts that the source relies on). The next term accepts the change, or says why
+/// it cannot.
 pub(crate) fn table_changed() -> SourceError {
     SourceError::new(SourceErrorKind::Disconnected, "the table has changed, so the relay verifies it again")
 }

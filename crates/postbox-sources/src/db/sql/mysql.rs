@@ -11,9 +11,13 @@ use postbox_engine::SourceError;
 use std::collections::BTreeSet;
 use std::sync::{Mutex, PoisonError};
 
-/// READ COMMITTED takes no gap locks, so the relay never blocks a writer. `wait_timeout` closes the connection of a
-/// stalled process, which releases its locks. MariaDB would turn a long list of keys into a join that scans the table.
-/// MySQL would cache a table's `AUTO_INCREMENT` for a day.
+/// The session's settings. READ COMMITTED takes no gap locks, so the relay never blocks a writer.
+/// `NO_BACKSLASH_ESCAPES` is what `Dialect::literal` relies on. `sql_select_limit` is the maximum, which means no
+/// limit. `wait_timeout` closes the connection of a stalled process, which releases its locks.
+///
+/// Only MariaDB runs `/*M! .. */`. With its default threshold, it would turn a long list of keys into a join that scans
+/// the table. Only MySQL runs `/*!80000 .. */`. Its timeout is in milliseconds, and with its default expiry it would
+/// cache a table's `AUTO_INCREMENT` for a day.
 pub(super) fn settings(purpose: Purpose) -> String {
     let seconds = purpose.statement_timeout().as_secs();
     format!(
@@ -47,6 +51,7 @@ pub(super) async fn run(connection: &mut Conn, action: &str, sql: &str, rows: &m
         let mut results = connection.query_iter(sql).await?;
         while !results.is_empty() {
             while let Some(row) = results.next().await? {
+                // This `unwrap` is the driver's method that returns a row's values.
                 rows.push(Row::MySql(row.unwrap()));
             }
         }
@@ -70,6 +75,7 @@ async fn fail_on_lost_value(connection: &mut Conn) -> Result<(), Error> {
         // Compression, a cut or oversized result, an invalid string, division by zero, a function's argument, base64, a
         // character set, and MariaDB's JSON functions.
         if level != "Note" && matches!(code, 1259 | 1260 | 1300 | 1301 | 1365 | 1411 | 1958 | 1977 | 4035..=4044) {
+            // SQLSTATE 22000 is a data exception, which `data_error_code` recognizes.
             return Err(Error::Server(ServerError {
                 code,
                 message: "an expression has failed".into(),
@@ -87,6 +93,7 @@ async fn fail_on_lost_value(connection: &mut Conn) -> Result<(), Error> {
     Ok(())
 }
 
+/// The error's number as text, if a value in one row has made the statement fail.
 pub(super) fn data_error_code(error: &SourceError) -> Option<String> {
     let Error::Server(server) = error.source.as_ref()?.downcast_ref::<Error>()? else { return None };
     // Data exceptions, a subquery with several rows, a signal in a function, and failed character set conversions.

@@ -1,15 +1,18 @@
-//! Keeps the plan of a connection's poll on PostgreSQL, where planning costs more than running an empty poll.
+//! Keeps the plan of a connection's poll on PostgreSQL, where planning costs more than running an empty poll. The poll
+//! is the `SELECT` with which a table source looks for new rows.
 
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// A plan for a small table becomes slow when the table grows, long before its statistics are updated.
+/// How long a prepared statement is used before it is prepared again. A plan for a small table becomes slow when the
+/// table grows, long before its statistics are updated.
 const LIFETIME: Duration = Duration::from_secs(2);
 
 /// The last poll of a connection, and the state of its prepared statement.
 #[derive(Default)]
 pub(super) struct PollPlan {
     sql: String,
+    /// `None` until `sql` has been prepared. An existing statement then belongs to an earlier query.
     prepared_at: Option<Instant>,
     /// The number in the statement's name.
     number: u64,
@@ -20,7 +23,8 @@ pub(super) struct PollPlan {
 impl PollPlan {
     /// The statements that run `sql`. Call `confirm` once they have succeeded.
     pub(super) fn statements(&mut self, sql: String) -> String {
-        // A query is prepared when it is repeated. An event store's changes with each event.
+        // A query is prepared only when it is repeated, because the text of an event store's query changes with each
+        // event.
         if sql != self.sql {
             self.sql.clone_from(&sql);
             self.prepared_at = None;

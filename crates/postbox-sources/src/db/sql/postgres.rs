@@ -13,8 +13,8 @@ use postbox_postgres::internal::session::{self, Role, Session, connect_admin};
 use tokio_postgres::SimpleQueryMessage;
 use tokio_postgres::error::SqlState;
 
-/// What a guard raises. Plain SQL cannot choose a SQLSTATE, so the statement casts this token to a number, and the server
-/// quotes it in the error, in every locale.
+/// What the guard statement of `table::mapping::guard` raises if a source's table has changed. Plain SQL cannot choose
+/// a SQLSTATE, so the statement casts this token to a number, and the server quotes it in the error, in every locale.
 pub(crate) const TABLE_CHANGED: &str = "postbox_table_changed";
 
 pub(super) async fn connect(url: &str, purpose: Purpose, time_zone: Option<Zone<'_>>) -> Result<Session, SourceError> {
@@ -23,7 +23,8 @@ pub(super) async fn connect(url: &str, purpose: Purpose, time_zone: Option<Zone<
         Purpose::Admin => connect_admin(url).await?,
     };
 
-    // Bitmap scans stay off: unlike index scans, they do not remove the index entries of published rows.
+    // The session starts with sequential and bitmap scans off. Bitmap scans stay off: unlike index scans, they do not
+    // remove the index entries of published rows.
     let timeout = format!("statement_timeout = {}", purpose.statement_timeout().as_millis());
     let mut settings =
         vec!["enable_seqscan = DEFAULT", "max_parallel_workers_per_gather = 0", "extra_float_digits = 1", &timeout];
@@ -56,6 +57,7 @@ pub(super) async fn run(session: &Session, action: &str, sql: &str, rows: &mut R
         Ok::<_, tokio_postgres::Error>(())
     };
 
+    // Behind a pooler, `scoped` runs the request in a transaction that has the session's settings.
     let result = session.scoped(sql, receive).await;
     result.map_err(|error| Failure { is_rejection: error.code().is_some(), error: failed(action, error) })
 }
@@ -84,6 +86,7 @@ pub(crate) fn failed(action: &str, error: tokio_postgres::Error) -> SourceError 
     refused(message).caused_by(error)
 }
 
+/// The SQLSTATE as text, if a value in one row has made the statement fail.
 pub(super) fn data_error_code(error: &SourceError) -> Option<String> {
     let code = sqlstate(error)?.code();
     // Data exceptions, a subquery with several rows, and exceptions that a function raises.

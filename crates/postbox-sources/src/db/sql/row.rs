@@ -50,12 +50,12 @@ impl Row {
         self.optional_int(column).unwrap_or_default()
     }
 
-    /// A cell that `Dialect::flag` selected.
+    /// A condition that `Dialect::flag` selected as 1 or 0.
     pub(crate) fn flag(&self, column: usize) -> bool {
         self.int(column) != 0
     }
 
-    /// A cell that `Dialect::micros` selected.
+    /// A time that `Dialect::micros` selected, in microseconds since the Unix epoch. The cell may have a fraction.
     pub(crate) fn micros(&self, column: usize) -> Option<i64> {
         let micros: f64 = self.optional_text(column)?.parse().ok()?;
         Some((micros.round() as i64).clamp(0, MICROS_MAX))
@@ -81,7 +81,8 @@ pub(super) struct Rows {
     /// The size of all rows, including dropped ones. It is counted only if there is a limit.
     pub(super) bytes: usize,
     pub(super) overflowed: bool,
-    /// See [`Connection::query_within`](super::Connection::query_within).
+    /// Whether the request fails if MySQL or MariaDB warns that a function has failed, and has returned NULL or a cut
+    /// value.
     #[cfg_attr(not(feature = "mysql"), expect(dead_code, reason = "PostgreSQL has no such warnings"))]
     pub(super) is_strict: bool,
 }
@@ -94,6 +95,7 @@ impl Rows {
     pub(super) fn push(&mut self, row: Row) {
         if let Some(bytes_max) = self.bytes_max {
             self.bytes += row.bytes();
+            // A single row is kept whatever its size.
             if self.overflowed || (self.bytes > bytes_max && !self.rows.is_empty()) {
                 self.overflowed = true;
                 self.rows.clear();

@@ -33,6 +33,7 @@ impl Zone<'_> {
             None => (digits, "0"),
         };
 
+        // An offset is clear only if it counts from UTC, so `CET+1` is refused.
         let is_utc = ["", "UTC", "GMT"].iter().any(|utc| base.eq_ignore_ascii_case(utc));
         match (hours.parse::<u8>(), minutes.parse::<u8>()) {
             (Ok(hours @ ..=15), Ok(minutes @ ..60)) if is_utc => {
