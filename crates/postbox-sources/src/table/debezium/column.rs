@@ -10,6 +10,7 @@ pub(crate) struct Column {
     pub(crate) name: String,
     /// `pg_type.typname` of the base type, such as `jsonb`, `int8` or `varchar`.
     pub(crate) type_name: String,
+    /// `atttypmod`. For a timestamp, it is the number of fractional digits, or -1 for the default of 6.
     pub(crate) type_modifier: i32,
     pub(crate) nullable: bool,
     /// The default expression, as `pg_get_expr` prints it.

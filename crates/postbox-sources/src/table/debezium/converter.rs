@@ -1,4 +1,7 @@
 //! Kafka Connect's converters, which turn a typed value into the bytes of a key, a value or a header.
+//!
+//! The binary converter passes `bytea` on unchanged, and leaves other types to a second converter, its delegate. An
+//! envelope is an object around the payload that carries additional fields.
 
 use super::data::{Schema, Type, Value};
 use serde::Deserialize;
@@ -45,7 +48,7 @@ pub(super) enum Encoder {
     Bytes,
     Text,
     Json,
-    /// Holds the text before the payload.
+    /// Holds the text before the payload: `{"schema":..,"payload":`.
     JsonWithSchema(String),
 }
 
@@ -98,6 +101,7 @@ impl Serializer {
 
     /// Prepares for values of `schema` that come from the column `name`. Fails if Debezium would fail on every such
     /// value, or would write something that has no use.
+    /// `schema` is `None` for a value that Debezium sends without a schema.
     pub(super) fn encoder(self, name: &str, schema: Option<&Schema>) -> Result<Encoder, String> {
         let part = self.part;
         let of = schema.map(|schema| &schema.of);

@@ -112,6 +112,7 @@ impl Value<'_> {
                 value.write_json(out);
             }),
             Value::Double(number) if number.is_finite() => self.write_text(out),
+            // Base64, NaN and the infinities are written as JSON strings.
             Value::Bytes(_) | Value::Double(_) => {
                 out.push('"');
                 self.write_text(out);
@@ -166,6 +167,7 @@ fn write_double(number: f64, out: &mut String) {
 
     let plain = number == 0.0 || number.is_nan() || (1e-3..1e7).contains(&number.abs());
     let text = if plain { format!("{number:?}") } else { format!("{number:E}") };
+    // Java always writes a fraction: `1.0E7` where Rust has `1E7`.
     out.push_str(&if text.contains('.') { text } else { text.replace('E', ".0E") });
 }
 

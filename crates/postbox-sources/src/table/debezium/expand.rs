@@ -117,6 +117,7 @@ fn infer(node: &Node, name: Option<&str>, keep_nulls: bool) -> Result<Option<Sch
     Ok(match node {
         Node::Scalar(of, _) => Some(Schema::optional(of.clone())),
         Node::Huge => Some(Schema::optional(Type::Double)),
+        // A null has no type of its own, so a kept one gets the type bytes, which no other JSON value has.
         Node::Null => keep_nulls.then(|| Schema::optional(Type::Bytes)),
         Node::Array(items) if items.is_empty() => None,
         Node::Array(items) => Some(Schema::optional(Type::Array(Box::new(infer_items(items, name, keep_nulls)?)))),

@@ -92,7 +92,9 @@ pub(crate) struct Fields<'a> {
 #[derive(Clone, Copy, PartialEq)]
 pub(super) enum Placement {
     Header,
+    /// Into the value, which becomes an object with the member `payload` and one member for each such field.
     Envelope,
+    /// The column's value is the number of the Kafka partition.
     Partition,
 }
 
@@ -100,6 +102,7 @@ pub(super) enum Placement {
 pub(super) struct AdditionalField<'a> {
     pub(super) column: &'a str,
     pub(super) placement: Placement,
+    /// The name of the header or of the envelope's member. It defaults to the column's name.
     pub(super) alias: &'a str,
 }
 

@@ -15,6 +15,7 @@ const HEADER_BYTES: usize = 64;
 
 /// Routes the rows of one table. It must be rebuilt when the table's columns change.
 pub(crate) struct Router {
+    /// The field whose value selects the topic.
     route_by: Field,
     topic: TopicRule,
     key: Field,
@@ -39,7 +40,8 @@ pub(crate) struct Routed {
     pub(crate) topic: String,
     /// `None` is a tombstone.
     pub(crate) value: Option<Vec<u8>>,
-    /// The key, partition, timestamp and headers, as an encoded [`Verbatim`].
+    /// The key, partition, timestamp and headers, as an encoded `Verbatim`: the engine's form for the parts of a record
+    /// that the source dictates.
     pub(crate) verbatim: Vec<u8>,
 }
 
@@ -51,6 +53,8 @@ impl Router {
         table: &str,
         columns: &[Column],
     ) -> Result<Router, String> {
+        // An envelope is an object around the payload, for additional fields. Its schema is named
+        // `PREFIX.SCHEMA.TABLE.ROUTE.Value`, where `ROUTE` is the value of the routing column.
         let prefix = options.topic_prefix.as_deref().unwrap_or_default();
         let envelope_name = EnvelopeName { prefix: format!("{prefix}.{schema}.{table}."), suffix: ".Value" };
         Router::for_shape(options, &Shape::Table(columns), envelope_name)
@@ -130,6 +134,7 @@ impl Router {
     }
 
     fn route_row(&self, row: &Row<'_>) -> Result<Routed, String> {
+        // `stored` keeps a NULL. `read`, which the key and the headers use, replaces it with the column's default.
         let Value::Text(route) = self.route_by.stored(row)? else {
             return Err(format!(
                 "{:?} is NULL, so the event has no topic; hint: publish a corrected event and discard this one",

@@ -20,6 +20,7 @@ pub(super) enum Row<'a> {
 pub(super) struct Field {
     pub(super) name: String,
     pub(super) schema: Schema,
+    /// Reads a column's text. A message's members are already parsed, so they do not use it.
     pub(super) parser: Parser,
     index: usize,
 }
@@ -56,7 +57,8 @@ impl Shape<'_> {
 }
 
 impl Field {
-    /// Fails unless the field has the type `of`, which PostgreSQL calls `described`.
+    /// Fails unless the field has the type `of`. The error calls that type `described`, and names the configuration
+    /// `key`.
     pub(super) fn of_type(self, of: &Type, described: &str, key: &str) -> Result<Field, String> {
         if self.schema.of == *of {
             return Ok(self);
@@ -64,7 +66,7 @@ impl Field {
         Err(format!("{:?} is not {described}, which Debezium requires; hint: change `{key}`", self.name))
     }
 
-    /// Reads the field as it is stored.
+    /// Reads the field, and keeps a NULL even if the column has a default.
     pub(super) fn stored<'a>(&self, row: &Row<'a>) -> Result<Value<'a>, String> {
         let value = match row {
             Row::Table(values) => match values.get(self.index) {
@@ -91,7 +93,7 @@ impl Field {
         }
     }
 
-    /// Reads an integer field as it is stored.
+    /// Reads an integer field. `None` for NULL, even if the column has a default.
     pub(super) fn integer(&self, row: &Row<'_>) -> Result<Option<i64>, String> {
         match self.stored(row)? {
             Value::Integer(number) => Ok(Some(number)),

@@ -32,6 +32,7 @@ impl TopicRule {
             _ => Some((compile(&format!(r"\A(?:{pattern})\z"))?, compile(pattern)?)),
         };
 
+        // The name of each group by its number. Group 0 is the whole match, and has none.
         let groups = match &regexes {
             Some((_, regex)) => regex.capture_names().collect(),
             None => vec![None, Some("routedByValue")],
@@ -45,6 +46,8 @@ impl TopicRule {
         Ok(TopicRule { regexes, replacement })
     }
 
+    /// The topic for a value of the routing column. A value that does not match the pattern entirely is itself the
+    /// topic.
     pub(super) fn topic(&self, route: &str) -> String {
         let mut topic = String::with_capacity(route.len() + 32);
         let Some((whole, regex)) = &self.regexes else {
@@ -76,11 +79,13 @@ impl TopicRule {
 }
 
 /// Parses Java's replacement syntax: `$1`, `${name}`, and a backslash before a literal character.
+/// `None` if the syntax is invalid, or refers to a group that `groups` lacks.
 fn parse_replacement(mut rest: &str, groups: &[Option<&str>]) -> Option<Vec<Piece>> {
     let mut pieces = Vec::new();
     while let Some(at) = rest.find(['$', '\\']) {
         pieces.push(Piece::Text(rest[..at].into()));
         let after = &rest[at + 1..];
+        // `length` is the number of bytes that the piece takes from `after`.
         let (piece, length) = if rest[at..].starts_with('\\') {
             let literal = after.chars().next()?;
             (Piece::Text(literal.into()), literal.len_utf8())

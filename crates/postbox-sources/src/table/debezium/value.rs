@@ -14,6 +14,7 @@ pub(super) struct ValueRule {
     /// Prepared for the payload as it is stored. `None` with an envelope, whose schema depends on the row.
     encoder: Option<Encoder>,
     envelope: Option<Envelope>,
+    /// Whether a payload of JSON text is parsed, so that the value is an object instead of a string.
     expands: bool,
     keeps_nulls: bool,
     tombstone_on_empty: bool,
@@ -23,6 +24,7 @@ pub(super) struct ValueRule {
 pub(super) struct Envelope {
     /// The members after `payload`, with their aliases.
     pub(super) members: Vec<(String, Field)>,
+    /// The column for the version of the envelope's schema.
     pub(super) version: Option<Field>,
     pub(super) name: EnvelopeName,
 }
@@ -63,6 +65,7 @@ impl ValueRule {
     }
 
     /// Returns the serialized value, or `None` for a tombstone.
+    /// `route` is the value of the routing column, which is part of the name of an envelope's schema.
     pub(super) fn value(&self, row: &Row<'_>, route: &str) -> Result<Option<Vec<u8>>, String> {
         let name = &self.payload.name;
         let payload = self.payload.read(row)?;
@@ -78,6 +81,8 @@ impl ValueRule {
             return Ok(encoder.encode(payload).map(Cow::into_owned));
         }
 
+        // `Schemaless` is an empty array, and `Mismatch` a document that does not fit the schema inferred from it.
+        // Where Debezium accepts those at all, it sends the original text without a schema.
         let (schema, value) = match (expansion, &self.envelope) {
             (Expansion::Object(schema, value), None) => (Some(schema), value),
             (Expansion::Object(schema, value), Some(envelope)) => envelope.wrap(schema, value, row, route)?,

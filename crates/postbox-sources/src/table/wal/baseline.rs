@@ -1,6 +1,9 @@
 //! The last state of the publication and the table in which no insert could be missing, and its comparison with the
 //! current state. A setting can be changed and restored between two checks, so the comparison uses versions as well as
 //! values. This module has no I/O.
+//!
+//! A member is a relation that can hold a table's rows: the table itself, a partition or an inheritance child. A source
+//! reads a first table, and optionally the tables in the option `other_tables`.
 
 use super::keys::{EarlierIdsByTable, KeyState, Reuse};
 use super::position::Lsn;
@@ -10,20 +13,26 @@ use crate::table::mapping::Mapping;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// This is a stored format. See [`Coverage`] for the fields.
+/// The safe state of one stream. It is built from a `Coverage`, which is one reading of the catalog. This is a stored
+/// format.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub(crate) struct Baseline {
+    /// The `xmin` of the publication's catalog row. It changes even if a setting is changed and then restored.
     version: String,
+    /// A hash of that row's values.
     settings: String,
-    /// The entries and the storage of each member, by its id.
+    /// Two strings for each member, by its `oid`: the ids of the catalog entries that publish it, and a value that
+    /// changes if it may have been unlogged or outside a published schema.
     members: BTreeMap<u32, (String, String)>,
     /// The relations that were members, each with a WAL position after it left. The WAL may still have their inserts.
     former: BTreeMap<u32, u64>,
+    /// Whether the stream has already run with a row filter although `allow_row_filter` is off. Such a stream
+    /// continues.
     has_unaccepted_filter: bool,
     /// Every row that this snapshot does not show was committed after the slot's confirmed position.
     snapshot: String,
-    /// That of the first table.
+    /// What is known about the sequence that generates the first table's keys.
     #[serde(flatten)]
     sequence: KeyState,
     /// The `other_tables`, by their qualified names.
@@ -37,12 +46,13 @@ pub(crate) struct Baseline {
 struct OtherTable {
     /// Its current and former members.
     relations: BTreeSet<u32>,
+    /// The id of the publication's entry that lists the table by name. Empty if there is none.
     membership: String,
     sequence: KeyState,
 }
 
 impl OtherTable {
-    /// `former` is that of the new baseline.
+    /// The table's next state. `former` has the former members that the new baseline keeps; the others are forgotten.
     fn advance(self, now: &OtherCoverage, former: &BTreeMap<u32, u64>) -> OtherTable {
         let left = self.relations.into_iter().filter(|id| former.contains_key(id));
         OtherTable {
@@ -72,6 +82,7 @@ impl Baseline {
         // Every earlier member counts as having left now, unless it is still a member or its rows no longer matter.
         let mut former = self.former.clone();
         former.extend(self.members.keys().map(|id| (*id, now.lsn.0)));
+        // The relation belongs to a table that has been removed from `other_tables`.
         let is_unlisted = |id: u32| self.owner(id).is_some_and(|name| !now.others.contains_key(&name));
         former.retain(|id, _| !members.contains_key(id) && !now.ignored.contains(id) && !is_unlisted(*id));
 
@@ -101,7 +112,8 @@ impl Baseline {
         }
     }
 
-    /// See [`KeyState::rebase`].
+    /// Applies `postbox rebase`, which gives derived event ids a new namespace, to one table. `reuse` describes the
+    /// keys that the table's restarted sequence gave out again, if any.
     pub(crate) fn rebase(&mut self, table: &Mapping, reuse: Option<&Reuse>) {
         match table.other_name() {
             Some(name) => {
@@ -113,13 +125,14 @@ impl Baseline {
         }
     }
 
+    /// For each rebased table, the rule for the events that keep their ids from before `postbox rebase`.
     pub(super) fn earlier_ids(&self) -> EarlierIdsByTable {
         let others = self.others.iter().map(|(name, other)| (Some(name.clone()), &other.sequence));
         let all = others.chain([(None, &self.sequence)]);
         all.filter_map(|(name, state)| Some((name, state.earlier_ids.clone()?))).collect()
     }
 
-    /// The [`Mapping::other_name`] of the table that has or had this member.
+    /// The name of the table in `other_tables` that has or had this member. `None` for any other relation.
     pub(super) fn owner(&self, id: u32) -> Option<String> {
         self.others.iter().find(|(_, other)| other.relations.contains(&id)).map(|(name, _)| name.clone())
     }
@@ -159,6 +172,7 @@ impl Baseline {
         let all = Vec::from_iter(now.members.iter().map(|member| member.id));
         let is_altered = self.version != now.version && !all.is_empty();
 
+        // A new version with the same values suggests that a setting was changed and then changed back.
         if is_altered && self.settings == now.settings {
             return Some(Doubt { cause: "the publication was altered and restored", members: all, looks_undone: true });
         }

@@ -1,5 +1,9 @@
 //! The SQL for `wal_event`, the table of full copies. A copy is a pending row until its event is published. It is either
 //! in the spool, from which it is read in order, or it belongs to a held event.
+//!
+//! The spool holds events that were moved out of the WAL before being sent, so that the slot could advance, and the
+//! existing rows that a stream sends first. A held event has failed or is delayed. Only a spooled copy has
+//! `spool_bytes`.
 
 use crate::db::sql::{Connection, join};
 use crate::table::mapping::Mapping;
@@ -16,17 +20,20 @@ const COLUMNS: &str = "row_key, stream, number, spool_bytes,
 pub(crate) enum Reason {
     Held,
     Spooled,
+    /// An operator replays a row of the user's table. The copy is stored as already published, and is not in the spool.
     Replayed,
 }
 
 /// The copies of one stream.
 #[derive(Clone, Copy)]
 pub(crate) struct Copies<'a> {
+    /// The mapping of `wal_event`, not that of the user's table.
     pub(crate) mapping: &'a Mapping,
     pub(crate) stream: &'a str,
 }
 
 /// The size that an event counts for in the spool.
+/// It is capped to fit the `integer` column.
 pub(super) fn spool_bytes(event: &Event) -> u64 {
     event.bytes().min(i32::MAX as usize) as u64
 }
@@ -61,10 +68,12 @@ impl Copies<'_> {
     fn values(self, event: &Event, due: Option<i64>, reason: Reason) -> String {
         let mapping = self.mapping;
         let dialect = mapping.dialect;
+        // `number` counts the stream's events in commit order. A replay has no place in that order, and gets 0.
         let number = if reason == Reason::Replayed { 0 } else { event.id() };
         // The names of an unreadable event can be anything, and its payload has the originals.
         let text = |text: &str| if event.unreadable().is_some() { mapping.stored(text) } else { dialect.literal(text) };
 
+        // The event's `origin` is its `row_key`. `verbatim` has the key, partition and headers of a Debezium record.
         let values = [
             Some(dialect.literal(event.origin().unwrap_or_default())),
             Some(dialect.literal(self.stream)),

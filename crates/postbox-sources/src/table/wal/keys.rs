@@ -1,5 +1,8 @@
 //! Notices when the sequence of a table's keys starts over. If event ids are derived from those keys, new events would get
 //! the ids of earlier ones, and consumers would drop them.
+//!
+//! A derived id depends on the key and on a namespace. `postbox rebase` resolves a restart by choosing a new namespace.
+//! The stream's `Baseline`, its last state that was known to be safe, stores the sequence to compare with.
 
 use super::baseline::Baseline;
 use super::decode::Change;
@@ -19,9 +22,11 @@ const ACTION: &str = "check the table's sequence";
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub(super) struct Keys {
+    /// The sequence's `oid`.
     sequence: u32,
     /// Each restart replaces the sequence's file. So does a change of its settings.
     file: u32,
+    /// A hash of the sequence's row in `pg_sequence`.
     settings: String,
     start: i64,
     /// The last key drawn, if the relay may read the sequence. Otherwise the highest key in the table.
@@ -39,6 +44,7 @@ impl Keys {
             return Ok(None);
         }
 
+        // Finds the ascending sequence that the column's default uses, or else the one that the column owns.
         // The column's default may have changed since the table was mapped.
         let read_sequence = format!(
             "SELECT seqrelid, pg_relation_filenode(seqrelid), md5(s::text), seqstart, readable::int,
@@ -71,7 +77,8 @@ impl Keys {
         }))
     }
 
-    /// A restarted sequence can be judged only once it has given out a key.
+    /// The state to store next, whose `highest` never falls. A restarted sequence can be judged only once it has given
+    /// out a key, so the earlier state stays until then.
     fn advance(earlier: Option<&Keys>, now: Option<&Keys>) -> Option<Keys> {
         match (earlier, now) {
             (Some(earlier), Some(now)) if now.highest.is_none() => Some(earlier.clone()),
@@ -109,7 +116,7 @@ impl KeyState {
     }
 }
 
-/// By [`Mapping::other_name`].
+/// The key is the name of a table in `other_tables`, or `None` for the source's first table.
 pub(crate) type EarlierIdsByTable = BTreeMap<Option<String>, EarlierIds>;
 
 /// The events that keep the ids from before a rebase: those of the former sequence that were still in the WAL. With new
@@ -117,6 +124,7 @@ pub(crate) type EarlierIdsByTable = BTreeMap<Option<String>, EarlierIds>;
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub(crate) struct EarlierIds {
+    /// The namespace of derived ids before the rebase.
     namespace: String,
     /// The highest key that the restarted sequence had given out.
     above: i64,
@@ -135,6 +143,8 @@ impl EarlierIds {
 
         // Transaction ids wrap around.
         let precedes = |other: u32| change.xid.is_some_and(|xid| (xid.wrapping_sub(other) as i32) < 0);
+        // The highest key that the restarted sequence can have given out when the change was written. A transaction
+        // that is older than all of that sequence's rows came before the lowest of their keys.
         let reached = match self.first_row {
             Some((lowest_key, oldest_xid)) if precedes(oldest_xid) => lowest_key.saturating_sub(1),
             _ => self.above,
@@ -155,6 +165,7 @@ pub(crate) struct Reuse {
 }
 
 /// Compares the table's sequence with the one that a stream has relied on.
+/// Returns `None` if no key was reused, or if there is no sequence to compare.
 pub(crate) async fn reuse(
     connection: &Connection,
     outbox: &Mapping,
@@ -162,6 +173,7 @@ pub(crate) async fn reuse(
 ) -> Result<Option<Reuse>, SourceError> {
     let Some(earlier) = baseline.key_state(outbox).and_then(|state| state.keys.as_ref()) else { return Ok(None) };
     let Some(now) = Keys::read(connection, outbox).await? else { return Ok(None) };
+    // The keys up to `passed` count as used. `is_new` is SQL for the rows written since the baseline.
     let passed = earlier.highest.map_or(now.start, |highest| highest.max(now.start));
     let is_new = baseline.written_since_sql();
 
@@ -204,7 +216,8 @@ pub(crate) async fn reuse(
     Ok(Some(Reuse { rows, earlier_ids, error: started_over(outbox), now }))
 }
 
-/// A restart is harmless if the earlier keys, up to `passed`, still belong to the earlier rows. New settings explain a
+/// Selects 1 if a restart is harmless: the table has rows with keys up to `passed`, and none of them is new. New
+/// settings explain the sequence's new file, so the restart is then also harmless if the table has no such row.
 /// new file, so they need no such row.
 fn harmless_restart_sql(outbox: &Mapping, is_new: &str, passed: i64, has_new_settings: bool) -> String {
     let test = if has_new_settings { "IS NOT FALSE" } else { "IS TRUE" };
@@ -219,6 +232,7 @@ fn harmless_restart_sql(outbox: &Mapping, is_new: &str, passed: i64, has_new_set
 
 /// The error that stops a stream whose keys are reused.
 fn started_over(outbox: &Mapping) -> SourceError {
+    // The `jsonb` operator, with its operand, that removes this table's `keys` from the stored baseline.
     let without_keys = match outbox.other_name() {
         Some(name) => format!("#- ARRAY['others', {name}, 'sequence', 'keys']", name = outbox.dialect.literal(&name)),
         None => "- 'keys'".into(),

@@ -45,6 +45,7 @@ pub(super) struct RowFilter {
 pub(super) fn select_sql(table: &str, publication: &str, has_filters: bool) -> String {
     let filter = if has_filters { "pg_get_expr(r.prqual, r.prrelid)" } else { "NULL::text" };
     let has_column_list = if has_filters { "r.prattrs IS NOT NULL" } else { "false" };
+    // Selects the ids of the entries that publish the schema of the member or of one of its ancestors.
     let schema_entries = if has_filters {
         "SELECT string_agg(DISTINCT n.oid::text, ' ')
            FROM pg_publication_namespace n
@@ -107,6 +108,7 @@ impl MemberRow {
         let persistence = row.text(4);
         let file = row.text(5);
         let catalog_version = row.text(6);
+        // `listed` refers to the publication's entries that name the member or an ancestor.
         let publishes_all_tables = row.flag(7);
         let listed_entries = row.optional_string(8);
         let is_listed_by_name = row.flag(9);

@@ -43,7 +43,7 @@ use postbox_engine::SourceError;
 use std::sync::Arc;
 use tracker::Tracker;
 
-/// What the parts of one lease term share.
+/// What the parts of one lease term share. A term lasts from acquiring the stream's lease until losing or releasing it.
 pub(super) struct Context {
     /// The mapping of `wal_event`.
     pub(super) copies: Arc<Mapping>,
@@ -75,13 +75,16 @@ impl Context {
         has_settled: bool,
         statements: Vec<String>,
     ) -> Result<(), SourceError> {
+        // A column that must keep its value is assigned to itself.
         let checkpoint = checkpoint.map_or("checkpoint".into(), |position| format!("'{position}'"));
         let settled_at = if has_settled { self.copies.dialect.now() } else { "settled_at" };
         let assignments = format!("checkpoint = {checkpoint}, settled_at = {settled_at}");
         self.lease.write(&self.writing, action, &assignments, statements).await
     }
 
-    /// The statement that stores a tracker's baseline. A baseline with a problem must not replace the last safe one.
+    /// The statement that stores a tracker's baseline, which is the last state of the catalog in which no insert could
+    /// be missing. `None` if the tracker has a problem, because the last safe baseline must then stay. Also `None` if
+    /// the side tables cannot store a baseline; this call then keeps it in memory.
     fn store_baseline(&self, tracker: &Tracker) -> Option<String> {
         if tracker.problem.is_some() {
             return None;

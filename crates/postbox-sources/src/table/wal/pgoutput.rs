@@ -7,12 +7,14 @@ use postbox_postgres::internal::replication::Replication;
 
 /// One message of the plugin.
 pub(super) enum Output {
-    /// `committed_at` is in microseconds since the Unix epoch.
+    /// `commit` is the position of the transaction's commit record. `committed_at` is in microseconds since the Unix
+    /// epoch.
     Begin {
         commit: Lsn,
         committed_at: i64,
         xid: u32,
     },
+    /// `end` is the position just after the commit record.
     Commit {
         end: Lsn,
     },
@@ -26,6 +28,7 @@ pub(super) enum Output {
         relation: u32,
         tuple: Bytes,
     },
+    /// A logical message, as written by `pg_logical_emit_message`.
     Message {
         is_transactional: bool,
         prefix: Bytes,
@@ -43,7 +46,7 @@ pub(crate) struct Relation {
     pub(super) columns: Vec<Attribute>,
     /// Why the relation's rows must not be sent without an operator's decision.
     pub(super) doubt: Option<String>,
-    /// Which of the source's tables has the rows. See `Mapping::other_name`.
+    /// The name of the table in the option `other_tables` that has the rows. `None` for the source's first table.
     pub(super) other_table: Option<String>,
 }
 
@@ -59,6 +62,7 @@ impl EncodedRelation {
     /// For names that have been converted to UTF-8.
     pub(super) fn finish(self) -> Relation {
         let name = |n: usize| String::from_utf8_lossy(&self.names[n]).into_owned();
+        // The columns' names start at index 2, after those of the schema and the table.
         let column = |(&(type_id, type_modifier), n)| Attribute { name: name(n), type_id, type_modifier };
         Relation {
             schema: name(0),
@@ -111,6 +115,7 @@ pub(super) fn parse(mut body: Bytes) -> Option<Output> {
 /// The values of an inserted row. Unlike an update, an insert always carries its large values.
 pub(super) fn values(mut tuple: Bytes) -> Option<Vec<Option<Bytes>>> {
     let count = tuple.try_get_u16().ok()?;
+    // Each value starts with a tag: `n` for NULL, or `t` for text.
     let mut values = Vec::with_capacity(count.into());
     for _ in 0..count {
         values.push(match tuple.try_get_u8().ok()? {

@@ -37,7 +37,7 @@ pub(crate) enum Start {
 }
 
 impl Plan {
-    /// Reads the state without judging it.
+    /// Reads the state without judging it. `copies` is the mapping of `wal_event`, postbox's table of copied events.
     pub(crate) async fn read(
         connection: &Connection,
         copies: &Arc<Mapping>,
@@ -49,6 +49,8 @@ impl Plan {
         let stored = slot.stored.as_ref().map(|stored| &*stored.publication);
         let publication = Publication::new(&decoder, stored, &slot.server);
 
+        // `stored` is the stream's row in `wal_slot`, and `live` is the slot on the server. `existing`, the condition
+        // for the rows to send first, is set only while the slot's creation or a recovery is unfinished.
         let start = match (&slot.stored, &slot.live) {
             (Some(stored), _) if stored.existing.is_none() => Start::Resume,
             (None, Some(_)) => Start::TakeOver,
@@ -64,6 +66,7 @@ impl Plan {
         self.verify_names(connection, copies).await?;
         replaced::require_overlap(connection, self).await?;
         if let (Some(outbox), Some(stored)) = (self.decoder.outboxes.first(), &self.slot.stored) {
+            // An event field that had a column when the stream last ran must still have one.
             outbox.mapping.require_fields(&stored.mapped_fields)?;
         }
 
@@ -77,6 +80,7 @@ impl Plan {
                 }
             }
             Start::Create | Start::Recover => {
+                // `coverage` is `None` for a missing publication, which is fine here because `start` creates it.
                 if self.publication.coverage(connection).await?.is_some() {
                     self.publication.require(connection).await?;
                 }
@@ -99,6 +103,7 @@ impl Plan {
             warnings.push((problem.into(), hint.into()));
         }
 
+        // postbox did not create this slot, so its earlier reader may have sent the rows of further tables.
         if !stored.is_own {
             warnings.extend(self.publication.other_outboxes(connection).await?);
         }
@@ -109,7 +114,8 @@ impl Plan {
         Ok(warnings)
     }
 
-    /// Starts to receive the slot's changes. See [`Replication::start`] for `confirmed`.
+    /// Starts to receive the slot's changes. The server learns each value of `confirmed`, and may then remove the WAL
+    /// before that position. Zero confirms nothing.
     pub(super) async fn replicate(
         &self,
         connection: &Connection,

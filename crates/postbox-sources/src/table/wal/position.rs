@@ -34,7 +34,8 @@ pub(crate) struct Position {
     pub(crate) lsn: Lsn,
     /// Counts every insert and message that the server sends, so that it does not depend on the configuration.
     pub(super) changes: u64,
-    /// The number of the last event. An event that is read again after a crash therefore gets the same number.
+    /// The number of the last event; a stream numbers its events from 1. The number is stored with the position, so an
+    /// event that is read again after a crash gets the same one.
     pub(super) events: i64,
 }
 

@@ -1,5 +1,8 @@
 //! The publication, which decides whose inserts the server sends. An insert that it leaves out causes no error, so the
 //! source accepts a publication only if it covers every relation that can hold the table's rows.
+//!
+//! Those relations are the table's members: the table itself, its partitions and its inheritance children. A source has
+//! a first table, and optionally the tables in the option `other_tables`.
 
 use super::decode::Decoder;
 use super::keys::Keys;
@@ -38,7 +41,7 @@ pub(crate) struct Coverage {
     pub(super) membership: String,
     /// Changes with each `ALTER PUBLICATION` that affects the publication as a whole.
     pub(super) version: String,
-    /// What such a statement can change.
+    /// A hash of the publication's catalog row, which has the settings that such a statement can change.
     pub(super) settings: String,
     /// Each table, followed by its partitions and inheritance children.
     pub(super) members: Vec<Member>,
@@ -52,14 +55,16 @@ pub(crate) struct Coverage {
     pub(super) defects: Vec<Defect>,
     /// The row filters that `allow_row_filter` does not accept.
     pub(super) filters: Vec<Defect>,
+    /// The sequence behind the first table's keys. `None` unless event ids are derived from such keys.
     pub(super) keys: Option<Keys>,
     /// The `other_tables`, by their qualified names.
     pub(super) others: BTreeMap<String, OtherCoverage>,
 }
 
-/// What [`Coverage`] has for the first table.
+/// For one of the `other_tables`, the facts that `Coverage` itself has for the first table.
 #[derive(Clone)]
 pub(super) struct OtherCoverage {
+    /// The id of the publication's entry that lists the table by name. Empty if there is none.
     pub(super) membership: String,
     pub(super) members: Vec<u32>,
     pub(super) keys: Option<Keys>,
@@ -238,6 +243,8 @@ impl Publication {
                     // The application's updates and deletes would fail once the table is published.
                     defects.push(self.defect(&problem, format!("ALTER TABLE {name} REPLICA IDENTITY FULL")));
                 }
+                // A partitioned table's entry covers all of its partitions. An inheritance child needs an entry of its
+                // own.
                 let added = if outbox.description.is_partitioned { &outbox.name } else { &name };
                 defects
                     .push(self.defect(&problem, format!("{alter} ADD TABLE ONLY {added}", alter = self.alter_sql())));
@@ -408,7 +415,7 @@ impl Coverage {
         format!("tableoid <> ALL ('{{{ignored}}}')", ignored = join(&self.ignored, ","))
     }
 
-    /// The [`Mapping::other_name`] of the table that has this member.
+    /// The name of the table in `other_tables` that has this member. `None` for a member of the first table.
     pub(super) fn owner(&self, id: u32) -> Option<String> {
         self.others.iter().find(|(_, table)| table.members.contains(&id)).map(|(name, _)| name.clone())
     }
@@ -423,6 +430,7 @@ impl Coverage {
         }
 
         let mut conditions = vec![self.not_ignored_sql()];
+        // A row must pass a filter only if it is stored in one of the members that have this filter.
         for (filter, members) in members_by_filter {
             conditions.push(format!("(tableoid NOT IN ({members}) OR {filter})", members = join(members, ",")));
         }

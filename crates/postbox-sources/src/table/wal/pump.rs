@@ -2,6 +2,9 @@
 //!
 //! It also keeps the slot from growing. If the engine does not keep up and the unconfirmed WAL exceeds its limit, the
 //! events move into the spool, so that the slot can advance without them being sent.
+//!
+//! The spool is the queue of unsent events in the table `wal_event`. Confirming a position tells the server that it may
+//! remove the WAL before it.
 
 use super::position::{Lsn, Position};
 use super::receiver::Receiver;
@@ -38,8 +41,9 @@ const STANDBY_FAILURES_MAX: u32 = 2;
 pub(crate) struct Pump {
     context: Arc<Context>,
     receiver: Receiver,
+    /// The pages that were handed out, and that the checkpoint has not passed yet.
     unrecorded: Arc<Unrecorded<WalStore>>,
-    /// The position that the server may be told.
+    /// The position that the replication connection confirms to the server. Zero confirms nothing.
     confirmed: watch::Sender<u64>,
     /// Reads the spooled events.
     fetcher: Fetcher,
@@ -50,6 +54,7 @@ pub(crate) struct Pump {
     /// When `passed` last moved.
     passed_at: Instant,
     /// The number of the last event that was handed out. Later ones, up to `passed`, are in the spool.
+    /// It starts at 0, so a new lease term first sends what earlier terms left in the spool.
     handed_out: i64,
     /// Events go into the spool until this position.
     spool_until: Option<Lsn>,
@@ -77,6 +82,7 @@ struct SlotGrowth {
     /// Half of `max_slot_wal_keep_size` at most, so that spooling begins before the slot is in danger.
     wal_bytes_max: u64,
     /// The size of the unconfirmed WAL at the last check.
+    /// It starts at `u64::MAX`, so the first check never sees growth.
     unconfirmed_bytes: u64,
     /// Remembered so that the warning is logged only when the spool becomes full.
     is_spool_full: bool,
@@ -95,6 +101,8 @@ impl ChangeReader for Pump {
     type Leases = TableLeases;
     type Store = WalStore;
 
+    /// The WAL grows until a checkpoint is confirmed, so an error ends the lease term even if the engine is not
+    /// reading.
     const HOLDS_LOG: bool = true;
 
     async fn open(
@@ -156,6 +164,7 @@ impl ChangeReader for Pump {
             }
 
             self.receiver.process().await?;
+            // The tracker has found that inserts may be missing. `watch` takes over that problem, and starts to spool.
             if self.problem.is_none() && self.receiver.tracker.problem.is_some() {
                 self.watch_at = Instant::now(); // before anything else is sent
                 continue;
@@ -250,6 +259,7 @@ impl Pump {
         let bytes_of = |row: &Row| row.int(2).unsigned_abs();
 
         let listed = reading.query("read the spool", list_spooled).await?;
+        // No spooled event is left up to `passed`, so the next page comes from the WAL.
         if listed.is_empty() {
             self.handed_out = self.passed.events;
             return Ok(Read { page: Page::default(), origin: Origin::Spool(0) });
@@ -267,6 +277,7 @@ impl Pump {
             if let Some(due) = copy.delayed_until() {
                 delays.push((events.len() as u32, due));
             }
+            // The id is the event's number, and 0 for a first delivery instead of a replay.
             copy.push(copies, &mut events, (self.handed_out, 0), None);
             bytes += bytes_of(row);
         }
@@ -295,6 +306,7 @@ impl Pump {
         }
 
         let page = self.take_batch().await?;
+        // This also spools the pages that were handed out and are not recorded yet, and moves the checkpoint to `end`.
         let spool_bytes = self.unrecorded.spool(&page, end).await?;
 
         match self.problem.clone() {
@@ -343,7 +355,10 @@ impl Pump {
 
         let waiting = self.unrecorded.waiting().await;
 
+        // The baseline is the last state of the catalog that is known to be safe. It can now forget the child tables
+        // that left before the checkpoint, because no more of their inserts will arrive.
         self.receiver.tracker.baseline.pass(checkpoint);
+        // Checkpoints are written without waiting for the disk, so one must be made durable before it is confirmed.
         if self.problem.is_none() && checkpoint.0 > *self.confirmed.borrow() {
             let store_baseline = self.context.store_baseline(&self.receiver.tracker);
             let durable = self.unrecorded.make_durable(recorded, store_baseline).await?;
@@ -377,6 +392,7 @@ impl Pump {
     /// Only the relay can see the events in the WAL, so it stores their age for `postbox status`.
     async fn report_lag(&mut self, waiting: &Waiting, now: i64) -> Result<(), SourceError> {
         let oldest = waiting.committed_at.or(self.receiver.first_committed_at());
+        // Events that are younger than one interval do not count, so a stream that keeps up does not write each time.
         let since = oldest.filter(|time| now - time > WATCH_INTERVAL.as_micros() as i64);
         let events = if since.is_some() { waiting.events + self.receiver.batch.len() } else { 0 };
 

@@ -138,6 +138,7 @@ impl Receiver {
                     tracing::warn!(stream = %self.context.config.stream, warning, "PostgreSQL sent a warning");
                     self.last_warning = warning;
                 }
+                // Between transactions, a keepalive shows that the server has nothing more to send before `lsn`.
                 Some(Received::Keepalive(lsn)) if self.transaction.is_none() => self.position.advance(Lsn(lsn)),
                 Some(Received::Keepalive(_)) => {}
                 Some(Received::Data { sent_at, body }) => match pgoutput::parse(body).ok_or_else(malformed)? {
@@ -166,14 +167,15 @@ impl Receiver {
         }
     }
 
-    /// Compares the catalog with what the stream relies on. See [`Tracker::refresh`].
+    /// Compares the catalog with what the stream relies on. Sets `tracker.problem` if inserts may be missing.
     pub(super) async fn refresh(&mut self) -> Result<(), SourceError> {
         self.tracker.refresh(&self.context.reading, &self.decoder.tables()).await?;
         self.distrust_after_problem();
         Ok(())
     }
 
-    /// The problem may have been a column list, even if the publication no longer has it.
+    /// After a problem with the publication, a row that lacks a mapped column becomes a dead event. The cause may have
+    /// been a column list that left the column out, even if the publication no longer has that list.
     fn distrust_after_problem(&mut self) {
         if self.tracker.problem.is_some() {
             self.decoder.require_all_columns();
@@ -193,7 +195,9 @@ impl Receiver {
                 self.decoder.follow(connection, &relation).await?;
                 ALWAYS
             }
+            // A child table that has left its parent. Only its earlier inserts are events.
             Origin::Former(lsn) => lsn,
+            // The relation may have been a child table. With `doubt`, its rows become dead events for an operator.
             Origin::Unknown(doubt) => {
                 relation.doubt = Some(doubt);
                 ALWAYS
@@ -248,6 +252,7 @@ impl Receiver {
         }
 
         let Position { lsn, changes, .. } = self.position;
+        // This text identifies a message that has no id of its own.
         let position = format!("{lsn}:{changes}:{committed_at}");
         self.add(Content::Message { position, content: detach(content) }, committed_at, sent_at);
         Ok(())
@@ -290,6 +295,7 @@ impl Receiver {
         let number = self.position.events;
         let key = self.context.stream_copies().key(number);
         let xid = self.transaction.as_ref().map(|transaction| transaction.xid);
+        // In the id, 0 means a first delivery instead of a replay. `key` is for a copy of the event in `wal_event`.
         self.batch.push(Change { id: (number, 0), key, committed_at, xid, read_at, content });
     }
 }

@@ -32,6 +32,7 @@ async fn read(connection: &Connection, name: &str) -> Result<Option<OldSlot>, So
 /// Fails if a new stream would leave a gap after the old reader, or run beside it.
 pub(super) async fn require_overlap(connection: &Connection, plan: &Plan) -> Result<(), SourceError> {
     let Some(old) = &plan.decoder.wal.options.replaces_slot else { return Ok(()) };
+    // The stream already has a row in `wal_slot`, so it is not new.
     if plan.slot.stored.is_some() {
         return Ok(());
     }
@@ -44,6 +45,7 @@ pub(super) async fn require_overlap(connection: &Connection, plan: &Plan) -> Res
     };
 
     let new = &plan.slot.name;
+    // `live` is the new slot on the server. postbox has not read it yet, so its confirmed position is its start.
     let problem = match &plan.slot.live {
         None if plan.publication.coverage(connection).await?.is_none() => format!(
             "publication {} must exist before the slot that replaces {old}; hint: run `postbox migrate` as the table's owner",

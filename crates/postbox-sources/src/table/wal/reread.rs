@@ -1,5 +1,8 @@
 //! Reads a slot up to the present before a lease term starts, without confirming anything: to audit a doubtful change, and
 //! to save the events of a stream that is being recovered.
+//!
+//! The baseline is the last state of the catalog that is known to be safe. A `Doubt` is a change since then, such as an
+//! altered publication, that may have kept inserts out of the slot. Saved events go to the spool in `wal_event`.
 
 use super::baseline::Doubt;
 use super::copies::Reason;
@@ -47,9 +50,11 @@ impl Reread {
         decoder.earlier_ids = tracker.baseline.earlier_ids();
 
         let session = plan::connect(reading, &copies.table).await?;
+        // The value stays zero, which confirms nothing.
         let (confirm, confirmed) = watch::channel(0);
         let replication = plan.replicate(reading, session, from.lsn, confirmed).await?;
 
+        // A fixed tracker keeps its baseline, and does not compare it with the catalog again.
         let tracker = Tracker { is_fixed: true, ..tracker.clone() };
         Ok(Reread {
             context: context.clone(),
@@ -97,6 +102,7 @@ pub(super) async fn audit(
     // Every doubted row counts as missing until the slot shows its insert.
     let mut missing = HashSet::new();
     for outbox in plan.decoder.outboxes.clone() {
+        // Only rows can clear a change that was made and then undone, so an empty table leaves the doubt standing.
         let any_row = format!("SELECT 1 FROM {table} LIMIT 1", table = outbox.mapping.name);
         if doubt.looks_undone && context.reading.query("read the table", any_row).await?.is_empty() {
             return Ok(Some(format!("{cause}, and the table keeps no rows that could show what was missed")));
@@ -135,6 +141,7 @@ async fn collect_event_ids(
 ) -> Result<(), SourceError> {
     let mut scan = Scan::open(outbox, None, &format!("WHERE {condition}")).await?;
     loop {
+        // Only the event ids matter, so the rows get no numbers and no keys for copies.
         let changes = scan.next(Default::default).await?;
         if changes.is_empty() {
             return Ok(());
@@ -153,6 +160,7 @@ pub(super) async fn save(
 ) -> Result<bool, SourceError> {
     let copies = context.stream_copies();
     let mut reread = Reread::open(context, plan, tracker, *position).await?;
+    // A column list in the publication may have left out a mapped column. Such a row becomes a dead event.
     reread.receiver.decoder.require_all_columns();
 
     while let Some(page) = reread.next().await? {

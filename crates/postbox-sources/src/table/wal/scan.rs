@@ -38,6 +38,7 @@ pub(crate) struct Scan {
 /// # Errors
 /// `since` is set, but the table does not show the age of its rows.
 pub(crate) fn existing_rows(outbox: &Mapping, since: Option<Moment>, now: i64) -> Result<String, SourceError> {
+    // The marker's `pending` is the condition for the rows that are still to be sent. An age of zero selects no row.
     let pending = outbox.marker().map_or("true", |marker| &marker.pending);
     match (since, &outbox.fields.created_at) {
         (None, _) => Ok(pending.into()),
@@ -59,11 +60,13 @@ pub(crate) fn oldest_first(outbox: &Mapping) -> String {
     let has_no_order = outbox.order.guarantee == Guarantee::Approximate
         && outbox.fields.created_at.is_none()
         && outbox.key.kind != ColumnKind::Integer;
+    // Without a usable column: the oldest transaction first, then by statement within it, then by physical location.
     if has_no_order { "age(xmin) DESC, cmin::text::bigint, ctid".into() } else { outbox.replay_order() }
 }
 
 impl Scan {
-    /// `selection` follows the table's name. `snapshot` names an exported snapshot.
+    /// `selection` is the SQL after the table's name, such as `WHERE .. ORDER BY ..`. `snapshot` names an exported
+    /// snapshot to read in; `None` reads the current rows.
     pub(crate) async fn open(outbox: &Outbox, snapshot: Option<&str>, selection: &str) -> Result<Scan, SourceError> {
         let connection = outbox.mapping.table.connect(Purpose::Admin).await?;
         let now = connection.now().await?;
@@ -73,7 +76,8 @@ impl Scan {
         Ok(Scan { connection, relation: outbox.relation.clone(), is_hex, rows: ROWS_FIRST, now })
     }
 
-    /// The next rows, or none at the end. `identify` gives each its id and the key of its copy.
+    /// The next rows, or none at the end. `identify` gives each row its event number and replay number, and the key
+    /// that its copy would have in `wal_event`.
     pub(crate) async fn next(
         &mut self,
         mut identify: impl FnMut() -> (HeldId, String),
@@ -131,6 +135,7 @@ fn value_sql(outbox: &Outbox, column: &str) -> String {
     let type_name = outbox.mapping.description.column(column).map_or("", |column| &column.type_name);
 
     // The session's zone is that of the table's zoneless times, but the WAL has other times in UTC.
+    // The expression writes the time in UTC, and adds `+00` after the last digit, before any ` BC`.
     let value = if type_name.starts_with("timestamp") && type_name.ends_with("with time zone") {
         format!("regexp_replace(({name} AT TIME ZONE 'UTC')::text, '([0-9])( BC)?$', '\\1+00\\2')")
     } else {
@@ -141,6 +146,7 @@ fn value_sql(outbox: &Outbox, column: &str) -> String {
     }
 
     // Unlike a cast, concat() gives the same text as the WAL.
+    // It also turns NULL into an empty string, which the `CASE` prevents.
     let bytes = outbox.encoding.stored_bytes_sql(&format!("concat({value})"));
     format!("CASE WHEN num_nulls({value}) = 0 THEN {bytes} END")
 }

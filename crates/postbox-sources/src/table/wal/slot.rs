@@ -31,7 +31,10 @@ pub(crate) struct Slot {
 
 /// The state and the settings of the server that matter to a slot.
 pub(crate) struct Server {
+    /// The server's system identifier.
     pub(super) cluster: String,
+    /// The first eight digits of the current WAL file's name, which change when a standby is promoted. Empty on a
+    /// standby.
     pub(super) timeline: String,
     /// The end of the WAL. Zero on a standby.
     pub(crate) current: Lsn,
@@ -61,17 +64,25 @@ pub(crate) struct Live {
     is_synchronized: bool,
 }
 
-/// A row of `wal_slot`, which describes its columns, and the stream's checkpoint.
+/// The stream's row in postbox's table `wal_slot`, and its checkpoint.
 pub(crate) struct Stored {
     pub(crate) publication: String,
+    /// Whether postbox created the slot, and therefore drops it with the stream.
     pub(crate) is_own: bool,
+    /// The SQL condition for the table's rows to send first. Set only until the slot's creation or a recovery finishes.
     pub(crate) existing: Option<String>,
+    /// Why the stream has stopped although its slot is intact.
     problem: Option<String>,
+    /// The server's system identifier when the stream last started. `timeline` is from the same moment.
     pub(super) cluster: String,
     timeline: String,
+    /// The ids of the publication and of its entry for the table. They change if either is recreated.
     pub(crate) membership: String,
+    /// The event fields that had a column when the stream last started.
     pub(super) mapped_fields: String,
+    /// The events that the relay has received, and has not recorded for a while.
     pub(crate) waiting: u64,
+    /// The commit time of the oldest of them, in microseconds since the Unix epoch.
     pub(crate) waiting_since: Option<i64>,
     pub(crate) position: Position,
 }
@@ -97,6 +108,7 @@ pub(crate) fn update(copies: &Mapping, stream: &str, assignments: &str) -> Strin
 }
 
 impl Slot {
+    /// `copies` is the mapping of `wal_event`, through which postbox's other tables and the source's options are found.
     pub(crate) async fn read(connection: &Connection, copies: &Mapping, stream: &str) -> Result<Slot, SourceError> {
         let table = &copies.table;
         let own_row = format!(
@@ -123,6 +135,7 @@ impl Slot {
     /// Why the stream cannot continue without a gap, if so.
     pub(crate) fn loss(&self) -> Option<String> {
         let stored = self.stored.as_ref()?;
+        // A slot that is still being created cannot be lost yet, and a standby has other slots than its primary.
         let is_established = self.was_created && stored.existing.is_none();
         if !is_established || self.server.is_standby {
             return None;
@@ -163,6 +176,7 @@ impl Slot {
     }
 
     /// Whether `postbox recover` has run, and no relay has finished the recovery yet.
+    /// A new stream has `existing` too, but no checkpoint.
     pub(crate) fn is_recovering(&self) -> bool {
         self.stored.as_ref().is_some_and(|stored| stored.existing.is_some() && stored.position != Position::default())
     }
@@ -187,7 +201,7 @@ impl Slot {
         }
     }
 
-    /// The statement that disconnects the slot's reader, and waits for it to exit.
+    /// The statement that disconnects the slot's reader, and waits up to five seconds for it to exit.
     pub(crate) fn terminate_reader(&self) -> String {
         format!("SELECT pg_terminate_backend(active_pid, 5000) FROM {slot}", slot = self.in_this_database())
     }
@@ -243,6 +257,7 @@ impl Overview {
         );
         let row = connection.query_one(ACTION, read_overview).await?;
 
+        // An unlimited `max_slot_wal_keep_size` is negative, which makes `keep_bytes` `None`.
         let version = row.int(7);
         Ok(Overview {
             stored_name: row.optional_string(0),

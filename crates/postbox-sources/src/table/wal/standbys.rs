@@ -1,11 +1,15 @@
 //! Finds out whether the server holds a failover slot back. It sends such a slot only what the standbys in
 //! `synchronized_standby_slots` have received, and meanwhile looks like a server without new events.
+//!
+//! A failover slot is a logical slot that PostgreSQL 17 or later copies to standbys, so that it survives a promotion.
 
 use crate::db::sql::{Connection, Dialect};
 use postbox_engine::{SourceError, SourceErrorKind};
 
 /// Fails while a listed standby is not receiving WAL. The stream continues by itself afterwards.
 pub(crate) async fn require_running(connection: &Connection, slot: &str) -> Result<(), SourceError> {
+    // Selects each name in the setting that is not an active physical slot, but only if `slot` is a failover slot.
+    // `failover` is read through JSON, because older servers lack that column.
     let find_stopped = format!(
         "SELECT name, s.slot_type, (s.restart_lsn IS NULL OR s.wal_status = 'lost')::int
          FROM regexp_split_to_table(current_setting('synchronized_standby_slots', true), ',') listed,

@@ -2,6 +2,9 @@
 //!
 //! The intent to create a slot is stored first. The existing rows then go into the spool, from the slot's snapshot, and
 //! count only once the first checkpoint is stored. After a crash in between, the next relay starts over.
+//!
+//! The spool is the queue of unsent events in the table `wal_event`. A `Baseline` is the last state of the catalog in
+//! which no insert could be missing, and a `Tracker` compares it with `Coverage`, a fresh reading of the catalog.
 
 use super::baseline::Baseline;
 use super::copies::{Reason, spool_bytes};
@@ -36,6 +39,7 @@ type Conditions = [Option<String>];
 /// Prepares the stream's slot and starts to receive its changes.
 ///
 /// `baseline` is the stored one, which a stream lacks until a relay that knows baselines has run it.
+/// `confirmed` carries the positions that the server is told, after which it may remove the WAL before them.
 pub(super) async fn start(
     context: &Arc<Context>,
     baseline: Option<Baseline>,
@@ -47,6 +51,7 @@ pub(super) async fn start(
     let mut plan = Plan::read(reading, copies, &config.stream, context.event_bytes_max).await?;
     plan.verify(reading, copies).await?;
     keys::require_unique(reading, &plan.decoder.tables(), baseline.as_ref()).await?;
+    // Some events that were in the WAL during a `postbox rebase` keep the ids from before it.
     plan.decoder.earlier_ids = baseline.as_ref().map(Baseline::earlier_ids).unwrap_or_default();
 
     let mut position = plan.slot.stored.as_ref().map(|stored| stored.position).unwrap_or_default();
@@ -78,13 +83,15 @@ pub(super) async fn start(
     }
 
     let replication = plan.replicate(reading, session, position.lsn, confirmed).await?;
-    // Only now can no other client move the slot. The server would silently start from there.
+    // Until replication started, another client could have moved the slot past the checkpoint, and the server would
+    // silently start from there. The slot is in use now, so this second check is final.
     Slot::read(reading, copies, &config.stream).await?.require_intact()?;
 
     Ok(Started { plan, replication, position, tracker })
 }
 
-/// The previous relay may be frozen, or may have failed before it could store a checkpoint for its last copies.
+/// Disconnects the previous relay from the slot, because it may be frozen. Also deletes the spooled events after the
+/// checkpoint, which that relay may have written before it failed.
 async fn take_over_from_previous_relay(context: &Context, slot: &Slot, position: Position) -> Result<(), SourceError> {
     let mut clean_up = vec![context.stream_copies().delete_spooled_after(position.events)];
     if slot.stored.is_some() {
@@ -108,6 +115,7 @@ fn finish_start_sql(context: &Context, plan: &Plan, tracker: &Tracker) -> Vec<St
            mapped_fields = '{mapped_fields}'"
     ));
 
+    // A slot with the name that postbox generates counts as postbox's own, and is dropped when the stream is retired.
     let is_own = plan.slot.name == plan.slot.derived_name;
     let mut statements = vec![register_sql(context, plan, is_own, None), finish];
     statements.extend(context.store_baseline(tracker));
@@ -216,6 +224,7 @@ async fn recover(
 }
 
 /// The statement that adds the stream's row to `wal_slot`, unless it has one.
+/// `existing` is the SQL condition for the rows to send first. While it is stored, the start counts as unfinished.
 fn register_sql(context: &Context, plan: &Plan, is_own: bool, existing: Option<&str>) -> String {
     let dialect = context.copies.dialect;
     format!(
@@ -254,6 +263,7 @@ async fn create(
     plan.publication.require(&context.reading).await?;
 
     let existing = existing_rows(context, plan).await?;
+    // A slot with this name is left over from an unfinished start, or cannot be read any further, so it is dropped.
     let intent = vec![
         register_sql(context, plan, true, Some(&existing)),
         context.update_slot("is_own = true"),
@@ -303,6 +313,7 @@ async fn create_slot(context: &Context, slot: &Slot, session: &Session) -> Resul
     let command = format!("CREATE_REPLICATION_SLOT {name} LOGICAL pgoutput {options}");
     let reply = session.simple_query(&command).await.map_err(|error| failed("create the replication slot", error))?;
 
+    // The reply's columns are the slot's name, its starting position and the snapshot's name.
     let created = reply.iter().find_map(|message| {
         let SimpleQueryMessage::Row(row) = message else { return None };
         Some(CreatedSlot { lsn: Lsn::parse(row.get(1)?)?, snapshot: row.get(2)?.to_owned() })
@@ -343,12 +354,14 @@ async fn spool_existing(
 
         let number_before = last_number;
         loop {
+            // Each row gets the next event number, 0 for a first delivery instead of a replay, and the key of its copy.
             let identify = || {
                 last_number += 1;
                 ((last_number, 0), copies.key(last_number))
             };
             let changes = scan.next(identify).await?;
             let page = plan.decoder.decode(&context.reading, changes).await?.finish();
+            // There is no statement for an empty page, which is the end of the scan.
             let Some(insert) = copies.insert(page.with_due_times(), Reason::Spooled) else { break };
 
             spooled_bytes += page.events.iter().map(spool_bytes).sum::<u64>();

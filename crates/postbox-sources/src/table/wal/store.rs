@@ -2,6 +2,10 @@
 //!
 //! The commits that move the checkpoint do not wait for the disk. A later commit makes them durable, and only then does the
 //! server learn the position.
+//!
+//! `wal_event` has full copies of events, because the WAL cannot be read again once it is confirmed. A copy belongs to
+//! a held event, which has failed or is delayed, or to the spool, the queue of events that left the WAL before being
+//! sent.
 
 use super::Context;
 use super::copies::{Copies, Reason, spool_bytes};
@@ -31,6 +35,7 @@ fn push_copy_statements(statements: &mut Vec<String>, copies: Copies<'_>, read: 
         Origin::Log { .. } => statements.extend(copies.insert(held_events, Reason::Held)),
         Origin::Spool(_) => {
             let Some((first, last)) = page.events.first().zip(page.events.last()) else { return };
+            // An event's `origin` is the key of its copy.
             let held_keys: Vec<&str> = held_events.filter_map(|(event, _)| event.origin()).collect();
             statements.extend(copies.unspool(first.id(), last.id(), &held_keys));
         }
@@ -44,6 +49,7 @@ impl StateStore for WalStore {
     async fn record(&self, progress: Progress<'_, Position>) -> Result<(), SourceError> {
         let Progress { passed, checkpoint, changes } = progress;
         let copies = self.context.stream_copies();
+        // Replay number 0 is a first delivery. Replays and dead letters neither add a copy nor mark one as published.
         let first_deliveries = || changes.held.iter().filter(|change| change.event.replay() == 0);
         let held: HashSet<i64> = first_deliveries().map(|change| change.event.id()).collect();
 
@@ -76,6 +82,7 @@ impl StateStore for WalStore {
         let no_obstacles = |_| async { Ok(Default::default()) }; // postbox can always mark its own copies
         let mut page = self.held.page(query, no_obstacles).await?;
 
+        // Only a dead letter has a `dead_id`, and dead letters are not decoded again.
         let has_unreadable =
             page.events.iter().any(|held| held.event.unreadable().is_some() && held.event.dead_id().is_none());
         if has_unreadable {
@@ -89,7 +96,8 @@ impl StateStore for WalStore {
 
 #[async_trait]
 impl SpoolStore for WalStore {
-    /// The statement that stores the stream's baseline.
+    /// The statement that stores the stream's baseline, which is the last state of the catalog that is known to be
+    /// safe.
     type Note = Option<String>;
 
     async fn flush(&self, baseline: Option<String>) -> Result<(), SourceError> {

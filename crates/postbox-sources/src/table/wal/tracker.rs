@@ -1,6 +1,10 @@
 //! Follows the publication and the table's children while a stream runs, and decides which relations in the WAL hold
 //! events. The server announces a relation again after each change that affects it, so the tracker looks at the catalog
 //! before any affected row passes, and also at an interval.
+//!
+//! A member is a table, or one of its partitions or inheritance children. `Coverage` is one reading of the catalog, and
+//! the `Baseline` is the last reading in which no insert could be missing. A `Doubt` is a change between the two that
+//! may have kept inserts out of the WAL. An audit (`reread`) clears it by finding the affected rows in the slot.
 
 use super::baseline::{Baseline, Doubt};
 use super::keys;
@@ -16,23 +20,26 @@ use std::sync::Arc;
 #[derive(Clone)]
 pub(crate) struct Tracker {
     pub(super) publication: Publication,
-    /// See [`Coverage::membership`].
+    /// The ids of the publication and of its entry for the first table. They change if either is recreated.
     pub(super) membership: String,
     /// Always has the current members. It is safe to store only while there is no problem.
     pub(super) baseline: Baseline,
     /// Why inserts may be missing. The stream then saves what the slot has, and stops.
     pub(super) problem: Option<String>,
     /// Set while the slot is read up to a known position, for which the baseline has all members.
+    /// `refresh` then does nothing.
     pub(super) is_fixed: bool,
 }
 
 /// Whether the inserts into a relation are events.
 pub(super) enum Origin {
+    /// Yes: the relation is one of the source's tables, or a current child.
     Outbox,
-    /// Only those that committed before this position.
+    /// The relation is no longer a member. Only the inserts that committed before this position are events.
     Former(Lsn),
     /// The catalog cannot tell any more. The text says why.
     Unknown(String),
+    /// No: the relation is unrelated, or is ignored.
     Other,
 }
 
@@ -59,7 +66,8 @@ pub(crate) fn problem(
 }
 
 impl Tracker {
-    /// Compares the catalog with the baseline.
+    /// Compares the catalog with the baseline, sets `problem` if inserts may be missing, and then advances the
+    /// baseline.
     ///
     /// # Errors
     /// Besides those of the database: keys are reused, or a change needs an audit, which the next lease term begins with.
@@ -82,6 +90,7 @@ impl Tracker {
         if self.problem.is_none()
             && let Some(doubt) = self.baseline.doubt(&now)
         {
+            // A doubt needs no audit if no row was affected, unless the change looks as if it was made and then undone.
             let any_doubted_row = self.any_doubted_row_sql(&doubt, &now, tables);
             if doubt.looks_undone || !connection.query("find the newest rows", any_doubted_row).await?.is_empty() {
                 let message = format!("{}, so the relay restarts the stream to look for missing events", doubt.cause);
@@ -116,7 +125,9 @@ impl Tracker {
         )
     }
 
-    /// Classifies a relation that the transaction with the id `xid` has inserted into, and tells it its table.
+    /// Classifies a relation that the transaction with the id `xid` has inserted into. Also sets `relation.other_table`
+    /// to the table in `other_tables` that it belongs to, and refreshes the tracker unless the relation is clearly
+    /// unrelated.
     pub(super) async fn classify(
         &mut self,
         connection: &Connection,
@@ -129,6 +140,8 @@ impl Tracker {
             .iter()
             .find(|table| table.description.schema == relation.schema && table.description.name == relation.name);
         let is_known = self.baseline.has_member(id) || self.baseline.member_until(id).is_some();
+        // A table is similar if the relation has its identifying columns: those of the id, the aggregate and the
+        // payload.
         let has_column = |name: &&str| relation.columns.iter().any(|column| column.name == *name);
         let similar = Vec::from_iter(tables.iter().filter(|table| table.identifying_columns().iter().all(has_column)));
         if same_name.is_none() && !is_known && similar.is_empty() {

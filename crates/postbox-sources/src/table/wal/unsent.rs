@@ -18,7 +18,8 @@ const ACTION: &str = "read a copy of the replication slot";
 /// The messages that one fetch asks for.
 const ROWS: usize = 500;
 
-/// The ids of the events after the stream's checkpoint.
+/// The ids of the events after the stream's checkpoint. Empty if the stream has no readable slot. `copies` is the
+/// mapping of `wal_event`, and `coverage.members` lists the source's tables with their partitions and children.
 pub(crate) async fn in_the_wal(
     connection: &Connection,
     (copies, decoder): (&Mapping, &mut Decoder),
@@ -34,6 +35,7 @@ pub(crate) async fn in_the_wal(
     let cursor = open(copies, slot, &stored.publication).await?;
     let mut relations = HashMap::new();
     // Whether the checkpoint has yet to pass the current transaction.
+    // A transaction that the checkpoint has passed only in part counts as unsent.
     let mut is_unsent = false;
     let malformed = || refused("PostgreSQL sent a replication message that postbox cannot read");
 
@@ -91,6 +93,7 @@ async fn open(copies: &Mapping, slot: &Slot, publication: &str) -> Result<Connec
         return Err(connection.blame(error, &format!("slot {}", slot.name), hint));
     }
 
+    // Peeking consumes nothing. The two NULLs set no limit on the position or on the number of changes.
     let declare_cursor = format!(
         "BEGIN; DECLARE unsent NO SCROLL CURSOR FOR
          SELECT data

@@ -19,6 +19,7 @@ use std::sync::Arc;
 /// Checks what all streams of the source need.
 pub(super) async fn source(table: &Arc<Table>, wal: &Wal, findings: &mut Vec<Finding>) -> Result<(), SourceError> {
     let connection = connect(table, findings).await?;
+    // A replication connection cannot go through a pooler, so this URL could not show whether the relay can connect.
     if !connection.is_pooled {
         let replication = match plan::connect(&connection, table).await {
             Ok(_) => passed("replication: the relay can connect".into()),
@@ -28,6 +29,7 @@ pub(super) async fn source(table: &Arc<Table>, wal: &Wal, findings: &mut Vec<Fin
     }
 
     // The mapping is worth seeing before anything is installed. `schema::open` reports missing side tables below.
+    // `known` is what those tables tell a mapping, such as the namespace of derived ids.
     let known = schema::require(&connection, table).await.map(|installed| installed.known).unwrap_or_default();
     for outbox in wal.tables() {
         let Some(mapping) = examine(&connection, &outbox, &known, findings).await else { return Ok(()) };
@@ -35,6 +37,7 @@ pub(super) async fn source(table: &Arc<Table>, wal: &Wal, findings: &mut Vec<Fin
         findings.extend(describe_columns(&mapping).into_iter().map(passed));
         findings.extend(check_time_zone(&connection, &mapping).await?);
 
+        // Fails if the role may not read the table.
         let read_nothing = format!("SELECT FROM {table} LIMIT 0", table = mapping.name);
         connection.query("read the table", read_nothing).await?;
     }
@@ -47,6 +50,7 @@ pub(super) async fn source(table: &Arc<Table>, wal: &Wal, findings: &mut Vec<Fin
     }
     findings.push(passed("order: exact per aggregate, in commit order".into()));
 
+    // `copies` is the mapping of `wal_event`. The decoder is opened only to see whether the tables' rows can be mapped.
     let copies = schema::open(&connection, table).await?;
     Decoder::open(&connection, &copies, UNLIMITED).await?;
     let wal_tables = [table.wal_table("slot"), table.wal_table("event")];
@@ -84,6 +88,7 @@ pub(super) async fn stream(session: &Session, stream: &str) -> Result<Vec<Findin
             "to continue where another reader stopped, set slot to a name in pg_replication_slots".into(),
         ));
     }
+    // `max_slot_wal_keep_size` is unlimited.
     if plan.slot.server.keep_bytes.is_none() {
         let remedy = "set max_slot_wal_keep_size to what the disk can spare".into();
         findings.push(warning("a stopped relay's slot can fill the server's disk", remedy));
@@ -112,6 +117,8 @@ fn describe_start(plan: &Plan) -> String {
 }
 
 /// Compares the publication with what the stream has relied on so far.
+/// That is its baseline: the last state of the catalog in which no insert could be missing. Fails if a table's sequence
+/// has started over and reuses keys.
 async fn check_changes(session: &Session, plan: &Plan) -> Result<Option<Finding>, SourceError> {
     let stream = &plan.slot.stream;
     let baseline: Option<Baseline> = match session.stored(stream) {
@@ -135,13 +142,16 @@ async fn check_changes(session: &Session, plan: &Plan) -> Result<Option<Finding>
         }));
     }
 
+    // The publication is complete now, but it may have left inserts out at some time since the baseline.
     let doubt = baseline.zip(coverage).and_then(|(baseline, coverage)| baseline.doubt(&coverage));
     Ok(doubt
         .map(|doubt| warning(doubt.cause, "a relay will look for missing events, and stop if there are any".into())))
 }
 
-/// Only the primary's settings can be seen from here. Unlike a logical reader, a standby connects to no database.
+/// Reports whether the slot would survive a failover. `None` if the server has no standby. Only the primary's settings
+/// can be seen from here.
 async fn check_failover(connection: &Connection, plan: &Plan) -> Result<Option<Finding>, SourceError> {
+    // A standby shows as a physical slot, or as a replication connection. Unlike a logical reader, it has no database.
     let find_standbys = "SELECT
            (EXISTS (SELECT FROM pg_replication_slots WHERE slot_type = 'physical')
             OR EXISTS (

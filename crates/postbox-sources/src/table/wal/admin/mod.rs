@@ -1,5 +1,8 @@
 //! The [`Backend`] of a WAL source: the admin commands that need the replication slot or the user's tables. Held and
 //! spooled events are rows of `wal_event`, so listing, retrying and discarding them needs nothing here.
+//!
+//! A spooled event was moved out of the WAL before being sent. `admin.finish` ends a session, and keeps its connection
+//! for the next call if that is safe.
 
 mod check;
 mod rebase;
@@ -93,13 +96,14 @@ impl Backend for WalBackend {
         ))
     }
 
-    /// Each stream has its own copies in `wal_event`.
+    /// The condition for the rows that an erasure covers. Each stream has its own copies in `wal_event`.
     fn owned_rows(&self, mapping: &Mapping, erasure: &Erasure, streams: &[String]) -> Option<String> {
         let of_aggregate = erasure.condition_in(mapping.dialect);
         let streams = stream_list(mapping.dialect, streams);
         Some(format!("{of_aggregate} AND stream IN {streams}"))
     }
 
+    /// What an erasure cannot remove.
     fn out_of_reach(&self, _: &Table) -> Option<String> {
         let subject = self.wal.subject();
         Some(format!("{subject}, and the events that are still in the WAL"))

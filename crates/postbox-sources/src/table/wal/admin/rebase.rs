@@ -1,4 +1,7 @@
 //! `postbox rebase` for a WAL source whose table's keys have started over.
+//!
+//! An event id that is derived from a reused key would repeat an earlier id. Each stream's baseline remembers the
+//! table's sequence; the rebase also notes there which rows the next relay must send again.
 
 use super::open_decoder;
 use crate::db::sql::{Dialect, join};
@@ -14,6 +17,7 @@ type ReusedRows<'a> = BTreeMap<&'a str, Vec<String>>;
 
 /// Gives derived ids a new namespace. The rows with reused keys are sent again, because a running relay may have sent
 /// some before it noticed. Returns their number.
+/// Returns `None`, and changes nothing, if no key was reused.
 pub(super) async fn run(session: &Session) -> Result<Option<u64>, SourceError> {
     let tables = open_decoder(session).await?.tables();
 

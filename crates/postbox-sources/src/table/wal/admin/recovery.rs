@@ -17,7 +17,7 @@ struct Recovery {
     plan: Plan,
     /// Why the stream has stopped.
     loss: String,
-    /// The SQL condition for the rows to send again.
+    /// The SQL condition for the rows to send again. Once it is stored in `wal_slot.existing`, the next relay recovers.
     existing: String,
     /// The statements that make the publication complete.
     fix: Option<String>,
@@ -32,10 +32,12 @@ impl Recovery {
         let plan = Plan::read(connection, &session.mapping, stream, UNLIMITED).await?;
         let unfinished = plan.slot.is_recovering().then(|| "an earlier recovery has not finished".into());
         let Some(loss) = plan.slot.loss().or(unfinished) else { return Ok(None) };
+        // Refuses to go on if the recovery needs a new slot, and nothing limits the WAL that this slot would keep.
         plan.require_bounded()?;
 
         let existing = match (resend, plan.decoder.outboxes.first()) {
             (Resend::Nothing, _) | (_, None) => "false".into(),
+            // Without a start time, the last argument (the current time) is not used.
             (Resend::All, Some(outbox)) => scan::existing_rows(&outbox.mapping, None, 0)?,
             (Resend::Since(time), Some(outbox)) => {
                 scan::existing_rows(&outbox.mapping, Some(time), connection.now().await?)?

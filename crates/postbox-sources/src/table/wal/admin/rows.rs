@@ -12,7 +12,7 @@ use crate::table::wal::scan::{self, Scan};
 use postbox_engine::SourceError;
 use uuid::Uuid;
 
-/// Any row will do, and finding the newest could sort the whole table.
+/// An example event from the first table that has a row. Any row will do, and finding the newest could sort the table.
 pub(super) async fn preview(session: &Session) -> Result<Option<Preview>, SourceError> {
     let mut decoder = open_decoder(session).await?;
     for outbox in decoder.outboxes.clone() {
@@ -43,6 +43,8 @@ pub(super) async fn count_replay(session: &Session, act: &Act, now: i64) -> Resu
     }
 }
 
+/// Copies the selected rows into `wal_event`, and queues them for the target stream, one fetch at a time. `act` is the
+/// operator's request, and `now` is in microseconds since the Unix epoch.
 pub(super) async fn replay(
     session: &Session,
     act: &Act,
@@ -52,7 +54,7 @@ pub(super) async fn replay(
     let (_, target_stream) = acts::replay_streams(&session.stream_names(None)?, act).map_err(refused)?;
     let mut decoder = open_decoder(session).await?;
     let copies = Copies { mapping: &session.mapping, stream: &target_stream };
-    // A replayed row has no position in the WAL, and its copy needs a key of its own.
+    // A replayed row has no position in the WAL, so its id is `(0, 0)`. Its copy still needs a unique key.
     let new_origin = || ((0, 0), copies.key(Uuid::now_v7()));
 
     let mut operation = session.operation(&target_stream, act);
@@ -62,6 +64,7 @@ pub(super) async fn replay(
         loop {
             let changes = scan.next(new_origin).await?;
             let events = decoder.decode(&session.connection, changes).await?.finish().events;
+            // There is no statement without events, which is the end of the scan.
             let Some(insert_copies) = copies.insert(events.iter().map(|event| (event, None)), Reason::Replayed) else {
                 break;
             };

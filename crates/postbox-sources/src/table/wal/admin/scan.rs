@@ -1,5 +1,7 @@
 //! Lists the rows whose events a WAL stream should have sent, for `postbox reconcile`. The user's table has no marks, so a
 //! row counts as published unless its event is still in the WAL, in the spool or held.
+//!
+//! The spool is the queue of unsent events in the table `wal_event`, which also has the copies of held events.
 
 use super::{open_decoder, slots};
 use crate::admin::acts::Selection;
@@ -14,6 +16,7 @@ use postbox_engine::SourceError;
 use std::collections::HashMap;
 use uuid::Uuid;
 
+/// Calls `visit` with each published event, and counts the others by state. A `blind` result says why it cannot tell.
 pub(super) async fn run(
     session: &Session,
     stream: &str,
@@ -27,6 +30,7 @@ pub(super) async fn run(
     }
 
     let slot = slots::find(session, stream).await?;
+    // `existing` is set until the slot's creation or a recovery has finished.
     let stored = slot.as_ref().and_then(|slot| slot.stored.as_ref()).filter(|stored| stored.existing.is_none());
     let Some((slot, stored)) = slot.as_ref().zip(stored) else {
         return Ok(Scanned::blind("the stream has not finished reading the rows that existed before it"));
@@ -58,6 +62,7 @@ pub(super) async fn run(
                 None if in_wal.contains(&event.event_id()) => "pending",
                 None => "published",
             };
+            // This call also counts the event if it is not published.
             if scanned.is_published(state) {
                 visit(&event, has_time.then(|| event.created_at()));
             }
@@ -80,7 +85,7 @@ async fn open_scans(
     let mut scans = Vec::new();
     for outbox in &decoder.outboxes {
         let mapping = &outbox.mapping;
-        // A row filter that the operator has not accepted drops events.
+        // A row filter that the operator has not accepted loses events, so the rows outside it are selected too.
         let is_wanted = if decoder.wal.options.allow_row_filter {
             coverage.published_sql(mapping)
         } else {
@@ -100,6 +105,7 @@ async fn unsent_copies(session: &Session, stream: &str) -> Result<HashMap<[u8; 1
     let copies = &session.mapping.name;
     let held = session.mapping.table.side_table("held");
     let stream = session.mapping.dialect.literal(stream);
+    // `replay = 0` selects the held rows of first deliveries.
     let select_unsent = format!(
         "SELECT event_id::text, 'pending'
          FROM {copies}

@@ -24,6 +24,7 @@ pub(super) async fn complete_status(session: &Session, status: &mut StreamStatus
     let waiting = stored.map_or(0, |stored| stored.waiting);
     let age = stored.and_then(|stored| stored.waiting_since).map(|since| duration(now - since));
     status.pending += waiting;
+    // `waiting` is only a relay's last report, and without an owner no relay reports at all.
     status.pending_is_estimate = waiting > 0 || status.owner.is_none();
     status.oldest_pending = status.oldest_pending.max(age);
     status.oldest_unpublished = status.oldest_unpublished.max(age);
@@ -40,6 +41,7 @@ pub(super) async fn complete_status(session: &Session, status: &mut StreamStatus
 /// at position 0.
 pub(super) async fn log_positions(session: &Session, stream: &str) -> Result<(u64, u64), SourceError> {
     let slot = Slot::read(&session.connection, &session.mapping, stream).await?;
+    // `existing` is the condition for those rows, and is set until they are all copied.
     let position = match &slot.stored {
         Some(stored) if stored.existing.is_none() => stored.position.lsn.0,
         _ => 0,
@@ -109,6 +111,7 @@ pub(super) async fn create_publication(session: &Session) -> Result<(), SourceEr
     // The table may not exist yet. `postbox check` and the relay report that, and the relay creates the publication.
     let Ok(decoder) = open_decoder(session).await else { return Ok(()) };
 
+    // No stream is named. The read only gives the server's version, and tells whether the configured slot exists.
     let slot = Slot::read(&session.connection, &session.mapping, "").await?;
     if !session.streams.is_empty() || slot.live.is_some() {
         return Ok(());

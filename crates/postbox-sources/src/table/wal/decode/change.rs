@@ -10,6 +10,7 @@ use std::sync::Arc;
 
 /// An inserted row or a logical message, which becomes one event.
 pub(crate) struct Change {
+    /// The event's number in its stream, and its replay number, which is 0 for a first delivery.
     pub(crate) id: HeldId,
     /// The key that a copy of the event has in `wal_event`.
     pub(crate) key: String,
@@ -29,7 +30,7 @@ pub(crate) enum Content {
     Message { position: String, content: Bytes },
 }
 
-/// This is a stored format.
+/// The JSON form of a `Content`. This is a stored format.
 #[derive(Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 enum Original {

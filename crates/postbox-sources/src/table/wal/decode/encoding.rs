@@ -11,7 +11,7 @@ use postbox_engine::SourceError;
 
 const SQL: Dialect = Dialect::Postgres;
 const ACTION: &str = "convert text";
-/// Precedes text that has no Unicode equivalent. Its bytes could otherwise pass for UTF-8, which never has this one.
+/// Put before text that has no Unicode equivalent, whose bytes could otherwise pass for UTF-8. UTF-8 never has 0xff.
 const UNCONVERTED: u8 = 0xff;
 
 /// The database's encoding, by PostgreSQL's name.
@@ -44,7 +44,8 @@ impl Encoding {
         Ok(decode_hex(hex.as_bytes()))
     }
 
-    /// A message does not say whether its writer passed text or bytes, so content that is valid UTF-8 stays as it is.
+    /// Converts the values of the changes to UTF-8, in place. A logical message does not say whether its writer passed
+    /// text or bytes, so content that is valid UTF-8 stays as it is.
     pub(super) async fn decode_changes(
         &self,
         connection: &Connection,
@@ -84,6 +85,7 @@ impl Encoding {
                         **text = row.text(0).into();
                     }
                 }
+                // The error was not caused by a value, so it is the database's failure.
                 Err(error) if data_error_code(&error).is_none() => return Err(error),
                 Err(_) if part.len() == 1 => *part[0] = [&[UNCONVERTED], &part[0][..]].concat().into(),
                 Err(_) => {

@@ -1,4 +1,7 @@
 //! Collects the events of one page, from changes and their layouts.
+//!
+//! A layout says which column or expression fills each field of an event. A change that cannot be mapped becomes an
+//! unreadable event: it carries the problem and the original change, and later becomes dead.
 
 use super::change::{Change, Content};
 use super::layout::{Evaluated, Layout, Values};
@@ -25,8 +28,10 @@ impl Decoded {
 }
 
 pub(super) struct EventBuilder<'a> {
+    /// The mapping of `wal_event`, the table that keeps a copy of each event that is held or spooled.
     copies: &'a Mapping,
     wal: &'a Wal,
+    /// The rules for the events that keep their ids from before `postbox rebase` changed the namespace of derived ids.
     earlier_ids: &'a EarlierIdsByTable,
     event_bytes_max: i64,
     decoded: Decoded,
@@ -58,6 +63,7 @@ impl<'a> EventBuilder<'a> {
             }
 
             let mut problem = parts.unreadable.map(str::to_owned);
+            // The encoded key, partition, timestamp and headers of a record in Debezium's format.
             let mut verbatim = None;
             match &routed {
                 Some(Ok(routed)) => {
@@ -77,6 +83,7 @@ impl<'a> EventBuilder<'a> {
                 delays.push((page.len() as u32, due));
             }
             page.push(&parts);
+            // The origin is the key that a copy of the event has in `wal_event`.
             page.set_last_origin(&change.key);
             if let Some(verbatim) = verbatim {
                 page.set_last_verbatim(verbatim);
@@ -137,6 +144,8 @@ impl<'a> EventBuilder<'a> {
 
     /// Adds an event of which not even the id is known.
     pub(super) fn push_unmapped(&mut self, change: &Change, problem: &str) {
+        // The table's name, or the messages' prefix, stands in for the types. The id and the aggregate come from the
+        // copy's key, so the event blocks no other.
         let subject = self.wal.subject();
         let parts = EventParts {
             id: change.id.0,

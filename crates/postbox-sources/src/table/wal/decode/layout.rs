@@ -1,5 +1,7 @@
 //! Fills an event's fields from the values of one version of the table. A plain column is copied. For an expression, the
 //! values go back to the server, in one query per page.
+//!
+//! A cell is one place in a `Fetched` row, which is the form from which `table::rows` builds an event.
 
 use crate::db::sql::{ColumnKind, Connection, Dialect, Row, data_error_code, join};
 use crate::table::debezium::Router;
@@ -18,12 +20,13 @@ pub(super) type Evaluated = Result<Vec<Option<Bytes>>, String>;
 /// Where each field of an event comes from, for rows with one list of columns.
 pub(super) struct Layout {
     pub(super) mapping: Mapping,
+    /// Set if the records are in Debezium's format.
     pub(super) router: Option<Router>,
     copied: Vec<CopiedCell>,
     computed: Vec<ComputedCell>,
     /// The columns that the SQL may refer to.
     inputs: Vec<usize>,
-    /// Whether a value that is not UTF-8 has failed its conversion from the database's encoding.
+    /// Whether values were converted from the database's encoding. If so, invalid UTF-8 marks a failed conversion.
     is_converted: bool,
     /// Why every row of this layout is unreadable.
     problem: Option<String>,
@@ -69,6 +72,7 @@ impl Layout {
     fn new(mapping: Mapping, router: Option<Router>, is_utc: bool) -> Layout {
         let columns = &mapping.description.columns;
         // The text of a boolean or a padded string in the WAL is not that of a cast to text.
+        // A time without a zone needs the server too, unless such times are in UTC.
         let needs_server = |field: &Field, type_name: &str| {
             field.kind == ColumnKind::Boolean
                 || type_name.starts_with("character(")
@@ -139,7 +143,7 @@ impl Layout {
                     continue;
                 }
                 Ok(_) => "an expression returns a set instead of one value".into(),
-                // The server's message would quote the value.
+                // Only the error's code is kept, because the server's message would quote the value.
                 Err(error) => match data_error_code(&error) {
                     Some(code) => format!("the database cannot convert one of the row's values ({code})"),
                     None => return Err(error),
@@ -162,6 +166,7 @@ impl Layout {
     }
 
     /// Selects the computed cells of each row, from a subquery that has the table's name and its input columns.
+    /// The rows are passed as text in a `VALUES` list, and each value is cast back to its column's type.
     fn evaluate_sql(&self, rows: &[Values<'_>]) -> String {
         let table = &self.mapping.description;
         let values = rows.iter().enumerate().map(|(n, row)| {
@@ -244,6 +249,7 @@ fn empty_table_sql(mapping: &Mapping) -> String {
 }
 
 /// A time in microseconds since the Unix epoch. Without a zone, it is in UTC.
+/// A time that is too early to parse becomes 0, and one that is too late `i64::MAX`. `None` if the text is no time.
 fn micros(text: &[u8]) -> Option<i64> {
     let text = std::str::from_utf8(text).ok()?;
     let zoneless = || text.parse::<jiff::civil::DateTime>().and_then(|time| jiff::tz::Offset::UTC.to_timestamp(time));

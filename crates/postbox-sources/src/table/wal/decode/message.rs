@@ -16,7 +16,8 @@ pub(super) type Members = Vec<(String, &'static str)>;
 const TIMESTAMP_WITH_ZONE: &str = "timestamp with time zone";
 const TIMESTAMP: &str = "timestamp without time zone";
 
-/// `position` becomes the member `id`, unless the message has one.
+/// The message's members, and their values in the same order. `position` is a text that identifies the message's place
+/// in the WAL. It becomes the member `id`, unless the message has one.
 pub(super) fn to_row(
     content: &Bytes,
     position: &str,
@@ -36,6 +37,7 @@ pub(super) fn to_row(
     for (name, json) in object {
         let json = json.get();
         let unreadable = || invalid(&format!("the message's member {name:?} is not valid"));
+        // JSON's null becomes NULL, a string loses its quotes, and any other value stays as JSON text.
         let value = match json.as_bytes()[0] {
             b'n' => None,
             b'"' => Some(Bytes::from(serde_json::from_str::<String>(json).map_err(|_| unreadable())?)),
@@ -78,6 +80,7 @@ fn is_hex(text: &[u8]) -> bool {
 /// that has such members.
 pub(super) fn options(wal: &Wal, message: &Description) -> TableOptions {
     let mut options = wal.outbox.options.clone();
+    // An option is a column's name, a number or an SQL expression. Only a name that the message lacks is unset.
     let is_name =
         |text: &str| !text.is_empty() && text.trim_matches('"').chars().all(|c| c.is_alphanumeric() || c == '_');
     let is_missing =
@@ -104,6 +107,7 @@ pub(super) fn describe(prefix: &str, members: &Members) -> Description {
         };
         Column::new(name, type_name, kind)
     };
+    // A member that is named like an event id gets a made-up unique index.
     let unique =
         |(name, _): &(String, &str)| Index { is_unique: true, columns: vec![name.clone()], ..Index::default() };
 

@@ -64,6 +64,7 @@ pub(crate) struct Decoder {
     pub(super) encoding: Encoding,
     /// In the database's encoding.
     pub(super) message_prefix: Option<Vec<u8>>,
+    /// The rules for the events that keep their ids from before `postbox rebase` changed the namespace of derived ids.
     pub(super) earlier_ids: EarlierIdsByTable,
     /// Whether times without a zone are in UTC.
     is_utc: bool,
@@ -114,6 +115,7 @@ impl Decoder {
         for table in self.wal.tables() {
             let outbox = Outbox::load(connection, &table, &self.copies, &self.encoding).await?;
             if let Some(earlier) = self.outboxes.first() {
+                // On a reload, an event field that had a column before must still have one.
                 outbox.mapping.require_fields(&earlier.mapping.recognized_fields())?;
             }
             outbox.require_logged_columns()?;
@@ -134,6 +136,7 @@ impl Decoder {
         self.outboxes.iter().map(|outbox| outbox.mapping.clone()).collect()
     }
 
+    /// The table that has a relation's rows. `other_table` is `None` for the first table.
     fn outbox_of(&self, relation: &Relation) -> Option<&Outbox> {
         self.outboxes.iter().find(|outbox| outbox.relation.other_table == relation.other_table)
     }
@@ -155,7 +158,8 @@ impl Decoder {
         Ok(())
     }
 
-    /// From now on, a row is dead if it lacks a mapped column. Otherwise it counts as older than that column.
+    /// From now on, a row is dead if it lacks a mapped column, which a publication's column list may have left out.
+    /// Until this call, such a row counts as written before the column was added.
     pub(super) fn require_all_columns(&mut self) {
         if !self.requires_all_columns {
             self.requires_all_columns = true;
@@ -208,8 +212,10 @@ impl Decoder {
 
     /// Maps the held events again that could not be mapped before, because the configuration may have been corrected.
     pub(super) async fn revise(&mut self, connection: &Connection, held: &mut [HeldEvent]) -> Result<(), SourceError> {
+        // Only a dead letter has a `dead_id`. An unreadable event's payload is its original change, as JSON.
         for HeldEvent { event, .. } in held.iter_mut().filter(|held| held.event.dead_id().is_none()) {
             let Some(content) = event.unreadable().and(event.payload()).and_then(Content::from_json) else { continue };
+            // The highest `read_at` makes the event count as due.
             let change = Change {
                 id: event.held_id(),
                 key: event.origin().unwrap_or_default().into(),
@@ -220,6 +226,7 @@ impl Decoder {
             };
 
             let mut page = self.map(connection, &[change]).await?.page;
+            // The event keeps the ordering key that it is held under, even if its aggregate has been corrected.
             page.set_last_key(event.key());
             *event = page.finish().pop().expect("each change becomes one event");
         }
@@ -247,6 +254,7 @@ impl Decoder {
         };
 
         let (layout, columns) = Box::pin(self.earlier_layout(connection, outbox, &relation.columns)).await;
+        // `doubt` says why the relation may not belong to the table. Its rows then become dead events.
         let mapped = match (layout, &relation.doubt) {
             (Ok(layout), None) => Ok(Arc::new(layout)),
             (Ok(layout), Some(doubt)) => Ok(Arc::new(layout.failing(doubt.clone()))),

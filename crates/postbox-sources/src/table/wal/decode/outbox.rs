@@ -22,7 +22,7 @@ pub(crate) struct Outbox {
     id: u32,
     /// The columns that the WAL carries, which excludes generated ones.
     pub(crate) relation: Arc<Relation>,
-    /// The same, with `None` in the place of each dropped column.
+    /// The columns of `relation` in their order, with `None` in the place of each dropped column.
     pub(super) history: Vec<Option<Attribute>>,
     pub(crate) encoding: Encoding,
 }
@@ -36,6 +36,7 @@ impl Outbox {
     ) -> Result<Outbox, SourceError> {
         let mapping = Box::pin(Mapping::load(connection, table, &copies.known)).await?;
 
+        // `attnum > 0` leaves out the system columns, and `attgenerated = ''` the generated ones.
         let read_columns = format!(
             "SELECT attname, atttypid, atttypmod, attrelid, attisdropped::int
              FROM pg_attribute
@@ -164,6 +165,7 @@ struct TypeRow {
     type_name: String,
     /// The type behind any domains.
     base_type: String,
+    /// `pg_type.typcategory` of the base type, such as `S` for strings.
     category: String,
     is_not_null: bool,
     default: Option<String>,
