@@ -29,7 +29,8 @@ impl PostgresGroup {
         self
     }
 
-    /// Creates a stream's group. It shares its entry in `shared` with this process's other streams on the same outbox.
+    /// Creates a stream's group without connecting. It reuses the entry of `shared` for the same outbox, or adds one,
+    /// so that this process's streams share their connections.
     pub(crate) fn join(shared: &mut Vec<Arc<SharedResources>>, url: String, config: &SourceConfig) -> PostgresGroup {
         let options = PostgresOptions::of_stream(url, config);
 
@@ -52,7 +53,8 @@ impl PostgresGroup {
         self.shard_log(shard, shards, page_events_max, ReadOptions::DEFAULT)
     }
 
-    /// The source of one shard out of `shards`.
+    /// The source of one shard out of `shards`. `window` limits how much the engine claims, and also caps the page
+    /// size.
     pub(crate) fn source(
         &self,
         stream: &Stream,

@@ -1,10 +1,12 @@
-//! Decides when the reader polls. No I/O.
+//! Decides when the reader polls, without I/O. A wrong decision only delays an event: polls are at most 1 s apart.
 //!
 //! The reader sleeps until a writer notifies it, and polls again only while writers may skip their notification, or an
 //! id has been drawn whose event it has not seen. While events arrive without a break, it tells all writers to skip
 //! `NOTIFY`, and polls at a fixed interval.
 //!
-//! A wrong decision here only delays an event, because the reader polls at least once a second.
+//! The wake lease is a time, stored in the sequence `wake`, before which the outbox's insert trigger skips `NOTIFY`. An
+//! id is drawn when an insert takes it from the id sequence, which shows before the commit. A peek is a cheap
+//! substitute for a poll: it reads only those two sequences.
 
 use std::time::{Duration, Instant};
 
@@ -43,6 +45,7 @@ pub(super) enum WakeAction {
     None,
     /// Extend the wake lease, so that writers skip `NOTIFY`.
     Hold,
+    /// End the wake lease, so that writers notify again.
     Release,
 }
 
@@ -51,10 +54,11 @@ pub(super) enum WakeAction {
 pub(super) struct Observation {
     /// Ids that were drawn since the last poll.
     pub(super) drawn: u64,
+    /// Events that the poll found.
     pub(super) events: u64,
     /// Whether writers skip `NOTIFY` now: for 20 ms after one of them has notified, and during a wake lease.
     pub(super) writers_skip: bool,
-    /// The response time, unless it was only a peek.
+    /// The poll's response time. `None` for a peek.
     pub(super) took: Option<Duration>,
 }
 
@@ -121,7 +125,7 @@ pub(super) struct PollPacer {
 }
 
 impl PollPacer {
-    /// Assumes that a writer is in its transaction.
+    /// Starts with one unseen id, because a writer may already be in its transaction.
     pub(super) fn new(now: Instant, interval: Duration) -> PollPacer {
         PollPacer {
             interval,
@@ -150,7 +154,8 @@ impl PollPacer {
         self.is_notified = true;
     }
 
-    /// Records what a poll or a peek has seen. `now` is its start.
+    /// Records what a poll or a peek has seen, and returns what to do with the wake lease. `now` is the start of that
+    /// poll or peek.
     pub(super) fn observe(&mut self, now: Instant, seen: Observation) -> WakeAction {
         if let Some(took) = seen.took {
             self.responses.record(took);
@@ -187,6 +192,7 @@ impl PollPacer {
     }
 
     /// The time from `now`, the start of the last poll, to the next one. `readers` poll this outbox together.
+    /// `is_listening` says whether the reader can rely on notifications.
     pub(super) fn pause(&self, now: Instant, readers: u32, is_listening: bool) -> Duration {
         let interval = (INTERVAL_PER_READER * readers).min(INTERVAL_MAX).max(self.interval);
         if self.is_busy() {
@@ -195,6 +201,9 @@ impl PollPacer {
 
         let quiet = now - self.written_at;
         let has_silent_writers = self.unannounced_at.is_some_and(|at| now - at < UNSEEN_FOR);
+        // Without reliable notifications, back off as the quiet time grows. While writers skip `NOTIFY`, use the
+        // shortest pause. An unseen id may commit without a notification, so back off from when it was drawn. Otherwise
+        // the next writer notifies, and the poll is only a fallback.
         let pause = if !is_listening || has_silent_writers {
             (quiet / 2).min(PAUSE_AWAKE)
         } else if self.writers_skip {

@@ -1,5 +1,11 @@
 //! The reader's SQL statements, built once per lease term. Each was chosen by measurement. The comments state the query
 //! plan that a statement must get, and the plan tests enforce it.
+//!
+//! A window is the set of events that became visible between two snapshots. A large one is paged by id. Its id floor is
+//! a value of the id sequence: only transactions that were running at the first snapshot can have ids up to it. The
+//! wake lease is a time in Unix milliseconds, stored in the sequence `wake`, before which writers skip `NOTIFY`.
+//!
+//! `OFFSET 0` keeps the planner from merging a subquery into the outer query.
 
 use crate::outbox::postgres::options::PostgresOptions;
 use crate::outbox::postgres::schema::event_row::{sent_columns, stored_columns};
@@ -26,8 +32,9 @@ pub(super) struct ReadSql {
     pub(super) page: String,
     /// Writes the cursor row that precedes a large window.
     pub(super) barrier: String,
-    /// Extends the wake lease. Writers skip `NOTIFY` until it expires.
+    /// Extends the wake lease, whose sequence is named by $1, to $2 milliseconds from now.
     pub(super) hold: String,
+    /// Ends the wake lease by setting it to 1, a time in the past.
     pub(super) release_wake: String,
 }
 
@@ -57,7 +64,8 @@ impl ReadSql {
 struct Fragments<'a> {
     /// The schema name, quoted.
     schema: String,
-    /// See [`Layout::guard`].
+    /// An `OFFSET` clause that skips no row, but fails the statement if the outbox's definition has changed. See
+    /// [`Layout::guard`].
     guard: &'a str,
     sequence_value: String,
     writers_skip: String,
@@ -74,8 +82,11 @@ struct Fragments<'a> {
 impl<'a> Fragments<'a> {
     fn new(options: &PostgresOptions, layout: &'a Layout, event_bytes_max: i64) -> Fragments<'a> {
         let schema = quote(&options.schema);
+        // `bin` is the partition key. Each rebase onto another cluster starts a generation of six new partitions, and
+        // `outbox_kept` has bin -1.
         let first_bin = 6 * layout.generation;
         let shards = options.shards;
+        // The SQL function `slot` hashes an aggregate to 0..=255.
         let shard = (shards > 1).then(|| format!("{schema}.slot(aggregate_type, aggregate_id) % {shards}"));
 
         let mut stored = stored_columns(event_bytes_max);
@@ -135,6 +146,8 @@ fn writers_skip_sql(schema: &str) -> String {
 fn poll_sql(parts: &Fragments<'_>, events_max: usize) -> String {
     let Fragments { schema, guard, sequence_value, writers_skip, stored, sent, .. } = parts;
     let is_wanted = parts.is_wanted(3);
+    // One extra row shows that the window is large. In the result, `found` counts the rows, `k` numbers them, and
+    // `drawn` is the id sequence's value.
     let n = events_max + 1;
 
     // The events of transactions that began after the snapshot $1.
@@ -257,7 +270,8 @@ fn page_sql(parts: &Fragments<'_>) -> String {
     )
 }
 
-/// Before a large window opens, stores the same position again with a new id floor ($4) and transaction id.
+/// Before a large window opens, stores the same position again with a new id floor ($4) and transaction id, so that the
+/// next window need not rescan this one's ids. Returns no row if the lease's epoch is no longer $3.
 fn barrier_sql(schema: &str) -> String {
     format!(
         "WITH fence AS MATERIALIZED (

@@ -40,13 +40,15 @@ const CATCH_UP_IDS_MAX: i64 = 100_000;
 /// The settings and statements with which one lease term reads.
 pub(super) struct ReaderContext {
     pub(super) options: Arc<PostgresOptions>,
+    /// The name under which this process holds the lease.
     pub(super) owner: String,
     pub(super) epoch: i64,
     /// The backend process id of the settle connection. See `lease::require_same_server`.
     pub(super) settler_pid: i32,
     pub(super) reads: ReadSql,
     pub(super) poll_interval: Duration,
-    /// A lower limit on the events per page during poison isolation, and otherwise `usize::MAX`.
+    /// A reduced cap on the events per page during poison isolation, and otherwise `usize::MAX`. After repeated
+    /// crashes, the engine sends few events at a time to find the one that causes them.
     pub(super) page_max: Arc<AtomicUsize>,
 }
 
@@ -81,23 +83,29 @@ impl ReaderContext {
 /// The state of the reader task, which lives for one lease term.
 pub(super) struct Reader {
     context: ReaderContext,
-    /// Absent after a page was parked, or while it is in use.
+    /// The reading connection. Absent while it is in use, and after a page was parked. A parked page is one that waits
+    /// for room in the channel.
     wire: Option<Wire>,
+    /// The settle connection, on which the reader writes the barrier and the wake lease.
     settler: Arc<Session>,
+    /// Writes the cursor row that precedes a large window. See `open_window`.
     barrier: Statement,
+    /// Wakes the reader when a writer sends `NOTIFY`.
     wake: Arc<Subscription>,
     meter: Arc<SourceMeter>,
 
     /// Decides when the next poll is due.
     pacer: PollPacer,
-    /// False if the role may not read the wake lease. The reader then does not rely on notifications.
+    /// False if the role may not read the wake lease, the time until which writers skip `NOTIFY` (see `pacing`). The
+    /// reader then does not rely on notifications.
     sees_wake: bool,
 
     /// Present while this reader leads the shared read.
     lead: Option<Leadership>,
     /// Where the next page begins.
     at: Mark,
-    /// The shards that this reader reads for. Its own shard comes first.
+    /// One feed, which is a position and a channel to the engine, for each shard that this reader reads for. Its own
+    /// shard comes first. The others are borrowed from their readers while this one leads.
     feeds: Vec<FeedHandle>,
     /// Whether any feed has a full page.
     full: bool,
@@ -190,6 +198,7 @@ impl Reader {
     async fn read_loop(&mut self) -> Result<std::convert::Infallible, SourceError> {
         // The sequence may have been restarted while no relay watched it.
         let mut wire = self.take_connection().await?;
+        // Only the check matters here: `bounds` fails if a pending event has a reused id.
         id_bounds::bounds(&mut wire, &self.context.options.stream, &self.at.since, None).await?;
         self.wire = Some(wire);
 
@@ -229,6 +238,7 @@ impl Reader {
         let (_, sequence_value) = window::take_snapshot(&mut wire).await?;
         self.wire = Some(wire);
 
+        // A cursor at the empty snapshot has passed nothing, so the whole outbox is its backlog.
         let is_large = &*self.at.since == EMPTY_SNAPSHOT || sequence_value - self.at.sequence_value > CATCH_UP_IDS_MAX;
         Ok(is_large.then_some(sequence_value))
     }
@@ -236,10 +246,13 @@ impl Reader {
     /// Polls once for all shards at this position, and waits until the next poll is due. If the poll finds too many
     /// events, opens a large window instead.
     async fn poll_and_wait(&mut self) -> Result<(), SourceError> {
+        // `join` adopts the lent feeds that are at this position, and returns the others. Dropping a feed's handle
+        // returns the feed to its own reader.
         let lent = self.lead.as_ref().map(Leadership::receive).unwrap_or_default();
         let elsewhere = self.join(lent);
 
         let begun = Instant::now();
+        // An empty `until` reads up to the current snapshot.
         match self.poll("").await? {
             Found::Events(seen) => {
                 for feed in elsewhere {

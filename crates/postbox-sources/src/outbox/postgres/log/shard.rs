@@ -43,7 +43,8 @@ pub struct PostgresLog {
     acquired_epoch: Mutex<Option<i64>>,
     /// The settle connection while this relay does not hold the lease.
     standby: Mutex<Option<Box<(Session, Identity)>>>,
-    /// Whether the settle connection holds the relay's advisory lock; see `presence`.
+    /// Whether the settle connection holds the relay's advisory lock. If that lock becomes free, a standby may take the
+    /// lease before it expires. See `shared::presence`.
     early_takeover: AtomicBool,
 
     /// The current delivery error. See `Source::trouble`.
@@ -56,12 +57,15 @@ pub struct PostgresLog {
 /// The state that lives from acquiring the lease until losing or releasing it.
 struct ActiveTerm {
     lease: LeaseTerm,
+    /// The crashes of earlier lease holders. After repeated crashes, the engine starts poison isolation: it sends few
+    /// events at a time to find the one that causes them.
     crashes: Crashes,
     /// Limits the events per page during poison isolation, because the cursor advances by whole pages.
     page_max: Arc<AtomicUsize>,
+    /// The process's shared connection, on which held events are read.
     state_session: Arc<Session>,
     pages: tokio::sync::Mutex<Pages>,
-    /// The reader, the search for orphans, and retention.
+    /// The reader, the search for held rows whose events were deleted, and retention.
     tasks: Vec<JoinHandle<()>>,
 }
 
@@ -140,7 +144,11 @@ impl PostgresLog {
     }
 
     /// Extends the lease and, if `window` is given, the send window. Returns the lease's duration and the number of the
-    /// stream's newest admin operation.
+    /// stream's newest admin operation. It also stores the current error in the lease row, and gives the meter the
+    /// database's time.
+    ///
+    /// The send window is a shorter deadline after which this relay has no send in flight. A standby that takes over
+    /// early waits only for that deadline.
     async fn renew_lease(&self, window: Option<Duration>) -> Result<(Duration, i64), SourceError> {
         let term = self.current_term()?;
         let LeaseTerm { epoch, settler, statements, .. } = &term.lease;
@@ -153,6 +161,7 @@ impl PostgresLog {
         let window = window.map(|window| window.as_secs_f64());
         let parameters: [&(dyn ToSql + Sync); 6] = [&stream, &options.shard, epoch, &ttl, &last_error, &window];
 
+        // The plain statement lacks the sixth parameter, the send window.
         let renew = match &statements.renew_with_window {
             Some(statement) if window.is_some() => settler.client.query_opt(statement, &parameters),
             _ => settler.client.query_opt(&statements.renew, &parameters[..5]),
@@ -218,6 +227,8 @@ impl Log for PostgresLog {
         self.current_term().map(|term| term.crashes).unwrap_or_default()
     }
 
+    /// Stores the only event about to be in flight, so that the next holder can blame a crash on it. `None` clears the
+    /// crash history.
     async fn suspect(&self, event: Option<HeldId>) -> Result<(), SourceError> {
         let term = self.current_term()?;
         let LeaseTerm { epoch, settler, .. } = &term.lease;
@@ -259,6 +270,7 @@ impl Log for PostgresLog {
         let term = self.current_term()?;
         let LeaseTerm { epoch, settler, .. } = &term.lease;
 
+        // Loading can take minutes, so it gets a connection of its own. If none can be opened, it uses the shared one.
         let connections = &self.resources.connections;
         let loader = Box::pin(connections.loader_session(settler.backend_pid, &self.options, *epoch)).await?;
         let session = loader.as_ref().unwrap_or(&term.state_session);

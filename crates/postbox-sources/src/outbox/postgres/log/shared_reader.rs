@@ -1,6 +1,9 @@
 //! Lets the shards of a stream in one process share a reader, so that the database scans each row once instead of once
 //! per shard. One reader, the leader, reads for all shards at its position. The other readers lend it their `Feed`,
 //! which is the channel to the engine. A feed returns to its owner when the leader stops or the shard is too slow.
+//!
+//! A position (`Mark`) is the snapshot `since`. Partway through a window, the events between two snapshots, it also has
+//! the snapshot `until` and the last id read.
 
 use crate::outbox::postgres::schema::event_row::push_event;
 use crate::outbox::postgres::state::cursor::{EMPTY_SNAPSHOT, Mark};
@@ -29,6 +32,7 @@ pub(super) type Pages = mpsc::Receiver<Result<LogPage<Mark>, SourceError>>;
 pub(super) struct SharingKey {
     /// Each reader verified its lease on this connection. While it is open, they all use the same server.
     pub(super) state_session: Arc<Session>,
+    /// The set of partitions being read, which changes when the outbox is rebased onto another cluster.
     pub(super) generation: i16,
     pub(super) shards: i16,
 }
@@ -89,6 +93,7 @@ impl Feed {
     /// Copies an event into the next page. Returns the page's size in events and in bytes.
     pub(super) fn push_event(&mut self, event: Columns<'_>) -> (usize, usize) {
         let index = u32::try_from(self.page.len()).expect("the page size is bounded");
+        // Replay 0 is an event's original delivery.
         let (_, available_at) = push_event(event, 0, &mut self.page);
         if let Some(available_at) = available_at {
             self.delays.push((index, available_at));
@@ -102,8 +107,8 @@ impl Feed {
     }
 
     /// Sends the events read up to `mark`, or parks the page if the channel is full. An empty page is sent only at the
-    /// end of a large window or if the cursor must advance. `invisible_at` is a time when none of the events was
-    /// visible yet.
+    /// end of a large window or if the cursor must advance, for example after `idle_max`. `invisible_at` is a database
+    /// time in microseconds when none of the events was visible yet, or 0 if unknown.
     ///
     /// # Errors
     /// The shard's lease term has ended.
@@ -144,6 +149,7 @@ impl Feed {
     /// report.
     fn must_advance(&self, idle_max: Duration) -> bool {
         let (reported, reported_at) = &self.offered;
+        // A snapshot's text is `xmin:xmax:running`, so it ends with a colon if no transaction was running.
         let had_running_transactions = !reported.since.ends_with(':');
         let is_behind = reported.sequence_value != self.at.sequence_value
             || had_running_transactions
@@ -302,6 +308,7 @@ impl ReaderCoordinator {
     }
 
     /// Lends a reader's feed to the leader, if the leader can accept it. The feed comes back through the receiver.
+    /// `own` must contain only the reader's own feed, which this call removes if it succeeds.
     pub(super) fn lend(
         self: &Arc<ReaderCoordinator>,
         own: &mut Vec<FeedHandle>,

@@ -29,7 +29,8 @@ pub(super) struct Archiver {
     file_prefix: String,
     /// The select list that converts the outbox's columns to their archived form.
     columns: String,
-    /// The newest archived event of each partition. It avoids archiving twice if the table lock has to be retried.
+    /// The newest archived event of each partition. If the partition is in use, retention retries its truncation later,
+    /// and this entry keeps that retry from archiving the same events again.
     written: BTreeMap<String, String>,
 }
 
@@ -69,6 +70,9 @@ impl Archiver {
     }
 
     /// Archives a whole partition if the SQL condition `expired` holds. Returns its newest event.
+    ///
+    /// `bin` is the partition's quoted table name. The result has the form of `newest_event_sql`, and is `None` if the
+    /// partition is empty or has not expired.
     pub(super) async fn write_partition(&mut self, bin: &str, expired: &str) -> Result<Option<String>, SourceError> {
         let newest_event = newest_event_sql(bin);
         let newest_if_expired = format!("SELECT {newest_event} WHERE {expired}");
@@ -135,7 +139,8 @@ impl Archiver {
     }
 
     /// Selects the page of events after the id $1 as [`Piece`]s of JSON lines. A line also lists the streams that have
-    /// discarded its event.
+    /// discarded its event. The byte `0a` is the line's newline. `replay = 0` selects the held row of the original
+    /// delivery.
     fn page_sql(&self, table: &str, condition: &str) -> String {
         let Archiver { schema, columns, .. } = self;
 
@@ -188,6 +193,9 @@ impl Piece {
 /// `columns`.
 ///
 /// JSON and arrays are stored as text and bytes as base64, so that a replay restores them exactly.
+///
+/// The subquery returns SQL text, such as `o.id, o.payload::text AS payload`, with one entry for each column except the
+/// partition key `bin`. `%1$I` is the column's quoted name. `translate` removes the line breaks from base64.
 fn try_lock_sql(schema: &str) -> String {
     let escaped_schema = schema.replace('\'', "''");
 

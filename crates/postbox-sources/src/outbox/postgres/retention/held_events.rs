@@ -1,7 +1,11 @@
-//! Retention for held events. A dead event stays until an operator retries or discards it. It must not pin its
-//! partition, which would be refilled on each turn of the ring and never truncated. Held events therefore move to the
-//! partition `outbox_kept` before the truncation. Each is deleted from there one retention period after it was last
-//! held.
+//! Retention for held events, which the cursor has passed without publishing them. Their rows in the `held` table are
+//! finished once the state is `done` or `discarded`.
+//!
+//! Writers fill a ring of six partitions in turn. A dead event stays until an operator retries or discards it, so its
+//! partition would be refilled on each turn and never truncated. Held events therefore move to the partition
+//! `outbox_kept` before the truncation. Each is deleted from there one retention period after it was last held.
+//!
+//! In Rust, `bin` is a partition's quoted table name. In SQL, it is the column by which the outbox is partitioned.
 
 use super::task::{BUSY_INTERVAL, ROWS_MAX, RetentionTask};
 use postbox_engine::SourceError;
@@ -30,8 +34,9 @@ impl RetentionTask {
         )
     }
 
-    /// Moves held events out of the partition in id order. Also moves the events that finished so late that they have
-    /// not expired yet. Returns false if the time for this round ran out, or another relay is moving them.
+    /// Moves held events out of the partition in id order. Also moves an event whose original delivery (`replay = 0`)
+    /// was finished less than a retention period ago. Returns false if the time for this round ran out, or after a lock
+    /// conflict, for example with another relay that is moving the events.
     pub(super) async fn move_held_events(&mut self, bin: &str) -> Result<bool, SourceError> {
         let begun = Instant::now();
         let mut moved = 0;
@@ -99,6 +104,7 @@ impl RetentionTask {
 
     /// Deletes kept events that no stream has held for a retention period. Returns true if more may be ready.
     pub(super) async fn delete_expired_kept(&mut self) -> Result<bool, SourceError> {
+        // Ids left from an earlier round need no archiving again: only the table lock was missing then.
         let ids = match self.deletable_ids.take() {
             Some(ids) => ids,
             None => {
@@ -138,6 +144,9 @@ impl RetentionTask {
 
     /// Selects the ids of expired events, once one of them is overdue or they fill a batch. Also selects the id at
     /// which the scan continues, which is 0 at the end of the table.
+    ///
+    /// `free` means expired, and `late` means overdue. Without an archive, an event is overdue at once. With one, it is
+    /// overdue a quarter of a retention period after it has expired.
     fn expired_kept_sql(&self) -> String {
         let RetentionTask { schema, kept_scanned_to, .. } = self;
         let retention = self.retention_sql();

@@ -1,4 +1,7 @@
 //! Discards expired dead events, and deletes cursor rows and held rows that are no longer needed.
+//!
+//! A cursor row records a shard's position after a settle, and `seq` orders these rows. A held row has the state of an
+//! event that the cursor passed without publishing it.
 
 use super::task::{ROWS_MAX, RetentionTask};
 use crate::admin::Filter;
@@ -43,6 +46,9 @@ impl RetentionTask {
 
     /// Reduces cursor rows older than five minutes to one per second, which is enough to report when an event was
     /// published. Returns true if more rows remain.
+    ///
+    /// The last row of each second stays. So does a row with epoch -1, which marks where a new stream began: it shows
+    /// that the events before it were skipped, not published.
     pub(super) async fn thin_cursor(&mut self) -> Result<bool, SourceError> {
         let schema = &self.schema;
         let thin = format!(
@@ -161,8 +167,12 @@ impl RetentionTask {
         )
     }
 
-    /// SQL condition: a cursor row covers no remaining event. Every row counts as covering the events of older
-    /// generations.
+    /// SQL condition: a cursor row covers no remaining event. A row can only have passed events whose `txid` is below
+    /// its own transaction id, `xid`.
+    ///
+    /// A generation is a set of six partitions (`bin` values) whose transaction ids come from one cluster; see
+    /// `schema::layout`. Those ids cannot be compared across generations, so every row stays while an older generation
+    /// has events. `bin >= 0` leaves out `outbox_kept`, the partition for held events.
     fn unused_cursor_row_sql(&self) -> String {
         let RetentionTask { schema, generation, .. } = self;
 

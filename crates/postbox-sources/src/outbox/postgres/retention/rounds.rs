@@ -1,6 +1,11 @@
 //! The retention task's loop. A partition expires one retention period after every stream has passed all its events.
 //! The task then moves out the held events (see `held_events`) and truncates the partition. It requests the lock with
 //! `NOWAIT` and retries later, so other sessions never queue behind the request. Each round also runs `prune`.
+//!
+//! In Rust, `bin` is a partition's quoted table name. In SQL, it is the column by which the outbox is partitioned. A
+//! generation is a set of six partitions whose transaction ids come from one cluster (see `schema::layout`), so
+//! `bin < 6 * generation` means an event from before a rebase. Such an event counts as transaction 0, which every
+//! cursor row of this generation has passed. A cursor row's `xid` is the transaction that wrote the row.
 
 use super::task::{BUSY_INTERVAL, RetentionTask};
 use crate::db::postgres::partitions;
@@ -25,6 +30,9 @@ const SWEEP_INTERVAL: Duration = Duration::from_secs(3600);
 const SLOW_ROUND: Duration = Duration::from_millis(500);
 
 /// Runs until the lease term ends. An error is logged and reported to `meter`, and the next round tries again.
+///
+/// `connect` returns one of the process's shared connections. `Role::State` also serves heartbeats and held events, and
+/// `Role::Retention` is for slow work.
 pub(crate) async fn run(
     options: Arc<PostgresOptions>,
     generation: i16,
@@ -78,6 +86,7 @@ async fn start(
 
 /// Stores a round's error in the meter, and logs when the error changes or ends.
 fn report(meter: &SourceMeter, error: Option<&SourceError>, other_relay_archives: bool) {
+    // While another relay has the archive lock, a round without an error proves nothing, so the earlier error stays.
     let now = match error {
         Some(error) => Some(LeaseError::Retention.encode(&error.message)),
         None if other_relay_archives => meter.retention_trouble(),
@@ -158,6 +167,7 @@ impl RetentionTask {
             again |= self.delete_expired_kept().await?;
         }
 
+        // Dropping the archiver closes its connection, which releases the archive lock.
         if !again {
             self.archiver = None;
         }
@@ -257,7 +267,8 @@ impl RetentionTask {
         )
     }
 
-    /// Truncates the partition if it has expired. Returns false if it is in use or still has held events to move.
+    /// Truncates the partition if it has expired. Returns false if it is in use or still has held events to move. True
+    /// means only that no early retry is needed: the partition may still have its events.
     async fn truncate_if_expired(&mut self, bin: &str) -> Result<bool, SourceError> {
         // Leave a grace period between moving held events and truncating. A dump that took its snapshot before the
         // move, and has not locked the partition yet, would otherwise miss those events.
@@ -279,6 +290,7 @@ impl RetentionTask {
         if !is_past_grace {
             return Ok(true);
         }
+        // `archived` is a SQL condition that the archived copy is still complete. `None` postpones the truncation.
         let Some(archived) = self.archive_partition(bin, &past_grace).await? else { return Ok(true) };
 
         // One statement, so that nothing else on this shared connection runs inside its transaction. It checks the
@@ -288,6 +300,7 @@ impl RetentionTask {
         if !self.with_table_lock("truncate a partition", bin, &truncate).await? {
             return Ok(false);
         }
+        // Tests can inject a fault here.
         failpoint::pass(Failpoint::Emptying)?;
 
         // The truncation was skipped if an operator has just retried or replayed one of the events.

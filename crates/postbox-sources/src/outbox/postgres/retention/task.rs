@@ -26,13 +26,15 @@ pub(super) struct RetentionTask {
     pub(super) session: Arc<Session>,
     /// The schema name, quoted.
     pub(super) schema: String,
+    /// The set of six partitions that receives writes. See `schema::layout`.
     pub(super) generation: i16,
 
-    /// The `seq` up to which the cursor rows are thinned.
+    /// The `seq` up to which old cursor rows have been reduced to one per second.
     pub(super) thinned_to: i64,
-    /// The id up to which `held` was scanned for rows whose event is gone.
+    /// The id up to which `held` was scanned for rows whose event is gone. -1 starts a new scan.
     pub(super) held_scanned_to: i64,
-    /// The id up to which `outbox_kept` was scanned for expired events.
+    /// The id up to which `outbox_kept` was scanned for expired events. 0 starts a new scan. That partition has the
+    /// events that were still held when their own partition expired.
     pub(super) kept_scanned_to: i64,
     /// For each partition, the id up to which its held events have been moved out.
     pub(super) move_progress: BTreeMap<String, i64>,
@@ -69,7 +71,8 @@ impl RetentionTask {
     }
 
     /// The retention period as a SQL interval: the longer of the configured and the migrated value. While the two
-    /// differ, no relay truncates a partition too early for either.
+    /// differ, no relay truncates a partition too early for either. `postbox migrate` stores its value in the SQL
+    /// function `retention_seconds()`.
     pub(super) fn retention_sql(&self) -> String {
         let schema = &self.schema;
         let configured = partitions::retention_seconds(self.options.retention);
@@ -83,6 +86,8 @@ impl RetentionTask {
         table: &str,
         statements: &str,
     ) -> Result<bool, SourceError> {
+        // A `DO` block makes the lock and the statements one statement, so no other user of this shared connection can
+        // run inside their transaction.
         let body = format!("BEGIN LOCK TABLE {table} IN ACCESS EXCLUSIVE MODE NOWAIT; {statements}; END");
         let body = literal(&body);
         let done = self.unless_busy(doing, &format!("DO {body}")).await?.is_some();
@@ -110,6 +115,8 @@ impl RetentionTask {
 
     /// Archives a partition if an archive is configured. Returns a SQL condition that holds while the archived copy is
     /// complete. Returns `None` if another relay archives, or the partition no longer counts as expired.
+    ///
+    /// `bin` is the partition's quoted table name, and `expired` is the SQL condition that it has expired.
     pub(super) async fn archive_partition(&mut self, bin: &str, expired: &str) -> Result<Option<String>, SourceError> {
         if self.options.archive.is_none() {
             return Ok(if self.others_archive().await? { None } else { Some("true".into()) });
@@ -132,6 +139,7 @@ impl RetentionTask {
         let schema = &self.schema;
         let kept = format!("{schema}.outbox_kept");
         let Some(archiver) = self.archiver().await? else { return Ok(false) };
+        // A replay from the archive inserts its events with transaction id 0.
         archiver.write(&kept, &format!("o.id = ANY ('{ids}'::bigint[]) AND o.txid <> '0'")).await?;
         Ok(true)
     }

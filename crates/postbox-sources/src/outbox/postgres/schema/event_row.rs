@@ -5,8 +5,10 @@ use crate::shared::size_limit::{self, content_sql, name_sql};
 use postbox_engine::{EventParts, PageBuilder};
 use std::borrow::Cow;
 
-/// The columns to read from the table. `available_at` is null where it has passed. `oversize` is the event's size where
-/// that exceeds `bytes_max`.
+/// The select list of an inner query on the outbox table. The outer query selects `sent_columns` from its result.
+///
+/// `available_at` is null unless it is in the future. `oversize` is the event's size in bytes if that exceeds
+/// `bytes_max`, and otherwise null.
 pub(crate) fn stored_columns(bytes_max: i64) -> String {
     // For text and bytea, octet_length reads only the value's header.
     let plain_bytes = "octet_length(aggregate_type)::bigint + octet_length(aggregate_id)
@@ -17,6 +19,7 @@ pub(crate) fn stored_columns(bytes_max: i64) -> String {
     // 256, and the text form of jsonb is at most six times its binary size.
     let json_bytes_at_most =
         "coalesce(pg_column_size(payload), 0) * 256::bigint + pg_column_size(headers) * 1536::bigint";
+    // A payload whose stored size, less its 4-byte header, already exceeds the limit is not decompressed.
     let json_bytes = format!(
         "CASE WHEN pg_column_size(payload) - 4 > {bytes_max}
            THEN pg_column_size(payload) - 4
@@ -35,6 +38,9 @@ pub(crate) fn stored_columns(bytes_max: i64) -> String {
 }
 
 /// The columns of [`stored_columns`] to send, in the order that [`push_event`] expects.
+///
+/// For an oversize event, `content_sql` replaces a column with null, and `name_sql` replaces an overlong name with a
+/// placeholder. The large values therefore never leave the server.
 pub(crate) fn sent_columns() -> String {
     let aggregate_type = name_sql("aggregate_type");
     let aggregate_id = name_sql("aggregate_id");
@@ -141,6 +147,7 @@ pub(crate) fn push_event<'a>(
     let oversize = fields.i64();
 
     let undecodable = fields.invalid_column.map(|name| format!("the column {name} of event {id} is not valid UTF-8"));
+    // An unreadable event still goes into the page, with the reason, so that only this event fails.
     let unreadable = oversize.map(size_limit::reason).or(undecodable);
 
     // An oversize event gets an empty payload, because its dead letter must not look like a tombstone.

@@ -2,6 +2,10 @@
 //!
 //! A lease term begins with this check. Every read then compares a fingerprint of the catalog rows in the same
 //! statement, so a later change fails the read before the cursor can pass an event.
+//!
+//! The outbox is partitioned by its column `bin`, whose default is the SQL function `bin()`. A generation is a set of
+//! six partitions: generation `g` has the bins `6 * g` to `6 * g + 5`. `postbox rebase` starts a new generation when
+//! the outbox moves to another cluster. Bin -1 is `outbox_kept`, for held events that outlive their partition.
 
 use postbox::schema::quote;
 use postbox_engine::SourceError;
@@ -15,7 +19,7 @@ const COLUMNS: &str = "('txid', 'xid8'), ('id', 'int8'), ('event_id', 'uuid'), (
     ('schema_version', 'int4'), ('payload', 'json'), ('payload_binary', 'bytea'), ('headers', 'jsonb'),
     ('available_at', 'timestamptz'), ('created_at', 'timestamptz')";
 
-/// A verified definition.
+/// The result of verifying the outbox table's definition for a lease term.
 pub(crate) struct Layout {
     /// The generation of the partitions that receive writes.
     pub(crate) generation: i16,
@@ -34,7 +38,7 @@ pub(crate) enum Defect {
     Defaults,
     /// The id sequence caches values or does not count upwards.
     Sequence { cache: i64, increment: i64 },
-    /// `slot()` was replaced.
+    /// The SQL function `slot()` was replaced. It hashes an aggregate to 0..=255, which determines its shard.
     ShardFunction,
     /// The names and expected types of changed columns.
     Columns(String),
@@ -122,7 +126,10 @@ pub(crate) async fn inspect(client: &Client, schema: &str) -> Result<(i16, Vec<D
     Ok((generation, defects.into_iter().flatten().collect()))
 }
 
-/// Selects the facts from which [`inspect`] derives the defects. A generation has six partitions.
+/// Selects the facts from which [`inspect`] derives the defects, in the order of its bindings.
+///
+/// The generation follows from the number of partitions: six for each generation, and `outbox_kept`, which the division
+/// drops. `slot()` is compared with its original formula on four sample aggregates.
 fn inspect_sql(schema: &str) -> String {
     let name = quote(schema);
     let outbox = regclass(schema, "outbox");
@@ -171,7 +178,8 @@ pub(crate) async fn verify(client: &Client, schema: &str) -> Result<i16, SourceE
     }
 }
 
-/// Verifies the definition for a lease term. The fingerprint comes first, so that no change can fall between the two.
+/// Verifies the definition for a lease term, and builds the guard that detects later changes. The fingerprint is read
+/// before the verification, so a change between those two steps fails the guard.
 pub(crate) async fn pin(client: &Client, schema: &str) -> Result<Layout, SourceError> {
     let fingerprint = fingerprint_sql(schema);
     let read_fingerprint = format!("SELECT {fingerprint}");
@@ -215,7 +223,9 @@ pub(crate) fn unlogged_partitions_sql(schema: &str) -> String {
     )
 }
 
-/// Selects whether the trigger of schema version 2 should protect the outbox and does not.
+/// Selects whether the trigger of schema version 2 should protect the outbox and does not. That trigger is named
+/// `guard`, and is unrelated to `Layout::guard`. In `tgenabled`, 'O' and 'A' are the modes in which a trigger fires in
+/// ordinary sessions.
 pub(crate) fn guard_missing_sql(schema: &str) -> String {
     let outbox = regclass(schema, "outbox");
     let schema = quote(schema);
@@ -232,10 +242,11 @@ pub(crate) fn guard_missing_sql(schema: &str) -> String {
     )
 }
 
-/// SQL for the id sequence's last value: no id so far is above it, and every later id is.
+/// SQL for the id sequence's last value: no id so far is above it, and every later id is. `schema` is already quoted.
 ///
-/// While `nextval` writes its WAL record, the column `last_value` is up to 32 too high. Only the function waits for
-/// that. It returns null before the first id, and the column, which `OFFSET 0` reads first, was then exact.
+/// While `nextval` writes its WAL record, the column `last_value` is up to 32 too high. `pg_sequence_last_value` waits
+/// for that write, but returns null before the first id. Only then is the column used. `OFFSET 0` makes PostgreSQL read
+/// the column before it calls the function, so no `nextval` can have affected it.
 pub(crate) fn sequence_value_sql(schema: &str) -> String {
     format!(
         "(SELECT coalesce(pg_sequence_last_value(id_sequence), before_first)

@@ -1,7 +1,8 @@
 //! The connections and the lease owner name that all streams of one process share on one database.
 //!
-//! They keep one connection, for held events, membership and `LISTEN`. Retention opens another while it has slow work.
-//! Each shard adds two of its own, and a temporary third while it loads its held keys.
+//! The streams keep one state connection open, for held events, membership and `LISTEN`. Retention opens another while
+//! it has slow work. Each shard adds two of its own, for reading and settling, and a temporary third while it loads its
+//! held keys.
 
 use super::lease;
 use crate::outbox::postgres::options::PostgresOptions;
@@ -27,6 +28,7 @@ pub(crate) struct RelayConnections {
 impl RelayConnections {
     /// Creates the set without connecting.
     pub(crate) fn new(options: &PostgresOptions) -> Arc<RelayConnections> {
+        // A version 7 UUID starts with the time, so the suffix is its last 12 hex digits, which are random.
         let random = uuid::Uuid::now_v7().simple().to_string();
 
         Arc::new(RelayConnections {
@@ -56,6 +58,8 @@ impl RelayConnections {
     }
 
     /// Returns the state or retention connection, after verifying that it reaches the server that has the lease.
+    /// `settler_pid` is the backend process id of the shard's settle connection, which acquired the lease with `epoch`.
+    /// A connection that fails the check is discarded, so the next caller reconnects.
     pub(crate) async fn verified_session(
         &self,
         role: Role,

@@ -13,13 +13,17 @@ use tokio_postgres::types::ToSql;
 #[derive(Clone, Debug)]
 pub struct Mark {
     pub(crate) since: Arc<str>,
+    /// Set only while the reader is partway through a window, the events between the two snapshots.
     pub(crate) until: Option<Arc<str>>,
+    /// 0 if no event of the window has been passed, or no window is open.
     pub(crate) last_id: i64,
-    /// The id sequence's value, read before the settle statement. See `id_bounds`.
+    /// The id sequence's value, read before the settle statement and stored as `id_floor`. A transaction that begins
+    /// after the cursor row was written has only ids above this value. See `id_bounds`.
     pub(crate) sequence_value: i64,
 }
 
-/// A snapshot in which no transaction is visible, so that every event is pending.
+/// A snapshot in which no transaction is visible, so that every event is pending. The format is `xmin:xmax:running`,
+/// and 3 is the first transaction id that PostgreSQL assigns.
 pub(crate) const EMPTY_SNAPSHOT: &str = "3:3:";
 
 /// Returns the shard's latest checkpoint and the greatest id that it has passed, or `None` if it has no cursor yet.
@@ -49,7 +53,8 @@ pub(crate) async fn load(settler: &Session, options: &PostgresOptions) -> Result
     Ok(Some((mark, max_id)))
 }
 
-/// Selects the newest cursor row of every shard.
+/// Selects the newest cursor row of every shard. The `lease` table has one row per stream and shard, so it serves as
+/// their list.
 pub(crate) fn newest_cursors_sql(schema: &str) -> String {
     let schema = quote(schema);
 

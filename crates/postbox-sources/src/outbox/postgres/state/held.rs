@@ -1,6 +1,10 @@
 //! Reads held events: events that the cursor has passed without publishing them. A `held` row stores the state, and the
 //! event itself is read from the outbox by id. The engine's backlog decides which held events to deliver, and `settle`
 //! writes the rows.
+//!
+//! A row's `key` is the hash of its aggregate. A `waiting` row is queued behind an earlier event with the same key. An
+//! event can have several rows, which differ in `replay`: 0 is the original delivery, a positive value identifies a
+//! replay request, and a negative value marks a dead letter, the message that reports a dead event.
 
 use crate::outbox::postgres::schema::event_row::{push_event, sent_columns, stored_columns};
 use futures_util::TryStreamExt;
@@ -105,6 +109,7 @@ pub(crate) async fn fetch(
 ) -> Result<HeldPage, SourceError> {
     let limit = i64::try_from(query.limit.events_max.clamp(1, EVENTS_MAX)).expect("the limit is small");
     let (ids, replays) = columns(&query.skip);
+    // `open` lists the keys whose waiting events may be sent. PostgreSQL stores the unsigned hash as a signed bigint.
     let keys: Vec<i64> = query.open.iter().map(|key| key.cast_signed()).collect();
     let parameters: [&(dyn ToSql + Sync); 6] = [&scope.stream, &scope.shard, &ids, &keys, &limit, &replays];
 
@@ -185,6 +190,7 @@ async fn read_events(
             let held_row = requested.find(|held_row| held_row.id == id).expect("every returned id was requested");
 
             push_event(raw_columns(&row), held_row.replay, &mut page);
+            // The event keeps the key that it was held under, even if its aggregate has been corrected since.
             page.set_last_key(held_row.key);
             bytes += page.bytes();
 
@@ -204,6 +210,7 @@ async fn read_events(
         let state = row.state.parse()?;
         with_due_times.push((due_us, HeldEvent { event, attempts, failing, letter: None, state, act }));
     }
+    // `in_turn` puts delayed events first, by due time. The others stay in id order.
     Ok(HeldEvent::in_turn(with_due_times))
 }
 
@@ -254,8 +261,8 @@ fn not_listed_sql(ids: &str, replays: &str) -> String {
 
 /// Selects each key's number of rows, and whether one of them blocks the key. Dead rows count only if $3 is true.
 ///
-/// Waiting rows skip the existence check, which would outlast the lease for a million rows. That is safe, because a
-/// waiting row does not block its key.
+/// Waiting rows skip the check that their event is still in the outbox, which would outlast the lease for a million
+/// rows. That is safe, because a waiting row does not block its key.
 fn load_sql(schema: &str) -> String {
     let is_unknown = not_listed_sql("$4", "$5");
     // Unlike `event_exists_sql`, this keeps the scan index-only.
@@ -273,7 +280,8 @@ fn load_sql(schema: &str) -> String {
     )
 }
 
-/// Selects the database's time, and the time from then until the first row is due. Both are in microseconds.
+/// Selects the database's time, and the time from then until the first row is due. Both are in microseconds. The second
+/// is negative if that row is overdue, null if no row has a due time, and at most 100 years.
 fn next_due_sql(schema: &str) -> String {
     let not_skipped = not_listed_sql("$3", "$4");
     let event_exists = event_exists_sql(schema);
@@ -301,7 +309,9 @@ struct ReadyRow<'a> {
     attempts: u32,
     state: &'a str,
     replay: i64,
+    /// The last admin operation that changed the row, or 0. A settle passes it back to detect a newer operation.
     act: i64,
+    /// The sum of the pauses between the event's failed attempts, without outages.
     failing: Duration,
     /// The due time in Unix microseconds, or 0 if the row has none.
     due_us: i64,

@@ -3,6 +3,10 @@
 //! Paging assumes that ids come from the sequence in order: a transaction that began after a cursor row has ids above
 //! that row's `id_floor`. A restarted sequence or an explicit id breaks this assumption. The check scans the `(txid,
 //! id)` index and fetches only offending rows.
+//!
+//! A cursor row's `id_floor` is a value of the id sequence, read before the row's own transaction `xid` began. Only the
+//! current generation counts: the six partitions from `bin` `6 * generation` on, whose transaction ids come from this
+//! cluster (see `schema::layout`). Their events are called live.
 
 use super::cursor::newest_cursors_sql;
 use postbox::schema::quote;
@@ -22,9 +26,11 @@ const TRANSACTIONS_MAX: u64 = 1_000_000;
 /// transaction with a reused id, and the transaction id to continue at.
 ///
 /// The subqueries refer to the window as `w`, to its floor as `p.floor`, and to the range as `p.start` and `r.stop`.
+/// `w.drawn` is the sequence's value. If no cursor row precedes the window, the floor is just below the smallest id.
 pub(crate) fn bounds_sql(schema: &str, generation: i16, shard: i16, shards: i16) -> String {
     let schema = quote(schema);
     let first_bin = 6 * generation;
+    // Both fragments are a table with the start of a `WHERE` clause, so that a query can continue with `AND`.
     let live_events = format!("{schema}.outbox WHERE bin >= {first_bin}");
     let stream_cursors = format!("{schema}.cursor WHERE stream = $1 AND generation = {generation}");
 
@@ -155,8 +161,9 @@ pub(crate) struct Bounds {
     pub(crate) upper: i64,
 }
 
-/// Runs the prepared statement `ids`. `end` is the window's `until` and the sequence's value then; without it, all
-/// pending events are checked.
+/// Verifies a window's ids and returns their range. It runs `bounds_sql`, which the reader has prepared as `ids`, once
+/// for each range of transactions. `end` is the window's `until` and the sequence's value then; without it, all pending
+/// events are checked.
 ///
 /// # Errors
 /// `Refused` if a pending event has a reused id.

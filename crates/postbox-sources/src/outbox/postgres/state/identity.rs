@@ -17,8 +17,10 @@ use tokio_postgres::error::SqlState;
 pub(crate) struct Identity {
     /// The cluster's system identifier, or 0 if the role may not read it.
     pub(crate) system_id: i64,
+    /// The database's oid, which differs in a copy within the same cluster.
     pub(crate) database: u32,
-    /// The generation of partitions, which increases when the outbox is rebased onto another cluster.
+    /// The generation of partitions, which increases when the outbox is rebased onto another cluster. Each has six, so
+    /// `bin >= 6 * generation` selects the events of the current one. See `schema::layout`.
     pub(crate) generation: i16,
 }
 
@@ -61,7 +63,7 @@ pub(crate) async fn inspect(session: &Session, schema: &str) -> Result<Verdict, 
     inspect_ids(session, schema, Identity { generation, ..identity }).await
 }
 
-/// Why the cursor does not belong to this database, if it does not.
+/// Why the cursor does not belong to this database, if it does not. `datname` is the database's name, for the message.
 pub(crate) async fn foreign_cursor(
     session: &Session,
     schema: &str,
@@ -141,6 +143,8 @@ async fn inspect_ids(session: &Session, schema: &str, identity: Identity) -> Res
     let generation = identity.generation;
     let newest_cursors = newest_cursors_sql(schema);
     let sequence_value = sequence_value_sql(&name);
+    // Selects a transaction id of an event that this server has not reached yet, the greatest id in use, and the
+    // sequence's value. A cursor's `id_floor` is an earlier value of the sequence, so it counts as in use.
     let read_ids = format!(
         "SELECT
            (SELECT txid::text

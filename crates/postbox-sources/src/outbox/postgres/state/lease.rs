@@ -4,6 +4,7 @@
 //! when a lease expires. To be safe, the relay measures the lease from before it sent the request.
 //!
 //! For early takeover, a standby shortens the lease of a disconnected holder to the end of that holder's send window.
+//! The send window is a second, shorter deadline (`window_until`), after which the holder has no send in flight.
 
 use super::cursor::EMPTY_SNAPSHOT;
 use super::identity::Identity;
@@ -20,7 +21,8 @@ use postbox_postgres::internal::session::Session;
 use std::time::Duration;
 use tokio_postgres::types::ToSql;
 
-/// The columns of the `lease` table that early takeover reads.
+/// The columns of the `lease` table that early takeover reads. `hand` is the only event in flight during poison
+/// isolation, which finds an event that crashes relays.
 pub(crate) const LEASE_ROW: LeaseRow<'_> =
     LeaseRow { holder: "owner", expiry: "until", in_flight: "hand", now: "clock_timestamp()" };
 
@@ -43,6 +45,8 @@ pub(crate) async fn register_stream(
     let stored_shards: Option<i16> = row.get(0);
     let has_sink: bool = row.get(1);
 
+    // `Told::Place` means that this relay has a configured sink. With `Told::Nothing` it would print the events by
+    // default, and record them as published although they were meant for the stream's sink.
     if options.told == Told::Nothing && has_sink {
         return Err(crate::error::sink_not_configured(stream));
     }
@@ -67,6 +71,7 @@ pub(crate) fn shard_count_mismatch(stream: &str, found: i16, configured: u16) ->
 pub(crate) enum Acquisition {
     Acquired {
         epoch: i64,
+        /// The crashes of earlier holders, and the event blamed for them. See `shared::crashes`.
         crashes: Crashes,
     },
     /// The lease is not available. `remaining` is the time that its holder has left.
@@ -174,6 +179,10 @@ pub(crate) async fn is_paused(session: &Session, schema: &str, stream: &str) -> 
 }
 
 /// The statements on the `lease` table. In all of them, $1 is the stream.
+///
+/// The lease expires at `until`, and `lasts` is its duration. Nobody may acquire it before `closed`, which a reshard
+/// sets. `named` records that the stream has a sink, and `archives` that the holder archives expired events. `acts` is
+/// the number of the stream's newest admin operation.
 pub(crate) struct LeaseSql {
     register_stream: String,
     /// Selects the stream's shard count, and whether the stream has a sink.
@@ -249,6 +258,9 @@ impl LeaseSql {
 ///    event is skipped.
 /// 3. The empty snapshot, after a rebase. Every new stream then skips the events of earlier generations, even if it
 ///    starts with the oldest event.
+///
+/// $3 is `options.begin` in seconds, or null to start with the oldest event. $7 is the generation of partitions, which
+/// is above 0 once the outbox was rebased onto another cluster.
 fn register_stream_sql(schema: &str) -> String {
     format!(
         "WITH first AS (

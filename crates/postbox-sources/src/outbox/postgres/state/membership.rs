@@ -76,6 +76,7 @@ impl Membership {
         let options = &self.options;
         let stream = &*options.stream;
         let ttl = options.ttl.as_secs_f64();
+        // Such a relay would print the events by default, so it must not join a stream that has run with a sink.
         let lacks_sink = options.told == Told::Nothing;
         let parameters: [&(dyn ToSql + Sync); 6] =
             [&stream, &self.connections.owner, &ttl, &REFRESH_THRESHOLD, &self.halts, &lacks_sink];
@@ -102,6 +103,8 @@ impl Membership {
         }
         relays.sort();
 
+        // The view identifies relays by their index in the sorted list. `lives` is how long the engine may rely on this
+        // heartbeat, and `Closed::Dividing` means that the stream is being resharded.
         let index_of = |owner: &String| relays.binary_search(owner).ok();
         let view = View {
             owners: owners.iter().map(|owner| owner.as_ref().and_then(index_of)).collect(),
@@ -140,6 +143,8 @@ impl Membership {
         let schema = quote(&options.schema);
         let table = format!("{schema}.relay");
         let owner = &self.connections.owner;
+        // `announce` takes this relay's advisory lock, if early takeover is supported. The server releases the lock
+        // with the connection, which tells the other relays that this one has disconnected.
         let is_announced = presence::announce(state_session, &table, presence::RELAY_COLUMNS, owner).await?;
 
         let heartbeat = heartbeat_sql(&schema, is_announced);
@@ -204,6 +209,7 @@ enum HeartbeatRow {
 }
 
 impl HeartbeatRow {
+    /// All branches of the statement share two columns. A null shard and the shard -1 mark the rows that are no shard.
     fn read(row: &Row) -> HeartbeatRow {
         let shard: Option<i16> = row.get(0);
         let owner: Option<String> = row.get(1);
@@ -222,6 +228,10 @@ impl HeartbeatRow {
 ///
 /// Parameters: stream, this relay, its TTL, `REFRESH_THRESHOLD`, whether the stream halts on dead events, and whether
 /// this relay lacks a configured sink. `is_announced` says that the session holds the relay's advisory lock.
+///
+/// In the `lease` table, `named` records that the stream has a sink, and `closed` hides the shards during a reshard. A
+/// lease that ends more than twice its duration (`lasts`) from now was taken before the clock moved back, and counts as
+/// free. Only a dead original delivery (`replay = 0`) halts the stream.
 fn heartbeat_sql(schema: &str, is_announced: bool) -> String {
     let has_sink = format!("SELECT FROM {schema}.lease WHERE stream = $1 AND named");
     let refresh = refresh_sql(schema, &has_sink, is_announced);

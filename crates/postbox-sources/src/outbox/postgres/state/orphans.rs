@@ -1,5 +1,8 @@
 //! Discards one shard's orphans, the held rows whose events were deleted from the outbox. See
 //! [`crate::shared::orphans`].
+//!
+//! A held row has the state of an event that the cursor passed without publishing it. Its `key` is the hash of the
+//! event's aggregate.
 
 use super::held::event_exists_sql;
 use crate::outbox::postgres::options::PostgresOptions;
@@ -66,6 +69,8 @@ async fn find(session: &Session, options: &PostgresOptions, after: &mut ScanPosi
 
 /// Checks the rows that are due, and the next batch of rows after the key $3 and id $4. Selects the orphans' ids, and
 /// the key and id of the batch's last row if the batch is full.
+///
+/// The two lists of states match the partial indexes `held_due` and `held_key`.
 fn find_sql(schema: &str) -> String {
     let event_exists = event_exists_sql(schema);
     let held = format!(
@@ -117,11 +122,12 @@ async fn discard(
     Ok(!rows.is_empty())
 }
 
-/// Discards the orphans with the ids $2 as an admin operation. The relay reloads its held rows when `lease.acts`
-/// changes.
+/// Discards the orphans with the ids $2 as an admin operation, which is a row in the table `act`. The statement stores
+/// that row's id in `lease.acts`, which makes the relay reload its held rows. Counting `locked` locks the stream's
+/// lease rows before the id is drawn, so a stream's operations are numbered in order.
 ///
-/// This is one statement, because the connection is shared. The layout's `guard` keeps a detached partition from
-/// counting as deleted.
+/// This is one statement, because the connection is shared. `guard` is an `OFFSET` clause that fails the statement if
+/// the outbox's definition has changed, so the events of a detached partition do not count as deleted.
 fn discard_sql(schema: &str, guard: &str) -> String {
     let event_exists = event_exists_sql(schema);
 

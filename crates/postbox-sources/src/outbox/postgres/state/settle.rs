@@ -1,5 +1,8 @@
 //! Records delivery progress. One atomic statement writes the held rows and a new cursor row, fenced by the lease's
 //! epoch. If the statement returns no row, the lease is lost and nothing was written.
+//!
+//! A held row has the state of an event that the cursor passes without publishing it. A `Mark` is the cursor's
+//! position.
 
 use super::cursor::{EMPTY_SNAPSHOT, Mark};
 use super::id_bounds;
@@ -38,6 +41,7 @@ const RECORDING: &str = "record delivery progress";
 /// What a relay needs to write a shard's state while it holds the lease.
 pub(crate) struct LeaseTerm {
     pub(crate) epoch: i64,
+    /// The cluster, database and set of partitions for which the cursor's transaction ids are valid.
     pub(crate) identity: Identity,
     /// The greatest event id that the cursor has passed.
     pub(crate) max_id: AtomicI64,
@@ -84,6 +88,7 @@ pub(crate) async fn record(
         identity: term.identity,
         sent_ago_us: age(changes.sent),
     };
+    // Tests can inject a fault here.
     failpoint::pass(Failpoint::Settling)?;
 
     let written = if changes.held.is_empty() {
@@ -127,12 +132,15 @@ struct CursorRow<'a> {
     stream: &'a str,
     shard: i16,
     epoch: i64,
-    /// `None` if only held rows are written.
+    /// The cursor has passed every event visible in this snapshot. `None` if only held rows are written.
     since: Option<SnapshotText<'a>>,
+    /// Of the further events visible in this snapshot, the cursor has passed those with an id up to `last_id`.
     until: Option<SnapshotText<'a>>,
     last_id: i64,
     max_id: i64,
+    /// An earlier value of the id sequence. Transactions that begin after this row have only greater ids.
     id_floor: i64,
+    /// The number of events that this row passes, whether published or held.
     events: i32,
     relay: &'a str,
     identity: Identity,
@@ -165,6 +173,7 @@ impl CursorRow<'_> {
 #[derive(Default)]
 struct HeldColumns<'a> {
     ids: Vec<i64>,
+    /// The hash of each event's aggregate.
     keys: Vec<i64>,
     aggregate_types: Vec<&'a str>,
     aggregate_ids: Vec<&'a str>,
@@ -176,8 +185,11 @@ struct HeldColumns<'a> {
     due: Vec<Option<i64>>,
     errors: Vec<Option<Cow<'a, str>>>,
     sent: Vec<Option<i64>>,
+    /// 0 for the original delivery, positive for a replay request, and negative for a dead letter.
     replays: Vec<i64>,
+    /// The last admin operation on each row that the relay knows of. See `record_held_sql`.
     acts: Vec<i64>,
+    /// The sum of the pauses between each event's failed attempts, in microseconds.
     failing: Vec<i64>,
 }
 
@@ -355,6 +367,9 @@ fn insert_cursor_sql(schema: &str) -> String {
 ///
 /// A row of another event with the same id must not be overwritten. In that case `event_id` becomes null, which fails
 /// the statement.
+///
+/// The aliases `at`, `ai`, `eid`, `et` and `made` are the aggregate type, aggregate id, event id, event type and
+/// creation time. A delayed event is due at its own `available_at`, and other events `due` microseconds from now.
 fn record_held_sql(schema: &str, fence: &str, insert_cursor: &str) -> String {
     format!(
         "{fence}, held AS (

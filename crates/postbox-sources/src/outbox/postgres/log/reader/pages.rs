@@ -1,7 +1,10 @@
 //! Sorts the rows of a result into one page per shard, and sends those pages to the engine.
 //!
-//! If a shard's channel is full, its page is parked. After `SEND_TIMEOUT` the reader drops its connection, because an
-//! open statement would hold back vacuum.
+//! A feed is a shard's unfinished page and its channel to the engine. `feeds[0]` is this reader's own. A reader that
+//! leads also has feeds borrowed from other shards, and dropping one returns it to its owner (see `shared_reader`).
+//!
+//! If a shard's channel is full, its page is parked: the feed keeps it until there is room. After `SEND_TIMEOUT` the
+//! reader drops its connection, because an open statement would hold back vacuum.
 
 use super::{Reader, SOLO_PERIOD};
 use postbox_engine::SourceError;
@@ -39,7 +42,7 @@ impl Reader {
         self.full && self.id_of(event) != self.at.last_id
     }
 
-    /// Adds an event to its shard's page.
+    /// Adds an event to its shard's page, advances the reader's position to it, and sets `full` if that page is full.
     pub(super) fn push_event(&mut self, mut event: Columns<'_>) {
         self.at.last_id = self.id_of(event);
 
@@ -57,6 +60,8 @@ impl Reader {
     ///
     /// Returns false if this reader's own feed timed out. The caller must then abandon the result, and reading resumes
     /// after the parked page on a new connection.
+    ///
+    /// `ends_window` marks the end of a backlog that was read in pages. Even an empty page is then sent.
     pub(super) async fn offer(&mut self, ends_window: bool) -> Result<bool, SourceError> {
         self.full = false;
         self.send_or_park(ends_window)?;
@@ -82,6 +87,7 @@ impl Reader {
 
     /// Ends each feed's page without waiting. Drops the borrowed feeds whose lease term has ended.
     fn send_or_park(&mut self, ends_window: bool) -> Result<(), SourceError> {
+        // Retention waits for every shard's cursor, so an idle shard advances its cursor well within that period.
         let idle_max = (self.context.options.retention / 8).min(CURSOR_IDLE_MAX);
         self.feeds[0].offer(&self.at, ends_window, idle_max, self.invisible_at)?;
 

@@ -1,4 +1,6 @@
 //! One poll: reads the events that became visible since the reader's position, in a single statement.
+//!
+//! These events form a window, from the snapshot `since` to the snapshot `until`.
 
 use super::{Reader, with_shards};
 use crate::outbox::postgres::log::pacing::Observation;
@@ -22,9 +24,10 @@ pub(super) enum Found {
 struct PollHead {
     /// The snapshot up to which the poll has read.
     snapshot: Arc<str>,
-    /// The state of the wake lease. See [`Reader::writers_skip`].
+    /// 1 if writers currently skip `NOTIFY`, and -1 if the role may not read that state, the wake lease of `pacing`.
     wake: Option<i64>,
     sequence_value: i64,
+    /// The number of events in the window, counted up to a little more than `poll_events_max`.
     events_found: i64,
     has_event: bool,
 }
@@ -52,6 +55,7 @@ impl Reader {
         let asked = Instant::now();
         let asked_us = self.meter.database_us();
         let shard_filter = self.shard_filter();
+        // None of the new events was committed yet when the snapshot `since` was taken.
         self.invisible_at = self.snapshot_time(&self.at.since);
 
         wire.send_query("poll", &with_shards(&[&self.at.since, until], shard_filter.as_ref())).await?;
@@ -60,13 +64,17 @@ impl Reader {
         self.meter.polls.observe([u64::try_from(took.as_micros()).unwrap_or(u64::MAX)]);
 
         let PollHead { snapshot, wake, sequence_value, events_found, has_event } = PollHead::read(&mut first);
+        // This call also records in `sees_wake` whether the role may read the wake lease.
         let writers_skip = self.writers_skip(wake);
         if sequence_value < self.at.sequence_value {
             return Err(unavailable("PostgreSQL: the sequence outbox_id_seq moved backwards; reloading the cursor"));
         }
+        // The sequence starts at 1, and the position uses 0 for "no event yet". Rows come in id order, so checking the
+        // first is enough.
         if has_event && self.id_of(first) < 1 {
             return Err(id_bounds::reused_id_error());
         }
+        // `asked_us` dates the snapshot only if this statement took it.
         if until.is_empty() {
             self.record_snapshot(&snapshot, asked_us);
         }
@@ -91,6 +99,7 @@ impl Reader {
             self.push_event(first);
 
             while let Some(mut row) = wire.row().await? {
+                // Skip the head's columns, which every row repeats.
                 row.nth(PollHead::COLUMNS - 1);
                 if self.page_ends_before(row) && !self.offer_partial(asked).await? {
                     return Ok(Found::Events(seen)); // the rest is paged once the engine accepts pages again
@@ -103,6 +112,7 @@ impl Reader {
         self.wire = Some(wire);
 
         self.at = Mark { since: snapshot, until: None, last_id: 0, sequence_value };
+        // Send each shard its last page. `false` says that this is not the end of a large window.
         self.offer(false).await?;
         Ok(Found::Events(seen))
     }

@@ -2,6 +2,10 @@
 //! readers.
 //!
 //! A leader can only read for feeds at its own position, so it first reads a feed that is slightly behind up to there.
+//!
+//! A feed is a shard's position and its channel to the engine. `feeds[0]` is the reader's own, and dropping any other
+//! returns it to its owner. A feed is parked while a page waits for room in its channel. A position is the snapshot
+//! `since`, plus the snapshot `until` while a window, the events between the two, is partly read.
 
 use super::{CATCH_UP_IDS_MAX, Reader, SOLO_PERIOD};
 use crate::outbox::postgres::log::shared_reader::{Feed, FeedHandle};
@@ -35,6 +39,7 @@ impl Reader {
 
             self.read_alone(); // leaves only this shard's feed to lend
             let returned = self.coordinator.lend(&mut self.feeds);
+            // Withdraw this reader's announcement, so that the leader no longer waits for it.
             self.pending_join = None;
             let Some(returned) = returned else { return Ok(()) };
 
@@ -50,8 +55,10 @@ impl Reader {
         }
     }
 
+    /// A slow shard reads alone until `solo_until`. Sharing also needs the state connection to be open, because that
+    /// connection shows that all readers use the same server.
     fn must_read_alone(&self) -> bool {
-        // Poison isolation reads only a few events at a time.
+        // After repeated crashes, poison isolation lowers `page_max` to read only a few events at a time.
         let is_isolating = self.context.page_max.load(Relaxed) < usize::MAX;
 
         self.context.options.shards == 1
@@ -144,6 +151,7 @@ impl Reader {
         let mut caught_up = std::mem::replace(&mut self.feeds, own_feeds);
         self.at = own_position;
 
+        // A feed whose channel filled up during this poll would delay the others, so its owner reads alone for a while.
         for feed in &mut caught_up {
             feed.slow = feed.is_parked();
         }

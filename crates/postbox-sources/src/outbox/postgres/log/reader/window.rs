@@ -1,5 +1,12 @@
 //! Opens a window that is too large for one poll and pages through it: first the events below its id floor, then by
 //! ranges of ids.
+//!
+//! A window is the set of events that became visible between the snapshots `since` and `until`. Its id floor is an
+//! earlier value of the id sequence: transactions that began after `since` have only ids above it (see `id_bounds`).
+//!
+//! `offer` sends the finished pages to the engine. If the engine is too slow, a page is parked, which means kept for
+//! later, and the query's result is abandoned. Paging then resumes after `at.last_id`. The statements that are named
+//! here, such as "late" and "page", are in `read_sql`.
 
 use super::{Reader, with_shards};
 use crate::outbox::postgres::state::cursor::Mark;
@@ -39,6 +46,7 @@ impl Reader {
     /// Opens a large window. First writes the barrier: a cursor row that records the id sequence's value and commits
     /// before the snapshot `until` is taken. The following window uses that value as its id floor.
     pub(super) async fn open_window(&mut self, sequence_value: i64) -> Result<(), SourceError> {
+        // Collect the other shards that this reader will read for, because none can join in the middle of a window.
         self.gather().await?;
         if self.at.until.is_some() {
             return Ok(()); // a page was parked while catching up, so a window is already open
@@ -95,6 +103,7 @@ impl Reader {
         self.wire = Some(wire);
 
         self.at = Mark { since: until, until: None, last_id: 0, sequence_value: self.at.sequence_value };
+        // `true` sends even an empty page, so that the cursor records the end of the window.
         self.offer(true).await?;
         Ok(())
     }

@@ -27,15 +27,18 @@ use tokio::task::JoinHandle;
 use tokio_postgres::types::ToSql;
 
 impl PostgresLog {
-    /// Returns the duration of the acquired lease, or else the time that its holder has left.
+    /// Ends the current term, if any, and tries to begin a new one. The inner result is `Ok` with the duration of the
+    /// acquired lease, or `Err` with the time that its holder has left.
     pub(super) async fn try_acquire(&self) -> Result<Result<Duration, Duration>, SourceError> {
         self.end_term();
 
+        // One reader can read for several shards of this process. The announcement makes it wait briefly for this one.
         let pending_join = self.resources.coordinator(&self.options.stream).announce_join();
         let (settler, identity) = self.settler().await?;
         let own_epoch = *lock(&self.acquired_epoch);
         let owner = &self.resources.connections.owner;
 
+        // If the holder has disconnected, make its lease expire as soon as it can no longer be sending.
         if self.allows_early_takeover() {
             lease::shorten(&settler, &self.lease_sql, &self.options, owner).await?;
         }
@@ -64,7 +67,9 @@ impl PostgresLog {
         }
     }
 
-    /// Returns a verified settle connection. It is reused between attempts to acquire the lease.
+    /// Returns a verified settle connection, which writes the lease and the cursor. It is reused between attempts to
+    /// acquire the lease. Opening a new one also registers the stream, and takes the advisory lock that shows other
+    /// relays that this one is still connected.
     pub(super) async fn settler(&self) -> Result<(Session, Identity), SourceError> {
         let kept = lock(&self.standby).take();
         if let Some(kept) = kept.filter(|kept| !kept.0.is_closed()) {
@@ -113,6 +118,8 @@ impl PostgresLog {
         let connections = &self.resources.connections;
         let generation = identity.generation;
 
+        // `pin` verifies the outbox's definition. A generation is a set of partitions, and `postbox rebase` starts a
+        // new one. `identity` was read when the connection was opened, which may be long ago.
         let layout = layout::pin(&settler, &options.schema).await?;
         if layout.generation != generation {
             return Err(unavailable("PostgreSQL: the outbox was rebased while this relay was on standby"));
@@ -123,6 +130,7 @@ impl PostgresLog {
             settle::prepare(&settler, &settle_sql, &self.lease_sql, self.allows_early_takeover(), options.ttl).await?;
         clock::synchronize(&settler, &self.meter).await?;
 
+        // `mark` is the position to read from, and `max_id` is the greatest event id that the cursor has passed.
         let (mark, max_id) = match cursor::load(&settler, options).await? {
             Some(position) => position,
             None => (settle::write_first_cursor(&settler, &settle_sql, options, identity, epoch).await?, 0),
@@ -133,6 +141,7 @@ impl PostgresLog {
             self.require_writable(&settler, &reads.barrier, epoch, mark.sequence_value).await?;
         }
 
+        // After repeated crashes, `hand_max` limits the events in flight, to find the event that causes the crashes.
         let page_max = Arc::new(AtomicUsize::new(crashes.hand_max()));
         let context = ReaderContext {
             options: options.clone(),
@@ -178,7 +187,8 @@ impl PostgresLog {
     }
 
     /// Checks that the cursor is writable after a failed settle, caused for example by a full disk or a missing
-    /// privilege. Otherwise every new lease term would send the same events again.
+    /// privilege. Otherwise every new lease term would send the same events again. The test write is `barrier`, which
+    /// stores the current position again.
     async fn require_writable(
         &self,
         settler: &Session,
