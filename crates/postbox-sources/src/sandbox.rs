@@ -110,6 +110,7 @@ impl Sandbox {
     /// # Errors
     /// The database is unavailable, or replicates every table.
     pub async fn probe(&self) -> Result<(), SourceError> {
+        // Only PostgreSQL has publications. On MySQL, the query just tests the connection.
         let count_publications = match self.server {
             Server::Postgres(_) => "SELECT count(*) FROM pg_publication WHERE puballtables",
             #[cfg(feature = "mysql")]
@@ -133,6 +134,7 @@ impl Sandbox {
     pub async fn create(&self) -> Result<(), SourceError> {
         self.install("outbox").await?;
 
+        // `n` identifies the row. Each effect gets a new one, so an event that is applied twice has two rows.
         let create =
             |name| format!("CREATE TABLE {} (event_id char(36) NOT NULL, n char(36) PRIMARY KEY)", self.table(name));
         self.run(["data", "effect"].map(create).into()).await.map(drop)
@@ -177,6 +179,7 @@ impl Sandbox {
     }
 
     /// The number of rows that [`Sandbox::write`] has left for an event.
+    /// That is 2 after a commit (the data and the event), and 0 after a rollback.
     ///
     /// # Errors
     /// The query fails.
@@ -215,6 +218,7 @@ impl Sandbox {
             return self.run(vec![count_effects]).await;
         }
 
+        // The inbox's function `accept` records the id, and returns whether it was new.
         let accept = self.table("accept");
         let accepts = format!("{accept}('{CONSUMER}', '{id}')");
         let insert_if_new = format!(

@@ -67,6 +67,7 @@ impl MemoryLog {
 }
 
 impl Log for MemoryLog {
+    /// The number of events generated so far.
     type Mark = u64;
 
     async fn acquire(&self) -> Result<Result<Duration, Duration>, SourceError> {
@@ -75,6 +76,7 @@ impl Log for MemoryLog {
     }
 
     async fn renew(&self) -> Result<(Duration, i64), SourceError> {
+        // The second value is the newest admin operation, and this source has none.
         Ok((LEASE, 0))
     }
 
@@ -120,6 +122,7 @@ impl Group for MemoryGroup {
     }
 
     fn source(&self, _shard: u16, _shards: u16, window: ClaimLimit) -> Self::Source {
+        // `for_hand` sets the most that the relay claims at a time.
         LogSource::new(MemoryLog::new(self.events), self.policy).for_hand(window)
     }
 

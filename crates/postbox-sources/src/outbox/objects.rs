@@ -8,7 +8,8 @@ use crate::db::sql::Server;
 use crate::outbox::postgres::admin::repair;
 use postbox_engine::SourceError;
 
-/// Puts its problems before the `findings` of another check, because they may be the cause of those.
+/// Checks that the schema has the objects of its migrations. Puts any problems before the `findings` of the caller's
+/// own check, because a missing object may be their cause.
 pub async fn check(location: &Location, findings: &mut Vec<Finding>) {
     let problems = async {
         match Server::new(location)? {
@@ -56,6 +57,7 @@ pub async fn restore_routines(location: &Location) -> Result<Vec<String>, Source
 }
 
 /// Moves the sequences of the queue and the audit trail past their ids. Returns one line per change.
+/// Does nothing on a database other than PostgreSQL.
 pub async fn advance_sequences(location: &Location) -> Result<Vec<String>, SourceError> {
     match Server::new(location) {
         Ok(Server::Postgres(url)) => inventory::advance_sequences(&url, &location.schema).await,

@@ -8,10 +8,11 @@ use postbox_engine::{ClaimLimit, Hands, Log, LogSource, SourceError};
 use std::sync::Arc;
 use std::time::Duration;
 
-/// How often a trickle of events moves the cursor.
+/// When events arrive slowly, the relay records the cursor about once in this time instead of after every send.
 const WRITE_PAUSE: Duration = Duration::from_millis(100);
 
-/// How a log reads. The released structs of options cannot take further fields.
+/// How a log reads. These settings are separate from each database's public `Options`, because a new field there would
+/// break the released API.
 #[derive(Clone, Copy)]
 pub(crate) struct ReadOptions {
     /// A larger event becomes dead. See [`size_limit`].
@@ -33,12 +34,14 @@ impl ReadOptions {
 pub(crate) struct Stream {
     pub(crate) config: SourceConfig,
     pub(crate) reading: ReadOptions,
-    /// The in-flight accounting that all streams share.
+    /// Shared by all streams of the process, so that an event suspected of crashing relays can be sent with nothing
+    /// else in flight.
     pub(crate) in_flight: Arc<Hands>,
 }
 
 impl Stream {
     /// Turns a shard's log into its source.
+    /// `window` is the most that the relay claims at a time.
     pub(crate) fn source<L: Log>(&self, log: L, window: ClaimLimit) -> LogSource<L> {
         log_source(log, &self.config, window, self.in_flight.clone(), WRITE_PAUSE)
     }

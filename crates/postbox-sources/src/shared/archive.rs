@@ -138,6 +138,7 @@ fn sanitize(name: &str) -> String {
 
 /// Gives a temporary file its final name, or removes it if an identical file exists. That happens after a crash between
 /// archiving and deleting.
+/// If a different file has the name, the suffixes `-2`, `-3` and so on are tried.
 fn commit_file(file: &Path, folder: &Path, name: &str) -> io::Result<()> {
     for number in 1.. {
         let suffix = if number == 1 { String::new() } else { format!("-{number}") };
@@ -176,6 +177,7 @@ fn same_content(one: &Path, other: &Path) -> io::Result<bool> {
 }
 
 /// Lists the files of the months from `since` to `until`, in event order. `prefix` is the outbox's file name prefix.
+/// Months have the form `2026-12`, and `None` leaves that end open. A file of another outbox is an error.
 pub(crate) fn files(
     folder: &Path,
     prefix: &str,

@@ -1,5 +1,7 @@
 //! Type-erased [`Group`] and [`Source`], so that the relay runs any source without an enum. A call costs one allocation,
 //! and the engine makes its calls per batch, not per event.
+//!
+//! Every method only forwards its call. The engine's traits describe the methods.
 
 use async_trait::async_trait;
 use postbox_engine::{Claim, ClaimLimit, Group, Settlement, Source, SourceError, SourceMeter, View};

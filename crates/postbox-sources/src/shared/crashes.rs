@@ -3,6 +3,8 @@
 //!
 //! `crashes` counts consecutive holders that did not release the lease. `hand` is the only event in flight during
 //! poison isolation. `suspect` is the event blamed for the crashes, and `alone` counts the crashes blamed on it.
+//!
+//! In poison isolation, a relay sends events one by one to find the event that crashes it.
 
 mod lease_error;
 
@@ -10,6 +12,7 @@ pub(crate) use lease_error::LeaseError;
 use postbox_engine::{Crashes, HeldId, NO_SUSPECT};
 
 /// Formats an event's id for the `hand` and `suspect` columns.
+/// `replay` is 0 for the event's first delivery.
 pub(crate) fn format_id((id, replay): HeldId) -> String {
     format!("{id}/{replay}")
 }
@@ -34,6 +37,7 @@ pub(crate) fn blames_no_event_sql(column: &str) -> String {
 ///
 /// A crash is blamed on the only event in flight, unless the lease has a delivery error: during a sink outage, relays
 /// are killed for unrelated reasons. A [`LeaseError::Retention`] is not a delivery error.
+/// A blamed event becomes the `suspect`. `alone` rises if it was the suspect already, and restarts at 1 otherwise.
 pub(crate) fn count_crash_sql(crashed: &str) -> String {
     let is_retention_error = LeaseError::Retention.predicate();
     let blamed = format!("{crashed} AND hand IS NOT NULL AND (error IS NULL OR {is_retention_error})");

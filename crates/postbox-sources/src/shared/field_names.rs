@@ -8,7 +8,8 @@ pub(crate) type Names = &'static [&'static str];
 
 pub(crate) const POSITION: Names = &["position", "globalposition", "globalindex", "globalsequence", "seqid"];
 pub(crate) const EVENT_ID: Names = &["eventid", "messageid", "uuid", "eventuuid"];
-/// Further names of an id that the row has beside a numbered key.
+/// Names of a column that can supply the event id in a table with an integer key, from which the id is otherwise
+/// derived.
 pub(crate) const OWN_ID: Names = &["id", "uuid", "guid", "ulid", "uid", "publicid", "eventid", "eventidentifier"];
 pub(crate) const AGGREGATE_TYPE: Names = &["aggregatetype", "aggregatename", "entitytype", "streamtype"];
 pub(crate) const AGGREGATE_ID: Names = &[
@@ -83,12 +84,13 @@ pub(crate) fn is_done_marker(name: &str) -> bool {
     is_status(name) || DONE_VERBS.contains(&&*verb(name))
 }
 
-/// Whether such a flag or time means that a row must not be sent.
+/// Whether a flag or time column with this name, such as `cancelled_at`, means that a row must not be sent.
 pub(crate) fn is_exclusion(name: &str) -> bool {
     EXCLUDING_VERBS.contains(&&*verb(name))
 }
 
-/// Whether such a flag or time may mean that, or only that an attempt has failed.
+/// Whether a column with this name, such as `failed_at`, may mean either that a row must not be sent or only that an
+/// attempt has failed.
 pub(crate) fn is_doubtful_exclusion(name: &str) -> bool {
     DOUBTFUL_VERBS.contains(&&*verb(name))
 }

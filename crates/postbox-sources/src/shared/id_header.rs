@@ -5,6 +5,7 @@ use std::borrow::Cow;
 
 /// Puts the original id in front of the row's headers. Headers that are not an object stay as they are, and fail in
 /// routing.
+/// `name` is the header for the id, and `None` adds no header.
 pub(crate) fn with_id<'a>(headers: &'a str, name: Option<&str>, id: &str) -> Cow<'a, str> {
     let headers = match headers.trim() {
         "" | "null" | "[]" => "{}", // PHP writes an empty map as []
@@ -14,6 +15,8 @@ pub(crate) fn with_id<'a>(headers: &'a str, name: Option<&str>, id: &str) -> Cow
 
     let separator = if members.trim_start().starts_with('}') { "" } else { "," };
     let id = serde_json::to_string(id).expect("a string always serializes");
+    // The result is ` {"name":"id",...}`. The mark is a leading space, which tells the engine that the first member is
+    // not one of the row's own headers.
     format!("{ID_HEADER_MARK}{{\"{name}\":{id}{separator}{members}").into()
 }
 

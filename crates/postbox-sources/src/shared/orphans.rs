@@ -7,6 +7,7 @@ use std::time::Duration;
 pub(crate) const INTERVAL: Duration = Duration::from_secs(5);
 
 /// One search checks this many due rows, and this many other rows in rotation. That takes a few milliseconds.
+/// In rotation means that each search continues where the previous one stopped.
 pub(crate) const ROWS_MAX: i64 = 1_000;
 
 /// The reason in the held row and in `postbox events log`.

@@ -3,6 +3,9 @@
 //! A relay holds a shared advisory lock on its name, which the server releases when the relay's connections close. A
 //! free lock is only a hint that the relay has crashed. The send window on the lease keeps a wrong hint from doing
 //! harm.
+//!
+//! The send window is a short deadline after which the holder has no send in flight. `window_until` stores it, and
+//! `window_epoch` the lease term that it belongs to. A standby may shorten the lease to that deadline.
 
 use crate::admin::leases::Takeover;
 use crate::shared::crashes::blames_no_event_sql;
@@ -67,6 +70,7 @@ pub(crate) async fn announce(
 /// The SQL condition that a row meets `condition`, and that the relay named in its column `relay` has disconnected.
 ///
 /// Locks survive neither a restart nor a failover, so a row that was written on another server never meets it.
+/// The test takes the relay's lock exclusively, until the transaction ends. `CASE` makes it run only on matching rows.
 pub(crate) fn is_gone_sql(condition: &str, relay: &str) -> String {
     format!(
         "CASE WHEN {condition} AND server_started = {SERVER_STARTED}
@@ -80,7 +84,7 @@ pub(crate) fn is_gone_sql(condition: &str, relay: &str) -> String {
 pub(crate) struct LeaseRow<'a> {
     pub(crate) holder: &'a str,
     pub(crate) expiry: &'a str,
-    /// The only event in flight during poison isolation.
+    /// The only event in flight during poison isolation, when a relay sends events one by one to find which crashes it.
     pub(crate) in_flight: &'a str,
     /// The current time, in the unit of `expiry`.
     pub(crate) now: &'a str,
@@ -106,6 +110,7 @@ pub(crate) fn may_shorten_sql(row: &LeaseRow<'_>, standby: &str) -> String {
 /// An SQL expression for the [`Takeover`] of the lease row with the alias `l`. It reads the columns of early takeover
 /// through JSON, because an older table lacks them. A holder that has its lock but no send window is about to store
 /// one.
+/// It yields NULL for a holder that has neither a window nor its lock.
 pub(crate) fn takeover_sql(row: &LeaseRow<'_>) -> String {
     let columns = LEASE_COLUMNS.join(",");
     let blames_no_event = blames_no_event_sql(row.in_flight);

@@ -12,7 +12,8 @@ pub(crate) fn clamp(bytes: usize) -> i64 {
     i64::try_from(bytes).unwrap_or(UNLIMITED).min(UNLIMITED)
 }
 
-/// SQL for a name column of a row whose size is `oversize`, which is null within the limit.
+/// SQL for a name column, such as `aggregate_id`. The query must define `oversize`: the event's size if it exceeds the
+/// limit, and NULL otherwise.
 pub(crate) fn name_sql(column: &str) -> String {
     format!(
         "CASE WHEN oversize IS NOT NULL \

@@ -6,8 +6,9 @@ use postbox_engine::{ClaimLimit, Hands, Log, LogSource};
 use std::sync::Arc;
 use std::time::Duration;
 
-/// Turns a shard's log into its source. A trickle of events is recorded once per `write_pause`. `in_flight` is the
-/// accounting that all streams of the process share.
+/// Turns a shard's log into its source. `window` is the most that the relay claims at a time, and `config.letters`
+/// enables dead letters. When events arrive slowly, they are recorded about once per `write_pause`. All streams of the
+/// process share `in_flight`, so that an event suspected of crashing relays can be sent alone.
 pub(crate) fn log_source<L: Log>(
     log: L,
     config: &SourceConfig,

@@ -2,6 +2,9 @@
 //!
 //! Both functions block the calling thread. They dispatch to `operation` for events in the outbox, and to
 //! `archive_replay` for archived events.
+//!
+//! An `Act` describes one such operation: its verb, the events that it selects, and who asked for it. `schema` is the
+//! table name prefix.
 
 use crate::admin::Filter;
 use crate::admin::acts::{Act, Counts, Done};
@@ -20,6 +23,7 @@ pub fn count(path: &Path, schema: &str, act: &Act, progress: &mut dyn FnMut(u64)
     count_where(path, schema, act, &Filter::default(), progress)
 }
 
+/// Like `count`, for the events that also match `filter`.
 pub(super) fn count_where(
     path: &Path,
     schema: &str,
@@ -42,6 +46,7 @@ pub fn act(path: &Path, schema: &str, act: &Act, progress: &mut dyn FnMut(u64)) 
     apply_where(path, schema, act, &Filter::default(), progress)
 }
 
+/// Like `act`, for the events that also match `filter`.
 pub(super) fn apply_where(
     path: &Path,
     schema: &str,

@@ -1,4 +1,7 @@
 //! The read-only queries of `postbox events` on SQLite. See [`crate::acts`](mod@crate::acts) for the types.
+//!
+//! Each stream has one row in `postbox_lease`, so a join with that table means "for each stream". A held row's `replay`
+//! is 0 for the first delivery, positive for a replay, and negative for a dead letter.
 
 use crate::admin::acts::{FINISHED_STATES, Listed, Payload, Record, Selection, Shown};
 use crate::admin::{Attempt, Filter, RoutingSample, history, sample};
@@ -68,6 +71,7 @@ fn search_sql(criteria: Criteria<'_>, streams: &[String], limit: usize, values: 
         );
     }
 
+    // No selected states means all states. Below, `stream = ''` keeps the events of an outbox that has no stream yet.
     let has_state = if states.is_empty() { "true".into() } else { format!("state IN {}", values.add_all(states)) };
     let written_at = rfc3339_sql("o.created_at");
     format!(
@@ -173,6 +177,7 @@ fn shown(row: &Row<'_>) -> rusqlite::Result<Shown> {
 /// The outbox cannot be read.
 pub async fn records(path: &Path, schema: &str, limit: usize) -> Result<Vec<Record>, SourceError> {
     with_outbox(path, schema, "list admin operations", move |database, connection| {
+        // Pauses have a table of their own, which exists from version 2 of the outbox.
         let pauses =
             if has_operations(database)? { format!("UNION ALL {}", pause::records_sql()) } else { String::new() };
         let at = rfc3339_sql("a.at");
@@ -215,6 +220,7 @@ pub(super) fn record(row: &Row<'_>) -> rusqlite::Result<Record> {
 pub(super) async fn attempts(path: &Path, schema: &str, event_id: &str) -> Result<Vec<Attempt>, SourceError> {
     let event_id = event_id.to_owned();
     with_outbox(path, schema, "read the event's attempts", move |database, connection| {
+        // The column `history` exists from version 2 of the outbox.
         if !has_operations(database)? {
             return Ok(Vec::new());
         }
@@ -231,6 +237,7 @@ pub(super) async fn attempts(path: &Path, schema: &str, event_id: &str) -> Resul
     .await
 }
 
+/// The routing fields of a sample of events: the stream's failed events, and the newest ones. See `admin::sample`.
 pub(super) async fn routing_samples(
     path: &Path,
     schema: &str,

@@ -15,6 +15,8 @@ pub(crate) struct SqliteGroup {
 impl Group for SqliteGroup {
     type Source = LogSource<SqliteLog>;
 
+    /// Reports whether the stream may be served. With `halts`, a dead event closes the stream, and the poll then also
+    /// writes a heartbeat, which keeps the stream from being retired.
     async fn look(&self) -> Result<View, SourceError> {
         let config = &self.stream.config;
         if !config.halts {
@@ -24,6 +26,7 @@ impl Group for SqliteGroup {
         poll_halted(&self.path, &config.location.schema, &config.stream).await
     }
 
+    /// `window` is the most that the relay claims at a time.
     fn source(&self, _shard: u16, _shards: u16, window: ClaimLimit) -> Self::Source {
         let config = &self.stream.config;
         let options = Options {

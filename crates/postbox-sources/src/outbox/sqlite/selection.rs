@@ -49,8 +49,9 @@ pub(super) struct Criteria<'a> {
     pub(super) now: i64,
 }
 
-/// SQL for the value of a header. A search index is used only if a query has the same text. The name is a literal of its
-/// own, so that it is never taken for a table's name.
+/// SQL for the value of header `name` in the JSON column `headers`: it extracts the path `$."name"` as text. SQLite
+/// uses a search index only if the query repeats the index's expression. The name is a literal of its own, so that
+/// `Database::sql` never takes `"postbox_...` in it for a table's name.
 pub(super) fn header_sql(headers: &str, name: &str) -> String {
     format!("CAST({headers} ->> ('$.\"' || '{}' || '\"') AS TEXT)", name.replace('\'', "''"))
 }
@@ -79,6 +80,7 @@ pub(super) fn conditions(criteria: Criteria<'_>, held: Option<&str>, values: &mu
     }
     for (moment, comparison) in [(selection.since, ">="), (selection.until, "<")] {
         if let Some(moment) = moment {
+            // `Moment` works in microseconds, and the outbox in milliseconds.
             let millis = moment.micros(now * 1_000).div_euclid(1_000);
             all.push(format!("o.created_at {comparison} {}", values.add(millis)));
         }
@@ -87,8 +89,8 @@ pub(super) fn conditions(criteria: Criteria<'_>, held: Option<&str>, values: &mu
     all.join(" AND ")
 }
 
-/// SQL condition: `aggregate` names the aggregate of event `o`, or its whole type. Both parts can contain the separator, so
-/// every way to split the text is tried.
+/// SQL condition: `aggregate` is `TYPE/ID` or just `TYPE` of event `o`. Both parts can contain a slash, so every way to
+/// split the text is tried.
 fn aggregate_condition(aggregate: &str, values: &mut Parameters) -> String {
     let mut readings = Vec::new();
     for (aggregate_type, aggregate_id) in aggregate_splits(aggregate) {
@@ -120,6 +122,7 @@ fn error_condition(error: &ErrorMatch, held: Option<&str>, values: &mut Paramete
 ///
 /// A held row decides, if there is one. Otherwise the event is skipped if it is behind the stream's initial cursor (epoch
 /// -1) and was not replayed, published if it is behind the current cursor, and pending if it is not.
+/// `replay = 0` is the held row of the first delivery, and `replay > 0` that of a replay.
 pub(super) fn state_in(stream: &str) -> String {
     format!(
         r#"coalesce(

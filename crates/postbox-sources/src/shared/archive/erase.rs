@@ -27,7 +27,8 @@ pub(crate) fn count(erasure: &Erasure, prefix: &str) -> Result<u64, SourceError>
     files(folder, prefix, None, None)?.iter().map(|file| scan(erasure, file, |_| Ok(()))).sum()
 }
 
-/// Call this after the events are deleted from the outbox, so that no relay can archive them afterwards.
+/// Removes the aggregate's lines. Call this after the events are deleted from the outbox, so that no relay can archive
+/// them afterwards.
 pub(crate) fn erase(erasure: &Erasure, prefix: &str) -> Result<(), SourceError> {
     let Some(folder) = &erasure.archive else { return Ok(()) };
     let unfinished = |error: SourceError| {
@@ -49,7 +50,7 @@ fn rewrite_all(erasure: &Erasure, folder: &Path, prefix: &str) -> Result<(), Sou
     Ok(())
 }
 
-/// Passes each line of another aggregate to `keep`, and counts the others.
+/// Counts the lines of the erased aggregate, and passes all other lines to `keep`.
 fn scan(erasure: &Erasure, file: &Path, mut keep: impl FnMut(&[u8]) -> io::Result<()>) -> Result<u64, SourceError> {
     let mut count = 0;
     for line in Lines::open(file)?.lines {
@@ -94,7 +95,8 @@ fn commit_copy(copy: Encoder, temporary: &Path, file: &Path) -> io::Result<()> {
     fs::rename(temporary, file)
 }
 
-/// A temporary file may have the aggregate's events. It is either finished soon, or abandoned and removed.
+/// Waits until the temporary (`.part`) files are gone, because they may have the aggregate's events. Removes those that
+/// a crashed writer has abandoned.
 fn wait_for_writers(folder: &Path) -> Result<(), SourceError> {
     let deadline = Instant::now() + WRITER_WAIT;
     for file in temporary_files(folder).map_err(|error| unreadable(folder, &error))? {

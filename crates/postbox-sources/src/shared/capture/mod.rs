@@ -4,6 +4,9 @@
 //! A [`ChangeReader`] turns the log into pages, and a [`StateStore`] writes the checkpoint and the copies. Between them,
 //! [`Unrecorded`] keeps the rule that prevents loss: the checkpoint passes an event only in the write that records it as
 //! published or stores its copy, and the log learns a checkpoint only once that write is durable.
+//!
+//! The spool is a queue of event copies in the store, which lets the checkpoint pass events that are not sent yet. Only
+//! the WAL source has one. To confirm a checkpoint is to tell the log that it may drop the changes before it.
 
 mod term;
 mod unrecorded;
@@ -27,7 +30,8 @@ pub type Mark = u64;
 #[derive(Default)]
 pub struct Page {
     pub events: Vec<Event>,
-    /// See [`postbox_engine::LogPage::delays`].
+    /// The events that are not due yet, as (index in `events`, due time in microseconds since the Unix epoch), by
+    /// index.
     pub delays: Vec<(u32, i64)>,
     /// The originals of the events that have lost their content to the size limit, for their copies.
     pub oversized: Vec<Event>,
@@ -103,6 +107,7 @@ pub trait StateStore: Send + Sync + 'static {
     type Checkpoint: Clone + Send + Sync;
 
     /// Whether an event gets another id when the next term reads it again. The lease then names a suspect by its UUID.
+    /// A suspect is the event that is blamed if the relay crashes; see `shared::crashes`.
     const RENUMBERS: bool = false;
 
     /// The id that this term gives to such a suspect.
@@ -125,6 +130,7 @@ pub trait StateStore: Send + Sync + 'static {
 #[async_trait]
 pub trait SpoolStore: StateStore {
     /// What the reader stores together with a confirmation.
+    /// For the WAL, this is the statement that stores the stream's baseline.
     type Note: Send;
 
     /// Makes every earlier write of the term durable.

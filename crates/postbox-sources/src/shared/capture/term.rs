@@ -12,7 +12,7 @@ use tokio::task::{JoinHandle, JoinSet};
 pub struct CaptureTerm<R: ChangeReader> {
     unrecorded: Arc<Unrecorded<R::Store>>,
     requests: Requests<Mark>,
-    /// Why a reader that holds its log has stopped.
+    /// The error that stopped a reader with `HOLDS_LOG`. The next read or lease renewal reports it.
     failure: Arc<OnceLock<String>>,
     /// The write of a cancelled `record`. It runs to its end, so that no later write starts from an unknown state.
     recording: Mutex<Option<JoinHandle<Result<(), SourceError>>>>,
@@ -40,6 +40,8 @@ async fn read_pages<R: ChangeReader>(
         demand.answer(Ok(page)).await;
     };
 
+    // A log that grows until a checkpoint is confirmed ends the term at once. Any other reader first lets its earlier
+    // pages be recorded, because an error that recurs at one position would repeat their events forever.
     if R::HOLDS_LOG {
         failure.get_or_init(|| error.message); // before `demand` is dropped, which wakes a waiting read
     } else {
@@ -75,6 +77,8 @@ impl<R: ChangeReader> Term for CaptureTerm<R> {
         }
     }
 
+    /// The event's UUID, if the next term would give the event another id. The lease stores this name for the event
+    /// that is blamed if the relay crashes.
     async fn lasting_name(&self, id: i64) -> Option<String> {
         if !R::Store::RENUMBERS {
             return None;

@@ -1,4 +1,8 @@
 //! Keeps the pages that the engine has read and not recorded yet, and makes every write that moves the checkpoint.
+//!
+//! Pages are numbered from 1 in each lease term, and a `Mark` is such a number. A page's `Origin` says where its events
+//! survive a crash: in the change log, or in the spool. The spool is a queue of event copies in the store, which lets
+//! the checkpoint pass events that are not sent yet.
 
 use super::{Mark, Origin, Page, Progress, Read, SpoolStore, StateStore};
 use postbox_engine::{Changes, Event, SourceError};
@@ -93,9 +97,11 @@ impl<S: StateStore> Unrecorded<S> {
     pub(super) async fn record(&self, changes: &Changes<Mark>) -> Result<(), SourceError> {
         let mut state = self.lock().await;
         let recorded = *self.recorded.borrow();
+        // `changes.mark` is the last page that the engine has finished, or `None` if it has finished no further page.
         let passed_count = changes.mark.map_or(0, |last| last.saturating_sub(recorded));
         let passed = &state.pages[..passed_count as usize];
 
+        // A spooled page does not move the checkpoint, which passed it when it was spooled.
         let mut checkpoint = None;
         let mut freed_bytes = 0;
         for read in passed {
@@ -124,6 +130,7 @@ impl<S: SpoolStore> Unrecorded<S> {
     }
 
     /// Flushes the store, after which `recorded` may be confirmed to the log.
+    /// `note` is stored in the same write.
     pub async fn make_durable(
         &self,
         recorded: Recorded<S::Checkpoint>,

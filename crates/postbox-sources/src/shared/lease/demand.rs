@@ -1,4 +1,6 @@
 //! Connects the engine's reads with the task that answers them. The engine may cancel a read, and the task never notices.
+//!
+//! The task is the reader that a source runs during one lease term. `M` is the source's position after a page.
 
 use postbox_engine::{LogPage, SourceError};
 use tokio::sync::{Mutex, mpsc, oneshot};

@@ -8,7 +8,8 @@ use postbox_engine::{ClaimLimit, Closed, Group, Hands, LogSource, SourceError, V
 use std::sync::Arc;
 use std::time::Duration;
 
-/// How often a trickle of events is recorded. Each write is a transaction of several statements.
+/// When events arrive slowly, the relay records them about once in this time instead of after every send. Each write is
+/// a transaction of several statements.
 const WRITE_PAUSE: Duration = Duration::from_millis(250);
 
 /// The time within which a relay notices that a stream has halted or resumed.
@@ -18,8 +19,9 @@ const HALT_DETECTION_TIME: Duration = Duration::from_secs(1);
 pub struct LeasedGroup<T: Term> {
     config: Arc<SourceConfig>,
     event_bytes_max: usize,
+    /// Shared by all streams of the process, so that an event suspected of crashing relays can be sent alone.
     in_flight: Arc<Hands>,
-    /// Creates a store for each log, because holders do not share one.
+    /// Creates a `LeaseStore` for each log, because logs do not share one.
     new_store: Box<dyn Fn() -> T::Leases + Send + Sync>,
     /// Watches for dead events, if they halt the stream.
     watch: T::Leases,
@@ -52,6 +54,8 @@ impl<T: Term> LeasedGroup<T> {
 impl<T: Term> Group for LeasedGroup<T> {
     type Source = LogSource<LeasedLog<T>>;
 
+    /// Reports whether the stream may be served. With `halts`, a dead event closes it, and the view is valid only
+    /// briefly.
     async fn look(&self) -> Result<View, SourceError> {
         let mut view = View::alone();
         if self.config.halts {

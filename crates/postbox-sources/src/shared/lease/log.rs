@@ -1,5 +1,8 @@
 //! The engine's [`Log`] for any [`Term`]. `acquire` takes the lease from the [`LeaseStore`] and starts a term. Later calls
 //! go to that term or to its [`Lease`], until `release` or the next `acquire` ends it.
+//!
+//! The suspect is the event that is blamed if the relay crashes; see `shared::crashes`. The send window is a short
+//! deadline on the lease, after which the holder has no send in flight and a standby may take over early.
 
 use super::{Attempt, Holder, Lease, LeaseOf, LeaseStore, Term};
 use crate::config::SourceConfig;
@@ -31,7 +34,8 @@ struct Running<T: Term> {
 }
 
 impl<T: Term> Running<T> {
-    /// Tells the engine when renewing the lease cannot help.
+    /// Turns any error into `Disconnected` if the lease's connection is gone, which tells the engine that renewing
+    /// cannot help.
     fn guard<R>(&self, result: Result<R, SourceError>) -> Result<R, SourceError> {
         result.map_err(|mut error| {
             if self.lease.is_disconnected() {
@@ -111,6 +115,7 @@ impl<T: Term> LeasedLog<T> {
 impl<T: Term> Log for LeasedLog<T> {
     type Mark = T::Mark;
 
+    /// The inner `Ok` is the lease's duration from the start of this call, and the inner `Err` is how long to wait.
     async fn acquire(&self) -> Result<Result<Duration, Duration>, SourceError> {
         let started = Instant::now();
         match self.store.try_acquire(&self.holder, self.end_term()).await? {
@@ -157,6 +162,7 @@ impl<T: Term> Log for LeasedLog<T> {
     fn crashes(&self) -> Crashes {
         let Ok(running) = self.running() else { return Crashes::default() };
         let stored = running.lease.crashes();
+        // Some sources give an event a new id in each term. The 0 is the replay number of a first delivery.
         let renumbered_suspect = running.term.suspect_id().map(|id| (id, 0));
         Crashes { suspect: renumbered_suspect.or(stored.suspect), ..stored }
     }
@@ -164,6 +170,8 @@ impl<T: Term> Log for LeasedLog<T> {
     async fn suspect(&self, event: Option<HeldId>) -> Result<(), SourceError> {
         let running = self.running()?;
 
+        // A first delivery (replay 0) may need a name that outlasts the term. `NO_SUSPECT` has the same form, but is
+        // the engine's marker for "no event in flight".
         let lasting_name = match event {
             Some((id, 0)) if event != Some(NO_SUSPECT) => running.term.lasting_name(id).await,
             _ => None,

@@ -2,6 +2,9 @@
 //!
 //! A [`LeaseStore`] takes and releases a stream's lease, a [`Lease`] renews it, and a [`Term`] reads and records events
 //! while the lease is held. [`LeasedLog`] turns these three into the engine's `Log`, and [`LeasedGroup`] into its `Group`.
+//!
+//! A term lasts from one acquisition of the lease to its loss or release, and has an epoch that fences its writes. The
+//! suspect is the event that is blamed if the relay crashes; see `shared::crashes`.
 
 mod demand;
 mod group;
@@ -96,6 +99,8 @@ pub struct Renewal {
 /// An acquired lease. Its writes fail with `LeaseLost` once another term has begun. `error` is the relay's current one.
 #[async_trait]
 pub trait Lease: Send + Sync + 'static {
+    /// Extends the lease. With a `send_window`, also stores that the holder has no send in flight after that time, so
+    /// that a standby may take over early.
     async fn renew(&self, error: Option<&str>, send_window: Option<Duration>) -> Result<Renewal, SourceError>;
 
     async fn is_paused(&self) -> Result<bool, SourceError>;
@@ -119,20 +124,23 @@ pub type LeaseOf<S> = <S as LeaseStore>::Lease;
 #[async_trait]
 pub trait Term: Sized + Send + Sync + 'static {
     type Leases: LeaseStore;
+    /// The source's position after a page.
     type Mark: Clone + std::fmt::Debug + Send + Sync + 'static;
 
     /// May take any time, because the lease is renewed meanwhile.
     async fn start(holder: &Arc<Holder>, lease: &Arc<LeaseOf<Self::Leases>>) -> Result<Self, SourceError>;
 
-    /// Each renewal asks this, because the engine does not read during a sink outage.
+    /// Fails if the term's own tasks have stopped. Each renewal calls this, because the engine does not read during a
+    /// sink outage.
     fn require_running(&self) -> Result<(), SourceError> {
         Ok(())
     }
 
-    /// A name for an event whose id is valid only in this term.
+    /// A name under which the next term can recognize the event, if `id` is valid only in this term. `None` makes the
+    /// lease store the id itself.
     async fn lasting_name(&self, id: i64) -> Option<String>;
 
-    /// The id that this term gives to a suspect that the lease has under such a name.
+    /// The id that this term gives to the suspect, if the lease has stored it under a `lasting_name`.
     fn suspect_id(&self) -> Option<i64>;
 
     async fn load(&self, known: &[HeldId]) -> Result<Loaded, SourceError>;

@@ -34,9 +34,12 @@ pub(crate) struct ArchiveReplay<'a> {
 }
 
 /// SQL condition: archived event `o` was discarded in stream `?1`, so it is never sent there.
+/// `o.discarded` is a JSON array of the streams that had discarded the event when it was archived.
 const DISCARDED: &str = "?1 IN (SELECT value FROM json_each(o.discarded))";
 /// SQL condition: the id of archived event `o` still belongs to it, which can be false after the outbox was recreated
 /// or restored. `?2` is the name of the outbox table.
+/// The id must have been allocated, the outbox must not pair the id or the UUID differently, and no newer loaded event
+/// may have the same id.
 const OWNS_ID: &str = r#"o.id <= (SELECT seq FROM main.sqlite_sequence WHERE name = ?2)
     AND NOT EXISTS (SELECT 1 FROM "postbox_outbox" x WHERE x.id = o.id AND x.event_id <> o.event_id)
     AND NOT EXISTS (SELECT 1 FROM "postbox_outbox" x WHERE x.event_id = o.event_id AND x.id <> o.id)
@@ -90,6 +93,7 @@ impl<'a> ArchiveReplay<'a> {
     }
 
     /// The name of the archive's directory for a moment, such as `2026-12`.
+    /// Without a moment, the result is `None`, which leaves that end of the range open.
     fn month_of(&self, connection: &Connection, moment: Option<Moment>) -> Result<Option<String>, Failure> {
         let micros = moment.map(|moment| moment.micros(self.now * 1_000));
         let format_month = "SELECT strftime('%Y-%m', ?1 / 1000000.0, 'unixepoch')";
@@ -104,6 +108,8 @@ impl<'a> ArchiveReplay<'a> {
         let is_selected = conditions(criteria, None, &mut values);
 
         let names = ["id", "event_type", "aggregate_type", "aggregate_id", "created_at", "discarded"];
+        // The subquery presents one JSON line as a row `o` with the outbox's column names, so that `is_selected`
+        // applies.
         let fields = names.map(|name| format!("{line} ->> '$.{name}' AS {name}")).join(", ");
         let names = names.join(", ");
         let insert_if_selected = format!(
@@ -151,6 +157,7 @@ impl<'a> ArchiveReplay<'a> {
     /// Restores and enqueues the loaded events in batches. `progress` receives the number enqueued so far.
     pub(crate) fn send(&self, progress: &mut dyn FnMut(u64)) -> Result<Done, SourceError> {
         let mut done = Done::default();
+        // The id after which the next batch starts, or `None` when all are done.
         let mut next = Some(0);
         while let Some(after) = next {
             next = self.database.transact("restore archived events", Immediate, |connection| {
@@ -196,7 +203,8 @@ impl<'a> ArchiveReplay<'a> {
             events.push(event);
         }
 
-        // The temporary ids allocated above belong to no event.
+        // `restore` inserted each event under a temporary id, which advanced the sequence. Those ids belong to no
+        // event.
         let reset_sequence = "UPDATE main.sqlite_sequence SET seq = ?2 WHERE name = ?1";
         connection.execute(reset_sequence, params![self.outbox(), sequence])?;
 
@@ -331,6 +339,7 @@ impl Cell<'_> {
             }),
             Value::String(text) if is_blob => Cell::Blob(BASE64_STANDARD.decode(text)?),
             Value::String(text) => Cell::Borrowed(ValueRef::Text(text.as_bytes())),
+            // The archive stores text that is very long or not valid UTF-8 as `{"base64": ...}`.
             Value::Object(bytes) => {
                 Cell::Text(BASE64_STANDARD.decode(bytes.get("base64").and_then(Value::as_str).unwrap_or_default())?)
             }

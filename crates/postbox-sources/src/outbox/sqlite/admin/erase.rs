@@ -16,6 +16,7 @@ use std::path::Path;
 pub(crate) async fn erase(path: &Path, schema: &str, erasure: &Erasure) -> Result<Erased, SourceError> {
     let erasure = erasure.clone();
     with_outbox(path, schema, "erase the events", move |database, connection| {
+        // Fails if a relay writes an archive that this command was not told of.
         erasure.require_archive(any_stream_archives(database, connection)?)?;
 
         let mut found = Erased {
@@ -27,9 +28,12 @@ pub(crate) async fn erase(path: &Path, schema: &str, erasure: &Erasure) -> Resul
             ..Erased::default()
         };
 
+        // `proceeds` fails if unpublished events would be lost without `--discard`. It is false for a preview, and if
+        // nothing was found.
         if erasure.proceeds(&found)? {
             found.record = Some(delete(database, connection, &erasure, &found)?);
         }
+        // This also runs if nothing was counted: the count misses archive files that a relay is still writing.
         if !erasure.is_preview {
             archive::erase::erase(&erasure, &file_prefix(database))?;
         }
@@ -56,6 +60,7 @@ fn select(database: &Database, connection: &Connection, erasure: &Erasure) -> Re
 }
 
 /// The events that any stream has yet to send, for the first time, as a replay or as a dead letter.
+/// Counts within `temp.erased`. While no stream exists (no lease row), every event counts.
 fn unpublished(database: &Database, connection: &Connection) -> Result<u64, Failure> {
     let state = state_in("l.stream");
     let count_unpublished = format!(
@@ -83,7 +88,8 @@ fn delete(database: &Database, connection: &Connection, erasure: &Erasure, found
     let unpublished = unpublished(database, &tx)?;
     erasure.proceeds(&Erased { unpublished, ..found.clone() })?;
 
-    // A new epoch makes a relay drop the events that it has already read. It keeps other relays out until the lease ends.
+    // If unpublished events are erased, a new lease epoch makes each running relay drop the events that it has already
+    // read. The owner and the expiry stay, so other relays keep out until the lease ends.
     let delete_events = format!(
         r#"DELETE FROM "postbox_held" WHERE id IN temp.erased;
         DELETE FROM "postbox_outbox" WHERE id IN temp.erased;
@@ -91,6 +97,8 @@ fn delete(database: &Database, connection: &Connection, erasure: &Erasure, found
     );
     tx.execute_batch(&database.sql(&delete_events))?;
 
+    // The log accepts no verb `erase`, so this is a `discard` that `erasure.words()` marks as an erasure. The record
+    // needs one stream, and takes the first by name.
     let insert_record = r#"INSERT INTO "postbox_act" (stream, verb, selection, events, who, why)
         SELECT coalesce(min(stream), ''), 'discard', ?1, ?2, ?3, ?4
         FROM "postbox_lease""#;

@@ -35,6 +35,7 @@ fn check_database(database: &Database, connection: &Connection, findings: &mut V
     let shown = database.path.display();
     let schema = &database.schema;
 
+    // The first part of the schema is the outbox. Version 0 means that it is not installed.
     let version = require_intact(database, &SQLITE[0])?;
     if version == 0 {
         findings.push(bad(format!("{shown}: the outbox does not exist"), Some("postbox migrate")));
@@ -55,6 +56,7 @@ fn check_database(database: &Database, connection: &Connection, findings: &mut V
         bad(format!("journal_mode: {mode}; readers and writers block each other"), Some("postbox migrate"))
     });
 
+    // Takes the write lock without writing anything.
     connection.execute_batch("BEGIN IMMEDIATE; ROLLBACK")?;
     findings.push(good(format!("{shown}: writable")));
 
@@ -70,6 +72,7 @@ fn check_database(database: &Database, connection: &Connection, findings: &mut V
         });
     }
 
+    // The other parts, such as the inbox, are optional. One that is not installed passes.
     for part in &SQLITE[1..] {
         require_intact(database, part)?;
     }

@@ -9,6 +9,8 @@ use std::path::Path;
 
 pub(crate) async fn list(path: &Path, schema: &str) -> Result<Vec<SearchIndex>, SourceError> {
     with_outbox(path, schema, "list the indexes", |database, connection| {
+        // Selects each index name without the table prefix `?1` and its underscore. `SearchIndex::named` then drops the
+        // indexes that are not for searches.
         let select_names = "SELECT substr(name, length(?1) + 2)
             FROM sqlite_schema
             WHERE type = 'index' AND tbl_name = ?1 || '_outbox'

@@ -19,6 +19,7 @@ use std::time::Duration;
 
 pub(crate) struct SqliteAdmin {
     pub(crate) path: PathBuf,
+    /// The table name prefix, without the underscore.
     pub(crate) schema: String,
 }
 
@@ -147,9 +148,11 @@ impl Admin for SqliteAdmin {
         reports::latencies(&self.path, &self.schema, event_id).await
     }
 
+    /// `part` names a separately installed piece of the schema, such as `outbox` or `inbox`.
     async fn migrate(&self, part: &str) -> Result<Migrated, SourceError> {
         let part = find_part(SQLITE, part)?;
         let from = self.blocking(|path, name| schema::install(path, name, part)).await? as i32;
+        // A part has one step per version. The file can have a newer, compatible version than this build knows.
         Ok(Migrated { from, to: from.max(part.steps.len() as i32), retention_changed: false })
     }
 

@@ -1,4 +1,7 @@
 //! Pauses and resumes streams. Like any admin operation, the change raises the `acts` of the stream's lease.
+//!
+//! `acts` is the number of the stream's newest admin operation. A relay that sees a new number at a lease renewal reads
+//! whether it is paused. `has_operations` is true from version 2 of the outbox, which added `postbox_pause`.
 
 use crate::admin::pause::PAUSE;
 use crate::admin::{Pause, PauseChange};
@@ -30,6 +33,7 @@ pub(crate) fn is_paused(database: &Database, connection: &Connection, stream: &s
 }
 
 /// A query for all pauses and resumptions, with the columns that [`record`] reads.
+/// A pause has no selection and changes no events, hence `''` and 0.
 pub(crate) fn records_sql() -> String {
     let at = rfc3339_sql("at");
     format!(
@@ -86,7 +90,8 @@ pub(crate) async fn set(path: &Path, schema: &str, change: &PauseChange) -> Resu
     .await
 }
 
-/// Draws the next operation number with a temporary row. The table itself accepts only the verbs of version 1.
+/// Draws the next operation number from the sequence of `postbox_act`, by inserting and deleting a row. That table's
+/// CHECK allows no verb `pause`, so the row says `retry`.
 fn draw_operation_number(database: &Database, connection: &Connection) -> Result<i64, Failure> {
     let insert_placeholder = r#"INSERT INTO "postbox_act" (stream, verb, selection, who)
         VALUES ('', 'retry', '', '')"#;

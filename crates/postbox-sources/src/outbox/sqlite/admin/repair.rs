@@ -1,4 +1,6 @@
 //! Finds the objects of an installed part that the file no longer has, and recreates them for `postbox repair`.
+//!
+//! A part is a separately installed piece of the schema, such as the outbox or the inbox. It has one step per version.
 
 use crate::db::ledger;
 use crate::outbox::sqlite::connection::error::{Failure, refused};
@@ -22,7 +24,7 @@ struct Object {
     sql: String,
 }
 
-/// See [`crate::AnyAdmin::repair`].
+/// Recreates the missing tables, indexes, triggers and views in one transaction. Returns one line per change.
 pub(crate) fn repair(path: &Path, schema: &str) -> Result<Vec<String>, SourceError> {
     let database = Database::open_unchecked(path, schema, OpenFlags::empty())?;
     database.transact("repair the tables", TransactionBehavior::Immediate, |connection| {
@@ -69,7 +71,8 @@ fn restore_versions(database: &Database) -> Result<(), Failure> {
     Ok(database.connection.execute_batch(&prefixed(&restore_table, &database.schema))?)
 }
 
-/// Renaming a table rewrites its indexes, triggers and views, which then no longer name the expected table.
+/// Fails if a table was renamed rather than dropped. Renaming a table rewrites its indexes, triggers and views, which
+/// then no longer name the expected table.
 fn refuse_renamed(connection: &Connection, objects: &[Object]) -> Result<(), Failure> {
     let mut stored = connection.prepare("SELECT sql FROM sqlite_schema WHERE name = ?1")?;
     for object in objects.iter().filter(|object| object.kind != "table") {
@@ -85,6 +88,7 @@ fn refuse_renamed(connection: &Connection, objects: &[Object]) -> Result<(), Fai
 }
 
 /// Makes the streams' remaining state agree with the `recreated` tables.
+/// The names come without the table prefix. `act` is the log of admin operations.
 fn restore_streams(database: &Database, recreated: &[&str]) -> rusqlite::Result<()> {
     let connection = &database.connection;
     if recreated.contains(&"outbox") {
@@ -105,6 +109,7 @@ fn restore_streams(database: &Database, recreated: &[&str]) -> rusqlite::Result<
 
     if recreated.contains(&"lease") {
         // A stream without a lease row counts as new, and its `begin` setting could skip pending events.
+        // Each stream with a cursor or held rows gets a free lease, with an epoch above any that its cursor rows have.
         let restore_leases = r#"INSERT INTO "postbox_lease" (stream, epoch, lasts)
             SELECT stream, max(epoch) + 1, 0
             FROM (
@@ -116,8 +121,8 @@ fn restore_streams(database: &Database, recreated: &[&str]) -> rusqlite::Result<
     }
 
     if recreated.contains(&"cursor") {
-        // All events are read again, and would wait behind their own held rows. Replay -1 is the dead letter.
-        // The new epoch keeps a running relay from recording its old position.
+        // All events are read again, and would wait behind their own held rows. `replay` is 0 for a first delivery and
+        // -1 for its dead letter, so replays stay. The new epoch keeps a running relay from recording its old position.
         let restart_streams = r#"DELETE FROM "postbox_held" WHERE replay IN (0, -1);
             UPDATE "postbox_lease" SET epoch = epoch + 1"#;
         connection.execute_batch(&database.sql(restart_streams))?;

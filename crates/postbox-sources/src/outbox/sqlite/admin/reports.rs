@@ -29,6 +29,8 @@ pub async fn status(path: &Path, schema: &str) -> Result<Vec<StreamStatus>, Sour
     .await
 }
 
+/// Reads a row of the view `postbox_lag`, whose ages are in seconds. `oldest_bin` is about PostgreSQL's partitions, so
+/// it stays empty.
 fn stream_status(row: &Row<'_>) -> rusqlite::Result<StreamStatus> {
     let age = |column: usize| -> rusqlite::Result<Option<Duration>> {
         Ok(row.get::<_, Option<f64>>(column)?.map(|seconds| Duration::from_secs_f64(seconds.max(0.0))))
@@ -76,6 +78,8 @@ fn count_pending(database: &Database, connection: &Connection, status: StreamSta
 pub async fn trace(path: &Path, schema: &str, event_id: &str) -> Result<Vec<Trace>, SourceError> {
     let event_id = uuid::Uuid::try_parse(event_id).map_or(event_id.to_owned(), |id| id.hyphenated().to_string());
     with_outbox(path, schema, "trace the event", move |database, connection| {
+        // The view has one row per stream for the first delivery (`replay` 0), and one per replay. `stream` is NULL
+        // while no stream exists.
         let select_trace = r#"SELECT stream, state, written_at, sent_at, published_at, relay, attempts, error, operator
             FROM "postbox_trace"
             WHERE event_id = ?1
@@ -100,7 +104,7 @@ pub async fn trace(path: &Path, schema: &str, event_id: &str) -> Result<Vec<Trac
     .await
 }
 
-/// See [`crate::Watcher::round_trips`].
+/// For each stream that has published the event, the time from its write to that record.
 pub(super) async fn latencies(
     path: &Path,
     schema: &str,
@@ -108,6 +112,7 @@ pub(super) async fn latencies(
 ) -> Result<Vec<(String, Duration)>, SourceError> {
     let event_id = event_id.to_owned();
     with_outbox(path, schema, "trace the event", move |database, connection| {
+        // `julianday` counts days, and a day has 86,400 seconds.
         let select_latencies = r#"SELECT stream, max((julianday(published_at) - julianday(written_at)) * 86400.0, 0.0)
             FROM "postbox_trace"
             WHERE event_id = ?1 AND published_at IS NOT NULL"#;
@@ -138,6 +143,7 @@ const SELECT_ACTIVITY: &str = r#"SELECT l.stream,
     GROUP BY l.stream"#;
 
 /// The progress in the cursor rows that are newer than `position`, which is a time in milliseconds.
+/// Without a position no row matches, and only the current position is returned.
 pub(super) async fn activity(path: &Path, schema: &str, position: Option<i64>) -> Result<Activity, SourceError> {
     with_outbox(path, schema, "read the recent progress", move |database, connection| {
         let now = clock(database, connection)?;

@@ -18,6 +18,7 @@ const HEARTBEAT_TTL: Duration = Duration::from_secs(3);
 pub(crate) async fn poll_halted(path: &Path, schema: &str, stream: &str) -> Result<View, SourceError> {
     let stream = stream.to_owned();
     let is_halted = with_outbox(path, schema, "check for dead events", move |database, connection| {
+        // The heartbeat is due when less than half of its time is left.
         let select_state = format!(
             r#"SELECT {HAS_DEAD_EVENT}, EXISTS (
               SELECT 1
@@ -37,6 +38,7 @@ pub(crate) async fn poll_halted(path: &Path, schema: &str, stream: &str) -> Resu
         Ok(has_dead_event)
     });
 
+    // The engine looks again within half of `lives`. A view without owners has no shard to serve.
     let view = View { lives: HALT_DETECTION_TIME, ..View::alone() };
     if is_halted.await? {
         return Ok(View { owners: vec![], closed: Some(Closed::Halted), ..view });
@@ -72,6 +74,7 @@ pub(super) async fn retire(path: &Path, schema: &str, stream: &str) -> Result<u6
             return Err(refused(format!("stream {stream} is in use by a running relay")).into());
         }
 
+        // Only first deliveries (`replay = 0`) count. Replays and dead letters are deleted with the stream.
         let count_held = r#"SELECT count(*)
             FROM "postbox_held"
             WHERE stream = ?1

@@ -7,10 +7,12 @@ use std::path::Path;
 
 const FREE_SPACE: &str = "free some space; nothing is lost";
 
+/// An error that an operator must fix. The relay stops.
 pub(crate) fn refused(message: impl Into<String>) -> SourceError {
     SourceError::new(SourceErrorKind::Refused, message)
 }
 
+/// An error that may pass. The relay backs off and acquires the lease again.
 pub(crate) fn unavailable(message: impl Into<String>) -> SourceError {
     SourceError::new(SourceErrorKind::Unavailable, message)
 }

@@ -23,12 +23,14 @@ use std::time::Duration;
 const LOCK_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// SQL for the current time in milliseconds since the Unix epoch. All stored times come from SQLite's clock.
+/// 2440587.5 is the Julian day of the Unix epoch.
 pub(super) const NOW: &str = "CAST(round((julianday('now') - 2440587.5) * 86400000) AS INTEGER)";
 
 /// A connection, with the table prefix for its statements and the path for its errors.
 pub(super) struct Database {
     pub(super) connection: Connection,
     pub(super) path: PathBuf,
+    /// The table name prefix, without the underscore.
     pub(super) schema: String,
     /// The file that was at `path` when the connection was opened.
     file: FileId,
@@ -135,6 +137,7 @@ impl Database {
     }
 
     /// Checks that the path still refers to the open file.
+    /// Also records the current `-wal` file, so that a stale one is recognized after a later replacement.
     ///
     /// # Errors
     /// The file was replaced or removed, so this connection would never see new events.

@@ -1,4 +1,8 @@
 //! The steps of acquiring a stream's lease, in the order in which `LeaseTerm::acquire` runs them.
+//!
+//! The stream's row in `postbox_lease` has an `epoch`, which rises with each term and fences the writes of older terms.
+//! `named` is true once a relay with a configured sink has run. `own_epoch` is the epoch of this relay's previous term,
+//! if it had one.
 
 use crate::config::Told;
 use crate::error::sink_not_configured;
@@ -51,6 +55,7 @@ pub(super) fn register_sink(database: &Database, options: &Options) -> Result<()
         return Ok(());
     }
 
+    // The epoch rises only if the lease has an owner, whose next fenced write then fails.
     let mark_and_revoke = r#"UPDATE "postbox_lease"
         SET named = 1,
             epoch = epoch + (owner IS NOT NULL),
@@ -74,6 +79,7 @@ pub(super) fn other_lease_remaining(
     own_epoch: Option<i64>,
 ) -> Result<Option<Duration>, Failure> {
     let has_sink = r#"SELECT EXISTS (SELECT 1 FROM "postbox_lease" WHERE stream = ?1 AND named)"#;
+    // `Told::Nothing` means that this relay would print events without having been asked to.
     if options.told == Told::Nothing && ask_about_stream(database, connection, has_sink, &options.stream)? {
         return Err(sink_not_configured(&options.stream).into());
     }
@@ -138,6 +144,8 @@ fn count_crashes(
     options: &Options,
     own_epoch: Option<i64>,
 ) -> Result<Crashes, Failure> {
+    // A lease that still has an owner was not released. That counts as a crash, unless the term was this relay's own.
+    // `shared::crashes` defines the returned columns.
     let assignments = crashes::count_crash_sql("(owner IS NOT NULL AND epoch IS NOT ?2)");
     let count_crash = format!(
         r#"UPDATE "postbox_lease"
@@ -162,6 +170,7 @@ fn write_settings(database: &Database, connection: &Connection, options: &Option
     let update_settings = r#"UPDATE "postbox_lease"
         SET named = named OR ?2, archives = ?3
         WHERE stream = ?1"#;
+    // `Told::Place` means that a sink other than stdout is configured.
     let has_sink = options.told == Told::Place;
     let archives = options.archive.is_some();
 

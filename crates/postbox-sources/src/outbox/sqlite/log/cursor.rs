@@ -12,7 +12,8 @@ use tokio::time::Instant;
 /// Longer than any event's age, and small enough for SQL arithmetic.
 const FOREVER_MS: i64 = i64::MAX / 2;
 
-/// Moves the cursor to `mark`. `sent` is when the events were handed to the sink.
+/// Moves the cursor to the outbox id `mark`, under the lease term `epoch`. `sent` is when the events were handed to the
+/// sink, if any were.
 pub(super) fn advance(
     database: &Database,
     connection: &Connection,
@@ -82,6 +83,7 @@ pub(super) fn event_id_at(database: &Database, connection: &Connection, id: i64)
 
 /// Writes the initial cursor of a new stream, which skips expired events and those older than `options.begin`. Epoch -1
 /// marks the events up to that cursor as skipped.
+/// No row is written if there is nothing to skip.
 pub(super) fn write_initial_cursor(
     database: &Database,
     connection: &Connection,
@@ -102,6 +104,7 @@ pub(super) fn write_initial_cursor(
 /// The id up to which events have expired, including those that remain only because they are held or were restored from
 /// the archive.
 fn last_expired_id(database: &Database, connection: &Connection, options: &Options) -> Result<i64, Failure> {
+    // Finds the id before the first event that is within the retention period, or that no stream holds.
     let before_first_retained = r#"SELECT o.id - 1
         FROM "postbox_outbox" o
         WHERE o.created_at > {now} - ?1
@@ -122,6 +125,7 @@ fn last_expired_id(database: &Database, connection: &Connection, options: &Optio
     };
 
     // Events that are retained for a slow stream also go to the new stream.
+    // `passed` is `None` if no other stream exists.
     let slowest_cursor = r#"SELECT min(coalesce((
           SELECT max(c.last_id)
           FROM "postbox_cursor" c
@@ -134,6 +138,7 @@ fn last_expired_id(database: &Database, connection: &Connection, options: &Optio
 
 /// The id up to which events are older than `options.begin`. Events that any stream had passed at that time had
 /// committed by then, so no newer event is skipped.
+/// `begin` is a time before now: `None` skips nothing, and zero skips every existing event.
 fn last_id_before_begin(database: &Database, connection: &Connection, options: &Options) -> Result<i64, Failure> {
     match options.begin {
         None => Ok(0),

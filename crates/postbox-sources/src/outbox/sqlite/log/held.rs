@@ -2,6 +2,11 @@
 //!
 //! [`record`] stores the engine's changes, [`load`] finds the keys whose new events must wait, and [`read_ready`] reads
 //! the events that can be sent now.
+//!
+//! A row's `key` is the hash of its aggregate, within which order is kept. `replay` is 0 for the first delivery, the id
+//! of the replay command for a replay, and negative for a dead letter. `act` is the id of the last admin operation that
+//! changed the row, or 0. `failing` sums the pauses between its attempts. A `waiting` row has no due time: its turn
+//! comes when no earlier event of its key blocks it.
 
 use crate::outbox::sqlite::connection::error::Failure;
 use crate::outbox::sqlite::connection::{Database, clock, millis};
@@ -19,7 +24,9 @@ const IDS_FROM_JSON: &str = "SELECT value ->> 0 AS id, value ->> 1 AS replay FRO
 /// SQL condition: the event of held row `h` still exists.
 pub(crate) const EVENT_EXISTS: &str = r#"EXISTS (SELECT 1 FROM "postbox_outbox" e WHERE e.id = h.id)"#;
 
-/// Writes one held row. A later admin operation wins, except over a publication or a new dead letter.
+/// Writes one held row. A delayed row is due at its event's `available_at`, and other rows `?6` milliseconds from now.
+/// If `act` differs, an operator has changed the row since the relay read it. That change stays, unless the relay
+/// reports a publication (`done`) or a new dead letter (`replay`).
 const UPSERT_HELD: &str = r#"INSERT INTO "postbox_held"
       (stream, id, key, state, attempts, due_at, error, relay, sent_at, at, replay, act, failing)
     VALUES (
@@ -73,13 +80,15 @@ pub(super) fn record(
 }
 
 /// Loads the keys that have blocking or waiting rows outside `known`, and the time until the next held event is due.
+/// `known` lists the rows that the engine already accounts for.
 pub(super) fn load(
     database: &Database,
     connection: &Connection,
     options: &Options,
     known: &[HeldId],
 ) -> Result<Loaded, Failure> {
-    // Read first, so a concurrent operation causes a reload.
+    // Read the operation number before the rows. An admin operation in between then has a higher number, which makes
+    // the engine load again.
     let acts = last_operation(database, connection, &options.stream)?;
 
     let dead = if options.policy == DeadPolicy::Block { ", 'dead'" } else { "" };
@@ -117,6 +126,7 @@ pub(super) fn last_operation(database: &Database, connection: &Connection, strea
 
 /// Reads the held events that are ready to send, up to `query.limit`. Selects the ids first, because SQLite would keep
 /// all whole events in memory to sort them.
+/// `bytes_max` limits one event, and `query.limit.bytes_max` the whole page.
 pub(super) fn read_ready(
     database: &Database,
     connection: &Connection,
@@ -138,6 +148,8 @@ pub(super) fn read_ready(
     while let Some(row) = rows.next()? {
         let ReadyRow { id, attempts, state, replay, act, failing, due_at, key } = ReadyRow::from_row(row)?;
         select_event.query_row([id], |event_row| Ok(page::push(&mut builder, event_row, replay)))??;
+        // The event keeps its stored key, even if its aggregate was corrected since. That key would otherwise wait
+        // forever.
         builder.set_last_key(key);
         bytes += builder.bytes();
 
@@ -150,6 +162,7 @@ pub(super) fn read_ready(
         }
     }
 
+    // Delayed events go first, by due time. The others stay in id order.
     let mut events = HeldEvent::in_turn(events);
     for held in &mut events {
         if let Some(dead_id) = held.event.dead_id() {
@@ -160,6 +173,7 @@ pub(super) fn read_ready(
     let taken = events.iter().map(|held| held.event.held_id());
     let skip: Vec<HeldId> = query.skip.iter().copied().chain(taken).collect();
     let wait_ms = next_due_ms(database, connection, stream, &skip)?;
+    // Every row that is due by this time is in the page or in flight. The engine takes the time in microseconds.
     let due_until_ms = match wait_ms {
         Some(wait_ms) if wait_ms <= 0 => now + wait_ms - 1, // just before the first due event that is left
         _ => now,

@@ -24,6 +24,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 /// SQL condition: stream `?1` has a dead event that still exists in the outbox.
+/// Only first deliveries (`replay = 0`) count, not replays or dead letters.
 pub(crate) const HAS_DEAD_EVENT: &str = r#"EXISTS (
     SELECT 1
     FROM "postbox_held" h
@@ -40,6 +41,7 @@ pub(crate) struct LeaseTerm {
     pub(crate) database: Database,
     options: Arc<Options>,
     lease: Lease,
+    /// The crash history that the lease row had when this term began.
     pub(crate) crashes: Crashes,
     /// The greatest id returned by `read`.
     position: i64,
@@ -58,7 +60,9 @@ pub(crate) struct LeaseTerm {
 /// was restored from an older copy.
 #[derive(Clone, Debug, PartialEq)]
 pub(super) struct Lease {
+    /// Rises with each new term, and when the lease is revoked.
     pub(super) epoch: i64,
+    /// The holder's relay name, or `None` after a release.
     pub(super) owner: Option<String>,
     /// The expiry, in milliseconds since the Unix epoch.
     pub(super) until: Option<i64>,
@@ -107,6 +111,7 @@ impl LeaseTerm {
     ) -> Result<Result<LeaseTerm, Duration>, SourceError> {
         let database = open_outbox(&options.path, &options.schema)?;
         acquire::configure_connection(&database)?;
+        // `Told::Place` means that a sink other than stdout is configured.
         if options.told == Told::Place {
             acquire::register_sink(&database, options)?;
         }
@@ -168,7 +173,8 @@ impl LeaseTerm {
         self.database.run("read whether the stream is paused", read)
     }
 
-    /// See [`postbox_engine::Log::suspect`].
+    /// Stores that `event` is about to be the only one in flight, so that a crash can be blamed on it. `None` clears
+    /// the crash history. See `shared::crashes`.
     pub(crate) fn suspect(&self, event: Option<HeldId>, last_error: Option<&str>) -> Result<(), SourceError> {
         let assignments = crashes::set_in_flight_sql("?2", "?3");
         let set_in_flight = self.database.sql(&format!(
@@ -234,6 +240,7 @@ impl LeaseTerm {
     }
 
     /// The next page; `None` when there is none yet.
+    /// An event larger than `bytes_max` arrives without its content.
     pub(crate) fn read(&mut self, limit: ClaimLimit, bytes_max: i64) -> Result<Option<LogPage<i64>>, SourceError> {
         let action = "read new events";
 
@@ -265,6 +272,7 @@ impl LeaseTerm {
     fn verify_schema(&self, connection: &Connection) -> Result<(), Failure> {
         let schema_version = connection.prepare("PRAGMA schema_version")?.query_row([], |row| row.get(0))?;
         if self.verified_at.get() != Some(schema_version) {
+            // The first part of the schema is the outbox.
             require_intact(&self.database, &SQLITE[0])?;
             self.verified_at.set(Some(schema_version));
         }

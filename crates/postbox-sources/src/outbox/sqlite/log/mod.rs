@@ -83,8 +83,10 @@ impl SqliteLog {
 }
 
 impl Log for SqliteLog {
+    /// The outbox id of a page's last event.
     type Mark = i64;
 
+    /// The inner `Ok` is the lease's duration, and the inner `Err` is how long to wait before the next attempt.
     async fn acquire(&self) -> Result<Result<Duration, Duration>, SourceError> {
         *self.reading.lock().await = None; // a new lease term reads again from the stored cursor
 
@@ -104,6 +106,7 @@ impl Log for SqliteLog {
         self.call(move |worker| worker.term()?.suspect(event, last_error.as_deref())).await
     }
 
+    /// Returns the lease's duration and the id of the stream's latest admin operation.
     async fn renew(&self) -> Result<(Duration, i64), SourceError> {
         let last_error = self.last_error();
         self.call(move |worker| worker.renew(last_error.as_deref())).await
@@ -113,6 +116,7 @@ impl Log for SqliteLog {
         self.call(|worker| worker.term()?.is_paused()).await
     }
 
+    /// Only remembers the error. The next `renew`, `suspect` or `release` stores it in the lease row.
     fn trouble(&self, error: Option<&str>) {
         *self.last_error.lock().unwrap_or_else(PoisonError::into_inner) =
             error.map(|text| LeaseError::Delivery.encode(text));

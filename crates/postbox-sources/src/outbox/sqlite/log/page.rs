@@ -10,6 +10,7 @@ use rusqlite::{Connection, Row, params};
 use std::borrow::Cow;
 
 /// Reads the events after `position`, up to `limit`. The first event is returned even if it exceeds the byte limit.
+/// `bytes_max` is a separate limit on each event. The page's `mark` is its last id, or `position` if it is empty.
 pub(super) fn read(
     database: &Database,
     connection: &Connection,
@@ -31,6 +32,8 @@ pub(super) fn read(
     let mut delays = Vec::new();
     let mut mark = position;
     while let Some(row) = rows.next()? {
+        // `DUE_AT` is NULL unless the event is delayed into the future. SQLite stores milliseconds, and the engine
+        // takes microseconds.
         if let Some(due_ms) = row.get::<_, Option<i64>>(column::DUE_AT)? {
             delays.push((page.len() as u32, due_ms.saturating_mul(1000)));
         }
@@ -45,6 +48,7 @@ pub(super) fn read(
 
 /// SQL that selects outbox rows `o` for [`push`]. An event over `bytes_max` loses its content. `octet_length` measures a
 /// column without loading it.
+/// The column `oversize` is the event's size if that exceeds `bytes_max`, and NULL otherwise.
 pub(super) fn select_events_sql(bytes_max: i64) -> String {
     let names = ["aggregate_type", "aggregate_id", "event_type", "destination"];
     let contents = ["payload", "payload_binary", "content_type", "headers"];
@@ -108,6 +112,7 @@ pub(super) fn push(page: &mut PageBuilder, row: &Row<'_>, replay: i64) -> Result
     let oversize: Option<i64> = row.get(column::OVERSIZE)?;
     let undecodable = invalid_column.map(|name| format!("the column {name} of event {id} is not valid UTF-8"));
     let unreadable = oversize.map(size_limit::reason).or(undecodable);
+    // An event without any payload is a tombstone.
     let payload = match (row.get_ref(column::PAYLOAD)?, row.get_ref(column::PAYLOAD_BINARY)?) {
         (ValueRef::Text(bytes), _) | (_, ValueRef::Blob(bytes)) => Some(bytes),
         _ => oversize.map(|_| &[][..]), // its dead letter must not look like a tombstone

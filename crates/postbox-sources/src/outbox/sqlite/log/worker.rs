@@ -38,6 +38,7 @@ pub(crate) struct Worker {
     poll_interval: Duration,
     meter: Arc<SourceMeter>,
     event_bytes_max: i64,
+    /// The search for held rows whose event was deleted from the outbox.
     orphans: Orphans,
 }
 
@@ -125,13 +126,15 @@ impl Worker {
         }
     }
 
-    /// See [`postbox_engine::Log::acquire`].
+    /// Ends the current term and tries once to start a new one. The inner `Ok` has the lease's duration and the crash
+    /// history. The inner `Err` is how long to wait.
     pub(crate) fn acquire(&mut self) -> Result<Result<(Duration, Crashes), Duration>, SourceError> {
         self.reading = None;
         self.term = None;
 
         let acquired = LeaseTerm::acquire(&self.options, self.epoch)?;
         if let Ok(term) = &acquired {
+            // Gives the meter a reading of the database's clock.
             self.meter.clock_was(tokio::time::Instant::now(), term.now_us()?);
         }
 
@@ -143,7 +146,8 @@ impl Worker {
         }))
     }
 
-    /// See [`postbox_engine::Log::renew`].
+    /// Extends the lease, and stores `last_error` in it, or else retention's error. Returns the lease's duration and
+    /// the id of the stream's latest admin operation.
     pub(crate) fn renew(&mut self, last_error: Option<&str>) -> Result<(Duration, i64), SourceError> {
         let retention_error = self.meter.retention_trouble();
         let renewed = self.term()?.renew(last_error.or(retention_error.as_deref()))?;
@@ -154,7 +158,7 @@ impl Worker {
         Ok(renewed)
     }
 
-    /// See [`postbox_engine::Log::release`].
+    /// Ends the term and frees the lease, if this relay may still own it.
     pub(crate) fn release(&mut self, last_error: Option<&str>) -> Result<(), SourceError> {
         self.reading = None;
 

@@ -1,5 +1,7 @@
 //! Archives expired events before retention deletes them. Each step writes one page, because the relay's requests wait
 //! for the same thread. Once a batch of pages is durable, retention deletes exactly the events in that batch.
+//!
+//! `keep` is the retention period. `expiry` has the conditions under which an event has expired.
 
 use crate::outbox::sqlite::connection::Database;
 use crate::outbox::sqlite::connection::error::Failure;
@@ -49,6 +51,7 @@ pub(crate) struct Archive {
 
 impl Archive {
     /// Archives the next page. Returns false if there is nothing to archive or the batch is complete.
+    /// A complete batch is synced to disk, and sets `ready`.
     pub(crate) fn page(&mut self, database: &Database, options: &Options, keep: Duration) -> Result<bool, SourceError> {
         let done = database.run("archive old events", |c| self.step(database, c, options, keep));
         if done.is_err() {
@@ -206,6 +209,7 @@ fn write_line(
         };
 
         // Write the line so far, then stream the long value.
+        // As in `to_json`, a blob is a base64 string, and text in base64 is an object `{"base64": ...}`.
         let (open, close) = if long_type == "blob" { ("\"", "\",") } else { ("{\"base64\":\"", "\"},") };
         write(&(line + open))?;
         let table = format!("{}_outbox", database.schema);
@@ -218,6 +222,7 @@ fn write_line(
         line = close.into();
     }
 
+    // The last member lists the streams that discarded the event, so that a replay does not send it there.
     let discarded: String = row.get(DISCARDED_COLUMN)?;
     Ok(write(&format!("{line}\"discarded\":{discarded}}}\n"))?)
 }

@@ -1,5 +1,8 @@
 //! The deletions of one retention step: a batch of expired events, and a batch of redundant cursor rows. Both run in the
 //! caller's transaction.
+//!
+//! Each advance of a stream's cursor adds a row, which covers the events after the previous row's `last_id` and up to
+//! its own. `keep` is the retention period.
 
 use crate::outbox::sqlite::connection::Database;
 use crate::outbox::sqlite::connection::error::Failure;
@@ -64,6 +67,7 @@ pub(super) fn sweep(
 }
 
 /// Deletes the finished held rows of the batch whose event is gone.
+/// Here and below, the batch has the ids after `?1` and up to `?2`.
 const DELETE_FINISHED_HELD_ROWS: &str = r#"DELETE FROM "postbox_held"
     WHERE state IN ('done', 'discarded')
       AND stream IN (SELECT stream FROM "postbox_lease")
@@ -94,6 +98,7 @@ const DELETE_EMPTY_CURSOR_ROWS: &str = r#"DELETE FROM "postbox_cursor"
 
 /// Keeps only the last cursor row of each second among those older than [`THIN_AFTER_MS`]. Returns the position to
 /// continue from, or `None` when done.
+/// `from` and the result are values of `last_id`.
 pub(super) fn thin(
     database: &Database,
     connection: &Connection,

@@ -1,4 +1,7 @@
 //! The two conditions under which an event has expired. Archiving and deletion share them.
+//!
+//! Every stream must have passed the event one retention period ago, and none may have held it since. Each stream has
+//! one row in `postbox_lease`, so a join with that table means "for each stream".
 
 use crate::outbox::sqlite::connection::Database;
 use crate::outbox::sqlite::connection::error::Failure;
@@ -6,6 +9,7 @@ use rusqlite::Connection;
 use std::time::Duration;
 
 /// SQL condition: no stream holds event `o`, or held it within the last `ago`.
+/// A `done` or `discarded` row is finished, and its `at` is the time of its last change.
 pub(crate) fn not_held_within(ago: Duration) -> String {
     let ago_ms = millis(ago);
     format!(
@@ -23,6 +27,7 @@ fn millis(time: Duration) -> i64 {
 }
 
 /// The cursor of the slowest stream as it was `ago` before the current time.
+/// The result is an outbox id. It is 0, so that nothing expires, if no stream exists or one had no cursor then.
 pub(crate) fn slowest_cursor(database: &Database, connection: &Connection, ago: Duration) -> Result<i64, Failure> {
     let select_slowest = r#"SELECT coalesce(min(passed), 0)
         FROM (

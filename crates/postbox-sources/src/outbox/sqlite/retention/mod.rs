@@ -3,6 +3,8 @@
 //!
 //! An event expires one retention period after every stream has passed it. An event that is held, or was held within
 //! that period, is never deleted. With an archive, events are archived first.
+//!
+//! To sweep is to delete a batch of expired events. To thin is to delete old cursor rows down to one per second.
 
 pub(super) mod archive;
 mod delete;
@@ -108,7 +110,8 @@ impl Retention {
         })
     }
 
-    /// Discarding scans every dead event under the write lock, so it runs rarely.
+    /// Discards the events that have been dead for longer than `dead_retention`. That scans every dead event under the
+    /// write lock, so it runs rarely.
     fn discard_expired_dead(&mut self, database: &Database, options: &Options) -> Result<(), SourceError> {
         let Some(dead_retention) = options.dead_retention else { return Ok(()) };
 
@@ -128,6 +131,7 @@ impl Retention {
             return;
         }
 
+        // With an archive, each scan deletes only one archived batch, and the next batch can have lower ids.
         let is_rescan_due = options.archive.is_some()
             || self.rescanned_at.is_none_or(|at| at.elapsed() > rescan_interval(options.retention));
         if is_rescan_due {
@@ -147,7 +151,8 @@ impl Retention {
             batch_finished = std::mem::take(&mut self.archive).ready.is_some();
         }
         if !archiving {
-            // Not earlier: on a full disk, the first pages of every retry succeed.
+            // Clears the reported error, but not while archiving goes on: on a full disk, the first pages of every
+            // retry succeed.
             meter.retention_is(None);
         }
 
@@ -162,6 +167,7 @@ impl Retention {
         }
 
         let last_error = Some(LeaseError::Retention.encode(&error.message));
+        // Stores the error in the meter, from where a lease renewal copies it into the lease row.
         let previous_error = meter.retention_is(last_error.clone());
         if previous_error != last_error {
             tracing::warn!(%error, "retention failed");

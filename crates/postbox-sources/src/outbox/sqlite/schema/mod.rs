@@ -1,6 +1,9 @@
 //! Creates and migrates the tables, and verifies them whenever the outbox is opened.
 //!
 //! Migrations never drop a table, are idempotent, and are safe to run from several processes at once.
+//!
+//! A part is a separately installed piece of the schema, such as the outbox or the inbox. It has one step per version.
+//! `schema` is the table name prefix.
 
 use crate::db::ledger::{self, Applied};
 use crate::outbox::sqlite::connection::error::{Failure, failed, refused};
@@ -99,6 +102,7 @@ pub fn version(path: &Path, schema: &str) -> Result<i64, SourceError> {
 /// `None` for any other file, including one that cannot be opened.
 pub fn install_warning(path: &Path, schema: &str) -> Option<String> {
     let database = Database::open_unchecked(path, schema, OpenFlags::empty()).ok()?;
+    // True if the file has any objects, and the migration table `?1` is not among them.
     let has_only_other_tables = "SELECT count(*) > 0 AND NOT max(name = ?1) FROM sqlite_schema";
     let migration_table = format!("{schema}_migration");
     let is_first: bool =
@@ -214,6 +218,7 @@ pub(super) fn recorded_version(database: &Database, part: &Part) -> Result<i64, 
         })
     })?;
 
+    // Compares the checksums, and refuses a newer version whose `compatible_from` is above what this build knows.
     let version = ledger::verify(&applied.collect::<Result<Vec<_>, _>>()?, part, checksum);
     Ok(version.map_err(|why| refused(format!("{}: {why}", database.path.display())))?.into())
 }
@@ -223,8 +228,8 @@ fn step_sql(part: &Part, step: &Migration, schema: &str) -> String {
     prefixed(&(step.template.to_owned() + &record_version_sql(part, step)), schema).into_owned()
 }
 
-/// The migration table of a version 1 file has no column for compatibility. Only the outbox has a version 2, so only
-/// its step adds the column.
+/// SQL that records a step in the migration table. `compatible_from` is the oldest version that a build must know to
+/// use the file. A version 1 file lacks that column. Only the outbox has a version 2, so only its step adds the column.
 pub(super) fn record_version_sql(part: &Part, step: &Migration) -> String {
     let name = part.name;
     let version = step.version;
@@ -244,10 +249,12 @@ pub(super) fn record_version_sql(part: &Part, step: &Migration) -> String {
 }
 
 /// Whether the outbox has the table `pause` and the column `history`.
+/// Both come with version 2.
 pub(super) fn has_operations(database: &Database) -> rusqlite::Result<bool> {
     Ok(part_version(&database.connection, &database.schema, OUTBOX)? >= 2)
 }
 
+/// Hashes a step's SQL with the engine's `key_of`, which never changes between releases.
 fn checksum(step: &Migration) -> String {
     format!("{:016x}", key_of("sqlite", step.template))
 }

@@ -3,6 +3,9 @@
 //!
 //! Each batch is one IMMEDIATE transaction, so it never interleaves with a relay's settle. The relay notices the change
 //! at its next lease renewal.
+//!
+//! An `Act` describes the operation. A held row is identified by `HeldId`: the event's id, and a replay number that is
+//! 0 for the first delivery. Its `key` is the hash of its aggregate. `PIECE` is the batch size.
 
 use crate::admin::Filter;
 use crate::admin::acts::{Act, Counts, Done, NOT_DISCARDED_REPLAY, PIECE, Verb};
@@ -43,6 +46,7 @@ pub(crate) fn state_count(row: &Row<'_>) -> rusqlite::Result<(String, u64)> {
 
 /// SQL that counts the held rows that a retry or a discard selects or changes.
 fn count_held_sql(act: &Act, criteria: Criteria<'_>, streams: &[String], values: &mut Parameters) -> String {
+    // A count has written no audit record, hence request 0.
     let is_affected = affected_sql(act, criteria, 0, values);
     let is_selected = conditions(criteria, Some("h"), values);
     let streams = values.add_all(streams);
@@ -64,6 +68,7 @@ fn count_held_sql(act: &Act, criteria: Criteria<'_>, streams: &[String], values:
 struct Plan {
     /// The newest event. A replay ignores later ones.
     newest_id: i64,
+    /// One per selected stream, or the single origin and target of a replay.
     routes: Vec<Route>,
     now: i64,
 }
@@ -94,6 +99,7 @@ pub(crate) fn apply(
 
     let mut done = Done::default();
     for route in &plan.routes {
+        // Event ids start at 1, so `(0, 0)` is before every row.
         let mut next: Option<HeldId> = Some((0, 0));
         while let Some(after) = next {
             next = database.transact("change events", Immediate, |connection| {
@@ -162,6 +168,7 @@ impl Batch<'_> {
     pub(super) fn write_record(&self, stream: &str, events: usize, done: &mut Done) -> Result<i64, Failure> {
         let Batch { database, connection, act } = *self;
 
+        // `done.record` is 0 until the first batch is written. Later records name that first one in `request`.
         let insert_record = r#"INSERT INTO "postbox_act" (request, stream, verb, selection, who, why, events)
             VALUES (nullif(?1, 0), ?2, ?3, ?4, ?5, ?6, ?7)"#;
         let values = params![done.record, stream, act.verb.name(), act.words, act.who, act.why, events as i64];
@@ -227,6 +234,8 @@ fn affected_sql(act: &Act, criteria: Criteria<'_>, request: i64, values: &mut Pa
         return format!("({is_selected}{and_is_old})");
     }
 
+    // A row matches if it is selected. A dead or failed row also matches if its key has a selected dead row `s`, or a
+    // row that this command has already set to `waiting`.
     let request = values.add(request);
     let sibling_matches = conditions(criteria, Some("s"), values);
     format!(
@@ -246,6 +255,7 @@ fn affected_sql(act: &Act, criteria: Criteria<'_>, request: i64, values: &mut Pa
 }
 
 /// SQL that retries or discards one held row.
+/// `?1` is the batch's audit record. A retried row gets its attempts and its time spent `failing` reset.
 fn change_row_sql(verb: Verb) -> String {
     // A discarded event may have an `available_at` in the future.
     let future_due = r#"(

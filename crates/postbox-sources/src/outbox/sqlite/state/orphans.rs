@@ -1,4 +1,8 @@
 //! Finds and discards one stream's orphans on SQLite; see [`crate::shared::orphans`].
+//!
+//! An orphan is a held row whose event was deleted from the outbox, and would block its aggregate forever. Each search
+//! checks the rows that are due. It also checks one page of the rows in each blocking state, and the next search
+//! continues after that page (the rotation). A row's `key` is the hash of its aggregate.
 
 use crate::outbox::sqlite::connection::Database;
 use crate::outbox::sqlite::connection::error::Failure;
@@ -37,6 +41,7 @@ impl Orphans {
         }
 
         match self.round(database, options) {
+            // The early return leaves `due` in the past.
             Ok(ids) if !ids.is_empty() => return orphans::log(&options.stream, &ids),
             Ok(_) => {}
             Err(error) => tracing::debug!(%error, "the search for deleted events failed and will be repeated"),

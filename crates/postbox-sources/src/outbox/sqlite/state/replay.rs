@@ -23,8 +23,9 @@ impl Route {
         Ok(Route { from, to })
     }
 
-    /// SQL for the state of event `o` in the origin stream. If only the target stream has not finished with the event,
-    /// its state there counts instead, which excludes the event from the replay.
+    /// SQL for the state of event `o` in the origin stream, `from`. A stream has finished with an event that it
+    /// published or skipped. If the origin has finished but the target has not, the target's state counts instead,
+    /// which excludes the event from the replay.
     fn state_sql(&self, values: &mut Parameters) -> String {
         let finished = values.add_all(&FINISHED_STATES.map(Into::into));
         let in_origin = state_in(&values.add(self.from.clone()));
@@ -107,6 +108,7 @@ pub(super) fn enqueue_next(
 }
 
 /// The last id of the batch that follows `after_id`, or `None` if no events are left.
+/// A batch examines at most `PIECE` events.
 fn batch_end(batch: &Batch<'_>, after_id: i64, newest_id: i64) -> Result<Option<i64>, Failure> {
     let Batch { database, connection, act } = *batch;
     if !act.selection.events.is_empty() {
@@ -135,13 +137,17 @@ pub(crate) fn enqueue(
     let enqueued_before = done.events;
     let record_id = batch.write_record(stream, events.len(), done)?;
 
+    // The column `replay` gets the id of the command's first audit record (`done.record`), and `act` that of this
+    // batch.
     let insert_replay = r#"INSERT INTO "postbox_held" (stream, id, key, state, attempts, due_at, relay, at, replay, act)
         VALUES (?1, ?2, ?3, 'replay', 0, ?4, '', {now}, ?5, ?6)"#;
     let mut insert = connection.prepare(&database.sql(insert_replay))?;
 
     // An event's number within the whole command sets its due time, which keeps the replay to its rate.
     for (number, event) in (enqueued_before..).zip(events) {
+        // Each command has its own ordering keys, so its events keep their order without blocking new events.
         let key = replay_key_of(&event.aggregate_type, &event.aggregate_id, done.record).cast_signed();
+        // `due` returns microseconds, and the table stores milliseconds.
         let due_at = (now + due(number, act.rate) / 1_000).max(event.available_at);
         insert.execute(params![stream, event.id, key, due_at, done.record, record_id])?;
     }
