@@ -1,4 +1,6 @@
 //! A validated table source: its server, its table and the names of its side tables. Building one does not connect.
+//!
+//! The side tables are the `table_*` tables in postbox's schema, which hold the relay's state, such as the lease.
 
 use super::catalog;
 use super::options::{TableOptions, WalOptions};
@@ -42,12 +44,14 @@ pub struct Table {
     pub(super) server: Server,
     pub(super) kind: TableKind,
     pub(crate) options: TableOptions,
+    /// The built-in mapping for the table of a known library, if one applies.
     pub(super) preset: Option<&'static Preset>,
     /// Whether this is the outbox that `postbox migrate` creates on MySQL.
     pub(super) is_own: bool,
     /// Whether this is one of a WAL source's `other_tables`.
     pub(super) is_other: bool,
-    /// Set for a WAL source. The table is then `wal_event`, which has the copies of its events.
+    /// Set for a WAL source. The other fields then describe postbox's `wal_event`, which has copies of the events that
+    /// could not be sent at once, and `kind` is `Outbox`. The user's tables are in `Wal`.
     pub(super) wal: Option<Arc<Wal>>,
 }
 
@@ -75,7 +79,8 @@ impl Wal {
         !self.outbox.options.name.is_empty()
     }
 
-    /// The table, or else the messages' prefix. It is known without connecting.
+    /// Names what the source reads: the table, or else the prefix of its logical messages. It is known without
+    /// connecting.
     pub(super) fn subject(&self) -> String {
         if !self.has_table() {
             return self.options.message_prefix.clone().unwrap_or_default();
@@ -159,6 +164,7 @@ impl Table {
         let section = self.section();
         let Some(name) = &self.options.preset else { return Ok(()) };
         let preset = Preset::named(name).map_err(|problem| refused(format!("{section}: {problem}")))?;
+        // The name `none` selects no preset.
         let Some(preset) = preset else { return Ok(()) };
         if preset.is_event_store != (self.kind == TableKind::EventStore) {
             return Err(refused(format!("{section}: the preset is for another type; hint: {}", preset.usage())));
@@ -212,7 +218,7 @@ impl Table {
         !self.is_own && self.wal.is_none()
     }
 
-    /// The configuration table, for messages.
+    /// The section of the configuration file that describes this source, for error messages.
     pub(super) fn section(&self) -> &'static str {
         match self.kind {
             TableKind::Outbox if self.wal.is_none() => "[source.table]",

@@ -26,7 +26,8 @@ pub(crate) fn open_admin(table: &Table) -> Arc<dyn Admin> {
     Arc::new(TableAdmin::new(table, backend))
 }
 
-/// Opens a stream, unless it asks for something that the table cannot do.
+/// Opens a stream, unless it asks for something that the table cannot do. The streams of a process share `in_flight`,
+/// so that one of them can send an event alone to see whether it causes a crash.
 pub(crate) fn open_group(
     table: &Table,
     config: &SourceConfig,
@@ -50,12 +51,14 @@ pub(crate) fn open_group(
 
 fn require_suitable_for_wal(config: &SourceConfig) -> Result<(), SourceError> {
     let stream = &config.stream;
+    // `halts` means that the whole stream stops while it has a dead event.
     if config.halts {
         return Err(refused(format!(
             "stream.{stream}.dead: a halted stream reads no WAL, so its slot would grow until it is lost; hint: use \
              \"block\", which holds up only the dead event's aggregate"
         )));
     }
+    // `Told::Nothing` means that no sink was chosen, so the relay would print to stdout by default.
     if config.told == Told::Nothing {
         return Err(refused(format!(
             "stream {stream} has no sink, so its events would be printed and then be gone from the slot; hint: set sink \
@@ -73,6 +76,7 @@ fn require_suitable_for_outbox(table: &Table, config: &SourceConfig) -> Result<(
              should not be sent as published"
         )));
     }
+    // Only postbox's own outbox on MySQL (`is_own`) may be printed without a chosen sink.
     if !table.is_own && config.told == Told::Nothing {
         let name = &table.options.name;
         return Err(refused(format!(

@@ -1,4 +1,8 @@
 //! A lease term's access to the held events of a table, and the maintenance that runs beside it.
+//!
+//! A lease term is one relay's unbroken hold on the stream's lease. An event is held while a row of `table_held` tracks
+//! its delivery, for example for a retry. Its payload stays in the source table. An orphan is a held row whose source
+//! row was deleted, or was marked as published by someone else.
 
 use super::leases::TableLease;
 use super::maintenance::Maintenance;
@@ -22,6 +26,7 @@ pub(super) struct HeldEvents {
 }
 
 impl HeldEvents {
+    /// Also spawns the maintenance, which discards orphans and deletes expired rows.
     pub(super) fn start(holder: &Holder, lease: &Arc<TableLease>) -> HeldEvents {
         let (orphans, reported) = mpsc::channel(1);
         let maintenance = Maintenance::new(lease.mapping.clone(), lease.config.clone());
@@ -37,11 +42,13 @@ impl HeldEvents {
         HeldRows { connection: reading, mapping, stream: &config.stream }
     }
 
+    /// The aggregates that held rows other than the `known` ones hold up, and the time until the next row is due.
     pub(super) async fn load(&self, known: &[HeldId]) -> Result<Loaded, SourceError> {
         self.rows().load(self.lease.config.policy, known).await
     }
 
-    /// `obstacles` receives the keys of the page's rows, and says why any of them cannot be marked as published.
+    /// The held events that may be sent now. Orphans are reported to the maintenance instead. `obstacles` receives the
+    /// keys of the page's pending rows, and says why any of them cannot be marked as published.
     pub(super) async fn page<F: Future<Output = Result<HashMap<String, String>, SourceError>>>(
         &self,
         query: &HeldQuery,
@@ -49,7 +56,8 @@ impl HeldEvents {
     ) -> Result<HeldPage, SourceError> {
         let (mut page, orphans) = Box::pin(self.rows().page(&self.fetcher, query, obstacles)).await?;
 
-        // If the maintenance is busy, a later query finds the orphans again.
+        // If the maintenance is busy, the report is dropped. Make the engine query again soon, to find the orphans
+        // again.
         if !orphans.is_empty() && self.orphans.try_send(orphans).is_err() {
             page.next_due = Some(page.next_due.map_or(orphans::INTERVAL, |due| due.min(orphans::INTERVAL)));
         }

@@ -2,6 +2,8 @@
 //!
 //! A UUID stays as it is. Any other id becomes a version 8 UUID that depends only on the database's namespace, the
 //! table's name and the id, so a repeated delivery has the same UUID. These rules must never change.
+//!
+//! The namespace is a random value in `table_identity`. It keeps two databases from deriving the same UUID.
 
 use sha2::{Digest, Sha256};
 use uuid::Uuid;
@@ -10,7 +12,8 @@ use uuid::Uuid;
 pub(super) struct Ids {
     /// The text that precedes an id when it is hashed.
     pub(super) prefix: String,
-    /// The first half of the UUID of every integer id.
+    /// The first 8 bytes of the hash of `prefix`. They fill the bytes of an integer id's UUID that the number leaves
+    /// free.
     integer_prefix: [u8; 8],
 }
 
@@ -63,6 +66,7 @@ impl Ids {
         embedded[1..].copy_from_slice(&bytes[9..]);
 
         let number = i64::from_be_bytes(embedded);
+        // Any UUID yields some number, so derive the UUID again to tell whether it came from that number.
         (self.uuid(&number.to_string()) == uuid).then_some(number)
     }
 }

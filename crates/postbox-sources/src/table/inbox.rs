@@ -1,4 +1,6 @@
 //! Reads a consumer's inbox on PostgreSQL or MySQL, for `postbox reconcile`.
+//!
+//! The inbox has the ids of the events that a consumer has received, by which the consumer drops duplicates.
 
 use crate::admin::inbox::{Inbox, InboxUse};
 use crate::db::location::Location;
@@ -65,10 +67,13 @@ impl Inbox for SqlInbox {
         let has_rows_in =
             |table| self.dialect.flag(&format!("EXISTS (SELECT 1 FROM {schema}.{table} WHERE consumer = {consumer})"));
 
+        // A consumer remembers each event's id or, in `inbox_position`, how far it is with each aggregate.
+        // kinds.
         let has_ids = has_rows_in("inbox");
         let has_positions = has_rows_in("inbox_position");
         let retention_seconds = match self.dialect {
             Dialect::Postgres => format!("extract(epoch FROM {schema}.inbox_retention())::bigint"),
+            // On MySQL, the function returns days.
             Dialect::MySql => format!("{schema}.inbox_retention() * 86400"),
         };
 

@@ -1,5 +1,9 @@
 //! Acquires and keeps a stream's lease in the side tables, for a polled table and for the WAL. Losing either connection
 //! ends the lease term, because after a failover the same keys can belong to other rows.
+//!
+//! The side tables are postbox's `table_*` tables. A lease term is one relay's unbroken hold on the lease, and a
+//! standby is a relay that waits for the lease. A mapping says which column of the source table holds which event
+//! field.
 
 use super::definition::{Table, TableKind};
 use super::maintenance::Maintenance;
@@ -21,8 +25,11 @@ use tokio::sync::Mutex;
 /// One relay's access to a stream's lease, across all of its lease terms.
 pub(crate) struct TableLeases {
     table: Arc<Table>,
-    /// Whether the connection for the lease holds this relay's advisory lock.
+    /// Whether the connection for the lease holds this relay's advisory lock. A standby takes over early if it finds
+    /// that lock free, because the holder has then disconnected.
     early_takeover: AtomicBool,
+    /// Keeps the baseline, the facts about the table that the stream relies on, if the lease table has no column for
+    /// it.
     remembered: Remembered,
     /// What a standby keeps between its attempts.
     standby: Mutex<Option<(Connection, Arc<Mapping>)>>,
@@ -58,7 +65,8 @@ impl TableLeases {
         Candidate { connection, mapping, config: &holder.config, holder: &holder.id, remembered: &self.remembered }
     }
 
-    /// Takes the connection that a standby has kept, or opens one.
+    /// Takes the connection that a standby has kept, or opens one. A new connection also maps the table, and takes this
+    /// relay's advisory lock if early takeover is supported.
     async fn connect(&self, holder: &Holder) -> Result<(Connection, Arc<Mapping>), SourceError> {
         if let Some(kept) = self.standby.lock().await.take() {
             return Ok(kept);
@@ -116,6 +124,7 @@ impl LeaseStore for TableLeases {
 
         let candidate = self.candidate(holder, &connection, &mapping);
         if self.allows_early_takeover() {
+            // If the holder has disconnected, this moves the lease's expiry to the end of the holder's send window.
             candidate.shorten().await?;
         }
 
@@ -127,17 +136,20 @@ impl LeaseStore for TableLeases {
             return self.stand_by((connection, mapping), remaining).await;
         }
 
-        // A standby can get here before it has noticed that the stream halted.
+        // With `halts`, no relay may run the stream while it has a dead event. A standby can get here before it has
+        // noticed the halt.
         if config.halts && has_dead_event(&connection, &self.table, &config.stream).await? {
             return self.stand_by((connection, mapping), RETRY_PAUSE).await;
         }
 
-        // Read after the lease row. A rebase then either shows in the mapping's ids, or makes taking the lease fail.
+        // Map the table again, after reading the lease row. `postbox rebase` changes the derived event ids. A rebase
+        // then either shows in this mapping, or makes taking the lease fail.
         let mapping = schema::open(&connection, &self.table).await?;
         let candidate = self.candidate(holder, &connection, &mapping);
         reported(&candidate, verify(&connection, &mapping, &stored).await).await?;
 
         let reading = self.table.connect(Purpose::Relay).await?;
+        // Set before the write, because the write can succeed without a reply, and the lease must then be released.
         holder.set_may_hold_lease(true);
         let Some((fence, stored)) = candidate.take(&stored).await? else {
             return self.stand_by((connection, mapping), RETRY_PAUSE).await;
@@ -212,6 +224,7 @@ impl Lease for TableLease {
     }
 
     async fn store_suspect(&self, name: Option<&str>, error: Option<&str>) -> Result<(), SourceError> {
+        // `name` is the only event in flight, which a crash would be blamed on. `None` clears the crash history.
         let suspect = match name {
             None => "in_flight = NULL, crashes = 0, suspect = NULL, suspect_crashes = 0".into(),
             Some(name) => format!("in_flight = {}", self.mapping.dialect.literal(name)),
@@ -234,6 +247,7 @@ async fn verify(connection: &Connection, mapping: &Arc<Mapping>, stored: &Stored
         tracing::warn!(stream = %stored.stream, "{problem}; hint: {hint}");
     }
 
+    // Both run their statements on no rows, to test the columns and the privileges. So the size limit does not matter.
     Fetcher::new(mapping.clone(), Detail::Full, 0).check(connection).await?;
     rehearsal::rehearse(connection, mapping, &[]).await.map(drop)
 }
@@ -247,6 +261,7 @@ async fn reported<T>(candidate: &Candidate<'_>, result: Result<T, SourceError>) 
 }
 
 async fn has_dead_event(connection: &Connection, table: &Table, stream: &str) -> Result<bool, SourceError> {
+    // `replay = 0` selects first deliveries, so a failed replay or dead letter does not halt the stream.
     let find_dead = format!(
         "SELECT 1
          FROM {held}

@@ -1,5 +1,8 @@
 //! Background work of the relay that holds a lease: discards held events whose row is gone, and deletes expired rows.
 //! It has a connection of its own, so it never delays delivery.
+//!
+//! An event is held while a row of `table_held` tracks its delivery, for example for a retry. An orphan is a held row
+//! whose row in the source table was deleted, or was marked as published by someone else.
 
 use super::mapping::Mapping;
 use super::state::held::with_ids;
@@ -27,7 +30,7 @@ pub(super) struct Maintenance {
     mapping: Arc<Mapping>,
     config: Arc<SourceConfig>,
     connection: Option<Connection>,
-    /// The id after which the next search for orphans continues.
+    /// The id after which the next search for orphans continues. 0 starts from the first held row.
     searched_through: i64,
 }
 
@@ -40,7 +43,9 @@ impl Maintenance {
     pub(super) async fn run(mut self, mut suspects: mpsc::Receiver<Vec<HeldId>>, meter: Arc<SourceMeter>) {
         let retention_interval = self.retention_interval();
 
-        // The other streams already keep a third connection, for replication or to watch for dead events.
+        // A lease term has two connections. A WAL stream keeps a third for replication, and a stream that halts on a
+        // dead event keeps one to watch for those. To avoid a fourth, they connect for each round, and search less
+        // often.
         let keeps_connection = self.mapping.table.wal.is_none() && !self.config.halts;
         let search_interval = if keeps_connection { orphans::INTERVAL } else { RETENTION_INTERVAL_MAX };
 
@@ -84,6 +89,7 @@ impl Maintenance {
     /// Passes the outcome of retention to the meter, and logs only the first of consecutive failures.
     fn report_retention(&self, meter: &SourceMeter, error: Option<SourceError>) {
         let error = error.map(|error| error.to_string());
+        // `retention_is` stores the new outcome, and returns the one that it replaces.
         let previous_error = meter.retention_is(error.clone());
 
         if let (None, Some(error)) = (previous_error, error) {
@@ -91,7 +97,8 @@ impl Maintenance {
         }
     }
 
-    /// The caller returns the connection only after success, because a failure can leave a transaction open.
+    /// Takes the kept connection, or opens one. The caller puts it back only after success, because a failure can leave
+    /// a transaction open.
     async fn take_connection(&mut self) -> Result<Connection, SourceError> {
         match self.connection.take().filter(|connection| !connection.is_closed()) {
             Some(connection) => Ok(connection),
@@ -103,10 +110,12 @@ impl Maintenance {
         Operation { connection, mapping: &self.mapping, stream: &self.config.stream, act, done: Done::default() }
     }
 
-    /// Checks the reported rows, or else the next of the rows that block their aggregates. Others are checked when they
-    /// are ready to be sent.
+    /// Discards the orphans among the `reported` rows. With `None`, searches the next retry and dead rows instead,
+    /// because those block their aggregates. Other rows are checked when they are ready to be sent.
     pub(super) async fn discard_orphans(&mut self, reported: Option<Vec<HeldId>>) -> Result<(), SourceError> {
         let connection = self.take_connection().await?;
+        // An `Act` describes an admin operation. This one is a discard in the relay's name, with its own text for the
+        // log.
         let act = Act {
             words: "held events without a pending row".into(),
             why: Some("another process deleted the row, or marked it as published".into()),
@@ -147,10 +156,12 @@ impl Maintenance {
         Ok(())
     }
 
-    /// Returns whether more rows have expired.
+    /// Runs one round of each kind of retention. Returns whether any reached its limit, so that more rows may have
+    /// expired.
     async fn delete_expired(&mut self) -> Result<bool, SourceError> {
         let connection = self.take_connection().await?;
         let now = connection.now().await?;
+        // The time `age` ago by the database's clock, in microseconds since the Unix epoch.
         let before = |age| Moment::Ago(age).micros(now);
 
         let mut has_more = false;
@@ -234,6 +245,7 @@ impl Maintenance {
 
         let mut expired = expired.to_owned();
         for other in lease::other_streams(connection, mapping, &self.config.stream).await? {
+            // Only an event store's stream has no pending condition. No column shows which rows it still needs.
             let Some(pending) = other.pending else {
                 let stream = other.stream;
                 let table = mapping.description.label();

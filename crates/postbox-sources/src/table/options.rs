@@ -146,7 +146,8 @@ impl TableOptions {
             || self.clone().event_fields().iter().any(|field| field.is_some())
     }
 
-    /// Options that map nothing but the event's id and its aggregate.
+    /// Options that map nothing but the event's id and its aggregate. The WAL source falls back on them if the full
+    /// mapping fails. An empty string unmaps a field, and `(NULL)` is a SQL expression for no payload.
     pub(super) fn only_identity(mut self) -> TableOptions {
         for field in self.event_fields().into_iter().skip(3) {
             *field = Some(String::new());
@@ -250,6 +251,7 @@ impl WalOptions {
 
     /// Checks the names of the slots and of the publication against PostgreSQL's rules.
     fn validate_replication_names(&self) -> Result<(), SourceError> {
+        // PostgreSQL cuts names to 63 bytes.
         let is_identifier = |name: &str| (1..=63).contains(&name.len()) && !name.contains('\0');
         let is_slot_byte = |byte: u8| byte.is_ascii_lowercase() || byte.is_ascii_digit() || byte == b'_';
         let is_slot_name = |name: &str| is_identifier(name) && name.bytes().all(is_slot_byte);
@@ -269,6 +271,7 @@ impl WalOptions {
 
 /// Maps the columns that Debezium's event router reads. Refuses a mapping that sets one of those fields itself.
 fn map_as_debezium(mapping: &mut TableOptions, debezium: &DebeziumOptions) -> Result<(), SourceError> {
+    // An empty column name leaves the field unmapped.
     let fields = debezium.fields();
     for (key, option, column) in [
         ("event_id", &mut mapping.event_id, fields.id),
@@ -286,7 +289,8 @@ fn map_as_debezium(mapping: &mut TableOptions, debezium: &DebeziumOptions) -> Re
         *option = Some(column.into());
     }
 
-    // Debezium gives no meaning to such columns.
+    // Debezium gives no meaning to such columns. Unless one is configured, an empty string keeps it from being
+    // recognized.
     for option in [&mut mapping.available_at, &mut mapping.aggregate_seq, &mut mapping.schema_version] {
         option.get_or_insert_default();
     }

@@ -16,7 +16,8 @@ pub(crate) struct Checkpoint {
 }
 
 impl Checkpoint {
-    /// Reads the stored form, such as `900 17:17 850:860`. `None` is the start.
+    /// Reads the stored form: `900 17:17 850:860` means that all positions up to 900 were read, except 17 and 850 to
+    /// 860. `None` means that nothing was read, so `highest` is `START`, which is below every position.
     pub(crate) fn parse(stored: Option<&str>) -> Result<Checkpoint, SourceError> {
         let Some(text) = stored else { return Ok(Checkpoint { highest: START, gaps: BTreeMap::new() }) };
 
@@ -71,6 +72,7 @@ impl Checkpoint {
         let mut closed = Vec::new();
         while let Some(gap) = self.gaps.first_entry().filter(|gap| *gap.key() <= through) {
             let (first, last) = gap.remove_entry();
+            // The part of the gap above `through`, if there is one, stays open.
             self.add_gap(through.saturating_add(1), last);
             closed.push((first, last.min(through)));
         }
@@ -80,6 +82,7 @@ impl Checkpoint {
     /// The SQL condition for the positions that are not read yet.
     pub(crate) fn unread_sql(&self, position: &str) -> String {
         let highest = self.highest;
+        // Every unread position is above `lowest`. The bound changes no result, but an index can serve it.
         let lowest = self.gaps.keys().next().map_or(highest, |first| first - 1);
         let gaps = join(self.gaps.iter().map(|(first, last)| format!("[{first},{last}]")), ",");
 

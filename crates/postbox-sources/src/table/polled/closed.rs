@@ -1,5 +1,7 @@
 //! The gaps of an event store that were closed recently. No transaction that drew their positions is still running. But a
 //! writer may draw a position in one transaction and insert its row in a later one, so the reader keeps looking for a while.
+//!
+//! A gap is a range of positions without a visible row. `positions` closes it by removing it from the checkpoint.
 
 use super::positions;
 use crate::db::sql::{Connection, join};
@@ -29,6 +31,7 @@ impl ClosedGaps {
 
     /// The SQL condition that `position` is in one of the gaps.
     pub(super) fn contains_sql(&self, position: &str) -> String {
+        // The result looks like `position::bigint <@ '{[3,3],[5,8]}'::int8multirange`.
         let gaps = join(self.0.iter().map(|(first, last, _)| format!("[{first},{last}]")), ",");
         format!("{position}::bigint <@ '{{{gaps}}}'::int8multirange")
     }
@@ -52,6 +55,7 @@ impl ClosedGaps {
             rows_in_gaps = positions::rows_in(mapping, gaps, GAPS_MAX),
         );
         let rows = connection.query("look for late events", mapping.guarded(find_late)).await?;
+        // The first row is the database's time, in microseconds. Each further row is a late position.
         let now = rows[0].int(0);
         let late = Vec::from_iter(rows[1..].iter().map(|row| row.int(0)));
 

@@ -3,6 +3,8 @@
 //! One such row would fail the write for a whole page, and the page would be sent again and again. So its event waits
 //! instead, and holds up only its own aggregate. Rehearsing doubles the cost of marking, so a relay rehearses its pages only
 //! after a failure.
+//!
+//! A rehearsal is one such trial (`state::rehearsal`). Held rows, in `table_held`, track events that await delivery.
 
 use super::pending;
 use crate::db::sql::{Connection, Dialect};
@@ -27,7 +29,7 @@ pub(crate) struct Rehearsals {
 }
 
 struct State {
-    /// The next rows to rehearse in any case.
+    /// How many more rows are rehearsed whether or not they have failed before. At zero, only `unmarkable` rows are.
     careful_rows: usize,
     /// The rows that have failed their last rehearsal.
     unmarkable: HashSet<String>,
@@ -45,6 +47,7 @@ impl Rehearsals {
         has_failed: bool,
     ) -> Result<Rehearsals, SourceError> {
         let mut is_careful = false;
+        // An event store has no marker, the SQL that finds and marks pending rows, and so nothing to rehearse.
         if mapping.marker().is_some() {
             let has_obstacle = rehearse_sample(connection, mapping, stream, has_failed).await?;
             is_careful = has_failed || has_obstacle;
@@ -59,7 +62,7 @@ impl Rehearsals {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Of the pending rows that are about to be sent, those that need a rehearsal.
+    /// Of the pending rows that are about to be sent, those that need a rehearsal. They count against `careful_rows`.
     pub(crate) fn doubted<'k>(&self, keys: impl Iterator<Item = &'k str>) -> Vec<String> {
         let mut state = self.state();
         let is_doubted = |key: &&str| state.careful_rows > 0 || state.unmarkable.contains(*key);
@@ -98,6 +101,7 @@ async fn rehearse_sample(
 ) -> Result<bool, SourceError> {
     let oldest = pending::list(connection, mapping, stream, SAMPLED_ROWS).await?;
 
+    // `replay = 0` selects first deliveries. Replays and dead letters never mark a row.
     let list_retried = format!(
         "SELECT row_key
          FROM {held}
@@ -117,6 +121,7 @@ async fn rehearse_sample(
     let unchanged = match rehearse(connection, mapping, &sample).await {
         Ok(unchanged) => unchanged,
         Err(error) if connection.is_closed() => return Err(error),
+        // Some row fails the statement. `find_obstacles` identifies it when its event is about to be sent.
         Err(_) => return Ok(true),
     };
 
@@ -127,7 +132,7 @@ async fn rehearse_sample(
     Ok(!unchanged.is_empty())
 }
 
-/// Halves the keys until each failure has its row.
+/// Rehearses the rows together. If that fails, rehearses each half, until every failure is traced to a single row.
 async fn find_obstacles(connection: &Connection, mapping: &Mapping, keys: &[String]) -> Result<Obstacles, SourceError> {
     let mut obstacles = Obstacles::new();
     let mut note = |key: &str, cause: &str| {
@@ -176,6 +181,7 @@ async fn without_locked(
     mapping: &Mapping,
     keys: &[String],
 ) -> Result<Vec<String>, SourceError> {
+    // Ask for the lock that marking takes. On PostgreSQL, an UPDATE of other columns than keys takes the weaker one.
     let lock = if mapping.dialect == Dialect::Postgres && !mapping.deletes() { "NO KEY UPDATE" } else { "UPDATE" };
     let lock_rows = format!(
         "SELECT {key}

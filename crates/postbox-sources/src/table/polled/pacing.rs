@@ -15,6 +15,7 @@ const EMPTY_POLL_FACTOR: u32 = 4;
 const SLOW_PAUSE_MAX: Duration = Duration::from_secs(5);
 
 pub(super) struct Pacing {
+    /// The `poll_interval` setting. Only a slow query makes the pause longer than this.
     pause_max: Duration,
     last_found: Instant,
     next_poll: Instant,
@@ -32,7 +33,8 @@ impl Pacing {
         }
     }
 
-    /// Records a poll that has just ended.
+    /// Records a poll that has just ended and sets the time of the next. The poll listed `found` rows of at most
+    /// `limit`.
     pub(super) fn polled(&mut self, started: Instant, found: usize, limit: usize) {
         let now = Instant::now();
         if found > 0 {

@@ -2,6 +2,9 @@
 //!
 //! Every list starts at the oldest pending row and takes no locks. There is no watermark for a late commit to fall
 //! behind, so a committed row cannot be missed while it is pending.
+//!
+//! A row is pending until it is marked as published or deleted; the mapping's `Marker` has that SQL. A row is held
+//! while `table_held` tracks its event, for example for a retry. `state::held` reads those events instead.
 
 use super::unrecorded::Unrecorded;
 use crate::db::sql::{Connection, Dialect, Row};
@@ -12,7 +15,7 @@ use crate::table::state::{held, rehearsal};
 use postbox_engine::SourceError;
 use std::collections::HashSet;
 
-/// Keeps the text of the query the same between polls, so that its plan can be used again.
+/// The limit is rounded up in these steps. That keeps the query's text the same between polls, so its plan is reused.
 const LIMIT_STEP: usize = 256;
 const LIST_ACTION: &str = "list the pending rows";
 
@@ -24,7 +27,8 @@ pub(super) async fn list_new(
     unrecorded: &Unrecorded,
     limit: usize,
 ) -> Result<Vec<String>, SourceError> {
-    // Taken before the query starts. A row that is recorded while it runs is still pending in its snapshot.
+    // `unrecorded` has the rows that were read and whose results are not stored yet. Copy them before the query starts,
+    // because a row that is marked while the query runs is still pending in the query's snapshot.
     let marked = unrecorded.take_last_marked();
     let pages = unrecorded.through(u64::MAX);
     let read: HashSet<&str> = pages.iter().flat_map(|page| page.iter()).map(|row| &*row.key).collect();
@@ -34,7 +38,8 @@ pub(super) async fn list_new(
     let mut keys = list(connection, mapping, stream, limit).await?;
     keys.retain(|key| !read.contains(&**key));
 
-    // If the row that was marked last is listed, either someone made it pending again, or marking it had no effect.
+    // If the row that was marked last is listed, either someone made it pending again, or marking it had no effect. A
+    // rehearsal, which marks the row and rolls back, tells which: it returns the key if the row stays pending.
     if let Some(marked) = marked
         && keys.contains(&marked)
         && let Some(key) = rehearsal::rehearse(connection, mapping, &[marked]).await?.first()
@@ -86,7 +91,7 @@ struct SequencedList<'a> {
     mapping: &'a Mapping,
     /// Selects the key, the sequence number and the aggregate of a row.
     columns: String,
-    /// See [`unheld_rows`].
+    /// `TABLE WHERE ..` for the pending rows that are not held, from `unheld_rows`.
     rows: &'a str,
     limit: usize,
 }
@@ -129,7 +134,8 @@ impl<'a> SequencedList<'a> {
         )
     }
 
-    /// Like `sorted_sql`, but adds the newer rows that precede one of the oldest in its aggregate.
+    /// Like `sorted_sql`, but adds the newer rows that precede one of the oldest in its aggregate. They get the age
+    /// `limit + 1`, which is after all of the oldest. A row that is in both sets keeps its real age, through `min`.
     fn with_predecessors_sql(&self) -> String {
         let SequencedList { mapping, columns, rows, limit } = self;
         let oldest = self.oldest_sql();
@@ -205,6 +211,8 @@ fn finds_oldest_pending(mapping: &Mapping, marker: &Marker, index: &Index) -> bo
     let appended = if mapping.dialect == Dialect::MySql { mapping.description.primary_key() } else { None };
     let mut columns = index.columns.iter().chain(appended.iter().flat_map(|primary| &primary.columns));
 
+    // The index must mention the done column in its condition, or else start with it, which consumes that column.
+    // Without a done column, any partial index counts, and so does any index if published rows are deleted.
     let selects_pending = match (&marker.field, &index.condition) {
         (Some(done), Some(condition)) => condition.contains(&done.label),
         (Some(done), None) => columns.next() == Some(&done.label),

@@ -3,6 +3,9 @@
 //! A gap is closed only when no transaction can fill it. `nextval` holds a lock on the sequence until its transaction
 //! ends, so the reader notes who holds that lock, waits until they are all gone, and reads once more. Waiting for the
 //! snapshot's xmin is not enough, because a transaction can draw a position before it has a transaction id.
+//!
+//! A position is a row's number from the table's sequence. A gap is a range below the highest position read that had no
+//! visible row, because its transaction was still open or had rolled back. `checkpoint` stores the gaps.
 
 use super::checkpoint::Checkpoint;
 use super::closed::ClosedGaps;
@@ -26,9 +29,11 @@ const WARN_INTERVAL: Duration = Duration::from_secs(60);
 pub(crate) struct Positions {
     sequence: Sequence,
     checkpoint: Checkpoint,
+    /// The gaps that were given up recently, and are still searched for late rows.
     closed: Arc<ClosedGaps>,
-    /// Whether `checkpoint` or `closed` has changed since they were last taken.
+    /// Whether `checkpoint` or `closed` has changed since the last `take_checkpoint`.
     changed: bool,
+    /// The lock holders that an earlier check noted. `None` while the reader waits for none.
     barrier: Option<Barrier>,
     /// The gaps through this position can be closed once the current list is read.
     closable: Option<i64>,
@@ -36,7 +41,8 @@ pub(crate) struct Positions {
     next_warning: Instant,
 }
 
-/// The transactions that may hold positions up to `highest`.
+/// The transactions that may hold positions up to `highest`. Once all of them have ended, the barrier has cleared, and
+/// the gaps up to `highest` can be closed.
 struct Barrier {
     highest: i64,
     transactions: BTreeSet<String>,
@@ -95,7 +101,8 @@ impl Positions {
         self.checkpoint.gaps.len() >= GAPS_MAX
     }
 
-    /// The unread positions, in ascending order. `is_checked` tells that the caller has just checked the table.
+    /// The unread positions, in ascending order. `is_checked` tells that the caller has just compared the table with
+    /// its baseline. Such a call also verifies the sequence, reopens late rows and decides which gaps may be closed.
     pub(super) async fn list(
         &mut self,
         connection: &Connection,
@@ -107,6 +114,7 @@ impl Positions {
         let mut closable = None;
         if is_checked {
             self.next_check = Instant::now() + CHECK_INTERVAL;
+            // The sequence has gone back. This error ends the lease term, and the next term reports the problem.
             if verify_sequence(connection, mapping, &self.sequence, &self.checkpoint).await?.is_some() {
                 return Err(table_changed());
             }
@@ -114,10 +122,12 @@ impl Positions {
             closable = self.check_barrier(connection, is_full).await?;
         }
 
+        // Reading higher positions can add gaps, so a full checkpoint allows it only if gaps are about to close.
         let reads_above = !is_full || closable.is_some();
         let list_unread = self.list_sql(mapping, limit, reads_above);
 
-        // Only a checked list can close gaps. Any other moves the checkpoint through a fetch, which has its own guard.
+        // The guard is a statement that fails if the table was altered, truncated or replaced. A checked list needs it,
+        // because that list can close gaps. Any other list moves the checkpoint only through a guarded fetch.
         let rows = if is_checked {
             connection.query("list new events", mapping.guarded(list_unread)).await?
         } else {
@@ -224,7 +234,8 @@ impl Positions {
         self.changed = true;
     }
 
-    /// The checkpoint in its stored form and the closed gaps, if they have changed or a page needs them anyway.
+    /// The checkpoint in its stored form and the closed gaps, if they have changed or a page needs them anyway. Once
+    /// the whole list has been read (`is_list_done`), this call first closes the gaps through `closable`.
     pub(super) fn take_checkpoint(
         &mut self,
         is_list_done: bool,
@@ -290,7 +301,8 @@ pub(super) fn rows_in(mapping: &Mapping, ranges: impl Iterator<Item = (i64, i64)
     )
 }
 
-/// Refuses a sequence that hands out positions in blocks. Returns the problem if it is behind the checkpoint.
+/// Refuses a sequence that hands out positions in blocks. Returns a message for the operator if the sequence is behind
+/// the checkpoint, and `None` if all is well.
 pub(crate) async fn verify_sequence(
     connection: &Connection,
     mapping: &Mapping,
@@ -328,6 +340,7 @@ pub(crate) async fn verify_sequence(
     )))
 }
 
+/// The last position that the sequence handed out. While `is_called` is false, `last_value` is still to be handed out.
 async fn last_drawn(connection: &Connection, sequence: &Sequence) -> Result<i64, SourceError> {
     let name = &sequence.name;
     let read_sequence = format!("SELECT last_value - (NOT is_called)::int FROM {name}");

@@ -2,6 +2,9 @@
 //! a table without a suitable index is scanned once per list instead of once per page.
 //!
 //! The lease term runs the reader in a task of its own. Each page stays in [`Unrecorded`] until `settle` persists it.
+//!
+//! A key is the text of the column that identifies a row. In an outbox, the relay marks or deletes published rows. An
+//! event store is never written: its keys are positions, and a checkpoint says which of them were read.
 
 use super::baseline::{self, Watch};
 use super::checkpoint::Checkpoint;
@@ -35,7 +38,7 @@ pub(crate) struct Mark {
     pub(super) page: u64,
     /// An event store's checkpoint after the page.
     pub(super) checkpoint: Option<Arc<str>>,
-    /// The gaps that it has closed recently.
+    /// The ranges of missing positions that an event store's reader has recently stopped waiting for.
     pub(super) closed: Option<Arc<ClosedGaps>>,
 }
 
@@ -45,7 +48,9 @@ pub(super) struct Shared {
     pub(super) mapping: Arc<Mapping>,
     pub(super) stream: String,
     pub(super) unrecorded: Unrecorded,
+    /// Compares the table with its baseline: the stored facts by which a replaced table or reused keys are noticed.
     pub(super) watch: Watch,
+    /// Finds the rows that cannot be marked as published, by marking them and rolling back.
     pub(super) rehearsals: Rehearsals,
 }
 
@@ -77,10 +82,12 @@ pub(super) struct Reader {
     positions: Option<Positions>,
     /// The listed keys that are not fetched yet.
     listed: VecDeque<String>,
-    /// The keys of an outbox that the stream may have read.
+    /// The integer keys of an outbox that the stream may have read. Here `Checkpoint` is only a set in memory: every
+    /// key up to `highest`, except those in its gaps.
     seen: Checkpoint,
     /// When an outbox is next compared with its baseline. `positions` decides that for an event store.
     check_at: Instant,
+    /// Whether a check has changed the baseline since the last page.
     has_new_baseline: bool,
     pacing: Pacing,
     ids: Numbering,
@@ -124,7 +131,7 @@ impl Reader {
                 self.fetch(events_max, &mut page, &mut rows).await?;
             }
 
-            // A page without events still causes a write, which stores the baseline.
+            // A new baseline needs a page even if no row was found, because only the write for a page stores it.
             let has_new_baseline = std::mem::take(&mut self.has_new_baseline);
             let is_needed = !rows.is_empty() || has_new_baseline;
             let is_list_done = self.listed.is_empty();
@@ -134,6 +141,7 @@ impl Reader {
             };
 
             if is_needed || progress.is_some() {
+                // The index and the due time of each event that must not be sent yet.
                 let delays = (0..).zip(&rows).filter_map(|(index, row)| Some((index, row.delayed_until?))).collect();
                 let (checkpoint, closed) = progress.unzip();
                 let mark = Mark { page: self.shared.unrecorded.push(rows), checkpoint, closed };
@@ -167,7 +175,7 @@ impl Reader {
         Ok(())
     }
 
-    /// Fails if the table has changed in a way that could lose events.
+    /// Fails if the table has changed in a way that could lose events. A harmless change becomes the new baseline.
     async fn check_table(&mut self) -> Result<(), SourceError> {
         self.check_at = Instant::now() + baseline::INTERVAL;
 
@@ -191,6 +199,8 @@ impl Reader {
         let mut fetch = self.fetcher.fetch(connection, wanted, self.page_bytes_max).await?;
         let keys: Vec<String> = self.listed.drain(..fetch.keys).collect();
 
+        // The table may have been truncated and its keys restarted. Check that now, and detach old held events from the
+        // new rows that have their keys.
         if self.repeats_a_key(&keys) {
             self.check_table().await?;
 
@@ -220,6 +230,7 @@ impl Reader {
             match fetch.rows.get(&key) {
                 Some(row) if row.is_pending() => {
                     let id = self.ids.assign(&key);
+                    // The 0 is the replay number of a first delivery.
                     row.push(mapping, page, (id, 0), None);
                     rows.push(ReadRow { id, key, delayed_until: row.delayed_until(), digest: row.digest() });
                 }
@@ -249,6 +260,7 @@ impl Reader {
         }
 
         while self.seen.gaps.len() > UNSEEN_RANGES_MAX {
+            // The keys of the dropped range count as seen from now on.
             self.seen.gaps.pop_first();
         }
         repeats

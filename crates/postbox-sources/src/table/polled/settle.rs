@@ -1,5 +1,8 @@
 //! Persists delivery results, which is the last step of an event's path. One transaction marks the published rows or
 //! stores the checkpoint, and writes the held rows. It fails unless the lease term still owns the lease.
+//!
+//! A mark is the reader's position after a page, and has nothing to do with marking a row as published. Held rows, in
+//! `table_held`, track the events that are not simply sent once, such as retries.
 
 use super::reader::{Mark, Shared};
 use super::unrecorded::ReadRow;
@@ -21,6 +24,8 @@ pub(super) async fn record(shared: &Shared, lease: &TableLease, changes: &Change
     let results = Results::new(pages, &changes.held);
     let published = results.published_keys();
 
+    // A witness is the key and the digest of a row. The baseline keeps a few, to notice later that keys were reused.
+    // `watch.record` adds these, and returns the baseline only if this write should store it.
     let witnesses = results.sent_rows().filter_map(ReadRow::witness);
     let closed = mark.and_then(|mark| mark.closed.as_deref());
     let baseline = watch.record(witnesses, results.highest_key(mapping), closed);
@@ -43,6 +48,7 @@ pub(super) async fn record(shared: &Shared, lease: &TableLease, changes: &Change
         return Err(explain_failure(connection, replaced.as_deref(), error).await);
     }
 
+    // The next poll checks that this one published key is no longer pending, which shows that marking works.
     unrecorded.recorded(mark.map(|mark| mark.page), published.first().copied());
     Ok(())
 }
@@ -75,6 +81,7 @@ impl<'a> Results<'a> {
     fn published_keys(&self) -> Vec<&str> {
         let sent = self.sent_rows().map(|row| &*row.key);
         let done = first_deliveries(self.held).filter(|change| change.state == HeldState::Done);
+        // An event's origin is the key of its row in the source table.
         sent.chain(done.filter_map(|change| change.event.origin())).collect()
     }
 
@@ -83,6 +90,7 @@ impl<'a> Results<'a> {
         self.passed_rows().filter_map(|row| Some((row.id, row.delayed_until?))).collect()
     }
 
+    /// The highest key among the passed rows. `None` if there are none, or the keys are not integers.
     fn highest_key(&self, mapping: &Mapping) -> Option<i64> {
         if !mapping.has_numbered_keys() {
             return None;
@@ -91,7 +99,7 @@ impl<'a> Results<'a> {
     }
 }
 
-/// Leaves out replays and dead letters, whose results never change the source table.
+/// Leaves out replays (a positive replay number) and dead letters (a negative one). Neither changes the source table.
 fn first_deliveries(changes: &[HeldChange]) -> impl Iterator<Item = &HeldChange> {
     changes.iter().filter(|change| change.event.replay() == 0)
 }
@@ -118,7 +126,9 @@ fn lease_assignments(mapping: &Mapping, mark: Option<&Mark>) -> String {
     assignments
 }
 
-/// `TABLE WHERE ..` for the rows that have taken the keys of rows that were read. Marking those would lose their events.
+/// `TABLE WHERE ..` for the rows that have taken the keys of rows that were read. Marking those would lose their
+/// events. Such a row has a known key with another digest. Only the few rows that were read with a digest are compared.
+/// `None` if there is nothing to compare.
 fn replaced_rows<'a>(mapping: &Mapping, read: impl Iterator<Item = &'a ReadRow>) -> Option<String> {
     mapping.marker()?; // an event store's rows are never marked
 

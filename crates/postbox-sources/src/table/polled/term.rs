@@ -1,5 +1,8 @@
 //! One lease term of a polled table. It verifies the table, starts the reader, and passes each call of the engine on:
 //! new events come from `reader`, held events from `held_events`, and results go to `settle`.
+//!
+//! A lease term is one relay's unbroken hold on the stream's lease. Held events are those with a row in `table_held`,
+//! such as retries. The baseline is what the stream relies on in the table, stored to notice a harmful change.
 
 use super::baseline::{self, Watch};
 use super::checkpoint::Checkpoint;
@@ -20,14 +23,17 @@ use postbox_engine::{Changes, HeldId, HeldPage, HeldQuery, Loaded, LogPage, Sour
 use std::sync::Arc;
 use tokio::task::JoinSet;
 
-/// Precedes the stored key of a suspect that has no held row.
+/// A suspect is the event that is blamed for a relay's crash. If it has no held row, its id is valid for only one term,
+/// so the lease names it by this prefix and its row's key.
 const ROW_PREFIX: &str = "row:";
 
 pub(crate) struct PolledTerm {
     lease: Arc<TableLease>,
     shared: Arc<Shared>,
     held: HeldEvents,
+    /// Asks the reader's task for the next page.
     requests: Requests<Mark>,
+    /// The id that this term gives to the suspect's row. `None` unless the lease names a suspect by its key.
     suspect_id: Option<i64>,
     /// Dropping the term aborts the reader.
     _reader: JoinSet<()>,
@@ -41,6 +47,8 @@ impl Term for PolledTerm {
     async fn start(holder: &Arc<Holder>, lease: &Arc<TableLease>) -> Result<PolledTerm, SourceError> {
         let TableLease { mapping, config, reading, fence, .. } = &**lease;
         let held = HeldRows { connection: reading, mapping, stream: &config.stream };
+        // In postbox's own outbox, detach held events from new rows that got their keys after a `TRUNCATE`. "true" is
+        // the SQL condition for all held rows.
         held.release_reused_keys("true").await?;
 
         // The term's first id is reserved for the row that is blamed for a crash.
@@ -90,6 +98,7 @@ impl Term for PolledTerm {
 
     async fn held(&self, query: &HeldQuery) -> Result<HeldPage, SourceError> {
         let Shared { rehearsals, connection, .. } = &*self.shared;
+        // Finds the rows that cannot be marked as published, by marking them and rolling back. Their events wait.
         let obstacles = |keys: Vec<String>| async move {
             let doubted = rehearsals.doubted(keys.iter().map(String::as_str));
             rehearsals.obstacles(connection, doubted).await
@@ -111,6 +120,7 @@ async fn open(lease: &TableLease, has_failed: bool) -> Result<(Shared, Option<Po
     let rehearsals = Rehearsals::open(connection, mapping, &stored.stream, has_failed).await?;
 
     let store_baseline = Vec::from_iter(fence.store_baseline(&baseline));
+    // `epoch = epoch` changes nothing. It only locks the lease row, and the write fails if the lease was lost.
     fence.write(connection, "store the table's baseline", "epoch = epoch", store_baseline).await?;
 
     let positions = match &mapping.progress {

@@ -7,14 +7,18 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 /// What the write needs to know about a row that was read.
 pub(crate) struct ReadRow {
+    /// The event's number in the order of reading, by which the engine knows it.
     pub(crate) id: i64,
+    /// The row's key in the source table, as text.
     pub(crate) key: String,
+    /// The event's due time in microseconds since the Unix epoch, if that was in the future when the row was read.
     pub(crate) delayed_until: Option<i64>,
-    /// Only a few rows of each page have one.
+    /// A hash that tells this row from another with the same key. Only the first and last row of a fetch can have one.
     pub(super) digest: Option<String>,
 }
 
 impl ReadRow {
+    /// The integer key and the digest, by which `baseline` later notices that another row has taken the key.
     pub(crate) fn witness(&self) -> Option<Witness> {
         let digest = self.digest.as_ref()?;
         let key = self.key.parse().ok()?;
@@ -52,7 +56,8 @@ impl Unrecorded {
         (state.first..=last).zip(&state.pages).map(|(_, page)| page.clone()).collect()
     }
 
-    /// Forgets the pages up to and including `last`, once their write has committed.
+    /// Forgets the pages up to and including `last`, once their write has committed. `None` forgets no page. `marked`
+    /// is the key of one row that the write marked as published.
     pub(crate) fn recorded(&self, last: Option<u64>, marked: Option<&str>) {
         let mut state = self.pages();
         if let Some(last) = last {
@@ -66,11 +71,12 @@ impl Unrecorded {
         }
     }
 
-    /// A key that should no longer be pending.
+    /// Takes a key that should no longer be pending. If the reader lists it again, marking may have no effect.
     pub(super) fn take_last_marked(&self) -> Option<String> {
         self.pages().last_marked.take()
     }
 
+    /// The row key of the event with this id. `None` if no unrecorded page has the event.
     pub(crate) fn key_of(&self, id: i64) -> Option<String> {
         let state = self.pages();
         let row = state.pages.iter().flat_map(|page| page.iter()).find(|row| row.id == id)?;

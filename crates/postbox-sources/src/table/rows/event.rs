@@ -1,5 +1,8 @@
 //! Turns a row into an event. A field that cannot be decoded makes the event unreadable, with the first problem as its
 //! reason. The WAL source builds the same rows from the values that it receives.
+//!
+//! A WAL source also stores copies of the events that it cannot send at once, in `wal_event`. `mapping.table.wal` is
+//! set when a row is such a copy. Times are in microseconds since the Unix epoch.
 
 use super::select::{
     AGGREGATE_ID, AGGREGATE_SEQ, AGGREGATE_TYPE, AVAILABLE_AT, CONTENT_TYPE, CREATED_AT, DESTINATION, DIGEST,
@@ -23,7 +26,8 @@ pub(crate) struct Fetched {
     row: Row,
     /// Why only a part of the row could be selected.
     failure: Option<String>,
-    /// Whether the event only has to wait for that failure to end.
+    /// Whether `failure` is instead a reason to wait, such as a row that cannot be marked. The event does not become
+    /// dead.
     is_blocked: bool,
 }
 
@@ -38,8 +42,8 @@ impl Fetched {
         self.is_blocked = true;
     }
 
-    /// A row that was not selected, but received. `cells` has text, and times in microseconds; see
-    /// [`cell_fields`](super::cell_fields).
+    /// A row that was received from the WAL instead of selected. `cells` has each value with its place from
+    /// `cell_fields`. The values are text, and times are in microseconds.
     pub(crate) fn from_cells(
         key: String,
         cells: impl IntoIterator<Item = (usize, Option<Bytes>)>,
@@ -64,7 +68,8 @@ impl Fetched {
         self.row.optional_text(KEY).unwrap_or_default()
     }
 
-    /// See [`Mapping::digest_sql`]. Not for the copies of a WAL source.
+    /// A hash that tells this row from another with the same key. Only the first and the last row of a query can have
+    /// one. Do not call this for the copies of a WAL source, which have `PROBLEM` in that place.
     pub(crate) fn digest(&self) -> Option<String> {
         self.row.optional_string(DIGEST)
     }
@@ -83,7 +88,9 @@ impl Fetched {
         self.available_at().filter(|due| *due > self.row.int(NOW))
     }
 
-    /// Adds the event to a page. `first_read_at` is its time if the row has none.
+    /// Adds the event to a page, with the row's key as its origin. `held` is the engine's id for the event and its
+    /// replay number, which is 0 for a first delivery. `first_read_at` is the event's creation time if the row has
+    /// none.
     pub(crate) fn push(&self, mapping: &Mapping, page: &mut PageBuilder, held: HeldId, first_read_at: Option<i64>) {
         self.with_parts(mapping, held, first_read_at, |parts| page.push(&parts));
         page.set_last_origin(&self.key());
@@ -91,6 +98,7 @@ impl Fetched {
         if self.is_blocked {
             postbox_engine::internal::block_last(page);
         }
+        // A copy may describe its message verbatim: the exact headers, key, partition and timestamp to send.
         if mapping.table.wal.is_some()
             && let Ok(Some(verbatim)) = self.row.cell(VERBATIM)
         {
@@ -148,6 +156,7 @@ impl Fetched {
 
     /// What makes the event unreadable before any of its fields is decoded.
     fn known_problem(&self, mapping: &Mapping) -> Option<String> {
+        // `SIZE` is NULL unless the content exceeds the size limit.
         let oversize = self.row.optional_int(SIZE).map(size_limit::reason);
         let stored_problem = if mapping.table.wal.is_some() { self.row.optional_string(PROBLEM) } else { None };
         self.failure.clone().or(oversize).or(stored_problem)
@@ -242,11 +251,12 @@ impl<'a> Cells<'a> {
             Err(()) => self.fail(field, "is not valid UTF-8"),
         }
 
-        // The event keeps what it has of its name, so that it can be found, and blocks its aggregate if it should.
+        // The event is unreadable, but keeps as much of the name as can be decoded. An operator can then find the
+        // event, and it still blocks its aggregate if dead events do.
         self.row.optional_text(column)
     }
 
-    /// A name whose default would send the event to the wrong destination, or under the wrong id.
+    /// Reads a name that must not be NULL, because its default would give the event the wrong destination or id.
     fn required(&mut self, column: usize, field: &str) -> Option<Cow<'a, str>> {
         self.name(column, field).or_else(|| self.fail(field, "is NULL"))
     }
@@ -256,6 +266,7 @@ impl<'a> Cells<'a> {
         text.parse().ok().or_else(|| self.fail(field, "is not an integer within range"))
     }
 
+    /// Reads the headers or a payload column. `None` if the cell is NULL or the field is not mapped.
     fn content(&mut self, column: usize, mapped: Option<&Field>, field: &str) -> Option<Cow<'a, [u8]>> {
         let cell = self.row.cell(column).unwrap_or_else(|()| self.fail(field, "is not valid UTF-8"))?;
         match (self.mapping.dialect, mapped?.kind) {
@@ -267,6 +278,7 @@ impl<'a> Cells<'a> {
 
 /// Decodes bytea in PostgreSQL's `hex` output format, which the session selects.
 pub(crate) fn decode_hex(text: &[u8]) -> Vec<u8> {
+    // In ASCII, '0' to '9' end in their value. 'a' to 'f' end in 1 to 6 and have bit 6 set, which adds 9.
     let digit = |byte: u8| (byte & 0xf) + 9 * (byte >> 6);
 
     // The first pair is the prefix `\x`.

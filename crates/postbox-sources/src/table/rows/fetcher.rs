@@ -20,11 +20,13 @@ const GROWTH: usize = 8;
 
 pub(crate) struct Fetcher {
     mapping: Arc<Mapping>,
+    /// How much of each row is selected: the key, also the names and times, or everything.
     detail: Detail,
+    /// A row with more content than this comes without it, and becomes an unreadable event.
     event_bytes_max: i64,
     /// The most rows that the next query fetches.
     rows_max: AtomicUsize,
-    /// The average size of the last rows.
+    /// The average size of the last rows. At least 1, because it is a divisor.
     row_bytes: AtomicUsize,
 }
 
@@ -64,6 +66,7 @@ impl Fetcher {
         bytes_max: usize,
     ) -> Result<Fetch, SourceError> {
         let fields = &self.mapping.fields;
+        // Where an expression fails, MariaDB may return NULL with only a warning. This flag makes that an error.
         let has_expressions = fields.all().iter().any(|(_, field)| field.is_some_and(|field| field.column.is_none()));
 
         let mut detail = self.detail;
@@ -74,6 +77,7 @@ impl Fetcher {
             count = count.min(bytes_max / 2 / self.row_bytes.load(Relaxed)).max(1);
             let select = self.mapping.guarded(rows_sql(&self.mapping, &keys[..count], detail, self.event_bytes_max));
 
+            // `rows` is `None` if the result exceeded `bytes_max`. `bytes` is its size in either case.
             let error = match connection.query_within("read events", select, bytes_max, has_expressions).await {
                 Ok((rows, bytes)) => {
                     self.row_bytes.store((bytes / count).max(1), Relaxed);
@@ -116,6 +120,7 @@ impl Fetcher {
         while !rest.is_empty() {
             let fetch = self.fetch(connection, rest, usize::MAX).await?;
             for row in rest[..fetch.keys].iter().filter_map(|key| fetch.rows.get(key)) {
+                // These events are not claimed, so 0 stands in for their id and their replay number.
                 row.push(&self.mapping, &mut page, (0, 0), None);
             }
             rest = &rest[fetch.keys..];
@@ -142,7 +147,7 @@ impl Fetcher {
         Ok(found)
     }
 
-    /// Marking one such row as published would mark the other too.
+    /// The error for two rows with one key. Marking one of them as published would mark the other too.
     fn duplicate_key(&self, key: &str) -> SourceError {
         let table = self.mapping.description.label();
         let column = &self.mapping.key.label;

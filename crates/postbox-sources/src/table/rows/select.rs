@@ -8,6 +8,7 @@ pub(super) const NAME_MAX: usize = 1 << 16;
 
 // The columns of `rows_sql`.
 pub(super) const KEY: usize = 0;
+/// Whether the row is still to be published or, in an event store, passes the filter.
 pub(super) const PENDING: usize = 1;
 pub(super) const ID: usize = 2;
 pub(super) const AGGREGATE_TYPE: usize = 3;
@@ -19,19 +20,22 @@ pub(super) const AGGREGATE_SEQ: usize = 8;
 pub(super) const SCHEMA_VERSION: usize = 9;
 pub(super) const CREATED_AT: usize = 10;
 pub(super) const AVAILABLE_AT: usize = 11;
+/// The database's time, in microseconds like the two times above. NULL if no field needs it.
 pub(super) const NOW: usize = 12;
 /// The size of the content if it exceeds the limit, and otherwise NULL.
 pub(super) const SIZE: usize = 13;
 pub(super) const HEADERS: usize = 14;
 pub(super) const PAYLOAD: usize = 15;
 pub(super) const PAYLOAD_BINARY: usize = 16;
-// Only in the copies of a WAL source.
+// Only in `wal_event`, where a WAL source keeps copies of its events: why the event is unreadable, and the encoded
+// description of its exact message.
 pub(super) const PROBLEM: usize = 17;
 pub(super) const VERBATIM: usize = 18;
-// Only in other tables, and only for the first and the last row of a query.
+// Only in other tables, and only for the first and the last row of a query: a hash that tells the row from another with
+// the same key.
 pub(super) const DIGEST: usize = 17;
 
-/// How much of a row is selected.
+/// How much of a row is selected. Each level includes those before it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Detail {
     Key,
@@ -51,6 +55,8 @@ pub(super) fn rows_sql(mapping: &Mapping, keys: &[impl AsRef<str>], detail: Deta
         None => ("digest", format!("{} AS digest", digest_column(mapping, keys, detail))),
     };
 
+    // The inner query computes each value once (`evaluate_once`). The outer one adds up the sizes of headers and
+    // payloads, and returns either that sum or the content.
     let content_columns = || HEADERS..=PAYLOAD_BINARY;
     let size = join(content_columns().map(|n| format!("coalesce(octet_length(c{n}), 0)")), " + ");
     let content = join(content_columns().map(|n| format!("CASE WHEN {size} <= {event_bytes_max} THEN c{n} END")), ", ");
@@ -79,6 +85,7 @@ fn value_columns(mapping: &Mapping, detail: Detail) -> [String; PAYLOAD_BINARY +
     let content = |field: &Option<Field>| or_null(Detail::Full, content_column(mapping, field.as_ref()));
 
     let pending = if detail > Detail::Key { mapping.send_condition() } else { None };
+    // The clock tells whether an event is delayed, and stands in for a missing `created_at`.
     let needs_clock = fields.available_at.is_some() || fields.created_at.is_none() || detail == Detail::Key;
     let now = if needs_clock { mapping.dialect.now() } else { "NULL" };
 

@@ -11,11 +11,12 @@ use postbox_engine::SourceError;
 
 const SQL: Dialect = Dialect::Postgres;
 const WRITE: &str = "SELECT, INSERT, UPDATE, DELETE";
-/// The relay's privileges on each of [`TABLES`].
+/// The relay's privileges on each side table, in the order of `TABLES`: identity, lease, held and operation.
 const SIDE_TABLE_PRIVILEGES: [&str; 4] = ["SELECT", WRITE, WRITE, "SELECT, INSERT"];
 
 /// The least grants that a relay needs. The writers of an existing table keep the privileges that they have.
 pub(crate) fn script(table: &Table, part: &str, roles: &Roles) -> Result<String, SourceError> {
+    // Other parts, such as the inbox, do not depend on the table.
     if part != "outbox" {
         return part_script(&table.location.schema, part, roles);
     }
@@ -73,6 +74,7 @@ fn polled_grants(table: &Table, roles: &Roles, relay: &str) -> Vec<String> {
         lines.extend(postgres_grants(table, relay));
     }
 
+    // postbox's own outbox on MySQL has no earlier writers, so a separate writer needs its grant too.
     if table.is_own && roles.relay.is_some() {
         // On MariaDB, ORMs read the generated values with INSERT .. RETURNING.
         let writer = dialect.identifier(&roles.writer);
@@ -88,6 +90,8 @@ fn polled_privileges(table: &Table) -> &'static str {
     }
 
     let options = &table.options;
+    // A preset, the mapping for a library's table, may set `done = "delete"`. Without a connection, any of its rules
+    // that does so counts.
     let by_preset = options.done.is_none() && table.preset.is_some_and(|preset| preset.mentions("done", "delete"));
     let deletes = options.deletes_when_done() || by_preset || options.delete_after.is_some();
     match table.kind {
@@ -111,7 +115,9 @@ fn table_id(table: &Table) -> String {
     format!("{}::regclass", SQL.literal(&catalog::sql_name(SQL, &table.options.name)))
 }
 
-/// Grants access to the table's schema, and to the sequences that may generate its keys.
+/// Grants access to the table's schema, and to the sequences that may generate its keys. The result is a `DO` block
+/// that looks up their names when it runs. It takes the configured sequence, or else those of all columns, and adds the
+/// preset's.
 fn related_objects(table: &Table, relay: &str) -> String {
     let id = table_id(table);
     let relay = SQL.literal(relay);
@@ -141,6 +147,7 @@ fn related_objects(table: &Table, relay: &str) -> String {
     )
 }
 
+/// Whether the configuration or the preset reads content with `lo_get`, PostgreSQL's function for large objects.
 fn reads_large_objects(table: &Table) -> bool {
     const CALL: &str = "lo_get(";
     let configured = [&table.options.payload, &table.options.headers];
@@ -148,7 +155,8 @@ fn reads_large_objects(table: &Table) -> bool {
         || table.preset.is_some_and(|preset| preset.mentions("bytes", CALL))
 }
 
-/// Each large object has privileges of its own, and PostgreSQL before 18 has no default for new ones.
+/// Each large object has privileges of its own, and PostgreSQL before 18 has no default for new ones. So the script
+/// turns off those checks for the relay's role, if the table has a column that can refer to a large object.
 fn large_objects(table: &Table, relay: &str) -> String {
     format!(
         "-- This lets the relay read and write every large object, and needs a superuser. Without one, make {relay} a member of\n\

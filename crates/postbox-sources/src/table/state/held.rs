@@ -1,4 +1,10 @@
 //! Reads held rows for the engine: the keys that are held, and the events that are ready to be sent.
+//!
+//! A row of `table_held` tracks an event that failed, waits, is delayed or is replayed. Its `row_key` names the row of
+//! the source table that has the payload. Its `order_key` is a hash of the aggregate, and is what "key" means to the
+//! engine. A key is open if its waiting events may be sent. A `HeldId` is `(id, replay)`, where `replay` is 0 for the
+//! first delivery, positive for a replay and negative for a dead letter. Times are in microseconds, by the database's
+//! clock.
 
 use super::FINISHED;
 use crate::db::sql::{Connection, Row, join};
@@ -80,11 +86,13 @@ struct Ready {
     order_key: u64,
     state: HeldState,
     attempts: u32,
+    /// The total backoff between those attempts.
     failing: Duration,
     due_at: Option<i64>,
     /// The last admin operation that changed the row.
     operation: i64,
-    /// The row in the source table was marked when the event was discarded.
+    /// The row in the source table was marked when the event was discarded. If an operator retries the event, its row
+    /// is therefore not expected to be pending.
     is_marked: bool,
     created_at: i64,
 }
@@ -122,6 +130,7 @@ impl Ready {
     fn add_event(&self, mapping: &Mapping, source_row: &Fetched, events: &mut Vec<HeldEvent>) {
         let mut page = PageBuilder::default();
         source_row.push(mapping, &mut page, self.id, Some(self.created_at));
+        // The event keeps the key that it was held under, even if its aggregate was corrected since.
         page.set_last_key(self.order_key);
 
         let Ready { attempts, failing, state, operation, .. } = *self;
@@ -137,7 +146,7 @@ fn pending_keys(ready: &[Ready], fetch: &Fetch) -> Vec<String> {
 }
 
 impl HeldRows<'_> {
-    /// `table_held WHERE ..` for the stream's rows.
+    /// `table_held WHERE ..` for the stream's rows, to be continued with `AND`. MySQL is forced to use `index`.
     fn rows(&self, index: &str) -> String {
         let held = self.mapping.table.side_table("held");
         let force_index = self.mapping.dialect.force_index(index);
@@ -145,8 +154,9 @@ impl HeldRows<'_> {
         format!("{held}{force_index} WHERE stream = {stream}")
     }
 
-    /// After `TRUNCATE`, new events in postbox's own outbox get the keys of held ones. Those that meet `condition` get a key
-    /// that no row has, and are then discarded like any event whose row was deleted.
+    /// After `TRUNCATE`, new events in postbox's own outbox get the row keys of held ones. Of the held rows that meet
+    /// the SQL `condition`, those whose source row has another event id get the row key -1, which no row has. They are
+    /// then discarded like any event whose row was deleted.
     pub(crate) async fn release_reused_keys(&self, condition: &str) -> Result<(), SourceError> {
         if !self.mapping.table.is_own {
             return Ok(());
@@ -185,7 +195,7 @@ impl HeldRows<'_> {
     pub(crate) async fn load(&self, policy: DeadPolicy, known: &[HeldId]) -> Result<Loaded, SourceError> {
         let dialect = self.mapping.dialect;
 
-        // Read first, so that a concurrent operation causes a reload.
+        // Read the newest admin operation's number before the rows, so that a concurrent operation causes a reload.
         let read_summary = format!(
             "SELECT last_operation,
                (SELECT due_at
@@ -204,6 +214,7 @@ impl HeldRows<'_> {
         let last_operation = summary.int(0);
         let next_due = summary.optional_int(1).map(duration);
 
+        // For each key: the number of rows that its later events wait behind, and whether one is a retry or dead.
         let count_by_key = format!(
             "SELECT order_key, count(*), max({is_blocking})
              FROM {rows_by_state}
@@ -259,6 +270,8 @@ impl HeldRows<'_> {
         }
         self.add_letters(&mut events).await?;
 
+        // `left` has the ready rows that did not fit, so the engine should ask again at once. If the page had only
+        // orphans, which are rows without an event, it first gives the maintenance time to discard them.
         let left = &ready[taken..];
         let next_due = if left.is_empty() {
             later.map(|due| duration(due - now))
@@ -267,6 +280,7 @@ impl HeldRows<'_> {
         } else {
             Some(Duration::ZERO)
         };
+        // Every row that is due by `due_until` is in this page or already claimed.
         let first_left_due = left.iter().filter_map(|held| held.due_at).min();
         let due_until = first_left_due.map_or(now, |due| due - 1);
 

@@ -2,6 +2,9 @@
 //!
 //! The side tables are in the same database as the source table, so one transaction changes both. Each such transaction
 //! first locks the stream's lease row.
+//!
+//! The side tables are postbox's `table_*` tables. An event is held while a row of `table_held` tracks its delivery,
+//! for example because it failed or is delayed. Its payload stays in the source table.
 
 pub(super) mod grants;
 pub(super) mod held;

@@ -3,6 +3,9 @@
 //! Each batch is one transaction that locks the lease row, so it never interleaves with a relay's write. The relay
 //! notices the change at its next renewal. The transaction spans several calls, so the caller must have the connection
 //! to itself, and must drop it after an error.
+//!
+//! A held row, in `table_held`, tracks an event's delivery. Its id is `(id, replay)`, where `replay` is 0 for the first
+//! delivery. Each batch that changes events adds one record to `table_operation`, and is known by that record's id.
 
 use super::FINISHED;
 use super::held::{HeldRows, with_ids};
@@ -23,6 +26,7 @@ pub(crate) struct Operation<'a> {
     pub(crate) connection: &'a Connection,
     pub(crate) mapping: &'a Mapping,
     pub(crate) stream: &'a str,
+    /// What was requested, by whom and why.
     pub(crate) act: &'a Act,
     pub(crate) done: Done,
 }
@@ -30,6 +34,7 @@ pub(crate) struct Operation<'a> {
 /// A held row that an operation may change.
 pub(crate) struct Target {
     pub(crate) id: HeldId,
+    /// The key of the event's row in the source table.
     pub(crate) row_key: String,
     /// The row in the source table was marked when the event was discarded.
     pub(crate) is_marked: bool,
@@ -63,8 +68,10 @@ pub(crate) async fn begin(connection: &Connection, mapping: &Mapping, stream: &s
 pub(crate) struct LogRecord<'a> {
     pub(crate) stream: &'a str,
     pub(crate) id: i64,
+    /// The id of the first record of the same operation.
     pub(crate) request: i64,
     pub(crate) verb: &'static str,
+    /// The selection of events, in words.
     pub(crate) selection: &'a str,
     pub(crate) events: usize,
     pub(crate) who: &'a str,
@@ -102,7 +109,8 @@ impl Operation<'_> {
         begin(self.connection, self.mapping, self.stream).await
     }
 
-    /// The id of the operation's first log record, given the id of the current batch.
+    /// The id of the operation's first log record, given the id of the current batch. `done.record` is 0 until a batch
+    /// has changed something.
     pub(crate) fn request(&self, id: i64) -> i64 {
         if self.done.record == 0 { id } else { self.done.record }
     }
@@ -158,6 +166,8 @@ impl Operation<'_> {
         let id = self.begin().await?;
         let is_candidate = ids_of(candidates);
         let held = HeldRows { connection: self.connection, mapping: self.mapping, stream: self.stream };
+        // After a `TRUNCATE` of postbox's own outbox, a candidate's key may belong to a new row, which must be left
+        // alone.
         held.release_reused_keys(&is_candidate).await?;
 
         let targets = self.select(&format!("{is_candidate} AND {condition}")).await?;
@@ -177,7 +187,8 @@ impl Operation<'_> {
     ) -> Result<(), SourceError> {
         let id = self.begin().await?;
 
-        // A replay numbers its events from 1, across its batches.
+        // A replay numbers its events from 1, across its batches. Its `replay` number is the id of its first record.
+        // The rows keep only metadata and the origin, the key by which the relay fetches each event when it is due.
         let mut page = PageBuilder::default();
         let mut due_times = HashMap::new();
         for (index, event) in (self.done.events..).zip(events) {
@@ -231,6 +242,7 @@ impl Operation<'_> {
         let pending = self.mapping.dialect.flag(self.mapping.marker().map_or("true", |marker| &marker.pending));
         let is_pending = self.source_values(&targets, &pending, Row::flag).await?;
 
+        // Only a first delivery needs a pending row, and not if an earlier discard has marked that row.
         targets.retain(|target| match is_pending.get(&target.row_key) {
             Some(is_pending) => target.is_first_delivery() && !target.is_marked && !is_pending,
             None => true,
@@ -276,7 +288,8 @@ impl Operation<'_> {
         let reset = self.update(id, targets, "state = 'waiting', due_at = NULL, attempts = 0, failing = 0");
         let mut statements = vec![reset];
 
-        // An event may have been discarded before it was due.
+        // An event may have been discarded before it was due. If its `available_at` is still ahead, it is delayed
+        // again.
         let Some(available_at) = &self.mapping.fields.available_at else { return Ok(statements) };
         let due_times = self.source_values(targets, &self.mapping.micros(Some(available_at)), Row::micros).await?;
         let now = self.connection.now().await?;

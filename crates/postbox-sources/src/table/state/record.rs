@@ -1,5 +1,9 @@
 //! The statements that persist delivery results: the held rows, and the failures that are copied into the source table.
 //! The caller runs them in the transaction that locks the lease row.
+//!
+//! A held row, in `table_held`, tracks an event that failed, waits, is delayed or is replayed. Its `operation` (`act`
+//! in the engine) is the last admin operation that changed it. Its `row_key` (the event's origin) is the key of the row
+//! in the source table. `mapping.has_operations` tells whether the table has the column `history`.
 
 use crate::admin::history::{self, HISTORY_CHARS_MAX};
 use crate::db::sql::{Dialect, join};
@@ -25,6 +29,7 @@ const MYSQL_APPLIES: &str = "operation = VALUES(operation) OR VALUES(state) IN (
 pub(crate) struct HeldWriter<'a> {
     pub(crate) mapping: &'a Mapping,
     pub(crate) stream: &'a str,
+    /// The relay's name. `None` if an admin operation writes the rows.
     pub(crate) relay: Option<&'a str>,
 }
 
@@ -46,8 +51,9 @@ impl HeldWriter<'_> {
         changes.chunks(ROWS_MAX).map(insert).collect()
     }
 
-    /// The clause that updates an existing row. A later admin operation wins, except over a publication or a new dead
-    /// letter.
+    /// The clause that updates an existing row. If the row's `operation` differs, an operator has changed the row since
+    /// the event was claimed, and the update is skipped. A publication ('done') or a new dead letter ('replay') always
+    /// applies.
     fn conflict_sql(&self) -> String {
         let append_history = self.append_history_sql();
 
@@ -133,6 +139,7 @@ impl HeldWriter<'_> {
         )
     }
 
+    /// SQL for `due_at`, in microseconds since the Unix epoch. NULL for a state that waits for no time.
     fn due_at_value(&self, change: &HeldChange, due_times: &HashMap<i64, i64>) -> String {
         let event = &change.event;
         match (change.state, due_times.get(&event.id())) {
@@ -162,7 +169,8 @@ impl HeldWriter<'_> {
     }
 }
 
-/// Copies the failures of first deliveries into the source table's own columns. A blocked row cannot be written.
+/// Copies the failures of first deliveries (replay number 0) into the source table's own columns for attempts and
+/// errors. A blocked event is left out: it waits because its row cannot be written.
 pub(crate) fn write_back_failures(mapping: &Mapping, changes: &[HeldChange]) -> Vec<String> {
     // Rows with the same attempts and error share a statement.
     let mut failures: BTreeMap<(u32, &str), Vec<&str>> = BTreeMap::new();

@@ -14,15 +14,18 @@ pub(crate) async fn rehearse(
     mapping: &Mapping,
     keys: &[String],
 ) -> Result<Vec<String>, SourceError> {
+    // The marker is the SQL that finds and marks pending rows. An event store has none, because it is never written.
     let Some(marker) = mapping.marker() else { return Ok(Vec::new()) };
 
     let begin = match mapping.dialect {
         // A deferred constraint would fail only the real commit.
         Dialect::Postgres => "BEGIN; SET CONSTRAINTS ALL IMMEDIATE".into(),
+        // The guard fails unless the table uses InnoDB, because another engine would not roll back.
         Dialect::MySql => format!("BEGIN; {}", mapping.innodb_guard()),
     };
     let mut statements = vec![begin];
 
+    // Without keys, run a statement that matches no row. A marker without assignments deletes published rows.
     match (keys, &marker.assignments) {
         ([], Some(assignments)) => statements.push(mapping.update(assignments, keys)),
         ([], None) => statements.push(format!("DELETE FROM {table} WHERE false", table = mapping.name)),

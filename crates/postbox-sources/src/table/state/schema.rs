@@ -1,4 +1,6 @@
 //! Installs the side tables, and checks that they are there before a table is mapped.
+//!
+//! The side tables are the `table_*` tables that hold the relay's state. A part is a named series of migrations.
 
 use crate::admin::{Migrated, find_part};
 use crate::db::ledger;
@@ -34,7 +36,7 @@ const MYSQL: Part = Part {
     ],
 };
 
-/// The side tables, without their prefix.
+/// The side tables, without their prefix `table_`.
 pub(crate) const TABLES: [&str; 4] = ["identity", "lease", "held", "operation"];
 
 /// The parts that `postbox migrate NAME` installs. For an existing table, `outbox` means only the side tables.
@@ -44,6 +46,7 @@ fn parts(table: &Table, name: &str) -> Result<Vec<&'static Part>, SourceError> {
         Dialect::MySql => (schema::MYSQL, &MYSQL),
     };
     Ok(match name {
+        // `is_own` is postbox's own outbox on MySQL, so the outbox table is installed too.
         "outbox" if table.is_own => vec![find_part(own, name)?, side_tables],
         "outbox" if table.wal.is_some() => vec![side_tables, &WAL],
         "outbox" => vec![side_tables],
@@ -94,6 +97,7 @@ fn repeatable_mysql_script(schema: &str) -> String {
         let alter_bytes = Dialect::MySql.bytes(alter.as_bytes());
         let alter_text = format!("CONVERT({alter_bytes} USING utf8mb4)");
 
+        // The script runs the ALTER as a prepared statement, or `DO 0`, which does nothing, if the column exists.
         let guarded = format!(
             "-- Adds the column {column} to {table}, unless it exists.\n\
              SET @postbox_sql = IF(EXISTS (\
@@ -110,6 +114,7 @@ fn repeatable_mysql_script(schema: &str) -> String {
 
 /// What [`require`] finds in the side tables.
 pub(crate) struct Installed {
+    /// The namespace of derived event ids, and how each stream last mapped its table.
     pub(crate) known: Known,
     /// Whether the side tables are at version 2, which keeps a history of attempts and excludes relays that ignore pauses.
     pub(crate) has_operations: bool,
@@ -139,6 +144,7 @@ pub(crate) async fn require(connection: &Connection, table: &Table) -> Result<In
     for part in parts(table, "outbox")? {
         let applied = if exists("migration") { connection.applied_migrations(schema, part).await? } else { Vec::new() };
         let version = ledger::verify(&applied, part, dialect.checksum()).map_err(|why| problem(&why))?;
+        // Version 0 means that no migration of the part has run.
         if version == 0 {
             return Err(problem("postbox's tables do not exist; hint: run `postbox migrate`"));
         }
@@ -160,6 +166,7 @@ pub(crate) async fn require(connection: &Connection, table: &Table) -> Result<In
     };
     let known = Known { namespace: identity.text(0), streams: lease::mappings(connection, table).await?.into() };
 
+    // The version of the `table_baseline` migration in the lists above.
     let baseline_version = if dialect == Dialect::Postgres { 4 } else { 3 };
     Ok(Installed {
         known,

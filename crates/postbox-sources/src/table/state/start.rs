@@ -9,7 +9,8 @@ use std::time::Duration;
 /// Below every position. It is also a valid SQL literal, which `i64::MIN` is not.
 pub(crate) const START: i64 = -i64::MAX;
 
-/// The last position that a new stream skips, if it begins with the events that were written `age` ago.
+/// The last position that a new stream skips, if it begins with the events that were written `age` ago. An `age` of
+/// zero skips all existing rows. `None` skips nothing, as for an empty table.
 pub(crate) async fn start_position(
     connection: &Connection,
     mapping: &Mapping,
@@ -34,6 +35,7 @@ pub(crate) async fn start_position(
         )));
     };
 
+    // Start just before the first recent row. If there is none, `first_recent` is NULL, and all rows are skipped.
     let find_start = format!("SELECT coalesce({first_recent} - 1, (SELECT max({position}) FROM {table}))");
     let row = connection.query_one("find the stream's first position", find_start).await?;
     Ok(row.optional_int(0).filter(|start| *start > START))

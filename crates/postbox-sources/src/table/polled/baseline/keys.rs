@@ -3,6 +3,9 @@
 //!
 //! The counter shows a reset only until the writers have passed the old keys. So the stream also remembers a few
 //! *witnesses*: the key and the digest of its first and its latest published rows.
+//!
+//! The counter is the last key that the sequence or `AUTO_INCREMENT` handed out. A digest is a hash of a few of a row's
+//! columns. `mapping.marker()` is the SQL for an outbox's pending rows, and `None` for an event store.
 
 use super::{ACTION, accept_sql};
 use crate::db::sql::Connection;
@@ -21,10 +24,11 @@ pub(crate) type Witness = (i64, String);
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub(super) struct Keys {
-    /// See [`Mapping::digest_basis`].
+    /// A hash of the names and types of the digested columns. Digests are comparable only while it stays the same.
     basis: String,
     /// In the order of their keys.
     witnesses: Vec<Witness>,
+    /// The highest key that the stream has passed. `None` before the first.
     pub(super) highest: Option<i64>,
     /// The highest value that the table's counter was seen at.
     counter: Option<i64>,
@@ -35,6 +39,7 @@ pub(super) struct Keys {
 pub(super) struct Evidence {
     /// The highest position read. `None` for an outbox.
     pub(super) highest: Option<i64>,
+    /// The counter's current value. `None` if the table has none, or the relay may not read it.
     pub(super) counter: Option<i64>,
     /// Whether the table or its sequence was replaced, or the sequence may have been restarted.
     pub(super) is_restarted: bool,
@@ -73,6 +78,7 @@ impl Keys {
         mapping: &Mapping,
         highest: Option<i64>,
     ) -> Result<(), SourceError> {
+        // Only an event store has `highest`. If its digested columns have changed, its witnesses must be taken again.
         if highest.is_some() && self.basis != mapping.digest_basis() {
             self.witnesses.clear();
         }
@@ -183,8 +189,8 @@ fn both_ends_sql(mapping: &Mapping, highest: Option<i64>) -> String {
     ends.join(" UNION ALL ")
 }
 
-/// What reused keys would do to the stream, with a hint. `None` if its events have ids of their own, and none is held. postbox's
-/// own outbox tells held events apart by those ids.
+/// What reused keys would do to the stream, with a hint. `None` if they do no harm: the table is an outbox whose events
+/// have ids of their own, and either no event is held or it is postbox's own outbox, which matches held events by id.
 pub(super) async fn harm_of_reuse(
     connection: &Connection,
     mapping: &Mapping,

@@ -12,6 +12,7 @@ use postbox_engine::{SourceError, SourceErrorKind};
 
 /// The relations that have left the table since its baseline was stored.
 pub(super) struct Former {
+    /// Their oids, from the stream's baseline: the stored description of the table.
     pub(super) ids: Vec<u32>,
     /// Whether the table still draws its keys from the same sequence, so that those of the old rows stay unique.
     pub(super) keeps_keys: bool,
@@ -49,7 +50,8 @@ impl Former {
         Ok(!self.existing(connection).await?.is_empty())
     }
 
-    /// Fails if one of the relations has a row that the stream has not sent. `progress` is that of an event store.
+    /// Fails if one of the relations has a row that the stream has not sent. `progress` is that of an event store. It
+    /// has the checkpoint and the recently closed gaps, and is `None` for an outbox.
     pub(super) async fn require_sent(
         &self,
         connection: &Connection,
@@ -111,6 +113,7 @@ impl Former {
         let table = &mapping.name;
         let key = &mapping.key.sql;
         let names = common.iter().map(|row| mapping.dialect.identifier(&row.text(0)));
+        // If the old keys could collide with new ones, the key column is left out, so the moved rows draw new keys.
         let columns = join(names.filter(|name| self.keeps_keys || name != key), ", ");
         let rows = rows.replace('\n', "");
         Ok(format!(
@@ -131,6 +134,8 @@ pub(super) fn unsent_rows(
     let key = &mapping.key.sql;
     let alias = mapping.dialect.identifier(&mapping.description.name);
 
+    // In an outbox, a row is unsent while it is pending. In an event store, it is unsent if it is unread, is in a gap
+    // that the reader gave up, or its first delivery (`replay = 0`) is still held.
     let unsent = match progress {
         None => mapping.marker().map_or("true", |marker| &marker.pending).to_owned(),
         Some((checkpoint, closed)) => format!(
@@ -143,6 +148,8 @@ pub(super) fn unsent_rows(
         ),
     };
 
+    // A copy has the same key and the same digest, which is a hash of some columns. A key that is not an integer is not
+    // handed out twice, so a constant replaces the digest. `IS NOT TRUE` also holds if no row has the key.
     let digest = if mapping.has_numbered_keys() { mapping.digest_sql() } else { "1".into() };
     let copy = format!("SELECT {digest} FROM {table} copied WHERE copied.{key} = {alias}.{key} LIMIT 1");
     format!("{relation} {alias} WHERE {unsent} AND (({copy}) = {digest}) IS NOT TRUE")

@@ -3,6 +3,10 @@
 //!
 //! The baseline is stored with the lease, and verified at the start of each lease term. During the term, a [`Watch`] adopts
 //! the changes that are harmless in any case, and ends the term for all others.
+//!
+//! A witness is the key and the digest of a published row; another digest under that key shows a reuse (see `keys`).
+//! The counter is the last key that the sequence or `AUTO_INCREMENT` handed out. A mapping without a marker is that of
+//! an event store, which has a checkpoint instead of marked rows.
 
 mod keys;
 mod left_behind;
@@ -29,13 +33,15 @@ const ACTION: &str = "check the table";
 /// How often a running relay checks the table, and how often it stores newer witnesses.
 pub(super) const INTERVAL: Duration = Duration::from_secs(1);
 
-/// This is a stored format.
+/// Stored as JSON in `table_lease.baseline`, so the field names are a stored format.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub(crate) struct Baseline {
     structure: Structure,
     keys: Keys,
+    /// Event store only: the ranges of missing positions that were given up recently, and are still searched for rows.
     pub(crate) closed: ClosedGaps,
+    /// MySQL only: the other tables with the mapped columns, so that none is mistaken for a swapped-out table.
     #[serde(skip_serializing_if = "swapped::LookAlikes::is_empty")]
     look_alikes: swapped::LookAlikes,
 }
@@ -46,9 +52,11 @@ pub(crate) struct Baseline {
 struct Structure {
     /// The ids of the table and of its descendants, the table first.
     members: Vec<u32>,
-    /// The id of the key's sequence, and that of its file, which each restart replaces.
+    /// The id of the key's sequence, and that of its file, which each restart replaces. Both are 0 if there is no
+    /// sequence.
     sequence: (u32, u32),
-    /// Seconds since the Unix epoch. A swap changes it, but so can `ALTER TABLE`.
+    /// The table's creation time on MySQL, in seconds since the Unix epoch. A swap changes it, but so can
+    /// `ALTER TABLE`.
     #[serde(skip_serializing_if = "Option::is_none")]
     created: Option<i64>,
 }
@@ -81,6 +89,7 @@ pub(crate) async fn verify(
 ) -> Result<Verdict, SourceError> {
     let earlier: Option<Baseline> = stored.baseline(mapping)?;
     let (structure, counter) = Structure::read(connection, mapping).await?;
+    // Without a stored baseline, the table is accepted as it is now.
     let mut baseline = earlier.unwrap_or_else(|| Baseline { structure: structure.clone(), ..Baseline::default() });
     let checkpoint = match mapping.marker() {
         Some(_) => None,
@@ -113,10 +122,11 @@ pub(crate) async fn verify(
         if let Some(problem) = keys::harm_of_reuse(connection, mapping, &stored.stream).await? {
             return Ok(Verdict::KeysReused(refused(format!("{subject}: {problem}"))));
         }
+        // The reuse does no harm to this stream, so forget the old keys.
         baseline.keys = Keys::default();
     }
 
-    // An event store's sequence may be about to hand them out.
+    // An event store's sequence may be about to hand out positions that were already read.
     if let (Progress::Position(sequence), Some(checkpoint)) = (&mapping.progress, &checkpoint)
         && let Some(problem) = positions::verify_sequence(connection, mapping, sequence, checkpoint).await?
     {
@@ -126,6 +136,7 @@ pub(crate) async fn verify(
     baseline.structure = structure;
     baseline.keys.note_counter(counter);
 
+    // Only a stream that has recorded progress, or has skipped rows at its start, has rows to take witnesses from.
     let has_passed_rows = stored.settled_at.is_some() || stored.start_position.is_some();
     if has_passed_rows {
         baseline.keys.find_witnesses(connection, mapping, highest).await?;
@@ -252,6 +263,8 @@ impl Watch {
 
         let evidence = Evidence { highest, counter, is_restarted: earlier.describe_change(&structure).is_some() };
         let former = left_behind::Former { ids: earlier.without(&structure), keeps_keys: true };
+        // Each of these ends the lease term, and `verify` decides at the start of the next. `former` has the relations
+        // that have left the table. One that still exists may have unsent rows.
         if earlier.created != structure.created
             || former.any_exists(connection).await?
             || keys.are_reused(connection, &self.mapping, evidence).await?
@@ -278,7 +291,7 @@ impl Watch {
         let state = &mut *self.state();
         let baseline = &mut state.baseline;
 
-        // Once the witnesses are complete, newer ones are stored only once per interval.
+        // Until the baseline has its full number of witnesses, each change is stored at once. Then once per interval.
         let before = baseline.keys.clone();
         baseline.keys.add(&self.mapping, published, highest);
         if baseline.keys != before && (!before.is_complete() || state.stored_at.elapsed() >= INTERVAL) {

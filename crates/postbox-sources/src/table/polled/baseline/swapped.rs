@@ -16,7 +16,8 @@ const LOOK_ALIKES_MAX: usize = 200;
 /// The other tables that have the mapped columns, such as archives, with their creation times.
 pub(super) type LookAlikes = BTreeMap<String, i64>;
 
-/// Only those that were created `since` the table can later be mistaken for it.
+/// Lists the look-alikes that were created at or after `since`, the table's own creation time in seconds since the Unix
+/// epoch. An older one cannot be mistaken for the table after a swap.
 pub(super) async fn look_alikes(
     connection: &Connection,
     mapping: &Mapping,
@@ -55,9 +56,9 @@ fn mapped_columns(mapping: &Mapping) -> BTreeSet<String> {
     fields.filter_map(|field| field.column.as_ref()).map(|column| SQL.literal(&column.name)).collect()
 }
 
-/// Fails if a table that may have been swapped out has unsent rows.
-///
-/// `before` and `now` are the creation times of the table under its name. What is `known` and unchanged was not swapped.
+/// Fails if a table that may have been swapped out has unsent rows. `before` is the table's creation time in the stored
+/// baseline, and `now` is that of the table that has its name now. `known` has the baseline's look-alikes: one whose
+/// creation time is unchanged was not swapped out.
 pub(super) async fn require_sent(
     connection: &Connection,
     mapping: &Mapping,
@@ -68,6 +69,8 @@ pub(super) async fn require_sent(
 ) -> Result<(), SourceError> {
     let table = &mapping.description;
     let version = connection.query_one(ACTION, "SELECT version()".to_owned()).await?.text(0);
+    // On MySQL, the old table still has the time `before`. On MariaDB, it has the time of the swap, as the new one
+    // does. The extra second allows for the two times to differ.
     let latest = if version.contains("MariaDB") { now + 1 } else { before };
 
     let mut candidates = look_alikes(connection, mapping, before).await?;
@@ -78,6 +81,7 @@ pub(super) async fn require_sent(
 
     for name in candidates.into_keys() {
         // A table that a stream reads has not been abandoned.
+        // A lease row names its table as in `shop.outbox (key id)`.
         let source_prefix = format!("{schema}.{name} (", schema = table.schema);
         if sources.iter().any(|source| source.text(0).starts_with(&source_prefix)) {
             continue;
@@ -85,6 +89,7 @@ pub(super) async fn require_sent(
 
         let columns = columns_of(connection, &table.schema, &name).await?;
         let former = format!("{}.{}", SQL.identifier(&table.schema), SQL.identifier(&name));
+        // `rows` is `TABLE WHERE ..`. The hint quotes it, so it must be one line.
         let rows = unsent_rows(mapping, stream, &former, None).replace('\n', "");
         let count = match connection.query_one(ACTION, format!("SELECT count(*) FROM {rows}")).await {
             Ok(count) if count.int(0) == 0 => continue,
@@ -122,6 +127,7 @@ async fn columns_of(connection: &Connection, schema: &str, table: &str) -> Resul
 /// The statements that move rows back into the table. They are part of a hint, so they stay on one line.
 fn move_sql(mapping: &Mapping, columns: &[String], rows: &str) -> String {
     let description = &mapping.description;
+    // An `AUTO_INCREMENT` column is left out, so the moved rows draw new values.
     let is_copied = |name: &&String| description.column(name).is_some_and(|column| column.sequence.is_none());
     let columns = join(columns.iter().filter(is_copied).map(|name| SQL.identifier(name)), ", ");
 

@@ -1,5 +1,8 @@
 //! Acquires a stream's lease: registers a new stream, decides whether to wait for another relay, and takes the lease
 //! with one conditional update.
+//!
+//! A term is one unbroken hold on the lease, and `epoch` is its number. `Told` says what the relay is configured to
+//! send to: `Place` is a real sink, `Print` is stdout by choice, and `Nothing` would print events by accident.
 
 use super::fence::{Lease, Remembered};
 use super::stored::{self, CrashHistory, Stored, remaining_sql};
@@ -18,15 +21,20 @@ pub(crate) struct Candidate<'a> {
     pub(crate) config: &'a SourceConfig,
     /// Identifies this process, because two relays may have the same name.
     pub(crate) holder: &'a str,
+    /// Keeps the baseline, the facts about the table that the stream relies on, if the lease table has no column for
+    /// it.
     pub(crate) remembered: &'a Remembered,
 }
 
 /// What a lease row records about its stream's mapping, as SQL values.
 struct MappingColumns {
+    /// A hash of the table and its pending condition. The column is unique, so two streams cannot share a done marker.
     marker: String,
+    /// The condition for pending rows, which another stream's retention must respect.
     pending: String,
+    /// 1 if the stream deletes the rows that it has published.
     deletes: u8,
-    /// Not quoted.
+    /// The event fields that have a column, and the mapping's rules, as words. Unlike the other values, not quoted.
     mapped_fields: String,
 }
 
@@ -51,12 +59,14 @@ impl Candidate<'_> {
         Ok(stored)
     }
 
-    /// Creates the stream's row, unless another relay just did.
+    /// Creates the stream's row, unless another relay just did. A new stream of an event store skips the positions up
+    /// to `start_position`. `None` skips nothing.
     pub(crate) async fn register(&self, start_position: Option<i64>) -> Result<(), SourceError> {
         let Err(error) = self.connection.query("register the stream", self.register_sql(start_position)).await else {
             return Ok(());
         };
 
+        // If the row exists now, another relay has registered the stream first, and the error does not matter.
         if self.connection.is_closed() || self.find().await?.is_none() {
             return Err(error);
         }
@@ -79,9 +89,8 @@ impl Candidate<'_> {
         )
     }
 
-    /// How long another relay still holds the lease.
-    ///
-    /// A relay with a sink does not wait for one without, which would print events that are meant for that sink.
+    /// How long another relay still holds the lease. `None` if this relay may take it now. A relay with a sink does not
+    /// wait for one without, which would print events that are meant for that sink.
     pub(crate) fn must_wait(&self, stored: &Stored) -> Option<Duration> {
         let is_own = stored.holder.as_deref() == Some(self.holder);
         if is_own || self.evicts(stored) { None } else { stored.remaining }
@@ -139,7 +148,7 @@ impl Candidate<'_> {
         // After `postbox migrate`, the baseline moves into the table.
         let kept = if self.mapping.has_baseline { remembered.take()? } else { remembered.clone()? };
 
-        // `postbox rebase` changes the namespace.
+        // `postbox rebase` changes the namespace of derived event ids. A baseline from before the rebase is void.
         (kept.namespace == self.mapping.known.namespace).then_some(kept.json)
     }
 
@@ -183,8 +192,8 @@ impl Candidate<'_> {
         )
     }
 
-    /// A crash is blamed on the only event in flight, unless the sink was unavailable: relays are then killed for
-    /// unrelated reasons.
+    /// The crash history for the next term. A crash is blamed on the only event in flight, which becomes the suspect.
+    /// That does not apply if the lease has an error: during a sink outage, relays are killed for unrelated reasons.
     fn count_crash(&self, stored: &Stored) -> CrashHistory {
         let mut history = stored.crashes.clone();
 
@@ -204,7 +213,7 @@ impl Candidate<'_> {
     }
 }
 
-/// Shows why this process cannot start the stream, unless another relay is running it.
+/// Stores why this process cannot start the stream, for `postbox status`, unless another relay is running it.
 pub(crate) async fn store_error(candidate: &Candidate<'_>, error: &SourceError) {
     let Candidate { connection, mapping, config, holder, .. } = candidate;
     let update_error = format!(

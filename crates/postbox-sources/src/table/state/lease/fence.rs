@@ -1,5 +1,7 @@
 //! What a relay does while it holds a lease: it renews the lease, looks for a pause, and writes its results in
 //! transactions that fail once another term has begun. Finally it releases the lease.
+//!
+//! A term is one unbroken hold on the lease. A baseline is the JSON of what a stream relies on in its source.
 
 use super::stored::CrashHistory;
 use crate::admin::pause::PAUSE;
@@ -18,12 +20,14 @@ pub(crate) type Remembered = Arc<Mutex<Option<RememberedBaseline>>>;
 #[derive(Clone)]
 pub(crate) struct RememberedBaseline {
     pub(super) json: String,
-    /// The namespace that the baseline applies to.
+    /// The namespace of derived event ids when the baseline was kept. `postbox rebase` changes it, which voids the
+    /// baseline.
     pub(super) namespace: String,
 }
 
 /// An acquired lease.
 pub(crate) struct Lease {
+    /// The quoted name of `table_lease`.
     pub(super) table: String,
     /// The SQL condition for the lease row, as long as this term owns it.
     pub(super) owned: String,
@@ -38,7 +42,9 @@ pub(crate) struct Lease {
 }
 
 impl Lease {
-    /// Extends the lease, and stores the send window if there is one. `error` is SQL.
+    /// Extends the lease, and returns the newest admin operation's number and the database's time. `window` is the send
+    /// window: the time after which this relay has no send in flight, so that a standby may take over early. `error` is
+    /// a SQL expression for the relay's current error.
     pub(crate) async fn renew(
         &self,
         connection: &Connection,
@@ -77,8 +83,8 @@ impl Lease {
         Some(format!("UPDATE {table} SET baseline = {json} WHERE {owned}"))
     }
 
-    /// A statement that fails if `rows`, which follows `FROM`, selects any. Plain SQL cannot raise an error, so it violates
-    /// a constraint instead.
+    /// A statement that fails if `rows`, which follows `FROM`, selects any. Plain SQL cannot raise an error, so the
+    /// statement inserts a NULL into the lease table's primary key for each row.
     pub(crate) fn fail_if_any(&self, rows: &str) -> String {
         format!("INSERT INTO {table} (stream) SELECT NULL FROM {rows}", table = self.table)
     }
@@ -125,7 +131,7 @@ pub(crate) async fn is_paused(connection: &Connection, table: &Table, stream: &s
     Ok(rows.iter().any(|row| row.text(0) == PAUSE))
 }
 
-/// Frees the lease if this process holds it, in whichever term. `error` is SQL.
+/// Frees the lease if this process holds it, in whichever term. `error` is a SQL expression for the error to leave.
 pub(crate) async fn release(
     connection: &Connection,
     table: &Table,

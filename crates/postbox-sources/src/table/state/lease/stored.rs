@@ -1,4 +1,6 @@
 //! Reads lease rows, and checks that a mapping suits a stream's stored state and takes no rows from another stream.
+//!
+//! A mapping says which column of the source table holds which event field, and how a row is marked as published.
 
 use crate::db::sql::{Connection, Row};
 use crate::error::refused;
@@ -11,14 +13,17 @@ use std::time::Duration;
 /// A lease row as it was read.
 pub(crate) struct Stored {
     pub(crate) stream: String,
-    /// See [`source_table`].
+    /// What the stream reads, such as `public.outbox (key id)`.
     source_table: String,
-    /// See [`marker`].
+    /// A hash of the table and its pending condition. `None` for an event store or the WAL.
     marker: Option<String>,
     /// The SQL condition for the stream's pending rows. `None` for an event store.
     pub(crate) pending: Option<String>,
+    /// Whether the stream deletes the rows that it has published.
     deletes: bool,
+    /// The event fields that had a column when the lease was last acquired, and the mapping's rules, as words.
     mapped_fields: String,
+    /// Whether a relay has ever run the stream with a sink other than stdout.
     pub(super) has_sink: bool,
     /// The number of the lease term.
     pub(super) epoch: i64,
@@ -26,22 +31,29 @@ pub(crate) struct Stored {
     owner: Option<String>,
     /// The id of the relay's process.
     pub(super) holder: Option<String>,
-    /// `None` if the lease is free.
+    /// The time until the lease expires. `None` if it was released or has expired.
     pub(crate) remaining: Option<Duration>,
     pub(crate) error: Option<String>,
+    /// When progress was last recorded, in microseconds since the Unix epoch. `None` if never.
     pub(crate) settled_at: Option<i64>,
+    /// An event store's stream skipped the positions up to this one when it was created.
     pub(crate) start_position: Option<i64>,
+    /// How far the stream has read, in its source's own format. `None` for a polled outbox.
     pub(crate) checkpoint: Option<String>,
     pub(super) crashes: CrashHistory,
+    /// The only event in flight while the relay sends one at a time, to find an event that crashes it.
     pub(super) in_flight: Option<String>,
     pub(super) baseline: Option<String>,
 }
 
-/// See [`postbox_engine::Crashes`]. The suspect is in its stored form.
+/// The stored form of the engine's `Crashes`, by which it isolates an event that crashes relays.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct CrashHistory {
+    /// The consecutive holders that did not release the lease.
     pub(crate) relays: u32,
+    /// The event that is blamed, as `ID/REPLAY` or by a name such as `row:KEY`.
     pub(crate) suspect: Option<String>,
+    /// The crashes that were blamed on `suspect`.
     pub(crate) blamed: u32,
 }
 
@@ -92,7 +104,7 @@ pub(crate) async fn read(
     Ok(connection.query("read the lease", read_leases).await?.iter().map(stored).collect())
 }
 
-/// See [`Known::streams`](crate::table::mapping::Known::streams).
+/// The `source_table` and `mapped_fields` of each stream. A WAL source gets only those of its own streams.
 pub(crate) async fn mappings(connection: &Connection, table: &Table) -> Result<Vec<(String, String)>, SourceError> {
     let read_mappings = format!("SELECT source_table, mapped_fields FROM {leases}", leases = table.side_table("lease"));
     let rows = connection.query("read postbox's tables", read_mappings).await?;

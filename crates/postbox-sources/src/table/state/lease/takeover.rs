@@ -1,5 +1,8 @@
 //! Early takeover, on PostgreSQL only. A relay holds an advisory lock while it is connected, so a standby can tell that
 //! the holder has crashed, and need not wait for the whole lease. `shared::presence` has the rules.
+//!
+//! The send window is a short deadline that renewals store in `window_until`. The holder has no send in flight after
+//! it.
 
 use super::candidate::Candidate;
 use super::stored::remaining_sql;
@@ -18,6 +21,7 @@ pub(crate) async fn announce(connection: &Connection, table: &Table, holder: &st
     }
 
     let is_supported = presence::is_supported_sql(&table.side_table("lease"), presence::LEASE_COLUMNS);
+    // The query returns a row only if early takeover is supported.
     if connection.query(ANNOUNCING, is_supported).await?.is_empty() {
         return Ok(false);
     }
@@ -61,6 +65,7 @@ pub(crate) async fn held(connection: &Connection, mapping: &Mapping) -> Result<V
         leases = mapping.table.side_table("lease"),
     );
     let micros = |value: Option<i64>| Duration::from_micros(value.unwrap_or_default().unsigned_abs());
+    // A table's stream has a single shard, whose number is 0.
     let lease = |row: &Row| HeldLease {
         stream: row.text(0),
         shard: 0,
@@ -76,6 +81,7 @@ pub(crate) async fn held(connection: &Connection, mapping: &Mapping) -> Result<V
     Ok(connection.query("read the leases", read_held).await?.iter().map(lease).collect())
 }
 
+/// Tells `shared::presence` what the columns are called in `table_lease`.
 fn lease_row(dialect: Dialect) -> LeaseRow<'static> {
     LeaseRow { holder: "holder", expiry: "expires_at", in_flight: "in_flight", now: dialect.now() }
 }
