@@ -1,4 +1,8 @@
 //! Admin operations on events: what they select, what they do, and their results.
+//!
+//! An act is one such operation: a retry, discard or replay. The SQL fragments here refer to a row `h` of the table
+//! `held`. Its column `replay` is 0 for an event's first delivery, positive for a replay, and negative for a dead
+//! letter.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -78,6 +82,7 @@ impl Verb {
     }
 
     /// How many of `states` apply when the selection names none.
+    /// A replay defaults to `published`, and a retry or discard to `dead` and `retry`.
     fn default_state_count(self) -> usize {
         if self == Verb::Replay { 1 } else { 2 }
     }
@@ -141,7 +146,8 @@ impl Act {
             return self.selection.states.clone();
         }
 
-        // A backfill sends only the events that the stream skipped, so that it duplicates none.
+        // A backfill is a replay that names only a target stream. It sends only the events that this stream skipped
+        // because it started after them, so that it duplicates none.
         let is_backfill = self.to.is_some() && self.selection.stream.is_none() && self.archive.is_none();
         if is_backfill {
             return vec!["skipped".into()];
@@ -153,6 +159,7 @@ impl Act {
 
     /// SQL for the state under which this operation selects held row `h`. Discarding `replay` covers all unfinished
     /// replays, including failed and waiting ones. It excludes dead letters, whose replay numbers are negative.
+    /// A queued dead letter therefore gets the state `letter`, which no operation accepts.
     pub(crate) fn state(&self) -> &'static str {
         if self.verb == Verb::Discard && self.selection.states.iter().any(|state| state == "replay") {
             "CASE
@@ -278,6 +285,7 @@ pub struct Record {
 
 /// When the event at `position` in a replay is due, in microseconds from the replay's start. Due times are rounded down
 /// to 100 ms, so that a high rate needs few queries.
+/// `position` counts from 0, and `rate` is in events per second. Without a rate, every event is due at once.
 pub(crate) fn due(position: u64, rate: Option<f64>) -> i64 {
     const SLOT_MICROS: i64 = 100_000;
     let Some(per_second) = rate else { return 0 };
@@ -307,7 +315,8 @@ pub(crate) fn select_streams(all: Vec<String>, name: Option<&str>) -> Result<Vec
     }
 }
 
-/// Resolves the origin and target streams of a replay among `all` streams.
+/// Returns two of `all` streams for a replay: the one in which the events' states are looked up, and the one that sends
+/// them. If the operation names only one stream, that stream is both.
 ///
 /// # Errors
 /// A stream does not exist, or there are several and the operation names none.

@@ -6,6 +6,7 @@ use serde::{Deserialize, Serialize};
 
 /// The length to which the stored text is cut. The SQL migrations repeat this number and the next.
 pub(crate) const HISTORY_CHARS_MAX: usize = 8_000;
+/// The length to which each entry's error is cut.
 const ERROR_CHARS_MAX: usize = 300;
 /// The most attempts that are reported. The default `attempts_max` is below it.
 pub(crate) const ATTEMPTS_MAX: usize = 20;
@@ -56,7 +57,8 @@ pub(crate) fn parse(stream: &str, text: &str) -> Vec<Attempt> {
     entries.into_iter().skip(skipped).map(attempt).collect()
 }
 
-/// The entry for a change, as the texts before and after its time. Both are ASCII, which every database can store.
+/// The entry for a change to a held row, as the texts before and after its time. The caller puts the time between them,
+/// in microseconds since the Unix epoch. Both texts are ASCII, which every database can store.
 /// `None` if the change is not a failure.
 #[cfg_attr(not(feature = "postgres"), allow(dead_code, reason = "SQLite writes its entries in a trigger"))]
 pub(crate) fn entry(change: &HeldChange, relay: Option<&str>) -> Option<(&'static str, String)> {

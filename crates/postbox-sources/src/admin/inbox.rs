@@ -19,7 +19,7 @@ pub trait Inbox: Send + Sync {
 pub struct InboxUse {
     /// Whether the inbox has any event id of the consumer.
     pub has_ids: bool,
-    /// Whether the consumer uses a version guard, which keeps no event ids.
+    /// Whether the consumer uses a version guard, which stores each aggregate's last applied version and no event ids.
     pub has_positions: bool,
     /// How long ids are kept.
     pub retention: Duration,

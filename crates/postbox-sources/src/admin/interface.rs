@@ -224,6 +224,7 @@ pub trait Admin: Send + Sync {
     }
 
     /// For each stream that has published the event, the time from its write to that record.
+    /// The monitor's heartbeat uses this to time its own test event.
     async fn latencies(&self, event_id: &str) -> Result<Vec<(String, Duration)>, SourceError> {
         Err(unsupported("the heartbeat", self.name()))
     }
@@ -258,6 +259,7 @@ pub trait Admin: Send + Sync {
 
     /// Resumes an outbox after a restore, copy or cluster upgrade. Returns the number of pending events, or `None` if
     /// no rebase was needed. Needs the privileges of the tables' owner.
+    /// These invalidate the transaction ids on which PostgreSQL's cursors rely.
     async fn rebase(&self) -> Result<Option<u64>, SourceError> {
         Err(unsupported("rebase", self.name()))
     }

@@ -30,21 +30,25 @@ pub struct HeldLease {
     pub takeover: Takeover,
 }
 
-/// The state of early takeover for one lease.
+/// The state of early takeover for one lease: whether a standby can replace a crashed holder before the lease expires.
+///
+/// The holder keeps an advisory lock, whose release shows that it has disconnected. It also stores its send window, the
+/// time after which it sends nothing unless it renews the lease. Only the first two states allow an early takeover.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Takeover {
-    /// It happens as soon as the holder disconnects.
+    /// The holder has its lock. A standby can take over once the holder disconnects and its send window has ended.
     Connected,
-    /// It happens when the send window ends.
+    /// The holder has lost its lock. A standby can take over when the send window ends.
     Disconnected,
-    /// The database does not support it.
+    /// The database does not support early takeover.
     Unsupported,
-    /// The table of leases lacks its columns.
+    /// The table of leases lacks the columns for early takeover.
     OldSchema,
     /// The holder has neither taken its lock nor stored a send window.
     Unannounced,
     /// The server has restarted or failed over since the holder's last renewal.
     OtherServer,
-    /// A crash would be blamed on the event in flight.
+    /// After repeated crashes, the holder sends one event at a time. Another crash would be blamed on the event in
+    /// flight.
     Isolating,
 }

@@ -3,6 +3,7 @@
 use tokio::sync::mpsc::{UnboundedSender, unbounded_channel};
 
 /// Runs `work`, and calls `report` with each value that it sends.
+/// Returns once `work` has finished and every clone of the sender is dropped.
 pub(crate) async fn forward<T, F: Future>(
     work: impl FnOnce(UnboundedSender<T>) -> F,
     mut report: impl FnMut(T),

@@ -3,7 +3,11 @@
 /// How many failed events, and how many of the newest events, are sampled.
 const EVENTS_MAX: usize = 1_000;
 
-/// `$1` is the stream. Discarded events are left out, so that discarding a misaddressed event clears the finding.
+/// Selects each distinct combination of aggregate type, event type and destination: first those of failed events
+/// (priority 0), then those of the newest events, each by frequency. Combinations of 8,192 bytes or more are left out.
+///
+/// `$1` is the stream. Discarded events are left out, so that discarding a misaddressed event clears the finding of
+/// `postbox check`. `replay = 0` selects the held row of an event's first delivery.
 ///
 /// The list of three states matches the partial index on `held`, and the next condition narrows it to failed events.
 pub(crate) fn sql(outbox: &str, held: &str) -> String {

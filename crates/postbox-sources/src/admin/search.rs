@@ -49,7 +49,7 @@ pub(crate) fn matches_pattern(pattern: &str, text: &str) -> bool {
     true
 }
 
-/// A pattern for `LIKE .. ESCAPE '!'`.
+/// Converts a pattern in which `*` matches any text into one for `LIKE .. ESCAPE '!'`.
 #[cfg_attr(not(feature = "postgres"), allow(dead_code, reason = "SQLite uses GLOB"))]
 pub(crate) fn like(pattern: &str) -> String {
     pattern.replace('!', "!!").replace('%', "!%").replace('_', "!_").replace('*', "%")

@@ -125,7 +125,7 @@ pub struct Migrated {
 pub struct Roles {
     /// The role of the service that writes.
     pub writer: String,
-    /// The relay's role, which only the outbox needs.
+    /// The relay's role. The outbox requires it, the queue uses it if it is given, and the other parts ignore it.
     pub relay: Option<String>,
 }
 
@@ -182,7 +182,8 @@ pub struct SlotStatus {
     pub unconfirmed_bytes: u64,
     /// How much more WAL can be written before the server may invalidate the slot. `None` if there is no limit.
     pub safe_bytes: Option<u64>,
-    /// The size of the events that were moved from the WAL into the spool, and are not sent yet.
+    /// The size of the unsent events in the spool, the table into which a relay moves events so that the slot can
+    /// release their WAL.
     pub spool_bytes: u64,
 }
 

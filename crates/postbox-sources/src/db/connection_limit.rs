@@ -13,7 +13,7 @@ pub struct Limit {
     pub connections: i64,
 }
 
-/// A superuser is exempt from the limits of the role and of the database.
+/// A limit of -1 means unlimited. A superuser is exempt from the limits of the role and of the database.
 const POSTGRES: &str = "
     SELECT 'max_connections', current_setting('max_connections')::integer
                             - current_setting('superuser_reserved_connections')::integer
@@ -30,6 +30,7 @@ const POSTGRES: &str = "
     LIMIT 1";
 
 /// The session's `max_user_connections` is the account's limit, or else the server's limit per user.
+/// 0 means unlimited.
 const MYSQL: &str = "
     SELECT 'max_connections', @@max_connections
     UNION ALL
@@ -39,7 +40,8 @@ const MYSQL: &str = "
     ORDER BY 2
     LIMIT 1";
 
-/// `None` for another database. Does not see the limits of a pooler.
+/// Reads the limit on a new connection. `None` if the URL names neither PostgreSQL nor MySQL. Does not see the limits
+/// of a pooler.
 pub async fn read(location: &Location) -> Result<Option<Limit>, SourceError> {
     let Ok(server) = Server::new(location) else { return Ok(None) };
     let connection = Connection::open(&server, Purpose::Admin, None).await?;

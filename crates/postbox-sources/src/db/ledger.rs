@@ -1,5 +1,8 @@
 //! Compares a database's `migration` table with the migrations of this build. The rule is the same on every database:
 //! the steps that both know must have equal checksums, and every newer step must declare itself compatible.
+//!
+//! A part is a separately versioned piece of the schema, such as the outbox or the inbox. A step is one of its
+//! migrations.
 
 use postbox::schema::{Migration, Part};
 
@@ -7,7 +10,8 @@ use postbox::schema::{Migration, Part};
 pub(crate) struct Applied {
     pub(crate) version: i32,
     pub(crate) checksum: String,
-    /// See [`Migration::compatible_from`]. Version 1 schemas lack the column.
+    /// A build can run on this version if it knows at least the version `compatible_from`. `None` counts as `version`
+    /// itself, and occurs because version 1 schemas lack the column.
     pub(crate) compatible_from: Option<i32>,
 }
 
@@ -48,7 +52,8 @@ pub(crate) fn damaged(missing: &[String]) -> String {
     )
 }
 
-/// A build can run on a newer schema, but would recreate its objects in their old form.
+/// Refuses to repair a version that this build does not know. The build may be able to run on that schema, but would
+/// recreate its objects in their old form.
 pub(crate) fn require_known(part: &Part, version: i32) -> Result<(), String> {
     if version > part.steps.len() as i32 {
         return Err(format!(
@@ -63,7 +68,8 @@ pub(crate) fn require_known(part: &Part, version: i32) -> Result<(), String> {
 pub(crate) const NAME_TAKEN: &str =
     "if postbox's migration table was dropped, run `postbox repair`; otherwise choose another source.schema";
 
-/// `repair` would put an empty table in place of one that still has its rows under another name.
+/// The error for a missing `table` whose `object`, such as its primary key, still exists. `repair` would put an empty
+/// table in place of one that still has its rows under another name.
 pub(crate) fn renamed(table: &str, object: &str) -> String {
     format!("table {table} was renamed, and {object} refers to it; hint: rename the table back, or drop both")
 }

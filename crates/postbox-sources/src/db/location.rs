@@ -32,6 +32,7 @@ pub enum Password {
 pub(crate) enum Database {
     Memory { events: u64 },
     Sqlite(PathBuf),
+    /// The connection string, including a separately configured password or the path of its file.
     Postgres(String),
     MySql,
 }
@@ -93,6 +94,7 @@ impl Location {
             ));
         }
 
+        // The last arm takes PostgreSQL URLs and libpq's keyword form, which has no scheme.
         match scheme::split(url) {
             Some(split) if split.product == Product::Sqlite => sqlite_file(split).map(Database::Sqlite),
             Some(split) if split.product == Product::MySql => Ok(Database::MySql),
@@ -118,6 +120,7 @@ impl Location {
     }
 
     /// Appends the separately configured password, or the path of its file, to `url`.
+    /// `password_file` is postbox's own option, which libpq does not have. Its path is percent-encoded in both forms.
     fn with_password(&self, url: &str) -> String {
         let url = scheme::unquoted(url);
         let has_keywords = scheme::split(url).is_none();
@@ -158,7 +161,8 @@ fn unknown_scheme(url: &str) -> SourceError {
 }
 
 fn sqlite_file(url: SplitUrl<'_>) -> Result<PathBuf, SourceError> {
-    // SQLAlchemy writes a relative path after three slashes. Without a driver, the third slash starts the path.
+    // SQLAlchemy names a driver and writes a relative path after three slashes: `sqlite+aiosqlite:///a.db` is `a.db`.
+    // Without a driver, the third slash starts the path: `sqlite:///a.db` is `/a.db`.
     let slashes = if url.has_driver { "///" } else { "//" };
     match url.rest.strip_prefix(slashes).unwrap_or(url.rest) {
         "" => Err(refused("the database URL has no file name; hint: use a URL such as sqlite:postbox.db")),

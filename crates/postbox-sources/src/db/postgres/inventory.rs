@@ -1,4 +1,7 @@
 //! Finds the missing objects of the parts besides the outbox, and their sequences that a logical copy has left behind.
+//!
+//! A part is a separately installed piece of the schema, such as the inbox or the queue. Logical replication copies
+//! rows but not sequence values, so a copy would issue ids that are already in use.
 
 use crate::admin::Finding;
 use crate::db::ledger;
@@ -34,6 +37,7 @@ pub(crate) async fn problems(url: &str, schema: &str) -> Result<Vec<Finding>, So
         missing.retain(objects::Object::is_definition);
 
         if !missing.is_empty() {
+            // A missing index or trigger is only a warning, because an operator may have dropped it on purpose.
             let ok = !missing.iter().any(objects::Object::is_required);
             let names = ledger::damaged(&Vec::from_iter(missing.iter().map(ToString::to_string)));
             let prefix = if ok { "warning: " } else { "" };
@@ -87,12 +91,14 @@ async fn sequence(session: &Session, schema: &str, table: &str) -> Result<Sequen
         with_timeout(STATEMENT_TIMEOUT, ACTION, session.query_typed_one(test_privileges, &[(&name, Type::TEXT)]))
             .await?
             .get(0);
+    // The result is `NULL` if the table or its sequence does not exist.
     match may_read {
         None => return Ok(Sequence::Current),
         Some(false) => return Ok(Sequence::Hidden),
         Some(true) => {}
     }
 
+    // `last_value + is_called::int` is the next value that the sequence would issue.
     let find_id_ahead = format!(
         "SELECT max(id)
          FROM {name}

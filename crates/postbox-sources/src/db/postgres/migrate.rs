@@ -3,6 +3,9 @@
 //! A migration runs in one transaction under an advisory lock, and records each step with its checksum. It never drops
 //! an object or changes a schema that it does not recognize. A DBA can run the SQL from [`script`] instead of `postbox
 //! migrate`, with the same result.
+//!
+//! A part is a separately versioned piece of the schema, such as the outbox or the inbox, and a step is one of its
+//! migrations. The ledger is the table `migration`, which has one row per applied step.
 
 use super::{objects, partitions};
 use crate::admin::Migrated;
@@ -73,6 +76,8 @@ pub async fn install(
     }
 
     tx.commit().await.map_err(failed)?;
+    // `from` is 0 for a first installation, where setting the retention is no change. It may also exceed this build's
+    // newest version, if a newer build has installed a compatible one.
     Ok(Migrated { from, to: from.max(part.steps.len() as i32), retention_changed: retention_differs && from > 0 })
 }
 
@@ -103,6 +108,7 @@ pub fn script(schema: &str, part: &Part, retention: Duration) -> Result<String, 
 }
 
 /// A script cannot know the installed version in advance, so each step looks itself up in the `migration` table.
+/// The result is one `DO` block that runs and records the step unless it is there. `$step$` quotes the step's SQL.
 fn step_unless_applied_sql(part: &Part, step: &Migration, schema: &str) -> String {
     let extend_ledger = extend_ledger_sql(step, schema);
     let statements = step.sql(schema);
@@ -206,7 +212,8 @@ pub(crate) fn prelude_sql(schema: &str) -> String {
     )
 }
 
-/// The `migration` table of a version 1 schema has no column for compatibility.
+/// SQL that adds the column `compatible_from` before a part's version 2, and is empty for other steps. The column says
+/// which version a build must know in order to run on the schema.
 pub(crate) fn extend_ledger_sql(step: &Migration, schema: &str) -> String {
     match step.version {
         2 => format!("ALTER TABLE {}.migration ADD COLUMN IF NOT EXISTS compatible_from integer;\n", quote(schema)),
@@ -238,7 +245,7 @@ pub(crate) fn checksum(step: &Migration) -> String {
 
 /// The recorded version of a part, if this program can work with it; 0 when the part is not installed.
 pub(crate) async fn recorded_version(client: &Client, schema: &str, part: &Part) -> Result<i32, SourceError> {
-    // `to_jsonb` also works on a version 1 schema, which lacks the column.
+    // Reading `compatible_from` through `to_jsonb` also works on a version 1 schema, which lacks that column.
     let quoted_schema = quote(schema);
     let read_ledger = format!(
         "SELECT version, checksum, (to_jsonb(m) ->> 'compatible_from')::integer

@@ -1,5 +1,7 @@
 //! Lists the objects that a part's migrations create and that the database no longer has. `migrate` and `check` report
 //! them, and `repair` runs their statements again. In a migration, each statement starts in the first column.
+//!
+//! A part is a separately versioned piece of the schema, such as the outbox. A step is one of its migrations.
 
 use postbox::schema::{Migration, Part, quote};
 use postbox_engine::SourceError;
@@ -17,6 +19,7 @@ pub(crate) struct Object {
     /// The keyword after `CREATE`, such as `TABLE` or `FUNCTION`.
     kind: &'static str,
     pub(crate) name: &'static str,
+    /// The statement, with the placeholder `{schema}` for the schema's quoted name.
     template: &'static str,
 }
 
@@ -45,6 +48,8 @@ impl Object {
         let name = self.name;
         match self.kind {
             "FUNCTION" | "PROCEDURE" => {
+                // The text after the first parenthesis is the parameter list, where postbox's types are
+                // schema-qualified.
                 let parameters = self.template.split(['(', ')']).nth(1).unwrap_or_default();
                 let own_parameters = parameters.matches("{schema}.").count() as i64;
                 CatalogKey { catalog: "FUNCTION", name, own_parameters }
@@ -60,8 +65,8 @@ impl Object {
 struct CatalogKey<'a> {
     catalog: &'a str,
     name: &'a str,
-    /// The number of a function's parameters whose type is one of postbox's own. That number ranks the overloads of a
-    /// function, so each overload has another.
+    /// The number of a function's parameters whose type is one of postbox's own, or 0 for other objects. The overloads
+    /// of a function all differ in this number, so it tells them apart.
     own_parameters: i64,
 }
 
@@ -89,7 +94,8 @@ pub(crate) fn of(step: &Migration) -> Vec<Object> {
     objects
 }
 
-/// Splits a migration at each line after the first that begins a statement.
+/// Splits a migration into its statements, each of which starts a line. The migration's first line never counts as a
+/// start, and the text before the first statement is dropped.
 fn statements(text: &'static str) -> Vec<&'static str> {
     let line_starts = text.match_indices('\n').map(|(at, _)| at + 1);
     let is_statement = |at: &usize| ["CREATE ", "DO ", ALTER_TABLE].iter().any(|word| text[*at..].starts_with(word));

@@ -1,4 +1,12 @@
 //! SQL for the outbox's ring of partitions: their names, their generation, and the retention period that rotates them.
+//!
+//! The outbox is partitioned by its column `bin`, whose default is the SQL function `bin()`. Writes move to the next of
+//! six partitions after each period, a quarter of the retention: four are kept, one is written and one is emptied.
+//!
+//! A generation is one such ring, and generation `g` has the bins `6 * g` to `6 * g + 5`. A new outbox has generation
+//! 0. Only `postbox rebase` starts another, after a restore, copy or upgrade has invalidated the stored transaction
+//! ids. One more partition, `outbox_kept` (bin -1), has the events that were still held when their partition was
+//! emptied.
 
 use postbox::schema::quote;
 use postbox_postgres::internal::values::literal;
@@ -20,6 +28,10 @@ pub(crate) fn read_retention_sql(schema: &str) -> String {
 }
 
 /// SQL that sets the retention and the rotation period of the current generation of partitions. It locks no table.
+///
+/// The script redefines `retention_seconds()` and `bin()`. The latter returns `generation * 6 + (unix_seconds / period)
+/// % 6`. The `DO` block finds the generation as `generation_sql` does, and SQL's `format()` writes it into the function
+/// as a constant. There, `%%` is a literal `%`, and `$body$` and `$name$` are string quotes.
 ///
 /// Existing rows stay in their partitions. That is safe, because the retention task does not infer from a partition's
 /// number or its place in the rotation whether the partition has expired.
@@ -56,6 +68,7 @@ pub(crate) fn retention_mismatch(installed: i64, configured: Duration) -> Option
 }
 
 /// Selects the generation that receives writes. The outbox has six partitions per generation, plus `outbox_kept`.
+/// Old generations stay attached, so 7 partitions mean generation 0, and 13 mean generation 1.
 pub(crate) fn generation_sql(schema: &str) -> String {
     let outbox = format!("{}.outbox", quote(schema)).replace('\'', "''");
     format!(

@@ -8,7 +8,8 @@ use postbox::schema::quote;
 use postbox_engine::SourceError;
 use postbox_postgres::internal::values::literal;
 
-/// The outbox columns that a writer may set.
+/// The outbox columns that a writer may set. Relays find and order events by `txid`, `id` and `bin` (the partition), so
+/// these must keep their defaults.
 const WRITER_COLUMNS: &str = "event_id, aggregate_type, aggregate_id, aggregate_seq, event_type, schema_version, \
      payload, payload_binary, content_type, headers, destination, available_at, created_at";
 
@@ -26,6 +27,8 @@ pub fn roles_script(schema: &str, writer: &str, relay: &str) -> Result<String, S
     }
 
     let mut text = create_roles_sql(&[writer, relay]);
+    // `partition_names` is a query, which the script runs to grant `TRUNCATE` on each partition. The sequence `wake`
+    // stores a time before which writers need not send `NOTIFY`.
     let partition_names = partitions::names_sql(schema);
     let relay_name = literal(relay);
     let schema = quote(schema);
@@ -85,6 +88,7 @@ pub fn service_script(schema: &str, part: &str, service: &str) -> Result<String,
 }
 
 /// The grants on one part's tables. `schema` and `service` are quoted.
+/// Any part that is not named below is `audit`. The queue's `DO` block skips tables that an older version lacks.
 fn part_grants_sql(schema: &str, part: &str, service: &str) -> String {
     match part {
         "inbox" => format!(
@@ -119,7 +123,8 @@ fn part_grants_sql(schema: &str, part: &str, service: &str) -> String {
     }
 }
 
-/// The grants for a part besides the outbox. A relay fills the queue, so it needs those too.
+/// The script for a part besides the outbox. A relay fills the queue, so for that part the relay's role gets the same
+/// grants as the service's.
 pub(crate) fn part_script(schema: &str, part: &str, roles: &Roles) -> Result<String, SourceError> {
     let mut text = service_script(schema, part, &roles.writer)?;
     if part == "queue"

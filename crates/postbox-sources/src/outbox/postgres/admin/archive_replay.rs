@@ -1,6 +1,9 @@
 //! Replays archived events. The selected events are first loaded into the temporary table `recalled`, so that they are
 //! replayed in id order across all files. Each batch is then restored to `outbox_kept`, which no cursor reads, and gets
 //! `held` rows in the target stream.
+//!
+//! The archive is files of JSON lines, one per event, that retention writes before it removes events. `outbox_kept` is
+//! the outbox's partition for events that must outlive their own. `Act` is the operator's request.
 
 use super::batch::{ReplayEvent, begin_batch, commit_batch, queue_replays};
 use super::conditions::Rows;
@@ -57,6 +60,7 @@ impl ArchiveReplay<'_> {
         for file in replay.selected_files(folder).await? {
             let mut lines = blocking(move || Lines::open(&file)).await?;
             loop {
+                // The reader moves to the blocking thread, and comes back as `rest`.
                 let (rest, chunk) = blocking(|| lines.next_chunk()).await?;
                 if chunk.is_empty() {
                     break;
@@ -126,6 +130,9 @@ impl ArchiveReplay<'_> {
 
     /// Loads the events that are not archived yet because another stream still holds them. They have left their
     /// partition, so for the target stream they count as archived.
+    ///
+    /// Their `line` is a stub, because the full row is still in the outbox. `replay = 0` selects the held row of the
+    /// first delivery, and the state `done` means published.
     async fn load_kept(&self) -> Result<(), SourceError> {
         let schema = &self.admin.schema;
         let mut values = Parameters::default();
@@ -151,6 +158,8 @@ impl ArchiveReplay<'_> {
     }
 
     /// SQL condition: the archived event `r` still owns its id. It may not if the outbox was recreated or restored.
+    /// The sequence must have reached the id, no other event in the outbox may have it, and among the loaded events
+    /// with that id only the newest counts.
     fn owns_id_sql(&self) -> String {
         let schema = &self.admin.schema;
         let sequence_value = sequence_value_sql(schema);
@@ -165,6 +174,7 @@ impl ArchiveReplay<'_> {
     }
 
     /// SQL condition: the event `r` was discarded in the target stream, so it must not be sent there.
+    /// An archived line lists the streams that discarded its event under the key `discarded`.
     fn discarded_sql(&self) -> String {
         let to = literal(&self.to);
         format!("coalesce((r.line->'discarded')::jsonb ? {to}, false)")
@@ -192,6 +202,7 @@ impl ArchiveReplay<'_> {
         let columns = self.restored_columns().await?;
         let mut done = Done::default();
 
+        // The greatest outbox id of the batches so far.
         let mut position = 0;
         while let Some(batch) = self.next_batch(position).await? {
             position = batch.up_to;
@@ -214,7 +225,8 @@ impl ArchiveReplay<'_> {
         Ok(done)
     }
 
-    /// A column may have been added after the event was archived, so a required column falls back to its default.
+    /// Builds one expression per column, such as `(r.line->>'id')::bigint`, or a base64 `decode` for `bytea`. A column
+    /// may have been added after the event was archived, so a required column falls back to its default.
     async fn restored_columns(&self) -> Result<RestoredColumns, SourceError> {
         let escaped_schema = self.admin.schema.replace('\'', "''");
         let list_columns = format!(
@@ -283,6 +295,9 @@ impl ArchiveReplay<'_> {
 
     /// Copies the batch's events to `outbox_kept`. An event that is already in the outbox is sent from there. A
     /// concurrent replay may be restoring the same events.
+    ///
+    /// Bin -1 is `outbox_kept`, and txid 0 marks a restored event, which the trigger `guard` accepts. A line without an
+    /// `event_type` is a stub from `load_kept`, which has nothing to restore.
     async fn restore_events(&self, batch: IdRange, columns: &RestoredColumns) -> Result<(), SourceError> {
         let schema = &self.admin.schema;
         let RestoredColumns { names, values } = columns;

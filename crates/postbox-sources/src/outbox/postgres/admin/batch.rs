@@ -1,5 +1,8 @@
 //! The steps that all batches of an admin operation share: lock the stream's leases, record the operation, queue
 //! replays and commit.
+//!
+//! An admin operation is a retry, discard or replay. `Act` describes it, and the table `act` gets one row per batch.
+//! `Done` is the running total, whose `record` is the id of the first batch's row, or 0 until that batch commits.
 
 use super::session::{AdminSession, Parameters};
 use crate::admin::acts::{Act, Done, due};
@@ -11,6 +14,7 @@ use tokio_postgres::Row;
 
 /// Locks the stream's leases and records the batch. Returns the id of its `act` row. No relay can settle events of this
 /// stream until the transaction ends. After an error the connection closes, which rolls the transaction back.
+/// The caller must have begun the transaction.
 pub(super) async fn begin_batch(
     admin: &AdminSession,
     act: &Act,
@@ -48,6 +52,7 @@ pub(super) fn lock_leases_sql(schema: &str) -> String {
 }
 
 /// Records the number of changed events, signals the change to relays through the lease rows, and commits.
+/// Then adds the batch to `done`. A relay reads its held rows again when it sees a new value in `lease.acts`.
 pub(super) async fn commit_batch(
     admin: &AdminSession,
     stream: &str,
@@ -65,6 +70,7 @@ pub(super) async fn commit_batch(
     let doing = "record the number of changed events";
     with_timeout(STATEMENT_TIMEOUT, doing, admin.session.execute(&record_events, &[&act_id, &events, &stream])).await?;
 
+    // Tests inject a failure here, just before the commit.
     failpoint::pass(Failpoint::Acting)?;
     with_timeout(STATEMENT_TIMEOUT, "commit", admin.session.batch_execute("COMMIT")).await?;
 
@@ -103,13 +109,18 @@ impl ReplayEvent {
         key_of(&self.aggregate_type, &self.aggregate_id).cast_signed()
     }
 
-    /// The ordering key within the replay `request`.
+    /// The ordering key within the replay `request`. Each replay has its own keys, so it is ordered independently of
+    /// new events and of other replays.
     fn replay_key(&self, request: i64) -> i64 {
         replay_key_of(&self.aggregate_type, &self.aggregate_id, request).cast_signed()
     }
 }
 
 /// Inserts `held` rows that make the stream `to` send the events again. Returns their number.
+///
+/// A row's `replay` is the operation's id, which sets it apart from the first delivery (0) and from other replays. An
+/// event is `skipped` if the stream began after it. Such an event gets no second replay, unless the first was
+/// discarded.
 pub(super) async fn queue_replays(
     admin: &AdminSession,
     act: &Act,
@@ -120,6 +131,8 @@ pub(super) async fn queue_replays(
 ) -> Result<i64, SourceError> {
     let schema = &admin.schema;
     let request = request_id(done, act_id);
+    // In microseconds since the Unix epoch. The positions continue from earlier batches, so that the rate applies to
+    // the whole operation.
     let due_times = (done.events..).map(|position| admin.now + due(position, act.rate));
 
     let mut values = Parameters::default();

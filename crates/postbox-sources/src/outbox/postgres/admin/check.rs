@@ -1,4 +1,6 @@
 //! `postbox check`: tests everything that a relay needs from the database, and changes nothing.
+//!
+//! A part is a separately versioned piece of the schema, such as the outbox (`POSTGRES[0]`), the inbox or the queue.
 
 use crate::admin::Finding;
 use crate::db::postgres::{migrate, partitions};
@@ -48,6 +50,7 @@ async fn check_database(
 /// Reports each installed part that is damaged or can be upgraded.
 async fn check_versions(session: &Session, schema: &str, findings: &mut Vec<Finding>) {
     for part in POSTGRES {
+        // Versions count from 1, and 0 means that the part is not installed.
         let newest = part.steps.len() as i32;
         match migrate::verified_version(session, schema, part).await {
             Ok(version) if (1..newest).contains(&version) => findings.push(upgrade_advice(part.name, version, newest)),
@@ -67,6 +70,7 @@ fn upgrade_advice(part: &str, version: i32, newest: i32) -> Finding {
     Finding { remedy: Some(format!("upgrade all relays, then run: postbox migrate {part}")), ..good(what) }
 }
 
+/// Compares the configured retention with the one that `postbox migrate` stored in the schema.
 async fn check_retention(session: &Session, schema: &str, retention: Duration) -> Result<Finding, SourceError> {
     let read_retention = partitions::read_retention_sql(schema);
     let doing = "read the retention period";
@@ -113,6 +117,8 @@ async fn check_protection(session: &Session, schema: &str, findings: &mut Vec<Fi
 
     let doing = "inspect the outbox table";
     let repair = || Some("postbox repair".to_owned());
+    // The trigger `guard` rejects rows that no relay would read: those whose writer set its own transaction id (`txid`)
+    // or an old partition (`bin`).
     let inspect_guard = layout::guard_missing_sql(schema);
     let is_guard_missing: bool =
         with_timeout(STATEMENT_TIMEOUT, doing, session.query_one(&inspect_guard, &[])).await?.get(0);
@@ -192,7 +198,8 @@ async fn is_read_only(session: &Session) -> Result<bool, SourceError> {
     Ok(row.get::<_, &str>(0) == "on")
 }
 
-/// Whether relays can trust the stored cursors.
+/// Whether relays can trust the stored cursors. These must come from this cluster and database, and no pending event
+/// may have a reused id, as after a restart of the sequence.
 async fn check_cursor(session: &Session, schema: &str) -> Result<Finding, SourceError> {
     let identity = match verify_identity(session, schema).await {
         Ok(identity) => identity,
@@ -284,11 +291,14 @@ fn relay_privileges(schema: &str, partition_names: Vec<String>) -> Vec<Privilege
         }
     }
 
+    // Retention updates the column `bin` to move held events into the partition `outbox_kept`, before it truncates
+    // theirs.
     add("any_column", format!("{schema}.outbox"), "UPDATE");
     for partition in partition_names {
         add("table", partition, "TRUNCATE");
     }
     add("sequence", format!("{schema}.outbox_id_seq"), "SELECT");
+    // The sequence `wake` stores a time before which writers need not send `NOTIFY`.
     add("sequence", format!("{schema}.wake"), "UPDATE");
     all
 }

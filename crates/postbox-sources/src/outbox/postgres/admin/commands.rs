@@ -5,11 +5,12 @@ use postbox::schema::quote;
 use postbox_engine::SourceError;
 use postbox_postgres::internal::error::{STATEMENT_TIMEOUT, failed, refused, with_timeout};
 
-/// Deletes a stream's state, unless it holds unsent events. Returns the number of those events.
+/// Deletes a stream's state, unless it holds unsent events. Returns the number of those events, so 0 means deleted.
 ///
 /// Fails while a running relay has the stream in its configuration, even without a lease or while halted. That relay
 /// would either never notice the deletion or start the stream again.
 pub(crate) async fn retire(url: &str, schema: &str, stream: &str) -> Result<u64, SourceError> {
+    // The timeout is changed below, so this session is never released for reuse.
     let session = Pool::new(url, schema).verified().await?;
     with_timeout(STATEMENT_TIMEOUT, "retire the stream", session.set(&["statement_timeout = 0"])).await?;
 
@@ -26,6 +27,9 @@ pub(crate) async fn retire(url: &str, schema: &str, stream: &str) -> Result<u64,
 
 /// Checks and deletes in one statement. `gone` has a row only if no relay runs the stream and no event is unsent, so
 /// each `DELETE .. USING gone` deletes nothing otherwise.
+///
+/// Despite its name, `never.sent` counts the events that were never sent. Only first deliveries (`replay = 0`) count,
+/// so a queued replay does not keep the stream. The two counts match two partial indexes on `held`.
 fn retire_sql(schema: &str) -> String {
     format!(
         "WITH live AS MATERIALIZED (

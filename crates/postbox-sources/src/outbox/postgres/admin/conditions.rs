@@ -10,12 +10,15 @@ use postbox_postgres::internal::values::literal;
 /// The kind of row that a condition is written for.
 #[derive(Clone, Copy, PartialEq)]
 pub(super) enum Rows {
+    /// A row with the outbox's columns, which include the headers but no error.
     Outbox,
+    /// A row of `held`, which has the last error but no headers.
     Held,
 }
 
 impl AdminSession {
     /// The selection and the filter as a SQL condition on the table `alias`, without the states and the stream.
+    /// The filter is the session's own, on headers and errors. The condition's parameters are appended to `values`.
     pub(super) fn conditions(&self, selection: &Selection, alias: &str, rows: Rows, values: &mut Parameters) -> String {
         let mut all = self.range_conditions(selection, alias, rows, values);
         if let Some(pattern) = &selection.event_type {
@@ -49,6 +52,7 @@ impl AdminSession {
             // The server hashes a constant list. It would convert and search a parameter again for each row.
             let ids: Vec<String> = selection.events.iter().map(ToString::to_string).collect();
             let ids = ids.join(",");
+            // The result is `event_id = ANY ('{id1,id2}'::uuid[])`. The ids are parsed UUIDs, so they need no escaping.
             all.push(format!("{alias}.event_id = ANY ('{{{ids}}}'::uuid[])"));
         }
 
@@ -96,6 +100,7 @@ fn error_condition(alias: &str, rows: Rows, error: &ErrorMatch, values: &mut Par
 }
 
 /// The condition for `TYPE` or `TYPE/ID`. Only the second form uses the index, because a type has too many events.
+/// Types and ids may contain slashes, so each slash gives one reading, and any reading may match.
 fn aggregate_condition(alias: &str, aggregate: &str, values: &mut Parameters) -> String {
     let type_column = format!("{alias}.aggregate_type");
     let id_column = format!("{alias}.aggregate_id");
@@ -141,6 +146,7 @@ pub(super) fn equals(text: &str, value: &str) -> String {
 
 /// A condition prefix that matches the partial index on `held`, if that index covers all `states`. Without it, the
 /// query would read every row that was replayed within the retention period.
+/// The prefix ends in `AND`, or is empty, and refers to the held row as `h`.
 pub(super) fn state_index_condition(states: &[String]) -> &'static str {
     let is_indexed = |state: &String| matches!(state.as_str(), "retry" | "waiting" | "dead");
     if !states.is_empty() && states.iter().all(is_indexed) {

@@ -1,5 +1,12 @@
 //! The query that works out an event's state in each stream. The outbox stores no state, so it follows from the held
 //! rows and from the position of each shard's cursor. Searches, scans, replays and erasures all use it.
+//!
+//! `outbox.bin` is an event's partition. Generation `g` has the six bins from `6 * g`, and each `postbox rebase` starts
+//! a new generation, because the old transaction ids are no longer valid. Bin -1 is `outbox_kept`, which no cursor
+//! reads: it has events that were still held when their partition expired, and events restored from the archive.
+//!
+//! A cursor has passed the transactions that its snapshot `since` sees. While the relay pages towards a later snapshot,
+//! `until`, the cursor has also passed the events that `until` sees, up to the id `last_id`.
 
 use super::conditions::Rows;
 use super::session::{AdminSession, IdRange, Parameters};
@@ -21,12 +28,18 @@ impl AdminSession {
 
     /// A query for the state in each stream of the outbox rows `o` that meet `condition`.
     ///
-    /// `at` has the newest cursor of each shard. `begun` has the first one, where the stream started after some events.
+    /// `at` has the newest cursor of each shard. `begun` has the first one, if its `epoch` is -1: that marks the
+    /// starting point of a stream that skipped older events. The first cursor may predate a reshard, so `begun` tries
+    /// the shard numbers of the current shard count and of all earlier counts, which `lease.former` lists.
+    ///
+    /// `slot() % shards` is the shard of an event's aggregate. The held row with `replay = 0` tracks the first
+    /// delivery, and those with `replay > 0` track replays. The stream is `''` if none of `streams` has a lease row.
     ///
     /// The lateral join looks up one `held` row by its full key. With a plain join the planner, which assumes that the
     /// table is empty, would scan all of the stream's rows for each event.
     ///
-    /// The last line leaves out an event that is only kept for another stream, because its state is unknown.
+    /// The last line leaves out an event in `outbox_kept` (bin -1) that has no held row in this stream. Cursors say
+    /// nothing about that partition, so the event's state is unknown.
     pub(super) fn event_states_sql(&self, condition: &str, streams: &[String], values: &mut Parameters) -> String {
         let schema = &self.schema;
         let streams = values.add(streams.to_vec());
@@ -77,6 +90,10 @@ impl AdminSession {
 
 /// The state of the event `o`. Its held row `h` decides, if there is one. Otherwise the event is skipped if the stream
 /// began after it and has not replayed it, published if the cursor `a` has passed it, and else pending.
+///
+/// The stream began after an event of an older generation than its starting point `b`, and after an event of the same
+/// generation that `b.since` sees. An event of an older generation than `a` counts as passed, because a rebase rewrites
+/// or holds all pending events.
 fn state_sql(schema: &str) -> String {
     format!(
         "CASE

@@ -90,7 +90,8 @@ pub(super) fn record(row: &Row) -> Record {
     }
 }
 
-/// The failures of an event and of its replays. `to_jsonb` also works on schemas that lack the column.
+/// The failures of an event and of its replays. `replay >= 0` leaves out the held row of its dead letter. Reading
+/// `history` through `to_jsonb` also works before schema version 4, which added that column.
 pub(super) async fn attempts(pool: &Pool, event_id: &str) -> Result<Vec<Attempt>, SourceError> {
     let session = pool.verified().await?;
 
@@ -120,6 +121,7 @@ pub(super) async fn attempts(pool: &Pool, event_id: &str) -> Result<Vec<Attempt>
     Ok(attempts)
 }
 
+/// The distinct routing attributes of the stream's failed events and of the newest events.
 /// See [`Admin::routing_samples`](crate::admin::Admin::routing_samples).
 pub(super) async fn routing_samples(pool: &Pool, stream: &str) -> Result<Vec<RoutingSample>, SourceError> {
     let session = pool.verified().await?;

@@ -1,5 +1,7 @@
 //! Retries and discards held events. Both only change the state of rows in `held`, one stream and one batch at a time.
 //! `operations` calls it.
+//!
+//! An `Act` is the operator's request, and the table `act` has one row for each of its batches of at most `PIECE` rows.
 
 use super::batch::{begin_batch, commit_batch};
 use super::conditions::{Rows, state_index_condition};
@@ -13,6 +15,7 @@ use postbox_postgres::internal::error::{STATEMENT_TIMEOUT, with_timeout};
 #[derive(Clone, Copy, Default)]
 struct HeldKey {
     id: i64,
+    /// 0 for the event's first delivery, the operation's id for a replay, and -1 for a dead letter.
     replay: i64,
 }
 
@@ -72,6 +75,7 @@ async fn change_batch(
     after: HeldKey,
     done: &mut Done,
 ) -> Result<Option<HeldKey>, SourceError> {
+    // `begin_batch` also locks the stream's leases, so no relay settles until the transaction ends.
     admin.begin().await?;
     let act_id = begin_batch(admin, act, stream, done).await?;
 
@@ -83,6 +87,8 @@ async fn change_batch(
     let after_id = values.add(after.id);
     let after_replay = values.add(after.replay);
     let batch_id = values.add(act_id);
+    // Returns only the last changed row, with the number of all changed rows. `held.act` records which batch made the
+    // change.
     let change_rows = format!(
         "WITH piece AS MATERIALIZED (
            SELECT h.id, h.replay, {due_at} AS later
@@ -133,7 +139,8 @@ impl Change {
             return Change { assignments: "state = 'discarded'".into(), due_at: "NULL::timestamptz".into() };
         }
 
-        // A discarded event may predate a reshard, and its `available_at` may still be in the future.
+        // A discarded event may predate a reshard, so its shard is computed again. Its `available_at` may still be in
+        // the future, which makes it delayed. `failing` is the total backoff so far, and restarts with the attempts.
         let assignments = format!(
             "state = CASE WHEN p.later IS NULL THEN 'waiting' ELSE 'delayed' END,
              attempts = 0,
@@ -153,11 +160,14 @@ impl Change {
 /// SQL condition: the operation changes the held row `h`.
 ///
 /// Retrying a dead event also retries all dead and failed events of its key, which would otherwise block it. `request`
-/// is the id of the operation's first batch. It finds the rows that earlier batches have already changed.
+/// is the id of the operation's first batch, or 0 before that batch has committed. It finds the rows that earlier
+/// batches have already changed: these are no longer dead, but the rest of their key must still follow.
 fn affected_sql(admin: &AdminSession, act: &Act, request: i64, values: &mut Parameters) -> String {
     let schema = &admin.schema;
     let states = values.add(act.states());
     let selected = admin.conditions(&act.selection, "h", Rows::Held, values);
+    // `state` is SQL: the plain column, or a `CASE` when replays are discarded. The selected states then differ from
+    // the stored ones, so the partial index on the column does not apply.
     let state = act.state();
     let index_prefix = if state == "h.state" { state_index_condition(&act.states()) } else { "" };
 

@@ -2,6 +2,8 @@
 //!
 //! A partitioned table cannot be indexed concurrently. So the index is declared on the parent alone, built concurrently
 //! on each partition, and attached. It becomes valid with the last partition, and an interrupted run can be repeated.
+//!
+//! A search index is optional. It finds events by aggregate or by a header, using hashes of the values (`indexed`).
 
 use super::conditions::{header_sql, indexed};
 use super::pool::Pool;
@@ -16,7 +18,7 @@ use xxhash_rust::xxh3::xxh3_64;
 const ACTION: &str = "change the search index";
 /// PostgreSQL would silently truncate a longer name.
 const NAME_BYTES_MAX: usize = 63;
-/// Writers queue behind a statement that waits for its lock.
+/// Limits the wait for a table lock, because writers queue behind a statement that waits.
 const BRIEF_WAIT: &str = "SET lock_timeout = '1500ms'";
 
 /// The search indexes that are complete on every partition.
@@ -92,6 +94,7 @@ impl Change<'_> {
         Err(refused(format!("only the outbox's owner can change its indexes; hint: connect as role {owner}")))
     }
 
+    /// The partitions that have no attached part of the index. These are all partitions if the index does not exist.
     async fn partitions(&self) -> Result<Vec<Partition>, SourceError> {
         let find_unindexed = "SELECT c.relname::text
              FROM pg_inherits p
@@ -104,6 +107,7 @@ impl Change<'_> {
                  WHERE i.indrelid = c.oid AND a.inhparent = to_regclass($2))";
         let rows = self.query(find_unindexed, self.parent()).await?;
 
+        // The index's own name may already use all 63 bytes, so the names of its parts contain a hash of it.
         let suffix = xxh3_64(self.index.name().as_bytes());
         let partition = |row: &Row| {
             let table: &str = row.get(0);

@@ -22,7 +22,9 @@ use std::time::Duration;
 
 pub(crate) struct PostgresAdmin {
     pool: Pool,
+    /// The relay's separate URL for `LISTEN`, if it has one. Only `check` connects to it.
     listen_url: Option<String>,
+    /// The configured minimum time for which published events are kept.
     retention: Duration,
 }
 

@@ -20,6 +20,7 @@ pub(crate) async fn count(
 ) -> Result<Counts, SourceError> {
     let admin = open_for(pool, act, filter).await?;
     if let Some(folder) = &act.archive {
+        // An archive replay leaves a temporary table in its session, so the connection is closed instead of released.
         return ArchiveReplay::load(admin, act, folder, progress).await?.count().await;
     }
 
@@ -32,9 +33,11 @@ pub(crate) async fn count(
 }
 
 /// Applies the operation in batches.
+/// `Act` is the operator's request, and `Done` has the number of changed events and the id of the log record.
 pub(crate) async fn act(pool: &Pool, act: &Act, filter: &Filter, progress: Progress<'_>) -> Result<Done, SourceError> {
     let admin = open_for(pool, act, filter).await?;
     if let Some(folder) = &act.archive {
+        // Loading reports no progress here, so that `progress` counts only the queued events.
         return ArchiveReplay::load(admin, act, folder, &mut |_| ()).await?.send(progress).await;
     }
 
@@ -46,6 +49,7 @@ pub(crate) async fn act(pool: &Pool, act: &Act, filter: &Filter, progress: Progr
     Ok(done)
 }
 
+/// Only a replay from the outbox needs the selection's id range. The others read held rows or archive files.
 async fn open_for(pool: &Pool, act: &Act, filter: &Filter) -> Result<AdminSession, SourceError> {
     let scans_outbox = act.verb == Verb::Replay && act.archive.is_none();
     AdminSession::open(pool, &act.selection, filter, scans_outbox).await

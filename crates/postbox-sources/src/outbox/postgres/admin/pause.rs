@@ -1,4 +1,8 @@
 //! Pauses and resumes streams. Like any admin operation, the change locks the stream's leases and raises their `acts`.
+//!
+//! The table `act` is the log of admin operations, and a stream's newest `pause` or `resume` row there decides its
+//! state. `lease.acts` has the id of the stream's newest operation, so a relay notices the change when it renews its
+//! lease.
 
 use super::batch::lock_leases_sql;
 use super::events::record;
@@ -12,7 +16,7 @@ use postbox_engine::SourceError;
 use postbox_postgres::internal::error::{STATEMENT_TIMEOUT, refused, with_timeout};
 use postbox_postgres::internal::session::Session;
 
-/// The first version of the outbox whose log accepts the verbs.
+/// The first schema version in which the table `act` accepts the verbs `pause` and `resume`.
 const VERSION_MIN: i32 = 4;
 const ACTION: &str = "pause or resume the stream";
 

@@ -25,13 +25,15 @@ impl PendingEvent {
         }
     }
 
+    /// The engine's ordering key, a hash of the aggregate, as the signed number that `held.key` stores.
     fn key(&self) -> i64 {
         key_of(&self.aggregate_type, &self.aggregate_id).cast_signed()
     }
 }
 
 /// Inserts held rows for unpublished events that a stream's cursor is about to skip. They are delivered before all
-/// newer events of their keys. `schema` is quoted. The caller must set the rows' shard.
+/// newer events of their keys. `schema` is quoted. The rows get shard 0, so the caller must then set their shard.
+/// `relay` is stored as the relay that last changed them; callers pass the name of their command.
 pub(super) async fn hold_pending(
     tx: &Transaction<'_>,
     schema: &str,

@@ -21,7 +21,8 @@ pub(crate) struct Pool {
     pub(super) url: String,
     pub(super) schema: String,
     idle: Mutex<Option<Session>>,
-    /// Whether the last status query was slow, or has not finished.
+    /// Whether the last status poll was slow, or has not finished. `status::poll` sets it. While it is set, `borrow`
+    /// avoids the relay's connection.
     pub(super) is_slow: AtomicBool,
 }
 
@@ -68,12 +69,13 @@ impl Pool {
     pub(super) async fn borrow(&self) -> Result<Arc<Session>, SourceError> {
         let Some(session) = self.relay_session() else { return self.for_polling().await.map(Arc::new) };
 
-        // A poll from before the relay connected may have left this one.
+        // Close the idle connection, which a poll from before the relay connected may have left.
         drop(self.take_idle());
         Ok(session)
     }
 
-    /// Keeps a connection from `borrow` only if the next poll will need it.
+    /// Keeps a connection from `borrow` only if the next poll will need it: it is this pool's own (`Role::Admin`), and
+    /// no relay's connection can be borrowed instead.
     pub(super) fn give_back(&self, session: Arc<Session>) {
         let is_needed = session.role == Role::Admin && self.relay_session().is_none();
         if is_needed && let Some(session) = Arc::into_inner(session) {
@@ -81,12 +83,12 @@ impl Pool {
         }
     }
 
-    /// The state connection of a relay in this process, unless the last status query was slow.
+    /// The connection on which a relay in this process records its progress, unless the last status query was slow.
     fn relay_session(&self) -> Option<Arc<Session>> {
         open_state_session(&self.url).filter(|_| !self.is_slow.load(Relaxed))
     }
 
-    /// The session must have no open transaction and no changed settings.
+    /// Keeps the session as the idle connection. It must have no open transaction and no changed settings.
     pub(super) fn release(&self, session: Session) {
         *self.idle.lock().unwrap_or_else(PoisonError::into_inner) = Some(session);
     }

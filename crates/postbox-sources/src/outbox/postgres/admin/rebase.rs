@@ -24,6 +24,7 @@ use tokio_postgres::types::FromSql;
 const LOCK_WAIT_MAX: Duration = Duration::from_secs(60);
 
 /// See [`Admin::rebase`](crate::admin::Admin::rebase).
+/// Returns the number of pending events, or `None` if the cursors can be trusted and nothing was changed.
 pub async fn rebase(url: &str, schema: &str, retention: Duration) -> Result<Option<u64>, SourceError> {
     let mut session = Pool::new(url, schema).dedicated().await?;
     let read_generation = partitions::generation_sql(schema);
@@ -55,6 +56,7 @@ pub async fn rebase(url: &str, schema: &str, retention: Duration) -> Result<Opti
     let old = Identity { generation, ..identity };
     let pending = Rebase { tx: &tx, name: schema, schema: quote(schema), old }.apply(retention).await?;
 
+    // Tests inject a failure here, just before the commit.
     failpoint::pass(Failpoint::Rebasing)?;
     with_timeout(STATEMENT_TIMEOUT, "commit", tx.commit()).await?;
     Ok(Some(pending))
@@ -113,9 +115,10 @@ async fn query_value<T: for<'a> FromSql<'a>>(tx: &Transaction<'_>, sql: &str) ->
 
 /// Lower bounds for the events that some stream may not have passed.
 struct PendingBounds {
-    /// A pending event has a transaction id of at least `xmin` if it was written before the cursors, and otherwise an
-    /// id above `max_id`.
+    /// A pending event that was written on the original server has a transaction id of at least `xmin`. Both bounds are
+    /// 0 if there is no cursor.
     xmin: String,
+    /// The transaction ids of this server are unrelated to `xmin`, so later events are found by an id above `max_id`.
     max_id: i64,
 }
 
@@ -191,7 +194,8 @@ impl Rebase<'_> {
         Ok(())
     }
 
-    /// Gives an empty cursor to each shard that has none yet although other shards of its stream do.
+    /// Gives an empty cursor to each shard that has none yet although other shards of its stream do. The snapshot
+    /// `1:1:` sees no transaction, so all events of that shard count as pending.
     async fn write_missing_cursors(&self) -> Result<(), SourceError> {
         let schema = &self.schema;
         let insert_cursors = format!(
@@ -256,6 +260,7 @@ impl Rebase<'_> {
     /// Creates the next generation's ring of partitions and directs new events to it.
     async fn create_partitions(&self, retention: Duration) -> Result<(), SourceError> {
         let schema = &self.schema;
+        // `outbox.bin` is an event's partition. Generation `g` has the six bins from `6 * g`.
         let first = 6 * (i32::from(self.old.generation) + 1);
         let last = first + 5;
 
@@ -267,7 +272,10 @@ impl Rebase<'_> {
             );
         }
         script += &self.copy_grants_sql(first, last);
+        // This redefines `bin()`, the default of that column. It derives the generation from the number of partitions,
+        // so it must follow the attachments.
         script += &partitions::set_retention_sql(self.name, retention);
+        // Version 2 added the trigger `guard`. Reinstalling it makes it reject writes to the old generation.
         if migrate::version(self.tx.client(), self.name).await? >= 2 {
             script += &format!("SELECT {schema}.install_guard()");
         }
@@ -276,8 +284,11 @@ impl Rebase<'_> {
     }
 
     /// Gives the new partitions the owner and the grants of the existing ones, so that relays can truncate them.
+    /// The result is one `DO` block. It copies the owner from `outbox` and the grants from `outbox_0`, except for those
+    /// of the owner and of `PUBLIC` (grantee 0).
     fn copy_grants_sql(&self, first: i32, last: i32) -> String {
         let escaped_schema = self.escaped_schema();
+        // The name also appears in the template of SQL's `format()`, where a literal `%` must be doubled.
         let format_schema = escaped_schema.replace('%', "%%");
         format!(
             "DO $postbox$ DECLARE r record; BEGIN \
@@ -352,6 +363,9 @@ impl Rebase<'_> {
 
     /// SQL condition: the cursor `c` has passed the event `o`.
     ///
+    /// A cursor has passed the transactions that its snapshot `since` sees, and those that `until` sees up to the id
+    /// `last_id`. `max_id` is the greatest id that it has passed, and `at` is when it was written.
+    ///
     /// The cursor's snapshot can appear to include events written on this server, so their time and id are checked too.
     /// A `created_at` in the future, which a writer can set, proves nothing. A held row proves that the stream read the
     /// event.
@@ -418,6 +432,9 @@ impl Rebase<'_> {
 
     /// Rewrites the events that no stream has passed, with this transaction's id and into a new partition. They keep
     /// their ids, except that events written after a logical copy get new, higher ones. Returns the number of events.
+    ///
+    /// The `INSERT` omits `txid` and `bin`, so their defaults supply the new values. `anew` marks the events that get
+    /// new ids. The other events lose their held rows, because every stream will read them again.
     async fn rewrite_pending(&self, bounds: &PendingBounds) -> Result<u64, SourceError> {
         let columns = self.copied_columns().await?;
 
@@ -448,7 +465,8 @@ impl Rebase<'_> {
         self.run("rewrite the pending events", &rewrite).await
     }
 
-    /// Sets the shard of the rows from `hold_pending`.
+    /// Sets the shard of the rows that `hold_pending` has inserted with shard 0 and the relay name `rebase`. Every
+    /// lease row of a stream has its number of shards, so the row of shard 0 stands for all.
     async fn assign_held_to_shards(&self) -> Result<(), SourceError> {
         let schema = &self.schema;
         let assign = format!(
@@ -461,6 +479,7 @@ impl Rebase<'_> {
     }
 
     /// Writes a cursor of the new generation at `snapshot` for each shard.
+    /// The snapshot does not see this transaction, so the rewritten events are pending.
     async fn write_cursors(&self, snapshot: &str) -> Result<(), SourceError> {
         let schema = &self.schema;
         let insert_cursors = format!(

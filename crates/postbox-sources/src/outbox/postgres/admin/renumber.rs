@@ -1,5 +1,8 @@
 //! The last step of `postbox repair`: moves the sequence past every id in use, and gives new ids to the first pending
 //! event that relays cannot read safely and to all later events. Their relative order and their event ids stay.
+//!
+//! `outbox.bin` is an event's partition. `generation` numbers the six partitions in use since the last `postbox
+//! rebase`. Relays read only those, whose bins start at `6 * generation`, and find new rows there by `txid`.
 
 use crate::outbox::postgres::schema::layout::{regclass, sequence_value_sql};
 use crate::outbox::postgres::state::cursor::newest_cursors_sql;
@@ -38,6 +41,8 @@ pub(super) async fn run(client: &Client, schema: &str, generation: i16) -> Resul
 
 /// Selects the greatest event id that any table mentions, and the value of the sequence. `schema` is quoted.
 fn ids_in_use_sql(schema: &str) -> String {
+    // A cursor's `max_id` is the greatest id that it has passed, and its `id_floor` is a value that the sequence once
+    // had.
     let id_columns = [("outbox", "id"), ("held", "id"), ("cursor", "max_id"), ("cursor", "id_floor")];
     let maxima = id_columns
         .map(|(table, column)| format!("(SELECT max({column}) FROM {schema}.{table} WHERE {column} < {ID_MAX})"))
@@ -48,6 +53,9 @@ fn ids_in_use_sql(schema: &str) -> String {
 
 /// Returns a query for `id`, `bin` and `hidden` of the rows to renumber. A hidden row was never read by any stream,
 /// although its `txid` or `bin` says that it was. A colliding row is unread and has the id of another, held event.
+///
+/// The query unites three sets: the hidden rows; all rows from the first transaction with a reused or colliding id; and
+/// all rows from the first hidden id, or from `ID_MAX`. `least` ignores `NULL`, which stands for no such row.
 async fn affected_sql(client: &Client, schema: &str, generation: i16) -> Result<String, SourceError> {
     let reused = match first_reuse(client, schema).await? {
         Some(txid) => format!("'{txid}'::xid8"),
@@ -96,6 +104,7 @@ async fn affected_sql(client: &Client, schema: &str, generation: i16) -> Result<
 }
 
 /// Gives the affected rows, and their held rows, consecutive ids above `base`. Returns their number.
+/// A hidden row also gets this transaction's id and the current partition, so that relays read it as new.
 async fn renumber(client: &Client, schema: &str, affected: &str, base: i64) -> Result<i64, SourceError> {
     let outbox = regclass(schema, "outbox");
     let schema = quote(schema);

@@ -1,5 +1,9 @@
 //! `postbox repair` on PostgreSQL. One transaction recreates dropped objects, restores what `layout` verifies, and has
 //! `renumber` make every pending event readable again. It never deletes an event.
+//!
+//! `outbox.bin` is an event's partition. A generation is a set of six partitions: generation `g` has the bins from `6 *
+//! g`, and `postbox rebase` starts the next one. The SQL function `bin()` returns the bin for new events, so `bin() /
+//! 6` is the current generation and `bin() / 6 * 6` is its first bin.
 
 use super::renumber;
 use crate::db::ledger;
@@ -78,8 +82,11 @@ impl Repair<'_> {
         Ok(self.query(&format!("SELECT to_regclass({relation}) IS NOT NULL")).await?[0].get(0))
     }
 
-    /// Works as the owner of the other tables, whose `SECURITY DEFINER` functions must be able to use what is
-    /// recreated.
+    /// Begins the transaction, takes the migration lock, and recreates and refills the `migration` table if it is
+    /// missing.
+    ///
+    /// The transaction runs as the owner of the existing tables, because that role's `SECURITY DEFINER` functions must
+    /// be able to use what is recreated. `ORDER BY 3 DESC` picks the `migration` table if there is one.
     async fn begin(&mut self) -> Result<(), SourceError> {
         let schema = literal(&self.schema);
         let find_owner = format!(
@@ -189,6 +196,9 @@ impl Repair<'_> {
 
     /// Refills a recreated `lease` table from the cursors and the held rows. A stream without a lease row counts as
     /// new, and its `begin` setting could skip pending events.
+    ///
+    /// The number of shards comes from the newest cursor, or else from the held rows. The epoch (the fencing token)
+    /// exceeds that of every cursor of the stream.
     async fn restore_leases(&self) -> Result<(), SourceError> {
         let schema = &self.schema;
         let insert_leases = format!(
@@ -207,8 +217,9 @@ impl Repair<'_> {
         self.run(&insert_leases).await
     }
 
-    /// Without their cursors, streams read the current generation's events again. These would wait behind their own
-    /// held rows. Replay -1 is the dead letter.
+    /// Deletes the held rows of the current generation's events. Without their cursors, streams read these events
+    /// again, and each would wait behind its own held row. `replay` is 0 for the first delivery, and -1 for the dead
+    /// letter.
     async fn forget_held_events(&self) -> Result<(), SourceError> {
         let schema = &self.schema;
         let delete_held = format!(
@@ -230,6 +241,8 @@ impl Repair<'_> {
     /// Attaches or recreates missing partitions, and makes unlogged ones logged.
     async fn restore_partitions(&mut self) -> Result<(), SourceError> {
         let schema = self.schema.clone();
+        // The newest cursor or `bin()` gives the generation. Counting the partitions would not, since some may be
+        // missing.
         let generation = format!(
             "greatest(0, coalesce(
                (SELECT generation FROM {schema}.cursor ORDER BY seq DESC LIMIT 1),
@@ -272,7 +285,8 @@ impl Repair<'_> {
         self.change("recreated sequence outbox_id_seq", &add_identity).await
     }
 
-    /// Restores defaults, functions, sequence settings and the write guard.
+    /// Restores defaults, functions, sequence settings and the trigger `guard`, which rejects rows that no relay would
+    /// read.
     async fn restore_definition(&mut self) -> Result<(), SourceError> {
         let schema = self.schema.clone();
 
@@ -296,6 +310,7 @@ impl Repair<'_> {
                     ("the settings of outbox_id_seq", reset_sequence)
                 }
                 Defect::ShardFunction => {
+                    // The first migration of the outbox has the original definition.
                     let objects = objects::of(&POSTGRES[0].steps[0]);
                     let slot = objects.iter().find(|object| object.name == "slot").expect("version 1 creates slot()");
                     ("function slot", slot.sql(self.name).replacen("CREATE", "CREATE OR REPLACE", 1))
@@ -312,7 +327,8 @@ impl Repair<'_> {
         Ok(())
     }
 
-    /// Fences relays that have read the old ids. Their leases stay, because their sends may still be in flight.
+    /// Raises the epoch, so that relays that have read the old ids can no longer settle. The leases keep their expiry
+    /// (`until`), because those relays' sends may still be in flight.
     async fn fence_relays(&self) -> Result<(), SourceError> {
         let schema = &self.schema;
         self.run(&format!("UPDATE {schema}.lease SET epoch = epoch + 1, owner = NULL, error = NULL")).await

@@ -1,5 +1,8 @@
 //! Replays events that are still in the outbox. It walks through the selected ids one batch at a time, and gives each
 //! event in a selected state a held row in the target stream. `operations` calls it.
+//!
+//! `Act` is the operator's request. A stream has finished an event that it published, or skipped because it began
+//! later.
 
 use super::batch::{ReplayEvent, begin_batch, commit_batch, queue_replays};
 use super::session::{AdminSession, IdRange, Parameters};
@@ -97,6 +100,7 @@ impl<'a> Replay<'a> {
             return admin.roll_back().await;
         }
 
+        // This locks the target stream's leases until the commit, and records the batch in the table `act`.
         let act_id = begin_batch(admin, self.act, &self.to, done).await?;
         let queued = queue_replays(admin, self.act, &events, &self.to, act_id, done).await?;
         commit_batch(admin, &self.to, act_id, queued, done).await

@@ -22,13 +22,15 @@ use tokio_postgres::{IsolationLevel, Row, Transaction};
 const CLOSED_FOR: &str = "interval '20 seconds'";
 /// How often the command looks whether the relays have released their leases.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
-/// SQL condition: a relay holds the lease. An impossibly late expiry dates from before the server's clock was set back.
+/// SQL condition: a relay holds the lease. `lasts` is the lease's duration, so an expiry more than twice as far away
+/// dates from before the server's clock was set back, and counts as expired.
 const LEASE_IS_HELD: &str = "until > clock_timestamp() AND until <= clock_timestamp() + 2 * lasts";
 /// The most unpublished events to convert to held rows. Relays drain a larger backlog faster from the log.
 const PENDING_MAX: i64 = 100_000;
 const RETRYING: &str = "a relay acquired a lease in the meantime; retrying";
 
 /// See [`Admin::reshard`](crate::admin::Admin::reshard). `report` receives status messages while the command waits.
+/// Returns the previous number of shards.
 pub async fn reshard(
     url: &str,
     schema: &str,
@@ -36,6 +38,7 @@ pub async fn reshard(
     shards: u16,
     mut report: impl FnMut(&str),
 ) -> Result<u16, SourceError> {
+    // The SQL function `slot()` hashes each aggregate to one of 256 slots, and `slot() % shards` is its shard.
     let shards = i16::try_from(shards).ok().filter(|n| (1..=256).contains(n));
     let shards = shards.ok_or_else(|| refused("a stream must have 1 to 256 shards"))?;
 
@@ -119,6 +122,7 @@ struct Reshard<'a> {
     stream: &'a str,
     before: i16,
     shards: i16,
+    /// The cluster, the database and the generation of partitions, which every cursor row stores.
     identity: Identity,
 }
 
@@ -126,6 +130,8 @@ impl Reshard<'_> {
     /// Stops relays from acquiring the stream's leases, and waits until all leases are released or expired.
     async fn close_leases(&self, session: &Session, report: &mut impl FnMut(&str)) -> Result<(), SourceError> {
         let Reshard { schema, stream, .. } = *self;
+        // No relay may acquire a lease before the time `closed`. Each poll extends that time once half of it has
+        // passed.
         let close = format!(
             "UPDATE {schema}.lease
              SET closed = clock_timestamp() + {CLOSED_FOR}
@@ -180,7 +186,8 @@ impl Reshard<'_> {
         let begin = session.client.build_transaction().isolation_level(IsolationLevel::RepeatableRead).start();
         let tx = with_timeout(STATEMENT_TIMEOUT, doing, begin).await?;
 
-        // The first statement takes the snapshot, and reads the sequence before this transaction has an id.
+        // The first statement takes the snapshot, and reads the sequence before this transaction has an id. That makes
+        // the value a valid `id_floor` for the new cursors: every later transaction writes greater event ids.
         let read_sequence = sequence_value_sql(self.schema);
         let take_snapshot = format!("SELECT pg_current_snapshot()::text, {read_sequence}");
         let row = tx.query_one(&take_snapshot, &[]).await.map_err(|e| failed(doing, e))?;
@@ -201,6 +208,7 @@ impl Reshard<'_> {
         self.reassign_held(&tx).await?;
         self.write_leases(&tx).await?;
 
+        // Tests inject a failure here, just before the commit.
         failpoint::pass(Failpoint::Resharding)?;
         with_timeout(STATEMENT_TIMEOUT, doing, tx.commit()).await?;
         Ok(Outcome::Done)
@@ -233,6 +241,9 @@ impl Reshard<'_> {
 
     /// Copies two cursor rows from each old shard to the new shards that take its keys: the row with the id floor of
     /// the next window, and the newest row.
+    ///
+    /// A window is the events between two snapshots, and its id floor is the id above which the relay pages through it.
+    /// The floor comes from the last cursor row whose own transaction (`xid`) began before the newest row's snapshot.
     async fn split(&self, tx: &Transaction<'_>) -> Result<(), SourceError> {
         const COPIED: &str = "epoch, since, until, last_id, max_id, id_floor, xid, events, relay,
                               system_id, database, generation, sent_at, at";
@@ -307,6 +318,10 @@ impl Reshard<'_> {
 
     /// The events that this transaction sees and the stream's cursors have not passed, up to one beyond `PENDING_MAX`.
     /// A shard without a cursor gets the snapshot `3:3:`, which sees no transaction.
+    ///
+    /// A cursor has passed the transactions that its snapshot `since` sees, and those that `until` sees up to the id
+    /// `last_id`. `bin >= 6 * generation` keeps to the six partitions in use since the last `postbox rebase`, because
+    /// transaction ids in the other partitions cannot be compared.
     async fn pending_events(&self, tx: &Transaction<'_>) -> Result<Vec<PendingEvent>, SourceError> {
         let schema = self.schema;
         let generation = self.identity.generation;
@@ -357,6 +372,9 @@ impl Reshard<'_> {
 
     /// Writes one open lease per new shard. The new epoch exceeds all earlier ones, which fences any relay that was
     /// left running. `former` lists the stream's earlier numbers of shards.
+    ///
+    /// The other copied columns describe the whole stream: `acts` is its newest admin operation, `named` says that it
+    /// has a configured sink, and `archives` that its relay archives expired events.
     async fn write_leases(&self, tx: &Transaction<'_>) -> Result<(), SourceError> {
         let schema = self.schema;
         let replace_leases = format!(

@@ -16,6 +16,7 @@ pub(super) async fn scan(
     selection: &Selection,
     visit: Visit<'_>,
 ) -> Result<Scanned, SourceError> {
+    // `true` makes the session find `admin.ids`, the range of ids that contains the selected events.
     let admin = AdminSession::open(pool, selection, &Filter::default(), true).await?;
     let streams = admin.streams(Some(stream)).await?;
     let mut scanned = Scanned::default();
@@ -36,7 +37,8 @@ pub(super) async fn scan(
     Ok(scanned)
 }
 
-/// A writer can set any `created_at`, so the time is clamped between the Unix epoch and now.
+/// The last column is the time of the write, in microseconds since the Unix epoch. A writer can set any `created_at`,
+/// so the time is clamped between the epoch and now.
 fn list_events_sql(states: &str) -> String {
     format!(
         "SELECT state, uuid_send(event_id), aggregate_type, aggregate_id, event_type, destination,
@@ -48,6 +50,7 @@ fn list_events_sql(states: &str) -> String {
 /// Visits a row of `list_events_sql` if its event is published, and otherwise counts it.
 fn visit_row(row: &Row, scanned: &mut Scanned, visit: Visit<'_>) {
     let state: &str = row.get(0);
+    // This call also counts an event in any other state, in `scanned`.
     if !scanned.is_published(state) {
         return;
     }

@@ -38,6 +38,7 @@ pub(super) async fn list(
     filter: &Filter,
     limit: usize,
 ) -> Result<Vec<Listed>, SourceError> {
+    // These states (pending, published, skipped) need no held row, so finding them requires reading the outbox.
     let in_log = |state: &String| state == "pending" || FINISHED_STATES.contains(&state.as_str());
     let only_held = !selection.states.is_empty() && !selection.states.iter().any(in_log);
 
@@ -80,6 +81,7 @@ impl Search<'_> {
         }
 
         let mut events = Vec::new();
+        // `PIECE` is the largest batch of any admin command. The first batch is small, because it often suffices.
         let mut batch_size = limit.clamp(1, PIECE);
         while events.len() < limit && remaining.up_to > remaining.above {
             let ids = self.matching_ids(remaining, batch_size).await?;
@@ -117,6 +119,11 @@ impl Search<'_> {
 
     /// An id up to which no event is pending. It looks only at the transactions that a cursor has not passed: those
     /// that began after its snapshot, and those that were in progress then.
+    /// Returns `i64::MAX` if there are no such events, and 0 (no bound) if there are `UNREAD_MAX` or more.
+    ///
+    /// `since` is the cursor's snapshot. A shard without a cursor gets `1:1:`, which sees no transaction. `bin >= 6 *
+    /// generation` keeps to the six partitions in use since the last `postbox rebase`, because transaction ids in the
+    /// other partitions cannot be compared.
     async fn read_up_to(&self) -> Result<i64, SourceError> {
         let schema = &self.admin.schema;
         let unread = |transactions: &str| {

@@ -50,6 +50,7 @@ pub(super) struct AdminSession {
     pub(super) now: i64,
     /// Contains the ids of all selected events. Empty unless the command scans the outbox.
     pub(super) ids: IdRange,
+    /// Conditions on headers and errors that narrow the selection, and the timeout of large reads.
     pub(super) filter: Filter,
 }
 
@@ -63,7 +64,8 @@ impl AdminSession {
     ) -> Result<AdminSession, SourceError> {
         let session = pool.verified().await?;
 
-        // The index on the time supports only bitmap scans. `work_mem` lets many selected keys fit in a hash table.
+        // Connections start with bitmap scans off, but the BRIN index on the time supports no other scan. `work_mem`
+        // lets many selected keys fit in a hash table.
         let settings = ["enable_bitmapscan = on", "work_mem = '256MB'"];
         with_timeout(STATEMENT_TIMEOUT, "configure the session", session.set(&settings)).await?;
 
@@ -85,6 +87,7 @@ impl AdminSession {
     }
 
     /// The ids from the first to the last event that has a selected event id and time.
+    /// Without such an event, the result is the empty range from 0 to 0.
     async fn find_ids(&self, selection: &Selection) -> Result<IdRange, SourceError> {
         let schema = &self.schema;
         let mut values = Parameters::default();
@@ -143,7 +146,7 @@ impl AdminSession {
         Ok(rows)
     }
 
-    /// Runs a short statement that returns exactly one row.
+    /// Runs a short statement that returns exactly one row. Here and elsewhere, `doing` names the step in an error.
     pub(super) async fn one(&self, doing: &str, sql: &str, values: &Parameters) -> Result<Row, SourceError> {
         with_timeout(STATEMENT_TIMEOUT, doing, self.session.query_one(sql, &values.all())).await
     }
@@ -181,6 +184,7 @@ impl AdminSession {
     }
 
     /// The batch of ids that starts after `above`. Events selected by id form one batch.
+    /// Any other batch spans at most `PIECE` outbox rows, whether or not they are selected.
     pub(super) async fn next_batch(&self, selection: &Selection, above: i64) -> Result<IdRange, SourceError> {
         let greatest = self.ids.up_to;
         if !selection.events.is_empty() {

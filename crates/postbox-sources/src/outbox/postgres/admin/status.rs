@@ -16,7 +16,7 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::time::{Duration, Instant};
 use tokio_postgres::Row;
 
-/// After a slower status query, the next one gets a connection of its own.
+/// Polls share a running relay's connection. After a poll that takes longer, the next one uses its own connection.
 const SLOW: Duration = Duration::from_millis(500);
 
 /// One row for each shard of every stream that a relay has registered.
@@ -24,7 +24,8 @@ pub(crate) async fn status(pool: &Pool) -> Result<Vec<StreamStatus>, SourceError
     let session = pool.verified().await?;
     let (mut streams, _) = streams(&session, &pool.schema).await?;
 
-    // The statistics depend on the cursor, and relays refuse an untrusted cursor, so report that as the error.
+    // The statistics depend on the cursor, which cannot be trusted if it comes from another cluster or database, as
+    // after a restore. Relays refuse such a cursor, so report that as the error.
     match verify_identity(&session, &pool.schema).await {
         Ok(_) => pool.release(session),
         Err(error) => {
@@ -41,6 +42,7 @@ pub(super) async fn poll(pool: &Pool) -> Result<Vec<StreamStatus>, SourceError> 
     let session = pool.borrow().await?;
 
     let started = Instant::now();
+    // Set before the query, so that a poll that fails or is cancelled also counts as slow.
     pool.is_slow.store(true, Relaxed);
     let (streams, is_writable) = streams(&session, &pool.schema).await?;
     pool.is_slow.store(started.elapsed() > SLOW, Relaxed);
@@ -58,6 +60,7 @@ pub(super) async fn lease_errors(pool: &Pool) -> Result<Vec<LeaseReport>, Source
 
     let schema = quote(&pool.schema);
     let has_delivery_error = LeaseError::Delivery.predicate();
+    // The last column is `is_failed_start`: the relay that stored the error gave up the lease within the last minute.
     let read_errors = format!(
         "SELECT stream, shard, error, (owner IS NULL AND until > clock_timestamp() - interval '1 minute') IS TRUE
          FROM {schema}.lease
@@ -80,6 +83,7 @@ pub(super) async fn held_leases(pool: &Pool) -> Result<Vec<HeldLease>, SourceErr
     let session = pool.for_polling().await?;
 
     let schema = quote(&pool.schema);
+    // `takeover_state` tells whether a standby could take the lease before it expires. `lasts` is the lease's duration.
     let takeover_state = takeover_sql(&LEASE_ROW);
     let read_leases = format!(
         "SELECT stream, shard,
@@ -194,7 +198,8 @@ pub(super) async fn latencies(pool: &Pool, event_id: &str) -> Result<Vec<(String
     Ok(rows.iter().map(|row| (row.get(0), Duration::from_secs_f64(row.get(1)))).collect())
 }
 
-/// The progress in the cursor rows after `position`.
+/// The progress in the cursor rows after `position`, which is a `cursor.seq` from an earlier call. With `None`, the
+/// result has only the current position.
 pub(super) async fn activity(pool: &Pool, position: Option<i64>) -> Result<Activity, SourceError> {
     let session = pool.for_polling().await?;
 
@@ -207,7 +212,8 @@ pub(super) async fn activity(pool: &Pool, position: Option<i64>) -> Result<Activ
 }
 
 /// Returns at least one row, so that the caller learns the newest position even if no stream has moved. Only the newest
-/// rows of each shard are sampled for latency.
+/// 50 rows of each shard are sampled for latency: the time from writing the newest event that a row has passed
+/// (`max_id`) to writing that row (`at`).
 fn activity_sql(schema: &str) -> String {
     format!(
         "WITH newest AS MATERIALIZED (
