@@ -67,18 +67,20 @@ impl Erasure {
         format!("({})", readings.join(" OR "))
     }
 
-    /// Whether there is anything to do after counting.
-    ///
-    /// # Errors
-    /// Unpublished events would be lost without consent.
-    pub(crate) fn proceeds(&self, found: &Erased) -> Result<bool, SourceError> {
+    /// Fails if unpublished events would be lost without `--discard`.
+    pub(crate) fn require_consent(&self, found: &Erased) -> Result<(), SourceError> {
         if found.unpublished > 0 && !self.discards && !self.is_preview {
             return Err(refused(format!(
                 "{} events of the aggregate are not published yet; hint: repeat the command later, or add --discard",
                 found.unpublished
             )));
         }
-        Ok(!self.is_preview && found.events + found.archived > 0)
+        Ok(())
+    }
+
+    /// Whether there is anything to delete after counting.
+    pub(crate) fn has_work(&self, found: &Erased) -> bool {
+        !self.is_preview && found.events + found.archived > 0
     }
 
     /// Fails if a relay writes an archive that this configuration does not name.

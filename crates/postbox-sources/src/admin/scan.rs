@@ -24,7 +24,7 @@ impl Scanned {
 
     /// Counts an event, unless it is published. Returns whether it is.
     #[cfg_attr(not(any(feature = "postgres", feature = "sqlite")), allow(dead_code, reason = "no source can scan"))]
-    pub(crate) fn is_published(&mut self, state: &str) -> bool {
+    pub(crate) fn count_unless_published(&mut self, state: &str) -> bool {
         let is_published = state == "published";
         if !is_published {
             *self.others.entry(state.into()).or_default() += 1;

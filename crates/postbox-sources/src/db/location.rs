@@ -30,7 +30,9 @@ pub enum Password {
 
 /// The database that a URL refers to.
 pub(crate) enum Database {
-    Memory { events: u64 },
+    Memory {
+        events: u64,
+    },
     Sqlite(PathBuf),
     /// The connection string, including a separately configured password or the path of its file.
     Postgres(String),

@@ -31,7 +31,8 @@ impl Queue {
         let mut found = Erased { events: events.len() as u64, unpublished: unapplied as u64, ..Erased::default() };
         // A preview ends here, as does an erasure that found nothing. Unapplied events are an error without
         // `--discard`.
-        if !erasure.proceeds(&found)? {
+        erasure.require_consent(&found)?;
+        if !erasure.has_work(&found) {
             return Ok(found);
         }
 

@@ -19,7 +19,6 @@ mod schedule;
 mod sinks;
 mod workers;
 
-
 use crate::audit::{Audit, Mismatch, Seen};
 use crate::world::World;
 use crate::{Reported, builds, shell};

@@ -310,7 +310,8 @@ pub(super) async fn erase(outbox: &Arc<dyn Outbox>, erasure: &Erasure) -> Result
     }
 
     // False for a preview, or if nothing was found. Fails if unpublished events would be erased without consent.
-    if erasure.proceeds(&found)? {
+    erasure.require_consent(&found)?;
+    if erasure.has_work(&found) {
         for (store, _) in &streams {
             let record = store.erase(erasure).await?;
             found.record = found.record.or(record);

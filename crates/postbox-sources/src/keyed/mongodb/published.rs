@@ -102,7 +102,7 @@ impl Mongodb {
                 None if created_at.is_none() && checkpoint.begin.is_some() => undated, // perhaps skipped
                 None => "published",
             };
-            if !created_at.is_some_and(is_outside) && scanned.is_published(state) {
+            if !created_at.is_some_and(is_outside) && scanned.count_unless_published(state) {
                 visit(&document.event(0, created_at.unwrap_or_default()).event, created_at);
             }
         }

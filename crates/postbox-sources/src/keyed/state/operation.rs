@@ -223,7 +223,7 @@ impl Store {
             let stored = self.existing_lease().await?;
             let mut rows = self.erasable(erasure).await?;
             // Fails if unpublished events would be erased without the operator's consent.
-            erasure.proceeds(&Erased { unpublished: unpublished(&rows), ..Erased::default() })?;
+            erasure.require_consent(&Erased { unpublished: unpublished(&rows), ..Erased::default() })?;
 
             rows.truncate(ERASED_ROWS);
             if rows.is_empty() {

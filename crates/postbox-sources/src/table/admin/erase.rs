@@ -32,7 +32,8 @@ impl Session {
         let mut found = self.count_erasable(&scope).await?;
         // This fails if unpublished events would be lost without `--discard`. It is false for a preview, or if nothing
         // was found.
-        if !erasure.proceeds(&found)? {
+        erasure.require_consent(&found)?;
+        if !erasure.has_work(&found) {
             return Ok(found);
         }
         if !owns_rows && found.unpublished > 0 {
@@ -61,7 +62,7 @@ impl Session {
 
         // Events may have arrived since the first count.
         let found_under_lock = self.count_erasable(&scope).await?;
-        erasure.proceeds(&found_under_lock)?;
+        erasure.require_consent(&found_under_lock)?;
 
         let mut statements = self.erasing_statements(&scope);
         if owns_rows && found_under_lock.unpublished > 0 {

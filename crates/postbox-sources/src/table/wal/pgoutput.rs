@@ -9,31 +9,15 @@ use postbox_postgres::internal::replication::Replication;
 pub(super) enum Output {
     /// `commit` is the position of the transaction's commit record. `committed_at` is in microseconds since the Unix
     /// epoch.
-    Begin {
-        commit: Lsn,
-        committed_at: i64,
-        xid: u32,
-    },
+    Begin { commit: Lsn, committed_at: i64, xid: u32 },
     /// `end` is the position just after the commit record.
-    Commit {
-        end: Lsn,
-    },
+    Commit { end: Lsn },
     /// Precedes the first insert into a table, and the first after each change of its definition.
-    Relation {
-        id: u32,
-        relation: EncodedRelation,
-    },
+    Relation { id: u32, relation: EncodedRelation },
     /// `tuple` is for [`values`].
-    Insert {
-        relation: u32,
-        tuple: Bytes,
-    },
+    Insert { relation: u32, tuple: Bytes },
     /// A logical message, as written by `pg_logical_emit_message`.
-    Message {
-        is_transactional: bool,
-        prefix: Bytes,
-        content: Bytes,
-    },
+    Message { is_transactional: bool, prefix: Bytes, content: Bytes },
     /// An update, delete, truncation, origin or type.
     Other,
 }

@@ -42,9 +42,12 @@ pub(super) async fn erase(pool: &Pool, erasure: &Erasure) -> Result<Erased, Sour
     found.archived = in_archive(erasure, &targets, archive::erase::count).await?;
     found.unpublished += count_unpublished(&admin, &targets.ids).await?;
 
-    if erasure.proceeds(&found)? {
+    erasure.require_consent(&found)?;
+    if erasure.has_work(&found) {
         found.record = Some(delete(&admin, erasure, &targets, &found).await?);
     }
+
+    // Runs even if nothing was found above, because a relay may have been writing an archive file during the count.
     if !erasure.is_preview {
         in_archive(erasure, &targets, archive::erase::erase).await?;
     }
@@ -153,10 +156,11 @@ async fn delete(
     );
     with_timeout(STATEMENT_TIMEOUT, ACTION, admin.session.batch_execute(&begin_and_lock)).await?;
 
-    // An operator may have queued a replay since the count.
+    // An operator may have queued a replay since the count. The recount leaves out the consumer's dead letters, which no
+    // relay sends.
     let unpublished = count_unpublished(admin, &targets.ids).await?;
     let recounted = Erased { unpublished, ..found.clone() };
-    erasure.proceeds(&recounted)?;
+    erasure.require_consent(&recounted)?;
 
     let mut values = Parameters::default();
     let delete_targets = delete_sql(schema, erasure, targets, &recounted, &mut values);
@@ -166,8 +170,12 @@ async fn delete(
     Ok(record)
 }
 
-/// Deletes the targets and logs the erasure. If some events are unpublished, a new epoch makes a relay drop the events
-/// that it has already read. It keeps other relays out until the lease ends.
+/// Deletes the targets and logs the erasure.
+///
+/// - `held` also deletes the aggregate's finished rows, which can outlive their events.
+/// - `act` logs a discard, because released schemas have no verb `erase`.
+/// - `fenced` raises each lease's epoch if some events are unpublished, so a relay drops the events that it has already
+///   read. The lease keeps its owner, so other relays wait until it ends.
 fn delete_sql(schema: &str, erasure: &Erasure, targets: &Targets, found: &Erased, values: &mut Parameters) -> String {
     let ids = values.add(targets.ids.clone());
     let selection = values.add(erasure.words());

@@ -51,7 +51,7 @@ fn list_events_sql(states: &str) -> String {
 fn visit_row(row: &Row, scanned: &mut Scanned, visit: Visit<'_>) {
     let state: &str = row.get(0);
     // This call also counts an event in any other state, in `scanned`.
-    if !scanned.is_published(state) {
+    if !scanned.count_unless_published(state) {
         return;
     }
 

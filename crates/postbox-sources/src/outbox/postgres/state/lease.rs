@@ -75,9 +75,7 @@ pub(crate) enum Acquisition {
         crashes: Crashes,
     },
     /// The lease is not available. `remaining` is the time that its holder has left.
-    Held {
-        remaining: Duration,
-    },
+    Held { remaining: Duration },
 }
 
 /// Tries to acquire the lease. `previous_epoch` identifies the caller's last lease term, whose lease it may reacquire

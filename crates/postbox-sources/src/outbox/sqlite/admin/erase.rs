@@ -28,9 +28,8 @@ pub(crate) async fn erase(path: &Path, schema: &str, erasure: &Erasure) -> Resul
             ..Erased::default()
         };
 
-        // `proceeds` fails if unpublished events would be lost without `--discard`. It is false for a preview, and if
-        // nothing was found.
-        if erasure.proceeds(&found)? {
+        erasure.require_consent(&found)?;
+        if erasure.has_work(&found) {
             found.record = Some(delete(database, connection, &erasure, &found)?);
         }
         // This also runs if nothing was counted: the count misses archive files that a relay is still writing.
@@ -86,7 +85,7 @@ fn delete(database: &Database, connection: &Connection, erasure: &Erasure, found
 
     // An operator may have queued a replay since the count.
     let unpublished = unpublished(database, &tx)?;
-    erasure.proceeds(&Erased { unpublished, ..found.clone() })?;
+    erasure.require_consent(&Erased { unpublished, ..found.clone() })?;
 
     // If unpublished events are erased, a new lease epoch makes each running relay drop the events that it has already
     // read. The owner and the expiry stay, so other relays keep out until the lease ends.

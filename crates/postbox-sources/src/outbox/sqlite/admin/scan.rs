@@ -27,8 +27,8 @@ pub(crate) async fn scan(
     visit: Visit<'_>,
 ) -> Result<Scanned, SourceError> {
     // Relative times are resolved once, so that every page has the same range.
-    let now = with_outbox(path, schema, "read the clock", clock).await?;
-    let fixed = |moment: Option<Moment>| moment.map(|moment| Moment::At(moment.micros(now * 1_000)));
+    let now_ms = with_outbox(path, schema, "read the clock", clock).await?;
+    let fixed = |moment: Option<Moment>| moment.map(|moment| Moment::At(moment.micros(now_ms * 1_000)));
     let selection = Selection { since: fixed(selection.since), until: fixed(selection.until), ..selection.clone() };
 
     let mut scanned = Scanned::default();
@@ -37,14 +37,18 @@ pub(crate) async fn scan(
         let selection = selection.clone();
         let stream = stream.to_owned();
         let read = move |database: &Database, connection: &Connection| {
-            read_page(database, connection, stream, &selection, now, after)
+            read_page(database, connection, stream, &selection, now_ms, after)
         };
         let page = with_outbox(path, schema, "list events", read).await?;
 
-        for (event, _) in page.iter().filter(|(_, state)| scanned.is_published(state)) {
-            visit(event, Some(event.created_at()));
+        for (event, state) in &page {
+            let is_published = scanned.count_unless_published(state);
+            if is_published {
+                visit(event, Some(event.created_at()));
+            }
         }
 
+        // A page with fewer than `PIECE` events is the last.
         let Some((last, _)) = page.get(PIECE - 1) else { return Ok(scanned) };
         after = last.id();
     }

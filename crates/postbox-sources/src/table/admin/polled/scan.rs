@@ -48,7 +48,7 @@ pub(super) async fn run(
         for row in &rows {
             let row_state = row.text(1);
             // This call also counts each row that is not published.
-            if scanned.is_published(&row_state) {
+            if scanned.count_unless_published(&row_state) {
                 published_keys.push(row.text(0));
             }
         }

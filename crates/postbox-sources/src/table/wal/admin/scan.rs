@@ -63,7 +63,7 @@ pub(super) async fn run(
                 None => "published",
             };
             // This call also counts the event if it is not published.
-            if scanned.is_published(state) {
+            if scanned.count_unless_published(state) {
                 visit(&event, has_time.then(|| event.created_at()));
             }
         }

@@ -65,7 +65,7 @@ impl Reader {
 
         let PollHead { snapshot, wake, sequence_value, events_found, has_event } = PollHead::read(&mut first);
         // This call also records in `sees_wake` whether the role may read the wake lease.
-        let writers_skip = self.writers_skip(wake);
+        let writers_skip = self.observe_wake_lease(wake);
         if sequence_value < self.at.sequence_value {
             return Err(unavailable("PostgreSQL: the sequence outbox_id_seq moved backwards; reloading the cursor"));
         }

@@ -1,4 +1,7 @@
 //! What the reader does between two polls: it waits, peeks at the id sequence, and updates the wake lease.
+//!
+//! The wake lease is a time that is stored in the sequence `wake`. Until that time, writers skip their `NOTIFY`, so the
+//! reader must poll. A busy reader keeps it in the future, and a writer that notifies sets it a moment ahead.
 
 use super::Reader;
 use crate::outbox::postgres::log::pacing::{Observation, WAKE_LEASE, WakeAction};
@@ -6,6 +9,10 @@ use postbox::schema::quote;
 use postbox_engine::SourceError;
 use postbox_postgres::internal::error::{STATEMENT_TIMEOUT, with_timeout};
 use std::time::Instant;
+
+/// Values of the wake lease column, which `read_sql` selects.
+const WRITERS_SKIP: i64 = 1;
+const NOT_READABLE: i64 = -1;
 
 impl Reader {
     /// Returns when the next poll is due. `begun` is the start of the last poll, and `seen` is what it found.
@@ -17,7 +24,11 @@ impl Reader {
         loop {
             let action = self.pacer.observe(begun, seen);
             self.update_wake_lease(action).await?;
-            if self.at.until.is_some() || self.feeds[0].is_parked() {
+
+            // Neither case waits for a writer: a backlog is read page by page, or this shard's next page is ready.
+            let is_in_window = self.at.until.is_some();
+            let own_feed = &self.feeds[0];
+            if is_in_window || own_feed.is_parked() {
                 return Ok(());
             }
 
@@ -44,21 +55,27 @@ impl Reader {
         let [wake, sequence_value] = wire.query_one("peek", &[], |mut row| [row.i64(), row.i64()]).await?;
         self.wire = Some(wire);
 
-        let seen = Observation { writers_skip: self.writers_skip(wake), ..Observation::default() };
+        let seen = Observation { writers_skip: self.observe_wake_lease(wake), ..Observation::default() };
         Ok((sequence_value == Some(self.at.sequence_value)).then_some(seen))
     }
 
-    /// Decodes the wake lease column of a poll or a peek, and remembers whether the role may read the wake lease.
-    pub(super) fn writers_skip(&mut self, column: Option<i64>) -> bool {
-        self.sees_wake = column != Some(-1);
-        column == Some(1)
+    /// Decodes the wake lease column of a poll or a peek. Returns whether writers skip `NOTIFY`, and remembers whether
+    /// the role may read the wake lease.
+    pub(super) fn observe_wake_lease(&mut self, column: Option<i64>) -> bool {
+        self.sees_wake = column != Some(NOT_READABLE);
+        column == Some(WRITERS_SKIP)
     }
 
-    /// The readers of this stream in all processes, or those of this process, whichever are more.
+    /// Estimates how many readers poll the database: those of this stream in all processes, or all of this process,
+    /// whichever are more.
     fn readers(&self) -> u32 {
         let feeds = u32::try_from(self.feeds.len()).expect("a stream has at most 256 shards");
         let shards = u32::from(self.context.options.shards.unsigned_abs());
-        shards.div_ceil(feeds).max(self.wake.readers().saturating_sub(feeds - 1))
+
+        let of_stream = shards.div_ceil(feeds);
+        // Each shard has a subscription, but the other shards that this reader feeds do not poll.
+        let of_process = self.wake.readers().saturating_sub(feeds - 1);
+        of_stream.max(of_process)
     }
 
     /// Uses the settle connection, whose commits do not wait for the disk.
