@@ -89,18 +89,9 @@ impl Relay {
 
     /// Peak resident memory.
     pub(crate) fn rss_max_mb(&self) -> Result<f64> {
-        self.memory_mb("VmHWM:")
-    }
-
-    /// Current resident memory.
-    pub(crate) fn rss_mb(&self) -> Result<f64> {
-        self.memory_mb("VmRSS:")
-    }
-
-    fn memory_mb(&self, name: &str) -> Result<f64> {
         let status = std::fs::read_to_string(format!("/proc/{}/status", self.pid()))?;
-        let line = status.lines().find_map(|l| l.strip_prefix(name));
-        let line = line.with_context(|| format!("/proc/PID/status has no {name}"))?;
+        let line = status.lines().find_map(|line| line.strip_prefix("VmHWM:"));
+        let line = line.context("/proc/PID/status has no VmHWM")?;
         let kb: f64 = line.trim().trim_end_matches("kB").trim().parse()?;
         Ok((kb / 102.4).round() / 10.0)
     }
