@@ -1,7 +1,7 @@
 //! Migrations on a real server: repeated, concurrent, interrupted, and mixed with the script.
 
 use super::{assert_refused, root, sql, target};
-use crate::db::mysql::migrate::{self, installed};
+use crate::db::mysql::migrate::{installed, migrate};
 use crate::db::mysql::statements::split;
 use crate::db::mysql::{Target, script};
 use postbox::schema::{MYSQL, Migration, Part};
