@@ -74,16 +74,9 @@ impl Outbox for Connector {
     }
 
     async fn restart(&self, lost: &str, resend: Resend) -> Result<String, ReadError> {
-        // The outer option says whether to scan the table, and the inner one is the time of the oldest item to resend.
-        let scan = match resend {
-            Resend::All => Some(None),
-            Resend::Since(moment) => Some(Some(moment.micros(now()))),
-            Resend::Nothing => None,
-        };
-
         let aws = self.connect().await?;
         let lost = Checkpoint::decode(lost)?;
-        Ok(shards::restart(aws, &lost, scan).await?.encode())
+        Ok(shards::restart(aws, &lost, resend).await?.encode())
     }
 
     async fn check(self: Arc<Self>) -> Vec<Finding> {

@@ -42,7 +42,7 @@ pub(super) struct Connection {
     pub(super) state: Collection<Document>,
     /// The ids of the events that consumers have received.
     pub(super) inbox: Collection<Document>,
-    /// The cluster time (MongoDB's logical clock) of the newest write passed to `note_write`. `None` before the first.
+    /// The cluster time (MongoDB's logical clock) of the newest write passed to `remember_write_time`. `None` before the first.
     written_at: Arc<Mutex<Option<Timestamp>>>,
 }
 
@@ -155,7 +155,7 @@ impl Connection {
     }
 
     /// Remembers the time of the session's write, so that later sessions see it.
-    pub(super) fn note_write(&self, session: &ClientSession) {
+    pub(super) fn remember_write_time(&self, session: &ClientSession) {
         let mut written_at = self.written_at.lock().unwrap_or_else(PoisonError::into_inner);
         *written_at = session.operation_time().max(*written_at);
     }

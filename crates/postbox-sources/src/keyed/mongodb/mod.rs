@@ -1,8 +1,12 @@
 //! MongoDB as a source. The application inserts events into a collection, and the relay reads its change stream. A second
 //! collection holds each stream's lease, checkpoint and held events.
 //!
-//! `outbox` and `state` implement the two traits of `keyed`. `feed` reads the `existing` documents and then the `changes`,
-//! `position` tells whether a `checkpoint` is still valid, and `document` turns a document into an event.
+//! `outbox` implements `keyed::Outbox`, and `state` implements `Items`. `feed` reads the `existing` documents and then the
+//! `changes`, from the `start` of a stream or its `checkpoint`, which `position` validates. `document` makes an event from
+//! the `fields`, with `ids` (which fields may be the event's id) and `json` (the payload's format).
+//!
+//! `client` connects to the `url`, `patience` limits each request's time, and `error` classifies failures. The commands use
+//! `check`, `recovery`, `inbox` and `published`, which lists the events that have been sent.
 
 mod changes;
 mod check;

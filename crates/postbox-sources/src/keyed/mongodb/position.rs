@@ -33,7 +33,7 @@ impl Connection {
         let mut session = self.session().await?;
         let request = self.state.update_one(doc! { "_id": state::id(&key) }, doc! { "$inc": { "writes": 1_i64 } });
         request.upsert(true).session(&mut session).await.context("write postbox's state")?;
-        self.note_write(&session);
+        self.remember_write_time(&session);
 
         let witness = operation_time(&session)?;
         Ok(Checkpoint {

@@ -124,7 +124,7 @@ impl Items for Mongodb {
             Ok::<_, SourceError>(connection.past_abandoned_transactions(&own_session, request.into_future()).await)
         };
         let updated = self.patience.wait(Box::pin(update)).await?;
-        connection.note_write(&session);
+        connection.remember_write_time(&session);
 
         match updated {
             Err(error) if code(&error) == Some(DUPLICATE_KEY) => Ok(None), // the item exists, and fails a condition
@@ -146,6 +146,7 @@ impl Items for Mongodb {
             for millis in PAUSES_MS {
                 pause(millis).await;
                 match connection.try_transaction(&mut session, &writes).await {
+                    // Only a conflict that the server has reported is retried. A network error has no code.
                     Err(error) if error.contains_label(TRANSIENT_TRANSACTION_ERROR) && code(&error).is_some() => {}
                     result => return result.map_err(|error| failure(WRITE, error)),
                 }
@@ -155,7 +156,7 @@ impl Items for Mongodb {
 
         let applied =
             self.patience.wait(connection.past_abandoned_transactions(&own_session, Box::pin(attempts))).await;
-        connection.note_write(&session);
+        connection.remember_write_time(&session);
         applied
     }
 

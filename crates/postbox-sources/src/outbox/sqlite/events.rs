@@ -7,7 +7,7 @@ use crate::admin::acts::{FINISHED_STATES, Listed, Payload, Record, Selection, Sh
 use crate::admin::{Attempt, Filter, RoutingSample, history, sample};
 use crate::outbox::sqlite::admin::pause;
 use crate::outbox::sqlite::connection::clock;
-use crate::outbox::sqlite::schema::{has_operations, with_outbox};
+use crate::outbox::sqlite::schema::{has_history_and_pauses, with_outbox};
 use crate::outbox::sqlite::selection::{Criteria, Parameters, conditions, state_in, streams};
 use postbox_engine::SourceError;
 use rusqlite::types::ValueRef;
@@ -178,8 +178,11 @@ fn shown(row: &Row<'_>) -> rusqlite::Result<Shown> {
 pub async fn records(path: &Path, schema: &str, limit: usize) -> Result<Vec<Record>, SourceError> {
     with_outbox(path, schema, "list admin operations", move |database, connection| {
         // Pauses have a table of their own, which exists from version 2 of the outbox.
-        let pauses =
-            if has_operations(database)? { format!("UNION ALL {}", pause::records_sql()) } else { String::new() };
+        let pauses = if has_history_and_pauses(database)? {
+            format!("UNION ALL {}", pause::records_sql())
+        } else {
+            String::new()
+        };
         let at = rfc3339_sql("a.at");
 
         // An operation has one row per batch. The later rows name the first in `request`.
@@ -221,7 +224,7 @@ pub(super) async fn attempts(path: &Path, schema: &str, event_id: &str) -> Resul
     let event_id = event_id.to_owned();
     with_outbox(path, schema, "read the event's attempts", move |database, connection| {
         // The column `history` exists from version 2 of the outbox.
-        if !has_operations(database)? {
+        if !has_history_and_pauses(database)? {
             return Ok(Vec::new());
         }
 

@@ -1,10 +1,11 @@
-//! The lease shell of every source that one relay reads at a time: tables, the WAL, DynamoDB and MongoDB.
+//! The lease logic of every source that one relay reads at a time: tables, the WAL, DynamoDB and MongoDB.
 //!
 //! A [`LeaseStore`] takes and releases a stream's lease, a [`Lease`] renews it, and a [`Term`] reads and records events
 //! while the lease is held. [`LeasedLog`] turns these three into the engine's `Log`, and [`LeasedGroup`] into its `Group`.
 //!
 //! A term lasts from one acquisition of the lease to its loss or release, and has an epoch that fences its writes. The
-//! suspect is the event that is blamed if the relay crashes; see `shared::crashes`.
+//! suspect is the event that is blamed if the relay crashes; see `shared::crashes`. [`Demand`] and [`Requests`] let a
+//! term's reader task learn when the engine wants a page.
 
 mod demand;
 mod group;
@@ -59,7 +60,7 @@ pub enum Attempt<L> {
     Wait(Duration),
 }
 
-/// Where a stream's lease is stored. Each [`Holder`] has a value of its own.
+/// Where a stream's lease is stored. Each [`Holder`] has its own `LeaseStore`.
 #[async_trait]
 pub trait LeaseStore: Send + Sync + 'static {
     type Lease: Lease;
@@ -92,7 +93,7 @@ pub trait LeaseStore: Send + Sync + 'static {
 pub struct Renewal {
     /// The number of the stream's newest admin operation.
     pub operation: i64,
-    /// The clock of the due times, in microseconds since the Unix epoch.
+    /// The current time on the clock that due times use, in microseconds since the Unix epoch.
     pub now: i64,
 }
 
@@ -136,8 +137,8 @@ pub trait Term: Sized + Send + Sync + 'static {
         Ok(())
     }
 
-    /// A name under which the next term can recognize the event, if `id` is valid only in this term. `None` makes the
-    /// lease store the id itself.
+    /// A name by which the next term recognizes the suspect, such as its row's key, if `id` is valid only in this term.
+    /// `None` makes the lease store the id itself.
     async fn lasting_name(&self, id: i64) -> Option<String>;
 
     /// The id that this term gives to the suspect, if the lease has stored it under a `lasting_name`.

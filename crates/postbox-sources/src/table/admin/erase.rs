@@ -139,8 +139,8 @@ impl Session {
             )
         } else {
             // Of an existing table, an event counts if it is unfinished or has a stored error. The column `history`,
-            // which has the earlier errors, exists from version 2 of the side tables (`has_operations`).
-            let errors = if mapping.has_operations { "coalesce(error, history)" } else { "error" };
+            // which has the earlier errors, exists from version 2 of the side tables (`has_history_and_pauses`).
+            let errors = if mapping.has_history_and_pauses { "coalesce(error, history)" } else { "error" };
             format!(
                 "SELECT count(DISTINCT row_key),
                    (SELECT count(DISTINCT row_key) FROM {unfinished})
@@ -188,7 +188,7 @@ impl Session {
             vec![format!("DELETE FROM {held} WHERE {held_rows}"), format!("DELETE FROM {table} WHERE {owned_rows}")]
         } else {
             let clear_errors =
-                if self.mapping.has_operations { "error = NULL, history = NULL" } else { "error = NULL" };
+                if self.mapping.has_history_and_pauses { "error = NULL, history = NULL" } else { "error = NULL" };
             vec![format!("UPDATE {held} SET {clear_errors} WHERE {held_rows}")]
         }
     }

@@ -139,7 +139,7 @@ impl Session {
     /// The failures of an event and of its replays.
     pub(super) async fn attempts(&self, event_id: &str) -> Result<Vec<Attempt>, SourceError> {
         // Side tables before version 2 lack the column `history`.
-        if !self.mapping.has_operations {
+        if !self.mapping.has_history_and_pauses {
             return Ok(Vec::new());
         }
 

@@ -34,7 +34,7 @@ impl Session {
     pub(super) async fn set_paused(&self, change: &PauseChange) -> Result<Option<i64>, SourceError> {
         let PauseChange { stream, pauses, who, why } = change;
         // Before version 2, the side tables still admit relays that would ignore a pause.
-        if *pauses && !self.mapping.has_operations {
+        if *pauses && !self.mapping.has_history_and_pauses {
             return Err(refused(
                 "pausing needs version 2 of the side tables; hint: upgrade all relays, then run `postbox migrate`",
             ));

@@ -134,27 +134,29 @@ impl Router {
     }
 
     fn route_row(&self, row: &Row<'_>) -> Result<Routed, String> {
-        // `stored` keeps a NULL. `read`, which the key and the headers use, replaces it with the column's default.
-        let Value::Text(route) = self.route_by.stored(row)? else {
+        let Value::Text(route) = self.route_by.value(row)? else {
             return Err(format!(
                 "{:?} is NULL, so the event has no topic; hint: publish a corrected event and discard this one",
                 self.route_by.name
             ));
         };
 
-        let partition = self.partition.as_ref().map(|field| not_negative(field, row, "partition")).transpose()?;
+        let partition = match &self.partition {
+            Some(field) => not_negative(field, row, "partition")?,
+            None => None,
+        };
         let timestamp_ms = match &self.timestamp {
             Some((field, units_per_ms)) => not_negative(field, row, "timestamp")?.map(|units| units / units_per_ms),
             None => None,
         };
 
-        let key = self.key_encoder.encode(self.key.read(row)?);
+        let key = self.key_encoder.encode(self.key.value_or_default(row)?);
         let mut verbatim = Verbatim::new(key.as_deref())
-            .with_partition(partition.flatten().and_then(|partition| partition.try_into().ok()))
+            .with_partition(partition.and_then(|partition| partition.try_into().ok()))
             .with_timestamp_ms(timestamp_ms)
             .encoder(HEADER_BYTES * self.headers.len());
         for Header { name, field, encoder } in &self.headers {
-            verbatim.header(name, encoder.encode(field.read(row)?).as_deref());
+            verbatim.header(name, encoder.encode(field.value_or_default(row)?).as_deref());
         }
 
         Ok(Routed {

@@ -67,7 +67,7 @@ impl Field {
     }
 
     /// Reads the field, and keeps a NULL even if the column has a default.
-    pub(super) fn stored<'a>(&self, row: &Row<'a>) -> Result<Value<'a>, String> {
+    pub(super) fn value<'a>(&self, row: &Row<'a>) -> Result<Value<'a>, String> {
         let value = match row {
             Row::Table(values) => match values.get(self.index) {
                 Some(Some(output)) => self.parser.parse(output),
@@ -86,8 +86,8 @@ impl Field {
     }
 
     /// Reads the field, and replaces NULL with the column's default as Kafka Connect does.
-    pub(super) fn read<'a>(&self, row: &Row<'a>) -> Result<Value<'a>, String> {
-        match self.stored(row)? {
+    pub(super) fn value_or_default<'a>(&self, row: &Row<'a>) -> Result<Value<'a>, String> {
+        match self.value(row)? {
             Value::Null => Ok(self.schema.default.clone()),
             value => Ok(value),
         }
@@ -95,7 +95,7 @@ impl Field {
 
     /// Reads an integer field. `None` for NULL, even if the column has a default.
     pub(super) fn integer(&self, row: &Row<'_>) -> Result<Option<i64>, String> {
-        match self.stored(row)? {
+        match self.value(row)? {
             Value::Integer(number) => Ok(Some(number)),
             _ => Ok(None),
         }

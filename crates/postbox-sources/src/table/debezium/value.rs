@@ -68,7 +68,7 @@ impl ValueRule {
     /// `route` is the value of the routing column, which is part of the name of an envelope's schema.
     pub(super) fn value(&self, row: &Row<'_>, route: &str) -> Result<Option<Vec<u8>>, String> {
         let name = &self.payload.name;
-        let payload = self.payload.read(row)?;
+        let payload = self.payload.value_or_default(row)?;
         if self.tombstone_on_empty && is_empty(&payload) {
             return Ok(None);
         }
@@ -124,7 +124,7 @@ impl Envelope {
         let mut members = vec![("payload".into(), payload)];
         for (alias, field) in &self.members {
             fields.push((alias.clone(), field.schema.clone()));
-            members.push((alias.into(), field.read(row)?));
+            members.push((alias.into(), field.value_or_default(row)?));
         }
 
         let EnvelopeName { prefix, suffix } = &self.name;

@@ -65,9 +65,9 @@ pub(super) struct Mapping {
     /// Whether the database can store all of Unicode.
     pub(super) stores_unicode: bool,
     /// Whether the side tables support pauses and the history of attempts.
-    pub(super) has_operations: bool,
+    pub(super) has_history_and_pauses: bool,
     /// Whether the side tables can store a stream's baseline: what it relies on in the table, to notice later changes.
-    /// This and `has_operations` are false until the caller, usually `state::schema::open`, sets them.
+    /// This and `has_history_and_pauses` are false until the caller, usually `state::schema::open`, sets them.
     pub(super) has_baseline: bool,
 }
 
@@ -187,7 +187,7 @@ impl Mapping {
             order,
             progress,
             stores_unicode: true,
-            has_operations: false,
+            has_history_and_pauses: false,
             has_baseline: false,
         }
     }

@@ -3,7 +3,7 @@
 //!
 //! A held row, in `table_held`, tracks an event that failed, waits, is delayed or is replayed. Its `operation` (`act`
 //! in the engine) is the last admin operation that changed it. Its `row_key` (the event's origin) is the key of the row
-//! in the source table. `mapping.has_operations` tells whether the table has the column `history`.
+//! in the source table. `mapping.has_history_and_pauses` tells whether the table has the column `history`.
 
 use crate::admin::history::{self, HISTORY_CHARS_MAX};
 use crate::db::sql::{Dialect, join};
@@ -37,7 +37,7 @@ impl HeldWriter<'_> {
     /// Inserts or updates the rows. `due_times` has the absolute due times, by event id, of delayed events and replays.
     pub(crate) fn upsert(&self, changes: &[HeldChange], due_times: &HashMap<i64, i64>) -> Vec<String> {
         let held = self.mapping.table.side_table("held");
-        let history_column = if self.mapping.has_operations { ", history" } else { "" };
+        let history_column = if self.mapping.has_history_and_pauses { ", history" } else { "" };
         let on_conflict = self.conflict_sql();
 
         let insert = |changes: &[HeldChange]| {
@@ -83,7 +83,7 @@ impl HeldWriter<'_> {
     /// The assignment that appends to `history` unless the failure repeats the last one, with a trailing comma. It comes
     /// first, because MySQL's later assignments see the new values of earlier ones.
     fn append_history_sql(&self) -> String {
-        if !self.mapping.has_operations {
+        if !self.mapping.has_history_and_pauses {
             return String::new();
         }
 
@@ -154,7 +154,7 @@ impl HeldWriter<'_> {
 
     /// The entry for `history` with a leading comma, or nothing if the table does not have that column yet.
     fn history_value(&self, change: &HeldChange) -> String {
-        if !self.mapping.has_operations {
+        if !self.mapping.has_history_and_pauses {
             return String::new();
         }
         let Some((before, after)) = history::entry(change, self.relay) else { return ", NULL".into() };

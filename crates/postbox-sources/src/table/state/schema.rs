@@ -41,16 +41,16 @@ pub(crate) const TABLES: [&str; 4] = ["identity", "lease", "held", "operation"];
 
 /// The parts that `postbox migrate NAME` installs. For an existing table, `outbox` means only the side tables.
 fn parts(table: &Table, name: &str) -> Result<Vec<&'static Part>, SourceError> {
-    let (own, side_tables) = match table.dialect() {
+    let (builtin_parts, side_tables) = match table.dialect() {
         Dialect::Postgres => (schema::POSTGRES, &POSTGRES),
         Dialect::MySql => (schema::MYSQL, &MYSQL),
     };
     Ok(match name {
         // `is_own` is postbox's own outbox on MySQL, so the outbox table is installed too.
-        "outbox" if table.is_own => vec![find_part(own, name)?, side_tables],
+        "outbox" if table.is_own => vec![find_part(builtin_parts, name)?, side_tables],
         "outbox" if table.wal.is_some() => vec![side_tables, &WAL],
         "outbox" => vec![side_tables],
-        _ => vec![find_part(own, name)?],
+        _ => vec![find_part(builtin_parts, name)?],
     })
 }
 
@@ -76,7 +76,8 @@ pub(crate) fn script(table: &Table, name: &str, installed: i32) -> Result<String
     let schema = &table.location.schema;
     let script = |part: &Part| match table.dialect() {
         Dialect::Postgres => crate::db::postgres::migrate::script(schema, part, Duration::ZERO),
-        // The outbox's version does not say whether the side tables exist: its SQL file does not create them.
+        // `installed` is the outbox's version, which does not say whether the side tables exist. So they get a script that
+        // is safe to repeat.
         Dialect::MySql if installed > 0 && part.name == MYSQL.name => Ok(repeatable_mysql_script(schema)),
         Dialect::MySql => Ok(crate::db::mysql::script(schema, part, installed)),
     };
@@ -117,16 +118,16 @@ pub(crate) struct Installed {
     /// The namespace of derived event ids, and how each stream last mapped its table.
     pub(crate) known: Known,
     /// Whether the side tables are at version 2, which keeps a history of attempts and excludes relays that ignore pauses.
-    pub(crate) has_operations: bool,
+    pub(crate) has_history_and_pauses: bool,
     /// Whether the lease table has the column `baseline`.
     pub(crate) has_baseline: bool,
 }
 
 /// Checks the side tables, and maps the source table.
 pub(crate) async fn open(connection: &Connection, table: &Arc<Table>) -> Result<Arc<Mapping>, SourceError> {
-    let Installed { known, has_operations, has_baseline } = require(connection, table).await?;
+    let Installed { known, has_history_and_pauses, has_baseline } = require(connection, table).await?;
     let mut mapping = Box::pin(Mapping::load(connection, table, &known)).await?;
-    mapping.has_operations = has_operations;
+    mapping.has_history_and_pauses = has_history_and_pauses;
     mapping.has_baseline = has_baseline;
     Ok(Arc::new(mapping))
 }
@@ -170,7 +171,7 @@ pub(crate) async fn require(connection: &Connection, table: &Table) -> Result<In
     let baseline_version = if dialect == Dialect::Postgres { 4 } else { 3 };
     Ok(Installed {
         known,
-        has_operations: side_tables_version >= 2,
+        has_history_and_pauses: side_tables_version >= 2,
         has_baseline: side_tables_version >= baseline_version,
     })
 }

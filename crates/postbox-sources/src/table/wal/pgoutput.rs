@@ -28,7 +28,7 @@ pub(crate) struct Relation {
     pub(super) schema: String,
     pub(super) name: String,
     pub(super) columns: Vec<Attribute>,
-    /// Why the relation's rows must not be sent without an operator's decision.
+    /// Why the relation may not belong to the outbox table. Its rows then become dead events. `receiver` sets this.
     pub(super) doubt: Option<String>,
     /// The name of the table in the option `other_tables` that has the rows. `None` for the source's first table.
     pub(super) other_table: Option<String>,
@@ -43,7 +43,7 @@ pub(super) struct EncodedRelation {
 }
 
 impl EncodedRelation {
-    /// For names that have been converted to UTF-8.
+    /// Call this after converting `names` from the database's encoding to UTF-8.
     pub(super) fn finish(self) -> Relation {
         let name = |n: usize| String::from_utf8_lossy(&self.names[n]).into_owned();
         // The columns' names start at index 2, after those of the schema and the table.
@@ -58,7 +58,8 @@ impl EncodedRelation {
     }
 }
 
-/// A column of a [`Relation`]. An unreadable event's payload has it, so this is a stored format.
+/// A column of a [`Relation`]. It is serialized into the payload of an unreadable event, so its field names are stored
+/// data.
 #[derive(Clone, Debug, PartialEq, serde::Serialize, serde::Deserialize)]
 pub(super) struct Attribute {
     pub(super) name: String,

@@ -3,6 +3,7 @@
 use super::ReadError;
 use super::checkpoint::{Checkpoint, Listing, Position, Shard, Step};
 use super::scan::Scan;
+use crate::admin::Resend;
 use crate::error::refused;
 use crate::keyed::dynamodb::client::Aws;
 use crate::keyed::dynamodb::error::{Fault, call};
@@ -41,7 +42,7 @@ impl Entry {
 /// The result of one read.
 pub(super) struct Records {
     pub(super) entries: Vec<Entry>,
-    /// `None` if the shard has ended, or needs a new iterator.
+    /// `None` if the shard has ended, or needs a new iterator. Only an ended shard has a `Finished` entry.
     pub(super) iterator: Option<String>,
 }
 
@@ -200,8 +201,13 @@ pub(crate) async fn peek(aws: &Aws, checkpoint: &Checkpoint, limit: i32) -> Resu
 }
 
 /// The checkpoint from which a stream continues after a loss. It skips as little as possible of the table's current
-/// stream. `scan` is `None` for no scan, or else holds the time of the oldest item to resend.
-pub(crate) async fn restart(aws: &Aws, lost: &Checkpoint, scan: Option<Option<i64>>) -> Result<Checkpoint, ReadError> {
+/// stream. `resend` says which items a scan of the table sends again.
+pub(crate) async fn restart(aws: &Aws, lost: &Checkpoint, resend: Resend) -> Result<Checkpoint, ReadError> {
+    let oldest_resent = match resend {
+        Resend::Since(moment) => Some(moment.micros(now())),
+        Resend::All | Resend::Nothing => None,
+    };
+
     let arn = aws.stream_arn().await?;
     let listing = list(aws, &arn).await?;
     let mut checkpoint = if arn == lost.arn {
@@ -213,7 +219,7 @@ pub(crate) async fn restart(aws: &Aws, lost: &Checkpoint, scan: Option<Option<i6
 
     let table = aws.describe_existing(&aws.options.table).await?;
     let key = table.key_schema().iter().map(|key| key.attribute_name.clone()).collect();
-    checkpoint.scan = scan.map(|since| Scan::new(since, key));
+    checkpoint.scan = (resend != Resend::Nothing).then(|| Scan::new(oldest_resent, key));
     Ok(checkpoint)
 }
 

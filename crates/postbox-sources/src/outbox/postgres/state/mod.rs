@@ -3,6 +3,7 @@
 //! A relay joins a stream (`membership`), verifies that the stored state belongs to this database (`identity`), takes a
 //! shard's `lease`, and loads its `cursor` and `held` events. `settle` then writes progress, fenced by the lease's
 //! epoch. `id_bounds` detects reused ids, and `orphans` discards held rows whose events were deleted.
+//! `connections` has the connections that a process's streams share.
 
 pub(super) mod connections;
 pub(super) mod cursor;

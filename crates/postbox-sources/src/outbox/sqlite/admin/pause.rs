@@ -1,14 +1,14 @@
 //! Pauses and resumes streams. Like any admin operation, the change raises the `acts` of the stream's lease.
 //!
 //! `acts` is the number of the stream's newest admin operation. A relay that sees a new number at a lease renewal reads
-//! whether it is paused. `has_operations` is true from version 2 of the outbox, which added `postbox_pause`.
+//! whether it is paused. `has_history_and_pauses` is true from version 2 of the outbox, which added `postbox_pause`.
 
 use crate::admin::pause::PAUSE;
 use crate::admin::{Pause, PauseChange};
 use crate::outbox::sqlite::connection::Database;
 use crate::outbox::sqlite::connection::error::{Failure, refused};
 use crate::outbox::sqlite::events::{record, rfc3339_sql};
-use crate::outbox::sqlite::schema::{has_operations, with_outbox};
+use crate::outbox::sqlite::schema::{has_history_and_pauses, with_outbox};
 use crate::outbox::sqlite::selection::streams;
 use postbox_engine::SourceError;
 use rusqlite::TransactionBehavior::Immediate;
@@ -17,7 +17,7 @@ use std::path::Path;
 
 /// Whether an operator has paused the stream. This is never the case in a file that cannot record a pause.
 pub(crate) fn is_paused(database: &Database, connection: &Connection, stream: &str) -> Result<bool, Failure> {
-    if !has_operations(database)? {
+    if !has_history_and_pauses(database)? {
         return Ok(false);
     }
 
@@ -45,7 +45,7 @@ pub(crate) fn records_sql() -> String {
 /// The streams whose newest record is a pause.
 pub(crate) async fn list(path: &Path, schema: &str) -> Result<Vec<Pause>, SourceError> {
     with_outbox(path, schema, "list the paused streams", |database, connection| {
-        if !has_operations(database)? {
+        if !has_history_and_pauses(database)? {
             return Ok(Vec::new());
         }
 
@@ -65,7 +65,7 @@ pub(crate) async fn list(path: &Path, schema: &str) -> Result<Vec<Pause>, Source
 pub(crate) async fn set(path: &Path, schema: &str, change: &PauseChange) -> Result<Option<i64>, SourceError> {
     let change = change.clone();
     with_outbox(path, schema, "pause or resume the stream", move |database, connection| {
-        if change.pauses && !has_operations(database)? {
+        if change.pauses && !has_history_and_pauses(database)? {
             let problem = "pausing needs version 2 of the outbox; hint: upgrade all relays, then run `postbox migrate`";
             return Err(refused(problem).into());
         }

@@ -6,7 +6,7 @@ use crate::db::ledger;
 use crate::outbox::sqlite::connection::error::{Failure, refused};
 use crate::outbox::sqlite::connection::{Database, prefixed};
 use crate::outbox::sqlite::schema::{
-    CREATE_MIGRATION_TABLE, has_operations, missing, record_version_sql, recorded_version,
+    CREATE_MIGRATION_TABLE, has_history_and_pauses, missing, record_version_sql, recorded_version,
 };
 use postbox::schema::{SQLITE, quote};
 use postbox_engine::SourceError;
@@ -99,7 +99,7 @@ fn restore_streams(database: &Database, recreated: &[&str]) -> rusqlite::Result<
         connection.execute(&database.sql(restore_sequence), [&database.schema])?;
     }
 
-    if recreated.contains(&"act") && has_operations(database)? {
+    if recreated.contains(&"act") && has_history_and_pauses(database)? {
         // Pauses share their numbers with this table, and the newest pause must keep the highest.
         let restore_sequence = r#"INSERT INTO sqlite_sequence
             SELECT ?1 || '_act', coalesce(max(id), 0)

@@ -250,7 +250,7 @@ pub(super) fn record_version_sql(part: &Part, step: &Migration) -> String {
 
 /// Whether the outbox has the table `pause` and the column `history`.
 /// Both come with version 2.
-pub(super) fn has_operations(database: &Database) -> rusqlite::Result<bool> {
+pub(super) fn has_history_and_pauses(database: &Database) -> rusqlite::Result<bool> {
     Ok(part_version(&database.connection, &database.schema, OUTBOX)? >= 2)
 }
 

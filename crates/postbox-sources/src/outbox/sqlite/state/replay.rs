@@ -25,7 +25,7 @@ impl Route {
 
     /// SQL for the state of event `o` in the origin stream, `from`. A stream has finished with an event that it
     /// published or skipped. If the origin has finished but the target has not, the target's state counts instead,
-    /// which excludes the event from the replay.
+    /// which excludes the event from the replay: the target has yet to send it anyway.
     fn state_sql(&self, values: &mut Parameters) -> String {
         let finished = values.add_all(&FINISHED_STATES.map(Into::into));
         let in_origin = state_in(&values.add(self.from.clone()));
@@ -135,10 +135,10 @@ pub(crate) fn enqueue(
 ) -> Result<(), Failure> {
     let Batch { database, connection, act } = *batch;
     let enqueued_before = done.events;
-    let record_id = batch.write_record(stream, events.len(), done)?;
+    let batch_record_id = batch.write_record(stream, events.len(), done)?;
+    let command_id = done.record; // the id of the command's first audit record
 
-    // The column `replay` gets the id of the command's first audit record (`done.record`), and `act` that of this
-    // batch.
+    // The column `act` refers to an audit record. `{now}` stands for SQLite's clock.
     let insert_replay = r#"INSERT INTO "postbox_held" (stream, id, key, state, attempts, due_at, relay, at, replay, act)
         VALUES (?1, ?2, ?3, 'replay', 0, ?4, '', {now}, ?5, ?6)"#;
     let mut insert = connection.prepare(&database.sql(insert_replay))?;
@@ -146,10 +146,10 @@ pub(crate) fn enqueue(
     // An event's number within the whole command sets its due time, which keeps the replay to its rate.
     for (number, event) in (enqueued_before..).zip(events) {
         // Each command has its own ordering keys, so its events keep their order without blocking new events.
-        let key = replay_key_of(&event.aggregate_type, &event.aggregate_id, done.record).cast_signed();
+        let key = replay_key_of(&event.aggregate_type, &event.aggregate_id, command_id).cast_signed();
         // `due` returns microseconds, and the table stores milliseconds.
         let due_at = (now + due(number, act.rate) / 1_000).max(event.available_at);
-        insert.execute(params![stream, event.id, key, due_at, done.record, record_id])?;
+        insert.execute(params![stream, event.id, key, due_at, command_id, batch_record_id])?;
     }
     Ok(())
 }

@@ -86,7 +86,7 @@ pub(super) async fn run(table: &Arc<Table>, findings: &mut Vec<Finding>) -> Resu
 
 /// Says whether the side tables are up to date.
 fn side_tables(table: &Table, installed: &Installed) -> Finding {
-    if !installed.has_operations {
+    if !installed.has_history_and_pauses {
         warning(
             "pausing and the history of attempts need version 2 of the side tables",
             "upgrade all relays, then run: postbox migrate".into(),
