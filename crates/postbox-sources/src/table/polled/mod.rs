@@ -6,9 +6,7 @@
 //! 3. `marking` holds back the events whose rows cannot be marked as published.
 //! 4. `unrecorded` remembers each page while the engine sends it.
 //! 5. `settle` marks the rows or stores the checkpoint, and writes the held rows, in one transaction.
-//!
-//! A lease term is one relay's unbroken hold on the stream's lease. A gap is a range of positions that have no visible
-//! row yet. Held rows, in `table_held`, track the events that failed, wait, are delayed or are replayed.
+//! A gap is a range of positions that have no visible row yet. Held rows track failed, waiting, delayed and replayed events.
 
 pub(super) mod baseline;
 pub(super) mod checkpoint;
