@@ -5,6 +5,7 @@ use jsonschema::error::ValidationErrorKind;
 use jsonschema::{Draft, ValidationError, Validator};
 use postbox_input::internal::json_schema::{self, Error as LoadError};
 use std::collections::HashMap;
+use std::panic::AssertUnwindSafe;
 use std::path::Path;
 
 /// Compiled JSON Schemas, one per event type and schema version. Tombstones and events without a schema always pass.
@@ -21,8 +22,9 @@ use std::path::Path;
 /// # Ok::<(), Box<dyn std::error::Error>>(())
 /// ```
 pub struct Schemas {
-    /// By event type, then by version.
-    by_type: HashMap<String, HashMap<i32, Validator>>,
+    /// By event type, then by version. Programs may use this type inside `catch_unwind`. A validator has trait objects,
+    /// which hide that validating changes nothing that a caller can observe.
+    by_type: AssertUnwindSafe<HashMap<String, HashMap<i32, Validator>>>,
 }
 
 /// The schema directory could not be loaded.
@@ -68,7 +70,7 @@ impl Schemas {
             let remedy = "add one file per event type and version, such as order.placed.1.json";
             return Err(invalid(format!("{} has no schema files", folder.display()), remedy));
         }
-        Ok(Schemas { by_type })
+        Ok(Schemas { by_type: AssertUnwindSafe(by_type) })
     }
 
     /// Validates the event's payload against the schema for its type and version.
@@ -154,6 +156,14 @@ mod tests {
             let whole = format!("the payload does not match order.placed.2.json: {rule}");
             assert!(said.starts_with(&whole) && !said.contains("secret"), "{said}");
         }
+    }
+
+    #[test]
+    fn schemas_can_be_used_inside_catch_unwind() {
+        let schemas = schemas(&[("a.1.json", r#"{"required": ["total"]}"#)]).unwrap();
+        let event = Event::new("order", "42", "a").json_text("{}");
+
+        assert!(std::panic::catch_unwind(|| schemas.check(&event).is_err()).unwrap());
     }
 
     #[test]
