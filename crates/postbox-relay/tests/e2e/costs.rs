@@ -129,19 +129,22 @@ const WINDOW_MS: u64 = 20_000;
 /// A statement of the relay, from the server's log.
 struct Statement {
     at_ms: u64,
-    /// The start of its text without digits and spaces, which is the same for each execution.
+    /// The start of its text without digits, which is the same for each execution.
     kind: String,
 }
 
 fn statements(server: &Postgres, database: &str) -> Vec<Statement> {
     let log = std::fs::read(server.folder().join("log")).unwrap();
-    let log = String::from_utf8_lossy(&log).replace("\n\t", " "); // the server indents a statement's further lines
+    let log = String::from_utf8_lossy(&log);
+    // The server starts each further line of a statement with a tab.
+    let log = Vec::from_iter(log.split("\n\t").map(str::trim_start)).join(" ");
+
     let parse = |line: &str| {
         let [time, name, of, text] = line.splitn(4, '|').collect::<Vec<_>>()[..] else { return None };
         let is_statement = text.starts_with("LOG:  statement:") || text.starts_with("LOG:  execute ");
         (name.starts_with("postbox ") && of == database && is_statement).then(|| Statement {
             at_ms: time.replace('.', "").parse().unwrap(),
-            kind: text.chars().filter(|c| !c.is_ascii_digit() && *c != ' ').take(70).collect(),
+            kind: text.chars().filter(|c| !c.is_ascii_digit()).take(80).collect(),
         })
     };
     log.lines().filter_map(parse).collect()
