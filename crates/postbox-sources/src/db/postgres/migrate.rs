@@ -10,6 +10,7 @@
 use super::{objects, partitions};
 use crate::admin::Migrated;
 use crate::db::ledger::{self, Applied};
+use crate::error::refused;
 use postbox::schema::{Migration, POSTGRES, Part, quote};
 use postbox_engine::{SourceError, SourceErrorKind};
 use postbox_postgres::internal::values::literal;
@@ -319,10 +320,6 @@ async fn check_server(client: &Client) -> Result<(), SourceError> {
         return Err(refused("this server is a standby; hint: connect to the primary"));
     }
     Ok(())
-}
-
-fn refused(message: impl Into<String>) -> SourceError {
-    SourceError::new(SourceErrorKind::Refused, message)
 }
 
 /// Explains an error of a migration. Only a lost connection and a lock timeout are worth retrying.
