@@ -40,7 +40,8 @@ impl Queue {
                  FROM current_setting('server_encoding') e
                  WHERE e NOT IN ('UTF8', 'SQL_ASCII')
                  UNION ALL
-                 SELECT format('a crash would empty the unlogged table %1$s; hint: run ALTER TABLE %1$s SET LOGGED', c.oid::regclass)
+                 SELECT format('a crash would empty the unlogged table %1$s; hint: run ALTER TABLE %1$s SET LOGGED',
+                               c.oid::regclass)
                  FROM pg_catalog.pg_class c
                  JOIN pg_catalog.pg_namespace n ON n.oid = c.relnamespace
                  WHERE n.nspname = {name}

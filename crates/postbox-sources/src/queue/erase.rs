@@ -61,7 +61,8 @@ impl Queue {
         let left = self.query(ACTION, count_left).await?[0].int(0);
         if left > 0 {
             return Err(refused(format!(
-                "{left} events of the aggregate remain, because a worker has them or they have just arrived; hint: repeat the command"
+                "{left} events of the aggregate remain, because a worker has them or they have just arrived; \
+                 hint: repeat the command"
             )));
         }
         Ok(found)

@@ -222,7 +222,8 @@ impl Positions {
             self.next_warning = Instant::now() + WARN_INTERVAL;
             tracing::warn!(
                 pids = waiting_for.join(", "),
-                "new events wait, because an open transaction may still fill one of {GAPS_MAX} gaps in the positions; hint: end that transaction"
+                "new events wait, because an open transaction may still fill one of {GAPS_MAX} gaps in the positions; \
+                 hint: end that transaction"
             );
         }
         Ok(None)

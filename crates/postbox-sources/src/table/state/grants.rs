@@ -162,8 +162,10 @@ fn large_objects(table: &Table, relay: &str) -> String {
         "-- This lets the relay read and write every large object, and needs a superuser. Without one, make {relay} a member of\n\
          -- the role that writes the rows instead.\n\
          DO $postbox$ BEGIN\n\
-         IF EXISTS (SELECT FROM pg_attribute WHERE attrelid = {id} AND attnum > 0 AND format_type(atttypid, NULL) IN ('oid', 'lo')) THEN\n  \
-           EXECUTE format('ALTER ROLE %s IN DATABASE %I SET lo_compat_privileges = on', {relay_literal}, current_database());\n\
+         IF EXISTS (SELECT FROM pg_attribute WHERE attrelid = {id} AND attnum > 0 \
+           AND format_type(atttypid, NULL) IN ('oid', 'lo')) THEN\n  \
+           EXECUTE format('ALTER ROLE %s IN DATABASE %I SET lo_compat_privileges = on', \
+             {relay_literal}, current_database());\n\
          END IF;\n\
          END $postbox$;",
         id = table_id(table),

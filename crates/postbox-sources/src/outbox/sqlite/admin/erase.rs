@@ -16,7 +16,7 @@ use std::path::Path;
 pub(crate) async fn erase(path: &Path, schema: &str, erasure: &Erasure) -> Result<Erased, SourceError> {
     let erasure = erasure.clone();
     with_outbox(path, schema, "erase the events", move |database, connection| {
-        // Fails if a relay writes an archive that this command was not told of.
+        // Fails if a relay writes an archive that this command's configuration does not name.
         erasure.require_archive(any_stream_archives(database, connection)?)?;
 
         let mut found = Erased {

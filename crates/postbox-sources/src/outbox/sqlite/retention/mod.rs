@@ -208,7 +208,8 @@ mod tests {
     /// A failed attempt frees its disk space, so the first pages of the next attempt succeed.
     #[test]
     fn an_archive_that_fills_up_stays_told_while_it_is_tried_again() {
-        let (folder, archive) = (tempfile::tempdir().expect("a folder"), tempfile::tempdir().expect("a folder"));
+        let folder = tempfile::tempdir().expect("a folder");
+        let archive = tempfile::tempdir().expect("a folder");
         let path = folder.path().join("shop.db");
         migrate(&path, "postbox").expect("migrated");
         std::fs::write(archive.path().join("2026-02"), "no folder").expect("written");

@@ -79,8 +79,10 @@ impl Candidate<'_> {
         let start = start_position.map(|position| position.to_string());
 
         format!(
-            "INSERT INTO {leases} (stream, source_table, marker, pending, deletes, mapped_fields, start_position, checkpoint)
-             VALUES ({stream}, {source_table}, {marker}, {pending}, {deletes}, '{mapped_fields}', {start_position}, {checkpoint})",
+            "INSERT INTO {leases} (stream, source_table, marker, pending, deletes,
+               mapped_fields, start_position, checkpoint)
+             VALUES ({stream}, {source_table}, {marker}, {pending}, {deletes},
+               '{mapped_fields}', {start_position}, {checkpoint})",
             leases = self.mapping.table.side_table("lease"),
             stream = dialect.literal(&self.config.stream),
             source_table = dialect.literal(&stored::source_table(self.mapping)),

@@ -67,8 +67,8 @@ pub(super) async fn describe(session: &Session, stream: &str, resend: Resend) ->
 
         let table = outbox.mapping.description.label();
         lines.push(format!(
-            "Can be recovered: {resent} of the {total} rows in {table} will be sent again, with the same event ids. Consumers may \
-             have seen them, and their order is approximate."
+            "Can be recovered: {resent} of the {total} rows in {table} will be sent again, with the same event ids. \
+             Consumers may have seen them, and their order is approximate."
         ));
     }
 
