@@ -6,7 +6,6 @@ use super::settings::{Settings, SourceSettings};
 use super::stream::StreamSettings;
 use super::table::SourceType;
 use postbox_engine::SourceError;
-use postbox_sinks::registry::SinkType;
 use postbox_sources::admin::Admin;
 use postbox_sources::internal::queue::Queue;
 use postbox_sources::internal::{OwnOutbox, SourceOptions};
@@ -277,20 +276,6 @@ impl<'a> Database<'a> {
         let all = self.settings.receive.iter();
         all.filter(move |(_, consumer)| self.is_queue && consumer.source.as_deref() == self.name)
             .map(|(name, _)| &**name)
-    }
-
-    /// The connections through which streams fill the queue in this database: one for each stream and consumer, and two
-    /// on PostgreSQL.
-    pub(crate) fn inlet_connections(self) -> usize {
-        let Settings { stream: streams, receive, .. } = self.settings;
-        let is_here = |consumer: &&ReceiveSettings| consumer.source.as_deref() == self.name;
-        let consumers = receive.values().filter(is_here).filter(|consumer| consumer.is_fed_by_streams());
-
-        let into_queues = streams.iter().filter(|(_, stream)| stream.sink == SinkType::QUEUE);
-        let consumers_of = |stream: &str| consumers.clone().filter(|consumer| consumer.takes_from(stream)).count();
-        let inlets: usize = into_queues.map(|(name, _)| consumers_of(name)).sum();
-
-        if self.location().is_mysql() { inlets } else { 2 * inlets }
     }
 
     /// Does not connect.

@@ -3,6 +3,7 @@
 //! [`Settings`] is the form that the relay runs on, and covers every key and sink. [`Config`] has public fields for
 //! programs that build a configuration in code, and converts into `Settings`. [`DEFAULT_TOML`] documents each key.
 
+mod connections;
 mod dashboard;
 mod database;
 mod document;
@@ -31,6 +32,7 @@ mod units;
 mod unknown_variables;
 mod validate;
 
+pub(crate) use connections::TenantConnections;
 pub(crate) use dashboard::DashboardSection;
 pub(crate) use database::Database;
 pub use error::ConfigError;
@@ -49,5 +51,5 @@ pub(crate) use show::effective_toml;
 pub(crate) use stream::{Routing, StreamSettings};
 pub(crate) use subscribers::MAIN_STREAM;
 pub(crate) use table::SourceType;
-pub(crate) use tenants::{TenantConnections, TenantSettings, TenantsSection};
+pub(crate) use tenants::{TenantSettings, TenantsSection};
 pub(crate) use units::{parse_rate, show_duration};

@@ -247,6 +247,13 @@ impl<'de> Visitor<'de> for TableVisitor {
     }
 }
 
+impl Settings {
+    /// The consumers whose queues this stream fills if its sink is `queue`, with their names.
+    pub(crate) fn consumers_fed_by(&self, stream: &str) -> impl Iterator<Item = (&String, &ReceiveSettings)> {
+        self.receive.iter().filter(move |(_, consumer)| consumer.is_fed_by_streams() && consumer.takes_from(stream))
+    }
+}
+
 impl ReceiveSettings {
     pub(super) fn subscriber() -> ReceiveSettings {
         ReceiveSettings { from: Some(SinkType::QUEUE), is_subscriber: true, ..ReceiveSettings::default() }

@@ -28,9 +28,7 @@ impl QueueSink {
     /// Does not connect.
     pub(crate) fn new(settings: &Settings, stream: &str) -> Result<QueueSink, Failure> {
         let mut consumers = Vec::new();
-        for (name, section) in
-            settings.receive.iter().filter(|(_, section)| section.is_fed_by_streams() && section.takes_from(stream))
-        {
+        for (name, section) in settings.consumers_fed_by(stream) {
             consumers.push((section.clone(), Store::new(settings, name)?));
         }
         // A consumer can subscribe later.

@@ -8,26 +8,19 @@ use postbox_sources::internal::connection_limit::{self, Limit};
 /// One for a status query, and one for retention or the start of a shard. A starting relay needs both at once.
 const OCCASIONAL: i64 = 2;
 
-/// What one relay keeps open while it serves every shard.
+/// What one relay keeps open while it serves every shard, and fills the queue in the same database.
 fn kept_open(settings: &Settings, database: Database<'_>, status: &[StreamStatus]) -> i64 {
-    let streams = settings.stream.keys().filter_map(|name| Some((name, database.stream(name)?)));
-    if !database.is_log() {
-        return 3 * streams.count() as i64;
-    }
-
     // Without the key `shards`, a stream has the number that `postbox reshard` has stored.
-    let stored = |name: &str| status.iter().filter(|shard| shard.stream == name).count().max(1) as i64;
-    let shards: i64 = streams.map(|(name, stream)| stream.shards.map_or_else(|| stored(name), i64::from)).sum();
-    2 * shards + 1 + i64::from(database.section.listen_url.is_some())
-}
+    let stored = |name: &str| status.iter().filter(|shard| shard.stream == name).count().max(1);
+    let streams = settings.stream.keys().filter_map(|name| Some((name, database.stream(name)?)));
+    let shards = streams.map(|(name, stream)| stream.shards.map_or_else(|| stored(name), usize::from)).sum();
 
-/// What the streams keep open besides, for the subscribers and the queue in the same database.
-fn kept_for_queue(settings: &Settings, database: Database<'_>) -> i64 {
+    let reading = settings.stream_connections(database, shards);
     let listing = usize::from(database.name.is_none() && settings.may_have_subscribers());
-    let inlets = database.inlet_connections();
+    let inlets = settings.inlet_connections(database);
     let monitoring = usize::from(inlets > 0);
 
-    (listing + inlets + monitoring) as i64
+    (reading + listing + inlets + monitoring) as i64
 }
 
 pub(super) async fn check(
@@ -39,7 +32,7 @@ pub(super) async fn check(
         return Ok(None);
     }
 
-    let kept = kept_open(settings, database, status) + kept_for_queue(settings, database);
+    let kept = kept_open(settings, database, status);
     let peak = kept + OCCASIONAL;
     let Some(Limit { name, connections }) = connection_limit::read(&database.location()).await? else {
         return Ok(None);

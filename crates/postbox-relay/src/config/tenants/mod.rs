@@ -21,8 +21,6 @@ use std::path::PathBuf;
 use std::time::Duration;
 use template::{NAME, Values};
 
-pub(crate) use validate::TenantConnections;
-
 /// A name must fit into a header and a label.
 const NAME_BYTES_MAX: usize = 200;
 

@@ -1,8 +1,8 @@
 //! Checks `[tenants]`, and refuses the settings that cannot work for tenants that are connected only now and then.
 
 use super::{TenantsSection, template};
+use crate::config::connections::TenantConnections;
 use crate::config::error::{ConfigError, invalid};
-use crate::config::sections::DeadName;
 use crate::config::settings::Settings;
 use crate::config::table::SourceType;
 use crate::config::units::show_duration;
@@ -12,14 +12,6 @@ use std::time::Duration;
 
 const INTERVALS: RangeInclusive<Duration> = Duration::from_millis(100)..=Duration::from_secs(3600);
 const CONNECTIONS_MAX: usize = 100_000;
-
-/// The connections that one tenant's streams need.
-#[derive(Clone, Copy, Debug)]
-pub(crate) struct TenantConnections {
-    pub(crate) running: usize,
-    /// Further ones, which close once the streams have started.
-    pub(crate) starting: usize,
-}
 
 impl TenantsSection {
     /// A relay's connection for the listing. It counts on every server, because any of them may have the listing.
@@ -122,23 +114,5 @@ fn refuse_unsupported(settings: &Settings) -> Result<(), ConfigError> {
     match conflicts.into_iter().find(|(is_set, ..)| *is_set) {
         Some((_, what, hint)) => Err(invalid(format!("[tenants] cannot be combined with {what}"), hint)),
         None => Ok(()),
-    }
-}
-
-impl Settings {
-    /// For the settings of one tenant.
-    pub(crate) fn tenant_connections(&self) -> TenantConnections {
-        let streams = self.stream.len();
-        let queues = self.source_database().inlet_connections();
-
-        if !self.source_database().is_log() {
-            // A stream that halts has a further connection, on which it watches for dead events.
-            let halting = self.stream.values().filter(|stream| stream.dead == DeadName::Halt).count();
-            return TenantConnections { running: 3 * streams + halting + queues, starting: 0 };
-        }
-
-        // The streams share one connection for their state and one for retention. Each loads its held events at first.
-        let archive = usize::from(self.source.archive.is_some());
-        TenantConnections { running: 2 * streams + 2 + archive + queues, starting: streams }
     }
 }

@@ -1,0 +1,54 @@
+//! How many connections the configured streams keep open to a database.
+
+use super::database::Database;
+use super::sections::DeadName;
+use super::settings::Settings;
+use postbox_sinks::registry::SinkType;
+
+/// The connections that one tenant's streams need.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct TenantConnections {
+    pub(crate) running: usize,
+    /// Further ones, which close once the streams have started.
+    pub(crate) starting: usize,
+}
+
+impl Settings {
+    /// The connections through which streams read this database, while one relay serves `shards` shards in all.
+    pub(crate) fn stream_connections(&self, database: Database<'_>, shards: usize) -> usize {
+        if database.is_log() {
+            // The streams share one connection for their state.
+            return 2 * shards + 1 + usize::from(database.section.listen_url.is_some());
+        }
+
+        3 * self.stream.keys().filter_map(|name| database.stream(name)).count()
+    }
+
+    /// The connections through which streams fill the queue in this database: one for each stream and consumer, and two
+    /// on PostgreSQL.
+    pub(crate) fn inlet_connections(&self, database: Database<'_>) -> usize {
+        let into_queues = self.stream.iter().filter(|(_, stream)| stream.sink == SinkType::QUEUE);
+        let consumers = into_queues.flat_map(|(name, _)| self.consumers_fed_by(name));
+        let inlets = consumers.filter(|(_, consumer)| consumer.source.as_deref() == database.name).count();
+
+        if database.location().is_mysql() { inlets } else { 2 * inlets }
+    }
+
+    /// For the settings of one tenant, whose streams have one shard each.
+    pub(crate) fn tenant_connections(&self) -> TenantConnections {
+        let database = self.source_database();
+        let streams = self.stream.len();
+        let kept = self.stream_connections(database, streams) + self.inlet_connections(database);
+
+        if !database.is_log() {
+            // A stream that halts watches for dead events on its third connection, and opens a fourth for each round of
+            // maintenance. The budget must leave room for it.
+            let halting = self.stream.values().filter(|stream| stream.dead == DeadName::Halt).count();
+            return TenantConnections { running: kept + halting, starting: 0 };
+        }
+
+        // Retention has a connection, and so has its archive. Each stream loads its held events at first.
+        let retention = 1 + usize::from(self.source.archive.is_some());
+        TenantConnections { running: kept + retention, starting: streams }
+    }
+}
