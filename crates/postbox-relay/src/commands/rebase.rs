@@ -39,7 +39,9 @@ pub(crate) async fn run(service: &Service, args: &Args) -> Result<(), Failure> {
         let consequence = if database.is_log() {
             "If the original database is still running, its relays publish the same events."
         } else {
-            "If the table's keys have started over, it also changes the derived event ids, and a polling source forgets its held events."
+            "If the table's keys have started over, a polling source forgets its held events, and the derived event ids \
+             change for all tables that share source.schema. Consumers then apply an earlier event of those tables again \
+             if it is retried or replayed, so let their streams finish first."
         };
         args.confirm.ask(&database.label(&format!(
             "This resumes the outbox in {}, including all unpublished events. {consequence}",

@@ -77,6 +77,7 @@ fn a_reused_key_never_gets_an_old_event_id(shop: &Shop) {
     shop.insert("b1 b2 b3 b4 b5 b6 b7");
     not_ready(&relay, "database", &["consumers would drop them as duplicates", "postbox rebase"]);
     assert_eq!(relay.stdout.all().len(), 5);
+    shop.folder.run(&["rebase"]).failed_with(2, &["all tables that share source.schema", "--yes"]);
     shop.folder.ok(&["rebase", "--yes"]);
     assert_eq!(BTreeSet::from_iter(messages(&relay, 12).iter().map(|message| message["id"].to_string())).len(), 12);
 }
