@@ -88,7 +88,12 @@ impl Folder {
 
     /// Starts any command without waiting for it.
     pub(crate) fn start(&self, args: &[&str]) -> Running {
-        let mut running = Running::new(self.command(args).spawn().unwrap());
+        self.spawn(&mut self.command(args))
+    }
+
+    /// Starts a command from [`Folder::command`], and keeps the folder for as long as it runs.
+    pub(crate) fn spawn(&self, command: &mut Command) -> Running {
+        let mut running = Running::new(command.spawn().unwrap());
         running.folder = Some(Folder { folder: self.folder.clone(), environment: self.environment.clone() });
         running
     }

@@ -6,9 +6,12 @@ mod subscribers;
 mod surroundings;
 
 use crate::harness::{Folder, Running};
+use std::os::unix::process::CommandExt;
+use tokio::signal::unix::{SignalKind, signal};
 
 /// Prints `ready`, and then waits for a signal. A shell runs its traps at once only while it is in `wait`.
-const WAIT: &str = "echo ready; while :; do sleep 1 & wait $!; done";
+/// It gives up long after any deadline, so that an interrupted test leaves no process behind.
+const WAIT: &str = "echo ready; waited=0; while [ $((waited += 1)) -le 900 ]; do sleep 1 & wait $!; done";
 
 /// Lets the scripts find `postbox` and the system's programs.
 fn with_programs(folder: Folder) -> Folder {
@@ -25,9 +28,19 @@ fn arguments<'a>(options: &[&'a str], script: &'a str) -> Vec<&'a str> {
     [&["run"], options, &["--", "sh", "-c", script]].concat()
 }
 
+/// Starts `postbox` as a service manager does. It treats signals differently in the foreground of a terminal and under
+/// `nohup`, so it must inherit neither from whoever runs the tests.
+fn start_as_service(folder: &Folder, arguments: &[&str]) -> Running {
+    // A child inherits an ignored signal, but not a handled one. Tokio never removes its handler.
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_io().build().unwrap();
+    runtime.block_on(async { drop(signal(SignalKind::hangup()).unwrap()) });
+
+    folder.spawn(folder.command(arguments).process_group(0))
+}
+
 /// Starts a script that ends with [`WAIT`], and waits until it gets there.
 fn start(folder: &Folder, options: &[&str], setup: &str) -> Running {
-    let running = folder.start(&arguments(options, &format!("{setup}\n{WAIT}")));
+    let running = start_as_service(folder, &arguments(options, &format!("{setup}\n{WAIT}")));
     running.stdout.wait_for("ready");
     running
 }

@@ -3,7 +3,7 @@
 //! All processes inherit the same standard output, and `Running::wait` reads it to its end. So it also proves that none
 //! of them is left behind.
 
-use super::{arguments, printing, start, with_programs};
+use super::{arguments, printing, start, start_as_service, with_programs};
 use crate::harness::Folder;
 
 #[test]
@@ -72,7 +72,7 @@ fn the_children_of_a_wrapper_stop_before_the_relay() {
     std::fs::write(folder.file("server.sh"), server).unwrap();
 
     // This shell neither handles the signal nor passes it on.
-    let mut running = folder.start(&arguments(&["--migrate"], "sh server.sh; echo unreachable"));
+    let mut running = start_as_service(&folder, &arguments(&["--migrate"], "sh server.sh; echo unreachable"));
     running.stdout.wait_for("ready");
     running.signal("TERM");
 
