@@ -36,7 +36,7 @@ pub(crate) enum Check {
     Package,
     /// The binary's wheel and npm package install, and relay an event
     Wrappers,
-    /// The libraries' packages run their quick starts, and the Debian package's binary runs a recipe
+    /// The packages run the README's example and the quick starts, and the Debian package's binary runs a recipe
     Libraries,
     /// The Dockerfile, the Compose file and the Kubernetes manifests are valid, and their settings relay an event
     Deploy,
@@ -78,10 +78,13 @@ impl Check {
 fn libraries(artifacts: &dist::Artifacts) -> Result<()> {
     let package = package::Installed::new(artifacts)?; // stays installed while the tests run
 
-    let filterset = "test(django_delivers_to_rabbitmq) | test(/libraries::.*quick_start/)";
-    let mut tests = shell::cargo(&["x", "test", "--full", "--", "--filterset", filterset]);
-    tests.env("TEST_RELAY", package.binary()).env("TEST_PACKAGES", &artifacts.folder);
-    shell::run(tests)
+    // A run without any test fails. So each filter has its own run, and a renamed test cannot drop out unnoticed.
+    for filterset in ["test(the_readme_applies_an_event)", "test(/libraries::.*quick_start/)", "test(django_recipe)"] {
+        let mut tests = shell::cargo(&["x", "test", "--full", "--", "--filterset", filterset]);
+        tests.env("TEST_RELAY", package.binary()).env("TEST_PACKAGES", &artifacts.folder);
+        shell::run(tests)?;
+    }
+    Ok(())
 }
 
 fn dependencies() -> Result<()> {
