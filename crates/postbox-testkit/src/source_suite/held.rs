@@ -226,7 +226,9 @@ pub async fn overdue_events_are_claimed_in_due_time_order<H: Harness>(harness: &
     let (source, second) = (open(&outbox, ONE).await, Duration::from_secs(1));
     // Each delay counts from its own write, so the gaps must exceed the time that the writes take on a busy machine.
     let late = |name, seconds: u32| Draft { delay: Some(DELAY + second * seconds), ..draft(name) };
-    outbox.write(&[late("a1", 6), late("a2", 0), draft("b1"), late("a3", 3), late("a4", 0)], End::Commit).await;
+    // Only an event that is read before it is due counts as delayed. A source may read a transaction in several pages, so
+    // b1 comes last: its claim proves that all others were read.
+    outbox.write(&[late("a1", 6), late("a2", 0), late("a3", 3), late("a4", 0), draft("b1")], End::Commit).await;
     let written = Instant::now();
     publish_next(&source, 1).await;
     source.release().await.expect("`release` failed");
