@@ -28,6 +28,24 @@ fn existing_rows_come_first_and_then_commit_order() {
 }
 
 #[test]
+fn existing_rows_are_copied_within_events_max() {
+    let shop = Shop::new();
+    shop.install("", "[relay]\nevents_max = 20");
+    shop.sql("INSERT INTO outbox SELECT gen_random_uuid(), 'order', n, 'placed', '1' FROM generate_series(1, 200) n");
+    shop.sql(
+        "CREATE TABLE pages (size bigint);
+         CREATE FUNCTION count_page() RETURNS trigger LANGUAGE plpgsql
+           AS 'BEGIN INSERT INTO public.pages SELECT count(*) FROM page; RETURN NULL; END';
+         CREATE TRIGGER count_page AFTER INSERT ON postbox.wal_event
+           REFERENCING NEW TABLE AS page EXECUTE FUNCTION count_page()",
+    );
+
+    messages(&shop.folder.leading_relay(), 200);
+
+    assert_eq!(shop.sql("SELECT max(size) FROM pages"), "20");
+}
+
+#[test]
 fn begin_and_pending_select_the_existing_rows() {
     let shop = Shop::new();
     shop.install(

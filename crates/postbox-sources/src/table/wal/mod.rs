@@ -39,7 +39,7 @@ use crate::config::SourceConfig;
 use crate::db::sql::Connection;
 use copies::Copies;
 use position::Position;
-use postbox_engine::SourceError;
+use postbox_engine::{ClaimLimit, SourceError};
 use std::sync::Arc;
 use tracker::Tracker;
 
@@ -52,6 +52,8 @@ pub(super) struct Context {
     pub(super) writing: Arc<Connection>,
     pub(super) reading: Arc<Connection>,
     pub(super) event_bytes_max: i64,
+    /// The most to decode at a time. While a term starts, its lease is renewed only between such pages.
+    pub(super) page_limit: ClaimLimit,
 }
 
 impl Context {

@@ -109,6 +109,10 @@ impl ChangeReader for Pump {
         holder: &Arc<Holder>,
         lease: &Arc<TableLease>,
     ) -> Result<(Pump, Arc<Unrecorded<WalStore>>), SourceError> {
+        let limit = ClaimLimit {
+            events_max: PAGE_EVENTS_MAX.min(holder.window.events_max),
+            bytes_max: PAGE_BYTES_MAX.min(holder.window.bytes_max),
+        };
         let context = Arc::new(Context {
             copies: lease.mapping.clone(),
             config: lease.config.clone(),
@@ -116,11 +120,8 @@ impl ChangeReader for Pump {
             writing: lease.writing.clone(),
             reading: lease.reading.clone(),
             event_bytes_max: size_limit::clamp(holder.event_bytes_max),
+            page_limit: limit,
         });
-        let limit = ClaimLimit {
-            events_max: PAGE_EVENTS_MAX.min(holder.window.events_max),
-            bytes_max: PAGE_BYTES_MAX.min(holder.window.bytes_max),
-        };
 
         let confirmed = watch::Sender::new(0);
         let baseline = lease.stored.baseline(&lease.mapping)?;
@@ -136,7 +137,7 @@ impl ChangeReader for Pump {
         let failover_slot = plan.slot.server.has_failover_slots.then_some(plan.slot.name);
         let pump = Pump {
             fetcher: Fetcher::new(context.copies.clone(), Detail::Full, context.event_bytes_max),
-            receiver: Receiver::new(context.clone(), replication, plan.decoder, tracker, position, limit),
+            receiver: Receiver::new(context.clone(), replication, plan.decoder, tracker, position),
             context,
             unrecorded: unrecorded.clone(),
             confirmed,

@@ -42,7 +42,6 @@ pub(super) struct Receiver {
     pub(super) position: Position,
     pub(super) batch: Vec<Change>,
     batch_bytes: usize,
-    limit: ClaimLimit,
     /// When the batch should be handed out, even if it is not full.
     pub(super) ready_at: Option<Instant>,
     /// The end of a [`BACKLOG_PAUSE`].
@@ -79,7 +78,6 @@ impl Receiver {
         decoder: Decoder,
         tracker: Tracker,
         position: Position,
-        limit: ClaimLimit,
     ) -> Receiver {
         Receiver {
             context,
@@ -91,7 +89,6 @@ impl Receiver {
             position,
             batch: Vec::new(),
             batch_bytes: 0,
-            limit,
             ready_at: None,
             next_read_at: None,
             is_stuck: false,
@@ -102,7 +99,8 @@ impl Receiver {
 
     /// Whether nothing more can be received until the batch is taken.
     pub(super) fn is_full(&self) -> bool {
-        self.is_stuck || self.batch.len() >= self.limit.events_max || self.batch_bytes >= self.limit.bytes_max
+        let ClaimLimit { events_max, bytes_max } = self.context.page_limit;
+        self.is_stuck || self.batch.len() >= events_max || self.batch_bytes >= bytes_max
     }
 
     /// The commit time of the batch's first change.

@@ -15,13 +15,10 @@ use super::scan::Scan;
 use super::tracker::Tracker;
 use super::{Context, slot};
 use crate::shared::capture::Page;
-use postbox_engine::{ClaimLimit, Event, SourceError};
+use postbox_engine::{Event, SourceError};
 use std::collections::HashSet;
 use std::sync::Arc;
 use tokio::sync::watch;
-
-/// Bounds the memory of one batch.
-const LIMIT: ClaimLimit = ClaimLimit { events_max: 2_000, bytes_max: 4 << 20 };
 
 /// One pass over a slot, on a replication connection of its own.
 struct Reread {
@@ -58,7 +55,7 @@ impl Reread {
         let tracker = Tracker { is_fixed: true, ..tracker.clone() };
         Ok(Reread {
             context: context.clone(),
-            receiver: Receiver::new(context.clone(), replication, decoder, tracker, from, LIMIT),
+            receiver: Receiver::new(context.clone(), replication, decoder, tracker, from),
             until,
             is_done: false,
             _confirmed: confirm,
@@ -139,7 +136,7 @@ async fn collect_event_ids(
     condition: &str,
     ids: &mut HashSet<[u8; 16]>,
 ) -> Result<(), SourceError> {
-    let mut scan = Scan::open(outbox, None, &format!("WHERE {condition}")).await?;
+    let mut scan = Scan::open(outbox, None, &format!("WHERE {condition}")).await?.within(context.page_limit);
     loop {
         // Only the event ids matter, so the rows get no numbers and no keys for copies.
         let changes = scan.next(Default::default).await?;

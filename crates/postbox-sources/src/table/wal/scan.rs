@@ -9,7 +9,7 @@ use crate::error::refused;
 use crate::table::mapping::{Guarantee, Mapping};
 use crate::table::rows::decode_hex;
 use bytes::Bytes;
-use postbox_engine::{HeldId, SourceError};
+use postbox_engine::{ClaimLimit, HeldId, SourceError};
 use std::sync::Arc;
 
 const ACTION: &str = "read the existing rows";
@@ -17,9 +17,8 @@ const ACTION: &str = "read the existing rows";
 const ROWS_FIRST: usize = 8;
 /// A fetch asks for at most this many times the rows of the one before.
 const GROWTH_MAX: usize = 8;
-const ROWS_MAX: usize = 2_000;
-/// One fetch aims at this size, judging by the rows of the one before.
-const BYTES: usize = 2 << 20;
+/// The largest fetch. It only aims at the size, judging by the rows of the one before.
+const LIMIT: ClaimLimit = ClaimLimit { events_max: 2_000, bytes_max: 2 << 20 };
 
 /// A cursor with a connection of its own.
 pub(crate) struct Scan {
@@ -29,6 +28,7 @@ pub(crate) struct Scan {
     is_hex: bool,
     /// The number of rows that the next fetch asks for.
     rows: usize,
+    limit: ClaimLimit,
     /// The server's time when the scan began.
     now: i64,
 }
@@ -73,7 +73,14 @@ impl Scan {
         connection.query(ACTION, declare_cursor_sql(outbox, snapshot, selection)).await?;
 
         let is_hex = !outbox.encoding.is_utf8();
-        Ok(Scan { connection, relation: outbox.relation.clone(), is_hex, rows: ROWS_FIRST, now })
+        Ok(Scan { connection, relation: outbox.relation.clone(), is_hex, rows: ROWS_FIRST, limit: LIMIT, now })
+    }
+
+    /// Also keeps each fetch within `limit`.
+    pub(super) fn within(self, limit: ClaimLimit) -> Scan {
+        let events_max = limit.events_max.clamp(1, LIMIT.events_max);
+        let bytes_max = limit.bytes_max.min(LIMIT.bytes_max);
+        Scan { rows: self.rows.min(events_max), limit: ClaimLimit { events_max, bytes_max }, ..self }
     }
 
     /// The next rows, or none at the end. `identify` gives each row its event number and replay number, and the key
@@ -85,8 +92,8 @@ impl Scan {
         let rows = self.connection.query(ACTION, format!("FETCH {count} FROM existing", count = self.rows)).await?;
 
         let bytes: usize = rows.iter().map(Row::bytes).sum();
-        let rows_that_fit = BYTES * rows.len() / bytes.max(1);
-        self.rows = rows_that_fit.clamp(1, ROWS_MAX.min(GROWTH_MAX * self.rows));
+        let rows_that_fit = self.limit.bytes_max * rows.len() / bytes.max(1);
+        self.rows = rows_that_fit.clamp(1, self.limit.events_max.min(GROWTH_MAX * self.rows));
 
         let change = |row: &Row| {
             let content = Content::Row { relation: self.relation.clone(), values: self.values(row) };

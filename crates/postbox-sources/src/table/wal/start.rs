@@ -350,7 +350,7 @@ async fn spool_existing(
             not_ignored = coverage.not_ignored_sql(),
             oldest_first = scan::oldest_first(&outbox.mapping),
         );
-        let mut scan = Scan::open(outbox, snapshot, &selection).await?;
+        let mut scan = Scan::open(outbox, snapshot, &selection).await?.within(context.page_limit);
 
         let number_before = last_number;
         loop {
