@@ -22,6 +22,8 @@ use tempfile::TempDir;
 
 /// The timeout for each wait, long enough for a busy machine.
 const WAIT_TIMEOUT: Duration = Duration::from_secs(90);
+/// How long a relay may take to reach retention beside the writer.
+const CATCH_UP: Duration = Duration::from_secs(20);
 /// The interval between status checks, each of which starts a process.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// The relay's `events_max`. Small, so that the bound on duplicates is well below the number of events written.
@@ -76,7 +78,7 @@ impl Cell {
         let stop = AtomicBool::new(false);
         let (lived, truth) = std::thread::scope(|scope| {
             let writer = scope.spawn(|| place.outbox.write(&stop, &servers.runtime));
-            let lived = place.crash().and_then(|crashes| Ok((crashes, place.recover()?)));
+            let lived = place.crash(&stop).and_then(|crashes| Ok((crashes, place.recover()?)));
             stop.store(true, Relaxed);
             (lived, writer.join().expect("the writer panicked"))
         });
@@ -200,17 +202,17 @@ impl CellRun<'_> {
     }
 
     /// Crashes processes at the failpoint and returns the number of crashes.
-    fn crash(&self) -> Result<u64> {
+    fn crash(&self, stop_writer: &AtomicBool) -> Result<u64> {
         match self.cell.point {
             Failpoint::Acting => self.crash_command(&["events", "retry", "--yes"]),
             Failpoint::Resharding => self.crash_command(&["reshard", "main", "3"]),
             Failpoint::Rebasing => self.crash_command(&["rebase", "--yes"]),
-            _ => self.crash_relays(),
+            _ => self.crash_relays(stop_writer),
         }
     }
 
     /// Crashes two relays in turn, so that the second starts from the state that a crash leaves.
-    fn crash_relays(&self) -> Result<u64> {
+    fn crash_relays(&self, stop_writer: &AtomicBool) -> Result<u64> {
         let point = self.cell.point;
         if self.removes() {
             let mut before = self.relay(None)?;
@@ -229,6 +231,13 @@ impl CellRun<'_> {
                 self.wait_for_lease(&mut relay)?;
                 relay.terminate()?;
             }
+
+            // A partition expires only after the relay has passed all its events. On a machine where the writer is the
+            // faster one, that never happens.
+            if self.removes() && relay.ended(CATCH_UP).is_err() {
+                stop_writer.store(true, Relaxed);
+            }
+
             self.crashed(relay.ended(WAIT_TIMEOUT).context("the failpoint was never reached")?)
                 .with_context(|| relay.log_tail())?;
         }
