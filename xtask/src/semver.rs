@@ -57,6 +57,9 @@ fn document(workspace: &Path, output: &Path) -> Result<Vec<String>> {
     let names = Vec::from_iter(published.map(|name| format!("{}.json", name.replace('-', "_"))));
     ensure!(!names.is_empty(), "{} has no published crate", workspace.display());
 
+    // Cargo looks only for rustdoc's HTML. It would skip a crate whose pages remain from an ordinary `cargo doc`.
+    shell::run(shell::cargo(&["clean", "--doc", "--quiet"]))?;
+
     let mut cargo =
         shell::cargo(&["doc", "--workspace", "--all-features", "--no-deps", "--lib", "--locked", "--quiet"]);
     cargo.current_dir(workspace).env("CARGO_TARGET_DIR", shell::target());
