@@ -47,7 +47,6 @@ pub(crate) struct Pump {
     confirmed: watch::Sender<u64>,
     /// Reads the spooled events.
     fetcher: Fetcher,
-    limit: ClaimLimit,
 
     /// The position after everything that was handed out or spooled.
     passed: Position,
@@ -109,7 +108,7 @@ impl ChangeReader for Pump {
         holder: &Arc<Holder>,
         lease: &Arc<TableLease>,
     ) -> Result<(Pump, Arc<Unrecorded<WalStore>>), SourceError> {
-        let limit = ClaimLimit {
+        let page_limit = ClaimLimit {
             events_max: PAGE_EVENTS_MAX.min(holder.window.events_max),
             bytes_max: PAGE_BYTES_MAX.min(holder.window.bytes_max),
         };
@@ -120,7 +119,7 @@ impl ChangeReader for Pump {
             writing: lease.writing.clone(),
             reading: lease.reading.clone(),
             event_bytes_max: size_limit::clamp(holder.event_bytes_max),
-            page_limit: limit,
+            page_limit,
         });
 
         let confirmed = watch::Sender::new(0);
@@ -141,7 +140,6 @@ impl ChangeReader for Pump {
             context,
             unrecorded: unrecorded.clone(),
             confirmed,
-            limit,
             watch_at: Instant::now(),
             passed: position,
             passed_at: Instant::now(),
@@ -253,7 +251,7 @@ impl Pump {
              LIMIT {limit}",
             spool = self.context.stream_copies().spool(),
             handed_out = self.handed_out,
-            limit = events_max.clamp(1, self.limit.events_max),
+            limit = events_max.clamp(1, self.context.page_limit.events_max),
         );
         let key_of = |row: &Row| row.text(0);
         let number_of = |row: &Row| row.int(1);
@@ -267,7 +265,7 @@ impl Pump {
         }
 
         let keys: Vec<String> = listed.iter().map(key_of).collect();
-        let fetch = self.fetcher.fetch(reading, &keys, self.limit.bytes_max).await?;
+        let fetch = self.fetcher.fetch(reading, &keys, self.context.page_limit.bytes_max).await?;
 
         let mut events = PageBuilder::default();
         let mut delays = Vec::new();
