@@ -235,6 +235,7 @@ impl CellRun<'_> {
             // A partition expires only after the relay has passed all its events. On a machine where the writer is the
             // faster one, that never happens.
             if self.removes() && relay.ended(CATCH_UP).is_err() {
+                eprintln!("{}: no partition expired in {CATCH_UP:?}, so this crash is without load", self.cell.name());
                 stop_writer.store(true, Relaxed);
             }
 
