@@ -16,6 +16,8 @@ use std::fs;
 use trial::Trial;
 
 const CARGO_DENY: &str = "cargo-deny=0.19.0";
+/// Parts of the names of the tests that run again on the packages.
+const PACKAGE_TESTS: [&str; 3] = ["the_readme_applies_an_event", "quick_start_has_one_effect", "django_recipe"];
 
 #[derive(clap::Args)]
 #[group(skip)] // the group would have the same name as that of `dist::Options`
@@ -79,11 +81,14 @@ fn libraries(artifacts: &dist::Artifacts) -> Result<()> {
     let package = package::Installed::new(artifacts)?; // stays installed while the tests run
 
     // A run without any test fails. So each filter has its own run, and a renamed test cannot drop out unnoticed.
-    for filterset in ["test(the_readme_applies_an_event)", "test(/libraries::.*quick_start/)", "test(django_recipe)"] {
-        let mut tests = shell::cargo(&["x", "test", "--full", "--", "--filterset", filterset]);
+    let mut failed = Vec::new();
+    for name in PACKAGE_TESTS {
+        let mut tests = shell::cargo(&["x", "test", "--full", "--", "--filterset", &format!("test({name})")]);
         tests.env("TEST_RELAY", package.binary()).env("TEST_PACKAGES", &artifacts.folder);
-        shell::run(tests)?;
+        failed.extend(shell::run(tests).err().map(|error| format!("{error:#}")));
     }
+
+    ensure!(failed.is_empty(), "{}", failed.join("; "));
     Ok(())
 }
 
