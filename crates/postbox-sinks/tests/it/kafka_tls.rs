@@ -4,18 +4,27 @@
 #[path = "kafka_oauth.rs"]
 mod oauth;
 
-use crate::{message, within};
+use crate::{DEADLINE, message, within};
 use postbox_engine::{SendError, SendErrorKind, Sink};
 use postbox_sinks::kafka::{KafkaConfig, KafkaSink};
 use postbox_testkit::services::Kafka;
 use rdkafka::ClientConfig;
+use rdkafka::producer::{BaseProducer, Producer};
 use serde_json::json;
 use std::io;
 use std::net::{Ipv4Addr, TcpListener, TcpStream};
 use std::path::{Path, PathBuf};
+use std::sync::Once;
 use std::time::{Duration, Instant};
 
+/// The shared broker, once it has accepted a login. A new JVM's first one can exceed the sink's five seconds.
 fn broker() -> &'static Kafka {
+    static LOGGED_IN: Once = Once::new();
+    LOGGED_IN.call_once(|| {
+        let producer: BaseProducer = client().create().unwrap();
+        producer.client().fetch_metadata(None, DEADLINE).unwrap();
+    });
+
     Kafka::shared_with_sasl()
 }
 
@@ -25,9 +34,10 @@ fn ca() -> PathBuf {
 
 /// As the administrator, whom ACLs do not bind.
 fn client() -> ClientConfig {
+    let broker = Kafka::shared_with_sasl();
     let mut client = postbox_auth::internal::kafka_client_config();
-    client.set("bootstrap.servers", broker().bootstrap()).set("security.protocol", "sasl_ssl");
-    client.set("ssl.ca.location", ca().to_string_lossy());
+    client.set("bootstrap.servers", broker.bootstrap()).set("security.protocol", "sasl_ssl");
+    client.set("ssl.ca.location", broker.certificate("ca.pem").to_string_lossy());
     client.set("sasl.mechanism", "SCRAM-SHA-512").set("sasl.username", "admin").set("sasl.password", "admin-secret");
     client
 }
@@ -163,6 +173,13 @@ async fn openssl_stays_usable_while_the_process_exits() {
         assert_eq!(unsafe { OPENSSL_init_crypto(0, std::ptr::null()) }, 1, "OpenSSL has freed its state");
     }
     assert_eq!(atexit(use_openssl), 0);
+
+    // A sink must initialize OpenSSL, before the client in `broker` does.
+    let silent = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).unwrap();
+    let first = sink_of(json!({"brokers": silent.local_addr().unwrap(), "security": "ssl"}));
+    let error = within(first.check()).await.unwrap_err();
+    assert!(error.message.contains("cannot be reached"), "{error}");
+
     within(our_sink("admin", "admin-secret").check()).await.unwrap();
 }
 
