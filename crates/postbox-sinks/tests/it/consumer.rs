@@ -81,7 +81,7 @@ pub(crate) fn read_all(client: &ClientConfig, topic: &str, partitions: i32) -> V
 }
 
 pub(crate) fn plaintext(bootstrap: &str) -> ClientConfig {
-    let mut client = ClientConfig::new();
+    let mut client = postbox_auth::internal::kafka_client_config();
     client.set("bootstrap.servers", bootstrap);
     client
 }
