@@ -3,7 +3,6 @@
 use postbox::EventId;
 use postbox_consumer::{Consumer, Delivery, Error, Handler, Reject, Tx};
 use postbox_testkit::services::{Kafka, PgVersion, Postgres};
-use rdkafka::ClientConfig;
 use rdkafka::message::{Header, OwnedHeaders};
 use rdkafka::producer::{FutureProducer, FutureRecord};
 use sqlx::PgPool;
@@ -68,7 +67,7 @@ impl Scene {
             sqlx::raw_sql(sqlx::AssertSqlSafe(step.sql("postbox"))).execute(&pool).await.unwrap();
         }
         sqlx::raw_sql(TABLES).execute(&pool).await.unwrap();
-        let mut producer = ClientConfig::new();
+        let mut producer = postbox_auth::internal::kafka_client_config();
         producer.set("bootstrap.servers", bootstrap).set("linger.ms", "0");
         // Else what a new topic refuses at first comes behind what followed it.
         let producer = producer.set("enable.idempotence", "true").create().unwrap();
