@@ -1,5 +1,6 @@
 //! Tests OIDC authentication against a real broker and a token endpoint on this machine.
 
+use super::wait_for_login;
 use crate::consumer::{plaintext, read_all, wait_for_topic};
 use crate::{kinds, message, within};
 use postbox_engine::{SendError, SendErrorKind, Sink};
@@ -28,6 +29,17 @@ fn sink_of(settings: Value) -> KafkaSink {
 fn over_tls(oidc: Value) -> KafkaSink {
     let kafka = &OauthKafka::shared().kafka;
     let ca = kafka.certificate("ca.pem");
+
+    // This client makes its own token, so the token endpoint counts only those of the sink.
+    let mut client = postbox_auth::internal::kafka_client_config();
+    client.set("bootstrap.servers", kafka.bootstrap());
+    client.set("security.protocol", "sasl_ssl");
+    client.set("ssl.ca.location", ca.to_string_lossy());
+    client.set("sasl.mechanism", "OAUTHBEARER");
+    client.set("enable.sasl.oauthbearer.unsecure.jwt", "true");
+    client.set("sasl.oauthbearer.config", "principal=admin");
+    wait_for_login(&client);
+
     sink_of(json!({"brokers": kafka.bootstrap(), "security": "sasl_ssl", "ca_file": ca, "oidc": oidc}))
 }
 

@@ -17,13 +17,15 @@ use std::path::{Path, PathBuf};
 use std::sync::Once;
 use std::time::{Duration, Instant};
 
-/// The shared broker, once it has accepted a login. A new JVM's first one can exceed the sink's five seconds.
+/// Waits until the broker accepts a login. A new JVM's first one over TLS can exceed the sink's five seconds.
+fn wait_for_login(client: &ClientConfig) {
+    let producer: BaseProducer = client.create().unwrap();
+    producer.client().fetch_metadata(None, DEADLINE).unwrap();
+}
+
 fn broker() -> &'static Kafka {
     static LOGGED_IN: Once = Once::new();
-    LOGGED_IN.call_once(|| {
-        let producer: BaseProducer = client().create().unwrap();
-        producer.client().fetch_metadata(None, DEADLINE).unwrap();
-    });
+    LOGGED_IN.call_once(|| wait_for_login(&client()));
 
     Kafka::shared_with_sasl()
 }
