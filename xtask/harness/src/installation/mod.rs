@@ -9,7 +9,7 @@ mod trial;
 mod wrappers;
 
 use crate::{dist, shell, tools};
-use anyhow::{Result, ensure};
+use anyhow::{Context, Result, ensure};
 use clap::ValueEnum;
 use serde_json::json;
 use std::fs;
@@ -51,13 +51,18 @@ pub(crate) enum Check {
 pub(crate) fn run(options: &Options) -> Result<()> {
     let checks = if options.checks.is_empty() { Check::value_variants() } else { &options.checks };
 
-    let mut errors = Vec::new();
-    for check in checks {
-        errors.extend(check.run(&options.dist).err().map(|error| format!("{check:?}: {error:#}")));
-    }
-    ensure!(errors.is_empty(), "{}", errors.join("; "));
+    run_each(checks, |check| check.run(&options.dist).with_context(|| format!("{check:?}")))?;
 
     println!("{}", json!({ "passed": checks.len() }));
+    Ok(())
+}
+
+/// Continues after a failure, and reports all failures together.
+fn run_each<T>(items: &[T], step: impl Fn(&T) -> Result<()>) -> Result<()> {
+    let failures = items.iter().filter_map(|item| step(item).err());
+    let messages: Vec<String> = failures.map(|error| format!("{error:#}")).collect();
+
+    ensure!(messages.is_empty(), "{}", messages.join("; "));
     Ok(())
 }
 
@@ -81,15 +86,11 @@ fn libraries(artifacts: &dist::Artifacts) -> Result<()> {
     let package = package::Installed::new(artifacts)?; // stays installed while the tests run
 
     // A run without any test fails. So each filter has its own run, and a renamed test cannot drop out unnoticed.
-    let mut failed = Vec::new();
-    for name in PACKAGE_TESTS {
+    run_each(&PACKAGE_TESTS, |name| {
         let mut tests = shell::cargo(&["x", "test", "--full", "--", "--filterset", &format!("test({name})")]);
         tests.env("TEST_RELAY", package.binary()).env("TEST_PACKAGES", &artifacts.folder);
-        failed.extend(shell::run(tests).err().map(|error| format!("{error:#}")));
-    }
-
-    ensure!(failed.is_empty(), "{}", failed.join("; "));
-    Ok(())
+        shell::run(tests)
+    })
 }
 
 fn dependencies() -> Result<()> {
