@@ -173,6 +173,15 @@ fn the_postgres_script_records_what_exists() {
     shop.assert_delivers();
 }
 
+/// An operator may want writers to choose each id.
+#[test]
+fn a_dropped_default_of_the_postgres_outbox_only_warns() {
+    let shop = Shop::in_use(Server::Postgres);
+    shop.sql("ALTER TABLE postbox.outbox ALTER COLUMN event_id DROP DEFAULT");
+
+    assert!(shop.folder.ok(&["check"]).stdout.contains("the default of outbox.event_id"));
+}
+
 fn typical_damage_is_repaired(server: Server) {
     let common = [
         "ALTER TABLE postbox.outbox ALTER COLUMN event_id DROP DEFAULT",

@@ -132,3 +132,17 @@ fn no_call_fails_while_mysql_replaces_the_routines() {
         }
     });
 }
+
+#[cfg(feature = "server-tests")]
+#[test]
+fn a_replaced_mysql_routine_keeps_its_grants() {
+    let shop = Shop::direct(Server::MySql, "");
+    let user = postbox_testkit::unique_name("receiver");
+    shop.sql(&format!("CREATE USER {user}; GRANT EXECUTE ON PROCEDURE postbox.queue_sweep TO {user}"));
+    let granted = shop.sql(&format!("SHOW GRANTS FOR {user}"));
+
+    shop.sql("DELETE FROM postbox.migration WHERE part = 'queue' AND version >= 5");
+    shop.folder.run(&["migrate"]).failed_with(0, &["from version 4"]);
+
+    assert_eq!(shop.sql(&format!("SHOW GRANTS FOR {user}")), granted);
+}

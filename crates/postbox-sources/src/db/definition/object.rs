@@ -66,6 +66,8 @@ impl Object {
             Kind::Index | Kind::Trigger | Kind::Event | Kind::Rows => true,
             // The statements on these tables name their indexes.
             Kind::Key => !["queue", "queue_lane", "table_held"].contains(&self.table),
+            // Writers may supply these values themselves. The relay verifies the defaults on which it relies.
+            Kind::Default => self.table == "outbox",
             _ => false,
         }
     }

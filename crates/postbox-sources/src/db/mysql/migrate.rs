@@ -76,14 +76,18 @@ async fn migrate_on(target: &Target, conn: &mut Conn, database: &str, part: &Par
     for step in part.steps.iter().filter(|step| step.version > from) {
         // Workers must not call a routine between its DROP and its CREATE.
         let disturbs_workers = part.name == "queue" && from > 0 && replaces_routines(step);
-        let locked = if disturbs_workers { Some(lock_queue(target, database).await?) } else { None };
+        if disturbs_workers {
+            let locked = lock_queue(target, database).await?;
+            let grants = replacement::grants(conn, database).await;
 
-        Step { conn, database, part, step }.apply().await?;
-        to = step.version;
-
-        if let Some(locked) = locked {
+            let applied = Step { conn, database, part, step }.apply().await;
+            replacement::restore_grants(conn, database, &grants).await;
             let _ = locked.disconnect().await;
+            applied?;
+        } else {
+            Step { conn, database, part, step }.apply().await?;
         }
+        to = step.version;
     }
     Ok(Migrated { from, to, retention_changed: false })
 }

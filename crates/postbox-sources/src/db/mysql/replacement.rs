@@ -42,6 +42,32 @@ pub(super) async fn run(conn: &mut Conn, database: &str, template: &str) -> mysq
     conn.query_drop(sql).await
 }
 
+/// The statements that repeat each right to execute a single procedure. Empty if the user may not see those.
+pub(super) async fn grants(conn: &mut Conn, database: &str) -> Vec<String> {
+    let find_grants = "SELECT routine_name, user, host
+        FROM mysql.procs_priv
+        WHERE db = ? AND routine_type = 'PROCEDURE' AND find_in_set('Execute', proc_priv)";
+    let rows: Vec<(String, String, String)> = conn.exec(find_grants, (database,)).await.unwrap_or_default();
+
+    let grant = |(routine, user, host): &(String, String, String)| {
+        // A role on MariaDB has no host.
+        let account = if host.is_empty() { quote(user) } else { format!("{}@{}", quote(user), quote(host)) };
+        format!("GRANT EXECUTE ON PROCEDURE {}.{} TO {account}", quote(database), quote(routine))
+    };
+    rows.iter().map(grant).collect()
+}
+
+/// Repeats those of the `earlier` [`grants`] that are gone.
+pub(super) async fn restore_grants(conn: &mut Conn, database: &str, earlier: &[String]) {
+    let remaining = grants(conn, database).await;
+
+    for grant in earlier.iter().filter(|grant| !remaining.contains(grant)) {
+        if conn.query_drop(grant).await.is_err() {
+            tracing::warn!("a replaced routine has lost a grant; hint: run {grant}");
+        }
+    }
+}
+
 /// The quoted account that has created the queue, unless that is the present user.
 async fn other_owner(conn: &mut Conn, database: &str) -> mysql_async::Result<Option<String>> {
     let present: Option<String> = conn.query_first("SELECT current_user()").await?;
