@@ -19,6 +19,7 @@ type dispatcher[Tx any] struct {
 	*run[Tx]
 	mode       runMode
 	answeredAt time.Time
+	isDeclared bool
 	// missingAt is when the procedure dispatch was last found missing. It is zero if the procedure exists.
 	missingAt time.Time
 }
@@ -85,6 +86,13 @@ func (d *dispatcher[Tx]) step() (bool, error) {
 }
 
 func (d *dispatcher[Tx]) fetch(wanted int) ([]*lease, error) {
+	if d.declares && !d.isDeclared {
+		if err := d.declareConsumer(); err != nil {
+			return nil, err
+		}
+		d.isDeclared = true
+	}
+
 	if d.missingAt.IsZero() || time.Since(d.missingAt) >= migrationInterval {
 		leases, err := d.dispatch(wanted)
 		if err == nil {
@@ -133,6 +141,9 @@ func (d *dispatcher[Tx]) report(err error) {
 	switch {
 	case isPoolBusy:
 		d.warn("no connection is free for the worker's heartbeat")
+	case d.isDeclared && hasState(err, "PB011") && !isOverdue:
+		d.warn("the consumer was removed, so the worker declares it again")
+		d.isDeclared = false
 	case isFatal(err) || isOverdue:
 		d.fail(err)
 	case d.ctx.Err() == nil:

@@ -49,8 +49,8 @@ func (w *Worker[Tx]) HandleType(eventType string, schemaVersion int32, handler H
 }
 
 // HandleOther registers the handler for all other event types, but not for an unknown version of a type that has a
-// handler. An event without a handler fails, unless the consumer lists its event types. HandleOther panics if it is
-// called twice.
+// handler. An event without a handler fails, unless the consumer lists its event types, as after [Worker.Declare].
+// HandleOther panics if it is called twice.
 func (w *Worker[Tx]) HandleOther(handler Handler[Tx]) {
 	if w.fallback != nil {
 		panic("postbox: the worker already has a handler for other events")

@@ -42,7 +42,8 @@ func timeoutError(timeout time.Duration) error {
 type unhandledError route
 
 func (e unhandledError) Error() string {
-	const problem = "postbox: no handler for %q version %d; hint: register one, and retry the event"
+	const problem = "postbox: no handler for %q version %d; hint: register one, " +
+		"or ignore other types with `worker.Declare(nil)`, and retry the event if it is dead"
 	return fmt.Sprintf(problem, e.eventType, e.version)
 }
 

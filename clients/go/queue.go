@@ -20,6 +20,7 @@ var errNoConnection = errors.New("the pool gave no connection within the stateme
 
 // queueDialect is a dialect that has a receive queue.
 type queueDialect interface {
+	declareConsumer(consumer, options string) adapter.Statement
 	// dispatch takes the arguments of the SQL procedure.
 	dispatch(ctx context.Context, conn adapter.Session, args ...any) ([]*lease, error)
 	take(ctx context.Context, conn adapter.Session, consumer string, batch int) ([]*lease, error)
@@ -29,6 +30,17 @@ type queueDialect interface {
 	checkLease(l *lease) adapter.Statement
 	isDrained(consumer string) adapter.Statement
 	leaveQueue(consumer, worker string) adapter.Statement
+}
+
+func (r *run[Tx]) declareConsumer() error {
+	options, err := r.declarationJSON(r.id)
+	if err != nil {
+		return err
+	}
+
+	return r.call(r.ctx, r.statementTimeout, func(ctx context.Context, conn adapter.Session) error {
+		return conn.QueryAlone(ctx, r.queue.declareConsumer(r.consumer, options), func(adapter.Row) error { return nil })
+	})
 }
 
 func (r *run[Tx]) dispatch(wanted int) (leases []*lease, err error) {

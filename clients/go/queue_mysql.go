@@ -13,6 +13,10 @@ func (m mysql) procedure(call string, args ...any) adapter.Statement {
 	return statement("CALL "+m.database+"."+withText(call), args...)
 }
 
+func (m mysql) declareConsumer(consumer, options string) adapter.Statement {
+	return m.procedure("declare_consumer($text, $text)", consumer, options)
+}
+
 func (m mysql) dispatch(ctx context.Context, conn adapter.Session, args ...any) ([]*lease, error) {
 	reader := leaseReader{isGuarded: true}
 	err := conn.Query(ctx, m.procedure("dispatch($text, ?, $text, ?, ?, ?, ?)", args...), reader.readRow)

@@ -17,6 +17,10 @@ func (p *postgres) procedure(call string, args ...any) adapter.Statement {
 	return statement("CALL "+p.schema+"."+call, args...)
 }
 
+func (p *postgres) declareConsumer(consumer, options string) adapter.Statement {
+	return p.call("declare_consumer($1::text, $2::text)", consumer, options)
+}
+
 func (p *postgres) dispatch(ctx context.Context, conn adapter.Session, args ...any) ([]*lease, error) {
 	const call = "dispatch($1::text, $2::text, $3::text, $4::integer, $5::text, $6::integer, $7::integer)"
 	reader := leaseReader{isGuarded: true}

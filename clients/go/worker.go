@@ -44,6 +44,8 @@ type Worker[Tx any] struct {
 	handlers   map[route]Handler[Tx]
 	fallback   Handler[Tx]
 	middleware []Middleware[Tx]
+	declares   bool
+	retry      RetryPolicy
 
 	name             string
 	timeout          time.Duration
@@ -52,8 +54,8 @@ type Worker[Tx any] struct {
 	shutdownTimeout  time.Duration
 }
 
-// NewWorker returns a worker for a consumer, which `postbox run --consumer NAME` subscribes or a table [receive.NAME] of
-// postbox's configuration describes. It does not connect. config may be nil.
+// NewWorker returns a worker for a consumer, which must exist unless you call [Worker.Declare]. It does not connect.
+// config may be nil.
 func (c *Client[Tx]) NewWorker(consumer string, config *WorkerConfig) *Worker[Tx] {
 	settings := *cmp.Or(config, &WorkerConfig{})
 	settings.Concurrency = max(settings.Concurrency, 1)

@@ -45,6 +45,7 @@ func main() {
 
 	case len(args) == 1 && args[0] == "bill":
 		worker := pb.NewWorker("billing", nil)
+		worker.Declare(nil) // the consumer gets only the event types that have a handler
 		worker.SetTimeout(60 * time.Second)
 		postbox.Handle(worker, bill)
 		check(worker.Run(ctx)) // returns after SIGTERM or Ctrl-C, once the running handler has finished

@@ -7,7 +7,7 @@ import postbox.psycopg
 from events import OrderPlaced
 
 database = postbox.psycopg.database(os.environ["DATABASE_URL"])
-worker = postbox.Worker(database, "billing", timeout=timedelta(seconds=60))
+worker = postbox.Worker(database, "billing", declare=True, timeout=timedelta(seconds=60))
 
 
 @worker.on(OrderPlaced)

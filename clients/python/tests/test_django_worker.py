@@ -11,7 +11,7 @@ from django.db import connection, connections, transaction
 
 import postbox.django
 from conftest import DEADLINE_S, counts
-from postbox import Worker
+from postbox import RetryPolicy, Worker
 
 pytestmark = pytest.mark.usefixtures("django_site")
 urlpatterns = []
@@ -91,6 +91,16 @@ def test_a_cancelled_handler_does_not_reconnect(work, queue):
     released.set()
     assert result.exception(DEADLINE_S)
     assert ("timeout" in queue.is_dead()[0], counts(queue.db)) == (True, (0, 0))
+
+
+def test_the_command_declares_the_consumer(work, queue):
+    work(lambda tx, event: insert(), declare=True, retry=RetryPolicy(attempts_max=7))
+
+    stored = queue.db.execute("SELECT attempts_max FROM postbox.queue_consumer WHERE consumer = %s", [queue.name])
+    assert (stored.fetchone(), counts(queue.db)) == ((7,), (1, 0))
+
+    with pytest.raises(CommandError, match="attempts_max must be"):
+        work(lambda tx, event: insert(), declare=True, retry=RetryPolicy(attempts_max=0))
 
 
 @pytest.mark.parametrize("path", ["absent.worker", f"{__name__}.insert"])

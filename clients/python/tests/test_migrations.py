@@ -13,6 +13,8 @@ from conftest import django_database, with_driver
 
 PARTS = '"outbox", "requests", "audit", "queue"'
 CONSUMERS = ["billing", 'o\'brien "100%" %s %(x)s :name \\:a \\x41 $1 ?; -- é']
+OPTIONS = f"""event_types={CONSUMERS}, topics="all", retry=RetryPolicy(attempts_max=3, backoff=timedelta(seconds=2))"""
+DECLARED = {"event_types": CONSUMERS, "topics": None, "attempts_max": 3, "backoff_ms": 2000}
 ALEMBIC_ENV = """
 import asyncio
 from alembic import context
@@ -59,13 +61,20 @@ def subscribers(url):
         return [consumer for (consumer,) in rows]
 
 
+def declarations(url):
+    with psycopg.connect(url) as connection:
+        return connection.execute("SELECT consumer, options::json FROM postbox.queue_declaration").fetchall()
+
+
 def django_project(url, operations):
     return {
         "settings.py": f"DATABASES = {{'default': {django_database(url)}}}\nINSTALLED_APPS = ['shop']",
         "shop/__init__.py": "",
         "shop/migrations/__init__.py": "",
         "shop/migrations/0001_postbox.py": f"""
+from datetime import timedelta
 from django.db import migrations
+from postbox import RetryPolicy
 from postbox.django import Install, Subscribe
 
 class Migration(migrations.Migration):
@@ -86,19 +95,36 @@ def test_django(tmp_path, empty_url, url):
 @pytest.mark.parametrize("mode", ["migrate", "sqlmigrate"])
 def test_django_subscribes_and_reverses(mode, tmp_path, empty_url):
     run_script(empty_url, postbox.schema_sql("postgres", "queue"))
-    files = django_project(empty_url, f"[Subscribe(name) for name in {CONSUMERS * 2}]")
+    files = django_project(
+        empty_url, f"[Subscribe(name) for name in {CONSUMERS * 2}] + [Subscribe('billing', {OPTIONS})]"
+    )
 
     if mode == "migrate":
         manage(tmp_path, files, "migrate")
     else:
         run_script(empty_url, manage(tmp_path, files, "sqlmigrate", "shop", "0001"))
     assert subscribers(empty_url) == CONSUMERS
+    assert declarations(empty_url) == [("billing", DECLARED)]
 
     if mode == "migrate":
         manage(tmp_path, files, "migrate", "shop", "zero")
     else:
         run_script(empty_url, manage(tmp_path, files, "sqlmigrate", "shop", "0001", "--backwards"))
     assert subscribers(empty_url) == []
+
+
+def test_django_squashes_a_declaration(tmp_path, empty_url):
+    files = django_project(empty_url, f"[Install('queue'), Subscribe('billing', {OPTIONS})]")
+    manage(tmp_path, files, "squashmigrations", "shop", "0001", "--no-input")
+
+    assert b"Applying shop.0001_squashed" in manage(tmp_path, files, "migrate")
+    assert declarations(empty_url) == [("billing", DECLARED)]
+
+
+def test_one_name_is_not_taken_for_a_list_of_letters():
+    with Operations.context(MigrationContext.configure(dialect_name="postgresql", opts={"as_sql": True})):
+        with pytest.raises(TypeError, match="pass a list"):
+            postbox.alembic.subscribe("billing", event_types="order.paid")
 
 
 def test_django_follows_the_router(tmp_path, empty_url):
@@ -128,6 +154,8 @@ def test_alembic(mode, tmp_path, empty_url, url):
         "alembic.ini": "[alembic]\nscript_location = .",
         "env.py": ALEMBIC_ENV,
         "versions/postbox.py": f"""
+from datetime import timedelta
+from postbox import RetryPolicy
 from postbox.alembic import install, subscribe, unsubscribe
 
 revision, down_revision = "1", None
@@ -136,6 +164,7 @@ def upgrade():
     install({PARTS})
     for name in {CONSUMERS * 2}:
         subscribe(name)
+    subscribe("billing", {OPTIONS})
 
 def downgrade():
     for name in {CONSUMERS}:
@@ -153,6 +182,7 @@ def downgrade():
     alembic("upgrade", "base", "head")
     assert functions(empty_url) == functions(url)
     assert subscribers(empty_url) == CONSUMERS
+    assert declarations(empty_url) == [("billing", DECLARED)]
 
     alembic("downgrade", "head", "base")
     assert subscribers(empty_url) == []

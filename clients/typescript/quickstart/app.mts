@@ -13,7 +13,7 @@ const OrderPlaced = defineEvent({
   schema: z.object({ id: z.guid(), total: z.int() }),
 });
 
-const worker = postbox.worker("billing").on(OrderPlaced, async (tx, { data }) => {
+const worker = postbox.worker("billing", { declare: true }).on(OrderPlaced, async (tx, { data }) => {
   console.log("billing order", data.id);
   await tx.query("INSERT INTO invoices VALUES ($1, $2)", [data.id, data.total]);
 });

@@ -1,6 +1,6 @@
 import { OrderPlaced, pool, postbox } from "./shop.mjs";
 
-const worker = postbox.worker("billing", { timeoutMs: 60_000 }).on(OrderPlaced, async (tx, { data }) => {
+const worker = postbox.worker("billing", { declare: true, timeoutMs: 60_000 }).on(OrderPlaced, async (tx, { data }) => {
   await tx.query("INSERT INTO invoices (order_id, total) VALUES ($1, $2)", [data.id, data.total]);
 });
 

@@ -22,6 +22,7 @@ export type { EventDefinition, EventOptions, Message, OutgoingEvent, TypedEvent,
 export { parseJson } from "./core/json.js";
 export type { IdempotencyOptions } from "./http/idempotency.js";
 export type { Postbox, PostboxOptions, PostgresPostbox } from "./postbox.js";
+export type { RetryPolicy } from "./queue/declaration.js";
 export type { InOrder, Position, QueuedEvent } from "./sql/store.js";
 export type { Middleware } from "./worker/middleware.js";
 export type { WorkerOptions } from "./worker/settings.js";

@@ -1,4 +1,4 @@
-// Package interop tests the library with goose, lib/pq and SQLite, which its own go.mod must not require.
+// Package interop tests the library with goose, lib/pq, MySQL and SQLite, which its own go.mod must not require.
 package interop
 
 import (

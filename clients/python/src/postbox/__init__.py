@@ -7,6 +7,7 @@ for MongoDB, and `opentelemetry` the spans and metrics of workers.
 
 from postbox._context import cancellation, correlate, correlation_id
 from postbox._database import AsyncDatabase, Database
+from postbox._declaration import RetryPolicy
 from postbox._errors import (
     BadMessage,
     BadSignature,
@@ -49,6 +50,7 @@ __all__ = [
     "PermanentError",
     "PostboxError",
     "ReceivedEvent",
+    "RetryPolicy",
     "SequenceConflict",
     "Transaction",
     "TryLater",

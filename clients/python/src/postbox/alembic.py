@@ -3,7 +3,8 @@
 from alembic import op
 from sqlalchemy import text
 
-from postbox._schema import Part, migration_statement, subscription_statement
+from postbox._declaration import Names, RetryPolicy
+from postbox._schema import Part, migration_statement, subscribe_statement, unsubscribe_statement
 
 __all__ = ["install", "subscribe", "unsubscribe"]
 
@@ -18,16 +19,20 @@ def install(part: Part, *parts: Part) -> None:
         op.execute(text(statement.replace(":", r"\:")))  # SQLAlchemy would read a colon as a parameter
 
 
-def subscribe(consumer: str) -> None:
+def subscribe(
+    consumer: str, *, event_types: Names | None = None, topics: Names | None = None, retry: RetryPolicy | None = None
+) -> None:
     """Subscribes a consumer on PostgreSQL, so that a relay without a sink delivers every later event to its queue.
 
         def upgrade() -> None:
             postbox.alembic.install("outbox", "queue")
             postbox.alembic.subscribe("billing")
 
+    `event_types` and `topics` are lists of names, or "all". An option that is not set leaves the stored one alone.
+
     It is safe to run again. The database refuses an invalid name, such as `main`, with the SQLSTATE PB012.
     """
-    op.execute(subscription_statement(op.get_context().dialect.name, "subscribe", consumer))
+    op.execute(subscribe_statement(op.get_context().dialect.name, consumer, event_types, topics, retry))
 
 
 def unsubscribe(consumer: str) -> None:
@@ -35,4 +40,4 @@ def unsubscribe(consumer: str) -> None:
 
     The database refuses an unknown consumer with the SQLSTATE PB011.
     """
-    op.execute(subscription_statement(op.get_context().dialect.name, "unsubscribe", consumer))
+    op.execute(unsubscribe_statement(op.get_context().dialect.name, consumer))

@@ -15,6 +15,7 @@ export function mysqlProtocol(pool: Pool, schema: Statement): Protocol<Connectio
     float: (value) => sql`${value}`,
 
     session: () => new MysqlSession(pool),
+    declare: (consumer, options) => sql`CALL ${schema}.declare_consumer(${text(consumer)}, ${text(options)})`,
     begin: (lease) => [sql`CALL ${schema}.begin_lease(${lease})`],
     finish: (lease) => [sql`CALL ${schema}.finish_lease(${lease})`],
     isDrained: (consumer) => sql`CALL ${schema}.is_drained(${text(consumer)})`,

@@ -22,6 +22,8 @@ export function postgresProtocol<Tx>(adapter: Adapter<Tx>, schema: Statement): P
     float: (value) => sql`${value}::float8`,
 
     session: () => new PostgresSession(adapter),
+    // Prisma cannot read the type `void`.
+    declare: (consumer, options) => sql`SELECT ${schema}.declare_consumer(${consumer}::text, ${options}::text) IS NULL`,
     begin: (lease) => [sql`SELECT ${schema}.begin_lease(${lease})`, SAVEPOINT],
     finish: (lease) => [RESTORE_ROLE, sql`SELECT ${schema}.finish_lease(${lease}) AS is_intact`],
     isDrained: (consumer) => sql`SELECT ${schema}.is_drained(${consumer}::text) AS is_drained`,

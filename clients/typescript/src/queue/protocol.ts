@@ -31,12 +31,13 @@ export interface Protocol<Tx, Own extends Session<Tx> = Session<Tx>> {
   readonly float: (value: number) => Statement;
 
   session(): Own;
+  declare(consumer: string, options: string): Statement;
   begin(lease: string): Statement[];
   /** The last statement returns `is_intact`. */
   finish(lease: string): Statement[];
   isDrained(consumer: string): Statement;
   take(consumer: string, batch: number): Statement;
-  /** Runs a routine of the first version in a transaction of its own. */
+  /** Runs a routine that does not commit by itself, in a transaction of its own. */
   sendAlone(session: Own, statement: Statement): Promise<Result>;
   leasedRows(result: Result): readonly LeasedRow[];
 

@@ -6,6 +6,7 @@ import { PostboxError } from "../core/errors.js";
 import { isTrue, type Result, SAVEPOINT, type Session } from "../session/session.js";
 import { translate } from "../sql/failure.js";
 import { sql, type Statement } from "../sql/statement.js";
+import { type Declaration, declarationJson } from "./declaration.js";
 import { type Ending, type Lease, type Protocol, toLeases } from "./protocol.js";
 
 /** `end_lease` may need this long to terminate a session that still holds the lease. */
@@ -31,6 +32,11 @@ export class Queue<Tx> {
     this.#settings = settings;
   }
 
+  async declare(declaration: Declaration): Promise<void> {
+    const options = declarationJson(declaration, this.#worker);
+    await this.#call(this.#protocol.declare(this.#settings.consumer, options), "transaction");
+  }
+
   async dispatch(held: string, max: number): Promise<Lease[]> {
     const { schema, text, integer } = this.#protocol;
     const { consumer, name, concurrency, batch } = this.#settings;
@@ -42,7 +48,7 @@ export class Queue<Tx> {
   }
 
   async take(): Promise<Lease[]> {
-    const result = await this.#call(this.#protocol.take(this.#settings.consumer, this.#settings.batch), "first");
+    const result = await this.#call(this.#protocol.take(this.#settings.consumer, this.#settings.batch), "transaction");
     return toLeases(this.#protocol.leasedRows(result), "first");
   }
 
@@ -70,11 +76,11 @@ export class Queue<Tx> {
 
     if (version === "guarded") {
       const statement = sql`CALL ${schema}.end_lease(${text(id)}, ${text(outcome)}, ${text(reason)}, ${seconds})`;
-      await this.#call(statement, version, SEIZE_MS);
+      await this.#call(statement, "autocommit", SEIZE_MS);
     } else if (outcome === "deferred") {
-      await this.#call(sql`SELECT ${schema}.defer(${uuid(id)}, ${seconds}, ${text(reason)})`, version);
+      await this.#call(sql`SELECT ${schema}.defer(${uuid(id)}, ${seconds}, ${text(reason)})`, "transaction");
     } else {
-      await this.#call(sql`SELECT ${schema}.fail(${uuid(id)}, ${text(reason)})`, version);
+      await this.#call(sql`SELECT ${schema}.fail(${uuid(id)}, ${text(reason)})`, "transaction");
     }
   }
 
@@ -115,13 +121,13 @@ export class Queue<Tx> {
     for (const session of this.#sessions) session.close();
   }
 
-  #call(statement: Statement, version: Lease["version"] = "guarded", extraMs = 0): Promise<Result> {
+  #call(statement: Statement, mode: "autocommit" | "transaction" = "autocommit", extraMs = 0): Promise<Result> {
     const { statementTimeoutMs } = this.#settings;
 
     return this.withSession(async (session) => {
       await within(statementTimeoutMs, session.connect(), "connection");
 
-      const sent = version === "guarded" ? session.send([statement]) : this.#protocol.sendAlone(session, statement);
+      const sent = mode === "autocommit" ? session.send([statement]) : this.#protocol.sendAlone(session, statement);
       const result = await within(statementTimeoutMs + extraMs, sent);
       session.release();
       return result;

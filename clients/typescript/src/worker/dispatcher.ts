@@ -1,6 +1,7 @@
 // Takes leases for all of a worker's slots, starts their attempts, and sends the heartbeats.
 
 import { DeadlineError } from "../core/deadline.js";
+import type { Declaration } from "../queue/declaration.js";
 import type { Lease } from "../queue/protocol.js";
 import { describe, errno, sqlstate } from "../sql/failure.js";
 import { Attempt } from "./attempt.js";
@@ -20,6 +21,8 @@ export class Dispatcher<Tx> {
   readonly #run: Run<Tx>;
   readonly #until: Until;
   readonly #held: Held;
+  readonly #declaration: Declaration | undefined;
+  #isDeclared = false;
   #answeredAt = performance.now();
   /** When `dispatch` was last found missing, unless it exists. */
   #missingAt: number | undefined;
@@ -30,9 +33,10 @@ export class Dispatcher<Tx> {
   #isWoken = false;
   #endSleep: (() => void) | undefined;
 
-  constructor(run: Run<Tx>, until: Until) {
+  constructor(run: Run<Tx>, until: Until, declaration: Declaration | undefined) {
     this.#run = run;
     this.#until = until;
+    this.#declaration = declaration;
     this.#held = new Held(run.settings.concurrency);
     void run.stopping.promise.then(this.wake);
   }
@@ -109,8 +113,12 @@ export class Dispatcher<Tx> {
 
   async #take(wanted: number): Promise<Lease[]> {
     const run = this.#run;
-    const now = performance.now();
+    if (this.#declaration && !this.#isDeclared) {
+      await run.queue.declare(this.#declaration);
+      this.#isDeclared = true;
+    }
 
+    const now = performance.now();
     if (this.#missingAt === undefined || now - this.#missingAt >= MIGRATION_CHECK_MS) {
       try {
         const leases = await run.queue.dispatch(this.#held.toJson(now), wanted);
@@ -173,8 +181,13 @@ export class Dispatcher<Tx> {
     const run = this.#run;
     const isPoolBusy = error instanceof DeadlineError && error.awaited === "connection" && this.#held.size > 0;
 
+    const isRemoved = this.#isDeclared && sqlstate(error) === "PB011";
+    if (isRemoved) this.#isDeclared = false;
+
     if (isPoolBusy) run.warn("no connection is free for the worker's heartbeat");
-    else if (isFatal(error) || this.#isOverdue(this.#answeredAt)) run.fail(error);
+    else if (this.#isOverdue(this.#answeredAt)) run.fail(error);
+    else if (isRemoved) run.warn("the consumer was removed, so the worker declares it again");
+    else if (isFatal(error)) run.fail(error);
     else run.report(error);
   }
 }

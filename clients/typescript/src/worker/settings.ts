@@ -2,11 +2,19 @@
 
 import { hostname } from "node:os";
 import { STATEMENT_TIMEOUT_MS, TIMER_MS_MAX } from "../core/deadline.js";
+import type { RetryPolicy } from "../queue/declaration.js";
 import { describe, describeWithStack } from "../sql/failure.js";
 import type { QueuedEvent } from "../sql/store.js";
 
-/** The settings of a worker. Retries, backoff and dead events follow `[receive.NAME]` in the relay's configuration. */
+/** The settings of a worker. */
 export interface WorkerOptions {
+  /**
+   * Whether each run first stores the consumer in the database, with the event types that have a handler. The consumer
+   * then ignores other types, unless there is a fallback. By default, the consumer must exist already.
+   */
+  declare?: boolean | undefined;
+  /** The consumer's retry policy. It needs `declare`. */
+  retry?: RetryPolicy | undefined;
   /** How many transactions run at once. The default is 1. The pool needs a connection for each, and a spare one. */
   concurrency?: number | undefined;
   /**
@@ -40,6 +48,10 @@ export interface WorkerOptions {
 export type Settings = { [Name in keyof WorkerOptions]-?: NonNullable<WorkerOptions[Name]> } & { consumer: string };
 
 export function toSettings(consumer: string, options: WorkerOptions): Settings {
+  if (options.retry && !options.declare) {
+    throw new TypeError("only a worker that declares its consumer can set `retry`; hint: add `declare: true`");
+  }
+
   const prefix = `postbox: consumer ${consumer}:`;
 
   function logError(error: unknown, event?: QueuedEvent): void {
@@ -53,6 +65,8 @@ export function toSettings(consumer: string, options: WorkerOptions): Settings {
 
   return {
     consumer,
+    declare: options.declare ?? false,
+    retry: options.retry ?? {},
     concurrency: inRange("concurrency", options.concurrency ?? 1, 1, 10_000),
     batch: inRange("batch", options.batch ?? 1, 1, 10_000),
     pollIntervalMs: inRange("pollIntervalMs", options.pollIntervalMs ?? 500, 10),

@@ -2,6 +2,7 @@
 
 import { continueContext } from "../core/context.js";
 import type { EventDefinition } from "../core/event.js";
+import type { Declaration } from "../queue/declaration.js";
 import { rehearse } from "../session/rehearsal.js";
 import type { QueuedEvent, Store } from "../sql/store.js";
 import { Dispatcher, type Until } from "./dispatcher.js";
@@ -10,6 +11,9 @@ import { UnhandledError } from "./outcome.js";
 import { Run } from "./run.js";
 import { type Settings, toSettings, type WorkerOptions } from "./settings.js";
 import { telemetry } from "./telemetry.js";
+
+const UNHANDLED_HINT =
+  "add one, or ignore other types with the worker's option `declare: true`, and retry the event if it is dead";
 
 /**
  * Applies an event in the transaction `tx`, which the worker commits. Returning counts as applied, so await all work.
@@ -26,6 +30,7 @@ export class Worker<Tx> {
   readonly #handlers = new Map<string, Handler<Tx>>();
   readonly #eventTypes = new Set<string>();
   #fallback: Handler<Tx> | undefined;
+  #activeRuns = 0;
 
   /** @internal */
   constructor(store: Store<Tx>, consumer: string, options: WorkerOptions) {
@@ -67,17 +72,19 @@ export class Worker<Tx> {
     const [eventType, schemaVersion, handler] = args;
     const key = keyOf({ eventType, schemaVersion });
     if (this.#handlers.has(key)) throw new TypeError(`${key} already has a handler`);
+    this.#checkUndeclared();
     this.#handlers.set(key, handler);
     this.#eventTypes.add(eventType);
     return this;
   }
 
   /**
-   * Registers the handler of all other event types. Without one, they fail and become dead. An unknown version of a
-   * type that has a handler always fails.
+   * Registers the handler of all other event types. Without one, they fail and become dead, unless the worker has the
+   * option `declare`. It never gets an unknown version of a type that has a handler.
    */
   fallback(handler: Handler<Tx>): this {
     if (this.#fallback) throw new TypeError("the worker already has a fallback handler");
+    this.#checkUndeclared();
     this.#fallback = handler;
     return this;
   }
@@ -86,7 +93,7 @@ export class Worker<Tx> {
    * Applies events until `signal` aborts, and then gives the running handlers `shutdownTimeoutMs` to finish. It waits
    * out a database outage.
    *
-   * @throws If the queue, the consumer or a privilege is missing.
+   * @throws If the queue, the consumer or a privilege is missing, or if the declaration is invalid.
    */
   run(options: { signal?: AbortSignal | undefined } = {}): Promise<void> {
     return this.#run("stopped", options.signal);
@@ -115,19 +122,32 @@ export class Worker<Tx> {
     const { protocol } = this.#store;
     const { consumer, listen } = this.#settings;
     const run = new Run(protocol, this.#settings, this.#handle);
-    const dispatcher = new Dispatcher(run, until);
+    const dispatcher = new Dispatcher(run, until, this.#declaration());
     signal?.addEventListener("abort", run.stop);
     this.#checkPool(run);
 
     const ended = new AbortController();
     const watching = protocol.watch?.(consumer, listen ? dispatcher.wake : undefined, ended.signal);
+    this.#activeRuns += 1;
     await Promise.race([dispatcher.work(), run.overdue.promise]);
+    this.#activeRuns -= 1;
 
     signal?.removeEventListener("abort", run.stop);
     run.end();
     ended.abort();
     await watching;
     if (run.failure) throw run.failure.error;
+  }
+
+  #declaration(): Declaration | undefined {
+    if (!this.#settings.declare) return undefined;
+    return { eventTypes: this.#fallback ? null : [...this.#eventTypes].sort(), retry: this.#settings.retry };
+  }
+
+  #checkUndeclared(): void {
+    if (this.#settings.declare && this.#activeRuns > 0) {
+      throw new TypeError("the worker has already declared its event types; hint: add all handlers before run()");
+    }
   }
 
   #checkPool(run: Run<Tx>): void {
@@ -144,7 +164,7 @@ export class Worker<Tx> {
   readonly #handle = (tx: Tx, event: QueuedEvent, cancellation: AbortController): Promise<void> => {
     const handler = this.#eventTypes.has(event.eventType) ? this.#handlers.get(keyOf(event)) : this.#fallback;
     if (!handler) {
-      return Promise.reject(new UnhandledError(`${keyOf(event)} has no handler; hint: add one, and retry the event`));
+      return Promise.reject(new UnhandledError(`${keyOf(event)} has no handler; hint: ${UNHANDLED_HINT}`));
     }
 
     return continueContext(event, cancellation, () => runChain(this.#middleware, tx, event, () => handler(tx, event)));

@@ -11,8 +11,9 @@ from typing import Any, Generic, TypeVar, overload
 
 from postbox._codec import codec_of
 from postbox._database import AsyncDatabase, Database
+from postbox._declaration import RetryPolicy
 from postbox._event import ReceivedEvent, TypedEvent, declaration_of
-from postbox._worker.handlers import Handlers
+from postbox._worker.handlers import Handlers, Key
 from postbox._worker.run import Run
 from postbox._worker.settings import Settings
 from postbox._worker.supervisor import supervise
@@ -62,18 +63,24 @@ class _Worker(Generic[Tx, Result]):
         makes the event dead at once. `tx` works only until the handler ends.
         """
         if isinstance(event, str):
-            return lambda handler: self._handlers.add((event, schema_version), handler, None)
+            return lambda handler: self._add((event, schema_version), handler, None)
         declared = declaration_of(event)
         codec_of(event)  # refuses a field's type now, instead of at the first event
-        return lambda handler: self._handlers.add((declared.event_type, declared.schema_version), handler, event)
+        return lambda handler: self._add((declared.event_type, declared.schema_version), handler, event)
 
     def fallback(self, handler: Callable[[Tx, ReceivedEvent], Result]) -> Callable[[Tx, ReceivedEvent], Result]:
-        """A decorator that registers the handler of all other event types. Without one, they fail and become dead.
+        """A decorator that registers the handler of all other event types.
 
-        An unknown version of a type that has a handler always fails.
+        Without one, they fail and become dead, unless the worker has `declare=True`. It never gets an unknown version
+        of a type that has a handler.
         """
-        self._handlers.add(None, handler, None)
+        self._add(None, handler, None)
         return handler
+
+    def _add(self, key: Key, handler: Any, cls: type[TypedEvent] | None) -> Any:
+        if self._settings.declare and self._runs:
+            raise RuntimeError("the worker has already declared its event types; hint: add all handlers before `run`")
+        return self._handlers.add(key, handler, cls)
 
     def middleware(
         self, middleware: Callable[[Tx, ReceivedEvent, Callable[[], Result]], Result]
@@ -122,7 +129,7 @@ class _Worker(Generic[Tx, Result]):
 class Worker(_Worker[Tx, None]):
     """Applies the events in a consumer's receive queue, each once and in order per aggregate.
 
-        worker = postbox.Worker(postbox.psycopg.database(url), "billing")
+        worker = postbox.Worker(postbox.psycopg.database(url), "billing", declare=True)
 
         @worker.on(OrderPlaced)
         def bill(tx: psycopg.Connection, order: OrderPlaced, event: postbox.ReceivedEvent) -> None:
@@ -138,6 +145,8 @@ class Worker(_Worker[Tx, None]):
         database: Database[Tx],
         consumer: str,
         *,
+        declare: bool = False,
+        retry: RetryPolicy | None = None,
         schema: str = "postbox",
         concurrency: int = 1,
         batch: int = 1,
@@ -149,7 +158,11 @@ class Worker(_Worker[Tx, None]):
         warn_after: timedelta = _WARN_AFTER,
         shutdown_timeout: timedelta = _SHUTDOWN_TIMEOUT,
     ) -> None:
-        """`consumer` is the name in `[receive.NAME]`. The constructor does not connect.
+        """The constructor does not connect.
+
+        With `declare`, each run first stores the consumer in the database, with the policy `retry` and the event types
+        that have a handler. The consumer ignores other types, unless there is a fallback. Without `declare`, the
+        consumer must exist already.
 
         `concurrency` transactions run at once, and the worker needs one connection more than that. Up to `batch`
         events share a transaction. `poll_interval` is the longest time between two looks at an empty queue. `listen`
@@ -162,6 +175,8 @@ class Worker(_Worker[Tx, None]):
         """
         settings = Settings(
             consumer=consumer,
+            declare=declare,
+            retry=retry,
             schema=schema,
             name=name,
             concurrency=concurrency,
@@ -178,8 +193,9 @@ class Worker(_Worker[Tx, None]):
     def run(self, *, signals: bool = False, until_empty: bool = False) -> None:
         """Applies events until `stop` is called, or with `signals` until SIGINT or SIGTERM.
 
-        It waits out a database outage, and raises an error if the queue, the consumer or a privilege is missing. With
-        `until_empty`, it also returns once no event is due, and gives up after an outage of `statement_timeout`.
+        It waits out a database outage, and raises an error if the queue, the consumer or a privilege is missing, or
+        if its declaration is invalid. With `until_empty`, it also returns once no event is due, and gives up after an
+        outage of `statement_timeout`.
         """
         # The caller's thread may have an event loop already.
         with self._stopping_on(signals), ThreadPoolExecutor(1, "postbox") as thread:
@@ -202,6 +218,8 @@ class AsyncWorker(_Worker[Tx, Awaitable[None]]):
         database: AsyncDatabase[Tx],
         consumer: str,
         *,
+        declare: bool = False,
+        retry: RetryPolicy | None = None,
         schema: str = "postbox",
         concurrency: int = 1,
         batch: int = 1,
@@ -216,6 +234,8 @@ class AsyncWorker(_Worker[Tx, Awaitable[None]]):
         """See `Worker`."""
         settings = Settings(
             consumer=consumer,
+            declare=declare,
+            retry=retry,
             schema=schema,
             name=name,
             concurrency=concurrency,

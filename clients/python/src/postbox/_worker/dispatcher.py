@@ -5,6 +5,7 @@ from contextlib import suppress
 from math import inf
 from time import monotonic
 
+from postbox._sqlstate import sqlstate
 from postbox._worker.attempt import Attempt
 from postbox._worker.lease import Lease
 from postbox._worker.lines import Line
@@ -26,6 +27,7 @@ class Dispatcher:
         self._until_empty = until_empty
         self._pause_s = PAUSE_MIN_S
         self._answered_at = monotonic()
+        self._must_declare = run.settings.declare
         self._has_joined = False
         self._has_seen_pool = False
         # Whether leases have left `held`, and the database does not know that yet.
@@ -103,6 +105,10 @@ class Dispatcher:
 
     async def _take(self, line: Line, wanted: int) -> list[Lease]:
         run = self._run
+        if self._must_declare:
+            await line.call(run.queue.declare(line.link.wire, run.handlers.event_types()))
+            self._must_declare = False
+
         if self._missing_at is None or monotonic() - self._missing_at >= _MIGRATION_CHECK_S:
             leases = await line.call(run.queue.dispatch(line.link.wire, run.held.to_json(monotonic()), wanted))
             if leases is not None:
@@ -167,7 +173,12 @@ class Dispatcher:
 
         # While handlers hold connections, the pool may only be busy.
         is_overdue = not run.lines.lent and monotonic() - self._answered_at >= run.settings.statement_timeout_s
-        if is_fatal(error) or (self._until_empty and is_overdue):
+        if self._until_empty and is_overdue:
+            run.fail(error)
+        elif run.settings.declare and sqlstate(error) == "PB011":
+            log.warning("the consumer %s was removed, so its worker declares it again", run.settings.consumer)
+            self._must_declare = True
+        elif is_fatal(error):
             run.fail(error)
         else:
             log.warning("the database is unavailable; the worker of %s keeps trying: %r", run.settings.consumer, error)

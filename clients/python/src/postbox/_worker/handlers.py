@@ -7,6 +7,7 @@ from functools import partial
 from typing import Any
 
 from postbox._context import continuing
+from postbox._declaration import Names
 from postbox._event import ReceivedEvent, TypedEvent
 from postbox._executor import run_blocking
 from postbox._worker.outcome import Unhandled
@@ -34,6 +35,9 @@ class Handlers:
         self._check_kind(middleware)
         self._middleware.append(middleware)
 
+    def event_types(self) -> Names:
+        return "all" if None in self._handlers else [key[0] for key in self._handlers if key]
+
     def _check_kind(self, function: object) -> None:
         if inspect.iscoroutinefunction(function) and not self._is_async:
             raise TypeError("Worker cannot run an async handler; hint: use AsyncWorker")
@@ -58,8 +62,8 @@ class Handlers:
 
         if found is None:
             raise Unhandled(
-                f"there is no handler for {event.event_type!r} version {event.schema_version}; hint: register one, and "
-                "retry the event"
+                f"there is no handler for {event.event_type!r} version {event.schema_version}; hint: register one, or "
+                "ignore other types with the worker's option `declare=True`, and retry the event if it is dead"
             )
         return found
 

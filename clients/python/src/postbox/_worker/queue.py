@@ -7,6 +7,7 @@ import uuid
 from typing import Any
 
 from postbox._database import Link
+from postbox._declaration import Names, declaration_json
 from postbox._errors import NotInstalled
 from postbox._executor import Rows
 from postbox._sqlstate import lacks_routine
@@ -21,9 +22,10 @@ WHERE current_setting('postbox.role', true) <> ''"""
 _BEGIN = {"postgres": ["SELECT @begin_lease(?)", _SAVEPOINT], "mysql": ["CALL @begin_lease(?)"]}
 _FINISH = {"postgres": [_RESTORE_ROLE, "SELECT @finish_lease(?)"], "mysql": ["CALL @finish_lease(?)"]}
 _IS_DRAINED = {"postgres": "SELECT @is_drained(?)", "mysql": "CALL @is_drained(?)"}
+_DECLARE = {"postgres": "SELECT @declare_consumer(?, ?)::text", "mysql": "CALL @declare_consumer(?, ?)"}
+_BEGIN_OWN = ["BEGIN ISOLATION LEVEL READ COMMITTED", "SET LOCAL lock_timeout = '5s'"]
 
 # The queue's first version.
-_BEGIN_OWN = ["BEGIN ISOLATION LEVEL READ COMMITTED", "SET LOCAL lock_timeout = '5s'"]
 _TAKE = {
     "postgres": """SELECT lease::text, event_id::text, event_type, aggregate_type, aggregate_id, aggregate_seq,
   schema_version, content_type, headers::text, payload, topic, attempts
@@ -41,16 +43,26 @@ _DEFER = {
 }
 
 
+def _require_queue(wire: Wire) -> None:
+    if wire.dialect == "sqlite":
+        raise TypeError("SQLite has no receive queue; hint: use postbox.Inbox in your own consumer")
+
+
 class Queue:
     def __init__(self, settings: Settings) -> None:
         self._settings = settings
         self._worker = str(uuid.uuid4())
         self._name = settings.name or f"{socket.gethostname()}:{os.getpid()}"
 
+    async def declare(self, wire: Wire, event_types: Names) -> None:
+        _require_queue(wire)
+
+        options = declaration_json(event_types, self._settings.retry, worker=self._worker)
+        await self._read_committed(wire, _DECLARE[wire.dialect], self._settings.consumer, options)
+
     async def dispatch(self, wire: Wire, held: str, leases_max: int) -> list[Lease] | None:
         """Returns `None` on the queue's first version."""
-        if wire.dialect == "sqlite":
-            raise TypeError("SQLite has no receive queue; hint: use postbox.Inbox in your own consumer")
+        _require_queue(wire)
 
         settings = self._settings
         values = [settings.consumer, self._worker, self._name, settings.concurrency, held, leases_max, settings.batch]
@@ -119,7 +131,7 @@ class Queue:
 
     async def _read_committed(self, wire: Wire, statement: str, *values: object) -> Rows:
         """Commits in the same round trip where that is possible, so that a silent connection holds no lock."""
-        if wire.dialect == "mysql":  # `take` sets the level and commits by itself
+        if wire.dialect == "mysql":  # only `take` needs the level, and sets it by itself
             return await self._run(wire, [statement, "COMMIT"], *values)
 
         async with wire.autocommitting():

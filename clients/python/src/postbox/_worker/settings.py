@@ -2,6 +2,8 @@
 
 from dataclasses import dataclass
 
+from postbox._declaration import RetryPolicy
+
 # A wait after an empty call or an error begins with this, and doubles.
 PAUSE_MIN_S = 0.01
 OUTAGE_PAUSE_MAX_S = 1.0
@@ -12,6 +14,8 @@ TAKE_MAX = 10_000
 @dataclass(frozen=True)
 class Settings:
     consumer: str
+    declare: bool
+    retry: RetryPolicy | None
     schema: str
     name: str | None
     concurrency: int
@@ -24,6 +28,9 @@ class Settings:
     shutdown_timeout_s: float
 
     def __post_init__(self) -> None:
+        if self.retry is not None and not self.declare:
+            raise ValueError("only a worker that declares its consumer can set `retry`; hint: add `declare=True`")
+
         if self.concurrency < 1 or not 1 <= self.batch <= TAKE_MAX:
             raise ValueError(
                 f"concurrency is {self.concurrency} and batch is {self.batch}; hint: use 1 or more, and 1 to 10000"

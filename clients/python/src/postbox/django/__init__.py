@@ -3,9 +3,12 @@
 from django.db import router
 from django.db.backends.base.schema import BaseDatabaseSchemaEditor
 from django.db.migrations.operations.base import Operation
+from django.db.migrations.serializer import BaseSerializer
 from django.db.migrations.state import ProjectState
+from django.db.migrations.writer import MigrationWriter
 
-from postbox._schema import Part, migration_statement, subscription_statement
+from postbox._declaration import Names, RetryPolicy
+from postbox._schema import Part, migration_statement, subscribe_statement, unsubscribe_statement
 from postbox.django._link import database
 from postbox.django._views import idempotent
 
@@ -47,11 +50,23 @@ class Subscribe(Operation):
     A relay without a sink then delivers every later event to the consumer's queue. The operation is safe to run again.
     The database refuses an invalid name, such as `main`, with the SQLSTATE PB012.
 
+    `event_types` and `topics` are lists of names, or "all". An option that is not set leaves the stored one alone.
+
     Reversing it unsubscribes the consumer, which keeps the events that it has already received.
     """
 
-    def __init__(self, consumer: str) -> None:
+    def __init__(
+        self,
+        consumer: str,
+        *,
+        event_types: Names | None = None,
+        topics: Names | None = None,
+        retry: RetryPolicy | None = None,
+    ) -> None:
         self._consumer = consumer
+        self._event_types = event_types
+        self._topics = topics
+        self._retry = retry
 
     def state_forwards(self, app_label: str, state: ProjectState) -> None:
         pass
@@ -60,15 +75,26 @@ class Subscribe(Operation):
         self, app_label: str, schema_editor: BaseDatabaseSchemaEditor, from_state: ProjectState, to_state: ProjectState
     ) -> None:
         if router.allow_migrate(schema_editor.connection.alias, app_label):
-            statement = subscription_statement(schema_editor.connection.vendor, "subscribe", self._consumer)
+            vendor = schema_editor.connection.vendor
+            statement = subscribe_statement(vendor, self._consumer, self._event_types, self._topics, self._retry)
             schema_editor.execute(statement, params=None)
 
     def database_backwards(
         self, app_label: str, schema_editor: BaseDatabaseSchemaEditor, from_state: ProjectState, to_state: ProjectState
     ) -> None:
         if router.allow_migrate(schema_editor.connection.alias, app_label):
-            statement = subscription_statement(schema_editor.connection.vendor, "unsubscribe", self._consumer)
+            statement = unsubscribe_statement(schema_editor.connection.vendor, self._consumer)
             schema_editor.execute(statement, params=None)
 
     def describe(self) -> str:
         return f"Subscribe postbox's consumer {self._consumer!r}"
+
+
+class _RetryPolicySerializer(BaseSerializer):
+    """Lets `squashmigrations` write a `Subscribe` that has a policy."""
+
+    def serialize(self) -> tuple[str, set[str]]:
+        return f"postbox.{self.value!r}", {"import datetime", "import postbox"}
+
+
+MigrationWriter.register_serializer(RetryPolicy, _RetryPolicySerializer)

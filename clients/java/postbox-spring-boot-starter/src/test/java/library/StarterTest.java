@@ -15,6 +15,7 @@ import java.util.concurrent.atomic.AtomicBoolean;
 import org.junit.jupiter.api.BeforeEach;
 import org.junit.jupiter.api.Test;
 import org.junit.jupiter.params.ParameterizedTest;
+import org.junit.jupiter.params.provider.CsvSource;
 import org.junit.jupiter.params.provider.ValueSource;
 import org.springframework.boot.autoconfigure.AutoConfigurationPackage;
 import org.springframework.boot.autoconfigure.AutoConfigurations;
@@ -136,6 +137,36 @@ class StarterTest {
             .run(context -> assertThat(context).hasNotFailed());
     }
 
+    @Test
+    void eachConsumerIsDeclaredWithItsOwnTypesAndPolicy() {
+        String retry = "postbox.worker.retry." + consumer + "_mail.";
+        application(TwoConsumers.class)
+            .withPropertyValues("postbox.worker.declare=true", retry + "attempts-max=3", retry + "backoff=2s",
+                retry + "backoff-max=9s", retry + "dead-blocks=false")
+            .run(context -> assertThat(context).hasNotFailed());
+
+        assertThat(column("""
+            SELECT concat_ws(' ', event_types, attempts_max, backoff_ms, backoff_max_ms, dead_blocks)
+            FROM postbox.queue_consumer
+            WHERE starts_with(consumer, ?)
+            ORDER BY consumer""", consumer))
+            .containsExactly("[\"order.placed\"] 10 1000 300000 t", "[\"order.paid\"] 3 2000 9000 f");
+    }
+
+    @ParameterizedTest
+    @CsvSource({
+        "false, .attempts-max=3, postbox.worker.declare=true",
+        "true, .attempts-max=0, attempts_max must be",
+        "true, .attempts=3, left unbound",
+        "true, -typo.attempts-max=3, without a @PostboxHandler"})
+    void aBadPolicyFailsTheStart(boolean declares, String property, String problem) {
+        application(TwoConsumers.class)
+            .withPropertyValues("postbox.worker.declare=" + declares, "postbox.worker.retry." + consumer + property)
+            .run(context -> assertThat(context).getFailure().hasStackTraceContaining(problem));
+
+        assertThat(column("SELECT consumer FROM postbox.queue_consumer WHERE consumer = ?", consumer)).isEmpty();
+    }
+
     private static void assertRefused(PostboxTemplate postbox) {
         assertThatThrownBy(() -> postbox.publish(EVENT)).isInstanceOf(IllegalTransactionStateException.class);
     }
@@ -156,6 +187,14 @@ class StarterTest {
 
     @AutoConfigurationPackage
     static class Entities {}
+
+    static class TwoConsumers {
+        @PostboxHandler(consumer = "${consumer}", type = "order.placed")
+        public void bill(Message message) {}
+
+        @PostboxHandler(consumer = "${consumer}_mail", type = "order.paid")
+        public void mail(Message message) {}
+    }
 
     static class Failing {
         @Transactional // by itself, this would commit after a checked exception

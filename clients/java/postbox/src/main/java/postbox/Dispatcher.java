@@ -25,6 +25,7 @@ final class Dispatcher {
     private Stopwatch sinceCall = Stopwatch.start();
     /** Null while the database answers. */
     private Stopwatch outage;
+    private boolean isDeclared;
 
     Dispatcher(WorkerState worker) {
         this.worker = worker;
@@ -66,6 +67,11 @@ final class Dispatcher {
         int wanted = hasDropped ? 0 : Math.min(held.wanted(settings.concurrency()), LEASES_MAX);
         if (wanted == 0 && !hasDropped && !sinceCall.hasReached(HEARTBEAT.minus(pause))) {
             return false;
+        }
+
+        if (settings.declares() && !isDeclared) {
+            worker.connections.call(Duration.ZERO, worker.queue::declare);
+            isDeclared = true;
         }
 
         boolean mayEnd = settings.endsWhenEmpty() && wanted > 0 && held.isIdle();
@@ -114,7 +120,12 @@ final class Dispatcher {
         }
 
         outage = Objects.requireNonNullElse(outage, round);
-        if (Failures.isFatal(error) || settings.endsWhenEmpty() && outage.hasReached(settings.statementTimeout())) {
+        boolean isOverdue = settings.endsWhenEmpty() && outage.hasReached(settings.statementTimeout());
+
+        if (isDeclared && Failures.hasState(error, "PB011") && !isOverdue) {
+            worker.warn("the consumer was removed, so the worker declares it again");
+            isDeclared = false;
+        } else if (Failures.isFatal(error) || isOverdue) {
             worker.fail(error);
         } else {
             worker.warn("the database is unavailable, and the worker keeps trying: " + Failures.describe(error));

@@ -11,7 +11,7 @@ import java.util.concurrent.atomic.AtomicReference;
 
 /**
  * A consumer's handlers, by event type and schema version. An event without a handler fails and becomes dead, unless
- * the consumer lists its event types. Each method returns a copy.
+ * the consumer lists its event types, as after {@link Worker.Builder#declare()}. Each method returns a copy.
  *
  * <pre>{@code
  * Handlers handlers = Handlers.create().on(OrderPlaced.class, (tx, order, message) -> bill(tx, order));
@@ -78,6 +78,11 @@ public final class Handlers {
         return new Handlers(byKey, fallback, copy);
     }
 
+    /** Returns the sorted types that have a handler, or null if a fallback takes all types. */
+    List<String> eventTypes() {
+        return fallback == null ? byKey.keySet().stream().map(Key::eventType).distinct().sorted().toList() : null;
+    }
+
     /** Runs the event's handler in the event's trace, and with its correlation id. */
     void dispatch(Connection tx, Message message) throws Exception {
         Key key = new Key(message.eventType(), message.schemaVersion());
@@ -131,7 +136,8 @@ public final class Handlers {
         private static final long serialVersionUID = 1L;
 
         private Unhandled(Key key) {
-            super("there is no handler for " + key + "; hint: add one, and retry the event if it is dead");
+            super("there is no handler for " + key + "; hint: add one, or ignore other types with the worker's "
+                + "`declare()` (in Spring, `postbox.worker.declare=true`), and retry the event if it is dead");
         }
     }
 

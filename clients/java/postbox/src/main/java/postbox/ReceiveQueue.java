@@ -12,6 +12,7 @@ import java.time.Duration;
 import java.util.ArrayList;
 import java.util.List;
 import java.util.Locale;
+import java.util.Map;
 import java.util.Objects;
 import java.util.UUID;
 
@@ -30,6 +31,16 @@ final class ReceiveQueue {
     ReceiveQueue(WorkerSettings settings) {
         this.settings = settings;
         workerName = Objects.requireNonNullElseGet(settings.name(), () -> host() + ":" + ProcessHandle.current().pid());
+    }
+
+    Void declare(Connection connection) throws SQLException {
+        Map<String, Object> options = settings.retry().toOptions();
+        options.put("worker", workerId);
+        options.put("event_types", settings.handlers().eventTypes());
+
+        String sql = readCommitted(connection, isPostgres(connection) ? "SELECT %s(?, ?)" : "CALL %s(?, ?)");
+        query(connection, sql, "declare_consumer", row -> null, settings.consumer(), Json.writeOwn(options));
+        return null;
     }
 
     /** Sends a heartbeat, and takes up to {@code wanted} leases. */

@@ -15,7 +15,7 @@ import javax.sql.DataSource;
  * order per aggregate. Run any number of workers, in any number of processes.
  *
  * <pre>{@code
- * Worker worker = postbox.worker(dataSource, "billing", handlers).concurrency(4).start();
+ * Worker worker = postbox.worker(dataSource, "billing", handlers).declare().concurrency(4).start();
  * Runtime.getRuntime().addShutdownHook(new Thread(worker::close));
  * }</pre>
  *
@@ -108,6 +108,8 @@ public final class Worker implements AutoCloseable {
         private final String consumer;
         private final Handlers handlers;
         private Transactions transactions;
+        private boolean declares;
+        private RetryPolicy retry = RetryPolicy.create();
         private int concurrency = 1;
         private int batch = 1;
         private Duration pollInterval = Duration.ofMillis(500);
@@ -124,6 +126,21 @@ public final class Worker implements AutoCloseable {
             this.consumer = Objects.requireNonNull(consumer);
             this.handlers = Objects.requireNonNull(handlers);
             transactions = Transactions.of(dataSource);
+        }
+
+        /**
+         * Makes the worker first store its consumer in the database, with the event types that have a handler. The
+         * consumer then ignores other types, unless there is a fallback. By default, the consumer must exist already.
+         */
+        public Builder declare() {
+            declares = true;
+            return this;
+        }
+
+        /** Does what {@link #declare()} does, and also stores the consumer's retry policy. */
+        public Builder declare(RetryPolicy policy) {
+            retry = Objects.requireNonNull(policy);
+            return declare();
         }
 
         /** Sets how many transactions run at once. The default is 1. Give the pool one connection more. */
@@ -206,7 +223,8 @@ public final class Worker implements AutoCloseable {
         /**
          * Starts the worker's threads, and returns after their first attempt to read the queue.
          *
-         * @throws SQLException if the queue, the consumer or a privilege is missing, but not for an outage
+         * @throws SQLException if the queue, the consumer or a privilege is missing, or if the declaration is invalid,
+         *     but not for an outage
          */
         public Worker start() throws SQLException {
             Worker worker = launch(false);
@@ -236,7 +254,7 @@ public final class Worker implements AutoCloseable {
             boolean listens = listen && OptionalClasses.PGJDBC && !endsWhenEmpty;
             Worker worker = new Worker(new WorkerSettings(
                 postbox, dataSource, transactions, consumer, handlers, name, concurrency, batch, pollInterval, listens,
-                timeout, statementTimeout, warnAfter, shutdownTimeout, endsWhenEmpty));
+                timeout, statementTimeout, warnAfter, shutdownTimeout, endsWhenEmpty, declares, retry));
 
             Thread supervisor = new Thread(worker::run, "postbox-" + consumer);
             supervisor.setDaemon(false);

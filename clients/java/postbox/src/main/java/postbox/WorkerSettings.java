@@ -7,4 +7,5 @@ import javax.sql.DataSource;
 record WorkerSettings(
         Postbox postbox, DataSource dataSource, Transactions transactions, String consumer, Handlers handlers,
         String name, int concurrency, int batch, Duration pollInterval, boolean listens, Duration timeout,
-        Duration statementTimeout, Duration warnAfter, Duration shutdownTimeout, boolean endsWhenEmpty) {}
+        Duration statementTimeout, Duration warnAfter, Duration shutdownTimeout, boolean endsWhenEmpty,
+        boolean declares, RetryPolicy retry) {}

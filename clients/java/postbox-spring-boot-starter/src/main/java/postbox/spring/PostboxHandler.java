@@ -26,7 +26,7 @@ import java.lang.annotation.Target;
 @Retention(RetentionPolicy.RUNTIME)
 @Target(ElementType.METHOD)
 public @interface PostboxHandler {
-    /** The name in the table {@code [receive.NAME]}. It may contain property placeholders. */
+    /** The consumer's name. It may contain property placeholders. */
     String consumer();
 
     /** The event type of a handler that takes any payload. */

@@ -2,6 +2,7 @@ package postbox.spring;
 
 import java.sql.SQLException;
 import java.time.Duration;
+import java.util.Map;
 import java.util.Set;
 import org.springframework.boot.context.properties.bind.Binder;
 import org.springframework.core.env.Environment;
@@ -53,6 +54,26 @@ public final class PostboxWorkers {
         settings.bind("postbox.worker.statement-timeout", Duration.class).ifBound(builder::statementTimeout);
         settings.bind("postbox.worker.warn-after", Duration.class).ifBound(builder::warnAfter);
         settings.bind("postbox.worker.shutdown-timeout", Duration.class).ifBound(builder::shutdownTimeout);
+
+        bindDeclaration(settings, consumer, builder);
         return builder.transactions(transactions);
+    }
+
+    private void bindDeclaration(Binder settings, String consumer, Worker.Builder builder) {
+        boolean declares = settings.bind("postbox.worker.declare", Boolean.class).orElse(false);
+        Map<String, RetryProperties> retries = RetryProperties.byConsumer(settings);
+
+        for (String name : retries.keySet()) {
+            String property = RetryProperties.PREFIX + "." + name;
+            Assert.state(declares, property + " needs a declared consumer; hint: set `postbox.worker.declare=true`");
+            Assert.state(consumers().contains(name),
+                property + " names a consumer without a @PostboxHandler; hint: use one of " + consumers());
+        }
+
+        if (retries.containsKey(consumer)) {
+            builder.declare(retries.get(consumer).toPolicy());
+        } else if (declares) {
+            builder.declare();
+        }
     }
 }

@@ -1,0 +1,220 @@
+package library;
+
+import static org.assertj.core.api.Assertions.assertThat;
+import static org.assertj.core.api.Assertions.assertThatThrownBy;
+import static org.junit.jupiter.api.Assumptions.assumeFalse;
+
+import com.fasterxml.jackson.databind.ObjectMapper;
+import com.fasterxml.jackson.databind.node.ObjectNode;
+import java.io.IOException;
+import java.net.URI;
+import java.sql.SQLException;
+import java.time.Duration;
+import java.util.UUID;
+import java.util.concurrent.atomic.AtomicInteger;
+import java.util.concurrent.atomic.AtomicReference;
+import javax.sql.DataSource;
+import org.junit.jupiter.api.AfterEach;
+import org.junit.jupiter.api.BeforeEach;
+import org.junit.jupiter.api.Nested;
+import org.junit.jupiter.api.Test;
+import org.junit.jupiter.api.Timeout;
+import org.springframework.jdbc.core.JdbcTemplate;
+import org.springframework.jdbc.datasource.DriverManagerDataSource;
+import postbox.Handlers;
+import postbox.MessageHandler;
+import postbox.NotInstalledException;
+import postbox.Postbox;
+import postbox.RetryPolicy;
+import postbox.Schema;
+import postbox.Worker;
+import testkit.NeedsDatabase;
+import testkit.TestServer;
+
+/** A worker declares its consumer. In the statements, {@code @} is the schema, and {@code #1} is a UUID. */
+@Timeout(120)
+class DeclareTest {
+    private static final MessageHandler SUCCEED = (tx, message) -> {};
+    private static final String PLACE_AND_PAY = """
+        CALL @subscribe('mail');
+
+        INSERT INTO @queue (consumer, lane, id, event_id, state, is_raw, received_at, topic, aggregate_type,
+          aggregate_id, event_type, schema_version, content_type, headers)
+        VALUES
+          ('mail', #1, 1, #1, 'new', false, now(), 'order', 'order', '1', 'order.placed', 1, 'text/plain', '{}'),
+          ('mail', #1, 2, #2, 'new', false, now(), 'order', 'order', '1', 'order.paid', 1, 'text/plain', '{}');
+
+        INSERT INTO @queue_lane (consumer, lane, head, due_at)
+        VALUES ('mail', #1, 1, '2000-01-01');
+
+        UPDATE @queue_consumer
+        SET backoff_ms = 300000, lease_ms = 3600000""";
+    private static final String REMOVE = "BEGIN; DELETE FROM @queue_receiver; DELETE FROM @queue_consumer; COMMIT";
+    private static final String OWN_DECLARATION = """
+        SELECT d.options
+        FROM @queue_declaration d
+        JOIN @queue_worker w ON w.id = d.declarer""";
+
+    @Nested
+    @NeedsDatabase
+    class OnPostgres extends Cases {
+        @BeforeEach
+        void install() {
+            database = TestServer.createDatabase();
+            schema = "postbox";
+            new JdbcTemplate(database).execute(Schema.sql("postgres", "queue"));
+        }
+
+        @Override
+        String inDialect(String script) {
+            return script.replace("CALL", "SELECT").replace("PROCEDURE", "FUNCTION").replace("X'", "'");
+        }
+
+        @Test
+        void conflictsAndOutagesAreRetried() throws Exception {
+            execute("""
+                CREATE SEQUENCE calls;
+
+                CREATE FUNCTION conflict() RETURNS trigger LANGUAGE plpgsql AS $$
+                BEGIN
+                  CASE nextval('calls')
+                    WHEN 1 THEN RAISE serialization_failure;
+                    WHEN 2 THEN RAISE deadlock_detected;
+                    WHEN 3 THEN PERFORM pg_terminate_backend(pg_backend_pid());
+                    ELSE NULL;
+                  END CASE;
+                  RETURN NEW;
+                END $$;
+
+                CREATE TRIGGER conflict BEFORE INSERT ON postbox.queue_declaration
+                FOR EACH ROW EXECUTE FUNCTION conflict()""");
+
+            worker(onPaid(SUCCEED)).declare().runUntilEmpty();
+            assertThat(value("SELECT last_value FROM calls")).isEqualTo("4");
+        }
+    }
+
+    @Nested
+    class OnMySql extends Cases {
+        @BeforeEach
+        void install() {
+            String address = System.getenv().getOrDefault("TEST_MYSQL_URL", "");
+            String missing = "TEST_MYSQL_URL is not set; hint: use the mysql:// URL of a user who may create databases";
+            assumeFalse(address.isEmpty() && !"1".equals(System.getenv("TEST_REQUIRE_DATABASES")), missing);
+            assertThat(address).withFailMessage(missing).isNotEmpty();
+
+            URI server = URI.create(address);
+            String[] login = server.getUserInfo().split(":", 2);
+            String url = "jdbc:mariadb://" + server.getAuthority().replaceAll(".*@", "") + "/?allowMultiQueries=true";
+            database = new DriverManagerDataSource(url, login[0], login.length > 1 ? login[1] : "");
+            schema = "postbox_test_" + UUID.randomUUID().toString().replace("-", "");
+
+            // The server finds the end of a routine without the command-line client's delimiters.
+            String script = Schema.sql("mysql", "queue").replaceAll("(?m)^DELIMITER .*", "").replace(";;", ";");
+            new JdbcTemplate(database).execute(script.replace("`postbox`", schema));
+        }
+
+        @AfterEach
+        void drop() {
+            if (schema != null) {
+                execute("DROP DATABASE " + schema);
+            }
+        }
+    }
+
+    abstract static class Cases {
+        DataSource database;
+        String schema;
+
+        @Test
+        void theHintOfAnUnhandledEventUnblocksItsAggregate() throws Exception {
+            execute(PLACE_AND_PAY);
+            AtomicInteger applied = new AtomicInteger();
+            Worker.Builder worker = worker(onPaid((tx, message) -> applied.incrementAndGet()));
+
+            worker.runUntilEmpty();
+            assertThat(applied).hasValue(0);
+            assertThat(value("SELECT count(*) FROM @queue_declaration")).isEqualTo("0");
+            assertThat(value("SELECT error FROM @queue WHERE id = 1")).contains("`declare()`");
+
+            execute("UPDATE @queue_lane SET due_at = '2000-01-01'");
+            worker.declare().runUntilEmpty();
+            assertThat(applied).hasValue(1);
+        }
+
+        @Test
+        void typesAndPolicyAreDeclaredOnceUnderTheWorkersId() throws Exception {
+            execute(PLACE_AND_PAY);
+            String revision = value("SELECT revision + 1 FROM @queue_consumer");
+
+            AtomicReference<String> seen = new AtomicReference<>();
+            Handlers handlers = onPaid((tx, message) -> seen.set(value(OWN_DECLARATION)))
+                .on("order.paid", 2, SUCCEED).on("l'été", 1, SUCCEED);
+            RetryPolicy retry = RetryPolicy.create().withAttemptsMax(3).withBackoff(Duration.ofSeconds(2))
+                .withBackoffMax(Duration.ofDays(30)).withDeadBlocks(false);
+            worker(handlers).declare(retry).runUntilEmpty();
+
+            assertThat(value("SELECT revision FROM @queue_consumer")).isEqualTo(revision);
+            assertThat(optionsOf(seen.get())).isEqualTo(optionsOf("""
+                {"event_types": ["l'été", "order.paid"], "attempts_max": 3, "backoff_ms": 2000,
+                 "backoff_max_ms": 2592000000, "dead_blocks": false}"""));
+        }
+
+        @Test
+        void aFallbackDeclaresAllTypes() throws Exception {
+            worker(onPaid(SUCCEED).fallback(SUCCEED)).declare().start().close();
+            assertThat(optionsOf(value("SELECT options FROM @queue_declaration")))
+                .hasToString("{\"event_types\":null}");
+        }
+
+        @Test
+        void aRemovedConsumerIsDeclaredAgain() throws Exception {
+            execute(PLACE_AND_PAY);
+            worker(onPaid((tx, message) -> execute(REMOVE))).declare().runUntilEmpty();
+
+            assertThat(value("SELECT backoff_ms FROM @queue_consumer")).isEqualTo("1000");
+        }
+
+        @Test
+        void anInvalidDeclarationFailsTheStart() {
+            Worker.Builder worker = worker(onPaid(SUCCEED)).declare(RetryPolicy.create().withAttemptsMax(0));
+
+            assertThatThrownBy(() -> worker.start().close())
+                .isInstanceOf(SQLException.class).hasMessageContaining("attempts_max must be");
+            assertThat(value("SELECT count(*) FROM @queue_consumer")).isEqualTo("0");
+        }
+
+        @Test
+        void anOldQueueNeedsAMigration() {
+            execute(PLACE_AND_PAY + "; DROP PROCEDURE @declare_consumer");
+
+            assertThatThrownBy(worker(onPaid(SUCCEED)).declare()::runUntilEmpty)
+                .isInstanceOf(NotInstalledException.class).hasMessageContaining("postbox migrate");
+        }
+
+        String inDialect(String script) {
+            return script;
+        }
+
+        void execute(String script) {
+            String expanded = script.replace("@", schema + ".").replaceAll("#(\\d)", "X'" + "$1".repeat(32) + "'");
+            new JdbcTemplate(database).execute(inDialect(expanded));
+        }
+
+        String value(String query) {
+            return new JdbcTemplate(database).queryForObject(query.replace("@", schema + "."), String.class);
+        }
+
+        Worker.Builder worker(Handlers handlers) {
+            return Postbox.create().withSchema(schema).worker(database, "mail", handlers);
+        }
+    }
+
+    private static Handlers onPaid(MessageHandler handler) {
+        return Handlers.create().on("order.paid", 1, handler);
+    }
+
+    private static Object optionsOf(String declaration) throws IOException {
+        return new ObjectMapper().readValue(declaration, ObjectNode.class).without("worker");
+    }
+}

@@ -1,0 +1,51 @@
+"""The options of the SQL routine `declare_consumer`, for workers and migrations. The database validates them."""
+
+import json
+from collections.abc import Iterable
+from dataclasses import dataclass
+from datetime import timedelta
+from typing import Literal
+
+Names = Iterable[str] | Literal["all"]
+
+
+@dataclass(frozen=True, kw_only=True)
+class RetryPolicy:
+    """How a consumer retries a failed event. A value that is not set leaves the stored one alone.
+
+    An event is dead after `attempts_max` attempts. The wait between two attempts begins at `backoff`, and doubles up to
+    `backoff_max`. With `dead_blocks`, a dead event holds back the later events of its aggregate.
+    """
+
+    attempts_max: int | None = None
+    backoff: timedelta | None = None
+    backoff_max: timedelta | None = None
+    dead_blocks: bool | None = None
+
+
+def declaration_json(
+    event_types: Names | None, retry: RetryPolicy | None, *, topics: Names | None = None, worker: str | None = None
+) -> str:
+    retry = retry or RetryPolicy()
+    settings = {
+        "worker": worker,
+        "attempts_max": retry.attempts_max,
+        "backoff_ms": _milliseconds(retry.backoff),
+        "backoff_max_ms": _milliseconds(retry.backoff_max),
+        "dead_blocks": retry.dead_blocks,
+    }
+    options: dict[str, object] = {key: value for key, value in settings.items() if value is not None}
+
+    for key, names in [("event_types", event_types), ("topics", topics)]:
+        if names == "all":
+            options[key] = None
+        elif isinstance(names, str):
+            raise TypeError(f'{key} is the string {names!r}; hint: pass a list of names, or "all"')
+        elif names is not None:
+            options[key] = sorted(set(names))
+
+    return json.dumps(options, ensure_ascii=False)
+
+
+def _milliseconds(time: timedelta | None) -> int | None:
+    return None if time is None else time // timedelta(milliseconds=1)

@@ -1,0 +1,235 @@
+"""A worker declares its consumer, on PostgreSQL and MySQL."""
+
+import asyncio
+import json
+import re
+import uuid
+from contextlib import closing
+from datetime import timedelta
+from functools import partial
+
+import asyncpg
+import psycopg
+import pymysql
+import pytest
+from sqlalchemy import NullPool, create_engine, make_url
+from sqlalchemy.ext.asyncio import create_async_engine
+
+import postbox.asyncpg
+import postbox.psycopg
+import postbox.pymysql
+import postbox.sqlalchemy
+from conftest import server_url, with_driver
+from postbox import AsyncWorker, NotInstalled, PostboxError, RetryPolicy, Worker
+
+EVENTS = """
+    INSERT INTO @queue (consumer, lane, id, event_id, state, is_raw, received_at, topic, aggregate_type,
+      aggregate_id, event_type, schema_version, content_type, headers)
+    VALUES
+      ('mail', #1, 1, #1, 'new', false, now(), 'order', 'order', '1', 'order.placed', 1, 'text/plain', '{}'),
+      ('mail', #1, 2, #2, 'new', false, now(), 'order', 'order', '1', 'order.paid', 1, 'text/plain', '{}');
+
+    INSERT INTO @queue_lane (consumer, lane, head, due_at)
+    VALUES ('mail', #1, 1, '2000-01-01');
+
+    UPDATE @queue_consumer
+    SET backoff_ms = 300000, lease_ms = 3600000"""
+REMOVE = "BEGIN; DELETE FROM @queue_receiver; DELETE FROM @queue_consumer; COMMIT"
+OWN_DECLARATION = """
+    SELECT d.options
+    FROM @queue_declaration d
+    JOIN @queue_worker w ON w.id = d.declarer"""
+THREE_FAILURES = """
+    CREATE SEQUENCE calls;
+
+    CREATE FUNCTION conflict() RETURNS trigger LANGUAGE plpgsql AS $$
+    BEGIN
+      CASE nextval('calls')
+        WHEN 1 THEN RAISE serialization_failure;
+        WHEN 2 THEN RAISE deadlock_detected;
+        WHEN 3 THEN PERFORM pg_terminate_backend(pg_backend_pid());
+        ELSE NULL;
+      END CASE;
+      RETURN NEW;
+    END $$;
+
+    CREATE TRIGGER conflict BEFORE INSERT ON postbox.queue_declaration
+    FOR EACH ROW EXECUTE FUNCTION conflict()"""
+
+
+class Mail:
+    """A new queue, for the consumer `mail`."""
+
+    def __init__(self, admin, schema, database):
+        self.admin = admin
+        self.schema = schema
+        self.is_mysql = schema != "postbox"
+        self.worker = partial(Worker, database, "mail", schema=schema)
+
+    def sql(self, script):
+        """`@` is the schema, and `#1` is a UUID. Returns the first column."""
+        script = re.sub(r"#(\d)", lambda match: f"{'X' if self.is_mysql else ''}'{match[1] * 32}'", script)
+        with self.admin.cursor() as cursor:
+            cursor.execute(script.replace("@", f"{self.schema}."))
+            return [row[0] for row in cursor.fetchall()] if cursor.description else []
+
+    def place_and_pay(self):
+        self.sql(f"{'CALL' if self.is_mysql else 'SELECT'} @subscribe('mail')")
+        self.sql(EVENTS)
+
+    def work(self, handler=lambda tx, event: None, **options):
+        worker = self.worker(**options)
+        worker.on("order.paid")(handler)
+        worker.run(until_empty=True)
+
+
+@pytest.fixture
+def postgres(empty_url):
+    with psycopg.connect(empty_url, autocommit=True) as admin:
+        admin.execute(postbox.schema_sql("postgres", "queue"))
+        yield Mail(admin, "postbox", postbox.psycopg.database(empty_url))
+
+
+@pytest.fixture
+def mysql():
+    url = make_url(server_url("TEST_MYSQL_URL", "a MySQL or MariaDB server on which you may create databases"))
+    connect = partial(pymysql.connect, **url.translate_connect_args(username="user"))
+    schema = f"postbox_test_{uuid.uuid4().hex}"
+
+    # The server finds the end of a routine without the command-line client's delimiters.
+    script = re.sub(r"(?m)^DELIMITER .*", "", postbox.schema_sql("mysql", "queue")).replace(";;", ";")
+    with closing(connect(autocommit=True, client_flag=pymysql.constants.CLIENT.MULTI_STATEMENTS)) as admin:
+        with admin.cursor() as cursor:
+            cursor.execute(script.replace("`postbox`", schema))
+
+        yield Mail(admin, schema, postbox.pymysql.database(connect))
+        admin.query(f"DROP DATABASE {schema}")
+
+
+@pytest.fixture(params=["postgres", "mysql"])
+def mail(request):
+    return request.getfixturevalue(request.param)
+
+
+def options_of(declarations):
+    [text] = declarations
+    return {key: value for key, value in json.loads(text).items() if key != "worker"}
+
+
+def test_the_hint_of_an_unhandled_event_unblocks_its_aggregate(mail):
+    applied = []
+    mail.place_and_pay()
+
+    mail.work(lambda tx, event: applied.append(event.event_type))
+    assert (applied, mail.sql("SELECT options FROM @queue_declaration")) == ([], [])
+    assert "`declare=True`" in mail.sql("SELECT error FROM @queue WHERE id = 1")[0]
+
+    mail.sql("UPDATE @queue_lane SET due_at = '2000-01-01'")
+    mail.work(lambda tx, event: applied.append(event.event_type), declare=True)
+    assert applied == ["order.paid"]
+    assert mail.sql("SELECT count(*) FROM @queue_ignored") == [1]
+
+
+def test_types_and_policy_are_declared_once_under_the_workers_id(mail):
+    seen = []
+    mail.place_and_pay()
+    [revision] = mail.sql("SELECT revision FROM @queue_consumer")
+
+    retry = RetryPolicy(attempts_max=3, backoff=timedelta(seconds=2), backoff_max=timedelta(days=30), dead_blocks=False)
+    worker = mail.worker(declare=True, retry=retry)
+    for event_type, version in [("order.paid", 1), ("order.paid", 2), ("l'été", 1)]:
+        worker.on(event_type, schema_version=version)(lambda tx, event: seen.extend(mail.sql(OWN_DECLARATION)))
+    worker.run(until_empty=True)
+
+    assert mail.sql("SELECT revision FROM @queue_consumer") == [revision + 1]
+    assert options_of(seen) == {
+        "event_types": ["l'été", "order.paid"],
+        "attempts_max": 3,
+        "backoff_ms": 2000,
+        "backoff_max_ms": 2_592_000_000,
+        "dead_blocks": False,
+    }
+
+
+def test_a_fallback_declares_all_types(mail):
+    worker = mail.worker(declare=True)
+    worker.on("order.paid")(lambda tx, event: None)
+    worker.fallback(lambda tx, event: None)
+    worker.run(until_empty=True)
+
+    assert options_of(mail.sql("SELECT options FROM @queue_declaration")) == {"event_types": None}
+
+
+def test_a_removed_consumer_is_declared_again(mail):
+    mail.place_and_pay()
+    mail.work(lambda tx, event: mail.sql(REMOVE), declare=True)
+
+    assert mail.sql("SELECT backoff_ms FROM @queue_consumer") == [1000]
+
+
+def test_an_invalid_declaration_stops_the_worker(mail, caplog):
+    with pytest.raises(PostboxError, match="attempts_max must be") as raised:
+        mail.work(declare=True, retry=RetryPolicy(attempts_max=0))
+    with pytest.raises(PostboxError, match="event_types must be"):
+        mail.worker(declare=True).run(until_empty=True)
+
+    assert raised.value.sqlstate == "PB012"
+    assert "keeps trying" not in caplog.text
+    assert mail.sql("SELECT count(*) FROM @queue_consumer") == [0]
+
+
+def test_an_old_queue_needs_a_migration(mail):
+    mail.place_and_pay()
+    mail.sql(f"DROP {'PROCEDURE' if mail.is_mysql else 'FUNCTION'} @declare_consumer")
+
+    with pytest.raises(NotInstalled, match="declare_consumer.*postbox migrate"):
+        mail.work(declare=True)
+
+
+def test_conflicts_and_outages_are_retried(postgres):
+    postgres.sql(THREE_FAILURES)
+    postgres.work(declare=True)
+
+    assert postgres.sql("SELECT last_value FROM calls") == [4]
+
+
+def test_a_running_worker_takes_no_further_handler(postgres):
+    postgres.place_and_pay()
+    worker = postgres.worker(declare=True)
+    worker.on("order.placed")(lambda tx, event: worker.on("order.paid")(print))
+    worker.run(until_empty=True)
+
+    assert "add all handlers before" in postgres.sql("SELECT error FROM @queue WHERE id = 1")[0]
+
+
+def test_a_policy_needs_declare():
+    with pytest.raises(ValueError, match="declare=True"):
+        Worker(postbox.pymysql.database(object), "mail", retry=RetryPolicy(attempts_max=3))
+
+
+def test_the_other_drivers_commit_their_declarations(postgres, empty_url):
+    async def handler(tx, event):
+        pass
+
+    async def declare(database):
+        worker = AsyncWorker(database, "mail", declare=True, retry=RetryPolicy(attempts_max=3))
+        worker.on("order.paid")(handler)
+        await worker.run(until_empty=True)
+
+    async def declare_all():
+        await declare(postbox.psycopg.async_database(empty_url))
+
+        settings = {"default_transaction_isolation": "serializable"}
+        async with asyncpg.create_pool(empty_url, min_size=0, server_settings=settings) as pool:
+            await declare(postbox.asyncpg.async_database(pool.acquire))
+
+        engine = create_async_engine(with_driver(empty_url, "asyncpg"), poolclass=NullPool)
+        await declare(postbox.sqlalchemy.async_database(engine))
+
+    asyncio.run(declare_all())
+
+    engine = create_engine(with_driver(empty_url, "psycopg"), poolclass=NullPool)
+    Mail(postgres.admin, "postbox", postbox.sqlalchemy.database(engine)).work(declare=True)
+
+    assert postgres.sql("SELECT count(*) FROM @queue_declaration") == [4]
+    assert postgres.sql("SELECT attempts_max FROM @queue_consumer") == [3]

@@ -1,0 +1,30 @@
+// The options of the SQL routine `declare_consumer`. The database validates them.
+
+/** How a consumer retries a failed event. A value that is not set leaves the stored one alone. */
+export interface RetryPolicy {
+  /** The number of attempts after which an event is dead. */
+  attemptsMax?: number | undefined;
+  /** The wait after the first failed attempt. It doubles with each further one. */
+  backoffMs?: number | undefined;
+  /** The longest wait between two attempts. */
+  backoffMaxMs?: number | undefined;
+  /** Whether a dead event holds back the later events of its aggregate. */
+  deadBlocks?: boolean | undefined;
+}
+
+export interface Declaration {
+  /** `null` means all types. */
+  eventTypes: string[] | null;
+  retry: RetryPolicy;
+}
+
+export function declarationJson({ eventTypes, retry }: Declaration, worker: string): string {
+  return JSON.stringify({
+    worker,
+    event_types: eventTypes,
+    attempts_max: retry.attemptsMax,
+    backoff_ms: retry.backoffMs,
+    backoff_max_ms: retry.backoffMaxMs,
+    dead_blocks: retry.deadBlocks,
+  });
+}
