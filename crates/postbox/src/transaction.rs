@@ -111,6 +111,14 @@ impl DatabaseError {
         self
     }
 
+    /// Like `context`, for a routine that does not exist. MySQL's SQLSTATE does not show that.
+    #[cfg(feature = "worker")]
+    pub(crate) fn outdated(mut self, what: impl std::fmt::Display, part: &str) -> DatabaseError {
+        let hint = format!("the {part} is missing or outdated, run `postbox migrate {part}`");
+        self.message = format!("{what}: {}; hint: {hint}", self.message);
+        self
+    }
+
     /// Returns the SQLSTATE, if there is one. Codes that start with `PB` come from postbox and are listed in
     /// `docs/reference/sql.md`.
     pub fn sqlstate(&self) -> Option<&str> {

@@ -2,7 +2,7 @@
 
 use super::held::WAIT_MAX;
 use super::pacing::{HEARTBEAT, Pacing};
-use super::protocol::{Lease, QueueDatabase, is_fatal};
+use super::protocol::{Lease, QueueDatabase, has_sqlstate, is_fatal};
 use super::run::{Phase, Run};
 use ::sqlx::Error;
 use std::time::{Duration, Instant};
@@ -22,13 +22,15 @@ pub(super) struct Dispatcher<'a, DB: QueueDatabase> {
     run: &'a Run<DB>,
     until: Until,
     answered_at: Instant,
+    must_declare: bool,
     /// When `dispatch` was last found missing, unless it exists.
     missing_at: Option<Instant>,
 }
 
 impl<'a, DB: QueueDatabase> Dispatcher<'a, DB> {
     pub(super) fn new(run: &'a Run<DB>, until: Until) -> Dispatcher<'a, DB> {
-        Dispatcher { run, until, answered_at: Instant::now(), missing_at: None }
+        let must_declare = run.queue.settings.declaration.is_some();
+        Dispatcher { run, until, answered_at: Instant::now(), must_declare, missing_at: None }
     }
 
     /// Returns once the worker is stopping and holds no lease.
@@ -87,6 +89,11 @@ impl<'a, DB: QueueDatabase> Dispatcher<'a, DB> {
 
     async fn take(&mut self, wanted: usize) -> Result<Vec<Lease>, Error> {
         let run = self.run;
+        if self.must_declare {
+            run.queue.declare().await?;
+            self.must_declare = false;
+        }
+
         if self.missing_at.is_none_or(|at| at.elapsed() >= MIGRATION_CHECK) {
             let held = run.held().to_json(Instant::now());
             match run.queue.dispatch(&held, wanted).await {
@@ -110,13 +117,17 @@ impl<'a, DB: QueueDatabase> Dispatcher<'a, DB> {
         Ok(leases)
     }
 
-    fn report(&self, error: Error) {
+    fn report(&mut self, error: Error) {
         let settings = &self.run.queue.settings;
         let is_pool_busy = matches!(error, Error::PoolTimedOut) && self.run.held().len() > 0;
         let is_overdue = self.until == Until::Empty && self.answered_at.elapsed() >= settings.statement_timeout;
+        let is_removed = settings.declaration.is_some() && has_sqlstate(&error, &["PB011"]);
 
         if is_pool_busy {
             tracing::warn!(consumer = %settings.consumer, "no connection is free for the worker's heartbeat");
+        } else if is_removed && !is_overdue {
+            tracing::warn!(consumer = %settings.consumer, "the consumer was removed, so the worker declares it again");
+            self.must_declare = true;
         } else if (is_fatal::<DB>(&error) || is_overdue) && self.run.failure.get().is_none() {
             self.run.fail(error);
         } else {

@@ -91,10 +91,15 @@ impl HandlerError {
         HandlerError { cause: reason.into(), outcome: Outcome::Dead }
     }
 
-    /// Says that this worker does not know the event's type or version. If the consumer lists the type in `event_types`, the
-    /// event waits for a newer worker, and uses no attempt. Without that key, it is an ordinary failure.
+    /// Says that this worker does not know the event's type or version. If the consumer lists its types, as after
+    /// [`Worker::declare`](super::Worker::declare), an event of a listed type waits for a newer worker, and any other is
+    /// ignored. Without a list, this is an ordinary failure.
     pub fn unhandled(event: &QueuedEvent) -> HandlerError {
-        let reason = format!("no handler for event type {:?}, version {}", event.event_type, event.schema_version);
+        let reason = format!(
+            "no handler for event type {:?}, version {}; hint: handle it, or ignore other types with \
+             `Worker::declare`, and retry the event if it is dead",
+            event.event_type, event.schema_version
+        );
         HandlerError { cause: reason.into(), outcome: Outcome::Unhandled }
     }
 

@@ -2,8 +2,9 @@
 //! broker, or a stream with `sink = "queue"` fills it directly.
 //!
 //! The handler gets a transaction. Its writes commit together with the record that the event is applied, so each event has
-//! one effect, in order per aggregate. Retries, backoff and dead events follow the policy in `[receive.NAME]`.
+//! one effect, in order per aggregate. Retries, backoff and dead events follow the consumer's policy.
 
+mod declaration;
 mod dispatcher;
 mod event;
 mod held;
@@ -20,6 +21,7 @@ mod run;
 mod settings;
 mod slot;
 
+pub use declaration::Declaration;
 pub use event::{HandlerError, QueuedEvent};
 pub use middleware::{Middleware, Telemetry};
 pub use protocol::QueueDatabase;
@@ -63,7 +65,7 @@ pub struct Worker<DB: QueueDatabase, M = Telemetry> {
 }
 
 impl<DB: QueueDatabase> Worker<DB> {
-    /// Creates a worker for the consumer that the table `[receive.NAME]` describes. It does not connect.
+    /// Creates a worker for a consumer, which must exist unless you call [`Worker::declare`]. It does not connect.
     pub fn new(pool: Pool<DB>, consumer: impl Into<String>) -> Worker<DB> {
         Worker {
             pool,
@@ -74,6 +76,13 @@ impl<DB: QueueDatabase> Worker<DB> {
 }
 
 impl<DB: QueueDatabase, M: Middleware> Worker<DB, M> {
+    /// Makes each run first store the consumer in the database, with its event types and its retry policy. The handler
+    /// can still get another type, for example during a deploy. Return [`HandlerError::unhandled`] for that.
+    pub fn declare(mut self, declaration: Declaration) -> Self {
+        self.settings.declaration = Some(declaration);
+        self
+    }
+
     /// Sets the schema on PostgreSQL, or the database on MySQL. The default is `postbox`. Pass the name unquoted.
     pub fn schema(mut self, schema: &str) -> Self {
         self.settings.schema = DB::quote(schema);
@@ -153,7 +162,7 @@ impl<DB: QueueDatabase, M: Middleware> Worker<DB, M> {
     /// [`HandlerError::unhandled`] for an event type that you do not know, because `Ok` counts as applied.
     ///
     /// # Errors
-    /// The queue or the consumer does not exist, or a privilege is missing.
+    /// The queue or the consumer does not exist, a privilege is missing, or the declaration is invalid.
     pub async fn run(
         &self,
         stop: impl Future<Output = ()>,

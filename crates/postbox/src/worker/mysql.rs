@@ -30,6 +30,10 @@ impl Protocol for MySql {
         format!("_utf8mb4 X'{}'", hex::encode(text))
     }
 
+    fn declare_sql(call: &str) -> String {
+        format!("BEGIN; CALL {call}; COMMIT")
+    }
+
     fn begin_sql(schema: &str, lease: &str, version: Version) -> String {
         match version {
             Version::First => format!("{SUSPEND_AUTOCOMMIT}; BEGIN; SELECT {schema}.complete({lease})"),

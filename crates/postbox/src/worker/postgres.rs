@@ -23,6 +23,11 @@ impl Protocol for Postgres {
         format!("E'{}'", text.replace('\\', r"\\").replace('\'', "''"))
     }
 
+    /// `ask` cannot read the type `void`.
+    fn declare_sql(call: &str) -> String {
+        format!("{} SELECT {call} IS NULL", Self::OWN_TRANSACTION)
+    }
+
     /// First commits a transaction that the application has leaked, as [`crate::sqlx::begin_transaction`] explains.
     fn begin_sql(schema: &str, lease: &str, version: Version) -> String {
         let lock = match version {

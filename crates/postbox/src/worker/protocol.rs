@@ -75,7 +75,7 @@ pub(super) mod sealed {
     pub trait Protocol: Database {
         /// Calls a routine that is a function on PostgreSQL and a procedure on MySQL.
         const CALL: &str;
-        /// Goes before a function of the first version that runs in a transaction of its own.
+        /// Goes before a function that runs in a transaction of its own.
         const OWN_TRANSACTION: &str;
         /// Undoes what `begin_sql` has set for the session, once the transaction has ended.
         const RESET: Option<&str> = None;
@@ -84,6 +84,9 @@ pub(super) mod sealed {
 
         /// A literal that means the same with every setting of the server. With it, `AssertSqlSafe` holds.
         fn literal(text: &str) -> String;
+
+        /// Runs a call of `declare_consumer`, and commits it.
+        fn declare_sql(call: &str) -> String;
 
         fn begin_sql(schema: &str, lease: &str, version: Version) -> String;
 

@@ -21,13 +21,25 @@ pub(super) struct Queue<DB: QueueDatabase> {
     consumer: String,
     /// The run's id as a literal.
     worker: String,
+    /// The options of `declare_consumer` as a literal, if the worker declares its consumer.
+    declaration: Option<String>,
 }
 
 impl<DB: QueueDatabase> Queue<DB> {
     pub(super) fn new(pool: Pool<DB>, settings: Settings) -> Queue<DB> {
+        let id = uuid::Uuid::now_v7();
         let consumer = DB::literal(&settings.consumer);
-        let worker = DB::literal(&uuid::Uuid::now_v7().to_string());
-        Queue { pool, settings, consumer, worker }
+        let worker = DB::literal(&id.to_string());
+        let declaration = settings.declaration.as_ref().map(|declaration| DB::literal(&declaration.to_json(id)));
+        Queue { pool, settings, consumer, worker, declaration }
+    }
+
+    /// Sends nothing if the worker has no declaration.
+    pub(super) async fn declare(&self) -> Result<(), Error> {
+        let Some(options) = &self.declaration else { return Ok(()) };
+
+        let call = format!("{}.declare_consumer({}, {options})", self.settings.schema, self.consumer);
+        self.ask(DB::declare_sql(&call), self.settings.statement_timeout).await.map(drop)
     }
 
     pub(super) async fn dispatch(&self, held: &str, max: usize) -> Result<Vec<Lease>, Error> {

@@ -82,7 +82,10 @@ impl<DB: QueueDatabase> Run<DB> {
     pub(super) fn fail(&self, error: ::sqlx::Error) {
         self.failure.get_or_init(|| {
             let action = format!("cannot take events of consumer {}", self.queue.settings.consumer);
-            let error = crate::sqlx::error_of(error).context(action, "queue");
+            let is_outdated = DB::is_missing(&error);
+            let error = crate::sqlx::error_of(error);
+            let error = if is_outdated { error.outdated(action, "queue") } else { error.context(action, "queue") };
+
             tracing::error!(%error, "the worker stops");
             error
         });

@@ -1,10 +1,12 @@
 //! A worker's settings and their defaults. The methods of [`Worker`](super::Worker) explain them.
 
+use super::Declaration;
 use std::time::Duration;
 
 #[derive(Clone, Debug)]
 pub(super) struct Settings {
     pub(super) consumer: String,
+    pub(super) declaration: Option<Declaration>,
     /// Quoted.
     pub(super) schema: String,
     pub(super) name: String,
@@ -23,6 +25,7 @@ impl Settings {
         let host = gethostname::gethostname();
         Settings {
             consumer,
+            declaration: None,
             schema,
             name: format!("{}:{}", host.to_string_lossy(), std::process::id()),
             concurrency: 1,

@@ -19,6 +19,8 @@ mod payload;
 #[cfg(feature = "server-tests")]
 mod audit;
 #[cfg(feature = "server-tests")]
+mod declare;
+#[cfg(feature = "server-tests")]
 mod drivers;
 #[cfg(feature = "server-tests")]
 mod event_ids;

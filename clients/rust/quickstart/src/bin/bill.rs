@@ -1,4 +1,5 @@
-use postbox::worker::{HandlerError, QueuedEvent, Worker};
+use postbox::TypedEvent;
+use postbox::worker::{Declaration, HandlerError, QueuedEvent, Worker};
 use shop::OrderPlaced;
 use sqlx::{PgPool, PgTransaction};
 use std::time::Duration;
@@ -28,6 +29,7 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
     };
 
     let pool = PgPool::connect_lazy(&std::env::var("DATABASE_URL")?)?;
-    let worker = Worker::new(pool, "billing").timeout(Duration::from_secs(60));
+    let declaration = Declaration::types([OrderPlaced::TYPE]);
+    let worker = Worker::new(pool, "billing").declare(declaration).timeout(Duration::from_secs(60));
     Ok(worker.run(stop, bill).await?)
 }

@@ -1,0 +1,70 @@
+//! The options of the SQL routine `declare_consumer`. The database validates them.
+
+use serde_json::{Map, Value};
+use std::collections::BTreeSet;
+use std::time::Duration;
+use uuid::Uuid;
+
+/// A consumer's event types and retry policy, for [`Worker::declare`](super::Worker::declare). A part of the policy that
+/// is not set leaves the stored one alone.
+///
+/// ```
+/// use postbox::worker::{Declaration, Worker};
+/// use std::time::Duration;
+///
+/// fn mail(pool: sqlx::PgPool) -> Worker<sqlx::Postgres> {
+///     let declaration = Declaration::types(["order.paid"]).attempts_max(5).backoff(Duration::from_secs(10));
+///     Worker::new(pool, "mail").declare(declaration)
+/// }
+/// ```
+#[derive(Clone, Debug)]
+#[must_use]
+pub struct Declaration {
+    options: Map<String, Value>,
+}
+
+impl Declaration {
+    /// The consumer gets these event types, and ignores all others. List every type that the handler knows.
+    pub fn types(event_types: impl IntoIterator<Item = impl Into<String>>) -> Declaration {
+        let sorted: BTreeSet<String> = event_types.into_iter().map(Into::into).collect();
+        Declaration { options: Map::new() }.with("event_types", Value::from_iter(sorted))
+    }
+
+    /// The consumer gets events of every type.
+    pub fn all_types() -> Declaration {
+        Declaration { options: Map::new() }.with("event_types", Value::Null)
+    }
+
+    /// Sets the number of attempts after which an event is dead.
+    pub fn attempts_max(self, attempts: u32) -> Self {
+        self.with("attempts_max", attempts)
+    }
+
+    /// Sets the wait after the first failed attempt. It doubles with each further one.
+    pub fn backoff(self, wait: Duration) -> Self {
+        self.with("backoff_ms", milliseconds(wait))
+    }
+
+    /// Sets the longest wait between two attempts.
+    pub fn backoff_max(self, wait: Duration) -> Self {
+        self.with("backoff_max_ms", milliseconds(wait))
+    }
+
+    /// Sets whether a dead event holds back the later events of its aggregate.
+    pub fn dead_blocks(self, blocks: bool) -> Self {
+        self.with("dead_blocks", blocks)
+    }
+
+    pub(super) fn to_json(&self, worker: Uuid) -> String {
+        Value::Object(self.clone().with("worker", worker.to_string()).options).to_string()
+    }
+
+    fn with(mut self, key: &str, value: impl Into<Value>) -> Self {
+        self.options.insert(key.into(), value.into());
+        self
+    }
+}
+
+fn milliseconds(time: Duration) -> u64 {
+    time.as_millis().try_into().unwrap_or(u64::MAX)
+}

@@ -1,0 +1,216 @@
+//! A worker declares its consumer, on PostgreSQL and MariaDB. In the statements, `@` is the schema, and `#1` is a UUID.
+
+use crate::db::Db;
+use postbox::DatabaseError;
+use postbox::worker::{Declaration, HandlerError, QueuedEvent, Worker};
+use postbox_testkit::services::{MariaDb, PgVersion};
+use serde_json::{Value, json};
+use std::cell::RefCell;
+use std::time::Duration;
+use tokio_postgres::SimpleQueryMessage;
+
+const PLACE_AND_PAY: &str = "
+    CALL @subscribe('mail');
+
+    INSERT INTO @queue (consumer, lane, id, event_id, state, is_raw, received_at, topic, aggregate_type,
+      aggregate_id, event_type, schema_version, content_type, headers)
+    VALUES
+      ('mail', #1, 1, #1, 'new', false, now(), 'order', 'order', '1', 'order.placed', 1, 'text/plain', '{}'),
+      ('mail', #1, 2, #2, 'new', false, now(), 'order', 'order', '1', 'order.paid', 1, 'text/plain', '{}');
+
+    INSERT INTO @queue_lane (consumer, lane, head, due_at)
+    VALUES ('mail', #1, 1, '2000-01-01');
+
+    UPDATE @queue_consumer
+    SET backoff_ms = 300000, lease_ms = 3600000";
+const REMOVE: &str = "BEGIN; DELETE FROM @queue_receiver; DELETE FROM @queue_consumer; COMMIT";
+const OWN_DECLARATION: &str = "
+    SELECT d.options
+    FROM @queue_declaration d
+    JOIN @queue_worker w ON w.id = d.declarer";
+const THREE_FAILURES: &str = "
+    CREATE SEQUENCE calls;
+
+    CREATE FUNCTION conflict() RETURNS trigger LANGUAGE plpgsql AS $$
+    BEGIN
+      CASE nextval('calls')
+        WHEN 1 THEN RAISE serialization_failure;
+        WHEN 2 THEN RAISE deadlock_detected;
+        WHEN 3 THEN PERFORM pg_terminate_backend(pg_backend_pid());
+        ELSE NULL;
+      END CASE;
+      RETURN NEW;
+    END $$;
+
+    CREATE TRIGGER conflict BEFORE INSERT ON postbox.queue_declaration
+    FOR EACH ROW EXECUTE FUNCTION conflict()";
+
+/// A new queue, for the consumer `mail`.
+enum Mail {
+    Postgres(Db),
+    MariaDb(String),
+}
+
+impl Mail {
+    async fn on_postgres() -> Mail {
+        Mail::Postgres(Db::fresh(PgVersion::installed()).await)
+    }
+
+    async fn on_both() -> [Mail; 2] {
+        let database = MariaDb::shared().create_database();
+        for step in postbox::schema::MYSQL.iter().flat_map(|part| part.steps) {
+            MariaDb::shared().run("root", &step.mysql(&database)).unwrap();
+        }
+
+        [Mail::on_postgres().await, Mail::MariaDb(database)]
+    }
+
+    /// Returns the value that the script selects.
+    async fn sql(&self, script: &str) -> String {
+        let uuid = |digit: &str| format!("X'{}'", digit.repeat(32));
+        let script = script.replace("#1", &uuid("1")).replace("#2", &uuid("2"));
+
+        match self {
+            Mail::Postgres(db) => {
+                let script = script.replace("CALL", "SELECT").replace("PROCEDURE", "FUNCTION").replace("X'", "'");
+                let replies = db.client().await.simple_query(&script.replace('@', "postbox.")).await.unwrap();
+                let value = replies.iter().find_map(|reply| match reply {
+                    SimpleQueryMessage::Row(row) => row.get(0),
+                    _ => None,
+                });
+                value.unwrap_or_default().into()
+            }
+            Mail::MariaDb(database) => {
+                let script = format!("USE {database}; SET NAMES utf8mb4; {}", script.replace('@', ""));
+                MariaDb::shared().run("root", &script).unwrap().trim().into()
+            }
+        }
+    }
+
+    /// Runs a worker that knows only `order.paid`. Returns the result of `on_paid` for each such event.
+    async fn work(&self, declaration: Option<Declaration>, on_paid: &str) -> Result<Vec<String>, DatabaseError> {
+        let results = RefCell::new(Vec::new());
+        let handle = async |event: &QueuedEvent| {
+            if event.event_type != "order.paid" {
+                return Err(HandlerError::unhandled(event));
+            }
+
+            let result = Box::pin(self.sql(on_paid)).await;
+            results.borrow_mut().push(result);
+            Ok(())
+        };
+
+        match self {
+            Mail::Postgres(db) => {
+                let worker = declaration.into_iter().fold(Worker::new(db.pool().await, "mail"), Worker::declare);
+                worker.run_until_empty(async |_, event| handle(event).await).await?;
+            }
+            Mail::MariaDb(database) => {
+                let pool = sqlx::MySqlPool::connect_lazy(&MariaDb::shared().url(database)).unwrap();
+                let worker = declaration.into_iter().fold(Worker::new(pool, "mail").schema(database), Worker::declare);
+                worker.run_until_empty(async |_, event| handle(event).await).await?;
+            }
+        }
+        Ok(results.take())
+    }
+}
+
+fn paid() -> Declaration {
+    Declaration::types(["order.paid"])
+}
+
+fn options_of(declaration: &str) -> Value {
+    let mut options: Value = declaration.parse().unwrap();
+    options.as_object_mut().unwrap().remove("worker");
+    options
+}
+
+#[tokio::test]
+async fn the_hint_of_an_unhandled_event_unblocks_its_aggregate() {
+    for mail in Mail::on_both().await {
+        mail.sql(PLACE_AND_PAY).await;
+
+        assert_eq!(mail.work(None, "SELECT 1").await.unwrap().len(), 0);
+        assert_eq!(mail.sql("SELECT count(*) FROM @queue_declaration").await, "0");
+        assert!(mail.sql("SELECT error FROM @queue WHERE id = 1").await.contains("`Worker::declare`"));
+
+        mail.sql("UPDATE @queue_lane SET due_at = '2000-01-01'").await;
+        assert_eq!(mail.work(Some(paid()), "SELECT 1").await.unwrap(), ["1"]);
+    }
+}
+
+#[tokio::test]
+async fn types_and_policy_are_declared_once_under_the_workers_id() {
+    for mail in Mail::on_both().await {
+        mail.sql(PLACE_AND_PAY).await;
+        let revision = mail.sql("SELECT revision + 1 FROM @queue_consumer").await;
+
+        let declaration = Declaration::types(["order.paid", "l'été", "order.paid"])
+            .attempts_max(3)
+            .backoff(Duration::from_secs(2))
+            .backoff_max(Duration::from_secs(9))
+            .dead_blocks(false);
+        let seen = mail.work(Some(declaration), OWN_DECLARATION).await.unwrap();
+
+        let expected = json!({
+            "event_types": ["l'été", "order.paid"],
+            "attempts_max": 3,
+            "backoff_ms": 2000,
+            "backoff_max_ms": 9000,
+            "dead_blocks": false,
+        });
+        assert_eq!(options_of(&seen[0]), expected);
+        assert_eq!(mail.sql("SELECT revision FROM @queue_consumer").await, revision);
+    }
+}
+
+#[tokio::test]
+async fn all_types_can_be_declared() {
+    for mail in Mail::on_both().await {
+        mail.work(Some(Declaration::all_types()), "SELECT 1").await.unwrap();
+
+        let stored = mail.sql("SELECT options FROM @queue_declaration").await;
+        assert_eq!(options_of(&stored), json!({ "event_types": null }));
+    }
+}
+
+#[tokio::test]
+async fn a_removed_consumer_is_declared_again() {
+    for mail in Mail::on_both().await {
+        mail.sql(PLACE_AND_PAY).await;
+        mail.work(Some(paid()), REMOVE).await.unwrap();
+
+        assert_eq!(mail.sql("SELECT backoff_ms FROM @queue_consumer").await, "1000");
+    }
+}
+
+#[tokio::test]
+async fn an_invalid_declaration_stops_the_worker() {
+    for mail in Mail::on_both().await {
+        for invalid in [paid().attempts_max(0), paid().backoff(Duration::MAX), Declaration::types(["order.*"])] {
+            let error = mail.work(Some(invalid), "SELECT 1").await.unwrap_err();
+            assert_eq!(error.sqlstate(), Some("PB012"), "{error}");
+        }
+        assert_eq!(mail.sql("SELECT count(*) FROM @queue_consumer").await, "0");
+    }
+}
+
+#[tokio::test]
+async fn an_old_queue_needs_a_migration() {
+    for mail in Mail::on_both().await {
+        mail.sql(PLACE_AND_PAY).await;
+        mail.sql("DROP PROCEDURE @declare_consumer").await;
+
+        let error = mail.work(Some(paid()), "SELECT 1").await.unwrap_err().to_string();
+        assert!(error.contains("declare_consumer") && error.contains("`postbox migrate queue`"), "{error}");
+    }
+}
+
+#[tokio::test]
+async fn conflicts_and_outages_are_retried() {
+    let mail = Mail::on_postgres().await;
+    mail.sql(THREE_FAILURES).await;
+
+    mail.work(Some(paid()), "SELECT 1").await.unwrap();
+    assert_eq!(mail.sql("SELECT last_value FROM calls").await, "4");
+}
