@@ -12,7 +12,7 @@ export class BillingService implements OnApplicationBootstrap, OnModuleDestroy {
   private running?: Promise<void>;
 
   constructor(@Inject(POSTBOX) postbox: Postbox) {
-    this.worker = postbox.worker("billing").on(OrderPlaced, async (tx, { data }) => {
+    this.worker = postbox.worker("billing", { declare: true }).on(OrderPlaced, async (tx, { data }) => {
       await tx.insert(Invoice, { orderId: data.id, total: data.total });
     });
   }
