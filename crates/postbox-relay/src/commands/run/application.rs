@@ -10,7 +10,7 @@ use tokio::time::{sleep, timeout};
 const STOP_TIMEOUT: Duration = Duration::from_secs(10);
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
-#[derive(Clone, Copy)]
+#[derive(Clone, Copy, PartialEq)]
 pub(super) struct Application {
     /// The process that runs the user's command.
     pub(super) pid: Pid,
@@ -38,21 +38,26 @@ impl Application {
 
     /// Stops whatever is left of the application: with SIGTERM, and later with SIGKILL.
     pub(super) async fn stop(self) {
-        self.signal_all(Signal::TERM);
-        self.signal_all(Signal::CONT);
+        self.terminate();
 
-        let exited = async {
-            while self.is_running() {
-                sleep(POLL_INTERVAL).await;
-            }
-        };
-        if timeout(STOP_TIMEOUT, exited).await.is_err() {
+        if timeout(STOP_TIMEOUT, self.exited()).await.is_err() {
             console::warning("the application's processes did not exit after SIGTERM, so they get SIGKILL");
             self.signal_all(Signal::KILL);
         }
     }
 
-    fn signal_all(self, signal: Signal) {
+    pub(super) fn terminate(self) {
+        self.signal_all(Signal::TERM);
+        self.signal_all(Signal::CONT);
+    }
+
+    pub(super) async fn exited(self) {
+        while self.is_running() {
+            sleep(POLL_INTERVAL).await;
+        }
+    }
+
+    pub(super) fn signal_all(self, signal: Signal) {
         let _ = match self.has_own_group {
             true => process::kill_process_group(self.pid, signal),
             false => process::kill_process(self.pid, signal),
@@ -65,6 +70,23 @@ impl Application {
             false => process::test_kill_process(self.pid).is_ok(),
         }
     }
+}
+
+/// The children of this process that are in its group. In the foreground of a terminal, they are what an exited
+/// application has left behind. Only Linux hands them over, and lists them.
+pub(super) fn orphans() -> Vec<Application> {
+    let parent_and_group = [process::getpid(), process::getpgrp()].map(|id| id.as_raw_pid().to_string());
+
+    let as_orphan = |entry: std::fs::DirEntry| {
+        let pid = Pid::from_raw(entry.file_name().to_str()?.parse().ok()?)?;
+        let stat = std::fs::read_to_string(entry.path().join("stat")).ok()?;
+
+        // The program's name is in parentheses. The state, the parent and the group follow it.
+        let (_, fields) = stat.rsplit_once(')')?;
+        let is_orphan = fields.split_whitespace().skip(1).take(2).eq(&parent_and_group);
+        is_orphan.then_some(Application { pid, has_own_group: false })
+    };
+    std::fs::read_dir("/proc").into_iter().flatten().flatten().filter_map(as_orphan).collect()
 }
 
 /// Whether this process is in the foreground of its controlling terminal.

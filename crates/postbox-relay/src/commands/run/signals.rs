@@ -7,13 +7,19 @@ use tokio::signal::unix::{self, SignalKind};
 
 const FORWARDED: [Signal; 7] =
     [Signal::TERM, Signal::INT, Signal::HUP, Signal::QUIT, Signal::USR1, Signal::USR2, Signal::WINCH];
+/// A terminal suspends and resumes a job with these. Without one, they are meant for the application: Sidekiq stops
+/// taking work at SIGTSTP, and Gunicorn adds a worker at SIGTTIN.
+const JOB_CONTROL: [Signal; 4] = [Signal::TSTP, Signal::TTIN, Signal::TTOU, Signal::CONT];
 /// The signals that usually ask a process to stop. They end the supervisor while there is no application to decide.
 pub(super) const STOPPING: [Signal; 4] = [Signal::TERM, Signal::INT, Signal::HUP, Signal::QUIT];
 
 /// Installs handlers for the forwarded signals, and for SIGCHLD.
 pub(super) fn handle_signals() -> Result<Vec<(Signal, unix::Signal)>, Failure> {
+    let has_terminal = std::fs::File::open("/dev/tty").is_ok();
+    let job_control = JOB_CONTROL.into_iter().filter(|_| !has_terminal);
+
     let mut handlers = Vec::new();
-    for signal in FORWARDED.into_iter().chain([Signal::CHILD]) {
+    for signal in FORWARDED.into_iter().chain(job_control).chain([Signal::CHILD]) {
         // A handler would undo `nohup`, for the application too.
         if signal == Signal::HUP && ignores_hangup() {
             continue;

@@ -1,14 +1,14 @@
 //! The process that the user has started. It starts the relay and then the application, forwards signals, collects exited
 //! children, and stops the two in the opposite order. It reads no configuration, and connects to nothing.
 
-use super::application::{Application, is_in_foreground};
+use super::application::{Application, is_in_foreground, orphans};
 use super::link::{Link, Message};
 use super::signals::{STOPPING, handle_signals};
 use super::{Role, system_failure};
 use crate::console;
 use crate::failure::{Code, Failure};
 use crate::signals::DEBOUNCE_WINDOW;
-use futures_util::future::select_all;
+use futures_util::future::{join_all, select_all};
 use rustix::process::{self, Pid, Signal, WaitOptions, WaitStatus};
 use std::os::unix::process::CommandExt;
 use std::pin::pin;
@@ -45,6 +45,22 @@ enum Startup {
     Interrupted(Signal),
     /// The relay has printed why, and exits.
     Failed,
+}
+
+/// The other signals in [`STOPPING`] may also ask for a reload or a thread dump.
+const CERTAIN_STOPS: [Signal; 2] = [Signal::TERM, Signal::INT];
+
+/// One of the signals in [`STOPPING`], which the application has got.
+#[derive(Clone, Copy)]
+struct StopRequest {
+    signal: Signal,
+    at: Instant,
+}
+
+impl StopRequest {
+    fn is_certain(self) -> bool {
+        CERTAIN_STOPS.contains(&self.signal)
+    }
 }
 
 struct Child {
@@ -97,31 +113,74 @@ impl Supervisor {
         let application = Application { pid: child.pid, has_own_group };
         link.send(Message::Started(application)).await;
 
+        let mut request = None;
         let code = loop {
             if let Some(code) = self.application.as_ref().and_then(|child| child.code) {
                 break code;
             }
             if let Some(code) = self.relay.code {
                 console::error(&format!("the relay has exited with code {code}, so the application stops too"), None);
+                request = None;
                 break Code::Failed as u8;
             }
             if let Some(signal) = self.next_signal().await {
                 application.forward(signal);
+                if STOPPING.contains(&signal) && !request.is_some_and(StopRequest::is_certain) {
+                    request = Some(StopRequest { signal, at: Instant::now() });
+                }
             }
         };
 
-        // An exited process counts as running until `next_signal` has collected it.
-        let mut stopped = pin!(application.stop());
-        loop {
-            tokio::select! {
-                biased; // the order is arbitrary, but deterministic
-                () = &mut stopped => break,
-                _ = self.next_signal() => {}
-            }
+        match request.filter(|request| request.is_certain() || code == code_of_signal(request.signal.as_raw())) {
+            Some(request) if has_own_group => self.let_finish(&[application], request).await,
+            Some(request) if request.signal != Signal::INT => self.let_orphans_finish(request).await,
+            _ => self.stop(&[application]).await,
         }
 
         link.send(Message::Exited).await;
         Ok(code)
+    }
+
+    /// Passes a requested stop on to the children of a wrapper that has exited without them, as `sh -c` does. They take
+    /// as long as they need, as they would without the wrapper, unless the request is repeated or the relay exits.
+    async fn let_finish(&mut self, remaining: &[Application], request: StopRequest) {
+        remaining.iter().for_each(|processes| processes.terminate());
+
+        let mut exited = pin!(join_all(remaining.iter().map(|processes| processes.exited())));
+        while self.relay.code.is_none() {
+            let signal = tokio::select! {
+                biased; // a process that has exited needs no signal
+                _ = &mut exited => return,
+                signal = self.next_signal() => signal,
+            };
+
+            if signal.is_some_and(|signal| CERTAIN_STOPS.contains(&signal)) && request.at.elapsed() >= DEBOUNCE_WINDOW {
+                console::warning("after a second signal, the application's remaining processes get SIGKILL");
+                remaining.iter().for_each(|processes| processes.signal_all(Signal::KILL));
+            }
+        }
+        self.stop(remaining).await;
+    }
+
+    /// The same without a process group. An orphan may be a wrapper too, which leaves further ones.
+    async fn let_orphans_finish(&mut self, request: StopRequest) {
+        let mut remaining = orphans();
+        while !remaining.is_empty() {
+            self.let_finish(&remaining, request).await;
+            remaining = orphans().into_iter().filter(|orphan| !remaining.contains(orphan)).collect();
+        }
+    }
+
+    /// Stops processes within a deadline. One that has exited counts as running until `next_signal` has collected it.
+    async fn stop(&mut self, remaining: &[Application]) {
+        let mut stopped = pin!(join_all(remaining.iter().map(|processes| processes.stop())));
+        loop {
+            tokio::select! {
+                biased; // the order is arbitrary, but deterministic
+                _ = &mut stopped => return,
+                _ = self.next_signal() => {}
+            }
+        }
     }
 
     /// Waits while the relay drains. As in `postbox relay`, a repeated signal ends that at once.

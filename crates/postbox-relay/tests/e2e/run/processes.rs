@@ -4,7 +4,7 @@
 //! of them is left behind.
 
 use super::{arguments, printing, start, start_as_service, with_programs};
-use crate::harness::Folder;
+use crate::harness::{Folder, Running};
 
 #[test]
 fn the_exit_code_is_the_applications() {
@@ -78,6 +78,40 @@ fn the_children_of_a_wrapper_stop_before_the_relay() {
 
     assert_eq!(running.wait(), 128 + 15);
     assert!(running.stdout.text().contains("order.last"), "{}", running.stderr.text());
+}
+
+/// Starts a worker below a shell, sends SIGTERM, and waits until the worker begins its `shutdown`.
+fn stop_wrapped_worker(shutdown: &str) -> Running {
+    let folder = printing();
+    let worker = format!("trap 'echo stopping; {shutdown}; echo finished; exit' TERM\n{}", super::WAIT);
+    std::fs::write(folder.file("worker.sh"), worker).unwrap();
+
+    let running = start_as_service(&folder, &arguments(&["--migrate"], "true && sh worker.sh; echo unreachable"));
+    running.stdout.wait_for("ready");
+    running.signal("TERM");
+    running.stdout.wait_for("stopping");
+    running
+}
+
+#[test]
+fn a_wrapped_worker_completes_a_long_shutdown() {
+    // Longer than the children of a crashed application get.
+    let mut running = stop_wrapped_worker("sleep 12");
+
+    assert_eq!(running.wait(), 128 + 15);
+    assert_eq!(running.stdout.all(), ["ready", "stopping", "finished"]);
+}
+
+#[test]
+fn a_second_signal_ends_the_shutdown_of_a_wrapped_worker() {
+    // Signals within one second count as one.
+    let mut running = stop_wrapped_worker("sleep 2; echo stuck; sleep 900");
+    running.stdout.wait_for("stuck");
+
+    running.signal("TERM");
+
+    assert_eq!(running.wait(), 128 + 15);
+    assert_eq!(running.stdout.all(), ["ready", "stopping", "stuck"]);
 }
 
 #[test]

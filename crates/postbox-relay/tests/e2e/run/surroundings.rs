@@ -116,6 +116,40 @@ fn on_a_terminal_the_application_reads_input_and_gets_one_ctrl_c() {
 }
 
 #[test]
+fn on_a_terminal_a_wrapped_worker_completes_its_shutdown() {
+    let folder = printing();
+    let worker = format!("trap 'sleep 1; {POSTBOX} publish order 1 order.last {{}} >/dev/null; exit' TERM\n{WAIT}");
+    std::fs::write(folder.file("worker.sh"), worker).unwrap();
+
+    let command = format!("exec {POSTBOX} run --migrate -- sh -c 'sh worker.sh; echo unreachable'");
+    let mut running =
+        through(&folder, "script", &["--quiet", "--return", "--flush", "--command", &command, "/dev/null"]);
+    // The terminal also shows the log, which mentions /readyz.
+    running.stdout.wait_until(|lines| lines.iter().any(|line| line.trim().ends_with("ready")));
+    running.signal_child("TERM");
+
+    assert_eq!(running.wait(), 128 + 15, "{}", running.stdout.text());
+    assert!(running.stdout.text().contains("order.last"), "{}", running.stdout.text());
+}
+
+#[test]
+fn without_a_terminal_the_signals_of_job_control_reach_the_application() {
+    let folder = printing();
+    let signals = ["TSTP", "TTIN", "TTOU", "CONT"];
+    let traps = signals.map(|signal| format!("trap 'echo got {signal}' {signal}; ")).concat();
+    let script = format!("{traps}trap 'exit 0' TERM; {WAIT}");
+
+    let running = through(&folder, "setsid", &[&[POSTBOX][..], &arguments(&["--migrate"], &script)].concat());
+    running.stdout.wait_for("ready");
+    for signal in signals {
+        running.signal(signal);
+        running.stdout.wait_for(&format!("got {signal}"));
+    }
+
+    running.stop();
+}
+
+#[test]
 fn nohup_also_protects_the_application() {
     let folder = printing();
     let script = format!("trap 'exit 0' TERM; kill -HUP $PPID $$; {WAIT}");
