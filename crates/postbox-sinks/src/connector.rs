@@ -34,6 +34,13 @@ pub trait SinkOptions: Debug + RefUnwindSafe + Send + Sync + 'static {
         None
     }
 
+    /// Where the sink sends, without secrets and without connecting. The relays of a stream compare it. `None` if an option
+    /// is invalid, or its file cannot be read.
+    #[doc(hidden)]
+    fn address(&self) -> Option<String> {
+        Some(String::new())
+    }
+
     /// Whether all messages go to one configured exchange, so that a preset must not name another.
     #[doc(hidden)]
     fn has_exchange(&self) -> bool {

@@ -2,6 +2,7 @@
 
 mod service;
 
+use crate::address;
 use crate::aws::AwsSink;
 use crate::aws::service::Account;
 use crate::connector::{Connector, InvalidOption, RelayContext, SinkOptions};
@@ -53,6 +54,10 @@ impl SinkOptions for EventBridgeConfig {
 
     fn build(&self) -> Result<Box<dyn Connector>, BuildError> {
         Ok(Box::new(EventBridgeSink::new(self)?))
+    }
+
+    fn address(&self) -> Option<String> {
+        Some(address::of_aws(self.region.as_deref(), self.endpoint.as_deref()))
     }
 }
 

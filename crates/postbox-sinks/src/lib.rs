@@ -29,6 +29,8 @@ pub mod stdout;
 #[cfg(feature = "webhook")]
 pub mod webhook;
 
+#[allow(dead_code, reason = "a build may contain no sink that needs it")]
+mod address;
 mod any;
 #[cfg(any(feature = "sqs", feature = "sns", feature = "eventbridge"))]
 pub mod aws;

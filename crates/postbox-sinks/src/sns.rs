@@ -2,6 +2,7 @@
 
 mod service;
 
+use crate::address;
 use crate::aws::AwsSink;
 use crate::aws::service::Account;
 use crate::connector::{Connector, InvalidOption, RelayContext, SinkOptions, check_range};
@@ -45,6 +46,10 @@ impl SinkOptions for SnsConfig {
 
     fn build(&self) -> Result<Box<dyn Connector>, BuildError> {
         Ok(Box::new(SnsSink::new(self)?))
+    }
+
+    fn address(&self) -> Option<String> {
+        Some(address::of_aws(self.region.as_deref(), self.endpoint.as_deref()))
     }
 }
 

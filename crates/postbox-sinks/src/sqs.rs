@@ -5,6 +5,7 @@ mod scratch;
 mod service;
 mod wrappers;
 
+use crate::address;
 use crate::aws::AwsSink;
 use crate::aws::service::Account;
 use crate::connector::{Connector, InvalidOption, RelayContext, SinkOptions};
@@ -45,6 +46,10 @@ impl SinkOptions for SqsConfig {
 
     fn receiver(&self) -> Result<Box<dyn Receiver>, BuildError> {
         Ok(Box::new(SqsSink::new(self)?))
+    }
+
+    fn address(&self) -> Option<String> {
+        Some(address::of_aws(self.region.as_deref(), self.endpoint.as_deref()))
     }
 }
 

@@ -2,6 +2,7 @@
 
 use super::connection::Broker;
 use super::service_bus;
+use crate::address;
 use crate::connector::{InvalidOption, check_range};
 use crate::secret::SecretUrl;
 use crate::settings::{read_secret, read_url, secret};
@@ -124,5 +125,14 @@ impl AmqpConfig {
             (user, Some(password)) => Some((decode(user), password)),
         };
         Ok((url, login))
+    }
+
+    pub(super) fn public_address(&self) -> Option<String> {
+        let file = self.connection_string_file.as_deref();
+        let server = match read_secret("connection_string", self.connection_string.as_ref(), file).ok()? {
+            Some(connection_string) => address::of_url(self.service_bus(&connection_string).ok()?.0.as_str()),
+            None => address::of_url_option(self.url.as_ref(), self.url_file.as_deref())?,
+        };
+        Some(format!("{server} {}", self.virtual_host.as_deref().unwrap_or_default()))
     }
 }

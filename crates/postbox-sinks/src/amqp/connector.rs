@@ -29,6 +29,10 @@ impl SinkOptions for AmqpConfig {
         let broker = Reloading::new(self, AmqpConfig::broker).map_err(|message| BuildError::new("amqp", message))?;
         Ok(Box::new(broker))
     }
+
+    fn address(&self) -> Option<String> {
+        self.public_address()
+    }
 }
 
 #[async_trait]

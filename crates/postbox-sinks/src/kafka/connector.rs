@@ -2,6 +2,7 @@
 
 use super::scratch::ScratchTopic;
 use super::{KafkaConfig, KafkaSettings, KafkaSink};
+use crate::address;
 use crate::connector::{Connector, ConsumerLag, Destinations, Diagnosis, SinkOptions};
 use crate::error::BuildError;
 use crate::receive::Receiver;
@@ -31,6 +32,10 @@ impl SinkOptions for KafkaSettings {
 
     fn message_bytes_max(&self) -> Option<usize> {
         Some(self.config.message_bytes_max)
+    }
+
+    fn address(&self) -> Option<String> {
+        Some(address::of_servers(&self.config.brokers))
     }
 }
 

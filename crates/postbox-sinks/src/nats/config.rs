@@ -1,6 +1,7 @@
 //! The NATS sink's options, and the addresses, credentials and TLS settings that follow from them.
 
 use super::connection::{Login, Servers};
+use crate::address;
 use crate::secret::SecretUrl;
 use crate::settings::{read_secret, read_url, secret};
 use crate::tls::TlsFiles;
@@ -79,6 +80,12 @@ impl NatsConfig {
                     .into())
             }
         }
+    }
+
+    pub(super) fn public_address(&self) -> Option<String> {
+        let urls = read_url(self.url.as_ref(), self.url_file.as_deref(), URL_HINT).ok()?;
+        let servers = address::of_servers(urls.expose_secret());
+        Some(format!("{servers} {}", self.domain.as_deref().unwrap_or_default()))
     }
 }
 

@@ -24,6 +24,10 @@ impl SinkOptions for NatsConfig {
         let servers = Reloading::new(self, NatsConfig::servers).map_err(|message| BuildError::new("nats", message))?;
         Ok(Box::new(servers))
     }
+
+    fn address(&self) -> Option<String> {
+        self.public_address()
+    }
 }
 
 #[async_trait]

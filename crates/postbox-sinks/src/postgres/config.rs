@@ -7,6 +7,7 @@ use crate::error::BuildError;
 use crate::secret::SecretUrl;
 use crate::settings::{read_secret, read_url, secret};
 use postbox_postgres::internal::address::Address;
+use postbox_postgres::internal::target::database_address;
 use secrecy::{ExposeSecret, SecretString};
 use serde::Deserialize;
 use std::path::PathBuf;
@@ -58,5 +59,11 @@ impl SinkOptions for PostgresConfig {
 
     fn build(&self) -> Result<Box<dyn Connector>, BuildError> {
         Ok(Box::new(PostgresSink::new(self)?))
+    }
+
+    fn address(&self) -> Option<String> {
+        let url = read_url(self.url.as_ref(), self.url_file.as_deref(), "").ok()?;
+        let (server, database) = database_address(url.expose_secret())?;
+        Some(format!("{server}/{database} {}", self.table))
     }
 }

@@ -13,7 +13,7 @@ const EMULATOR_VARIABLE: &str = "PUBSUB_EMULATOR_HOST";
 #[derive(Clone, Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct PubSubConfig {
-    project: String,
+    pub(super) project: String,
     region: Option<String>,
     endpoint: Option<String>,
     credentials_file: Option<PathBuf>,

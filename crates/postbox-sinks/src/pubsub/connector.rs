@@ -23,6 +23,11 @@ impl SinkOptions for PubSubConfig {
     fn receiver(&self) -> Result<Box<dyn Receiver>, BuildError> {
         Ok(Box::new(self.service().map_err(|message| BuildError::new("pubsub", message))?))
     }
+
+    fn address(&self) -> Option<String> {
+        // Every region and endpoint leads to the same topics.
+        Some(self.project.clone())
+    }
 }
 
 #[async_trait]

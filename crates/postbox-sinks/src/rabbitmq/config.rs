@@ -2,6 +2,7 @@
 
 use super::connection::{Endpoint, Server};
 use super::message::is_short_string;
+use crate::address;
 use crate::connector::{InvalidOption, check_range};
 use crate::reloading::Reloading;
 use crate::secret::SecretUrl;
@@ -75,5 +76,10 @@ impl RabbitMqConfig {
             AMQPScheme::AMQP => files.refuse("amqps").map(|()| None)?,
         };
         Ok(Server { uri, tls })
+    }
+
+    pub(super) fn public_address(&self) -> Option<String> {
+        let server = address::of_url_option(self.url.as_ref(), self.url_file.as_deref())?;
+        Some(format!("{server} {}", self.exchange))
     }
 }

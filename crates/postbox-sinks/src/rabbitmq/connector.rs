@@ -40,6 +40,10 @@ impl SinkOptions for RabbitMqConfig {
     fn message_bytes_max(&self) -> Option<usize> {
         Some(self.message_bytes_max)
     }
+
+    fn address(&self) -> Option<String> {
+        self.public_address()
+    }
 }
 
 #[async_trait]

@@ -1,6 +1,7 @@
 //! The Redis sink's options, and the client that follows from them.
 
 use super::connection::Server;
+use crate::address;
 use crate::connector::{InvalidOption, check_range};
 use crate::secret::SecretUrl;
 use crate::settings::{read_secret, read_url, secret};
@@ -80,5 +81,9 @@ impl RedisConfig {
         let identity = read(files.certificate)?.zip(read(files.key)?);
         let client_tls = identity.map(|(client_cert, client_key)| ClientTlsConfig { client_cert, client_key });
         Client::build_with_tls(info, TlsCertificates { client_tls, root_cert: read(files.ca)? }).map_err(unusable)
+    }
+
+    pub(super) fn public_address(&self) -> Option<String> {
+        address::of_url_option(self.url.as_ref(), self.url_file.as_deref())
     }
 }

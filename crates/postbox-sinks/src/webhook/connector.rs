@@ -1,6 +1,7 @@
 //! Builds, validates and diagnoses the webhook sink for the relay.
 
 use super::{WebhookConfig, WebhookOptions, WebhookSink};
+use crate::address;
 use crate::connector::{Connector, Destinations, Diagnosis, InvalidOption, RelayContext, SinkOptions, check_range};
 use crate::error::BuildError;
 use crate::units::show_duration;
@@ -33,6 +34,10 @@ impl SinkOptions for WebhookOptions {
 
     fn build(&self) -> Result<Box<dyn Connector>, BuildError> {
         Ok(Box::new(WebhookSink::with_options(self)?))
+    }
+
+    fn address(&self) -> Option<String> {
+        self.url.as_deref().map_or(Some(String::new()), address::of_webhook)
     }
 }
 

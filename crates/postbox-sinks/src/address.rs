@@ -1,0 +1,66 @@
+//! Builds the addresses by which relays compare their sinks. They are stored and shown, so they contain no secret.
+//!
+//! Relays of different releases compare them too, so a sink's format must not change.
+
+use crate::secret::SecretUrl;
+use crate::settings::read_url;
+use secrecy::ExposeSecret;
+use std::collections::BTreeSet;
+use std::path::Path;
+use url::{Position, Url};
+
+/// The hosts, ports and paths in the option `url` or `url_file`.
+pub(crate) fn of_url_option(direct: Option<&SecretUrl>, file: Option<&Path>) -> Option<String> {
+    Some(of_url(read_url(direct, file, "").ok()?.expose_secret()))
+}
+
+/// A URL without its scheme, credentials and query.
+pub(crate) fn of_url(url: &str) -> String {
+    let rest = url.split_once("://").map_or(url, |(_, rest)| rest);
+    let (before_query, query) = rest.split_once(['?', '#']).unwrap_or((rest, ""));
+
+    // With an `@` in the query, either side could be the password.
+    if query.contains('@') {
+        return "***".into();
+    }
+    before_query.rsplit('@').next().unwrap_or_default().trim().trim_end_matches('/').into()
+}
+
+/// The order of a cluster's servers does not matter.
+pub(crate) fn of_servers(list: &str) -> String {
+    Vec::from_iter(BTreeSet::from_iter(list.split(',').map(of_url))).join(",")
+}
+
+/// A webhook's path or query can be its credential, so only a short digest of them is kept.
+pub(crate) fn of_webhook(url: &str) -> Option<String> {
+    let url = Url::parse(url).ok()?;
+    let digest = postbox_engine::key_of("path", &url[Position::BeforePath..Position::AfterQuery]) >> 40;
+
+    Some(format!("{} (path {digest:06x})", &url[Position::BeforeHost..Position::AfterPort]))
+}
+
+/// The options that select an AWS service. What the environment selects is unknown until the sink connects.
+pub(crate) fn of_aws(region: Option<&str>, endpoint: Option<&str>) -> String {
+    endpoint.or(region).map(of_url).unwrap_or_default()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_address_has_no_credentials() {
+        assert_eq!(of_url("amqp://u:p@/ss@host:5672/vhost"), "host:5672/vhost");
+        assert_eq!(of_url("redis://host/0?pass=x"), "host/0");
+        assert_eq!(of_url("redis://u:p?ss@host"), "***");
+        assert_eq!(of_servers("nats://token@b:4222, u:p@a:4222"), "a:4222,b:4222");
+    }
+
+    #[test]
+    fn a_webhooks_path_counts_but_is_hidden() {
+        let address = of_webhook("https://me:secret@example.com/secret?key=secret").unwrap();
+
+        assert!(address.starts_with("example.com (") && !address.contains("secret"), "{address}");
+        assert_ne!(of_webhook("https://example.com/a"), of_webhook("https://example.com/b"));
+    }
+}
