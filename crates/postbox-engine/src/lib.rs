@@ -19,6 +19,7 @@ mod histogram;
 #[doc(hidden)]
 pub mod internal;
 mod lanes;
+mod last_term;
 mod log;
 mod log_source;
 mod message;

@@ -1,6 +1,7 @@
 //! Counters that relays update for the CLI, metrics and tests. No delivery decision depends on them.
 
 use crate::histogram::Histogram;
+use crate::last_term::LastTerm;
 use crate::meter::{REFUSED_MAX, SourceMeter};
 use crate::share::Closed;
 use crate::{Claimed, Outcome, SourceError};
@@ -59,6 +60,7 @@ pub struct Counters {
     refused: Mutex<Vec<(u64, bool)>>,
     /// An operator had paused the stream when the last lease term began.
     paused_by_operator: AtomicBool,
+    last_term: Mutex<Option<LastTerm>>,
 }
 
 /// The counters at one moment.
@@ -119,6 +121,10 @@ impl Counters {
     /// Returns the previous value.
     pub(crate) fn set_paused_by_operator(&self, is_paused: bool) -> bool {
         self.paused_by_operator.swap(is_paused, Relaxed)
+    }
+
+    pub(crate) fn last_term(&self) -> MutexGuard<'_, Option<LastTerm>> {
+        locked(&self.last_term)
     }
 
     pub(crate) fn set_meter(&self, meter: Arc<SourceMeter>) {

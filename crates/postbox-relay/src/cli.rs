@@ -4,13 +4,14 @@ use crate::commands::run::Role;
 use crate::commands::scope::Scoped;
 use crate::commands::tenants::Reach;
 use crate::commands::{
-    check, completions, config, dashboard, events, import, init, man, migrate, pause, publish, rebase, receive,
-    reconcile, recover, register, relay, repair, reshard, retire, run, schema, seek, status, tenants, trace, verify,
+    check, completions, config, consumers, dashboard, events, import, init, man, migrate, pause, publish, rebase,
+    receive, reconcile, recover, register, relay, repair, reshard, retire, run, schema, seek, status, tenants, trace,
+    verify,
 };
 use crate::config::{LogFormat, Settings, log_format};
 use crate::console;
 use crate::failure::Failure;
-use crate::service::{Service, with_subscribers};
+use crate::service::{Service, with_stored_consumers};
 use clap::{CommandFactory, Parser, Subcommand};
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -82,6 +83,8 @@ enum Command {
     /// List, inspect, retry, discard, replay or erase events
     #[command(subcommand)]
     Events(events::Command),
+    /// List, add, rename or remove the consumers that the database stores
+    Consumers(consumers::Args),
     /// Stop a stream's deliveries, or a consumer's workers, until it is resumed
     #[command(after_help = pause::PAUSE_HELP)]
     Pause(Scoped<pause::Args>),
@@ -168,14 +171,16 @@ impl Cli {
     /// Runs the command on the configuration as a whole, for one tenant, or for each.
     fn run_for_selection(&self, settings: &Settings) -> Result<ExitCode, Failure> {
         let tenants::Selection { tenant, all_tenants } = &self.selection;
-        let run = |settings: &Settings| self.command.clone().run(settings);
+        let run = |settings: &Settings| {
+            let completed = self.command.settings_with_consumers(settings)?;
+            self.command.clone().run(completed.as_ref().unwrap_or(settings))
+        };
 
         if let Some(name) = tenant {
             return run(&block_on(tenants::select(settings, name))?);
         }
         if settings.tenants.is_none() && !all_tenants {
-            let subscribed = self.command.settings_with_subscribers(settings)?;
-            return run(subscribed.as_ref().unwrap_or(settings));
+            return run(settings);
         }
 
         match self.command.reach() {
@@ -209,12 +214,12 @@ impl Command {
         }
     }
 
-    fn settings_with_subscribers(&self, settings: &Settings) -> Result<Option<Settings>, Failure> {
+    fn settings_with_consumers(&self, settings: &Settings) -> Result<Option<Settings>, Failure> {
         if !self.concerns_consumers() {
             return Ok(None);
         }
 
-        let found = block_on(async { Ok(with_subscribers(settings).await?) });
+        let found = block_on(async { Ok(with_stored_consumers(settings).await?) });
         match self {
             // It must not report success without having looked into the queues.
             Command::Events(events::Command::Erase(_)) => found,
@@ -223,8 +228,8 @@ impl Command {
         }
     }
 
-    /// Whether the command shows or changes consumers, and so needs to know those that have subscribed. A relay finds
-    /// them by itself.
+    /// Whether the command shows or changes consumers, and so needs to know the stored ones. A relay and the dashboard
+    /// find them by themselves.
     fn concerns_consumers(&self) -> bool {
         match self {
             Command::Migrate(args) => !args.is_printed(),
@@ -234,7 +239,6 @@ impl Command {
             | Command::Events(_)
             | Command::Pause(_)
             | Command::Resume(_)
-            | Command::Dashboard(_)
             | Command::Reconcile(_)
             | Command::Rebase(_)
             | Command::Repair(_) => true,
@@ -256,6 +260,7 @@ impl Command {
             Command::Relay(args) => relay::run(&service(), &args),
             Command::Receive(args) => receive::run(settings, &args),
             Command::Events(command) => block_on(events::run(existing(), command)),
+            Command::Consumers(args) => block_on(consumers::run(&existing(), args)),
             Command::Migrate(args) => block_on(migrate::run(&service(), &args)),
             Command::Publish(args) => block_on(publish::run(&existing(), &args)),
             Command::Status(args) => block_on(status::run(&existing(), &args)),

@@ -31,8 +31,9 @@ fn help_sections(command: &mut clap::Command) -> String {
     let help = (help + "\n").replace("\nOptions:\n\n", "\n").trim_end().to_owned() + "\n";
     let section = format!("\n## {}\n\n```text\n{help}```\n", command.get_bin_name().unwrap_or("postbox"));
     // These have their own pages.
-    let on_this_page =
-        command.get_subcommands_mut().filter(|subcommand| !["events", "schema"].contains(&subcommand.get_name()));
+    let on_this_page = command
+        .get_subcommands_mut()
+        .filter(|subcommand| !["consumers", "events", "schema"].contains(&subcommand.get_name()));
     section + &on_this_page.map(help_sections).collect::<String>()
 }
 
@@ -41,6 +42,7 @@ fn commands() {
     let mut cli = Cli::command();
     cli.build();
     assert_current("commands.md", &help_sections(&mut cli));
+    assert_current("consumer-commands.md", &help_sections(cli.find_subcommand_mut("consumers").unwrap()));
     assert_current("event-commands.md", &help_sections(cli.find_subcommand_mut("events").unwrap()));
     assert_current("schema-commands.md", &help_sections(cli.find_subcommand_mut("schema").unwrap()));
 }

@@ -1,7 +1,8 @@
 //! Runs the configured streams and receivers, in the `postbox` binary or embedded in an application.
 
-use crate::config::{Config, Listen, Settings};
+use crate::config::{Config, Listen, MAIN_STREAM, Settings};
 use crate::dashboard::Dashboard;
+use crate::destinations::Reporters;
 use crate::failure::{Failure, with_causes};
 use crate::http;
 use crate::monitor::{self, Monitor};
@@ -52,18 +53,19 @@ pub async fn run(config: &Config, stop: impl Future<Output = ()> + Send) -> Resu
 /// A database is unavailable, privileges are missing, or the schema is too new for this build. With `[tenants]`, the
 /// other tenants are still migrated, and the error is that of the first tenant that failed.
 pub async fn migrate_with(settings: &Settings) -> Result<(), Failure> {
-    migrate_all(settings).await?.map_or(Ok(()), Err)
+    migrate_all(settings, Duration::ZERO).await?.map_or(Ok(()), Err)
 }
 
-/// [`migrate_with`], but a tenant's failure is no error: each is logged, and the first one is returned.
-pub(crate) async fn migrate_all(settings: &Settings) -> Result<Option<Failure>, Error> {
+/// [`migrate_with`], but a tenant's failure is no error: each is logged, and the first one is returned. The
+/// consumers count as declared by a running process for `lifetime`.
+pub(crate) async fn migrate_all(settings: &Settings, lifetime: Duration) -> Result<Option<Failure>, Error> {
     if settings.tenants.is_none() {
-        return migrate_databases(settings).await.map(|()| None);
+        return migrate_databases(settings, lifetime).await.map(|()| None);
     }
 
     let mut first_failure = None;
     for tenant in Listing::new(settings)?.read().await? {
-        if let Err(error) = async { migrate_databases(tenant.settings()?).await }.await {
+        if let Err(error) = async { migrate_databases(tenant.settings()?, lifetime).await }.await {
             tracing::warn!(tenant = tenant.name, %error, "could not migrate a tenant");
             first_failure.get_or_insert(Failure::from(error).of_tenant(&tenant.name));
         }
@@ -71,7 +73,7 @@ pub(crate) async fn migrate_all(settings: &Settings) -> Result<Option<Failure>, 
     Ok(first_failure)
 }
 
-async fn migrate_databases(settings: &Settings) -> Result<(), Error> {
+async fn migrate_databases(settings: &Settings, lifetime: Duration) -> Result<(), Error> {
     let service = Service::new(settings);
     for database in settings.databases() {
         if let Some(warning) = service.install_warning(database).await? {
@@ -79,12 +81,19 @@ async fn migrate_databases(settings: &Settings) -> Result<(), Error> {
         }
         service.migrate(database, "outbox").await.map_err(|error| error.in_database(database))?;
     }
-    for queue in settings.queues() {
+
+    // Without a configured consumer, the queue awaits those that workers or migrations declare.
+    let mut queues = settings.queues();
+    if settings.stream.get(MAIN_STREAM).is_some_and(|main| !main.prints()) && queues.is_empty() {
+        queues = settings.possible_queues();
+    }
+
+    for queue in queues {
         for part in ["inbox", "queue"] {
             service.migrate(queue, part).await.map_err(|error| error.in_database(queue))?;
         }
         service.restore_routines_at_start(queue).await;
-        service.register_consumers(queue).await.map_err(|error| error.in_database(queue))?;
+        service.declare_consumers(queue, lifetime).await.map_err(|error| error.in_database(queue))?;
     }
     Ok(())
 }
@@ -114,6 +123,7 @@ const BACKOFF_MAX_OUTLASTING: Duration = Duration::from_secs(4);
 /// The streams and receivers of a configuration, built but not started.
 pub struct Runner {
     pub(crate) streams: Vec<NamedStream>,
+    pub(crate) reporters: Reporters,
     pub(crate) receivers: Vec<Arc<Receiver>>,
     /// With `[tenants]`, this runs the streams, and the other fields are empty.
     tenants: Option<Tenants>,
@@ -133,11 +143,13 @@ impl Runner {
 
         let streams = streams::build_all(settings)?;
         let receivers = Receiver::all(settings)?.into_iter().map(Arc::new).collect();
-        Ok(Runner { receivers, ..Runner::of_streams(streams) })
+        let reporters = Reporters::new(settings, &streams);
+        Ok(Runner { reporters, receivers, ..Runner::of_streams(streams) })
     }
 
     pub(crate) fn of_streams(streams: Vec<NamedStream>) -> Runner {
-        Runner { streams, receivers: Vec::new(), tenants: None, outlasts_refusals: false }
+        let reporters = Reporters::default();
+        Runner { streams, reporters, receivers: Vec::new(), tenants: None, outlasts_refusals: false }
     }
 
     pub(crate) fn outlasting_refusals(self) -> Runner {
@@ -147,7 +159,11 @@ impl Runner {
     pub(crate) fn monitors(&self, service: &Service) -> Arc<[Monitor]> {
         match &self.tenants {
             Some(tenants) => Arc::new([Monitor::of_tenants(&service.settings, tenants)]),
-            None => Monitor::all(service, &self.streams, &self.receivers),
+            None => {
+                let monitors = Monitor::all(service, &self.streams, &self.receivers);
+                monitors.iter().for_each(|monitor| monitor.attach(&self.reporters));
+                monitors
+            }
         }
     }
 
@@ -184,6 +200,13 @@ impl Runner {
         });
         let mut running = JoinSet::new();
         for stream in self.streams {
+            if let Some(queues) = stream.queues.clone() {
+                let mut stopped = stopped.clone();
+                running.spawn(async move {
+                    queues.maintain(async { drop(stopped.wait_for(|stop| *stop).await) }).await;
+                    Ok(Stopped::Clean)
+                });
+            }
             running.spawn(supervise(stream, all.clone(), stopped.clone()));
         }
         for receiver in self.receivers {
@@ -208,7 +231,12 @@ impl Runner {
                 ended = running.join_next() => ended,
             };
             match ended {
-                None => return outcome,
+                None => {
+                    if matches!(outcome, Ok(Stopped::Clean)) {
+                        self.reporters.finish().await;
+                    }
+                    return outcome;
+                }
                 Some(Ok(Ok(stopped))) => outcome = outcome.map(|before| before.and(stopped)),
                 Some(Ok(Err(error))) => {
                     outcome = outcome.and(Err(error.into()));

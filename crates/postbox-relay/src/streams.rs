@@ -4,10 +4,10 @@ mod outlets;
 
 pub(crate) use outlets::{Outlets, probe};
 
-use crate::config::{DeadName, RelaySection, Settings, StreamSettings};
+use crate::config::{DeadName, MAIN_STREAM, RelaySection, Settings, StreamSettings};
 use crate::failure::{Failure, with_causes};
 use crate::identity;
-use crate::receive::{QueueSink, SubscriberSink};
+use crate::receive::QueueSink;
 use crate::telemetry::{Tally, Telemetry};
 use crate::validation::Validator;
 use postbox_engine::internal::{with_encoder, with_tenant};
@@ -22,6 +22,8 @@ pub(crate) struct NamedStream {
     pub(crate) name: Arc<str>,
     pub(crate) stream: Stream<BoxGroup, Box<dyn DynSink>>,
     pub(crate) tally: Arc<Tally>,
+    /// The stream's sink, if it fills queues or looks for consumers.
+    pub(crate) queues: Option<QueueSink>,
 }
 
 /// Turns a stream's configured sink into the one that it uses.
@@ -38,8 +40,15 @@ pub(crate) fn build_wrapped(settings: &Settings, wrap: WrapSink<'_>) -> Result<V
     let mut streams = Vec::new();
     for name in settings.stream.keys() {
         let (sink, route) = ready_sink_and_route(settings, name)?;
+        let (sink, queues): (Box<dyn Connector>, _) = if looks_for_consumers(settings, name) {
+            let queues = queue_sink(settings, name, sink.into())?;
+            (Box::new(queues.clone()), Some(queues))
+        } else {
+            (sink, None)
+        };
+
         let parts = Parts { sink: wrap(sink), route, schemas: schemas(settings, name)?, tally: Arc::default() };
-        streams.push(builder.build(settings, name, parts, &mut databases)?);
+        streams.push(NamedStream { queues, ..builder.build(settings, name, parts, &mut databases)? });
     }
     Ok(streams)
 }
@@ -91,7 +100,7 @@ impl Builder {
         let stream = Stream::new(group, Arc::new(sink), route, relay_options(settings, name, section))
             .with_throttle(throttle)
             .with_observer(self.telemetry.observer(name, section.sink.name(), tally.clone()));
-        Ok(NamedStream { name: name.into(), stream, tally })
+        Ok(NamedStream { name: name.into(), stream, tally, queues: None })
     }
 }
 
@@ -128,11 +137,16 @@ fn ready_sink_and_route(settings: &Settings, name: &str) -> Result<(Box<dyn Conn
     if let Some(requests) = stream.concurrency {
         sink.set_concurrency(requests);
     }
-
-    if settings.may_have_subscribers() {
-        sink = Box::new(SubscriberSink::new(settings, stream.prints().then_some(sink))?);
-    }
     Ok((sink, route))
+}
+
+fn looks_for_consumers(settings: &Settings, name: &str) -> bool {
+    settings.fills_queues(name) || name == MAIN_STREAM && settings.may_have_subscribers()
+}
+
+/// If the stream prints by default, its `configured` sink takes the events until there is a consumer.
+fn queue_sink(settings: &Settings, name: &str, configured: Arc<dyn Connector>) -> Result<QueueSink, Failure> {
+    QueueSink::new(settings, name, route(settings, name)?, settings.stream[name].prints().then_some(configured))
 }
 
 pub(crate) fn route(settings: &Settings, name: &str) -> Result<Route, Failure> {
@@ -159,7 +173,7 @@ pub(crate) fn sink_and_route(settings: &Settings, name: &str) -> Result<(Box<dyn
 
     let route = route(settings, name)?;
     let sink: Box<dyn Connector> = match stream.sink {
-        SinkType::QUEUE => Box::new(QueueSink::new(settings, name)?),
+        SinkType::QUEUE => Box::new(QueueSink::new(settings, name, route.clone(), None)?),
         _ => stream.sink_options(name)?.build().map_err(invalid)?,
     };
 
@@ -207,6 +221,8 @@ fn source_config(settings: &Settings, name: &str, stream: &StreamSettings) -> So
             _ if stream.sink_is_implicit => Told::Nothing,
             true if stream.unused_sink_table(name).is_some() => Told::Nothing,
             true => Told::Print,
+            // Like a relay that prints on purpose, this one neither marks the stream nor is refused by a mark.
+            false if settings.needs_no_file(name) => Told::Print,
             false => Told::Place,
         },
         shards: stream.shards,

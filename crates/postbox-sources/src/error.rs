@@ -12,7 +12,7 @@ pub(crate) fn refused(message: impl Into<String>) -> SourceError {
 pub(crate) fn sink_not_configured(stream: &str) -> SourceError {
     refused(format!(
         "stream {stream} has run with a sink, but this configuration selects none, so that sink would miss its \
-         events; hint: run `postbox relay --config FILE`, or set sink = \"stdout\" under \
-         [stream.{stream}] and remove its other sink tables"
+         events; hint: run `postbox relay --config FILE`; if that sink is gone for good, set another under \
+         [stream.{stream}], or run `postbox consumers take-back` to deliver to this database's consumers"
     ))
 }

@@ -1,9 +1,11 @@
 //! Items for sibling postbox crates only. This module is outside the compatibility promise: any release may change or
 //! remove its items, which is why the crates depend on each other's exact version.
 
+pub use crate::admin::destinations::StoredDestinations;
 pub use crate::admin::inbox::{Inbox, InboxUse};
 pub use crate::admin::leases::{HeldLease, LeaseReport, Takeover};
 pub use crate::admin::scan::{NOT_REPLAYABLE, Scanned, Visit};
+pub use crate::db::retention::DEFAULT as DEFAULT_RETENTION;
 pub use crate::registry::dialect::{Dialect, MigrateRequest, Unsupported};
 pub use crate::registry::{OwnOutbox, SourceOptions, open_inbox, separate_databases};
 

@@ -7,6 +7,8 @@ use crate::admin::inbox::Inbox;
 use crate::config::SourceConfig;
 use crate::config::mongodb::MongodbOptions;
 use crate::db::location::{Database, Location};
+#[cfg(feature = "postgres")]
+use crate::db::retention;
 use crate::error::refused;
 #[cfg(feature = "dynamodb")]
 use crate::keyed::dynamodb::{self, DynamodbOptions};
@@ -47,8 +49,8 @@ pub trait SourceOptions {
 pub struct OwnOutbox {
     /// The URL's scheme selects the database.
     pub location: Location,
-    /// How long published events are kept.
-    pub retention: Duration,
+    /// How long published events are kept. With `None`, a migration shortens nothing.
+    pub retention: Option<Duration>,
     /// Replaces the database's default.
     pub poll_interval: Option<Duration>,
 }
@@ -65,7 +67,7 @@ impl SourceOptions for OwnOutbox {
                 Ok(Arc::new(PostgresAdmin::new(&url, listen_url, &location.schema, self.retention)))
             }
             #[cfg(feature = "postgres")]
-            Database::MySql => Table::own(location, self.retention)?.admin(),
+            Database::MySql => Table::own(location, self.retention.unwrap_or(retention::DEFAULT))?.admin(),
             #[cfg(feature = "sqlite")]
             Database::Sqlite(path) => Ok(Arc::new(SqliteAdmin { path, schema: location.schema.clone() })),
             #[allow(unreachable_patterns, reason = "a build may lack a database")]
@@ -94,7 +96,7 @@ impl SourceOptions for OwnOutbox {
             }
             #[cfg(feature = "postgres")]
             Database::MySql => {
-                let mut table = Table::own(&self.location, self.retention)?;
+                let mut table = Table::own(&self.location, self.retention.unwrap_or(retention::DEFAULT))?;
                 table.options.poll_interval = self.poll_interval;
                 table.group(shared, config, event_bytes_max)
             }

@@ -149,7 +149,8 @@ impl Sandbox {
     }
 
     async fn install(&self, part: &str) -> Result<(), SourceError> {
-        let outbox = OwnOutbox { location: self.location.clone(), retention: self.retention, poll_interval: None };
+        let outbox =
+            OwnOutbox { location: self.location.clone(), retention: Some(self.retention), poll_interval: None };
         outbox.admin()?.migrate(part).await.map(drop)
     }
 

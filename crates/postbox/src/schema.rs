@@ -71,17 +71,17 @@ macro_rules! part {
 /// queue needs the inbox.
 pub const POSTGRES: &[Part] = &[
     part!("outbox", 1 => "postgres/outbox/0001.sql", 2 => "postgres/outbox/0002.sql", 3 => "postgres/outbox/0003.sql",
-        4 => "postgres/outbox/0004.sql", 5 => "postgres/outbox/0005.sql"),
+        4 => "postgres/outbox/0004.sql", 5 => "postgres/outbox/0005.sql", 6 => "postgres/outbox/0006.sql"),
     part!("inbox", 1 => "postgres/inbox/0001.sql", 2 => "postgres/inbox/0002.sql"),
     part!("requests", 1 => "postgres/requests/0001.sql", 2 => "postgres/requests/0002.sql"),
     part!("audit", 1 => "postgres/audit/0001.sql", 2 => "postgres/audit/0002.sql"),
     part!("queue", 1 => "postgres/queue/0001.sql", 2 => "postgres/queue/0002.sql", 3 => "postgres/queue/0003.sql",
-        4 => "postgres/queue/0004.sql"),
+        4 => "postgres/queue/0004.sql", 5 => "postgres/queue/0005.sql"),
 ];
 
 /// The parts for SQLite 3.38 and later. To use another table prefix, replace every occurrence of `"postbox_`.
 pub const SQLITE: &[Part] = &[
-    part!("outbox", 1 => "sqlite/outbox/0001.sql", 2 => "sqlite/outbox/0002.sql"),
+    part!("outbox", 1 => "sqlite/outbox/0001.sql", 2 => "sqlite/outbox/0002.sql", 3 => "sqlite/outbox/0003.sql"),
     part!("inbox", 1 => "sqlite/inbox/0001.sql"),
     part!("requests", 1 => "sqlite/requests/0001.sql"),
     part!("audit", 1 => "sqlite/audit/0001.sql"),
@@ -94,7 +94,7 @@ pub const MYSQL: &[Part] = &[
     part!("requests", 1 => "mysql/requests/0001.sql"),
     part!("outbox", 1 => "mysql/outbox/0001.sql"),
     part!("queue", 1 => "mysql/queue/0001.sql", 2 => "mysql/queue/0002.sql", 3 => "mysql/queue/0003.sql",
-        4 => "mysql/queue/0004.sql", 5 => "mysql/queue/0005.sql"),
+        4 => "mysql/queue/0004.sql", 5 => "mysql/queue/0005.sql", 6 => "mysql/queue/0006.sql"),
 ];
 
 /// Quotes `name` as a SQL identifier, preserving quotes, spaces and upper-case letters.

@@ -20,6 +20,7 @@ const STACKS: &[Stack] = &[
             &["telemetry"],
             &["receive"],
             &["streams"],
+            &["destinations"],
             &["service"],
             &["tenants"],
             &["monitor"],

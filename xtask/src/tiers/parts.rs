@@ -77,6 +77,7 @@ pub(super) const PARTS: &[Part] = &[
         &["receive", "version_4"],
         &[OnMysql("test(mysql) & test(receive::)"), Harness("crash --kills 3 --receive all")],
     ),
+    Part::new("deploys", &["deploys"], &[]),
     // Libraries.
     Part::new("postbox", &["rust_crate"], &[OnMysql("test(rust_crate::) & test(mysql)")])
         .and("package(=postbox) | binary(~released)"),

@@ -156,3 +156,12 @@ CREATE TABLE IF NOT EXISTS `postbox`.migration (part varchar(32), version int, c
 INSERT INTO `postbox`.migration (part, version, checksum, compatible_from, applied_at)
   VALUES ('table_source', 3, '8ff8984259b70acd', 2, utc_timestamp()) ON DUPLICATE KEY UPDATE version = version;
 COMMIT;
+-- compatible-from: 2
+-- Lets the relays of a stream compare their destinations. Relays that do not know this column leave it alone.
+ALTER TABLE `postbox`.table_lease ADD COLUMN destinations text;
+
+CREATE TABLE IF NOT EXISTS `postbox`.migration (part varchar(32), version int, checksum char(16) NOT NULL,
+  compatible_from int NOT NULL, applied_at datetime NOT NULL, PRIMARY KEY (part, version)) ENGINE = InnoDB;
+INSERT INTO `postbox`.migration (part, version, checksum, compatible_from, applied_at)
+  VALUES ('table_source', 4, 'b776a69b07a34b9f', 2, utc_timestamp()) ON DUPLICATE KEY UPDATE version = version;
+COMMIT;

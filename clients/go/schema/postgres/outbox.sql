@@ -3,7 +3,7 @@
 DO $postbox$ BEGIN -- saves the settings that this script changes
 PERFORM set_config('postbox.saved_' || name, current_setting(name), true) FROM unnest('{lock_timeout,client_min_messages,standard_conforming_strings}'::text[]) name;
 END $postbox$;
--- postbox, schema "postbox": outbox, version 5. One transaction, safe to run again. Run as the role that will own the schema:
+-- postbox, schema "postbox": outbox, version 6. One transaction, safe to run again. Run as the role that will own the schema:
 --   psql -v ON_ERROR_STOP=1 -f FILE
 SET LOCAL standard_conforming_strings = on;
 SET LOCAL client_min_messages = warning;
@@ -768,12 +768,53 @@ END IF;
 INSERT INTO "postbox".migration (part, version, checksum, compatible_from) VALUES ('outbox', 5, 'f0d8e9648b6b60ee', 4);
 END IF;
 END $postbox$;
-CREATE OR REPLACE FUNCTION "postbox".retention_seconds() RETURNS bigint LANGUAGE sql STABLE PARALLEL SAFE
-RETURN 604800;
 DO $postbox$ BEGIN
-EXECUTE format($body$CREATE OR REPLACE FUNCTION %s.bin() RETURNS smallint LANGUAGE sql STABLE PARALLEL SAFE
-RETURN (%s * 6 + date_part('epoch', now())::bigint / 151200 %% 6)::smallint$body$, $name$"postbox"$name$,
-  (SELECT count(*) / 6 - 1 FROM pg_inherits WHERE inhparent = $name$"postbox".outbox$name$::regclass));
+IF NOT EXISTS (SELECT FROM "postbox".migration WHERE part = 'outbox' AND version = 6) THEN
+IF ARRAY[
+  'column lease.destinations'
+] <@ ARRAY(
+SELECT 'column ' || c.relname || '.' || a.attname
+FROM pg_class c
+JOIN pg_attribute a ON a.attrelid = c.oid
+WHERE c.relnamespace = '"postbox"'::regnamespace AND c.relkind IN ('r', 'p') AND a.attnum > 0
+UNION ALL
+SELECT 'key ' || c.relname || '.PRIMARY'
+FROM pg_class c
+JOIN pg_index i ON i.indrelid = c.oid
+WHERE c.relnamespace = '"postbox"'::regnamespace AND i.indisunique AND i.indpred IS NULL) THEN
+-- The step has run, and only its record is missing.
+ELSE
+EXECUTE $step$
+-- compatible-from: 4
+-- Lets the relays of a stream compare their destinations. Relays that do not know this column leave it alone.
+
+-- Relays queue behind a waiting ALTER TABLE, so each try waits only briefly for the lock.
+DO $body$
+DECLARE
+  usual_timeout text := current_setting('lock_timeout');
+BEGIN
+  PERFORM set_config('lock_timeout', '1500ms', true);
+
+  FOR attempt IN 1..4 LOOP
+    BEGIN
+      LOCK TABLE "postbox".lease;
+      EXIT;
+    EXCEPTION WHEN lock_not_available OR deadlock_detected THEN
+      IF attempt = 4 THEN
+        RAISE;
+      END IF;
+      PERFORM pg_sleep(1);
+    END;
+  END LOOP;
+
+  PERFORM set_config('lock_timeout', usual_timeout, true);
+END $body$;
+
+ALTER TABLE "postbox".lease ADD COLUMN IF NOT EXISTS destinations text;
+$step$;
+END IF;
+INSERT INTO "postbox".migration (part, version, checksum, compatible_from) VALUES ('outbox', 6, 'c1b19bb4ca3291af', 4);
+END IF;
 END $postbox$;
 DO $postbox$ BEGIN -- restores the settings for the rest of the transaction
 PERFORM set_config(name, saved, true) FROM unnest('{lock_timeout,client_min_messages,standard_conforming_strings}'::text[]) name,

@@ -222,3 +222,8 @@ END;
 
 ALTER TABLE "postbox_migration" ADD COLUMN compatible_from INTEGER;
 INSERT INTO "postbox_migration" (part, version, checksum, at, compatible_from) VALUES ('outbox', 2, '5092d0782b3aad2c', CAST(round((julianday('now') - 2440587.5) * 86400000) AS INTEGER), 2);
+-- compatible-from: 2
+-- Lets the relays of a stream compare their destinations. Relays that do not know this column leave it alone.
+ALTER TABLE "postbox_lease" ADD COLUMN destinations TEXT;
+
+INSERT INTO "postbox_migration" (part, version, checksum, at, compatible_from) VALUES ('outbox', 3, 'f3380c529cfc64ab', CAST(round((julianday('now') - 2440587.5) * 86400000) AS INTEGER), 2);

@@ -16,6 +16,7 @@ use super::send_window::SendWindow;
 use super::stall::{Stall, TermErrors};
 use super::timeout::AdaptiveTimeout;
 use super::{Relay, SHUTDOWN_TIMEOUT, Stopped};
+use crate::last_term::LastTerm;
 use crate::planted::{self, Bug};
 use crate::sink::summary;
 use crate::telemetry::Counters;
@@ -119,6 +120,7 @@ impl<'a, S: Source, K: Sink> LeaseTerm<'a, S, K> {
     pub(super) fn new(relay: &'a Relay<S, K>, valid_for: Duration, errors: &TermErrors, rng: &'a mut Rng) -> Self {
         relay.counters.leading.store(true, Relaxed);
         Counters::add(&relay.counters.tenures, 1);
+        *relay.counters.last_term() = Some(LastTerm::begin());
         tracing::info!(stream = %relay.options.stream, "lease acquired");
         relay.source.trouble(errors.repeated());
 
@@ -388,6 +390,9 @@ impl<'a, S: Source, K: Sink> LeaseTerm<'a, S, K> {
                 self.claiming = None;
                 let claim = claim?;
                 Counters::add(&self.relay.counters.claimed, claim.events.len());
+                if let Some(term) = &mut *self.relay.counters.last_term() {
+                    term.note(&claim.events);
+                }
                 self.lanes.admit(claim.events);
             }
         }

@@ -57,6 +57,9 @@ pub(crate) struct Args {
     /// SQLite: migrate even if the file was last written by a version that is too old for postbox's tables
     #[arg(short, long)]
     yes: bool,
+    /// Let relays remove expired events without archiving them. First remove `source.archive` from all relays
+    #[arg(long, conflicts_with_all = ["print", "parts"])]
+    stop_archiving: bool,
     /// Migrate only `[sources.NAME]`
     #[arg(long, value_name = "NAME")]
     source: Option<String>,
@@ -79,6 +82,12 @@ pub(crate) async fn run(service: &Service, args: &Args) -> Result<(), Failure> {
         databases.retain(|database| database.name == name);
     }
 
+    if let Some(database) = databases.iter().find(|database| args.stop_archiving && database.section.archive.is_some())
+    {
+        return Err(Failure::usage(format!("--stop-archiving: {}.archive is still set", database.key()))
+            .remedy("remove the key from all relays first, or select another source with --source"));
+    }
+
     for_each_database(service, databases, async |database| {
         let parts = args.request(&service.settings, database)?.parts;
 
@@ -89,6 +98,10 @@ pub(crate) async fn run(service: &Service, args: &Args) -> Result<(), Failure> {
 
         for part in &parts {
             report(database, part, service.migrate(database, part).await?);
+        }
+        if args.stop_archiving && !database.is_queue {
+            service.stop_archiving(database).await?;
+            console::notice(&database.label("relays now remove expired events without archiving them"));
         }
         service.restore_routines(database).await?.iter().for_each(|change| console::notice(&database.label(change)));
         if parts.contains(&"queue") {
@@ -170,7 +183,7 @@ fn last_writer_version(path: &Path) -> Option<u32> {
 fn report(database: Database<'_>, part: &str, Migrated { from, to, retention_changed }: Migrated) {
     let notice = |message: String| console::notice(&database.label(&message));
     let next = if ["outbox", "queue"].contains(&part) { "; next: postbox check" } else { "" };
-    if database.section.mongodb.is_some() {
+    if database.section.mongodb.is_some() && !retention_changed {
         return match from {
             0 => notice(format!("created the collections of the {part}{next}")),
             _ => notice(format!("the collections of the {part} exist already; nothing to do")),

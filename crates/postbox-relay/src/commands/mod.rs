@@ -4,6 +4,7 @@
 pub(crate) mod check;
 pub(crate) mod completions;
 pub(crate) mod config;
+pub(crate) mod consumers;
 pub(crate) mod dashboard;
 pub(crate) mod events;
 pub(crate) mod import;

@@ -45,6 +45,7 @@ pub(super) async fn run(
             () = Box::pin(finished(service, &run, &counters, SETTLING)) => {}
         }
     };
+    runner.reporters.set_scheduled();
     runner.run(stop).await?;
     let leftovers = service.leftovers(&run).await?;
     let mut problems = Vec::new();

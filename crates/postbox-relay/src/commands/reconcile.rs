@@ -204,6 +204,9 @@ fn text(result: &Reconciliation, suggests_resend: bool) -> String {
         Verdict::NotVerifiable => format!("{stream}: not verifiable: found {found} of {expected} events\n"),
         Verdict::Missing => format!("{stream}: {count} missing: found {found} of {expected} events{hint}\n"),
     };
+    if result.ignored > 0 {
+        text += &format!("{stream}: the consumer has ignored {} of them because of their type\n", result.ignored);
+    }
     for (reason, events) in &result.unverifiable {
         let events = if *events > 0 { format!("{events} events") } else { "events".into() };
         text += &format!("{stream}: cannot verify {events}: {}\n", escape::line(reason));
@@ -221,6 +224,7 @@ fn print_json(worst: Verdict, results: &[Reconciliation]) -> Result<(), Failure>
             "result": verdict(result),
             "expected": result.expected,
             "found": result.found,
+            "ignored": result.ignored,
             "missing": result.missing_count(),
             "not_verifiable": result.unverifiable.values().sum::<u64>(),
             "reasons": Vec::from_iter(result.unverifiable.keys()),

@@ -5,7 +5,7 @@ use crate::console::Console;
 use crate::dashboard::Dashboard;
 use crate::failure::Failure;
 use crate::run::{Runner, monitor_and_serve};
-use crate::service::{ErrorKind, Service};
+use crate::service::{ErrorKind, Service, with_stored_consumers};
 use crate::signals::{Signals, stdout_closed};
 use crate::{demo, http, live};
 use postbox_engine::Stopped;
@@ -15,6 +15,8 @@ use std::time::Duration;
 
 /// The interval between attempts to create the tables, the same as in any other database outage.
 pub(super) const RETRY_INTERVAL: Duration = Duration::from_secs(5);
+/// The list of consumers only decides the wording of the first lines, so an outage must not delay those.
+const LISTING_TIMEOUT: Duration = Duration::from_secs(1);
 /// Reading, sending and settling overlap; the sinks' own threads do the rest.
 const WORKERS: usize = 2;
 
@@ -99,8 +101,15 @@ async fn relay(service: &Service, args: &Args) -> Result<(), Failure> {
             created = create_tables(service, database, &console) => created?,
         }
     }
+
+    // A stream without a sink prints only if its database has no consumers.
+    let stored =
+        async { if settings.feeds_subscribers() { with_stored_consumers(settings).await.ok()? } else { None } };
+    let stored = tokio::time::timeout(LISTING_TIMEOUT, Box::pin(stored)).await.ok().flatten();
+    let shown = stored.as_ref().unwrap_or(settings);
+
     if args.once {
-        warn_of_implicit_sinks(settings, &console);
+        warn_of_implicit_sinks(shown, &console);
         let stop = async { drop(tokio::time::timeout(args.timeout.unwrap_or(Duration::MAX), stop).await) };
         return Box::pin(super::once::run(service, runner, &console, args.ignore_old_dead, stop)).await;
     }
@@ -109,7 +118,7 @@ async fn relay(service: &Service, args: &Args) -> Result<(), Failure> {
     let for_demo = args.demo.then(|| DashboardSection { payloads: true, ..DashboardSection::default() });
     let dashboard = Dashboard::start(settings, settings.dashboard.as_ref().or(for_demo.as_ref()), monitors.clone())?;
     let shop = shop.map(|path| demo::open(&path, &settings.source.schema)).transpose()?;
-    announce(settings, &console, shop.is_some());
+    announce(shown, &console, shop.is_some());
     if let Some(dashboard) = dashboard.as_ref().filter(|_| args.demo) {
         console.notice(&format!("demo: a few invoices fail on purpose; find and retry them at {}", dashboard.url()));
     }
@@ -184,7 +193,10 @@ async fn create_tables(service: &Service, database: Database<'_>, console: &Cons
 
 fn warn_of_implicit_sinks(settings: &Settings, console: &Console) {
     for (name, stream) in &settings.stream {
-        if stream.sink_is_implicit && (settings.tenants.is_some() || !settings.database_of(stream).is_default()) {
+        if stream.sink_is_implicit
+            && stream.prints()
+            && (settings.tenants.is_some() || !settings.database_of(stream).is_default())
+        {
             let unless = if settings.feeds_subscribers() { ", unless a consumer has subscribed" } else { "" };
             console.notice(&format!(
                 "warning: stream {name} has no sink, so its events are printed and recorded as published{unless}; hint: \

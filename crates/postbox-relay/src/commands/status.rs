@@ -194,7 +194,10 @@ fn remarks(shard: &ShardStatus<'_>) -> Vec<String> {
         .filter(|_| status.shard == 0)
         .map(|pause| format!("{stream}: {}\n", describe_pause(stream, pause)));
     let standby = shard.standby_waits().map(|cause| format!("{name}: {cause}\n"));
-    pause.into_iter().chain(stall).chain(error).chain(standby).chain(slot).chain(retention).chain(dead).collect()
+    let conflict = shard.destinations.conflict.as_ref();
+    let conflict = conflict.map(|(conflict, hint)| escape::line(&format!("{stream}: {conflict}; hint: {hint}")) + "\n");
+
+    [pause, stall, error, conflict, standby, slot, retention, dead].into_iter().flatten().collect()
 }
 
 fn describe_slot(slot: &SlotStatus) -> String {

@@ -33,7 +33,11 @@ pub(crate) enum Reach {
 }
 
 pub(crate) async fn list(settings: &Settings) -> Result<Vec<Tenant>, Failure> {
-    Ok(Listing::new(settings)?.read().await?)
+    let tenants = Listing::new(settings)?.read().await?;
+    if tenants.is_empty() {
+        console::warning(Listing::EMPTY);
+    }
+    Ok(tenants)
 }
 
 /// The settings of the tenant with this name.
@@ -53,6 +57,11 @@ pub(crate) fn for_each(
     reach: Reach,
     command: impl Fn(&Settings) -> Result<ExitCode, Failure>,
 ) -> Result<ExitCode, Failure> {
+    // A deploy's migration has nothing to do, but a pause or an erasure must not seem to have worked.
+    if tenants.is_empty() {
+        return if reach == Reach::Each { Ok(ExitCode::SUCCESS) } else { Err(Failure::failed("there is no tenant")) };
+    }
+
     let is_search = reach == Reach::Named { is_search: true };
     let mut failed = Vec::new();
     let mut code = Code::Unwell;

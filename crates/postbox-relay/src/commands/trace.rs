@@ -1,8 +1,9 @@
 //! `postbox trace`: shows whether and when an event was published, received and applied.
 
 use super::output::{Format, print, print_json, report_errors, table};
+use crate::escape;
 use crate::failure::Failure;
-use crate::service::{ErrorKind, Partial, Service};
+use crate::service::{ErrorKind, Partial, SentTo, Service};
 use postbox_sources::admin::Trace;
 use serde_json::{Value, json};
 
@@ -25,12 +26,17 @@ pub(crate) async fn run(service: &Service, args: &Args) -> Result<(), Failure> {
         Ok(Partial { value, errors }) => {
             let (consumers, streams): (Vec<_>, Vec<_>) =
                 value.into_iter().partition(|trace| service.settings.receive.contains_key(&trace.stream));
+
+            let mut sent = Vec::new();
+            for trace in &streams {
+                sent.push((trace, service.sent_to(trace).await));
+            }
+
             if args.format.json {
-                print_json(
-                    &streams.iter().map(|trace| json!(trace)).chain(consumers.iter().map(consumer_json)).collect(),
-                )?;
+                print_json(&sent.iter().map(stream_json).chain(consumers.iter().map(consumer_json)).collect())?;
             } else {
-                let of_streams = (!streams.is_empty()).then(|| render(&streams));
+                let destinations = String::from_iter(sent.iter().filter_map(destination_line));
+                let of_streams = (!streams.is_empty()).then(|| render(&streams) + &destinations);
                 let timeline = (!service.settings.receive.is_empty()).then(|| timeline(service, &streams, &consumers));
                 print(&Vec::from_iter(of_streams.into_iter().chain(timeline)).join("\n"))?;
             }
@@ -44,6 +50,22 @@ pub(crate) async fn run(service: &Service, args: &Args) -> Result<(), Failure> {
             Err(error.into())
         }
     }
+}
+
+fn stream_json((trace, sent): &(&Trace, Option<SentTo>)) -> Value {
+    let mut object = json!(trace);
+    object["sent_to"] = json!(sent.as_ref().map(|sent| &sent.destination));
+    object
+}
+
+fn destination_line((trace, sent): &(&Trace, Option<SentTo>)) -> Option<String> {
+    let SentTo { destination, repair } = sent.as_ref()?;
+
+    let mut line = format!("{}: the destination was [{destination}]", trace.stream);
+    if let Some((current, command)) = repair {
+        line += &format!(", and is now [{current}]; hint: if that needs such events too, run `{command}`");
+    }
+    Some(escape::line(&line) + "\n")
 }
 
 fn consumer_json(Trace { stream, state, written_at, published_at, attempts, error, .. }: &Trace) -> Value {

@@ -3,7 +3,6 @@
 use super::database::Database;
 use super::sections::DeadName;
 use super::settings::Settings;
-use postbox_sinks::registry::SinkType;
 
 /// The connections that one tenant's streams need.
 #[derive(Clone, Copy, Debug)]
@@ -24,12 +23,14 @@ impl Settings {
         3 * self.stream.keys().filter_map(|name| database.stream(name)).count()
     }
 
-    /// The connections through which streams fill the queue in this database: one for each stream and consumer, and two
-    /// on PostgreSQL.
+    /// The connections through which streams fill the queues in this database: one for each stream, and two on PostgreSQL.
     pub(crate) fn inlet_connections(&self, database: Database<'_>) -> usize {
-        let into_queues = self.stream.iter().filter(|(_, stream)| stream.sink == SinkType::QUEUE);
-        let consumers = into_queues.flat_map(|(name, _)| self.consumers_fed_by(name));
-        let inlets = consumers.filter(|(_, consumer)| consumer.source.as_deref() == database.name).count();
+        let fills_database = |stream: &&String| {
+            let mut sources = self.consumers_fed_by(stream).map(|(_, consumer)| consumer.source.as_deref());
+            self.fills_queues(stream)
+                && (database.stream(stream).is_some() || sources.any(|name| name == database.name))
+        };
+        let inlets = self.stream.keys().filter(fills_database).count();
 
         if database.location().is_mysql() { inlets } else { 2 * inlets }
     }

@@ -32,7 +32,7 @@ impl Settings {
 
     /// The queues of the consumers.
     pub(crate) fn queues(&self) -> Vec<Database<'_>> {
-        let all = self.source_names().map(|name| Database { is_queue: true, ..self.database(name) });
+        let all = self.source_names().map(|name| self.database(name).queue());
         all.filter(|queue| queue.consumers().next().is_some()).collect()
     }
 
@@ -65,7 +65,7 @@ impl Settings {
     }
 
     pub(crate) fn queue_of(&self, consumer: &ReceiveSettings) -> Database<'_> {
-        Database { is_queue: true, ..self.database(consumer.source.as_deref()) }
+        self.database(consumer.source.as_deref()).queue()
     }
 
     /// The configuration of `postbox receive`: the named consumers, or all that read a broker, and no stream.
@@ -178,7 +178,7 @@ impl Settings {
 impl<'a> Database<'a> {
     pub(crate) fn location(self) -> Location {
         let source = self.section;
-        Location {
+        let location = Location {
             url: source.url().expose_secret().to_owned(),
             listen_url: source.listen_url.as_ref().map(|url| url.expose_secret().to_owned()),
             password: match (&source.password_file, &source.password) {
@@ -187,7 +187,8 @@ impl<'a> Database<'a> {
                 (None, None) => source.login_handle(),
             },
             schema: source.schema.clone(),
-        }
+        };
+        self.settings.with_claims(self, location)
     }
 
     /// The options of the existing table that the source reads. `None` for postbox's own outbox.
@@ -246,7 +247,7 @@ impl<'a> Database<'a> {
         } else if let Some(table) = self.table()? {
             Ok(Box::new(table))
         } else {
-            let SourceSettings { retention, poll_interval, .. } = *self.section;
+            let SourceSettings { chosen_retention: retention, poll_interval, .. } = *self.section;
             Ok(Box::new(OwnOutbox { location: self.location(), retention, poll_interval }))
         }
     }
@@ -269,6 +270,11 @@ impl<'a> Database<'a> {
     /// The stream with this name, if it is configured to read this database.
     pub(crate) fn stream(self, name: &str) -> Option<&'a StreamSettings> {
         self.settings.stream.get(name).filter(|stream| !self.is_queue && stream.source.as_deref() == self.name)
+    }
+
+    /// The queue in this database.
+    pub(crate) fn queue(self) -> Database<'a> {
+        Database { is_queue: true, ..self }
     }
 
     /// The names of the consumers in this queue.

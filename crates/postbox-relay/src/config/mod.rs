@@ -3,9 +3,11 @@
 //! [`Settings`] is the form that the relay runs on, and covers every key and sink. [`Config`] has public fields for
 //! programs that build a configuration in code, and converts into `Settings`. [`DEFAULT_TOML`] documents each key.
 
+mod claims;
 mod connections;
 mod dashboard;
 mod database;
+mod declarations;
 mod document;
 mod dynamodb;
 mod error;
@@ -23,7 +25,6 @@ mod settings;
 mod show;
 mod sink_tables;
 mod stream;
-mod subscribers;
 mod table;
 mod tenants;
 #[cfg(test)]
@@ -40,7 +41,8 @@ pub(crate) use load::log_format;
 #[cfg(feature = "otlp")]
 pub(crate) use observability::OtlpSection;
 pub(crate) use observability::{LogFormat, NotifySection};
-pub(crate) use receive::{Begin, DeadLetters, Field, ReceiveSettings};
+pub(crate) use postbox_sources::internal::queue::MAIN_STREAM;
+pub(crate) use receive::{Begin, DeadLetters, Field, Provenance, ReceiveSettings, topic_matches};
 pub use reference::DEFAULT_TOML;
 pub use released::{Config, SinkName, SourceSection, StreamSection, load};
 pub(crate) use scratch::SCRATCH_STREAM;
@@ -49,7 +51,6 @@ pub use sections::{DeadName, HeartbeatSection, HttpSection, Listen, RelaySection
 pub use settings::{DEFAULT_URL, Settings};
 pub(crate) use show::effective_toml;
 pub(crate) use stream::{Routing, StreamSettings};
-pub(crate) use subscribers::MAIN_STREAM;
 pub(crate) use table::SourceType;
 pub(crate) use tenants::{TenantSettings, TenantsSection};
 pub(crate) use units::{parse_rate, show_duration};

@@ -5,13 +5,15 @@ use super::settings::Settings;
 use super::sink_tables::{SinkTables, Splitter};
 use super::units::{self, show_duration, show_size};
 use super::validate::{check_name, check_source_name};
+use postbox_engine::{SourceError, SourceErrorKind};
 use postbox_sinks::connector::{RelayContext, SinkOptions, check_range};
 use postbox_sinks::internal::schemas::RegistryOptions;
 use postbox_sinks::registry::{SinkTable, SinkType};
 use postbox_sources::admin::ErrorMatch;
-use postbox_sources::internal::queue::{Policy, Recognition};
+use postbox_sources::internal::queue::{MAIN_STREAM, Names, Options, Policy, Recognition, StoredConsumer};
 use serde::de::{Error, MapAccess, Visitor};
-use serde::{Deserialize, Deserializer};
+use serde::{Deserialize, Deserializer, Serialize, Serializer};
+use serde_json::{Value, json};
 use std::time::Duration;
 
 /// The name is part of every key in the queue.
@@ -35,9 +37,9 @@ pub(crate) struct ReceiveSettings {
     pub(crate) group: Option<String>,
     pub(crate) begin: Begin,
     order: Order,
-    dead: Dead,
-    #[serde(deserialize_with = "units::duration")]
-    lease: Duration,
+    dead: Option<Dead>,
+    #[serde(deserialize_with = "units::some_duration")]
+    lease: Option<Duration>,
     pub(crate) events_max: u64,
     #[serde(deserialize_with = "units::size")]
     pub(crate) event_bytes_max: usize,
@@ -47,9 +49,18 @@ pub(crate) struct ReceiveSettings {
     pub(crate) registry: Option<RegistryOptions>,
     #[serde(skip)]
     tables: SinkTables,
-    /// The consumer is not configured, but has subscribed in the database.
     #[serde(skip)]
-    pub(crate) is_subscriber: bool,
+    pub(crate) provenance: Provenance,
+}
+
+/// How this process knows of a consumer.
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub(crate) enum Provenance {
+    File,
+    /// `postbox run --consumer`.
+    Option,
+    /// Something else has declared it.
+    Database,
 }
 
 impl Default for ReceiveSettings {
@@ -66,8 +77,8 @@ impl Default for ReceiveSettings {
             group: None,
             begin: Begin::Oldest,
             order: Order::Arrival,
-            dead: Dead::Block,
-            lease: Duration::from_secs(5),
+            dead: None,
+            lease: None,
             events_max: 1_000_000,
             event_bytes_max: 16 << 20,
             batch_max: 4096,
@@ -75,7 +86,7 @@ impl Default for ReceiveSettings {
             fields: Fields::default(),
             registry: None,
             tables: SinkTables::new(),
-            is_subscriber: false,
+            provenance: Provenance::File,
         }
     }
 }
@@ -87,7 +98,7 @@ pub(crate) enum Begin {
     Now,
 }
 
-#[derive(Clone, Copy, Debug, Deserialize, PartialEq)]
+#[derive(Clone, Copy, Debug, Deserialize, PartialEq, Serialize)]
 #[serde(rename_all = "lowercase")]
 enum Order {
     Arrival,
@@ -115,24 +126,27 @@ enum HandlerCommit {
     Allow,
 }
 
-#[derive(Clone, Debug, Deserialize)]
+#[derive(Clone, Debug, Default, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 struct Retry {
-    #[serde(deserialize_with = "units::duration")]
-    base: Duration,
-    #[serde(deserialize_with = "units::duration")]
-    pause_max: Duration,
-    attempts_max: u32,
+    #[serde(deserialize_with = "units::some_duration")]
+    base: Option<Duration>,
+    #[serde(deserialize_with = "units::some_duration")]
+    pause_max: Option<Duration>,
+    attempts_max: Option<u32>,
 }
 
-impl Default for Retry {
-    fn default() -> Retry {
-        Retry { base: Duration::from_secs(1), pause_max: Duration::from_secs(300), attempts_max: 10 }
-    }
+/// The keys that the leading relay needs from the file of the one that has declared a consumer. Databases store them.
+#[derive(Deserialize, Serialize)]
+struct RelayKeys {
+    order: Order,
+    events_max: u64,
+    event_bytes_max: usize,
+    fields: Fields,
 }
 
 /// `[receive.NAME.fields]`. `None` means the usual places.
-#[derive(Clone, Debug, Default, Deserialize)]
+#[derive(Clone, Debug, Default, Deserialize, Serialize)]
 #[serde(deny_unknown_fields, default)]
 pub(crate) struct Fields {
     pub(crate) event_id: Option<Field>,
@@ -164,6 +178,12 @@ impl std::fmt::Display for Field {
             Field::Topic => f.write_str("topic"),
             Field::Position => f.write_str("position"),
         }
+    }
+}
+
+impl Serialize for Field {
+    fn serialize<S: Serializer>(&self, to: S) -> Result<S::Ok, S::Error> {
+        to.collect_str(self)
     }
 }
 
@@ -254,9 +274,70 @@ impl Settings {
     }
 }
 
+/// Whether an entry of `topics` selects a topic.
+pub(crate) fn topic_matches(pattern: &str, topic: &str) -> bool {
+    pattern == topic || ErrorMatch::Pattern(pattern.replace('>', "*")).matches(topic)
+}
+
 impl ReceiveSettings {
-    pub(super) fn subscriber() -> ReceiveSettings {
-        ReceiveSettings { from: Some(SinkType::QUEUE), is_subscriber: true, ..ReceiveSettings::default() }
+    /// What `--consumer` stands for. `source` is that of the stream `main`.
+    pub(crate) fn subscriber(source: Option<String>) -> ReceiveSettings {
+        ReceiveSettings {
+            from: Some(SinkType::QUEUE),
+            streams: Some(vec![MAIN_STREAM.into()]),
+            source,
+            provenance: Provenance::Option,
+            ..ReceiveSettings::default()
+        }
+    }
+
+    /// How a stream fills the queue of a consumer in its own database.
+    pub(crate) fn stored(consumer: &StoredConsumer, stream: &str) -> Result<ReceiveSettings, SourceError> {
+        let settings = ReceiveSettings {
+            topics: consumer.topics(stream).unwrap_or_default(),
+            streams: Some(vec![stream.into()]),
+            dead: (consumer.policy.get("dead_blocks") == Some(&json!(false))).then_some(Dead::Skip),
+            provenance: Provenance::Database,
+            ..ReceiveSettings::subscriber(None)
+        };
+        let Some(file) = consumer.file() else { return Ok(settings) };
+
+        let unreadable = |error| {
+            let name = &consumer.name;
+            let problem = format!("cannot read the declaration of consumer {name}: {error}; hint: upgrade this relay");
+            SourceError::new(SourceErrorKind::Refused, problem)
+        };
+        let RelayKeys { order, events_max, event_bytes_max, fields } =
+            RelayKeys::deserialize(&file.relay).map_err(unreadable)?;
+
+        // A broker's fields describe that broker's messages.
+        let fields = if file.broker.is_none() { fields } else { Fields::default() };
+        Ok(ReceiveSettings { order, events_max, event_bytes_max, fields, ..settings })
+    }
+
+    /// The keys that are set, for a declaration.
+    pub(super) fn options(&self) -> Options {
+        let millis = |duration: Option<Duration>| json!(duration.map(|duration| duration.as_millis() as u64));
+        let policy = [
+            ("attempts_max", json!(self.retry.attempts_max)),
+            ("backoff_ms", millis(self.retry.base)),
+            ("backoff_max_ms", millis(self.retry.pause_max)),
+            ("lease_ms", millis(self.lease)),
+            ("dead_blocks", json!(self.dead.map(|dead| dead == Dead::Block))),
+            ("refuses_commit", json!(self.policy().refuses_commit)),
+        ];
+        let policy = policy.into_iter().filter(|(_, value)| *value != Value::Null);
+
+        let ReceiveSettings { order, events_max, event_bytes_max, .. } = *self;
+        Options {
+            event_types: Names::of(self.event_types.as_deref().unwrap_or_default()),
+            // The other brokers' `topics` name queues.
+            topics: if self.reads_groups() { Names::of(&self.topics) } else { Names::Unset },
+            broker: (!self.is_fed_by_streams()).then(|| self.origin().into()),
+            relay: json!(RelayKeys { order, events_max, event_bytes_max, fields: self.fields.clone() }),
+            policy: policy.map(|(column, value)| (column.into(), value)).collect(),
+            ..Options::default()
+        }
     }
 
     /// The name of the broker, or `queue`.
@@ -280,9 +361,7 @@ impl ReceiveSettings {
 
     /// The first entry of `topics` that matches.
     pub(crate) fn topic_for(&self, topic: &str) -> Option<&str> {
-        let matches =
-            |pattern: &&str| *pattern == topic || ErrorMatch::Pattern(pattern.replace('>', "*")).matches(topic);
-        self.topics.iter().map(String::as_str).find(matches)
+        self.topics.iter().map(String::as_str).find(|pattern| topic_matches(pattern, topic))
     }
 
     pub(crate) fn requires_sequence(&self) -> bool {
@@ -291,17 +370,18 @@ impl ReceiveSettings {
 
     pub(crate) fn policy(&self) -> Policy {
         Policy {
-            attempts_max: self.retry.attempts_max,
-            backoff: self.retry.base,
-            backoff_max: self.retry.pause_max,
-            lease: self.lease,
-            dead_blocks: self.dead == Dead::Block,
+            attempts_max: self.retry.attempts_max.unwrap_or(10),
+            backoff: self.retry.base.unwrap_or(Duration::from_secs(1)),
+            backoff_max: self.retry.pause_max.unwrap_or(Duration::from_secs(300)),
+            lease: self.lease.unwrap_or(Duration::from_secs(5)),
+            dead_blocks: self.dead != Some(Dead::Skip),
             requires_sequence: self.requires_sequence(),
             refuses_commit: self.handler_commit.map(|commit| commit == HandlerCommit::Refuse),
             event_types: self.event_types.clone(),
             recognition: self.recognition,
             id_field: self.fields.event_id.as_ref().map(Field::to_string).unwrap_or_default(),
-            is_subscriber: self.is_subscriber,
+            must_register: self.provenance == Provenance::File,
+            guard: None,
         }
     }
 
@@ -340,13 +420,14 @@ impl ReceiveSettings {
             return Err(invalid(problem, "name a field that differs for each event, or use \"position\""));
         }
         let (second, day) = (Duration::from_secs(1), Duration::from_secs(86_400));
-        check_range(&key("lease"), self.lease, second / 10..=3600 * second, show_duration)?;
+        let policy = self.policy();
+        check_range(&key("lease"), policy.lease, second / 10..=3600 * second, show_duration)?;
         check_range(&key("events_max"), self.events_max, 1..=1_000_000_000, |n| n.to_string())?;
         check_range(&key("event_bytes_max"), self.event_bytes_max, 1 << 10..=512 << 20, show_size)?;
         check_range(&key("batch_max"), self.batch_max, 1..=10_000, |n| n.to_string())?;
-        check_range(&key("retry.base"), self.retry.base, second / 1000..=day, show_duration)?;
-        check_range(&key("retry.pause_max"), self.retry.pause_max, second / 1000..=30 * day, show_duration)?;
-        Ok(check_range(&key("retry.attempts_max"), self.retry.attempts_max, 1..=1_000_000, |n| n.to_string())?)
+        check_range(&key("retry.base"), policy.backoff, second / 1000..=day, show_duration)?;
+        check_range(&key("retry.pause_max"), policy.backoff_max, second / 1000..=30 * day, show_duration)?;
+        Ok(check_range(&key("retry.attempts_max"), policy.attempts_max, 1..=1_000_000, |n| n.to_string())?)
     }
 
     fn validate_streams(&self, settings: &Settings, key: &str) -> Result<(), ConfigError> {

@@ -12,6 +12,7 @@ use super::stream::StreamSettings;
 use super::table::SourceType;
 use postbox_engine::Rule;
 use postbox_sinks::registry::SinkType;
+use postbox_sources::internal::DEFAULT_RETENTION;
 use serde::Deserialize;
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -62,7 +63,7 @@ pub struct SourceSection {
     pub password_file: Option<PathBuf>,
     /// The schema on PostgreSQL, or the prefix of the table names on SQLite.
     pub schema: String,
-    /// How long published events are kept at least.
+    /// How long published events are kept at least. The default does not shorten a period that the database stores.
     pub retention: Duration,
     /// The folder that receives events before retention deletes them. `None`: no archive.
     pub archive: Option<PathBuf>,
@@ -188,8 +189,15 @@ impl TryFrom<Settings> for Config {
 macro_rules! convert_source {
     ($($field:ident)*) => {
         impl From<SourceSection> for SourceSettings {
-            fn from(SourceSection { $($field),* }: SourceSection) -> SourceSettings {
+            fn from(section: SourceSection) -> SourceSettings {
+                // These fields cannot be unset. Each is read in the way that neither refuses a program nor deletes
+                // events.
+                let chosen_schema = Some(section.schema.clone());
+                let chosen_retention = Some(section.retention).filter(|retention| *retention != DEFAULT_RETENTION);
+
+                let SourceSection { $($field),* } = section;
                 SourceSettings {
+                    chosen_schema, chosen_retention,
                     kind: SourceType::Log, table: None, event_store: None, wal: None, dynamodb: None, mongodb: None,
                     poll_interval: None, password_command: None, password_command_timeout: None,
                     password_lifetime: None, iam: None, iam_region: None, $($field),*
@@ -201,8 +209,9 @@ macro_rules! convert_source {
             type Error = ConfigError;
 
             fn try_from(settings: SourceSettings) -> Result<SourceSection, ConfigError> {
-                match settings {
+                match settings.resolved() {
                     SourceSettings {
+                        chosen_schema: _, chosen_retention: _,
                         kind: SourceType::Log, table: None, event_store: None, wal: None, dynamodb: None, mongodb: None,
                         poll_interval: None, password_command: None, password_command_timeout: None,
                         password_lifetime: None, iam: None, iam_region: None, $($field),*

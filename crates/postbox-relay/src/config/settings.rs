@@ -11,6 +11,7 @@ use super::stream::StreamSettings;
 use super::table::{EventStoreSection, SourceType, TableSection, WalSection};
 use super::tenants::{TenantMark, TenantsSection};
 use super::units;
+use postbox_sources::internal::DEFAULT_RETENTION;
 use serde::Deserialize;
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -18,6 +19,7 @@ use std::time::Duration;
 
 /// The database that is used when the configuration names none.
 pub const DEFAULT_URL: &str = "sqlite:postbox.db";
+pub(super) const DEFAULT_SCHEMA: &str = "postbox";
 
 /// A complete configuration, for any sink. The fields are private, so that new keys break no program.
 ///
@@ -91,8 +93,8 @@ impl From<Tables> for Settings {
         let main = receive.is_empty().then(|| ("main".into(), StreamSettings::default()));
         let stream = stream.unwrap_or_else(|| main.into_iter().collect());
         Settings {
-            source,
-            sources,
+            source: source.resolved(),
+            sources: sources.into_iter().map(|(name, source)| (name, source.resolved())).collect(),
             tenants,
             tenant: None,
             relay,
@@ -131,8 +133,15 @@ pub(crate) struct SourceSettings {
     pub(crate) password_lifetime: Option<Duration>,
     pub(crate) iam: Option<Iam>,
     pub(crate) iam_region: Option<String>,
+    /// The keys `schema` and `retention`, if they are set. An unset one yields to what another service has stored.
+    #[serde(rename = "schema")]
+    pub(crate) chosen_schema: Option<String>,
+    #[serde(rename = "retention", deserialize_with = "units::some_duration")]
+    pub(crate) chosen_retention: Option<Duration>,
+    /// Their values, or else their defaults.
+    #[serde(skip)]
     pub(crate) schema: String,
-    #[serde(deserialize_with = "units::duration")]
+    #[serde(skip)]
     pub(crate) retention: Duration,
     pub(crate) archive: Option<PathBuf>,
     #[serde(deserialize_with = "units::some_duration")]
@@ -161,8 +170,10 @@ impl Default for SourceSettings {
             password_lifetime: None,
             iam: None,
             iam_region: None,
-            schema: "postbox".into(),
-            retention: Duration::from_secs(7 * 24 * 3600),
+            chosen_schema: None,
+            chosen_retention: None,
+            schema: DEFAULT_SCHEMA.into(),
+            retention: DEFAULT_RETENTION,
             archive: None,
             dead_retention: None,
             poll_interval: None,
@@ -177,6 +188,13 @@ impl Default for SourceSettings {
 }
 
 impl SourceSettings {
+    /// Completes a table that has just been deserialized.
+    pub(super) fn resolved(self) -> SourceSettings {
+        let schema = self.chosen_schema.clone().unwrap_or(self.schema);
+        let retention = self.chosen_retention.unwrap_or(self.retention);
+        SourceSettings { schema, retention, ..self }
+    }
+
     /// The name of the existing table or event store that the source reads.
     pub(crate) fn table_name(&self) -> Option<&str> {
         let of_table = self.table.as_ref().map(|table| &*table.name);

@@ -147,7 +147,14 @@ fn the_released_config_converts_without_loss() {
         // Through JSON, because programs may deserialize `Config` from any format.
         let json = serde_json::to_value(text.parse::<toml::Table>().unwrap()).unwrap();
         let released: Config = serde_json::from_value(json).unwrap();
-        assert_eq!(format!("{:#?}", Settings::from(released)), format!("{:#?}", read(&text, &[]).unwrap()));
+
+        // `Config` always names its schemas, and cannot tell the default retention from an unset one.
+        let mut expected = read(&text, &[]).unwrap();
+        for source in expected.sources.values_mut().chain([&mut expected.source]) {
+            source.chosen_schema = Some(source.schema.clone());
+            source.chosen_retention.take_if(|period| *period == postbox_sources::internal::DEFAULT_RETENTION);
+        }
+        assert_eq!(format!("{:#?}", Settings::from(released)), format!("{expected:#?}"));
     }
 }
 
@@ -351,7 +358,7 @@ fn each_source_is_read_has_a_url_and_is_an_outbox_of_its_own() {
     let alone = load(stream, &[url[0], ("DATABASE_URL", "sqlite:a.db")]).unwrap();
     assert!(alone.source.url.is_none());
     let printed = effective_toml(Some(file.path()), &[(url[0].0.to_owned(), url[0].1.to_owned())].into()).unwrap();
-    assert!(printed.contains("[sources.billing]") && printed.contains("retention = \"7d\""), "{printed}");
+    assert!(printed.contains("[sources.billing]") && printed.contains("type = \"log\""), "{printed}");
     assert_eq!(format!("{:?}", load(&printed, &[]).unwrap()), format!("{alone:?}"));
 }
 

@@ -3,7 +3,7 @@
 use super::error::ApiError;
 use super::guard::Access;
 use super::parameters::Parameters;
-use super::scope::Scope;
+use super::scope::{Scope, Scopes};
 use super::{App, operations, sampler, summary};
 use crate::service::Partial;
 use axum::extract::{Path, State};
@@ -45,14 +45,15 @@ impl App {
         let mut errors = Vec::from_iter(errors.into_iter().map(ApiError::from));
         if errors.len() >= databases { Err(errors.remove(0)) } else { Ok((value, errors)) }
     }
-
-    fn databases(&self) -> usize {
-        self.settings.stores().len()
-    }
 }
 
 async fn session(State(app): State<Arc<App>>, Extension(access): Extension<Access>) -> Json<Value> {
-    let settings = &app.settings;
+    let current = match &app.scopes {
+        Scopes::One(scope) => Some(scope.service.current().await),
+        Scopes::Tenants { .. } => None,
+    };
+    let settings = current.as_ref().map_or(&app.settings, |service| &service.settings);
+
     let mut session = json!({
         "version": env!("CARGO_PKG_VERSION"),
         "can_change": access == Access::Change,
@@ -90,7 +91,7 @@ async fn events(State(app): State<Arc<App>>, mut parameters: Parameters) -> Answ
     let limit = parameters.limit()?;
     let search = async {
         let (selection, filter) = parameters.into_search(&app, &service).await?;
-        let databases = if selection.stream.is_some() { 1 } else { app.databases() };
+        let databases = if selection.stream.is_some() { 1 } else { service.settings.stores().len() };
         App::accept(service.list(&selection, &filter, limit + 1).await?, databases)
     };
     let (mut events, errors) = app.query(search).await?;
@@ -120,8 +121,9 @@ async fn event(State(app): State<Arc<App>>, Path(id): Path<String>, mut paramete
 async fn dead_letters(State(app): State<Arc<App>>, mut parameters: Parameters) -> Answer {
     let Scope { service, .. } = app.scope(&mut parameters).await?;
     parameters.finish()?;
-    let (dead, errors) =
-        app.query(async { App::accept(service.dead_groups(&app.filter()).await?, app.databases()) }).await?;
+    let (dead, errors) = app
+        .query(async { App::accept(service.dead_groups(&app.filter()).await?, service.settings.stores().len()) })
+        .await?;
     Ok(Json(json!({ "groups": dead.groups, "is_truncated": dead.is_truncated, "errors": errors })))
 }
 
@@ -130,6 +132,6 @@ async fn operation_log(State(app): State<Arc<App>>, mut parameters: Parameters) 
     let limit = parameters.limit()?;
     parameters.finish()?;
     let (records, errors) =
-        app.query(async { App::accept(service.operation_log(limit).await, app.databases()) }).await?;
+        app.query(async { App::accept(service.operation_log(limit).await, service.settings.stores().len()) }).await?;
     Ok(Json(json!({ "operations": records, "errors": errors })))
 }

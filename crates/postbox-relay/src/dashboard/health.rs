@@ -2,7 +2,7 @@
 
 use crate::config::show_duration;
 use crate::monitor::Reason;
-use crate::service::Consumer;
+use crate::service::{Consumer, ShardStatus};
 use postbox_sources::admin::{Pause, StreamStatus};
 use serde::Serialize;
 use std::time::Duration;
@@ -89,6 +89,19 @@ pub(super) fn diagnose(
         add(Severity::Warning, "error", error.clone(), "run `postbox check`");
     }
     problems
+}
+
+/// A conflict of destinations is a warning for as long as a deploy can explain it.
+pub(super) fn diagnose_destinations(shard: &ShardStatus<'_>) -> Option<Problem> {
+    let (conflict, hint) = shard.destinations.conflict.as_ref()?;
+
+    Some(Problem {
+        severity: if conflict.is_lasting() { Severity::Failing } else { Severity::Warning },
+        stream: Some(shard.status.stream.clone()),
+        code: "destinations",
+        message: format!("The {conflict}"),
+        hint: Some(hint.clone()),
+    })
 }
 
 /// The problems of one consumer, whose name takes the place of a stream's.

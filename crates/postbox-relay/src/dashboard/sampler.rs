@@ -125,6 +125,7 @@ fn render(mut problems: Vec<Problem>, streams: &[Value], consumers: &[Value]) ->
 }
 
 async fn sample(app: &App, Scope { service, sampler }: &Scope, last: &mut Last) -> Value {
+    let service = &service.current().await;
     let settings = &service.settings;
     // A relay starts a tenant's streams, and holds their leases, only while the tenant has events.
     let needs_relay = settings.tenant.is_none();
@@ -141,6 +142,7 @@ async fn sample(app: &App, Scope { service, sampler }: &Scope, last: &mut Last) 
         let total = shards.iter().map(|shard| shard.status.clone()).reduce(StreamStatus::and).unwrap_or_default();
         let is_unowned = needs_relay && shards.iter().any(|shard| shard.status.owner.is_none());
         problems.extend(health::diagnose(name, Some(&total), is_unowned, pause.as_ref(), lag_max));
+        problems.extend(health::diagnose_destinations(&shards[0]));
         if let Some(cause) = shards.iter().find_map(|shard| shard.stall.as_deref()) {
             health::add_stall(&mut problems, name, cause);
         }

@@ -40,6 +40,11 @@ impl Scopes {
 impl App {
     /// Takes the parameter `tenant`. Without `[tenants]`, it is left over, and so is refused as unknown.
     pub(super) async fn scope(&self, parameters: &mut Parameters) -> Result<Scope, ApiError> {
+        let Scope { service, sampler } = self.select(parameters).await?;
+        Ok(Scope { service: service.current().await, sampler })
+    }
+
+    async fn select(&self, parameters: &mut Parameters) -> Result<Scope, ApiError> {
         let tenants = match &self.scopes {
             Scopes::One(scope) => return Ok(scope.clone()),
             Scopes::Tenants { tenants, .. } => tenants,

@@ -50,7 +50,9 @@ fn reports(monitor: &Monitor, all: &[Monitor], status: &ConsumerStatus) -> bool 
     }
 
     let mut streams = all.iter().flat_map(|monitor| &monitor.served);
-    streams.any(|served| served.settings.sink == SinkType::QUEUE && is_responsible(served))
+    streams.any(|served| {
+        (served.settings.sink == SinkType::QUEUE || served.settings.sink_is_implicit) && is_responsible(served)
+    })
 }
 
 /// A process that has said nothing yet resolves the incidents that its predecessor may have left open.

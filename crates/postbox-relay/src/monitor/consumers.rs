@@ -1,7 +1,7 @@
 //! Polls the status of a database's consumers, and describes why a receiver is not ready.
 
 use super::reason::{Reason, remedy};
-use super::state::{Monitor, POLL_INTERVAL};
+use super::state::{CHECK_INTERVAL, Monitor, POLL_INTERVAL};
 use crate::receive::{Receiver, Trouble};
 use postbox_sources::internal::queue::Queue;
 use std::time::{Duration, Instant};
@@ -12,15 +12,25 @@ const POLL_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Runs until the future is dropped.
 pub(super) async fn poll(monitor: &Monitor, queue: &Queue) {
+    let source = monitor.source.as_deref();
+    let list = || Vec::from_iter(monitor.queue_sinks.iter().flat_map(|sink| sink.consumers_in(source)));
+
     loop {
         let started = Instant::now();
+        let listed = list();
+        let queue = queue.including(listed.clone());
+
         // A receiver or a stream reports a database that fails.
         if let Ok(Ok(consumers)) = tokio::time::timeout(POLL_TIMEOUT, queue.consumers()).await {
             let mut observations = monitor.lock();
             observations.consumers = consumers;
             observations.polled_at = Some(Instant::now());
         }
-        tokio::time::sleep((started.elapsed() * COST_FACTOR).clamp(POLL_INTERVAL, POLL_TIMEOUT)).await;
+
+        let next_poll = Instant::now() + (started.elapsed() * COST_FACTOR).clamp(POLL_INTERVAL, POLL_TIMEOUT);
+        while Instant::now() < next_poll && list() == listed {
+            tokio::time::sleep(CHECK_INTERVAL).await;
+        }
     }
 }
 

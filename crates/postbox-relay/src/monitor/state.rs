@@ -5,9 +5,11 @@ use super::diagnosis::{History, Problem};
 use super::reason::Reason;
 use super::recipient::Recipient;
 use crate::config::{Database, Settings, StreamSettings};
-use crate::receive::Receiver;
+use crate::destinations::{Reporter, Reporters};
+use crate::receive::{QueueSink, Receiver};
 use crate::service::Service;
 use crate::streams::NamedStream;
+pub(crate) use crate::sync::locked;
 use crate::telemetry::Tally;
 use crate::tenants::{Board, Tenants};
 use postbox_engine::StreamCounters;
@@ -15,7 +17,7 @@ use postbox_sinks::connector::ConsumerLag;
 use postbox_sources::admin::{Admin, Finding, Pause, SlotStatus, StreamStatus};
 use postbox_sources::internal::queue::{ConsumerStatus, Queue};
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
 use std::time::{Duration, Instant};
 
 /// How often readiness is evaluated from the in-process counters.
@@ -34,6 +36,8 @@ pub(crate) struct MonitoredStream {
     pub(crate) tally: Arc<Tally>,
     /// The last measured lag of each consumer group. A group whose measurement failed is absent.
     pub(crate) consumer_lag: Mutex<BTreeMap<String, Vec<ConsumerLag>>>,
+    /// Unset with tenants, each of which has its own.
+    pub(super) reporter: OnceLock<Arc<Reporter>>,
     pub(super) settings: StreamSettings,
     pub(super) recipients: Vec<Recipient>,
 }
@@ -48,6 +52,8 @@ pub(crate) struct Monitor {
     pub(crate) tenants: Option<Arc<Board>>,
     pub(crate) served: Vec<MonitoredStream>,
     pub(crate) queue: Option<Arc<Queue>>,
+    /// They know the consumers that the queue's database lists.
+    pub(super) queue_sinks: Vec<QueueSink>,
     pub(crate) receivers: Vec<Arc<Receiver>>,
     pub(super) consumer_recipients: Vec<Recipient>,
     pub(crate) retention: Duration,
@@ -98,6 +104,7 @@ impl MonitoredStream {
             heartbeat: Mutex::default(),
             tally,
             consumer_lag: Mutex::default(),
+            reporter: OnceLock::new(),
             settings: settings.clone(),
             recipients: Recipient::all(all.notify.as_ref(), database, settings.dead_webhook.clone()),
         })
@@ -126,12 +133,8 @@ impl Observations {
 impl Monitor {
     /// Creates one monitor for each configured outbox and queue.
     pub(crate) fn all(service: &Service, streams: &[NamedStream], receivers: &[Arc<Receiver>]) -> Arc<[Monitor]> {
-        service
-            .settings
-            .stores()
-            .into_iter()
-            .map(|database| Monitor::new(service, database, streams, receivers))
-            .collect()
+        let stores = [service.settings.databases(), service.settings.possible_queues()].concat();
+        stores.into_iter().map(|database| Monitor::new(service, database, streams, receivers)).collect()
     }
 
     /// Creates the one monitor of a relay with tenants.
@@ -148,6 +151,7 @@ impl Monitor {
             tenants: Some(tenants.board()),
             served,
             queue: None,
+            queue_sinks: Vec::new(),
             receivers: Vec::new(),
             consumer_recipients: Vec::new(),
             retention: database.section.retention,
@@ -157,7 +161,7 @@ impl Monitor {
     }
 
     fn new(service: &Service, database: Database<'_>, all: &[NamedStream], receivers: &[Arc<Receiver>]) -> Monitor {
-        let served = all.iter().filter_map(|NamedStream { name, stream, tally }| {
+        let served = all.iter().filter_map(|NamedStream { name, stream, tally, .. }| {
             MonitoredStream::new(&service.settings, database, name, stream.counters(), tally.clone())
         });
         let served: Vec<MonitoredStream> = served.collect();
@@ -172,11 +176,29 @@ impl Monitor {
             tenants: None,
             served,
             queue: database.is_queue.then(|| service.queue(database).ok()).flatten(),
+            queue_sinks: all.iter().filter_map(|stream| stream.queues.clone()).collect(),
             receivers: receivers.cloned().collect(),
             consumer_recipients: Recipient::all(service.settings.notify.as_ref(), database, None),
             retention: database.section.retention,
             heartbeat_interval: service.settings.heartbeat.every,
             observations: Mutex::new(Observations { polled_at, reasons, ..Observations::default() }),
+        }
+    }
+
+    /// Lets the status polls compare the destinations of this monitor's streams.
+    pub(crate) fn attach(&self, reporters: &Reporters) {
+        for served in &self.served {
+            if let Some(reporter) = reporters.get(&served.stream) {
+                served.reporter.get_or_init(|| reporter);
+            }
+        }
+    }
+
+    /// How long the stream's relays have had different destinations. With tenants, the longest of these times.
+    pub(crate) fn conflict_duration(&self, served: &MonitoredStream) -> Option<Duration> {
+        match &self.tenants {
+            Some(board) => board.conflict_duration(&served.stream),
+            None => served.reporter.get()?.conflict_duration(),
         }
     }
 
@@ -221,10 +243,6 @@ impl HeartbeatState {
     pub(super) fn is_late_behind(&self, backlog_age: Duration) -> bool {
         self.outstanding.is_some_and(|(since, _)| since.elapsed() >= HEARTBEAT_TIMEOUT.max(backlog_age))
     }
-}
-
-pub(crate) fn locked<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 #[cfg(test)]

@@ -1,8 +1,10 @@
 //! Polls the database for the status of its streams, and caches the result in the [`Monitor`]. While a stream is not
-//! ready because of the database, each poll also looks for the cause, as `postbox check` does.
+//! ready because of the database, each poll also looks for the cause, as `postbox check` does. The streams'
+//! destinations are compared on the same connection.
 
 use super::reason::Reason;
-use super::state::{Monitor, MonitoredStream, POLL_INTERVAL};
+use super::state::{CHECK_INTERVAL, Monitor, MonitoredStream, POLL_INTERVAL};
+use crate::destinations::Reporter;
 use postbox_engine::SourceError;
 use postbox_sources::admin::{Admin, StreamStatus};
 use std::time::{Duration, Instant};
@@ -22,6 +24,8 @@ pub(super) async fn run(monitor: &Monitor, admin: &dyn Admin) {
     tokio::time::sleep(FIRST_POLL_DELAY).await;
     let (mut warned, mut unexplained) = (false, Vec::from_iter(&monitor.served));
     loop {
+        compare_destinations(monitor, admin, |_| true).await;
+
         let started = Instant::now();
         // The status comes last, because it is the query that notices a demoted primary and drops the connection.
         let poll = async {
@@ -57,8 +61,29 @@ pub(super) async fn run(monitor: &Monitor, admin: &dyn Admin) {
             true => tokio::time::timeout(2 * POLL_TIMEOUT, admin.blocking_problem()).await.ok().flatten(),
             false => None,
         };
-        tokio::time::sleep((elapsed * POLL_INTERVAL_FACTOR).clamp(POLL_INTERVAL, POLL_INTERVAL_MAX)).await;
+
+        let next_poll = Instant::now() + (elapsed * POLL_INTERVAL_FACTOR).clamp(POLL_INTERVAL, POLL_INTERVAL_MAX);
+        while Instant::now() < next_poll {
+            compare_destinations(monitor, admin, Reporter::is_urgent).await;
+            tokio::time::sleep(CHECK_INTERVAL).await;
+        }
     }
+}
+
+/// An unresponsive database must not delay the poll that reports it, so all streams share one timeout.
+async fn compare_destinations(monitor: &Monitor, admin: &dyn Admin, is_due: fn(&Reporter) -> bool) {
+    if monitor.lock().poll_failed {
+        return;
+    }
+
+    let all = async {
+        for served in &monitor.served {
+            if let Some(reporter) = served.reporter.get().filter(|reporter| is_due(reporter)) {
+                reporter.compare(admin).await;
+            }
+        }
+    };
+    let _ = tokio::time::timeout(POLL_TIMEOUT / 2, all).await;
 }
 
 /// A lease holder learns of a pause with each renewal. So a relay that holds every stream, and knows of no pause, saves the

@@ -36,7 +36,7 @@ impl Receiver {
     /// The database has its own lines, so its errors are left out here.
     async fn diagnose_topic(&self, topic: &str) -> Result<Vec<Diagnosis>, String> {
         let progress =
-            async || self.store.queue.progress(&self.name, topic, self.settings.origin()).await.ok().flatten();
+            async || self.store.queues.queue.progress(&self.name, topic, self.settings.origin()).await.ok().flatten();
         let stored = progress().await;
         let subscription = self.subscription(topic, false, stored.as_ref());
         let mut results = self.broker.diagnose(&subscription).await?;
@@ -71,7 +71,7 @@ impl Receiver {
         subscription: &Subscription,
         warnings: &mut Vec<String>,
     ) -> Result<Vec<String>, String> {
-        let stored = self.store.queue.recognition(&self.name).await.unwrap_or_default();
+        let stored = self.store.queues.queue.recognition(&self.name).await.unwrap_or_default();
         let rules = self.rules(&subscription.topic, self.settings.recognition.unwrap_or(stored));
 
         let batch = Vec::from_iter(log.recent(subscription, SAMPLES).await?.into_iter().map(Fetched::Message));

@@ -3,6 +3,7 @@
 use super::decode::{Rules, Translation};
 use super::health::{Health, TopicHealth, Trouble};
 use super::pump::Pump;
+use super::queues::RENEWAL_INTERVAL;
 use super::store::Store;
 use crate::config::{Begin, ReceiveSettings, Settings};
 use crate::failure::{Failure, with_causes};
@@ -109,7 +110,24 @@ impl Receiver {
     }
 
     /// Runs until the stop signal. Every error is reported and retried.
-    pub(crate) async fn run(&self, mut stopped: watch::Receiver<bool>) {
+    pub(crate) async fn run(&self, stopped: watch::Receiver<bool>) {
+        let queues = &self.store.queues;
+        let declare = async {
+            loop {
+                queues.maintain().await;
+                sleep(RENEWAL_INTERVAL).await;
+            }
+        };
+
+        tokio::select! {
+            biased; // the declarations' renewals never end
+            () = Box::pin(self.stand_by_and_lead(stopped)) => {}
+            () = Box::pin(declare) => {}
+        }
+        queues.withdraw().await;
+    }
+
+    async fn stand_by_and_lead(&self, mut stopped: watch::Receiver<bool>) {
         // After an outage, the lease's holder gets time to return, so that the broker need not deliver its batch again.
         let mut patient_until = Instant::now();
         while !*stopped.borrow() {

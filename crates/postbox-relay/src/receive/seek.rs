@@ -12,7 +12,7 @@ impl Receiver {
             return Err(Failure::usage(format!("consumer {} has no position in {broker}", self.name))
                 .remedy("use the broker's own tools, or resend events with `postbox reconcile --consumer`"));
         };
-        let Some(progress) = self.store.queue.progress(&self.name, topic, broker).await? else {
+        let Some(progress) = self.store.queues.queue.progress(&self.name, topic, broker).await? else {
             return Err(
                 Failure::failed("this version of the queue stores no positions").remedy("run `postbox migrate queue`")
             );

@@ -1,135 +1,291 @@
-//! `sink = "queue"`: delivers a stream straight into the queues of the consumers that have `from = "queue"`. Events pass
-//! through the receiver's decoder, so a handler sees the same event as behind a broker.
+//! Delivers a stream straight into consumers' queues, for `sink = "queue"` and for a stream without a sink.
+//!
+//! The consumers are those that the stream's database lists, and those that the file has in other databases. The statement
+//! that stores a batch also tests that the list is unchanged. So a consumer gets every event that commits after its
+//! declaration, whichever relay has the lease, and whenever that relay started.
 
-use super::decode::{self, Rules};
-use super::store::Store;
-use crate::config::{ReceiveSettings, Settings};
+use super::decode::is_heartbeat;
+use super::handover::Handover;
+use super::queues::{Queues, RENEWAL_INTERVAL};
+use super::room::{Room, full_message};
+use super::targets::{Target, targets};
+use crate::config::{MAIN_STREAM, Settings};
 use crate::failure::{Failure, with_causes};
 use async_trait::async_trait;
-use postbox_engine::{Headers, Limits, Message, SendError, SendErrorKind, Sink, SourceError};
+use futures_util::future::join_all;
+use postbox_engine::{Limits, Message, Route, SendError, SendErrorKind, Sink, SourceError};
 use postbox_sinks::connector::{Connector, Destinations, Diagnosis};
-use postbox_sinks::internal::receive::{BATCH_BYTES, Fetched, Incoming};
-use postbox_sources::internal::queue::{Fate, QueueEvent, Recognition};
-use std::collections::HashSet;
+use postbox_sinks::internal::receive::BATCH_BYTES;
+use postbox_sources::internal::queue::{Fate, QueueEvent, Roster};
+use std::collections::{HashMap, HashSet};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::time::Duration;
+use tokio::sync::Mutex;
+
+const NO_SUBSCRIBER: &str = "no consumer has subscribed, so events wait in the outbox; hint: add --migrate and \
+    --consumer NAME to `postbox run`, or run `postbox consumers add NAME`";
+const NEEDS_SINK: &str = "consumers have subscribed, but a stream without a sink serves them only if nothing else is \
+    configured; hint: set sink = \"queue\" under [stream.main]";
+const ROW_DELETED: &str = "the consumer's row was deleted; hint: run `postbox repair`";
 
 /// The wait before an event is tried again whose topic has no consumer.
 const UNSUBSCRIBED_BACKOFF: Duration = Duration::from_secs(5);
 
 /// A second batch in flight could overtake the first.
-pub(super) const LIMITS: Limits =
-    Limits { batch_max: 4096, bytes_max: BATCH_BYTES, in_flight_max: 1, keeps_key_order: true };
+const LIMITS: Limits = Limits { batch_max: 4096, bytes_max: BATCH_BYTES, in_flight_max: 1, keeps_key_order: true };
 
-pub(crate) struct QueueSink {
-    consumers: Vec<(ReceiveSettings, Store)>,
+type Outcomes = Vec<Result<(), SendError>>;
+
+/// Clones share their connections.
+#[derive(Clone)]
+pub(crate) struct QueueSink(Arc<Shared>);
+
+struct Shared {
+    settings: Arc<Settings>,
+    stream: String,
+    /// If false, the sink only keeps the consumers' events from the fallback.
+    fills_queues: bool,
+    databases: Vec<Arc<Queues>>,
+    handover: Option<Handover>,
+    /// Takes the events in a database that has never had a consumer. Without it, they wait.
+    fallback: Option<Arc<dyn Connector>>,
+    /// Consumers vanish only if their table is emptied, which must not send their events to the fallback.
+    has_seen_consumers: AtomicBool,
+    /// By source and consumer.
+    rooms: Mutex<HashMap<(Option<String>, String), Room>>,
+}
+
+/// One database's share of a batch.
+struct Delivery<'a> {
+    queues: &'a Queues,
+    roster: Arc<Roster>,
+    batches: Vec<(Target, Vec<QueueEvent>)>,
 }
 
 impl QueueSink {
     /// Does not connect.
-    pub(crate) fn new(settings: &Settings, stream: &str) -> Result<QueueSink, Failure> {
-        let mut consumers = Vec::new();
-        for (name, section) in settings.consumers_fed_by(stream) {
-            consumers.push((section.clone(), Store::new(settings, name)?));
-        }
-        // A consumer can subscribe later.
-        if consumers.is_empty() && !settings.feeds_subscribers() {
+    pub(crate) fn new(
+        settings: &Settings,
+        stream: &str,
+        route: Route,
+        fallback: Option<Arc<dyn Connector>>,
+    ) -> Result<QueueSink, Failure> {
+        let configured = Vec::from_iter(settings.consumers_fed_by(stream));
+        let beside = settings.queue_beside(stream);
+        if configured.is_empty() && (stream != MAIN_STREAM || beside.is_none()) {
             return Err(Failure::usage(format!("stream.{stream}.sink is \"queue\", but no consumer reads it")).remedy(
                 "add a table such as [receive.billing], with from = \"queue\", or add the stream to a \
                  consumer's `streams`",
             ));
         }
-        Ok(QueueSink { consumers })
+
+        let mut databases: Vec<Arc<Queues>> = Vec::new();
+        for database in beside.into_iter().chain(configured.iter().map(|(_, consumer)| settings.queue_of(consumer))) {
+            if databases.iter().all(|known| known.source.as_deref() != database.name) {
+                databases.push(Queues::new(settings, database, |name| configured.iter().any(|(own, _)| *own == name))?);
+            }
+        }
+
+        let settings = Arc::new(settings.clone());
+        Ok(QueueSink(Arc::new(Shared {
+            stream: stream.into(),
+            fills_queues: settings.fills_queues(stream),
+            handover: settings.needs_no_file(stream).then(|| Handover::new(&settings, &databases[0], route)),
+            settings,
+            databases,
+            fallback,
+            has_seen_consumers: false.into(),
+            rooms: Mutex::default(),
+        })))
     }
 
-    fn require_consumer(&self, topic: &str) -> Result<(), SendError> {
-        if self.consumers.iter().any(|(section, _)| section.may_receive(topic)) {
-            return Ok(());
-        }
-        let message = format!(
-            "no consumer receives the topic {topic:?}; hint: add it to the `topics` of one, or add a route with ignore = true"
-        );
-        Err(SendError {
-            retry_after: Some(UNSUBSCRIBED_BACKOFF),
-            ..SendError::new(SendErrorKind::PlaceUnavailable, message)
-        })
+    /// The names of the consumers in this source's database that the sink has last seen.
+    pub(crate) fn consumers_in(&self, source: Option<&str>) -> Vec<String> {
+        let Shared { settings, stream, databases, .. } = &*self.0;
+        let roster = databases.iter().find(|queues| queues.source.as_deref() == source).and_then(|it| it.last_roster());
+
+        let targets = roster.and_then(|roster| targets(settings, stream, source, &roster).ok());
+        targets.into_iter().flatten().map(|target| target.name).collect()
     }
 
-    /// The event for each consumer that wants it. An undecodable one is dead in the stream, whose retry decodes it again.
-    fn decode(&self, message: &Message) -> Result<Vec<(usize, QueueEvent)>, SendError> {
-        if decode::is_heartbeat(message.event.aggregate_type(), message.event.event_type()) {
-            return Ok(Vec::new());
-        }
-        self.require_consumer(&message.destination)?;
-        let wanting =
-            self.consumers.iter().enumerate().filter(|(_, (section, _))| section.may_receive(&message.destination));
-        let decode = |(n, (settings, _)): (usize, &(ReceiveSettings, Store))| {
-            // Both kinds of recognition read postbox's own messages alike.
-            let rules = Rules { settings, recognition: Recognition::Whole, topic: &message.destination };
-            match decode::event(fetched(message), decode::Translation::default(), rules) {
-                QueueEvent { fate: Fate::Undecodable(error), .. } => {
-                    Err(SendError::new(SendErrorKind::Rejected, error))
+    /// Keeps this process's declarations alive until `stop`, whether or not it has the stream's lease.
+    pub(crate) async fn maintain(&self, stop: impl Future<Output = ()>) {
+        let Shared { databases, handover, .. } = &*self.0;
+        let renew = async {
+            loop {
+                join_all(databases.iter().map(|queues| queues.maintain())).await;
+                if let Some(handover) = handover {
+                    handover.maintain().await;
                 }
-                event => Ok((n, event)),
+                tokio::time::sleep(RENEWAL_INTERVAL).await;
             }
         };
-        wanting.map(decode).collect()
-    }
 
-    /// Takes one batch per consumer. Each queue drops what it has already, so all can be sent again after a failure.
-    async fn store(&self, batches: &[Vec<QueueEvent>]) -> Result<(), SendError> {
-        for ((_, store), events) in self.consumers.iter().zip(batches).filter(|(_, events)| !events.is_empty()) {
-            if !store.has_room().await.map_err(unavailable)? {
-                return Err(SendError::new(SendErrorKind::Unavailable, store.full_message()));
-            } else if !store.add(None, None, events).await.map_err(unavailable)? {
-                return Err(SendError::new(
-                    SendErrorKind::Unavailable,
-                    "the consumer's row was deleted; hint: run `postbox migrate`",
-                ));
+        tokio::select! {
+            biased; // the renewals never end
+            () = stop => {}
+            () = Box::pin(renew) => {}
+        }
+        join_all(databases.iter().map(|queues| queues.withdraw())).await;
+    }
+}
+
+impl Shared {
+    /// `None` if a list of consumers has changed. Each queue drops what it has already, so all can be sent again.
+    async fn try_send(&self, batch: &[Message]) -> Result<Option<Outcomes>, SendError> {
+        if let Some(handover) = &self.handover {
+            handover.finish().await.map_err(unavailable)?;
+        }
+
+        let mut deliveries = self.deliveries().await.map_err(unavailable)?;
+        let has_consumers = deliveries.iter().any(|delivery| !delivery.batches.is_empty());
+        let outcomes = distribute(batch, &mut deliveries);
+
+        for delivery in &deliveries {
+            if !self.store(delivery).await? {
+                return Ok(None);
             }
         }
-        Ok(())
+
+        match self.fallback.as_ref().filter(|_| !self.has_seen_consumers.load(Relaxed)) {
+            _ if has_consumers => Ok(Some(outcomes)),
+            Some(fallback) => Ok(Some(fallback.dyn_send(batch).await)),
+            None if self.fills_queues => Err(SendError::new(SendErrorKind::Unavailable, NO_SUBSCRIBER)),
+            None => Err(SendError::new(SendErrorKind::Unavailable, NEEDS_SINK)),
+        }
+    }
+
+    /// An empty delivery for each database.
+    async fn deliveries(&self) -> Result<Vec<Delivery<'_>>, SourceError> {
+        let mut deliveries = Vec::new();
+
+        for queues in &self.databases {
+            // A relay whose file has all its consumers in other databases needs no privileges on this queue.
+            let is_optional = queues.own.is_empty() && self.databases.len() > 1;
+            let roster = if is_optional { queues.roster_if_readable().await? } else { Some(queues.roster().await?) };
+            let Some(roster) = roster else { continue };
+
+            let mut consumers = roster.consumers.iter();
+            let has_any = consumers.any(|consumer| consumer.is_subscribed.is_some() || consumer.gets(&self.stream));
+            self.has_seen_consumers.fetch_or(has_any, Relaxed);
+
+            let targets = targets(&self.settings, &self.stream, queues.source.as_deref(), &roster)?;
+            let batches =
+                targets.into_iter().filter(|_| self.fills_queues).map(|target| (target, Vec::new())).collect();
+            deliveries.push(Delivery { queues, roster, batches });
+        }
+        Ok(deliveries)
+    }
+
+    /// Returns false if the database's list has changed.
+    async fn store(&self, Delivery { queues, roster, batches }: &Delivery<'_>) -> Result<bool, SendError> {
+        let mut rooms = self.rooms.lock().await;
+        let mut is_confirmed = false;
+        let mut problem = None;
+
+        for (target, events) in batches.iter().filter(|(_, events)| !events.is_empty()) {
+            let room = rooms.entry((queues.source.clone(), target.name.clone())).or_default();
+            if !room.is_left(queues, target).await.map_err(unavailable)? {
+                problem = Some(full_message(&target.name, target.settings.events_max));
+                break;
+            }
+
+            room.add(events.len());
+            let store = queues.with_inlet(target, |inlet| async move { inlet.store(None, None, events).await });
+            if !store.await.map_err(unavailable)? {
+                problem = Some(ROW_DELETED.into());
+                break;
+            }
+            is_confirmed = roster.guard.is_some();
+        }
+
+        let is_current = is_confirmed && problem.is_none() || queues.confirm(roster).await.map_err(unavailable)?;
+        match problem {
+            Some(problem) if is_current => Err(SendError::new(SendErrorKind::Unavailable, problem)),
+            _ => Ok(is_current),
+        }
     }
 }
 
-pub(super) fn unavailable(error: SourceError) -> SendError {
-    SendError::new(SendErrorKind::Unavailable, format!("cannot store in a consumer's queue: {}", with_causes(&error)))
+/// Adds each message to the batches of the consumers that want it.
+fn distribute(batch: &[Message], deliveries: &mut [Delivery<'_>]) -> Outcomes {
+    let mut failed_keys = HashSet::new();
+
+    let admit = |message: &Message| {
+        let key = message.event.key();
+        if failed_keys.contains(&key) {
+            return Err(SendError::new(SendErrorKind::Behind, "an earlier event of the aggregate failed"));
+        }
+
+        let outcome = add(message, deliveries);
+        failed_keys.extend(outcome.is_err().then_some(key));
+        outcome
+    };
+    batch.iter().map(admit).collect()
 }
 
-/// The message as a broker would deliver it.
-fn fetched(message: &Message) -> Fetched {
-    let (event, mut headers) = (&message.event, Headers::with_capacity(message.headers.bytes() + 128));
-    headers.push("event_id", message.id_text().as_bytes());
-    headers.push("event_type", event.event_type().as_bytes());
-    headers.push("aggregate_type", event.aggregate_type().as_bytes());
-    message.headers.iter().for_each(|(name, value)| headers.push(name, value));
-    let (key, body) = (Some(event.aggregate_id().into()), message.body().map(<[u8]>::to_vec));
-    Fetched::Message(Incoming { key, headers, body, position: Some(message.id_text()), ..Incoming::default() })
+/// A message that any consumer cannot decode is dead in the stream, whose retry decodes it again.
+fn add(message: &Message, deliveries: &mut [Delivery<'_>]) -> Result<(), SendError> {
+    if is_heartbeat(message.event.aggregate_type(), message.event.event_type()) {
+        return Ok(());
+    }
+
+    let batches = deliveries.iter_mut().flat_map(|delivery| &mut delivery.batches);
+    let mut decoded = Vec::new();
+    for (target, events) in batches.filter(|(target, _)| target.wants(message)) {
+        match target.decode(message) {
+            QueueEvent { fate: Fate::Undecodable(error), .. } => {
+                return Err(SendError::new(SendErrorKind::Rejected, error));
+            }
+            event => decoded.push((events, event)),
+        }
+    }
+
+    if decoded.is_empty() {
+        return Err(unread_topic(&message.destination));
+    }
+    decoded.into_iter().for_each(|(events, event)| events.push(event));
+    Ok(())
+}
+
+fn unread_topic(topic: &str) -> SendError {
+    let message = format!(
+        "no consumer receives the topic {topic:?}; hint: add it to the `topics` of one, or add a route with ignore = true"
+    );
+    SendError { retry_after: Some(UNSUBSCRIBED_BACKOFF), ..SendError::new(SendErrorKind::PlaceUnavailable, message) }
+}
+
+fn unavailable(error: SourceError) -> SendError {
+    SendError::new(SendErrorKind::Unavailable, format!("cannot store in a consumer's queue: {}", with_causes(&error)))
 }
 
 impl Sink for QueueSink {
     fn limits(&self) -> Limits {
-        LIMITS
+        // The fallback is standard output, whose limits also suit a queue.
+        self.0.fallback.as_ref().map_or(LIMITS, |fallback| fallback.dyn_limits())
     }
 
-    async fn send(&self, batch: &[Message]) -> Vec<Result<(), SendError>> {
-        let (mut failed_keys, mut batches) = (HashSet::new(), vec![Vec::new(); self.consumers.len()]);
-        let admit = |message: &Message| {
-            let key = message.event.key();
-            if failed_keys.contains(&key) {
-                return Err(SendError::new(SendErrorKind::Behind, "an earlier event of the aggregate failed"));
+    /// The relay calls this before each lease term.
+    fn prepare(&self) {
+        self.0.handover.iter().for_each(Handover::begin);
+    }
+
+    async fn send(&self, batch: &[Message]) -> Outcomes {
+        loop {
+            match Box::pin(self.0.try_send(batch)).await {
+                Ok(Some(outcomes)) => return outcomes,
+                Ok(None) => {}
+                Err(error) => return vec![Err(error); batch.len()],
             }
-            let events = self.decode(message).inspect_err(|_| _ = failed_keys.insert(key))?;
-            events.into_iter().for_each(|(consumer, event)| batches[consumer].push(event));
-            Ok(())
-        };
-        let outcomes = Vec::from_iter(batch.iter().map(admit));
-        let stored = Box::pin(self.store(&batches)).await;
-        outcomes.into_iter().map(|outcome| outcome.and(stored.clone())).collect()
+        }
     }
 
     async fn check(&self) -> Result<(), SendError> {
-        for (_, store) in &self.consumers {
-            Box::pin(store.call(|_| async { Ok(()) })).await.map_err(unavailable)?;
+        for Delivery { queues, batches, .. } in Box::pin(self.0.deliveries()).await.map_err(unavailable)? {
+            for (target, _) in &batches {
+                Box::pin(queues.with_inlet(target, |_| async { Ok(()) })).await.map_err(unavailable)?;
+            }
         }
         Ok(())
     }
@@ -141,10 +297,16 @@ impl Connector for QueueSink {
         Err("a queue would take a dead letter for its event; hint: remove the key".into())
     }
 
-    /// Does not connect, which would store the consumers' policies. `postbox check` tests their databases separately.
+    /// Does not connect, which would declare the consumers. `postbox check` has added the stored ones to the settings.
     async fn diagnose(&self, destinations: &Destinations<'_>) -> Vec<Diagnosis> {
-        let topics = destinations.fixed.iter().filter(|topic| **topic != "postbox");
-        let problems = topics.filter_map(|topic| self.require_consumer(topic).err()).map(Diagnosis::failed);
-        std::iter::once(Diagnosis::passed(format!("consumers: {}", self.consumers.len()))).chain(problems).collect()
+        let consumers = Vec::from_iter(self.0.settings.consumers_fed_by(&self.0.stream));
+        if consumers.is_empty() {
+            return vec![Diagnosis::failed(NO_SUBSCRIBER)];
+        }
+
+        let is_read = |topic: &str| topic == "postbox" || consumers.iter().any(|(_, it)| it.may_receive(topic));
+        let unread = destinations.fixed.iter().filter(|topic| !is_read(topic));
+        let problems = unread.map(|topic| Diagnosis::failed(unread_topic(topic)));
+        std::iter::once(Diagnosis::passed(format!("consumers: {}", consumers.len()))).chain(problems).collect()
     }
 }

@@ -75,8 +75,8 @@ impl Service {
         for (name, _) in self.settings.receive.iter().filter(|(_, consumer)| !consumer.is_fed_by_streams()) {
             report.add(self.check_broker(name).await);
         }
-        if healthy.contains(&None) {
-            report.findings.extend(self.unserved_subscribers().await);
+        if healthy.len() == self.settings.databases().len() {
+            report.findings.extend(self.check_stored_consumers().await);
         }
         if report.problems() == 0 {
             // Parts that are valid on their own may still conflict.
@@ -99,6 +99,7 @@ impl Service {
         for queue in self.settings.queues() {
             report.add(self.check_queue(queue).await);
         }
+        report.findings.extend(self.check_stored_consumers().await);
         report
     }
 
@@ -126,11 +127,16 @@ impl Service {
         Ok(findings)
     }
 
-    /// Reports the streams that make no progress. A relay may meet a problem that no check from here can see.
+    /// Reports the streams that make no progress, or have several destinations. A relay may meet a problem that no check
+    /// from here can see.
     async fn check_progress(&self, database: Database<'_>) -> Result<Vec<Finding>, Failure> {
         let admin = self.admin(database)?;
         let (status, errors) = (admin.status().await?, admin.lease_errors().await?);
         let mut findings = Vec::new();
+        for first in status.iter().filter(|shard| shard.shard == 0) {
+            findings.extend(self.check_destinations(database, &first.stream).await?);
+        }
+
         for shard in &status {
             let (stream, halts) =
                 (&shard.stream, database.stream(&shard.stream).is_some_and(|s| s.dead == DeadName::Halt));

@@ -16,11 +16,14 @@ fn kept_open(settings: &Settings, database: Database<'_>, status: &[StreamStatus
     let shards = streams.map(|(name, stream)| stream.shards.map_or_else(|| stored(name), usize::from)).sum();
 
     let reading = settings.stream_connections(database, shards);
-    let listing = usize::from(database.name.is_none() && settings.may_have_subscribers());
+    // Without a consumer, a stream only reads their list.
+    if database.queue().consumers().next().is_none() {
+        return (reading + usize::from(database.name.is_none() && settings.may_have_subscribers())) as i64;
+    }
+
     let inlets = settings.inlet_connections(database);
     let monitoring = usize::from(inlets > 0);
-
-    (reading + listing + inlets + monitoring) as i64
+    (reading + inlets + monitoring) as i64
 }
 
 pub(super) async fn check(

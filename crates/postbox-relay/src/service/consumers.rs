@@ -9,7 +9,7 @@ use postbox_sinks::connector::Diagnosis;
 use postbox_sinks::registry::SinkType;
 use postbox_sources::admin::Finding;
 use postbox_sources::internal::objects;
-use postbox_sources::internal::queue::{ConsumerStatus, Inlet, Running, WorkerStatus};
+use postbox_sources::internal::queue::{ConsumerStatus, Running, WorkerStatus};
 use serde_json::{Value, json};
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -81,7 +81,7 @@ impl Consumer<'_> {
             code: "unhandled",
             stops_all: false,
             message: format!("Events that wait for a handler: {}", work.unhandled),
-            hint: "deploy a worker that handles their type and version",
+            hint: "deploy a worker that handles their type and version; a type that nobody declares lapses after 5 minutes",
         });
         [absent, slow, unhandled].into_iter().flatten()
     }
@@ -137,14 +137,6 @@ impl Service {
             Consumer { database, from: section.origin(), needs_receiver: !section.is_fed_by_streams(), status }
         };
         Ok(database.consumers().map(consumer).collect())
-    }
-
-    /// Stores the policies of a database's consumers, so that workers can start before a receiver has run.
-    pub(crate) async fn register_consumers(&self, database: Database<'_>) -> Result<(), Error> {
-        for name in database.consumers() {
-            Box::pin(Inlet::open(&self.queue(database)?, name, &self.settings.receive[name].policy())).await?;
-        }
-        Ok(())
     }
 
     /// Checks a queue's database, and reports the consumers in it that make no progress.

@@ -4,7 +4,7 @@ use super::error::{Error, ErrorKind};
 use super::sources::Service;
 use crate::config::Database;
 use postbox_sources::admin::{Admin, Migrated, Resend, Roles, SlotStatus, StatusUpdates};
-use postbox_sources::internal::objects;
+use postbox_sources::internal::{OwnOutbox, SourceOptions, objects};
 use std::sync::Arc;
 
 const REMOVE_FIRST: &str = "remove the stream from its relays' configuration, restart them, and then retire it";
@@ -26,14 +26,27 @@ impl Service {
     }
 
     pub(crate) async fn migrate(&self, database: Database<'_>, part: &str) -> Result<Migrated, Error> {
-        Ok(self.installer(database)?.migrate(part).await?)
+        let installer = self.installer(database)?;
+        let mut migrated = installer.migrate(part).await?;
+
+        if let Some(retention) = database.section.chosen_retention.filter(|_| part == "outbox") {
+            let has_changed = installer.store_retention(retention).await?;
+            migrated.retention_changed |= has_changed && migrated.from > 0;
+        }
+        Ok(migrated)
+    }
+
+    /// Lets relays without `source.archive` remove expired events again.
+    pub(crate) async fn stop_archiving(&self, database: Database<'_>) -> Result<(), Error> {
+        Ok(self.installer(database)?.stop_archiving().await?)
     }
 
     /// A queue is installed like the other parts of postbox's schema.
     pub(crate) fn installer(&self, database: Database<'_>) -> Result<Arc<dyn Admin>, Error> {
         let admin = self.admin(database)?;
         if database.is_queue {
-            Ok(postbox_sources::open_admin(&database.location(), database.section.retention)?)
+            let retention = database.section.chosen_retention;
+            Ok(OwnOutbox { location: database.location(), retention, poll_interval: None }.admin()?)
         } else {
             Ok(admin)
         }

@@ -4,43 +4,50 @@
 //! returns typed results. It never prints or prompts, and never blocks the runtime. A task that needs a preview has two
 //! steps: `plan_..` applies the guards and returns a plan, and only that plan can be executed.
 
+mod backfill;
 mod check;
 mod connections;
 mod consumers;
+mod destinations;
 mod erase;
 mod error;
 mod events;
 mod leftovers;
 mod maintenance;
+mod membership;
 mod operations;
 mod pause;
 mod preview;
 mod reconcile;
+mod roster;
+mod roster_checks;
 mod schemas;
 mod search;
 mod seek;
 mod sources;
 mod status;
-mod subscribers;
 mod survey;
 mod takeover;
 mod tenants;
 #[cfg(test)]
 mod tests;
 
+pub(crate) use backfill::BackfillRequest;
 pub(crate) use check::CheckReport;
 pub(crate) use consumers::Consumer;
+pub(crate) use destinations::SentTo;
 pub(crate) use erase::EraseRequest;
 pub(crate) use error::{Error, ErrorKind};
 pub(crate) use events::EventDetail;
 pub(crate) use leftovers::{Leftovers, Run};
+pub(crate) use membership::Membership;
 pub(crate) use operations::{OperationPlan, OperationRequest};
 pub(crate) use reconcile::{ReconcileProgress, ReconcileRequest, Reconciliation};
+pub(crate) use roster::with_stored_consumers;
 pub(crate) use schemas::RegisterRequest;
 pub(crate) use search::{STATES, parse_header, parse_header_name, parse_moment, parse_rate};
 pub(crate) use seek::SeekRequest;
 pub(crate) use sources::{Partial, Service};
 pub(crate) use status::{ShardStatus, Status};
-pub(crate) use subscribers::with_subscribers;
 pub(crate) use survey::{TenantState, TenantStatus, check_tenants, survey};
 pub(crate) use tenants::{Listing, Tenant};

@@ -7,6 +7,7 @@ use super::error::{Error, ErrorKind};
 use super::operations::OperationRequest;
 use super::sources::Service;
 use crate::config::ReceiveSettings;
+use crate::receive::advice;
 use crate::streams;
 use postbox_engine::internal::swap_event_id;
 use postbox_engine::{Event, Route};
@@ -15,6 +16,7 @@ use postbox_sinks::internal::{Expiry, Search, Sought};
 use postbox_sources::Location;
 use postbox_sources::acts::{Counts, Moment, PIECE, Selection, Verb};
 use postbox_sources::admin::{Admin, Filter};
+use postbox_sources::internal::queue::{Link, Queue};
 use postbox_sources::internal::{Inbox, open_inbox};
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
@@ -64,6 +66,8 @@ pub(crate) struct Reconciliation {
     pub(crate) unverifiable: BTreeMap<String, u64>,
     /// The events that need not have arrived, by state.
     pub(crate) excluded: Counts,
+    /// The events that the consumer has received, but passed over because of their type.
+    pub(crate) ignored: u64,
     /// A likely mistake in the request.
     pub(crate) warning: Option<String>,
 }
@@ -85,7 +89,7 @@ impl Reconciliation {
 /// Where events are looked for.
 enum Target<'a> {
     Sink(&'a dyn Connector),
-    Inbox { inbox: Box<dyn Inbox>, consumer: &'a str, expiry: Expiry },
+    Inbox { inbox: Box<dyn Inbox>, consumer: &'a str, expiry: Expiry, queue: Option<Arc<Link>> },
 }
 
 impl Service {
@@ -118,7 +122,7 @@ impl Service {
         };
         let admin = self.admin(self.settings.database_of(stream))?;
         for (topic, mut search) in list(&*admin, (&*sink, &route), request, progress, &mut result).await? {
-            let expiry = target.search(&topic, &mut search).await?;
+            let expiry = target.search(&topic, &mut search, &mut result).await?;
             let mut absent = search.into_absent();
             absent.sort_by_key(|event| (event.written_at, event.id));
             let before = absent.len();
@@ -229,12 +233,26 @@ impl<'a> Target<'a> {
                 "the inbox no longer keeps such old ids",
             ),
         };
-        Ok(Target::Inbox { inbox, consumer, expiry })
+
+        // An inbox needs no queue beside it, and its reader no privileges on one.
+        let listed = async {
+            let link = Link::open(&Arc::new(Queue::new(location, Vec::new()).ok()?)).await.ok()?;
+            let roster = Box::pin(link.roster()).await.ok().filter(|roster| roster.has_declarations())?;
+            Some((link, roster.get(consumer)?.clone()))
+        };
+        let Some((link, stored)) = listed.await else {
+            return Ok(Target::Inbox { inbox, consumer, expiry, queue: None });
+        };
+
+        let counts = link.passed_over(&stored, usage.retention).await?;
+        result.warning =
+            advice::passed_over(&stored, &counts).map(|advice| advice.to_string()).or(result.warning.take());
+        Ok(Target::Inbox { inbox, consumer, expiry, queue: Some(link) })
     }
 
-    async fn search(&self, topic: &str, search: &mut Search) -> Result<Expiry, Error> {
-        let (inbox, consumer, expiry) = match self {
-            Target::Inbox { inbox, consumer, expiry } => (inbox, consumer, expiry),
+    async fn search(&self, topic: &str, search: &mut Search, result: &mut Reconciliation) -> Result<Expiry, Error> {
+        let (inbox, consumer, expiry, queue) = match self {
+            Target::Inbox { inbox, consumer, expiry, queue } => (inbox, consumer, expiry, queue),
             Target::Sink(sink) => {
                 let unavailable = |message| Error { kind: ErrorKind::Unavailable, message, hint: None };
                 return sink.search(topic, search).await.map_err(unavailable);
@@ -246,6 +264,9 @@ impl<'a> Target<'a> {
                 break;
             }
             inbox.received(consumer, &ids).await?.into_iter().for_each(|id| search.tick(id.into_bytes()));
+            if let Some(queue) = queue {
+                result.ignored += queue.ignored(consumer, &ids).await?.len() as u64;
+            }
         }
         Ok(expiry.clone())
     }

@@ -1,6 +1,7 @@
 //! Holds one `Admin` per database, and finds the databases that a request applies to.
 
 use super::error::Error;
+use super::roster::Current;
 use crate::config::{Database, Settings};
 use postbox_sources::admin::Admin;
 use postbox_sources::internal::queue::Queue;
@@ -13,6 +14,7 @@ pub(crate) struct Service {
     /// By the source's key. An invalid source fails only the requests that need it.
     admins: BTreeMap<String, Result<Arc<dyn Admin>, Error>>,
     queues: BTreeMap<String, Result<Arc<Queue>, Error>>,
+    pub(super) current: tokio::sync::Mutex<Current>,
 }
 
 /// The results from the databases that answered, and the errors of the others.
@@ -35,10 +37,20 @@ impl Service {
             let admin = database.open_admin();
             (database.key(), admin.map_err(|error| database.misconfigured(error).into()))
         });
-        let queues = settings.queues().into_iter().map(|database| {
+        let queues = settings.possible_queues().into_iter().map(|database| {
             (database.key(), database.open_queue().map_err(|error| database.misconfigured(error).into()))
         });
-        Service { admins: admins.collect(), queues: queues.collect(), settings: Arc::new(settings.clone()) }
+        Service {
+            admins: admins.collect(),
+            queues: queues.collect(),
+            settings: Arc::new(settings.clone()),
+            current: Default::default(),
+        }
+    }
+
+    /// A service for the same outboxes, over the same connections, with other consumers.
+    pub(super) fn with_settings(&self, settings: &Settings) -> Service {
+        Service { admins: self.admins.clone(), current: Current::fixed().into(), ..Service::new(settings) }
     }
 
     /// Direct access without guards, for the service itself and for the relay's monitoring.

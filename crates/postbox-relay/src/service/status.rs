@@ -1,5 +1,6 @@
 //! The progress of all streams, read from their tables. No relay needs to be running.
 
+use super::destinations::Destinations;
 use super::error::Error;
 use super::sources::{Partial, Service};
 use super::takeover;
@@ -30,6 +31,8 @@ pub(crate) struct ShardStatus<'a> {
     pub(crate) pause: Option<Pause>,
     /// Why the shard makes no progress, if that is known.
     pub(crate) stall: Option<String>,
+    /// Those of the whole stream. Empty except in its first shard.
+    pub(crate) destinations: Destinations,
     lease: Option<HeldLease>,
 }
 
@@ -41,7 +44,7 @@ impl ShardStatus<'_> {
 
     /// The form that `postbox status --json` and the API share.
     pub(crate) fn to_json(&self) -> Value {
-        let ShardStatus { database, status, slot, pause, stall, lease } = self;
+        let ShardStatus { database, status, slot, pause, stall, destinations, lease } = self;
         let seconds = |age: Option<Duration>| age.map(|age| age.as_millis() as f64 / 1_000.0);
         json!({
             "source": database.name,
@@ -68,6 +71,8 @@ impl ShardStatus<'_> {
             "standby_waits": self.standby_waits(),
             "slot": slot,
             "paused": pause,
+            "destination_conflict": destinations.conflict_json(),
+            "destination_changes": destinations.changes_json(),
         })
     }
 }
@@ -116,8 +121,8 @@ impl Service {
                 ))
             })
             .await;
-        results.map(|results| {
-            let mut all = None;
+        let mut status = results.map(|results| {
+            let mut all: Option<Status<'_>> = None;
             for (database, (stored, slots, pauses, errors, leases)) in results {
                 let Status { shards, unstarted } = all.get_or_insert_default();
                 let streams = self.settings.stream.keys().map(String::as_str);
@@ -132,11 +137,21 @@ impl Service {
                     let lease =
                         leases.iter().find(|lease| (&lease.stream, lease.shard) == (&shard.stream, shard.shard));
                     let status = StreamStatus { last_error, ..shard.clone() };
-                    ShardStatus { database, status, slot, pause, stall, lease: lease.cloned() }
+                    let destinations = Destinations::default();
+                    ShardStatus { database, status, slot, pause, stall, destinations, lease: lease.cloned() }
                 }));
             }
             all
-        })
+        });
+
+        if let Some(Status { shards, .. }) = &mut status.value {
+            for ShardStatus { database, status, destinations, .. } in shards {
+                if status.shard == 0 {
+                    *destinations = self.destinations(*database, &status.stream).await.unwrap_or_default();
+                }
+            }
+        }
+        status
     }
 }
 

@@ -146,6 +146,10 @@ impl TenantStatus {
         } else if has_failed_events {
             self.worsen(TenantState::Warning, format!("{stream}: events have failed"));
         }
+        if let Some((conflict, _)) = &shard.destinations.conflict {
+            let state = if conflict.is_lasting() { TenantState::Failing } else { TenantState::Warning };
+            self.worsen(state, format!("{stream}: {conflict}"));
+        }
         if let Some(stall) = stall {
             self.worsen(TenantState::Failing, format!("{stream}: {stall}"));
         }

@@ -43,6 +43,10 @@ pub(crate) struct Listing {
 type Row = Vec<String>;
 
 impl Listing {
+    /// A new service has no tenant yet, but an empty listing can also be a mistake.
+    pub(crate) const EMPTY: &str =
+        "the listing has no tenant; hint: if there are some, check tenants.query or tenants.file";
+
     /// Does not connect.
     pub(crate) fn new(settings: &Settings) -> Result<Listing, Error> {
         let Some(section) = settings.tenants.clone() else {
@@ -55,14 +59,9 @@ impl Listing {
         Ok(Listing { settings: Arc::new(settings.clone()), section, directory, last: Default::default() })
     }
 
-    /// The tenants, in the order of their names. An empty listing is an error, because it is more often a mistake than a
-    /// fact.
+    /// The tenants, in the order of their names.
     pub(crate) async fn read(&mut self) -> Result<Vec<Tenant>, Error> {
         let rows = self.rows().await?;
-        if rows.is_empty() {
-            return Err(Error::refused("the listing has no tenant", "check tenants.query or tenants.file"));
-        }
-
         if rows != self.last.0 {
             let tenants = resolve(&self.settings, &rows);
             self.last = (rows, tenants);
@@ -89,16 +88,18 @@ impl Listing {
         Ok((tenant.ok_or_else(unknown)?, is_listed))
     }
 
-    /// Joins the relays that serve the same tenants, and returns them. `None` if they cannot find each other.
-    pub(crate) async fn call_roll(&mut self) -> Result<Option<Roll>, Error> {
+    /// Joins the relays that read the same listing, and returns them. `None` if they cannot find each other. `served`
+    /// is a digest of the tenants that this relay has found there.
+    pub(crate) async fn call_roll(&mut self, served: u64) -> Result<Option<Roll>, Error> {
         let TenantsSection { query, file, url, schema, .. } = &self.section;
         let source = &self.settings.source;
         let streams = Vec::from_iter(self.settings.stream.keys());
         let purpose = format!("{:?}", (query, file, url, schema, &source.schema, source.table_name(), streams));
         let group = postbox_engine::key_of("tenants", &purpose) as u32;
+        let listing = postbox_engine::key_of(&served.to_string(), &purpose) as u32;
 
         let Some(directory) = &mut self.directory else { return Ok(None) };
-        Ok(directory.call_roll(group).await?)
+        Ok(directory.call_roll(group, listing).await?)
     }
 
     async fn rows(&mut self) -> Result<BTreeSet<Row>, Error> {

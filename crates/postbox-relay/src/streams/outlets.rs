@@ -1,17 +1,18 @@
 //! The parts of the streams that all tenants share: the sinks, the schemas and the counters. They last as long as the
 //! relay, while a tenant's streams are built for each of its turns.
 
-use super::{Builder, NamedStream, Parts, check_destinations, ready_sink_and_route, route, schemas, source_config};
+use super::{
+    Builder, NamedStream, Parts, check_destinations, looks_for_consumers, queue_sink, ready_sink_and_route, route,
+    schemas, source_config,
+};
 use crate::config::Settings;
 use crate::failure::Failure;
-use crate::receive::QueueSink;
 use crate::telemetry::Tally;
 use futures_util::future::BoxFuture;
 use postbox_engine::internal::{for_short_terms, new_totals};
 use postbox_engine::{DynSink, Hands, Limits, Message, SendError, SourceError, StreamCounters};
 use postbox_sinks::connector::Connector;
 use postbox_sinks::internal::schemas::StreamSchemas;
-use postbox_sinks::registry::SinkType;
 use postbox_sources::internal::separate_databases;
 use postbox_sources::internal::tenants::Probe;
 use std::collections::BTreeMap;
@@ -26,8 +27,8 @@ pub(crate) struct Outlets {
 
 /// One stream's shared parts.
 pub(crate) struct Outlet {
-    /// `None` for `sink = "queue"`, which delivers into the tenant's own database.
-    sink: Option<Arc<dyn Connector>>,
+    /// A stream that fills queues gets another sink for each tenant's own database.
+    sink: Arc<dyn Connector>,
     schemas: Option<Arc<dyn StreamSchemas>>,
     pub(crate) tally: Arc<Tally>,
     /// The sum of the counters of all turns.
@@ -40,9 +41,9 @@ impl Outlets {
         let builder = Builder::new(sample)?;
 
         let mut by_stream = BTreeMap::new();
-        for (name, stream) in &sample.stream {
+        for name in sample.stream.keys() {
             let (sink, _) = ready_sink_and_route(sample, name)?;
-            let sink = (stream.sink != SinkType::QUEUE).then(|| sink.into());
+            let sink = sink.into();
 
             let outlet = Outlet { sink, schemas: schemas(sample, name)?, tally: Arc::default(), totals: new_totals() };
             by_stream.insert(name.clone(), outlet);
@@ -68,12 +69,13 @@ impl Outlets {
 
         let mut streams = Vec::new();
         for (name, Outlet { sink, schemas, tally, .. }) in &self.by_stream {
-            let sink = match sink {
-                Some(shared) => shared.clone(),
-                None => Arc::new(QueueSink::new(tenant, name)?),
-            };
             let route = route(tenant, name)?;
-            check_destinations(name, &tenant.stream[name], &route, &*sink)?;
+            check_destinations(name, &tenant.stream[name], &route, &**sink)?;
+
+            let mut sink = sink.clone();
+            if looks_for_consumers(tenant, name) {
+                sink = Arc::new(queue_sink(tenant, name, sink)?);
+            }
 
             let parts =
                 Parts { sink: Box::new(SharedSink(sink)), route, schemas: schemas.clone(), tally: tally.clone() };

@@ -1,8 +1,10 @@
 //! What this relay knows about its tenants. The visitors write it, and monitoring reads it without touching a database.
 
+use crate::config::Settings;
+use crate::destinations::Reporter;
 use postbox_sources::admin::StreamStatus;
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::{Duration, Instant};
 
 #[derive(Default)]
@@ -27,6 +29,7 @@ pub(crate) struct ListingHealth {
 pub(super) struct Entry {
     pub(super) name: String,
     health: Mutex<Health>,
+    reporters: OnceLock<BTreeMap<String, Arc<Reporter>>>,
 }
 
 #[derive(Clone, Default)]
@@ -88,6 +91,16 @@ impl Board {
         self.inner().is_first_relay
     }
 
+    /// The longest time for which a stream's relays have had different destinations in any working tenant.
+    pub(crate) fn conflict_duration(&self, stream: &str) -> Option<Duration> {
+        self.inner().working().filter_map(|entry| entry.reporters.get()?.get(stream)?.conflict_duration()).max()
+    }
+
+    /// Whether no working tenant comes before this one.
+    pub(super) fn is_first_tenant(&self, name: &str) -> bool {
+        self.inner().working().next().is_some_and(|first| first.name == name)
+    }
+
     pub(super) fn set_first_relay(&self, is_first: bool) {
         self.inner().is_first_relay = is_first;
     }
@@ -103,7 +116,7 @@ impl Board {
 
     pub(super) fn add(&self, name: &str) -> Arc<Entry> {
         let health = Mutex::new(Health { name: name.into(), ..Health::default() });
-        let entry = Arc::new(Entry { name: name.into(), health });
+        let entry = Arc::new(Entry { name: name.into(), health, reporters: OnceLock::new() });
 
         self.inner().tenants.insert(name.into(), entry.clone());
         entry
@@ -118,7 +131,19 @@ impl Board {
     }
 }
 
+impl Inner {
+    fn working(&self) -> impl Iterator<Item = &Arc<Entry>> {
+        self.tenants.values().filter(|entry| entry.health().error.is_none())
+    }
+}
+
 impl Entry {
+    /// The reporters of the tenant's destinations, by stream. They outlast its turns.
+    pub(super) fn reporters(&self, settings: &Settings) -> &BTreeMap<String, Arc<Reporter>> {
+        let reporter = |name: &String| (name.clone(), Arc::new(Reporter::new(settings, name)));
+        self.reporters.get_or_init(|| settings.stream.keys().map(reporter).collect())
+    }
+
     pub(super) fn health(&self) -> MutexGuard<'_, Health> {
         self.health.lock().unwrap_or_else(PoisonError::into_inner)
     }

@@ -9,6 +9,8 @@
 
 mod board;
 mod budget;
+mod declarations;
+mod destinations;
 mod policy;
 mod relays;
 mod server;
@@ -46,6 +48,8 @@ pub(crate) struct Tenants {
     servers: BTreeMap<String, Arc<Server>>,
     /// The listed tenants, by name. Dropping the sender stops a visitor.
     served: BTreeMap<String, (Tenant, watch::Sender<()>)>,
+    /// A hash of the tenants that have a visitor.
+    digest: u64,
     visitors: JoinSet<Stopped>,
 }
 
@@ -79,6 +83,7 @@ impl Tenants {
             listing: Listing::new(settings)?,
             servers: BTreeMap::new(),
             served: BTreeMap::new(),
+            digest: 0,
             visitors: JoinSet::new(),
         }))
     }
@@ -111,13 +116,15 @@ impl Tenants {
         let refresh_interval = self.context.section.refresh_interval;
         let mut refresh_at = Instant::now();
 
-        loop {
-            self.call_roll().await;
+        // The first visitors need their share of the budget.
+        self.call_roll().await;
 
+        loop {
             if refresh_at <= Instant::now() {
                 let pause = if self.refresh().await { refresh_interval } else { RETRY_INTERVAL.min(refresh_interval) };
                 refresh_at = Instant::now() + pause;
             }
+            self.call_roll().await;
 
             while let Some(ended) = self.visitors.try_join_next() {
                 ended.unwrap_or_else(|panic| std::panic::resume_unwind(panic.into_panic()));
@@ -128,7 +135,7 @@ impl Tenants {
 
     /// Without a roll, this relay looks after every tenant that no other relay holds.
     async fn call_roll(&mut self) {
-        let called = timeout(ROLL_TIMEOUT, self.listing.call_roll()).await;
+        let called = timeout(ROLL_TIMEOUT, self.listing.call_roll(self.digest)).await;
         if let Ok(Err(error)) = &called {
             tracing::debug!(%error, "could not find the other relays");
         }
@@ -137,7 +144,7 @@ impl Tenants {
         if relays.update(called.ok().and_then(Result::ok).flatten()) {
             self.servers.values().for_each(|server| server.share_among(relays.count()));
         }
-        self.context.board.set_first_relay(relays.is_first());
+        self.context.board.set_first_relay(relays.is_first(2 * self.context.section.refresh_interval + ROLL_TIMEOUT));
     }
 
     /// Reads the listing, and starts and stops visitors to match it. Returns false, and stops none, if that fails.
@@ -153,6 +160,17 @@ impl Tenants {
                 return false;
             }
         };
+
+        // A relay without tenants is ready, but a listing that has become empty is more often a mistake than a fact.
+        if listed.is_empty() && !self.served.is_empty() {
+            if board.note_listing(Some(Listing::EMPTY)) {
+                tracing::warn!(error = %Listing::EMPTY, tenants = self.served.len(), "the known tenants continue");
+            }
+            return false;
+        }
+        if listed.is_empty() && board.listing().read_at.is_none() {
+            tracing::warn!("{}", Listing::EMPTY);
+        }
 
         let before = self.served.len();
         self.served.retain(|name, (known, _)| listed.get(name).is_some_and(|tenant| tenant.is_same(known)));
@@ -170,6 +188,9 @@ impl Tenants {
         }
         added.into_iter().for_each(|tenant| self.start(tenant));
 
+        let visited = self.served.iter().filter(|(_, (tenant, _))| tenant.place.is_ok());
+        self.digest = visited.fold(0, |digest, (name, _)| digest ^ postbox_engine::key_of("tenant", name));
+
         board.note_listing(None);
         true
     }
@@ -182,8 +203,15 @@ impl Tenants {
         match &tenant.place {
             Ok(place) => {
                 let server = self.servers.entry(place.server.clone()).or_insert_with(|| Server::new(context));
+                let comparisons = destinations::run(context.clone(), server.clone(), place.clone(), entry.clone());
                 let visitor = Visitor::new(context.clone(), server.clone(), place.clone(), entry, stopped);
-                self.visitors.spawn(visitor.run());
+                self.visitors.spawn(async {
+                    tokio::select! {
+                        biased; // only the visitor ends
+                        stopped = Box::pin(visitor.run()) => stopped,
+                        () = comparisons => Stopped::Clean,
+                    }
+                });
             }
             Err(error) => entry.set_error(Some(error.with_hint())),
         }

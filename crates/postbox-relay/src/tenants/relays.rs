@@ -1,57 +1,81 @@
 //! Divides the tenants among the live relays. Each relay computes the same division from the same roll, and a relay that
-//! joins or leaves moves only its own share.
+//! joins or leaves moves only its own share. A relay leaves a tenant only to a peer, which is a relay with the same
+//! listing.
 
 use postbox_sources::internal::tenants::Roll;
 use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, Instant};
 
 /// Whose job a tenant is.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Duty {
     Own,
-    /// Another relay's. This relay checks now and then that the tenant is not left waiting, because the other one may
-    /// have an older listing.
+    /// A peer's. This relay checks now and then that the tenant is not left waiting.
     Foreign,
-    /// The relays cannot find each other, so the tenant goes to whichever finds its events first.
+    /// The relays cannot find each other, or the one whose share it is may not know it. So the tenant goes to whichever
+    /// finds its events first.
     Open,
 }
 
 #[derive(Default)]
-pub(super) struct Relays(Mutex<Option<Roll>>);
+pub(super) struct Relays(Mutex<State>);
+
+#[derive(Default)]
+struct State {
+    roll: Option<Roll>,
+    /// Since when some relay has had another listing.
+    differs_since: Option<Instant>,
+}
 
 impl Relays {
-    /// Returns whether the roll has changed.
+    /// Returns whether a relay has joined or left.
     pub(super) fn update(&self, roll: Option<Roll>) -> bool {
-        let mut known = self.roll();
-        if *known == roll {
-            return false;
-        }
+        let mut state = self.state();
+        let has_changed = state.roll.as_ref().map(|known| &known.all) != roll.as_ref().map(|roll| &roll.all);
 
         match &roll {
+            _ if !has_changed => {}
             Some(roll) => tracing::info!(relays = roll.all.len(), "dividing the tenants among the relays"),
             None => tracing::warn!("lost sight of the other relays; serving every tenant that has no relay"),
         }
-        *known = roll;
-        true
+
+        let differs = roll.as_ref().is_some_and(|roll| roll.peers != roll.all);
+        state.differs_since = differs.then(|| state.differs_since.unwrap_or_else(Instant::now));
+        state.roll = roll;
+        has_changed
     }
 
     pub(super) fn count(&self) -> usize {
-        self.roll().as_ref().map_or(1, |roll| roll.all.len().max(1))
+        self.state().roll.as_ref().map_or(1, |roll| roll.all.len().max(1))
     }
 
-    /// Whether no other relay is known to come before this one.
-    pub(super) fn is_first(&self) -> bool {
-        self.roll().as_ref().is_none_or(|roll| roll.all.first() == Some(&roll.me))
+    /// Whether no other relay is known to come before this one. Once the listings have differed for `patience`, only
+    /// peers count, because the others cannot report on all of this relay's tenants.
+    pub(super) fn is_first(&self, patience: Duration) -> bool {
+        let state = self.state();
+        let Some(Roll { me, all, peers }) = &state.roll else { return true };
+
+        let is_lasting = state.differs_since.is_some_and(|since| since.elapsed() >= patience);
+        let relays = if is_lasting { peers } else { all };
+        relays.first() == Some(me)
     }
 
     pub(super) fn duty(&self, tenant: &str) -> Duty {
-        let roll = self.roll();
-        let Some(Roll { me, all }) = &*roll else { return Duty::Open };
+        let state = self.state();
+        let Some(Roll { me, all, peers }) = &state.roll else { return Duty::Open };
 
-        let owner = all.iter().max_by_key(|relay| postbox_engine::key_of(&relay.to_string(), tenant));
-        if owner == Some(me) { Duty::Own } else { Duty::Foreign }
+        let weight = |relay: &&u16| postbox_engine::key_of(&relay.to_string(), tenant);
+        let is_owner_among = |relays: &[u16]| relays.iter().max_by_key(weight) == Some(me);
+        if is_owner_among(all) {
+            Duty::Own
+        } else if is_owner_among(peers) {
+            Duty::Open
+        } else {
+            Duty::Foreign
+        }
     }
 
-    fn roll(&self) -> MutexGuard<'_, Option<Roll>> {
+    fn state(&self) -> MutexGuard<'_, State> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
@@ -63,8 +87,23 @@ mod tests {
 
     fn share(me: u16, all: &[u16]) -> BTreeSet<u32> {
         let relays = Relays::default();
-        relays.update(Some(Roll { me, all: all.into() }));
+        relays.update(Some(Roll { me, all: all.into(), peers: all.into() }));
         (0..300).filter(|tenant| relays.duty(&format!("tenant-{tenant}")) == Duty::Own).collect()
+    }
+
+    #[test]
+    fn peers_leave_nothing_to_a_relay_with_another_listing() {
+        let peers = [1, 2].map(|me| {
+            let relays = Relays::default();
+            relays.update(Some(Roll { me, all: vec![0, 1, 2], peers: vec![1, 2] }));
+            relays
+        });
+
+        for tenant in (0..300).map(|tenant| format!("tenant-{tenant}")) {
+            assert_eq!(peers.iter().filter(|relays| relays.duty(&tenant) != Duty::Foreign).count(), 1);
+        }
+        assert_eq!(peers.each_ref().map(|relays| relays.is_first(Duration::MAX)), [false, false]);
+        assert_eq!(peers.each_ref().map(|relays| relays.is_first(Duration::ZERO)), [true, false]);
     }
 
     #[test]

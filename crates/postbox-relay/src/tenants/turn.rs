@@ -68,9 +68,19 @@ impl<'a> Turn<'a> {
         let mut tasks = JoinSet::new();
 
         for (position, NamedStream { name, stream, .. }) in context.outlets.streams(settings)?.into_iter().enumerate() {
+            let admin = settings.source_database().open_admin()?;
+            let reporter = entry.reporters(settings)[&*name].clone();
+            reporter.watch(stream.counters());
+
             let (stop, stopped) = oneshot::channel::<()>();
             streams.push(RunningStream { name, counters: stream.counters(), stop: Some(stop) });
-            tasks.spawn(async move { (position, stream.run(async { drop(stopped.await) }).await) });
+            tasks.spawn(async move {
+                let result = stream.run(async { drop(stopped.await) }).await;
+                if matches!(result, Ok(Stopped::Clean)) {
+                    reporter.finish(&*admin).await;
+                }
+                (position, result)
+            });
         }
 
         let began = Instant::now();

@@ -3,6 +3,7 @@
 
 use super::Context;
 use super::board::{Activity, Entry};
+use super::declarations;
 use super::policy::{Plan, SLICE};
 use super::relays::Duty;
 use super::server::Server;
@@ -86,7 +87,15 @@ impl Visitor {
     }
 
     /// Runs until it is stopped. Returns how the turn ended that was running then, if any.
-    pub(super) async fn run(mut self) -> Stopped {
+    pub(super) async fn run(self) -> Stopped {
+        let server = self.server.clone();
+        let place = self.place.clone();
+        let declare = declarations::run(&server, &place.settings, self.stopped.clone());
+
+        tokio::join!(Box::pin(self.visit_until_stopped()), Box::pin(declare)).0
+    }
+
+    async fn visit_until_stopped(mut self) -> Stopped {
         let interval = self.context.section.probe_interval;
         // The name spreads the probes over the interval.
         let offset = postbox_engine::key_of("probe", &self.entry.name) as f64 / u64::MAX as f64;

@@ -147,6 +147,7 @@ fn own_tests_pass(library: &str, task: &str) {
     let mut test = tasks(library, task);
     test.env("TEST_REQUIRE_DATABASES", "1");
     test.env("TEST_DATABASE_URL", Postgres::shared(PgVersion::installed()).admin_url());
+    test.env("TEST_MYSQL_URL", format!("mysql://root@127.0.0.1:{}", MariaDb::shared().port()));
     if matches!(library, "typescript" | "python") {
         test.env("TEST_MONGODB_URL", postbox_testkit::brokers::mongodb::shared_database().unwrap());
     }

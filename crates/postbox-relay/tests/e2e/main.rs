@@ -55,6 +55,8 @@ mod dba;
 #[cfg(feature = "server-tests")]
 mod debezium;
 #[cfg(feature = "server-tests")]
+mod deploys;
+#[cfg(feature = "server-tests")]
 mod dynamodb;
 #[cfg(feature = "server-tests")]
 mod examples;

@@ -5,6 +5,7 @@ use super::types::{
 };
 use super::{Attempt, Filter, Pause, PauseChange, SearchIndex};
 use crate::admin::acts::{Act, Counts, Done, Listed, Record, Selection, Shown};
+use crate::admin::destinations::StoredDestinations;
 use crate::admin::erasure::{Erased, Erasure};
 use crate::admin::leases::{HeldLease, LeaseReport};
 use crate::admin::scan::{Scanned, Visit};
@@ -102,6 +103,18 @@ pub trait Admin: Send + Sync {
     #[doc(hidden)]
     async fn has_sink(&self, stream: &str) -> Result<bool, SourceError> {
         Err(unsupported("reading a stream's sink", self.name()))
+    }
+
+    /// Reads the document through which the stream's relays compare their destinations.
+    #[doc(hidden)]
+    async fn destinations(&self, stream: &str) -> Result<StoredDestinations, SourceError> {
+        Ok(StoredDestinations::Absent)
+    }
+
+    /// Replaces that document if it is still `old`. After `false`, the caller reads it again.
+    #[doc(hidden)]
+    async fn replace_destinations(&self, stream: &str, old: &str, new: &str) -> Result<bool, SourceError> {
+        Err(unsupported("storing destinations", self.name()))
     }
 
     /// Deletes what postbox stores of one aggregate, or only counts it. Safe to repeat.
@@ -240,6 +253,18 @@ pub trait Admin: Send + Sync {
     /// concurrently.
     async fn migrate(&self, part: &str) -> Result<Migrated, SourceError> {
         Err(unsupported("migrate", self.name()))
+    }
+
+    /// Stores the retention period, unless [`Admin::migrate`] does. Returns whether it has changed.
+    #[doc(hidden)]
+    async fn store_retention(&self, period: Duration) -> Result<bool, SourceError> {
+        Ok(false)
+    }
+
+    /// Lets relays without an archive remove expired events, although another relay has had one.
+    #[doc(hidden)]
+    async fn stop_archiving(&self) -> Result<(), SourceError> {
+        Ok(())
     }
 
     /// The SQL that [`Admin::migrate`] would run on an empty database.

@@ -1,6 +1,7 @@
 //! What operators can ask of a source: the [`Admin`] interface and its results. The engine does not use this module.
 
 pub(crate) mod acts;
+pub(crate) mod destinations;
 #[allow(missing_docs, reason = "only `internal` exports it")]
 pub(crate) mod erasure;
 pub(crate) mod history;

@@ -14,5 +14,7 @@ pub mod mysql;
 pub(crate) mod postgres;
 #[cfg(feature = "postgres")]
 pub(crate) mod queue_faults;
+#[cfg_attr(not(any(feature = "postgres", feature = "sqlite")), allow(dead_code, reason = "no source stores it"))]
+pub(crate) mod retention;
 #[cfg(feature = "postgres")]
 pub(crate) mod sql;

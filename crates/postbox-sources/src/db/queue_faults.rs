@@ -158,9 +158,9 @@ fn rebuild_mysql_lanes_sql(schema: &str, heads: &str, version: i32) -> Vec<Strin
         1 => "state = 'done'",
         _ => "state = 'done' OR started_by IS NOT NULL OR outcome <=> 'ended'",
     };
-    // Before version 5, any worker deletes the leases that would tell.
+    // Before version 6, any worker deletes the leases that would tell.
     let is_in_doubt = match version {
-        ..5 => "TRUE".to_owned(),
+        ..6 => "TRUE".to_owned(),
         _ => format!("consumer IN (SELECT consumer FROM {schema}.queue_lease WHERE {has_no_lane})"),
     };
 

@@ -5,6 +5,7 @@ use super::now;
 use super::state::lease::{Acquired, Stored};
 use super::state::store::Store;
 use crate::config::{SourceConfig, Told};
+use crate::db::retention;
 use crate::error::sink_not_configured;
 use crate::shared::crashes;
 use crate::shared::lease::{Attempt, Holder, Lease, LeaseStore, RETRY_PAUSE, Renewal};
@@ -117,6 +118,10 @@ impl LeaseStore for KeyedLeases {
         // A stream that has lost its position fails here, before the lease is written.
         let unread = self.step("find the checkpoint in its log", self.store.outbox.unread(&stored.checkpoint, 1)).await;
         unread.map_err(|error| error.for_stream(&config.stream))?;
+
+        if retention::is_chosen(config.retention) {
+            self.step("store the retention period", self.store.store_retention(config.retention)).await?;
+        }
 
         // Set before the write, because a write can succeed without a reply.
         holder.set_may_hold_lease(true);

@@ -8,6 +8,7 @@ use super::state::row::Row;
 use super::state::store::Store;
 use crate::admin::acts::{Act, Moment};
 use crate::config::SourceConfig;
+use crate::db::retention;
 use crate::shared::capture::{Progress, StateStore};
 use crate::shared::lease::Holder;
 use async_trait::async_trait;
@@ -89,7 +90,10 @@ async fn expire(store: &Store, held: &Mutex<HeldRows>, config: &SourceConfig) ->
     };
 
     let mut rows = held.lock().await;
-    rows.delete(expired(HeldState::Discarded, config.retention)).await?;
+    if rows.index.rows().any(expired(HeldState::Discarded, config.retention)) {
+        let retention = retention::effective(config.retention, store.retention().await?);
+        rows.delete(expired(HeldState::Discarded, retention)).await?;
+    }
 
     let is_due = |age: &Duration| rows.index.rows().any(expired(HeldState::Dead, *age));
     let Some(age) = config.dead_retention.filter(is_due) else { return Ok(()) };

@@ -1,7 +1,7 @@
 //! Implements [`Admin`] for the queue, so that event commands and the dashboard treat a consumer like a stream. An event's
 //! time of writing is its time of arrival, and its time of publishing is when a worker applied it.
 
-use super::Queue;
+use super::{Queue, version};
 use crate::admin::acts::{Act, Counts, Done, Listed, Payload, Record, Selection, Shown};
 use crate::admin::erasure::{Erased, Erasure};
 use crate::admin::{Admin, Filter, Finding, Pause, PauseChange, Progress, StreamStatus, Trace, rfc3339};
@@ -78,7 +78,7 @@ impl Admin for Queue {
     }
 
     /// The inbox, which drops duplicates, has the id of each event that has arrived. An event that is there but no
-    /// longer in the queue counts as applied.
+    /// longer in the queue counts as applied, unless it was ignored.
     async fn trace(&self, event_id: &str) -> Result<Vec<Trace>, SourceError> {
         let schema = &self.schema;
         let dialect = self.dialect;
@@ -98,7 +98,7 @@ impl Admin for Queue {
         );
 
         // The queue is read last, because an event that arrives between the two statements must not look applied.
-        let read_inbox_then_queue = format!(
+        let mut read_inbox_then_queue = format!(
             "SELECT consumer, 'applied', {accepted_at}, {first_applied_at}, 0, NULL
              FROM {schema}.inbox i
              WHERE {ours} AND event_id = {id};
@@ -111,6 +111,16 @@ impl Admin for Queue {
             applied_at = dialect.micros("applied_at"),
             ours = self.consumers_sql(None),
         );
+        if self.version().await? >= version::DECLARATIONS {
+            read_inbox_then_queue += &format!(
+                "; SELECT consumer, 'ignored', {ignored_at}, NULL, 0, NULL
+                 FROM {schema}.queue_ignored
+                 WHERE {ours} AND event_id = {id}",
+                ignored_at = dialect.micros("ignored_at"),
+                ours = self.consumers_sql(None),
+            );
+        }
+
         let rows = self.query("trace the event", read_inbox_then_queue).await?;
         let trace = |row: &Row| Trace {
             stream: row.text(0),

@@ -2,7 +2,7 @@
 //! also refuses to open on an unsuitable database. A finding with `ok: true` and a remedy is a warning.
 
 use super::status::LONG;
-use super::{MIGRATE_HINT, Queue};
+use super::{MIGRATE_HINT, Queue, version};
 use crate::admin::Finding;
 use crate::db::queue_faults;
 use crate::db::sql::{Connection, Dialect};
@@ -84,13 +84,18 @@ impl Queue {
             }
         }
 
-        if !self.has_workers().await? {
+        let installed = self.version().await?;
+        if installed < version::WORKERS {
             warnings.push(warning("warning: this version of the queue cannot guard handlers or show workers"));
         }
-        if !self.has_topics().await? {
+        if installed < version::TOPICS {
             warnings.push(warning("warning: this version of the queue stores no positions, so a restore loses events"));
         }
-        if self.dialect == Dialect::MySql && self.has_workers().await? && !self.has_one_retry_policy().await? {
+        if installed < version::DECLARATIONS {
+            warnings
+                .push(warning("warning: in this version of the queue, a deploy that adds a consumer can lose events"));
+        }
+        if self.dialect == Dialect::MySql && (version::WORKERS..version::MYSQL_RETRY_POLICY).contains(&installed) {
             warnings.push(warning("warning: in this version of the queue, take() cannot end the leases of dispatch()"));
         }
         Ok(warnings)

@@ -1,15 +1,14 @@
-//! The connection through which events enter one consumer's queue. It splits a batch into transactions, and hands each
+//! Adds events to one consumer's queue. It splits a batch into transactions, and hands each
 //! one to the module `postgres` or `mysql`.
 
 use super::postgres::Bulk;
 use super::topics::CheckpointSql;
-use super::{Checkpoint, Policy, Queue, QueueEvent, with_queue_hint};
-use crate::db::sql::{Connection, Dialect, Row};
-use crate::error::refused;
+use super::{Checkpoint, Link, Policy, Queue, QueueEvent};
+use crate::db::sql::{Dialect, Row};
 use postbox_engine::SourceError;
 use std::collections::HashSet;
 use std::sync::Arc;
-use std::sync::atomic::AtomicBool;
+use std::sync::atomic::{AtomicI32, Ordering::Relaxed};
 use tokio::sync::OnceCell;
 use uuid::Uuid;
 
@@ -18,18 +17,16 @@ const PART_BYTES: usize = 8 << 20;
 /// On MySQL, workers wait for each transaction, so it stays short.
 const MYSQL_PART_EVENTS: usize = 1_000;
 
-/// Adds events to one consumer's queue. After an error, open a new one: the database may have moved.
+/// One consumer's use of a [`Link`], under one policy.
 pub struct Inlet {
     pub(super) queue: Arc<Queue>,
-    pub(super) connection: Connection,
-    /// On PostgreSQL, a second connection that stores the batches. It opens with the first one.
-    bulk: OnceCell<Bulk>,
-    /// Set once the queue is known to have its third version.
-    pub(super) has_topics: AtomicBool,
+    pub(super) link: Arc<Link>,
+    /// The queue's version when it was last read.
+    version: AtomicI32,
     /// Tells this database from a restored or promoted copy. The module `topics` reads it on first use.
     pub(super) identity: OnceCell<String>,
     pub(super) consumer: String,
-    pub(super) policy: Policy,
+    pub policy: Policy,
 }
 
 /// The events of one transaction, and what must hold for it.
@@ -45,30 +42,32 @@ pub(super) struct Part<'a> {
 }
 
 impl Inlet {
-    /// Connects, and stores the consumer's policy.
-    pub async fn open(queue: &Arc<Queue>, consumer: &str, policy: &Policy) -> Result<Inlet, SourceError> {
-        let connection = Box::pin(queue.connect()).await?;
+    pub async fn open(link: &Arc<Link>, consumer: &str, policy: &Policy) -> Result<Inlet, SourceError> {
+        link.require_queue().await?;
         let inlet = Inlet {
-            queue: queue.clone(),
-            connection,
-            bulk: OnceCell::new(),
-            has_topics: false.into(),
+            queue: link.queue.clone(),
+            link: link.clone(),
+            version: 0.into(),
             identity: OnceCell::new(),
             consumer: consumer.into(),
             policy: policy.clone(),
         };
 
-        if let Some(problem) = queue.unsuitable(&inlet.connection).await? {
-            return Err(refused(problem));
-        }
         if !policy.requires_sequence {
             inlet.require_no_early_events().await?;
         }
-
-        if !policy.is_subscriber {
+        if policy.must_register {
             inlet.register().await?;
         }
         Ok(inlet)
+    }
+
+    /// Reads the version again while it is lower, so that a migration takes effect at once.
+    pub(super) async fn has_version(&self, version: i32) -> Result<bool, SourceError> {
+        if self.version.load(Relaxed) < version {
+            self.version.store(self.link.version().await?, Relaxed);
+        }
+        Ok(self.version.load(Relaxed) >= version)
     }
 
     /// The consumer's name as a literal.
@@ -77,7 +76,7 @@ impl Inlet {
     }
 
     pub(super) async fn query(&self, action: &'static str, sql: String) -> Result<Vec<Row>, SourceError> {
-        self.connection.query(action, sql).await.map_err(with_queue_hint)
+        self.link.query(action, sql).await
     }
 
     pub(super) async fn transaction(
@@ -85,11 +84,11 @@ impl Inlet {
         action: &'static str,
         statements: Vec<String>,
     ) -> Result<Vec<Row>, SourceError> {
-        self.connection.transaction(action, statements).await.map_err(with_queue_hint)
+        self.link.transaction(action, statements).await
     }
 
     /// Adds the events that the consumer has not received before, durably and in order. Returns false, and adds nothing
-    /// further, if `term` no longer holds the lease, or the topic is not at the checkpoint's revision.
+    /// further, if `term` no longer holds the lease, the topic is not at the checkpoint's revision, or the policy's guard fails.
     pub async fn store(
         &self,
         term: Option<Uuid>,
@@ -134,7 +133,7 @@ impl Inlet {
             #[cfg(not(feature = "mysql"))]
             unreachable!("this build has only PostgreSQL");
         };
-        let bulk = self.bulk.get_or_try_init(|| Box::pin(Bulk::connect(url))).await?;
+        let bulk = self.link.bulk.get_or_try_init(|| Box::pin(Bulk::connect(url))).await?;
         Box::pin(bulk.store(self, part)).await
     }
 
@@ -152,8 +151,7 @@ impl Inlet {
              ) counted"
         );
 
-        let row = self.connection.query_one("count the queue", count_events).await.map_err(with_queue_hint)?;
-        Ok(row.int(0).unsigned_abs())
+        Ok(self.query("count the queue", count_events).await?[0].int(0).unsigned_abs())
     }
 }
 

@@ -2,9 +2,8 @@
 //! `queue`. An [`Inlet`] adds events for a receiver or a stream, and [`Queue`] serves commands and monitoring.
 //!
 //! A consumer is a named recipient with a queue of its own. A receiver is the process that reads the broker for it, and
-//! workers apply the events. A lane holds one aggregate's events in order. The queue's schema has four versions: the
-//! second adds workers' heartbeats, the third each topic's position, and the fourth subscriptions. MySQL has a fifth, in
-//! which `take` and `dispatch` end each other's leases. This module works with all of them.
+//! workers apply the events. A lane holds one aggregate's events in order. The [`Roster`] says which consumers get
+//! which events. This module works with every version of the queue's schema.
 
 mod admin;
 mod checks;
@@ -12,28 +11,36 @@ mod erase;
 mod event;
 mod inlet;
 mod lease;
+mod link;
+mod membership;
 #[cfg(feature = "mysql")]
 mod mysql;
 mod operations;
+mod outbox;
 mod pieces;
 mod postgres;
+mod receipts;
 mod recognition;
 mod registration;
 mod reread;
 mod resolve;
+mod roster;
 mod status;
-mod subscriptions;
 mod topics;
 mod workers;
 
 pub use event::{Fate, QueueEvent};
 pub use inlet::Inlet;
 pub use lease::Report;
+pub use link::Link;
+pub use operations::Operation;
+pub use outbox::Mark;
+pub use receipts::{Memory, Receipt};
 pub use recognition::Recognition;
 pub use registration::Policy;
 pub use reread::Reread;
+pub use roster::{Declaration, DeclarerKind, MAIN_STREAM, Names, Options, OwnDeclaration, Roster, StoredConsumer};
 pub use status::ConsumerStatus;
-pub use subscriptions::{Subscriber, Subscriptions};
 pub use topics::{Checkpoint, Seek, TopicProgress};
 pub use workers::{Running, Work, WorkerStatus};
 
@@ -44,11 +51,22 @@ use crate::db::sql::{ColumnKind, Connection, Dialect, Purpose, Row, Server};
 use crate::error::refused;
 use postbox::schema;
 use postbox_engine::SourceError;
-use std::sync::{Mutex, PoisonError};
+use std::sync::{Arc, Mutex, PoisonError};
 
 const MIGRATE_HINT: &str = "run `postbox migrate queue`";
 
-/// The queue in one database, as far as it concerns the configured consumers.
+/// The versions of the queue's schema, by what each adds.
+mod version {
+    pub(super) const WORKERS: i32 = 2;
+    pub(super) const TOPICS: i32 = 3;
+    pub(super) const SUBSCRIPTIONS: i32 = 4;
+    pub(super) const DECLARATIONS: i32 = 5;
+    /// `take` and `dispatch` end each other's leases, as they always have on PostgreSQL.
+    pub(super) const MYSQL_RETRY_POLICY: i32 = 6;
+}
+
+/// The queue in one database, as far as it concerns some of its consumers. Clones share their connection.
+#[derive(Clone)]
 pub struct Queue {
     server: Server,
     dialect: Dialect,
@@ -59,7 +77,7 @@ pub struct Queue {
     consumers: Vec<String>,
     /// The connection that the last admin call has left for the next one. `None` while it is in use, and after an
     /// error.
-    idle: Mutex<Option<Connection>>,
+    idle: Arc<Mutex<Option<Connection>>>,
 }
 
 impl Queue {
@@ -75,18 +93,32 @@ impl Queue {
         let server = Server::new(location)?;
         let dialect = server.dialect();
         let schema = dialect.identifier(&location.schema);
-        Ok(Queue { server, dialect, name: location.schema.clone(), schema, consumers, idle: Mutex::default() })
+        Ok(Queue { server, dialect, name: location.schema.clone(), schema, consumers, idle: Arc::default() })
     }
 
-    /// Connects, and checks that this build can work with the installed queue.
+    /// The same queue, with these consumers too.
+    pub fn including(&self, consumers: impl IntoIterator<Item = String>) -> Queue {
+        let all = std::collections::BTreeSet::from_iter(self.consumers.iter().cloned().chain(consumers));
+        Queue { consumers: all.into_iter().collect(), ..self.clone() }
+    }
+
     async fn connect(&self) -> Result<Connection, SourceError> {
         let connection = Connection::open(&self.server, Purpose::Admin, Some("UTC")).await?;
+        self.verify(&connection).await?;
+        Ok(connection)
+    }
+
+    /// Whether the table `migration` exists, which lists the installed versions.
+    async fn has_ledger(&self, connection: &Connection) -> Result<bool, SourceError> {
+        Ok(connection.tables(&self.name).await?.iter().any(|table| table == "migration"))
+    }
+
+    /// Checks that this build can work with the installed queue.
+    async fn verify(&self, connection: &Connection) -> Result<(), SourceError> {
         let parts = if self.dialect == Dialect::Postgres { schema::POSTGRES } else { schema::MYSQL };
         let part = find_part(parts, "queue")?;
 
-        // The table `migration` lists the installed versions. Without it, `verify` reports version 0: not installed.
-        let has_ledger = connection.tables(&self.name).await?.iter().any(|table| table == "migration");
-        let applied = if has_ledger {
+        let applied = if self.has_ledger(connection).await? {
             connection.applied_migrations(&self.name, part).await.map_err(with_queue_hint)?
         } else {
             Vec::new()
@@ -97,7 +129,7 @@ impl Queue {
         if version == 0 {
             return Err(problem(&format!("the queue does not exist; hint: {MIGRATE_HINT}")));
         }
-        Ok(connection)
+        Ok(())
     }
 
     /// Runs admin statements, and returns the rows of all of them. Connects first if no connection is idle. `action`
@@ -114,28 +146,17 @@ impl Queue {
         Ok(rows)
     }
 
-    /// Selects a row if the queue has its second version. A running process sees a migration, so this is not cached.
-    fn has_workers_sql(&self) -> String {
-        format!("SELECT 1 FROM {}.migration WHERE part = 'queue' AND version = 2", self.schema)
+    /// Selects the queue's version. A running process sees a migration, so this is not cached.
+    fn version_sql(&self) -> String {
+        format!("SELECT coalesce(max(version), 0) FROM {}.migration WHERE part = 'queue'", self.schema)
     }
 
-    async fn has_workers(&self) -> Result<bool, SourceError> {
-        Ok(!self.query("read the queue's version", self.has_workers_sql()).await?.is_empty())
-    }
-
-    /// Selects a row if the queue has its third version, which stores each topic's position.
-    fn has_topics_sql(&self) -> String {
-        format!("SELECT 1 FROM {}.migration WHERE part = 'queue' AND version = 3", self.schema)
+    async fn version(&self) -> Result<i32, SourceError> {
+        Ok(self.query("read the queue's version", self.version_sql()).await?[0].int(0) as i32)
     }
 
     pub async fn has_topics(&self) -> Result<bool, SourceError> {
-        Ok(!self.query("read the queue's version", self.has_topics_sql()).await?.is_empty())
-    }
-
-    /// Whether the queue on MySQL has its fifth version.
-    async fn has_one_retry_policy(&self) -> Result<bool, SourceError> {
-        let find_version = format!("SELECT 1 FROM {}.migration WHERE part = 'queue' AND version = 5", self.schema);
-        Ok(!self.query("read the queue's version", find_version).await?.is_empty())
+        Ok(self.version().await? >= version::TOPICS)
     }
 
     /// Ends an `INSERT` that leaves an existing row as it is.
@@ -162,11 +183,15 @@ impl Queue {
         )
     }
 
-    /// If a consumer's receiver row was lost and is new, its events must be numbered after those in the queue.
-    fn continue_numbers_sql(&self, name: &str) -> String {
+    /// Adds a consumer's receiver row, unless it exists. If it was lost, new events are numbered after those in the queue.
+    fn add_receiver_sql(&self, name: &str) -> String {
         let schema = &self.schema;
+        let or_keep = self.or_keep_sql();
         format!(
-            "UPDATE {schema}.queue_receiver
+            "INSERT INTO {schema}.queue_receiver (consumer)
+             VALUES ({name})
+             {or_keep};
+             UPDATE {schema}.queue_receiver
              SET last_id = (SELECT coalesce(max(id), 0) FROM {schema}.queue WHERE consumer = {name})
              WHERE consumer = {name} AND last_id = 0"
         )
@@ -175,14 +200,21 @@ impl Queue {
     /// The statement that records the outcomes of the workers' ended leases, and releases their lanes. `name` is the
     /// consumer's name as a literal.
     async fn settle_sql(&self, name: &str) -> Result<String, SourceError> {
+        if self.dialect == Dialect::MySql && self.version().await? < version::WORKERS {
+            return Ok(format!("CALL {}.queue_settle({name})", self.schema));
+        }
+        Ok(self.sweep_sql(name))
+    }
+
+    /// [`Queue::settle_sql`] for a queue that has workers.
+    fn sweep_sql(&self, name: &str) -> String {
         let schema = &self.schema;
-        // Before MySQL's version 5, `queue_settle` counts a live worker's expired lease as a failure. The arguments
+        // Before MySQL's version 6, `queue_settle` counts a live worker's expired lease as a failure. The arguments
         // NULL and `{}` tell `queue_sweep` that the caller is no worker and holds no leases.
-        Ok(match self.dialect {
+        match self.dialect {
             Dialect::Postgres => format!("SELECT {schema}.queue_settle({name})"),
-            Dialect::MySql if self.has_workers().await? => format!("CALL {schema}.queue_sweep({name}, NULL, '{{}}')"),
-            Dialect::MySql => format!("CALL {schema}.queue_settle({name})"),
-        })
+            Dialect::MySql => format!("CALL {schema}.queue_sweep({name}, NULL, '{{}}')"),
+        }
     }
 
     /// `consumer IN (..)` for the configured consumers, or for only one of them.

@@ -6,8 +6,9 @@
 
 use super::inlet::{Part, distinct};
 use super::pieces::{PIECE_BYTES, Pieces};
+use super::receipts::TYPE_CHARS_MAX;
 use super::topics::CheckpointSql;
-use super::{Fate, Inlet, MIGRATE_HINT, Queue, QueueEvent};
+use super::{Fate, Inlet, MIGRATE_HINT, Queue, QueueEvent, version};
 use crate::db::sql::{Dialect, join};
 use crate::error::refused;
 use postbox_engine::SourceError;
@@ -45,9 +46,11 @@ pub(super) async fn store(inlet: &Inlet, mut part: Part<'_>) -> Result<bool, Sou
     let early_lanes = BTreeSet::from_iter(early_events.map(QueueEvent::lane));
 
     loop {
-        let Some(locked) = lock(inlet, part, is_migrated).await? else {
+        let Some(mut locked) = lock(inlet, part, is_migrated).await? else {
             return inlet.query(ACTION, "ROLLBACK".into()).await.map(|_| false);
         };
+
+        reconsider(inlet, part, &mut locked.known).await?;
 
         let mut rows = Vec::new();
         let mut after_rows = Vec::new();
@@ -57,10 +60,11 @@ pub(super) async fn store(inlet: &Inlet, mut part: Part<'_>) -> Result<bool, Sou
 
         let statements = [
             insert_statements(inlet, &rows, part.events.len(), locked.last_id),
+            ignored_statements(inlet, &rows).await?,
             after_rows,
             closing_statements(inlet, part, &early_lanes, is_migrated),
         ];
-        let room = inlet.connection.batch(ACTION, statements.into_iter().flatten()).await?;
+        let room = inlet.link.connection.batch(ACTION, statements.into_iter().flatten()).await?;
         // The last row is the unused part of `PROMOTIONS_MAX`. At 0, another round without events releases more.
         if room.last().is_some_and(|row| row.int(0) > 0) {
             return Ok(true);
@@ -74,10 +78,11 @@ async fn lock(inlet: &Inlet, part: Part<'_>, is_migrated: bool) -> Result<Option
     let schema = &inlet.queue.schema;
     let name = inlet.name();
     let fence = part.term.map(|term| format!(" AND term = '{term}'")).unwrap_or_default();
+    let guard = inlet.policy.guard.as_deref().unwrap_or("TRUE");
 
     let mut sql = format!(
         "BEGIN;
-         SELECT 'receiver', last_id, @@max_allowed_packet
+         SELECT 'receiver', last_id, @@max_allowed_packet, {guard}
          FROM {schema}.queue_receiver
          WHERE consumer = {name}{fence}
          FOR UPDATE"
@@ -105,11 +110,62 @@ async fn lock(inlet: &Inlet, part: Part<'_>, is_migrated: bool) -> Result<Option
         return Ok(None);
     }
 
-    Ok(labelled("receiver").map(|receiver| Locked {
+    Ok(labelled("receiver").filter(|receiver| receiver.flag(3)).map(|receiver| Locked {
         last_id: receiver.int(1),
         packet_bytes: receiver.int(2) as usize,
         known: rows.iter().filter_map(|row| row.text(0).parse().ok()).collect(),
     }))
+}
+
+/// An event that was ignored is no duplicate if the consumer wants its type now. This takes such events out of `known`.
+async fn reconsider(inlet: &Inlet, part: Part<'_>, known: &mut HashSet<Uuid>) -> Result<(), SourceError> {
+    let is_candidate =
+        |event: &&QueueEvent| known.contains(&event.event_id) && event.state(&inlet.policy).0 != "ignored";
+    let ids = join(part.events.iter().filter(is_candidate).map(|event| inlet.queue.uuid_sql(event.event_id)), ",");
+    if ids.is_empty() || !inlet.has_version(version::DECLARATIONS).await? {
+        return Ok(());
+    }
+
+    let schema = &inlet.queue.schema;
+    let name = inlet.name();
+    let wanted = format!(
+        "{schema}.queue_ignored
+         WHERE consumer = {name}
+           AND event_id IN ({ids})
+           AND (
+             SELECT c.event_types IS NULL OR json_contains(c.event_types, json_quote(CONVERT(event_type USING utf8mb4)))
+             FROM {schema}.queue_consumer c
+             WHERE c.consumer = {name})"
+    );
+    let rows = inlet.query(ACTION, format!("SELECT hex(event_id) FROM {wanted}")).await?;
+    let found = HashSet::<Uuid>::from_iter(rows.iter().filter_map(|row| row.text(0).parse().ok()));
+    if found.is_empty() {
+        return Ok(());
+    }
+
+    let ids = join(found.iter().map(|id| inlet.queue.uuid_sql(*id)), ",");
+    let forget = |table| format!("DELETE FROM {schema}.{table} WHERE consumer = {name} AND event_id IN ({ids})");
+    inlet.query(ACTION, ["queue_ignored", "inbox"].map(forget).join(";")).await?;
+
+    known.retain(|id| !found.contains(id));
+    Ok(())
+}
+
+/// Records the new events that are ignored because of their type.
+async fn ignored_statements(inlet: &Inlet, events: &[Cow<'_, QueueEvent>]) -> Result<Vec<String>, SourceError> {
+    let name = inlet.name();
+    let row = |event: &Cow<'_, QueueEvent>| {
+        let event_type = SQL.literal(&String::from_iter(event.event_type.chars().take(TYPE_CHARS_MAX)));
+        format!("({name}, {}, {event_type}, utc_timestamp(6))", inlet.queue.uuid_sql(event.event_id))
+    };
+
+    let rows = Vec::from_iter(events.iter().filter(|event| event.is_unlisted(&inlet.policy)).map(row));
+    if rows.is_empty() || !inlet.has_version(version::DECLARATIONS).await? {
+        return Ok(Vec::new());
+    }
+
+    let table = format!("{}.queue_ignored (consumer, event_id, event_type, ignored_at)", inlet.queue.schema);
+    Ok(inserts(&table, rows.into_iter(), " ON DUPLICATE KEY UPDATE consumer = consumer"))
 }
 
 /// The event as it is to be inserted. A large one is uploaded in pieces and inserted without its content, and `after_rows`

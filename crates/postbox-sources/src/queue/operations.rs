@@ -8,15 +8,15 @@ use crate::error::refused;
 use postbox_engine::SourceError;
 
 /// A new entry for the log of operations.
-pub(super) struct Operation<'a> {
-    pub(super) verb: &'a str,
-    pub(super) consumer: &'a str,
+pub struct Operation<'a> {
+    pub verb: &'a str,
+    pub consumer: &'a str,
     /// What the operator selected, in words.
-    pub(super) selection: &'a str,
-    pub(super) who: &'a str,
-    pub(super) why: Option<&'a str>,
+    pub selection: &'a str,
+    pub who: &'a str,
+    pub why: Option<&'a str>,
     /// The number of events that were changed.
-    pub(super) events: i64,
+    pub events: i64,
 }
 
 impl Queue {
@@ -73,12 +73,13 @@ impl Queue {
         Ok(Some(self.query("change the consumer", change_pause).await?[0].int(0)))
     }
 
-    /// The configured consumers' newest records that meet an SQL condition on `queue_operation`.
+    /// The configured consumers' newest records that meet an SQL condition on `queue_operation`. The record of a
+    /// removal outlives its consumer.
     pub(super) async fn read_records(&self, condition: &str, limit: usize) -> Result<Vec<Record>, SourceError> {
         let read_records = format!(
             "SELECT id, {at}, verb, consumer, selection, events, who, why
              FROM {schema}.queue_operation
-             WHERE {ours} AND {condition}
+             WHERE ({ours} OR verb IN ('remove', 'lapse')) AND {condition}
              ORDER BY id DESC
              LIMIT {limit}",
             at = self.dialect.micros("at"),

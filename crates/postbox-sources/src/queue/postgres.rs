@@ -5,7 +5,7 @@ use super::{Inlet, QueueEvent};
 use crate::db::sql::{join, postgres_failed};
 use postbox_engine::SourceError;
 use postbox_postgres::internal::session::{Session, connect_admin};
-use std::collections::HashSet;
+use std::collections::{HashMap, HashSet};
 use std::time::Duration;
 use tokio::sync::Mutex;
 use tokio::time::Instant;
@@ -19,10 +19,11 @@ const PIECE_BYTES: usize = 1 << 20;
 /// How often `OldEvents` is refreshed. The search looks one hour ahead, so this is half of that time.
 const OLD_EVENTS_INTERVAL: Duration = Duration::from_secs(1_800);
 
-/// An inlet's second connection, which uses the binary protocol.
+/// A link's second connection, which uses the binary protocol.
 pub(super) struct Bulk {
     session: Session,
-    old_events: Mutex<OldEvents>,
+    /// By consumer.
+    old_events: Mutex<HashMap<String, OldEvents>>,
 }
 
 /// The queued events whose ids the inbox, which drops duplicates, may soon forget or has forgotten. They are cached,
@@ -34,8 +35,7 @@ struct OldEvents {
 
 impl Bulk {
     pub(super) async fn connect(url: &str) -> Result<Bulk, SourceError> {
-        let old_events = Mutex::new(OldEvents { ids: HashSet::new(), valid_until: Instant::now() });
-        Ok(Bulk { session: connect_admin(url).await?, old_events })
+        Ok(Bulk { session: connect_admin(url).await?, old_events: Mutex::default() })
     }
 
     /// Returns false, and stores no events, if another receiver has taken the lease (the term has changed), or if the
@@ -58,7 +58,10 @@ impl Bulk {
         let schema = &inlet.queue.schema;
         let name = inlet.name();
 
-        let mut old = self.old_events.lock().await;
+        let mut by_consumer = self.old_events.lock().await;
+        let unread = OldEvents { ids: HashSet::new(), valid_until: Instant::now() };
+        let old = by_consumer.entry(inlet.consumer.clone()).or_insert(unread);
+
         if !events.is_empty() && Instant::now() >= old.valid_until {
             let find_old_events = format!(
                 "SELECT string_agg(event_id::text, ',')
@@ -172,7 +175,9 @@ fn enqueue_sql(inlet: &Inlet, part: Part<'_>, events: &[&QueueEvent], uploaded: 
 /// The statement that stores the checkpoint, and returns a row if the events may be stored too. Without a checkpoint, a
 /// bare `SELECT` returns that row. `$1` is the consumer, and `$2` the term.
 fn admission_sql(inlet: &Inlet, part: Part<'_>) -> String {
-    let Some(checkpoint) = part.checkpoint else { return "SELECT".into() };
+    let guard = inlet.policy.guard.as_deref().unwrap_or("true");
+    let Some(checkpoint) = part.checkpoint else { return format!("SELECT WHERE {guard}") };
+
     let schema = &inlet.queue.schema;
     // Only a batch's last part stores the checkpoint. The earlier ones change nothing, and only test its condition.
     let assignments = if part.is_last { &checkpoint.assignments } else { "revision = revision" };
@@ -182,6 +187,7 @@ fn admission_sql(inlet: &Inlet, part: Part<'_>) -> String {
         "UPDATE {schema}.queue_topic
          SET {assignments}
          WHERE {condition}
+           AND {guard}
            AND EXISTS (SELECT FROM {schema}.queue_receiver r WHERE r.consumer = $1 AND r.term = $2 FOR UPDATE)
          RETURNING true"
     )

@@ -1,13 +1,13 @@
-//! Stores a consumer's policy in the database when an [`Inlet`] opens. The queue's routines and the workers read it there.
+//! A consumer's policy. On a queue without declarations, an [`Inlet`] stores its file's policy when it opens.
 
-use super::{Inlet, MIGRATE_HINT, Recognition};
+use super::{Inlet, MIGRATE_HINT, Recognition, version};
 use crate::db::sql::Dialect;
 use crate::error::refused;
 use postbox_engine::SourceError;
 use std::time::Duration;
 
 /// How a consumer's events are ordered and retried.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, PartialEq)]
 pub struct Policy {
     pub attempts_max: u32,
     pub backoff: Duration,
@@ -26,8 +26,10 @@ pub struct Policy {
     pub recognition: Option<Recognition>,
     /// The key `fields.event_id`, or empty.
     pub id_field: String,
-    /// Whether the consumer has subscribed in the database. No configuration describes it, so its stored policy stays.
-    pub is_subscriber: bool,
+    /// Whether the policy comes from a file, and the queue is too old for declarations.
+    pub must_register: bool,
+    /// The guard of the [`Roster`](super::Roster) from which the policy comes. No event is stored unless it holds.
+    pub guard: Option<String>,
 }
 
 impl Inlet {
@@ -73,11 +75,6 @@ impl Inlet {
             values += &format!(", '{recognition}'");
         }
 
-        let add_receiver = format!(
-            "INSERT INTO {schema}.queue_receiver (consumer)
-             VALUES ({name})
-             {or_keep}"
-        );
         let add_consumer = format!(
             "INSERT INTO {schema}.queue_consumer ({columns})
              VALUES ({values})
@@ -93,7 +90,7 @@ impl Inlet {
              WHERE consumer = {name}"
         );
 
-        let mut statements = vec![add_receiver, self.queue.continue_numbers_sql(&name), add_consumer, update_policy];
+        let mut statements = vec![self.queue.add_receiver_sql(&name), add_consumer, update_policy];
         statements.extend(self.worker_policy_sql().await?);
         // MySQL stores large events in pieces (module `pieces`), which stay behind when their event is deleted.
         if self.queue.dialect == Dialect::MySql && self.has_topics().await? {
@@ -106,7 +103,7 @@ impl Inlet {
     /// there the result is `None`, or an error if the policy needs them.
     async fn worker_policy_sql(&self) -> Result<Option<String>, SourceError> {
         let Policy { refuses_commit, event_types, .. } = &self.policy;
-        if self.connection.query("read the queue's version", self.queue.has_workers_sql()).await?.is_empty() {
+        if !self.has_version(version::WORKERS).await? {
             if event_types.is_none() && *refuses_commit != Some(true) {
                 return Ok(None);
             }

@@ -53,7 +53,7 @@ impl Inlet {
             },
             is_too_large: row.int(6) as usize > bytes_max,
         };
-        Ok(self.connection.query(ACTION, read_messages).await?.iter().map(reread).collect())
+        Ok(self.query(ACTION, read_messages).await?.iter().map(reread).collect())
     }
 
     /// The lanes of the oldest messages that fit into a batch, as SQL values. A lane normally groups an aggregate's
@@ -72,7 +72,7 @@ impl Inlet {
 
         let mut lanes = Vec::new();
         let mut batch_bytes = 0;
-        for row in self.connection.query(ACTION, read_sizes).await? {
+        for row in self.query(ACTION, read_sizes).await? {
             let lane = row.text(1);
             let message_bytes = row.int(2);
 

@@ -1,7 +1,7 @@
 //! Reads the state of each consumer for commands and monitoring: its receiver, the events in each state, and its workers.
 
 use super::workers::SILENCE_MAX;
-use super::{Queue, Running, Work};
+use super::{Queue, Running, Work, version};
 use crate::admin::{Admin, Pause};
 use crate::db::sql::Row;
 use postbox_engine::SourceError;
@@ -69,12 +69,16 @@ impl ConsumerStatus {
 impl Queue {
     /// One row for each configured consumer that the database knows.
     pub async fn consumers(&self) -> Result<Vec<ConsumerStatus>, SourceError> {
+        if self.consumers.is_empty() {
+            return Ok(Vec::new());
+        }
+
         let receivers = self.read_receivers().await?;
         let counts = self.count_states().await?;
         let pauses = self.pauses().await?;
         let mut consumers = Vec::from_iter(receivers.into_iter().map(|receiver| receiver.status(&counts, &pauses)));
 
-        if self.has_workers().await? {
+        if self.version().await? >= version::WORKERS {
             for status in &mut consumers {
                 status.work = Some(Box::pin(self.work(&status.consumer)).await?);
             }

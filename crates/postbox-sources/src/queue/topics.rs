@@ -5,7 +5,6 @@ use super::operations::Operation;
 use super::{Inlet, Queue};
 use crate::db::sql::{Dialect, Row};
 use postbox_engine::SourceError;
-use std::sync::atomic::Ordering::Relaxed;
 
 const ACTION: &str = "read the topic's position";
 /// `postbox check` repeats a receiver's warning for a day.
@@ -155,11 +154,7 @@ impl Queue {
 impl Inlet {
     /// Whether the queue has its third version. Only a yes is cached, so that a running receiver notices a migration.
     pub(super) async fn has_topics(&self) -> Result<bool, SourceError> {
-        if !self.has_topics.load(Relaxed) {
-            let rows = self.query("read the queue's version", self.queue.has_topics_sql()).await?;
-            self.has_topics.store(!rows.is_empty(), Relaxed);
-        }
-        Ok(self.has_topics.load(Relaxed))
+        self.has_version(super::version::TOPICS).await
     }
 
     /// Adds the topic's row if necessary. `None` if the queue stores no positions yet.
@@ -208,9 +203,9 @@ impl Inlet {
         let read = async || {
             let mut parts = Vec::new();
             for sql in self.identity_queries() {
-                match self.connection.query("identify the database", sql).await {
+                match self.link.connection.query("identify the database", sql).await {
                     Ok(rows) => parts.extend(rows.first().map(|row| row.text(0))),
-                    Err(error) if self.connection.is_closed() => return Err(error),
+                    Err(error) if self.link.connection.is_closed() => return Err(error),
                     Err(_) => {} // a managed server may refuse the function
                 }
             }

@@ -68,9 +68,14 @@ impl AnyAdmin {
     fn open(&self) -> Arc<dyn Admin> {
         match self.clone() {
             #[cfg(feature = "postgres")]
-            AnyAdmin::Postgres { url, listen_url, schema, retention } => Arc::new(
-                crate::outbox::postgres::PostgresAdmin::new(&url.0, listen_url.map(|url| url.0), &schema, retention),
-            ),
+            AnyAdmin::Postgres { url, listen_url, schema, retention } => {
+                Arc::new(crate::outbox::postgres::PostgresAdmin::new(
+                    &url.0,
+                    listen_url.map(|url| url.0),
+                    &schema,
+                    Some(retention),
+                ))
+            }
             #[cfg(feature = "sqlite")]
             AnyAdmin::Sqlite { path, schema } => Arc::new(crate::outbox::sqlite::SqliteAdmin { path, schema }),
         }

@@ -263,6 +263,14 @@ pub(crate) fn failed(folder: &Path, error: io::Error) -> SourceError {
     SourceError::new(SourceErrorKind::Unavailable, message).caused_by(error)
 }
 
+/// The error of a relay without an archive, on a stream for which another relay has had one.
+pub(crate) fn not_configured(stream: &str) -> SourceError {
+    crate::error::refused(format!(
+        "another relay of stream {stream} has had source.archive, and this one does not, so it keeps expired events; \
+         hint: set source.archive here too, or remove it from all relays and run `postbox migrate --stop-archiving`"
+    ))
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

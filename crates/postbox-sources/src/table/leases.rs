@@ -10,7 +10,7 @@ use super::maintenance::Maintenance;
 use super::mapping::Mapping;
 use super::rows::{Detail, Fetcher};
 use super::state::lease::{self, Candidate, Remembered, Stored};
-use super::state::{rehearsal, schema, start};
+use super::state::{rehearsal, retention, schema, start};
 use crate::config::SourceConfig;
 use crate::db::sql::{Connection, Purpose};
 use crate::shared::crashes;
@@ -74,6 +74,8 @@ impl TableLeases {
 
         let connection = self.table.connect(Purpose::Relay).await?;
         let mapping = schema::open(&connection, &self.table).await?;
+        retention::announce(&connection, &self.table, holder.config.retention).await?;
+
         let is_announced = lease::announce(&connection, &self.table, &holder.id).await?;
         self.early_takeover.store(is_announced, Relaxed);
         Ok((connection, mapping))

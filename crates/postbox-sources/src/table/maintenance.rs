@@ -7,7 +7,7 @@
 use super::mapping::Mapping;
 use super::state::held::with_ids;
 use super::state::operation::{BATCH, Operation};
-use super::state::{FINISHED, lease};
+use super::state::{FINISHED, lease, retention};
 use crate::admin::acts::{Act, Done, Moment};
 use crate::config::SourceConfig;
 use crate::db::sql::{Connection, Purpose};
@@ -169,12 +169,17 @@ impl Maintenance {
         // The time `age` ago by the database's clock, in microseconds since the Unix epoch.
         let before = |age| Moment::Ago(age).micros(now);
 
+        let table = &self.mapping.table;
+        let retention = retention::period(&connection, table, self.config.retention).await?;
+        // In postbox's own tables, `delete_after` is the configured retention, which the stored one may exceed.
+        let extension = if table.is_foreign() { Duration::ZERO } else { retention - self.config.retention };
+
         let mut has_more = false;
         if let Some(age) = self.config.dead_retention {
             has_more |= self.discard_dead_events(&connection, age, before(age)).await?;
         }
-        has_more |= self.delete_finished_held_rows(&connection, before(self.config.retention)).await?;
-        if let Some(condition) = self.mapping.expired_condition(now)? {
+        has_more |= self.delete_finished_held_rows(&connection, before(retention)).await?;
+        if let Some(condition) = self.mapping.expired_condition(before(extension))? {
             has_more |= self.delete_published_rows(&connection, &condition).await?;
         }
 

@@ -3,7 +3,7 @@
 use crate::db::location::Location;
 use crate::db::sql::{Dialect, Server};
 use crate::error::refused;
-use crate::table::split_name;
+use crate::table::{Table, TableKind, TableOptions, split_name};
 use postbox_engine::SourceError;
 use postbox_postgres::internal::target::database_address;
 
@@ -24,11 +24,14 @@ impl Address {
     /// Does not connect.
     ///
     /// # Errors
-    /// The location is invalid, or names neither PostgreSQL nor MySQL.
-    pub fn of(location: &Location, table: Option<&str>) -> Result<Address, SourceError> {
+    /// The location or the table is invalid, or the URL names neither PostgreSQL nor MySQL.
+    pub fn of(location: &Location, table: Option<(TableKind, TableOptions)>) -> Result<Address, SourceError> {
         // Reading a password can fail for a while, and says nothing about the address.
         let location = Location { password: None, ..location.clone() };
-        let table = table.map(split_name);
+
+        // A preset may supply the name, with a schema that is the same for every tenant.
+        let table = table.map(|(kind, options)| Table::new(&location, kind, options)).transpose()?;
+        let table = table.map(|table| split_name(&table.options.name));
 
         match Server::new(&location)? {
             Server::Postgres(url) => {

@@ -3,6 +3,8 @@
 //! The relays also find each other there. Each holds one of a few numbered session locks, which the server releases when
 //! the relay's connection ends. That needs no table and no privilege. It only divides the work: the leases in each
 //! tenant's database still decide who may send.
+//!
+//! A second lock has the same number, and a digest of the relay's tenants. It shows which relays know the same ones.
 
 use crate::db::location::Location;
 use crate::db::sql::{Connection, Dialect, Purpose, Server, join};
@@ -26,6 +28,21 @@ struct Session {
     connection: Connection,
     /// The number of the lock that the connection holds.
     number: Option<u16>,
+    /// The group of its second lock.
+    listing: Option<Locks>,
+}
+
+impl Session {
+    /// Moves the second lock to `listing`.
+    async fn announce(&mut self, me: u16, listing: Locks) -> Result<(), SourceError> {
+        if let Some(outdated) = self.listing.take_if(|held| *held != listing) {
+            outdated.release(&self.connection, me).await?;
+        }
+        if self.listing.is_none() && listing.take(&self.connection, me).await? {
+            self.listing = Some(listing);
+        }
+        Ok(())
+    }
 }
 
 /// The live relays, by the numbers of their locks.
@@ -34,6 +51,8 @@ pub struct Roll {
     pub me: u16,
     /// In ascending order, and including `me`.
     pub all: Vec<u16>,
+    /// Those of `all` that know the same tenants as `me`, including `me`.
+    pub peers: Vec<u16>,
 }
 
 impl Directory {
@@ -73,19 +92,27 @@ impl Directory {
     }
 
     /// Joins the relays that pass the same `group`, and returns them. `None` if all locks are taken, or a pooler in
-    /// transaction mode is in the way.
+    /// transaction mode is in the way. `listing` is a digest of the group and of this relay's tenants.
     ///
     /// # Errors
     /// The database is unavailable.
-    pub async fn call_roll(&mut self, group: u32) -> Result<Option<Roll>, SourceError> {
+    pub async fn call_roll(&mut self, group: u32, listing: u32) -> Result<Option<Roll>, SourceError> {
         let mut session = self.take_session().await?;
         let locks = Locks { dialect: self.server.dialect(), group: group >> 1 }; // a key is a signed integer
+        let listing = Locks { group: listing >> 1, ..locks };
 
         if session.number.is_none() && !session.connection.is_pooled {
             session.number = locks.take_one(&session.connection).await?;
         }
         let roll = match session.number {
-            Some(me) => Some(Roll { me, all: locks.taken(&session.connection).await? }),
+            Some(me) => {
+                session.announce(me, listing).await?;
+
+                let all = locks.taken(&session.connection).await?;
+                let alike = if all == [me] { Vec::new() } else { listing.taken(&session.connection).await? };
+                let peers = all.iter().copied().filter(|relay| *relay == me || alike.contains(relay)).collect();
+                Some(Roll { me, all, peers })
+            }
             None => None,
         };
 
@@ -111,7 +138,7 @@ impl Directory {
         if let Some(setting) = setting {
             connection.query("configure the connection", setting.into()).await?;
         }
-        Ok(Session { connection, number: None })
+        Ok(Session { connection, number: None, listing: None })
     }
 }
 
@@ -121,6 +148,7 @@ fn blame_query(error: SourceError) -> SourceError {
 }
 
 /// The numbered locks of one group of relays.
+#[derive(Clone, Copy, PartialEq)]
 struct Locks {
     dialect: Dialect,
     group: u32,
@@ -130,22 +158,34 @@ impl Locks {
     const ACTION: &str = "find the other relays";
 
     /// Takes the lowest free lock.
-    async fn take_one(&self, connection: &Connection) -> Result<Option<u16>, SourceError> {
+    async fn take_one(self, connection: &Connection) -> Result<Option<u16>, SourceError> {
         let taken = self.taken(connection).await?;
 
         for number in (0..RELAYS_MAX).filter(|number| !taken.contains(number)) {
-            let try_lock = match self.dialect {
-                Dialect::Postgres => format!("SELECT pg_try_advisory_lock({}, {number})::integer", self.group),
-                Dialect::MySql => format!("SELECT get_lock({}, 0)", self.mysql_name(number)),
-            };
-            if connection.query_one(Locks::ACTION, try_lock).await?.flag(0) {
+            if self.take(connection, number).await? {
                 return Ok(Some(number));
             }
         }
         Ok(None)
     }
 
-    async fn taken(&self, connection: &Connection) -> Result<Vec<u16>, SourceError> {
+    async fn take(self, connection: &Connection, number: u16) -> Result<bool, SourceError> {
+        let try_lock = match self.dialect {
+            Dialect::Postgres => format!("SELECT pg_try_advisory_lock({}, {number})::integer", self.group),
+            Dialect::MySql => format!("SELECT get_lock({}, 0)", self.mysql_name(number)),
+        };
+        Ok(connection.query_one(Locks::ACTION, try_lock).await?.flag(0))
+    }
+
+    async fn release(self, connection: &Connection, number: u16) -> Result<(), SourceError> {
+        let unlock = match self.dialect {
+            Dialect::Postgres => format!("SELECT pg_advisory_unlock({}, {number})", self.group),
+            Dialect::MySql => format!("SELECT release_lock({})", self.mysql_name(number)),
+        };
+        connection.query(Locks::ACTION, unlock).await.map(drop)
+    }
+
+    async fn taken(self, connection: &Connection) -> Result<Vec<u16>, SourceError> {
         let select = match self.dialect {
             // `objsubid = 2` marks an advisory lock with two keys.
             Dialect::Postgres => format!(
@@ -168,7 +208,7 @@ impl Locks {
         Ok(rows.iter().filter_map(|row| u16::try_from(row.int(0)).ok()).collect())
     }
 
-    fn mysql_name(&self, number: u16) -> String {
+    fn mysql_name(self, number: u16) -> String {
         format!("'postbox tenants {} {number}'", self.group)
     }
 }

@@ -16,7 +16,8 @@ pub const POSTGRES: &[Files] = &[
     ("audit", files!("postgres": "audit")),
     (
         "queue",
-        files!("postgres/queue": "tables", "enqueue", "outcomes", "lease", "take", "dispatch", "consumers", "operations"),
+        files!("postgres/queue": "tables", "enqueue", "outcomes", "lease", "take", "dispatch", "consumers",
+            "declare", "operations"),
     ),
 ];
 
@@ -26,7 +27,8 @@ pub const MYSQL: &[Files] = &[
     ("requests", files!("mysql": "requests")),
     (
         "queue",
-        files!("mysql/queue": "tables", "enqueue", "outcomes", "lease", "take", "dispatch", "consumers", "operations"),
+        files!("mysql/queue": "tables", "enqueue", "outcomes", "lease", "take", "dispatch", "consumers",
+            "declare", "operations"),
     ),
 ];
 

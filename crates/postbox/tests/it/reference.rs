@@ -54,7 +54,7 @@ fn migrations(parts: &[Part]) -> String {
 fn documented_tables(database: &str) -> Set {
     let rows = cells(section(postbox_testkit::page(TABLES), "All tables and views"), &[0, 2]);
     let names = rows.iter().filter(|row| row.contains(database)).map(|row| row.split(' ').next().unwrap());
-    names.filter(|name| !["migration", "migration_progress"].contains(name)).map(String::from).collect()
+    names.filter(|name| !["migration", "migration_progress", "ownership"].contains(name)).map(String::from).collect()
 }
 
 #[track_caller]
@@ -173,7 +173,7 @@ fn error_codes_match_the_migrations() {
 
     let sql = migrations(POSTGRES);
     let conditions = [between(&sql, "ERRCODE = '", "'"), between(&sql, "RAISE ", " ")].concat();
-    let codes = conditions.into_iter().filter(|name| *name != "EXCEPTION").map(|name| match name {
+    let codes = conditions.into_iter().filter(|name| !["EXCEPTION", "WARNING"].contains(name)).map(|name| match name {
         "unique_violation" => "23505",
         "check_violation" => "23514",
         "insufficient_privilege" => "42501",

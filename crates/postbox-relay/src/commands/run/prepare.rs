@@ -1,20 +1,23 @@
 //! What `postbox run` does before the application starts: it checks the options against the configuration, migrates, and
-//! subscribes the consumers.
+//! declares the consumers.
 
 use super::Args;
 use crate::commands::relay::RETRY_INTERVAL;
-use crate::config::Settings;
+use crate::config::{MAIN_STREAM, Provenance, ReceiveSettings, Settings};
 use crate::console;
 use crate::failure::Failure;
+use crate::receive::LIFETIME;
+use crate::receive::advice::word;
 use crate::run::migrate_all;
-use crate::service::{Error, ErrorKind, Service};
-use postbox_sources::admin::Finding;
-use postbox_sources::internal::queue::Subscriber;
+use crate::service::{Error, ErrorKind, Listing, Service};
+use postbox_sources::internal::queue::Roster;
 
 /// The settings that the options ask for. Does not connect.
 pub(super) fn requested(settings: &Settings, args: &Args) -> Result<Settings, Failure> {
-    if settings.feeds_subscribers() {
-        let requested = settings.with_subscribers(&args.consumers);
+    let can_have_queue = settings.tenants.is_some() || settings.queue_beside(MAIN_STREAM).is_some();
+    if settings.fills_queues(MAIN_STREAM) && can_have_queue {
+        let subscriber = ReceiveSettings::subscriber(settings.stream[MAIN_STREAM].source.clone());
+        let requested = settings.with_consumers(args.consumers.iter().map(|name| (name.clone(), subscriber.clone())));
         requested.validate()?;
         return Ok(requested);
     }
@@ -44,18 +47,19 @@ pub(super) fn requested(settings: &Settings, args: &Args) -> Result<Settings, Fa
     }
 }
 
-/// Prepares the database, and returns the settings with all consumers that have subscribed in it.
+/// Prepares the database.
 ///
 /// The application may depend on the tables and consumers that the options ask for, so this waits out an outage. Without
 /// such options, the application starts anyway, and may even create the database.
-pub(super) async fn database(settings: &Settings, args: &Args) -> Result<Settings, Failure> {
-    let is_required = args.migrate || settings.feeds_subscribers() && !args.consumers.is_empty();
+pub(super) async fn database(settings: &Settings, args: &Args) -> Result<(), Failure> {
+    let has_option = settings.receive.values().any(|consumer| consumer.provenance == Provenance::Option);
+    let is_required = args.migrate || has_option;
 
     loop {
         match Box::pin(attempt(settings, args)).await {
-            Ok(prepared) => return Ok(prepared),
+            Ok(()) => return Ok(()),
             // The relay meets the same problem, and logs it.
-            Err(error) if !is_required && error.kind != ErrorKind::Invalid => return Ok(settings.clone()),
+            Err(error) if !is_required && error.kind != ErrorKind::Invalid => return Ok(()),
             Err(error) if error.kind != ErrorKind::Unavailable => return Err(error.into()),
             Err(error) => tracing::warn!(%error, "source unavailable; the application starts once it is back"),
         }
@@ -63,62 +67,73 @@ pub(super) async fn database(settings: &Settings, args: &Args) -> Result<Setting
     }
 }
 
-async fn attempt(settings: &Settings, args: &Args) -> Result<Settings, Error> {
+async fn attempt(settings: &Settings, args: &Args) -> Result<(), Error> {
     let service = Service::new(settings);
-
-    if !settings.feeds_subscribers() {
-        if args.migrate {
-            // A tenant that cannot be migrated must not keep the application from serving the others.
-            migrate_all(settings).await?;
-        }
-        for Finding { what, remedy, .. } in service.unserved_subscribers().await {
-            console::notice(&format!("{what}; hint: {}", remedy.unwrap_or_default()));
-        }
-        return Ok(settings.clone());
+    let has_tenants = settings.tenants.is_some();
+    if settings.feeds_subscribers() && !has_tenants {
+        service.require_stream_without_sink().await?;
     }
 
-    service.require_stream_without_sink().await?;
+    let earlier = service.roster().await.unwrap_or_default();
     if args.migrate {
-        service.migrate_for_subscribers().await?;
+        // A tenant that cannot be migrated must not keep the application from serving the others.
+        migrate_all(settings, LIFETIME).await?;
+    } else if !has_tenants {
+        declare(settings).await?;
+    } else if !settings.receive.is_empty() {
+        // The relay reports a tenant that fails, and declares its consumers later.
+        for tenant in Listing::new(settings)?.read().await? {
+            drop(async { declare(tenant.settings()?).await }.await);
+        }
     }
 
-    let subscriptions = settings.subscriptions()?;
-    if !args.consumers.is_empty() {
-        let earlier = subscriptions.list().await?;
-        subscriptions.add(&args.consumers).await?;
-        note_late_subscribers(&earlier, args);
+    note_late_consumers(settings, &earlier);
+    note_other_consumers(settings, &earlier);
+    for advice in service.unserved_subscribers(&earlier).await {
+        console::warning(&advice.to_string());
     }
-
-    let subscribed = subscriptions.active().await?;
-    note_other_subscribers(&subscribed, args);
-    Ok(settings.with_subscribers(&subscribed))
+    Ok(())
 }
 
-/// Only the first subscribers get the events that were waiting. After a typo in the first name, the right one has a gap.
-fn note_late_subscribers(earlier: &[Subscriber], args: &Args) {
-    if earlier.is_empty() {
+async fn declare(settings: &Settings) -> Result<(), Error> {
+    let service = Service::new(settings);
+    for queue in settings.queues() {
+        service.declare_consumers(queue, LIFETIME).await?;
+    }
+    Ok(())
+}
+
+/// Only the first consumers get the events that were waiting. A new name may also be an old consumer's.
+fn note_late_consumers(settings: &Settings, earlier: &Roster) {
+    if earlier.consumers.is_empty() {
         return;
     }
 
-    let was_active = |name: &String| earlier.iter().any(|subscriber| subscriber.name == *name && subscriber.is_active);
-    for name in args.consumers.iter().filter(|name| !was_active(name)) {
-        console::warning(&format!(
-            "consumer {name} subscribes now, and lacks the events that other consumers have already received; hint: if \
-             it needs them, run `postbox events replay --since 7d`; the others drop the duplicates"
-        ));
+    for (name, consumer) in settings.consumers_fed_by(MAIN_STREAM) {
+        let is_new = earlier.get(name).is_none_or(|stored| stored.is_retired() && stored.renamed_to.is_none());
+        if is_new && consumer.source == settings.stream[MAIN_STREAM].source {
+            let word = word(name);
+            console::warning(&format!(
+                "consumer {name} subscribes now, and lacks the events that other consumers have already received; hint: \
+                 if it had another name, run `postbox consumers rename OLD {word}`; only if it is new and needs them, run \
+                 `postbox consumers backfill {word} --since 7d`"
+            ));
+        }
     }
 }
 
-/// A consumer stays subscribed after its name has left the command line, and its queue then grows.
-fn note_other_subscribers(subscribed: &[String], args: &Args) {
-    if args.consumers.is_empty() {
+/// A consumer stays listed after its name has left the configuration, and its queue then grows.
+fn note_other_consumers(settings: &Settings, roster: &Roster) {
+    if settings.receive.is_empty() || !settings.fills_queues(MAIN_STREAM) {
         return;
     }
 
-    for name in subscribed.iter().filter(|name| !args.consumers.contains(name)) {
+    let names = roster.consumers.iter().filter(|consumer| consumer.gets(MAIN_STREAM)).map(|consumer| &consumer.name);
+    for name in names.filter(|name| !settings.receive.contains_key(*name)) {
         console::notice(&format!(
-            "note: consumer {name} has subscribed too, and also gets each event; hint: if it has no worker any more, \
-             call postbox.unsubscribe with its name"
+            "note: consumer {name} has subscribed too; hint: once it has no worker any more, run `postbox consumers \
+             remove {}`",
+            word(name)
         ));
     }
 }

@@ -6,7 +6,7 @@ use super::signals::handle_signals;
 use super::{Args, prepare, system_failure};
 use crate::commands::once;
 use crate::commands::relay::block_on;
-use crate::config::Settings;
+use crate::config::{MAIN_STREAM, Settings};
 use crate::console::{self, Console};
 use crate::dashboard::Dashboard;
 use crate::failure::Failure;
@@ -31,11 +31,11 @@ async fn relay(settings: &Settings, args: &Args) -> Result<(), Failure> {
     let runner = Runner::from_settings(&settings)?.outlasting_refusals();
     let listener = http::bind(settings.http.listen).await?;
 
-    let settings = tokio::select! {
+    tokio::select! {
         biased; // the supervisor sends nothing yet, so this means that it has stopped
         _ = link.receive() => return Ok(()),
         prepared = prepare::database(&settings, args) => prepared?,
-    };
+    }
 
     let service = Service::new(&settings);
     let monitors = runner.monitors(&service);
@@ -78,7 +78,8 @@ async fn drain(service: &Service, counters: &once::Counters) {
     }
 
     let delivered = async {
-        if settings.feeds_subscribers() && settings.subscriptions().ok()?.active().await.ok()?.is_empty() {
+        if settings.feeds_subscribers() && !service.roster().await.ok()?.consumers.iter().any(|it| it.gets(MAIN_STREAM))
+        {
             return Some(false); // no event can leave
         }
 

@@ -9,12 +9,14 @@ mod validate;
 use super::error::{ConfigError, invalid};
 use super::secret::DatabaseUrl;
 use super::settings::Settings;
+use super::table::SourceType;
 use super::units;
 use super::validate::check_name;
 use postbox_engine::Rule;
 use postbox_engine::internal::Tenant;
 use postbox_sinks::registry::SinkType;
 use postbox_sources::internal::tenants::{Address, quote_identifier};
+use postbox_sources::table::TableKind;
 use serde::Deserialize;
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
@@ -156,7 +158,9 @@ impl Settings {
         settings.fill_streams(&topic_name);
         settings.source.archive = self.source.archive.as_ref().map(|folder| folder.join(&topic_name));
 
-        let address = Address::of(&settings.source_database().location(), settings.source.table_name())
+        let database = settings.source_database();
+        let kind = if self.source.kind == SourceType::EventStore { TableKind::EventStore } else { TableKind::Outbox };
+        let address = Address::of(&database.location(), database.table_options().map(|options| (kind, options)))
             .map_err(|error| invalid(error.problem(), error.hint().unwrap_or("correct the tenant or [tenants]")))?;
         let mut claims = vec![("outbox", address.schema)];
         if self.has_tenant_topics() || self.source.archive.is_some() {
@@ -175,6 +179,7 @@ impl Settings {
         // On MySQL, a schema is a database, which the URL's database does not contain.
         if let Some(schema) = &section.schema {
             self.source.schema = template::fill(schema, values)?;
+            self.source.chosen_schema = Some(self.source.schema.clone());
         } else if location.is_mysql() {
             self.source.schema = format!("{}_{}", location.schema, values[NAME]);
         }

@@ -31,6 +31,10 @@ impl TenantsSection {
         let second = settings.numbered_tenant(2)?;
         if let Some((shared, _)) = first.claims.iter().find(|claim| second.claims.contains(claim)) {
             let hint = match *shared {
+                "table" if !settings.tenants_share_url() && first.settings.source_database().location().is_mysql() => {
+                    "set the table's name without a database, even if a preset supplies one, so that it is in the \
+                     database of tenants.url"
+                }
                 "table" => "put {tenant} into the database of tenants.url, or name the table as in \"{tenant}.outbox\"",
                 _ => "put {tenant} into the database of tenants.url, or into tenants.schema",
             };
@@ -39,7 +43,10 @@ impl TenantsSection {
         first.settings.validate()?;
 
         let TenantConnections { running, starting } = first.settings.tenant_connections();
-        let least = running + starting + Self::LISTING_CONNECTIONS + Self::PROBE_CONNECTIONS_MIN;
+        // A relay that only prints may exceed the smallest budget while it looks for consumers.
+        let tenant = &first.settings;
+        let optional = if tenant.receive.is_empty() { tenant.inlet_connections(tenant.source_database()) } else { 0 };
+        let least = running - optional + starting + Self::LISTING_CONNECTIONS + Self::PROBE_CONNECTIONS_MIN;
         Ok(check_range("tenants.connections_max", self.connections_max, least..=CONNECTIONS_MAX, |n| n.to_string())?)
     }
 

@@ -123,8 +123,8 @@ fn no_call_fails_while_mysql_replaces_the_routines() {
     std::thread::scope(|scope| {
         let migrations = scope.spawn(|| {
             for _ in 0..5 {
-                shop.sql("DELETE FROM postbox.migration WHERE part = 'queue' AND version >= 5");
-                shop.folder.run(&["migrate"]).failed_with(0, &["from version 4"]);
+                shop.sql("DELETE FROM postbox.migration WHERE part = 'queue' AND version >= 6");
+                shop.folder.run(&["migrate"]).failed_with(0, &["from version 5"]);
             }
         });
         while !migrations.is_finished() {
@@ -141,8 +141,8 @@ fn a_replaced_mysql_routine_keeps_its_grants() {
     shop.sql(&format!("CREATE USER {user}; GRANT EXECUTE ON PROCEDURE postbox.queue_sweep TO {user}"));
     let granted = shop.sql(&format!("SHOW GRANTS FOR {user}"));
 
-    shop.sql("DELETE FROM postbox.migration WHERE part = 'queue' AND version >= 5");
-    shop.folder.run(&["migrate"]).failed_with(0, &["from version 4"]);
+    shop.sql("DELETE FROM postbox.migration WHERE part = 'queue' AND version >= 6");
+    shop.folder.run(&["migrate"]).failed_with(0, &["from version 5"]);
 
     assert_eq!(shop.sql(&format!("SHOW GRANTS FOR {user}")), granted);
 }

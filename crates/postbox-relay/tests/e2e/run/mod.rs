@@ -39,7 +39,7 @@ fn start_as_service(folder: &Folder, arguments: &[&str]) -> Running {
 }
 
 /// Starts a script that ends with [`WAIT`], and waits until it gets there.
-fn start(folder: &Folder, options: &[&str], setup: &str) -> Running {
+pub(crate) fn start(folder: &Folder, options: &[&str], setup: &str) -> Running {
     let running = start_as_service(folder, &arguments(options, &format!("{setup}\n{WAIT}")));
     running.stdout.wait_for("ready");
     running

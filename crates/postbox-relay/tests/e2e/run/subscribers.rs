@@ -122,14 +122,7 @@ fn services_that_share_a_database_get_every_event(server: Server) {
     assert_eq!(shop.queued("shipping"), ["both", "after", "last"]);
     assert_eq!(shop.queued("billing"), ["before", "both", "after"]);
 
-    // The warning's hint closes the gap.
-    shop.folder.ok(&["events", "replay", "--since", "7d", "--yes"]);
-    shop.folder.ok(&arguments(&[], "true"));
-    assert_eq!(shop.queued("shipping"), ["both", "after", "last", "before"]);
-
-    // The manual's statements remove a consumer's backlog, and with it the consumer from `status`.
-    let removal = postbox_testkit::page("docs/operate/run.md").lines().filter(|line| line.starts_with("DELETE FROM"));
-    shop.sql(&String::from_iter(removal));
+    shop.folder.ok(&["consumers", "remove", "billing", "--yes"]);
     assert!(!shop.folder.ok(&["status"]).stdout.contains("billing"));
 }
 
@@ -139,9 +132,11 @@ fn a_stream_that_had_a_sink_is_not_taken_over(server: Server) {
     without_file.stderr.wait_for("lease acquired");
 
     // As in a rolling deploy that adds a broker. The old replica stops delivering, and keeps its application running.
-    let config = "stream.main.sink = 'queue'\nreceive.billing.from = 'queue'";
+    let endpoint = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+    let webhook = format!("url = 'http://{}/', secret = 'whsec_{}'", endpoint.local_addr().unwrap(), "abcd".repeat(8));
+    let config = format!("[stream.main]\nsink = 'webhook'\nwebhook = {{ {webhook}, allow_private = true }}");
     std::fs::write(shop.folder.file("sink.toml"), config).unwrap();
-    let with_file = start(&shop.folder, &["--config", "sink.toml", "--consumer", "billing"], STOPS_CLEANLY);
+    let with_file = start(&shop.folder, &["--config", "sink.toml"], STOPS_CLEANLY);
     with_file.stderr.wait_for("lease acquired");
     with_file.stop();
     without_file.stderr.wait_for("has run with a sink");
@@ -183,7 +178,8 @@ fn a_migration_can_subscribe_a_consumer(server: Server) {
     let policy = "attempts_max, backoff_ms, backoff_max_ms, lease_ms, dead_blocks, refuses_commit, recognition";
     assert_eq!(shop.sql(&format!("SELECT DISTINCT {policy} FROM postbox.queue_consumer")).len(), 1);
 
-    // That configuration has forgotten the subscriber.
+    // This configuration has forgotten the subscriber.
+    std::fs::write(shop.folder.file("sink.toml"), "stream.main.sink = 'stdout'").unwrap();
     let warning = "consumer billing has subscribed, but";
     assert!(shop.folder.ok(&arguments(&["--config", "sink.toml"], "true")).stderr.contains(warning));
     assert!(shop.folder.run(&["check", "--config", "sink.toml"]).stdout.contains(warning));
@@ -252,9 +248,9 @@ fn check_counts_the_connections_for_subscribers() {
     let count_open = "SELECT count(*)
                       FROM pg_stat_activity
                       WHERE datname = current_database() AND application_name LIKE 'postbox%'";
-    until("nine connections are open", || shop.sql(count_open) == [["9"]]);
+    until("six connections are open", || shop.sql(count_open) == [["6"]]);
 
     let report = shop.folder.ok(&["check"]);
-    assert!(report.stdout.contains("keep 9 open"), "{report:?}");
+    assert!(report.stdout.contains("keep 6 open"), "{report:?}");
     running.stop();
 }

@@ -20,9 +20,13 @@ macro_rules! on_both_servers {
     )* };
 }
 
+#[cfg(feature = "server-tests")]
+mod consumers;
 mod delivery;
 #[cfg(feature = "server-tests")]
 mod idle;
+#[cfg(feature = "server-tests")]
+mod listings;
 #[cfg(feature = "server-tests")]
 mod operations;
 #[cfg(feature = "server-tests")]

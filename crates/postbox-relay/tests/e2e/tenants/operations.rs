@@ -104,13 +104,14 @@ fn metrics_name_only_the_worst_tenants() {
 #[test]
 fn a_relay_without_a_listing_is_not_ready() {
     let platform = Platform::new(Layout::Schemas);
+    platform.sql("ALTER TABLE tenant RENAME TO hidden");
     let relay = platform.folder.relay(&[]);
     let address = address(&relay);
 
-    until("it says why", || reasons(&address)[0]["what"].as_str().unwrap().contains("the listing has no tenant"));
+    until("it says why", || reasons(&address)[0]["what"].as_str().unwrap().contains("tenants.query"));
 
-    platform.add(&["a"]);
-    until("it is ready", || reasons(&address).is_empty());
+    platform.sql("ALTER TABLE hidden RENAME TO tenant");
+    until("it is ready, even without a tenant", || reasons(&address).is_empty());
     relay.stop();
 }
 

@@ -46,7 +46,10 @@ CREATE TABLE {schema}.table_lease (
   suspect_crashes int             NOT NULL DEFAULT 0,   -- consecutive crashes with that event in flight
 
   -- What the stream relies on in the source table, as JSON. It reveals changes that were made while no relay ran.
-  baseline        text
+  baseline        text,
+
+  -- Where the stream's relays send its events, and each change of that, as JSON.
+  destinations    text
 ) ENGINE = InnoDB CHARACTER SET utf8mb4 COLLATE utf8mb4_bin;
 
 -- Events that failed, wait, are delayed or are replayed. Their payloads stay in the source table.

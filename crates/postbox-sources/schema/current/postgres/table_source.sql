@@ -46,7 +46,10 @@ CREATE TABLE {schema}.table_lease (
   window_until    bigint,                       -- the owner starts no send after this, unless it renews
 
   -- What the stream relies on in the source table, as JSON. It reveals changes that were made while no relay ran.
-  baseline        text
+  baseline        text,
+
+  -- Where the stream's relays send its events, and each change of that, as JSON.
+  destinations    text
 );
 
 -- Events that failed, wait, are delayed or are replayed. Their payloads stay in the source table.

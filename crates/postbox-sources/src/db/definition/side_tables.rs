@@ -16,6 +16,7 @@ pub(crate) const POSTGRES: Part = Part {
         Migration { version: 2, template: sql!("migrations/postgres/table_source/0002.sql") },
         Migration { version: 3, template: sql!("migrations/postgres/table_source/0003.sql") },
         Migration { version: 4, template: sql!("migrations/postgres/table_source/0004.sql") },
+        Migration { version: 5, template: sql!("migrations/postgres/table_source/0005.sql") },
     ],
 };
 
@@ -30,6 +31,7 @@ pub(crate) const MYSQL: Part = Part {
         Migration { version: 1, template: sql!("migrations/mysql/table_source/0001.sql") },
         Migration { version: 2, template: sql!("migrations/mysql/table_source/0002.sql") },
         Migration { version: 3, template: sql!("migrations/mysql/table_source/0003.sql") },
+        Migration { version: 4, template: sql!("migrations/mysql/table_source/0004.sql") },
     ],
 };
 

@@ -77,6 +77,9 @@ pub(crate) async fn problems(target: &Target, database: &str) -> Result<Vec<Find
 
 /// Creates the missing objects again, and describes each change.
 pub(crate) async fn repair(target: &Target, database: &str, scope: Scope) -> Result<Vec<String>, SourceError> {
+    // The outbox has no routines.
+    let target = if matches!(scope, Scope::Routines) { &target.without_outbox() } else { target };
+
     let mut conn = target.connect().await?;
     let result = repair_on(target, &mut conn, database, scope).await;
     let _ = conn.disconnect().await; // releases the lock

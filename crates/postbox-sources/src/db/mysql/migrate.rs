@@ -26,6 +26,9 @@ const LOCK_TIMEOUT_SECONDS: u32 = 300;
 /// The errors for a table, column, index, routine or event that already exists.
 const ALREADY_EXISTS: [u16; 5] = [1050, 1060, 1061, 1304, 1537];
 
+/// From this version on, the queue's new procedures get the definer of its older ones, whoever migrates.
+const QUEUE_KEEPS_OWNER_FROM: i32 = 5;
+
 /// Returns the verified version of the part, or 0 if the part, the `migration` table or the database does not exist.
 pub(super) async fn installed(conn: &mut Conn, database: &str, part: &Part) -> Result<i32, SourceError> {
     let schema = quote(database);
@@ -56,6 +59,8 @@ pub(super) async fn installed(conn: &mut Conn, database: &str, part: &Part) -> R
 /// Brings the part in `database` to the newest version, and creates the database if necessary. It is safe to repeat,
 /// to interrupt and to run concurrently.
 pub(crate) async fn migrate(target: &Target, database: &str, part: &Part) -> Result<Migrated, SourceError> {
+    let target = if part.name == "outbox" { target } else { &target.without_outbox() };
+
     let mut conn = target.connect().await?;
     let result = migrate_on(target, &mut conn, database, part).await;
     // Ending the session releases the lock and rolls back a failed statement's transaction.
@@ -89,6 +94,8 @@ async fn migrate_on(target: &Target, conn: &mut Conn, database: &str, part: &Par
         }
         to = step.version;
     }
+
+    target.ownership.require(conn, true).await?;
     Ok(Migrated { from, to, retention_changed: false })
 }
 
@@ -320,7 +327,8 @@ impl Step<'_> {
 
         // An INSERT commits together with its progress. DDL commits by itself, and fails if it is repeated.
         self.conn.query_drop("START TRANSACTION").await?;
-        let result = if replaces_routines(self.step) {
+        let keeps_owner = self.part.name == "queue" && self.step.version >= QUEUE_KEEPS_OWNER_FROM;
+        let result = if keeps_owner {
             replacement::run(self.conn, self.database, template).await
         } else {
             self.conn.query_drop(template.replace("{schema}", &quote(self.database))).await

@@ -3,6 +3,7 @@
 
 #[cfg(feature = "mysql")]
 mod catalog;
+mod claims;
 #[cfg(feature = "mysql")]
 mod error;
 #[cfg(feature = "mysql")]
@@ -11,6 +12,8 @@ pub(crate) mod inventory;
 mod migrate;
 #[cfg(feature = "mysql")]
 mod options;
+#[cfg(feature = "mysql")]
+mod ownership;
 #[cfg(feature = "mysql")]
 mod publish;
 #[cfg(feature = "mysql")]

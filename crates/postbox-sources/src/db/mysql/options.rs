@@ -1,6 +1,7 @@
 //! Parses a MySQL URL into connection options. Errors never quote a value, because a malformed URL can put the password
 //! anywhere.
 
+use super::claims::{KEY_PARAMETER, SUBJECT_PARAMETER};
 use crate::error::refused;
 use postbox_engine::SourceError;
 use postbox_input::choice::normalize;
@@ -41,6 +42,9 @@ pub(super) struct Options {
     pub(super) ssl_ca: Option<PathBuf>,
     pub(super) ssl_cert: Option<PathBuf>,
     pub(super) ssl_key: Option<PathBuf>,
+    /// See the module `claims`.
+    pub(super) claims: Vec<String>,
+    pub(super) schema_key: String,
 }
 
 impl Options {
@@ -106,6 +110,8 @@ impl Options {
             "socket" | "unixsocket" => self.socket = value,
             "user" => self.user = value,
             "password" => self.password = value,
+            SUBJECT_PARAMETER => self.claims.extend(value),
+            KEY_PARAMETER => self.schema_key = value.unwrap_or_default(),
             other if IGNORED.split(' ').any(|ignored| ignored == other) => {}
             _ => {
                 return Err(refused(format!(

@@ -2,6 +2,7 @@
 
 use super::error::{VERIFIED_TLS_HINT, failed, is_access_denied};
 use super::options::{Options, SslMode};
+use super::ownership::Ownership;
 use crate::db::location::{Location, Password};
 use crate::error::refused;
 use mysql_async::prelude::Queryable;
@@ -35,6 +36,7 @@ pub(crate) struct Target {
     /// Whether the last connection found a server without TLS. The driver can only find out by abandoning a handshake,
     /// which the server logs and counts toward `max_connect_errors`.
     server_lacks_tls: Arc<AtomicBool>,
+    pub(super) ownership: Ownership,
 }
 
 impl Target {
@@ -51,7 +53,16 @@ impl Target {
         if login.as_deref().is_some_and(Login::is_iam) {
             check_for_iam(&options)?;
         }
-        Ok(Target { options, password, login, server_lacks_tls: Arc::default() })
+
+        let ownership = Ownership::new(&options, &location.schema);
+        Ok(Target { options, password, login, server_lacks_tls: Arc::default(), ownership })
+    }
+
+    /// For work on the other parts. A service may keep its inbox beside another service's outbox.
+    pub(super) fn without_outbox(&self) -> Target {
+        let mut target = self.clone();
+        target.ownership.leave_out_outbox();
+        target
     }
 
     /// `host:port` or the socket's path, without credentials.
@@ -69,7 +80,31 @@ impl Target {
     }
 
     /// Opens a connection that uses utf8mb4 and autocommit. Other session settings keep the server's defaults.
+    /// Refuses a schema that belongs to another installation.
     pub(crate) async fn connect(&self) -> Result<Conn, SourceError> {
+        self.connect_as(false).await
+    }
+
+    /// Like `connect`. A process that `serves` the schema also takes what has no owner yet.
+    pub(crate) async fn connect_as(&self, serves: bool) -> Result<Conn, SourceError> {
+        let mut conn = Box::pin(self.log_in()).await?;
+
+        let checked = tokio::time::timeout(CONNECT_TIMEOUT, Box::pin(self.ownership.require(&mut conn, serves))).await;
+        match checked {
+            Ok(Ok(())) => Ok(conn),
+            Ok(Err(error)) => {
+                let _ = conn.disconnect().await;
+                Err(error)
+            }
+            Err(_) => {
+                let message =
+                    format!("MySQL: could not check whose schema this is: timed out after {CONNECT_TIMEOUT:?}");
+                Err(SourceError::new(SourceErrorKind::Unavailable, message))
+            }
+        }
+    }
+
+    async fn log_in(&self) -> Result<Conn, SourceError> {
         let action = format!("connect to {}", self.address());
         let Some(login) = &self.login else { return self.attempt(&action, self.password.clone()).await };
 

@@ -11,6 +11,7 @@ use super::{catalog, partitions};
 use crate::admin::Migrated;
 use crate::db::definition::Product;
 use crate::db::ledger::{self, Applied};
+use crate::db::retention;
 use crate::error::refused;
 use postbox::schema::{Migration, POSTGRES, Part, quote};
 use postbox_engine::{SourceError, SourceErrorKind};
@@ -55,6 +56,16 @@ pub async fn install(
     part: &Part,
     retention: Duration,
 ) -> Result<Migrated, SourceError> {
+    install_with(client, schema, part, Some(retention)).await
+}
+
+/// Like [`install`]. Without a `chosen` retention, the default applies, unless the schema has a longer one.
+pub(crate) async fn install_with(
+    client: &mut Client,
+    schema: &str,
+    part: &Part,
+    chosen: Option<Duration>,
+) -> Result<Migrated, SourceError> {
     let schema = validate_name(schema)?;
     check_server(client).await?;
 
@@ -80,10 +91,12 @@ pub async fn install(
     if part.name == OUTBOX.name {
         let installed: i64 =
             tx.query_typed_one(&partitions::read_retention_sql(schema), &[]).await.map_err(failed)?.get(0);
+        let retention = chosen.unwrap_or_else(|| partitions::effective_retention(installed, retention::DEFAULT));
+
         retention_differs = installed != partitions::retention_seconds(retention);
-    }
-    if retention_differs {
-        tx.batch_execute(&partitions::set_retention_sql(schema, retention)).await.map_err(failed)?;
+        if retention_differs {
+            tx.batch_execute(&partitions::set_retention_sql(schema, retention)).await.map_err(failed)?;
+        }
     }
 
     tx.commit().await.map_err(failed)?;
@@ -128,6 +141,11 @@ fn initial_rows_sql(step: &Migration, schema: &str) -> String {
 /// # Errors
 /// `Refused` if the schema name is invalid.
 pub fn script(schema: &str, part: &Part, retention: Duration) -> Result<String, SourceError> {
+    script_with(schema, part, Some(retention))
+}
+
+/// Like [`script`]. Without a `chosen` retention, the schema keeps the one that it has.
+pub(crate) fn script_with(schema: &str, part: &Part, chosen: Option<Duration>) -> Result<String, SourceError> {
     let prelude = prelude_sql(validate_name(schema)?);
     let quoted_schema = quote(schema);
     let part_name = part.name;
@@ -143,7 +161,7 @@ pub fn script(schema: &str, part: &Part, retention: Duration) -> Result<String, 
     for step in part.steps {
         text += &step_unless_applied_sql(part, step, schema);
     }
-    if part.name == OUTBOX.name {
+    if let Some(retention) = chosen.filter(|_| part.name == OUTBOX.name) {
         text += &partitions::set_retention_sql(schema, retention);
     }
     Ok(text + "COMMIT;\n")

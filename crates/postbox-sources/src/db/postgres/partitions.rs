@@ -8,6 +8,7 @@
 //! ids. One more partition, `outbox_kept` (bin -1), has the events that were still held when their partition was
 //! emptied.
 
+use crate::db::retention;
 use postbox::schema::quote;
 use postbox_postgres::internal::values::literal;
 use std::cmp::Ordering;
@@ -50,9 +51,14 @@ pub(crate) fn set_retention_sql(schema: &str, retention: Duration) -> String {
     )
 }
 
+/// The configured retention, or the `installed` seconds if the default would shorten them.
+pub(crate) fn effective_retention(installed: i64, configured: Duration) -> Duration {
+    retention::effective(configured, Duration::from_secs(installed.unsigned_abs()))
+}
+
 /// Returns a warning if the schema was migrated with a retention other than the configured one.
 pub(crate) fn retention_mismatch(installed: i64, configured: Duration) -> Option<String> {
-    let configured = retention_seconds(configured);
+    let configured = retention_seconds(effective_retention(installed, configured));
     let consequence = match installed.cmp(&configured) {
         Ordering::Equal => return None,
         Ordering::Less => {

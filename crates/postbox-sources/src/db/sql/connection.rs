@@ -92,6 +92,17 @@ impl Connection {
         purpose: Purpose,
         time_zone: Option<&str>,
     ) -> Result<Connection, SourceError> {
+        Connection::open_as(server, purpose, time_zone, purpose == Purpose::Relay).await
+    }
+
+    /// Like `open`. A process that `serves` a default schema on MySQL becomes the owner of what it uses there.
+    #[cfg_attr(not(feature = "mysql"), allow(unused_variables, reason = "only MySQL has owners"))]
+    pub(crate) async fn open_as(
+        server: &Server,
+        purpose: Purpose,
+        time_zone: Option<&str>,
+        serves: bool,
+    ) -> Result<Connection, SourceError> {
         let time_zone = time_zone.map(Zone::parse).transpose()?;
         match server {
             Server::Postgres(url) => {
@@ -101,7 +112,7 @@ impl Connection {
             }
             #[cfg(feature = "mysql")]
             Server::MySql(target) => {
-                let driver = Driver::MySql(Box::pin(target.connect()).await?);
+                let driver = Driver::MySql(Box::pin(target.connect_as(serves)).await?);
                 let connection = Connection::spawn(driver, Dialect::MySql, purpose, false);
                 connection.query("configure the connection", mysql::settings(purpose)).await?;
                 if let Some(zone) = time_zone {

@@ -5,10 +5,12 @@ mod replay;
 mod status;
 mod streams;
 
+use super::items::{Update, text};
 use super::state::lease;
 use super::state::store::Store;
-use super::{Outbox, ReadError};
+use super::{Outbox, ReadError, now};
 use crate::admin::acts::{Act, Counts, Done, Listed, Record, Selection, Shown, Verb};
+use crate::admin::destinations::StoredDestinations;
 use crate::admin::erasure::{Erased, Erasure};
 use crate::admin::leases::LeaseReport;
 use crate::admin::scan::{Scanned, Visit};
@@ -24,6 +26,8 @@ use std::sync::Arc;
 const COUNTED_MAX: usize = 10_000;
 /// A running relay polls the status, and needs little more than the oldest unread event.
 const POLLED_MAX: usize = 100;
+/// The sort key of the item with a stream's destinations, and the name of its only attribute.
+const DESTINATIONS: &str = "destinations";
 
 pub(crate) struct KeyedAdmin(pub(crate) Arc<dyn Outbox>);
 
@@ -123,6 +127,19 @@ impl Admin for KeyedAdmin {
         events::attempts(&self.0, event_id).await
     }
 
+    async fn destinations(&self, stream: &str) -> Result<StoredDestinations, SourceError> {
+        let item = self.0.get(&self.store(stream).key(DESTINATIONS.into())).await?;
+        let text = item.and_then(|item| item.optional(DESTINATIONS)).unwrap_or_default();
+        Ok(StoredDestinations::Found { text, now: now() })
+    }
+
+    async fn replace_destinations(&self, stream: &str, old: &str, new: &str) -> Result<bool, SourceError> {
+        let update = Update::new(self.store(stream).key(DESTINATIONS.into()))
+            .require(DESTINATIONS, (!old.is_empty()).then(|| text(old)))
+            .set(DESTINATIONS, text(new));
+        Ok(self.0.update(update).await?.is_some())
+    }
+
     async fn pauses(&self) -> Result<Vec<Pause>, SourceError> {
         events::pauses(&self.0).await
     }
@@ -159,6 +176,14 @@ impl Admin for KeyedAdmin {
 
     async fn migrate(&self, part: &str) -> Result<Migrated, SourceError> {
         self.0.migrate(part).await
+    }
+
+    async fn store_retention(&self, period: std::time::Duration) -> Result<bool, SourceError> {
+        let mut has_changed = false;
+        for stored in lease::all(&*self.0).await? {
+            has_changed |= self.store(&stored.stream).store_retention(period).await?;
+        }
+        Ok(has_changed)
     }
 
     async fn plan_recovery(&self, stream: &str, resend: Resend) -> Result<Option<String>, SourceError> {

@@ -69,7 +69,7 @@ async fn count_unsent(store: &Store) -> Result<u64, SourceError> {
 /// Deletes all the stream's items. Fails as soon as the lease has another epoch.
 async fn delete_stream(store: &Store, epoch: i64) -> Result<(), SourceError> {
     let mut deletions = Vec::new();
-    // Every sort key starts with `held#`, `operation#` or `part#`, so this range covers them all.
+    // Every sort key starts with `destinations`, `held#`, `operation#` or `part#`, so this range covers them all.
     let everything = ["a".into(), "z".into()];
     let delete = |item: Item| {
         deletions.push(Write::Delete(store.key(item.sort)));

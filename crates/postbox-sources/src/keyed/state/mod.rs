@@ -3,6 +3,7 @@
 //! | Partition | Sort key | Item |
 //! |---|---|---|
 //! | `OUTBOX` | `STREAM` | The stream's `lease`, with its checkpoint |
+//! | `OUTBOX#STREAM` | `destinations` | Where the stream's relays send its events |
 //! | `OUTBOX#STREAM` | `held#ID#REPLAY` | A held `row`, with the start of its event's `copy` |
 //! | `OUTBOX#STREAM` | `part#ID#REPLAY#N` | The rest of a large copy |
 //! | `OUTBOX#STREAM` | `operation#N` | One batch of an admin `operation` |
@@ -11,6 +12,7 @@ mod copy;
 pub(super) mod index;
 pub(crate) mod lease;
 pub(super) mod operation;
+mod retention;
 pub(crate) mod row;
 pub(crate) mod store;
 

@@ -11,6 +11,7 @@
 pub(super) mod backend;
 pub(super) mod backlog;
 pub(super) mod check;
+mod destinations;
 mod erase;
 mod events;
 pub(super) mod filter;
@@ -27,6 +28,7 @@ use super::mapping::Mapping;
 use super::state::lease::{self, Stored};
 use super::state::{grants, schema};
 use crate::admin::acts::{Act, Counts, Done, Listed, Record, Selection, Shown};
+use crate::admin::destinations::StoredDestinations;
 use crate::admin::erasure::{Erased, Erasure};
 use crate::admin::leases::{HeldLease, LeaseReport};
 use crate::admin::scan::{Scanned, Visit};
@@ -75,14 +77,22 @@ impl TableAdmin {
         TableAdmin { table: Arc::new(table.clone()), backend, idle: Mutex::default(), known_ids: Mutex::default() }
     }
 
-    /// Checks the side tables, maps the table and reads its streams. Reuses the idle connection if that still works.
-    pub(super) async fn open(&self) -> Result<Session, SourceError> {
+    /// Reuses the idle connection if that still works.
+    async fn connect(&self) -> Result<Connection, SourceError> {
         let idle = self.idle.lock().unwrap_or_else(PoisonError::into_inner).take();
-        let connection = match idle {
-            Some(connection) if connection.now().await.is_ok() => connection,
-            _ => self.table.connect(Purpose::Admin).await?,
-        };
+        match idle {
+            Some(connection) if connection.now().await.is_ok() => Ok(connection),
+            _ => self.table.connect(Purpose::Admin).await,
+        }
+    }
 
+    fn keep(&self, connection: Connection) {
+        *self.idle.lock().unwrap_or_else(PoisonError::into_inner) = Some(connection);
+    }
+
+    /// Checks the side tables, maps the table and reads its streams.
+    pub(super) async fn open(&self) -> Result<Session, SourceError> {
+        let connection = self.connect().await?;
         let mapping = schema::open(&connection, &self.table).await?;
         let streams = lease::streams(&connection, &mapping).await?;
         let known_ids = self.known_ids.lock().unwrap_or_else(PoisonError::into_inner).clone();
@@ -108,7 +118,7 @@ impl TableAdmin {
     /// Ends a session, and keeps its connection for the next call if that is safe.
     pub(super) fn finish<T>(&self, result: Result<T, SourceError>, session: Session) -> Result<T, SourceError> {
         if result.is_ok() && session.filter.timeout.is_none() {
-            *self.idle.lock().unwrap_or_else(PoisonError::into_inner) = Some(session.connection);
+            self.keep(session.connection);
         }
         result
     }
@@ -235,6 +245,20 @@ impl Admin for TableAdmin {
         in_session!(self.has_sink(stream))
     }
 
+    async fn destinations(&self, stream: &str) -> Result<StoredDestinations, SourceError> {
+        let connection = self.connect().await?;
+        let stored = destinations::read(&connection, &self.table, stream).await?;
+        self.keep(connection);
+        Ok(stored)
+    }
+
+    async fn replace_destinations(&self, stream: &str, old: &str, new: &str) -> Result<bool, SourceError> {
+        let connection = self.connect().await?;
+        let is_replaced = destinations::replace(&connection, &self.table, stream, old, new).await?;
+        self.keep(connection);
+        Ok(is_replaced)
+    }
+
     async fn pauses(&self) -> Result<Vec<Pause>, SourceError> {
         in_session!(self.pauses())
     }
@@ -288,6 +312,13 @@ impl Admin for TableAdmin {
             self.backend.finish_migration(self).await?;
         }
         Ok(migrated)
+    }
+
+    async fn store_retention(&self, period: Duration) -> Result<bool, SourceError> {
+        let connection = Box::pin(self.table.connect(Purpose::Admin)).await?;
+        let has_changed = super::state::retention::store(&connection, &self.table, period).await;
+        connection.close().await;
+        has_changed
     }
 
     fn migrate_script(&self, part: &str) -> Result<String, SourceError> {

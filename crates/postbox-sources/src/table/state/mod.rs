@@ -12,6 +12,7 @@ pub(super) mod lease;
 pub(super) mod operation;
 pub(super) mod record;
 pub(super) mod rehearsal;
+pub(super) mod retention;
 pub(super) mod schema;
 pub(super) mod start;
 

@@ -68,7 +68,7 @@ fn repeatable_mysql_script(schema: &str) -> String {
     let plain = crate::db::mysql::script(schema, &MYSQL, 0);
     let mut script = plain.replace("\nCREATE TABLE `", "\nCREATE TABLE IF NOT EXISTS `");
 
-    for (table, column) in [("table_held", "history"), ("table_lease", "baseline")] {
+    for (table, column) in [("table_held", "history"), ("table_lease", "baseline"), ("table_lease", "destinations")] {
         let quoted_schema = Dialect::MySql.identifier(schema);
         let alter = format!("ALTER TABLE {quoted_schema}.{table} ADD COLUMN {column} text");
 

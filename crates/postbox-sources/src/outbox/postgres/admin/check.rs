@@ -102,14 +102,16 @@ async fn check_notifications(session: &Session) -> Result<Finding, SourceError> 
 }
 
 /// What an outbox of this version cannot do.
-fn missing_features(version: i32) -> &'static str {
-    match version {
-        ..3 => {
-            "early takeover, pausing, the history of attempts, and passing ids of any type and jsonb to its functions"
-        }
-        3 => "early takeover, pausing and the history of attempts",
-        _ => "early takeover",
-    }
+fn missing_features(version: i32) -> String {
+    let features = [
+        (3, "passing ids of any type and jsonb to its functions"),
+        (4, "pausing, the history of attempts"),
+        (5, "early takeover"),
+        (6, "comparing the relays' destinations"),
+    ];
+
+    let missing = features.into_iter().filter(|(added_in, _)| version < *added_in);
+    Vec::from_iter(missing.map(|(_, feature)| feature)).join(", ")
 }
 
 /// Reports what puts new events at risk. Relays keep running, because stopping them would protect nothing.

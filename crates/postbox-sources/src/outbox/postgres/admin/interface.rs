@@ -3,9 +3,11 @@
 
 use super::pool::Pool;
 use super::{
-    check, commands, erase, events, indexes, operations, pause, rebase, repair, reshard, scan, search, status,
+    check, commands, destinations, erase, events, indexes, operations, pause, rebase, repair, reshard, scan, search,
+    status,
 };
 use crate::admin::acts::{Act, Counts, Done, Listed, Record, Selection, Shown};
+use crate::admin::destinations::StoredDestinations;
 use crate::admin::erasure::{Erased, Erasure};
 use crate::admin::leases::{HeldLease, LeaseReport};
 use crate::admin::scan::{Scanned, Visit};
@@ -13,11 +15,14 @@ use crate::admin::{
     Activity, Admin, Attempt, Filter, Finding, Migrated, Pause, PauseChange, Progress, Roles, RoutingSample,
     SearchIndex, StatusUpdates, StreamStatus, Trace, find_part,
 };
-use crate::db::postgres::{install, migrate, roles};
+use crate::db::postgres::{migrate, roles};
+use crate::db::retention;
 use crate::error::refused;
+use crate::outbox::postgres::state::archiving;
 use async_trait::async_trait;
 use postbox::schema::POSTGRES;
 use postbox_engine::SourceError;
+use postbox_postgres::internal::session::connect_admin;
 use std::time::Duration;
 
 pub(crate) struct PostgresAdmin {
@@ -25,11 +30,16 @@ pub(crate) struct PostgresAdmin {
     /// The relay's separate URL for `LISTEN`, if it has one. Only `check` connects to it.
     listen_url: Option<String>,
     /// The configured minimum time for which published events are kept.
-    retention: Duration,
+    retention: Option<Duration>,
 }
 
 impl PostgresAdmin {
-    pub(crate) fn new(url: &str, listen_url: Option<String>, schema: &str, retention: Duration) -> PostgresAdmin {
+    pub(crate) fn new(
+        url: &str,
+        listen_url: Option<String>,
+        schema: &str,
+        retention: Option<Duration>,
+    ) -> PostgresAdmin {
         PostgresAdmin { pool: Pool::new(url, schema), listen_url, retention }
     }
 }
@@ -45,7 +55,13 @@ impl Admin for PostgresAdmin {
     }
 
     async fn check(&self) -> Vec<Finding> {
-        check::check(&self.pool.url, self.listen_url.as_deref(), &self.pool.schema, self.retention).await
+        check::check(
+            &self.pool.url,
+            self.listen_url.as_deref(),
+            &self.pool.schema,
+            self.retention.unwrap_or(retention::DEFAULT),
+        )
+        .await
     }
 
     async fn poll_status(&self) -> Result<Vec<StreamStatus>, SourceError> {
@@ -105,6 +121,14 @@ impl Admin for PostgresAdmin {
         status::has_sink(&self.pool, stream).await
     }
 
+    async fn destinations(&self, stream: &str) -> Result<StoredDestinations, SourceError> {
+        destinations::read(&self.pool, stream).await
+    }
+
+    async fn replace_destinations(&self, stream: &str, old: &str, new: &str) -> Result<bool, SourceError> {
+        destinations::replace(&self.pool, stream, old, new).await
+    }
+
     async fn pauses(&self) -> Result<Vec<Pause>, SourceError> {
         pause::list(&self.pool).await
     }
@@ -143,11 +167,16 @@ impl Admin for PostgresAdmin {
 
     async fn migrate(&self, part: &str) -> Result<Migrated, SourceError> {
         let part = find_part(POSTGRES, part)?;
-        install(&self.pool.url, &self.pool.schema, part, self.retention).await
+        let mut session = connect_admin(&self.pool.url).await?;
+        migrate::install_with(&mut session.client, &self.pool.schema, part, self.retention).await
+    }
+
+    async fn stop_archiving(&self) -> Result<(), SourceError> {
+        archiving::stop(&self.pool.url, &self.pool.schema).await
     }
 
     fn migrate_script(&self, part: &str) -> Result<String, SourceError> {
-        migrate::script(&self.pool.schema, find_part(POSTGRES, part)?, self.retention)
+        migrate::script_with(&self.pool.schema, find_part(POSTGRES, part)?, self.retention)
     }
 
     fn roles_script(&self, part: &str, roles: &Roles) -> Result<String, SourceError> {
@@ -163,7 +192,7 @@ impl Admin for PostgresAdmin {
     }
 
     async fn rebase(&self) -> Result<Option<u64>, SourceError> {
-        rebase::rebase(&self.pool.url, &self.pool.schema, self.retention).await
+        rebase::rebase(&self.pool.url, &self.pool.schema, self.retention.unwrap_or(retention::DEFAULT)).await
     }
 
     async fn reshard(&self, stream: &str, shards: u16, updates: StatusUpdates<'_>) -> Result<u16, SourceError> {

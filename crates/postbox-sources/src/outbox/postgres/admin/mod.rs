@@ -10,6 +10,7 @@ mod batch;
 mod check;
 mod commands;
 mod conditions;
+mod destinations;
 mod erase;
 mod event_states;
 mod events;

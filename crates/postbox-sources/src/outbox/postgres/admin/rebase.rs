@@ -149,7 +149,8 @@ impl Rebase<'_> {
         self.write_missing_cursors().await?;
         let bounds = self.pending_bounds().await?;
         self.revoke_leases().await?;
-        self.create_partitions(retention).await?;
+        let installed = query_value(self.tx, &partitions::read_retention_sql(self.name)).await?;
+        self.create_partitions(partitions::effective_retention(installed, retention)).await?;
 
         // An event that no stream has passed is rewritten. One that only some have passed is held in the others.
         let missed_by_stream = self.partly_published(&bounds).await?;

@@ -37,12 +37,12 @@ pub(super) async fn scan(
     Ok(scanned)
 }
 
-/// The last column is the time of the write, in microseconds since the Unix epoch. A writer can set any `created_at`,
+/// Column 6 is the time of the write, in microseconds since the Unix epoch. A writer can set any `created_at`,
 /// so the time is clamped between the epoch and now.
 fn list_events_sql(states: &str) -> String {
     format!(
         "SELECT state, uuid_send(event_id), aggregate_type, aggregate_id, event_type, destination,
-           (extract(epoch FROM greatest(least(created_at, now()), 'epoch')) * 1000000)::bigint
+           (extract(epoch FROM greatest(least(created_at, now()), 'epoch')) * 1000000)::bigint, id
          FROM ({states}) e"
     )
 }
@@ -56,6 +56,7 @@ fn visit_row(row: &Row, scanned: &mut Scanned, visit: Visit<'_>) {
     }
 
     let event = Event::new(&EventParts {
+        id: row.get(7),
         event_id: row.get::<_, &[u8]>(1).try_into().expect("a UUID has 16 bytes"),
         aggregate_type: &lossy_text(row, 2),
         aggregate_id: &lossy_text(row, 3),

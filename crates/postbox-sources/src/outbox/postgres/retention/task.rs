@@ -3,6 +3,7 @@
 use super::archive::{Archiver, newest_event_sql};
 use crate::db::postgres::partitions;
 use crate::outbox::postgres::options::PostgresOptions;
+use crate::shared::archive;
 use postbox::schema::quote;
 use postbox_engine::SourceError;
 use postbox_postgres::internal::error::{STATEMENT_TIMEOUT, sqlstate, with_timeout};
@@ -145,11 +146,24 @@ impl RetentionTask {
     }
 
     /// Whether the relay of any stream or shard has an archive. A relay without one must leave the removal to that
-    /// relay.
+    /// relay. That is an error if it holds that relay's lease, because nobody may then remove the events.
     async fn others_archive(&self) -> Result<bool, SourceError> {
         let schema = &self.schema;
-        let any_archives = format!("SELECT EXISTS (SELECT FROM {schema}.lease WHERE archives)");
-        Ok(self.query_one("check whether another relay archives", &any_archives).await?.get(0))
+        let find_archiving = format!(
+            "SELECT bool_or(stream = {stream} AND shard = {shard})
+             FROM {schema}.lease
+             WHERE archives",
+            stream = literal(&self.options.stream),
+            shard = self.options.shard,
+        );
+
+        let row = self.query_one("check whether another relay archives", &find_archiving).await?;
+        let includes_own_lease: Option<bool> = row.get(0);
+        match includes_own_lease {
+            Some(true) => Err(archive::not_configured(&self.options.stream)),
+            Some(false) => Ok(true),
+            None => Ok(false),
+        }
     }
 
     /// Returns the archiver, after taking the archive lock if necessary. Returns `None` if another relay holds it.

@@ -327,7 +327,7 @@ fn acquire_sql(schema: &str) -> String {
            epoch = epoch + 1,
            until = clock_timestamp() + make_interval(secs => $4),
            lasts = make_interval(secs => $4),
-           archives = $8,
+           archives = archives OR $8,
            {count_crash}
          WHERE stream = $1 AND shard = $2 AND shards = $5
            AND NOT ($7 AND named)

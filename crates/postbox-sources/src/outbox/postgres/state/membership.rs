@@ -4,6 +4,7 @@
 //! relay with less than its share of the shards polls more often. Only the database's clock decides when a row expires.
 //! The row of a relay that has disconnected is removed at once, so that the others start to acquire its shards.
 
+use super::archiving;
 use super::connections::RelayConnections;
 use super::identity::verify_identity;
 use super::lease::{self, LeaseSql};
@@ -139,6 +140,7 @@ impl Membership {
         let shards = i16::try_from(self.shards.unwrap_or(1)).unwrap_or(i16::MAX);
         let stored_shards = lease::register_stream(state_session, &self.lease_sql, options, shards, identity).await?;
         self.check_shard_count(stored_shards)?;
+        archiving::announce(state_session, options).await?;
 
         let schema = quote(&options.schema);
         let table = format!("{schema}.relay");

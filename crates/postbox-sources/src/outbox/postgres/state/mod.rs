@@ -5,6 +5,7 @@
 //! epoch. `id_bounds` detects reused ids, and `orphans` discards held rows whose events were deleted.
 //! `connections` has the connections that a process's streams share.
 
+pub(super) mod archiving;
 pub(super) mod connections;
 pub(super) mod cursor;
 pub(super) mod held;

@@ -45,9 +45,10 @@ fn check_database(database: &Database, connection: &Connection, findings: &mut V
     }
     findings.push(good(format!("tables {schema}_*: version {version}")));
     if version < VERSION {
+        let also = if version < 2 { "pausing, the history of attempts and " } else { "" };
         findings.push(Finding {
             remedy: Some("upgrade all relays, then run: postbox migrate".into()),
-            ..good(format!("outbox: pausing and the history of attempts need version {VERSION}"))
+            ..good(format!("outbox: version {VERSION} is needed for {also}comparing the relays' destinations"))
         });
     }
 

@@ -2,6 +2,7 @@
 //! connection would go on reading a file that a restore has replaced.
 
 use crate::admin::acts::{Act, Counts, Done, Listed, Record, Selection, Shown};
+use crate::admin::destinations::StoredDestinations;
 use crate::admin::erasure::{Erased, Erasure};
 use crate::admin::leases::LeaseReport;
 use crate::admin::scan::{Scanned, Visit};
@@ -9,7 +10,8 @@ use crate::admin::{
     Activity, Admin, Attempt, Filter, Finding, Migrated, Pause, PauseChange, Progress, RoutingSample, SearchIndex,
     StreamStatus, Trace, find_part, progress,
 };
-use crate::outbox::sqlite::admin::{self, erase, indexes, pause, repair, reports, scan, streams};
+use crate::outbox::sqlite::admin::{self, destinations, erase, indexes, pause, repair, reports, scan, streams};
+use crate::outbox::sqlite::retention::stored;
 use crate::outbox::sqlite::{acts, events, schema};
 use async_trait::async_trait;
 use postbox::schema::SQLITE;
@@ -112,6 +114,14 @@ impl Admin for SqliteAdmin {
         reports::activity(&self.path, &self.schema, position).await.map(Some)
     }
 
+    async fn destinations(&self, stream: &str) -> Result<StoredDestinations, SourceError> {
+        destinations::read(&self.path, &self.schema, stream).await
+    }
+
+    async fn replace_destinations(&self, stream: &str, old: &str, new: &str) -> Result<bool, SourceError> {
+        destinations::replace(&self.path, &self.schema, stream, old, new).await
+    }
+
     async fn pauses(&self) -> Result<Vec<Pause>, SourceError> {
         pause::list(&self.path, &self.schema).await
     }
@@ -154,6 +164,14 @@ impl Admin for SqliteAdmin {
         let from = self.blocking(|path, name| schema::install(path, name, part)).await? as i32;
         // A part has one step per version. The file can have a newer, compatible version than this build knows.
         Ok(Migrated { from, to: from.max(part.steps.len() as i32), retention_changed: false })
+    }
+
+    async fn store_retention(&self, period: Duration) -> Result<bool, SourceError> {
+        self.blocking(move |path, name| stored::store_period(&schema::open_outbox(path, name)?, period)).await
+    }
+
+    async fn stop_archiving(&self) -> Result<(), SourceError> {
+        self.blocking(|path, name| stored::stop_archiving(&schema::open_outbox(path, name)?)).await
     }
 
     fn migrate_script(&self, part: &str) -> Result<String, SourceError> {

@@ -4,6 +4,7 @@
 //! outbox does not exist, if this build cannot use the schema, or if SQLite reports an error.
 
 pub(super) mod archive_replay;
+mod destinations;
 pub(super) mod erase;
 mod health;
 pub(super) mod indexes;

@@ -168,7 +168,7 @@ fn count_crashes(
 /// Tells other relays and the admin commands whether the stream has a sink and an archive.
 fn write_settings(database: &Database, connection: &Connection, options: &Options) -> Result<(), Failure> {
     let update_settings = r#"UPDATE "postbox_lease"
-        SET named = named OR ?2, archives = ?3
+        SET named = named OR ?2, archives = archives OR ?3
         WHERE stream = ?1"#;
     // `Told::Place` means that a sink other than stdout is configured.
     let has_sink = options.told == Told::Place;

@@ -11,7 +11,7 @@ use crate::outbox::sqlite::log::acquire::{self, Acquired};
 use crate::outbox::sqlite::log::cursor::{self, event_id_at, highest_id, stored_cursor};
 use crate::outbox::sqlite::log::{held, page};
 use crate::outbox::sqlite::options::Options;
-use crate::outbox::sqlite::retention::Retention;
+use crate::outbox::sqlite::retention::{self, Retention};
 use crate::outbox::sqlite::schema::{open_outbox, require_intact};
 use crate::shared::crashes;
 use postbox::schema::SQLITE;
@@ -111,6 +111,7 @@ impl LeaseTerm {
     ) -> Result<Result<LeaseTerm, Duration>, SourceError> {
         let database = open_outbox(&options.path, &options.schema)?;
         acquire::configure_connection(&database)?;
+        retention::stored::announce(&database, options)?;
         // `Told::Place` means that a sink other than stdout is configured.
         if options.told == Told::Place {
             acquire::register_sink(&database, options)?;

@@ -9,6 +9,7 @@
 pub(super) mod archive;
 mod delete;
 mod expiry;
+pub(super) mod stored;
 
 use crate::admin::Filter;
 use crate::admin::acts::Act;
@@ -75,6 +76,8 @@ impl Retention {
 
     /// Archives one page and deletes one batch. Discards expired dead events if nothing else is left to do.
     fn work(&mut self, database: &Database, options: &Options) -> Result<Remaining, SourceError> {
+        let options = &Options { retention: stored::period(database, options)?, ..options.clone() };
+
         // An error is returned only at the end, so that a full archive does not stall thinning.
         let archiving = match options.retention {
             Some(keep) if self.archive.ready.is_none() => self.archive.page(database, options, keep),
@@ -89,6 +92,8 @@ impl Retention {
 
         self.advance_sweep(swept, options);
         self.thinned = thinned.unwrap_or(self.thinned);
+
+        stored::require_archive(database, options)?;
         Ok(Remaining { sweeping: swept.more, thinning: thinned.is_some(), archiving: archiving? })
     }
 

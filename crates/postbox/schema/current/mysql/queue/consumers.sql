@@ -1,6 +1,6 @@
 -- Subscriptions, and the transaction and lock in which a consumer's queue changes.
 --
--- A subscriber needs no configuration file. A stream without a sink delivers each event to every subscriber.
+-- The stream `main` delivers to every subscribed consumer, if its sink is the queue or it has none.
 
 DELIMITER ;;
 

@@ -139,6 +139,13 @@ BEGIN
     ELSEIF verdict = 'unhandled' AND listed IS NOT NULL THEN
       -- An event of an unlisted type is ignored. One without a type never is, because the receiver may have looked for
       -- the type in the wrong field.
+      REPLACE INTO {schema}.queue_ignored (consumer, event_id, event_type, ignored_at)
+      SELECT name, e.event_id, left(e.event_type, 255), utc_timestamp(6)
+      FROM {schema}.queue e
+      WHERE e.consumer = name AND e.lane = this AND e.id = first_id
+        AND length(e.event_type) > 0
+        AND NOT json_contains(listed, json_quote(e.event_type));
+
       DELETE FROM {schema}.queue
       WHERE consumer = name AND lane = this AND id = first_id
         AND length(event_type) > 0

@@ -11,7 +11,7 @@
 -- In a routine, a variable hides a column of the same name. Most routines therefore call the consumer `name` or `who`,
 -- the lane `this`, the worker `caller` or `taker`, and a lease's outcome `verdict`.
 
--- Each consumer's policy. The receiver stores it from its configuration, or subscribe() stores the defaults.
+-- Each consumer's policy, which is the result of its declarations.
 CREATE TABLE {schema}.queue_consumer (
   consumer       varbinary(255) NOT NULL PRIMARY KEY,
   attempts_max   int            NOT NULL,
@@ -31,7 +31,41 @@ CREATE TABLE {schema}.queue_consumer (
   id_field       blob,                              -- the setting fields.event_id of the last receiver
   ids_changed_us bigint,                            -- when recognition or id_field last changed
 
-  is_subscribed  boolean                            -- null if the consumer has never subscribed
+  is_subscribed  boolean,                           -- null if the consumer has never subscribed
+  renamed_to     varbinary(255),                    -- this row only keeps the old name from coming back
+
+  -- Rises when the declarations change, which makes the relays read them again. It is 0 if the consumer is older than
+  -- this column, and nobody has declared it since.
+  revision       bigint         NOT NULL DEFAULT 1
+) ENGINE = InnoDB;
+
+-- What each process has declared about a consumer. The consumer gets whatever any declaration asks for, so an old
+-- replica takes nothing away from a new one. A relay or a receiver lets a declaration lapse once others have replaced it.
+CREATE TABLE {schema}.queue_declaration (
+  consumer      varbinary(255) NOT NULL,
+  declarer      binary(16)     NOT NULL,  -- random for each process; a worker uses its id
+  kind          varbinary(8)   NOT NULL,  -- `file`, `option` (--consumer), `worker` or `sql`
+  options       mediumtext     NOT NULL,  -- a JSON object; see declare_consumer()
+  declared_us   bigint         NOT NULL,
+  first_us      bigint         NOT NULL,  -- when any process first declared these options
+  live_until_us bigint         NOT NULL,  -- a relay extends this; a worker's heartbeats count too
+  replaced_us   bigint,                   -- since when its process is gone, while another runs
+  lapsed_us     bigint,
+
+  PRIMARY KEY (consumer, declarer)
+) ENGINE = InnoDB CHARACTER SET utf8mb4;
+
+-- The events in the inbox that were passed over because of their type. Such an event is no duplicate once the consumer
+-- wants its type. A relay or a receiver deletes a row after the inbox's retention.
+CREATE TABLE {schema}.queue_ignored (
+  consumer   varbinary(255)  NOT NULL,
+  event_id   binary(16)      NOT NULL,
+  event_type varbinary(1020) NOT NULL,  -- its first 255 characters
+  ignored_at datetime(6)     NOT NULL,
+
+  PRIMARY KEY (consumer, event_id),
+  KEY queue_ignored_type (consumer, event_type, ignored_at),
+  KEY queue_ignored_age (ignored_at)
 ) ENGINE = InnoDB;
 
 -- Each consumer's active receiver and its counters.
@@ -196,7 +230,7 @@ CREATE TABLE {schema}.queue_counter (
   ignored  bigint         NOT NULL DEFAULT 0  -- events whose type the consumer does not list
 ) ENGINE = InnoDB;
 
--- The log of admin operations: retries, discards and pauses.
+-- The log of admin operations: retries, discards, pauses, seeks, and changes to the list of consumers.
 CREATE TABLE {schema}.queue_operation (
   id        bigint         NOT NULL AUTO_INCREMENT PRIMARY KEY,
   at        datetime(6)    NOT NULL,

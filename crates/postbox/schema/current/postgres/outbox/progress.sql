@@ -79,6 +79,9 @@ CREATE TABLE {schema}.lease (
   window_epoch   bigint,                              -- the lease term to which window_until applies
   window_until   timestamptz,                         -- the owner starts no send after this, unless it renews
 
+  -- Where the stream's relays send its events, and each change of that, as JSON. Only shard 0 has it.
+  destinations   text,
+
   PRIMARY KEY (stream, shard)
 ) WITH (fillfactor = 50, autovacuum_vacuum_scale_factor = 0, autovacuum_vacuum_threshold = 500);
 

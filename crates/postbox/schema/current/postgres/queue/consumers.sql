@@ -1,4 +1,4 @@
--- Consumers that need no configuration file. A stream without a sink delivers each event to every subscribed consumer.
+-- Subscriptions. The stream `main` delivers to every subscribed consumer, if its sink is the queue or it has none.
 
 -- Subscribes a consumer. A new consumer gets the default policy, and an existing one keeps its own.
 CREATE FUNCTION {schema}.subscribe(consumer text)

@@ -3,14 +3,28 @@
 -- Each function here upserts into queue_lane with `DO UPDATE .. WHERE false`. That creates a missing lane, and locks an
 -- existing one without changing it. The lock keeps queue_advance() from removing the lane before the events commit.
 
+-- Forgets that these events were ignored, and returns those that were.
+CREATE FUNCTION {schema}.queue_reconsider(consumer text, event_ids uuid[])
+RETURNS uuid[]
+LANGUAGE sql
+SET enable_seqscan = off
+AS $body$
+  WITH gone AS (
+    DELETE FROM {schema}.queue_ignored g
+    WHERE g.consumer = $1 AND g.event_id = ANY ($2)
+    RETURNING g.event_id)
+  SELECT array_agg(event_id)
+  FROM gone
+$body$;
+
 -- Adds the events that the inbox does not know, in array order, and returns their number. A receiver calls this in a
--- transaction of its own. Returns NULL if `term` is set and another receiver has taken over.
+-- transaction of its own. Returns NULL if `term` is set and another receiver has taken over, or after a rename.
 --
 -- The arrays have one element per event. The ids must be distinct, and `messages` also counts the repeats that the
 -- caller has removed. Besides the states of `queue`, an event can have one of these:
 --
 --   raw      an undecodable message, which is stored as `skipped`
---   ignored  an event that is recorded only in the inbox
+--   ignored  an event that is only recorded
 CREATE FUNCTION {schema}.queue_enqueue(
   consumer        text,
   term            text,
@@ -49,11 +63,40 @@ BEGIN
   FROM {schema}.queue_receiver r
   WHERE r.consumer = consumer AND (term IS NULL OR r.term = term)
   FOR UPDATE;
-  IF NOT FOUND THEN
+
+  -- A rename may have committed while this call waited for the lock.
+  IF NOT FOUND OR EXISTS (
+    SELECT
+    FROM {schema}.queue_consumer c
+    WHERE c.consumer = consumer AND c.renamed_to IS NOT NULL
+  ) THEN
     RETURN NULL;
   END IF;
 
   fresh := {schema}.accept_all(consumer, event_ids);
+
+  -- An event that was ignored is no duplicate if the consumer wants its type now.
+  IF cardinality(fresh) < cardinality(event_ids) THEN
+    fresh := fresh || {schema}.queue_reconsider(consumer, ARRAY(
+      SELECT m.event_id
+      FROM unnest(event_ids, states, event_types) m (event_id, state, event_type)
+      JOIN {schema}.queue_consumer c ON c.consumer = consumer
+      WHERE m.state <> 'ignored' AND (c.event_types IS NULL OR c.event_types::jsonb @> to_jsonb(m.event_type))
+      EXCEPT
+      SELECT unnest(fresh)));
+  END IF;
+
+  -- The relay's heartbeats and unwanted dead letters are ignored whatever the consumer's types are.
+  IF 'ignored' = ANY (states) THEN
+    INSERT INTO {schema}.queue_ignored (consumer, event_id, event_type)
+    SELECT consumer, m.event_id, left(m.event_type, 255)
+    FROM unnest(event_ids, states, event_types, headers) m (event_id, state, event_type, header)
+    WHERE m.state = 'ignored'
+      AND m.event_id IN (SELECT unnest(fresh))
+      AND m.event_type <> 'postbox.heartbeat'
+      AND strpos(m.header::text, '"dead-attempts":') = 0
+    ON CONFLICT DO NOTHING;
+  END IF;
 
   WITH stored AS (
     INSERT INTO {schema}.queue AS e (

@@ -123,9 +123,16 @@ BEGIN
 
   -- An event without a type is never ignored: the receiver may have looked for the type in the wrong field.
   IF lease.state = 'unhandled' AND policy.event_types IS NOT NULL THEN
-    DELETE FROM {schema}.queue e
-    WHERE e.consumer = lease.consumer AND e.lane = lease.lanes[1] AND e.id = lease.firsts[1]
-      AND e.event_type <> '' AND NOT policy.event_types::jsonb @> to_jsonb(e.event_type);
+    WITH gone AS (
+      DELETE FROM {schema}.queue e
+      WHERE e.consumer = lease.consumer AND e.lane = lease.lanes[1] AND e.id = lease.firsts[1]
+        AND e.event_type <> '' AND NOT policy.event_types::jsonb @> to_jsonb(e.event_type)
+      RETURNING e.event_id, e.event_type)
+    INSERT INTO {schema}.queue_ignored (consumer, event_id, event_type)
+    SELECT lease.consumer, g.event_id, left(g.event_type, 255)
+    FROM gone g
+    ON CONFLICT ON CONSTRAINT queue_ignored_pkey DO UPDATE
+    SET ignored_at = now();
     IF FOUND THEN
       RETURN 'ignored';
     END IF;

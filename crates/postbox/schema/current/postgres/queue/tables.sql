@@ -8,7 +8,7 @@
 -- index scans also mark dead entries for later scans to skip, and keep a SERIALIZABLE handler from locking a whole
 -- table.
 
--- Each consumer's policy, from the receiver's configuration or from subscribe().
+-- Each consumer's policy, which is the result of its declarations.
 CREATE TABLE {schema}.queue_consumer (
   consumer       text COLLATE "C" PRIMARY KEY,
   attempts_max   integer NOT NULL CHECK (attempts_max >= 1),
@@ -26,8 +26,42 @@ CREATE TABLE {schema}.queue_consumer (
   id_field       text,                                            -- the last receiver's setting fields.event_id
   ids_changed_us bigint,                                          -- when either changed, in microseconds since 1970
 
-  is_subscribed  boolean                                          -- null if the consumer has never subscribed
+  is_subscribed  boolean,                                         -- null if the consumer has never subscribed
+  renamed_to     text COLLATE "C",                                -- this row only keeps the old name from coming back
+
+  -- Rises when the declarations change, which makes the relays read them again. It is 0 if the consumer is older than
+  -- this column, and nobody has declared it since.
+  revision       bigint  NOT NULL DEFAULT 1
 );
+
+-- What each process has declared about a consumer. The consumer gets whatever any declaration asks for, so an old
+-- replica takes nothing away from a new one. A relay or a receiver lets a declaration lapse once others have replaced it.
+CREATE TABLE {schema}.queue_declaration (
+  consumer      text COLLATE "C" NOT NULL,
+  declarer      uuid   NOT NULL,                 -- random for each process; a worker uses its id
+  kind          text   NOT NULL,                 -- `file`, `option` (--consumer), `worker` or `sql`
+  options       text   NOT NULL,                 -- a JSON object; see declare_consumer()
+  declared_us   bigint NOT NULL,                 -- microseconds since 1970, like the following times
+  first_us      bigint NOT NULL,                 -- when any process first declared these options
+  live_until_us bigint NOT NULL,                 -- a relay extends this; a worker's heartbeats count too
+  replaced_us   bigint,                          -- since when its process is gone, while another runs
+  lapsed_us     bigint,
+  PRIMARY KEY (consumer, declarer)
+) WITH (fillfactor = 20);
+
+-- The events in the inbox that were passed over because of their type. Such an event is no duplicate once the consumer
+-- wants its type. A relay or a receiver deletes a row after the inbox's retention.
+CREATE TABLE {schema}.queue_ignored (
+  ignored_at timestamptz NOT NULL DEFAULT now(),
+  event_id   uuid        NOT NULL,
+  consumer   text COLLATE "C" NOT NULL,
+  event_type text COLLATE "C" NOT NULL,          -- its first 255 characters
+  PRIMARY KEY (consumer, event_id)
+);
+
+CREATE INDEX queue_ignored_type ON {schema}.queue_ignored (consumer, event_type, ignored_at);
+
+CREATE INDEX queue_ignored_age ON {schema}.queue_ignored (ignored_at);
 
 -- The active receiver and its counters. Whatever adds events to a lane locks this row first, so that ids are in commit
 -- order.
@@ -205,7 +239,7 @@ CREATE TABLE {schema}.queue_counter (
   ignored  bigint NOT NULL DEFAULT 0             -- events whose type the consumer does not list
 ) WITH (fillfactor = 20);
 
--- The log of admin operations: retries, discards, pauses and seeks.
+-- The log of admin operations: retries, discards, pauses, seeks, and changes to the list of consumers.
 CREATE TABLE {schema}.queue_operation (
   id        bigint GENERATED ALWAYS AS IDENTITY PRIMARY KEY,
   at        timestamptz NOT NULL DEFAULT now(),

@@ -106,7 +106,10 @@ CREATE TABLE "postbox_lease" (
   crashes  INTEGER NOT NULL DEFAULT 0,  -- consecutive lease terms that ended without a release
   hand     TEXT,                        -- the only event in flight, as id/replay
   suspect  TEXT,                        -- the event that was in flight at the last crash
-  alone    INTEGER NOT NULL DEFAULT 0   -- consecutive crashes with that event in flight; three make it dead
+  alone    INTEGER NOT NULL DEFAULT 0,  -- consecutive crashes with that event in flight; three make it dead
+
+  -- Where the stream's relays send its events, and each change of that, as JSON.
+  destinations TEXT
 ) STRICT, WITHOUT ROWID;
 
 -- Events that a stream's cursor has passed without publishing them, and events that are to be sent again.

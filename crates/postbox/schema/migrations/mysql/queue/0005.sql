@@ -1,219 +1,197 @@
 -- compatible-from: 1
--- take() and dispatch() close each other's leases, by one retry policy.
---
--- MySQL cannot replace a routine atomically. `postbox migrate` makes the workers wait meanwhile. With this script, a
--- worker's call between a DROP and its CREATE fails, and changes nothing. It is safe to repeat this step.
+-- The database lists its consumers with their declarations, and tells an ignored event from an applied one.
 SET sql_mode = 'TRADITIONAL', NAMES utf8mb4;
+
+-- The existing consumers get the revision 0, and new ones 1.
+ALTER TABLE {schema}.queue_consumer
+  ADD COLUMN renamed_to varbinary(255),
+  ADD COLUMN revision   bigint NOT NULL DEFAULT 0;
+
+ALTER TABLE {schema}.queue_consumer
+  ALTER COLUMN revision SET DEFAULT 1;
+
+-- What each process has declared about a consumer. The consumer gets whatever any declaration asks for, so an old
+-- replica takes nothing away from a new one. A relay or a receiver lets a declaration lapse once others have replaced it.
+CREATE TABLE {schema}.queue_declaration (
+  consumer      varbinary(255) NOT NULL,
+  declarer      binary(16)     NOT NULL,  -- random for each process; a worker uses its id
+  kind          varbinary(8)   NOT NULL,  -- `file`, `option` (--consumer), `worker` or `sql`
+  options       mediumtext     NOT NULL,  -- a JSON object; see declare_consumer()
+  declared_us   bigint         NOT NULL,
+  first_us      bigint         NOT NULL,  -- when any process first declared these options
+  live_until_us bigint         NOT NULL,  -- a relay extends this; a worker's heartbeats count too
+  replaced_us   bigint,                   -- since when its process is gone, while another runs
+  lapsed_us     bigint,
+
+  PRIMARY KEY (consumer, declarer)
+) ENGINE = InnoDB CHARACTER SET utf8mb4;
+
+-- The events in the inbox that were passed over because of their type. Such an event is no duplicate once the consumer
+-- wants its type. A relay or a receiver deletes a row after the inbox's retention.
+CREATE TABLE {schema}.queue_ignored (
+  consumer   varbinary(255)  NOT NULL,
+  event_id   binary(16)      NOT NULL,
+  event_type varbinary(1020) NOT NULL,  -- its first 255 characters
+  ignored_at datetime(6)     NOT NULL,
+
+  PRIMARY KEY (consumer, event_id),
+  KEY queue_ignored_type (consumer, event_type, ignored_at),
+  KEY queue_ignored_age (ignored_at)
+) ENGINE = InnoDB;
 
 DELIMITER ;;
 
--- Removes the events of a locked lease that is done, releases its lanes, and deletes it.
-DROP PROCEDURE IF EXISTS {schema}.queue_apply;;
-CREATE PROCEDURE {schema}.queue_apply(name varbinary(255), lease_id binary(16), ended datetime(6)) MODIFIES SQL DATA
+-- Raises an error unless the option with this name is valid for declare_consumer().
+CREATE PROCEDURE {schema}.queue_check_option(given longtext CHARACTER SET utf8mb4, name text CHARACTER SET utf8mb4)
+NO SQL
 BEGIN
-  DECLARE this binary(16);
-  DECLARE first_id, last_id bigint;
-  DECLARE CONTINUE HANDLER FOR NOT FOUND SET this = NULL;
+  DECLARE exact blob DEFAULT name;
+  DECLARE value, item, label longtext CHARACTER SET utf8mb4;
+  DECLARE problem text CHARACTER SET utf8mb4;
+  DECLARE is_valid boolean DEFAULT FALSE;
+  DECLARE place int DEFAULT 0;
 
-  lanes: LOOP
-    SELECT l.lane, l.head, l.last INTO this, first_id, last_id
-    FROM {schema}.queue_lane l FORCE INDEX (queue_lane_lease)
-    WHERE l.lease = lease_id
-    LIMIT 1;
-    IF this IS NULL THEN
-      LEAVE lanes;
-    END IF;
+  -- The ranges are those of the configuration file.
+  DECLARE lowest bigint DEFAULT IF(exact = 'lease_ms', 100, 1);
+  DECLARE highest bigint DEFAULT CASE exact
+    WHEN 'attempts_max' THEN 1000000
+    WHEN 'backoff_ms' THEN 86400000
+    WHEN 'backoff_max_ms' THEN 2592000000
+    WHEN 'lease_ms' THEN 3600000
+  END;
 
-    INSERT INTO {schema}.queue_applied (consumer, applied_at, event_id)
-    SELECT name, ended, e.event_id
-    FROM {schema}.queue e FORCE INDEX (PRIMARY)
-    WHERE e.consumer = name AND e.lane = this AND e.id BETWEEN first_id AND last_id AND e.state IN ('new', 'suspect');
-
-    -- concat() keeps the planner off the index of states.
-    DELETE FROM {schema}.queue
-    WHERE consumer = name AND lane = this AND id BETWEEN first_id AND last_id AND concat(state) IN ('new', 'suspect');
-
-    CALL {schema}.queue_advance(name, this);
-  END LOOP;
-
-  DELETE FROM {schema}.queue_lease
-  WHERE id = lease_id;
-END;;
-
--- Records the outcome of a locked lease whose events were not applied, releases its lanes, and deletes it.
-DROP PROCEDURE IF EXISTS {schema}.queue_close;;
-CREATE PROCEDURE {schema}.queue_close(name varbinary(255), lease_id binary(16), verdict varbinary(9)) MODIFIES SQL DATA
-BEGIN
-  DECLARE this binary(16);
-  DECLARE size, first_id, last_id, tries, backoff, backoff_max bigint;
-  DECLARE trial boolean;
-  DECLARE dead varbinary(9);
-  DECLARE due datetime(6);
-  DECLARE reason, listed mediumtext CHARACTER SET utf8mb4;
-  DECLARE CONTINUE HANDLER FOR NOT FOUND SET this = NULL;
-
-  SELECT c.attempts_max, c.backoff_ms, c.backoff_max_ms, IF(c.dead_blocks, 'dead', 'skipped'), c.event_types
-  INTO tries, backoff, backoff_max, dead, listed
-  FROM {schema}.queue_consumer c
-  WHERE c.consumer = name;
-
-  SELECT s.events, s.is_trial, s.retry_at, s.error INTO size, trial, due, reason
-  FROM {schema}.queue_lease s
-  WHERE s.id = lease_id;
-
-  lanes: LOOP
-    SELECT l.lane, l.head, l.last INTO this, first_id, last_id
-    FROM {schema}.queue_lane l FORCE INDEX (queue_lane_lease)
-    WHERE l.lease = lease_id
-    LIMIT 1;
-
-    IF this IS NULL THEN
-      LEAVE lanes;
-    ELSEIF verdict = 'released' THEN
-      BEGIN END;
-    ELSEIF verdict = 'deferred' THEN
-      UPDATE {schema}.queue
-      SET retry_at = due, error = coalesce(reason, 'the handler deferred the event'), last_outcome = NULL
-      WHERE consumer = name AND lane = this AND id = first_id;
-    ELSEIF verdict = 'ended' THEN
-      UPDATE {schema}.queue FORCE INDEX (PRIMARY)
-      SET state = dead, attempts = attempts + 1, last_outcome = NULL,
-        error = concat('the handler ended its own transaction, so some of its writes may have stayed: ',
-          coalesce(reason, 'the worker stopped before the handler returned'),
-          '; hint: remove the commit, rollback or DDL statement, and check those writes before you retry the event')
-      WHERE consumer = name AND lane = this AND id BETWEEN first_id AND last_id AND state IN ('new', 'suspect');
-    ELSEIF size > 1 OR verdict = 'abandoned' AND NOT trial THEN   -- the culprit is unknown: no attempt is used
-      UPDATE {schema}.queue FORCE INDEX (PRIMARY)
-      SET state = 'suspect', last_outcome = IF(size = 1, verdict, NULL)
-      WHERE consumer = name AND lane = this AND id BETWEEN first_id AND last_id AND state IN ('new', 'suspect');
-    ELSEIF verdict = 'unhandled' AND listed IS NOT NULL THEN
-      DELETE FROM {schema}.queue
-      WHERE consumer = name AND lane = this AND id = first_id
-        AND length(event_type) > 0 AND NOT json_contains(listed, json_quote(event_type));
-      CALL {schema}.queue_count(name, 0, row_count());
-
-      UPDATE {schema}.queue
-      SET state = 'suspect', retry_at = utc_timestamp(6) + INTERVAL 5 SECOND, error = reason, last_outcome = verdict
-      WHERE consumer = name AND lane = this AND id = first_id;
-    ELSE
-      UPDATE {schema}.queue
-      SET error = coalesce(reason, 'the worker neither completed nor failed the event, and may have crashed'),
-        retry_at = utc_timestamp(6)
-          + INTERVAL round(least(backoff * pow(2, least(attempts, 40)), backoff_max)) * 1000 MICROSECOND,
-        state = IF(verdict <> 'dead' AND attempts + 1 < tries, 'suspect', dead),
-        last_outcome = IF(verdict = 'abandoned', verdict, NULL),
-        attempts = attempts + 1
-      WHERE consumer = name AND lane = this AND id = first_id;
-      CALL {schema}.queue_count(name, 1, 0);
-    END IF;
-
-    CALL {schema}.queue_advance(name, this);
-  END LOOP;
-
-  IF verdict = 'ended' THEN
-    CALL {schema}.queue_count(name, 1, 0);
+  IF highest IS NULL AND exact NOT IN ('dead_blocks', 'worker', 'event_types', 'topics') THEN
+    SET problem = concat('unknown option ', left(name, 18),
+      '; hint: use event_types, topics, attempts_max, backoff_ms, backoff_max_ms, lease_ms, dead_blocks');
+    SET problem = left(problem, 128);
+    SIGNAL SQLSTATE 'PB012' SET MYSQL_ERRNO = 30012, MESSAGE_TEXT = problem;
   END IF;
 
-  DELETE FROM {schema}.queue_lease
-  WHERE id = lease_id;
+  SET value = json_extract(given, concat('$.', name));
+
+  IF highest IS NOT NULL THEN
+    SET problem = concat('a whole number from ', lowest, ' to ', highest),
+      is_valid = IF(value REGEXP '^[0-9]{1,10}$', value, NULL) BETWEEN lowest AND highest;
+  ELSEIF exact = 'dead_blocks' THEN
+    SET problem = 'true or false',
+      is_valid = value IN ('true', 'false');
+  ELSEIF exact = 'worker' THEN
+    SET problem = 'a UUID',
+      is_valid = value REGEXP '^"[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}"$';
+  ELSE
+    SET problem = 'null, or an array of 1 to 1000 full names of up to 255 characters',
+      is_valid = value = 'null' OR json_type(value) = 'ARRAY' AND json_length(value) BETWEEN 1 AND 1000;
+
+    -- A pattern would match no event type, and so drop the events that it was meant for.
+    WHILE is_valid AND value <> 'null' AND place < json_length(value) DO
+      SET item = json_extract(value, concat('$[', place, ']')),
+        label = json_unquote(item),
+        place = place + 1;
+
+      SET is_valid = json_type(item) = 'STRING'
+        AND char_length(label) BETWEEN 1 AND 255
+        AND label NOT REGEXP '^[[:space:]]|[[:space:]]$'
+        AND (exact = 'topics' OR label NOT REGEXP '[*]|[#]$|(^|[.])>$');
+    END WHILE;
+  END IF;
+
+  IF is_valid IS NOT TRUE THEN
+    SET problem = left(concat(name, ' must be ', problem, ', but has ', coalesce(item, value, 'no value')), 128);
+    SIGNAL SQLSTATE 'PB012' SET MYSQL_ERRNO = 30012, MESSAGE_TEXT = problem;
+  END IF;
 END;;
 
--- Closes all leases that have ended or expired, and those that the calling worker no longer holds.
-DROP PROCEDURE IF EXISTS {schema}.queue_sweep;;
-CREATE PROCEDURE {schema}.queue_sweep(name varbinary(255), caller binary(16), holding mediumtext CHARACTER SET utf8mb4)
+-- Declares a consumer, and subscribes it unless a configuration file says where its events come from. `options` is a
+-- JSON object, and a key that is absent leaves the stored setting alone:
+--
+--   event_types, topics   an array of names, or null for all
+--   attempts_max, backoff_ms, backoff_max_ms, lease_ms, dead_blocks   as in queue_consumer
+--   worker                the caller's id in dispatch(); the declaration then lasts while that worker does
+--
+-- This only adds types and topics. See queue_declaration for how they lapse.
+--
+-- It joins the caller's transaction. Without one, each statement leaves a valid state, and the call is safe to repeat.
+CREATE PROCEDURE {schema}.declare_consumer(name text CHARACTER SET utf8mb4, given longtext CHARACTER SET utf8mb4)
 MODIFIES SQL DATA
-BEGIN
-  DECLARE lease_id, taker binary(16);
-  DECLARE verdict varbinary(9);
-  DECLARE has_committed, overdue, is_dropped, is_orphan, is_alive boolean;
-  DECLARE ended datetime(6);
-  DECLARE term_ms bigint;
-  -- An extended lease is due a second before it expires, so that is_drained() still waits for it then.
-  DECLARE candidates CURSOR FOR
-    SELECT c.id, c.dropped
-    FROM (
-      SELECT s.id, s.state, s.worker, s.outcome, s.started_by, s.expires_at, s.is_overdue,
-        (s.worker = caller) IS TRUE
-          AND NOT json_contains_path(holding, 'one', concat('$."', {schema}.queue_uuid(s.id), '"')) AS dropped
-      FROM {schema}.queue_lease s
-      WHERE s.consumer = name
-    ) c
-    WHERE c.state <> 'open' OR c.dropped OR c.outcome IS NOT NULL OR c.started_by IS NOT NULL
-      OR c.expires_at <= utc_timestamp(6) + INTERVAL IF(c.worker IS NULL AND NOT c.is_overdue, 0, 1) SECOND;
-  DECLARE CONTINUE HANDLER FOR NOT FOUND SET lease_id = NULL;
+declaring: BEGIN
+  DECLARE who blob DEFAULT name;
+  DECLARE caller binary(16);
+  DECLARE listed, item longtext CHARACTER SET utf8mb4;
+  DECLARE is_renamed, is_listed boolean;
+  DECLARE backslash char(1) CHARACTER SET utf8mb4 DEFAULT char(92);
+  DECLARE place int DEFAULT 0;
+  DECLARE now_us bigint DEFAULT timestampdiff(MICROSECOND, '1970-01-01', utc_timestamp(6));
 
-  SELECT c.lease_ms INTO term_ms
+  IF (length(given) <= 262144 AND json_valid(given) AND given REGEXP '^[[:space:]]*[{]') IS NOT TRUE THEN
+    SIGNAL SQLSTATE 'PB012' SET MYSQL_ERRNO = 30012,
+      MESSAGE_TEXT = 'the options must be a JSON object of up to 256 KiB, such as {"event_types": ["order.paid"]}';
+  END IF;
+
+  -- MariaDB accepts any character after a backslash. Here, a tilde stands for each backslash that begins an escape.
+  SET item = replace(replace(replace(given, '~', '-'), repeat(backslash, 2), ''), backslash, '~');
+  IF item REGEXP '(?-i)~[^"/bfnrtu]' THEN
+    SIGNAL SQLSTATE 'PB012' SET MYSQL_ERRNO = 30012,
+      MESSAGE_TEXT = 'the options are not a valid JSON object; hint: in an SQL literal, write each backslash four times';
+  END IF;
+
+  -- MariaDB keeps a key that is repeated, and would check only its first value.
+  IF json_length(given) <> json_length(json_keys(given)) THEN
+    SIGNAL SQLSTATE 'PB012' SET MYSQL_ERRNO = 30012,
+      MESSAGE_TEXT = 'the options repeat a key';
+  END IF;
+
+  WHILE place < json_length(given) DO
+    SET item = json_unquote(json_extract(json_keys(given), concat('$[', place, ']'))),
+      place = place + 1;
+    CALL {schema}.queue_check_option(given, left(item, 100));
+  END WHILE;
+
+  SET caller = unhex(replace(json_unquote(json_extract(given, '$.worker')), '-', '')),
+    listed = json_extract(given, '$.event_types');
+  SET listed = nullif(listed, 'null');
+
+  SELECT count(c.renamed_to) > 0, count(d.kind) > 0 OR max(c.is_subscribed) IS TRUE INTO is_renamed, is_listed
   FROM {schema}.queue_consumer c
-  WHERE c.consumer = name;
+  LEFT JOIN {schema}.queue_declaration d ON d.consumer = c.consumer AND d.kind = 'file'
+  WHERE c.consumer = who;
 
-  OPEN candidates;
-  leases: LOOP
-    FETCH candidates INTO lease_id, is_dropped;
-    IF lease_id IS NULL THEN
-      LEAVE leases;
-    END IF;
+  -- An old replica must still start. It gets no events.
+  IF is_renamed THEN
+    LEAVE declaring;
+  ELSEIF NOT is_listed THEN
+    -- This takes the consumer's lock, for which the stream would wait until the caller commits.
+    CALL {schema}.subscribe(name);
+  END IF;
 
-    SELECT s.worker, IF(s.state = 'open', s.outcome, s.state), s.started_by IS NOT NULL, s.is_overdue, s.ended_at
-    INTO taker, verdict, has_committed, overdue, ended
-    FROM {schema}.queue_lease s
-    WHERE s.id = lease_id
-    FOR UPDATE SKIP LOCKED;
+  UPDATE {schema}.queue_consumer c
+  SET c.attempts_max = coalesce(json_value(given, '$.attempts_max') + 0, c.attempts_max),
+    c.backoff_ms = coalesce(json_value(given, '$.backoff_ms') + 0, c.backoff_ms),
+    c.backoff_max_ms = coalesce(json_value(given, '$.backoff_max_ms') + 0, c.backoff_max_ms),
+    c.lease_ms = coalesce(json_value(given, '$.lease_ms') + 0, c.lease_ms),
+    c.dead_blocks = coalesce(json_contains(given, 'true', '$.dead_blocks'), c.dead_blocks)
+  WHERE c.consumer = who;
 
-    IF lease_id IS NULL THEN                                      -- its handler is running
-      ITERATE leases;
-    END IF;
+  -- A worker has 15 seconds for its first heartbeat.
+  REPLACE INTO {schema}.queue_declaration (consumer, declarer, kind, options, declared_us, first_us, live_until_us)
+  VALUES (
+    who, coalesce(caller, unhex(replace(uuid(), '-', ''))), IF(caller IS NULL, 'sql', 'worker'),
+    given, now_us, now_us, now_us + IF(caller IS NULL, 0, 15000000)
+  );
 
-    -- If the lanes were deleted, this lease is the only sign that some events are applied. It stays for `postbox repair`.
-    SELECT (verdict IN ('done', 'ended') OR has_committed) AND count(*) = 0 INTO is_orphan
-    FROM {schema}.queue_lane l FORCE INDEX (queue_lane_lease)
-    WHERE l.lease = lease_id;
+  UPDATE {schema}.queue_consumer c
+  SET c.event_types = coalesce(c.event_types, listed), c.revision = c.revision + 1
+  WHERE c.consumer = who;
 
-    IF is_orphan THEN
-      SELECT EXISTS (
-        SELECT 1
-        FROM {schema}.queue e
-        LEFT JOIN {schema}.queue_lane l ON l.consumer = e.consumer AND l.lane = e.lane
-        WHERE e.consumer = name AND e.state IN ('new', 'suspect') AND (l.head IS NULL OR e.id < l.head))
-      INTO is_orphan;
-    END IF;
+  SET place = 0;
+  WHILE place < json_length(listed) DO
+    -- MariaDB compares strings with their escapes, so each type must be spelled as json_quote() spells it.
+    SET item = json_quote(json_unquote(json_extract(listed, concat('$[', place, ']')))),
+      place = place + 1;
 
-    IF is_orphan THEN
-      ITERATE leases;
-    ELSEIF verdict = 'done' THEN
-      CALL {schema}.queue_apply(name, lease_id, ended);
-      ITERATE leases;
-    END IF;
-
-    -- A handler that has committed holds no lock, and giving it up makes its event dead. It therefore gets more time.
-    SELECT count(*) INTO is_alive
-    FROM {schema}.queue_worker w
-    WHERE w.consumer = name AND w.id = taker
-      AND w.seen_at
-        > utc_timestamp(6) - INTERVAL greatest(term_ms * IF(has_committed, 10, 1), 3000) * 1000 MICROSECOND;
-
-    IF verdict IS NOT NULL OR is_dropped OR NOT is_alive AND (overdue OR has_committed) THEN
-      CALL {schema}.queue_close(name, lease_id, CASE
-        WHEN has_committed THEN 'ended'
-        WHEN verdict IS NOT NULL THEN verdict
-        WHEN is_dropped THEN 'released'
-        WHEN taker IS NULL THEN 'failed'
-        ELSE 'abandoned'
-      END);
-    ELSEIF NOT has_committed THEN
-      -- Even a silent worker gets another second, because its slow handler may have rolled back just now.
-      UPDATE {schema}.queue_lease
-      SET is_overdue = NOT is_alive,
-        expires_at = utc_timestamp(6) + INTERVAL 1 SECOND
-          + INTERVAL IF(taker IS NULL, least(term_ms, 1000), 1000) * 1000 MICROSECOND
-      WHERE id = lease_id;
-    END IF;
-  END LOOP;
-  CLOSE candidates;
+    UPDATE {schema}.queue_consumer c
+    SET c.event_types = json_merge_preserve(c.event_types, item)
+    WHERE c.consumer = who AND NOT json_contains(c.event_types, item);
+  END WHILE;
 END;;
-
--- Closes the leases that have ended or expired, for a caller that holds none.
-DROP PROCEDURE IF EXISTS {schema}.queue_settle;;
-CREATE PROCEDURE {schema}.queue_settle(name varbinary(255)) MODIFIES SQL DATA
-CALL {schema}.queue_sweep(name, NULL, '{}');;
 
 DELIMITER ;

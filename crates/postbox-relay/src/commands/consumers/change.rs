@@ -1,0 +1,156 @@
+//! The subcommands of `postbox consumers` that change something. Each prints a preview, and asks.
+
+use super::{Add, Backfill, Change, Past, Remove, Rename};
+use crate::failure::Failure;
+use crate::service::{BackfillRequest, Membership, Service};
+use crate::{console, identity};
+use postbox_sources::internal::queue::{Names, Options};
+
+impl Change {
+    async fn open<'a>(&self, service: &'a Service, consumers: &[&str]) -> Result<Membership<'a>, Failure> {
+        Ok(service.membership(self.source.as_deref(), consumers, identity::operator(), self.why.clone()).await?)
+    }
+
+    /// Returns false for a dry run.
+    async fn is_approved(&self, membership: &mut Membership<'_>, preview: &str) -> Result<bool, Failure> {
+        let preview = membership.database.label(preview);
+        if self.dry_run {
+            console::notice(&preview);
+            console::notice("dry run: nothing was changed");
+            return Ok(false);
+        }
+
+        self.confirm.ask(&preview)?;
+        membership.reconnect().await?;
+        Ok(true)
+    }
+}
+
+pub(super) async fn add(service: &Service, Add { name, types, topics, past, change }: Add) -> Result<(), Failure> {
+    let topics = Vec::from_iter(topics.iter().map(|topic| topic.trim().to_owned()));
+    let options = Options { event_types: Names::of(&types), topics: Names::of(&topics), ..Options::default() };
+
+    let mut membership = change.open(service, &[&name]).await?;
+    membership.plan_add(&name, &options).await?;
+
+    if past.since.is_some() {
+        let request = BackfillRequest { declaration: Some(options), ..past.request(name) };
+        return deliver(membership, &request, &past, &change).await;
+    }
+
+    let events = if types.is_empty() { "the events".into() } else { format!("the events of {}", types.join(", ")) };
+    if change.is_approved(&mut membership, &format!("add: consumer {name} gets {events} from now on")).await? {
+        membership.add(&name, &options).await?;
+        console::notice("done: its queue fills until a worker takes the events");
+    }
+    Ok(())
+}
+
+pub(super) async fn backfill(
+    service: &Service,
+    Backfill { name, ignored, past, change }: Backfill,
+) -> Result<(), Failure> {
+    let membership = change.open(service, &[&name]).await?;
+    let request = BackfillRequest { only_ignored: ignored, ..past.request(name) };
+
+    deliver(membership, &request, &past, &change).await
+}
+
+impl Past {
+    fn request(&self, consumer: String) -> BackfillRequest {
+        BackfillRequest {
+            consumer,
+            declaration: None,
+            stream: self.stream.clone(),
+            since: self.since,
+            only_ignored: false,
+        }
+    }
+}
+
+async fn deliver(
+    mut membership: Membership<'_>,
+    request: &BackfillRequest,
+    past: &Past,
+    change: &Change,
+) -> Result<(), Failure> {
+    let name = &request.consumer;
+    let now = membership.roster.now;
+    if request.since.is_some_and(|since| since.micros(now) > now) {
+        return Err(Failure::usage("--since is in the future").remedy("check its time zone"));
+    }
+
+    let plan = Box::pin(membership.plan_backfill(request)).await?;
+    if plan.too_old > 0 {
+        let count = plan.too_old;
+        console::warning(&format!(
+            "{count} events are left out, because the inbox no longer knows whether they were applied"
+        ));
+    }
+
+    // An event that was ignored is late by its nature.
+    let lateness =
+        |count| format!("{count} events come after newer events of their aggregates, which {name} has applied");
+    if plan.late > 0 && !past.allow_late && !request.only_ignored {
+        return Err(Failure::failed(format!("nothing was changed: {}", lateness(plan.late))).remedy(
+            "if its handlers tolerate that, add --allow-late; otherwise clear its data, and start it under a new name \
+             with `postbox consumers add NAME --since TIME`",
+        ));
+    } else if plan.late > 0 {
+        console::warning(&lateness(plan.late));
+    }
+
+    let preview = format!("backfill: consumer {name} gets {} past events, and is paused meanwhile", plan.missing.len());
+    if change.is_approved(&mut membership, &preview).await? {
+        let done = Box::pin(membership.backfill(request)).await?;
+        if done.late > plan.late {
+            console::warning(&lateness(done.late));
+        }
+        console::notice(&format!("done: queued {} events", done.missing.len()));
+    }
+    Ok(())
+}
+
+pub(super) async fn rename(service: &Service, Rename { old, new, change }: Rename) -> Result<(), Failure> {
+    let mut membership = change.open(service, &[&old, &new]).await?;
+    let events = membership.plan_rename(&old, &new).await?;
+
+    let effect = if membership.existing(&new).is_ok() { "is merged into the existing consumer" } else { "becomes" };
+    let preview = format!(
+        "rename: consumer {old} {effect} {new}, with {events} queued events, its inbox and its position; the \
+         stream waits while the inbox is copied"
+    );
+    if change.is_approved(&mut membership, &preview).await? {
+        membership.rename(&old, &new).await?;
+        console::notice(&format!("done: only workers with the name {new} get its events now"));
+    }
+    Ok(())
+}
+
+pub(super) async fn remove(service: &Service, Remove { name, change }: Remove) -> Result<(), Failure> {
+    let mut membership = change.open(service, &[&name]).await?;
+    let events = membership.plan_remove(&name).await?;
+
+    let preview = format!("remove: consumer {name} gets no more events, and its {events} queued events are deleted");
+    if change.is_approved(&mut membership, &preview).await? {
+        membership.remove(&name).await?;
+        console::notice("done: it comes back if a process declares it again");
+    }
+    Ok(())
+}
+
+pub(super) async fn take_back(service: &Service, change: Change) -> Result<(), Failure> {
+    let mut membership = change.open(service, &[]).await?;
+    let Some(lines) = membership.plan_take_back().await? else {
+        console::notice("nothing to do: the stream already delivers to this database's consumers");
+        return Ok(());
+    };
+    lines.iter().for_each(|line| console::notice(line));
+
+    let preview = "take back: a relay without a sink can then run the stream, and its broker gets no more events";
+    if change.is_approved(&mut membership, preview).await? {
+        membership.take_back(console::notice).await?;
+        console::notice("done");
+    }
+    Ok(())
+}

@@ -1,0 +1,95 @@
+//! `postbox consumers list`.
+
+use crate::commands::output::{print, print_json, table};
+use crate::config::MAIN_STREAM;
+use crate::failure::Failure;
+use crate::service::Service;
+use postbox_sources::internal::queue::StoredConsumer;
+use serde_json::{Value, json};
+use std::collections::BTreeSet;
+
+pub(super) async fn run(service: &Service, as_json: bool) -> Result<(), Failure> {
+    let mut objects = Vec::new();
+    let mut rows = Vec::new();
+
+    for (database, roster) in service.rosters().await? {
+        for consumer in roster.consumers.iter().filter(|it| !it.is_retired() || it.renamed_to.is_some()) {
+            objects.push(object(database.name, consumer));
+            rows.push(row(database.label(&consumer.name), consumer));
+        }
+    }
+
+    if as_json {
+        return print_json(&json!(objects));
+    }
+    if rows.is_empty() {
+        return print("no consumers; hint: run `postbox consumers add NAME`\n");
+    }
+    print(&table(&["CONSUMER", "STATE", "FROM", "TOPICS", "TYPES", "ATTEMPTS", "DECLARED BY"], &rows))
+}
+
+fn object(source: Option<&str>, consumer: &StoredConsumer) -> Value {
+    let declarations = consumer.current().map(|declaration| {
+        json!({
+            "kind": declaration.kind.name(),
+            "is_live": declaration.is_live,
+            "event_types": declaration.options.event_types.listed(),
+            "topics": declaration.options.topics.listed(),
+        })
+    });
+
+    json!({
+        "source": source,
+        "consumer": consumer.name,
+        "state": state(consumer),
+        "renamed_to": consumer.renamed_to,
+        "from": origin(consumer),
+        "topics": topics(consumer),
+        "event_types": consumer.event_types(),
+        "policy": consumer.policy,
+        "declarations": Vec::from_iter(declarations),
+    })
+}
+
+fn row(name: String, consumer: &StoredConsumer) -> Vec<String> {
+    if let Some(new_name) = &consumer.renamed_to {
+        return [vec![name, format!("renamed to {new_name}")], vec!["-".into(); 5]].concat();
+    }
+
+    let or_all = |names: Option<Vec<String>>| names.map_or("all".into(), |names| names.join(", "));
+    let declarers = BTreeSet::from_iter(consumer.current().map(|declaration| declaration.kind.name()));
+    let declarers = Some(Vec::from_iter(declarers).join(", ")).filter(|names| !names.is_empty());
+
+    vec![
+        name,
+        state(consumer).into(),
+        origin(consumer).unwrap_or("-").into(),
+        or_all(topics(consumer)),
+        or_all(consumer.event_types()),
+        consumer.policy["attempts_max"].to_string(),
+        declarers.unwrap_or("-".into()),
+    ]
+}
+
+fn state(consumer: &StoredConsumer) -> &'static str {
+    match consumer.renamed_to {
+        Some(_) => "renamed",
+        None if consumer.is_attended() => "running",
+        None => "stopped",
+    }
+}
+
+/// `None` if nothing is known to deliver to it.
+fn origin(consumer: &StoredConsumer) -> Option<&str> {
+    match consumer.configuration() {
+        Some(options) => Some(options.broker.as_deref().unwrap_or("queue")),
+        None => consumer.gets(MAIN_STREAM).then_some("queue"),
+    }
+}
+
+fn topics(consumer: &StoredConsumer) -> Option<Vec<String>> {
+    match consumer.configuration().filter(|options| !options.is_fed_by(MAIN_STREAM)) {
+        Some(options) => Some(options.topics.listed().to_vec()).filter(|topics| !topics.is_empty()),
+        None => consumer.topics(MAIN_STREAM),
+    }
+}

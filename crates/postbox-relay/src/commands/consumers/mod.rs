@@ -1,0 +1,168 @@
+//! `postbox consumers`: its arguments. `list` prints the stored consumers, and `change` runs the other subcommands.
+
+mod change;
+mod list;
+
+use super::confirm::Confirm;
+use super::events::selection::moment;
+use super::output::Format;
+use crate::failure::Failure;
+use crate::service::Service;
+use postbox_sources::acts::Moment;
+
+#[derive(Clone, Debug, clap::Args)]
+#[command(
+    args_conflicts_with_subcommands = true,
+    after_help = "\
+The database lists its consumers. A file, --consumer, a worker and a migration all declare into that list, and only
+`postbox consumers remove` takes a consumer out. Each change shows a preview, and is recorded in `postbox events log`.
+
+Examples:
+  postbox consumers
+  postbox consumers add search --since 7d
+  postbox consumers rename billing invoicing
+  postbox consumers remove mail --dry-run"
+)]
+pub(crate) struct Args {
+    #[command(subcommand)]
+    command: Option<Command>,
+    #[command(flatten)]
+    format: Format,
+}
+
+#[derive(Clone, Debug, clap::Subcommand)]
+enum Command {
+    /// Show each consumer, its types and topics, and who declares it
+    List(Format),
+    /// Declare a consumer, and optionally give it past events first
+    #[command(after_help = "\
+Run this before the consumer's first worker starts. With --since, it gets the outbox's events from that time on, in
+order, and no other consumer gets them again.
+
+Examples:
+  postbox consumers add mail --type order.paid --type order.refunded
+  postbox consumers add search --since 7d --yes")]
+    Add(Add),
+    /// Give an existing consumer the past events that it lacks
+    #[command(after_help = "\
+Pauses the consumer meanwhile, and puts the past events ahead of those in its queue. It refuses if the consumer has
+already applied a newer event of the same aggregate, unless you add --allow-late.
+
+Examples:
+  postbox consumers backfill mail --ignored
+  postbox consumers backfill search --since 2d --dry-run")]
+    Backfill(Backfill),
+    /// Rename a consumer, which keeps its queue, inbox and position
+    #[command(after_help = "\
+Run this before you deploy the new name. Workers with the old name get no more events. If the new name has already run,
+the two are merged, and no event that either has applied runs again.
+
+Examples:
+  postbox consumers rename billing invoicing")]
+    Rename(Rename),
+    /// Remove a consumer that no process declares, and delete its queue
+    #[command(after_help = "Examples:\n  postbox consumers remove mail --why 'replaced by the notification service'")]
+    Remove(Remove),
+    /// Let the stream deliver to the database's consumers again, after a broker
+    #[command(after_help = "\
+Stop the relays that deliver to the broker first. Each consumer gets the events that it has not received from the outbox,
+and a relay without a sink can then run the stream again.
+
+Examples:
+  postbox consumers take-back --dry-run")]
+    TakeBack(Change),
+}
+
+#[derive(Clone, Debug, clap::Args)]
+struct Add {
+    /// The consumer's name
+    name: String,
+    /// Only events of this type; repeat it for several
+    #[arg(long = "type", value_name = "TYPE", value_parser = one_type)]
+    types: Vec<String>,
+    /// Only these topics; separate several by commas
+    #[arg(long = "topic", value_name = "TOPIC", value_delimiter = ',')]
+    topics: Vec<String>,
+    #[command(flatten)]
+    past: Past,
+    #[command(flatten)]
+    change: Change,
+}
+
+#[derive(Clone, Debug, clap::Args)]
+struct Backfill {
+    /// The consumer's name
+    name: String,
+    /// Only the events that it has ignored before it wanted their type
+    #[arg(long, required_unless_present = "since")]
+    ignored: bool,
+    #[command(flatten)]
+    past: Past,
+    #[command(flatten)]
+    change: Change,
+}
+
+#[derive(Clone, Debug, clap::Args)]
+struct Rename {
+    /// The consumer's present name
+    old: String,
+    /// Its new name
+    new: String,
+    #[command(flatten)]
+    change: Change,
+}
+
+#[derive(Clone, Debug, clap::Args)]
+struct Remove {
+    /// The consumer's name
+    name: String,
+    #[command(flatten)]
+    change: Change,
+}
+
+#[derive(Clone, Debug, clap::Args)]
+struct Past {
+    /// Deliver the events written at or after: 2h (ago), 2026-12-17 (local time), or 2026-12-17T09:00:00Z
+    #[arg(long, value_name = "TIME", value_parser = moment)]
+    since: Option<Moment>,
+    /// The stream that has published them, if the consumer gets several
+    #[arg(long)]
+    stream: Option<String>,
+    /// Deliver them even after newer events of their aggregates
+    #[arg(long)]
+    allow_late: bool,
+}
+
+#[derive(Clone, Debug, clap::Args)]
+struct Change {
+    /// The source whose database has the consumer
+    #[arg(long, value_name = "NAME")]
+    source: Option<String>,
+    /// Show the preview, and change nothing
+    #[arg(long)]
+    dry_run: bool,
+    /// The reason to record in `postbox events log`
+    #[arg(long, value_name = "TEXT")]
+    why: Option<String>,
+    #[command(flatten)]
+    confirm: Confirm,
+}
+
+/// A list would be taken for one type, and the consumer would ignore every event.
+fn one_type(text: &str) -> Result<String, String> {
+    if text.contains(',') {
+        return Err("repeat --type for each type; declare a type with a comma in SQL".into());
+    }
+    Ok(text.into())
+}
+
+pub(crate) async fn run(service: &Service, args: Args) -> Result<(), Failure> {
+    match args.command.unwrap_or(Command::List(args.format)) {
+        Command::List(format) => list::run(service, format.json).await,
+        Command::Add(args) => Box::pin(change::add(service, args)).await,
+        Command::Backfill(args) => Box::pin(change::backfill(service, args)).await,
+        Command::Rename(args) => Box::pin(change::rename(service, args)).await,
+        Command::Remove(args) => Box::pin(change::remove(service, args)).await,
+        Command::TakeBack(args) => Box::pin(change::take_back(service, args)).await,
+    }
+}

@@ -1,0 +1,32 @@
+//! What a configuration claims in the default schema of a MySQL server, which all of that server's databases share.
+
+use super::database::Database;
+use super::receive::ReceiveSettings;
+use super::settings::{DEFAULT_SCHEMA, Settings};
+use postbox_sources::Location;
+
+impl Settings {
+    /// Adds the claims to the location of one of these settings' databases. A schema that is named is shared on
+    /// purpose.
+    pub(super) fn with_claims(&self, database: Database<'_>, location: Location) -> Location {
+        // A tenant's default schema also has the tenant's name. The listing's database has no schema.
+        let is_default = location.schema == DEFAULT_SCHEMA || self.tenant.is_some();
+        let is_unnamed = is_default && database.section.chosen_schema.is_none() && self.tenants.is_none();
+        if !is_unnamed || !location.is_mysql() {
+            return location;
+        }
+
+        // A stream of an existing table needs no claim, because its lease names the table with its database.
+        let uses_outbox = database.is_own_outbox() && self.is_read(database.name);
+
+        // The claim to an outbox covers the consumers that it feeds.
+        let needs_claim = |consumer: &ReceiveSettings| {
+            let is_covered = uses_outbox && consumer.is_fed_by_streams();
+            consumer.source.as_deref() == database.name && !is_covered
+        };
+        let consumers = self.receive.iter().filter(|(_, consumer)| needs_claim(consumer));
+        let names = Vec::from_iter(consumers.map(|(name, _)| name.as_str()));
+
+        location.with_claims(&format!("{}.schema", database.key()), uses_outbox, &names)
+    }
+}

@@ -1,0 +1,132 @@
+//! Connects the configuration with the consumers that a database stores: which streams serve those consumers, what this
+//! process declares, and how a stored consumer appears to the commands.
+
+use super::database::Database;
+use super::receive::{Provenance, ReceiveSettings};
+use super::settings::Settings;
+use postbox_engine::{Envelope, Rule};
+use postbox_sinks::registry::SinkType;
+use postbox_sources::internal::queue::{DeclarerKind, MAIN_STREAM, Options, OwnDeclaration};
+use serde_json::{Value, json};
+
+impl Settings {
+    /// Whether the stream `main` reads postbox's own outbox, in a database that can have a queue.
+    pub(crate) fn has_outbox_beside_queue(&self) -> bool {
+        let database = self.source_database();
+        let can_have_queue = self.tenants.is_some() || database.open_queue().is_ok();
+
+        database.stream(MAIN_STREAM).is_some() && database.is_own_outbox() && can_have_queue
+    }
+
+    /// Whether that stream has no sink, so that consumers may rely on it.
+    pub(crate) fn may_have_subscribers(&self) -> bool {
+        self.stream.get(MAIN_STREAM).is_some_and(|main| main.sink_is_implicit) && self.has_outbox_beside_queue()
+    }
+
+    /// Whether it delivers to them. The configuration must not suggest another destination for it.
+    pub(crate) fn feeds_subscribers(&self) -> bool {
+        let Some(main) = self.stream.get(MAIN_STREAM) else { return false };
+
+        let is_plain =
+            main.dead_topic.is_none() && main.registry.is_none() && main.unused_sink_table(MAIN_STREAM).is_none();
+        let has_consumer_table = self.receive.values().any(|consumer| consumer.provenance == Provenance::File);
+
+        is_plain && self.stream.len() == 1 && !has_consumer_table && self.may_have_subscribers()
+    }
+
+    /// Whether the stream delivers into consumers' queues, with `sink = "queue"` or without a sink.
+    pub(crate) fn fills_queues(&self, stream: &str) -> bool {
+        self.stream.get(stream).is_some_and(|section| section.sink == SinkType::QUEUE || self.feeds_subscribers())
+    }
+
+    /// Whether a relay without a file would deliver this stream to the same consumers.
+    pub(crate) fn needs_no_file(&self, stream: &str) -> bool {
+        let is_local = self.consumers_fed_by(stream).all(|(_, consumer)| consumer.source.is_none());
+        stream == MAIN_STREAM && self.fills_queues(stream) && is_local && self.has_outbox_beside_queue()
+    }
+
+    /// The queue in the stream's own database, which lists its consumers. `None` if that database cannot have one.
+    pub(crate) fn queue_beside(&self, stream: &str) -> Option<Database<'_>> {
+        let database = self.database_of(self.stream.get(stream)?);
+        let is_possible = database.product_without_sql().is_none() && database.open_queue().is_ok();
+
+        is_possible.then(|| database.queue())
+    }
+
+    /// The queues of the configured consumers, and those in which a stream looks for more.
+    pub(crate) fn possible_queues(&self) -> Vec<Database<'_>> {
+        let filling = self.stream.keys().filter(|stream| self.fills_queues(stream));
+
+        let mut queues = self.queues();
+        queues.extend(filling.filter_map(|stream| self.queue_beside(stream)));
+        queues.sort_by_key(|queue| queue.name);
+        queues.dedup_by_key(|queue| queue.name);
+        queues
+    }
+
+    /// The settings with further consumers. A stream without a sink then never prints. Its sink stays implicit, so the
+    /// source still refuses it after a broker.
+    pub(crate) fn with_consumers(&self, consumers: impl IntoIterator<Item = (String, ReceiveSettings)>) -> Settings {
+        let mut settings = self.clone();
+        for (name, consumer) in consumers {
+            settings.receive.entry(name).or_insert(consumer);
+        }
+
+        if let Some(main) = settings.stream.get_mut(MAIN_STREAM).filter(|_| self.feeds_subscribers()) {
+            main.sink = SinkType::QUEUE;
+        }
+        settings
+    }
+
+    /// The streams whose events reach a consumer, directly or through its broker.
+    pub(crate) fn streams_reaching(&self, consumer: &ReceiveSettings) -> Vec<&str> {
+        let reaches = |name: &&str| match consumer.is_fed_by_streams() {
+            true => self.fills_queues(name) && consumer.takes_from(name),
+            false => self.stream[*name].sink.name() == consumer.origin(),
+        };
+        self.stream.keys().map(String::as_str).filter(reaches).collect()
+    }
+
+    /// The parts of a stream's routes that decide an event's topic, in the form of the key `routes`.
+    pub(crate) fn stored_routes(&self, stream: &str) -> Value {
+        let stored = |rule: &Rule| {
+            json!({
+                "aggregate_type": rule.aggregate_type,
+                "event_type": rule.event_type,
+                "destination": rule.destination,
+                "topic": rule.topic,
+                "ignore": rule.ignore,
+            })
+        };
+        self.stream[stream].routes.iter().map(stored).collect()
+    }
+
+    /// What this process declares about a consumer. `None` if it only knows the consumer from the database.
+    pub(crate) fn declaration(&self, name: &str) -> Option<OwnDeclaration> {
+        let consumer = &self.receive[name];
+        let kind = match consumer.provenance {
+            Provenance::File => DeclarerKind::File,
+            Provenance::Option => DeclarerKind::Option,
+            Provenance::Database => return None,
+        };
+
+        let reaching = self.streams_reaching(consumer);
+        let mut routes = reaching.iter().flat_map(|stream| &self.stream[*stream].routes);
+        let has_plain_ids = routes.all(|rule| matches!(rule.envelope, Envelope::Plain | Envelope::Debezium));
+        let keeps_ids = consumer.is_fed_by_streams() || has_plain_ids && !reaching.is_empty();
+
+        let local = reaching.iter().filter(|stream| self.stream[**stream].source == consumer.source);
+        let options = Options {
+            streams: local.clone().map(ToString::to_string).collect(),
+            routes: local.map(|stream| (stream.to_string(), self.stored_routes(stream))).collect(),
+            changes_ids: !keeps_ids || consumer.fields.event_id.is_some(),
+            ..consumer.options()
+        };
+        Some(OwnDeclaration {
+            consumer: name.into(),
+            kind,
+            options,
+            recognition: consumer.recognition.unwrap_or_default(),
+        })
+    }
+}

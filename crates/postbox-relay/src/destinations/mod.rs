@@ -1,0 +1,12 @@
+//! Finds relays that serve one stream, but send it to different destinations. A stream has one position, so each event
+//! then reaches only the destination of the relay that holds the lease.
+//!
+//! `description` turns a stream's configuration into one line. Each relay's `reporter` adds that line to the stream's
+//! `record` in the source, which also has the rule. Nothing here stops a relay, or affects its readiness.
+
+mod description;
+mod record;
+mod reporter;
+
+pub(crate) use record::{Change, Conflict, Record};
+pub(crate) use reporter::{Reporter, Reporters};

@@ -1,0 +1,88 @@
+//! The problems of stored consumers that both a relay's log and `postbox check` report.
+
+use postbox_sources::admin::Finding;
+use postbox_sources::internal::queue::{DeclarerKind, StoredConsumer};
+use std::fmt;
+use std::time::Duration;
+
+pub(crate) struct Advice {
+    pub(crate) problem: String,
+    pub(crate) hint: String,
+}
+
+impl Advice {
+    pub(crate) fn warning(self) -> Finding {
+        Finding { ok: true, what: format!("warning: {}", self.problem), remedy: Some(self.hint) }
+    }
+
+    pub(crate) fn failure(self) -> Finding {
+        Finding { ok: false, what: self.problem, remedy: Some(self.hint) }
+    }
+}
+
+impl fmt::Display for Advice {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}; hint: {}", self.problem, self.hint)
+    }
+}
+
+/// A name as one word of a shell command.
+pub(crate) fn word(name: &str) -> String {
+    let is_plain = name.chars().all(|c| c.is_alphanumeric() || "._-:/".contains(c));
+    if is_plain { name.into() } else { format!("'{}'", name.replace('\'', r"'\''")) }
+}
+
+/// The time since the last process that declared the consumer stopped. `None` if one runs, or if SQL has declared it.
+pub(super) fn undeclared_for(consumer: &StoredConsumer, now: i64) -> Option<Duration> {
+    if consumer.is_attended() || consumer.current().any(|declaration| declaration.kind == DeclarerKind::Sql) {
+        return None;
+    }
+
+    let stopped_at = consumer.declarations.iter().map(|declaration| declaration.live_until).max()?;
+    Some(Duration::from_micros(now.abs_diff(stopped_at)))
+}
+
+pub(crate) fn abandoned(name: &str) -> Advice {
+    let word = word(name);
+    Advice {
+        problem: format!("consumer {name} seems abandoned: no running process declares it, or works for it"),
+        hint: format!(
+            "if it is gone for good, run `postbox consumers remove {word}`; if it has a new name, run `postbox consumers \
+             rename {word} NEW` instead"
+        ),
+    }
+}
+
+pub(crate) fn renamed(name: &str, new_name: &str) -> Advice {
+    Advice {
+        problem: format!("consumer {name} was renamed to {new_name}, and gets no events under its old name"),
+        hint: format!("deploy the new name, or run `postbox consumers rename {} {}`", word(new_name), word(name)),
+    }
+}
+
+/// `counts` has the number of events of each type.
+pub(crate) fn passed_over(consumer: &StoredConsumer, counts: &[(String, u64)]) -> Option<Advice> {
+    let name = &consumer.name;
+    let counts = Vec::from_iter(counts.iter().map(|(event_type, count)| format!("{count} of {event_type:?}")));
+
+    let hint = match consumer.file().filter(|file| file.changes_ids) {
+        None => format!("to deliver them, run `postbox consumers backfill {} --ignored`", word(name)),
+        Some(_) => format!(
+            "to deliver them, run `postbox seek {} --to 7d`, or have their publisher replay that type",
+            word(name)
+        ),
+    };
+    let problem = format!("consumer {name} has ignored events that it wants now: {}", counts.join(", "));
+    (!counts.is_empty()).then_some(Advice { problem, hint })
+}
+
+pub(crate) fn bypassed(name: &str) -> Advice {
+    Advice {
+        problem: format!(
+            "consumer {name} lacks events, which a relay has delivered to a broker, or only to the consumers of its own file"
+        ),
+        hint: "a relay of this release with sink = \"queue\" delivers them when it takes over; without one, stop the \
+               other relay, and run `postbox consumers take-back`"
+            .into(),
+    }
+}

@@ -1,0 +1,211 @@
+//! Takes the stream `main` over from a relay that did not serve the roster: one with a broker, or of an earlier release.
+//!
+//! Such a relay leaves a mark on the stream. Before the first batch of a lease term, each consumer gets the events that it
+//! is owed from the outbox, and the mark is cleared. So no event overtakes one that still waits in a broker.
+
+use super::advice;
+use super::history::{History, keeps_ids};
+use super::queues::Queues;
+use crate::config::{MAIN_STREAM, Settings};
+use crate::failure::with_causes;
+use crate::identity;
+use postbox_engine::{Route, SourceError, SourceErrorKind};
+use postbox_sources::internal::queue::{Link, Mark, Roster};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
+use std::time::Duration;
+use tokio::sync::Mutex;
+use tokio::task::JoinSet;
+use tokio::time::{Instant, timeout};
+
+/// Looking for the events that another relay withholds may take only this fraction of the time.
+const SEARCH_COST_FACTOR: u32 = 20;
+const SEARCH_TIMEOUT: Duration = Duration::from_secs(10);
+
+pub(super) struct Handover {
+    settings: Arc<Settings>,
+    queues: Arc<Queues>,
+    route: Route,
+    /// Whether the stream has had no mark since this lease term began.
+    is_finished: AtomicBool,
+    /// Whether this relay has set the mark itself in this term.
+    has_marked: AtomicBool,
+    /// Holds at most one task, which outlasts the timeout of a send.
+    running: Mutex<JoinSet<Result<bool, SourceError>>>,
+    next_search: Mutex<Instant>,
+}
+
+impl Handover {
+    pub(super) fn new(settings: &Arc<Settings>, queues: &Arc<Queues>, route: Route) -> Handover {
+        Handover {
+            settings: settings.clone(),
+            queues: queues.clone(),
+            route,
+            is_finished: false.into(),
+            has_marked: false.into(),
+            running: Mutex::default(),
+            next_search: Mutex::new(Instant::now()),
+        }
+    }
+
+    pub(super) fn begin(&self) {
+        self.is_finished.store(false, Relaxed);
+        self.has_marked.store(false, Relaxed);
+    }
+
+    /// Fails until the relay may deliver. It must hold the lease.
+    pub(super) async fn finish(&self) -> Result<(), SourceError> {
+        if self.is_finished.load(Relaxed) {
+            return Ok(());
+        }
+
+        let roster = self.queues.roster().await?;
+        if !roster.has_declarations() {
+            if !self.has_marked.load(Relaxed) {
+                self.mark_for_file().await?;
+                self.has_marked.store(true, Relaxed);
+            }
+            return Ok(());
+        }
+
+        let mark = self.mark().await?;
+        let was_marked = mark.is_set;
+        if was_marked && !self.take_back(mark).await? {
+            let message = "the consumers are getting the events that another relay has left out";
+            return Err(SourceError::new(SourceErrorKind::Unavailable, message));
+        }
+
+        if !was_marked && inherited(&roster).next().is_some() {
+            let roster = &roster;
+            self.queues.call(|session| async move { decide_inherited(&session.link, roster, true).await }).await?;
+        }
+        self.is_finished.store(true, Relaxed);
+        Ok(())
+    }
+
+    /// Takes over an idle stream, which sends no batch. On a standby, it reports the consumers that the leader misses.
+    pub(super) async fn maintain(&self) {
+        let Some(roster) = self.queues.last_roster().filter(|roster| roster.has_queue()) else { return };
+
+        let maintained = async {
+            if !roster.has_declarations() {
+                return self.mark_for_file().await;
+            }
+
+            let mark = self.mark().await?;
+            match mark.is_set {
+                true if self.is_holder(&mark) => self.take_back(mark).await.map(drop),
+                true => self.warn_of_missed(&roster).await,
+                false => Ok(()),
+            }
+        };
+        if let Err(error) = maintained.await {
+            tracing::debug!(error = with_causes(&error), "could not take the stream over");
+        }
+    }
+
+    /// On a queue without declarations, only a file lists the consumers, so a relay without one must be refused.
+    async fn mark_for_file(&self) -> Result<(), SourceError> {
+        if self.settings.stream[MAIN_STREAM].sink_is_implicit {
+            return Ok(());
+        }
+
+        let mark = self.mark().await?;
+        let evicts = !self.is_holder(&mark);
+        if mark.is_set {
+            return Ok(());
+        }
+        self.queues.call(|session| async move { session.link.set_mark(evicts).await }).await
+    }
+
+    /// Returns whether the mark is cleared. If that takes long, it goes on in the background.
+    async fn take_back(&self, mark: Mark) -> Result<bool, SourceError> {
+        let mut running = self.running.lock().await;
+        // An earlier success says nothing about the present mark.
+        if let Some(Ok(Err(error))) = running.try_join_next() {
+            return Err(error);
+        }
+
+        if running.is_empty() && self.is_holder(&mark) && !self.settings.stream[MAIN_STREAM].sink_is_implicit {
+            let settings = self.settings.clone();
+            let route = self.route.clone();
+            running.spawn(async move {
+                let history = History::open(&settings, MAIN_STREAM, route).await?;
+                decide_inherited(&history.link, &history.link.roster().await?, false).await?;
+                take_back(&history, &mark, |line| tracing::warn!("{line}")).await
+            });
+        }
+
+        let patience = (self.settings.relay.send_timeout / 2).min(SEARCH_TIMEOUT);
+        match timeout(patience, running.join_next()).await {
+            Ok(Some(ended)) => ended.unwrap_or_else(|panic| std::panic::resume_unwind(panic.into_panic())),
+            Ok(None) | Err(_) => Ok(false),
+        }
+    }
+
+    async fn warn_of_missed(&self, roster: &Roster) -> Result<(), SourceError> {
+        let mut next_search = self.next_search.lock().await;
+        let started = Instant::now();
+        if started < *next_search {
+            return Ok(());
+        }
+
+        let search = async {
+            let history = History::open(&self.settings, MAIN_STREAM, self.route.clone()).await?;
+            for consumer in roster.consumers.iter().filter(|consumer| !consumer.has_live_receiver) {
+                if !history.owed(consumer, roster).await?.is_empty() {
+                    self.queues.warn_once(advice::bypassed(&consumer.name).to_string());
+                }
+            }
+            Ok(())
+        };
+
+        // The declarations are not renewed meanwhile.
+        let searched = timeout(SEARCH_TIMEOUT, Box::pin(search)).await.unwrap_or(Ok(()));
+        *next_search = started + started.elapsed() * SEARCH_COST_FACTOR;
+        searched
+    }
+
+    async fn mark(&self) -> Result<Mark, SourceError> {
+        self.queues.call(|session| async move { session.link.mark().await }).await
+    }
+
+    fn is_holder(&self, mark: &Mark) -> bool {
+        mark.holders.contains(&self.settings.relay.name.clone().unwrap_or_else(identity::relay_name))
+    }
+}
+
+/// Delivers what each consumer is owed, and clears the mark. Returns false if a relay has acquired a lease meanwhile.
+pub(crate) async fn take_back(history: &History, mark: &Mark, report: impl Fn(&str)) -> Result<bool, SourceError> {
+    let roster = history.link.roster().await?;
+
+    for consumer in roster.consumers.iter().filter(|consumer| consumer.gets(MAIN_STREAM)) {
+        let name = &consumer.name;
+        if !keeps_ids(consumer) {
+            report(&format!(
+                "consumer {name} may lack events that its broker still holds; hint: run its receiver until `postbox \
+                 status` shows no backlog"
+            ));
+        }
+
+        let events = Box::pin(history.catch_up(consumer, &roster)).await?;
+        if events > 0 {
+            report(&format!("consumer {name} has got {events} events from the outbox that another relay had left out"));
+        }
+    }
+    history.link.clear_mark(mark).await
+}
+
+/// The subscribers that an earlier release has stored, and that nobody has declared since.
+fn inherited(roster: &Roster) -> impl Iterator<Item = &str> {
+    let subscribers = roster.consumers.iter().filter(|consumer| consumer.gets(MAIN_STREAM));
+    subscribers.filter(|consumer| consumer.is_inherited()).map(|consumer| &*consumer.name)
+}
+
+/// Their subscriptions stay if they were in use. If the stream was marked, a file had left them out.
+async fn decide_inherited(link: &Link, roster: &Roster, stay: bool) -> Result<(), SourceError> {
+    for name in Vec::from_iter(inherited(roster)) {
+        link.decide_inherited(name, stay).await?;
+    }
+    Ok(())
+}

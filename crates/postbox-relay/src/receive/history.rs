@@ -1,0 +1,182 @@
+//! Reads the published events that postbox's own outbox retains, for a consumer that lacks some of them.
+
+use super::decode::is_heartbeat;
+use super::targets::Target;
+use crate::config::{MAIN_STREAM, Settings, topic_matches};
+use postbox_engine::{Event, Route, SourceError, SourceErrorKind};
+use postbox_sources::acts::{Moment, Selection};
+use postbox_sources::admin::Admin;
+use postbox_sources::internal::queue::{Declaration, Inlet, Link, Names, Policy, QueueEvent, Roster, StoredConsumer};
+use std::sync::Arc;
+use uuid::Uuid;
+
+/// The events of one transaction, for which the stream may have to wait.
+const PAGE_EVENTS: usize = 500;
+/// The outbox has the time of an event's write, but its commit decides whether it is owed. A wider margin would deliver
+/// more events from before the declaration.
+const COMMIT_MARGIN_US: i64 = 1_000_000;
+
+/// A published event, without its content.
+#[derive(Clone, Copy)]
+pub(crate) struct Entry {
+    /// The id by which consumers know it.
+    pub(crate) id: Uuid,
+    /// A hash of its aggregate.
+    pub(crate) key: u64,
+    /// In microseconds since the Unix epoch.
+    pub(crate) written_at: i64,
+    /// Its row's id and its own, which differs from `id` for some tenants.
+    place: (i64, Uuid),
+}
+
+pub(crate) struct History {
+    settings: Box<Settings>,
+    stream: String,
+    route: Route,
+    admin: Arc<dyn Admin>,
+    /// Leads to the outbox's database.
+    pub(crate) link: Arc<Link>,
+}
+
+impl History {
+    pub(crate) async fn open(settings: &Settings, stream: &str, route: Route) -> Result<History, SourceError> {
+        let database = settings.database_of(&settings.stream[stream]);
+        let link = Link::open(&database.open_queue()?).await?;
+
+        Ok(History {
+            settings: Box::new(settings.clone()),
+            stream: stream.into(),
+            route,
+            admin: database.open_admin()?,
+            link,
+        })
+    }
+
+    /// The events since a time that have the consumer's topics and types, in their order. `selects` gets each one's topic
+    /// and time.
+    pub(crate) async fn list(
+        &self,
+        target: &Target,
+        since: Option<i64>,
+        selects: impl Fn(&str, i64) -> bool + Sync,
+    ) -> Result<Vec<Entry>, SourceError> {
+        // Sequence order needs every number, whatever its event's type.
+        let types = target.policy.event_types.as_ref().filter(|_| !target.policy.requires_sequence);
+
+        let mut entries = Vec::new();
+        let mut visit = |event: &Event, written_at: Option<i64>| {
+            let Ok(Some(message)) = self.route.message(event, false) else { return };
+            let written_at = written_at.unwrap_or_default();
+
+            let has_type = types.is_none_or(|types| types.iter().any(|name| name == event.event_type()));
+            let is_wanted =
+                has_type && target.wants(&message) && target.has_topic(&message, |it| selects(it, written_at));
+            if is_wanted && !is_heartbeat(event.aggregate_type(), event.event_type()) {
+                let id = message.id_text().parse().expect("a message's id is a UUID");
+                let place = (event.id(), Uuid::from_bytes(event.event_id()));
+                entries.push(Entry { id, key: event.key(), written_at, place });
+            }
+        };
+
+        // A stream that has never run has published nothing.
+        if self.admin.poll_status().await?.iter().any(|shard| shard.stream == self.stream) {
+            let selection = Selection { since: since.map(Moment::At), ..Selection::default() };
+            self.admin.scan(&self.stream, &selection, &mut visit).await?;
+        }
+
+        // MySQL's scan is in order, and gives every row the id 0.
+        entries.sort_by_key(|entry| entry.place.0);
+        Ok(entries)
+    }
+
+    /// Takes some entries from the front, and returns their events. Those that retention has removed are left out.
+    pub(crate) async fn next_page(
+        &self,
+        entries: &mut &[Entry],
+        target: &Target,
+    ) -> Result<Vec<QueueEvent>, SourceError> {
+        let mut places = Vec::from_iter(entries.iter().take(PAGE_EVENTS).map(|entry| entry.place));
+        let events = loop {
+            match self.link.outbox_events(&places).await? {
+                Some(events) => break events,
+                None => places.truncate(places.len().div_ceil(8)),
+            }
+        };
+        *entries = &entries[places.len()..];
+
+        let mut decoded = Vec::new();
+        for event in &events {
+            let message = self.route.message(event, false).map_err(|error| {
+                let id = Uuid::from_bytes(event.event_id());
+                SourceError::new(SourceErrorKind::Refused, format!("cannot route the past event {id}: {error}"))
+            })?;
+            decoded.extend(message.map(|message| target.decode(&message)));
+        }
+        Ok(decoded)
+    }
+
+    /// The events of `main` that were written while a declaration asked for them, and that have never arrived.
+    pub(crate) async fn owed(&self, consumer: &StoredConsumer, roster: &Roster) -> Result<Vec<Entry>, SourceError> {
+        let declared_at = consumer.declarations.iter().map(|declaration| declaration.first_at).min();
+        let Some(declared_at) = declared_at.filter(|_| consumer.gets(MAIN_STREAM) && keeps_ids(consumer)) else {
+            return Ok(Vec::new());
+        };
+
+        // Before these times, an event's absence from the inbox proves nothing, or is what the operator wanted.
+        let memory = self.link.memory(&consumer.name).await?;
+        let since = (declared_at - COMMIT_MARGIN_US).max(memory.retained_from).max(memory.moved_at);
+
+        let target = Target::stored(&self.settings, consumer, MAIN_STREAM, roster)?;
+        let mut entries =
+            self.list(&target, Some(since), |topic, time| was_declared(consumer, topic, time.max(declared_at))).await?;
+
+        let receipts =
+            self.link.receipts(&consumer.name, &Vec::from_iter(entries.iter().map(|entry| entry.id))).await?;
+
+        // A consumer that has received anything was served from its start, so the margin has nothing for it.
+        let owed_from = if receipts.is_empty() { since } else { declared_at };
+        entries.retain(|entry| entry.written_at >= owed_from && !receipts.contains_key(&entry.id));
+        Ok(entries)
+    }
+
+    /// Adds what [`History::owed`] finds to the end of the consumer's queue, and returns the number of events.
+    pub(crate) async fn catch_up(&self, consumer: &StoredConsumer, roster: &Roster) -> Result<usize, SourceError> {
+        let owed = self.owed(consumer, roster).await?;
+        let target = Target::stored(&self.settings, consumer, MAIN_STREAM, roster)?;
+
+        let mut rest = &owed[..];
+        while !rest.is_empty() {
+            store(&self.link, &target, &self.next_page(&mut rest, &target).await?).await?;
+        }
+        Ok(owed.len())
+    }
+}
+
+/// Adds past events to a consumer's queue, whatever its size.
+pub(crate) async fn store(link: &Arc<Link>, target: &Target, events: &[QueueEvent]) -> Result<(), SourceError> {
+    let inlet = Inlet::open(link, &target.name, &Policy { guard: None, ..target.policy.clone() }).await?;
+    if Box::pin(inlet.store(None, None, events)).await? {
+        return Ok(());
+    }
+
+    let problem = format!("consumer {} has lost its rows; hint: run `postbox repair`", target.name);
+    Err(SourceError::new(SourceErrorKind::Refused, problem))
+}
+
+/// Whether the consumer's inbox is known to have each event under the outbox's id. Otherwise it would drop no duplicate.
+pub(crate) fn keeps_ids(consumer: &StoredConsumer) -> bool {
+    consumer.declarations.iter().all(|declaration| !declaration.options.changes_ids)
+}
+
+fn was_declared(consumer: &StoredConsumer, topic: &str, time: i64) -> bool {
+    let was_current = |it: &&Declaration| (it.first_at..it.lapsed_at.unwrap_or(i64::MAX)).contains(&time);
+    let mut current = consumer.declarations.iter().filter(was_current);
+    let had_file = current.clone().any(|declaration| declaration.kind.is_configured());
+
+    current.any(|Declaration { kind, options, .. }| match &options.topics {
+        _ if kind.is_configured() && !options.has_stream(MAIN_STREAM) => false,
+        Names::Only(patterns) => patterns.iter().any(|pattern| topic_matches(pattern, topic)),
+        Names::Unset => kind.is_configured() || !had_file,
+        Names::All => true,
+    })
+}

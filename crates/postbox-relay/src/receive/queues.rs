@@ -1,0 +1,239 @@
+//! The queues in one database: the connection that they share, the roster, and this process's declarations in it.
+
+use super::advice;
+use super::targets::Target;
+use crate::config::{ConfigError, Database, Settings};
+use crate::failure::with_causes;
+use crate::sync::locked;
+use postbox_engine::{SourceError, SourceErrorKind};
+use postbox_sources::internal::queue::{Inlet, Link, OwnDeclaration, Policy, Queue, Roster};
+use std::collections::{BTreeSet, HashMap};
+use std::sync::{Arc, MutexGuard};
+use std::time::Duration;
+use tokio::sync::Mutex;
+use tokio::time::{Instant, timeout};
+
+const TIMEOUT: Duration = Duration::from_secs(60);
+pub(super) const RENEWAL_INTERVAL: Duration = Duration::from_secs(10);
+/// How long a declaration counts as live without a renewal.
+pub(crate) const LIFETIME: Duration = Duration::from_secs(30);
+/// An idle tenant has no connection, so its declarations are renewed rarely.
+pub(crate) const TENANT_LIFETIME: Duration = Duration::from_secs(600);
+/// A declaration that is not withdrawn expires, so this must not hold up a shutdown.
+const WITHDRAWAL_TIMEOUT: Duration = Duration::from_secs(1);
+
+const OLD_QUEUE: &str = "the queue is too old to store declarations, so a deploy that adds a consumer or a type can lose \
+    events; hint: run `postbox migrate queue`, on which older relays keep running";
+
+pub(crate) struct Queues {
+    pub(super) queue: Arc<Queue>,
+    /// The name of the database's source.
+    pub(crate) source: Option<String>,
+    pub(super) own: Vec<OwnDeclaration>,
+    retention: Duration,
+    session: Mutex<Option<Arc<Session>>>,
+    state: std::sync::Mutex<State>,
+}
+
+pub(super) struct Session {
+    pub(super) link: Arc<Link>,
+    inlets: Mutex<HashMap<String, Arc<Inlet>>>,
+}
+
+#[derive(Default)]
+struct State {
+    lifetime: Duration,
+    roster: Option<Arc<Roster>>,
+    renewed_at: Option<Instant>,
+    /// The database has refused every attempt to read the roster.
+    is_unreadable: bool,
+    /// The subjects of the warnings in the log.
+    warned: BTreeSet<String>,
+}
+
+impl Queues {
+    /// Does not connect. It declares those of the database's configured consumers that `declares` selects.
+    pub(crate) fn new(
+        settings: &Settings,
+        database: Database<'_>,
+        declares: impl Fn(&str) -> bool,
+    ) -> Result<Arc<Queues>, ConfigError> {
+        let own = database.consumers().filter(|name| declares(name)).filter_map(|name| settings.declaration(name));
+        let lifetime = if settings.tenant.is_some() { TENANT_LIFETIME } else { LIFETIME };
+
+        Ok(Arc::new(Queues {
+            queue: database.open_queue().map_err(|error| database.misconfigured(error))?,
+            source: database.name.map(Into::into),
+            own: own.collect(),
+            retention: database.section.retention,
+            session: Mutex::default(),
+            state: State { lifetime, ..State::default() }.into(),
+        }))
+    }
+
+    /// Runs one call at a time. An error, a timeout or a cancellation closes the connection.
+    pub(super) async fn call<T, F: Future<Output = Result<T, SourceError>>>(
+        &self,
+        work: impl FnOnce(Arc<Session>) -> F,
+    ) -> Result<T, SourceError> {
+        let mut slot = self.session.lock().await;
+        let call = async {
+            let session = match slot.take().filter(|session| !session.link.is_closed()) {
+                Some(session) => session,
+                None => Arc::new(Session { link: Link::open(&self.queue).await?, inlets: Mutex::default() }),
+            };
+
+            let result = Box::pin(work(session.clone())).await?;
+            *slot = Some(session);
+            Ok(result)
+        };
+
+        let result = timeout(TIMEOUT, call).await.unwrap_or_else(|_| {
+            let message = "the consumer's database does not respond; hint: check the network and the server's load";
+            Err(SourceError::new(SourceErrorKind::Unavailable, message))
+        });
+        // The next connection may reach a restored database.
+        result.inspect_err(|_| self.state().renewed_at = None)
+    }
+
+    /// Like [`Queues::call`], for one consumer.
+    pub(super) async fn with_inlet<T, F: Future<Output = Result<T, SourceError>>>(
+        &self,
+        target: &Target,
+        work: impl FnOnce(Arc<Inlet>) -> F,
+    ) -> Result<T, SourceError> {
+        self.call(|session| async move { work(session.inlet(&target.name, &target.policy).await?).await }).await
+    }
+
+    /// The roster, which may be some seconds old. Its guard tells whether it still holds.
+    pub(super) async fn roster(&self) -> Result<Arc<Roster>, SourceError> {
+        let is_recent = self.state().renewed_at.is_some_and(|at| at.elapsed() < 2 * RENEWAL_INTERVAL);
+
+        match self.last_roster().filter(|_| is_recent) {
+            Some(roster) => Ok(roster),
+            None => self.renew().await,
+        }
+    }
+
+    /// Like [`Queues::roster`], for a relay that may lack the privileges. After a refusal, only a renewal tries again.
+    pub(super) async fn roster_if_readable(&self) -> Result<Option<Arc<Roster>>, SourceError> {
+        let is_unread = self.last_roster().is_none();
+        if is_unread && self.state().is_unreadable {
+            return Ok(None);
+        }
+
+        match self.roster().await {
+            Err(error) if is_unread && error.kind == SourceErrorKind::Refused => {
+                tracing::warn!("the consumers in the stream's own database get no events: {error}");
+                self.state().is_unreadable = true;
+                Ok(None)
+            }
+            roster => roster.map(Some),
+        }
+    }
+
+    pub(crate) fn last_roster(&self) -> Option<Arc<Roster>> {
+        self.state().roster.clone()
+    }
+
+    /// Whether `roster` still holds. If not, the next call of [`Queues::roster`] reads it again.
+    pub(super) async fn confirm(&self, roster: &Roster) -> Result<bool, SourceError> {
+        let is_current = self.call(|session| async move { session.link.is_current(roster).await }).await?;
+        if !is_current {
+            self.state().renewed_at = None;
+        }
+        Ok(is_current)
+    }
+
+    /// Stores or renews this process's declarations, and reads the roster.
+    pub(crate) async fn renew(&self) -> Result<Arc<Roster>, SourceError> {
+        let renew = |session: Arc<Session>| async move {
+            let lifetime = self.state().lifetime;
+            let roster = Arc::new(session.link.declare(&self.own, lifetime).await?);
+            if roster.has_declarations() && !roster.consumers.is_empty() {
+                // A relay that only prints needs no right to change the queue.
+                drop(session.link.expire_ignored().await);
+            }
+
+            let mut state = self.state();
+            state.roster = Some(roster.clone());
+            state.renewed_at = Some(Instant::now());
+            Ok(roster)
+        };
+        self.call(renew).await
+    }
+
+    /// Renews the declarations, and logs what an operator should know about the consumers.
+    pub(super) async fn maintain(&self) {
+        let maintained = async { self.warn_of(&*self.renew().await?).await };
+
+        // The stream or the receiver reports a database that fails.
+        if let Err(error) = maintained.await {
+            tracing::debug!(error = with_causes(&error), "could not declare the consumers");
+        }
+    }
+
+    async fn warn_of(&self, roster: &Roster) -> Result<(), SourceError> {
+        if roster.has_queue() && !roster.has_declarations() && !self.own.is_empty() {
+            self.warn_once(OLD_QUEUE.into());
+        }
+
+        for consumer in roster.consumers.iter().filter(|_| roster.has_declarations()) {
+            let name = &consumer.name;
+            let is_own = self.own.iter().any(|own| own.consumer == *name);
+
+            if let Some(new_name) = consumer.renamed_to.as_ref().filter(|_| is_own || consumer.has_live_worker) {
+                self.warn_once(advice::renamed(name, new_name).to_string());
+            }
+            if advice::undeclared_for(consumer, roster.now).is_some_and(|time| time > 4 * LIFETIME) {
+                self.warn_once(advice::abandoned(name).to_string());
+            }
+
+            let has_new_types = self.state().warned.insert(format!("{name}: {:?}", consumer.listed_types));
+            if has_new_types && !consumer.is_retired() {
+                let count =
+                    |session: Arc<Session>| async move { session.link.passed_over(consumer, self.retention).await };
+                let advice = advice::passed_over(consumer, &self.call(count).await?);
+                advice.inspect(|advice| tracing::warn!("{advice}"));
+            }
+        }
+        Ok(())
+    }
+
+    pub(super) fn warn_once(&self, warning: String) {
+        if self.state().warned.insert(warning.clone()) {
+            tracing::warn!("{warning}");
+        }
+    }
+
+    /// Records that this process no longer declares its consumers, so that the next release need not wait for that.
+    pub(crate) async fn withdraw(&self) {
+        self.state().lifetime = Duration::ZERO;
+
+        if !self.own.is_empty() && self.last_roster().is_some_and(|roster| roster.has_declarations()) {
+            let withdraw = self.call(|session| async move { session.link.withdraw(&self.own).await });
+            drop(timeout(WITHDRAWAL_TIMEOUT, withdraw).await);
+        }
+    }
+
+    pub(crate) async fn disconnect(&self) {
+        *self.session.lock().await = None;
+    }
+
+    fn state(&self) -> MutexGuard<'_, State> {
+        locked(&self.state)
+    }
+}
+
+impl Session {
+    async fn inlet(&self, consumer: &str, policy: &Policy) -> Result<Arc<Inlet>, SourceError> {
+        let mut inlets = self.inlets.lock().await;
+        if let Some(inlet) = inlets.get(consumer).filter(|inlet| inlet.policy == *policy) {
+            return Ok(inlet.clone());
+        }
+
+        let inlet = Arc::new(Box::pin(Inlet::open(&self.link, consumer, policy)).await?);
+        inlets.insert(consumer.into(), inlet.clone());
+        Ok(inlet)
+    }
+}

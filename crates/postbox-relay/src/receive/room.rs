@@ -1,0 +1,59 @@
+//! The limit on the size of one consumer's queue.
+
+use super::queues::Queues;
+use super::targets::Target;
+use postbox_engine::SourceError;
+use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
+use std::time::Duration;
+use tokio::sync::Mutex;
+use tokio::time::Instant;
+
+/// Counting a large queue is slow, so it may take only a tenth of the time.
+const COUNT_COST_FACTOR: u32 = 10;
+const COUNT_INTERVAL_FULL: Duration = Duration::from_millis(250);
+/// Above every limit that can be configured.
+const NOT_COUNTED: u64 = u64::MAX / 2;
+
+pub(super) struct Room {
+    /// The last count, plus the events stored since then.
+    size_bound: AtomicU64,
+    next_count: Mutex<Instant>,
+}
+
+impl Default for Room {
+    fn default() -> Room {
+        Room { size_bound: NOT_COUNTED.into(), next_count: Mutex::new(Instant::now()) }
+    }
+}
+
+impl Room {
+    pub(super) fn add(&self, events: usize) {
+        self.size_bound.fetch_add(events as u64, Relaxed);
+    }
+
+    /// Whether the queue is below its limit. It is counted only if it may have reached the limit.
+    pub(super) async fn is_left(&self, queues: &Queues, target: &Target) -> Result<bool, SourceError> {
+        let limit = target.settings.events_max;
+        let mut next_count = self.next_count.lock().await;
+        if self.size_bound.load(Relaxed) < limit {
+            return Ok(true);
+        }
+
+        tokio::time::sleep_until(*next_count).await;
+        let started = Instant::now();
+        let size = queues.with_inlet(target, |inlet| async move { inlet.size(limit).await }).await?;
+        self.size_bound.store(if size < limit { size } else { NOT_COUNTED }, Relaxed);
+
+        let pause_min = if size < limit { Duration::ZERO } else { COUNT_INTERVAL_FULL };
+        *next_count = Instant::now() + (started.elapsed() * COUNT_COST_FACTOR).clamp(pause_min, Duration::from_secs(5));
+        Ok(size < limit)
+    }
+}
+
+/// Why reading pauses while there is no room.
+pub(super) fn full_message(consumer: &str, events_max: u64) -> String {
+    format!(
+        "the queue of consumer {consumer} is full, with {events_max} events; hint: start more workers, retry or discard \
+         dead events, or raise receive.{consumer}.events_max, which is the only safe fix if the events are early"
+    )
+}

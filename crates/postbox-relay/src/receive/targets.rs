@@ -1,0 +1,148 @@
+//! Decides which consumers a stream delivers to, and turns its messages into their events.
+
+use super::advice::undeclared_for;
+use super::decode::{self, Rules};
+use crate::config::{Provenance, ReceiveSettings, Settings};
+use postbox_engine::internal::with_tenant;
+use postbox_engine::{Headers, Message, Route, SourceError, SourceErrorKind};
+use postbox_sinks::internal::receive::{Fetched, Incoming};
+use postbox_sources::internal::queue::{Policy, QueueEvent, Recognition, Roster, StoredConsumer};
+use std::time::Duration;
+
+/// For this long after its last declaration, a consumer's queue has no limit, and so cannot pause the others.
+const UNDECLARED_PATIENCE: Duration = Duration::from_secs(7 * 86_400);
+
+/// A consumer, as one roster describes it.
+pub(crate) struct Target {
+    pub(crate) name: String,
+    pub(crate) settings: ReceiveSettings,
+    pub(crate) policy: Policy,
+    /// The routes of the files that have declared its topics, where they differ from this relay's.
+    pub(crate) other_routes: Vec<Route>,
+}
+
+impl Target {
+    /// A consumer whose topics and decoding come from `settings`, and its types from the roster.
+    pub(crate) fn new(name: &str, settings: &ReceiveSettings, roster: &Roster) -> Target {
+        let name = roster.get(name).and_then(|stored| stored.renamed_to.as_deref()).unwrap_or(name);
+
+        let mut policy = Policy { guard: roster.guard.clone(), ..settings.policy() };
+        if roster.has_declarations() {
+            policy.event_types = roster.get(name).and_then(StoredConsumer::event_types);
+            policy.must_register = false;
+        }
+        Target { name: name.into(), settings: settings.clone(), policy, other_routes: Vec::new() }
+    }
+
+    /// A consumer in the stream's own database.
+    pub(crate) fn stored(
+        own: &Settings,
+        consumer: &StoredConsumer,
+        stream: &str,
+        roster: &Roster,
+    ) -> Result<Target, SourceError> {
+        let mut settings = ReceiveSettings::stored(consumer, stream)?;
+        if undeclared_for(consumer, roster.now).is_some_and(|time| time < UNDECLARED_PATIENCE) {
+            settings.events_max = u64::MAX;
+        }
+
+        let other_routes = other_routes(own, consumer, stream)?;
+        Ok(Target { other_routes, ..Target::new(&consumer.name, &settings, roster) })
+    }
+
+    pub(super) fn wants(&self, message: &Message) -> bool {
+        self.has_topic(message, |topic| self.settings.may_receive(topic))
+    }
+
+    /// Whether `selects` accepts the event's topic, as this relay or another declaration names it.
+    pub(super) fn has_topic(&self, message: &Message, selects: impl Fn(&str) -> bool) -> bool {
+        let mut others = self.other_routes.iter().filter_map(|route| route.message(&message.event, false).ok()?);
+        selects(&message.destination) || others.any(|other| selects(&other.destination))
+    }
+
+    /// The same event as a receiver would store.
+    pub(super) fn decode(&self, message: &Message) -> QueueEvent {
+        // Both kinds of recognition read postbox's own messages alike.
+        let rules = Rules { settings: &self.settings, recognition: Recognition::Whole, topic: &message.destination };
+        decode::event(fetched(message), decode::Translation::default(), rules)
+    }
+}
+
+fn other_routes(own: &Settings, consumer: &StoredConsumer, stream: &str) -> Result<Vec<Route>, SourceError> {
+    let with_topics = consumer.current().filter(|declaration| !declaration.options.topics.listed().is_empty());
+    let declared = with_topics.filter_map(|declaration| declaration.options.routes.get(stream));
+
+    let mut routes = Vec::new();
+    for rules in declared.filter(|rules| **rules != own.stored_routes(stream)) {
+        let Some(route) = serde_json::from_value(rules.clone()).ok().and_then(|rules| Route::new(rules).ok()) else {
+            let problem = format!("cannot read the routes of consumer {}; hint: upgrade this relay", consumer.name);
+            return Err(SourceError::new(SourceErrorKind::Refused, problem));
+        };
+
+        routes.push(match own.tenant_of_stream(stream) {
+            Some(tenant) => with_tenant(route, tenant),
+            None => route,
+        });
+    }
+    Ok(routes)
+}
+
+/// The consumers in one database that get the stream's events. `source` is the name of that database.
+pub(crate) fn targets(
+    settings: &Settings,
+    stream: &str,
+    source: Option<&str>,
+    roster: &Roster,
+) -> Result<Vec<Target>, SourceError> {
+    let is_beside = settings.stream[stream].source.as_deref() == source;
+    let mut targets = Vec::new();
+
+    for consumer in
+        roster.consumers.iter().filter(|consumer| is_beside && is_served(settings, stream, consumer, roster))
+    {
+        targets.push(Target::stored(settings, consumer, stream, roster)?);
+    }
+
+    for (name, section) in settings.consumers_fed_by(stream) {
+        let is_in_file = section.provenance == Provenance::File && section.source.as_deref() == source;
+        let target = Target::new(name, section, roster);
+        if is_in_file && targets.iter().all(|known| known.name != target.name) {
+            targets.push(target);
+        }
+    }
+    Ok(targets)
+}
+
+fn is_served(settings: &Settings, stream: &str, consumer: &StoredConsumer, roster: &Roster) -> bool {
+    let section = &settings.stream[stream];
+    let own = settings.receive.get(&consumer.name).filter(|own| own.source == section.source);
+
+    // Only another configuration overrides this one's choice. A subscription may merely have registered the consumer.
+    if own.is_some_and(|own| own.provenance == Provenance::File) {
+        return consumer.gets(stream) && consumer.declares_stream(stream);
+    }
+
+    // With an earlier release, a file left out the subscribers that it did not name. `Handover` decides about those.
+    let may_be_left_out = !section.sink_is_implicit && (consumer.is_inherited() || !roster.has_declarations());
+    let is_requested = own.is_some_and(|own| own.provenance == Provenance::Option);
+    consumer.gets(stream) && (is_requested || !may_be_left_out)
+}
+
+/// The message as a broker would deliver it.
+fn fetched(message: &Message) -> Fetched {
+    let event = &message.event;
+
+    let mut headers = Headers::with_capacity(message.headers.bytes() + 128);
+    headers.push("event_id", message.id_text().as_bytes());
+    headers.push("event_type", event.event_type().as_bytes());
+    headers.push("aggregate_type", event.aggregate_type().as_bytes());
+    message.headers.iter().for_each(|(name, value)| headers.push(name, value));
+
+    Fetched::Message(Incoming {
+        key: Some(event.aggregate_id().into()),
+        headers,
+        body: message.body().map(<[u8]>::to_vec),
+        position: Some(message.id_text()),
+        ..Incoming::default()
+    })
+}

@@ -1,0 +1,186 @@
+//! Gives one consumer past events from the outbox, ahead of the newer events in its queue.
+//!
+//! The consumer is paused meanwhile, and keeps receiving. Its past events get ids from a reserved range, so all later
+//! arrivals stand behind them. An interrupted backfill leaves the consumer paused, and is safe to repeat.
+
+use super::error::Error;
+use super::membership::Membership;
+use crate::config::{MAIN_STREAM, Provenance};
+use crate::receive::{Entry, History, Target, keeps_ids, store_history};
+use postbox_sources::acts::Moment;
+use postbox_sources::internal::queue::{Declaration, DeclarerKind, Options, Receipt, StoredConsumer};
+use std::collections::HashSet;
+use std::time::{Duration, Instant};
+use uuid::Uuid;
+
+const STREAM_WAIT: Duration = Duration::from_secs(300);
+const STREAM_POLL: Duration = Duration::from_millis(200);
+
+pub(crate) struct BackfillRequest {
+    pub(crate) consumer: String,
+    /// Declares the consumer first.
+    pub(crate) declaration: Option<Options>,
+    pub(crate) stream: Option<String>,
+    pub(crate) since: Option<Moment>,
+    /// Only the events that the consumer has ignored because of their type.
+    pub(crate) only_ignored: bool,
+}
+
+#[derive(Default)]
+pub(crate) struct BackfillPlan {
+    /// The events that the consumer gets.
+    pub(crate) missing: HashSet<Uuid>,
+    /// How many of them are older than an event of their aggregate that it has already applied.
+    pub(crate) late: usize,
+    /// The events that are left out, because the inbox may have forgotten that they were applied.
+    pub(crate) too_old: usize,
+    /// The missing and the queued events, in their order.
+    ordered: Vec<Entry>,
+}
+
+impl Membership<'_> {
+    pub(crate) async fn plan_backfill(&self, request: &BackfillRequest) -> Result<BackfillPlan, Error> {
+        let (stream, target) = self.target(request)?;
+        self.find_missing(request, &self.service.history(&stream).await?, &target).await
+    }
+
+    /// Returns what it has done, which may differ from the preview.
+    pub(crate) async fn backfill(&self, request: &BackfillRequest) -> Result<BackfillPlan, Error> {
+        let name = &request.consumer;
+        let (stream, target) = self.target(request)?;
+
+        self.link.create(name).await?;
+        self.pause(name).await?;
+        let mut next_id = self.link.reserve_ids(name).await?;
+        if let Some(options) = &request.declaration {
+            self.add(name, options).await?;
+        }
+        self.wait_for_stream(&stream).await?;
+
+        let history = self.service.history(&stream).await?;
+        let plan = self.find_missing(request, &history, &target).await?;
+        let mut rest = &plan.ordered[..];
+        while !rest.is_empty() {
+            let events = history.next_page(&mut rest, &target).await?;
+            let missing = events.iter().filter(|event| plan.missing.contains(&event.event_id));
+            store_history(&self.link, &target, &Vec::from_iter(missing.cloned())).await?;
+
+            // With sequence order, the events' own numbers decide.
+            if !events.is_empty() && !target.policy.requires_sequence {
+                self.link.reorder(name, &events, next_id).await?;
+                next_id += events.len() as i64;
+            }
+        }
+
+        let selection = format!("backfill from stream {stream}");
+        self.link.record(self.record("replay", name, &selection, plan.missing.len() as u64)).await?;
+        self.resume(name).await?;
+        Ok(plan)
+    }
+
+    /// The stream to read, and the consumer as it is after the request's declaration.
+    fn target(&self, request: &BackfillRequest) -> Result<(String, Target), Error> {
+        let settings = &self.service.settings;
+        let name = &request.consumer;
+
+        let mut consumer = match request.declaration {
+            Some(_) => self.roster.get(name).cloned().unwrap_or_else(|| StoredConsumer::new(name)),
+            None => self.existing(name)?.clone(),
+        };
+        let declare = |options| Declaration::new(DeclarerKind::Sql, options, self.roster.now);
+        consumer.declarations.extend(request.declaration.clone().map(declare));
+        if consumer.is_retired() {
+            return Err(Error::invalid(
+                format!("consumer {name} was removed"),
+                "use `postbox consumers add` with --since",
+            ));
+        }
+
+        let configured = settings.receive.get(name).filter(|section| section.provenance == Provenance::File);
+        let mut streams = configured.map_or(vec![MAIN_STREAM], |section| settings.streams_reaching(section));
+        streams.retain(|stream| request.stream.as_ref().is_none_or(|only| only == stream));
+        if streams.len() > 1 {
+            let hint = format!("set --stream to one of: {}", streams.join(", "));
+            return Err(Error::invalid(format!("consumer {name} gets several streams"), hint));
+        }
+
+        let is_beside = |stream: &str| settings.queue_beside(stream).is_some_and(|it| it.name == self.database.name);
+        let is_readable = |stream: &&str| settings.queue_beside(stream).is_some_and(|it| it.is_own_outbox());
+        let is_its_own = |stream: &&str| {
+            configured.is_some() || is_beside(stream) && (consumer.gets(stream) || request.declaration.is_some())
+        };
+        let Some(stream) = streams.pop().filter(is_readable).filter(is_its_own).filter(|_| keeps_ids(&consumer)) else {
+            return Err(Error::refused(
+                format!("consumer {name} does not get its events unchanged from an outbox on PostgreSQL or MySQL here"),
+                "pass the configuration that has its stream; otherwise use `postbox seek` for a broker, or `postbox \
+                 events replay` for another source",
+            ));
+        };
+
+        let mut target = match configured.filter(|section| !is_beside(stream) || !section.is_fed_by_streams()) {
+            Some(section) => Target::new(name, section, &self.roster),
+            None => Target::stored(settings, &consumer, stream, &self.roster)?,
+        };
+        target.policy.event_types = consumer.event_types();
+        Ok((stream.into(), target))
+    }
+
+    /// A relay may have delivered events to the other consumers that it has not recorded as published yet. If it stops
+    /// first, the next relay sends them again.
+    async fn wait_for_stream(&self, stream: &str) -> Result<(), Error> {
+        let settings = &self.service.settings;
+        let admin = self.service.admin(settings.database_of(&settings.stream[stream]))?;
+        let began = Instant::now();
+
+        while began.elapsed() < STREAM_WAIT {
+            let waited = began.elapsed();
+            let shards = admin.poll_status().await?;
+            let mut led = shards.iter().filter(|shard| shard.stream == stream && shard.owner.is_some());
+
+            let is_behind = led.any(|shard| shard.oldest_pending.is_some_and(|age| age >= waited));
+            let is_paused = admin.pauses().await?.iter().any(|pause| pause.stream == stream);
+            if !is_behind || is_paused && waited > settings.relay.lease {
+                return Ok(());
+            }
+            tokio::time::sleep(STREAM_POLL).await;
+        }
+
+        let problem = format!("stream {stream} is behind, so the consumer stays paused");
+        Err(Error::refused(problem, "repeat the command once `postbox status` shows no lag"))
+    }
+
+    async fn find_missing(
+        &self,
+        request: &BackfillRequest,
+        history: &History,
+        target: &Target,
+    ) -> Result<BackfillPlan, Error> {
+        let name = &target.name;
+        let since = request.since.map(|since| since.micros(self.roster.now));
+        let entries = Box::pin(history.list(target, since, |_, _| true)).await?;
+        let receipts = self.link.receipts(name, &Vec::from_iter(entries.iter().map(|entry| entry.id))).await?;
+
+        let retained_from = self.link.memory(name).await?.retained_from;
+        let is_old = |entry: &Entry| entry.written_at < retained_from;
+        let may_have_forgotten = entries.iter().any(is_old) && !self.link.remembers_all(name).await?;
+
+        let mut plan = BackfillPlan::default();
+        let mut overtaken_keys = HashSet::new();
+        for entry in entries.into_iter().rev() {
+            match receipts.get(&entry.id) {
+                Some(Receipt::Applied) => drop(overtaken_keys.insert(entry.key)),
+                Some(Receipt::Queued) => plan.ordered.push(entry),
+                None if request.only_ignored => {}
+                None if may_have_forgotten && is_old(&entry) => plan.too_old += 1,
+                None | Some(Receipt::Ignored) => {
+                    plan.late += usize::from(overtaken_keys.contains(&entry.key));
+                    plan.missing.insert(entry.id);
+                    plan.ordered.push(entry);
+                }
+            }
+        }
+
+        plan.ordered.reverse();
+        Ok(plan)
+    }
+}

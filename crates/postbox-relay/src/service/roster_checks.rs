@@ -1,0 +1,210 @@
+//! What `postbox check` says about the stored consumers: who lacks events, and who is no longer in use.
+
+use super::error::Error;
+use super::roster::open;
+use super::sources::Service;
+use crate::config::{Database, MAIN_STREAM, Provenance, ReceiveSettings, topic_matches};
+use crate::receive::History;
+use crate::receive::advice::{self, Advice, word};
+use postbox_engine::{Event, EventParts, Route};
+use postbox_sources::admin::Finding;
+use postbox_sources::internal::queue::{DeclarerKind, Link, Roster, StoredConsumer};
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+/// A worker in plain SQL sends no heartbeats, and a scheduled one runs only now and then.
+const RECENT: Duration = Duration::from_secs(3_600);
+
+impl Service {
+    /// Other checks report a database that cannot be read.
+    pub(crate) async fn check_stored_consumers(&self) -> Vec<Finding> {
+        let mut findings = Vec::new();
+
+        for database in self.listing_databases() {
+            let Ok((link, roster)) = open(database).await else { continue };
+            let found = Box::pin(self.check_roster(database, &link, &roster)).await.unwrap_or_else(|error| {
+                let what = format!("warning: could not check the stored consumers: {error}");
+                vec![Finding { ok: true, what, remedy: error.hint }]
+            });
+            findings
+                .extend(found.into_iter().map(|finding| Finding { what: database.label(&finding.what), ..finding }));
+        }
+        findings
+    }
+
+    /// The databases that may list consumers. The one of `main` counts even while that stream goes to a broker.
+    pub(super) fn listing_databases(&self) -> Vec<Database<'_>> {
+        let mut databases = self.settings.possible_queues();
+        let beside = self.settings.queue_beside(MAIN_STREAM);
+
+        databases.extend(beside.filter(|beside| databases.iter().all(|known| known.name != beside.name)));
+        databases
+    }
+
+    async fn check_roster(&self, database: Database<'_>, link: &Link, roster: &Roster) -> Result<Vec<Finding>, Error> {
+        let mut findings = Vec::new();
+        if database.name.is_none() && self.settings.has_outbox_beside_queue() {
+            findings.extend(self.unserved_subscribers(roster).await.into_iter().map(Advice::warning));
+            findings.extend(self.bypassed_consumers(link, roster).await?);
+        }
+
+        for consumer in &roster.consumers {
+            let name = &consumer.name;
+            let is_configured = self.configured(name).is_some();
+
+            if let Some(new_name) = consumer.renamed_to.as_ref().filter(|_| is_configured || consumer.has_live_worker) {
+                findings.push(advice::renamed(name, new_name).warning());
+            }
+            if consumer.is_retired() || !roster.has_declarations() {
+                continue;
+            }
+
+            let counts = link.passed_over(consumer, database.section.retention).await?;
+            findings.extend(advice::passed_over(consumer, &counts).map(Advice::warning));
+
+            if !is_configured && !consumer.is_attended() && !self.may_have_worker(database, consumer).await? {
+                findings.push(advice::abandoned(name).warning());
+            }
+        }
+        Ok(findings)
+    }
+
+    /// Whether a consumer that no process has ever declared has applied an event lately.
+    async fn may_have_worker(&self, database: Database<'_>, consumer: &StoredConsumer) -> Result<bool, Error> {
+        if consumer.declarations.iter().any(|declaration| declaration.kind != DeclarerKind::Sql) {
+            return Ok(false);
+        }
+
+        let all = database.open_queue()?.including([consumer.name.clone()]).consumers().await?;
+        let own = all.iter().find(|status| status.consumer == consumer.name);
+        Ok(own.and_then(|status| status.last_applied).is_some_and(|age| age < RECENT))
+    }
+
+    fn configured(&self, name: &str) -> Option<&ReceiveSettings> {
+        self.settings.receive.get(name).filter(|section| section.provenance != Provenance::Database)
+    }
+
+    /// The consumers that have no receiver, and lack events because another relay has led the stream.
+    async fn bypassed_consumers(&self, link: &Link, roster: &Roster) -> Result<Vec<Finding>, Error> {
+        let has_receiver = |consumer: &StoredConsumer| {
+            consumer.has_live_receiver || self.configured(&consumer.name).is_some_and(|own| !own.is_fed_by_streams())
+        };
+        // A stream with consumers in other databases is always marked, and serves the roster anyway.
+        let is_served = self.settings.fills_queues(MAIN_STREAM) && !self.settings.needs_no_file(MAIN_STREAM);
+        let suspects = Vec::from_iter(roster.consumers.iter().filter(|it| it.gets(MAIN_STREAM) && !has_receiver(it)));
+        if is_served || suspects.is_empty() || !roster.has_declarations() {
+            return Ok(Vec::new());
+        }
+
+        let mark = link.mark().await?;
+        if !mark.is_set {
+            return Ok(Vec::new());
+        }
+        if self.settings.feeds_subscribers() && mark.holders.is_empty() && suspects.iter().any(|it| it.is_attended()) {
+            let problem = format!("stream {MAIN_STREAM} has run with a sink, so it refuses a relay without one");
+            let hint =
+                "start the relay with that sink; if the sink is gone for good, run `postbox consumers take-back`";
+            return Ok(vec![Advice { problem, hint: hint.into() }.failure()]);
+        }
+
+        let history = self.history(MAIN_STREAM).await?;
+        let mut findings = Vec::new();
+        for consumer in suspects {
+            // A consumer that was dropped in the move to a broker needs no events.
+            let is_wanted = consumer.is_attended() || self.settings.fills_queues(MAIN_STREAM);
+            if is_wanted && !history.owed(consumer, roster).await?.is_empty() {
+                findings.push(advice::bypassed(&consumer.name).failure());
+            }
+        }
+        Ok(findings)
+    }
+
+    /// The consumers that got `main` directly, and now get none or only some of its topics. Their workers would not notice.
+    pub(crate) async fn unserved_subscribers(&self, roster: &Roster) -> Vec<Advice> {
+        let settings = &self.settings;
+        let mut warnings = Vec::new();
+
+        for consumer in &roster.consumers {
+            let name = &consumer.name;
+            let is_listed = settings.fills_queues(MAIN_STREAM) && !consumer.is_inherited();
+
+            match self.configured(name) {
+                Some(section) if !section.is_fed_by_streams() => {
+                    warnings.extend(self.unread_topics(consumer, section).await.unwrap_or_default());
+                }
+                None if consumer.is_subscribed == Some(true) && !is_listed && !settings.feeds_subscribers() => {
+                    warnings.push(Advice {
+                        problem: format!(
+                            "consumer {name} has subscribed, but this configuration delivers nothing to it"
+                        ),
+                        hint: format!(
+                            "add a table [receive.{name}]; if it has a receiver elsewhere, call postbox.unsubscribe \
+                             with its name; if it is gone, run `postbox consumers remove {}`",
+                            word(name)
+                        ),
+                    });
+                }
+                _ => {}
+            }
+        }
+        warnings
+    }
+
+    /// Compares a broker's topics with the recent events that the consumer would have got before it moved there.
+    async fn unread_topics(
+        &self,
+        consumer: &StoredConsumer,
+        section: &ReceiveSettings,
+    ) -> Result<Option<Advice>, Error> {
+        let all = consumer.declarations.iter().map(|declaration| &declaration.options);
+        let direct = all.filter(|options| options.is_fed_by(MAIN_STREAM));
+        let mut earlier = Vec::from_iter(direct.map(|options| options.topics.listed()));
+        if earlier.is_empty() && consumer.is_subscribed == Some(true) {
+            earlier.push(&[]);
+        }
+        if earlier.is_empty() || !self.settings.streams_reaching(section).contains(&MAIN_STREAM) {
+            return Ok(None);
+        }
+
+        let route = self.route(MAIN_STREAM)?;
+        let admin = self.admin(self.settings.database_of(&self.settings.stream[MAIN_STREAM]))?;
+        let mut unread = BTreeSet::new();
+        for sample in admin.routing_samples(MAIN_STREAM).await? {
+            let event = Event::new(&EventParts {
+                aggregate_type: &sample.aggregate_type,
+                event_type: &sample.event_type,
+                destination: sample.destination.as_deref(),
+                ..EventParts::default()
+            });
+            let Ok(Some(message)) = route.message(&event, false) else { continue };
+            let topic = &*message.destination;
+
+            let had_topic =
+                earlier.iter().any(|it| it.is_empty() || it.iter().any(|pattern| topic_matches(pattern, topic)));
+            let has_type = consumer.listed_types.as_ref().is_none_or(|types| types.contains(&sample.event_type));
+            if had_topic && has_type && !section.may_receive(topic) && sample.aggregate_type != "postbox" {
+                unread.insert(topic.to_owned());
+            }
+        }
+
+        let name = &consumer.name;
+        Ok((!unread.is_empty()).then(|| Advice {
+            problem: format!(
+                "consumer {name} got the topics {:?} before, but does not read them now",
+                Vec::from_iter(unread)
+            ),
+            hint: format!(
+                "add them to receive.{name}.topics; if it needs none of their events, declare its event types"
+            ),
+        }))
+    }
+
+    pub(super) async fn history(&self, stream: &str) -> Result<History, Error> {
+        Ok(History::open(&self.settings, stream, self.route(stream)?).await?)
+    }
+
+    fn route(&self, stream: &str) -> Result<Route, Error> {
+        crate::streams::route(&self.settings, stream)
+            .map_err(|failure| Error::invalid(failure.what, "correct the routes"))
+    }
+}

@@ -1,0 +1,45 @@
+//! Keeps the configured consumers declared in a tenant's database, also while another relay serves the tenant.
+
+use super::server::Server;
+use crate::config::Settings;
+use crate::receive::{Queues, TENANT_LIFETIME};
+use std::time::Duration;
+use tokio::sync::watch;
+use tokio::time::{sleep, timeout};
+
+const QUERY_TIMEOUT: Duration = Duration::from_secs(10);
+/// A tenant may be listed before it is migrated.
+const RETRY_INTERVAL: Duration = Duration::from_secs(10);
+/// With many tenants, some declarations expire instead, so that the relay stops soon.
+const WITHDRAWAL_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// Runs until `stopped` closes. It connects within the budget of the probes.
+pub(super) async fn run(server: &Server, settings: &Settings, mut stopped: watch::Receiver<()>) {
+    let Some(Ok(queues)) = settings.queues().pop().map(|database| Queues::new(settings, database, |_| true)) else {
+        return;
+    };
+
+    let renew = async {
+        loop {
+            let renewed = within_budget(server, &queues, timeout(QUERY_TIMEOUT, queues.renew())).await;
+            let has_queue = matches!(renewed, Ok(Ok(roster)) if roster.has_queue());
+            sleep(if has_queue { TENANT_LIFETIME / 3 } else { RETRY_INTERVAL }).await;
+        }
+    };
+    tokio::select! {
+        biased; // the renewals never end
+        _ = stopped.changed() => {}
+        () = renew => {}
+    }
+
+    drop(timeout(WITHDRAWAL_TIMEOUT, within_budget(server, &queues, queues.withdraw())).await);
+}
+
+async fn within_budget<T>(server: &Server, queues: &Queues, work: impl Future<Output = T>) -> T {
+    let _connection = server.probes.take(1).await;
+    server.close_idle_connection().await;
+
+    let result = work.await;
+    queues.disconnect().await;
+    result
+}

@@ -1,0 +1,187 @@
+//! `postbox consumers`: renaming a consumer, and giving one its history.
+
+use super::{Server, Site};
+use crate::harness::until;
+use crate::receive::on_both;
+
+on_both!(
+    a_renamed_consumer_repeats_nothing
+    a_late_rename_merges_both_names
+    a_merge_keeps_the_order_of_further_types
+    a_renamed_consumer_keeps_its_position_in_a_broker
+    history_comes_first_and_only_to_its_consumer
+    history_does_not_follow_newer_effects_without_consent
+    history_that_the_inbox_may_have_forgotten_is_left_out
+);
+
+fn a_renamed_consumer_repeats_nothing(server: Server) {
+    let site = Site::new(server);
+    let old = site.run("--consumer billing");
+    site.deliver("first");
+    assert_eq!(site.apply("billing"), "first");
+    site.deliver("second");
+
+    site.postbox("consumers rename billing invoicing --yes");
+    site.run("--consumer billing").stop();
+    site.deliver("third");
+    assert_eq!(site.apply("billing"), "");
+
+    // A rollback, and a second attempt.
+    site.follow(&old.stderr.wait_for("was renamed"), "was renamed", "");
+    site.deliver("fourth");
+    assert_eq!(site.apply("billing"), "second third fourth");
+    site.postbox("consumers rename billing invoicing --yes");
+
+    site.postbox("events replay --since 1h --yes");
+    site.deliver("fifth");
+    old.stop();
+    assert_eq!(["invoicing", "billing"].map(|name| site.apply(name)), ["fifth", ""]);
+}
+
+fn a_late_rename_merges_both_names(server: Server) {
+    let site = Site::new(server);
+    let old = site.run("--consumer billing");
+    site.deliver("first");
+    site.apply("billing");
+    site.deliver("second");
+    old.stop();
+
+    let new = site.run("--consumer invoicing");
+    site.deliver("third");
+    assert_eq!(site.apply("invoicing"), "third");
+    site.deliver("fourth");
+    assert!(site.postbox("check").contains("consumer billing seems abandoned"));
+
+    site.follow(&new.stderr.wait_for("subscribes now"), "subscribes now", "billing");
+    site.postbox("consumers backfill invoicing --since 7d --yes");
+    site.deliver("fifth");
+
+    assert_eq!(site.apply("invoicing"), "second fourth fifth");
+    assert!(!site.postbox("check").contains("billing"));
+    new.stop();
+}
+
+fn a_merge_keeps_the_order_of_further_types(server: Server) {
+    let site = Site::new(server);
+    site.postbox("consumers add old --type placed --type shipped --yes");
+    let running = site.run("--consumer new");
+    site.deliver("placed paid shipped");
+    running.stop();
+
+    site.postbox("consumers rename old new --yes");
+    assert_eq!(site.apply("new"), "placed paid shipped");
+}
+
+/// The batch has passed the roster's guard by then.
+#[test]
+fn a_batch_that_waits_for_a_rename_on_postgres_reaches_the_new_name() {
+    let site = Site::new(Server::Postgres);
+    let running = site.run("--consumer old");
+    site.deliver("first");
+
+    // The rename holds its locks until another session waits for it.
+    site.sql(
+        "CREATE FUNCTION stall() RETURNS trigger LANGUAGE plpgsql AS $$
+         BEGIN
+           WHILE NOT EXISTS (SELECT FROM pg_locks WHERE NOT granted AND transactionid = pg_current_xact_id()::xid) LOOP
+             PERFORM pg_sleep(0.05);
+           END LOOP;
+           RETURN NEW;
+         END $$;
+         CREATE TRIGGER stall BEFORE INSERT ON postbox.queue_operation
+         FOR EACH ROW WHEN (NEW.verb = 'rename') EXECUTE FUNCTION stall()",
+    );
+    std::thread::scope(|scope| {
+        let renaming = scope.spawn(|| site.postbox("consumers rename old new --yes"));
+        let stalled = "SELECT 1 FROM pg_stat_activity WHERE datname = current_database() AND wait_event = 'PgSleep'";
+        until("the rename has its locks", || renaming.is_finished() || !site.sql(stalled).is_empty());
+        site.deliver("second");
+    });
+    running.stop();
+
+    assert_eq!(site.apply("new"), "first second");
+}
+
+fn a_renamed_consumer_keeps_its_position_in_a_broker(server: Server) {
+    let site = Site::new(server);
+    let old = site.run(&format!("--config {}", site.broker_file(&[("billing", "")])));
+    site.publish("first");
+    site.wait_for_queued("billing", 1);
+    site.apply("billing");
+
+    site.postbox("consumers rename billing invoicing --yes");
+    site.deliver("second");
+    let new = site.run(&format!("--config {}", site.broker_file(&[("invoicing", "")])));
+    site.wait_for_queued("invoicing", 1);
+
+    assert_eq!(site.apply("invoicing"), "second");
+    assert_eq!(site.sql("SELECT duplicates FROM postbox.queue_receiver WHERE consumer = 'invoicing'"), [["0"]]);
+    old.stop();
+    new.stop();
+}
+
+fn history_comes_first_and_only_to_its_consumer(server: Server) {
+    let site = Site::new(server);
+    let running = site.run("--consumer billing");
+    let mut published = Vec::from_iter((0..700).map(|number| format!("e{number}")));
+    site.deliver(&published.join(" "));
+    site.postbox("consumers add bystander --yes");
+
+    // Events keep coming, and the new consumer's worker keeps asking.
+    let mut applied = Vec::new();
+    std::thread::scope(|scope| {
+        let adding = scope.spawn(|| site.postbox("consumers add search --since 1h --yes"));
+        while !adding.is_finished() {
+            published.push(format!("e{}", published.len()));
+            site.publish(published.last().unwrap());
+            if !site.sql("SELECT 1 FROM postbox.queue_consumer WHERE consumer = 'search'").is_empty() {
+                applied.push(site.apply("search"));
+            }
+        }
+    });
+    running.stop();
+
+    applied.push(site.apply("search"));
+    assert_eq!(Vec::from_iter(applied.join(" ").split_whitespace()), published);
+    assert_eq!(site.apply("bystander"), published[700..].join(" "));
+
+    // A past event is the same as one that the stream delivers.
+    site.postbox("consumers add copy --type e0 --since 1h --yes");
+    let content = "SELECT topic, concat(headers), content_type, payload FROM postbox.queue WHERE event_type = 'e0'";
+    let copies = site.sql(content);
+    assert_eq!(copies[0], copies[1]);
+}
+
+fn history_does_not_follow_newer_effects_without_consent(server: Server) {
+    let site = Site::new(server);
+    let running = site.run("--consumer billing");
+    site.deliver("placed");
+    let late = site.run("--consumer eager --consumer slow");
+    site.deliver("paid");
+    assert_eq!(site.apply("eager"), "paid");
+
+    site.follow(&late.stderr.wait_for("consumer slow subscribes now"), "needs them", "");
+    assert_eq!(site.apply("slow"), "placed paid");
+
+    site.folder.run(&["consumers", "backfill", "eager", "--since", "7d", "--yes"]).failed_with(1, &["--allow-late"]);
+    site.postbox("consumers backfill eager --since 7d --allow-late --yes");
+    assert_eq!(site.apply("eager"), "placed");
+    late.stop();
+    running.stop();
+}
+
+fn history_that_the_inbox_may_have_forgotten_is_left_out(server: Server) {
+    let site = Site::new(server);
+    let running = site.run("--consumer billing");
+    site.sql(
+        "INSERT INTO postbox.outbox (aggregate_type, aggregate_id, event_type, created_at)
+         VALUES ('order', '1', 'old', now() - INTERVAL '40' DAY)",
+    );
+    running.stop();
+    assert_eq!(site.apply("billing"), "old");
+    site.sql("DELETE FROM postbox.inbox");
+
+    assert!(site.postbox("consumers backfill billing --since 60d --yes").contains("1 events are left out"));
+    site.postbox("consumers add search --since 60d --yes");
+    assert_eq!(["billing", "search"].map(|name| site.apply(name)), ["", "old"]);
+}

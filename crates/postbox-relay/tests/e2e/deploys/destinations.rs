@@ -1,0 +1,385 @@
+//! Two services keep `[stream.main]` with different routes. Each prints its events, under a topic with its own name.
+
+use crate::harness::{Folder, Running, until};
+use crate::lease;
+use crate::monitoring::{address, get, metrics, ready};
+use crate::postgres::{execute, fresh};
+use postbox_testkit::brokers::dynamodb::{DynamoDbLocal, transact};
+use postbox_testkit::brokers::{aws, mongodb};
+use postbox_testkit::services::{MariaDb, PgOptions, PgVersion, Postgres};
+use serde_json::Value;
+
+const CONFLICT: &str = "different destinations";
+const METRIC: &str = "postbox_destination_conflict_seconds{stream=\"main\",sink=\"stdout\"}";
+
+/// One source. Each service has a file `NAME.toml`, and commands use that of the service `shop`.
+struct Site {
+    folder: Folder,
+    /// The part of the configuration that describes the source.
+    source: String,
+    /// The server with the table `event`, for a source into which postbox does not publish.
+    server: Option<Postgres>,
+    dynamodb_table: Option<String>,
+}
+
+impl Site {
+    fn new(folder: Folder, source: &str) -> Site {
+        // A relay notices a replay when it renews its lease.
+        let folder = folder.env(lease::VARIABLE, lease::SHORT);
+        let site = Site { folder, source: source.into(), server: None, dynamodb_table: None };
+
+        std::fs::copy(site.folder.file(&site.configure("shop", "main")), site.folder.file("postbox.toml")).unwrap();
+        site.folder.ok(&["migrate"]);
+        site
+    }
+
+    fn sqlite() -> Site {
+        Site::new(Folder::new(), "source.url = 'sqlite:shop.db'")
+    }
+
+    fn mysql() -> Site {
+        let database = MariaDb::shared().create_database();
+        let folder = Folder::new().env("DATABASE_URL", &MariaDb::shared().url(&database));
+        Site::new(folder, &format!("source.schema = '{database}'"))
+    }
+
+    fn with_table(source: &str) -> Site {
+        let extra = vec![("max_slot_wal_keep_size".into(), "1GB".into())];
+        let server =
+            Postgres::start_with(PgVersion::installed(), &PgOptions { extra, ..PgOptions::default() }).unwrap();
+        let create = "CREATE TABLE event (
+            id bigserial PRIMARY KEY, aggregate_type text, aggregate_id text, event_type text, payload json,
+            created_at timestamptz DEFAULT now(), shop_at timestamptz, mail_at timestamptz)";
+        server.execute("postgres", create).unwrap();
+
+        let site = Site::new(Folder::new().env("DATABASE_URL", &server.admin_url()), source);
+        Site { server: Some(server), ..site }
+    }
+
+    /// Returns the file's name. A stream other than `main` gets its own done column.
+    fn configure(&self, service: &str, stream: &str) -> String {
+        let source = if stream == "main" { self.source.clone() } else { self.source.replace("shop_at", "mail_at") };
+        let text = format!(
+            "{source}\n[relay]\nname = '{service}'\n\
+             [stream.{stream}]\nsink = 'stdout'\nroutes = [{{ topic = '{service}' }}]"
+        );
+
+        let file = format!("{service}.toml");
+        std::fs::write(self.folder.file(&file), text).unwrap();
+        file
+    }
+
+    fn start(&self, service: &str, stream: &str) -> Running {
+        self.folder.relay(&["--config", &self.configure(service, stream)])
+    }
+
+    /// Returns what the run has printed.
+    fn once(&self, service: &str) -> String {
+        self.folder.ok(&["relay", "--once", "--config", &self.configure(service, "main")]).stdout
+    }
+
+    /// Returns the event's id.
+    fn publish(&self, event_type: &str) -> String {
+        if let Some(table) = &self.dynamodb_table {
+            return put_item(table, event_type);
+        }
+        let Some(server) = &self.server else {
+            return self.folder.ok(&["publish", "order", "1", event_type, "{}"]).stdout.trim().into();
+        };
+
+        let insert = format!(
+            "INSERT INTO event (aggregate_type, aggregate_id, event_type, payload)
+             VALUES ('order', '1', '{event_type}', '{{}}')
+             RETURNING id"
+        );
+        server.execute("postgres", &insert).unwrap()[0][0].clone().unwrap()
+    }
+
+    fn status(&self) -> Value {
+        self.folder.json(&["status", "--json"])[0].clone()
+    }
+
+    fn wait_for_changes(&self, count: usize) {
+        until("the leader is recorded", || self.status()["destination_changes"].get(count - 1).is_some());
+    }
+
+    /// Starts a leader and a standby, and waits until both have logged the conflict.
+    fn start_both(&self) -> (Running, Running) {
+        let shop = self.start("shop", "main");
+        self.wait_for_changes(1);
+        let mail = self.start("mail", "main");
+
+        for relay in [&shop, &mail] {
+            let line = relay.stderr.wait_for(CONFLICT);
+            assert!(line.contains("shop sends to [stdout") && line.contains("mail sends to [stdout"), "{line}");
+        }
+        (shop, mail)
+    }
+
+    fn hint(&self) -> String {
+        self.status()["destination_conflict"]["hint"].as_str().unwrap().into()
+    }
+
+    fn run_replay_in(&self, text: &str) {
+        let command = text.split('`').find(|part| part.starts_with("postbox events replay")).expect(text);
+        self.folder.shell(&format!("{command} --yes")).failed_with(0, &[]);
+    }
+}
+
+fn put_item(table: &str, event_type: &str) -> String {
+    let event = postbox::Event::new("order", "1", event_type).json_text("{}");
+    let put = postbox::dynamodb::Outbox::item_per_aggregate(table).put(&event).unwrap();
+
+    let client = DynamoDbLocal::shared().unwrap().client();
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
+    assert!(runtime.block_on(transact(&client, vec![put])).unwrap());
+    event.id().to_string()
+}
+
+/// Each service gets one of two events, and the hint gives both to both.
+fn the_hint_separates_the_services(site: &Site) {
+    let (shop, mail) = site.start_both();
+    site.publish("order.first");
+    shop.stdout.wait_for("order.first");
+    assert!(site.folder.ok(&["status"]).stdout.contains(CONFLICT));
+    assert!(site.folder.ok(&["check"]).stdout.contains("warning: stream main: relays have"));
+    assert!(!site.hint().contains("replay"), "the leader has missed nothing");
+
+    shop.stop();
+    site.publish("order.second");
+    mail.stdout.wait_for("order.second");
+    let shop = site.start("shop", "main");
+    shop.stderr.wait_for(CONFLICT);
+    mail.stop();
+
+    let hint = site.hint();
+    assert!(hint.contains("rename [stream.main] in the service of mail"), "{hint}");
+    let mail = site.start("mail", "own");
+    mail.stdout.wait_for("order.first");
+
+    if site.dynamodb_table.is_some() {
+        assert!(hint.contains("shop has missed events too, so rename its stream"), "{hint}");
+        shop.stop();
+        site.start("shop", "renamed").stdout.wait_for("order.second");
+    } else {
+        site.run_replay_in(&hint);
+        shop.stdout.wait_for("order.second");
+    }
+}
+
+mod the_hint_separates_the_services {
+    use super::*;
+
+    #[test]
+    fn postgres() {
+        the_hint_separates_the_services(&Site::new(fresh().0, ""));
+    }
+
+    #[test]
+    fn sqlite() {
+        the_hint_separates_the_services(&Site::sqlite());
+    }
+
+    #[test]
+    fn table() {
+        let source = "source = { type = 'table', table = { name = 'event', done = 'shop_at' } }";
+        the_hint_separates_the_services(&Site::with_table(source));
+    }
+
+    #[test]
+    fn event_store() {
+        let source = "source = { type = 'event_store', event_store = { name = 'event', position = 'id' } }";
+        the_hint_separates_the_services(&Site::with_table(source));
+    }
+
+    #[test]
+    fn wal() {
+        the_hint_separates_the_services(&Site::with_table("source = { type = 'wal', wal = { table = 'event' } }"));
+    }
+
+    #[test]
+    fn mongodb() {
+        let folder = Folder::new().env("DATABASE_URL", &mongodb::shared_database().unwrap());
+        the_hint_separates_the_services(&Site::new(folder, ""));
+    }
+
+    #[test]
+    fn dynamodb() {
+        let folder = aws::environment().iter().fold(Folder::new(), |folder, (name, value)| folder.env(name, value));
+        let table = format!("outbox-{}", uuid::Uuid::now_v7());
+        let source = DynamoDbLocal::shared().unwrap().source_config(&table);
+        the_hint_separates_the_services(&Site { dynamodb_table: Some(table), ..Site::new(folder, &source) });
+    }
+}
+
+#[test]
+fn the_hint_joins_the_services_on_mysql() {
+    let site = Site::mysql();
+    let (shop, mail) = site.start_both();
+    site.publish("order.first");
+    shop.stdout.wait_for("order.first");
+
+    let hint = site.hint();
+    assert!(hint.contains("give all services the same [stream.main]"), "{hint}");
+    mail.stop();
+    shop.stop();
+
+    let both = site.start("both", "main");
+    site.run_replay_in(&hint);
+    both.stdout.wait_for("order.first");
+}
+
+#[test]
+fn a_lasting_conflict_fails_the_check_but_not_readiness() {
+    let (folder, database) = fresh();
+    let site = Site::new(folder, "dashboard.listen = '127.0.0.1:0'");
+    let (shop, mail) = site.start_both();
+    let edit_times = |field: &str| {
+        let edited = format!(r#"regexp_replace(destinations, '"{field}":\d+', '"{field}":1', 'g')"#);
+        execute(&database, &format!("UPDATE postbox.lease SET destinations = {edited}"));
+    };
+
+    let line = shop.stderr.wait_for("dashboard: http://");
+    let dashboard = line.split_once("http://").unwrap().1.split('/').next().unwrap();
+    let shows = |severity: &str| {
+        let overview: Value = get(dashboard, "/api/v1/overview").2.parse().unwrap();
+        crate::dashboard::assert_documented("get", "overview", 200, &overview);
+        overview["problems"][0]["code"] == "destinations" && overview["health"] == severity
+    };
+    until("the dashboard warns", || shows("warning"));
+
+    edit_times("since");
+    let check = site.folder.run(&["check"]);
+    assert!(check.code == Some(3) && check.stdout.contains("FAIL  stream main: relays have"), "{check:?}");
+    until("the dashboard fails", || shows("failing"));
+    for relay in [&shop, &mail] {
+        until("the metric exceeds the alert's limit", || metrics(&address(relay))[METRIC] > 900.0);
+        ready(relay);
+    }
+
+    mail.stop();
+    edit_times("expires");
+    assert!(!site.folder.ok(&["check"]).stdout.contains(CONFLICT));
+    shop.stderr.wait_for("the same destination again");
+    assert!(metrics(&address(&shop))[METRIC] < 1.0);
+}
+
+#[test]
+fn an_edit_and_a_restart_are_no_conflict_even_after_a_crash() {
+    let site = Site::sqlite();
+    let before = site.start("shop", "main");
+    site.wait_for_changes(1);
+    before.kill();
+
+    let after = site.start("edited", "main");
+    site.wait_for_changes(2);
+
+    assert!(!site.folder.ok(&["check"]).stdout.contains(CONFLICT));
+    after.stderr.wait_for("previous relay shop");
+    assert!(!after.stderr.text().contains(CONFLICT));
+}
+
+/// The second event is older than the run that sends it to the wrong destination.
+fn trace_names_the_destination_and_the_replay(site: &Site) {
+    let first = site.publish("order.first");
+    site.once("shop");
+    let second = site.publish("order.second");
+    site.once("mail");
+    assert!(site.status()["destination_conflict"].is_null());
+
+    // A run without work may end before it has the lease.
+    site.publish("order.third");
+    site.once("shop");
+
+    let status = site.status();
+    assert_eq!(status["destination_conflict"]["is_lasting"], false, "{status}");
+    for (position, id) in [&first, &second].into_iter().enumerate() {
+        let sent_to = &site.folder.json(&["trace", id, "--json"])[0]["sent_to"];
+        assert_eq!(sent_to, status["destination_changes"][position]["destination"].as_str().unwrap());
+    }
+
+    site.run_replay_in(&site.folder.ok(&["trace", &second]).stdout);
+    let replayed = site.once("shop");
+    assert!(replayed.contains("order.second") && !replayed.contains("order.first"), "{replayed}");
+}
+
+mod trace_names_the_destination_and_the_replay {
+    use super::*;
+
+    #[test]
+    fn postgres() {
+        trace_names_the_destination_and_the_replay(&Site::new(fresh().0, ""));
+    }
+
+    #[test]
+    fn sqlite() {
+        trace_names_the_destination_and_the_replay(&Site::sqlite());
+    }
+
+    #[test]
+    fn mysql() {
+        trace_names_the_destination_and_the_replay(&Site::mysql());
+    }
+}
+
+#[test]
+fn relays_that_divide_their_tenants_notice_each_other() {
+    let tenants = "tenants = { query = \"SELECT 'acme'\", schema = '{tenant}', probe_interval = '300ms' }";
+    let site = Site::new(fresh().0, tenants);
+    let (shop, _mail) = site.start_both();
+
+    assert_eq!(site.status()["tenant_state"], "warning");
+    assert!(site.folder.ok(&["check"]).stdout.contains(CONFLICT));
+    until("the metric shows the conflict", || metrics(&address(&shop))[METRIC] > 0.0);
+}
+
+/// Runs a relay with each configuration, and returns the recorded changes.
+fn changes_after(folder: &Folder, configurations: &[&str]) -> Vec<Value> {
+    for text in configurations {
+        std::fs::write(folder.file("postbox.toml"), text).unwrap();
+        folder.ok(&["migrate"]);
+        folder.leading_relay().stop();
+    }
+    folder.json(&["status", "--json"])[0]["destination_changes"].as_array().unwrap().clone()
+}
+
+#[test]
+fn no_sink_and_the_queue_are_one_destination() {
+    let changes = changes_after(&fresh().0, &["", "stream.main.sink = 'queue'\nreceive.billing.from = 'queue'"]);
+
+    assert_eq!(changes.len(), 1, "{changes:?}");
+}
+
+#[test]
+fn a_webhooks_url_counts_and_its_secrets_are_not_stored() {
+    let url = crate::webhook::serve(|_, _| (204, ""));
+    let config = |path: &str, token: &str| {
+        format!(
+            "[stream.main]\nsink = 'webhook'\n[stream.main.webhook]\nurl = '{url}/secret-{path}'\n\
+             allow_private = true\nsign = false\nheaders.Authorization = 'secret-{token}'"
+        )
+    };
+
+    let (folder, database) = fresh();
+    let changes = changes_after(&folder, &[&config("a", "1"), &config("a", "2"), &config("b", "2")]);
+    assert_eq!(changes.len(), 2, "{changes:?}");
+
+    let stored = execute(&database, "SELECT destinations FROM postbox.lease")[0][0].clone().unwrap();
+    assert!(stored.contains("webhook 127.0.0.1:") && !stored.contains("secret"), "{stored}");
+}
+
+#[test]
+fn a_relay_on_older_side_tables_begins_to_compare_after_the_migration() {
+    let site = Site::with_table("source = { type = 'table', table = { name = 'event', done = 'shop_at' } }");
+    let downgrade = "ALTER TABLE postbox.table_lease DROP COLUMN destinations;
+        DELETE FROM postbox.migration WHERE part = 'table_source' AND version >= 5";
+    site.server.as_ref().unwrap().execute("postgres", downgrade).unwrap();
+
+    let relay = site.start("shop", "main");
+    site.publish("order.first");
+    relay.stdout.wait_for("order.first");
+    assert!(site.folder.ok(&["check"]).stdout.contains("destinations needs newer side tables"));
+
+    site.folder.ok(&["migrate"]);
+    site.wait_for_changes(1);
+}

@@ -1,0 +1,94 @@
+//! Moving a stream to a broker, and back.
+
+use super::{Server, Site};
+use crate::receive::on_both;
+
+on_both!(
+    a_file_takes_the_stream_back_in_order
+    a_command_takes_the_stream_back
+    a_topic_that_is_left_behind_is_named
+    a_dropped_files_topics_keep_their_meaning
+);
+
+/// The consumer has got `first`, and `second` waits in a broker.
+fn after_a_broker(server: Server) -> Site {
+    let site = Site::new(server);
+    let direct = site.lead("--consumer billing");
+    site.deliver("first");
+
+    let broker = site.lead(&format!("--config {}", site.broker_file(&[])));
+    direct.stderr.wait_for("has run with a sink");
+    site.deliver("second");
+    direct.stderr.wait_for("consumer billing lacks events");
+    site.folder.run(&["consumers", "take-back", "--yes"]).failed_with(1, &["still leads"]);
+
+    direct.stop();
+    broker.stop();
+    site.publish("third");
+    site
+}
+
+fn a_file_takes_the_stream_back_in_order(server: Server) {
+    let site = after_a_broker(server);
+
+    let running = site.run(&format!("--config {}", site.queue_file(&[("billing", "")])));
+    site.deliver("fourth");
+    running.stop();
+
+    assert_eq!(site.apply("billing"), "first second third fourth");
+}
+
+fn a_command_takes_the_stream_back(server: Server) {
+    let site = after_a_broker(server);
+    assert_eq!(site.folder.run(&["check"]).code, Some(3));
+
+    let refused = site.folder.run(&["run", "--consumer", "billing", "--", "true"]);
+    refused.failed_with(2, &["has delivered to a broker"]);
+    site.follow(&refused.stderr, "has delivered to a broker", "");
+
+    let running = site.run("--consumer billing");
+    site.deliver("fourth");
+    site.postbox("check");
+    running.stop();
+    assert_eq!(site.apply("billing"), "first second third fourth");
+}
+
+fn a_dropped_files_topics_keep_their_meaning(server: Server) {
+    let site = Site::new(server);
+    let stream = "sink = 'queue'\nroutes = [{ topic = 'shop.{event_type}' }]";
+    let file = site.file(stream, "from = 'queue'", &[("billing", ""), ("mail", "topics = ['shop.paid']")]);
+    site.lead(&format!("--config {file}")).stop();
+
+    let broker = site.lead(&format!("--config {}", site.broker_file(&[])));
+    site.deliver("placed paid");
+    broker.stop();
+    site.postbox("consumers take-back --yes");
+
+    let running = site.run("");
+    site.deliver("placed paid");
+    running.stop();
+    assert_eq!(site.apply("mail"), "paid paid");
+}
+
+fn a_topic_that_is_left_behind_is_named(server: Server) {
+    let site = Site::new(server);
+    let reports = format!("{}_report", site.database);
+    let direct = site.run("--consumer billing");
+    site.postbox(&format!("publish {reports} 1 due {{}}"));
+    direct.stop();
+
+    let file = site.broker_file(&[("billing", "")]);
+    let broker = site.run(&format!("--config {file}"));
+    let problem = format!("got the topics [\"{reports}\"] before");
+    broker.stderr.wait_for(&problem);
+    site.postbox(&format!("publish {reports} 1 missed {{}}"));
+    broker.stop();
+    assert!(site.folder.run(&["check", "--config", &file]).stdout.contains(&problem));
+
+    let text = std::fs::read_to_string(site.folder.file(&file)).unwrap();
+    std::fs::write(site.folder.file(&file), text.replace("topics = [", &format!("topics = ['{reports}', "))).unwrap();
+    let broker = site.run(&format!("--config {file}"));
+    site.wait_for_queued("billing", 2);
+    assert!(!broker.stderr.text().contains(&problem));
+    broker.stop();
+}

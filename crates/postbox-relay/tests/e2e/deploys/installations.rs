@@ -1,0 +1,4 @@
+//! Installations and services that meet in one schema, because a key is unset.
+
+mod mysql;
+mod retention;

@@ -1,0 +1,168 @@
+//! All databases of a MySQL server share the default schema, so each test has a server of its own.
+
+use crate::harness::{Folder, until};
+use postbox_testkit::services::MariaDb;
+use std::net::TcpListener;
+
+const PRINTS: &str = "stream.main.sink = 'stdout'";
+const PUBLISH: [&str; 5] = ["publish", "order", "1", "order.placed", "{}"];
+const REFUSAL: [&str; 2] = ["belongs to database shop,", "source.schema"];
+
+fn server() -> MariaDb {
+    let server = MariaDb::start().unwrap();
+    sql(&server, "CREATE DATABASE shop; CREATE DATABASE shop_staging; CREATE DATABASE billing");
+    server
+}
+
+fn sql(server: &MariaDb, script: &str) -> String {
+    server.run("root", script).unwrap().trim().into()
+}
+
+fn service(server: &MariaDb, database: &str, config: &str) -> Folder {
+    Folder::with_config(config).env("DATABASE_URL", &server.url(database))
+}
+
+/// The settings in a refusal's hint: one that separates the installations, and one that joins them.
+fn hinted_settings(refusal: &str) -> [&str; 2] {
+    Vec::from_iter(refusal.split('`').filter(|part| part.starts_with("source.schema = "))).try_into().unwrap()
+}
+
+fn delivered(folder: &Folder) -> usize {
+    folder.ok(&["relay", "--once"]).stdout.lines().count()
+}
+
+/// A consumer whose broker accepts connections, and never answers.
+fn receiver(name: &str, broker: &TcpListener) -> String {
+    let address = broker.local_addr().unwrap();
+    format!("[receive.{name}]\nfrom = 'redis'\ntopics = ['orders']\nredis.url = 'redis://{address}'")
+}
+
+#[test]
+fn staging_neither_takes_nor_changes_productions_events() {
+    let server = server();
+    let production = service(&server, "shop", PRINTS);
+    production.ok(&["migrate"]);
+    assert_eq!(delivered(&production), 0);
+    production.ok(&PUBLISH);
+
+    let staging = service(&server, "shop_staging", PRINTS);
+    let refused = staging.run_relay(&[]);
+    refused.failed_with(1, &REFUSAL);
+    assert!(staging.run(&["check"]).stdout.contains(REFUSAL[0]));
+    for command in [
+        "migrate",
+        "repair --yes",
+        "publish order 2 order.placed {}",
+        "pause main",
+        "events replay --since 1h --yes",
+        "events erase --aggregate order/1 --yes",
+    ] {
+        staging.run(&Vec::from_iter(command.split(' '))).failed_with(1, &REFUSAL);
+    }
+
+    let [separate, _] = hinted_settings(&refused.stderr);
+    let staging = service(&server, "shop_staging", &format!("{separate}\n{PRINTS}"));
+    staging.ok(&["migrate"]);
+    assert_eq!(delivered(&staging), 0);
+    assert_eq!(delivered(&production), 1);
+}
+
+#[test]
+fn a_second_database_declares_a_consumer_only_on_purpose() {
+    let server = server();
+    let consumers = || sql(&server, "SELECT group_concat(consumer ORDER BY consumer) FROM postbox.queue_consumer");
+    service(&server, "shop", "").ok(&["run", "--migrate", "--consumer", "mail", "--", "/bin/true"]);
+
+    let billing = service(&server, "billing", "");
+    let command = ["run", "--migrate", "--consumer", "invoices", "--", "/bin/true"];
+    let refused = billing.run(&command);
+    refused.failed_with(1, &REFUSAL);
+    billing.run(&["run", "--consumer", "invoices", "--", "/bin/true"]).failed_with(1, &REFUSAL);
+    billing.run(&["consumers", "remove", "mail", "--yes"]).failed_with(1, &REFUSAL);
+    assert_eq!(consumers(), "mail");
+
+    let [_, join] = hinted_settings(&refused.stderr);
+    service(&server, "billing", join).ok(&command);
+    assert_eq!(consumers(), "invoices,mail");
+}
+
+#[test]
+fn a_receivers_consumer_belongs_to_one_database() {
+    let server = server();
+    let broker = TcpListener::bind("127.0.0.1:0").unwrap();
+    let production = service(&server, "shop", &receiver("mail", &broker));
+    sql(&server, &production.ok(&["migrate", "--print"]).stdout);
+    let _running = production.start(&["receive"]);
+    until("it has registered", || sql(&server, "SELECT consumer FROM postbox.queue_consumer") == "mail");
+
+    let staging = service(&server, "shop_staging", &receiver("mail", &broker));
+    staging.start(&["receive"]).stderr.wait_for(REFUSAL[0]);
+    let refused = staging.run(&["migrate"]);
+    refused.failed_with(1, &REFUSAL);
+
+    let [separate, _] = hinted_settings(&refused.stderr);
+    service(&server, "shop_staging", &format!("{separate}\n{}", receiver("mail", &broker))).ok(&["migrate"]);
+    assert_eq!(sql(&server, "SELECT consumer FROM shop_staging.queue_consumer"), "mail");
+}
+
+#[test]
+fn one_installation_may_have_several_urls_and_services() {
+    let server = server();
+    let shop = service(&server, "shop", PRINTS);
+    service(&server, "mysql", PRINTS).ok(&["migrate"]);
+
+    // Looking does not make a database the owner. Relaying does.
+    service(&server, "billing", PRINTS).ok(&["status"]);
+    assert_eq!(delivered(&shop), 0);
+    service(&server, "billing", PRINTS).run(&["status"]).failed_with(1, &REFUSAL);
+
+    sql(&server, "CREATE USER writer; CREATE USER relay; GRANT SELECT ON shop.* TO relay");
+    sql(&server, &shop.ok(&["migrate", "--print", "--roles", "writer,relay"]).stdout);
+    for relay in [
+        service(&server, "postbox", PRINTS),
+        service(&server, "", PRINTS),
+        service(&server, "billing", PRINTS).env("POSTBOX__SOURCE__SCHEMA", "postbox"),
+        Folder::with_config(PRINTS).env("DATABASE_URL", &server.url("shop").replace("root@", "relay@")),
+    ] {
+        shop.ok(&PUBLISH);
+        assert_eq!(delivered(&relay), 1);
+    }
+
+    let broker = TcpListener::bind("127.0.0.1:0").unwrap();
+    service(&server, "billing", &receiver("invoices", &broker)).ok(&["migrate"]);
+    service(&server, "billing", "").ok(&["migrate", "inbox", "requests", "queue"]);
+    shop.ok(&["migrate"]);
+    shop.ok(&["status"]);
+}
+
+#[test]
+fn a_renamed_database_keeps_its_outbox() {
+    let server = server();
+    let before = service(&server, "billing", PRINTS);
+    before.ok(&["migrate"]);
+    before.ok(&PUBLISH);
+
+    sql(&server, "DROP DATABASE billing");
+
+    assert_eq!(delivered(&service(&server, "shop", PRINTS)), 1);
+    service(&server, "shop_staging", PRINTS).run_relay(&[]).failed_with(1, &REFUSAL);
+}
+
+#[test]
+fn tenants_with_one_name_do_not_share_a_default_schema() {
+    let server = server();
+    let platform = |database: &str, setting: &str| {
+        let url = server.url(database);
+        service(&server, "", &format!("{setting}\n{PRINTS}\n[tenants]\nquery = \"SELECT 'shop'\"\nurl = '{url}'"))
+    };
+    let production = platform("{tenant}", "");
+    production.ok(&["migrate"]);
+    production.ok(&[&PUBLISH[..], &["--tenant", "shop"]].concat());
+
+    let refusal = platform("{tenant}_staging", "").relay(&[]).stderr.wait_for(REFUSAL[0]);
+
+    let staging = platform("{tenant}_staging", hinted_settings(&refusal)[0]);
+    staging.ok(&["migrate"]);
+    assert_eq!(delivered(&staging), 0);
+    assert_eq!(delivered(&production), 1);
+}

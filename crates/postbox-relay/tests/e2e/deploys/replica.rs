@@ -1,0 +1,128 @@
+//! One replica of a service: a relay, and a worker for each of its consumers.
+
+use super::{Server, Site};
+use crate::harness::{Running, until};
+use postbox::worker::{Declaration, HandlerError, QueuedEvent};
+use sqlx::{AssertSqlSafe, Pool, Transaction, raw_sql};
+use std::collections::BTreeMap;
+use std::thread::JoinHandle;
+use tokio::sync::oneshot;
+
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub(super) enum Setup {
+    NoFile,
+    File,
+    Broker,
+}
+
+#[derive(Clone, Debug)]
+pub(super) struct Release {
+    pub(super) setup: Setup,
+    /// With the types that each has handlers for.
+    pub(super) consumers: BTreeMap<String, Vec<&'static str>>,
+}
+
+pub(super) struct Replica {
+    pub(super) release: Release,
+    /// Unique, and the name of its relay.
+    pub(super) name: String,
+    relay: Running,
+    _workers: Vec<Worker>,
+}
+
+impl Replica {
+    /// Returns once its workers have declared their consumers. A relay without a file may be refused, and exit.
+    pub(super) fn start(site: &Site, release: &Release) -> Replica {
+        let keys =
+            Vec::from_iter(release.consumers.iter().map(|(name, types)| (name, format!("event_types = {types:?}"))));
+        let tables = Vec::from_iter(keys.iter().map(|(name, keys)| (name.as_str(), keys.as_str())));
+
+        let mut command = site.folder.command(&["relay"]);
+        match release.setup {
+            Setup::NoFile => &mut command,
+            Setup::File => command.args(["--config", &site.queue_file(&tables)]),
+            Setup::Broker => command.args(["--config", &site.broker_file(&tables)]),
+        };
+
+        let name = postbox_testkit::unique_name("replica");
+        let relay = site.folder.spawn(command.env("POSTBOX__RELAY__NAME", &name).env("POSTBOX__HTTP__LISTEN", "off"));
+        let workers = release.consumers.iter().map(|(name, types)| Worker::start(site, name, types.clone())).collect();
+
+        relay.stderr.wait_for("relay: stream main");
+        Replica { release: release.clone(), name, relay, _workers: workers }
+    }
+
+    /// Dropping a replica kills its relay instead.
+    pub(super) fn stop(mut self) {
+        if !self.relay.has_exited() {
+            self.relay.signal("TERM");
+            self.relay.wait();
+        }
+        println!("{}:\n{}", self.name, self.relay.stderr.text());
+    }
+
+    pub(super) fn has_relay(&mut self) -> bool {
+        !self.relay.has_exited()
+    }
+}
+
+/// Declares its types, and adds a row to the table `effect` for each event. Dropping it stops it.
+pub(super) struct Worker(Option<(oneshot::Sender<()>, JoinHandle<()>)>);
+
+impl Worker {
+    pub(super) fn start(site: &Site, consumer: &str, types: Vec<&'static str>) -> Worker {
+        let last_declared = format!(
+            "SELECT coalesce(max(declared_us), 0)
+             FROM postbox.queue_declaration
+             WHERE consumer = '{consumer}' AND kind = 'worker'"
+        );
+        let declared_at = || site.sql(&last_declared)[0][0].parse::<i64>().unwrap();
+        let before = declared_at();
+
+        let (stop, stopped) = oneshot::channel();
+        let [url, schema, name] = [&site.url, &site.schema, consumer].map(String::from);
+        let server = site.server;
+
+        macro_rules! work {
+            ($database:ty) => {{
+                let handler = async |tx: &mut Transaction<'_, $database>, event: &QueuedEvent| {
+                    if !types.contains(&&*event.event_type) {
+                        return Err(HandlerError::unhandled(event));
+                    }
+                    let sql =
+                        format!("INSERT INTO effect (consumer, number) VALUES ('{name}', {})", event.json::<i64>()?);
+                    raw_sql(AssertSqlSafe(sql)).execute(&mut **tx).await?;
+                    Ok(())
+                };
+
+                let worker = postbox::worker::Worker::new(Pool::<$database>::connect(&url).await.unwrap(), &name);
+                let worker = worker.schema(&schema).concurrency(1).declare(Declaration::types(types.clone()));
+                worker.run(async { drop(stopped.await) }, handler).await.unwrap();
+            }};
+        }
+        let thread = std::thread::spawn(move || {
+            let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
+            match server {
+                Server::Postgres => runtime.block_on(async { work!(sqlx::Postgres) }),
+                Server::MySql => runtime.block_on(async { work!(sqlx::MySql) }),
+            }
+        });
+
+        until("the worker has declared its consumer", || declared_at() > before);
+        Worker(Some((stop, thread)))
+    }
+}
+
+impl Drop for Worker {
+    fn drop(&mut self) {
+        let (stop, thread) = self.0.take().unwrap();
+        drop(stop);
+        assert!(thread.join().is_ok() || std::thread::panicking());
+    }
+}
+
+impl Site {
+    pub(super) fn create_effects(&self) {
+        self.sql("CREATE TABLE effect (id serial PRIMARY KEY, consumer varchar(20), number int)");
+    }
+}

@@ -1,0 +1,97 @@
+//! Listings that are empty, that differ between relays, or whose tenants would share a table.
+
+use super::{Layout, Platform, delivered, messages, tenant_of};
+use crate::harness::{Folder, Running, until};
+use crate::monitoring::{address, metrics};
+
+on_both_servers! {
+    a_service_starts_before_its_first_tenant
+    a_tenant_that_only_one_relay_knows_is_served_by_it
+}
+
+fn a_service_starts_before_its_first_tenant(platform: &Platform) {
+    let folder = &platform.folder;
+    for command in [&["migrate"][..], &["check"], &["status"], &["relay", "--once"]] {
+        assert!(folder.ok(command).stderr.contains("the listing has no tenant"), "{command:?}");
+    }
+    folder.run(&["pause", "main", "--all-tenants"]).failed_with(1, &["there is no tenant"]);
+
+    let mut service = folder.start(&["run", "--migrate", "--", "/bin/sh", "-c", "echo signing up >&2; exec sleep 900"]);
+    service.stderr.wait_for("signing up");
+    service.stderr.wait_for("the listing has no tenant");
+
+    platform.add(&["first"]);
+    platform.publish("first", 1);
+    assert_eq!(delivered(&service, 1), "first:1");
+
+    service.signal("TERM");
+    assert_eq!(service.wait(), 128 + 15);
+}
+
+fn a_tenant_that_only_one_relay_knows_is_served_by_it(platform: &Platform) {
+    const TENANTS: [&str; 6] = ["a", "b", "c", "d", "e", "f"];
+    let added = &TENANTS[1..];
+
+    platform.configure("", "[source]\nretention = '4s'");
+    platform.add(&TENANTS);
+    let config = std::fs::read_to_string(platform.folder.file("postbox.toml")).unwrap();
+    let config = config.replace("query = 'SELECT name FROM tenant'", "file = 'tenants.txt'");
+
+    let list =
+        |folder: &Folder, tenants: &[&str]| std::fs::write(folder.file("tenants.txt"), tenants.join("\n")).unwrap();
+    let start = |folder: &Folder| folder.spawn(platform.folder.command(&["relay"]).current_dir(folder.path()));
+    let count = |relay: &Running, state: &str| {
+        metrics(&address(relay))[&format!("postbox_listed_tenants{{state=\"{state}\"}}")]
+    };
+
+    // With equal files, the new relay leaves some of the added tenants to the old one.
+    let folders = [Folder::with_config(&config), Folder::with_config(&config)];
+    folders.iter().for_each(|folder| list(folder, &TENANTS));
+    let old = start(&folders[0]);
+    old.stderr.wait_for("listed the tenants");
+    let new = start(&folders[1]);
+    until("the relays divide the tenants", || count(&new, "elsewhere") >= 2.0);
+
+    list(&folders[0], &TENANTS[..1]);
+    old.stderr.wait_for("removed=5");
+    until("the new relay leaves nothing to the old one", || count(&new, "elsewhere") == 0.0);
+
+    added.iter().for_each(|tenant| platform.publish(tenant, 1));
+    let mut served = Vec::from_iter(messages(&new, added.len()).iter().map(tenant_of));
+    served.sort();
+    assert_eq!(served, added);
+    for tenant in added {
+        until("the event has expired", || platform.sql_of(tenant, "SELECT count(*) FROM SCHEMA.outbox") == "0");
+    }
+
+    old.stop();
+    new.stop();
+}
+
+#[test]
+fn a_preset_cannot_give_all_tenants_one_table() {
+    let platform = Platform::new(Layout::MySql);
+    let source = "[source]\ntype = 'table'\ntable.preset = 'eventuate-tram'";
+    for tenant in ["a", "b"] {
+        platform.create(tenant);
+        platform.list(tenant);
+        let setup = format!(
+            "CREATE TABLE message (id varchar(255) PRIMARY KEY, destination text, headers text, payload text,
+               published smallint DEFAULT 0, creation_time bigint);
+             INSERT INTO message
+             VALUES ('1', 'orders', '{{}}', 'of {tenant}', 0, 1700000000000)"
+        );
+        platform.sql_of(tenant, &setup);
+    }
+
+    platform.configure("", source);
+    platform.folder.run(&["migrate"]).failed_with(2, &["the same table", "set the table's name without a database"]);
+
+    platform.configure("", &format!("{source}\ntable.name = 'message'"));
+    platform.folder.ok(&["migrate"]);
+    let relay = platform.folder.relay(&[]);
+    for message in messages(&relay, 2) {
+        assert_eq!(message["payload"]["payload"], format!("of {}", tenant_of(&message)));
+    }
+    relay.stop();
+}

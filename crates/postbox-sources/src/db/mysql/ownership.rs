@@ -1,0 +1,138 @@
+//! Keeps two installations on one server, such as production and staging, out of each other's events.
+//!
+//! A schema is a database on MySQL, so both get the same one by default, whatever their URLs say. In that schema, the
+//! outbox and each consumer therefore belong to the URL's database of the first process that migrates or serves them.
+//! The table `ownership` records this. Like `migration_progress`, it is created when it is needed, and belongs to no
+//! part.
+
+use super::claims::OUTBOX;
+use super::error::{UNKNOWN_DATABASE, UNKNOWN_TABLE, failed, number};
+use super::options::Options;
+use super::script::quote;
+use crate::error::refused;
+use mysql_async::Conn;
+use mysql_async::prelude::Queryable;
+use postbox_engine::SourceError;
+
+/// An administrator's URL names one of these, which says nothing about the application. Some providers create
+/// `defaultdb`.
+const NEUTRAL_DATABASES: [&str; 5] = ["mysql", "sys", "information_schema", "performance_schema", "defaultdb"];
+
+/// The errors of a schema without the table, and of an account with grants on single tables. Both must keep working.
+const OUT_OF_REACH: [u16; 5] = [UNKNOWN_DATABASE, UNKNOWN_TABLE, 1044, 1142, 1143];
+
+/// What a process needs to own.
+#[derive(Clone)]
+pub(super) struct Ownership {
+    schema: String,
+    /// The URL's database.
+    database: String,
+    /// The configuration key that would name the schema.
+    key: String,
+    subjects: Vec<String>,
+}
+
+impl Ownership {
+    /// Has no subjects if the URL does not identify an application.
+    pub(super) fn new(options: &Options, schema: &str) -> Ownership {
+        let database = options.database.clone().unwrap_or_else(|| schema.into());
+        let is_neutral = NEUTRAL_DATABASES.into_iter().chain([schema]).any(|name| is_same(name, &database));
+
+        let subjects = if is_neutral { Vec::new() } else { options.claims.clone() };
+        Ownership { schema: schema.into(), database, key: options.schema_key.clone(), subjects }
+    }
+
+    pub(super) fn leave_out_outbox(&mut self) {
+        self.subjects.retain(|subject| subject != OUTBOX);
+    }
+
+    /// Fails if a subject belongs to another database. With `takes`, becomes the owner of those that have none.
+    pub(super) async fn require(&self, conn: &mut Conn, takes: bool) -> Result<(), SourceError> {
+        if self.subjects.is_empty() {
+            return Ok(());
+        }
+
+        let free = self.free_subjects(conn).await?;
+        if !takes || free.is_empty() {
+            return Ok(());
+        }
+
+        // Another installation may have been faster, so the owners are read again.
+        unless_out_of_reach(self.take(conn, &free).await)?;
+        self.free_subjects(conn).await.map(drop)
+    }
+
+    /// The subjects without an owner. Each comes with its former owner, if that database was dropped or left behind on
+    /// another server.
+    async fn free_subjects(&self, conn: &mut Conn) -> Result<Vec<(&str, Option<String>)>, SourceError> {
+        let select_owners = format!("SELECT subject, owner FROM {}.ownership", quote(&self.schema));
+        let owners: Vec<(String, String)> = unless_out_of_reach(conn.query(select_owners).await)?;
+
+        let mut free = Vec::new();
+        for subject in &self.subjects {
+            match owners.iter().find(|(owned, _)| owned == subject) {
+                None => free.push((subject.as_str(), None)),
+                Some((_, owner)) if is_same(owner, &self.database) => {}
+                Some((_, owner)) if is_gone(conn, owner).await => free.push((subject, Some(owner.clone()))),
+                Some((_, owner)) => return Err(self.refusal(subject, owner)),
+            }
+        }
+        Ok(free)
+    }
+
+    async fn take(&self, conn: &mut Conn, free: &[(&str, Option<String>)]) -> mysql_async::Result<()> {
+        let schema = quote(&self.schema);
+        let create_table = format!(
+            "CREATE TABLE IF NOT EXISTS {schema}.ownership (
+               subject varbinary(1100) PRIMARY KEY,
+               owner varbinary(256) NOT NULL
+             ) ENGINE = InnoDB"
+        );
+        let insert_owner = format!(
+            "INSERT INTO {schema}.ownership (subject, owner)
+             VALUES (?, ?)
+             ON DUPLICATE KEY UPDATE owner = if(owner = ?, ?, owner)"
+        );
+
+        for (subject, former) in free {
+            let values = (subject, &self.database, former, &self.database);
+            // Even with IF NOT EXISTS, CREATE TABLE needs a privilege, so it runs only when it is necessary.
+            match conn.exec_drop(&insert_owner, values).await {
+                Err(error) if number(&error) == Some(UNKNOWN_TABLE) => {
+                    conn.query_drop(&create_table).await?;
+                    conn.exec_drop(&insert_owner, values).await?;
+                }
+                result => result?,
+            }
+        }
+        Ok(())
+    }
+
+    fn refusal(&self, subject: &str, owner: &str) -> SourceError {
+        let Ownership { schema, database, key, .. } = self;
+        refused(format!(
+            "the {subject} in the default schema {schema} belongs to database {owner}, but the URL names {database}, \
+             and all databases of a MySQL server share that schema; hint: set `{key} = {database:?}`, run \
+             `postbox migrate`, and give the application that schema too; only if both are one installation, set \
+             `{key} = \"postbox\"`"
+        ))
+    }
+}
+
+/// Whether case matters in a database's name depends on the server's settings.
+fn is_same(one: &str, other: &str) -> bool {
+    one.to_lowercase() == other.to_lowercase()
+}
+
+/// A database that this account may not see counts as existing.
+async fn is_gone(conn: &mut Conn, database: &str) -> bool {
+    let shown = conn.query_drop(format!("SHOW CREATE DATABASE {}", quote(database))).await;
+    shown.is_err_and(|error| number(&error) == Some(UNKNOWN_DATABASE))
+}
+
+fn unless_out_of_reach<T: Default>(result: mysql_async::Result<T>) -> Result<T, SourceError> {
+    match result {
+        Err(error) if number(&error).is_some_and(|number| OUT_OF_REACH.contains(&number)) => Ok(T::default()),
+        result => result.map_err(|error| failed("check whose schema this is", error)),
+    }
+}

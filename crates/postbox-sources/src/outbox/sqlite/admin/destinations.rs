@@ -1,0 +1,47 @@
+//! Keeps the document with a stream's destinations in its lease row.
+
+use crate::admin::destinations::StoredDestinations;
+use crate::outbox::sqlite::schema::{recorded_version, with_outbox};
+use postbox::schema::SQLITE;
+use postbox_engine::SourceError;
+use rusqlite::{OptionalExtension, Row};
+use std::path::Path;
+
+/// The version of the outbox that added the column.
+const VERSION_MIN: i64 = 3;
+
+pub(super) async fn read(path: &Path, schema: &str, stream: &str) -> Result<StoredDestinations, SourceError> {
+    let stream = stream.to_owned();
+
+    with_outbox(path, schema, "read the destinations", move |database, connection| {
+        if recorded_version(database, &SQLITE[0])? < VERSION_MIN {
+            return Ok(StoredDestinations::OldSchema);
+        }
+
+        let select = r#"SELECT coalesce(destinations, ''), {now} * 1000
+            FROM "postbox_lease"
+            WHERE stream = ?1"#;
+        let found = |row: &Row<'_>| Ok(StoredDestinations::Found { text: row.get(0)?, now: row.get(1)? });
+        let stored = connection.query_row(&database.sql(select), [stream], found).optional()?;
+        Ok(stored.unwrap_or(StoredDestinations::Absent))
+    })
+    .await
+}
+
+pub(super) async fn replace(
+    path: &Path,
+    schema: &str,
+    stream: &str,
+    old: &str,
+    new: &str,
+) -> Result<bool, SourceError> {
+    let parameters = [stream, old, new].map(str::to_owned);
+
+    with_outbox(path, schema, "store the destinations", move |database, connection| {
+        let update = r#"UPDATE "postbox_lease"
+            SET destinations = ?3
+            WHERE stream = ?1 AND coalesce(destinations, '') = ?2"#;
+        Ok(connection.execute(&database.sql(update), parameters)? == 1)
+    })
+    .await
+}

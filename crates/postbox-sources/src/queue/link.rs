@@ -1,0 +1,76 @@
+//! A connection to a database that may have a queue. The inlets of all its consumers share it.
+
+use super::postgres::Bulk;
+use super::{Queue, with_queue_hint};
+use crate::db::sql::{Connection, Purpose, Row};
+use crate::error::refused;
+use postbox_engine::SourceError;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
+use tokio::sync::OnceCell;
+
+/// Make one call at a time. After an error or a cancelled call, open a new link: a transaction may be open, or the
+/// database may have moved.
+pub struct Link {
+    pub(super) queue: Arc<Queue>,
+    pub(super) connection: Connection,
+    /// On PostgreSQL, a second connection that stores the batches. It opens with the first one.
+    pub(super) bulk: OnceCell<Bulk>,
+    has_ledger: AtomicBool,
+    is_verified: AtomicBool,
+}
+
+impl Link {
+    pub async fn open(queue: &Arc<Queue>) -> Result<Arc<Link>, SourceError> {
+        Ok(Arc::new(Link {
+            queue: queue.clone(),
+            connection: Box::pin(Connection::open_as(&queue.server, Purpose::Admin, Some("UTC"), true)).await?,
+            bulk: OnceCell::new(),
+            has_ledger: false.into(),
+            is_verified: false.into(),
+        }))
+    }
+
+    pub fn is_closed(&self) -> bool {
+        self.connection.is_closed()
+    }
+
+    /// The queue's version, or 0 without a queue.
+    pub(super) async fn version(&self) -> Result<i32, SourceError> {
+        if !self.has_ledger.load(Relaxed) {
+            if !self.queue.has_ledger(&self.connection).await? {
+                return Ok(0);
+            }
+            self.has_ledger.store(true, Relaxed);
+        }
+
+        Ok(self.query("read the queue's version", self.queue.version_sql()).await?[0].int(0) as i32)
+    }
+
+    /// Fails unless the database has a queue in which this build can store events safely.
+    pub(super) async fn require_queue(&self) -> Result<(), SourceError> {
+        if self.is_verified.load(Relaxed) {
+            return Ok(());
+        }
+
+        self.queue.verify(&self.connection).await?;
+        if let Some(problem) = self.queue.unsuitable(&self.connection).await? {
+            return Err(refused(problem));
+        }
+
+        self.is_verified.store(true, Relaxed);
+        Ok(())
+    }
+
+    pub(super) async fn query(&self, action: &'static str, sql: String) -> Result<Vec<Row>, SourceError> {
+        self.connection.query(action, sql).await.map_err(with_queue_hint)
+    }
+
+    pub(super) async fn transaction(
+        &self,
+        action: &'static str,
+        statements: Vec<String>,
+    ) -> Result<Vec<Row>, SourceError> {
+        self.connection.transaction(action, statements).await.map_err(with_queue_hint)
+    }
+}

@@ -1,0 +1,66 @@
+//! Keeps the document with a stream's destinations in its lease row. This needs no mapping of the source table.
+
+use crate::admin::destinations::StoredDestinations;
+use crate::db::sql::{Connection, Dialect};
+use crate::table::definition::Table;
+use postbox_engine::SourceError;
+
+const READ_ACTION: &str = "read the destinations";
+
+pub(super) async fn read(
+    connection: &Connection,
+    table: &Table,
+    stream: &str,
+) -> Result<StoredDestinations, SourceError> {
+    let dialect = table.dialect();
+    let find_version = format!(
+        "SELECT 1
+         FROM {schema}.migration
+         WHERE part = 'table_source' AND version = {version_with_column}",
+        schema = dialect.identifier(&table.location.schema),
+        version_with_column = if dialect == Dialect::Postgres { 5 } else { 4 },
+    );
+    if connection.query(READ_ACTION, find_version).await?.is_empty() {
+        return Ok(StoredDestinations::OldSchema);
+    }
+
+    let rows = connection.query(READ_ACTION, select_sql(table, stream)).await?;
+    let stored = rows.first().map(|row| StoredDestinations::Found { text: row.text(0), now: row.int(1) });
+    Ok(stored.unwrap_or(StoredDestinations::Absent))
+}
+
+pub(super) async fn replace(
+    connection: &Connection,
+    table: &Table,
+    stream: &str,
+    old: &str,
+    new: &str,
+) -> Result<bool, SourceError> {
+    let dialect = table.dialect();
+    // MySQL has no RETURNING, so reading the row back shows whether the update has applied.
+    let update = format!(
+        "UPDATE {leases}
+         SET destinations = {new}
+         WHERE stream = {stream} AND coalesce(destinations, '') = {old};
+         {read_back}",
+        leases = table.side_table("lease"),
+        new = dialect.literal(new),
+        stream = dialect.literal(stream),
+        old = dialect.literal(old),
+        read_back = select_sql(table, stream),
+    );
+
+    let rows = connection.query("store the destinations", update).await?;
+    Ok(rows.first().is_some_and(|row| row.text(0) == new))
+}
+
+fn select_sql(table: &Table, stream: &str) -> String {
+    format!(
+        "SELECT destinations, {now}
+         FROM {leases}
+         WHERE stream = {stream}",
+        now = table.dialect().now(),
+        leases = table.side_table("lease"),
+        stream = table.dialect().literal(stream),
+    )
+}

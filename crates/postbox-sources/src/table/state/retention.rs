@@ -1,0 +1,66 @@
+//! The retention period that the side tables remember, so that a relay without `source.retention` deletes nothing
+//! early.
+//!
+//! Each change is a record in the log of admin operations, to which every relay may add. The period belongs to no
+//! stream, so the record has an empty one. Its `selection` is the seconds.
+
+use crate::db::retention;
+use crate::db::sql::{Connection, Dialect};
+use crate::table::definition::Table;
+use postbox_engine::SourceError;
+use std::time::Duration;
+
+/// Stores the period of a relay that has chosen one, even if it only stands by.
+pub(crate) async fn announce(connection: &Connection, table: &Table, configured: Duration) -> Result<(), SourceError> {
+    if retention::is_chosen(configured) {
+        store(connection, table, configured).await?;
+    }
+    Ok(())
+}
+
+/// The period that a relay applies.
+pub(crate) async fn period(
+    connection: &Connection,
+    table: &Table,
+    configured: Duration,
+) -> Result<Duration, SourceError> {
+    let (_, stored) = newest(connection, table).await?;
+    Ok(retention::effective(configured, stored))
+}
+
+/// Returns whether the stored period has changed. Of two processes that change it at once, the first wins.
+pub(crate) async fn store(connection: &Connection, table: &Table, period: Duration) -> Result<bool, SourceError> {
+    let (last_id, stored) = newest(connection, table).await?;
+    let Some(seconds) = retention::seconds_to_store(period, stored) else { return Ok(false) };
+
+    let (insert, on_conflict) = match table.dialect() {
+        Dialect::Postgres => ("INSERT", "ON CONFLICT DO NOTHING"),
+        Dialect::MySql => ("INSERT IGNORE", ""),
+    };
+    let add_record = format!(
+        "{insert} INTO {operations} (stream, id, request, verb, selection, events, who, recorded_at)
+         VALUES ('', {id}, {id}, 'retention', '{seconds}', 0, 'postbox', {now})
+         {on_conflict}",
+        operations = table.side_table("operation"),
+        id = last_id + 1,
+        now = table.dialect().now(),
+    );
+
+    connection.query("store the retention period", add_record).await?;
+    Ok(true)
+}
+
+/// The id and the period of the newest record. Both are zero if there is none.
+async fn newest(connection: &Connection, table: &Table) -> Result<(i64, Duration), SourceError> {
+    let select_newest = format!(
+        "SELECT id, selection
+         FROM {operations}
+         WHERE stream = '' AND verb = 'retention'
+         ORDER BY id DESC
+         LIMIT 1",
+        operations = table.side_table("operation"),
+    );
+
+    let rows = connection.query("read the retention period", select_newest).await?;
+    Ok(rows.first().map(|row| (row.int(0), Duration::from_secs(row.int(1).unsigned_abs()))).unwrap_or_default())
+}

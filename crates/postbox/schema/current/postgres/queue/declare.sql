@@ -1,0 +1,130 @@
+-- How workers and migrations declare a consumer. A relay or a receiver stores its own declarations directly.
+
+-- Raises an error unless this is a valid option of declare_consumer().
+CREATE FUNCTION {schema}.queue_check_option(key text, value jsonb)
+RETURNS void
+LANGUAGE plpgsql
+AS $body$
+DECLARE
+  -- The ranges are those of the configuration file.
+  lowest   bigint := CASE key WHEN 'lease_ms' THEN 100 ELSE 1 END;
+  highest  bigint := CASE key
+    WHEN 'attempts_max' THEN 1000000
+    WHEN 'backoff_ms' THEN 86400000
+    WHEN 'backoff_max_ms' THEN 2592000000
+    WHEN 'lease_ms' THEN 3600000
+  END;
+  expected text;
+  is_valid boolean := false;
+BEGIN
+  IF highest IS NOT NULL THEN
+    expected := format('a whole number from %s to %s', lowest, highest);
+    is_valid := substring(value::text FROM '^[0-9]{1,10}$')::bigint BETWEEN lowest AND highest;
+  ELSIF key = 'dead_blocks' THEN
+    expected := 'true or false';
+    is_valid := jsonb_typeof(value) = 'boolean';
+  ELSIF key = 'worker' THEN
+    expected := 'a UUID';
+    is_valid := value::text ~* '^"[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}"$';
+  ELSIF key IN ('event_types', 'topics') THEN
+    expected := 'null, or an array of 1 to 1000 full names of up to 255 characters';
+    is_valid := jsonb_typeof(value) = 'null';
+
+    -- A pattern would match no event type, and so drop the events that it was meant for.
+    IF jsonb_typeof(value) = 'array' THEN
+      SELECT count(*) <= 1000 AND bool_and(
+        jsonb_typeof(item) = 'string'
+        AND length(name) BETWEEN 1 AND 255
+        AND name !~ '^[[:space:]]|[[:space:]]$'
+        AND (key = 'topics' OR name !~ '[*]|[#]$|(^|[.])>$'))
+      INTO is_valid
+      FROM jsonb_array_elements(value) item, concat(item #>> '{}') name;
+    END IF;
+  ELSE
+    RAISE EXCEPTION 'unknown option %', quote_literal(left(key, 100))
+      USING ERRCODE = 'PB012',
+      HINT = 'Use event_types, topics, attempts_max, backoff_ms, backoff_max_ms, lease_ms or dead_blocks.';
+  END IF;
+
+  IF is_valid IS NOT TRUE THEN
+    RAISE EXCEPTION '% must be %, but is %', key, expected, left(value::text, 200)
+      USING ERRCODE = 'PB012';
+  END IF;
+END $body$;
+
+-- Declares a consumer, and subscribes it unless a configuration file says where its events come from. `options` is a
+-- JSON object, and a key that is absent leaves the stored setting alone:
+--
+--   event_types, topics   an array of names, or null for all
+--   attempts_max, backoff_ms, backoff_max_ms, lease_ms, dead_blocks   as in queue_consumer
+--   worker                the caller's id in dispatch(); the declaration then lasts while that worker does
+--
+-- This only adds types and topics. See queue_declaration for how they lapse.
+CREATE FUNCTION {schema}.declare_consumer(consumer text, options text DEFAULT '{}')
+RETURNS void
+LANGUAGE plpgsql
+AS $body$
+#variable_conflict use_variable
+DECLARE
+  given    jsonb;
+  worker   uuid;
+  new_name text;
+  now_us   bigint := extract(epoch FROM clock_timestamp()) * 1000000;
+BEGIN
+  BEGIN
+    given := CASE WHEN octet_length(options) <= 262144 THEN options END;
+  EXCEPTION WHEN data_exception THEN
+    given := NULL;
+  END;
+  IF jsonb_typeof(given) IS DISTINCT FROM 'object' THEN
+    RAISE EXCEPTION 'the options must be a JSON object of up to 256 KiB'
+      USING ERRCODE = 'PB012', HINT = 'For example: {"event_types": ["order.paid"], "attempts_max": 5}';
+  END IF;
+
+  PERFORM {schema}.queue_check_option(o.key, o.value)
+  FROM jsonb_each(given) o;
+  worker := given ->> 'worker';
+
+  SELECT c.renamed_to INTO new_name
+  FROM {schema}.queue_consumer c
+  WHERE c.consumer = consumer;
+
+  -- An old replica must still start. It gets no events.
+  IF new_name IS NOT NULL THEN
+    RAISE WARNING 'consumer % was renamed to %', consumer, new_name;
+    RETURN;
+  END IF;
+
+  IF NOT FOUND OR NOT EXISTS (
+    SELECT
+    FROM {schema}.queue_declaration d
+    WHERE d.consumer = consumer AND d.kind = 'file'
+  ) THEN
+    PERFORM {schema}.subscribe(consumer);
+  END IF;
+
+  UPDATE {schema}.queue_consumer c
+  SET revision = c.revision + 1,
+    attempts_max = coalesce((given -> 'attempts_max')::integer, c.attempts_max),
+    backoff_ms = coalesce((given -> 'backoff_ms')::bigint, c.backoff_ms),
+    backoff_max_ms = coalesce((given -> 'backoff_max_ms')::bigint, c.backoff_max_ms),
+    lease_ms = coalesce((given -> 'lease_ms')::bigint, c.lease_ms),
+    dead_blocks = coalesce((given -> 'dead_blocks')::boolean, c.dead_blocks),
+    event_types = (
+      SELECT jsonb_agg(DISTINCT name)
+      FROM jsonb_array_elements_text(
+        coalesce(c.event_types, '[]')::jsonb || coalesce(given ->> 'event_types', '[]')::jsonb) name)
+  WHERE c.consumer = consumer;
+
+  -- A worker has 15 seconds for its first heartbeat.
+  INSERT INTO {schema}.queue_declaration (consumer, declarer, kind, options, declared_us, first_us, live_until_us)
+  VALUES (
+    consumer, coalesce(worker, gen_random_uuid()), CASE WHEN worker IS NULL THEN 'sql' ELSE 'worker' END,
+    given - 'worker', now_us, now_us, now_us + CASE WHEN worker IS NULL THEN 0 ELSE 15000000 END)
+  ON CONFLICT ON CONSTRAINT queue_declaration_pkey DO UPDATE
+  SET options = excluded.options,
+    declared_us = excluded.declared_us,
+    live_until_us = excluded.live_until_us,
+    replaced_us = NULL,
+    lapsed_us = NULL;
+END $body$;

@@ -1,0 +1,248 @@
+-- compatible-from: 1
+-- take() and dispatch() close each other's leases, by one retry policy, and record the events that they ignore.
+--
+-- MySQL cannot replace a routine atomically. `postbox migrate` makes the workers wait meanwhile. With this script, a
+-- worker's call between a DROP and its CREATE fails, and changes nothing. It is safe to repeat this step.
+SET sql_mode = 'TRADITIONAL', NAMES utf8mb4;
+
+DELIMITER ;;
+
+-- Removes the events of a locked lease that is done, releases its lanes, and deletes it.
+DROP PROCEDURE IF EXISTS {schema}.queue_apply;;
+CREATE PROCEDURE {schema}.queue_apply(name varbinary(255), lease_id binary(16), ended datetime(6)) MODIFIES SQL DATA
+BEGIN
+  DECLARE this binary(16);
+  DECLARE first_id, last_id bigint;
+  DECLARE CONTINUE HANDLER FOR NOT FOUND SET this = NULL;
+
+  lanes: LOOP
+    SELECT l.lane, l.head, l.last INTO this, first_id, last_id
+    FROM {schema}.queue_lane l FORCE INDEX (queue_lane_lease)
+    WHERE l.lease = lease_id
+    LIMIT 1;
+    IF this IS NULL THEN
+      LEAVE lanes;
+    END IF;
+
+    INSERT INTO {schema}.queue_applied (consumer, applied_at, event_id)
+    SELECT name, ended, e.event_id
+    FROM {schema}.queue e FORCE INDEX (PRIMARY)
+    WHERE e.consumer = name AND e.lane = this AND e.id BETWEEN first_id AND last_id AND e.state IN ('new', 'suspect');
+
+    -- concat() keeps the planner off the index of states.
+    DELETE FROM {schema}.queue
+    WHERE consumer = name AND lane = this AND id BETWEEN first_id AND last_id AND concat(state) IN ('new', 'suspect');
+
+    CALL {schema}.queue_advance(name, this);
+  END LOOP;
+
+  DELETE FROM {schema}.queue_lease
+  WHERE id = lease_id;
+END;;
+
+-- Records the outcome of a locked lease whose events were not applied, releases its lanes, and deletes it.
+DROP PROCEDURE IF EXISTS {schema}.queue_close;;
+CREATE PROCEDURE {schema}.queue_close(name varbinary(255), lease_id binary(16), verdict varbinary(9))
+MODIFIES SQL DATA
+BEGIN
+  DECLARE this binary(16);
+  DECLARE size, first_id, last_id, tries, backoff, backoff_max bigint;
+  DECLARE trial boolean;
+  DECLARE dead varbinary(9);
+  DECLARE due datetime(6);
+  DECLARE reason, listed mediumtext CHARACTER SET utf8mb4;
+  DECLARE CONTINUE HANDLER FOR NOT FOUND SET this = NULL;
+
+  SELECT c.attempts_max, c.backoff_ms, c.backoff_max_ms, IF(c.dead_blocks, 'dead', 'skipped'), c.event_types
+  INTO tries, backoff, backoff_max, dead, listed
+  FROM {schema}.queue_consumer c
+  WHERE c.consumer = name;
+
+  SELECT s.events, s.is_trial, s.retry_at, s.error INTO size, trial, due, reason
+  FROM {schema}.queue_lease s
+  WHERE s.id = lease_id;
+
+  lanes: LOOP
+    SELECT l.lane, l.head, l.last INTO this, first_id, last_id
+    FROM {schema}.queue_lane l FORCE INDEX (queue_lane_lease)
+    WHERE l.lease = lease_id
+    LIMIT 1;
+
+    IF this IS NULL THEN
+      LEAVE lanes;
+
+    ELSEIF verdict = 'released' THEN
+      -- The events stay as they are.
+      BEGIN END;
+
+    ELSEIF verdict = 'deferred' THEN
+      -- The rest of the lane waits behind its first event.
+      UPDATE {schema}.queue
+      SET retry_at = due, error = coalesce(reason, 'the handler deferred the event'), last_outcome = NULL
+      WHERE consumer = name AND lane = this AND id = first_id;
+
+    ELSEIF verdict = 'ended' THEN
+      -- Any event of the lease may have left writes, so none of them runs again without an operator.
+      UPDATE {schema}.queue FORCE INDEX (PRIMARY)
+      SET state = dead,
+        attempts = attempts + 1,
+        last_outcome = NULL,
+        error = concat(
+          'the handler ended its own transaction, so some of its writes may have stayed: ',
+          coalesce(reason, 'the worker stopped before the handler returned'),
+          '; hint: remove the commit, rollback or DDL statement, and check those writes before you retry the event'
+        )
+      WHERE consumer = name AND lane = this AND id BETWEEN first_id AND last_id AND state IN ('new', 'suspect');
+
+    ELSEIF size > 1 OR verdict = 'abandoned' AND NOT trial THEN
+      -- It is unknown which event caused the failure, so no attempt is used. Each event runs alone next time.
+      UPDATE {schema}.queue FORCE INDEX (PRIMARY)
+      SET state = 'suspect', last_outcome = IF(size = 1, verdict, NULL)
+      WHERE consumer = name AND lane = this AND id BETWEEN first_id AND last_id AND state IN ('new', 'suspect');
+
+    ELSEIF verdict = 'unhandled' AND listed IS NOT NULL THEN
+      -- An event of an unlisted type is ignored. One without a type never is, because the receiver may have looked for
+      -- the type in the wrong field.
+      REPLACE INTO {schema}.queue_ignored (consumer, event_id, event_type, ignored_at)
+      SELECT name, e.event_id, left(e.event_type, 255), utc_timestamp(6)
+      FROM {schema}.queue e
+      WHERE e.consumer = name AND e.lane = this AND e.id = first_id
+        AND length(e.event_type) > 0
+        AND NOT json_contains(listed, json_quote(e.event_type));
+
+      DELETE FROM {schema}.queue
+      WHERE consumer = name AND lane = this AND id = first_id
+        AND length(event_type) > 0
+        AND NOT json_contains(listed, json_quote(event_type));
+
+      CALL {schema}.queue_count(name, 0, row_count());
+
+      -- Any other event waits for a worker that has a handler for it, and uses no attempt.
+      UPDATE {schema}.queue
+      SET state = 'suspect', retry_at = utc_timestamp(6) + INTERVAL 5 SECOND, error = reason, last_outcome = verdict
+      WHERE consumer = name AND lane = this AND id = first_id;
+
+    ELSE
+      -- The event failed alone, and uses an attempt. MySQL assigns from left to right, so `attempts` must come last.
+      UPDATE {schema}.queue
+      SET error = coalesce(reason, 'the worker neither completed nor failed the event, and may have crashed'),
+        retry_at = utc_timestamp(6)
+          + INTERVAL round(least(backoff * pow(2, least(attempts, 40)), backoff_max)) * 1000 MICROSECOND,
+        state = IF(verdict <> 'dead' AND attempts + 1 < tries, 'suspect', dead),
+        last_outcome = IF(verdict = 'abandoned', verdict, NULL),
+        attempts = attempts + 1
+      WHERE consumer = name AND lane = this AND id = first_id;
+
+      CALL {schema}.queue_count(name, 1, 0);
+    END IF;
+
+    CALL {schema}.queue_advance(name, this);
+  END LOOP;
+
+  IF verdict = 'ended' THEN
+    CALL {schema}.queue_count(name, 1, 0);
+  END IF;
+
+  DELETE FROM {schema}.queue_lease
+  WHERE id = lease_id;
+END;;
+
+-- Closes all leases that have ended or expired, and those that the calling worker no longer holds.
+DROP PROCEDURE IF EXISTS {schema}.queue_sweep;;
+CREATE PROCEDURE {schema}.queue_sweep(name varbinary(255), caller binary(16), holding mediumtext CHARACTER SET utf8mb4)
+MODIFIES SQL DATA
+BEGIN
+  DECLARE lease_id, taker binary(16);
+  DECLARE verdict varbinary(9);
+  DECLARE has_committed, overdue, is_dropped, is_orphan, is_alive boolean;
+  DECLARE ended datetime(6);
+  DECLARE term_ms bigint;
+  -- An extended lease is due a second before it expires, so that is_drained() still waits for it then.
+  DECLARE candidates CURSOR FOR
+    SELECT c.id, c.dropped
+    FROM (
+      SELECT s.id, s.state, s.worker, s.outcome, s.started_by, s.expires_at, s.is_overdue,
+        (s.worker = caller) IS TRUE
+          AND NOT json_contains_path(holding, 'one', concat('$."', {schema}.queue_uuid(s.id), '"')) AS dropped
+      FROM {schema}.queue_lease s
+      WHERE s.consumer = name
+    ) c
+    WHERE c.state <> 'open' OR c.dropped OR c.outcome IS NOT NULL OR c.started_by IS NOT NULL
+      OR c.expires_at <= utc_timestamp(6) + INTERVAL IF(c.worker IS NULL AND NOT c.is_overdue, 0, 1) SECOND;
+  DECLARE CONTINUE HANDLER FOR NOT FOUND SET lease_id = NULL;
+
+  SELECT c.lease_ms INTO term_ms
+  FROM {schema}.queue_consumer c
+  WHERE c.consumer = name;
+
+  OPEN candidates;
+  leases: LOOP
+    FETCH candidates INTO lease_id, is_dropped;
+    IF lease_id IS NULL THEN
+      LEAVE leases;
+    END IF;
+
+    SELECT s.worker, IF(s.state = 'open', s.outcome, s.state), s.started_by IS NOT NULL, s.is_overdue, s.ended_at
+    INTO taker, verdict, has_committed, overdue, ended
+    FROM {schema}.queue_lease s
+    WHERE s.id = lease_id
+    FOR UPDATE SKIP LOCKED;
+
+    IF lease_id IS NULL THEN                                      -- its handler is running
+      ITERATE leases;
+    END IF;
+
+    -- If the lanes were deleted, this lease is the only sign that some events are applied. It stays for `postbox repair`.
+    SELECT (verdict IN ('done', 'ended') OR has_committed) AND count(*) = 0 INTO is_orphan
+    FROM {schema}.queue_lane l FORCE INDEX (queue_lane_lease)
+    WHERE l.lease = lease_id;
+
+    IF is_orphan THEN
+      SELECT EXISTS (
+        SELECT 1
+        FROM {schema}.queue e
+        LEFT JOIN {schema}.queue_lane l ON l.consumer = e.consumer AND l.lane = e.lane
+        WHERE e.consumer = name AND e.state IN ('new', 'suspect') AND (l.head IS NULL OR e.id < l.head))
+      INTO is_orphan;
+    END IF;
+
+    IF is_orphan THEN
+      ITERATE leases;
+    ELSEIF verdict = 'done' THEN
+      CALL {schema}.queue_apply(name, lease_id, ended);
+      ITERATE leases;
+    END IF;
+
+    -- A handler that has committed holds no lock, and giving it up makes its event dead. It therefore gets more time.
+    SELECT count(*) INTO is_alive
+    FROM {schema}.queue_worker w
+    WHERE w.consumer = name AND w.id = taker
+      AND w.seen_at
+        > utc_timestamp(6) - INTERVAL greatest(term_ms * IF(has_committed, 10, 1), 3000) * 1000 MICROSECOND;
+
+    IF verdict IS NOT NULL OR is_dropped OR NOT is_alive AND (overdue OR has_committed) THEN
+      CALL {schema}.queue_close(name, lease_id, CASE
+        WHEN has_committed THEN 'ended'
+        WHEN verdict IS NOT NULL THEN verdict
+        WHEN is_dropped THEN 'released'
+        WHEN taker IS NULL THEN 'failed'
+        ELSE 'abandoned'
+      END);
+    ELSEIF NOT has_committed THEN
+      -- Even a silent worker gets another second, because its slow handler may have rolled back just now.
+      UPDATE {schema}.queue_lease
+      SET is_overdue = NOT is_alive,
+        expires_at = utc_timestamp(6) + INTERVAL 1 SECOND
+          + INTERVAL IF(taker IS NULL, least(term_ms, 1000), 1000) * 1000 MICROSECOND
+      WHERE id = lease_id;
+    END IF;
+  END LOOP;
+  CLOSE candidates;
+END;;
+
+-- Closes the leases that have ended or expired, for a caller that holds none.
+DROP PROCEDURE IF EXISTS {schema}.queue_settle;;
+CREATE PROCEDURE {schema}.queue_settle(name varbinary(255)) MODIFIES SQL DATA
+CALL {schema}.queue_sweep(name, NULL, '{}');;
+
+DELIMITER ;
