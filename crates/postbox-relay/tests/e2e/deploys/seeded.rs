@@ -10,7 +10,6 @@ use crate::harness::{eventually, until};
 use postbox_engine::Rng;
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
-use std::sync::Mutex;
 use std::sync::atomic::{AtomicUsize, Ordering::SeqCst};
 use std::sync::mpsc::{RecvTimeoutError, channel};
 use std::time::Duration;
@@ -19,29 +18,31 @@ const TYPES: [&str; 3] = ["placed", "paid", "shipped"];
 /// It shares no factor with the number of types, so each aggregate gets all of them.
 const AGGREGATES: usize = 4;
 const STEPS: usize = 5;
-const THREADS: usize = 3;
 const PUBLISH_INTERVAL: Duration = Duration::from_millis(150);
 
 #[test]
 fn first_seeds() {
-    run_all(0..3);
+    run_all(0..4);
 }
 
 #[test]
 fn full_tier_further_seeds() {
-    let range = std::env::var("DEPLOY_SEEDS").unwrap_or("3..24".into());
+    let range = std::env::var("DEPLOY_SEEDS").unwrap_or("4..24".into());
     let (start, end) = range.split_once("..").expect("DEPLOY_SEEDS is a range such as 0..100");
     run_all(start.parse().unwrap()..end.parse().unwrap());
 }
 
+/// Each server runs one seed at a time, because a seed uses up to half of its connections.
 fn run_all(seeds: Range<u64>) {
-    let seeds = Mutex::new(seeds);
-    let work = || {
-        let taken = std::iter::from_fn(|| seeds.lock().unwrap().next());
-        Vec::from_iter(taken.filter(|seed| std::panic::catch_unwind(|| run(*seed)).is_err()))
+    let work = &|parity: u64| {
+        let own = seeds.clone().filter(|seed| seed % 2 == parity);
+        Vec::from_iter(own.filter(|seed| std::panic::catch_unwind(|| run(*seed)).is_err()))
     };
 
-    let failed = std::thread::scope(|scope| [(); THREADS].map(|()| scope.spawn(work)).map(|it| it.join().unwrap()));
+    let failed = std::thread::scope(|scope| {
+        let threads = [0, 1].map(|parity| scope.spawn(move || work(parity)));
+        threads.map(|thread| thread.join().unwrap())
+    });
     assert!(failed.concat().is_empty(), "these seeds failed: {:?}", failed.concat());
 }
 
