@@ -27,7 +27,13 @@ pub(crate) struct SentTo {
 
 impl Destinations {
     pub(super) fn changes_json(&self) -> Value {
-        let change = |Change { destination, at, oldest_event, .. }: &Change| json!({ "destination": destination, "at": time(*at), "replay_since": time(*oldest_event) });
+        let change = |change: &Change| {
+            json!({
+                "destination": change.destination,
+                "at": time(change.at),
+                "replay_since": time(change.oldest_event),
+            })
+        };
         self.record.changes.iter().map(change).collect()
     }
 

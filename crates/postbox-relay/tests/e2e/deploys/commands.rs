@@ -3,6 +3,7 @@
 use super::{Server, Site};
 use crate::harness::until;
 use crate::receive::on_both;
+use sqlx::{Connection, PgConnection, raw_sql};
 
 on_both!(
     a_renamed_consumer_repeats_nothing
@@ -79,24 +80,23 @@ fn a_batch_that_waits_for_a_rename_on_postgres_reaches_the_new_name() {
     let running = site.run("--consumer old");
     site.deliver("first");
 
-    // The rename holds its locks until another session waits for it.
-    site.sql(
-        "CREATE FUNCTION stall() RETURNS trigger LANGUAGE plpgsql AS $$
-         BEGIN
-           WHILE NOT EXISTS (SELECT FROM pg_locks WHERE NOT granted AND transactionid = pg_current_xact_id()::xid) LOOP
-             PERFORM pg_sleep(0.05);
-           END LOOP;
-           RETURN NEW;
-         END $$;
-         CREATE TRIGGER stall BEFORE INSERT ON postbox.queue_operation
-         FOR EACH ROW WHEN (NEW.verb = 'rename') EXECUTE FUNCTION stall()",
-    );
+    // A rename changes this table after it has locked the consumer, and a batch does not use it.
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
+    let mut blocker = runtime.block_on(PgConnection::connect(&site.url)).unwrap();
+    runtime.block_on(raw_sql("BEGIN; LOCK TABLE postbox.queue_position").execute(&mut blocker)).unwrap();
+
+    let waiting = "SELECT 1
+                   FROM pg_stat_activity
+                   WHERE datname = current_database() AND wait_event_type = 'Lock'";
     std::thread::scope(|scope| {
-        let renaming = scope.spawn(|| site.postbox("consumers rename old new --yes"));
-        let stalled = "SELECT 1 FROM pg_stat_activity WHERE datname = current_database() AND wait_event = 'PgSleep'";
-        until("the rename has its locks", || renaming.is_finished() || !site.sql(stalled).is_empty());
-        site.deliver("second");
+        scope.spawn(|| site.postbox("consumers rename old new --yes"));
+        until("the rename waits", || site.sql(waiting).len() == 1);
+
+        site.publish("second");
+        until("the batch waits for the rename", || site.sql(waiting).len() == 2);
+        drop(blocker);
     });
+    site.wait_for_queued("new", 2);
     running.stop();
 
     assert_eq!(site.apply("new"), "first second");
