@@ -6,7 +6,6 @@ pub(crate) use outlets::{Outlets, probe};
 
 use crate::config::{DeadName, MAIN_STREAM, RelaySection, Settings, StreamSettings};
 use crate::failure::{Failure, with_causes};
-use crate::identity;
 use crate::receive::QueueSink;
 use crate::telemetry::{Tally, Telemetry};
 use crate::validation::Validator;
@@ -208,7 +207,7 @@ fn source_config(settings: &Settings, name: &str, stream: &StreamSettings) -> So
     SourceConfig {
         location: database.location(),
         stream: name.to_owned(),
-        relay: settings.relay.name.clone().unwrap_or_else(identity::relay_name),
+        relay: settings.relay_name(),
         lease: settings.relay.lease,
         retention: database.section.retention,
         dead_retention: database.section.dead_retention,

@@ -24,6 +24,11 @@ pub(crate) struct Database<'a> {
 }
 
 impl Settings {
+    /// The name under which the databases know this process, as in their leases.
+    pub(crate) fn relay_name(&self) -> String {
+        self.relay.name.clone().unwrap_or_else(crate::identity::relay_name)
+    }
+
     /// The outboxes: `[source]` if a stream reads it, followed by the named sources that are not only for consumers.
     pub(crate) fn databases(&self) -> Vec<Database<'_>> {
         let is_outbox = |name: &Option<&str>| self.is_read(*name) || name.is_some() && !self.is_used(*name);

@@ -3,7 +3,6 @@
 use super::description::{Description, storable};
 use super::record::{Conflict, Record, Relay};
 use crate::config::Settings;
-use crate::identity;
 use crate::streams::NamedStream;
 use crate::sync::locked;
 use postbox_engine::internal::{LastTerm, last_terms};
@@ -67,7 +66,7 @@ impl Reporter {
         Reporter {
             stream: stream.into(),
             tenant: settings.tenant.as_ref().map(|tenant| tenant.name.to_string()),
-            relay: storable(&settings.relay.name.clone().unwrap_or_else(identity::relay_name)),
+            relay: storable(&settings.relay_name()),
             description: Description::new(settings, stream),
             state: Mutex::new(state),
         }

@@ -8,7 +8,6 @@ use super::history::{History, keeps_ids};
 use super::queues::Queues;
 use crate::config::{MAIN_STREAM, Settings};
 use crate::failure::with_causes;
-use crate::identity;
 use postbox_engine::{Route, SourceError, SourceErrorKind};
 use postbox_sources::internal::queue::{Link, Mark, Roster};
 use std::sync::Arc;
@@ -171,7 +170,7 @@ impl Handover {
     }
 
     fn is_holder(&self, mark: &Mark) -> bool {
-        mark.holders.contains(&self.settings.relay.name.clone().unwrap_or_else(identity::relay_name))
+        mark.holders.contains(&self.settings.relay_name())
     }
 }
 

@@ -7,7 +7,6 @@ use super::queues::RENEWAL_INTERVAL;
 use super::store::Store;
 use crate::config::{Begin, ReceiveSettings, Settings};
 use crate::failure::{Failure, with_causes};
-use crate::identity;
 use futures_util::future::try_join_all;
 use postbox_engine::SourceError;
 use postbox_sinks::internal::receive::{self as broker, EXCESS_BYTES_MAX, Fetched, Start, Subscription};
@@ -85,7 +84,7 @@ impl Receiver {
             broker,
             registry: registry.map_err(|problem| invalid(".registry", &problem))?,
             store: Store::new(settings, name)?,
-            owner: settings.relay.name.clone().unwrap_or_else(identity::relay_name),
+            owner: settings.relay_name(),
             lease: settings.relay.lease,
             drain_timeout: settings.relay.drain_timeout,
             health: Mutex::default(),
