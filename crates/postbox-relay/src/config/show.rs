@@ -26,6 +26,8 @@ const SECRET: [&str; 10] = [
 ];
 /// A sink's tables with free-form keys, any of which may have a secret value.
 const FREE_FORM: [&str; 2] = ["options", "headers"];
+/// The default file leaves these keys unset, because setting one overrides what the database stores.
+const IMPLIED_BY_SOURCE: [(&str, &str); 2] = [("schema", "postbox"), ("retention", "7d")];
 
 /// The effective configuration as TOML, without unused sink tables.
 pub(crate) fn effective_toml(
@@ -34,6 +36,10 @@ pub(crate) fn effective_toml(
 ) -> Result<String, ConfigError> {
     let mut given = overlaid(file, environment)?;
     let mut defaults: Table = DEFAULT_TOML.parse().expect("a test reads the default file");
+    if let Some(Value::Table(source)) = defaults.get_mut("source") {
+        source.extend(IMPLIED_BY_SOURCE.map(|(key, value)| (key.to_owned(), Value::from(value))));
+    }
+
     if let (Some(Value::Table(streams)), Some(Value::Table(known))) =
         (given.get_mut("stream"), defaults.get_mut("stream"))
     {

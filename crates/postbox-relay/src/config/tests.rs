@@ -113,14 +113,20 @@ fn what_is_printed_is_in_force_and_holds_no_secret() {
     let printed = effective_toml(Some(file.path()), &environment).unwrap();
     assert!(printed.contains("lease = \"20s\"") && printed.contains("password = \"***\""), "{printed}");
     let again = format!("{:?}", read(&printed, &[]).unwrap());
-    assert_eq!(again, format!("{:?}", Settings::load(Some(file.path()), &environment).map(with_url).unwrap()));
+    assert_eq!(again, format!("{:?}", Settings::load(Some(file.path()), &environment).map(as_printed).unwrap()));
     assert!(printed.contains("[stream.orders]") && !printed.contains("[stream.main"), "{printed}");
     assert!(!printed.contains("word\""), "{printed}");
 }
 
-fn with_url(mut config: Settings) -> Settings {
+fn as_printed(mut config: Settings) -> Settings {
     config.source.url = Some(config.source.url());
+    state_defaults(&mut config.source);
     config
+}
+
+fn state_defaults(source: &mut super::settings::SourceSettings) {
+    source.chosen_schema = Some(source.schema.clone());
+    source.chosen_retention = Some(source.retention);
 }
 
 #[test]
@@ -355,10 +361,11 @@ fn each_source_is_read_has_a_url_and_is_an_outbox_of_its_own() {
         "{unread:?}"
     );
     // DATABASE_URL is for [source], where a stream reads it; and what is printed can be used again.
-    let alone = load(stream, &[url[0], ("DATABASE_URL", "sqlite:a.db")]).unwrap();
+    let mut alone = load(stream, &[url[0], ("DATABASE_URL", "sqlite:a.db")]).unwrap();
     assert!(alone.source.url.is_none());
     let printed = effective_toml(Some(file.path()), &[(url[0].0.to_owned(), url[0].1.to_owned())].into()).unwrap();
-    assert!(printed.contains("[sources.billing]") && printed.contains("type = \"log\""), "{printed}");
+    assert!(printed.contains("[sources.billing]") && printed.contains("retention = \"7d\""), "{printed}");
+    alone.sources.values_mut().for_each(state_defaults);
     assert_eq!(format!("{:?}", load(&printed, &[]).unwrap()), format!("{alone:?}"));
 }
 
