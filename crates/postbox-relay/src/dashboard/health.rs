@@ -96,7 +96,7 @@ pub(super) fn diagnose_destinations(shard: &ShardStatus<'_>) -> Option<Problem> 
     let (conflict, hint) = shard.destinations.conflict.as_ref()?;
 
     Some(Problem {
-        severity: if conflict.is_lasting() { Severity::Failing } else { Severity::Warning },
+        severity: if conflict.is_failure() { Severity::Failing } else { Severity::Warning },
         stream: Some(shard.status.stream.clone()),
         code: "destinations",
         message: format!("The {conflict}"),

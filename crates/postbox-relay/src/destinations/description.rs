@@ -59,6 +59,21 @@ fn digest(text: &str) -> String {
     format!("{:08x}", key_of("destination", text) >> 32)
 }
 
+/// A description without its host names. Of a cluster's servers, it keeps the first one's port and path.
+pub(super) fn without_hosts(description: &str) -> Vec<&str> {
+    let mut words = Vec::from_iter(description.split(' '));
+
+    for position in 1..words.len() {
+        let is_address = position == 1 || words[position - 1] == "in";
+        if is_address {
+            let server = words[position].split(',').next().unwrap_or_default();
+            let after_ipv6 = server.rsplit(']').next().unwrap_or_default();
+            words[position] = after_ipv6.trim_start_matches(|c| c != ':' && c != '/');
+        }
+    }
+    words
+}
+
 /// A short form in printable ASCII, which every database can store. Different texts stay different.
 pub(super) fn storable(text: &str) -> String {
     let escaped = text.escape_default().to_string();
@@ -92,6 +107,24 @@ mod tests {
             "{local}\nreceive.mail.source = 'crm'\nsources.crm.url = 'postgres://me:secret@localhost/crm'"
         ));
         assert!(remote.starts_with("queue with mail in localhost:5432 crm postbox, "), "{remote}");
+    }
+
+    #[test]
+    fn only_host_names_are_left_out() {
+        for (one, other, is_same) in [
+            ("kafka a:9092,b:9092, routes 1", "kafka [::1]:9092, routes 1", true),
+            (
+                "queue with mail in a:5432 crm postbox, routes 1",
+                "queue with mail in b:5432 crm postbox, routes 1",
+                true,
+            ),
+            ("kafka a:9092, routes 1", "kafka b:9092, routes 2", false),
+            ("redis a/0, routes 1", "redis b/1, routes 1", false),
+            ("webhook a (path 1), routes 1", "webhook b (path 2), routes 1", false),
+            ("stdout, routes 1", "stdout, routes 2", false),
+        ] {
+            assert_eq!(without_hosts(one) == without_hosts(other), is_same, "{one}");
+        }
     }
 
     #[test]

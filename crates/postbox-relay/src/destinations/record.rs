@@ -6,6 +6,7 @@
 //!
 //! All times are microseconds since the Unix epoch.
 
+use super::description::{storable, without_hosts};
 use serde::{Deserialize, Serialize};
 use std::time::Duration;
 
@@ -165,7 +166,7 @@ impl Record {
     /// several shards apart. `None` if that relay has recorded nothing, like one of an older release.
     pub(crate) fn change_for(&self, published: i64, relay: Option<&str>) -> Option<&Change> {
         let earlier = &self.changes[..self.changes.partition_point(|change| change.at <= published)];
-        let Some(relay) = relay.map(super::description::storable) else { return earlier.last() };
+        let Some(relay) = relay.map(storable) else { return earlier.last() };
 
         let may_have_forgotten = earlier.last().filter(|change| change.relays.len() == RELAYS_MAX);
         earlier.iter().rfind(|change| change.relays.contains(&relay)).or(may_have_forgotten)
@@ -203,6 +204,16 @@ impl Report {
 impl Conflict {
     pub(crate) fn is_lasting(&self) -> bool {
         self.duration >= DEPLOY_MAX
+    }
+
+    /// Whether only host names differ, which may all lead to one server.
+    pub(crate) fn may_be_one_server(&self) -> bool {
+        let first = without_hosts(&self.reports[0].destination);
+        self.reports.iter().all(|report| without_hosts(&report.destination) == first)
+    }
+
+    pub(crate) fn is_failure(&self) -> bool {
+        self.is_lasting() && !self.may_be_one_server()
     }
 }
 

@@ -4,6 +4,7 @@ use super::error::Error;
 use super::sources::Service;
 use crate::config::{Database, SourceType};
 use crate::destinations::{Change, Conflict, Record};
+use crate::receive::advice::word;
 use postbox_sources::admin::{Finding, Trace};
 use postbox_sources::internal::StoredDestinations;
 use serde_json::{Value, json};
@@ -69,7 +70,7 @@ impl Service {
         Ok(Destinations { record, conflict, needs_migration: false })
     }
 
-    /// A conflict is a warning at first, and fails the check once it has outlasted a deploy.
+    /// A conflict is a warning at first, and fails the check once it has outlasted a deploy, unless it may be harmless.
     pub(super) async fn check_destinations(
         &self,
         database: Database<'_>,
@@ -84,7 +85,7 @@ impl Service {
         }
 
         Ok(conflict.map(|(conflict, hint)| {
-            let ok = !conflict.is_lasting();
+            let ok = !conflict.is_failure();
             let level = if ok { "warning: " } else { "" };
             Finding { ok, what: format!("{level}stream {stream}: {conflict}"), remedy: Some(hint) }
         }))
@@ -135,12 +136,17 @@ impl Service {
             Some(since) => format!("; after that deploy, run `{}`", self.replay_command(stream, since)),
         };
         let condition = if conflict.is_lasting() { "" } else { "unless a deploy is in progress, " };
-        format!("{condition}{fix}{repair}")
+        let alias = if conflict.may_be_one_server() {
+            "give all relays the same host names if these lead to one server; otherwise "
+        } else {
+            ""
+        };
+        format!("{condition}{alias}{fix}{repair}")
     }
 
     fn replay_command(&self, stream: &str, since: i64) -> String {
-        let tenant = self.settings.tenant.as_ref().map(|tenant| tenant.name.replace('\'', r"'\''"));
-        let tenant = tenant.map(|name| format!(" --tenant '{name}'")).unwrap_or_default();
+        let tenant = self.settings.tenant.as_ref().map(|tenant| word(&tenant.name));
+        let tenant = tenant.map(|name| format!(" --tenant {name}")).unwrap_or_default();
 
         format!("postbox events replay --stream {stream} --since {}{tenant}", time(since))
     }

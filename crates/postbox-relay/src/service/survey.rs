@@ -147,7 +147,7 @@ impl TenantStatus {
             self.worsen(TenantState::Warning, format!("{stream}: events have failed"));
         }
         if let Some((conflict, _)) = &shard.destinations.conflict {
-            let state = if conflict.is_lasting() { TenantState::Failing } else { TenantState::Warning };
+            let state = if conflict.is_failure() { TenantState::Failing } else { TenantState::Warning };
             self.worsen(state, format!("{stream}: {conflict}"));
         }
         if let Some(stall) = stall {

@@ -229,15 +229,17 @@ fn the_hint_joins_the_services_on_mysql() {
     both.stdout.wait_for("order.first");
 }
 
+/// Moves one time in each stored report far into the past.
+fn backdate(database: &str, field: &str) {
+    let edited = format!(r#"regexp_replace(destinations, '"{field}":\d+', '"{field}":1', 'g')"#);
+    execute(database, &format!("UPDATE postbox.lease SET destinations = {edited}"));
+}
+
 #[test]
 fn a_lasting_conflict_fails_the_check_but_not_readiness() {
     let (folder, database) = fresh();
     let site = Site::new(folder, "dashboard.listen = '127.0.0.1:0'");
     let (shop, mail) = site.start_both();
-    let edit_times = |field: &str| {
-        let edited = format!(r#"regexp_replace(destinations, '"{field}":\d+', '"{field}":1', 'g')"#);
-        execute(&database, &format!("UPDATE postbox.lease SET destinations = {edited}"));
-    };
 
     let line = shop.stderr.wait_for("dashboard: http://");
     let dashboard = line.split_once("http://").unwrap().1.split('/').next().unwrap();
@@ -248,7 +250,7 @@ fn a_lasting_conflict_fails_the_check_but_not_readiness() {
     };
     until("the dashboard warns", || shows("warning"));
 
-    edit_times("since");
+    backdate(&database, "since");
     let check = site.folder.run(&["check"]);
     assert!(check.code == Some(3) && check.stdout.contains("FAIL  stream main: relays have"), "{check:?}");
     until("the dashboard fails", || shows("failing"));
@@ -258,10 +260,39 @@ fn a_lasting_conflict_fails_the_check_but_not_readiness() {
     }
 
     mail.stop();
-    edit_times("expires");
+    backdate(&database, "expires");
     assert!(!site.folder.ok(&["check"]).stdout.contains(CONFLICT));
     shop.stderr.wait_for("the same destination again");
     assert!(metrics(&address(&shop))[METRIC] < 1.0);
+}
+
+#[test]
+fn two_names_of_one_server_only_warn() {
+    let (folder, database) = fresh();
+    let site = Site::new(folder, "");
+    let webhook = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+    let port = webhook.local_addr().unwrap().port();
+    let start = |host: &str| {
+        let config = format!(
+            "[stream.main]\nsink = 'webhook'\n\
+             webhook = {{ url = 'http://{host}:{port}/', allow_private = true, sign = false }}"
+        );
+        let file = format!("{host}.toml");
+        std::fs::write(site.folder.file(&file), config).unwrap();
+        site.folder.relay(&["--config", &file])
+    };
+
+    let first = start("127.0.0.1");
+    let second = start("localhost");
+    first.stderr.wait_for(CONFLICT);
+    backdate(&database, "since");
+    assert!(site.folder.ok(&["check"]).stdout.contains(CONFLICT));
+    assert!(site.hint().starts_with("give all relays the same host names"));
+
+    second.stop();
+    let _renamed = start("127.0.0.1");
+    backdate(&database, "expires");
+    first.stderr.wait_for("the same destination again");
 }
 
 #[test]
