@@ -38,13 +38,14 @@ pub(crate) fn build_wrapped(settings: &Settings, wrap: WrapSink<'_>) -> Result<V
 
     let mut streams = Vec::new();
     for name in settings.stream.keys() {
-        let (sink, route) = ready_sink_and_route(settings, name)?;
-        let (sink, queues): (Box<dyn Connector>, _) = if looks_for_consumers(settings, name) {
-            let queues = queue_sink(settings, name, sink.into())?;
-            (Box::new(queues.clone()), Some(queues))
-        } else {
-            (sink, None)
-        };
+        let (mut sink, route) = ready_sink_and_route(settings, name)?;
+
+        let mut queues = None;
+        if looks_for_consumers(settings, name) {
+            let queue_sink = queue_sink(settings, name, &route, sink.into())?;
+            sink = Box::new(queue_sink.clone());
+            queues = Some(queue_sink);
+        }
 
         let parts = Parts { sink: wrap(sink), route, schemas: schemas(settings, name)?, tally: Arc::default() };
         streams.push(NamedStream { queues, ..builder.build(settings, name, parts, &mut databases)? });
@@ -144,8 +145,13 @@ fn looks_for_consumers(settings: &Settings, name: &str) -> bool {
 }
 
 /// If the stream prints by default, its `configured` sink takes the events until there is a consumer.
-fn queue_sink(settings: &Settings, name: &str, configured: Arc<dyn Connector>) -> Result<QueueSink, Failure> {
-    QueueSink::new(settings, name, route(settings, name)?, settings.stream[name].prints().then_some(configured))
+fn queue_sink(
+    settings: &Settings,
+    name: &str,
+    route: &Route,
+    configured: Arc<dyn Connector>,
+) -> Result<QueueSink, Failure> {
+    QueueSink::new(settings, name, route.clone(), settings.stream[name].prints().then_some(configured))
 }
 
 pub(crate) fn route(settings: &Settings, name: &str) -> Result<Route, Failure> {

@@ -9,13 +9,25 @@ use crate::streams;
 use crate::validation::Validator;
 use postbox_engine::{Event, EventParts, Route};
 use postbox_sinks::connector::{Destinations, Diagnosis};
-use postbox_sources::admin::{Finding, StreamStatus};
+use postbox_sources::admin::{Finding, RoutingSample, StreamStatus};
 use postbox_sources::internal::objects;
 use std::collections::BTreeSet;
 use std::path::Path;
 
 /// Each destination can cost a request with a timeout, so only this many are taken from events.
 const SAMPLED_DESTINATIONS_MAX: usize = 25;
+
+/// `None` if the route ignores or refuses such an event.
+pub(super) fn destination_of(route: &Route, sample: &RoutingSample) -> Option<String> {
+    let event = Event::new(&EventParts {
+        aggregate_type: &sample.aggregate_type,
+        event_type: &sample.event_type,
+        destination: sample.destination.as_deref(),
+        ..EventParts::default()
+    });
+
+    Some(route.message(&event, false).ok()??.destination.to_string())
+}
 
 #[derive(Default)]
 pub(crate) struct CheckReport {
@@ -175,16 +187,8 @@ impl Service {
     ) -> Result<BTreeSet<String>, Failure> {
         let mut destinations = BTreeSet::new();
         for sample in self.admin(self.settings.database_of(stream))?.routing_samples(name).await? {
-            let event = Event::new(&EventParts {
-                aggregate_type: &sample.aggregate_type,
-                event_type: &sample.event_type,
-                destination: sample.destination.as_deref(),
-                ..EventParts::default()
-            });
-            if destinations.len() < SAMPLED_DESTINATIONS_MAX
-                && let Ok(Some(message)) = route.message(&event, false)
-            {
-                destinations.insert(message.destination.to_string());
+            if destinations.len() < SAMPLED_DESTINATIONS_MAX {
+                destinations.extend(destination_of(route, &sample));
             }
         }
         Ok(destinations)

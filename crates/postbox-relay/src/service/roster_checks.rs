@@ -1,12 +1,13 @@
 //! What `postbox check` says about the stored consumers: who lacks events, and who is no longer in use.
 
+use super::check::destination_of;
 use super::error::Error;
 use super::roster::open;
 use super::sources::Service;
 use crate::config::{Database, MAIN_STREAM, Provenance, ReceiveSettings, topic_matches};
 use crate::receive::History;
 use crate::receive::advice::{self, Advice, word};
-use postbox_engine::{Event, EventParts, Route};
+use postbox_engine::Route;
 use postbox_sources::admin::Finding;
 use postbox_sources::internal::queue::{DeclarerKind, Link, Roster, StoredConsumer};
 use std::collections::BTreeSet;
@@ -170,14 +171,7 @@ impl Service {
         let admin = self.admin(self.settings.database_of(&self.settings.stream[MAIN_STREAM]))?;
         let mut unread = BTreeSet::new();
         for sample in admin.routing_samples(MAIN_STREAM).await? {
-            let event = Event::new(&EventParts {
-                aggregate_type: &sample.aggregate_type,
-                event_type: &sample.event_type,
-                destination: sample.destination.as_deref(),
-                ..EventParts::default()
-            });
-            let Ok(Some(message)) = route.message(&event, false) else { continue };
-            let topic = &*message.destination;
+            let Some(topic) = &destination_of(&route, &sample) else { continue };
 
             let had_topic =
                 earlier.iter().any(|it| it.is_empty() || it.iter().any(|pattern| topic_matches(pattern, topic)));

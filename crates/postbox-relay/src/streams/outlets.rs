@@ -74,7 +74,7 @@ impl Outlets {
 
             let mut sink = sink.clone();
             if looks_for_consumers(tenant, name) {
-                sink = Arc::new(queue_sink(tenant, name, sink)?);
+                sink = Arc::new(queue_sink(tenant, name, &route, sink)?);
             }
 
             let parts =

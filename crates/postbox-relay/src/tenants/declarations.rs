@@ -36,8 +36,7 @@ pub(super) async fn run(server: &Server, settings: &Settings, mut stopped: watch
 }
 
 async fn within_budget<T>(server: &Server, queues: &Queues, work: impl Future<Output = T>) -> T {
-    let _connection = server.probes.take(1).await;
-    server.close_idle_connection().await;
+    let _connection = server.reserve_connection().await;
 
     let result = work.await;
     queues.disconnect().await;

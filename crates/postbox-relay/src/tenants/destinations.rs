@@ -31,8 +31,7 @@ pub(super) async fn run(context: Arc<Context>, server: Arc<Server>, place: Arc<T
         let is_working = entry.health().error.is_none();
 
         if is_working && (is_due || has_news) {
-            let _connection = server.probes.take(1).await;
-            server.close_idle_connection().await;
+            let _connection = server.reserve_connection().await;
 
             if let Ok(admin) = settings.source_database().open_admin() {
                 for reporter in reporters.values() {

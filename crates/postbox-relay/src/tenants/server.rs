@@ -2,7 +2,7 @@
 //! tenants never delay the probes of idle ones.
 
 use super::Context;
-use super::budget::Budget;
+use super::budget::{Budget, Grant};
 use crate::config::TenantsSection;
 use postbox_engine::SourceError;
 use postbox_sources::internal::tenants::{Probe, ProbeConnection, Probed};
@@ -72,12 +72,15 @@ impl Server {
         probed
     }
 
-    /// Closes an idle connection, for a caller that holds one from `probes` but must open its own.
-    pub(super) async fn close_idle_connection(&self) {
+    /// Takes a connection from `probes` for a caller that must open its own, and closes an idle one to make room.
+    pub(super) async fn reserve_connection(&self) -> Grant<'_> {
+        let grant = self.probes.take(1).await;
+
         let idle = self.idle().pop();
         if let Some(connection) = idle {
             connection.close().await;
         }
+        grant
     }
 
     fn idle(&self) -> MutexGuard<'_, Vec<ProbeConnection>> {

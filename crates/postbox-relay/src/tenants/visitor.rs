@@ -268,8 +268,7 @@ impl Visitor {
     /// Keeps the last status if the query fails. A probe reports a database that is unavailable.
     async fn read_status(&self) {
         let settings = &self.place.settings;
-        let _connection = self.server.probes.take(1).await;
-        self.server.close_idle_connection().await;
+        let _connection = self.server.reserve_connection().await;
 
         let read = async {
             let admin = settings.source_database().open_admin()?;
