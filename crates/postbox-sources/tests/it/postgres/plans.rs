@@ -6,7 +6,6 @@ use postbox_engine::{DeadPolicy, Log, LogSource, Settlement, Source, Verdict};
 use postbox_sources::postgres::{PostgresGroup, PostgresLog};
 use postbox_testkit::services::PgVersion;
 use std::collections::HashMap;
-use std::time::Duration;
 use tokio::time::Instant;
 
 on_installed_and_18! {
@@ -121,24 +120,36 @@ async fn shards_of_one_process_read_each_event_once(version: PgVersion) {
     for log in &logs {
         acquire(log).await;
     }
-    let polls = || logs.each_ref().map(|log| log.meter().polls.sum());
-    until("one looks for all", async || {
-        let before = polls();
-        tokio::time::sleep(Duration::from_millis(600)).await; // two looks of each: the step of a wait with a deadline
-        polls().iter().zip(before).filter(|(now, before)| **now > *before).count() == 1
+
+    // A busy machine can delay any reader, so only a run of polls by one alone shows that the others have joined it.
+    let polls = || logs.each_ref().map(|log| log.meter().polls.buckets().iter().map(|(_, count)| count).sum::<u64>());
+    let run_began = std::cell::Cell::new(polls());
+    until("one reader polls for all", async || {
+        let since = polls().into_iter().zip(run_began.get()).map(|(now, before)| now - before);
+        let active = Vec::from_iter(since.filter(|polls| *polls > 0));
+        if active.len() > 1 {
+            run_began.set(polls());
+        }
+        matches!(active[..], [polls] if polls >= 8)
     })
     .await;
+
+    // A shard that lags behind the others leaves the shared read, so all begin to drain at once.
     db.insert(EVENTS as u32, 100).await;
-    let shard = async |log: PostgresLog, shard: u16| {
-        let mine = format!(
-            "SELECT count(*) FROM postbox.outbox WHERE postbox.slot(aggregate_type, aggregate_id) % 4 = {shard}"
-        );
-        let mine = usize::try_from(db.one::<i64>(&mine).await).unwrap();
-        assert_eq!(drain(&log, mine).await.len(), mine);
+    let count_by_shard = "SELECT ARRAY(
+        SELECT count(*)
+        FROM postbox.outbox
+        GROUP BY postbox.slot(aggregate_type, aggregate_id) % 4
+        ORDER BY postbox.slot(aggregate_type, aggregate_id) % 4)";
+    let counts = db.one::<Vec<i64>>(count_by_shard).await;
+    let shard = async |log: PostgresLog, shard: usize| {
+        let count = usize::try_from(counts[shard]).unwrap();
+        assert_eq!(drain(&log, count).await.len(), count);
         end(log).await;
     };
     let [one, two, three, four] = logs;
     tokio::join!(shard(one, 0), shard(two, 1), shard(three, 2), shard(four, 3));
+
     group.leave().await;
     drop(group);
     let entries = reads(&db).await.1 - before.1;
