@@ -237,11 +237,15 @@ fn event_types<'de, D: Deserializer<'de>>(from: D) -> Result<Option<Vec<String>>
         TypeNames::Text(text) => vec![text],
     };
 
-    let is_pattern = |name: &str| name.contains('*') || name.ends_with(".>") || name.ends_with('#') || name == ">";
-    if types.is_empty() || types.iter().any(|name| name.is_empty() || name.trim() != name || is_pattern(name)) {
+    if types.is_empty() || types.iter().any(|name| name.is_empty() || name.trim() != name || looks_like_pattern(name)) {
         return Err(D::Error::custom("list each event type by its full name, or remove the key to get all types"));
     }
     Ok(Some(types))
+}
+
+/// A consumer cannot list such an event type.
+pub(crate) fn looks_like_pattern(name: &str) -> bool {
+    name.contains('*') || name.ends_with(".>") || name.ends_with('#') || name == ">"
 }
 
 impl<'de> Deserialize<'de> for ReceiveSettings {

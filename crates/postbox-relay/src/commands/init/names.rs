@@ -3,6 +3,7 @@
 //! A name is kept exactly as typed wherever it is data. Where code needs an identifier, templates use an ASCII form that
 //! cannot be a keyword: an uppercase constant, a type name with a suffix, or a quoted table name.
 
+use crate::config::looks_like_pattern;
 use heck::{ToSnakeCase, ToUpperCamelCase};
 use serde::Serialize;
 use std::collections::HashSet;
@@ -24,6 +25,8 @@ pub(super) struct EventType {
     constant: String,
     /// A unique identifier such as `OrderPlacedEvent`. The suffix keeps it apart from `None`, `String` and the like.
     type_name: String,
+    /// A worker with a handler for such a type must declare all types.
+    looks_like_pattern: bool,
 }
 
 #[derive(Debug, Serialize)]
@@ -55,7 +58,13 @@ pub(super) fn parse_events(text: &str) -> Result<Vec<EventType>, String> {
             // Ignoring underscores keeps the identifier unique in both letter cases.
             let snake = unique(&identifier(name, "event"), |candidate| taken.insert(candidate.replace('_', "")));
             let (constant, type_name) = (snake.to_uppercase(), snake.to_upper_camel_case() + "Event");
-            events.push(EventType { name: name.into(), aggregate: aggregate_of(name).into(), constant, type_name });
+            events.push(EventType {
+                name: name.into(),
+                aggregate: aggregate_of(name).into(),
+                constant,
+                type_name,
+                looks_like_pattern: looks_like_pattern(name),
+            });
         }
     }
     if events.is_empty() {

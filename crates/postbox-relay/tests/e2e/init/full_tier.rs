@@ -20,6 +20,9 @@ use postbox_testkit::services::{Kafka, PgVersion, Postgres, free_port};
 use rdkafka::consumer::{BaseConsumer, Consumer};
 use rdkafka::{ClientConfig, TopicPartitionList};
 
+/// No consumer can list this event type, and it would end a block comment.
+const PATTERN: &str = "order.*/";
+
 type Environment = Vec<(&'static str, String)>;
 
 #[test]
@@ -59,7 +62,8 @@ fn test_language(language: &str, sinks: &[&str]) {
         let (event, table) = match *sink {
             "webhook" => ("transação.concluída".into(), "transacaos".into()),
             "rabbitmq" => ("reference.AddedV2".into(), "references".into()),
-            _ => (format!(r#"3 {language}'s "é" \u0022 ${{a}} %s 😀.*/"#), format!("item_3_{language}_s_e_u0022_a_s")),
+            "redis" => (PATTERN.into(), "orders".into()),
+            _ => (format!(r#"3 {language}'s "é" \u0022 ${{a}} %s 😀./"#), format!("item_3_{language}_s_e_u0022_a_s")),
         };
         let name = format!("init_{language}_{sink}");
         regenerate(&project, &["--language", language, "--broker", sink, "--domain", &name], &event);
@@ -68,6 +72,10 @@ fn test_language(language: &str, sinks: &[&str]) {
         let published = execute(&name, "SELECT event_type FROM postbox.outbox ORDER BY id LIMIT 1");
         assert_eq!(published, [[Some(event)]]);
     }
+
+    regenerate(&project, &["--language", language, "--broker", "queue", "--domain", "pattern"], PATTERN);
+    lint(&project, language, &library);
+
     // The remaining branches of the templates: an existing table, with and without a consumer.
     for (sink, existing) in [("stdout", "outbox-table"), ("webhook", "event-store")] {
         let name = format!("init_{language}_existing_{sink}");
