@@ -21,7 +21,7 @@ use rdkafka::consumer::{BaseConsumer, Consumer};
 use rdkafka::{ClientConfig, TopicPartitionList};
 
 /// No consumer can list this event type, and it would end a block comment.
-const PATTERN: &str = "order.*/";
+const PATTERN: &str = "ticket.*/";
 
 type Environment = Vec<(&'static str, String)>;
 
@@ -62,7 +62,7 @@ fn test_language(language: &str, sinks: &[&str]) {
         let (event, table) = match *sink {
             "webhook" => ("transação.concluída".into(), "transacaos".into()),
             "rabbitmq" => ("reference.AddedV2".into(), "references".into()),
-            "redis" => (PATTERN.into(), "orders".into()),
+            "redis" => (PATTERN.into(), "tickets".into()),
             _ => (format!(r#"3 {language}'s "é" \u0022 ${{a}} %s 😀./"#), format!("item_3_{language}_s_e_u0022_a_s")),
         };
         let name = format!("init_{language}_{sink}");
