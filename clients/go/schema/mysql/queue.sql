@@ -1252,7 +1252,8 @@ INSERT INTO `postbox`.migration (part, version, checksum, compatible_from, appli
   VALUES ('queue', 4, 'f801277706495e81', 1, utc_timestamp()) ON DUPLICATE KEY UPDATE version = version;
 COMMIT;
 -- compatible-from: 1
--- The database lists its consumers with their declarations, and tells an ignored event from an applied one.
+-- The database lists its consumers with their declarations, and tells an ignored event from an applied one. It
+-- decides what a handler's failure means, and completes the leases of handlers without a transaction.
 SET sql_mode = 'TRADITIONAL', NAMES utf8mb4;
 
 -- The existing consumers get the revision 0, and new ones 1.
@@ -1261,7 +1262,11 @@ ALTER TABLE `postbox`.queue_consumer
   ADD COLUMN revision   bigint NOT NULL DEFAULT 0;
 
 ALTER TABLE `postbox`.queue_consumer
-  ALTER COLUMN revision SET DEFAULT 1;
+  ALTER COLUMN revision SET DEFAULT 1,
+  ALTER COLUMN refuses_commit SET DEFAULT FALSE;
+
+ALTER TABLE `postbox`.queue
+  ADD COLUMN conflicts bigint NOT NULL DEFAULT 0;
 
 -- What each process has declared about a consumer. The consumer gets whatever any declaration asks for, so an old
 -- replica takes nothing away from a new one. A relay or a receiver lets a declaration lapse once others have replaced it.
@@ -1449,10 +1454,333 @@ END;;
 
 DELIMITER ;
 
+DELIMITER ;;
+
+-- Completes the leases of handlers without a transaction. A lease that has ended meanwhile stays as it is.
+CREATE PROCEDURE `postbox`.queue_finish(caller binary(16), leases mediumtext CHARACTER SET utf8mb4)
+MODIFIES SQL DATA
+BEGIN
+  DECLARE lease_id binary(16);
+  DECLARE remaining int DEFAULT json_length(leases);
+
+  -- A join could scan the table, and wait for a handler's lock.
+  WHILE remaining > 0 DO
+    SET remaining = remaining - 1;
+    SET lease_id = `postbox`.id_of(json_unquote(json_extract(leases, concat('$[', remaining, ']'))));
+
+    UPDATE `postbox`.queue_lease
+    SET state = 'done', ended_at = utc_timestamp(6)
+    WHERE id = lease_id AND worker = caller AND state = 'open' AND outcome IS NULL;
+  END WHILE;
+END;;
+
+-- Appends to the JSON array `lost` those of the running leases that have been closed, or have lost their transaction.
+CREATE PROCEDURE `postbox`.queue_find_lost(
+  leases          mediumtext CHARACTER SET utf8mb4,
+  has_transaction boolean,
+  INOUT lost      mediumtext CHARACTER SET utf8mb4
+)
+READS SQL DATA
+BEGIN
+  DECLARE lease varchar(37) CHARACTER SET utf8mb4;
+  DECLARE lease_id binary(16);
+  DECLARE is_lost boolean;
+  DECLARE remaining int DEFAULT json_length(leases);
+
+  WHILE remaining > 0 DO
+    SET remaining = remaining - 1;
+    SET lease = json_unquote(json_extract(leases, concat('$[', remaining, ']')));
+    SET lease_id = `postbox`.id_of(lease);
+
+    -- An uncommitted read shows what begin_lease() wrote, until that is rolled back.
+    SET TRANSACTION ISOLATION LEVEL READ UNCOMMITTED;
+    START TRANSACTION;
+
+    SELECT count(*) = 0 INTO is_lost
+    FROM `postbox`.queue_lease s
+    WHERE s.id = lease_id AND (s.started_by IS NOT NULL OR NOT has_transaction);
+
+    COMMIT;
+
+    IF is_lost THEN
+      SET lost = json_array_append(lost, '$', lease);
+    END IF;
+  END WHILE;
+END;;
+
+-- Takes the arguments of dispatch(), and `report`, a JSON object whose keys are all optional:
+--
+--   done                 The leases whose handlers have succeeded without a transaction.
+--   with_transaction     Running leases, which are lost if their transaction is gone.
+--   without_transaction  Running leases, which are lost if they have ended.
+--   until_empty          True to ask for `is_drained`.
+--   strict               True to refuse a handler's own commit, whatever the consumer's policy is.
+--
+-- Selects the rows of dispatch() with the further column `status`, after a first row in which only that column counts.
+-- It is a JSON object with `lost`, `is_drained`, and `lease_ms`, for which the worker's leases are safe without another
+-- call.
+CREATE PROCEDURE `postbox`.dispatch_leases(
+  consumer    varchar(256) CHARACTER SET utf8mb4,
+  worker      varchar(37) CHARACTER SET utf8mb4,
+  name        text CHARACTER SET utf8mb4,
+  concurrency int,
+  held        mediumtext CHARACTER SET utf8mb4,
+  max         int,
+  batch       int,
+  report      mediumtext CHARACTER SET utf8mb4
+)
+MODIFIES SQL DATA
+BEGIN
+  DECLARE who varbinary(1024) DEFAULT consumer;
+  DECLARE caller binary(16) DEFAULT `postbox`.id_of(worker);
+  DECLARE picked longtext CHARACTER SET utf8mb4 DEFAULT '';
+  DECLARE lost, summary mediumtext CHARACTER SET utf8mb4 DEFAULT '[]';
+  DECLARE term_ms bigint;
+  DECLARE paused, refuses, is_fresh, drained boolean DEFAULT FALSE;
+
+  IF (
+    max BETWEEN 0 AND 10000 AND batch BETWEEN 1 AND 10000 AND concurrency >= 1
+    AND json_valid(held) AND json_valid(report)
+  ) IS NOT TRUE THEN
+    SIGNAL SQLSTATE 'PB012' SET MYSQL_ERRNO = 30012,
+      MESSAGE_TEXT = 'max must be 0 to 10000, batch 1 to 10000, concurrency at least 1, and held and report JSON objects';
+  END IF;
+
+  CALL `postbox`.queue_begin();
+  BEGIN
+    DECLARE EXIT HANDLER FOR SQLEXCEPTION BEGIN ROLLBACK; RESIGNAL; END;
+
+    CALL `postbox`.queue_lock(who);
+    CALL `postbox`.queue_finish(caller, json_extract(report, '$.done'));
+
+    SELECT c.lease_ms, c.is_paused, c.refuses_commit OR json_contains(report, '{"strict": true}'),
+      w.seen_at > utc_timestamp(6) - INTERVAL 900000 MICROSECOND
+    INTO term_ms, paused, refuses, is_fresh
+    FROM `postbox`.queue_consumer c
+    LEFT JOIN `postbox`.queue_worker w ON w.consumer = c.consumer AND w.id = caller
+    WHERE c.consumer = who;
+
+    -- A busy worker calls many times a second. About one call per second stores a heartbeat and compares `held`.
+    IF max > 0 AND is_fresh THEN
+      CALL `postbox`.queue_sweep(who, NULL, '{}');
+    ELSE
+      CALL `postbox`.queue_heartbeat(who, caller, name, concurrency, held);
+      CALL `postbox`.queue_sweep(who, caller, held);
+    END IF;
+
+    IF NOT paused THEN
+      CALL `postbox`.queue_lease_due(who, caller, concurrency - json_length(held), max, batch, term_ms, picked);
+    END IF;
+
+    COMMIT;
+
+    CALL `postbox`.queue_find_lost(json_extract(report, '$.with_transaction'), TRUE, lost);
+    CALL `postbox`.queue_find_lost(json_extract(report, '$.without_transaction'), FALSE, lost);
+
+    -- The reply has its own transaction, because a slow client must not hold the lock.
+    CALL `postbox`.queue_begin();
+
+    IF json_contains(report, '{"until_empty": true}') AND picked = '' AND json_length(held) = 0 THEN
+      SELECT paused
+        OR NOT EXISTS (
+          SELECT 1
+          FROM `postbox`.queue_lane l
+          WHERE l.consumer = who AND l.due_at <= utc_timestamp(6) + INTERVAL 100000 MICROSECOND
+        )
+        AND NOT EXISTS (
+          SELECT 1
+          FROM `postbox`.queue_lease s
+          WHERE s.consumer = who
+            AND (
+              s.state <> 'open'
+              OR s.outcome IS NOT NULL
+              OR s.is_overdue AND s.started_by IS NULL AND s.expires_at > utc_timestamp(6)
+            )
+        )
+      INTO drained;
+    END IF;
+
+    SET summary = concat(
+      '{"lost": ', lost, ', "is_drained": ', IF(drained, 'true', 'false'), ', "lease_ms": ', greatest(term_ms, 3000), '}'
+    );
+
+    SELECT IF(p.n = 1, NULL, `postbox`.queue_uuid(s.id)) AS lease,
+      IF(p.n = 1, NULL, `postbox`.queue_uuid(e.event_id)) AS event_id,
+      e.event_type, e.aggregate_type, e.aggregate_id, e.aggregate_seq, e.schema_version,
+      e.content_type, e.headers, e.payload, e.topic, e.attempts, e.received_at,
+      refuses AS refuses_commit,
+      IF(p.n = 1, summary, NULL) AS status
+    FROM JSON_TABLE(
+      concat('[["", 0]', picked, ']'),
+      '$[*]' COLUMNS (n FOR ORDINALITY, lane char(32) PATH '$[0]', id bigint PATH '$[1]')
+    ) p
+    LEFT JOIN `postbox`.queue e FORCE INDEX (PRIMARY) ON e.consumer = who AND e.lane = unhex(p.lane) AND e.id = p.id
+    LEFT JOIN `postbox`.queue_lane l FORCE INDEX (PRIMARY) ON l.consumer = who AND l.lane = e.lane
+    LEFT JOIN `postbox`.queue_lease s ON s.id = l.lease AND s.worker = caller
+    WHERE p.n = 1 OR s.id IS NOT NULL
+    ORDER BY p.n;
+
+    COMMIT;
+  END;
+END;;
+
+DELIMITER ;
+
+DELIMITER ;;
+
+-- Counts a conflict against the first event of a lease, and returns that event's total.
+CREATE PROCEDURE `postbox`.queue_count_conflict(lease_id binary(16), OUT total bigint)
+MODIFIES SQL DATA
+BEGIN
+  DECLARE who varbinary(255);
+  DECLARE this binary(16);
+  DECLARE first_id bigint;
+  DECLARE CONTINUE HANDLER FOR NOT FOUND BEGIN END;
+
+  SET total = 1;
+
+  CALL `postbox`.queue_begin();
+  BEGIN
+    DECLARE EXIT HANDLER FOR SQLEXCEPTION BEGIN ROLLBACK; RESIGNAL; END;
+
+    SELECT l.consumer, l.lane, l.head INTO who, this, first_id
+    FROM `postbox`.queue_lane l FORCE INDEX (queue_lane_lease)
+    WHERE l.lease = lease_id
+    LIMIT 1;
+
+    IF who IS NOT NULL THEN
+      CALL `postbox`.queue_lock(who);
+
+      UPDATE `postbox`.queue
+      SET conflicts = conflicts + 1
+      WHERE consumer = who AND lane = this AND id = first_id;
+
+      SELECT e.conflicts INTO total
+      FROM `postbox`.queue e
+      WHERE e.consumer = who AND e.lane = this AND e.id = first_id;
+    END IF;
+
+    COMMIT;
+  END;
+END;;
+
+-- Names the server's timeout that may have ended a lease's transaction. Drivers report only a closed connection.
+CREATE PROCEDURE `postbox`.queue_timeout_hint(lease_id binary(16), OUT note text CHARACTER SET utf8mb4)
+READS SQL DATA
+BEGIN
+  DECLARE age bigint;
+
+  -- Only MariaDB has these two variables, and MySQL would refuse a routine that names them.
+  SET @postbox_idle = 0, @postbox_idle_write = 0;
+  IF locate('MariaDB', version()) THEN
+    PREPARE postbox_timeouts
+      FROM 'SET @postbox_idle = @@idle_transaction_timeout, @postbox_idle_write = @@idle_write_transaction_timeout';
+    EXECUTE postbox_timeouts;
+    DEALLOCATE PREPARE postbox_timeouts;
+  END IF;
+
+  CALL `postbox`.queue_begin();
+
+  SELECT max(timestampdiff(SECOND, s.taken_at, utc_timestamp(6))) INTO age
+  FROM `postbox`.queue_lease s
+  WHERE s.id = lease_id;
+
+  COMMIT;
+
+  SET note = concat(
+    'the handler ran for longer than the server''s ',
+    CASE
+      WHEN @postbox_idle_write BETWEEN 1 AND age THEN 'idle_write_transaction_timeout'
+      WHEN @postbox_idle BETWEEN 1 AND age THEN 'idle_transaction_timeout'
+      WHEN @@wait_timeout <= age THEN 'wait_timeout'
+    END,
+    '; hint: make slow calls in a handler without a transaction, or raise that setting'
+  );
+END;;
+
+-- Like end_lease(), but chooses the outcome. `code` is the error's SQLSTATE or empty, and `number` its number or 0. The
+-- kinds:
+--
+--   not_begun  The handler never began.
+--   ended      The handler ended its transaction.
+--   stale      An ORM's optimistic lock failed.
+--   later      The handler asked to run again after `seconds`.
+--   permanent  The handler raised the permanent error.
+--   unhandled  The worker has no handler.
+--   error      Any other failure of a handler with a transaction.
+--   external   Any other failure of a handler without one.
+--
+-- Selects `outcome` and `note`. The worker logs the error unless they are `deferred` and null.
+CREATE PROCEDURE `postbox`.fail_lease(
+  lease   varchar(37) CHARACTER SET utf8mb4,
+  kind    varbinary(10),
+  code    blob,
+  number  int,
+  reason  longtext CHARACTER SET utf8mb4,
+  seconds double
+)
+MODIFIES SQL DATA
+SQL SECURITY INVOKER
+BEGIN
+  DECLARE lease_id binary(16) DEFAULT `postbox`.id_of(lease);
+  DECLARE outcome varchar(10) CHARACTER SET utf8mb4 DEFAULT 'deferred';
+  DECLARE note text CHARACTER SET utf8mb4;
+  DECLARE delay double DEFAULT 0.02;
+  DECLARE total bigint;
+
+  -- After a deadlock, or MariaDB's conflict under snapshot isolation, the server has ended the transaction by itself.
+  DECLARE is_rolled_back boolean DEFAULT (number IN (1213, 1020)) IS TRUE;
+
+  IF (kind IN ('not_begun', 'ended', 'stale', 'later', 'permanent', 'unhandled', 'error', 'external')) IS NOT TRUE THEN
+    SIGNAL SQLSTATE 'PB012' SET MYSQL_ERRNO = 30012,
+      MESSAGE_TEXT = 'the kind is unknown';
+
+  ELSEIF kind = 'not_begun' THEN
+    BEGIN END;
+
+  ELSEIF kind = 'external' THEN
+    -- Nothing was rolled back, so no retry is free.
+    SET outcome = 'failed';
+
+  ELSEIF (kind = 'ended' OR code = 'PB014' OR number = 30014) AND NOT is_rolled_back THEN
+    SET outcome = 'ended';
+
+  ELSEIF is_rolled_back OR code = '40001' THEN
+    -- Another transaction has won, so this never uses an attempt. is_drained() still waits for the longer delay.
+    CALL `postbox`.queue_count_conflict(lease_id, total);
+    SET delay = IF(total < 50, delay, 0.1),
+      note = IF(total MOD 50 = 0, concat('the event has had ', total, ' conflicts'), NULL);
+
+  ELSEIF kind = 'stale' THEN
+    -- The handler may expect a version that never returns, so each attempt has only five free retries.
+    CALL `postbox`.queue_count_conflict(lease_id, total);
+    SET outcome = IF(total MOD 6 = 0, 'failed', 'deferred');
+
+  ELSEIF kind = 'later' THEN
+    SET delay = least(greatest(coalesce(seconds, 0), 0), 2592000);
+
+  ELSEIF kind = 'permanent' THEN
+    SET outcome = 'dead';
+
+  ELSEIF kind = 'unhandled' THEN
+    SET outcome = 'unhandled';
+
+  ELSE
+    SET outcome = 'failed';
+    CALL `postbox`.queue_timeout_hint(lease_id, note);
+  END IF;
+
+  CALL `postbox`.end_lease(lease, outcome, coalesce(concat(left(reason, 3700), '; ', note), reason, note), delay);
+
+  SELECT outcome, note;
+END;;
+
+DELIMITER ;
+
 CREATE TABLE IF NOT EXISTS `postbox`.migration (part varchar(32), version int, checksum char(16) NOT NULL,
   compatible_from int NOT NULL, applied_at datetime NOT NULL, PRIMARY KEY (part, version)) ENGINE = InnoDB;
 INSERT INTO `postbox`.migration (part, version, checksum, compatible_from, applied_at)
-  VALUES ('queue', 5, '2324f02c6a7c489f', 1, utc_timestamp()) ON DUPLICATE KEY UPDATE version = version;
+  VALUES ('queue', 5, '91b87b8cab6d2795', 1, utc_timestamp()) ON DUPLICATE KEY UPDATE version = version;
 COMMIT;
 -- compatible-from: 1
 -- take() and dispatch() close each other's leases, by one retry policy, and record the events that they ignore.

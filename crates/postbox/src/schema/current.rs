@@ -17,7 +17,7 @@ pub const POSTGRES: &[Files] = &[
     (
         "queue",
         files!("postgres/queue": "tables", "enqueue", "outcomes", "lease", "take", "dispatch", "consumers",
-            "declare", "operations"),
+            "declare", "report", "failures", "operations"),
     ),
 ];
 
@@ -28,7 +28,7 @@ pub const MYSQL: &[Files] = &[
     (
         "queue",
         files!("mysql/queue": "tables", "enqueue", "outcomes", "lease", "take", "dispatch", "consumers",
-            "declare", "operations"),
+            "declare", "report", "failures", "operations"),
     ),
 ];
 

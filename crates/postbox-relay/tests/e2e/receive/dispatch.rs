@@ -82,7 +82,7 @@ fn sequence_order_passes_over_unlisted_types(server: Server) {
 fn the_commit_policy_changes_only_when_it_is_set(server: Server) {
     let shop = Shop::direct(server, "");
     for (key, refuses) in
-        [("", true), ("handler_commit = 'allow'", false), ("", false), ("handler_commit = 'refuse'", true)]
+        [("", false), ("handler_commit = 'refuse'", true), ("", true), ("handler_commit = 'allow'", false)]
     {
         shop.configure("sink = 'queue'", &format!("from = 'queue'\n{key}"));
         shop.folder.ok(&["migrate"]);

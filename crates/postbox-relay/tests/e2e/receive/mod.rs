@@ -10,6 +10,7 @@ mod erase;
 mod operations;
 mod protocol;
 mod queue;
+mod reports;
 mod scenarios;
 mod setups;
 mod worker;

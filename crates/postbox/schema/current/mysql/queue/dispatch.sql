@@ -1,4 +1,5 @@
--- How the libraries' workers get their leases. lease.sql has the calls around each handler.
+-- How the libraries' workers get their leases. report.sql extends dispatch(), and lease.sql has the calls around each
+-- handler.
 --
 --   CALL dispatch(..)       at least once a second
 --   CALL leave_queue(..)    at shutdown

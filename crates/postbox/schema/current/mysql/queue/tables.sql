@@ -22,7 +22,7 @@ CREATE TABLE {schema}.queue_consumer (
   is_paused      boolean        NOT NULL DEFAULT FALSE,
 
   -- The server cannot refuse a handler's own commit. A library does that where it sees the call.
-  refuses_commit boolean        NOT NULL DEFAULT TRUE,
+  refuses_commit boolean        NOT NULL DEFAULT FALSE,
   event_types    mediumtext CHARACTER SET utf8mb4,  -- a JSON array, or null for all types
 
   -- The rules by which the receiver finds an event's fields in a message: `whole` or `legacy`. They decide ids and
@@ -133,6 +133,7 @@ CREATE TABLE {schema}.queue (
   payload        longblob,
   last_outcome   varbinary(9),                           -- `abandoned`, `unhandled`, or null for any other
   is_in_pieces   boolean        NOT NULL DEFAULT FALSE,  -- the headers and the payload are in queue_piece
+  conflicts      bigint         NOT NULL DEFAULT 0,      -- see fail_lease()
 
   PRIMARY KEY (consumer, lane, id),
   KEY queue_state (consumer, state, lane, aggregate_seq, id),

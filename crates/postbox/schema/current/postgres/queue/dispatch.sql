@@ -1,4 +1,5 @@
--- How the libraries' workers get their leases. lease.sql has the calls around each handler.
+-- How the libraries' workers get their leases. report.sql extends dispatch(), and lease.sql has the calls around each
+-- handler.
 --
 --   CALL dispatch(..)       at least once a second
 --   CALL leave_queue(..)    at shutdown
@@ -222,6 +223,11 @@ BEGIN
     RAISE EXCEPTION 'there is no consumer %', quote_nullable(consumer)
       USING ERRCODE = 'PB011',
       HINT = 'Use the name of a table [receive.NAME], and run `postbox migrate` with that configuration.';
+  END IF;
+
+  -- dispatch_leases() sets this for a strict worker.
+  IF current_setting('postbox.strict', true) = 'on' THEN
+    policy.refuses_commit := true;
   END IF;
 
   SELECT w.seen_at, w.due_from INTO seen_at, due_from

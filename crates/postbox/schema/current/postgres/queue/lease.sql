@@ -52,6 +52,29 @@ BEGIN
   RETURN true;
 END $body$;
 
+-- For a handler that has made its transaction read-only. That setting ends with the worker's savepoint, which the commit
+-- releases before it runs the query of a holdable cursor. If that query fails, so does the commit.
+CREATE FUNCTION {schema}.queue_finish_at_commit(lease text)
+RETURNS void
+LANGUAGE plpgsql
+AS $body$
+DECLARE
+  earlier text;
+BEGIN
+  -- These are the guard of begin_lease(), and the cursor that this function has left in the session before.
+  FOR earlier IN
+    SELECT c.name
+    FROM pg_catalog.pg_cursors c
+    WHERE c.name IN ('postbox_handler', 'postbox_finish')
+  LOOP
+    EXECUTE 'CLOSE ' || earlier;
+  END LOOP;
+
+  PERFORM set_config('postbox.finishes_at_commit', 'on', true);
+  EXECUTE $cursor$DECLARE postbox_finish NO SCROLL CURSOR WITH HOLD FOR SELECT {schema}.finish_lease($cursor$
+    || quote_literal(lease) || ')';
+END $body$;
+
 -- Call this after the handler has returned, and then commit. Returns false if the handler has committed by itself, so
 -- that its writes were not atomic. Raises an error if the handler's transaction was rolled back.
 CREATE FUNCTION {schema}.finish_lease(lease text)
@@ -62,6 +85,7 @@ AS $body$
 DECLARE
   address   tid := nullif(current_setting('postbox.lease_row', true), '');
   guard     refcursor := 'postbox_handler';
+  at_commit boolean := current_setting('postbox.finishes_at_commit', true) IS NOT DISTINCT FROM 'on';
   is_intact boolean;
   refuses   boolean;
 BEGIN
@@ -71,6 +95,9 @@ BEGIN
     FROM {schema}.queue_lease s
     WHERE s.id = lease::uuid AND s.state = 'started'
     FOR UPDATE;
+  ELSIF current_setting('transaction_read_only') = 'on' AND NOT at_commit THEN
+    PERFORM {schema}.queue_finish_at_commit(lease);
+    RETURN true;
   END IF;
 
   UPDATE {schema}.queue_lease s
@@ -83,7 +110,7 @@ BEGIN
       HINT = 'A handler must not commit or roll back. To undo its writes, let it fail.';
   END IF;
 
-  IF refuses AND is_intact THEN
+  IF refuses AND is_intact AND NOT at_commit THEN
     CLOSE guard;
   END IF;
   RETURN is_intact;

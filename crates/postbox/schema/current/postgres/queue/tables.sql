@@ -17,7 +17,7 @@ CREATE TABLE {schema}.queue_consumer (
   lease_ms       bigint  NOT NULL CHECK (lease_ms >= 1),          -- the time allowed between take() and complete()
   dead_blocks    boolean NOT NULL,                                -- a dead event blocks its lane
   is_paused      boolean NOT NULL DEFAULT false,
-  refuses_commit boolean NOT NULL DEFAULT true,                   -- a handler's own COMMIT fails; see begin_lease()
+  refuses_commit boolean NOT NULL DEFAULT false,                  -- a handler's own COMMIT fails; see begin_lease()
   event_types    text,                                            -- a JSON array, or null for all types
 
   -- The rules by which the receiver finds an event's fields. They decide ids and lanes, so a consumer keeps the rules
@@ -125,6 +125,7 @@ CREATE TABLE {schema}.queue (
   error          text,
   payload        bytea,
   last_outcome   text,                           -- of its last lease: `abandoned`, `unhandled`, or null for any other
+  conflicts      bigint      NOT NULL DEFAULT 0, -- see fail_lease()
   PRIMARY KEY (consumer, lane, id)
 ) WITH (autovacuum_vacuum_scale_factor = 0.02);
 
@@ -179,7 +180,7 @@ CREATE TABLE {schema}.queue_lease (
   error          text,
   worker         uuid,                                 -- null for a lease from take()
   taken_at       timestamptz NOT NULL DEFAULT now(),
-  refuses_commit boolean     NOT NULL DEFAULT false,   -- dispatch() copies it from the consumer's policy
+  refuses_commit boolean     NOT NULL DEFAULT false,   -- the consumer's policy, or the worker is strict
   is_trial       boolean     NOT NULL DEFAULT false,   -- its event was abandoned before; see queue_lease_due()
   started_by     xid8                                  -- the transaction that called begin_lease()
 ) WITH (autovacuum_vacuum_scale_factor = 0, autovacuum_vacuum_threshold = 5000, vacuum_truncate = false);

@@ -1,0 +1,176 @@
+-- The libraries' one periodic call. It is dispatch(), together with all else that a worker has to report or to ask.
+--
+-- It repeats parts of dispatch() and is_drained(). A procedure cannot use what another selects, and those two cannot be
+-- replaced while older workers call them.
+
+DELIMITER ;;
+
+-- Completes the leases of handlers without a transaction. A lease that has ended meanwhile stays as it is.
+CREATE PROCEDURE {schema}.queue_finish(caller binary(16), leases mediumtext CHARACTER SET utf8mb4)
+MODIFIES SQL DATA
+BEGIN
+  DECLARE lease_id binary(16);
+  DECLARE remaining int DEFAULT json_length(leases);
+
+  -- A join could scan the table, and wait for a handler's lock.
+  WHILE remaining > 0 DO
+    SET remaining = remaining - 1;
+    SET lease_id = {schema}.id_of(json_unquote(json_extract(leases, concat('$[', remaining, ']'))));
+
+    UPDATE {schema}.queue_lease
+    SET state = 'done', ended_at = utc_timestamp(6)
+    WHERE id = lease_id AND worker = caller AND state = 'open' AND outcome IS NULL;
+  END WHILE;
+END;;
+
+-- Appends to the JSON array `lost` those of the running leases that have been closed, or have lost their transaction.
+CREATE PROCEDURE {schema}.queue_find_lost(
+  leases          mediumtext CHARACTER SET utf8mb4,
+  has_transaction boolean,
+  INOUT lost      mediumtext CHARACTER SET utf8mb4
+)
+READS SQL DATA
+BEGIN
+  DECLARE lease varchar(37) CHARACTER SET utf8mb4;
+  DECLARE lease_id binary(16);
+  DECLARE is_lost boolean;
+  DECLARE remaining int DEFAULT json_length(leases);
+
+  WHILE remaining > 0 DO
+    SET remaining = remaining - 1;
+    SET lease = json_unquote(json_extract(leases, concat('$[', remaining, ']')));
+    SET lease_id = {schema}.id_of(lease);
+
+    -- An uncommitted read shows what begin_lease() wrote, until that is rolled back.
+    SET TRANSACTION ISOLATION LEVEL READ UNCOMMITTED;
+    START TRANSACTION;
+
+    SELECT count(*) = 0 INTO is_lost
+    FROM {schema}.queue_lease s
+    WHERE s.id = lease_id AND (s.started_by IS NOT NULL OR NOT has_transaction);
+
+    COMMIT;
+
+    IF is_lost THEN
+      SET lost = json_array_append(lost, '$', lease);
+    END IF;
+  END WHILE;
+END;;
+
+-- Takes the arguments of dispatch(), and `report`, a JSON object whose keys are all optional:
+--
+--   done                 The leases whose handlers have succeeded without a transaction.
+--   with_transaction     Running leases, which are lost if their transaction is gone.
+--   without_transaction  Running leases, which are lost if they have ended.
+--   until_empty          True to ask for `is_drained`.
+--   strict               True to refuse a handler's own commit, whatever the consumer's policy is.
+--
+-- Selects the rows of dispatch() with the further column `status`, after a first row in which only that column counts.
+-- It is a JSON object with `lost`, `is_drained`, and `lease_ms`, for which the worker's leases are safe without another
+-- call.
+CREATE PROCEDURE {schema}.dispatch_leases(
+  consumer    varchar(256) CHARACTER SET utf8mb4,
+  worker      varchar(37) CHARACTER SET utf8mb4,
+  name        text CHARACTER SET utf8mb4,
+  concurrency int,
+  held        mediumtext CHARACTER SET utf8mb4,
+  max         int,
+  batch       int,
+  report      mediumtext CHARACTER SET utf8mb4
+)
+MODIFIES SQL DATA
+BEGIN
+  DECLARE who varbinary(1024) DEFAULT consumer;
+  DECLARE caller binary(16) DEFAULT {schema}.id_of(worker);
+  DECLARE picked longtext CHARACTER SET utf8mb4 DEFAULT '';
+  DECLARE lost, summary mediumtext CHARACTER SET utf8mb4 DEFAULT '[]';
+  DECLARE term_ms bigint;
+  DECLARE paused, refuses, is_fresh, drained boolean DEFAULT FALSE;
+
+  IF (
+    max BETWEEN 0 AND 10000 AND batch BETWEEN 1 AND 10000 AND concurrency >= 1
+    AND json_valid(held) AND json_valid(report)
+  ) IS NOT TRUE THEN
+    SIGNAL SQLSTATE 'PB012' SET MYSQL_ERRNO = 30012,
+      MESSAGE_TEXT = 'max must be 0 to 10000, batch 1 to 10000, concurrency at least 1, and held and report JSON objects';
+  END IF;
+
+  CALL {schema}.queue_begin();
+  BEGIN
+    DECLARE EXIT HANDLER FOR SQLEXCEPTION BEGIN ROLLBACK; RESIGNAL; END;
+
+    CALL {schema}.queue_lock(who);
+    CALL {schema}.queue_finish(caller, json_extract(report, '$.done'));
+
+    SELECT c.lease_ms, c.is_paused, c.refuses_commit OR json_contains(report, '{"strict": true}'),
+      w.seen_at > utc_timestamp(6) - INTERVAL 900000 MICROSECOND
+    INTO term_ms, paused, refuses, is_fresh
+    FROM {schema}.queue_consumer c
+    LEFT JOIN {schema}.queue_worker w ON w.consumer = c.consumer AND w.id = caller
+    WHERE c.consumer = who;
+
+    -- A busy worker calls many times a second. About one call per second stores a heartbeat and compares `held`.
+    IF max > 0 AND is_fresh THEN
+      CALL {schema}.queue_sweep(who, NULL, '{}');
+    ELSE
+      CALL {schema}.queue_heartbeat(who, caller, name, concurrency, held);
+      CALL {schema}.queue_sweep(who, caller, held);
+    END IF;
+
+    IF NOT paused THEN
+      CALL {schema}.queue_lease_due(who, caller, concurrency - json_length(held), max, batch, term_ms, picked);
+    END IF;
+
+    COMMIT;
+
+    CALL {schema}.queue_find_lost(json_extract(report, '$.with_transaction'), TRUE, lost);
+    CALL {schema}.queue_find_lost(json_extract(report, '$.without_transaction'), FALSE, lost);
+
+    -- The reply has its own transaction, because a slow client must not hold the lock.
+    CALL {schema}.queue_begin();
+
+    IF json_contains(report, '{"until_empty": true}') AND picked = '' AND json_length(held) = 0 THEN
+      SELECT paused
+        OR NOT EXISTS (
+          SELECT 1
+          FROM {schema}.queue_lane l
+          WHERE l.consumer = who AND l.due_at <= utc_timestamp(6) + INTERVAL 100000 MICROSECOND
+        )
+        AND NOT EXISTS (
+          SELECT 1
+          FROM {schema}.queue_lease s
+          WHERE s.consumer = who
+            AND (
+              s.state <> 'open'
+              OR s.outcome IS NOT NULL
+              OR s.is_overdue AND s.started_by IS NULL AND s.expires_at > utc_timestamp(6)
+            )
+        )
+      INTO drained;
+    END IF;
+
+    SET summary = concat(
+      '{"lost": ', lost, ', "is_drained": ', IF(drained, 'true', 'false'), ', "lease_ms": ', greatest(term_ms, 3000), '}'
+    );
+
+    SELECT IF(p.n = 1, NULL, {schema}.queue_uuid(s.id)) AS lease,
+      IF(p.n = 1, NULL, {schema}.queue_uuid(e.event_id)) AS event_id,
+      e.event_type, e.aggregate_type, e.aggregate_id, e.aggregate_seq, e.schema_version,
+      e.content_type, e.headers, e.payload, e.topic, e.attempts, e.received_at,
+      refuses AS refuses_commit,
+      IF(p.n = 1, summary, NULL) AS status
+    FROM JSON_TABLE(
+      concat('[["", 0]', picked, ']'),
+      '$[*]' COLUMNS (n FOR ORDINALITY, lane char(32) PATH '$[0]', id bigint PATH '$[1]')
+    ) p
+    LEFT JOIN {schema}.queue e FORCE INDEX (PRIMARY) ON e.consumer = who AND e.lane = unhex(p.lane) AND e.id = p.id
+    LEFT JOIN {schema}.queue_lane l FORCE INDEX (PRIMARY) ON l.consumer = who AND l.lane = e.lane
+    LEFT JOIN {schema}.queue_lease s ON s.id = l.lease AND s.worker = caller
+    WHERE p.n = 1 OR s.id IS NOT NULL
+    ORDER BY p.n;
+
+    COMMIT;
+  END;
+END;;
+
+DELIMITER ;

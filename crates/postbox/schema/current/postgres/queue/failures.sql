@@ -1,0 +1,121 @@
+-- Decides what a handler's failure means for its lease, so that all libraries agree.
+
+-- Counts a conflict against the first event of an open lease, and returns that event's total.
+CREATE FUNCTION {schema}.queue_count_conflict(lease uuid)
+RETURNS bigint
+LANGUAGE plpgsql
+SET enable_seqscan = off
+SET lock_timeout = '5s'
+AS $body$
+DECLARE
+  taken record;
+  total bigint;
+BEGIN
+  SELECT s.consumer, s.lanes[1] AS lane, s.firsts[1] AS first INTO taken
+  FROM {schema}.queue_lease s
+  WHERE s.id = lease AND s.state = 'open';
+
+  UPDATE {schema}.queue e
+  SET conflicts = e.conflicts + 1
+  WHERE e.consumer = taken.consumer AND e.lane = taken.lane AND e.id = taken.first
+  RETURNING e.conflicts INTO total;
+
+  RETURN coalesce(total, 1);
+END $body$;
+
+-- Names the server's timeout that may have ended a lease's transaction. Most drivers report only a closed connection.
+CREATE FUNCTION {schema}.queue_timeout_hint(lease uuid, code text)
+RETURNS text
+LANGUAGE sql
+SET enable_seqscan = off
+AS $body$
+  SELECT format(
+    'the handler ran for longer than the server''s %s; hint: make slow calls in a handler without a transaction, or '
+      || 'raise that setting',
+    t.setting)
+  FROM (VALUES ('idle_in_transaction_session_timeout', '25P03'), ('transaction_timeout', '25P04')) t (setting, code)
+  WHERE t.code = $2 OR nullif(current_setting(t.setting, true), '0')::interval <= (
+    SELECT clock_timestamp() - s.taken_at
+    FROM {schema}.queue_lease s
+    WHERE s.id = $1 AND s.state = 'open')
+  LIMIT 1
+$body$;
+
+-- Like end_lease(), but chooses the outcome. `code` is the error's SQLSTATE, or empty. Only MySQL uses `number`. The kinds:
+--
+--   not_begun  the handler never began
+--   ended      the handler ended its transaction
+--   stale      an ORM's optimistic lock failed
+--   later      the handler asked to run again after `seconds`
+--   permanent  the handler raised the permanent error
+--   unhandled  the worker has no handler
+--   error      any other failure of a handler with a transaction
+--   external   any other failure of a handler without one
+--
+-- The worker logs the error unless `outcome` is `deferred` and `note` is null.
+CREATE PROCEDURE {schema}.fail_lease(
+  lease         text,
+  kind          text,
+  code          text,
+  number        integer,
+  reason        text,
+  seconds       double precision,
+  INOUT outcome text DEFAULT NULL,
+  INOUT note    text DEFAULT NULL
+)
+LANGUAGE plpgsql
+AS $body$
+DECLARE
+  delay     double precision := 0.02;
+  conflicts bigint;
+BEGIN
+  COMMIT;
+  SET TRANSACTION ISOLATION LEVEL READ COMMITTED;
+
+  -- The commit of end_lease() flushes this transaction too.
+  SET LOCAL synchronous_commit = off;
+
+  IF (kind IN ('not_begun', 'ended', 'stale', 'later', 'permanent', 'unhandled', 'error', 'external')) IS NOT TRUE THEN
+    RAISE EXCEPTION 'the kind % is unknown', quote_nullable(kind)
+      USING ERRCODE = 'PB012';
+
+  ELSIF kind = 'not_begun' THEN
+    outcome := 'deferred';
+
+  ELSIF kind = 'external' THEN
+    -- Nothing was rolled back, so no retry is free.
+    outcome := 'failed';
+
+  ELSIF kind = 'ended' OR code = 'PB014' THEN
+    outcome := 'ended';
+
+  ELSIF code IN ('40001', '40P01') THEN
+    -- Another transaction has won, so this never uses an attempt. is_drained() still waits for the longer delay.
+    outcome := 'deferred';
+    conflicts := {schema}.queue_count_conflict(lease::uuid);
+    delay := CASE WHEN conflicts < 50 THEN delay ELSE 0.1 END;
+    note := CASE WHEN conflicts % 50 = 0 THEN format('the event has had %s conflicts', conflicts) END;
+
+  ELSIF kind = 'stale' THEN
+    -- The handler may expect a version that never returns, so each attempt has only five free retries.
+    conflicts := {schema}.queue_count_conflict(lease::uuid);
+    outcome := CASE WHEN conflicts % 6 = 0 THEN 'failed' ELSE 'deferred' END;
+
+  ELSIF kind = 'later' THEN
+    outcome := 'deferred';
+    delay := least(greatest(seconds, 0), 2592000);
+
+  ELSIF kind = 'permanent' THEN
+    outcome := 'dead';
+
+  ELSIF kind = 'unhandled' THEN
+    outcome := 'unhandled';
+
+  ELSE
+    outcome := 'failed';
+    note := {schema}.queue_timeout_hint(lease::uuid, code);
+  END IF;
+
+  reason := coalesce(left(reason, 3700) || '; ' || note, reason, note);
+  CALL {schema}.end_lease(lease, outcome, reason, delay);
+END $body$;

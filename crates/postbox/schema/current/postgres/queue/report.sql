@@ -1,0 +1,94 @@
+-- The libraries' one periodic call. It is dispatch(), together with all else that a worker has to report or to ask.
+
+-- Completes the leases of handlers without a transaction. A lease that has ended meanwhile stays as it is.
+CREATE FUNCTION {schema}.queue_finish(worker uuid, leases jsonb)
+RETURNS void
+LANGUAGE plpgsql
+SET enable_seqscan = off
+SET enable_bitmapscan = off
+SET jit = off
+SET plan_cache_mode = force_generic_plan
+SET lock_timeout = '5s'
+AS $body$
+#variable_conflict use_variable
+DECLARE
+  ids uuid[] := ARRAY(SELECT jsonb_array_elements_text(leases)::uuid);
+BEGIN
+  UPDATE {schema}.queue_lease s
+  SET state = 'done', ended_at = clock_timestamp()
+  WHERE s.id = ANY (ids) AND s.state = 'open' AND s.worker = worker;
+END $body$;
+
+-- Takes the arguments of dispatch(), and `report`, a JSON object whose keys are all optional:
+--
+--   done                 the leases whose handlers have succeeded without a transaction
+--   with_transaction     running leases, which are lost if their transaction is gone
+--   without_transaction  running leases, which are lost if they have ended
+--   until_empty          true to ask for `is_drained`
+--   strict               true to refuse a handler's own commit, whatever the consumer's policy is
+--
+-- `events` is as in dispatch(). `status` is a JSON object with `lost`, `is_drained`, and `lease_ms`, for which the
+-- worker's leases are safe without another call.
+CREATE PROCEDURE {schema}.dispatch_leases(
+  consumer     text,
+  worker       text,
+  name         text,
+  concurrency  integer,
+  held         text,
+  max          integer,
+  batch        integer,
+  report       text,
+  INOUT events text DEFAULT NULL,
+  INOUT status text DEFAULT NULL
+)
+LANGUAGE plpgsql
+AS $body$
+#variable_conflict use_variable
+DECLARE
+  given   jsonb := report;
+  lease   text;
+  is_lost boolean;
+  lost    text[] := '{}';
+  drained boolean := false;
+BEGIN
+  IF jsonb_array_length(given -> 'with_transaction') > 0 THEN
+    FOREACH lease IN ARRAY ARRAY(SELECT jsonb_array_elements_text(given -> 'with_transaction')) LOOP
+      CALL {schema}.check_lease(lease, is_lost);
+      lost := CASE WHEN is_lost THEN lost || lease ELSE lost END;
+    END LOOP;
+  END IF;
+
+  COMMIT;
+  SET TRANSACTION ISOLATION LEVEL READ COMMITTED;
+
+  -- A completion must be durable before the aggregate's next event runs. All else can be repeated, as in dispatch().
+  IF jsonb_array_length(given -> 'done') > 0 THEN
+    PERFORM {schema}.queue_finish(worker::uuid, given -> 'done');
+  ELSE
+    SET LOCAL synchronous_commit = off;
+  END IF;
+
+  IF given -> 'strict' = 'true' THEN
+    SET LOCAL postbox.strict = 'on';
+  END IF;
+
+  events := {schema}.queue_dispatch(consumer, worker::uuid, name, concurrency, held, max, batch);
+
+  IF jsonb_array_length(given -> 'without_transaction') > 0 THEN
+    lost := lost || ARRAY(
+      SELECT jsonb_array_elements_text(given -> 'without_transaction')
+      EXCEPT
+      SELECT s.id::text
+      FROM {schema}.queue_lease s
+      WHERE s.consumer = consumer AND s.state = 'open');
+  END IF;
+
+  IF given -> 'until_empty' = 'true' AND events = '[]' AND held::jsonb = '{}' THEN
+    drained := {schema}.is_drained(consumer);
+  END IF;
+
+  SELECT json_build_object('lost', lost, 'is_drained', drained, 'lease_ms', greatest(c.lease_ms, 3000)) INTO status
+  FROM {schema}.queue_consumer c
+  WHERE c.consumer = consumer;
+  COMMIT;
+END $body$;
