@@ -1,23 +1,26 @@
 //! Idempotency middleware for axum: a request with an `Idempotency-Key` header runs once, and retries get the stored
 //! response. Follows IETF draft-ietf-httpapi-idempotency-key-header. See [`Receipts`] for an example.
 
+mod caller;
+mod scope;
+mod stored;
+
 use crate::transaction::{DatabaseError, Transaction, Value, sealed::Sealed};
 use crate::{Receipt, ReceiptError};
 use ::axum::body::{Body, to_bytes};
 use ::axum::extract::{FromRequestParts, OriginalUri, Request, State};
 use ::axum::http::request::Parts;
-use ::axum::http::{
-    HeaderName, HeaderValue, StatusCode,
-    header::{CONTENT_TYPE, SET_COOKIE},
-};
+use ::axum::http::{StatusCode, header::CONTENT_TYPE};
 use ::axum::middleware::Next;
 use ::axum::response::{IntoResponse, Response};
 use ::sqlx::{PgPool, Postgres};
 use base64::prelude::{BASE64_STANDARD, Engine};
+use scope::KeyScope;
 use sha2::{Digest, Sha256};
 use std::ops::{ControlFlow, Deref, DerefMut};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex, Once, PoisonError};
 use std::time::{Duration, Instant};
+use stored::StoredResponse;
 
 /// The configuration of the [`once`] middleware for one route. Cheap to clone. Create the table with
 /// `postbox migrate requests`.
@@ -40,7 +43,7 @@ use std::time::{Duration, Instant};
 ///     let user = |parts: &axum::http::request::Parts| {
 ///         parts.extensions.get::<User>().map_or(String::new(), |user| user.0.clone())
 ///     };
-///     let receipts = Receipts::new(pool, "order.place").tenant(user);
+///     let receipts = Receipts::new(pool, "order.place").tenant(user).strict(true);
 ///     Router::new().route("/orders", post(place).layer(from_fn_with_state(receipts, once)))
 /// }
 /// ```
@@ -48,10 +51,14 @@ use std::time::{Duration, Instant};
 pub struct Receipts {
     pool: PgPool,
     operation: Arc<str>,
-    tenant: Arc<dyn Fn(&Parts) -> String + Send + Sync>,
+    tenant: Option<Arc<Tenant>>,
     patience: Duration,
     schema: Option<Arc<str>>,
+    is_strict: bool,
+    warning: Arc<Once>,
 }
+
+type Tenant = dyn Fn(&Parts) -> String + Send + Sync;
 
 /// The limit of the SQL function `begin_request`.
 const KEY_BYTES_MAX: usize = 1_000;
@@ -64,19 +71,38 @@ const WAIT_MIN: Duration = Duration::from_millis(20);
 const WAIT_MAX: Duration = Duration::from_millis(250);
 /// The largest response body that is stored.
 const RESPONSE_BYTES_MAX: usize = 2 << 20;
+const PROBLEM_TYPE: &str = "application/problem+json";
 
 impl Receipts {
     /// Creates the configuration for one operation. Idempotency keys are scoped to `operation`.
     pub fn new(pool: PgPool, operation: &str) -> Receipts {
-        let tenant = Arc::new(|_: &Parts| String::new());
-        Receipts { pool, operation: operation.into(), tenant, patience: Duration::from_secs(5), schema: None }
+        Receipts {
+            pool,
+            operation: operation.into(),
+            tenant: None,
+            patience: Duration::from_secs(5),
+            schema: None,
+            is_strict: false,
+            warning: Arc::new(Once::new()),
+        }
     }
 
     /// Scopes keys to a tenant, so that no client gets another client's response. The closure typically reads an
     /// extension that your authentication layer has inserted. That layer must be outside [`once`], because a replay skips
-    /// the inner layers. [`Tx`] refuses a request whose tenant they change.
+    /// the inner layers.
+    ///
+    /// If the tenant changes during a request, or is empty although the request has credentials, the response is bound
+    /// to its caller. Only a retry with the same headers then gets it.
     pub fn tenant(mut self, tenant: impl Fn(&Parts) -> String + Send + Sync + 'static) -> Receipts {
-        self.tenant = Arc::new(tenant);
+        self.tenant = Some(Arc::new(tenant));
+        self
+    }
+
+    /// Sets whether [`Tx`] refuses a request whose tenant an inner layer has set. Without [`Receipts::tenant`], strict
+    /// mode binds the response to a request with `Authorization` or `Cookie` to its caller. The default is false, which
+    /// logs a warning in both cases.
+    pub fn strict(mut self, is_strict: bool) -> Receipts {
+        self.is_strict = is_strict;
         self
     }
 
@@ -107,8 +133,8 @@ impl Receipts {
 /// | 400 | The key is missing or longer than 1,000 bytes |
 /// | 409 | The original request is still in progress |
 /// | 413 | The request body exceeds 2 MiB |
-/// | 422 | The key was used with a different method, path, query or body |
-/// | 500 | The response body exceeds 2 MiB, the tenant changed, or the handler ended, aborted or kept its [`Tx`] |
+/// | 422 | The key was used with a different method, path, query or body, or its response is bound to another caller |
+/// | 500 | The response body exceeds 2 MiB, or the handler ended, aborted or kept its [`Tx`]; see also [`Receipts::strict`] |
 /// | 503 | The database failed or the outcome of the commit is unknown; retry with the same key |
 pub async fn once(State(receipts): State<Receipts>, request: Request, next: Next) -> Response {
     receipts.handle(request, next).await.unwrap_or_else(|problem| problem.into_response())
@@ -130,21 +156,20 @@ impl Receipts {
         let mut hash = Sha256::new();
         hash.update(format!("{} {}\n", parts.method, uri.path_and_query().map_or("", |path| path.as_str())));
         hash.update(&body);
-        let receipt = Receipt::new(&*self.operation, key, BASE64_STANDARD.encode(hash.finalize()));
-        let tenant = (self.tenant)(&parts);
-        let mut receipt = receipt.tenant(&tenant).patience(Duration::from_millis(1));
+        let receipt = Receipt::new(&*self.operation, key.as_str(), BASE64_STANDARD.encode(hash.finalize()));
+        let scope = Arc::new(KeyScope::new(self.clone(), key, parts.clone()));
+        let mut receipt = receipt.tenant(&scope.tenant).patience(Duration::from_millis(1));
         if let Some(schema) = &self.schema {
             receipt = receipt.schema(schema);
         }
 
         let tx = match self.begin(&receipt).await? {
             ControlFlow::Continue(tx) => tx,
-            ControlFlow::Break(answer) => return StoredResponse::replay(&answer),
+            ControlFlow::Break(answer) => return StoredResponse::decode(&answer)?.for_caller(&scope)?.replay(),
         };
         let slot = TransactionSlot::default();
         *slot.0.lock().unwrap_or_else(PoisonError::into_inner) = Some(tx);
-        let scope = KeyScope { receipts: self.clone(), tenant, request: parts.clone() };
-        parts.extensions.insert(scope);
+        parts.extensions.insert(scope.clone());
         parts.extensions.insert(slot.clone());
 
         let (head, body) = next.run(Request::from_parts(parts, Body::from(body))).await.into_parts();
@@ -156,7 +181,12 @@ impl Receipts {
         let mut tx = slot
             .take()
             .ok_or_else(|| internal("the handler still holds its Tx; hint: drop it before returning".into()))?;
-        receipt.finish(&mut tx, &StoredResponse::encode(&head, &body)).await?;
+
+        let mut stored = StoredResponse::of(&head, &body);
+        if scope.ends_in_doubt() {
+            stored = stored.bind(scope.caller());
+        }
+        receipt.finish(&mut tx, &stored.encode()).await?;
         tx.commit().await.map_err(|error| Problem(StatusCode::SERVICE_UNAVAILABLE, error.to_string()))?;
         Ok(Response::from_parts(head, Body::from(body)))
     }
@@ -188,46 +218,8 @@ impl Receipts {
     }
 }
 
-/// A response as stored in the `request` table.
-#[derive(serde::Serialize, serde::Deserialize)]
-struct StoredResponse {
-    status: u16,
-    headers: Vec<(String, String)>,
-    /// Base64, because the body may be binary.
-    body: String,
-}
-
-impl StoredResponse {
-    fn encode(head: &::axum::http::response::Parts, body: &[u8]) -> String {
-        // One char per byte, because header values need not be UTF-8.
-        let text = |value: &HeaderValue| value.as_bytes().iter().copied().map(char::from).collect();
-        // A session cookie must not be replayed to whoever sends the retry.
-        let stored = head.headers.iter().filter(|(name, _)| *name != SET_COOKIE);
-        let headers = stored.map(|(name, value)| (name.to_string(), text(value))).collect();
-        let stored = StoredResponse { status: head.status.as_u16(), headers, body: BASE64_STANDARD.encode(body) };
-        serde_json::to_string(&stored).expect("strings and integers serialize as JSON")
-    }
-
-    fn replay(answer: &str) -> Result<Response, Problem> {
-        let internal = |error: String| {
-            Problem(StatusCode::INTERNAL_SERVER_ERROR, format!("cannot decode the stored response: {error}"))
-        };
-        let stored: StoredResponse = serde_json::from_str(answer).map_err(|error| internal(error.to_string()))?;
-        let body = BASE64_STANDARD.decode(&stored.body).map_err(|error| internal(error.to_string()))?;
-        let mut response = Response::new(Body::from(body));
-        *response.status_mut() = StatusCode::from_u16(stored.status).map_err(|error| internal(error.to_string()))?;
-        for (name, value) in stored.headers {
-            let value: Vec<u8> = value.chars().filter_map(|byte| u8::try_from(byte).ok()).collect();
-            if let (Ok(name), Ok(value)) = (name.parse::<HeaderName>(), HeaderValue::from_bytes(&value)) {
-                response.headers_mut().append(name, value);
-            }
-        }
-        response.headers_mut().insert("idempotency-replayed", HeaderValue::from_static("true"));
-        Ok(response)
-    }
-}
-
 /// An error response of the middleware, sent as problem details (RFC 9457).
+#[derive(Debug)]
 struct Problem(StatusCode, String);
 
 impl From<ReceiptError> for Problem {
@@ -256,10 +248,12 @@ impl IntoResponse for Problem {
             _ if status.is_server_error() => "Internal error. See the service log for details.",
             _ => &detail,
         };
-        let problem =
-            serde_json::json!({"status": status.as_u16(), "title": status.canonical_reason(), "detail": detail});
-        (status, [(CONTENT_TYPE, "application/problem+json")], problem.to_string()).into_response()
+        (status, [(CONTENT_TYPE, PROBLEM_TYPE)], problem_json(status, detail)).into_response()
     }
+}
+
+fn problem_json(status: StatusCode, detail: &str) -> String {
+    serde_json::json!({"status": status.as_u16(), "title": status.canonical_reason(), "detail": detail}).to_string()
 }
 
 type PgTransaction = ::sqlx::Transaction<'static, Postgres>;
@@ -271,25 +265,6 @@ struct TransactionSlot(Arc<Mutex<Option<PgTransaction>>>);
 impl TransactionSlot {
     fn take(&self) -> Option<PgTransaction> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner).take()
-    }
-}
-
-/// The tenant under which the key was looked up, and the request as it was then.
-#[derive(Clone)]
-struct KeyScope {
-    receipts: Receipts,
-    tenant: String,
-    request: Parts,
-}
-
-impl KeyScope {
-    /// Only what the inner layers have set counts. They may also have removed a header or a path's prefix.
-    fn differs_from(&self, inner: &Parts) -> bool {
-        let mut request = self.request.clone();
-        request.headers.extend(inner.headers.clone());
-        request.extensions.extend(inner.extensions.clone());
-
-        (self.receipts.tenant)(&request) != self.tenant
     }
 }
 
@@ -305,11 +280,8 @@ impl<S: Sync> FromRequestParts<S> for Tx {
     type Rejection = (StatusCode, &'static str);
 
     async fn from_request_parts(parts: &mut Parts, _: &S) -> Result<Tx, Self::Rejection> {
-        if parts.extensions.get::<KeyScope>().is_some_and(|scope| scope.differs_from(parts)) {
-            let message = "the tenant was not known when the key was looked up, so a replay would skip authentication; \
-                           hint: add the authentication layer after postbox::axum::once";
-            tracing::error!("idempotent request failed: {message}");
-            return Err((StatusCode::INTERNAL_SERVER_ERROR, message));
+        if let Some(scope) = parts.extensions.get::<Arc<KeyScope>>() {
+            scope.check(parts).map_err(|message| (StatusCode::INTERNAL_SERVER_ERROR, message))?;
         }
 
         let slot = parts.extensions.get::<TransactionSlot>().cloned();
@@ -343,19 +315,5 @@ impl Sealed for &mut Tx {}
 impl Transaction for &mut Tx {
     async fn ask(self, sql: &str, values: &[Value<'_>]) -> Result<Option<String>, DatabaseError> {
         (&mut **self).ask(sql, values).await
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn an_answer_comes_again_byte_by_byte() {
-        let name = HeaderValue::from_bytes(b"attachment; filename=\"caf\xe9.pdf\"").unwrap();
-        let answer = Response::builder().status(201).header("content-disposition", &name).body(()).unwrap();
-        let replayed = StoredResponse::replay(&StoredResponse::encode(&answer.into_parts().0, b"\xff"))
-            .unwrap_or_else(|problem| panic!("{}", problem.1));
-        assert_eq!((replayed.status(), &replayed.headers()["content-disposition"]), (StatusCode::CREATED, &name));
     }
 }

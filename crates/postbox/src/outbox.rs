@@ -229,7 +229,9 @@ pub struct Published {
     pub destination: Option<String>,
 }
 
-fn headers_as_text<'de, D: serde::Deserializer<'de>>(deserializer: D) -> Result<BTreeMap<String, String>, D::Error> {
+pub(crate) fn headers_as_text<'de, D: serde::Deserializer<'de>>(
+    deserializer: D,
+) -> Result<BTreeMap<String, String>, D::Error> {
     let headers: BTreeMap<String, serde_json::Value> = serde::Deserialize::deserialize(deserializer)?;
     let texts = headers.into_iter().filter_map(|(name, value)| match value {
         serde_json::Value::Null => None,

@@ -1,11 +1,38 @@
 //! The shorter code samples of docs/libraries/rust.md. `DATABASE_URL` names the quick start's database.
 
-use postbox::{Event, Inbox, Outbox};
+use postbox::worker::{HandlerError, QueuedEvent, TestRelay, Worker};
+use postbox::{Event, EventId, Inbox, Outbox};
 use shop::OrderPlaced;
-use sqlx::{PgPool, PgTransaction};
+use sqlx::{PgPool, PgTransaction, Postgres};
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex};
 use std::time::{Duration, SystemTime};
 
-type Error = Box<dyn std::error::Error>;
+type Error = Box<dyn std::error::Error + Send + Sync>;
+
+/// Stands in for a mail provider, which sends one mail for each idempotency key.
+#[derive(Clone, Default)]
+struct Mailer(Arc<Mutex<BTreeMap<EventId, String>>>);
+
+impl Mailer {
+    async fn remind(&self, order: &str, idempotency_key: EventId) -> Result<(), HandlerError> {
+        self.0.lock().unwrap().insert(idempotency_key, order.into());
+        Ok(())
+    }
+
+    fn orders(&self) -> Vec<String> {
+        self.0.lock().unwrap().values().cloned().collect()
+    }
+}
+
+fn mail_worker(pool: PgPool, mailer: Mailer) -> Worker<Postgres> {
+    let remind = async move |event: QueuedEvent| mailer.remind(&event.aggregate_id, event.event_id).await;
+    Worker::new(pool, "mail").without_transaction("order.reminded", remind).concurrency(200)
+}
+
+async fn other_types(_: &mut PgTransaction<'_>, event: &QueuedEvent) -> Result<(), HandlerError> {
+    Err(HandlerError::unhandled(event))
+}
 
 async fn place(tx: &mut PgTransaction<'_>) -> Result<(), Error> {
     let seq = postbox::next_seq(&mut *tx, "order", "42").await?;
@@ -57,4 +84,21 @@ async fn a_duplicate_has_no_effect() -> Result<(), Error> {
     let invoices: i64 = count.bind(id).fetch_one(&pool).await?;
     assert_eq!(invoices, 1);
     Ok(())
+}
+
+#[tokio::test]
+async fn a_reminder_is_sent_after_an_hour() -> Result<(), HandlerError> {
+    let pool = PgPool::connect(&std::env::var("DATABASE_URL")?).await?;
+    let mailer = Mailer::default();
+    let mut tx = pool.begin().await?;
+    let mut relay = TestRelay::new(mail_worker(pool, mailer.clone()), other_types, &mut tx).await?;
+
+    place(&mut tx).await?;
+    relay.drain(&mut tx).await?;
+    assert!(mailer.orders().is_empty());
+
+    relay.advance(&mut tx, Duration::from_secs(3600)).await?;
+    relay.drain(&mut tx).await?;
+    assert_eq!(mailer.orders(), ["42"]);
+    Ok(tx.rollback().await?)
 }

@@ -28,6 +28,7 @@ struct Database {
     pool: PgPool,
     schema: String,
     is_pooled: bool,
+    is_strict: bool,
 }
 
 impl Database {
@@ -47,7 +48,10 @@ async fn main() -> Result<(), Failure> {
     let is_pooled = std::env::var("POOLER").is_ok_and(|value| value == "1");
     let options = if is_pooled { options.statement_cache_capacity(0) } else { options };
     let schema = std::env::var("SCHEMA").unwrap_or("postbox".into());
-    let database = Database { url, pool: PgPoolOptions::new().connect_lazy_with(options), schema, is_pooled };
+    let is_strict = std::env::var("STRICT").is_ok_and(|value| value == "1");
+    let pool_size = std::env::var("POOL_SIZE").map_or(Ok(10), |size| size.parse())?;
+    let pool = PgPoolOptions::new().max_connections(pool_size).connect_lazy_with(options);
+    let database = Database { url, pool, schema, is_pooled, is_strict };
 
     let (sender, mut lines) = mpsc::unbounded_channel();
     std::thread::spawn(move || std::io::stdin().lines().map_while(Result::ok).try_for_each(|line| sender.send(line)));

@@ -1,8 +1,9 @@
-//! The handler of `script`, which misuses its transaction on command.
+//! The handler of `script`, which misuses its transaction on command, and that of `call`, which has none.
 
 use futures_util::future::{BoxFuture, FutureExt, TryFutureExt};
 use postbox::worker::{HandlerError, QueuedEvent};
 use sqlx::{Acquire, AssertSqlSafe, Database, Executor, Transaction};
+use std::time::Duration;
 
 /// Reports that the handler's future was dropped, which is how Rust cancels it.
 struct Cancelled;
@@ -32,17 +33,42 @@ where
             }
             "serializable" => execute(tx, &format!("SET TRANSACTION ISOLATION LEVEL SERIALIZABLE; {sql}")).await?,
             "late" => eprintln!("late work ended"), // a task that outlives the borrowed transaction does not compile
-            "hang" => std::future::pending().await,
-            "wait" => {
-                let _report = Cancelled;
-                std::future::pending::<()>().await;
-            }
             "first" if event.attempts > 0 => break,
-            "first" => {}
-            "fail" => return Err("it failed".into()),
-            "permanent" => return Err(HandlerError::permanent("it failed")),
-            _ => panic!("unknown command {command}"),
+            _ => step(command, sql).await?,
         }
+    }
+    Ok(())
+}
+
+pub(crate) async fn call(event: QueuedEvent) -> Result<(), HandlerError> {
+    eprintln!("call {};", event.event_id);
+
+    for line in event.json::<Vec<String>>()? {
+        match line.split_once(' ').unwrap_or((&line, "")) {
+            ("first", _) if event.attempts > 0 => break,
+            (command, argument) => step(command, argument).await?,
+        }
+    }
+    Ok(())
+}
+
+/// Runs a command that needs no transaction.
+async fn step(command: &str, argument: &str) -> Result<(), HandlerError> {
+    match command {
+        "hang" => std::future::pending().await,
+        "wait" => {
+            let _report = Cancelled;
+            std::future::pending::<()>().await;
+        }
+        "until" => {
+            while !std::fs::exists(argument)? {
+                tokio::time::sleep(Duration::from_millis(50)).await;
+            }
+        }
+        "first" => {}
+        "fail" => return Err("it failed".into()),
+        "permanent" => return Err(HandlerError::permanent("it failed")),
+        _ => panic!("unknown command {command}"),
     }
     Ok(())
 }

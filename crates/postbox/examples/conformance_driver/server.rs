@@ -17,7 +17,8 @@ use std::time::Duration;
 pub(crate) async fn start(database: Database, request: &Value) -> Result<Value, Failure> {
     let tenant = |parts: &Parts| parts.headers.get("x-tenant").and_then(|id| id.to_str().ok()).unwrap_or("").into();
     let patience = Duration::from_secs_f64(serde_json::from_value(request["patience_s"].clone())?);
-    let receipts = Receipts::new(database.pool.clone(), "order.place").schema(&database.schema);
+    let receipts =
+        Receipts::new(database.pool.clone(), "order.place").schema(&database.schema).strict(database.is_strict);
     let route = post(place).layer(from_fn_with_state(receipts.tenant(tenant).patience(patience), once));
     let app = axum::Router::new().route("/orders", route).with_state(database.outbox());
     let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await?;

@@ -6,7 +6,8 @@ use base64::prelude::{BASE64_STANDARD, Engine};
 use postbox::worker::{HandlerError, Middleware, QueueDatabase, QueuedEvent, Telemetry, Worker};
 use postbox::{DatabaseError, Event, Outbox};
 use serde_json::{Value, json};
-use sqlx::{MySqlPool, MySqlTransaction, PgTransaction, Pool, Transaction};
+use sqlx::mysql::MySqlPoolOptions;
+use sqlx::{MySqlTransaction, PgTransaction, Pool, Transaction};
 use std::time::Duration;
 use tokio::sync::watch;
 
@@ -31,7 +32,8 @@ impl Middleware for Logging {
 pub(crate) async fn run(database: Database, request: Value, stop: watch::Receiver<()>) {
     let ends = request["until_empty"] == true;
     let result = if database.url.starts_with("mysql:") {
-        let pool = MySqlPool::connect_lazy(&database.url).expect("the URL is valid");
+        let options = MySqlPoolOptions::new().max_connections(database.pool.options().get_max_connections());
+        let pool = options.connect_lazy(&database.url).expect("the URL is valid");
         work(configure(pool, &database, &request), ends, stop, handle_on_mysql).await
     } else {
         let outbox = database.outbox();
@@ -67,6 +69,7 @@ fn configure<DB: QueueDatabase>(
         .schema(&database.schema)
         .concurrency(number("concurrency"))
         .batch(number("batch"))
+        .strict(database.is_strict)
         .listen(!database.is_pooled);
     for (name, value) in request.as_object().into_iter().flatten() {
         worker = match (&**name, value.as_f64().map(Duration::from_secs_f64)) {
@@ -74,6 +77,7 @@ fn configure<DB: QueueDatabase>(
             ("statement_timeout_s", Some(limit)) => worker.statement_timeout(limit),
             ("warn_after_s", Some(limit)) => worker.warn_after(limit),
             ("shutdown_timeout_s", Some(limit)) => worker.shutdown_timeout(limit),
+            ("without_transaction", _) if *value == true => worker.without_transaction("call", script::call),
             _ => worker,
         };
     }

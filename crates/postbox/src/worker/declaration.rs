@@ -1,5 +1,6 @@
 //! The options of the SQL routine `declare_consumer`. The database validates them.
 
+use super::external::External;
 use serde_json::{Map, Value};
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -20,19 +21,20 @@ use uuid::Uuid;
 #[derive(Clone, Debug)]
 #[must_use]
 pub struct Declaration {
+    event_types: Option<BTreeSet<String>>,
     options: Map<String, Value>,
 }
 
 impl Declaration {
-    /// The consumer gets these event types, and ignores all others. List every type that the handler knows.
+    /// The consumer gets these event types, and ignores all others. List every type that the handler knows. The
+    /// worker adds those of its handlers without a transaction.
     pub fn types(event_types: impl IntoIterator<Item = impl Into<String>>) -> Declaration {
-        let sorted: BTreeSet<String> = event_types.into_iter().map(Into::into).collect();
-        Declaration { options: Map::new() }.with("event_types", Value::from_iter(sorted))
+        Declaration { event_types: Some(event_types.into_iter().map(Into::into).collect()), options: Map::new() }
     }
 
     /// The consumer gets events of every type.
     pub fn all_types() -> Declaration {
-        Declaration { options: Map::new() }.with("event_types", Value::Null)
+        Declaration { event_types: None, options: Map::new() }
     }
 
     /// Sets the number of attempts after which an event is dead.
@@ -55,8 +57,17 @@ impl Declaration {
         self.with("dead_blocks", blocks)
     }
 
-    pub(super) fn to_json(&self, worker: Uuid) -> String {
-        Value::Object(self.clone().with("worker", worker.to_string()).options).to_string()
+    /// Returns `None` if there is no list.
+    pub(super) fn lists(&self, event_type: &str) -> Option<bool> {
+        self.event_types.as_ref().map(|listed| listed.contains(event_type))
+    }
+
+    pub(super) fn to_json(&self, worker: Uuid, external: &External) -> String {
+        let further = external.by_type.keys().cloned().collect();
+        let event_types = self.event_types.as_ref().map(|listed| Value::from_iter(listed | &further));
+
+        let complete = self.clone().with("event_types", event_types).with("worker", worker.to_string());
+        Value::Object(complete.options).to_string()
     }
 
     fn with(mut self, key: &str, value: impl Into<Value>) -> Self {

@@ -1,14 +1,13 @@
 //! Takes leases for all of a worker's slots, and sends its heartbeats.
 
 use super::held::WAIT_MAX;
+use super::legacy::Fallback;
 use super::pacing::{HEARTBEAT, Pacing};
-use super::protocol::{Lease, QueueDatabase, has_sqlstate, is_fatal};
+use super::protocol::{QueueDatabase, Reply, Report, Request, Version, has_sqlstate, is_fatal};
 use super::run::{Phase, Run};
 use ::sqlx::Error;
 use std::time::{Duration, Instant};
 
-/// How often a worker on the queue's first version looks whether that has been migrated.
-const MIGRATION_CHECK: Duration = Duration::from_secs(60);
 /// The limit of `dispatch`.
 const LEASES_MAX: usize = 10_000;
 
@@ -23,14 +22,16 @@ pub(super) struct Dispatcher<'a, DB: QueueDatabase> {
     until: Until,
     answered_at: Instant,
     must_declare: bool,
-    /// When `dispatch` was last found missing, unless it exists.
-    missing_at: Option<Instant>,
+    /// When the slow handlers were last reported.
+    checked_at: Instant,
+    fallback: Fallback,
 }
 
 impl<'a, DB: QueueDatabase> Dispatcher<'a, DB> {
     pub(super) fn new(run: &'a Run<DB>, until: Until) -> Dispatcher<'a, DB> {
         let must_declare = run.queue.settings.declaration.is_some();
-        Dispatcher { run, until, answered_at: Instant::now(), must_declare, missing_at: None }
+        let now = Instant::now();
+        Dispatcher { run, until, answered_at: now, must_declare, checked_at: now, fallback: Fallback::new() }
     }
 
     /// Returns once the worker is stopping and holds no lease.
@@ -43,7 +44,7 @@ impl<'a, DB: QueueDatabase> Dispatcher<'a, DB> {
                 Ok(true) => pacing.reset(),
                 Ok(false) => pacing.found_nothing(self.answered_at.elapsed()),
                 Err(error) => {
-                    self.report(error);
+                    self.handle(error);
                     pacing.failed();
                 }
             }
@@ -55,8 +56,18 @@ impl<'a, DB: QueueDatabase> Dispatcher<'a, DB> {
             }
         }
 
-        if self.missing_at.is_none()
-            && let Err(error) = run.queue.leave().await
+        self.leave().await;
+    }
+
+    async fn leave(&mut self) {
+        let has_completions = !self.run.held().done.is_empty();
+        if has_completions && let Err(error) = self.call(0, false).await {
+            tracing::warn!(%error, "could not report the last completions");
+        }
+
+        let done = self.run.held().done.clone();
+        if self.fallback.version != Version::First
+            && let Err(error) = self.run.queue.leave(&done).await
         {
             tracing::warn!(%error, "could not leave the queue; the worker's leases will expire");
         }
@@ -73,51 +84,51 @@ impl<'a, DB: QueueDatabase> Dispatcher<'a, DB> {
             return Ok(false);
         }
 
-        let was_idle = may_take && run.held().len() == 0;
-        let leases = self.take(wanted.min(LEASES_MAX)).await?;
-        self.answered_at = Instant::now();
-        if !leases.is_empty() {
-            run.add(leases);
-            return Ok(true);
-        }
-
-        if self.until == Until::Empty && was_idle && (self.missing_at.is_some() || run.queue.is_drained().await?) {
+        let is_idle = may_take && run.held().len() == 0;
+        let reply = self.call(wanted.min(LEASES_MAX), self.until == Until::Empty && is_idle).await?;
+        if reply.status.is_drained {
             run.enter(Phase::Stopping);
         }
-        Ok(false)
+
+        let has_leases = !reply.leases.is_empty();
+        if has_leases {
+            run.add(reply.leases);
+        }
+        Ok(has_leases)
     }
 
-    async fn take(&mut self, wanted: usize) -> Result<Vec<Lease>, Error> {
+    async fn call(&mut self, max: usize, until_empty: bool) -> Result<Reply, Error> {
         let run = self.run;
         if self.must_declare {
             run.queue.declare().await?;
             self.must_declare = false;
         }
 
-        if self.missing_at.is_none_or(|at| at.elapsed() >= MIGRATION_CHECK) {
-            let held = run.held().to_json(Instant::now());
-            match run.queue.dispatch(&held, wanted).await {
-                Err(error) if DB::is_missing(&error) => {}
-                result => return result.inspect(|_| self.missing_at = None),
-            }
-            if self.missing_at.replace(Instant::now()).is_none() {
-                tracing::warn!(
-                    "the queue cannot notice a handler that ends its transaction; hint: run `postbox migrate`"
-                );
-            }
-        }
+        let began = Instant::now();
+        let request = self.request(max, until_empty, began);
+        let reply = Box::pin(self.fallback.dispatch(run, &request)).await?;
 
-        if wanted == 0 || run.held().len() >= run.queue.settings.concurrency {
-            return Ok(Vec::new());
-        }
-        let leases = run.queue.take().await?;
-        if !leases.is_empty() {
-            run.wake.notify_one(); // further slots may be free
-        }
-        Ok(leases)
+        self.answered_at = Instant::now();
+        run.safe_until.send_replace(began + Duration::from_millis(reply.status.lease_ms));
+        run.held().done.drain(..request.report.done.len());
+        run.held().lose(&reply.status.lost);
+        Ok(reply)
     }
 
-    fn report(&mut self, error: Error) {
+    fn request(&mut self, max: usize, until_empty: bool, now: Instant) -> Request {
+        let held = self.run.held();
+        let strict = self.run.queue.settings.is_strict;
+        let mut report = Report { done: held.done.clone(), until_empty, strict, ..Report::default() };
+
+        if now - self.checked_at >= HEARTBEAT {
+            self.checked_at = now;
+            report.with_transaction = held.watched(true);
+            report.without_transaction = held.watched(false);
+        }
+        Request { held: held.to_json(now), max, report }
+    }
+
+    fn handle(&mut self, error: Error) {
         let settings = &self.run.queue.settings;
         let is_pool_busy = matches!(error, Error::PoolTimedOut) && self.run.held().len() > 0;
         let is_overdue = self.until == Until::Empty && self.answered_at.elapsed() >= settings.statement_timeout;

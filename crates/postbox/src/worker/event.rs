@@ -1,6 +1,6 @@
 //! What a handler gets, and what it returns if it cannot apply the event.
 
-use super::protocol::Outcome;
+use super::protocol::Kind;
 use crate::{EventId, TypedEvent};
 use serde::de::DeserializeOwned;
 use std::any::Any;
@@ -76,19 +76,19 @@ impl QueuedEvent {
 #[derive(Debug)]
 pub struct HandlerError {
     cause: Box<dyn Error + Send + Sync>,
-    outcome: Outcome,
+    kind: Kind,
 }
 
 impl HandlerError {
     /// Tries the event again after `delay`, at most 30 days, and uses no attempt. Return it for an outage of something
     /// that the handler calls. In a batch, it delays all of the batch's events.
     pub fn later(delay: Duration, reason: impl Into<Box<dyn Error + Send + Sync>>) -> HandlerError {
-        HandlerError { cause: reason.into(), outcome: Outcome::Deferred(delay.min(DELAY_MAX)) }
+        HandlerError { cause: reason.into(), kind: Kind::Later(delay.min(DELAY_MAX)) }
     }
 
     /// Makes the event dead at once. Return it if no retry can succeed, for example because the payload is invalid.
     pub fn permanent(reason: impl Into<Box<dyn Error + Send + Sync>>) -> HandlerError {
-        HandlerError { cause: reason.into(), outcome: Outcome::Dead }
+        HandlerError { cause: reason.into(), kind: Kind::Permanent }
     }
 
     /// Says that this worker does not know the event's type or version. If the consumer lists its types, as after
@@ -100,20 +100,20 @@ impl HandlerError {
              `Worker::declare`, and retry the event if it is dead",
             event.event_type, event.schema_version
         );
-        HandlerError { cause: reason.into(), outcome: Outcome::Unhandled }
+        HandlerError { cause: reason.into(), kind: Kind::Unhandled }
     }
 
     /// The delay that [`HandlerError::later`] set.
     pub fn delay(&self) -> Option<Duration> {
-        if let Outcome::Deferred(delay) = self.outcome { Some(delay) } else { None }
+        self.kind.delay()
     }
 
-    pub(super) fn outcome(&self) -> Outcome {
-        self.outcome
+    pub(super) fn kind(&self) -> Kind {
+        self.kind
     }
 
-    pub(super) fn with(self, outcome: Outcome) -> HandlerError {
-        HandlerError { outcome, ..self }
+    pub(super) fn with(self, kind: Kind) -> HandlerError {
+        HandlerError { kind, ..self }
     }
 
     pub(super) fn of_panic(panic: &(dyn Any + Send)) -> HandlerError {
@@ -121,16 +121,18 @@ impl HandlerError {
         format!("the handler panicked: {}", text.unwrap_or("no message")).into()
     }
 
-    /// Whether the chain of causes has such an error of sqlx.
-    pub(super) fn has_cause(&self, matches: impl Fn(&::sqlx::Error) -> bool) -> bool {
+    /// The first of the causes that comes from the server.
+    pub(super) fn database_cause(&self) -> Option<&::sqlx::Error> {
         let causes = std::iter::successors(Some(&*self.cause as &(dyn Error + 'static)), |error| (*error).source());
-        causes.filter_map(|error| error.downcast_ref()).any(matches)
+        causes
+            .filter_map(|error| error.downcast_ref::<::sqlx::Error>())
+            .find(|error| error.as_database_error().is_some())
     }
 }
 
 impl<E: Into<Box<dyn Error + Send + Sync>>> From<E> for HandlerError {
     fn from(error: E) -> HandlerError {
-        HandlerError { cause: error.into(), outcome: Outcome::Failed }
+        HandlerError { cause: error.into(), kind: Kind::Error }
     }
 }
 

@@ -3,6 +3,7 @@
 use super::protocol::{Lease, Version};
 use std::collections::{BTreeMap, VecDeque};
 use std::time::{Duration, Instant};
+use tokio::sync::oneshot;
 
 /// A worker takes as many leases ahead as it has finished in this time, so slow handlers get none.
 const AHEAD_WINDOW: Duration = Duration::from_millis(100);
@@ -15,6 +16,15 @@ pub(super) struct Held {
     waiting: VecDeque<(Lease, Instant)>,
     running: BTreeMap<String, Instant>,
     finished: VecDeque<Instant>,
+    watched: BTreeMap<String, Watch>,
+    /// The leases that have succeeded without a transaction, until the database knows that.
+    pub(super) done: Vec<String>,
+}
+
+/// A slow handler, whose slot waits to hear that the lease is lost.
+struct Watch {
+    has_transaction: bool,
+    lost: oneshot::Sender<()>,
 }
 
 impl Held {
@@ -30,8 +40,27 @@ impl Held {
 
     pub(super) fn finish(&mut self, lease: &Lease, now: Instant) {
         self.running.remove(&lease.id);
+        self.watched.remove(&lease.id);
         self.finished.push_front(now);
         self.finished.truncate(AHEAD_MAX);
+    }
+
+    /// The receiver resolves if the lease is lost. Dropping it ends the watch.
+    pub(super) fn watch(&mut self, lease: &Lease, has_transaction: bool) -> oneshot::Receiver<()> {
+        let (lost, receiver) = oneshot::channel();
+        self.watched.insert(lease.id.clone(), Watch { has_transaction, lost });
+        receiver
+    }
+
+    pub(super) fn watched(&self, has_transaction: bool) -> Vec<String> {
+        let running = self.watched.iter().filter(|(_, watch)| !watch.lost.is_closed());
+        running.filter(|(_, watch)| watch.has_transaction == has_transaction).map(|(id, _)| id.clone()).collect()
+    }
+
+    pub(super) fn lose(&mut self, leases: &[String]) {
+        for watch in leases.iter().filter_map(|lease| self.watched.remove(lease)) {
+            _ = watch.lost.send(()); // the handler may have returned meanwhile
+        }
     }
 
     /// Drops the leases that have waited for `limit`, and returns whether there were any. Those from `take` cannot be
@@ -67,7 +96,7 @@ mod tests {
     use super::*;
 
     fn holding(count: usize, now: Instant) -> Held {
-        let lease = |id: usize| Lease { id: id.to_string(), version: Version::Guarded, events: Vec::new() };
+        let lease = |id: usize| Lease { id: id.to_string(), version: Version::Current, events: Vec::new() };
         let mut held = Held::default();
         held.add((0..count).map(lease).collect(), now);
         held

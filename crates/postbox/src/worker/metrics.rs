@@ -25,7 +25,7 @@ impl Durations {
 
         let mut timer = Timer { histogram, consumer, started: Instant::now(), error: Some("interrupted") };
         let result = handler.await;
-        timer.error = result.as_ref().err().map(|error| error.outcome().name());
+        timer.error = result.as_ref().err().map(|error| error.kind().outcome());
         result
     }
 }

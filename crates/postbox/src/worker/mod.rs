@@ -3,11 +3,14 @@
 //!
 //! The handler gets a transaction. Its writes commit together with the record that the event is applied, so each event has
 //! one effect, in order per aggregate. Retries, backoff and dead events follow the consumer's policy.
+//! [`Worker::without_transaction`] is for mail and other external calls, and [`TestRelay`] for your tests.
 
 mod declaration;
 mod dispatcher;
 mod event;
+mod external;
 mod held;
+mod legacy;
 #[cfg(feature = "opentelemetry")]
 mod metrics;
 mod middleware;
@@ -20,11 +23,14 @@ mod queue;
 mod run;
 mod settings;
 mod slot;
+mod test_relay;
+mod turns;
 
 pub use declaration::Declaration;
 pub use event::{HandlerError, QueuedEvent};
 pub use middleware::{Middleware, Telemetry};
 pub use protocol::QueueDatabase;
+pub use test_relay::TestRelay;
 
 use crate::DatabaseError;
 use ::sqlx::{Pool, Transaction};
@@ -34,7 +40,9 @@ use futures_util::stream::FuturesUnordered;
 use queue::Queue;
 use run::Run;
 use settings::Settings;
+use std::sync::Arc;
 use std::time::Duration;
+use turns::Turns;
 
 /// The first wait of an idle worker, or after an error of the database. It doubles each time.
 const IDLE_MIN: Duration = Duration::from_millis(10);
@@ -83,16 +91,54 @@ impl<DB: QueueDatabase, M: Middleware> Worker<DB, M> {
         self
     }
 
+    /// Gives the events of one type, in every schema version, to a handler that holds no connection. Use it for mail and
+    /// other external calls. The handler of [`Worker::run`] gets the other types.
+    ///
+    /// An aggregate's events keep their order, but each runs at least once, so pass its id as the idempotency key. The
+    /// worker drops the handler's future if the lease may be lost. It clones the handler for each event.
+    ///
+    /// ```
+    /// use postbox::worker::{HandlerError, QueuedEvent, Worker};
+    /// # async fn send_receipt(_: postbox::EventId, _: &str) -> Result<(), HandlerError> { Ok(()) }
+    ///
+    /// async fn mail(pool: sqlx::PgPool) -> Result<(), postbox::DatabaseError> {
+    ///     let send = async |event: QueuedEvent| send_receipt(event.event_id, &event.aggregate_id).await;
+    ///     let worker = Worker::new(pool, "mail").without_transaction("order.paid", send).concurrency(200);
+    ///     worker.run_until_empty(async |_, event| Err(HandlerError::unhandled(event))).await
+    /// }
+    /// ```
+    ///
+    /// # Panics
+    /// The type already has such a handler.
+    pub fn without_transaction<H, F>(mut self, event_type: impl Into<String>, handler: H) -> Self
+    where
+        H: FnOnce(QueuedEvent) -> F + Clone + Send + Sync + 'static,
+        F: Future<Output = Result<(), HandlerError>> + Send + 'static,
+    {
+        let event_type = event_type.into();
+        let handlers = &mut self.settings.external.by_type;
+        assert!(!handlers.contains_key(&event_type), "the event type {event_type:?} already has a handler");
+
+        handlers.insert(event_type, Arc::new(move |event| Box::pin(handler.clone()(event))));
+        self
+    }
+
+    /// Sets whether PostgreSQL refuses a handler's own `COMMIT`, whatever the consumer's policy is. The default is false.
+    pub fn strict(mut self, is_strict: bool) -> Self {
+        self.settings.is_strict = is_strict;
+        self
+    }
+
     /// Sets the schema on PostgreSQL, or the database on MySQL. The default is `postbox`. Pass the name unquoted.
     pub fn schema(mut self, schema: &str) -> Self {
         self.settings.schema = DB::quote(schema);
         self
     }
 
-    /// Sets how many transactions run at once, each on a connection of the pool. The default is 1. They share the task
-    /// that runs the worker, so a handler must not block. Give the pool one more connection, for the heartbeats.
-    pub fn concurrency(mut self, transactions: usize) -> Self {
-        self.settings.concurrency = transactions.max(1);
+    /// Sets how many handlers run at once. The default is 1. They share the task that runs the worker, so a handler must
+    /// not block. The transactions of all workers on one pool leave one of its connections free.
+    pub fn concurrency(mut self, handlers: usize) -> Self {
+        self.settings.concurrency = handlers.max(1);
         self
     }
 
@@ -137,8 +183,8 @@ impl<DB: QueueDatabase, M: Middleware> Worker<DB, M> {
         self
     }
 
-    /// Sets how long running handlers may continue after `stop`. They are then cancelled, without using an attempt. The
-    /// default is 20 seconds.
+    /// Sets how long running handlers may continue after `stop`. They are then cancelled, without using an attempt. There
+    /// is no limit by default. 20 seconds suit Kubernetes, which kills a container after 30.
     pub fn shutdown_timeout(mut self, limit: Duration) -> Self {
         self.settings.shutdown_timeout = limit;
         self
@@ -162,7 +208,8 @@ impl<DB: QueueDatabase, M: Middleware> Worker<DB, M> {
     /// [`HandlerError::unhandled`] for an event type that you do not know, because `Ok` counts as applied.
     ///
     /// # Errors
-    /// The queue or the consumer does not exist, a privilege is missing, or the declaration is invalid.
+    /// The queue or the consumer does not exist, a privilege is missing, or the declaration is invalid. A handler without
+    /// a transaction also needs a migrated queue, and a batch of 1.
     pub async fn run(
         &self,
         stop: impl Future<Output = ()>,
@@ -189,12 +236,21 @@ impl<DB: QueueDatabase, M: Middleware> Worker<DB, M> {
         stop: impl Future<Output = ()>,
         handler: impl AsyncFn(&mut Transaction<'_, DB>, &QueuedEvent) -> Result<(), HandlerError>,
     ) -> Result<(), DatabaseError> {
-        let Settings { consumer, concurrency, listens, .. } = &self.settings;
-        if self.pool.options().get_max_connections() as usize <= *concurrency {
-            tracing::warn!(%consumer, "busy handlers delay the heartbeats; hint: give the pool {} connections", concurrency + 1);
+        let mut settings = self.settings.clone();
+        if settings.batch > 1 && !settings.external.is_empty() {
+            let problem = "a handler without a transaction cannot run in a batch; hint: remove `Worker::batch`";
+            tracing::error!(error = problem, "the worker stops");
+            return Err(DatabaseError::new(Some("PB012".into()), problem, problem));
         }
 
-        let run = Run::new(Queue::new(self.pool.clone(), self.settings.clone()));
+        let turns = Turns::of(&self.pool);
+        if settings.external.is_empty() {
+            // A further slot would only keep its lease from other workers.
+            settings.concurrency = turns.limit(settings.concurrency);
+        }
+
+        let run = Run::new(Queue::new(self.pool.clone(), settings), turns);
+        let Settings { consumer, concurrency, listens, .. } = &run.queue.settings;
         let mut slots =
             FuturesUnordered::from_iter((0..*concurrency).map(|_| slot::work(&run, &self.middleware, &handler)));
         tokio::select! {
@@ -206,6 +262,9 @@ impl<DB: QueueDatabase, M: Middleware> Worker<DB, M> {
         }
 
         drop(slots);
+        for lease in &run.held().done {
+            tracing::warn!(%consumer, %lease, "a handler's success was not recorded, so its event will run again");
+        }
         run.failure.into_inner().map_or(Ok(()), Err)
     }
 }

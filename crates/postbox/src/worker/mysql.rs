@@ -1,16 +1,10 @@
 //! The queue's protocol on MySQL and MariaDB, which have no notifications.
 
 use super::protocol::sealed::Protocol;
-use super::protocol::{LeasedEvent, QueueDatabase, Version, leased_event, undecodable};
+use super::protocol::{LeasedEvent, QueueDatabase, Version, leased_rows, row_methods, undecodable};
 use ::sqlx::mysql::MySqlDatabaseError;
-use ::sqlx::{AssertSqlSafe, Error, MySql, MySqlConnection, MySqlPool, Row, raw_sql};
+use ::sqlx::{Error, MySql, MySqlPool, Row};
 use tokio::sync::Notify;
-
-const RECORD_HAS_CHANGED: u16 = 1020;
-const DEADLOCK: u16 = 1213;
-const DOES_NOT_EXIST: u16 = 1305;
-/// The limits on a user's connections and resources, and on the server's prepared statements.
-const LIMITS: [u16; 3] = [1203, 1226, 1461];
 
 /// After a deadlock, each further statement of the handler would otherwise commit by itself.
 const SUSPEND_AUTOCOMMIT: &str = "SET @postbox_autocommit = @@autocommit, autocommit = 0";
@@ -21,6 +15,11 @@ impl Protocol for MySql {
     const CALL: &str = "CALL";
     const OWN_TRANSACTION: &str = "";
     const RESET: Option<&str> = Some("SET autocommit = @postbox_autocommit");
+    const PAYLOAD_AND_DELAY: &str = "
+        coalesce(payload_binary, CAST(payload AS BINARY)) AS payload,
+        timestampdiff(MICROSECOND, utc_timestamp(6), available_at) AS delay_us";
+
+    row_methods!();
 
     fn quote(name: &str) -> String {
         format!("`{}`", name.replace('`', "``"))
@@ -37,7 +36,7 @@ impl Protocol for MySql {
     fn begin_sql(schema: &str, lease: &str, version: Version) -> String {
         match version {
             Version::First => format!("{SUSPEND_AUTOCOMMIT}; BEGIN; SELECT {schema}.complete({lease})"),
-            Version::Guarded => format!("{SUSPEND_AUTOCOMMIT}; BEGIN; CALL {schema}.begin_lease({lease})"),
+            _ => format!("{SUSPEND_AUTOCOMMIT}; BEGIN; CALL {schema}.begin_lease({lease})"),
         }
     }
 
@@ -45,33 +44,28 @@ impl Protocol for MySql {
         format!("CALL {schema}.finish_lease({lease})")
     }
 
-    fn is_missing(error: &Error) -> bool {
-        number(error) == Some(DOES_NOT_EXIST)
+    fn lease_sql(call: &str, _: Version) -> String {
+        Self::in_unicode(format!("CALL {call}"))
     }
 
-    fn rolls_back(error: &Error) -> bool {
-        matches!(number(error), Some(DEADLOCK | RECORD_HAS_CHANGED))
+    /// With `charset=utf8`, the server would replace an emoji with `?`.
+    fn in_unicode(sql: String) -> String {
+        format!(
+            "SET @postbox_results = @@character_set_results, character_set_results = utf8mb4;
+             {sql};
+             SET character_set_results = @postbox_results"
+        )
     }
 
-    fn is_limit(error: &Error) -> bool {
-        number(error).is_some_and(|number| LIMITS.contains(&number))
+    fn number(error: &Error) -> u16 {
+        error.as_database_error().and_then(|error| error.try_downcast_ref()).map_or(0, MySqlDatabaseError::number)
     }
 
-    async fn ask(connection: &mut MySqlConnection, sql: String) -> Result<bool, Error> {
-        let rows = raw_sql(AssertSqlSafe(sql)).fetch_all(connection).await?;
-        rows.last().map_or(Ok(false), |row| row.try_get(0))
-    }
-
-    async fn lease(connection: &mut MySqlConnection, call: String, _: Version) -> Result<Vec<LeasedEvent>, Error> {
-        let rows = raw_sql(AssertSqlSafe(format!("CALL {call}"))).fetch_all(connection).await?;
-        rows.iter().map(|row| leased_event!(row)).collect()
+    fn leased(rows: &[Self::Row], _: Version) -> Result<Vec<LeasedEvent>, Error> {
+        leased_rows::<Self>(rows)
     }
 
     async fn listen(_: &MySqlPool, _: &str, _: &Notify) {
         std::future::pending().await
     }
-}
-
-fn number(error: &Error) -> Option<u16> {
-    error.as_database_error()?.try_downcast_ref().map(MySqlDatabaseError::number)
 }

@@ -3,9 +3,9 @@
 
 use super::QueuedEvent;
 use super::protocol::sealed::Protocol;
-use super::protocol::{LeasedEvent, QueueDatabase, Version, has_sqlstate, leased_event, undecodable};
+use super::protocol::{LeasedEvent, QueueDatabase, Version, leased_rows, row_methods, undecodable};
 use ::sqlx::postgres::{PgListener, PgPoolOptions};
-use ::sqlx::{AssertSqlSafe, Error, PgConnection, PgPool, Postgres, Row, raw_sql};
+use ::sqlx::{Error, PgPool, Postgres, Row};
 use tokio::sync::Notify;
 
 impl QueueDatabase for Postgres {}
@@ -14,6 +14,13 @@ impl Protocol for Postgres {
     const CALL: &str = "SELECT";
     /// The statements of one query form a transaction.
     const OWN_TRANSACTION: &str = "SET TRANSACTION ISOLATION LEVEL READ COMMITTED;";
+    /// The bounds cover an infinite `available_at`.
+    const PAYLOAD_AND_DELAY: &str = "
+        coalesce(payload_binary, convert_to(payload::text, 'UTF8')) AS payload,
+        (least(greatest(extract(epoch FROM available_at) - extract(epoch FROM statement_timestamp()), 0), 1e12) * 1e6)
+          ::bigint AS delay_us";
+
+    row_methods!();
 
     fn quote(name: &str) -> String {
         crate::schema::quote(name)
@@ -23,16 +30,15 @@ impl Protocol for Postgres {
         format!("E'{}'", text.replace('\\', r"\\").replace('\'', "''"))
     }
 
-    /// `ask` cannot read the type `void`.
     fn declare_sql(call: &str) -> String {
-        format!("{} SELECT {call} IS NULL", Self::OWN_TRANSACTION)
+        format!("{} SELECT {call}", Self::OWN_TRANSACTION)
     }
 
     /// First commits a transaction that the application has leaked, as [`crate::sqlx::begin_transaction`] explains.
     fn begin_sql(schema: &str, lease: &str, version: Version) -> String {
         let lock = match version {
             Version::First => format!("SELECT {schema}.complete({lease})"),
-            Version::Guarded => format!("SELECT {schema}.begin_lease({lease}); SAVEPOINT postbox_handler"),
+            _ => format!("SELECT {schema}.begin_lease({lease}); SAVEPOINT postbox_handler"),
         };
         format!("BEGIN; COMMIT; BEGIN; {lock}")
     }
@@ -45,38 +51,24 @@ impl Protocol for Postgres {
         )
     }
 
-    fn is_missing(error: &Error) -> bool {
-        has_sqlstate(error, &["42883", "3B001", "25P01"])
+    fn lease_sql(call: &str, version: Version) -> String {
+        match version {
+            Version::First => format!("{} SET LOCAL bytea_output = hex; SELECT * FROM {call}", Self::OWN_TRANSACTION),
+            _ => format!("CALL {call}"),
+        }
     }
 
-    fn rolls_back(_: &Error) -> bool {
-        false
-    }
-
-    async fn ask(connection: &mut PgConnection, sql: String) -> Result<bool, Error> {
-        let rows = raw_sql(AssertSqlSafe(sql)).fetch_all(connection).await?;
-        rows.last().map_or(Ok(false), |row| row.try_get(0))
-    }
-
-    async fn lease(connection: &mut PgConnection, call: String, version: Version) -> Result<Vec<LeasedEvent>, Error> {
+    fn leased(rows: &[Self::Row], version: Version) -> Result<Vec<LeasedEvent>, Error> {
         if version == Version::First {
-            let sql = format!(
-                "{} SET LOCAL bytea_output = hex;
-                 SELECT lease::text, event_id::text, event_type, aggregate_type, aggregate_id, aggregate_seq,
-                   schema_version, content_type, headers::text, payload, topic, attempts
-                 FROM {call}",
-                Self::OWN_TRANSACTION
-            );
-            let rows = raw_sql(AssertSqlSafe(sql)).fetch_all(connection).await?;
-            return rows.iter().map(|row| leased_event!(row)).collect();
+            return leased_rows::<Self>(rows);
         }
 
-        let reply = raw_sql(AssertSqlSafe(format!("CALL {call}"))).fetch_one(connection).await?;
-        let rows: Vec<Dispatched> = serde_json::from_str(reply.try_get("events")?).map_err(undecodable)?;
-        rows.into_iter().map(Dispatched::decode).collect()
+        let reply = rows.first().ok_or(Error::RowNotFound)?;
+        let events: Vec<Dispatched> = serde_json::from_str(reply.try_get("events")?).map_err(undecodable)?;
+        events.into_iter().map(Dispatched::decode).collect()
     }
 
-    /// Uses a connection outside the pool, so that the handlers can have all of the pool's.
+    /// Uses a connection outside the pool, so that it takes none from the handlers.
     async fn listen(pool: &PgPool, consumer: &str, wake: &Notify) {
         let own = PgPoolOptions::new().max_connections(1).connect_lazy_with((*pool.connect_options()).clone());
         loop {

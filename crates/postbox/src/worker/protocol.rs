@@ -1,8 +1,19 @@
 //! What differs between the databases in the queue's protocol, and the values that it exchanges.
 
-use super::QueuedEvent;
+use super::{HandlerError, QueuedEvent};
 use ::sqlx::{Database, Error};
 use std::time::Duration;
+
+/// The queue stores no more of an error.
+const REASON_CHARS_MAX: usize = 4_000;
+
+// MySQL's error numbers.
+const RECORD_HAS_CHANGED: u16 = 1020;
+const DEADLOCK: u16 = 1213;
+const DOES_NOT_EXIST: u16 = 1305;
+const ROUTINE_NOT_GRANTED: u16 = 1370;
+/// The limits on a user's connections and resources, and on the server's prepared statements.
+const LIMITS: [u16; 3] = [1203, 1226, 1461];
 
 /// A database that can have a receive queue: `sqlx::Postgres`, or `sqlx::MySql` with the Cargo feature `sqlx-mysql`. The
 /// trait is sealed.
@@ -11,10 +22,12 @@ pub trait QueueDatabase: Database + sealed::Protocol {}
 /// The routines that a lease comes from and ends with.
 #[derive(Clone, Copy, PartialEq)]
 pub enum Version {
-    /// `take` and `complete`, on a queue that has not been migrated.
+    /// `take` and `complete`, on the queue's first version.
     First,
-    /// `dispatch`, `begin_lease` and `finish_lease`.
+    /// `dispatch` and `end_lease`, on versions 2 to 4.
     Guarded,
+    /// `dispatch_leases` and `fail_lease`.
+    Current,
 }
 
 /// The events of one transaction, of which there is at least one.
@@ -44,30 +57,107 @@ pub struct LeasedEvent {
     pub(super) event: QueuedEvent,
 }
 
-/// How a lease ends after a rollback. The comment of `end_lease` explains each.
-#[derive(Clone, Copy, Debug, PartialEq)]
-pub(super) enum Outcome {
-    Failed,
-    Deferred(Duration),
-    Dead,
-    Unhandled,
-    Ended,
+/// The arguments of `dispatch_leases` that change between calls.
+pub(super) struct Request {
+    /// JSON.
+    pub(super) held: String,
+    pub(super) max: usize,
+    pub(super) report: Report,
 }
 
-impl Outcome {
+/// The comment of `dispatch_leases` explains this and [`Status`].
+#[derive(Default, serde::Serialize)]
+pub(super) struct Report {
+    pub(super) done: Vec<String>,
+    pub(super) with_transaction: Vec<String>,
+    pub(super) without_transaction: Vec<String>,
+    pub(super) until_empty: bool,
+    pub(super) strict: bool,
+}
+
+pub(super) struct Reply {
+    pub(super) leases: Vec<Lease>,
+    pub(super) status: Status,
+}
+
+#[derive(Default, serde::Deserialize)]
+pub(super) struct Status {
+    pub(super) lost: Vec<String>,
+    pub(super) is_drained: bool,
+    pub(super) lease_ms: u64,
+}
+
+/// Why a lease has failed. The comment of `fail_lease` explains each.
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub(super) enum Kind {
+    NotBegun,
+    Ended,
+    Later(Duration),
+    Permanent,
+    Unhandled,
+    Error,
+    External,
+}
+
+impl Kind {
     pub(super) fn name(self) -> &'static str {
         match self {
-            Outcome::Failed => "failed",
-            Outcome::Deferred(_) => "deferred",
-            Outcome::Dead => "dead",
-            Outcome::Unhandled => "unhandled",
-            Outcome::Ended => "ended",
+            Kind::NotBegun => "not_begun",
+            Kind::Ended => "ended",
+            Kind::Later(_) => "later",
+            Kind::Permanent => "permanent",
+            Kind::Unhandled => "unhandled",
+            Kind::Error => "error",
+            Kind::External => "external",
+        }
+    }
+
+    /// The outcome, unless the error's code changes it.
+    pub(super) fn outcome(self) -> &'static str {
+        match self {
+            Kind::NotBegun | Kind::Later(_) => "deferred",
+            Kind::Permanent => "dead",
+            Kind::Error | Kind::External => "failed",
+            Kind::Ended | Kind::Unhandled => self.name(),
+        }
+    }
+
+    pub(super) fn delay(self) -> Option<Duration> {
+        if let Kind::Later(delay) = self { Some(delay) } else { None }
+    }
+}
+
+/// The arguments of `fail_lease`.
+pub(super) struct Failure {
+    pub(super) kind: Kind,
+    pub(super) code: String,
+    pub(super) number: u16,
+    pub(super) reason: String,
+}
+
+impl Failure {
+    /// The code counts only if it can come from the lease's transaction, and never shortens a handler's own delay.
+    pub(super) fn of<DB: QueueDatabase>(error: &HandlerError, has_transaction: bool) -> Failure {
+        let cause = error.database_cause().filter(|_| has_transaction && error.delay().is_none());
+        let is_external = error.kind() == Kind::Error && !has_transaction;
+
+        Failure {
+            kind: if is_external { Kind::External } else { error.kind() },
+            code: cause.and_then(|cause| cause.as_database_error()?.code()).unwrap_or_default().into(),
+            number: cause.map_or(0, DB::number),
+            reason: String::from_iter(error.to_string().chars().take(REASON_CHARS_MAX)).replace('\0', "\\0"),
         }
     }
 }
 
+/// The result of `fail_lease`.
+pub(super) struct Verdict {
+    pub(super) is_deferred: bool,
+    pub(super) note: Option<String>,
+}
+
 pub(super) mod sealed {
-    use super::{LeasedEvent, Version};
+    use super::{LeasedEvent, QueuedEvent, Version};
     use ::sqlx::{Database, Error, Pool};
     use tokio::sync::Notify;
 
@@ -79,6 +169,8 @@ pub(super) mod sealed {
         const OWN_TRANSACTION: &str;
         /// Undoes what `begin_sql` has set for the session, once the transaction has ended.
         const RESET: Option<&str> = None;
+        /// Selects an outbox row's `payload` as bytes, and the microseconds until it is due as `delay_us`.
+        const PAYLOAD_AND_DELAY: &str;
 
         fn quote(name: &str) -> String;
 
@@ -92,26 +184,35 @@ pub(super) mod sealed {
 
         fn finish_sql(schema: &str, lease: &str) -> String;
 
-        /// Whether a routine or a savepoint does not exist.
-        fn is_missing(error: &Error) -> bool;
+        /// Runs a call of `take`, `dispatch` or `dispatch_leases`.
+        fn lease_sql(call: &str, version: Version) -> String;
 
-        /// Whether the server rolls the whole transaction back with this error.
-        fn rolls_back(error: &Error) -> bool;
-
-        /// Whether an error of class 42 only reports a limit, which waiting can overcome.
-        fn is_limit(_: &Error) -> bool {
-            false
+        /// Makes a query return every character, whatever the connection's character set is.
+        fn in_unicode(sql: String) -> String {
+            sql
         }
 
-        /// Runs statements in one round trip, and returns whether the last row begins with a true value.
-        fn ask(connection: &mut Self::Connection, sql: String) -> impl Future<Output = Result<bool, Error>> + Send;
+        /// MySQL's error number, or 0.
+        fn number(_: &Error) -> u16 {
+            0
+        }
 
-        /// Runs a call of `take` or `dispatch`.
-        fn lease(
+        /// Runs statements in one round trip. The server sends every value as text.
+        fn query(
             connection: &mut Self::Connection,
-            call: String,
-            version: Version,
-        ) -> impl Future<Output = Result<Vec<LeasedEvent>, Error>> + Send;
+            sql: String,
+        ) -> impl Future<Output = Result<Vec<Self::Row>, Error>> + Send;
+
+        /// Whether the last row begins with a true value.
+        fn is_true(rows: &[Self::Row]) -> Result<bool, Error>;
+
+        fn text(row: &Self::Row, column: &str) -> Result<Option<String>, Error>;
+
+        /// Reads a row with the columns of `take`.
+        fn event(row: &Self::Row) -> Result<QueuedEvent, Error>;
+
+        /// Reads the result of `lease_sql`.
+        fn leased(rows: &[Self::Row], version: Version) -> Result<Vec<LeasedEvent>, Error>;
 
         /// Notifies `wake` whenever the consumer has new events. Never returns.
         fn listen(pool: &Pool<Self>, consumer: &str, wake: &Notify) -> impl Future<Output = ()> + Send;
@@ -123,35 +224,81 @@ pub(super) fn has_sqlstate(error: &Error, prefixes: &[&str]) -> bool {
     state.is_some_and(|state| prefixes.iter().any(|prefix| state.starts_with(prefix)))
 }
 
+/// Whether a routine or a savepoint does not exist.
+pub(super) fn is_missing<DB: QueueDatabase>(error: &Error) -> bool {
+    has_sqlstate(error, &["42883", "3B001", "25P01"]) || DB::number(error) == DOES_NOT_EXIST
+}
+
+/// A user with grants on single routines cannot tell whether another one exists.
+pub(super) fn is_unavailable<DB: QueueDatabase>(error: &Error) -> bool {
+    is_missing::<DB>(error) || DB::number(error) == ROUTINE_NOT_GRANTED
+}
+
+/// Whether MySQL rolls the whole transaction back with this error.
+pub(super) fn is_victim(number: u16) -> bool {
+    matches!(number, DEADLOCK | RECORD_HAS_CHANGED)
+}
+
 /// Whether waiting cannot help. Class 42 is a missing object or privilege, 3F a missing schema, and 2D a connection that
 /// came from the pool inside a transaction.
 pub(super) fn is_fatal<DB: QueueDatabase>(error: &Error) -> bool {
-    (has_sqlstate(error, &["42", "3F", "2D", "PB010", "PB011", "PB012"]) && !DB::is_limit(error))
-        || matches!(error, Error::Decode(_) | Error::ColumnDecode { .. })
+    (has_sqlstate(error, &["42", "3F", "2D", "PB010", "PB011", "PB012"]) && !LIMITS.contains(&DB::number(error)))
+        || matches!(error, Error::Decode(_) | Error::ColumnDecode { .. } | Error::ColumnNotFound(_))
 }
 
 pub(super) fn undecodable(error: impl std::error::Error + Send + Sync + 'static) -> Error {
     Error::Decode(Box::new(error))
 }
 
-/// Reads a row with the columns of `take`, whose UUIDs and headers are text.
-macro_rules! leased_event {
-    ($row:expr) => {{
-        let event = $crate::worker::QueuedEvent {
-            event_id: $row.try_get::<&str, _>("event_id")?.parse().map_err(undecodable)?,
-            event_type: $row.try_get("event_type")?,
-            aggregate_type: $row.try_get("aggregate_type")?,
-            aggregate_id: $row.try_get("aggregate_id")?,
-            aggregate_seq: $row.try_get("aggregate_seq")?,
-            schema_version: $row.try_get("schema_version")?,
-            content_type: $row.try_get("content_type")?,
-            headers: serde_json::from_str($row.try_get("headers")?).map_err(undecodable)?,
-            payload: $row.try_get("payload")?,
-            topic: $row.try_get("topic")?,
-            attempts: $row.try_get::<i32, _>("attempts")?.unsigned_abs(),
-        };
-        Ok(LeasedEvent { lease: $row.try_get("lease")?, event })
-    }};
+pub(super) fn integer<DB: QueueDatabase>(row: &DB::Row, column: &str) -> Result<i64, Error> {
+    DB::text(row, column)?.map_or(Ok(0), |text| text.parse().map_err(undecodable))
 }
 
-pub(super) use leased_event;
+/// Reads rows with the columns of `take`. MySQL's row with the status has no lease.
+pub(super) fn leased_rows<DB: QueueDatabase>(rows: &[DB::Row]) -> Result<Vec<LeasedEvent>, Error> {
+    let mut events = Vec::new();
+    for row in rows {
+        if let Some(lease) = DB::text(row, "lease")? {
+            events.push(LeasedEvent { lease, event: DB::event(row)? });
+        }
+    }
+    Ok(events)
+}
+
+/// The methods of `Protocol` that differ only in their types. Text needs no check of a column's type.
+macro_rules! row_methods {
+    () => {
+        async fn query(connection: &mut Self::Connection, sql: String) -> Result<Vec<Self::Row>, Error> {
+            ::sqlx::raw_sql(::sqlx::AssertSqlSafe(sql)).fetch_all(connection).await
+        }
+
+        fn is_true(rows: &[Self::Row]) -> Result<bool, Error> {
+            rows.last().map_or(Ok(false), |row| row.try_get(0))
+        }
+
+        fn text(row: &Self::Row, column: &str) -> Result<Option<String>, Error> {
+            row.try_get_unchecked(column)
+        }
+
+        fn event(row: &Self::Row) -> Result<$crate::worker::QueuedEvent, Error> {
+            let text = |column: &str| row.try_get_unchecked::<&str, _>(column);
+            let mut headers = serde_json::Deserializer::from_str(text("headers")?);
+
+            Ok($crate::worker::QueuedEvent {
+                event_id: text("event_id")?.parse().map_err(undecodable)?,
+                event_type: text("event_type")?.into(),
+                aggregate_type: text("aggregate_type")?.into(),
+                aggregate_id: text("aggregate_id")?.into(),
+                aggregate_seq: row.try_get("aggregate_seq")?,
+                schema_version: row.try_get("schema_version")?,
+                content_type: text("content_type")?.into(),
+                headers: $crate::outbox::headers_as_text(&mut headers).map_err(undecodable)?,
+                payload: row.try_get("payload")?,
+                topic: text("topic")?.into(),
+                attempts: text("attempts")?.parse().map_err(undecodable)?,
+            })
+        }
+    };
+}
+
+pub(super) use row_methods;

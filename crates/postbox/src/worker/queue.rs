@@ -1,24 +1,21 @@
 //! A worker's calls of the queue's routines. Each has a deadline, and its connection is reused only after a success.
 
-use super::HandlerError;
-use super::protocol::{Lease, Outcome, QueueDatabase, Version};
+use super::protocol::{Failure, Lease, QueueDatabase, Reply, Request, Verdict, Version, undecodable};
 use super::settings::Settings;
 use ::sqlx::pool::PoolConnection;
 use ::sqlx::{Error, Pool};
 use std::io;
 use std::time::Duration;
 
-/// The time that `end_lease` may need to terminate a session that still holds the lease.
+/// The time that `fail_lease` may need to terminate a session that still holds the lease.
 const SEIZING_MAX: Duration = Duration::from_secs(3);
-/// The queue stores no more of an error.
-const REASON_CHARS_MAX: usize = 4_000;
 
 /// One consumer's queue, during one run of a worker.
 pub(super) struct Queue<DB: QueueDatabase> {
     pool: Pool<DB>,
     pub(super) settings: Settings,
     /// The consumer's name as a literal.
-    consumer: String,
+    pub(super) consumer: String,
     /// The run's id as a literal.
     worker: String,
     /// The options of `declare_consumer` as a literal, if the worker declares its consumer.
@@ -30,7 +27,8 @@ impl<DB: QueueDatabase> Queue<DB> {
         let id = uuid::Uuid::now_v7();
         let consumer = DB::literal(&settings.consumer);
         let worker = DB::literal(&id.to_string());
-        let declaration = settings.declaration.as_ref().map(|declaration| DB::literal(&declaration.to_json(id)));
+        let declaration =
+            settings.declaration.as_ref().map(|declaration| DB::literal(&declaration.to_json(id, &settings.external)));
         Queue { pool, settings, consumer, worker, declaration }
     }
 
@@ -39,53 +37,43 @@ impl<DB: QueueDatabase> Queue<DB> {
         let Some(options) = &self.declaration else { return Ok(()) };
 
         let call = format!("{}.declare_consumer({}, {options})", self.settings.schema, self.consumer);
-        self.ask(DB::declare_sql(&call), self.settings.statement_timeout).await.map(drop)
+        self.query(DB::declare_sql(&call), self.settings.statement_timeout).await.map(drop)
     }
 
-    pub(super) async fn dispatch(&self, held: &str, max: usize) -> Result<Vec<Lease>, Error> {
-        let Queue { consumer, worker, settings: Settings { schema, name, concurrency, batch, .. }, .. } = self;
+    pub(super) async fn dispatch(&self, request: &Request) -> Result<Reply, Error> {
+        let report = DB::literal(&serde_json::to_string(&request.report).expect("strings and booleans are JSON"));
+        let call = format!("{}.dispatch_leases({}, {report})", self.settings.schema, self.dispatch_arguments(request));
+        self.lease(&call, Version::Current).await
+    }
+
+    pub(super) fn dispatch_arguments(&self, request: &Request) -> String {
+        let Queue { consumer, worker, settings: Settings { name, concurrency, batch, .. }, .. } = self;
         let name = DB::literal(name);
-        let held = DB::literal(held);
+        let held = DB::literal(&request.held);
 
-        let call = format!("{schema}.dispatch({consumer}, {worker}, {name}, {concurrency}, {held}, {max}, {batch})");
-        self.lease(call, Version::Guarded).await
+        format!("{consumer}, {worker}, {name}, {concurrency}, {held}, {}, {batch}", request.max)
     }
 
-    pub(super) async fn take(&self) -> Result<Vec<Lease>, Error> {
-        let Settings { schema, batch, .. } = &self.settings;
-        self.lease(format!("{schema}.take({}, {batch})", self.consumer), Version::First).await
-    }
-
-    pub(super) async fn end(&self, lease: &Lease, error: &HandlerError) -> Result<(), Error> {
+    pub(super) async fn fail(&self, lease: &Lease, failure: &Failure) -> Result<Verdict, Error> {
         let schema = &self.settings.schema;
         let id = DB::literal(&lease.id);
-        let reason = String::from_iter(error.to_string().chars().take(REASON_CHARS_MAX));
-        let reason = DB::literal(&reason.replace('\0', "\\0"));
-        let seconds = error.delay().unwrap_or_default().as_secs_f64();
+        let kind = failure.kind.name();
+        let code = DB::literal(&failure.code);
+        let reason = DB::literal(&failure.reason);
+        let seconds = failure.kind.delay().unwrap_or_default().as_secs_f64();
 
-        let own = DB::OWN_TRANSACTION;
-        let sql = match (lease.version, error.outcome()) {
-            (Version::First, Outcome::Deferred(_)) => format!("{own} SELECT {schema}.defer({id}, {seconds}, {reason})"),
-            (Version::First, _) => format!("{own} SELECT {schema}.fail({id}, {reason})"),
-            (_, outcome) => format!("CALL {schema}.end_lease({id}, '{}', {reason}, {seconds})", outcome.name()),
-        };
-        self.ask(sql, self.settings.statement_timeout.saturating_add(SEIZING_MAX)).await.map(drop)
+        let sql = format!("CALL {schema}.fail_lease({id}, '{kind}', {code}, {}, {reason}, {seconds})", failure.number);
+        let row = self.end(sql).await?.pop().ok_or(Error::RowNotFound)?;
+
+        let is_deferred = DB::text(&row, "outcome")?.is_some_and(|outcome| outcome == "deferred");
+        Ok(Verdict { is_deferred, note: DB::text(&row, "note")? })
     }
 
-    pub(super) async fn is_lost(&self, lease: &Lease) -> Result<bool, Error> {
-        let sql = format!("CALL {}.check_lease({})", self.settings.schema, DB::literal(&lease.id));
-        self.ask(sql, self.settings.statement_timeout).await
-    }
-
-    pub(super) async fn is_drained(&self) -> Result<bool, Error> {
-        let sql = format!("{} {}.is_drained({})", DB::CALL, self.settings.schema, self.consumer);
-        self.ask(sql, self.settings.statement_timeout).await
-    }
-
-    /// The worker holds no lease any more.
-    pub(super) async fn leave(&self) -> Result<(), Error> {
-        let sql = format!("CALL {}.leave_queue({}, {}, '{{}}')", self.settings.schema, self.consumer, self.worker);
-        self.ask(sql, self.settings.statement_timeout).await.map(drop)
+    /// Returns all of the worker's leases to the queue, apart from those that are `done`.
+    pub(super) async fn leave(&self, done: &[String]) -> Result<(), Error> {
+        let held = DB::literal(&serde_json::Value::from_iter(done.iter().map(|lease| (lease, 0))).to_string());
+        let sql = format!("CALL {}.leave_queue({}, {}, {held})", self.settings.schema, self.consumer, self.worker);
+        self.query(sql, self.settings.statement_timeout).await.map(drop)
     }
 
     pub(super) async fn borrow(&self) -> Result<Borrowed<DB>, Error> {
@@ -95,18 +83,32 @@ impl<DB: QueueDatabase> Queue<DB> {
         Ok(Borrowed { connection: Some(connection), timeout })
     }
 
-    async fn lease(&self, call: String, version: Version) -> Result<Vec<Lease>, Error> {
-        let mut borrowed = self.borrow().await?;
-        let rows = within(self.settings.statement_timeout, DB::lease(borrowed.connection(), call, version)).await?;
-        borrowed.give_back();
-        Ok(Lease::group(rows, version))
+    pub(super) async fn lease(&self, call: &str, version: Version) -> Result<Reply, Error> {
+        let rows = self.query(DB::lease_sql(call, version), self.settings.statement_timeout).await?;
+
+        // There is no status if the consumer was removed during the call. The next call reports that.
+        let status = match rows.first() {
+            Some(row) if version == Version::Current => DB::text(row, "status")?,
+            _ => None,
+        };
+        let status = status.map(|json| serde_json::from_str(&json)).transpose().map_err(undecodable)?;
+        Ok(Reply { leases: Lease::group(DB::leased(&rows, version)?, version), status: status.unwrap_or_default() })
     }
 
-    async fn ask(&self, sql: String, timeout: Duration) -> Result<bool, Error> {
+    /// Runs a call that ends a lease.
+    pub(super) async fn end(&self, sql: String) -> Result<Vec<DB::Row>, Error> {
+        self.query(sql, self.settings.statement_timeout.saturating_add(SEIZING_MAX)).await
+    }
+
+    pub(super) async fn ask(&self, sql: String) -> Result<bool, Error> {
+        DB::is_true(&self.query(sql, self.settings.statement_timeout).await?)
+    }
+
+    async fn query(&self, sql: String, timeout: Duration) -> Result<Vec<DB::Row>, Error> {
         let mut borrowed = self.borrow().await?;
-        let answer = within(timeout, DB::ask(borrowed.connection(), sql)).await?;
+        let rows = within(timeout, DB::query(borrowed.connection(), sql)).await?;
         borrowed.give_back();
-        Ok(answer)
+        Ok(rows)
     }
 }
 

@@ -1,8 +1,9 @@
 //! What the dispatcher and the slots of a running worker share.
 
 use super::held::Held;
-use super::protocol::{Lease, QueueDatabase};
+use super::protocol::{Lease, QueueDatabase, is_missing};
 use super::queue::Queue;
+use super::turns::Turns;
 use crate::DatabaseError;
 use std::sync::{Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::{Duration, Instant};
@@ -22,6 +23,11 @@ pub(super) enum Phase {
 
 pub(super) struct Run<DB: QueueDatabase> {
     pub(super) queue: Queue<DB>,
+    pub(super) turns: Turns,
+    /// Until then, no other worker can take this one's leases.
+    pub(super) safe_until: watch::Sender<Instant>,
+    /// Each slot has a receiver while it applies a lease.
+    pub(super) busy: watch::Sender<()>,
     /// Wakes the dispatcher.
     pub(super) wake: Notify,
     /// The error with which the worker ends.
@@ -32,9 +38,12 @@ pub(super) struct Run<DB: QueueDatabase> {
 }
 
 impl<DB: QueueDatabase> Run<DB> {
-    pub(super) fn new(queue: Queue<DB>) -> Run<DB> {
+    pub(super) fn new(queue: Queue<DB>, turns: Turns) -> Run<DB> {
         Run {
             queue,
+            turns,
+            safe_until: watch::Sender::new(Instant::now()),
+            busy: watch::Sender::default(),
             wake: Notify::new(),
             failure: OnceLock::new(),
             held: Mutex::default(),
@@ -65,6 +74,11 @@ impl<DB: QueueDatabase> Run<DB> {
         }
     }
 
+    /// For how long the leases are safe without another heartbeat.
+    pub(super) fn safe_for(&self) -> Option<Duration> {
+        self.safe_until.borrow().checked_duration_since(Instant::now())
+    }
+
     pub(super) fn is_stopping(&self) -> bool {
         *self.phase.borrow() >= Phase::Stopping
     }
@@ -82,7 +96,7 @@ impl<DB: QueueDatabase> Run<DB> {
     pub(super) fn fail(&self, error: ::sqlx::Error) {
         self.failure.get_or_init(|| {
             let action = format!("cannot take events of consumer {}", self.queue.settings.consumer);
-            let is_outdated = DB::is_missing(&error);
+            let is_outdated = is_missing::<DB>(&error);
             let error = crate::sqlx::error_of(error);
             let error = if is_outdated { error.outdated(action, "queue") } else { error.context(action, "queue") };
 
@@ -100,10 +114,25 @@ impl<DB: QueueDatabase> Run<DB> {
             () = self.reaches(Phase::Stopping) => {}
         }
 
-        tokio::time::sleep(self.queue.settings.shutdown_timeout).await;
+        tokio::select! {
+            biased; // both end the wait for the handlers
+            () = tokio::time::sleep(self.queue.settings.shutdown_timeout) => {}
+            () = self.stays_idle() => {}
+        }
         self.enter(Phase::Cancelling);
 
         tokio::time::sleep(CLEANUP_MAX).await;
         tracing::warn!("the database did not answer during the shutdown; the worker's leases will expire");
+    }
+
+    /// Resolves one statement timeout after the last handler, so that an outage cannot hold up a shutdown for ever.
+    async fn stays_idle(&self) {
+        loop {
+            self.busy.closed().await;
+            tokio::time::sleep(self.queue.settings.statement_timeout).await;
+            if self.busy.is_closed() {
+                return;
+            }
+        }
     }
 }

@@ -1,12 +1,15 @@
 //! A worker's settings and their defaults. The methods of [`Worker`](super::Worker) explain them.
 
 use super::Declaration;
+use super::external::External;
 use std::time::Duration;
 
 #[derive(Clone, Debug)]
 pub(super) struct Settings {
     pub(super) consumer: String,
     pub(super) declaration: Option<Declaration>,
+    pub(super) external: External,
+    pub(super) is_strict: bool,
     /// Quoted.
     pub(super) schema: String,
     pub(super) name: String,
@@ -26,6 +29,8 @@ impl Settings {
         Settings {
             consumer,
             declaration: None,
+            external: External::default(),
+            is_strict: false,
             schema,
             name: format!("{}:{}", host.to_string_lossy(), std::process::id()),
             concurrency: 1,
@@ -35,7 +40,7 @@ impl Settings {
             timeout: Duration::MAX,
             warn_after: Duration::from_secs(60),
             statement_timeout: Duration::from_secs(30),
-            shutdown_timeout: Duration::from_secs(20), // Kubernetes kills a container after 30
+            shutdown_timeout: Duration::MAX,
         }
     }
 }

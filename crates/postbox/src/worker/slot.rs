@@ -1,9 +1,9 @@
-//! Runs one lease after another: begins its transaction, calls the handler, and commits or records the failure.
+//! Runs one lease after another: calls the handler, in a transaction or without one, and records the result.
 
-use super::protocol::{Lease, Outcome, QueueDatabase, Version, has_sqlstate, is_fatal};
+use super::protocol::{Failure, Kind, Lease, QueueDatabase, Version, has_sqlstate, is_fatal, is_missing, is_victim};
 use super::queue::{Borrowed, within};
 use super::run::{Phase, Run};
-use super::{HandlerError, IDLE_MIN, Middleware, QueuedEvent, RECONNECT_DELAY};
+use super::{HandlerError, IDLE_MIN, Middleware, QueuedEvent, RECONNECT_DELAY, legacy};
 use ::sqlx::{AssertSqlSafe, Connection, Error, Transaction};
 use futures_util::FutureExt;
 use std::convert::Infallible;
@@ -11,10 +11,8 @@ use std::panic::AssertUnwindSafe;
 use std::time::{Duration, Instant};
 use tokio::time::sleep;
 
-/// The wait after a failure that is not the event's fault, such as a deadlock.
-const CONFLICT_DELAY: Duration = Duration::from_millis(20);
-/// How often the worker looks whether a long handler still has its transaction.
-const CHECK_INTERVAL: Duration = Duration::from_secs(2);
+/// After this time, the dispatcher begins to ask whether a handler still has its lease.
+const CHECK_AFTER: Duration = Duration::from_secs(2);
 /// A cancelled handler may have left a statement running, behind which the probe would wait.
 const CANCELLED_PROBE_MAX: Duration = Duration::from_secs(1);
 
@@ -25,11 +23,22 @@ pub(super) async fn work<DB: QueueDatabase>(
 ) -> Infallible {
     loop {
         let lease = run.next_lease().await;
-        let mut attempt = Attempt { run, lease: &lease, is_connection_clean: false };
-        if let Err(error) = Box::pin(attempt.apply(middleware, handler)).await {
-            Box::pin(attempt.record(error)).await;
-        }
+        let has_transaction = run.queue.settings.external.handler_of(&lease.events[0]).is_none();
+        let mut attempt = Attempt { run, lease: &lease, has_transaction, is_connection_clean: false };
 
+        let busy = run.busy.subscribe();
+        let result = if has_transaction {
+            Box::pin(attempt.apply(middleware, handler)).await
+        } else {
+            Box::pin(attempt.call(middleware)).await
+        };
+        drop(busy);
+
+        match result {
+            Ok(()) if has_transaction => {}
+            Ok(()) => run.held().done.push(lease.id.clone()),
+            Err(error) => Box::pin(attempt.record(error)).await,
+        }
         run.held().finish(&lease, Instant::now());
         run.wake.notify_one();
     }
@@ -38,17 +47,49 @@ pub(super) async fn work<DB: QueueDatabase>(
 struct Attempt<'a, DB: QueueDatabase> {
     run: &'a Run<DB>,
     lease: &'a Lease,
+    has_transaction: bool,
     /// Whether the server has confirmed the end of the transaction.
     is_connection_clean: bool,
 }
 
 impl<DB: QueueDatabase> Attempt<'_, DB> {
+    /// Runs a handler without a transaction. Only the heartbeats keep other workers from its aggregate.
+    async fn call(&self, middleware: &impl Middleware) -> Result<(), HandlerError> {
+        if self.run.safe_for().is_none() {
+            return Err(self.expiry().await);
+        }
+
+        let settings = &self.run.queue.settings;
+        let event = &self.lease.events[0];
+        let handler = settings.external.handler_of(event).expect("the lease has no transaction");
+        let handling = AssertUnwindSafe(async {
+            middleware.around(&settings.consumer, event, async { handler(event.clone()).await }).await
+        });
+
+        tokio::select! {
+            biased; // a handler that has returned is not cancelled
+            result = handling.catch_unwind() => result.unwrap_or_else(|panic| Err(HandlerError::of_panic(&*panic))),
+            reason = self.cancellation() => Err(reason),
+            reason = self.expiry() => Err(reason),
+            () = self.loss() => Err("the handler has lost its lease".into()),
+        }
+    }
+
     async fn apply(
         &mut self,
         middleware: &impl Middleware,
         handler: &impl AsyncFn(&mut Transaction<'_, DB>, &QueuedEvent) -> Result<(), HandlerError>,
     ) -> Result<(), HandlerError> {
-        let settings = &self.run.queue.settings;
+        let run = self.run;
+        let _turn = tokio::select! {
+            biased; // only a slot that has to wait returns its lease
+            turn = run.turns.take() => turn,
+            () = run.reaches(Phase::Stopping) => {
+                return Err(HandlerError::from("the worker has stopped").with(Kind::NotBegun));
+            }
+        };
+
+        let settings = &run.queue.settings;
         let mut borrowed = self.run.queue.borrow().await.map_err(|error| self.not_begun(error))?;
         let begin = DB::begin_sql(&settings.schema, &DB::literal(&self.lease.id), self.lease.version);
         let begun = within(settings.statement_timeout, borrowed.connection().begin_with(AssertSqlSafe(begin))).await;
@@ -65,9 +106,7 @@ impl<DB: QueueDatabase> Attempt<'_, DB> {
             result = handling.catch_unwind() => Ok(result.unwrap_or_else(|panic| Err(HandlerError::of_panic(&*panic)))),
             reason = self.cancellation() => Err(reason),
             // The probe waits for a running statement, because the handler may be writing outside its transaction.
-            () = self.loss(), if self.lease.version == Version::Guarded => {
-                Ok(Err("the handler has lost its transaction".into()))
-            }
+            () = self.loss() => Ok(Err("the handler has lost its transaction".into())),
         };
 
         let result = match handled {
@@ -79,7 +118,7 @@ impl<DB: QueueDatabase> Attempt<'_, DB> {
     }
 
     fn not_begun(&self, error: Error) -> HandlerError {
-        let deferral = HandlerError::later(CONFLICT_DELAY, format!("cannot begin the transaction: {error}"));
+        let deferral = HandlerError::from(format!("cannot begin the transaction: {error}")).with(Kind::NotBegun);
         if is_fatal::<DB>(&error) {
             self.run.fail(error);
         } else {
@@ -108,26 +147,33 @@ impl<DB: QueueDatabase> Attempt<'_, DB> {
         }
     }
 
-    /// Resolves when the handler's transaction is gone. The dispatcher reports an outage.
+    /// Resolves when the database reports that the lease or its transaction is gone.
     async fn loss(&self) {
-        loop {
-            sleep(CHECK_INTERVAL).await;
-            if matches!(Box::pin(self.run.queue.is_lost(self.lease)).await, Ok(true)) {
-                return;
-            }
+        sleep(CHECK_AFTER).await;
+
+        let lost = self.run.held().watch(self.lease, self.has_transaction);
+        _ = lost.await;
+    }
+
+    /// Resolves when another worker may take the lease.
+    async fn expiry(&self) -> HandlerError {
+        while let Some(time) = self.run.safe_for() {
+            sleep(time).await;
         }
+
+        let reason = "no heartbeat has reached the database in time, so the handler is cancelled";
+        self.warn(reason);
+        HandlerError::later(Duration::ZERO, reason)
     }
 
     async fn commit(&mut self, mut tx: Transaction<'_, DB>) -> Result<(), HandlerError> {
         let settings = &self.run.queue.settings;
-        if self.lease.version == Version::Guarded {
+        if self.lease.version != Version::First {
             let finish = DB::finish_sql(&settings.schema, &DB::literal(&self.lease.id));
-            match within(settings.statement_timeout, DB::ask(&mut tx, finish)).await {
+            let rows = within(settings.statement_timeout, DB::query(&mut tx, finish)).await;
+            match rows.and_then(|rows| DB::is_true(&rows)) {
                 Ok(true) => {}
                 Ok(false) => self.warn("the handler committed by itself, so its writes were not atomic"),
-                Err(error) if has_sqlstate(&error, &["PB014"]) => {
-                    return Err(HandlerError::from(error).with(Outcome::Ended));
-                }
                 Err(error) if has_sqlstate(&error, &["25P02"]) => {
                     let error = "the handler ignored an error that aborted its transaction; hint: use a savepoint";
                     return Err(self.roll_back(tx, error.into(), settings.statement_timeout).await);
@@ -143,10 +189,11 @@ impl<DB: QueueDatabase> Attempt<'_, DB> {
 
     /// The savepoint exists only in the transaction that the worker began, and works even if that is aborted.
     async fn roll_back(&mut self, mut tx: Transaction<'_, DB>, error: HandlerError, limit: Duration) -> HandlerError {
-        if self.lease.version == Version::Guarded && !error.has_cause(DB::rolls_back) {
-            match within(limit, DB::ask(&mut tx, "ROLLBACK TO SAVEPOINT postbox_handler".into())).await {
+        let is_rolled_back = is_victim(error.database_cause().map_or(0, DB::number));
+        if self.lease.version != Version::First && !is_rolled_back {
+            match within(limit, DB::query(&mut tx, "ROLLBACK TO SAVEPOINT postbox_handler".into())).await {
                 Ok(_) => {}
-                Err(probe) if DB::is_missing(&probe) => return error.with(Outcome::Ended),
+                Err(probe) if is_missing::<DB>(&probe) => return error.with(Kind::Ended),
                 Err(_) => return error,
             }
         }
@@ -170,24 +217,27 @@ impl<DB: QueueDatabase> Attempt<'_, DB> {
     /// Returns whether the session has its own settings again.
     async fn reset(&self, connection: &mut DB::Connection) -> bool {
         let Some(reset) = DB::RESET else { return true };
-        within(self.run.queue.settings.statement_timeout, DB::ask(connection, reset.into())).await.is_ok()
+        within(self.run.queue.settings.statement_timeout, DB::query(connection, reset.into())).await.is_ok()
     }
 
     /// Tries until the outcome is stored. Otherwise the event would run again, even if some of its writes have stayed.
-    async fn record(&self, mut error: HandlerError) {
-        let is_conflict = error.has_cause(|cause| has_sqlstate(cause, &["40001", "40P01"]) || DB::rolls_back(cause));
-        if is_conflict && matches!(error.outcome(), Outcome::Failed | Outcome::Dead) {
-            error = error.with(Outcome::Deferred(CONFLICT_DELAY));
-        }
-        if error.delay().is_none() {
-            self.warn(&format!("the handler failed: {error}"));
-        }
+    async fn record(&self, error: HandlerError) {
+        let failure = Failure::of::<DB>(&error, self.has_transaction);
 
         let mut pause = IDLE_MIN;
-        while let Err(problem) = self.run.queue.end(self.lease, &error).await {
-            self.warn(&format!("could not record the failure yet: {problem}"));
+        let verdict = loop {
+            match legacy::fail(&self.run.queue, self.lease, &failure).await {
+                Ok(verdict) => break verdict,
+                Err(problem) => self.warn(&format!("the handler failed: {error}; cannot record that yet: {problem}")),
+            }
             sleep(pause).await;
             pause = (pause * 2).min(RECONNECT_DELAY);
+        };
+
+        match verdict.note {
+            Some(note) => self.warn(&format!("the handler failed: {error}; {note}")),
+            None if verdict.is_deferred => {}
+            None => self.warn(&format!("the handler failed: {error}")),
         }
     }
 

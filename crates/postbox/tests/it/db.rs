@@ -59,6 +59,19 @@ impl Db {
     }
 }
 
+/// Creates a MariaDB database with the full schema, and returns its name and its URL.
+#[cfg(feature = "server-tests")]
+pub(crate) fn on_mariadb() -> (String, String) {
+    let server = postbox_testkit::services::MariaDb::shared();
+    let database = server.create_database();
+    for step in postbox::schema::MYSQL.iter().flat_map(|part| part.steps) {
+        server.run("root", &step.mysql(&database)).expect("the step is applied");
+    }
+
+    let url = server.url(&database);
+    (database, url)
+}
+
 /// Asks until the answer is true, for at most a minute.
 pub(crate) async fn wait_for(client: &Client, question: &str) {
     let deadline = Instant::now() + Duration::from_secs(60);

@@ -57,11 +57,7 @@ impl Mail {
     }
 
     async fn on_both() -> [Mail; 2] {
-        let database = MariaDb::shared().create_database();
-        for step in postbox::schema::MYSQL.iter().flat_map(|part| part.steps) {
-            MariaDb::shared().run("root", &step.mysql(&database)).unwrap();
-        }
-
+        let (database, _) = crate::db::on_mariadb();
         [Mail::on_postgres().await, Mail::MariaDb(database)]
     }
 

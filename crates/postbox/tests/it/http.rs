@@ -5,10 +5,11 @@ use axum::body::{Body, to_bytes};
 use axum::http::{Request, StatusCode};
 use axum::middleware::{from_fn_with_state, map_request};
 use axum::response::IntoResponse;
-use axum::{Router, routing::post};
+use axum::{Extension, Router, routing::post};
 use postbox::Event;
 use postbox::axum::{Receipts, Tx, once};
 use postbox_testkit::services::PgVersion;
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 use tower::ServiceExt;
 
@@ -140,17 +141,17 @@ async fn case_i4_the_whole_path_tells_requests_apart_in_a_nested_router() {
     }
 }
 
-#[tokio::test]
-async fn authentication_works_outside_the_middleware_and_is_refused_inside() {
-    async fn authenticate(mut request: Request<Body>) -> Result<Request<Body>, StatusCode> {
-        let token = request.headers().get("authorization").ok_or(StatusCode::UNAUTHORIZED)?;
-        let user = token.to_str().unwrap().to_owned();
-        request.extensions_mut().insert(user);
-        Ok(request)
-    }
+async fn authenticate(mut request: Request<Body>) -> Result<Request<Body>, StatusCode> {
+    let token = request.headers().get("authorization").ok_or(StatusCode::UNAUTHORIZED)?;
+    let user = token.to_str().unwrap().to_owned();
+    request.extensions_mut().insert(user);
+    Ok(request)
+}
 
+#[tokio::test]
+async fn authentication_works_outside_the_middleware_and_strict_mode_refuses_it_inside() {
     let (db, _) = shop().await;
-    let receipts = Receipts::new(db.pool().await, "order.place");
+    let receipts = Receipts::new(db.pool().await, "order.place").strict(true);
     let once = from_fn_with_state(receipts.tenant(|parts| parts.extensions.get().cloned().unwrap_or_default()), once);
     let route = Router::new().route("/", post(place));
     let inside = route.clone().layer(map_request(authenticate)).layer(once.clone());
@@ -164,5 +165,94 @@ async fn authentication_works_outside_the_middleware_and_is_refused_inside() {
 
     for app in [inside, outside] {
         assert_eq!(told(&app, request("/", &[("idempotency-key", "k")], "tea")).await.0, 401);
+    }
+}
+
+/// Sends one key with each value of a header, and returns each status and whether it is a replay.
+async fn with_header<const N: usize>(app: &Router, key: &str, name: &str, values: [&str; N]) -> [(u16, bool); N] {
+    let mut results = [(0, false); N];
+    for (index, value) in values.into_iter().enumerate() {
+        let id = index.to_string();
+        let headers = [("idempotency-key", key), ("x-request-id", &id), (name, value)];
+
+        let (status, _, _, is_replay) = told(app, request("/", &headers, "")).await;
+        results[index] = (status, is_replay);
+    }
+    results
+}
+
+const BOUND: [(u16, bool); 3] = [(201, false), (422, false), (201, true)];
+const SHARED: [(u16, bool); 3] = [(201, false), (201, true), (201, true)];
+
+#[tokio::test]
+async fn a_response_in_a_doubtful_scope_reaches_only_its_caller() {
+    async fn by_api_key(mut request: Request<Body>) -> Request<Body> {
+        let user = request.headers()["x-api-key"].to_str().unwrap().to_owned();
+        request.extensions_mut().insert(user);
+        request
+    }
+
+    let (db, _) = shop().await;
+    let plain = Receipts::new(db.pool().await, "order.place");
+    let by_user = plain.clone().tenant(|parts| parts.extensions.get().cloned().unwrap_or_default());
+    let without_tx = post(async || StatusCode::CREATED).layer(map_request(by_api_key));
+
+    let cases = [
+        ("inner layer", by_user.clone(), post(place).layer(map_request(by_api_key)), "x-api-key", BOUND),
+        ("inner layer without Tx", by_user.clone(), without_tx, "x-api-key", BOUND),
+        ("guest with a cookie", by_user.clone().strict(true), post(place), "cookie", BOUND),
+        ("guest", by_user.strict(true), post(place), "user-agent", SHARED),
+        ("strict without a tenant", plain.clone().strict(true), post(place), "authorization", BOUND),
+        ("no tenant", plain.clone(), post(place), "authorization", SHARED),
+        ("no tenant", plain.strict(true), post(place), "authorization", [(422, false); 3]), // the key is used
+    ];
+    for (key, receipts, route, header, expected) in cases {
+        let app = Router::new().route("/", route).layer(from_fn_with_state(receipts, once));
+        assert_eq!(with_header(&app, key, header, ["ann", "bob", "ann"]).await, expected, "{key}");
+    }
+}
+
+#[tokio::test]
+async fn strict_mode_serves_a_login_and_a_logout() {
+    type Session = Arc<Mutex<Option<&'static str>>>;
+
+    async fn open_session(mut request: Request<Body>) -> Request<Body> {
+        request.extensions_mut().insert(Session::new(Mutex::new(Some("visitor"))));
+        request
+    }
+
+    let (db, _) = shop().await;
+    let receipts = Receipts::new(db.pool().await, "session").strict(true);
+    let receipts = receipts.tenant(|parts| parts.extensions.get::<Session>().unwrap().lock().unwrap().unwrap().into());
+
+    for (key, user) in [("login", Some("ann")), ("logout", None)] {
+        let change = move |_: Tx, Extension(session): Extension<Session>| async move {
+            *session.lock().unwrap() = user;
+            StatusCode::CREATED
+        };
+        let app = Router::new().route("/", post(change)).layer(from_fn_with_state(receipts.clone(), once));
+        let app = app.layer(map_request(open_session));
+
+        assert_eq!(with_header(&app, key, "cookie", ["ann", "bob", "ann"]).await, BOUND, "{key}");
+    }
+}
+
+#[tokio::test]
+async fn a_caller_has_the_same_hash_as_in_the_other_libraries() {
+    let (db, _) = shop().await;
+    let client = db.client().await;
+    let receipts = Receipts::new(db.pool().await, "order.place").tenant(|_| String::new());
+    let app = Router::new().route("/", post(async || "placed")).layer(from_fn_with_state(receipts, once));
+
+    let callers: serde_json::Value = postbox_testkit::page("clients/conformance/callers.json").parse().unwrap();
+    for example in callers["examples"].as_array().unwrap() {
+        let mut headers = vec![("idempotency-key", example["key"].as_str().unwrap())];
+        for (name, value) in example["headers"].as_object().unwrap() {
+            headers.push((name, value.as_str().unwrap()));
+        }
+        told(&app, request("/", &headers, "")).await;
+
+        let take = "DELETE FROM postbox.request RETURNING response::json -> 'bound' ->> 'caller'";
+        assert_eq!(example["caller"], client.query_one(take, &[]).await.unwrap().get::<_, &str>(0));
     }
 }

@@ -41,8 +41,12 @@ mod refusals;
 #[cfg(feature = "server-tests")]
 mod sequence;
 #[cfg(feature = "server-tests")]
+mod test_relay;
+#[cfg(feature = "server-tests")]
 mod trace_and_lag;
 #[cfg(feature = "server-tests")]
 mod transactions;
 #[cfg(feature = "server-tests")]
 mod waking;
+#[cfg(feature = "server-tests")]
+mod worker;

@@ -29,7 +29,10 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
     };
 
     let pool = PgPool::connect_lazy(&std::env::var("DATABASE_URL")?)?;
-    let declaration = Declaration::types([OrderPlaced::TYPE]);
-    let worker = Worker::new(pool, "billing").declare(declaration).timeout(Duration::from_secs(60));
+    let worker = Worker::new(pool, "billing")
+        .declare(Declaration::types([OrderPlaced::TYPE]))
+        .strict(true)
+        .timeout(Duration::from_secs(60))
+        .shutdown_timeout(Duration::from_secs(20));
     Ok(worker.run(stop, bill).await?)
 }

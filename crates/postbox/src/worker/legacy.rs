@@ -1,0 +1,133 @@
+//! Stands in for `dispatch_leases` and `fail_lease` on a queue that has not been migrated.
+
+use super::protocol::{
+    Failure, Kind, Lease, QueueDatabase, Reply, Request, Status, Verdict, Version, is_unavailable, is_victim,
+};
+use super::queue::Queue;
+use super::run::Run;
+use ::sqlx::Error;
+use std::time::{Duration, Instant};
+
+/// How often the worker looks whether the queue has been migrated.
+const MIGRATION_CHECK: Duration = Duration::from_secs(60);
+/// The wait after a failure that is not the event's fault, such as a deadlock.
+const CONFLICT_DELAY: Duration = Duration::from_millis(20);
+
+/// Remembers which routines the queue has.
+pub(super) struct Fallback {
+    pub(super) version: Version,
+    checked_at: Instant,
+}
+
+impl Fallback {
+    pub(super) fn new() -> Fallback {
+        Fallback { version: Version::Current, checked_at: Instant::now() }
+    }
+
+    /// Calls the newest routine that exists.
+    pub(super) async fn dispatch<DB: QueueDatabase>(
+        &mut self,
+        run: &Run<DB>,
+        request: &Request,
+    ) -> Result<Reply, Error> {
+        if self.version == Version::Current || self.checked_at.elapsed() >= MIGRATION_CHECK {
+            match run.queue.dispatch(request).await {
+                Err(error) if is_unavailable::<DB>(&error) && run.queue.settings.external.is_empty() => {}
+                result => return result.inspect(|_| self.version = Version::Current),
+            }
+
+            if self.version == Version::Current {
+                tracing::warn!(
+                    "the queue is outdated, so some of the worker's guards are off; hint: run `postbox migrate`"
+                );
+            }
+            self.version = Version::Guarded;
+            self.checked_at = Instant::now();
+        }
+
+        if self.version == Version::Guarded {
+            match dispatch(&run.queue, request).await {
+                Err(error) if is_unavailable::<DB>(&error) => self.version = Version::First,
+                result => return result,
+            }
+        }
+        take(run, request).await
+    }
+}
+
+async fn dispatch<DB: QueueDatabase>(queue: &Queue<DB>, request: &Request) -> Result<Reply, Error> {
+    let schema = &queue.settings.schema;
+    let call = format!("{schema}.dispatch({})", queue.dispatch_arguments(request));
+    let mut reply = queue.lease(&call, Version::Guarded).await?;
+
+    for lease in &request.report.with_transaction {
+        // A failed check must not lose the new leases. The next dispatch reports an outage.
+        match queue.ask(format!("CALL {schema}.check_lease({})", DB::literal(lease))).await {
+            Ok(true) => reply.status.lost.push(lease.clone()),
+            Ok(false) => {}
+            Err(_) => break,
+        }
+    }
+
+    if request.report.until_empty && reply.leases.is_empty() {
+        reply.status.is_drained = queue.ask(format!("{} {schema}.is_drained({})", DB::CALL, queue.consumer)).await?;
+    }
+    Ok(reply)
+}
+
+/// No heartbeat keeps such a lease, so it is taken only if it can begin.
+async fn take<DB: QueueDatabase>(run: &Run<DB>, request: &Request) -> Result<Reply, Error> {
+    let settings = &run.queue.settings;
+    let can_begin = run.held().len() < settings.concurrency && run.turns.is_free();
+    if request.max == 0 || !can_begin {
+        return Ok(Reply { leases: Vec::new(), status: Status::default() });
+    }
+
+    let call = format!("{}.take({}, {})", settings.schema, run.queue.consumer, settings.batch);
+    let mut reply = run.queue.lease(&call, Version::First).await?;
+    if reply.leases.is_empty() {
+        reply.status.is_drained = request.report.until_empty;
+    } else {
+        run.wake.notify_one(); // further slots may be free
+    }
+    Ok(reply)
+}
+
+/// Ends a lease with the routines of the version that it came from.
+pub(super) async fn fail<DB: QueueDatabase>(
+    queue: &Queue<DB>,
+    lease: &Lease,
+    failure: &Failure,
+) -> Result<Verdict, Error> {
+    if lease.version == Version::Current {
+        match queue.fail(lease, failure).await {
+            Err(error) if is_unavailable::<DB>(&error) => {}
+            result => return result,
+        }
+    }
+
+    let schema = &queue.settings.schema;
+    let id = DB::literal(&lease.id);
+    let reason = DB::literal(&failure.reason);
+    let kind = classify(failure);
+    let seconds = kind.delay().unwrap_or_default().as_secs_f64();
+
+    let own = DB::OWN_TRANSACTION;
+    let sql = match (lease.version, kind) {
+        (Version::First, Kind::Later(_)) => format!("{own} SELECT {schema}.defer({id}, {seconds}, {reason})"),
+        (Version::First, _) => format!("{own} SELECT {schema}.fail({id}, {reason})"),
+        _ => format!("CALL {schema}.end_lease({id}, '{}', {reason}, {seconds})", kind.outcome()),
+    };
+    queue.end(sql).await?;
+    Ok(Verdict { is_deferred: kind.delay().is_some(), note: None })
+}
+
+fn classify(failure: &Failure) -> Kind {
+    let is_conflict = matches!(&*failure.code, "40001" | "40P01") || is_victim(failure.number);
+    match failure.kind {
+        Kind::NotBegun => Kind::Later(CONFLICT_DELAY),
+        Kind::Error | Kind::Permanent if failure.code == "PB014" => Kind::Ended,
+        Kind::Error | Kind::Permanent if is_conflict => Kind::Later(CONFLICT_DELAY),
+        kind => kind,
+    }
+}

@@ -1,0 +1,224 @@
+//! Runs the events that a test has published through its workers' handlers.
+
+use super::protocol::{Kind, QueueDatabase, integer};
+use super::{HandlerError, Middleware, QueuedEvent, Worker};
+use crate::EventId;
+use ::sqlx::{Connection, Transaction};
+use futures_util::future::LocalBoxFuture;
+use std::collections::{HashMap, HashSet};
+use std::fmt;
+use std::time::Duration;
+
+/// More events in one call mean that handlers publish in a cycle.
+const EVENTS_MAX: usize = 10_000;
+
+/// Stands in for the relay and the queue in your tests. Its methods take a transaction, which you can roll back, or a
+/// connection. It reads only the outbox, so the test's role needs `SELECT` on that.
+///
+/// ```
+/// use postbox::worker::{HandlerError, QueuedEvent, TestRelay, Worker};
+/// # async fn bill(_: &mut sqlx::PgTransaction<'_>, _: &QueuedEvent) -> Result<(), HandlerError> { Ok(()) }
+///
+/// async fn an_order_is_billed(pool: sqlx::PgPool) -> Result<(), HandlerError> {
+///     let mut tx = pool.begin().await?;
+///     let mut relay = TestRelay::new(Worker::new(pool, "billing"), bill, &mut tx).await?;
+///
+///     postbox::publish(&mut tx, &postbox::Event::new("order", "42", "order.placed")).await?;
+///     assert_eq!(relay.drain(&mut tx).await?[0].event_type, "order.placed");
+///     Ok(tx.rollback().await?)
+/// }
+/// ```
+pub struct TestRelay<'a, DB: QueueDatabase> {
+    consumers: Vec<Box<dyn Consumer<DB> + 'a>>,
+    /// Quoted.
+    schema: String,
+    /// The outbox's highest id before the test.
+    start: i64,
+    clock: Duration,
+    /// When each row of the outbox is due, on `clock`.
+    due: HashMap<i64, Duration>,
+    /// Each event with the index of a consumer that has applied it.
+    applied: HashSet<(EventId, usize)>,
+    /// The events that all consumers have applied.
+    finished: HashSet<EventId>,
+}
+
+struct Pending {
+    id: i64,
+    due: Duration,
+    event: QueuedEvent,
+}
+
+impl<'a, DB: QueueDatabase> TestRelay<'a, DB> {
+    /// Takes a worker with the handler that you would pass to [`Worker::run`]. The test relay sees the events that are
+    /// published from now on in that worker's schema.
+    ///
+    /// # Errors
+    /// The outbox cannot be read.
+    pub async fn new(
+        worker: Worker<DB, impl Middleware + 'a>,
+        handler: impl AsyncFn(&mut Transaction<'_, DB>, &QueuedEvent) -> Result<(), HandlerError> + 'a,
+        connection: &mut DB::Connection,
+    ) -> Result<Self, HandlerError> {
+        let schema = worker.settings.schema.clone();
+        let rows = DB::query(connection, format!("SELECT coalesce(max(id), 0) AS id FROM {schema}.outbox")).await;
+        let rows = rows.map_err(|error| crate::sqlx::error_of(error).context("cannot read the outbox", "outbox"))?;
+
+        let relay = TestRelay {
+            consumers: Vec::new(),
+            schema,
+            start: integer::<DB>(&rows[0], "id")?,
+            clock: Duration::ZERO,
+            due: HashMap::new(),
+            applied: HashSet::new(),
+            finished: HashSet::new(),
+        };
+        Ok(relay.worker(worker, handler))
+    }
+
+    /// Adds a further worker.
+    pub fn worker(
+        mut self,
+        worker: Worker<DB, impl Middleware + 'a>,
+        handler: impl AsyncFn(&mut Transaction<'_, DB>, &QueuedEvent) -> Result<(), HandlerError> + 'a,
+    ) -> Self {
+        self.consumers.push(Box::new((worker, handler)));
+        self
+    }
+
+    /// Runs each new event through each worker, until the handlers publish no more, and returns those events in order.
+    ///
+    /// A worker that declares its types gets only those. Any other gets all events, and skips one by returning
+    /// [`HandlerError::unhandled`]. No worker gets an event id twice.
+    ///
+    /// # Errors
+    /// A handler has failed. Its writes are undone, and the next call tries it again. Also fails after 10,000 events.
+    pub async fn drain(&mut self, connection: &mut DB::Connection) -> Result<Vec<QueuedEvent>, HandlerError> {
+        let mut events = Vec::new();
+        let mut after = self.start;
+
+        loop {
+            let mut pending = self.read(connection, after).await?;
+            let Some(last) = pending.last() else { return Ok(events) };
+            after = last.id;
+
+            pending.sort_by_key(|row| row.due);
+            for Pending { due, event, .. } in pending {
+                if due > self.clock || self.finished.contains(&event.event_id) {
+                    continue;
+                }
+                if events.len() == EVENTS_MAX {
+                    let hint = format!("look for a cycle of handlers that publish {:?}", event.event_type);
+                    return Err(format!("more than {EVENTS_MAX} events were published; hint: {hint}").into());
+                }
+
+                self.deliver(connection, &event).await?;
+                events.push(event);
+            }
+        }
+    }
+
+    /// Moves the test relay's clock, so that delayed events become due for [`TestRelay::drain`].
+    ///
+    /// # Errors
+    /// The outbox cannot be read.
+    pub async fn advance(&mut self, connection: &mut DB::Connection, time: Duration) -> Result<(), HandlerError> {
+        self.read(connection, self.start).await?; // the delays so far count from the old time
+        self.clock = self.clock.saturating_add(time);
+        Ok(())
+    }
+
+    async fn read(&mut self, connection: &mut DB::Connection, after: i64) -> Result<Vec<Pending>, HandlerError> {
+        let sql = format!(
+            "SELECT id, event_id, event_type, aggregate_type, aggregate_id, aggregate_seq, schema_version, content_type,
+               headers, coalesce(destination, aggregate_type) AS topic, 0 AS attempts, {}
+             FROM {}.outbox
+             WHERE id > {after}
+             ORDER BY id",
+            DB::PAYLOAD_AND_DELAY,
+            self.schema
+        );
+
+        let mut pending = Vec::new();
+        for row in DB::query(connection, DB::in_unicode(sql)).await? {
+            let id = integer::<DB>(&row, "id")?;
+            let delay = Duration::from_micros(integer::<DB>(&row, "delay_us")?.try_into().unwrap_or(0));
+            let due = *self.due.entry(id).or_insert(self.clock.saturating_add(delay));
+            pending.push(Pending { id, due, event: DB::event(&row)? });
+        }
+        Ok(pending)
+    }
+
+    async fn deliver(&mut self, connection: &mut DB::Connection, event: &QueuedEvent) -> Result<(), HandlerError> {
+        for (index, consumer) in self.consumers.iter().enumerate() {
+            let lists_type = consumer.lists(&event.event_type);
+            if lists_type == Some(false) || self.applied.contains(&(event.event_id, index)) {
+                continue;
+            }
+
+            match consumer.apply(connection, event).await {
+                Err(error) if error.kind() == Kind::Unhandled && lists_type.is_none() => {}
+                result => result?,
+            }
+            self.applied.insert((event.event_id, index));
+        }
+
+        self.finished.insert(event.event_id);
+        Ok(())
+    }
+}
+
+impl<DB: QueueDatabase> fmt::Debug for TestRelay<'_, DB> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("TestRelay").field("clock", &self.clock).finish_non_exhaustive()
+    }
+}
+
+/// A worker and its handler, without their types.
+trait Consumer<DB: QueueDatabase> {
+    /// Returns `None` if only the handler can tell.
+    fn lists(&self, event_type: &str) -> Option<bool>;
+
+    fn apply<'a>(
+        &'a self,
+        connection: &'a mut DB::Connection,
+        event: &'a QueuedEvent,
+    ) -> LocalBoxFuture<'a, Result<(), HandlerError>>;
+}
+
+impl<DB: QueueDatabase, M: Middleware, H> Consumer<DB> for (Worker<DB, M>, H)
+where
+    H: AsyncFn(&mut Transaction<'_, DB>, &QueuedEvent) -> Result<(), HandlerError>,
+{
+    fn lists(&self, event_type: &str) -> Option<bool> {
+        let settings = &self.0.settings;
+        if settings.external.by_type.contains_key(event_type) {
+            return Some(true);
+        }
+        settings.declaration.as_ref()?.lists(event_type)
+    }
+
+    fn apply<'a>(
+        &'a self,
+        connection: &'a mut DB::Connection,
+        event: &'a QueuedEvent,
+    ) -> LocalBoxFuture<'a, Result<(), HandlerError>> {
+        let (Worker { settings, middleware, .. }, handler) = self;
+        Box::pin(async move {
+            if let Some(external) = settings.external.handler_of(event) {
+                return middleware.around(&settings.consumer, event, async { external(event.clone()).await }).await;
+            }
+
+            let mut tx = connection.begin().await?;
+            let result = middleware.around(&settings.consumer, event, async { handler(&mut tx, event).await }).await;
+            if result.is_err() {
+                drop(tx.rollback().await); // the handler's error says more
+                return result;
+            }
+
+            // PostgreSQL would report the commit of an aborted transaction as a success.
+            DB::query(&mut tx, "SELECT 1".into()).await?;
+            Ok(tx.commit().await?)
+        })
+    }
+}

@@ -1,0 +1,114 @@
+//! The test relay, inside a transaction and after commits.
+
+use crate::db::{Db, on_mariadb};
+use postbox::Event;
+use postbox::worker::{Declaration, HandlerError, QueuedEvent, TestRelay, Worker};
+use postbox_testkit::services::PgVersion;
+use sqlx::{Connection, MySqlPool, PgTransaction, Transaction};
+use std::cell::Cell;
+use std::time::Duration;
+
+const HOUR: Duration = Duration::from_secs(3_600);
+
+fn event(event_type: &str) -> Event {
+    Event::new("order", "🦀", event_type)
+}
+
+fn types(events: &[QueuedEvent]) -> Vec<&str> {
+    events.iter().map(|event| &*event.event_type).collect()
+}
+
+/// `billing` publishes two events for each order, and fails once. `mail` has no transaction.
+macro_rules! an_order_is_billed_and_expires {
+    ($database:ty, $pool:expr, $schema:expr, $outbox:expr, $connection:expr) => {{
+        let fails = Cell::new(true);
+        let bill = async |tx: &mut Transaction<'_, $database>, _: &QueuedEvent| {
+            $outbox.publish(&mut *tx, &event("expired").available_after(HOUR)).await?;
+            $outbox.publish(&mut *tx, &event("billed").binary(b"\xff")).await?;
+            if fails.take() { Err("it failed".into()) } else { Ok(()) }
+        };
+        let (sender, mails) = std::sync::mpsc::channel();
+        let send = async move |event: QueuedEvent| Ok(sender.send(event)?);
+
+        let mail = Worker::new($pool.clone(), "mail").schema($schema).without_transaction("placed", send);
+        let billing = Worker::new($pool.clone(), "billing").declare(Declaration::types(["placed"]));
+        let relay = TestRelay::new(mail, async |_, event| Err(HandlerError::unhandled(event)), &mut $connection);
+        let mut relay = relay.await.unwrap().worker(billing, bill);
+        relay.advance(&mut $connection, HOUR * 5).await.unwrap();
+
+        let mut tx = Connection::begin(&mut *$connection).await.unwrap();
+        $outbox.publish(&mut tx, &event("placed").json_text("[ 1 ]").header("by", "ann")).await.unwrap();
+        tx.commit().await.unwrap();
+        assert_eq!(relay.drain(&mut $connection).await.unwrap_err().to_string(), "it failed");
+
+        let events = relay.drain(&mut $connection).await.unwrap();
+        assert_eq!(types(&events), ["placed", "billed"]);
+        assert_eq!(Vec::from_iter(mails.try_iter()), events[..1]);
+        assert_eq!(events[0].aggregate_id, "🦀");
+        assert_eq!(events[0].headers["by"], "ann");
+        assert_eq!(events[0].payload.as_deref().unwrap(), b"[ 1 ]");
+        assert_eq!(events[1].payload.as_deref().unwrap(), b"\xff");
+
+        for expected in [vec![], vec!["expired"], vec![]] {
+            relay.advance(&mut $connection, HOUR / 2).await.unwrap();
+            assert_eq!(types(&relay.drain(&mut $connection).await.unwrap()), expected);
+        }
+    }};
+}
+
+#[tokio::test]
+async fn events_reach_their_handlers_on_postgres() {
+    let db = Db::fresh(PgVersion::installed()).await;
+    let pool = db.pool().await;
+    let outbox = postbox::Outbox::default();
+
+    let mut connection = pool.acquire().await.unwrap();
+    an_order_is_billed_and_expires!(sqlx::Postgres, pool, "postbox", outbox, connection);
+
+    let mut tx = pool.begin().await.unwrap();
+    an_order_is_billed_and_expires!(sqlx::Postgres, pool, "postbox", outbox, tx);
+    tx.rollback().await.unwrap();
+    assert_eq!(db.event_types().await, ["placed", "expired", "billed"]);
+}
+
+#[tokio::test]
+async fn events_reach_their_handlers_on_mysql() {
+    let (database, url) = on_mariadb();
+    let pool = MySqlPool::connect_lazy(&url).unwrap();
+    let outbox = postbox::mysql::Outbox::new(&database);
+
+    let mut connection = pool.acquire().await.unwrap();
+    an_order_is_billed_and_expires!(sqlx::MySql, pool, &database, outbox, connection);
+
+    let mut tx = pool.begin().await.unwrap();
+    an_order_is_billed_and_expires!(sqlx::MySql, pool, &database, outbox, tx);
+}
+
+#[tokio::test]
+async fn ids_delays_and_the_limit() {
+    async fn unhandled(_: &mut PgTransaction<'_>, event: &QueuedEvent) -> Result<(), HandlerError> {
+        Err(HandlerError::unhandled(event))
+    }
+
+    let pool = Db::fresh(PgVersion::installed()).await.pool().await;
+    let mut tx = pool.begin().await.unwrap();
+    let worker = Worker::new(pool, "billing").declare(Declaration::types(["listed"]));
+    let mut relay = TestRelay::new(worker, unhandled, &mut tx).await.unwrap();
+
+    let twice = event("twice").available_after(HOUR);
+    for event in [&event("last").available_after(HOUR * 2), &twice, &twice] {
+        postbox::publish(&mut tx, event).await.unwrap();
+    }
+    relay.advance(&mut tx, HOUR * 2).await.unwrap();
+    assert_eq!(types(&relay.drain(&mut tx).await.unwrap()), ["twice", "last"]);
+
+    let flood = "
+        INSERT INTO postbox.outbox (aggregate_type, aggregate_id, event_type)
+        SELECT 'order', '1', 'flood'
+        FROM generate_series(0, 10000)";
+    sqlx::raw_sql(flood).execute(&mut *tx).await.unwrap();
+    assert!(relay.drain(&mut tx).await.unwrap_err().to_string().contains("more than 10000"));
+
+    postbox::publish(&mut tx, &event("listed")).await.unwrap();
+    assert!(relay.drain(&mut tx).await.unwrap_err().to_string().contains("no handler"));
+}
