@@ -7,7 +7,7 @@ import psycopg
 import postbox.psycopg
 
 url = os.environ["DATABASE_URL"]
-worker = postbox.Worker(postbox.psycopg.database(url), "billing", declare=True)
+worker = postbox.Worker(postbox.psycopg.database(url), "billing", strict=True, declare=True)
 
 
 @dataclass

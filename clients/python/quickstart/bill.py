@@ -7,7 +7,14 @@ import postbox.psycopg
 from events import OrderPlaced
 
 database = postbox.psycopg.database(os.environ["DATABASE_URL"])
-worker = postbox.Worker(database, "billing", declare=True, timeout=timedelta(seconds=60))
+worker = postbox.Worker(
+    database,
+    "billing",
+    strict=True,
+    declare=True,
+    timeout=timedelta(seconds=60),
+    shutdown_timeout=timedelta(seconds=20),
+)
 
 
 @worker.on(OrderPlaced)

@@ -6,7 +6,7 @@ import psycopg
 import postbox.psycopg
 from events import OrderPlaced
 
-worker = postbox.Worker(postbox.psycopg.database(os.environ["DATABASE_URL"]), "billing", declare=True)
+worker = postbox.Worker(postbox.psycopg.database(os.environ["DATABASE_URL"]), "billing", strict=True, declare=True)
 
 
 @worker.on(OrderPlaced)

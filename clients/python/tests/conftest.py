@@ -5,17 +5,20 @@ import re
 import time
 import uuid
 from collections import Counter
-from contextlib import contextmanager
+from contextlib import closing, contextmanager
+from functools import partial
 from pathlib import Path
 
 import django
 import psycopg
+import pymysql
 import pytest
 from django.conf import settings
 from django.core.management import call_command
 from django.db import connections
 from django.test import override_settings
 from psycopg.conninfo import conninfo_to_dict
+from sqlalchemy import create_engine, make_url
 
 import postbox
 
@@ -140,6 +143,35 @@ def db(url):
         yield connection
 
 
+@pytest.fixture
+def engine(url):
+    engine = create_engine(with_driver(url, "psycopg"))
+    yield engine
+    engine.dispose()
+
+
+@pytest.fixture(autouse=True)
+def nothing_is_logged_yet(monkeypatch):
+    monkeypatch.setattr("postbox._doubts._warned", set())
+
+
+@contextmanager
+def mysql_database(part):
+    """Yields an autocommit connection, the name of a new schema with this part, and a function that connects."""
+    url = make_url(server_url("TEST_MYSQL_URL", "a MySQL or MariaDB server on which you may create databases"))
+    connect = partial(pymysql.connect, **url.translate_connect_args(username="user"))
+    schema = f"postbox_test_{uuid.uuid4().hex}"
+
+    # The server finds the end of a routine without the command-line client's delimiters.
+    script = re.sub(r"(?m)^DELIMITER .*", "", postbox.schema_sql("mysql", part)).replace(";;", ";")
+    with closing(connect(autocommit=True, client_flag=pymysql.constants.CLIENT.MULTI_STATEMENTS)) as admin:
+        with admin.cursor() as cursor:
+            cursor.execute(script.replace("`postbox`", schema))
+
+        yield admin, schema, connect
+        admin.query(f"DROP DATABASE {schema}")
+
+
 def counts(db):
     """The numbers of effects and of events."""
     return db.execute("SELECT (SELECT count(*) FROM effect), (SELECT count(*) FROM postbox.outbox)").fetchone()
@@ -172,6 +204,19 @@ class Queue:
 
     def send(self):
         self.db.execute(ENQUEUE, [self.name])
+
+    def allow_attempts(self, count):
+        self.db.execute("UPDATE postbox.queue_consumer SET attempts_max = %s WHERE consumer = %s", [count, self.name])
+
+    def drain(self, database, handler, events=1, without_transaction=False, **options):
+        """Sends events, and runs a worker until the queue is empty. Await the result if the database is async."""
+        for _ in range(events):
+            self.send()
+
+        cls = postbox.AsyncWorker if isinstance(database, postbox.AsyncDatabase) else postbox.Worker
+        worker = cls(database, self.name, **options)
+        worker.on("raw", without_transaction=without_transaction)(handler)
+        return worker.run(until_empty=True)
 
     def is_dead(self):
         sql = "SELECT error FROM postbox.queue_event WHERE consumer = %s AND state = 'dead'"

@@ -1,21 +1,23 @@
 """The middleware inside and outside of other middleware."""
 
 import asyncio
+import json
 from contextlib import suppress
+from pathlib import Path
 
 import httpx
 import psycopg
 import pytest
 from fastapi import Depends, FastAPI, Request, Response
 from fastapi.responses import StreamingResponse
-from fastapi.security import HTTPBearer
+from fastapi.security import APIKeyHeader, HTTPBearer
 from starlette.authentication import AuthCredentials, AuthenticationBackend, SimpleUser
 from starlette.middleware.authentication import AuthenticationMiddleware
 from starlette.middleware.gzip import GZipMiddleware
 
 import postbox.psycopg
 from conftest import counts
-from postbox import NotInTransaction
+from postbox import NotInTransaction, _caller
 from postbox.asgi import IdempotencyMiddleware, transaction
 
 INSERT = "INSERT INTO effect SELECT count(*) FROM effect"
@@ -27,12 +29,17 @@ class Tokens(AuthenticationBackend):
         return AuthCredentials(), SimpleUser(connection.headers["Authorization"])
 
 
+def username(scope):
+    return scope["user"].username if "user" in scope else ""
+
+
 class Shop:
     def __init__(self, url):
         self.app = FastAPI()
         self.database = postbox.psycopg.async_database(url)
         self.stalled = asyncio.Event()
         self.app.post("/secured", dependencies=[Depends(HTTPBearer())])(self.pay)
+        self.app.post("/keyed", dependencies=[Depends(APIKeyHeader(name="Authorization"))])(self.pay)
         self.app.post("/pay")(self.pay)
         self.app.post("/{ending}")(self.stream)
 
@@ -54,7 +61,7 @@ class Shop:
 
         return StreamingResponse(rows())
 
-    def stack(self, add_other, is_inside):
+    def stack(self, add_other, is_inside, tenant=username, strict=False):
         """`is_inside` is the place of the other middleware."""
         if is_inside:
             add_other(self.app)
@@ -62,7 +69,8 @@ class Shop:
             IdempotencyMiddleware,
             database=self.database,
             routes={"POST /{any}": "order.pay"},
-            tenant=lambda scope: scope["user"].username if "user" in scope else "",
+            tenant=tenant,
+            strict=strict,
         )
         if not is_inside:
             add_other(self.app)
@@ -104,10 +112,42 @@ def test_each_authenticated_user_has_their_own_keys(shop, db):
 
 
 @pytest.mark.parametrize("other,path", [(authentication, "/pay"), (parser, "/secured")])
-def test_authentication_that_a_replay_would_skip_is_refused(other, path, shop, db, caplog):
+def test_authentication_that_a_replay_would_skip_binds_the_response(other, path, shop, db, caplog):
     shop.stack(other, is_inside=True)
-    assert (shop.post(path).status_code, counts(db)) == (500, (0, 0))
-    assert "authenticated inside" in caplog.text
+    assert (statuses(shop, path), counts(db)) == ([200, 422, 200], (1, 0))
+    assert caplog.text.count("authenticated inside") == 1
+
+
+def statuses(shop, path):
+    return [shop.post(path, user).status_code for user in ["ann", "bob", "ann"]]
+
+
+@pytest.mark.parametrize("strict", [False, True])
+def test_a_declared_api_key_is_served(strict, shop, db):
+    shop.stack(parser, is_inside=False, tenant=None, strict=strict)
+    assert (statuses(shop, "/keyed"), counts(db)) == ([200, 422, 200], (1, 0))
+
+
+@both_orders
+def test_strict_mode_refuses_only_inner_authentication(is_inside, shop):
+    shop.stack(authentication, is_inside, strict=True)
+    assert statuses(shop, "/pay") == [500 if is_inside else 200] * 3
+
+
+def test_credentials_without_a_tenant_are_logged_and_strict_mode_replays_no_shared_response(shop, url, caplog):
+    shop.stack(parser, is_inside=False, tenant=None)
+    assert (statuses(shop, "/pay"), caplog.text.count("set `tenant`")) == ([200] * 3, 1)
+
+    strict = Shop(url)
+    strict.stack(parser, is_inside=False, tenant=None, strict=True)
+    assert strict.post("/pay").status_code == 422
+
+
+def test_callers_are_those_of_the_other_libraries():
+    shared = json.loads((Path(__file__).parents[2] / "conformance/callers.json").read_text())
+    assert _caller._IGNORED.pattern == shared["ignored"]
+    for example in shared["examples"]:
+        assert _caller.caller_of(example["key"], example["headers"].items()) == example["caller"]
 
 
 @both_orders

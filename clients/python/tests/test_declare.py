@@ -2,24 +2,23 @@
 
 import asyncio
 import json
+import os
 import re
-import uuid
-from contextlib import closing
 from datetime import timedelta
 from functools import partial
 
 import asyncpg
 import psycopg
-import pymysql
 import pytest
 from sqlalchemy import NullPool, create_engine, make_url
 from sqlalchemy.ext.asyncio import create_async_engine
+from sqlalchemy.orm.exc import StaleDataError
 
 import postbox.asyncpg
 import postbox.psycopg
 import postbox.pymysql
 import postbox.sqlalchemy
-from conftest import server_url, with_driver
+from conftest import mysql_database, with_driver
 from postbox import AsyncWorker, NotInstalled, PostboxError, RetryPolicy, Worker
 
 EVENTS = """
@@ -92,18 +91,8 @@ def postgres(empty_url):
 
 @pytest.fixture
 def mysql():
-    url = make_url(server_url("TEST_MYSQL_URL", "a MySQL or MariaDB server on which you may create databases"))
-    connect = partial(pymysql.connect, **url.translate_connect_args(username="user"))
-    schema = f"postbox_test_{uuid.uuid4().hex}"
-
-    # The server finds the end of a routine without the command-line client's delimiters.
-    script = re.sub(r"(?m)^DELIMITER .*", "", postbox.schema_sql("mysql", "queue")).replace(";;", ";")
-    with closing(connect(autocommit=True, client_flag=pymysql.constants.CLIENT.MULTI_STATEMENTS)) as admin:
-        with admin.cursor() as cursor:
-            cursor.execute(script.replace("`postbox`", schema))
-
+    with mysql_database("queue") as (admin, schema, connect):
         yield Mail(admin, schema, postbox.pymysql.database(connect))
-        admin.query(f"DROP DATABASE {schema}")
 
 
 @pytest.fixture(params=["postgres", "mysql"])
@@ -233,3 +222,38 @@ def test_the_other_drivers_commit_their_declarations(postgres, empty_url):
 
     assert postgres.sql("SELECT count(*) FROM @queue_declaration") == [4]
     assert postgres.sql("SELECT attempts_max FROM @queue_consumer") == [3]
+
+
+@pytest.mark.parametrize("charset", ["utf8", "latin1"])
+def test_a_narrow_character_set_corrupts_no_event_and_records_a_failure(charset, mysql):
+    url = make_url(os.environ["TEST_MYSQL_URL"]).set(drivername="mysql+pymysql", query={"charset": charset})
+    worker = Worker(postbox.sqlalchemy.database(create_engine(url, poolclass=NullPool)), "mail", schema=mysql.schema)
+    seen = []
+
+    @worker.fallback
+    def handler(tx, event):
+        seen.append((event.aggregate_id, tx.exec_driver_sql("SELECT 'é'").scalar()))
+        raise ValueError(event.aggregate_id)
+
+    mysql.place_and_pay()
+    mysql.sql("UPDATE @queue SET aggregate_id = '📦'")
+    worker.run(until_empty=True)
+    assert (seen, mysql.sql("SELECT attempts FROM @queue WHERE id = 1")) == ([("📦", "é")], [1])
+
+
+def test_an_older_queue_counts_optimistic_locks_and_needs_transactions(postgres):
+    calls = []
+
+    def handler(tx, event):
+        calls.append(event.attempts)
+        raise StaleDataError
+
+    postgres.place_and_pay()
+    postgres.sql("DROP PROCEDURE @dispatch_leases, @fail_lease")
+    postgres.work(handler, declare=True)
+    assert calls == [0] * 6
+
+    worker = postgres.worker()
+    worker.on("order.paid", without_transaction=True)(calls.append)
+    with pytest.raises(NotInstalled, match="without a transaction"):
+        worker.run(until_empty=True)

@@ -5,6 +5,7 @@ import uuid
 from io import BytesIO
 
 import pytest
+from django.contrib.auth import login
 from django.contrib.auth.models import User
 from django.db import connection
 from django.http import JsonResponse
@@ -25,6 +26,7 @@ from postbox import Event, Outbox, PostboxError
 from postbox.django import idempotent
 
 once = idempotent("order.pay", tenant=lambda request: str(request.user.pk))
+strictly = idempotent("order.pay", tenant=lambda request: str(request.user.pk), strict=True)
 api = api_view(["POST"])
 
 
@@ -68,6 +70,22 @@ def consumes(request):
     return once(upload)(request)
 
 
+def sign_up(request):
+    login(request, User.objects.create(username=uuid.uuid4().hex))
+    return JsonResponse({"user": request.user.username}, status=201)
+
+
+def resign(request):
+    request.user.delete()
+    return JsonResponse({})
+
+
+STRICT_VIEWS = {
+    "sign-up": strictly(sign_up),
+    "resign": strictly(resign),
+    "strict-hidden": strictly(lambda request: api(pay)(request)),
+    "strict-below": api(strictly(pay)),
+}
 API_VIEWS = {
     "above": once(api(pay)),
     "above-another": once(never_cache(api(pay))),
@@ -85,7 +103,7 @@ FORM_VIEWS = {
     "form-above": once(gzip_page(csrf_protect(upload))),
     "form-below": gzip_page(csrf_protect(once(upload))),
 }
-VIEWS = API_VIEWS | LATE_VIEWS | FORM_VIEWS | {"consumes": consumes}
+VIEWS = STRICT_VIEWS | API_VIEWS | LATE_VIEWS | FORM_VIEWS | {"consumes": consumes}
 urlpatterns = [path(name, view) for name, view in VIEWS.items()]
 
 
@@ -130,9 +148,27 @@ def test_a_viewset_lists_without_a_key(db):
 
 
 @pytest.mark.parametrize("view", LATE_VIEWS)
-def test_authentication_that_a_replay_would_skip_is_refused(view, db, caplog):
-    assert (post(view, new_token()).status_code, counts(db)) == (500, (0, 0))
+def test_authentication_that_a_replay_would_skip_binds_the_response(view, db, caplog):
+    ann = new_token()
+    first, other, guest, retry = [post(view, token) for token in [ann, new_token(), None, ann]]
+
+    assert (other.status_code, guest.status_code, retry.content, counts(db)) == (422, 422, first.content, (0, 1))
     assert "below the decorators that authenticate" in caplog.text
+
+
+def test_strict_mode_refuses_a_token_that_is_checked_inside(db):
+    assert [post(view, new_token()).status_code for view in ["strict-hidden", "strict-below"]] == [500, 201]
+
+
+def test_a_user_signs_up_and_deletes_the_account(db):
+    ann, retrying, bob = [Client(headers={"Idempotency-Key": "1", "X-Device": name}) for name in ["ann", "ann", "bob"]]
+    first = ann.post("/sign-up")
+    retry = retrying.post("/sign-up")
+    assert (first.status_code, retry.json(), "sessionid" in retry.cookies) == (201, first.json(), False)
+    assert bob.post("/sign-up").status_code == 422
+
+    assert ann.post("/resign").status_code == 200
+    assert not User.objects.filter(username=first.json()["user"]).exists()
 
 
 @pytest.mark.parametrize("view", FORM_VIEWS)

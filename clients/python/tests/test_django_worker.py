@@ -10,7 +10,7 @@ from django.core.management import CommandError, call_command
 from django.db import connection, connections, transaction
 
 import postbox.django
-from conftest import DEADLINE_S, counts
+from conftest import DEADLINE_S, ENQUEUE, counts
 from postbox import RetryPolicy, Worker
 
 pytestmark = pytest.mark.usefixtures("django_site")
@@ -107,3 +107,32 @@ def test_the_command_declares_the_consumer(work, queue):
 def test_the_command_needs_a_worker(path):
     with pytest.raises(CommandError, match="hint"):
         call_command("postbox_worker", path)
+
+
+def test_a_write_through_another_alias_of_the_database_is_refused(work, queue):
+    work(lambda tx, event: connections["replica"].cursor().execute("INSERT INTO effect VALUES (1)"), strict=True)
+    assert f"beside its transaction at {__file__}" in queue.is_dead()[0]
+
+
+def test_a_slot_keeps_its_thread_after_a_lost_connection(work, queue):
+    threads = set()
+    statements = iter(["SELECT pg_terminate_backend(pg_backend_pid())"])
+
+    def handler(tx, event):
+        threads.add(threading.current_thread())
+        tx.cursor().execute(next(statements, "SELECT 1"))
+        insert()
+
+    work(handler, events=4)
+    assert (len(threads), counts(queue.db)) == (1, (3, 0))
+
+
+def test_both_kinds_of_handler_use_the_orm_in_one_slot(queue):
+    worker = Worker(postbox.django.database(), queue.name, strict=True)
+    worker.on("raw")(lambda tx, event: insert())
+    worker.on("call", without_transaction=True)(lambda event: insert())
+    for event_type in ["raw", "call"] * 2:
+        queue.db.execute(ENQUEUE.replace("raw", event_type), [queue.name])
+
+    worker.run(until_empty=True)
+    assert counts(queue.db) == (4, 0)

@@ -15,7 +15,7 @@ import postbox.asyncpg
 import postbox.psycopg
 import postbox.sqlalchemy
 from conftest import counts, with_driver
-from postbox import AsyncWorker, Event, NotInTransaction, PostboxError, Worker
+from postbox import Event, NotInTransaction, PostboxError, Worker
 from postbox.testing import handle
 
 INSERT = "INSERT INTO effect VALUES (1)"
@@ -43,16 +43,6 @@ def sessions(url, db):
     engine.dispose()
 
 
-def drain(queue, database, handler, events=1):
-    for _ in range(events):
-        queue.send()
-
-    cls = AsyncWorker if isinstance(database, postbox.AsyncDatabase) else Worker
-    worker = cls(database, queue.name)
-    worker.fallback(handler)
-    return worker.run(until_empty=True)
-
-
 def test_a_cursor_does_not_reach_a_later_transaction(queue, url):
     cursors = []
 
@@ -63,7 +53,7 @@ def test_a_cursor_does_not_reach_a_later_transaction(queue, url):
                 cursor.execute(INSERT)
         cursors.append(tx.cursor())
 
-    drain(queue, postbox.psycopg.database(url), handler, events=3)
+    queue.drain(postbox.psycopg.database(url), handler, events=3)
     assert (len(cursors), counts(queue.db), queue.is_dead()) == (3, (0, 0), None)
 
 
@@ -83,7 +73,7 @@ def test_a_prepared_statement_does_not_reach_a_later_transaction(queue, url):
                 await statement.fetch()
         statements.append(await tx.prepare(INSERT))
 
-    asyncio.run(drain(queue, postbox.asyncpg.async_database(connect), handler, events=3))
+    asyncio.run(queue.drain(postbox.asyncpg.async_database(connect), handler, events=3))
     assert (len(statements), counts(queue.db), queue.is_dead()) == (3, (0, 0), None)
 
 
@@ -93,7 +83,7 @@ def test_the_rollback_of_a_failed_flush_is_told_from_the_handlers(statement, has
         session.execute(text(statement))
         session.add(Seat(id=1, owner="ann"))
 
-    drain(queue, postbox.sqlalchemy.database(sessions), handler)
+    queue.drain(postbox.sqlalchemy.database(sessions), handler)
     [error] = queue.is_dead()
     assert ("IntegrityError" in error, "may have stayed" in error) == (True, has_ended)
 
@@ -135,18 +125,43 @@ def test_a_pools_listener_may_set_the_connection_up(driver, moment, queue, url):
     assert timeouts == ["20s"]
 
 
-def test_a_routing_session_joins_the_transaction_or_is_refused(queue, sessions):
+def test_a_routing_session_joins_the_transaction(queue, sessions):
     engine = sessions.kw["bind"]
 
     def drain_routed_to(target):
         routing = type("Routing", (Session,), {"get_bind": lambda *_, **__: target})
         database = postbox.sqlalchemy.database(sessionmaker(engine, class_=routing))
-        drain(queue, database, lambda session, event: session.execute(text(INSERT)))
+        queue.drain(database, lambda session, event: session.execute(text(INSERT)))
 
     drain_routed_to(engine)
-    with pytest.raises(PostboxError, match="another engine"):
-        drain_routed_to(engine.execution_options(logging_token="other"))
+    queue.db.execute("DELETE FROM effect")
+    drain_routed_to(engine.execution_options(logging_token="other"))
     assert (counts(queue.db), queue.is_dead()) == ((1, 0), None)
+
+
+def test_a_permanent_optimistic_lock_uses_attempts(queue, sessions, caplog):
+    attempts = []
+
+    def handler(session, event):
+        attempts.append(event.attempts)
+        seat = session.get(Seat, 1)
+        queue.db.execute("UPDATE seat SET version = version + 1")
+        seat.owner = "ann"
+
+    queue.allow_attempts(2)
+    queue.drain(postbox.sqlalchemy.database(sessions), handler)
+    assert (attempts, len(caplog.records)) == ([0] * 6 + [1] * 6, 2)
+    assert "StaleDataError" in queue.is_dead()[0]
+
+
+@pytest.mark.filterwarnings("ignore:Connection is already established")
+@pytest.mark.parametrize("strict", [False, True])
+def test_another_isolation_level_is_logged_or_refused(strict, queue, sessions, caplog):
+    def handler(session, event):
+        session.connection(execution_options={"isolation_level": "SERIALIZABLE"})
+
+    queue.drain(postbox.sqlalchemy.database(sessions), handler, strict=strict)
+    assert ("cannot change to SERIALIZABLE" in caplog.text, bool(queue.is_dead())) == (True, strict)
 
 
 def test_a_handler_may_leave_a_stream_early(queue, url):
@@ -155,13 +170,13 @@ def test_a_handler_may_leave_a_stream_early(queue, url):
         async for _ in tx.cursor().stream("SELECT generate_series(1, 5)"):
             break
 
-    asyncio.run(drain(queue, postbox.psycopg.async_database(url), handler))
+    asyncio.run(queue.drain(postbox.psycopg.async_database(url), handler))
     assert (counts(queue.db), queue.is_dead()) == ((1, 0), None)
 
 
 def drain_async_sessions(queue, engine, handler):
     async def main():
-        await drain(queue, postbox.sqlalchemy.async_database(async_sessionmaker(engine)), handler)
+        await queue.drain(postbox.sqlalchemy.async_database(async_sessionmaker(engine)), handler)
         await engine.dispose()
 
     asyncio.run(main())
@@ -174,7 +189,7 @@ def swallows(tx):
 
 @pytest.mark.parametrize("misuse", [swallows, lambda tx: tx.commit(), lambda tx: tx.execute("ROLLBACK")])
 def test_the_test_helper_refuses_what_a_worker_refuses(misuse, url):
-    worker = Worker(postbox.psycopg.database(url), "billing")
+    worker = Worker(postbox.psycopg.database(url), "billing", strict=True)
     worker.fallback(lambda tx, event: misuse(tx))
 
     with psycopg.connect(url) as tx, pytest.raises(PostboxError):
@@ -184,7 +199,7 @@ def test_the_test_helper_refuses_what_a_worker_refuses(misuse, url):
 
 @pytest.mark.parametrize("ending", ["commit", "rollback"])
 def test_the_test_helper_refuses_to_end_a_session(ending, sessions, db):
-    worker = Worker(postbox.sqlalchemy.database(sessions), "billing")
+    worker = Worker(postbox.sqlalchemy.database(sessions), "billing", strict=True)
     worker.fallback(lambda session, event: getattr(session, ending)())
 
     with sessions() as session, pytest.raises(PostboxError):

@@ -100,3 +100,18 @@ def test_each_call_has_a_span_and_a_duration(is_async, url):
     found = [dict(point.attributes) for point in metric.data.data_points]
     assert (metric.name, metric.unit) == ("messaging.process.duration", "s")
     assert found == [expected, expected | {"error.type": "ZeroDivisionError"}]
+
+
+def test_a_handler_without_a_transaction_has_a_span_but_no_middleware():
+    exporter = InMemorySpanExporter()
+    tracers = TracerProvider()
+    tracers.add_span_processor(SimpleSpanProcessor(exporter))
+
+    calls = []
+    worker = new_worker("unused", is_async=False)
+    worker.on("raw", without_transaction=True)(lambda event: calls.append("handler"))
+    worker.middleware(lambda tx, event, call_next: calls.append("middleware"))
+    instrument(worker, tracer_provider=tracers)
+
+    handle(worker, None, Event("order", 1, "raw"))
+    assert (calls, len(exporter.get_finished_spans())) == (["handler"], 1)

@@ -177,7 +177,7 @@ def test_a_notification_ends_the_wait_and_the_pool_gets_a_clean_connection(queue
     monkeypatch.setattr("postbox._worker.dispatcher.PAUSE_MIN_S", 3600)
     monkeypatch.setattr("postbox._worker.dispatcher._HEARTBEAT_S", 3600)
     has_looked = "SELECT 1 FROM pg_stat_activity WHERE application_name = %s AND state = 'idle' AND query ~ '^CALL'"
-    with ConnectionPool(url, min_size=1, max_size=1, kwargs={"application_name": queue.name}, open=True) as pool:
+    with ConnectionPool(url, min_size=3, kwargs={"application_name": queue.name}, open=True) as pool:
         worker = Worker(postbox.psycopg.database(pool.connection), queue.name, poll_interval=timedelta(hours=1))
         worker.fallback(lambda tx, event: tx.execute("INSERT INTO effect SELECT count(*) FROM effect").close())
         with running(worker):
@@ -185,8 +185,10 @@ def test_a_notification_ends_the_wait_and_the_pool_gets_a_clean_connection(queue
                 until(lambda: queue.db.execute(has_looked, [queue.name]).fetchone())
                 queue.send()
                 until(lambda number=number: counts(queue.db)[0] == number)
-        with pool.connection() as connection:
-            assert connection.execute("SELECT pg_listening_channels()").fetchall() == []
+
+        with pool.connection() as first, pool.connection() as second, pool.connection() as third:
+            for connection in [first, second, third]:
+                assert connection.execute("SELECT pg_listening_channels()").fetchall() == []
 
 
 def test_a_background_worker_logs_why_it_ends(url, caplog):

@@ -3,6 +3,7 @@
 import asyncio
 import os
 import threading
+import time
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from typing import Any
@@ -12,6 +13,7 @@ from adapters import Adapter
 from coroutines import entered, finish, result_of
 
 LATE_S = 0.3
+FILE_CHECK_S = 0.1
 
 
 def log(line: str) -> None:
@@ -34,6 +36,10 @@ class Script:
                 await self.obey(tx, command, sql)
             elif event.attempts:
                 return
+
+    async def call(self, event: postbox.ReceivedEvent) -> None:
+        log(f"call {event.event_id};")
+        await self.run(None, event)
 
     async def obey(self, tx: Any, command: str, sql: str) -> None:
         match command:
@@ -63,6 +69,10 @@ class Script:
                 await self.wait(postbox.cancellation())
                 log("handler cancelled")
                 raise RuntimeError("it was cancelled")
+            case "until":
+                sleep = asyncio.sleep if self.adapter.is_async else time.sleep
+                while not os.path.exists(sql):
+                    await result_of(sleep(FILE_CHECK_S))
             case "fail":
                 raise RuntimeError("it failed")
             case "permanent":

@@ -7,6 +7,7 @@ import threading
 from datetime import timedelta
 from typing import Any
 
+from adapters import STRICT
 from coroutines import finish
 from service import SCHEMA, Service
 
@@ -27,6 +28,7 @@ def fastapi(service: Service, patience: timedelta, loop: asyncio.AbstractEventLo
         database=database,
         routes={"POST /orders": "order.place"},
         tenant=lambda scope: Request(scope).headers.get("X-Tenant", ""),
+        strict=STRICT,
         patience=patience,
         schema=SCHEMA,
     )
@@ -56,7 +58,9 @@ def django(service: Service, patience: timedelta, loop: asyncio.AbstractEventLoo
 
     from postbox.django import idempotent
 
-    @idempotent("order.place", tenant=lambda r: r.headers.get("X-Tenant", ""), patience=patience, schema=SCHEMA)
+    @idempotent(
+        "order.place", tenant=lambda r: r.headers.get("X-Tenant", ""), strict=STRICT, patience=patience, schema=SCHEMA
+    )
     def place(request: HttpRequest) -> JsonResponse:
         body = json.loads(request.body)
         placed = finish(service.place_order(connection, body))

@@ -14,7 +14,7 @@ from functools import partial
 from typing import Any
 
 import postbox
-from adapters import POOLER, Adapter
+from adapters import POOLER, STRICT, Adapter
 from coroutines import finish, result_of
 from postbox import testing
 from script import Script, log
@@ -117,11 +117,15 @@ class Service:
                 options[name] = timedelta(seconds=seconds)
 
         cls: Any = postbox.AsyncWorker if self.adapter.is_async else postbox.Worker
-        worker = cls(self.adapter.database, request["consumer"], schema=SCHEMA, listen=not POOLER, **options)
+        worker = cls(
+            self.adapter.database, request["consumer"], schema=SCHEMA, listen=not POOLER, strict=STRICT, **options
+        )
 
         worker.on(OrderPlaced)(self._native(self._on_order))
         worker.on("raw")(self._native(self._on_raw))
         worker.on("script")(self._native(Script(self.adapter).run))
+        if request.get("without_transaction"):
+            worker.on("call", without_transaction=True)(self._native(Script(self.adapter).call))
         for name in ["outer", "inner"] if request.get("middleware") else []:
             worker.middleware(self._native(partial(_logging, name)))
         return worker

@@ -4,7 +4,7 @@ from sqlalchemy.orm import Session
 from models import Invoice, sessions
 from orders import OrderPlaced
 
-worker = postbox.Worker(postbox.sqlalchemy.database(sessions), "billing", declare=True)
+worker = postbox.Worker(postbox.sqlalchemy.database(sessions), "billing", strict=True, declare=True)
 
 
 @worker.on(OrderPlaced)

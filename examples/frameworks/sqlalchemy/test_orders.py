@@ -1,7 +1,5 @@
-from uuid import uuid4
-
 import pytest
-from postbox.testing import handle, published
+from postbox.testing import TestRelay, published
 
 from billing import worker
 from models import Invoice, sessions
@@ -22,6 +20,7 @@ def test_placing_an_order_publishes_an_event(session):
 
 
 def test_a_placed_order_is_billed(session):
-    order = OrderPlaced(uuid4(), "ann", 10)
-    handle(worker, session, order)
+    relay = TestRelay(session, worker)
+    order = place_order(session, "ann", 10)
+    relay.drain()
     assert session.get_one(Invoice, order.id).total == 10

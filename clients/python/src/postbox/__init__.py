@@ -5,6 +5,7 @@ have the middleware for idempotent requests, and `testing` has the test helpers.
 for MongoDB, and `opentelemetry` the spans and metrics of workers.
 """
 
+from postbox._beside import outside_transaction
 from postbox._context import cancellation, correlate, correlation_id
 from postbox._database import AsyncDatabase, Database
 from postbox._declaration import RetryPolicy
@@ -60,6 +61,7 @@ __all__ = [
     "correlate",
     "correlation_id",
     "decode",
+    "outside_transaction",
     "schema_sql",
     "verify",
 ]

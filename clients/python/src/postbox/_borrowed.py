@@ -6,6 +6,8 @@ from contextlib import AsyncExitStack, suppress
 from typing import Any
 
 from postbox._database import AsyncDatabase, Database, Link
+from postbox._transaction import package_of
+from postbox._versions import private
 
 
 class Borrowed:
@@ -27,13 +29,18 @@ class Borrowed:
         self.descriptor = None if original is None else socket.dup(original)
 
     def sever(self) -> None:
-        """Shuts the socket down, which fails a running statement in any driver. Safe in any thread."""
+        """Shuts the socket down, which fails a running statement in any driver, also on another thread."""
         with self._lock:
             if not self.is_open:
                 return
 
             self.link.is_broken = True
-            if self.descriptor is not None and not self.link.is_returned():
+            if self.link.is_returned():
+                return
+
+            if hasattr(self.link.driver, "terminate"):  # asyncpg
+                self.link.driver.terminate()
+            elif self.descriptor is not None:
                 with suppress(OSError), socket.socket(fileno=socket.dup(self.descriptor)) as duplicate:
                     duplicate.shutdown(socket.SHUT_RDWR)
 
@@ -73,6 +80,5 @@ def _descriptor_of(driver: Any) -> int | None:
     if hasattr(driver, "fileno"):  # psycopg and psycopg2
         return int(driver.fileno())
 
-    transport = getattr(driver, "_transport", None)  # asyncpg
-    found = transport.get_extra_info("socket") if transport else getattr(driver, "_sock", None)  # PyMySQL
-    return found.fileno() if found is not None and hasattr(found, "shutdown") else None
+    found = private("pymysql", driver, "_sock") if package_of(driver) == "pymysql" else getattr(driver, "_sock", None)
+    return None if found is None else found.fileno()

@@ -31,7 +31,7 @@ def cancellation() -> threading.Event:
 
 
 def cancelled_by(signal: threading.Event) -> AbstractContextManager[None]:
-    return _holding(_cancellation, signal)
+    return holding(_cancellation, signal)
 
 
 def correlation_id() -> str | None:
@@ -45,11 +45,11 @@ def correlate(correlation_id: str | None) -> AbstractContextManager[None]:
     with postbox.correlate(request.headers["X-Request-Id"]):
         outbox.publish(tx, event)
     """
-    return _holding(_correlation_id, correlation_id)
+    return holding(_correlation_id, correlation_id)
 
 
 @contextmanager
-def _holding(variable: ContextVar[T], value: T) -> Iterator[None]:
+def holding(variable: ContextVar[T], value: T) -> Iterator[None]:
     token = variable.set(value)
     try:
         yield
@@ -82,7 +82,7 @@ def continuing(headers: Mapping[str, str]) -> Iterator[None]:
     with ExitStack() as stack:
         stack.enter_context(correlate(lowered.get("correlation_id")))
         if _PROPAGATOR is None:
-            stack.enter_context(_holding(_inherited_trace, carrier))
+            stack.enter_context(holding(_inherited_trace, carrier))
         else:
             stack.callback(context.detach, context.attach(_PROPAGATOR.extract(carrier, context.Context())))
         yield

@@ -5,12 +5,13 @@ import time
 from abc import ABC, abstractmethod
 from collections.abc import Callable
 from contextlib import AbstractAsyncContextManager, AbstractContextManager, AsyncExitStack, nullcontext, suppress
+from dataclasses import dataclass
 from typing import Any, Generic, TypeVar
 
 from postbox._executor import Executor
 from postbox._guard import Guard
 from postbox._sqlstate import lacks_savepoint
-from postbox._transaction import attach, call_async
+from postbox._transaction import executor_of
 from postbox._wire import Wire
 
 Tx = TypeVar("Tx", covariant=True)
@@ -23,6 +24,12 @@ class _Rollback(Exception):
     """Leaves a transaction's block without a commit."""
 
 
+@dataclass(frozen=True)
+class Pool:
+    identity: object
+    size: int
+
+
 class Link(ABC, Generic[Tx]):
     """One connection, which runs one transaction at a time. With a blocking driver, no method suspends."""
 
@@ -33,7 +40,7 @@ class Link(ABC, Generic[Tx]):
     is_broken = False
     # Whether COMMIT may follow the worker's last statement as SQL. ORMs must send their own.
     takes_commit = False
-    pool_size: int | None = None
+    pool: Pool | None = None
 
     def __init__(self, driver: Any, wire: Wire) -> None:
         """`driver` is the connection below any ORM or proxy."""
@@ -41,10 +48,11 @@ class Link(ABC, Generic[Tx]):
         self.wire = wire
         self.guard = Guard()
         self._block = AsyncExitStack()
+        wire.is_lossy = hasattr(driver, "character_set_name") and driver.character_set_name() != "utf8mb4"
 
-    async def begin(self) -> Tx:
+    async def begin(self, is_strict: bool) -> Tx:
         """Begins a transaction, and returns the handle for its handler."""
-        self.guard = Guard()
+        self.guard = Guard(is_strict)
         return await self._begin()
 
     @abstractmethod
@@ -108,7 +116,7 @@ class Link(ABC, Generic[Tx]):
         """Closes the connection, so that its pool replaces it. No statement is running, but the handler may be."""
 
     async def executor(self, tx: Any) -> Executor:
-        return await call_async(tx, _identity) if self.is_async else attach(tx)
+        return await executor_of(tx, self.is_async)
 
     async def sleep(self, seconds: float) -> None:
         if self.is_async:
@@ -117,30 +125,40 @@ class Link(ABC, Generic[Tx]):
             time.sleep(seconds)
 
 
-async def _identity(db: Executor) -> Executor:
-    return db
+Binding = Callable[[Callable[[], Any]], AbstractContextManager[object]]
+Cleaning = Callable[[], AbstractAsyncContextManager[object]]
 
 
-class Database(Generic[Tx]):
+class _Source(Generic[Tx]):
+    def __init__(
+        self,
+        connect: Callable[[], AbstractAsyncContextManager[Link[Tx]]],
+        *,
+        is_thread_local: bool = False,
+        binding: Binding = nullcontext,
+        cleaning: Cleaning = nullcontext,
+    ) -> None:
+        """`binding` points the framework's global handle at the transaction that a function returns.
+
+        `cleaning` releases what a handler without a transaction has opened through that handle.
+        """
+        self._connect = connect
+        self._is_thread_local = is_thread_local
+        self._binding = binding
+        self._cleaning = cleaning
+
+
+class Database(_Source[Tx]):
     """Blocking connections for a `Worker` or a middleware, whose handlers get a `Tx`.
 
     Get one from the function `database` in `postbox.psycopg`, `postbox.sqlalchemy`, `postbox.django` or
     `postbox.pymysql`. The constructor is not public.
     """
 
-    def __init__(
-        self, connect: Callable[[], AbstractAsyncContextManager[Link[Tx]]], *, is_thread_local: bool = False
-    ) -> None:
-        self._connect = connect
-        self._is_thread_local = is_thread_local
 
-
-class AsyncDatabase(Generic[Tx]):
+class AsyncDatabase(_Source[Tx]):
     """Async connections for an `AsyncWorker` or the ASGI middleware, whose handlers get a `Tx`.
 
     Get one from the function `async_database` in `postbox.psycopg`, `postbox.asyncpg` or `postbox.sqlalchemy`. The
     constructor is not public.
     """
-
-    def __init__(self, connect: Callable[[], AbstractAsyncContextManager[Link[Tx]]]) -> None:
-        self._connect = connect

@@ -15,12 +15,13 @@ from typing import Any
 from postbox import _unfinished
 from postbox._errors import NotInTransaction
 from postbox._executor import Dialect, Executor, Placeholder, Rows
+from postbox._versions import private
 
 # libpq's transaction states.
 _IDLE = 0
 _ACTIVE = 1
 # The flag SERVER_STATUS_IN_TRANS of MySQL's protocol.
-_IN_TRANSACTION = 1
+IN_TRANSACTION = 1
 _DIALECTS: dict[str, Dialect] = {"postgresql": "postgres", "mysql": "mysql", "mariadb": "mysql", "sqlite": "sqlite"}
 PLACEHOLDERS: dict[str, Placeholder] = {"format": "%s", "pyformat": "%s", "qmark": "?", "numeric_dollar": "$1"}
 
@@ -45,11 +46,16 @@ class AsyncExecutor(Executor):
         """Makes the transaction's commit raise an error."""
 
 
+def open_blocks(connection: Any) -> int:
+    """The depth of psycopg's `with connection.transaction()`."""
+    return int(private("psycopg", connection, "_num_transactions"))
+
+
 class Psycopg(Executor):
     def __init__(self, connection: Any, may_begin: bool = False) -> None:
         state = connection.pgconn.transaction_status
         # A busy connection is in a pipeline or serves another task, so only psycopg's count of blocks can tell.
-        is_outside = state == _IDLE or (state == _ACTIVE and connection.autocommit and not connection._num_transactions)
+        is_outside = state == _IDLE or (state == _ACTIVE and connection.autocommit and not open_blocks(connection))
         if is_outside and not may_begin:
             raise _outside("use `with connection.transaction():`")
         self.connection = connection
@@ -100,8 +106,6 @@ def _disconnect(connection: Any) -> None:
 
 
 class _DbApi(Executor):
-    connection: Any
-
     def cursor(self) -> Any:
         return self.connection.cursor()
 
@@ -115,7 +119,7 @@ class PyMySQL(_DbApi):
     dialect = "mysql"
 
     def __init__(self, connection: Any) -> None:
-        if not connection.server_status & _IN_TRANSACTION:
+        if not connection.server_status & IN_TRANSACTION:
             raise _outside("call `connection.begin()` first")
         self.connection = connection
 
@@ -145,6 +149,10 @@ class Django(_DbApi):
         self.connection = connection
         self.dialect = dialect_of(connection.vendor)
 
+    @property
+    def driver(self) -> Any:
+        return self.connection.connection
+
 
 class SQLAlchemy(Executor):
     """Takes a `Connection`."""
@@ -154,6 +162,10 @@ class SQLAlchemy(Executor):
             raise _outside("use `with engine.begin() as connection:`")
         self.adopt(connection)
         self.connection = connection
+
+    @property
+    def driver(self) -> Any:
+        return getattr(self.connection, "sync_connection", self.connection).connection.driver_connection
 
     def adopt(self, connection: Any) -> None:
         dialect = connection.dialect
@@ -192,7 +204,7 @@ class SQLAlchemySession(SQLAlchemy):
         if not session.in_transaction():
             raise _outside("use `with session.begin():`")
         # Pending updates must lock their rows before the event is written, or its aggregate's order is not kept.
-        if not session._flushing:
+        if not private("sqlalchemy", session, "_flushing"):
             session.flush()
         super().__init__(session.connection())
         self.session = session

@@ -11,6 +11,7 @@ from functools import lru_cache
 from itertools import count
 from typing import Any, Literal, TypeVar
 
+from postbox import _beside
 from postbox._sqlstate import typed_error
 
 T = TypeVar("T")
@@ -24,6 +25,12 @@ class Executor(ABC):
 
     dialect: Dialect = "postgres"
     placeholder: Placeholder = "%s"
+    connection: Any
+
+    @property
+    def driver(self) -> Any:
+        """The connection below any ORM."""
+        return self.connection
 
     @abstractmethod
     async def execute(self, sql: str, values: Sequence[object]) -> tuple[Rows, int]:
@@ -36,6 +43,10 @@ class Executor(ABC):
         self, schema: str, part: str, template: str, values: Sequence[object] = (), checks_sequence: bool = False
     ) -> tuple[Rows, int]:
         """Runs a statement of the schema's `part`. In `template`, `?` is a value and `@name` an object of postbox."""
+        watch = _beside.current()
+        if watch and part in ("outbox", "inbox", "audit") and not watch.owns(self.driver):
+            watch.report()
+
         try:
             return await self.execute(_render(template, schema, self.dialect, self.placeholder), values)
         except Exception as error:

@@ -1,21 +1,28 @@
 """Ends a handler's access to its transaction. Each adapter passes its handle's statements through a `Guard`."""
 
+import logging
 import threading
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar
-from functools import cache
+from functools import cache, partial
 from typing import Any, NoReturn
 
+from postbox._doubts import place, warn_once
 from postbox._errors import NotInTransaction, PostboxError
 
 _bypassed: ContextVar["Guard | None"] = ContextVar("postbox_bypassed", default=None)
 
 
 class Guard:
-    def __init__(self) -> None:
-        self._lock = threading.Lock()
-        self._is_closed = False
+    def __init__(self, is_strict: bool = False) -> None:
+        self.is_strict = is_strict
+        # The first refusal, which fails the handler even if it swallows the error.
+        self.refusal: PostboxError | None = None
+        # Whether the handle works again after its transaction, so that a failure must close the connection.
+        self.is_exposed = False
+        self._lock = threading.RLock()
+        self.is_closed = False
         self._statements = 0
         # Once this is true, the guard closes by itself.
         self.closes_if: Callable[[], bool] = lambda: False
@@ -30,22 +37,44 @@ class Guard:
 
     def close(self) -> None:
         with self._lock:
-            self._is_closed = True
+            self.is_closed = True
 
     def check(self) -> None:
-        if not self._is_closed and self.closes_if():
-            self._is_closed = True
+        if not self.is_closed and self.closes_if():
+            self.is_closed = True
 
-        if self._is_closed and not self.is_bypassed:
+        if self.is_closed and not self.is_bypassed:
             raise NotInTransaction(
                 "the handler's transaction is over; hint: finish all work before the handler returns, and do not "
                 "commit or roll back"
             )
 
+    def admit(self) -> None:
+        """`check` for the application's statements, whose error a forgotten task or thread would hide."""
+        try:
+            self.check()
+        except NotInTransaction as error:
+            if self.refusal is None:
+                self.refusal = error
+                logging.getLogger("postbox").warning("the statement at %s is refused: %s", place(), error)
+            raise
+
+    def doubt(self, message: str) -> None:
+        if not self.is_strict:
+            return warn_once(message)
+
+        error = PostboxError(message)
+        self.refusal = self.refusal or error
+        raise error
+
+    def raise_refusal(self) -> None:
+        if self.refusal:
+            raise self.refusal
+
     @contextmanager
     def statement(self) -> Iterator[None]:
         with self._lock:
-            self.check()
+            self.admit()
             self._statements += 1
 
         try:
@@ -68,18 +97,59 @@ def refuse(*_: object, **__: object) -> NoReturn:
     raise PostboxError("a handler must not end its transaction; hint: return to commit, or raise to roll back")
 
 
-def twin(connection: Any, overrides: type, guard: Guard) -> Any:
-    """A second object with the connection's class and state. Its cursors refer to it, and so pass the guard too."""
-    handle: Any = object.__new__(_twin_class(connection.__class__, overrides))
-    handle.__dict__ = connection.__dict__
-    handle._guard = guard
-    return handle
+@contextmanager
+def guarded(connection: Any, guard: Guard, sender: str, refused: tuple[str, ...], is_async: bool) -> Iterator[Any]:
+    """The handle of a connection whose cursors send everything through its method `sender`."""
+    send = send_async if is_async else send_blocking
+
+    if type(connection) is not connection.__class__ or not hasattr(type(connection), sender):
+        # A twin would bypass the tracer's or the pool's proxy, so the connection itself is guarded for a time.
+        guard.is_exposed = True
+        methods = {name: partial(_only_bypassed, guard, getattr(connection, name)) for name in refused}
+        with patched(connection, **methods, **{sender: partial(send, guard, getattr(connection, sender))}):
+            yield connection
+        return
+
+    # A second object with the connection's class and state. Its cursors refer to it, and so pass the guard too.
+    cls: type = connection.__class__
+    twin: Any = object.__new__(_twin_class(cls, sender, send, refused))
+    twin.__dict__ = connection.__dict__
+    twin._guard = guard
+
+    try:
+        yield twin
+    finally:
+        if guard.is_exposed:
+            twin._guard = Guard()
+
+
+def send_blocking(guard: Guard, method: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+    with guard.statement():
+        return method(*args, **kwargs)
+
+
+async def send_async(guard: Guard, method: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+    with guard.statement():
+        return await method(*args, **kwargs)
+
+
+def _only_bypassed(guard: Guard, method: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+    return method(*args, **kwargs) if guard.is_bypassed else refuse()
 
 
 @cache
-def _twin_class(cls: type, overrides: type) -> type:
+def _twin_class(cls: Any, sender: str, send: Callable[..., Any], refused: tuple[str, ...]) -> type:
+    def send_guarded(twin: Any, /, *args: Any, **kwargs: Any) -> Any:
+        return send(twin._guard, getattr(cls, sender), twin, *args, **kwargs)
+
+    def assign(twin: Any, name: str, value: object) -> None:
+        if callable(value) and callable(getattr(cls, name, None)):
+            twin._guard.is_exposed = True  # a wrapper around a method stays on the connection, and calls this twin
+        cls.__setattr__(twin, name, value)
+
     # A slot is not shared, and dropping a twin must not close the connection.
-    return type(cls.__name__, (overrides, cls), {"__slots__": ("_guard",), "__del__": lambda _: None})
+    members = {"__slots__": ("_guard",), "__del__": lambda _: None, "__setattr__": assign, sender: send_guarded}
+    return type(cls.__name__, (cls,), {**members, **dict.fromkeys(refused, refuse)})
 
 
 @contextmanager

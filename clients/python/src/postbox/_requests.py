@@ -4,6 +4,7 @@ import json
 import logging
 import time
 from base64 import b64decode, b64encode
+from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass
 from datetime import timedelta
@@ -13,8 +14,10 @@ from typing import Any
 from urllib.parse import quote
 
 from postbox._borrowed import Borrowed
+from postbox._caller import caller_of
 from postbox._database import AsyncDatabase, Database
 from postbox._dialects import require_postgres
+from postbox._doubts import warn_once
 from postbox._errors import NotInTransaction
 from postbox._sqlstate import is_conflict, is_read_only, sqlstate
 
@@ -77,11 +80,35 @@ def is_stored(status: int) -> bool:
     return 200 <= status < 400
 
 
+def _stored(response: Response) -> dict[str, Any]:
+    # A session cookie must not be replayed to whoever sends the retry.
+    headers = [(name.lower(), value) for name, value in response.headers if name.lower() != "set-cookie"]
+    return {"status": response.status, "headers": headers, "body": b64encode(response.body).decode()}
+
+
+def _another_caller() -> Response:
+    return problem(422, "This idempotency key was used, and this request is not shown to come from the same caller.")
+
+
+def has_changed(tenant: Callable[[], str], before: str) -> bool:
+    try:
+        return tenant() != before
+    except Exception:  # after a logout, there may be no user to ask
+        return True
+
+
 class Receipt:
     """The transaction of one request. Call `begin`, then perhaps `commit`, and always `close`."""
 
     def __init__(
-        self, database: Database[Any] | AsyncDatabase[Any], schema: str, operation: str, tenant: str, key: str
+        self,
+        database: Database[Any] | AsyncDatabase[Any],
+        schema: str,
+        operation: str,
+        tenant: str,
+        key: str,
+        headers: list[tuple[str, str]],
+        is_strict: bool,
     ) -> None:
         if not isinstance(tenant, str):
             raise TypeError(f"the tenant is {type(tenant).__name__}; hint: return a string, such as str(user.id)")
@@ -91,7 +118,26 @@ class Receipt:
         self._tenant = tenant
         self._key = key
         self._borrowed = Borrowed(database)
+        self._headers = headers
+        self._is_strict = is_strict
+        self._is_bound = False
         self.tx: Any = None
+
+    def bind(self, reason: str) -> None:
+        """Notes that the request's scope is in doubt, so that only the same caller gets its response."""
+        self._is_bound = True
+        warn_once(f"the idempotent request {self._operation} is replayed only to the same headers, because {reason}")
+
+    def check_shared_keys(self) -> None:
+        """Call before `begin` if the application has set no tenant."""
+        if not any(name.lower() in ("authorization", "cookie") for name, _ in self._headers):
+            return
+
+        hint = "hint: set `tenant` to the authenticated client"
+        if self._is_strict:
+            self.bind(f"it has credentials but no tenant; {hint}")
+        else:
+            warn_once(f"all clients share the keys and responses of the idempotent request {self._operation}; {hint}")
 
     async def begin(self, request_hash: str, patience: timedelta) -> Response | None:
         """Claims the key and sets `tx`, or returns the response to send instead of running the handler."""
@@ -129,7 +175,7 @@ class Receipt:
         link = self._borrowed.link
         require_postgres(link.wire.dialect, "the middleware")
 
-        self.tx = await link.begin()
+        self.tx = await link.begin(self._is_strict)
         db = await link.executor(self.tx)
         [[is_replayed, stored]], _ = await db.run(self._schema, "requests", _BEGIN, values)
 
@@ -140,16 +186,20 @@ class Receipt:
         """Stores the response and commits. If that fails, returns the response to send instead."""
         if len(response.body) > BODY_BYTES_MAX:
             return self.refuse("the response body exceeds 2 MiB")
-        # A session cookie must not be replayed to whoever sends the retry.
-        headers = [(name.lower(), value) for name, value in response.headers if name.lower() != "set-cookie"]
-        stored = json.dumps({"status": response.status, "headers": headers, "body": b64encode(response.body).decode()})
+
+        stored = _stored(response)
+        if self._is_bound:  # older libraries replay the problem
+            bound = {"caller": caller_of(self._key, self._headers), "response": stored}
+            stored = _stored(_another_caller()) | {"bound": bound}
 
         try:
-            await self._finish(stored)
+            await self._finish(json.dumps(stored))
         except Exception as error:
             # Some writes may have stayed, so the client must not be told to retry.
             if isinstance(error, NotInTransaction) or sqlstate(error) in ("PB007", "25P02"):
                 return self.refuse("the handler ended or aborted its transaction; hint: use a savepoint")
+            if error is self._borrowed.link.guard.refusal:
+                return self.refuse(str(error))
             return self._unavailable(error)
         return None
 
@@ -158,6 +208,7 @@ class Receipt:
         await link.flush()
         link.revoke()
         await link.until_quiet()
+        link.guard.raise_refusal()
 
         with link.guard.bypassed():
             db = await link.executor(self.tx)
@@ -185,6 +236,11 @@ class Receipt:
     def _replay(self, text: str) -> Response:
         try:
             stored = json.loads(text)
+            if "bound" in stored and stored["bound"]["caller"] == caller_of(self._key, self._headers):
+                stored = stored["bound"]["response"]
+            elif "bound" in stored or self._is_bound:
+                return _another_caller()
+
             headers = [(str(name), str(value)) for name, value in stored["headers"]]
             body = b64decode(stored["body"], validate=True)
             return Response(int(stored["status"]), [*headers, ("idempotency-replayed", "true")], body)

@@ -21,11 +21,15 @@ _MYSQL_STATES = {
     **dict.fromkeys([1044, 1049, 1142, 1143, 1305, 1370], "42000"),
     **{30000 + number: f"PB{number:03}" for number in range(1, 100)},
     **dict.fromkeys([1290, 1792, 1836], "25006"),
+    **dict.fromkeys([1300, 1366], "22007"),
     1054: "42S22",
     1062: "23000",
     1146: "42S02",
     1213: "40001",
 }
+CONFLICTS = ("40001", "40P01")
+# After these errors, MySQL has rolled back by itself.
+ROLLED_BACK = (1020, 1213)
 # The schema's own hint for an unknown consumer mentions only the configuration file.
 _SUBSCRIBE_HINT = "Without a configuration file, start the worker with `postbox run --consumer NAME -- COMMAND`."
 
@@ -58,17 +62,22 @@ def sqlstate(error: BaseException) -> str:
 
 def is_conflict(error: BaseException) -> bool:
     """Whether the database ended the transaction for a serialization failure or a deadlock."""
-    return sqlstate(error) in ("40001", "40P01")
+    return sqlstate(error) in CONFLICTS
 
 
 def _has_mysql_number(error: BaseException | None, *numbers: int) -> bool:
     return any(_mysql_number(cause) in numbers for cause in causes(error))
 
 
-def is_rolled_back(error: BaseException) -> bool:
-    """Whether MySQL has rolled back by itself. A nested transaction then fails to find its savepoint."""
+def mysql_number(error: BaseException) -> int:
+    """The error's number, or 0. A rollback by the server wins over the missing savepoint that follows from it."""
     hidden = [cause.__context__ for cause in causes(error) if _mysql_number(cause) == 1305]
-    return any(_has_mysql_number(candidate, 1020, 1213) for candidate in [error, *hidden])
+    numbers = [number for root in [error, *hidden] for cause in causes(root) if (number := _mysql_number(cause))]
+    return min(numbers, key=lambda number: number not in ROLLED_BACK, default=0)
+
+
+def is_rolled_back(error: BaseException) -> bool:
+    return mysql_number(error) in ROLLED_BACK
 
 
 def is_read_only(error: BaseException) -> bool:
@@ -80,7 +89,7 @@ def lacks_savepoint(error: BaseException) -> bool:
 
 
 def lacks_routine(error: BaseException) -> bool:
-    return sqlstate(error) == "42883" or _has_mysql_number(error, 1305)
+    return sqlstate(error) == "42883" or _has_mysql_number(error, 1305, 1370)
 
 
 def typed_error(error: Exception, part: str, checks_sequence: bool) -> PostboxError | None:

@@ -90,6 +90,20 @@ def call_async(tx: Any, operation: Callable[[Executor], Awaitable[T]]) -> Corout
     return Pending(run, executor.spoil)
 
 
+async def executor_of(tx: Any, is_async: bool) -> Executor:
+    return await call_async(tx, _identity) if is_async else attach(tx)
+
+
+async def _identity(db: Executor) -> Executor:
+    return db
+
+
+def package_of(tx: Any) -> str | None:
+    """The package of a connection or session that postbox knows."""
+    names = ((base.__module__.partition(".")[0], base.__name__) for base in tx.__class__.__mro__)
+    return next((package for package, name in names if (package, name) in _EXECUTORS), None)
+
+
 class Pending(Coroutine[Any, Any, T]):
     """A coroutine that spoils its transaction if it is dropped without an `await`. Python itself would only warn."""
 

@@ -2,6 +2,7 @@
 
 import re
 import sys
+from typing import Any
 
 from postbox._errors import PostboxError
 
@@ -13,6 +14,8 @@ _OLDEST = {
     "pymysql": (1, 1),
     "sqlalchemy": (2, 0),
 }
+# The newest tested versions of the packages whose private members the library uses.
+_NEWEST = {"asyncpg": "0.32", "django": "5.2", "psycopg": "3.3", "pymysql": "1.2", "sqlalchemy": "2.1"}
 # Older versions of the other packages may work, so they are only named after an error.
 _REQUIRED = {"psycopg", "pydantic", "sqlalchemy"}
 
@@ -20,6 +23,18 @@ _REQUIRED = {"psycopg", "pydantic", "sqlalchemy"}
 def require(package: str) -> None:
     if package in _REQUIRED and (problem := _problem(package)):
         raise PostboxError(problem)
+
+
+def private(package: str, owner: object, name: str) -> Any:
+    """Reads a member that its package does not promise. README.md lists them all."""
+    try:
+        return getattr(owner, name)
+    except AttributeError:
+        major, minor = _OLDEST[package]
+        raise PostboxError(
+            f"this version of {package} lacks `{name}`, which postbox needs; hint: install a version from "
+            f"{major}.{minor} to {_NEWEST[package]}"
+        ) from None
 
 
 def name_outdated(error: BaseException) -> None:

@@ -17,6 +17,8 @@ async def resolved(result: Any) -> Any:
 class Wire(Executor):
     # Whether `execute` takes several statements. It then returns the last rows.
     takes_scripts = False
+    # Whether the connection to MySQL has a character set that lacks some characters.
+    is_lossy = False
 
     def __init__(self, connection: Any) -> None:
         self.connection = connection

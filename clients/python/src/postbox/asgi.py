@@ -9,6 +9,7 @@ from datetime import timedelta
 from typing import Any, TypeVar
 
 from postbox import _requests
+from postbox._caller import certificates_of
 from postbox._database import AsyncDatabase, Database
 from postbox._errors import NotInTransaction
 from postbox._exchange import EXCHANGE_KEY, App, Exchange, Message, Receive, Send, watch_streams
@@ -21,8 +22,8 @@ _T = TypeVar("_T")
 
 _SCOPE_KEY = "postbox.receipt"
 _LATE_AUTHENTICATION = (
-    "the client was authenticated inside the middleware, so other clients could get its response; hint: authenticate "
-    "in a middleware that you add later, and set `tenant`"
+    "the client may be authenticated inside the middleware; hint: unless the route logs in or out, authenticate in a "
+    "middleware that you add later, and set `tenant`"
 )
 
 
@@ -54,7 +55,8 @@ class IdempotencyMiddleware:
         *,
         database: Database[Any] | AsyncDatabase[Any],
         routes: Mapping[str, str],
-        tenant: Callable[[Message], str] = lambda scope: "",
+        tenant: Callable[[Message], str] | None = None,
+        strict: bool = False,
         patience: timedelta = _requests.PATIENCE,
         schema: str = "postbox",
     ) -> None:
@@ -62,6 +64,9 @@ class IdempotencyMiddleware:
 
         `tenant` gets the ASGI scope and names the authenticated client, so that none gets another's response. A retry
         waits for the original request for `patience`, and then gets a 409.
+
+        If authentication may run inside the middleware, only a retry with the same headers gets the response. `strict`
+        does the same for credentials without a `tenant`, and refuses the users of an inner `AuthenticationMiddleware`.
         """
         if isinstance(database, Database) and database._is_thread_local:
             raise TypeError("Django's connections belong to one thread; hint: use postbox.django.idempotent")
@@ -70,7 +75,10 @@ class IdempotencyMiddleware:
         self._app = app
         self._database = database
         self._routes = [(_pattern(route), operation) for route, operation in routes.items()]
-        self._tenant = tenant
+        self._tenant = tenant or (lambda scope: "")
+        self._has_tenant = tenant is not None
+        self._is_strict = strict
+        self._has_inner_authentication = _has_authentication(app)
         self._patience = patience
         self._schema = schema
         self._shielded: set[asyncio.Task[None]] = set()
@@ -124,15 +132,23 @@ class IdempotencyMiddleware:
             return await _send(send, _requests.too_large())
         target = _requests.target_of(scope.get("raw_path"), scope["path"], scope.get("query_string", b""))
         tenant = self._tenant(scope)
-        receipt = Receipt(self._database, self._schema, operation, tenant, key)
+        receipt = Receipt(self._database, self._schema, operation, tenant, key, _headers_of(scope), self._is_strict)
+
+        is_misordered = self._has_inner_authentication and "user" not in scope
+        if is_misordered:
+            receipt.bind(_LATE_AUTHENTICATION)
+        elif not self._has_tenant:
+            receipt.check_shared_keys()
 
         async def commit(response: Response) -> Any:
             if exchange.is_cut:
                 return receipt.refuse("the client left, or the response ended before it was complete")
             if not _requests.is_stored(response.status):
                 return None
-            if self._authenticates_late(tenant, scope, inner):
+            if self._is_strict and is_misordered and getattr(inner.get("user"), "is_authenticated", True):
                 return receipt.refuse(_LATE_AUTHENTICATION)
+            if self._authenticates_late(tenant, scope, inner):
+                receipt.bind(_LATE_AUTHENTICATION)
             return await run(receipt.commit(response))
 
         async def settle(response: Response) -> None:
@@ -154,7 +170,8 @@ class IdempotencyMiddleware:
                 return await _send(send, answer)
 
             try:
-                await self._app(inner, exchange.receive, exchange.send)
+                with self._database._binding(lambda: receipt.tx):
+                    await self._app(inner, exchange.receive, exchange.send)
             except* _NotCommitted:
                 pass
         finally:
@@ -164,7 +181,7 @@ class IdempotencyMiddleware:
         """Whether the application has identified the client in a step that a replay would skip."""
         # Routing changes the scope's paths, which `tenant` may read.
         identity = {name: after[name] for name in ("user", "auth", "state", "session") if name in after}
-        if self._tenant({**before, **identity}) != tenant:
+        if _requests.has_changed(lambda: self._tenant({**before, **identity}), tenant):
             return True
         if "user" in before:
             return False
@@ -173,6 +190,18 @@ class IdempotencyMiddleware:
 
 class _NotCommitted(Exception):
     """Unwinds the application from its last `send`, so that the response's background tasks do not run."""
+
+
+def _headers_of(scope: Message) -> list[tuple[str, str]]:
+    headers = [(name.decode("latin-1"), value.decode("latin-1")) for name, value in scope["headers"]]
+    return headers + [(":peer", certificate) for certificate in certificates_of(scope)]
+
+
+def _has_authentication(app: Any) -> bool:
+    """Whether Starlette's `AuthenticationMiddleware` is among the layers of `app`."""
+    if any(base.__module__ == "starlette.middleware.authentication" for base in type(app).__mro__):
+        return True
+    return hasattr(app, "app") and _has_authentication(app.app)
 
 
 def _has_security(dependant: Any) -> bool:

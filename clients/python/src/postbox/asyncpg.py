@@ -6,16 +6,19 @@ from contextlib import AbstractAsyncContextManager, AbstractContextManager, asyn
 from functools import partial
 from typing import Any, TypeVar
 
-from asyncpg.connection import _ConnectionProxy
+import asyncpg.connection
+from asyncpg.pool import PoolConnectionProxy
 
-from postbox._database import AsyncDatabase, Link
+from postbox._database import AsyncDatabase, Link, Pool
 from postbox._errors import PostboxError
 from postbox._guard import Guard
+from postbox._versions import private
 from postbox._wire import AsyncpgWire
 
 __all__ = ["async_database"]
 
 _Connection = TypeVar("_Connection")
+_private = partial(private, "asyncpg")
 
 
 def async_database(acquire: Callable[[], AbstractAsyncContextManager[_Connection]], /) -> AsyncDatabase[_Connection]:
@@ -29,18 +32,17 @@ def async_database(acquire: Callable[[], AbstractAsyncContextManager[_Connection
     return AsyncDatabase(link)
 
 
-class _Handle(_ConnectionProxy):
+class _Handle(_private(asyncpg.connection, "_ConnectionProxy")):  # type: ignore[misc]
     """asyncpg counts every instance of this base class as a `Connection`."""
 
     def __init__(self, connection: Any, guard: Guard) -> None:
-        vars(self).update(_target=connection, _guard=guard)
+        self.__dict__.update(_target=connection, _guard=guard)
 
     @property  # type: ignore[misc]
     def __class__(self) -> Any:
         return self._target.__class__
 
     def __getattr__(self, name: str) -> Any:
-        self._guard.check()
         found = getattr(self._target, name)
         return partial(self._call, found) if callable(found) and not isinstance(found, type) else found
 
@@ -48,7 +50,7 @@ class _Handle(_ConnectionProxy):
         setattr(self._target, name, value)
 
     def _call(self, method: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
-        self._guard.check()
+        self._guard.admit()
         result = method(*args, **kwargs)
         return self._awaited(result) if inspect.iscoroutine(result) else result
 
@@ -68,16 +70,22 @@ class _Link(Link[Any]):
         if not connection.is_closed() and connection.is_in_transaction():  # ours would then be a savepoint
             raise PostboxError("the new connection is already in a transaction; hint: pass pool.acquire")
 
-        super().__init__(getattr(connection, "_con", connection), AsyncpgWire(connection))
+        is_pooled = isinstance(connection, PoolConnectionProxy)
+        super().__init__(_private(connection, "_con") if is_pooled else connection, AsyncpgWire(connection))
         self._connection = connection
         self._transaction: Any = None
 
-        if holder := getattr(connection, "_holder", None):
+        if is_pooled:
+            pool = _private(_private(connection, "_holder"), "_pool")
             self.is_kept = False
-            self.pool_size = holder._pool.get_max_size()
+            self.pool = Pool(pool, pool.get_max_size())
 
     async def _begin(self) -> Any:
-        self._transaction = self._connection.transaction()
+        transaction = self._connection.transaction()
+        _private(self.driver, "_pool_release_ctr")
+        _private(transaction, "_con_release_ctr")
+
+        self._transaction = transaction
         await self._block.enter_async_context(self._transaction)
         return _Handle(self._connection, self.guard)
 

@@ -32,10 +32,8 @@ def instrument(
     meter = metrics.get_meter("postbox", meter_provider=meter_provider)
     telemetry = _Telemetry(worker._settings.consumer, tracer, meter)
 
-    if isinstance(worker, AsyncWorker):
-        worker.middleware(telemetry.around_async)
-    else:
-        worker.middleware(telemetry.around)
+    middleware = telemetry.around_async if isinstance(worker, AsyncWorker) else telemetry.around
+    worker._handlers.add_middleware(middleware, needs_transaction=False)
 
 
 class _Telemetry:

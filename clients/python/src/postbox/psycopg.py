@@ -7,7 +7,6 @@ from contextlib import (
     AbstractContextManager,
     AsyncExitStack,
     asynccontextmanager,
-    nullcontext,
     suppress,
 )
 from typing import Any, TypeVar, overload
@@ -17,11 +16,11 @@ from psycopg.pq import TransactionStatus
 from psycopg.rows import TupleRow
 
 from postbox import _versions
-from postbox._database import AsyncDatabase, Database, Link
-from postbox._drivers import AsyncPsycopg, Psycopg
+from postbox._database import AsyncDatabase, Database, Link, Pool
+from postbox._drivers import AsyncPsycopg, Psycopg, open_blocks
 from postbox._errors import NotInTransaction, PostboxError
 from postbox._executor import Executor
-from postbox._guard import Guard, refuse, twin
+from postbox._guard import Guard, guarded
 from postbox._wire import PsycopgWire, resolved
 
 __all__ = ["async_database", "database"]
@@ -44,7 +43,7 @@ def database(connect: str | Callable[[], AbstractContextManager[Connection[Any]]
     @asynccontextmanager
     async def link() -> AsyncIterator[_Link]:
         with Connection.connect(connect) if isinstance(connect, str) else connect() as connection:
-            yield _Link(connection)
+            yield _Link(connection, connect)
 
     return Database(link)
 
@@ -64,50 +63,36 @@ def async_database(
     async def link() -> AsyncIterator[_Link]:
         async with AsyncExitStack() as stack:
             manager = await AsyncConnection.connect(connect) if isinstance(connect, str) else connect()
-            yield _Link(await stack.enter_async_context(manager))
+            yield _Link(await stack.enter_async_context(manager), connect)
 
     return AsyncDatabase(link)
 
 
-class _Handle:
-    """Everything that a connection or its cursors send goes through `wait`."""
-
-    __slots__ = ()
-    _guard: Guard
-    commit = rollback = close = refuse
-
-    def wait(self, *args: Any, **kwargs: Any) -> Any:
-        with self._guard.statement():
-            return super().wait(*args, **kwargs)  # type: ignore[misc]
-
-
-class _AsyncHandle:
-    __slots__ = ()
-    _guard: Guard
-    commit = rollback = close = refuse
-
-    async def wait(self, *args: Any, **kwargs: Any) -> Any:
-        with self._guard.statement():
-            return await super().wait(*args, **kwargs)  # type: ignore[misc]
-
-
 def _guarded(connection: Any, guard: Guard) -> AbstractContextManager[Any]:
-    return nullcontext(twin(connection, _AsyncHandle if isinstance(connection, AsyncConnection) else _Handle, guard))
+    _versions.private("psycopg", connection, "wait")
+    return guarded(connection, guard, "wait", ("commit", "rollback", "close"), isinstance(connection, AsyncConnection))
+
+
+def _pool_of(connection: Any, connect: object) -> Any:
+    """Behind the application's own function, only the connection knows its pool. Others lack that attribute."""
+    owner = getattr(connect, "__self__", None)
+    is_pool = hasattr(owner, "getconn") and hasattr(owner, "max_size")
+    return owner if is_pool else getattr(connection, "_pool", None)
 
 
 class _Link(Link[Any]):
     takes_commit = True
 
-    def __init__(self, connection: Any) -> None:
+    def __init__(self, connection: Any, connect: object) -> None:
         if connection.info.transaction_status in (TransactionStatus.INTRANS, TransactionStatus.INERROR):
             raise PostboxError("the new connection is already in a transaction; hint: commit after setting it up")
 
         super().__init__(connection, PsycopgWire(connection))
         self.is_async = isinstance(connection, AsyncConnection)
 
-        if pool := getattr(connection, "_pool", None):
+        if pool := _pool_of(connection, connect):
             self.is_kept = False
-            self.pool_size = pool.max_size or None
+            self.pool = Pool(pool, pool.max_size) if pool.max_size else None
 
     async def _begin(self) -> Any:
         # psycopg begins at the first statement. It does so again after a handler's ROLLBACK, so no later write stays.
@@ -122,20 +107,22 @@ class _Link(Link[Any]):
         await super().flush()
 
         # asyncio closes a `stream()` only some time after its loop has ended early, and that needs the handle.
-        if self.is_async and self.driver.lock.locked() and not self.guard.is_busy:
+        if self.is_async and _versions.private("psycopg", self.driver, "lock").locked() and not self.guard.is_busy:
             with suppress(TimeoutError):
                 async with asyncio.timeout(_STREAM_CLOSE_MAX_S), self.driver.lock:
                     pass
 
-        if self.driver._num_transactions:
+        if open_blocks(self.driver):
             raise NotInTransaction("the handler left a nested transaction open; hint: wait for all of its work")
 
     async def commit(self) -> None:
-        await resolved(self.driver.commit())
+        with self.guard.bypassed():
+            await resolved(self.driver.commit())
         await super().commit()
 
     async def roll_back(self) -> None:
-        await resolved(self.driver.rollback())
+        with self.guard.bypassed():
+            await resolved(self.driver.rollback())
         await super().roll_back()
 
     async def discard(self) -> None:

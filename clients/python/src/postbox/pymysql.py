@@ -1,13 +1,14 @@
 """Connections of PyMySQL, for workers on MySQL and MariaDB."""
 
 import sys
-from collections.abc import AsyncIterator, Callable, Iterator
-from contextlib import asynccontextmanager, contextmanager, suppress
+from collections.abc import AsyncIterator, Callable
+from contextlib import AbstractContextManager, asynccontextmanager, suppress
 from typing import Any, TypeVar
 
 from postbox._database import Database, Link
 from postbox._errors import PostboxError
-from postbox._guard import Guard, patched, refuse, twin
+from postbox._guard import Guard, guarded
+from postbox._versions import private
 from postbox._wire import DbApiWire
 
 __all__ = ["database"]
@@ -30,37 +31,10 @@ def database(connect: Callable[[], _Connection], /) -> Database[_Connection]:
     return Database(link)
 
 
-class _Handle:
-    """Every cursor sends its statements through `query`."""
-
-    __slots__ = ()
-    _guard: Guard
-    begin = commit = rollback = autocommit = connect = close = refuse
-
-    def query(self, *args: Any, **kwargs: Any) -> Any:
-        with self._guard.statement():
-            return super().query(*args, **kwargs)  # type: ignore[misc]
-
-
-def _is_proxy(connection: object) -> bool:
-    return not issubclass(type(connection), sys.modules["pymysql"].Connection)
-
-
-@contextmanager
-def _guarded(connection: Any, guard: Guard) -> Iterator[Any]:
-    if not _is_proxy(connection):
-        yield twin(connection, _Handle, guard)
-        return
-
-    # A twin would bypass a tracing proxy, so the connection itself is guarded while its transaction lasts.
-    unguarded = connection.query
-
-    def query(*args: Any, **kwargs: Any) -> Any:
-        with guard.statement():
-            return unguarded(*args, **kwargs)
-
-    with patched(connection, query=query, begin=refuse, commit=refuse, rollback=refuse, autocommit=refuse):
-        yield connection
+def _guarded(connection: Any, guard: Guard) -> AbstractContextManager[Any]:
+    private("pymysql", connection, "query")
+    refused = ("begin", "commit", "rollback", "autocommit", "connect", "close")
+    return guarded(connection, guard, "query", refused, is_async=False)
 
 
 class _Wire(DbApiWire):
@@ -92,11 +66,7 @@ class _Link(Link[Any]):
     async def roll_back(self) -> None:
         await self.until_quiet()
         await self.wire.execute("ROLLBACK", ())
-
-        if _is_proxy(self.driver):  # the failed handler's handle would work again in the next transaction
-            self.is_broken = True
-        else:
-            await super().roll_back()
+        await super().roll_back()
 
     async def discard(self) -> None:
         self.driver.close()

@@ -4,30 +4,42 @@ from collections.abc import AsyncIterator, Callable, Iterator
 from contextlib import (
     asynccontextmanager,
     contextmanager,
+    nullcontext,
     suppress,
 )
 from functools import partial
+from importlib import import_module
 from typing import TYPE_CHECKING, Any, NoReturn, TypeVar, overload
 
 from sqlalchemy import event, util
 from sqlalchemy.engine import Connection, Engine
-from sqlalchemy.orm import Session, sessionmaker
-from sqlalchemy.pool import NullPool, QueuePool
+from sqlalchemy.exc import UnboundExecutionError
+from sqlalchemy.orm import Session, scoped_session, sessionmaker
+from sqlalchemy.pool import AssertionPool, NullPool, QueuePool, StaticPool
 
 from postbox import _versions
-from postbox._database import AsyncDatabase, Database, Link
+from postbox._database import AsyncDatabase, Binding, Cleaning, Database, Link, Pool
+from postbox._doubts import place, warn_once
 from postbox._drivers import PLACEHOLDERS, dialect_of
 from postbox._errors import NotInTransaction, PostboxError
 from postbox._executor import run_blocking
-from postbox._guard import Guard, patched
+from postbox._guard import Guard, patched, send_blocking
+from postbox._scoped import Registry
 from postbox._wire import DbApiWire, PsycopgWire, Wire, resolved
 
 if TYPE_CHECKING:  # this part of SQLAlchemy needs greenlet
-    from sqlalchemy.ext.asyncio import AsyncConnection, AsyncEngine, AsyncSession, async_sessionmaker
+    from sqlalchemy.ext.asyncio import (
+        AsyncConnection,
+        AsyncEngine,
+        AsyncSession,
+        async_scoped_session,
+        async_sessionmaker,
+    )
 
 __all__ = ["async_database", "database"]
 
 _versions.require("sqlalchemy")
+import_module("postbox._sqlalchemy_hooks")  # now, because adding listeners is not safe while other threads run them
 
 _Session = TypeVar("_Session", bound=Session)
 _AsyncSession = TypeVar("_AsyncSession", bound="AsyncSession")
@@ -36,41 +48,93 @@ _AsyncSession = TypeVar("_AsyncSession", bound="AsyncSession")
 @overload
 def database(source: Engine, /) -> Database[Connection]: ...
 @overload
-def database(source: sessionmaker[_Session], /) -> Database[_Session]: ...
+def database(source: sessionmaker[_Session] | scoped_session[_Session], /) -> Database[_Session]: ...
 def database(source: Any, /) -> Database[Any]:
-    """With an engine, handlers get a `Connection`. With a `sessionmaker` that is bound to one, they get a session."""
-    engine, make_session = _split(source, is_async=False)
+    """With an engine, handlers get a `Connection`. With a `sessionmaker` that is bound to one, they get a session.
+
+    A `scoped_session`, such as Flask-SQLAlchemy's `db.session`, also stands for that session while a handler runs.
+    """
+    make_session = _maker_of(source, is_async=False)
 
     @asynccontextmanager
     async def link() -> AsyncIterator[_Link]:
-        with engine.connect() as connection:
+        with _engine_of(source, make_session).connect() as connection:
             yield _Link(connection, connection, make_session)
 
-    return Database(link)
+    return Database(link, binding=_binding_of(source), cleaning=_cleaning_of(source))
 
 
 @overload
 def async_database(source: "AsyncEngine", /) -> "AsyncDatabase[AsyncConnection]": ...
 @overload
-def async_database(source: "async_sessionmaker[_AsyncSession]", /) -> AsyncDatabase[_AsyncSession]: ...
+def async_database(
+    source: "async_sessionmaker[_AsyncSession] | async_scoped_session[_AsyncSession]", /
+) -> AsyncDatabase[_AsyncSession]: ...
 def async_database(source: Any, /) -> AsyncDatabase[Any]:
-    """`database` for an `AsyncEngine` or an `async_sessionmaker`."""
-    engine, make_session = _split(source, is_async=True)
+    """`database` for an `AsyncEngine`, an `async_sessionmaker` or an `async_scoped_session`."""
+    make_session = _maker_of(source, is_async=True)
 
     @asynccontextmanager
     async def link() -> AsyncIterator[_Link]:
-        async with engine.connect() as connection:
+        async with _engine_of(source, make_session).connect() as connection:
             yield _Link(connection, connection.sync_connection, make_session)
 
-    return AsyncDatabase(link)
+    return AsyncDatabase(link, binding=_binding_of(source), cleaning=_cleaning_of(source))
 
 
-def _split(source: Any, is_async: bool) -> tuple[Any, Any]:
-    engine, make_session = (source.kw.get("bind"), source) if hasattr(source, "kw") else (source, None)
-    if not isinstance(getattr(engine, "sync_engine", None) if is_async else engine, Engine):
+def _is_scoped(source: object) -> bool:
+    return hasattr(source, "session_factory")
+
+
+def _maker_of(source: Any, is_async: bool) -> Any:
+    maker = getattr(source, "session_factory", source)
+    engine = maker.kw.get("bind") if hasattr(maker, "kw") else source
+
+    is_bound_later = engine is None and _is_scoped(source)
+    if not is_bound_later and not isinstance(getattr(engine, "sync_engine", None) if is_async else engine, Engine):
         kind = "an AsyncEngine" if is_async else "an Engine"
         raise TypeError(f"expected {kind} or a session maker that is bound to one, found {type(engine).__name__}")
-    return engine, make_session
+    return maker if hasattr(maker, "kw") else None
+
+
+def _engine_of(source: Any, make_session: Any) -> Any:
+    """Asks a session, because its class may choose the engine, as Flask-SQLAlchemy's does."""
+    if make_session is None:
+        return source
+
+    session = make_session()
+    try:
+        engine = session.get_bind().engine
+    except UnboundExecutionError as error:
+        raise PostboxError("the session has no engine; hint: call its configure(bind=engine) first") from error
+
+    if isinstance(session, Session):
+        return engine
+    if getattr(make_session.kw.get("bind"), "sync_engine", None) is engine:
+        return session.bind
+    return import_module("sqlalchemy.ext.asyncio").AsyncEngine(engine)
+
+
+def _binding_of(source: Any) -> Binding:
+    return Registry.of(source).binding if _is_scoped(source) else nullcontext
+
+
+def _cleaning_of(source: Any) -> Cleaning:
+    """A handler without a transaction gets a session of its own from the scoped one, as a request does."""
+
+    @asynccontextmanager
+    async def own_session() -> AsyncIterator[None]:
+        session = source.session_factory()
+        try:
+            with Registry.of(source).binding(lambda: session):
+                yield
+
+            if session.new or session.dirty or session.deleted:
+                warn_once("a handler without a transaction left changes in its scoped session; hint: call commit()")
+        finally:
+            await resolved(session.close())
+
+    return own_session if _is_scoped(source) else nullcontext
 
 
 def _refuse_commit(guard: Guard) -> NoReturn:
@@ -84,19 +148,19 @@ def _guarded(tx: Any, guard: Guard) -> Iterator[Any]:
     target = getattr(current, "sync_session", None) or getattr(current, "sync_connection", current)
     methods: dict[str, object] = {"commit": lambda: _refuse_commit(guard)}
     if isinstance(target, Session):
-        methods["connection"] = partial(_connection_of, target.connection)
+        methods["connection"] = partial(_connection_of, guard, target.connection)
 
     with patched(target, **methods):
         yield tx
 
 
 def _connection_of(
-    connection: Callable[..., Connection], bind_arguments: Any = None, execution_options: Any = None
+    guard: Guard, connection: Callable[..., Connection], bind_arguments: Any = None, execution_options: Any = None
 ) -> Connection:
     """SQLAlchemy would ignore another isolation level, and only warn."""
     level = (execution_options or {}).get("isolation_level")
     if level and level.replace("_", " ").upper() != connection(bind_arguments).get_isolation_level():
-        raise PostboxError(f"the transaction cannot change to {level}; hint: set isolation_level on the engine")
+        guard.doubt(f"the transaction cannot change to {level} at {place()}; hint: set isolation_level on the engine")
     return connection(bind_arguments, execution_options)
 
 
@@ -125,8 +189,10 @@ class _Link(Link[Any]):
 
         pool = sync_connection.engine.pool
         self.is_kept = isinstance(pool, NullPool)
-        if isinstance(pool, QueuePool) and pool._max_overflow >= 0:
-            self.pool_size = pool.size() + pool._max_overflow
+        if isinstance(pool, StaticPool | AssertionPool):
+            self.pool = Pool(pool, 1)
+        elif isinstance(pool, QueuePool) and (overflow := _versions.private("sqlalchemy", pool, "_max_overflow")) >= 0:
+            self.pool = Pool(pool, pool.size() + overflow)
 
     async def _enter(self, manager: Any) -> Any:
         return await self._block.enter_async_context(manager) if self.is_async else self._block.enter_context(manager)
@@ -154,14 +220,11 @@ class _Link(Link[Any]):
             raise PostboxError("the session uses another engine; hint: bind its maker to the one that get_bind returns")
 
     def _guard_connection(self) -> None:
-        unguarded = self._sync_connection._execute_context
-
-        def execute(*args: Any, **kwargs: Any) -> Any:
-            with self.guard.statement():
-                return unguarded(*args, **kwargs)
-
         # A connection has no event for the end of a failed statement.
-        vars(self._sync_connection)["_execute_context"] = execute
+        for name in ["execute", "exec_driver_sql", "scalar"]:
+            method = getattr(self._sync_connection, name)
+            setattr(self._sync_connection, name, partial(send_blocking, self.guard, method))
+
         event.listen(self._sync_connection, "commit", self._before_commit)
 
     @contextmanager

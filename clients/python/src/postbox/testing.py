@@ -2,31 +2,27 @@
 
 import sys
 from collections.abc import Coroutine
-from contextlib import AbstractContextManager, nullcontext
-from importlib import import_module
-from typing import Any, TypeVar
+from datetime import timedelta
+from typing import Any, Self, TypeVar
 
 from postbox._arguments import arguments_of, with_defaults
 from postbox._dialects import require_postgres
-from postbox._errors import NotInTransaction
 from postbox._event import Event, ReceivedEvent, TypedEvent
 from postbox._executor import Executor, run_blocking
-from postbox._guard import Guard
-from postbox._transaction import AsyncTransaction, Transaction, attach, call_async
-from postbox._wire import resolved
+from postbox._test_relay import COLUMNS, Relay
+from postbox._test_transaction import run_handler
+from postbox._transaction import AsyncTransaction, Pending, Transaction, attach, call_async
 from postbox._worker.api import AsyncWorker, Worker
-from postbox._worker.handlers import Handlers
 from postbox._worker.lease import EVENT_COLUMNS, event_of
 
-__all__ = ["handle", "handle_async", "published", "published_async"]
+__all__ = ["AsyncTestRelay", "TestRelay", "handle", "handle_async", "published", "published_async"]
 
 _Tx = TypeVar("_Tx")
 
-_PUBLISHED = """SELECT event_id::text, event_type, aggregate_type, aggregate_id, aggregate_seq, schema_version,
-  content_type, (SELECT coalesce(json_object_agg(key, value), '{}')::text FROM jsonb_each_text(headers)
-    WHERE value IS NOT NULL),
-  coalesce(payload_binary, convert_to(payload::text, 'UTF8')), '', 0
-FROM @outbox WHERE txid = pg_current_xact_id() ORDER BY id"""
+_PUBLISHED = f"""SELECT {COLUMNS["postgres"]}
+FROM @outbox
+WHERE txid = pg_current_xact_id()
+ORDER BY id"""
 
 
 def published(tx: Transaction, *, schema: str = "postbox") -> list[ReceivedEvent]:
@@ -46,53 +42,67 @@ def published_async(tx: AsyncTransaction, *, schema: str = "postbox") -> Corouti
 def handle(worker: Worker[_Tx], tx: _Tx, event: Event | TypedEvent | ReceivedEvent) -> None:
     """Runs the worker's middleware and handler for the event in `tx`, after a round trip through JSON.
 
-    The handler's exceptions reach you. `NotInTransaction` means that it has ended the transaction, or has swallowed an
-    error that aborted it.
+    `tx` may be a mock. The handler's exceptions reach you. With a strict worker, `NotInTransaction` means that it has
+    ended the transaction, or has swallowed an error that aborted it.
     """
-    run_blocking(_handle(worker._handlers, attach(tx), tx, _received(event)))
+    run_blocking(run_handler(worker, tx, _received(event), worker._settings.strict))
 
 
 def handle_async(
     worker: AsyncWorker[_Tx], tx: _Tx, event: Event | TypedEvent | ReceivedEvent
 ) -> Coroutine[Any, Any, None]:
     """`handle` for async workers."""
-    return call_async(tx, lambda db: _handle(worker._handlers, db, tx, _received(event)))
+    return Pending(lambda: run_handler(worker, tx, _received(event), worker._settings.strict), spoil=lambda: None)
 
 
-async def _handle(handlers: Handlers, db: Executor, tx: Any, event: ReceivedEvent) -> None:
-    has_savepoint = db.dialect != "sqlite"  # SQLite commits when it releases a savepoint that preceded all writes
-    if has_savepoint:
-        await db.execute("SAVEPOINT postbox_test", ())
+class TestRelay:
+    """Runs the events that a test publishes from now on through the workers' handlers, in place of a relay.
 
-    guard = Guard()
-    try:
-        with _guarded(tx, guard) as handle:
-            await handlers.handle(handle, event)
-        guard.check()
-    finally:
-        guard.close()
+        relay = TestRelay(tx, billing, shipping)
+        place_order(tx)
+        relay.drain()
 
-    if hasattr(tx, "flush"):
-        await resolved(tx.flush())
+    Each handler runs in a savepoint of `tx`, or in a transaction of its own if `tx` has none. `schema` defaults to the
+    first worker's.
+    """
 
-    try:
-        if has_savepoint:
-            await db.execute("RELEASE SAVEPOINT postbox_test", ())
-    except Exception as error:
-        raise NotInTransaction(
-            "the handler ended or aborted its transaction; hint: leave commit and rollback to the worker, and catch "
-            "database errors around a savepoint"
-        ) from error
+    __test__ = False  # for pytest
+
+    def __init__(self, tx: Transaction, *workers: Worker[Any], schema: str | None = None) -> None:
+        self._relay = Relay(tx, workers, schema, is_async=False)
+        run_blocking(self._relay.start())
+
+    def drain(self) -> list[ReceivedEvent]:
+        """Delivers and returns the events that are due, including those that the handlers publish.
+
+        A handler's exception reaches you. Its writes are undone, and the next call retries its event.
+        """
+        return run_blocking(self._relay.drain())
+
+    def advance(self, time: timedelta) -> None:
+        """Moves this relay's clock, so that the next `drain` delivers the delayed events that are then due."""
+        run_blocking(self._relay.advance(time))
 
 
-def _guarded(tx: Any, guard: Guard) -> AbstractContextManager[Any]:
-    """The handle that the driver's adapter would give a handler. Django's atomic block needs none."""
-    for base in tx.__class__.__mro__:
-        package = base.__module__.partition(".")[0]
-        if package in ("asyncpg", "psycopg", "pymysql", "sqlalchemy"):
-            handle: AbstractContextManager[Any] = import_module(f"postbox.{package}")._guarded(tx, guard)
-            return handle
-    return nullcontext(tx)
+class AsyncTestRelay:
+    """`TestRelay` for async workers. Create it with `await AsyncTestRelay.start(tx, worker)`."""
+
+    def __init__(self, *, _relay: Relay) -> None:
+        self._relay = _relay
+
+    @classmethod
+    async def start(cls, tx: AsyncTransaction, *workers: AsyncWorker[Any], schema: str | None = None) -> Self:
+        relay = Relay(tx, workers, schema, is_async=True)
+        await relay.start()
+        return cls(_relay=relay)
+
+    async def drain(self) -> list[ReceivedEvent]:
+        """See `TestRelay.drain`."""
+        return await self._relay.drain()
+
+    async def advance(self, time: timedelta) -> None:
+        """See `TestRelay.advance`."""
+        await self._relay.advance(time)
 
 
 async def _published(db: Executor, schema: str) -> list[ReceivedEvent]:

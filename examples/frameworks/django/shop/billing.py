@@ -4,7 +4,7 @@ from django.db.backends.base.base import BaseDatabaseWrapper
 from shop.models import Invoice
 from shop.orders import OrderPlaced
 
-worker = postbox.Worker(postbox.django.database(), "billing", declare=True)
+worker = postbox.Worker(postbox.django.database(), "billing", strict=True, declare=True)
 
 
 @worker.on(OrderPlaced)

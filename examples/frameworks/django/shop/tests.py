@@ -1,6 +1,6 @@
 from django.db import connection, transaction
 from django.test import TestCase
-from postbox.testing import handle, published
+from postbox.testing import TestRelay, published
 
 from shop.billing import worker
 from shop.models import Invoice
@@ -14,8 +14,10 @@ class OrderTests(TestCase):
         self.assertEqual(event.typed(OrderPlaced), OrderPlaced(order.pk, "ann", 10))
 
     def test_a_placed_order_is_billed(self):
-        handle(worker, connection, OrderPlaced(42, "ann", 10))
-        self.assertEqual(Invoice.objects.get(order_id=42).total, 10)
+        relay = TestRelay(connection, worker)
+        order = place_order("ann", 10)
+        relay.drain()
+        self.assertEqual(Invoice.objects.get(order_id=order.pk).total, 10)
 
     def test_a_rollback_publishes_nothing(self):
         with transaction.atomic():

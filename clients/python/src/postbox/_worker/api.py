@@ -7,13 +7,13 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from contextvars import copy_context
 from datetime import timedelta
-from typing import Any, Generic, TypeVar, overload
+from typing import Any, Generic, Literal, TypeVar, overload
 
 from postbox._codec import codec_of
 from postbox._database import AsyncDatabase, Database
 from postbox._declaration import RetryPolicy
 from postbox._event import ReceivedEvent, TypedEvent, declaration_of
-from postbox._worker.handlers import Handlers, Key
+from postbox._worker.handlers import Handler, Handlers, Key
 from postbox._worker.run import Run
 from postbox._worker.settings import Settings
 from postbox._worker.supervisor import supervise
@@ -25,8 +25,6 @@ Result = TypeVar("Result")
 _POLL_INTERVAL = timedelta(milliseconds=500)
 _STATEMENT_TIMEOUT = timedelta(seconds=30)
 _WARN_AFTER = timedelta(seconds=60)
-# With the five seconds that may follow, this fits into Kubernetes' default grace period.
-_SHUTDOWN_TIMEOUT = timedelta(seconds=20)
 
 
 class _Worker(Generic[Tx, Result]):
@@ -46,27 +44,50 @@ class _Worker(Generic[Tx, Result]):
 
     @overload
     def on(
-        self, event: type[E], /
+        self, event: type[E], /, *, without_transaction: Literal[False] = False
     ) -> Callable[[Callable[[Tx, E, ReceivedEvent], Result]], Callable[[Tx, E, ReceivedEvent], Result]]: ...
 
     @overload
     def on(
-        self, event: str, /, *, schema_version: int = 1
+        self, event: str, /, *, schema_version: int = 1, without_transaction: Literal[False] = False
     ) -> Callable[[Callable[[Tx, ReceivedEvent], Result]], Callable[[Tx, ReceivedEvent], Result]]: ...
 
-    def on(self, event: type[TypedEvent] | str, /, *, schema_version: int = 1) -> Callable[[Any], Any]:
+    @overload
+    def on(
+        self, event: type[E], /, *, without_transaction: Literal[True]
+    ) -> Callable[[Callable[[E, ReceivedEvent], Result]], Callable[[E, ReceivedEvent], Result]]: ...
+
+    @overload
+    def on(
+        self, event: str, /, *, schema_version: int = 1, without_transaction: Literal[True]
+    ) -> Callable[[Callable[[ReceivedEvent], Result]], Callable[[ReceivedEvent], Result]]: ...
+
+    def on(
+        self, event: type[TypedEvent] | str, /, *, schema_version: int = 1, without_transaction: bool = False
+    ) -> Callable[[Any], Any]:
         """A decorator that registers the handler of one event type and schema version.
 
         For a typed event, the handler takes `(tx, payload, event)`. For the name of an event type, it takes
         `(tx, event)`. Its writes in `tx` commit with the record that the event is applied. An exception rolls them
         back and uses an attempt, unless it is `TryLater`, a serialization failure or a deadlock. `PermanentError`
         makes the event dead at once. `tx` works only until the handler ends.
+
+        With `without_transaction`, the handler gets no `tx`, and runs without a connection and without middleware. It
+        can run again after it has succeeded, so give `event.event_id` to the other service as an idempotency key.
         """
+        if without_transaction and self._settings.batch > 1:
+            raise ValueError("a handler without a transaction cannot run in a batch; hint: remove the option `batch`")
+
+        cls = None
         if isinstance(event, str):
-            return lambda handler: self._add((event, schema_version), handler, None)
-        declared = declaration_of(event)
-        codec_of(event)  # refuses a field's type now, instead of at the first event
-        return lambda handler: self._add((declared.event_type, declared.schema_version), handler, event)
+            key = (event, schema_version)
+        else:
+            cls = event
+            declared = declaration_of(cls)
+            key = (declared.event_type, declared.schema_version)
+            codec_of(cls)  # refuses a field's type now, instead of at the first event
+
+        return lambda function: self._add(key, Handler(function, cls, not without_transaction))
 
     def fallback(self, handler: Callable[[Tx, ReceivedEvent], Result]) -> Callable[[Tx, ReceivedEvent], Result]:
         """A decorator that registers the handler of all other event types.
@@ -74,13 +95,15 @@ class _Worker(Generic[Tx, Result]):
         Without one, they fail and become dead, unless the worker has `declare=True`. It never gets an unknown version
         of a type that has a handler.
         """
-        self._add(None, handler, None)
+        self._add(None, Handler(handler))
         return handler
 
-    def _add(self, key: Key, handler: Any, cls: type[TypedEvent] | None) -> Any:
+    def _add(self, key: Key, handler: Handler) -> Any:
         if self._settings.declare and self._runs:
             raise RuntimeError("the worker has already declared its event types; hint: add all handlers before `run`")
-        return self._handlers.add(key, handler, cls)
+
+        self._handlers.add(key, handler)
+        return handler.function
 
     def middleware(
         self, middleware: Callable[[Tx, ReceivedEvent, Callable[[], Result]], Result]
@@ -145,6 +168,7 @@ class Worker(_Worker[Tx, None]):
         database: Database[Tx],
         consumer: str,
         *,
+        strict: bool = False,
         declare: bool = False,
         retry: RetryPolicy | None = None,
         schema: str = "postbox",
@@ -156,15 +180,18 @@ class Worker(_Worker[Tx, None]):
         timeout: timedelta | None = None,
         statement_timeout: timedelta = _STATEMENT_TIMEOUT,
         warn_after: timedelta = _WARN_AFTER,
-        shutdown_timeout: timedelta = _SHUTDOWN_TIMEOUT,
+        shutdown_timeout: timedelta | None = None,
     ) -> None:
         """The constructor does not connect.
+
+        `strict` refuses what would otherwise only be logged: a write beside the transaction, a handler's own COMMIT,
+        and a request for another isolation level.
 
         With `declare`, each run first stores the consumer in the database, with the policy `retry` and the event types
         that have a handler. The consumer ignores other types, unless there is a fallback. Without `declare`, the
         consumer must exist already.
 
-        `concurrency` transactions run at once, and the worker needs one connection more than that. Up to `batch`
+        `concurrency` handlers run at once. The workers of a pool leave one of its connections free. Up to `batch`
         events share a transaction. `poll_interval` is the longest time between two looks at an empty queue. `listen`
         uses PostgreSQL's notifications, and must be false behind a pooler in transaction mode. Operators see the worker
         under `name`, which is `HOST:PID` by default.
@@ -175,6 +202,7 @@ class Worker(_Worker[Tx, None]):
         """
         settings = Settings(
             consumer=consumer,
+            strict=strict,
             declare=declare,
             retry=retry,
             schema=schema,
@@ -186,7 +214,7 @@ class Worker(_Worker[Tx, None]):
             timeout_s=None if timeout is None else timeout.total_seconds(),
             statement_timeout_s=statement_timeout.total_seconds(),
             warn_after_s=warn_after.total_seconds(),
-            shutdown_timeout_s=shutdown_timeout.total_seconds(),
+            shutdown_timeout_s=None if shutdown_timeout is None else shutdown_timeout.total_seconds(),
         )
         super().__init__(database, settings)
 
@@ -218,6 +246,7 @@ class AsyncWorker(_Worker[Tx, Awaitable[None]]):
         database: AsyncDatabase[Tx],
         consumer: str,
         *,
+        strict: bool = False,
         declare: bool = False,
         retry: RetryPolicy | None = None,
         schema: str = "postbox",
@@ -229,11 +258,12 @@ class AsyncWorker(_Worker[Tx, Awaitable[None]]):
         timeout: timedelta | None = None,
         statement_timeout: timedelta = _STATEMENT_TIMEOUT,
         warn_after: timedelta = _WARN_AFTER,
-        shutdown_timeout: timedelta = _SHUTDOWN_TIMEOUT,
+        shutdown_timeout: timedelta | None = None,
     ) -> None:
         """See `Worker`."""
         settings = Settings(
             consumer=consumer,
+            strict=strict,
             declare=declare,
             retry=retry,
             schema=schema,
@@ -245,7 +275,7 @@ class AsyncWorker(_Worker[Tx, Awaitable[None]]):
             timeout_s=None if timeout is None else timeout.total_seconds(),
             statement_timeout_s=statement_timeout.total_seconds(),
             warn_after_s=warn_after.total_seconds(),
-            shutdown_timeout_s=shutdown_timeout.total_seconds(),
+            shutdown_timeout_s=None if shutdown_timeout is None else shutdown_timeout.total_seconds(),
         )
         super().__init__(database, settings)
 

@@ -6,26 +6,26 @@ from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import replace
 from datetime import timedelta
+from time import monotonic
 from typing import Any
 
+from postbox._beside import watching
 from postbox._context import cancelled_by
 from postbox._database import Link
 from postbox._errors import TryLater
 from postbox._event import ReceivedEvent
 from postbox._sqlstate import is_conflict, is_read_only, is_rolled_back, sqlstate
+from postbox._worker.failure import Failure, Verdict, failure_of, is_fatal
 from postbox._worker.lease import Lease
 from postbox._worker.lines import Line
-from postbox._worker.outcome import CONFLICT_DELAY_S, Outcome, is_fatal, outcome_of, reason_of
-from postbox._worker.run import Run, log
+from postbox._worker.run import Run, Running, log
 from postbox._worker.runner import Step
 from postbox._worker.settings import OUTAGE_PAUSE_MAX_S, PAUSE_MIN_S
 
-# How often the worker looks whether a long handler still has its transaction.
-_CHECK_INTERVAL_S = 2.0
 _CANCELLED_PROBE_MAX_S = 1.0
 # Lets a call that the guard does not see, such as COPY under an ORM, fail before its connection is closed.
 _UNWIND_S = 0.1
-# `end_lease` may need this long to terminate the session that holds the lease.
+# `fail_lease` may need this long to terminate the session that holds the lease.
 _SEIZE_MAX_S = 3.0
 
 
@@ -34,36 +34,61 @@ class Attempt:
         self._run = run
         self._lease = lease
         self._event = lease.events[0]
+        self._has_transaction = run.handlers.needs_transaction(self._event)
         self._cancellation = threading.Event()
         # Whether the handler was cancelled during a statement outside its transaction, where no probe is possible.
         self._was_outside = False
+        self._has_logged = False
         self._callbacks: list[tuple[ReceivedEvent, Callable[[], None]]] = []
 
     async def apply(self) -> None:
+        """A lease that is neither applied nor ended here returns to the queue with the dispatcher's next call."""
+        run = self._run
+        with run.lines.slot(self._has_transaction) as line:
+            if not self._has_transaction:
+                return await self._apply_without_transaction(line)
+
+            async with run.lines.turn(run.stopping if self._lease.is_guarded else run.cancelling) as has_turn:
+                if has_turn and (failure := await self._apply_in_transaction(line)):
+                    await self._record(line, failure)
+
+    async def _apply_without_transaction(self, line: Line) -> None:
+        run = self._run
+        if monotonic() >= run.safe_until:
+            return
+
+        error = await self._watch(line, self._handle_without_transaction(), checks_lease=True)
+        if error is None:
+            run.held.done.append(self._lease.id)
+        else:
+            await self._record(run.lines.recorder, failure_of(error, has_transaction=False))
+
+    async def _handle_without_transaction(self) -> None:
+        async with self._run.database._cleaning():
+            await self._run.handlers.handle(None, self._event)
+
+    async def _apply_in_transaction(self, line: Line) -> Failure | None:
         has_begun = False
         try:
-            async with self._run.lines.borrow() as line:
+            async with self._run.lines.borrow(line, has_turn=True):
                 tx = await line.call(self._run.queue.begin(line.link, self._lease))
                 has_begun = True
 
-                failure = await self._watch(line, self._handle(line.link, tx), self._lease.is_guarded)
-                outcome = await (self._commit(line) if failure is None else self._roll_back(line, failure))
-        except Exception as error:
-            outcome = self._outcome(error, has_ended=False) if has_begun else self._not_begun(error)
+                error = await self._watch(line, self._handle(line.link, tx), self._lease.is_guarded)
+                return await (self._commit(line) if error is None else self._roll_back(line, error))
+        except Exception as unexpected:
+            return failure_of(unexpected) if has_begun else self._not_begun(unexpected)
 
-        if outcome:
-            await self._record(outcome)
-
-    def _not_begun(self, error: Exception) -> Outcome:
+    def _not_begun(self, error: Exception) -> Failure:
         if is_fatal(error):
             self._run.fail(error)
         else:
             self._warn(f"cannot begin the transaction: {error!r}")
-        return Outcome("deferred", reason_of(error), CONFLICT_DELAY_S)
+        return failure_of(error, "not_begun")
 
     async def _handle(self, link: Link[Any], tx: Any) -> None:
         try:
-            with link.around_handler():
+            with link.around_handler(), self._run.database._binding(lambda: tx), watching(tx, link.driver, link.guard):
                 for event in self._lease.events:
                     link.guard.check()  # a cancelled batch starts no further handler
                     self._event = event
@@ -72,6 +97,7 @@ class Attempt:
                     if callbacks := link.take_callbacks():
                         self._callbacks.append((event, callbacks))
                 await link.flush()
+            link.guard.raise_refusal()
         finally:
             link.revoke()
 
@@ -79,7 +105,10 @@ class Attempt:
         """Runs the application's code. Returns its error, or the reason why it was cancelled."""
         settings = self._run.settings
         handling = line.runner.start(self._caught(step))
-        loss = asyncio.create_task(self._loss(checks_lease))
+        loss: asyncio.Future[Exception] = asyncio.Future()
+        if checks_lease:
+            self._run.running[self._lease.id] = Running(monotonic(), self._has_transaction, loss)
+
         message = f"the handler is still running after {settings.warn_after_s:g} s"
         warning = asyncio.get_running_loop().call_later(settings.warn_after_s, self._warn, message)
 
@@ -88,16 +117,17 @@ class Attempt:
             await asyncio.wait(ends, timeout=settings.timeout_s, return_when=asyncio.FIRST_COMPLETED)
         finally:
             warning.cancel()
-            loss.cancel()
+            self._run.running.pop(self._lease.id, None)
             if not handling.done():
-                self._was_outside = checks_lease and line.link.guard.is_busy and line.link.is_autocommitting()
+                is_busy = checks_lease and self._has_transaction and line.link.guard.is_busy
+                self._was_outside = is_busy and line.link.is_autocommitting()
                 line.abandon_handler()
                 self._cancellation.set()
 
         if handling.done():
             return handling.result()
         if loss.done():
-            return ConnectionError("the handler has lost its transaction")
+            return loss.result()
         if self._run.cancelling.done():
             self._warn("the shutdown's deadline has passed, so the handler is cancelled")
             return TryLater(timedelta(0), "the worker shut down before the handler returned")
@@ -116,29 +146,18 @@ class Attempt:
             return error
         return None
 
-    async def _loss(self, checks_lease: bool) -> None:
-        """Returns once the handler's transaction is gone."""
-        while True:
-            await asyncio.sleep(_CHECK_INTERVAL_S)
-            if checks_lease and await self._is_lost():
-                return
-
-    async def _is_lost(self) -> bool:
-        with suppress(Exception):  # the dispatcher reports an outage
-            async with self._run.lines.borrow() as line:
-                return await line.call(self._run.queue.is_lost(line.link.wire, self._lease))
-        return False
-
-    async def _commit(self, line: Line) -> Outcome | None:
+    async def _commit(self, line: Line) -> Failure | None:
         try:
             is_atomic = await line.call(self._run.queue.commit(line.link, self._lease))
         except Exception as error:
+            if error is line.link.guard.refusal:
+                return await self._roll_back(line, error)
             if sqlstate(error) == "25P02":
                 message = "the handler ignored an error that aborted its transaction; hint: use a savepoint"
                 return await self._roll_back(line, RuntimeError(message))
 
             await self._clean_up(line, is_sound=is_conflict(error))
-            return self._outcome(error, has_ended=sqlstate(error) == "PB014")
+            return failure_of(error)
 
         if not is_atomic:
             self._warn("the handler committed by itself, so its writes were not atomic")
@@ -161,7 +180,7 @@ class Attempt:
         if has_failed:
             line.sever()
 
-    async def _roll_back(self, line: Line, error: BaseException) -> Outcome:
+    async def _roll_back(self, line: Line, error: BaseException) -> Failure:
         is_cancelled = self._cancellation.is_set()
         is_sound = not is_cancelled and not is_read_only(error)
         has_ended = self._was_outside
@@ -176,39 +195,55 @@ class Attempt:
         await self._clean_up(line, is_sound)
         if is_cancelled:
             await asyncio.sleep(_UNWIND_S)
-        return self._outcome(error, has_ended)
+        return failure_of(error, "ended" if has_ended else None)
 
     async def _clean_up(self, line: Line, is_sound: bool) -> None:
-        if is_sound:
+        if is_sound and not line.link.guard.is_exposed:
             with suppress(Exception):
                 return await line.call(line.link.roll_back())
         line.sever()
 
-    def _outcome(self, error: BaseException, has_ended: bool) -> Outcome:
-        outcome = outcome_of(error, has_ended)
-        if outcome.kind == "unhandled":
-            self._warn(outcome.reason)
-        elif outcome.kind != "deferred":
-            self._warn("the handler ended its own transaction" if has_ended else "the handler failed", error)
-        return outcome
-
-    async def _record(self, outcome: Outcome) -> None:
+    async def _record(self, line: Line, failure: Failure) -> None:
         """Tries until the outcome is stored. Otherwise the event would run again, even if some writes have stayed."""
         run = self._run
-        limit_s = run.settings.statement_timeout_s + _SEIZE_MAX_S
+        deadline = monotonic() + run.settings.statement_timeout_s
         pause_s = PAUSE_MIN_S
 
-        while True:
+        while not run.is_stopping or monotonic() < deadline:
             try:
-                async with run.lines.borrow() as line:
-                    return await line.call(run.queue.end(line.link.wire, self._lease, outcome), limit_s)
+                return await self._try_to_record(line, failure)
             except Exception as error:
                 self._warn(f"could not record the failure yet: {error!r}")
                 if isinstance(error, UnicodeError) or sqlstate(error).startswith("22"):  # the encoding is not UTF-8
-                    outcome = replace(outcome, reason=outcome.reason.encode("ascii", "backslashreplace").decode())
+                    failure = replace(failure, reason=failure.reason.encode("ascii", "backslashreplace").decode())
 
             await asyncio.sleep(pause_s)
             pause_s = min(pause_s * 2, OUTAGE_PAUSE_MAX_S)
+
+        run.held.unsettled.append(self._lease.id)
+
+    async def _try_to_record(self, line: Line, failure: Failure) -> None:
+        run = self._run
+        limit_s = run.settings.statement_timeout_s + _SEIZE_MAX_S
+        verdict = Verdict("unknown")
+
+        try:
+            async with run.lines.borrow(line, has_turn=self._has_transaction):
+                verdict = await line.call(run.queue.fail(line.link.wire, self._lease, failure), limit_s)
+        finally:
+            self._log(failure, verdict)
+
+    def _log(self, failure: Failure, verdict: Verdict) -> None:
+        is_quiet = self._has_logged or failure.kind == "not_begun" or verdict.outcome == "deferred"
+        if is_quiet and not verdict.note:
+            return
+
+        self._has_logged = True
+        if failure.kind == "unhandled":
+            return self._warn(failure.reason)
+
+        message = "the handler ended its own transaction" if verdict.outcome == "ended" else "the handler failed"
+        self._warn(f"{message}; {verdict.note}" if verdict.note else message, failure.error)
 
     def _warn(self, message: str, error: BaseException | None = None) -> None:
         consumer = self._run.settings.consumer

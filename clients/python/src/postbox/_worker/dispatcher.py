@@ -1,22 +1,25 @@
 """Takes leases for all of a worker's slots, starts their attempts, and sends the heartbeats."""
 
 import asyncio
-from contextlib import suppress
+from contextlib import nullcontext, suppress
+from datetime import timedelta
 from math import inf
 from time import monotonic
 
+from postbox._errors import TryLater
 from postbox._sqlstate import sqlstate
 from postbox._worker.attempt import Attempt
+from postbox._worker.failure import is_fatal
 from postbox._worker.lease import Lease
 from postbox._worker.lines import Line
 from postbox._worker.listener import Listener
-from postbox._worker.outcome import is_fatal
+from postbox._worker.queue import Request
 from postbox._worker.run import Run, log
 from postbox._worker.settings import OUTAGE_PAUSE_MAX_S, PAUSE_MIN_S
 
 _HEARTBEAT_S = 1.0
-# How often a worker on the queue's first version looks whether that has been migrated.
-_MIGRATION_CHECK_S = 60.0
+# A shorter handler's lease is not worth a check.
+_CHECK_FROM_S = 2.0
 # Listening costs two round trips, which a shorter pause does not repay.
 _LISTEN_FROM_S = 0.04
 
@@ -29,14 +32,22 @@ class Dispatcher:
         self._answered_at = monotonic()
         self._must_declare = run.settings.declare
         self._has_joined = False
-        self._has_seen_pool = False
         # Whether leases have left `held`, and the database does not know that yet.
         self._has_dropped = False
-        # When `dispatch` was last found missing, unless it exists.
-        self._missing_at: float | None = None
+        self._checked_at = -inf
+        self._expiry: asyncio.TimerHandle | None = None
 
     async def work(self) -> None:
         """Returns once the worker is stopping and holds no lease."""
+        try:
+            await self._work()
+        finally:
+            if self._expiry:
+                self._expiry.cancel()
+            if unsettled := self._run.held.unsettled + self._run.held.done:
+                log.warning("the results of these leases are not stored, so their events may run again: %s", unsettled)
+
+    async def _work(self) -> None:
         run = self._run
         while not run.is_stopping or run.held:
             try:
@@ -51,15 +62,17 @@ class Dispatcher:
             await self._leave()
 
     async def _call(self) -> None:
-        if self._wanted() == 0 and not self._has_dropped and monotonic() - self._answered_at < _HEARTBEAT_S:
+        run = self._run
+        has_news = self._wanted() > 0 or self._has_dropped or run.held.done
+        if not has_news and monotonic() - self._answered_at < _HEARTBEAT_S:
             return
 
-        async with self._run.lines.borrow() as line:
-            self._check_pool(line)
-            if self._run.settings.listen and self._is_idle():
-                await self._listen(line)
-            else:
-                await self._dispatch(line)
+        async with run.lines.borrow(run.lines.dispatcher) as line:
+            if not run.settings.listen or not self._is_idle():
+                return await self._dispatch(line)
+
+            with run.lines.turns.listening(run.wake) if run.lines.turns else nullcontext(True) as may_listen:
+                await (self._listen(line) if may_listen else self._dispatch(line))
 
     async def _listen(self, line: Line) -> None:
         """Keeps the connection only while a slot is free, so that listening needs no further one."""
@@ -79,7 +92,8 @@ class Dispatcher:
 
     def _is_idle(self) -> bool:
         run = self._run
-        return self._pause_s >= _LISTEN_FROM_S and run.held.has_room and not run.is_stopping and not run.lines.waiting
+        is_needed = run.lines.waiting or (run.lines.turns and run.lines.turns.is_contended)
+        return self._pause_s >= _LISTEN_FROM_S and run.held.has_room and not run.is_stopping and not is_needed
 
     def _wanted(self) -> int:
         run = self._run
@@ -88,52 +102,70 @@ class Dispatcher:
 
     async def _dispatch(self, line: Line) -> None:
         run = self._run
-        wanted = self._wanted()
-        was_empty = wanted > 0 and not run.held
-
-        leases = await self._take(line, wanted)
-        self._answered_at = monotonic()
-        self._has_dropped = False
-
-        if leases:
-            self._pause_s = PAUSE_MIN_S
-            run.held.add(leases, monotonic())
-            self._fill_slots()
-        elif self._until_empty and was_empty:
-            if self._missing_at is not None or await line.call(run.queue.is_drained(line.link.wire)):
-                run.stop()
-
-    async def _take(self, line: Line, wanted: int) -> list[Lease]:
-        run = self._run
         if self._must_declare:
             await line.call(run.queue.declare(line.link.wire, run.handlers.event_types()))
             self._must_declare = False
 
-        if self._missing_at is None or monotonic() - self._missing_at >= _MIGRATION_CHECK_S:
-            leases = await line.call(run.queue.dispatch(line.link.wire, run.held.to_json(monotonic()), wanted))
-            if leases is not None:
-                self._has_joined = True
-                self._missing_at = None
-                return leases
+        began_at = monotonic()
+        request = self._request(began_at)
+        reply = await line.call(run.queue.dispatch(line.link.wire, request))
 
-            if self._missing_at is None:
-                log.warning("the queue cannot notice a handler that ends its transaction; hint: run `postbox migrate`")
-            self._missing_at = monotonic()
+        self._answered_at = monotonic()
+        self._has_joined = True
+        self._has_dropped = False
+        del run.held.done[: len(request.done)]
+        self._renew(began_at + reply.lease_s)
 
-        if wanted == 0 or not run.held.has_room:
-            return []
+        for running in filter(None, map(run.running.get, reply.lost)):
+            lost = "transaction" if running.has_transaction else "lease"
+            running.cancel(ConnectionError(f"the handler has lost its {lost}"))
 
-        leases = await line.call(run.queue.take(line.link.wire))
-        if leases:
-            run.woken.set()  # further slots may be free
-        return leases
+        if reply.leases:
+            self._pause_s = PAUSE_MIN_S
+            run.held.add(reply.leases, monotonic())
+            self._fill_slots(must_start=not reply.leases[0].is_guarded)
+        if reply.has_more:
+            run.woken.set()
+        if reply.is_drained:
+            run.stop()
 
-    def _fill_slots(self) -> None:
+    def _request(self, now: float) -> Request:
         run = self._run
-        # The queue's first version takes no lease back, so a stopping worker still runs it.
-        may_start = not run.is_stopping or self._missing_at is not None
+        wanted = self._wanted()
 
-        while may_start and (lease := run.held.start_next(monotonic())):
+        slow = {}
+        if now - self._checked_at >= _HEARTBEAT_S:
+            self._checked_at = now
+            slow = {lease: found for lease, found in run.running.items() if now - found.started_at >= _CHECK_FROM_S}
+
+        return Request(
+            held=run.held.to_json(now),
+            leases_max=wanted,
+            has_room=run.held.has_room,
+            done=list(run.held.done),
+            with_transaction=[lease for lease, found in slow.items() if found.has_transaction],
+            without_transaction=[lease for lease, found in slow.items() if not found.has_transaction],
+            until_empty=self._until_empty,
+        )
+
+    def _renew(self, safe_until: float) -> None:
+        if self._expiry:
+            self._expiry.cancel()
+
+        self._run.safe_until = safe_until
+        self._expiry = asyncio.get_running_loop().call_later(safe_until - monotonic(), self._expire)
+
+    def _expire(self) -> None:
+        """Another worker may now take the aggregates that no transaction locks."""
+        reason = "the worker's heartbeats did not arrive, so a handler without a transaction is cancelled"
+        for running in self._run.running.values():
+            if not running.has_transaction:
+                log.warning("consumer %s: %s", self._run.settings.consumer, reason)
+                running.cancel(TryLater(timedelta(0), reason))
+
+    def _fill_slots(self, must_start: bool = False) -> None:
+        run = self._run
+        while (must_start or not run.is_stopping) and (lease := run.held.start_next(monotonic())):
             attempt = asyncio.create_task(self._apply(lease))
             run.attempts.add(attempt)
             attempt.add_done_callback(run.attempts.discard)
@@ -159,14 +191,6 @@ class Dispatcher:
         self._pause_s = PAUSE_MIN_S if woken.is_set() else min(self._pause_s * 2, _HEARTBEAT_S)
         woken.clear()
 
-    def _check_pool(self, line: Line) -> None:
-        size = line.link.pool_size
-        concurrency = self._run.settings.concurrency
-        if not self._has_seen_pool and size is not None and size <= concurrency:
-            message = "a pool of %d leaves no connection for the worker's heartbeat; hint: allow at least %d"
-            log.warning(message, size, concurrency + 1)
-        self._has_seen_pool = True
-
     def _report(self, error: Exception) -> None:
         run = self._run
         run.lines.release_idle()  # they probably lead to the same server
@@ -185,8 +209,15 @@ class Dispatcher:
 
     async def _leave(self) -> None:
         run = self._run
+        if run.held.done:
+            with suppress(Exception):  # `work` logs the leases
+                await self._call()
+
+            run.held.unsettled += run.held.done
+            run.held.done.clear()
+
         try:
-            async with run.lines.borrow() as line:
+            async with run.lines.borrow(run.lines.dispatcher) as line:
                 await line.call(run.queue.leave(line.link.wire, run.held.to_json(monotonic())))
         except Exception as error:
             log.warning("the worker of %s could not leave the queue: %r", run.settings.consumer, error)

@@ -3,6 +3,7 @@
 import asyncio
 import inspect
 from collections.abc import Callable, Coroutine
+from dataclasses import dataclass
 from functools import partial
 from typing import Any
 
@@ -10,30 +11,43 @@ from postbox._context import continuing
 from postbox._declaration import Names
 from postbox._event import ReceivedEvent, TypedEvent
 from postbox._executor import run_blocking
-from postbox._worker.outcome import Unhandled
+from postbox._worker.failure import Unhandled
 
 # An event type and a schema version, or `None` for the fallback.
 Key = tuple[str, int] | None
 _Call = Callable[[], Coroutine[Any, Any, None]]
 
 
+@dataclass(frozen=True)
+class Handler:
+    function: Callable[..., Any]
+    cls: type[TypedEvent] | None = None
+    has_transaction: bool = True
+
+
 class Handlers:
     def __init__(self, is_async: bool) -> None:
         self._is_async = is_async
-        self._handlers: dict[Key, tuple[Callable[..., Any], type[TypedEvent] | None]] = {}
-        self._middleware: list[Callable[..., Any]] = []
+        self._handlers: dict[Key, Handler] = {}
+        # Each function, and whether it needs a transaction.
+        self._middleware: list[tuple[Callable[..., Any], bool]] = []
+        self.has_any_without_transaction = False
 
-    def add(self, key: Key, handler: Any, cls: type[TypedEvent] | None) -> Any:
+    def add(self, key: Key, handler: Handler) -> None:
         if key in self._handlers:
             raise ValueError(f"the worker already has a handler for {key or 'all other events'}")
 
-        self._check_kind(handler)
-        self._handlers[key] = (handler, cls)
-        return handler
+        self._check_kind(handler.function)
+        self._handlers[key] = handler
+        self.has_any_without_transaction |= not handler.has_transaction
 
-    def add_middleware(self, middleware: Callable[..., Any]) -> None:
+    def add_middleware(self, middleware: Callable[..., Any], needs_transaction: bool = True) -> None:
         self._check_kind(middleware)
-        self._middleware.append(middleware)
+        self._middleware.append((middleware, needs_transaction))
+
+    def needs_transaction(self, event: ReceivedEvent) -> bool:
+        handler = self._handlers.get((event.event_type, event.schema_version))
+        return handler is None or handler.has_transaction
 
     def event_types(self) -> Names:
         return "all" if None in self._handlers else [key[0] for key in self._handlers if key]
@@ -43,19 +57,21 @@ class Handlers:
             raise TypeError("Worker cannot run an async handler; hint: use AsyncWorker")
 
     async def handle(self, tx: Any, event: ReceivedEvent) -> None:
-        handler, cls = self._find(event)
+        handler = self._find(event)
+        function = partial(handler.function, tx) if handler.has_transaction else handler.function
 
         async def innermost() -> None:
-            await self._completed(handler(tx, event) if cls is None else handler(tx, event.typed(cls), event))
+            await self._completed(function(event) if handler.cls is None else function(event.typed(handler.cls), event))
 
         call: _Call = innermost
-        for middleware in reversed(self._middleware):
-            call = partial(self._around, partial(middleware, tx, event), call)
+        for middleware, needs_transaction in reversed(self._middleware):
+            if handler.has_transaction or not needs_transaction:
+                call = partial(self._around, partial(middleware, tx, event), call)
 
         with continuing(event.headers):
             await call()
 
-    def _find(self, event: ReceivedEvent) -> tuple[Callable[..., Any], type[TypedEvent] | None]:
+    def _find(self, event: ReceivedEvent) -> Handler:
         found = self._handlers.get((event.event_type, event.schema_version))
         if found is None and not any(key and key[0] == event.event_type for key in self._handlers):
             found = self._handlers.get(None)

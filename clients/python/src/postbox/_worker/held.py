@@ -19,6 +19,10 @@ class Held:
         self._waiting: deque[tuple[Lease, float]] = deque()
         self._started_at: dict[str, float] = {}
         self._finished_at: deque[float] = deque(maxlen=_AHEAD_MAX)
+        # Leases that have succeeded without a transaction, until the database knows that.
+        self.done: list[str] = []
+        # Leases whose result a stopping worker could not store. They expire, as after a crash.
+        self.unsettled: list[str] = []
 
     def __len__(self) -> int:
         return len(self._waiting) + len(self._started_at)
@@ -60,4 +64,4 @@ class Held:
 
     def to_json(self, now: float) -> str:
         running = {lease_id: int((now - started_at) * 1000) for lease_id, started_at in self._started_at.items()}
-        return json.dumps({lease.id: None for lease, _ in self._waiting} | running)
+        return json.dumps({lease.id: None for lease, _ in self._waiting} | running | dict.fromkeys(self.unsettled, 0))

@@ -28,12 +28,13 @@ EVENT_COLUMNS = (
 class Lease:
     id: str
     events: list[ReceivedEvent]
-    is_guarded: bool
-    """False on the queue's first version."""
+    is_guarded: bool = True
+    """False on the queue's first version, which also takes no lease back."""
 
 
 def event_of(row: Mapping[str, Any]) -> ReceivedEvent:
-    fields: dict[str, Any] = {name: row.get(name) for name in EVENT_COLUMNS}
+    fields: dict[str, Any] = {name: _decoded(row.get(name)) for name in EVENT_COLUMNS if name != "payload"}
+    fields["payload"] = row.get("payload")
     fields["headers"] = json.loads(row["headers"])
 
     if (seq := fields["aggregate_seq"]) is not None:
@@ -47,6 +48,10 @@ def named(rows: Iterable[Sequence[Any]]) -> list[dict[str, Any]]:
     return [dict(zip(("lease", *EVENT_COLUMNS), row, strict=False)) for row in rows]
 
 
-def leases_of(rows: Iterable[Mapping[str, Any]], is_guarded: bool) -> list[Lease]:
-    groups = groupby(rows, lambda row: row["lease"])
-    return [Lease(lease_id, list(map(event_of, events)), is_guarded) for lease_id, events in groups]
+def leases_of(rows: Iterable[Mapping[str, Any]]) -> list[Lease]:
+    groups = groupby(rows, lambda row: _decoded(row["lease"]))
+    return [Lease(lease_id, list(map(event_of, events))) for lease_id, events in groups if lease_id]
+
+
+def _decoded(value: Any) -> Any:
+    return value.decode() if isinstance(value, bytes | bytearray) else value

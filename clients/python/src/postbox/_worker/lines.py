@@ -1,14 +1,18 @@
 """Lends connections to the parts of a worker, and puts a deadline on every use."""
 
 import asyncio
+import logging
 import time
-from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager, suppress
+from collections.abc import AsyncIterator, Iterator
+from contextlib import AsyncExitStack, asynccontextmanager, contextmanager, suppress
 from typing import Any, TypeVar
+from weakref import WeakValueDictionary
 
 from postbox._borrowed import Borrowed
 from postbox._database import AsyncDatabase, Database, Link
 from postbox._worker.runner import Step, TaskRunner, ThreadRunner
+from postbox._worker.settings import Settings
+from postbox._worker.turns import Turns, turns_of
 
 T = TypeVar("T")
 
@@ -17,11 +21,12 @@ _KEEP_WHILE_WAITING_S = 1.0
 
 
 class Line:
-    """A connection with the thread or task that uses it. Django's connections belong to their thread."""
+    """The thread or task of a slot or of the dispatcher, with the connection that it has borrowed or keeps."""
 
     def __init__(self, database: Database[Any] | AsyncDatabase[Any], timeout_s: float) -> None:
         self.borrowed = Borrowed(database)
         self.runner: TaskRunner | ThreadRunner = TaskRunner() if isinstance(database, AsyncDatabase) else ThreadRunner()
+        self.lock = asyncio.Lock()
         self.is_spent = False
         self._timeout_s = timeout_s
 
@@ -45,43 +50,117 @@ class Line:
 
     def abandon_handler(self) -> None:
         """Cancels the handler, and moves the remaining steps out of its way."""
-        self.link.revoke()
-        self.is_spent = True
+        if self.lock.locked():
+            self.link.revoke()
+            self.is_spent = True
         self.runner.abandon()
-        self.runner = type(self.runner)()
 
 
 class Lines:
-    def __init__(self, database: Database[Any] | AsyncDatabase[Any], timeout_s: float) -> None:
+    def __init__(self, database: Database[Any] | AsyncDatabase[Any], settings: Settings) -> None:
         self._database = database
-        self._timeout_s = timeout_s
-        self._idle: list[Line] = []
+        self._timeout_s = settings.statement_timeout_s
+        self._concurrency = settings.concurrency
+        self._all: list[Line] = []
+        self._free_slots: list[Line] = []
         self._closing: set[asyncio.Future[None]] = set()
+        # By the driver's id, because an application's function may return the same connection each time.
+        self._drivers: WeakValueDictionary[int, asyncio.Lock] = WeakValueDictionary()
+        # Whether a connection was slow to come, so that the lines share those that they keep.
+        self._is_scarce = False
+        self._has_warned = False
+        self.turns: Turns | None = None
         self.waiting = 0
         self.lent = 0
+        self.dispatcher = self._new_line()
+        # Stores the failures of all handlers without a transaction.
+        self.recorder = self._new_line()
+
+    def _new_line(self) -> Line:
+        self._all.append(Line(self._database, self._timeout_s))
+        return self._all[-1]
+
+    @contextmanager
+    def slot(self, has_transaction: bool) -> Iterator[Line]:
+        """Leaves the slots that keep a connection to the handlers that need one."""
+        free = self._free_slots
+        if not free:
+            free.append(self._new_line())
+
+        line = next((line for line in reversed(free) if line.borrowed.is_open == has_transaction), free[-1])
+        free.remove(line)
+
+        # Django would give the handler that connection, and a small pool needs it back.
+        must_release = self._database._is_thread_local or self._is_scarce
+        if must_release and line.borrowed.is_open and not has_transaction:
+            self._close(line)
+
+        try:
+            yield line
+        finally:
+            free.append(line)
 
     @asynccontextmanager
-    async def borrow(self) -> AsyncIterator[Line]:
-        """An error in the block closes the connection."""
-        line = self._idle.pop() if self._idle else Line(self._database, self._timeout_s)
-        is_sound = False
-        try:
-            if not line.borrowed.is_open:
-                await self._open(line)
+    async def turn(self, *unless: asyncio.Future[None]) -> AsyncIterator[bool]:
+        """Waits until the pool can spare a connection. Yields false if one of the futures has resolved first."""
+        if self.turns is None:
+            yield True
+            return
 
-            self.lent += 1
+        with self.turns.ticket() as ticket:
+            self._check_size(self.turns)
+            if not ticket.done():
+                await asyncio.wait([asyncio.wrap_future(ticket), *unless], return_when=asyncio.FIRST_COMPLETED)
+            yield ticket.done()
+
+    def _check_size(self, turns: Turns) -> None:
+        if turns.demand >= turns.pool.size and not self._has_warned:
+            self._has_warned = True
+            logging.getLogger("postbox").warning(
+                "handlers or heartbeats wait for a pool of %d; hint: allow at least %d connections, and one more than "
+                "the concurrency of all its workers",
+                turns.pool.size,
+                max(turns.demand, self._concurrency) + 1,
+            )
+
+    @property
+    def _has_one_connection(self) -> bool:
+        """Even a short call then needs a turn, because SQLAlchemy's StaticPool would lend that connection twice."""
+        return self.turns is not None and self.turns.pool.size == 1
+
+    @asynccontextmanager
+    async def borrow(self, line: Line, has_turn: bool = False) -> AsyncIterator[Line]:
+        """Gives the line a connection. An error in the block closes it."""
+        async with line.lock, AsyncExitStack() as stack:
+            if self._has_one_connection and not has_turn:
+                await stack.enter_async_context(self.turn())
+
+            is_sound = False
             try:
-                yield line
-            finally:
-                self.lent -= 1
+                await self._connect(line)
+                if line.link.is_kept:
+                    await stack.enter_async_context(self._drivers.setdefault(id(line.link.driver), asyncio.Lock()))
 
-            is_sound = await self._give_back(line)
-        finally:
-            if is_sound:
-                self._idle.append(line)
-            else:
-                line.sever()
-                self._close(line)
+                self.lent += 1
+                try:
+                    yield line
+                finally:
+                    self.lent -= 1
+
+                is_sound = await self._give_back(line)
+            finally:
+                if not is_sound:
+                    await self._discard(line)
+
+    async def _connect(self, line: Line) -> None:
+        may_share = self._is_scarce and not self._database._is_thread_local
+        if may_share and not line.borrowed.is_open and (idle := self._idle()):
+            line.borrowed = idle[0].borrowed
+            idle[0].borrowed = Borrowed(self._database)
+
+        if not line.borrowed.is_open:
+            await self._open(line)
+        self.turns = turns_of(line.link.pool) if line.link.pool else None
 
     async def _open(self, line: Line) -> None:
         deadline = time.monotonic() + self._timeout_s
@@ -93,6 +172,8 @@ class Lines:
                 await asyncio.wait([opening], timeout=min(left_s, _KEEP_WHILE_WAITING_S))
                 if opening.done() and not opening.cancelled():
                     return opening.result()
+
+                self._is_scarce = True
                 self.release_idle()
         finally:
             self.waiting -= 1
@@ -107,16 +188,36 @@ class Lines:
                 await line.call(line.borrowed.close())
         return not line.is_spent
 
-    def _close(self, line: Line) -> None:
+    async def _discard(self, line: Line) -> None:
+        line.sever()
+        closing = self._close(line)
+
+        task = asyncio.current_task()
+        if self._has_one_connection and task and not task.cancelling():
+            await asyncio.wait([closing], timeout=self._timeout_s)
+
+    def _close(self, line: Line) -> asyncio.Future[None]:
         closing = line.runner.finish(line.borrowed.close())
         self._closing.add(closing)
         closing.add_done_callback(self._closing.discard)
 
+        line.borrowed = Borrowed(self._database)
+        line.is_spent = False
+        return closing
+
+    def _idle(self) -> list[Line]:
+        lines = [self.dispatcher, self.recorder, *self._free_slots]
+        return [line for line in lines if line.borrowed.is_open and not line.lock.locked()]
+
     def release_idle(self) -> None:
-        while self._idle:
-            self._close(self._idle.pop())
+        for line in self._idle():
+            self._close(line)
 
     async def close(self, timeout_s: float) -> None:
-        self.release_idle()
+        for line in self._all:
+            if line.borrowed.is_open:
+                self._close(line)
+            line.runner.abandon()
+
         if self._closing:
             await asyncio.wait(self._closing, timeout=timeout_s)

@@ -4,43 +4,47 @@ import json
 import os
 import socket
 import uuid
+from collections.abc import AsyncIterator, Sequence
+from contextlib import asynccontextmanager
+from dataclasses import dataclass
 from typing import Any
 
 from postbox._database import Link
 from postbox._declaration import Names, declaration_json
-from postbox._errors import NotInstalled
 from postbox._executor import Rows
-from postbox._sqlstate import lacks_routine
 from postbox._wire import Wire
+from postbox._worker.failure import Failure, Verdict
 from postbox._worker.lease import Lease, leases_of, named
-from postbox._worker.outcome import Outcome
 from postbox._worker.settings import Settings
 
-_SAVEPOINT = "SAVEPOINT postbox_handler"
+SAVEPOINT = "SAVEPOINT postbox_handler"
 _RESTORE_ROLE = """SELECT set_config('role', current_setting('postbox.role'), true)
 WHERE current_setting('postbox.role', true) <> ''"""
-_BEGIN = {"postgres": ["SELECT @begin_lease(?)", _SAVEPOINT], "mysql": ["CALL @begin_lease(?)"]}
+_BEGIN = {"postgres": ["SELECT @begin_lease(?)", SAVEPOINT], "mysql": ["CALL @begin_lease(?)"]}
 _FINISH = {"postgres": [_RESTORE_ROLE, "SELECT @finish_lease(?)"], "mysql": ["CALL @finish_lease(?)"]}
-_IS_DRAINED = {"postgres": "SELECT @is_drained(?)", "mysql": "CALL @is_drained(?)"}
 _DECLARE = {"postgres": "SELECT @declare_consumer(?, ?)::text", "mysql": "CALL @declare_consumer(?, ?)"}
 _BEGIN_OWN = ["BEGIN ISOLATION LEVEL READ COMMITTED", "SET LOCAL lock_timeout = '5s'"]
 
-# The queue's first version.
-_TAKE = {
-    "postgres": """SELECT lease::text, event_id::text, event_type, aggregate_type, aggregate_id, aggregate_seq,
-  schema_version, content_type, headers::text, payload, topic, attempts
-FROM @take(?, CAST(? AS integer))""",
-    "mysql": "CALL @take(?, ?)",
-}
-_COMPLETE = {
-    "postgres": ["SELECT @complete(CAST(? AS text)::uuid)::text", _SAVEPOINT],
-    "mysql": ["SELECT @complete(?) AS result", _SAVEPOINT],
-}
-_FAIL = {"postgres": "SELECT @fail(CAST(? AS text)::uuid, ?)", "mysql": "SELECT @fail(?, ?) AS result"}
-_DEFER = {
-    "postgres": "SELECT @defer(CAST(? AS text)::uuid, CAST(? AS double precision), ?)",
-    "mysql": "SELECT @defer(?, ?, ?) AS result",
-}
+
+@dataclass(frozen=True)
+class Request:
+    held: str
+    leases_max: int
+    has_room: bool
+    done: list[str]
+    with_transaction: list[str]
+    without_transaction: list[str]
+    until_empty: bool
+
+
+@dataclass(frozen=True)
+class Reply:
+    leases: list[Lease]
+    lost: Sequence[str] = ()
+    is_drained: bool = False
+    lease_s: float = 0.0
+    has_more: bool = False
+    """Whether the next call should follow at once."""
 
 
 def _require_queue(wire: Wire) -> None:
@@ -60,67 +64,78 @@ class Queue:
         options = declaration_json(event_types, self._settings.retry, worker=self._worker)
         await self._read_committed(wire, _DECLARE[wire.dialect], self._settings.consumer, options)
 
-    async def dispatch(self, wire: Wire, held: str, leases_max: int) -> list[Lease] | None:
-        """Returns `None` on the queue's first version."""
+    async def dispatch(self, wire: Wire, request: Request) -> Reply:
+        """Needs autocommit mode."""
         _require_queue(wire)
 
+        report = {
+            "done": request.done,
+            "with_transaction": request.with_transaction,
+            "without_transaction": request.without_transaction,
+            "until_empty": request.until_empty,
+            "strict": self._settings.strict,
+        }
+        values = [*self._arguments(request), json.dumps({key: value for key, value in report.items() if value})]
+        async with self._unconverted(wire):
+            rows = await self._run(wire, ["CALL @dispatch_leases(?, ?, ?, ?, ?, ?, ?, ?)"], *values)
+
+        status = json.loads(rows[0][-1])
+        return Reply(self._leases(wire, rows), status["lost"], status["is_drained"], status["lease_ms"] / 1000)
+
+    def _arguments(self, request: Request) -> list[object]:
         settings = self._settings
-        values = [settings.consumer, self._worker, self._name, settings.concurrency, held, leases_max, settings.batch]
-        async with wire.autocommitting():
-            try:
-                rows = await self._run(wire, ["CALL @dispatch(?, ?, ?, ?, ?, ?, ?)"], *values)
-            except NotInstalled as error:
-                if lacks_routine(error):
-                    return None
-                raise
+        identity = [settings.consumer, self._worker, self._name]
+        return [*identity, settings.concurrency, request.held, request.leases_max, settings.batch]
 
-        return leases_of(json.loads(rows[0][0]) if wire.dialect == "postgres" else named(rows), is_guarded=True)
+    def _leases(self, wire: Wire, rows: Rows) -> list[Lease]:
+        return leases_of(json.loads(rows[0][0]) if wire.dialect == "postgres" else named(rows))
 
-    async def take(self, wire: Wire) -> list[Lease]:
-        rows = await self._read_committed(wire, _TAKE[wire.dialect], self._settings.consumer, self._settings.batch)
-        return leases_of(named(rows), is_guarded=False)
+    @asynccontextmanager
+    async def _unconverted(self, wire: Wire) -> AsyncIterator[None]:
+        """Makes MySQL send text as it is stored. It would replace what the connection's character set lacks by `?`."""
+        if not wire.is_lossy:
+            yield
+            return
+
+        await wire.execute("SET character_set_results = binary", ())
+        try:
+            yield
+        finally:
+            await wire.execute("SET character_set_results = @@character_set_client", ())
 
     async def begin(self, link: Link[Any], lease: Lease) -> Any:
         """Returns the handler's handle."""
-        tx = await link.begin()
-        await self._run(link.wire, (_BEGIN if lease.is_guarded else _COMPLETE)[link.wire.dialect], lease.id)
+        tx = await link.begin(self._settings.strict)
+        await self._begin_lease(link, lease)
         return tx
+
+    async def _begin_lease(self, link: Link[Any], lease: Lease) -> None:
+        await self._run(link.wire, _BEGIN[link.wire.dialect], lease.id)
 
     async def commit(self, link: Link[Any], lease: Lease) -> bool:
         """Returns false if the handler has committed by itself."""
         await link.until_quiet()
+        link.guard.raise_refusal()
 
-        ending = ["COMMIT"] if link.takes_commit else []
-        if lease.is_guarded:
-            [[is_atomic]] = await self._run(link.wire, _FINISH[link.wire.dialect] + ending, lease.id)
-        else:
-            await self._run(link.wire, [f"RELEASE {_SAVEPOINT}", *ending])  # fails if the transaction has ended
-            is_atomic = True
-
+        with link.guard.bypassed():
+            is_atomic = await self._finish_lease(link, lease, ["COMMIT"] if link.takes_commit else [])
         await link.commit()
+        return is_atomic
+
+    async def _finish_lease(self, link: Link[Any], lease: Lease, ending: list[str]) -> bool:
+        [[is_atomic]] = await self._run(link.wire, _FINISH[link.wire.dialect] + ending, lease.id)
         return bool(is_atomic)
 
     async def probe(self, link: Link[Any]) -> bool:
         """Returns false if the handler has ended the transaction."""
         await link.until_quiet()
-        return await link.is_intact()
+        with link.guard.bypassed():
+            return await link.is_intact()
 
-    async def end(self, wire: Wire, lease: Lease, outcome: Outcome) -> None:
-        if lease.is_guarded:
-            values = [lease.id, outcome.kind, outcome.reason, outcome.delay_s]
-            await self._call(wire, "CALL @end_lease(?, ?, ?, ?)", *values)
-        elif outcome.kind == "deferred":
-            await self._read_committed(wire, _DEFER[wire.dialect], lease.id, outcome.delay_s, outcome.reason)
-        else:
-            await self._read_committed(wire, _FAIL[wire.dialect], lease.id, outcome.reason)
-
-    async def is_lost(self, wire: Wire, lease: Lease) -> bool:
-        [[is_lost]] = await self._call(wire, "CALL @check_lease(?)", lease.id)
-        return bool(is_lost)
-
-    async def is_drained(self, wire: Wire) -> bool:
-        [[is_drained]] = await self._call(wire, _IS_DRAINED[wire.dialect], self._settings.consumer)
-        return bool(is_drained)
+    async def fail(self, wire: Wire, lease: Lease, failure: Failure) -> Verdict:
+        values = [lease.id, failure.kind, failure.code, failure.number, failure.reason, failure.delay_s]
+        [[outcome, note]] = await self._call(wire, "CALL @fail_lease(?, ?, ?, ?, ?, ?)", *values)
+        return Verdict(outcome, note)
 
     async def leave(self, wire: Wire, held: str) -> None:
         await self._call(wire, "CALL @leave_queue(?, ?, ?)", self._settings.consumer, self._worker, held)

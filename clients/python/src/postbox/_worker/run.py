@@ -2,7 +2,10 @@
 
 import asyncio
 import logging
+from collections.abc import Callable
 from contextlib import suppress
+from dataclasses import dataclass
+from math import inf
 from typing import Any
 
 from postbox import _versions
@@ -10,36 +13,53 @@ from postbox._database import AsyncDatabase, Database
 from postbox._worker.handlers import Handlers
 from postbox._worker.held import Held
 from postbox._worker.lines import Lines
-from postbox._worker.queue import Queue
+from postbox._worker.old_queue import CompatibleQueue
 from postbox._worker.settings import Settings
 
 log = logging.getLogger("postbox")
 
 
+@dataclass(frozen=True)
+class Running:
+    """A handler whose lease the dispatcher checks."""
+
+    started_at: float
+    has_transaction: bool
+    loss: asyncio.Future[Exception]
+
+    def cancel(self, reason: Exception) -> None:
+        if not self.loss.done():
+            self.loss.set_result(reason)
+
+
 class Run:
     def __init__(self, database: Database[Any] | AsyncDatabase[Any], settings: Settings, handlers: Handlers) -> None:
         self._loop = asyncio.get_running_loop()
+        self.database = database
         self.settings = settings
         self.handlers = handlers
-        self.queue = Queue(settings)
-        self.lines = Lines(database, settings.statement_timeout_s)
+        self.queue = CompatibleQueue(settings, handlers)
+        self.lines = Lines(database, settings)
         self.held = Held(settings.concurrency)
         self.attempts: set[asyncio.Task[None]] = set()
+        self.running: dict[str, Running] = {}
+        # Until then, no other worker can take the aggregate of a lease without a transaction.
+        self.safe_until = -inf
         self.woken = asyncio.Event()
         self.is_stopping = False
-        self.stopping = asyncio.Event()
+        self.stopping: asyncio.Future[None] = self._loop.create_future()
         # Resolves when the shutdown's deadline has passed.
         self.cancelling: asyncio.Future[None] = self._loop.create_future()
         self.failure: BaseException | None = None
 
     def wake(self) -> None:
         """Ends the dispatcher's wait. Safe in any thread."""
-        self._set(self.woken)
+        self._soon(self.woken.set)
 
     def stop(self) -> None:
         """Safe in any thread, and in a signal handler."""
         self.is_stopping = True
-        self._set(self.stopping)
+        self._soon(self._announce_stop)
         self.wake()
 
     def fail(self, error: BaseException) -> None:
@@ -54,6 +74,10 @@ class Run:
         if not task.cancelled() and (error := task.exception()):
             self.fail(error)
 
-    def _set(self, event: asyncio.Event) -> None:
+    def _announce_stop(self) -> None:
+        if not self.stopping.done():
+            self.stopping.set_result(None)
+
+    def _soon(self, function: Callable[[], None]) -> None:
         with suppress(RuntimeError):  # the run has ended, and its loop is closed
-            self._loop.call_soon_threadsafe(event.set)
+            self._loop.call_soon_threadsafe(function)

@@ -5,6 +5,7 @@ import threading
 from collections.abc import Coroutine
 from contextlib import suppress
 from contextvars import copy_context
+from functools import partial
 from queue import SimpleQueue
 from typing import Any, TypeVar
 
@@ -12,6 +13,7 @@ from postbox._executor import run_blocking
 
 T = TypeVar("T")
 Step = Coroutine[Any, Any, T]
+_Steps = SimpleQueue[tuple[Step[Any], asyncio.Future[Any]] | None]
 
 # A step whose socket is shut down fails by itself. Cancelling it earlier would make the driver call the server.
 _GRACE_S = 0.1
@@ -27,6 +29,9 @@ def _forget(step: asyncio.Future[Any]) -> None:
 
 class TaskRunner:
     def __init__(self) -> None:
+        self._reset()
+
+    def _reset(self) -> None:
         self._context = copy_context()
         self._current: asyncio.Task[Any] | None = None
 
@@ -37,12 +42,15 @@ class TaskRunner:
         return self._current
 
     def finish(self, last: Step[None]) -> asyncio.Future[None]:
-        """Runs `last` once the current step has ended."""
-        return self.start(self._after(self._current, last))
+        """Runs `last` once the current step has ended. Later steps do not wait for a step that hangs."""
+        result = self.start(self._after(self._current, last))
+        self._reset()
+        return result
 
     def abandon(self) -> None:
         if self._current:
             self._current.cancel()
+        self._reset()
 
     @staticmethod
     async def _after(current: asyncio.Task[Any] | None, last: Step[None]) -> None:
@@ -56,30 +64,41 @@ class TaskRunner:
 
 
 class ThreadRunner:
-    """The thread is a daemon, so that a step that never returns does not keep the process alive."""
+    """Keeps one thread, and replaces it only if a step hangs. It is a daemon, so it never keeps the process alive."""
 
     def __init__(self) -> None:
         self._loop = asyncio.get_running_loop()
-        self._steps: SimpleQueue[tuple[Step[Any], asyncio.Future[Any]] | None] = SimpleQueue()
-        threading.Thread(target=copy_context().run, args=[self._work], name="postbox", daemon=True).start()
+        self._steps: _Steps | None = None
+        self._current: asyncio.Future[Any] | None = None
 
     def start(self, step: Step[T]) -> asyncio.Future[T]:
+        if self._steps is None:
+            self._steps = SimpleQueue()
+            work = partial(copy_context().run, self._work, self._steps)
+            threading.Thread(target=work, name="postbox", daemon=True).start()
+
         result: asyncio.Future[T] = self._loop.create_future()
         result.add_done_callback(_forget)
         self._steps.put((step, result))
+        self._current = result
         return result
 
     def finish(self, last: Step[None]) -> asyncio.Future[None]:
-        """Runs `last` once the current step has ended."""
+        """Runs `last` once the current step has ended. Later steps do not wait for a step that hangs."""
+        is_busy = self._current is not None and not self._current.done()
         result = self.start(last)
-        self.abandon()
+        if is_busy:
+            self.abandon()
         return result
 
     def abandon(self) -> None:
-        self._steps.put(None)
+        if self._steps is not None:
+            self._steps.put(None)
+        self._steps = None
+        self._current = None
 
-    def _work(self) -> None:
-        for step, result in iter(self._steps.get, None):
+    def _work(self, steps: _Steps) -> None:
+        for step, result in iter(steps.get, None):
             try:
                 self._report(result.set_result, run_blocking(step))
             except BaseException as error:

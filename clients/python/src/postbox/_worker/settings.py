@@ -14,6 +14,7 @@ TAKE_MAX = 10_000
 @dataclass(frozen=True)
 class Settings:
     consumer: str
+    strict: bool
     declare: bool
     retry: RetryPolicy | None
     schema: str
@@ -25,7 +26,7 @@ class Settings:
     timeout_s: float | None
     statement_timeout_s: float
     warn_after_s: float
-    shutdown_timeout_s: float
+    shutdown_timeout_s: float | None
 
     def __post_init__(self) -> None:
         if self.retry is not None and not self.declare:

@@ -16,7 +16,7 @@ async def supervise(run: Run, until_empty: bool) -> None:
     dispatcher.add_done_callback(run.check_task)
 
     try:
-        await run.stopping.wait()
+        await asyncio.wait([run.stopping])
     finally:
         run.stop()
         await _shut_down(run, dispatcher)

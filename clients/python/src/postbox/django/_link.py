@@ -1,17 +1,19 @@
 """Django's connections and transactions."""
 
 from collections.abc import AsyncIterator, Callable, Iterator
-from contextlib import asynccontextmanager, contextmanager, suppress
+from contextlib import ExitStack, asynccontextmanager, contextmanager, suppress
 from functools import partial
 from typing import Any
 
-from django.db import DEFAULT_DB_ALIAS, connections, transaction
+from django.db import DEFAULT_DB_ALIAS, close_old_connections, connections, transaction
 from django.db.backends.base.base import BaseDatabaseWrapper
 
-from postbox._database import Database, Link
+from postbox import _beside
+from postbox._database import Database, Link, Pool
 from postbox._drivers import dialect_of
 from postbox._errors import NotInTransaction, PostboxError
 from postbox._guard import Guard
+from postbox._versions import private
 from postbox._wire import DbApiWire, PsycopgWire
 
 
@@ -20,19 +22,33 @@ def database(using: str = DEFAULT_DB_ALIAS) -> Database[BaseDatabaseWrapper]:
 
     @asynccontextmanager
     async def link() -> AsyncIterator[_WorkerLink]:
+        is_sound = False
         try:
             found = _WorkerLink(connections[using])
-            found.connection.execute_wrappers.append(found.execute)
+            # The block `execute_wrapper` would end under a cancelled handler that is still running.
+            private("django", found.connection, "execute_wrappers").append(found.execute)
             yield found
 
-            if not found.is_broken:  # a cancelled handler may still be running
+            is_sound = not found.is_broken
+            if is_sound:
                 found.connection.execute_wrappers.remove(found.execute)
         finally:
             for connection in connections.all():
                 with suppress(Exception):  # it may be broken
                     connection.close()
+            if not is_sound and using in connections:
+                del connections[using]  # it stays in its atomic block, so the thread needs a new one
 
-    return Database(link, is_thread_local=True)
+    return Database(link, is_thread_local=True, cleaning=_like_a_request)
+
+
+@asynccontextmanager
+async def _like_a_request() -> AsyncIterator[None]:
+    close_old_connections()
+    try:
+        yield
+    finally:
+        close_old_connections()
 
 
 def request_database(using: str) -> Database[BaseDatabaseWrapper]:
@@ -62,13 +78,13 @@ class _Link(Link[BaseDatabaseWrapper]):
 
         if pool := getattr(connection, "pool", None):
             self.is_kept = False
-            self.pool_size = pool.max_size
+            self.pool = Pool(pool, pool.max_size)
 
     async def _begin(self) -> Any:
         # Below @api_view, the transaction of ATOMIC_REQUESTS is already open. It too commits before anything is sent.
         is_outermost = not self.connection.settings_dict["ATOMIC_REQUESTS"]
         self._block.enter_context(transaction.atomic(self.connection.alias, durable=is_outermost))
-        self._depth = len(self.connection.savepoint_ids)
+        self._depth = len(private("django", self.connection, "savepoint_ids"))
         return self.connection
 
     async def flush(self) -> None:
@@ -77,7 +93,7 @@ class _Link(Link[BaseDatabaseWrapper]):
         if len(self.connection.savepoint_ids) != self._depth:
             self.is_broken = True
             raise NotInTransaction("the handler left an atomic block open; hint: use `with transaction.atomic():`")
-        if self.connection.needs_rollback:
+        if private("django", self.connection, "needs_rollback"):
             raise NotInTransaction(
                 "the transaction is marked for rollback; hint: catch database errors around an inner atomic block"
             )
@@ -93,10 +109,10 @@ class _Link(Link[BaseDatabaseWrapper]):
 
 
 class _WorkerLink(_Link):
-    """Its thread ends after `discard`, so the atomic block stays open, in which Django does not reconnect."""
+    """After `discard`, the atomic block stays open, in which Django does not reconnect a cancelled handler."""
 
     def execute(self, execute: Callable[..., Any], *arguments: Any) -> Any:
-        self.connection.validate_thread_sharing()  # Django checks that only when it creates the cursor
+        private("django", self.connection, "validate_thread_sharing")()  # Django checks only a new cursor
         with self.guard.statement():
             return execute(*arguments)
 
@@ -104,7 +120,11 @@ class _WorkerLink(_Link):
     def around_handler(self) -> Iterator[None]:
         self._clean_other_aliases()
         try:
-            yield
+            with ExitStack() as stack:
+                for other in connections.all():
+                    if other is not self.connection and _address(other) == _address(self.connection):
+                        stack.enter_context(other.execute_wrapper(_notice_write))
+                yield
         finally:
             self._clean_other_aliases()
 
@@ -117,14 +137,14 @@ class _WorkerLink(_Link):
 
     def take_callbacks(self) -> Callable[[], None] | None:
         # The callbacks of `on_commit` are the application's code, which the statement timeout must not limit.
-        callbacks = self.connection.run_on_commit
+        callbacks = private("django", self.connection, "run_on_commit")
         self.connection.run_on_commit = []
         return partial(self._run_callbacks, callbacks) if callbacks else None
 
     def _run_callbacks(self, callbacks: list[Any]) -> None:
         self.guard = Guard()
         self.connection.run_on_commit = callbacks
-        self.connection.run_and_clear_commit_hooks()
+        private("django", self.connection, "run_and_clear_commit_hooks")()
         self.is_broken |= self.is_returned()
 
     async def roll_back(self) -> None:
@@ -132,5 +152,15 @@ class _WorkerLink(_Link):
         self.is_broken |= self.is_returned() or self.connection.in_atomic_block
 
     async def discard(self) -> None:
-        self.connection.inc_thread_sharing()  # a cancelled handler still occupies the connection's thread
+        private("django", self.connection, "inc_thread_sharing")()  # a cancelled handler still occupies its thread
         await super().discard()
+
+
+def _address(connection: BaseDatabaseWrapper) -> list[object]:
+    return [connection.vendor, *(connection.settings_dict[key] for key in ["HOST", "PORT", "NAME"])]
+
+
+def _notice_write(execute: Callable[..., Any], sql: str, *arguments: Any) -> Any:
+    if (watch := _beside.current()) and _beside.is_write(str(sql)):
+        watch.report()
+    return execute(sql, *arguments)

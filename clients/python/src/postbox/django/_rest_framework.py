@@ -7,7 +7,7 @@ from typing import Any
 
 from django.http import HttpRequest, HttpResponseBase
 
-# The attribute of a request that holds the wrapper for its handler.
+# The attribute of a request that holds the wrapper for its handler, in a list until it is used.
 _WRAPPER = "_postbox_wrapper"
 
 
@@ -30,9 +30,14 @@ def ran_inside(request: object, response: HttpResponseBase) -> bool:
     return hasattr(response, "accepted_renderer") and not has_authenticated(request)
 
 
+def used_token(response: Any) -> bool:
+    """Whether the response's view has identified its client by other means than Django's session."""
+    return getattr(getattr(response, "renderer_context", {}).get("request"), "auth", None) is not None
+
+
 def wrap_handler(cls: Any, request: HttpRequest, wrapper: Callable[..., HttpResponseBase]) -> None:
     """Makes the view call `wrapper(handler, request, ..)` for this request, once its checks have passed."""
-    setattr(request, _WRAPPER, wrapper)
+    setattr(request, _WRAPPER, [wrapper])
     if getattr(cls.initial, "postbox_class", None) is cls:
         return
 
@@ -44,9 +49,9 @@ def wrap_handler(cls: Any, request: HttpRequest, wrapper: Callable[..., HttpResp
         check(view, request, *args, **kwargs)
 
         method = request.method.lower()
-        wrapper = vars(request._request).pop(_WRAPPER, None)
-        if wrapper and hasattr(view, method):
-            setattr(view, method, partial(wrapper, getattr(view, method)))
+        wrappers = getattr(request, _WRAPPER, None)
+        if wrappers and hasattr(view, method):
+            setattr(view, method, partial(wrappers.pop(), getattr(view, method)))
 
     vars(initial)["postbox_class"] = cls
     cls.initial = initial

@@ -10,6 +10,7 @@ from django.db import DEFAULT_DB_ALIAS, transaction
 from django.http import HttpRequest, HttpResponse, HttpResponseBase
 
 from postbox import _requests
+from postbox._caller import certificates_of
 from postbox._executor import run_blocking
 from postbox._requests import BODY_BYTES_MAX, Receipt, Response
 from postbox.django import _rest_framework
@@ -20,15 +21,16 @@ _P = ParamSpec("_P")
 _Request = TypeVar("_Request", bound=HttpRequest)
 
 _LATE_AUTHENTICATION = (
-    "the client was authenticated inside the view, so other clients could get its response; hint: put @idempotent "
-    "below the decorators that authenticate, and give a view that logs in or out a tenant that does not change"
+    "the client may be authenticated inside the view; hint: unless the view logs in or out, put @idempotent below the "
+    "decorators that authenticate"
 )
 
 
 def idempotent(
     operation: str,
     *,
-    tenant: Callable[[HttpRequest], str] = lambda request: "",
+    tenant: Callable[[HttpRequest], str] | None = None,
+    strict: bool = False,
     patience: timedelta = _requests.PATIENCE,
     using: str = DEFAULT_DB_ALIAS,
     schema: str = "postbox",
@@ -44,6 +46,9 @@ def idempotent(
     an exception rolls back, which frees the key. Keys are scoped to `operation` and `tenant`, so that no client gets
     another's response. A retry waits for the original request for `patience`, and then gets a 409. It needs PostgreSQL
     and `postbox migrate requests`.
+
+    If the tenant changes in the view, as at a login, only a retry with the same headers gets the response. `strict`
+    does the same for credentials without a `tenant`, and refuses a token that is checked inside this decorator.
 
     With Django REST framework, it runs after authentication, permissions and throttles, above or below `@api_view`.
     The same view's `GET`, `HEAD` and `OPTIONS` need no key.
@@ -62,8 +67,11 @@ def idempotent(
         if body is None:
             return _http_response(_requests.too_large())
 
-        client = tenant(request)
-        receipt = Receipt(database, schema, operation, client, key)
+        client = tenant(request) if tenant else ""
+        receipt = Receipt(database, schema, operation, client, key, _headers_of(request), strict)
+        if tenant is None:
+            receipt.check_shared_keys()
+
         try:
             if answer := run_blocking(receipt.begin(_request_hash(request, body), patience)):
                 return _http_response(answer)
@@ -71,8 +79,13 @@ def idempotent(
             response = view(request, *args, **kwargs)
             if not _requests.is_stored(response.status_code):
                 return response
-            if tenant(request) != client or _rest_framework.ran_inside(request, response):
+
+            has_changed = tenant is not None and _requests.has_changed(lambda: tenant(request), client)
+            ran_inside = _rest_framework.ran_inside(request, response)
+            if strict and ran_inside and _rest_framework.used_token(response):
                 return _http_response(receipt.refuse(_LATE_AUTHENTICATION))
+            if has_changed or ran_inside:
+                receipt.bind(_LATE_AUTHENTICATION)
 
             response = _rest_framework.finalized(request, response)
             failure = run_blocking(receipt.commit(_buffered(response)))
@@ -102,6 +115,14 @@ def idempotent(
         return transaction.non_atomic_requests(using)(decorated)
 
     return decorate
+
+
+def _headers_of(request: HttpRequest) -> list[tuple[str, str]]:
+    peers = [request.META.get(name) for name in ["REMOTE_USER", "SSL_CLIENT_CERT", "SSL_CLIENT_S_DN"]]
+    peers += certificates_of(getattr(request, "scope", {}))
+
+    headers = [*request.headers.items(), *((":peer", peer) for peer in peers)]
+    return [(name, str(value)) for name, value in headers if value]
 
 
 def _request_hash(request: HttpRequest, body: bytes) -> str:

@@ -1,13 +1,11 @@
-"""Decides what an error means for a lease, and for the worker."""
+"""Describes an error to the database, which decides its lease's outcome, and recognises those that end the worker."""
 
 from dataclasses import dataclass
 from typing import Literal
 
 from postbox._errors import PermanentError, PostboxError, TryLater
-from postbox._sqlstate import causes, is_conflict, is_rolled_back, sqlstate
+from postbox._sqlstate import causes, mysql_number, sqlstate
 
-# The wait after a failure that is not the event's fault.
-CONFLICT_DELAY_S = 0.02
 # The queue keeps no more of an error.
 _REASON_CHARS_MAX = 4_000
 # The modules whose errors report on the database or the network.
@@ -30,11 +28,23 @@ class Unhandled(LookupError):
     """No handler takes the event's type and version."""
 
 
+Kind = Literal["not_begun", "ended", "later", "stale", "permanent", "unhandled", "error", "external"]
+
+
 @dataclass(frozen=True)
-class Outcome:
-    kind: Literal["failed", "deferred", "dead", "unhandled", "ended"]
+class Failure:
+    error: BaseException
+    kind: Kind
     reason: str
-    delay_s: float = 0.0
+    code: str
+    number: int
+    delay_s: float
+
+
+@dataclass(frozen=True)
+class Verdict:
+    outcome: str
+    note: str | None = None
 
 
 def reason_of(error: BaseException) -> str:
@@ -45,21 +55,27 @@ def reason_of(error: BaseException) -> str:
     return text[:_REASON_CHARS_MAX].replace("\0", "\\0").encode(errors="backslashreplace").decode()
 
 
-def outcome_of(error: BaseException, has_ended: bool) -> Outcome:
-    reason = reason_of(error)
-    if has_ended:
-        return Outcome("ended", reason)
-    if is_rolled_back(error) or is_conflict(error) or _is_stale(error):
-        return Outcome("deferred", reason, CONFLICT_DELAY_S)
+def failure_of(error: BaseException, kind: Kind | None = None, has_transaction: bool = True) -> Failure:
+    return Failure(
+        error=error,
+        kind=kind or _kind_of(error, has_transaction),
+        reason=reason_of(error),
+        code=sqlstate(error) if has_transaction else "",
+        number=mysql_number(error) if has_transaction else 0,
+        delay_s=error.delay.total_seconds() if isinstance(error, TryLater) else 0.0,
+    )
 
-    match error:
-        case TryLater():
-            return Outcome("deferred", reason, error.delay.total_seconds())
-        case PermanentError():
-            return Outcome("dead", reason)
-        case Unhandled():
-            return Outcome("unhandled", reason)
-    return Outcome("failed", reason)
+
+def _kind_of(error: BaseException, has_transaction: bool) -> Kind:
+    if isinstance(error, TryLater):
+        return "later"
+    if has_transaction and _is_stale(error):
+        return "stale"
+    if isinstance(error, PermanentError):
+        return "permanent"
+    if isinstance(error, Unhandled):
+        return "unhandled"
+    return "error" if has_transaction else "external"
 
 
 def _is_stale(error: BaseException) -> bool:

@@ -1,0 +1,90 @@
+"""Notices a handler's writes that do not go through its transaction."""
+
+import re
+import sys
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from contextvars import ContextVar
+from dataclasses import dataclass, field
+from importlib import import_module
+from typing import Any
+
+from postbox._context import holding
+from postbox._doubts import place
+from postbox._guard import Guard
+
+_NOT_CODE = re.compile(r"""--[^\n]*|/\*.*?\*/|'[^']*'|"[^"]*"|`[^`]*`|(\$(?:[A-Za-z_]\w*)?\$).*?\1""", re.DOTALL)
+_WRITE = re.compile(r"(?:^|[;()])\s*(?:INSERT|UPDATE|DELETE|MERGE|REPLACE|TRUNCATE)\s+(?!\s|\()", re.IGNORECASE)
+
+HINT = "hint: write through the handler's own transaction, or in `with postbox.outside_transaction():`"
+
+
+@dataclass
+class Watch:
+    """The running handler of one transaction."""
+
+    tx: Any
+    driver: Any
+    guard: Guard
+    # What to check when the handler has ended, by the object that it concerns.
+    checks: dict[object, Callable[[], None]] = field(default_factory=dict)
+
+    def owns(self, driver: Any) -> bool:
+        return _session_of(driver) == _session_of(self.driver)
+
+    def report(self) -> None:
+        self.guard.doubt(f"a handler writes beside its transaction at {place()}, and a retry repeats that; {HINT}")
+
+
+_watch: ContextVar[Watch | None] = ContextVar("postbox_watch", default=None)
+_is_outside: ContextVar[bool] = ContextVar("postbox_is_outside", default=False)
+
+
+@contextmanager
+def outside_transaction() -> Iterator[None]:
+    """Allows a handler to write through another connection or session. Such writes stay if it fails, and can repeat.
+
+        with postbox.outside_transaction(), engine.begin() as other:
+            other.execute(insert(attempts).values(event_id=event.event_id))
+
+    It also works in async code. In the block, a scoped session is not the worker's.
+    """
+    with holding(_is_outside, True):
+        yield
+
+
+def is_outside() -> bool:
+    return _is_outside.get()
+
+
+def current() -> Watch | None:
+    watch = _watch.get()
+    return None if watch is None or watch.guard.is_closed or is_outside() else watch
+
+
+@contextmanager
+def watching(tx: Any, driver: Any, guard: Guard) -> Iterator[None]:
+    if "sqlalchemy.orm" in sys.modules:  # the handlers of any adapter can use it
+        import_module("postbox._sqlalchemy_hooks")
+
+    watch = Watch(tx, driver, guard)
+    try:
+        with holding(_watch, watch):
+            yield
+    finally:
+        for check in list(watch.checks.values()):
+            check()
+
+
+def is_write(sql: str) -> bool:
+    code = _NOT_CODE.sub(lambda match: " " if match[0].startswith(("--", "/*")) else " _ ", sql)
+    return _WRITE.search(code) is not None
+
+
+def _session_of(driver: Any) -> object:
+    """Equal for a connection and for the handles and proxies around it."""
+    if hasattr(driver, "get_server_pid"):  # asyncpg
+        return driver.get_server_pid()
+    if hasattr(driver, "thread_id"):  # MySQL's drivers
+        return driver.thread_id()
+    return getattr(driver, "pgconn", driver)

@@ -1,0 +1,85 @@
+"""Importing this module adds the listeners that notice a handler's writes through other connections and sessions."""
+
+from contextlib import suppress
+from functools import partial
+from typing import Any
+from weakref import WeakKeyDictionary, ref
+
+from sqlalchemy import event
+from sqlalchemy.engine import Connection, Engine
+from sqlalchemy.orm import Session
+
+from postbox import _beside
+from postbox._beside import Watch
+from postbox._doubts import place
+from postbox._errors import PostboxError
+
+# A scoped session keeps its connection from one handler to the next.
+_sessions: WeakKeyDictionary[Connection, ref[Session]] = WeakKeyDictionary()
+
+
+@event.listens_for(Engine, "before_cursor_execute")
+def _before_execute(connection: Connection, _cursor: object, sql: str, *_: object) -> None:
+    watch = _beside.current()
+    if watch is None or watch.owns(getattr(connection.connection, "driver_connection", None)):
+        return
+
+    session = _sessions[connection]() if connection in _sessions else None
+    if session is not None:
+        _note(session)
+    if not _beside.is_write(sql):
+        return
+
+    if _is_same_database(connection.engine, _own(watch)):
+        watch.report()
+    elif session is not None and session is not _own(watch) and (transaction := connection.get_transaction()):
+        watch.checks.setdefault(transaction, partial(_check_committed, watch, session, transaction, place()))
+
+
+@event.listens_for(Session, "after_begin")
+def _after_begin(session: Session, _transaction: object, connection: Connection) -> None:
+    if _beside.current():
+        _sessions[connection] = ref(session)
+
+
+@event.listens_for(Session, "after_transaction_create")
+@event.listens_for(Session, "before_attach")
+def _note(session: Session, *_: object) -> None:
+    watch = _beside.current()
+    if watch and session is not _own(watch) and session not in watch.checks:
+        watch.checks[session] = partial(_check_flushed, watch, session, place())
+
+
+def _own(watch: Watch) -> Any:
+    return getattr(watch.tx, "sync_session", None) or getattr(watch.tx, "sync_connection", watch.tx)
+
+
+def _is_same_database(engine: Engine, own: Any) -> bool:
+    """Flask-SQLAlchemy creates an engine of its own, so the pool alone does not tell."""
+    connection = own.bind if isinstance(own, Session) else own
+    if not isinstance(connection, Connection):
+        return False
+
+    addresses = {(url.host, url.port, url.database) for url in [engine.url, connection.engine.url]}
+    return engine.pool is connection.engine.pool or (len(addresses) == 1 and bool(engine.url.database))
+
+
+def _check_flushed(watch: Watch, session: Session, where: str) -> None:
+    if session.new or session.deleted or any(map(session.is_modified, session.dirty)):
+        _report_unsaved(watch, session, where)
+
+
+def _check_committed(watch: Watch, session: Session, transaction: Any, where: str) -> None:
+    if transaction.is_active:
+        _report_unsaved(watch, session, where)
+
+
+def _report_unsaved(watch: Watch, session: Session, where: str) -> None:
+    if watch.guard.is_strict:
+        session.expunge_all()  # the retry would find its changes made, and pass unnoticed
+
+    with suppress(PostboxError):  # the guard fails the event, unless the handler has an error of its own
+        watch.guard.doubt(
+            f"a handler left changes in the session that it uses at {where}, which the worker does not commit; hint: "
+            "use the handler's own session, or pass the scoped session to postbox.sqlalchemy.database(..)"
+        )

@@ -1,0 +1,124 @@
+"""The state and the statements of the test relay, for blocking and async drivers."""
+
+from collections import Counter
+from collections.abc import Sequence
+from contextlib import nullcontext
+from dataclasses import dataclass, replace
+from datetime import timedelta
+from typing import Any
+
+from postbox._errors import PostboxError
+from postbox._event import ReceivedEvent
+from postbox._test_transaction import AnyWorker, atomic, run_handler
+from postbox._worker.api import AsyncWorker
+from postbox._worker.lease import EVENT_COLUMNS, event_of
+
+# More events than this in one call probably publish each other without end.
+_EVENTS_MAX = 10_000
+
+# An outbox row as `EVENT_COLUMNS`.
+COLUMNS = {
+    "postgres": """event_id::text, event_type, aggregate_type, aggregate_id, aggregate_seq, schema_version,
+  content_type,
+  (SELECT coalesce(json_object_agg(key, value), '{}')::text FROM jsonb_each_text(headers) WHERE value IS NOT NULL),
+  coalesce(payload_binary, convert_to(payload::text, 'UTF8')), '', 0""",
+    "mysql": """lower(event_id), CAST(event_type AS BINARY), CAST(aggregate_type AS BINARY),
+  CAST(aggregate_id AS BINARY), aggregate_seq, schema_version, content_type, CAST(headers AS BINARY),
+  coalesce(payload_binary, CAST(payload AS BINARY)), '', 0""",
+    "sqlite": """lower(event_id), event_type, aggregate_type, aggregate_id, aggregate_seq, schema_version,
+  content_type, headers, coalesce(payload_binary, CAST(payload AS BLOB)), '', 0""",
+}
+# The database's time and the event's, in microseconds since the Unix epoch.
+_TIMES = {
+    "postgres": "extract(epoch FROM statement_timestamp()) * 1000000, extract(epoch FROM available_at) * 1000000",
+    "mysql": """timestampdiff(MICROSECOND, '1970-01-01', utc_timestamp(6)),
+  timestampdiff(MICROSECOND, '1970-01-01', available_at)""",
+    "sqlite": "round((julianday('now') - 2440587.5) * 86400000) * 1000, available_at * 1000",
+}
+_READ = """SELECT id, {times}, {columns}
+FROM @outbox
+WHERE id > ?
+ORDER BY id"""
+
+
+@dataclass(frozen=True)
+class _Schedule:
+    due_us: int
+    """On the relay's clock."""
+    rank: int
+    """Also counts the real time, so that events with equal delays keep their order."""
+
+
+class Relay:
+    def __init__(self, tx: Any, workers: Sequence[AnyWorker], schema: str | None, is_async: bool) -> None:
+        if any(isinstance(worker, AsyncWorker) != is_async for worker in workers):
+            raise TypeError("the worker is of another kind; hint: only AsyncTestRelay takes an AsyncWorker")
+
+        self._tx = tx
+        self._workers = workers
+        self._schema = schema or (workers[0]._settings.schema if workers else "postbox")
+        self._is_async = is_async
+        self._start_id = 0
+        self._clock_us = 0
+        self._schedules: dict[str, _Schedule] = {}
+        self._applied: set[tuple[AnyWorker, str]] = set()
+        self._attempts: Counter[tuple[AnyWorker, str]] = Counter()
+        self._delivered: set[str] = set()
+
+    async def start(self) -> None:
+        async with atomic(self._tx, self._is_async) as db:
+            [[self._start_id]], _ = await db.run(self._schema, "outbox", "SELECT coalesce(max(id), 0) FROM @outbox")
+
+    async def advance(self, time: timedelta) -> None:
+        if time < timedelta(0):
+            raise ValueError(f"the clock cannot move by {time}; hint: pass a positive time")
+
+        await self._read(self._start_id)  # the delays of these events count from the clock as it was
+        self._clock_us += time // timedelta(microseconds=1)
+
+    async def drain(self) -> list[ReceivedEvent]:
+        """Each call reads from the start, because the test may since have rolled back, or committed an earlier id."""
+        drained: list[ReceivedEvent] = []
+        last_id = self._start_id
+
+        while events := await self._read(last_id):
+            last_id = max(events)
+            for event in sorted(events.values(), key=lambda event: self._schedules[event.event_id].rank):
+                if event.event_id in self._delivered or self._schedules[event.event_id].due_us > self._clock_us:
+                    continue
+                if len(drained) == _EVENTS_MAX:
+                    raise PostboxError(f"there are over {_EVENTS_MAX} events; hint: look for handlers that form a loop")
+
+                await self._deliver(event)
+                drained.append(event)
+        return drained
+
+    async def _read(self, after_id: int) -> dict[int, ReceivedEvent]:
+        async with atomic(self._tx, self._is_async) as db:
+            sql = _READ.format(times=_TIMES[db.dialect], columns=COLUMNS[db.dialect])
+            rows, _ = await db.run(self._schema, "outbox", sql, [after_id])
+
+        events = {}
+        for row_id, _now_us, available_us, *columns in rows:
+            event = event_of(dict(zip(EVENT_COLUMNS, columns, strict=True)))
+            events[row_id] = event
+
+            now_us = int(rows[0][1])  # SQLite's clock moves between rows
+            due_us = self._clock_us + max(int(available_us or 0) - now_us, 0)
+            self._schedules.setdefault(event.event_id, _Schedule(due_us, due_us + now_us))
+        return events
+
+    async def _deliver(self, event: ReceivedEvent) -> None:
+        for worker in self._workers:
+            key = (worker, event.event_id)
+            event_types = worker._handlers.event_types()
+            if key in self._applied or (event_types != "all" and event.event_type not in event_types):
+                continue
+
+            attempt = replace(event, attempts=self._attempts[key])
+            self._attempts[key] += 1
+            async with atomic(self._tx, self._is_async) if worker._handlers.needs_transaction(event) else nullcontext():
+                await run_handler(worker, self._tx, attempt, is_checked=True)
+            self._applied.add(key)
+
+        self._delivered.add(event.event_id)

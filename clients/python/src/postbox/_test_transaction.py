@@ -1,0 +1,121 @@
+"""Runs a handler on a test's own connection or session, for `postbox.testing`."""
+
+from collections.abc import AsyncIterator, Iterator
+from contextlib import AbstractContextManager, AsyncExitStack, asynccontextmanager, closing, contextmanager, nullcontext
+from importlib import import_module
+from typing import Any
+from unittest.mock import NonCallableMock
+
+from postbox._drivers import IN_TRANSACTION
+from postbox._errors import NotInTransaction
+from postbox._event import ReceivedEvent
+from postbox._executor import Executor
+from postbox._guard import Guard
+from postbox._transaction import executor_of, package_of
+from postbox._wire import DbApiWire, resolved
+from postbox._worker.api import AsyncWorker, Worker
+
+AnyWorker = Worker[Any] | AsyncWorker[Any]
+
+_ENDED = (
+    "the handler ended or aborted its transaction; hint: leave commit and rollback to the worker, and catch database "
+    "errors around a savepoint"
+)
+
+
+async def run_handler(worker: AnyWorker, tx: Any, event: ReceivedEvent, is_checked: bool) -> None:
+    if not worker._handlers.needs_transaction(event):
+        return await worker._handlers.handle(None, event)
+
+    package = None if isinstance(tx, NonCallableMock) else package_of(tx)
+    async with _checked(worker, tx) if package and is_checked else nullcontext(tx) as handle:
+        with worker._database._binding(lambda: handle):
+            await worker._handlers.handle(handle, event)
+
+            if package == "sqlalchemy" and hasattr(tx, "flush"):
+                await resolved(tx.flush())
+
+
+@asynccontextmanager
+async def _checked(worker: AnyWorker, tx: Any) -> AsyncIterator[Any]:
+    db = await executor_of(tx, isinstance(worker, AsyncWorker))
+    is_django = package_of(tx) == "django"
+    if is_django:  # its query counts must not include the savepoint
+        db = DbApiWire(db.driver, db.dialect)
+
+    has_savepoint = db.dialect != "sqlite"  # SQLite commits when it releases a savepoint that preceded all writes
+    if has_savepoint:
+        await db.execute("SAVEPOINT postbox_test", ())
+
+    guard = Guard(worker._settings.strict)
+    try:
+        with _guarded(tx, guard) as handle:
+            yield handle
+        guard.check()
+        guard.raise_refusal()
+    finally:
+        guard.close()
+
+    if is_django and tx.get_rollback():
+        raise NotInTransaction(_ENDED)
+
+    try:
+        if has_savepoint:
+            await db.execute("RELEASE SAVEPOINT postbox_test", ())
+    except Exception as error:
+        raise NotInTransaction(_ENDED) from error
+
+
+def _guarded(tx: Any, guard: Guard) -> AbstractContextManager[Any]:
+    """The handle that the driver's adapter would give a handler. Django's atomic block needs none."""
+    if package_of(tx) in ("django", "sqlite3"):
+        return nullcontext(tx)
+
+    handle: AbstractContextManager[Any] = import_module(f"postbox.{package_of(tx)}")._guarded(tx, guard)
+    return handle
+
+
+@asynccontextmanager
+async def atomic(tx: Any, is_async: bool) -> AsyncIterator[Executor]:
+    """A savepoint if `tx` is in a transaction, and otherwise a transaction that commits."""
+    if package_of(tx) is None:
+        await executor_of(tx, is_async)  # raises the error with its hint
+
+    has_finished = False
+    async with AsyncExitStack() as stack:
+        if is_async:
+            await stack.enter_async_context(_block(tx))
+        else:
+            stack.enter_context(_block(tx))
+
+        yield await executor_of(tx, is_async)
+        has_finished = True
+
+    if not has_finished:  # psycopg's block swallows psycopg.Rollback
+        raise NotInTransaction(_ENDED)
+
+
+def _block(tx: Any) -> Any:
+    match package_of(tx):
+        case "psycopg" | "asyncpg":
+            return tx.transaction()
+        case "django":
+            return import_module("django.db.transaction").atomic(tx.alias)
+        case "sqlalchemy":
+            current = tx() if callable(tx) else tx  # a scoped session
+            return current.begin_nested() if current.in_transaction() else current.begin()
+        case "pymysql":
+            return _in_sql(tx, bool(tx.server_status & IN_TRANSACTION))
+    return _in_sql(tx, tx.in_transaction)
+
+
+@contextmanager
+def _in_sql(connection: Any, is_nested: bool) -> Iterator[None]:
+    with closing(connection.cursor()) as cursor:
+        cursor.execute("SAVEPOINT postbox_relay" if is_nested else "BEGIN")
+        try:
+            yield
+        except BaseException:
+            cursor.execute("ROLLBACK TO SAVEPOINT postbox_relay" if is_nested else "ROLLBACK")
+            raise
+        cursor.execute("RELEASE SAVEPOINT postbox_relay" if is_nested else "COMMIT")

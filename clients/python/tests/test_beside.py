@@ -1,0 +1,163 @@
+"""Writes beside a handler's transaction, and the scoped sessions that join it."""
+
+import asyncio
+import json
+import threading
+from contextlib import nullcontext, suppress
+from pathlib import Path
+
+import flask
+import flask_sqlalchemy
+import httpx
+import psycopg
+import pytest
+from fastapi import FastAPI
+from sqlalchemy import text
+from sqlalchemy.ext.asyncio import async_scoped_session, async_sessionmaker, create_async_engine
+from sqlalchemy.orm import DeclarativeBase, Mapped, mapped_column, scoped_session, sessionmaker
+
+import postbox.psycopg
+from conftest import DEADLINE_S, counts, with_driver
+from postbox import Event, Inbox, Outbox, PostboxError, Worker, outside_transaction
+from postbox._beside import is_write
+from postbox.asgi import IdempotencyMiddleware
+from postbox.sqlalchemy import async_database, database
+from postbox.testing import handle
+
+INSERT = text("INSERT INTO effect SELECT count(*) FROM effect")
+both_modes = pytest.mark.parametrize("strict", [False, True])
+
+
+class Base(DeclarativeBase):
+    pass
+
+
+class Effect(Base):
+    __tablename__ = "effect"
+    id: Mapped[int] = mapped_column(primary_key=True)
+
+
+def test_statements_are_classified_as_in_the_other_libraries():
+    examples = json.loads((Path(__file__).parents[2] / "conformance/statements.json").read_text())
+    assert list(filter(is_write, examples["writes"] + examples["others"])) == examples["writes"]
+
+
+@both_modes
+def test_a_write_through_the_engine_is_logged_once_or_refused(strict, queue, engine, caplog):
+    def handler(tx, event):
+        with suppress(PostboxError), engine.begin() as other:
+            other.execute(INSERT)
+
+    queue.drain(database(engine), handler, events=2, strict=strict)
+    assert (counts(queue.db)[0], bool(queue.is_dead())) == (0 if strict else 2, strict)
+    assert (queue.is_dead()[0] if strict else caplog.text).count(f"beside its transaction at {__file__}") == 1
+
+
+def test_reads_and_the_way_out_are_allowed(queue, engine, caplog):
+    def handler(tx, event):
+        with engine.connect() as other:
+            other.execute(text("SELECT 1"))
+        with outside_transaction(), engine.begin() as other:
+            other.execute(INSERT)
+            Outbox().publish(other, Event("order", 1, "tried"))
+
+    queue.drain(database(engine), handler, strict=True)
+    assert (counts(queue.db), caplog.text) == ((1, 1), "")
+
+
+def test_an_async_scoped_session_is_bound_and_its_engine_is_watched(queue, url, caplog):
+    engine = create_async_engine(with_driver(url, "asyncpg"))
+    scoped = async_scoped_session(async_sessionmaker(engine), asyncio.current_task)
+
+    async def handler(tx, event):
+        scoped.add(Effect(id=7))
+        async with engine.begin() as other:
+            await other.execute(INSERT)
+
+    async def main():
+        await queue.drain(async_database(scoped), handler)
+        await engine.dispose()
+
+    asyncio.run(main())
+    assert counts(queue.db) == (2, 0)
+    assert f"{__file__}:{handler.__code__.co_firstlineno + 3}," in caplog.text
+
+
+@pytest.mark.parametrize(
+    "call", [lambda tx: Outbox().publish(tx, Event("a", 1, "b")), lambda tx: Inbox("a").once(tx, 1)]
+)
+def test_publishing_and_the_inbox_on_another_transaction_count(call, queue, url):
+    def handler(tx, event):
+        with psycopg.connect(url) as other, other.transaction():
+            call(other)
+
+    queue.drain(postbox.psycopg.database(url), handler, strict=True)
+    assert "beside its transaction" in queue.is_dead()[0]
+
+
+@both_modes
+@pytest.mark.parametrize("is_flushed", [False, True])
+@pytest.mark.parametrize("adapter", ["sqlalchemy", "psycopg"])
+def test_an_unbound_scoped_session_is_loud(adapter, is_flushed, strict, queue, engine, url, caplog):
+    scoped = scoped_session(sessionmaker(engine), lambda: "one scope")
+
+    def handler(tx, event):
+        scoped.add(Effect(id=1))
+        if is_flushed:
+            scoped.flush()
+
+    queue.allow_attempts(2)
+    source = database(scoped.session_factory) if adapter == "sqlalchemy" else postbox.psycopg.database(url)
+    queue.drain(source, handler, strict=strict)
+    scoped.remove()
+    assert (f"at {__file__}" in caplog.text, bool(queue.is_dead())) == (True, strict)
+
+
+@pytest.mark.parametrize("has_own_context", [False, True])
+def test_flasks_session_is_that_of_each_slot(has_own_context, queue, url):
+    app = flask.Flask(__name__)
+    app.config["SQLALCHEMY_DATABASE_URI"] = with_driver(url, "psycopg")
+    db = flask_sqlalchemy.SQLAlchemy(app)
+    source = database(db.session)
+    together = threading.Barrier(3, timeout=DEADLINE_S)
+
+    def handler(tx, event):
+        number = together.wait()
+        with app.app_context() if has_own_context else nullcontext():
+            db.session.add(Effect(id=number))
+            db.session.flush()
+        assert number != 1
+
+    with app.app_context():
+        queue.drain(source, handler, events=3, concurrency=3, strict=True)
+        assert sorted(effect.id for effect in db.session.query(Effect)) == [0, 2]
+
+
+def test_the_test_helper_and_the_middleware_bind_a_scoped_session(engine, db):
+    scoped = scoped_session(sessionmaker(engine))
+    worker = Worker(database(scoped), "billing")
+    worker.fallback(lambda tx, event: scoped.add(Effect(id=1)))
+    with scoped.session_factory.begin() as session:
+        handle(worker, session, Event("order", 1, "raw"))
+
+    app = FastAPI()
+    app.add_middleware(IdempotencyMiddleware, database=database(scoped), routes={"POST /": "order.pay"})
+    app.post("/")(lambda: scoped.add(Effect(id=2)))
+    client = httpx.AsyncClient(transport=httpx.ASGITransport(app))
+    asyncio.run(client.post("http://shop.test/", headers={"Idempotency-Key": "1"}))
+
+    assert counts(db) == (2, 0)
+
+
+@pytest.mark.parametrize("commits", [False, True])
+def test_a_handler_without_a_transaction_commits_its_own_scoped_session(commits, queue, engine, caplog):
+    scoped = scoped_session(sessionmaker(engine))
+
+    def handler(event):
+        scoped.execute(text("SELECT 1"))
+        scoped.add(Effect(id=1))
+        if commits:
+            scoped.commit()
+
+    queue.drain(database(scoped), handler, without_transaction=True, strict=True)
+    assert (counts(queue.db)[0], "commit()" in caplog.text, engine.pool.checkedout()) == (commits, not commits, 0)

@@ -1,0 +1,163 @@
+"""The threads and connections of a worker's slots, and what applications wrap around them."""
+
+import asyncio
+import sqlite3
+import threading
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager, nullcontext, suppress
+from datetime import timedelta
+from functools import cache
+
+import psycopg
+import pytest
+import wrapt
+from psycopg_pool import ConnectionPool
+from sqlalchemy import StaticPool, create_engine
+
+import postbox.sqlalchemy
+from conftest import Queue, counts, until, with_driver
+from postbox import AsyncWorker, NotInTransaction, PostboxError, Worker
+from postbox._versions import private
+from postbox.psycopg import async_database, database
+
+INSERT = "INSERT INTO effect SELECT count(*) FROM effect"
+
+
+def test_a_slot_keeps_its_plain_thread_even_after_a_lost_connection(queue, url):
+    lookup = cache(lambda: sqlite3.connect(":memory:"))
+    statements = iter([INSERT, "SELECT pg_terminate_backend(pg_backend_pid())"])
+
+    def handler(tx, event):
+        lookup().execute("SELECT 1")
+        asyncio.run(asyncio.sleep(0))  # fails under a running loop
+        tx.execute(next(statements, INSERT))
+
+    queue.drain(database(url), handler, events=10)
+    assert counts(queue.db) == (9, 0)
+
+
+@pytest.mark.parametrize("kind", ["static pool", "function"])
+def test_a_heartbeat_never_shares_the_handlers_connection(kind, queue, url, monkeypatch):
+    monkeypatch.setattr("postbox._worker.dispatcher._HEARTBEAT_S", 0.01)
+    engine = create_engine(with_driver(url, "psycopg"), poolclass=StaticPool)
+    queue.allow_attempts(2)
+
+    def handler(tx, event):
+        execute = tx.execute if kind == "function" else tx.exec_driver_sql
+        execute(INSERT)
+        execute("SELECT pg_sleep(0.1)")  # several heartbeats are due meanwhile
+        assert event.attempts
+
+    with psycopg.connect(url) as only:
+        source = database(lambda: nullcontext(only)) if kind == "function" else postbox.sqlalchemy.database(engine)
+        queue.drain(source, handler, events=2)
+
+    engine.dispose()
+    assert (counts(queue.db), queue.is_dead()) == ((2, 0), None)
+
+
+def test_slots_share_the_connection_of_an_unknown_pool(queue, url):
+    only = threading.Lock()
+
+    @contextmanager
+    def connect():
+        with only, psycopg.connect(url) as connection:
+            yield connection
+
+    queue.drain(database(connect), lambda tx, event: tx.execute(INSERT), events=2)
+    assert counts(queue.db) == (2, 0)
+
+
+def test_the_workers_of_one_pool_leave_a_connection_for_reads(db, url, caplog):
+    reads = []
+
+    def handler(tx, event):
+        until(lambda: "wait for a pool of 4" in caplog.text)
+        with pool.connection() as other:
+            reads.append(other.execute("SELECT 1").fetchone())
+
+    def work(queue):
+        queue.drain(database(pool.connection), handler, events=4, concurrency=2)
+
+    with ConnectionPool(url, min_size=4, open=True) as pool, ThreadPoolExecutor() as threads:
+        list(threads.map(work, [Queue(db), Queue(db)]))
+    assert len(reads) == 8
+
+
+def test_a_tracers_proxy_sees_the_statements_and_dies_after_a_failure(queue, url):
+    traced = []
+    failed = []
+
+    class Traced(wrapt.ObjectProxy):
+        def execute(self, sql):
+            traced.append(sql)
+            return self.__wrapped__.execute(sql)
+
+    @contextmanager
+    def connect():
+        with psycopg.connect(url) as connection:
+            yield Traced(connection)
+
+    def handler(tx, event):
+        tx.execute(INSERT)
+        if not failed:
+            failed.append(tx)
+            tx.commit()
+        assert failed[0].closed
+
+    queue.drain(database(connect), handler, events=3)
+    assert (traced, counts(queue.db)) == ([INSERT] * 3, (2, 0))
+
+
+def test_a_handler_may_wrap_a_method_of_its_connection(queue, url):
+    def handler(tx, event):
+        execute = tx.execute
+        tx.execute = lambda sql: execute(f"/* billing */ {sql}")
+        tx.execute(INSERT)
+
+    queue.drain(database(url), handler, events=3)
+    assert counts(queue.db) == (3, 0)
+
+
+def test_a_forgotten_task_that_is_refused_before_the_commit_fails_the_event(queue, url, caplog):
+    tasks = []
+
+    async def write(tx):
+        with suppress(NotInTransaction):
+            await tx.execute(INSERT)
+
+    async def handler(tx, event):
+        await write(tx)
+        tasks.append(asyncio.create_task(write(tx)))
+
+    asyncio.run(queue.drain(async_database(url), handler))
+    assert (counts(queue.db), "is over" in queue.is_dead()[0]) == ((0, 0), True)
+    assert f"the statement at {__file__}" in caplog.text
+
+
+def test_a_shutdown_has_no_deadline_by_default(queue, url):
+    worker = AsyncWorker(async_database(url), queue.name, statement_timeout=timedelta(days=1))
+
+    @worker.fallback
+    async def handler(tx, event):
+        worker.stop()
+        await tx.execute(INSERT)
+        await tx.execute("SELECT pg_sleep(0.01)")  # yields to the shutdown
+
+        loop = asyncio.get_running_loop()
+        loop.time = lambda real=loop.time: real() + 3600
+        await tx.execute("SELECT pg_sleep(0.01)")
+
+    queue.send()
+    asyncio.run(worker.run())
+    assert counts(queue.db) == (1, 0)
+
+
+def test_a_handler_without_a_transaction_is_refused_in_a_batch():
+    with pytest.raises(ValueError, match="batch"):
+        Worker(database("unused"), "mail", batch=2).on("raw", without_transaction=True)
+
+
+def test_a_missing_private_member_is_named():
+    with pytest.raises(PostboxError, match="asyncpg lacks `_holder`.* from 0.29 to"):
+        private("asyncpg", object(), "_holder")
