@@ -134,7 +134,7 @@ impl Receipts {
 /// | 409 | The original request is still in progress |
 /// | 413 | The request body exceeds 2 MiB |
 /// | 422 | The key was used with a different method, path, query or body, or its response is bound to another caller |
-/// | 500 | The response body exceeds 2 MiB, or the handler ended, aborted or kept its [`Tx`]; see also [`Receipts::strict`] |
+/// | 500 | The response body exceeds 2 MiB, or the handler ended, aborted or kept its [`Tx`] |
 /// | 503 | The database failed or the outcome of the commit is unknown; retry with the same key |
 pub async fn once(State(receipts): State<Receipts>, request: Request, next: Next) -> Response {
     receipts.handle(request, next).await.unwrap_or_else(|problem| problem.into_response())

@@ -91,8 +91,8 @@ impl<DB: QueueDatabase, M: Middleware> Worker<DB, M> {
         self
     }
 
-    /// Gives the events of one type, in every schema version, to a handler that holds no connection. Use it for mail and
-    /// other external calls. The handler of [`Worker::run`] gets the other types.
+    /// Gives the events of one type, in every schema version, to a handler that holds no connection. Use it for mail
+    /// and other external calls. The handler of [`Worker::run`] gets the other types.
     ///
     /// An aggregate's events keep their order, but each runs at least once, so pass its id as the idempotency key. The
     /// worker drops the handler's future if the lease may be lost. It clones the handler for each event.
@@ -123,7 +123,7 @@ impl<DB: QueueDatabase, M: Middleware> Worker<DB, M> {
         self
     }
 
-    /// Sets whether PostgreSQL refuses a handler's own `COMMIT`, whatever the consumer's policy is. The default is false.
+    /// Sets whether PostgreSQL refuses a handler's own `COMMIT`, whatever the consumer's policy is. Off by default.
     pub fn strict(mut self, is_strict: bool) -> Self {
         self.settings.is_strict = is_strict;
         self
@@ -135,8 +135,8 @@ impl<DB: QueueDatabase, M: Middleware> Worker<DB, M> {
         self
     }
 
-    /// Sets how many handlers run at once. The default is 1. They share the task that runs the worker, so a handler must
-    /// not block. The transactions of all workers on one pool leave one of its connections free.
+    /// Sets how many handlers run at once. The default is 1. They share the task that runs the worker, so a handler
+    /// must not block. The transactions of all workers on one pool leave one of its connections free.
     pub fn concurrency(mut self, handlers: usize) -> Self {
         self.settings.concurrency = handlers.max(1);
         self
@@ -183,8 +183,8 @@ impl<DB: QueueDatabase, M: Middleware> Worker<DB, M> {
         self
     }
 
-    /// Sets how long running handlers may continue after `stop`. They are then cancelled, without using an attempt. There
-    /// is no limit by default. 20 seconds suit Kubernetes, which kills a container after 30.
+    /// Sets how long running handlers may continue after `stop`. They are then cancelled, without using an attempt.
+    /// There is no limit by default. 20 seconds suit Kubernetes, which kills a container after 30.
     pub fn shutdown_timeout(mut self, limit: Duration) -> Self {
         self.settings.shutdown_timeout = limit;
         self
@@ -208,8 +208,8 @@ impl<DB: QueueDatabase, M: Middleware> Worker<DB, M> {
     /// [`HandlerError::unhandled`] for an event type that you do not know, because `Ok` counts as applied.
     ///
     /// # Errors
-    /// The queue or the consumer does not exist, a privilege is missing, or the declaration is invalid. A handler without
-    /// a transaction also needs a migrated queue, and a batch of 1.
+    /// The queue or the consumer does not exist, a privilege is missing, or the declaration is invalid. A handler
+    /// without a transaction also needs a migrated queue, and a batch of 1.
     pub async fn run(
         &self,
         stop: impl Future<Output = ()>,
