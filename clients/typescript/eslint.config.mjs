@@ -2,7 +2,7 @@ import js from "@eslint/js";
 import { defineConfig } from "eslint/config";
 import typescript from "typescript-eslint";
 
-export default defineConfig({ ignores: ["build", "dist", "**/generated", "bench/**/*.mjs"] }, js.configs.recommended, {
+export default defineConfig({ ignores: ["**/{build,generated}", "dist", "bench/**/*.mjs"] }, js.configs.recommended, {
   files: ["**/*.{ts,mts,cts}"],
   extends: [typescript.configs.strictTypeChecked],
   languageOptions: { parserOptions: { project: ["tsconfig.build.json", "tsconfig.json", "tsconfig.bench.json"] } },

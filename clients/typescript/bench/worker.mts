@@ -37,6 +37,13 @@ async function postbox(): Promise<void> {
     .runUntilEmpty();
 }
 
+async function postboxWithoutTransaction(): Promise<void> {
+  await createPostbox(pool)
+    .worker("billing", { concurrency: HANDLERS, timeoutMs: 60_000 })
+    .fallbackWithoutTransaction((event) => timed(pool.query(INSERT, [event.eventId])))
+    .runUntilEmpty();
+}
+
 async function pgBoss(isTransactional: boolean): Promise<void> {
   const filler = await new PgBoss({ ...connection, supervise: false }).start();
   const jobs = Array.from({ length: events }, () => ({ data: payload }));
@@ -85,6 +92,7 @@ async function graphileWorker(): Promise<void> {
 
 const CONTENDERS: Record<string, () => Promise<void>> = {
   postbox,
+  "postbox-without-transaction": postboxWithoutTransaction,
   "pg-boss-transactional": () => pgBoss(true),
   "pg-boss": () => pgBoss(false),
   "graphile-worker": graphileWorker,

@@ -1,6 +1,6 @@
 // Connects each adapter as an application would. Each loads only its own packages, so that the driver starts quickly.
 
-import type { Postbox, PostgresPostbox } from "postbox";
+import type { Postbox, PostboxOptions, PostgresPostbox } from "postbox";
 
 export interface Connected<Tx> {
   postbox: Postbox<Tx>;
@@ -24,11 +24,12 @@ export function postboxOf(db: { postbox: unknown }): PostgresPostbox<unknown> {
 
 // With HIDDEN_POOL=1, Prisma and Kysely do not get their pool. They then fail the tests that cut connections.
 
+const POOL_SIZE = Number(process.env.POOL_SIZE ?? 10);
 const INSERT = "INSERT INTO effect (event_id, detail) VALUES ($1, $2)";
 
 async function pgPool(connectionString: string): Promise<import("pg").Pool> {
   const { Pool } = (await import("pg")).default; // older releases have no named exports
-  return new Pool({ connectionString });
+  return new Pool({ connectionString, max: POOL_SIZE });
 }
 
 /** Checks the adapter's types, and then forgets them. */
@@ -36,12 +37,12 @@ function connected<Tx>(adapter: Connected<Tx>): Connected<unknown> {
   return adapter;
 }
 
-export const ADAPTERS: Record<string, (url: string, schema: string) => Promise<Connected<unknown>>> = {
-  async pg(url, schema) {
+export const ADAPTERS: Record<string, (url: string, options: PostboxOptions) => Promise<Connected<unknown>>> = {
+  async pg(url, options) {
     const { createPostbox, transaction } = await import("postbox/pg");
     const pool = await pgPool(url);
     return connected({
-      postbox: createPostbox(pool, { schema }),
+      postbox: createPostbox(pool, options),
       transaction: (work) => transaction(pool, work),
       sql: (tx, text) => tx.query(text),
       effect: (tx, ...values) => tx.query(INSERT, values),
@@ -56,14 +57,14 @@ export const ADAPTERS: Record<string, (url: string, schema: string) => Promise<C
     });
   },
 
-  async prisma(url, schema) {
+  async prisma(url, options) {
     const { createPostbox } = await import("postbox/prisma");
     const { PrismaPg } = await import("@prisma/adapter-pg");
     const { PrismaClient } = await import("./generated/client.js");
     const pool = await pgPool(url);
     const prisma = new PrismaClient({ adapter: new PrismaPg(pool, { disposeExternalPool: true }) });
     return connected({
-      postbox: createPostbox(prisma, { schema, pool: process.env.HIDDEN_POOL ? undefined : pool }),
+      postbox: createPostbox(prisma, { ...options, pool: process.env.HIDDEN_POOL ? undefined : pool }),
       transaction: (work) => prisma.$transaction(work, { maxWait: 60_000, timeout: 60_000 }),
       sql: (tx, text) => tx.$executeRawUnsafe(text),
       nest: (tx, work) => tx.$transaction(work),
@@ -74,13 +75,13 @@ export const ADAPTERS: Record<string, (url: string, schema: string) => Promise<C
     });
   },
 
-  async drizzle(url, schema) {
+  async drizzle(url, options) {
     const { createPostbox } = await import("postbox/drizzle");
     const { sql } = await import("drizzle-orm");
     const { drizzle } = await import("drizzle-orm/node-postgres");
     const db = drizzle(await pgPool(url));
     return connected({
-      postbox: createPostbox(db, { schema }),
+      postbox: createPostbox(db, options),
       transaction: (work) => db.transaction(work),
       sql: (tx, text) => tx.execute(text),
       rollback: (tx) => tx.rollback(),
@@ -93,13 +94,13 @@ export const ADAPTERS: Record<string, (url: string, schema: string) => Promise<C
     });
   },
 
-  async kysely(url, schema) {
+  async kysely(url, options) {
     const { createPostbox } = await import("postbox/kysely");
     const { Kysely, PostgresDialect, sql } = await import("kysely");
     const pool = await pgPool(url);
     const db = new Kysely<{ effect: { event_id: string; detail: string } }>({ dialect: new PostgresDialect({ pool }) });
     return connected({
-      postbox: createPostbox(db, { schema, pool: process.env.HIDDEN_POOL ? undefined : pool }),
+      postbox: createPostbox(db, { ...options, pool: process.env.HIDDEN_POOL ? undefined : pool }),
       transaction: (work) => db.transaction().execute(work),
       sql: (tx, text) => sql.raw(text).execute(tx),
       effect: (tx, event_id, detail) => tx.insertInto("effect").values({ event_id, detail }).execute(),
@@ -109,13 +110,18 @@ export const ADAPTERS: Record<string, (url: string, schema: string) => Promise<C
     });
   },
 
-  async knex(url, schema) {
+  async knex(url, options) {
     const { createPostbox } = await import("postbox/knex");
     const { default: connect } = await import("knex");
     // Knex logs to standard output by default.
-    const knex = connect({ client: "pg", connection: url, log: { warn: console.error, error: console.error } });
+    const knex = connect({
+      client: "pg",
+      connection: url,
+      pool: { min: 0, max: POOL_SIZE },
+      log: { warn: console.error, error: console.error },
+    });
     return connected({
-      postbox: createPostbox(knex, { schema }),
+      postbox: createPostbox(knex, options),
       transaction: (work) => knex.transaction(work),
       sql: (tx, text) => tx.raw(text),
       commit: (tx) => tx.commit(),
@@ -133,12 +139,12 @@ export const ADAPTERS: Record<string, (url: string, schema: string) => Promise<C
     });
   },
 
-  async typeorm(url, schema) {
+  async typeorm(url, options) {
     const { createPostbox } = await import("postbox/typeorm");
     const { DataSource } = await import("typeorm");
-    const source = await new DataSource({ type: "postgres", url }).initialize();
+    const source = await new DataSource({ type: "postgres", url, poolSize: POOL_SIZE }).initialize();
     return connected({
-      postbox: createPostbox(source, { schema }),
+      postbox: createPostbox(source, options),
       transaction: (work) => source.transaction(work),
       commit: (tx) => tx.queryRunner?.commitTransaction(),
       rollback: (tx) => tx.queryRunner?.rollbackTransaction(),
@@ -151,12 +157,12 @@ export const ADAPTERS: Record<string, (url: string, schema: string) => Promise<C
     });
   },
 
-  async mysql2(url, schema) {
+  async mysql2(url, options) {
     const { createPostbox, transaction } = await import("postbox/mysql2");
     const { createPool } = await import("mysql2/promise");
-    const pool = createPool(url);
+    const pool = createPool({ uri: url, connectionLimit: POOL_SIZE });
     return connected({
-      postbox: createPostbox(pool, { schema }),
+      postbox: createPostbox(pool, options),
       transaction: (work) => transaction(pool, work),
       sql: (tx, text) => tx.query(text),
       effect: (tx, ...values) => tx.execute(INSERT.replace(/\$\d/g, "?"), values),
@@ -184,11 +190,11 @@ export const ADAPTERS: Record<string, (url: string, schema: string) => Promise<C
   },
 
   /** Puts the synchronous API behind the asynchronous one. The driver serves one request at a time. */
-  async "better-sqlite3"(url, schema) {
+  async "better-sqlite3"(url, options) {
     const { createPostbox } = await import("postbox/better-sqlite3");
     const { default: Database } = await import("better-sqlite3");
     const db = new Database(url.replace("sqlite:", ""));
-    const sqlite = createPostbox(db, { schema });
+    const sqlite = createPostbox(db, options);
     const postbox: Omit<Postbox<unknown>, "worker"> = {
       publish: (_, ...args) => Promise.resolve(sqlite.publish(...args)),
       publishAll: (_, ...args) => Promise.resolve(sqlite.publishAll(...args)),

@@ -8,7 +8,7 @@ import { schemaSql } from "postbox/schema";
 import { handle, published } from "postbox/testing";
 import { ADAPTERS, postboxOf } from "./adapters.mjs";
 import { fromWire, OrderPlaced, toWire, type WireEvent } from "./events.mjs";
-import { runScript } from "./script.mjs";
+import { runCall, runScript } from "./script.mjs";
 import { serve } from "./server.mjs";
 
 type Texts<Name extends string> = Record<Name, string>;
@@ -38,6 +38,7 @@ interface Request extends Texts<"do" | "body" | "consumer" | "framework"> {
   shutdown_timeout_s?: number;
   until_empty?: boolean;
   middleware?: boolean;
+  without_transaction?: boolean;
 }
 
 const KINDS = {
@@ -55,7 +56,7 @@ context.setGlobalContextManager(new AsyncLocalStorageContextManager().enable());
 const [name = "", url = ""] = process.argv.slice(2);
 const connect = ADAPTERS[name];
 if (!connect) throw new Error(`there is no adapter ${name}`);
-const db = await connect(url, process.env.SCHEMA ?? "postbox");
+const db = await connect(url, { schema: process.env.SCHEMA, strict: process.env.STRICT === "1" });
 const postbox = postboxOf(db);
 const stop = new AbortController();
 const workers: Promise<void>[] = [];
@@ -88,6 +89,7 @@ async function work(request: Request): Promise<void> {
     warnAfterMs: toMs(request.warn_after_s),
     shutdownTimeoutMs: toMs(request.shutdown_timeout_s),
   });
+  if (request.without_transaction) worker.onWithoutTransaction("call", 1, runCall);
 
   for (const name of request.middleware ? ["outer", "inner"] : []) {
     worker.use(async (_tx, _event, next) => {

@@ -1,11 +1,13 @@
-// The handler of `script` events, whose payload lists what it does with its transaction.
+// The handlers of `script` and `call` events, whose payload lists what they do.
 
 import { once } from "node:events";
+import { existsSync } from "node:fs";
 import { setTimeout as delay } from "node:timers/promises";
 import { cancellationSignal, parseJson, PermanentError, type QueuedEvent } from "postbox";
 import type { Connected } from "./adapters.mjs";
 
 const LATE_MS = 300;
+const POLL_MS = 50;
 
 export async function runScript<Tx>(db: Connected<Tx>, tx: Tx, event: QueuedEvent): Promise<void> {
   for (const command of parseJson(event.payload) as string[]) {
@@ -14,6 +16,22 @@ export async function runScript<Tx>(db: Connected<Tx>, tx: Tx, event: QueuedEven
     if (verb !== "first") await runCommand(db, tx, verb, async (handle) => await db.sql(handle, words.join(" ")));
     else if (event.attempts > 0) return;
   }
+}
+
+export async function runCall(event: QueuedEvent): Promise<void> {
+  console.error(`call ${event.eventId};`);
+
+  for (const command of parseJson(event.payload) as string[]) {
+    const [verb = "", ...words] = command.split(" ");
+
+    if (verb === "until") await untilExists(words.join(" "));
+    else if (verb !== "first") await misbehave(verb);
+    else if (event.attempts > 0) return;
+  }
+}
+
+async function untilExists(path: string): Promise<void> {
+  while (!existsSync(path)) await delay(POLL_MS);
 }
 
 async function runCommand<Tx>(
@@ -45,6 +63,13 @@ async function runCommand<Tx>(
         console.error("late work ended");
       });
       return undefined;
+    default:
+      return misbehave(verb);
+  }
+}
+
+async function misbehave(verb: string): Promise<never> {
+  switch (verb) {
     case "hang":
       return new Promise(() => undefined);
     case "wait":

@@ -4,7 +4,7 @@ import { createPostbox, transaction } from "postbox/pg";
 import { z } from "zod";
 
 const pool = new Pool({ connectionString: process.env.DATABASE_URL });
-const postbox = createPostbox(pool);
+const postbox = createPostbox(pool, { strict: true });
 
 const OrderPlaced = defineEvent({
   eventType: "order.placed",

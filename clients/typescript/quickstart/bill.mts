@@ -1,6 +1,7 @@
 import { OrderPlaced, pool, postbox } from "./shop.mjs";
 
-const worker = postbox.worker("billing", { declare: true, timeoutMs: 60_000 }).on(OrderPlaced, async (tx, { data }) => {
+const options = { declare: true, timeoutMs: 60_000, shutdownTimeoutMs: 20_000 };
+const worker = postbox.worker("billing", options).on(OrderPlaced, async (tx, { data }) => {
   await tx.query("INSERT INTO invoices (order_id, total) VALUES ($1, $2)", [data.id, data.total]);
 });
 

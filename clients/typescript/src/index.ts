@@ -3,7 +3,7 @@
 export { decodeMessage } from "./consumer/decode.js";
 export type { MessageHeaders } from "./consumer/headers.js";
 export { verifySignature } from "./consumer/signature.js";
-export { cancellationSignal, correlationId, withCorrelationId } from "./core/context.js";
+export { cancellationSignal, correlationId, outsideTransaction, withCorrelationId } from "./core/context.js";
 export {
   BadMessageError,
   BadSignatureError,

@@ -3,6 +3,7 @@
 import type { Id, OutgoingEvent } from "./core/event.js";
 import { idText, toEventId } from "./core/ids.js";
 import { type Row, toRow } from "./core/row.js";
+import { Strictness } from "./core/strictness.js";
 import { toJson } from "./core/validate.js";
 import { type Adapter, PostgresStore } from "./sql/postgres.js";
 import { guardOf, inboxKey, type InOrder, type Position, type Store } from "./sql/store.js";
@@ -13,6 +14,11 @@ import { Worker } from "./worker/worker.js";
 export interface PostboxOptions {
   /** postbox's schema on PostgreSQL, its database on MySQL, or its table prefix on SQLite. The default is `postbox`. */
   schema?: string | undefined;
+  /**
+   * Refuses doubtful code in handlers and idempotent routes, such as a write beside the handler's transaction. By
+   * default, such code gets a warning. Set it in new applications.
+   */
+  strict?: boolean | undefined;
 }
 
 /**
@@ -103,7 +109,7 @@ export class PostgresPostbox<Tx> extends Postbox<Tx> {
 
   /** @internal */
   constructor(adapter: Adapter<Tx>, options: PostboxOptions) {
-    const store = new PostgresStore(adapter, options.schema);
+    const store = new PostgresStore(adapter, new Strictness(options.strict), options.schema);
     super(store);
     this.store = store;
   }

@@ -1,16 +1,14 @@
 // `postbox/testing`: tests of producers and handlers that need no relay, broker or queue.
 
-import type { Message, OutgoingEvent } from "./core/event.js";
+import type { OutgoingEvent } from "./core/event.js";
 import { uuid7 } from "./core/ids.js";
 import { contentTypeOf, toRow } from "./core/row.js";
 import type { PostgresPostbox } from "./postbox.js";
+import type { PublishedEvent } from "./sql/store.js";
 import type { Worker } from "./worker/worker.js";
 
-/** An event read back from the outbox. */
-export interface PublishedEvent extends Message {
-  /** The event's own destination, if it has one. */
-  readonly destination: string | null;
-}
+export { TestRelay } from "./test-relay.js";
+export type { PublishedEvent };
 
 /** Returns the events that the transaction has published so far, in order. The role needs `SELECT` on the outbox. */
 export function published<Tx>(postbox: PostgresPostbox<Tx>, tx: NoInfer<Tx>): Promise<PublishedEvent[]> {
@@ -18,13 +16,14 @@ export function published<Tx>(postbox: PostgresPostbox<Tx>, tx: NoInfer<Tx>): Pr
 }
 
 /**
- * Runs the worker's middleware and handler in your transaction, as if the event had been published and received. It
- * throws what the handler throws, and then undoes the handler's writes. It also fails if the event has no handler, or
- * if the handler ends the transaction or swallows an error that aborts it.
+ * Runs the worker's middleware and handler with your `tx`, which may be a mock, as if the event had been received. It
+ * throws what the handler throws, and fails if the event has no handler.
+ *
+ * With `strict` and a real transaction, it also refuses what a worker refuses, and undoes a failed handler's writes.
  */
 export async function handle<Tx>(worker: Worker<Tx>, tx: NoInfer<Tx>, event: OutgoingEvent): Promise<void> {
   const row = await toRow(event);
-  await worker.rehearse(tx, {
+  const queued = {
     eventId: row.eventId ?? uuid7(),
     eventType: row.eventType,
     aggregateType: row.aggregateType,
@@ -36,5 +35,9 @@ export async function handle<Tx>(worker: Worker<Tx>, tx: NoInfer<Tx>, event: Out
     payload: row.json === undefined ? (row.binary ?? null) : Buffer.from(row.json),
     topic: row.destination ?? row.aggregateType,
     attempts: 0,
-  });
+  };
+
+  const { store, handlers } = worker;
+  const isGuarded = store.strictness.isStrict && handlers.needsTransaction(queued) && store.isTransaction(tx);
+  await (isGuarded ? worker.rehearse(tx, queued) : handlers.run(queued, new AbortController(), tx));
 }

@@ -192,7 +192,7 @@ postgres.test("each ORM commits its declaration", async (t) => {
   const { sql, url } = await onPostgres(t);
 
   for (const name of ["prisma", "drizzle", "kysely", "knex", "typeorm"]) {
-    const orm = (await ADAPTERS[name]?.(url, "postbox")) ?? assert.fail(name);
+    const orm = (await ADAPTERS[name]?.(url, {})) ?? assert.fail(name);
     await orm.transaction(succeed); // Prisma and Kysely close only a pool that they have used
 
     const worker = orm.postbox.worker(name, { declare: true }).on("order.paid", 1, succeed);

@@ -9,7 +9,7 @@ import { NotInTransactionError } from "postbox";
 import * as forKysely from "postbox/kysely";
 import { transaction } from "postbox/pg";
 import * as forPrisma from "postbox/prisma";
-import { handle } from "postbox/testing";
+import { handle, TestRelay } from "postbox/testing";
 import * as forTypeorm from "postbox/typeorm";
 import {
   DataSource,
@@ -19,7 +19,7 @@ import {
 } from "typeorm";
 import { ADAPTERS, type Connected } from "../conformance/adapters.mjs";
 import { PrismaClient } from "../conformance/generated/client.js";
-import { consumerWithEvent, outcome, QUIET } from "./queue.mjs";
+import { consumerWithEvent, outcome, QUIET, useOlderQueue } from "./queue.mjs";
 import { committed, event, pool, postgresTest as test, url } from "./support.mjs";
 
 const write = (id: string): string => `SELECT postbox.publish('order', '${id}', 'order.billed', '{}')`;
@@ -45,13 +45,13 @@ for (const name of ["pg", "prisma", "drizzle", "kysely", "knex", "typeorm"]) {
   const connect = ADAPTERS[name] ?? assert.fail(name);
 
   test(`${name}: a failed Promise.all leaves no effect`, async (t) => {
-    const db = await connect(url, "postbox");
+    const db = await connect(url, {});
     t.after(() => db.close());
     await checkSiblings(db);
   });
 
-  test(`${name}: the test helper refuses what a worker refuses`, async (t) => {
-    const db = await connect(url, "postbox");
+  test(`${name}: the strict test helper refuses what a worker refuses`, async (t) => {
+    const db = await connect(url, { strict: true });
     t.after(() => db.close());
     const id = randomUUID();
 
@@ -73,6 +73,27 @@ for (const name of ["pg", "prisma", "drizzle", "kysely", "knex", "typeorm"]) {
       await assert.rejects(async () => db.sql(kept, write(id)), NotInTransactionError);
     });
     assert.equal(await committed(id), 0);
+
+    const mock = { query: () => assert.fail("a statement was sent") };
+    await handle(keeper, mock, event());
+    assert.equal(kept, mock);
+  });
+
+  test(`${name}: the test relay runs in a transaction and after commits`, async (t) => {
+    const db = await connect(url, { strict: true });
+    t.after(() => db.close());
+    const id = randomUUID();
+    const worker = db.postbox.worker("billing").on("order.placed", 1, (tx) => db.sql(tx, write(id)));
+
+    const afterCommits = await TestRelay.start([worker]);
+    await db.transaction(async (tx) => {
+      const inside = await TestRelay.start([worker], tx);
+      await db.postbox.publish(tx, event());
+      assert.equal((await inside.drain()).length, 2);
+    });
+
+    await afterCommits.drain();
+    assert.equal(await committed(id), 2);
   });
 }
 
@@ -103,7 +124,7 @@ async function withTypeorm(
   const source = await new DataSource({ type: "postgres", url }).initialize();
   source.subscribers.push(...subscribers);
 
-  const worker = forTypeorm.createPostbox(source).worker(id, QUIET).fallback(handler);
+  const worker = forTypeorm.createPostbox(source, { strict: true }).worker(id, QUIET).fallback(handler);
   await worker.runUntilEmpty().finally(() => source.destroy());
   return outcome(id);
 }
@@ -133,4 +154,20 @@ test("TypeORM: an optimistic lock uses no attempt", async () => {
     return conflict ? Promise.reject(conflict) : Promise.resolve();
   });
   assert.equal(result, "applied");
+});
+
+test("TypeORM: a permanent optimistic lock uses attempts, also on an older queue", async (t) => {
+  const handler = t.mock.fn(() => Promise.reject(new OptimisticLockVersionMismatchError("order", 1, 2)));
+  assert.match(await withTypeorm(handler), /^dead: .*optimistic lock/);
+  assert.equal(handler.mock.callCount(), 18);
+
+  await useOlderQueue(t);
+  assert.match(await withTypeorm(handler), /^dead: .*optimistic lock/);
+  assert.equal(handler.mock.callCount(), 36);
+});
+
+test("a missing private member ends the worker with its name", async (t) => {
+  t.mock.method(console, "error", () => undefined);
+  const worker = forKysely.createPostbox({} as never).worker("billing", QUIET);
+  await assert.rejects(worker.fallback(() => Promise.resolve()).run(), /kysely lacks the member getExecutor.*0\.27/);
 });

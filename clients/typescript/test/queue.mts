@@ -1,6 +1,7 @@
 // A consumer's queue that needs no relay.
 
 import { randomUUID } from "node:crypto";
+import type { TestContext } from "node:test";
 import { pool } from "./support.mjs";
 
 /** Registers a consumer with three attempts, and queues one event. The event's id is the consumer's name. */
@@ -31,6 +32,11 @@ export async function outcome(consumer: string): Promise<string> {
     WHERE consumer = $1`;
   const { rows } = await pool.query<{ outcome: string }>(select, [consumer]);
   return rows[0]?.outcome ?? "applied";
+}
+
+export async function useOlderQueue(t: TestContext): Promise<void> {
+  await pool.query("ALTER PROCEDURE postbox.dispatch_leases RENAME TO hidden");
+  t.after(() => pool.query("ALTER PROCEDURE postbox.hidden RENAME TO dispatch_leases"));
 }
 
 export const QUIET = { onError: (): void => undefined, onWarning: (): void => undefined };

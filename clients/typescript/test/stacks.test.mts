@@ -3,8 +3,11 @@
 import assert from "node:assert/strict";
 import { randomUUID } from "node:crypto";
 import { EventEmitter, once } from "node:events";
-import type { IncomingHttpHeaders } from "node:http";
+import { readFileSync } from "node:fs";
+import { type IncomingHttpHeaders, type IncomingMessage, request as httpRequest } from "node:http";
+import type { AddressInfo } from "node:net";
 import { text } from "node:stream/consumers";
+import type { TestContext } from "node:test";
 import { setImmediate } from "node:timers/promises";
 import compress from "@fastify/compress";
 import compression from "compression";
@@ -14,9 +17,11 @@ import fastify, { type FastifyReply, type FastifyRequest } from "fastify";
 import { NotInTransactionError } from "postbox";
 import * as forExpress from "postbox/express";
 import * as forFastify from "postbox/fastify";
+import { createPostbox } from "postbox/pg";
 import { listen, options, place, type Post, rolledBack } from "./http.mjs";
-import { committed, postbox, postgresTest as test } from "./support.mjs";
+import { committed, pool, postbox, postgresTest as test, SHARED } from "./support.mjs";
 
+const strict = createPostbox(pool, { strict: true });
 const users = new WeakMap<object, string>();
 const scoped = { ...options, tenant: (request: object): string => String(users.get(request)) };
 
@@ -87,9 +92,94 @@ test("Fastify: authentication and CSRF work before and after the parser, with co
   }
 });
 
-test("a route that runs before authentication is refused", async (t) => {
-  await rolledBack(await listen(t, express().post("/", expressRoute).use(expressChecks)), "/", 500);
-  await rolledBack(await listen(t, fastify().post("/", fastifyRoute)), "/", 500);
+/** Returns the statuses of Ann's request, of her retry, and of Bob's request with her key. */
+async function statuses(post: Post, key = randomUUID()): Promise<number[]> {
+  const found: number[] = [];
+  for (const authorization of ["ann", "ann", "bob"]) {
+    const headers = { authorization, "idempotency-key": key, "x-request-id": randomUUID() };
+    found.push((await post("/", key, { headers })).status);
+  }
+
+  assert.equal(await committed(key), 1);
+  return found;
+}
+
+test("a guest is served, and only the same caller gets the response", async (t) => {
+  assert.deepEqual(await statuses(await listen(t, express().post("/", expressRoute))), [201, 201, 422]);
+
+  const route = forFastify.idempotent(strict, scoped, place);
+  assert.deepEqual(await statuses(await listen(t, fastify().post("/", route))), [200, 200, 422]);
+});
+
+test("a response is bound if the handler logs in or out", async (t) => {
+  for (const after of [() => "ann", () => assert.fail("the user is gone")]) {
+    const tenant = (request: object): string => (users.has(request) ? after() : "before");
+    const route = forFastify.idempotent(strict, { ...options, tenant }, (tx, request) => {
+      users.set(request, "changed");
+      return place(tx, request);
+    });
+    assert.deepEqual(await statuses(await listen(t, fastify().post("/", route))), [200, 200, 422]);
+  }
+});
+
+test("credentials without a tenant get a warning, and bind the response in strict mode", async (t) => {
+  const warn = t.mock.method(console, "warn", () => undefined);
+  const key = randomUUID();
+  const sharing = await listen(t, fastify().post("/", forFastify.idempotent(postbox, options, place)));
+  assert.deepEqual(await statuses(sharing, key), [200, 200, 200]);
+  assert.equal(warn.mock.callCount(), 1);
+
+  const binding = await listen(t, fastify().post("/", forFastify.idempotent(strict, options, place)));
+  assert.deepEqual(await statuses(binding), [200, 200, 422]);
+  assert.deepEqual(await statuses(binding, key), [422, 422, 422]);
+});
+
+/** Sends a guest's empty request without the headers that `fetch` adds, and returns the status. */
+async function postExactly(t: TestContext, headers: Record<string, string>): Promise<number | undefined> {
+  const server = express().use(express.json()).post("/", expressRoute).listen(0, "127.0.0.1");
+  t.after(() => server.close());
+  await once(server, "listening");
+
+  const { port } = server.address() as AddressInfo;
+  const sent = httpRequest({ host: "127.0.0.1", port, method: "POST", headers, agent: false }).end();
+  const [response] = (await once(sent, "response")) as [IncomingMessage];
+  return response.resume().statusCode;
+}
+
+test("a caller is computed as in the other libraries", async (t) => {
+  const { examples } = JSON.parse(readFileSync(`${SHARED}/callers.json`, "utf8")) as {
+    examples: { key: string; headers: object; caller: string }[];
+  };
+  const take = `
+    DELETE FROM postbox.request
+    WHERE key = $1
+    RETURNING response -> 'bound' ->> 'caller' AS caller`;
+
+  for (const { key, headers, caller } of examples) {
+    await postExactly(t, { ...headers, "idempotency-key": key });
+    assert.deepEqual((await pool.query(take, [key])).rows, [{ caller }]);
+  }
+});
+
+test("a body that a serverless adapter has parsed still tells requests apart, unless strict mode refuses it", async (t) => {
+  const parse: RequestHandler = (request, _response, next) => {
+    void text(request).then((body) => {
+      Object.defineProperty(request, "readableDidRead", { value: false }).body = JSON.parse(body) as unknown;
+      next();
+    });
+  };
+  const app = express().use(parse).post("/", expressRoute);
+  const post = await listen(t, app.post("/strict", forExpress.idempotent(strict, options, place)));
+
+  const key = randomUUID();
+  assert.equal((await post("/", key)).status, 201);
+  assert.equal((await post("/", key, { body: "[]" })).status, 422);
+  await rolledBack(post, "/strict", 500);
+});
+
+test("an empty chunked request is served", async (t) => {
+  const headers = { "content-type": "application/json", "transfer-encoding": "chunked" };
+  assert.equal(await postExactly(t, { ...headers, "idempotency-key": randomUUID() }), 201);
 });
 
 test("a body that earlier middleware has consumed is refused", async (t) => {

@@ -11,6 +11,9 @@ import { createDatabase, postgres } from "./databases.mjs";
 const PARTS = ["outbox", "queue", "requests", "audit"] as const;
 export const SCHEMA = PARTS.map((part) => schemaSql("postgres", part)).join("");
 
+/** The folder with the examples that all libraries share. */
+export const SHARED = "../conformance";
+
 /** Declares a test that may use `url`, `pool` and `postbox`. */
 export const postgresTest = postgres.test;
 

@@ -1,13 +1,14 @@
 // A worker's logs, middleware and telemetry. The conformance suite covers its protocol.
 
 import assert from "node:assert/strict";
+import { EventEmitter, once } from "node:events";
 import { type Attributes, INVALID_SPAN_CONTEXT, metrics, SpanKind, type SpanOptions, trace } from "@opentelemetry/api";
 import { Client, Pool } from "pg";
 import { cancellationSignal, type Middleware } from "postbox";
 import * as forDrizzle from "postbox/drizzle";
 import { createPostbox, transaction } from "postbox/pg";
 import { handle } from "postbox/testing";
-import { consumerWithEvent, outcome, QUIET } from "./queue.mjs";
+import { consumerWithEvent, outcome, QUIET, useOlderQueue } from "./queue.mjs";
 import { event, pool, postbox, postgresTest as test, url } from "./support.mjs";
 
 const succeed = (): Promise<void> => Promise.resolve();
@@ -72,13 +73,66 @@ test("a pool without a spare connection works, with a warning", async (t) => {
   assert.match(warnings.join(), /allow 2 connections/);
 });
 
+test("the workers of one pool leave a connection free for reads", async (t) => {
+  const small = new Pool({ connectionString: url, max: 2 });
+  t.after(() => small.end());
+  const ids = [await consumerWithEvent(), await consumerWithEvent()];
+  const warnings = new EventEmitter();
+  const warned = once(warnings, "warning", { signal: AbortSignal.timeout(60_000) });
+
+  const options = { onWarning: (message: string) => warnings.emit("warning", message) };
+  const read = (): Promise<unknown> => warned.then(() => small.query("SELECT"));
+  await Promise.all(ids.map((id) => createPostbox(small).worker(id, options).fallback(read).runUntilEmpty()));
+
+  assert.match(String(await warned), /handlers wait for the pool/);
+  assert.deepEqual(await Promise.all(ids.map(outcome)), ["applied", "applied"]);
+});
+
+test("a stopping worker cancels a slow handler only if it has a deadline", async (t) => {
+  for (const shutdownTimeoutMs of [undefined, 20_000]) {
+    const id = await consumerWithEvent();
+    const stop = new AbortController();
+    const worker = postbox.worker(id, { ...QUIET, shutdownTimeoutMs }).fallback(() => {
+      t.mock.timers.enable({ apis: ["setTimeout"] });
+      stop.abort();
+      t.mock.timers.tick(21_000);
+      t.mock.timers.reset();
+      return succeed();
+    });
+
+    await worker.run(stop);
+    assert.match(await outcome(id), shutdownTimeoutMs ? /shut down/ : /^applied/);
+  }
+});
+
+test("a handler without a transaction may use the only connection, and gets no middleware", async (t) => {
+  const single = new Pool({ connectionString: url, max: 1 });
+  t.after(() => single.end());
+  const id = await consumerWithEvent();
+
+  await createPostbox(single, { strict: true })
+    .worker(id, QUIET)
+    .use(chargeCard)
+    .onWithoutTransaction("order.placed", 1, () => transaction(single, (tx) => postbox.publish(tx, event())))
+    .runUntilEmpty();
+  assert.equal(await outcome(id), "applied");
+});
+
+test("a handler without a transaction refuses a batch and an older queue", async (t) => {
+  assert.throws(() => postbox.worker("mail", { batch: 2 }).fallbackWithoutTransaction(succeed), /remove `batch`/);
+
+  t.mock.method(console, "error", () => undefined);
+  await useOlderQueue(t);
+  await assert.rejects(postbox.worker("mail").fallbackWithoutTransaction(succeed).run(), /postbox migrate/);
+});
+
 test("with pg, an event takes one round trip to begin and one to finish", async (t) => {
   const id = await consumerWithEvent();
   const query = t.mock.method(Client.prototype, "query");
   await postbox.worker(id, { listen: false }).fallback(succeed).runUntilEmpty();
 
   const texts = query.mock.calls.map((call) => call.arguments[0]);
-  assert.equal(texts.filter((text) => !/dispatch|is_drained|leave_queue/.test(text)).length, 2);
+  assert.equal(texts.filter((text) => !/dispatch|leave_queue/.test(text)).length, 2);
 });
 
 test("middleware can neither hide a handler's failure nor run the handler twice", async () => {

@@ -2,6 +2,8 @@ import { postbox } from "./db.js";
 import { OrderPlaced } from "./orders.js";
 import { invoices } from "./schema.js";
 
-export const worker = postbox.worker("billing", { declare: true }).on(OrderPlaced, async (tx, { data }) => {
+const options = { declare: true, shutdownTimeoutMs: 20_000 };
+
+export const worker = postbox.worker("billing", options).on(OrderPlaced, async (tx, { data }) => {
   await tx.insert(invoices).values({ orderId: data.id, total: data.total });
 });

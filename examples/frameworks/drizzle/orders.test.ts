@@ -1,7 +1,7 @@
 import assert from "node:assert/strict";
 import { after, test } from "node:test";
 import { eq, TransactionRollbackError } from "drizzle-orm";
-import { handle, published } from "postbox/testing";
+import { published, TestRelay } from "postbox/testing";
 import { worker } from "./billing.js";
 import { db, postbox } from "./db.js";
 import { OrderPlaced, placeOrder } from "./orders.js";
@@ -30,6 +30,8 @@ test("placing an order publishes an event", () =>
 
 test("a placed order is billed", () =>
   rolledBack(async (tx) => {
-    await handle(worker, tx, OrderPlaced.create({ id: 42, customer: "ann", total: 10 }));
-    assert.deepEqual(await tx.select().from(invoices).where(eq(invoices.orderId, 42)), [{ orderId: 42, total: 10 }]);
+    const relay = await TestRelay.start([worker], tx);
+    const id = await placeOrder(tx, "ann", 10);
+    await relay.drain();
+    assert.deepEqual(await tx.select().from(invoices).where(eq(invoices.orderId, id)), [{ orderId: id, total: 10 }]);
   }));

@@ -1,7 +1,9 @@
 // `postbox/drizzle`: transactions of Drizzle on node-postgres. Drizzle's types for ESM and for CommonJS do not match
 // each other, so the signatures here describe only what is called.
 
+import { EventEmitter } from "node:events";
 import { sql } from "drizzle-orm";
+import { privateMember } from "../core/private-members.js";
 import { type PostboxOptions, PostgresPostbox } from "../postbox.js";
 import { notInTransaction } from "../sql/failure.js";
 import { checkPool, isIdle, type PgPool } from "../sql/pg-pool.js";
@@ -25,11 +27,18 @@ export function createPostbox<Tx extends Transaction>(
     {
       async query(tx, { parts, values }) {
         // Drizzle lets a transaction run statements after it has ended, which only its client can tell.
-        const { rollback, session } = tx as { rollback?: unknown; session?: { client?: unknown } };
-        if (!rollback || isIdle(session?.client)) throw notInTransaction("pass the tx of db.transaction(..)");
+        if (
+          !(tx as Partial<Transaction>).rollback ||
+          isIdle(privateMember("drizzle-orm", tx, "session.client", "warn"))
+        ) {
+          throw notInTransaction("pass the tx of db.transaction(..)");
+        }
+
         const query = sql(parts as TemplateStringsArray, ...values);
         return ((await tx.execute(query as never)) as { rows: Rows }).rows;
       },
+      isTransaction: (tx) =>
+        "rollback" in tx && privateMember("drizzle-orm", tx, "session.client", "ignore") instanceof EventEmitter,
       connect: (loan) => loan.borrow(db.$client),
       transaction(loan, work) {
         loan.expect(db.$client, "guarded");
@@ -39,6 +48,7 @@ export function createPostbox<Tx extends Transaction>(
         });
       },
       nestsWith: ["transaction"],
+      nestsConcurrently: true,
       pool: () => db.$client,
     },
     options,

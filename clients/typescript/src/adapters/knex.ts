@@ -1,6 +1,8 @@
 // `postbox/knex`: transactions of Knex on PostgreSQL.
 
+import { EventEmitter } from "node:events";
 import type { Knex } from "knex";
+import { privateMember } from "../core/private-members.js";
 import { type PostboxOptions, PostgresPostbox } from "../postbox.js";
 import type { Loan } from "../session/loan.js";
 import { guardClient, type PgClient } from "../session/pg-client.js";
@@ -19,12 +21,15 @@ export function createPostbox(knex: Knex, options: PostboxOptions = {}): Postgre
         const text = parts.map((part) => part.replaceAll("?", "\\?")).join("?");
         return (await tx.raw<{ rows: Rows }>(text, values)).rows;
       },
+      isTransaction: (tx) => tx.isTransaction === true && tx.client instanceof EventEmitter,
       async connect(loan) {
         await borrow(knex, loan);
       },
       async transaction(loan, work) {
         const connection = guardClient(await borrow(knex, loan), loan);
         const begun = async (tx: Knex.Transaction): Promise<void> => {
+          loan.logLateCalls(tx.client as object, "acquireConnection");
+
           // Knex calls this even after BEGIN has failed.
           if (!tx.isCompleted()) await work(tx);
         };
@@ -33,7 +38,12 @@ export function createPostbox(knex: Knex, options: PostboxOptions = {}): Postgre
         await knex.transaction(begun, { connection, doNotRejectOnRollback: false });
       },
       nestsWith: ["transaction", "savepoint"],
-      poolSize: () => (knex.client as { pool?: { max?: number } }).pool?.max,
+      lender: () => ({
+        pool: knex.client as object,
+        size: privateMember("knex", knex, "client.pool.max", "warn") as number | undefined,
+        lendsWith: "acquireConnection",
+        runsWith: [],
+      }),
     },
     options,
   );
@@ -43,10 +53,12 @@ async function borrow(knex: Knex, loan: Loan): Promise<PgClient> {
   const pool = knex.client as Knex.Client;
   const client = (await pool.acquireConnection()) as PgClient;
 
+  const release = (): unknown => pool.releaseConnection(client);
+
   loan.adopt(client, (isClosed) => {
-    // Knex sets this mark only once the socket has closed, and could lend the client out before that.
-    if (isClosed) Object.assign(client, { __knex__disposed: "closed by postbox" });
-    pool.releaseConnection(client);
+    // Knex drops a client only after its event `end`, and could lend it out before that.
+    if (isClosed) void client.end().then(() => setImmediate(release), release);
+    else release();
   });
   return client;
 }

@@ -2,6 +2,7 @@
 // other, so the signatures here describe only what is called.
 
 import { CompiledQuery, type DatabaseConnection, type Kysely, type KyselyPlugin } from "kysely";
+import { privateMember } from "../core/private-members.js";
 import { type PostboxOptions, PostgresPostbox } from "../postbox.js";
 import { overlay } from "../session/lifetime.js";
 import type { Loan } from "../session/loan.js";
@@ -45,6 +46,8 @@ export function createPostbox<Tx extends Transaction>(
         const query = CompiledQuery.raw(statement.numbered, [...statement.values]);
         return (await tx.executeQuery(query as never)).rows as Rows;
       },
+      isTransaction: (tx) =>
+        (tx.isTransaction as unknown) === true && privateMember("kysely", tx, "getExecutor", "ignore") !== undefined,
       async connect(loan) {
         const executor = executorOf(db);
         loan.fallback = (statement) => executor.provideConnection((connection) => send(connection, statement));
@@ -57,7 +60,12 @@ export function createPostbox<Tx extends Transaction>(
       transaction(loan, work) {
         // Kysely would take each wrapped client for a new connection, so its own connection object is wrapped instead.
         if (options.pool) loan.expect(options.pool, "plain");
-        return guardInstance(db, loan).transaction().execute(work);
+        return guardInstance(db, loan)
+          .transaction()
+          .execute((tx) => {
+            loan.logLateCalls(executorOf(tx), "executeQuery");
+            return work(tx);
+          });
       },
       pool: () => options.pool,
     },
@@ -66,7 +74,9 @@ export function createPostbox<Tx extends Transaction>(
 }
 
 function executorOf(db: unknown): Executor {
-  return (db as { getExecutor(): Executor }).getExecutor();
+  const executor = (privateMember("kysely", db, "getExecutor", "throw") as () => Executor).call(db);
+  privateMember("kysely", executor, "provideConnection", "throw");
+  return executor;
 }
 
 async function send(connection: DatabaseConnection, statement: Statement): Promise<Result> {

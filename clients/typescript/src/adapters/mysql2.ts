@@ -2,6 +2,7 @@
 
 import type { Connection, Pool } from "mysql2/promise";
 import { PAYLOAD_BYTES_MAX } from "../core/row.js";
+import { Strictness } from "../core/strictness.js";
 import { Postbox, type PostboxOptions } from "../postbox.js";
 import { MysqlStore } from "../sql/mysql.js";
 
@@ -17,5 +18,8 @@ export function createPostbox(
   options: PostboxOptions & { payloadBytesMax?: number | undefined } = {},
 ): Postbox<Connection> {
   if (!("pool" in pool)) throw new TypeError("postbox needs a pool of mysql2/promise; hint: pass pool.promise()");
-  return new Postbox(new MysqlStore(pool, options.schema ?? "postbox", options.payloadBytesMax ?? PAYLOAD_BYTES_MAX));
+
+  const schema = options.schema ?? "postbox";
+  const payloadBytesMax = options.payloadBytesMax ?? PAYLOAD_BYTES_MAX;
+  return new Postbox(new MysqlStore(pool, new Strictness(options.strict), schema, payloadBytesMax));
 }

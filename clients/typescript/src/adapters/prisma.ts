@@ -12,6 +12,8 @@ import type { Statement } from "../sql/statement.js";
 
 /** postbox sets its own deadlines, and Prisma's cannot be turned off. */
 const NO_TIMEOUTS = { timeout: TIMER_MS_MAX, maxWait: TIMER_MS_MAX };
+/** A handwritten mock lacks some of these, and a generated one also has `$connect`. */
+const RAW_METHODS = ["$queryRaw", "$queryRawUnsafe", "$executeRaw", "$executeRawUnsafe"];
 
 interface Queryable {
   $queryRawUnsafe(query: string, ...values: unknown[]): PromiseLike<unknown>;
@@ -44,6 +46,7 @@ export function createPostbox<Prisma extends Queryable & { $connect: unknown; $t
         if ((tx as { $connect?: unknown }).$connect) throw notInTransaction("pass the tx of prisma.$transaction(..)");
         return (await send(tx, statement)) as Rows;
       },
+      isTransaction: (tx) => !(tx as { $connect?: unknown }).$connect && RAW_METHODS.every((name) => name in tx),
       async connect(loan) {
         if (options.pool) await loan.borrow(options.pool);
         else loan.fallback = (statement) => send(prisma, statement);
@@ -53,7 +56,7 @@ export function createPostbox<Prisma extends Queryable & { $connect: unknown; $t
 
         return client.$transaction((tx) => {
           loan.fallback = (statement) => send(tx, statement);
-          return work(loan.client ? tx : guard(tx, loan.lifetime));
+          return work(guard(tx, loan.lifetime));
         }, NO_TIMEOUTS);
       },
       guard,

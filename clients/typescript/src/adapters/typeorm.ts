@@ -3,9 +3,9 @@
 import type { DataSource, EntityManager, QueryRunner } from "typeorm";
 import { PostboxError } from "../core/errors.js";
 import { type PostboxOptions, PostgresPostbox } from "../postbox.js";
-import { checkIsolation } from "../session/isolation.js";
-import { overlay } from "../session/lifetime.js";
+import { intercept, type Lifetime, overlay } from "../session/lifetime.js";
 import type { Loan } from "../session/loan.js";
+import { checkIsolation, trackOverlap } from "../session/nesting.js";
 import { guardClient, type PgClient } from "../session/pg-client.js";
 import { notInTransaction } from "../sql/failure.js";
 import type { PgPool } from "../sql/pg-pool.js";
@@ -22,13 +22,16 @@ export function createPostbox(dataSource: DataSource, options: PostboxOptions = 
   return new PostgresPostbox<EntityManager>(
     {
       query,
+      isTransaction: (tx) => tx.queryRunner?.isTransactionActive === true && tx.queryRunner.manager === tx,
       async connect(loan) {
         await borrow(dataSource, loan);
       },
       async transaction(loan, work) {
         const runner = await borrow(dataSource, loan);
         await runner.manager.transaction((tx) => {
-          guardNesting(runner);
+          guardRunner(runner, loan.lifetime);
+          loan.logLateCalls(runner, "query");
+          loan.logLateCalls(tx, "query");
           return work(tx);
         });
 
@@ -36,6 +39,7 @@ export function createPostbox(dataSource: DataSource, options: PostboxOptions = 
         if (runner.isTransactionActive) throw new PostboxError("the handler left a nested transaction open");
       },
       nestsWith: ["transaction"],
+      nestsConcurrently: true,
       pool: () => (dataSource.driver as { master?: PgPool }).master,
     },
     options,
@@ -70,13 +74,15 @@ function checkCommit(client: PgClient): PgClient {
 }
 
 /** A handler can also nest through a repository's manager, or through the runner itself. */
-function guardNesting(runner: QueryRunner): void {
+function guardRunner(runner: QueryRunner, lifetime: Lifetime): void {
+  intercept(runner.manager, "transaction", (nest, args) => trackOverlap(lifetime, () => nest(...args)));
+
   const start = runner.startTransaction.bind(runner);
 
   runner.startTransaction = async (level) => {
     const isNested = runner.isTransactionActive;
     // TypeORM rolls back after a failed start, which must undo only the savepoint.
     await start(level);
-    if (level && isNested) await checkIsolation({ query }, runner.manager, level);
+    if (level && isNested) await checkIsolation({ query }, runner.manager, level, lifetime);
   };
 }

@@ -4,11 +4,18 @@ import { AsyncLocalStorage } from "node:async_hooks";
 import type * as OpenTelemetry from "@opentelemetry/api";
 import type { Message } from "./event.js";
 
+/** Judges the statements that a handler sends through its worker's pool. */
+export interface WriteGuard {
+  readonly pool: object;
+  refusal(statement: string): Error | undefined;
+}
+
 interface Scope {
   correlationId?: string | undefined;
   /** The trace headers of the event that is being handled. They are passed on if no span is active. */
   trace?: Record<string, string>;
   cancellation?: AbortController;
+  writeGuard?: WriteGuard | undefined;
 }
 
 const TRACEPARENT = /^(?!ff)[\da-f]{2}-(?!0{32})([\da-f]{32})-(?!0{16})([\da-f]{16})-([\da-f]{2})(?:-[!-~]*)?$/;
@@ -38,13 +45,33 @@ export function correlationId(): string | undefined {
 
 /**
  * Returns the signal that aborts when the running handler is cancelled: after its timeout, after the loss of its
- * transaction, or at the shutdown's deadline. Outside a worker's handler, the signal never aborts.
+ * transaction or lease, or at the shutdown's deadline. Outside a worker's handler, the signal never aborts.
  *
  * @example
  * await fetch(url, { signal: cancellationSignal() });
  */
 export function cancellationSignal(): AbortSignal {
   return (scopes.getStore()?.cancellation ?? new AbortController()).signal;
+}
+
+/**
+ * Lets `work` write through the pool from inside a handler. Such writes commit by themselves, so they stay if the
+ * handler fails, and a retry repeats them.
+ *
+ * @example
+ * await outsideTransaction(() => pool.query("INSERT INTO attempts (event_id) VALUES ($1)", [event.eventId]));
+ */
+export function outsideTransaction<T>(work: () => T | PromiseLike<T>): Promise<T> {
+  // An ORM's query starts only when it is awaited.
+  return withWriteGuard(undefined, async () => await work());
+}
+
+export function activeWriteGuard(): WriteGuard | undefined {
+  return scopes.getStore()?.writeGuard;
+}
+
+export function withWriteGuard<T>(writeGuard: WriteGuard | undefined, work: () => T): T {
+  return writeGuard === activeWriteGuard() ? work() : scopes.run({ ...scopes.getStore(), writeGuard }, work);
 }
 
 /** Adds the active trace and correlation id to an event's own headers. */
@@ -69,7 +96,7 @@ function activeTrace(): Record<string, string> | undefined {
 /** Runs a handler in the event's trace and with its correlation id, whatever is active around the worker. */
 export function continueContext(
   event: Message,
-  cancellation: AbortController,
+  attempt: Pick<Scope, "cancellation" | "writeGuard">,
   handle: () => Promise<void>,
 ): Promise<void> {
   // Another producer's header may have a line break, which must not make the handler's own events invalid.
@@ -78,7 +105,7 @@ export function continueContext(
   const tracestate = header("tracestate");
   const trace = traceparent ? { traceparent, ...(tracestate && { tracestate }) } : {};
 
-  return scopes.run({ correlationId: header("correlation_id"), trace, cancellation }, handle);
+  return scopes.run({ correlationId: header("correlation_id"), trace, ...attempt }, handle);
 }
 
 /**

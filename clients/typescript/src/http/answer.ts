@@ -3,6 +3,7 @@
 import { type IncomingMessage, type ServerResponse, STATUS_CODES } from "node:http";
 import { promisify } from "node:util";
 import { brotliDecompress, unzip } from "node:zlib";
+import type { Caller } from "./caller.js";
 import { type Capture, replaceHeaders } from "./capture.js";
 
 /** A session cookie must not be replayed to whoever sends the retry. The others describe one transmission. */
@@ -19,13 +20,30 @@ export interface Answer {
   body: Buffer;
 }
 
-export function toStored(capture: Capture): string {
+/** A bound response is stored inside a refusal, which is all that older libraries replay. */
+export function toStored(capture: Capture, caller: Caller): string {
   const headers = capture.headers.filter(([name]) => !HEADERS_NOT_STORED.has(name));
-  return JSON.stringify({ status: capture.status, headers, body: capture.body.toString("base64") });
+  const response = { status: capture.status, headers, body: capture.body.toString("base64") };
+  if (!caller.isDoubtful && !caller.hasChanged()) return JSON.stringify(response);
+
+  const refusal = otherCaller();
+  const bound = { caller: caller.fingerprint, response };
+  return JSON.stringify({ ...refusal, body: refusal.body.toString("base64"), bound });
 }
 
-export async function replay(stored: string, retry: IncomingMessage): Promise<Answer> {
-  const { status, headers, body } = (JSON.parse(stored) ?? {}) as Record<string, unknown>;
+function otherCaller(): Answer {
+  return problem(
+    422,
+    "This Idempotency-Key was used, and this caller is not shown to be the same. Retry with the same headers.",
+  );
+}
+
+export async function replay(json: string, retry: IncomingMessage, caller: Caller): Promise<Answer> {
+  const stored = (JSON.parse(json) ?? {}) as { bound?: { caller?: unknown; response?: unknown } };
+  const isAllowed = stored.bound ? stored.bound.caller === caller.fingerprint : !caller.isDoubtful;
+  if (!isAllowed) return otherCaller();
+
+  const { status, headers, body } = (stored.bound?.response ?? stored) as Record<string, unknown>;
   if (typeof status !== "number" || !Array.isArray(headers) || typeof body !== "string") {
     throw new Error("cannot decode the stored response");
   }

@@ -3,8 +3,9 @@
 import type { IncomingMessage } from "node:http";
 import type { Request, RequestHandler, Response } from "express";
 import { parseJson } from "../core/json.js";
+import type { Strictness } from "../core/strictness.js";
 import type { PostgresPostbox } from "../postbox.js";
-import { declaresBody, readBody } from "./body.js";
+import { declaresBody, parsedBody, readBody } from "./body.js";
 import { checkOptions, type IdempotencyOptions, refuseEarly, respondOnce } from "./idempotency.js";
 
 const rawBodies = new WeakMap<IncomingMessage, Buffer>();
@@ -39,7 +40,7 @@ export function idempotent<Tx, Params = Request["params"]>(
   checkOptions(options);
   async function route(request: Request<Params>, response: Response): Promise<void> {
     const isUnread = !request.readableDidRead && !request.readableEnded;
-    const body = isUnread ? await readBody(request) : keptBody(request);
+    const body = isUnread ? await readBody(request) : keptBody(request, postbox.store.strictness);
     if (refuseEarly(request, response, body)) return;
     if (isUnread && body.length > 0) request.body = request.is(["json", "+json"]) ? parse(body) : body;
     await respondOnce(postbox.store, options, {
@@ -61,12 +62,11 @@ export function idempotent<Tx, Params = Request["params"]>(
 }
 
 /** `rawBody` is where NestJS keeps the bytes, and `body` is where `express.raw` does. */
-function keptBody(request: IncomingMessage & { rawBody?: unknown; body?: unknown }): Buffer {
+function keptBody(request: IncomingMessage & { rawBody?: unknown; body?: unknown }, strictness: Strictness): Buffer {
   const kept = [rawBodies.get(request), request.rawBody, request.body].find((body) => Buffer.isBuffer(body));
   if (kept) return kept;
 
-  // A serverless adapter may parse the body without reading Node's stream.
-  if (!request.readableDidRead && !declaresBody(request)) return Buffer.alloc(0);
+  if (!request.readableDidRead) return declaresBody(request) ? parsedBody(request, strictness) : Buffer.alloc(0);
   throw new TypeError("a body parser has dropped the request's bytes; hint: use express.json({ verify: keepRawBody })");
 }
 

@@ -12,7 +12,7 @@ import type {
   RouteShorthandOptionsWithHandler,
 } from "fastify";
 import type { PostgresPostbox } from "../postbox.js";
-import { readBody } from "./body.js";
+import { parsedBody, readBody } from "./body.js";
 import { BODY_BYTES_MAX, setHeaders } from "./capture.js";
 import { checkOptions, type IdempotencyOptions, refuseEarly, respondOnce } from "./idempotency.js";
 
@@ -48,9 +48,10 @@ export function idempotent<Tx, Route extends RouteGenericInterface = RouteGeneri
 
   async function preParsing(request: object, _reply: unknown, stream: RequestPayload): Promise<RequestPayload> {
     if (stream.readableDidRead) {
-      throw new TypeError(
-        "an earlier hook has read the request's bytes; hint: parse the body with a content type parser",
-      );
+      const read = stream as { rawBody?: unknown; body?: unknown };
+      bodies.set(request, Buffer.isBuffer(read.rawBody) ? read.rawBody : parsedBody(read, postbox.store.strictness));
+      // A parser would wait for ever for the end of the used stream.
+      return Object.assign(Readable.from([], { objectMode: false }), { body: read.body });
     }
 
     const body = await readBody(stream);

@@ -7,13 +7,12 @@ import { isStorable } from "../core/ids.js";
 import { describeWithStack } from "../sql/failure.js";
 import type { PostgresStore, RequestKey } from "../sql/postgres.js";
 import { type Answer, problem, send } from "./answer.js";
+import { callerOf } from "./caller.js";
 import { BODY_BYTES_MAX } from "./capture.js";
 import { RequestTransaction } from "./transaction.js";
 
 /** Printable ASCII, up to the limit of the SQL function `begin_request`. */
 const KEY = /^[\t -~]{1,1000}$/;
-/** What `String(request.user?.id)` and its like return before authentication. All clients would share that tenant. */
-const NO_TENANT = /^(undefined|null|\[object \w+\])$/;
 
 /** The settings of one idempotent route. */
 export interface IdempotencyOptions<Request> {
@@ -69,14 +68,8 @@ export async function respondOnce<Tx, Request>(
   exchange: Exchange<Tx, Request>,
 ): Promise<void> {
   const { message } = exchange;
-  const tenant = options.tenant ? options.tenant(exchange.request) : "";
-  if (!isStorable(tenant) || NO_TENANT.test(tenant)) {
-    throw new TypeError(
-      "the tenant of an idempotent request must be a string that names the client; hint: authenticate before the route",
-    );
-  }
-
-  const key: RequestKey = { operation: options.operation, tenant, key: keyOf(message) };
+  const caller = callerOf(options, exchange, keyOf(message), store.strictness);
+  const key: RequestKey = { operation: options.operation, tenant: caller.tenant, key: keyOf(message) };
   const hash = createHash("sha256")
     .update(`${message.method ?? ""} ${exchange.url}\n`)
     .update(exchange.body);
@@ -89,7 +82,7 @@ export async function respondOnce<Tx, Request>(
     return problem(status, detail);
   };
 
-  await new RequestTransaction(store, exchange, key, failed).run(digest, options.patienceMs ?? 5_000);
+  await new RequestTransaction(store, exchange, key, caller, failed).run(digest, options.patienceMs ?? 5_000);
 }
 
 function keyOf(message: IncomingMessage): string {

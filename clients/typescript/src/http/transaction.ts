@@ -3,9 +3,10 @@
 import { setTimeout as delay } from "node:timers/promises";
 import { STATEMENT_TIMEOUT_MS, within } from "../core/deadline.js";
 import { abandon, CANCELLED_PROBE_MS_MAX, probe, SAVEPOINT, type Session } from "../session/session.js";
-import { describeWithStack, endedEarly, isConflict, sqlstate } from "../sql/failure.js";
+import { conflictOf, describeWithStack, endedEarly, sqlstate } from "../sql/failure.js";
 import type { PostgresStore, RequestKey } from "../sql/postgres.js";
 import { type Answer, problem, replay, send, toStored } from "./answer.js";
+import type { Caller } from "./caller.js";
 import { BODY_BYTES_MAX, Capture } from "./capture.js";
 import type { Exchange } from "./idempotency.js";
 
@@ -27,14 +28,22 @@ export class RequestTransaction<Tx> {
   readonly #store: PostgresStore<Tx>;
   readonly #exchange: Exchange<Tx, unknown>;
   readonly #key: RequestKey;
+  readonly #caller: Caller;
   readonly #failed: Failed;
   #thrown: { error: unknown } | undefined;
   #isHandling = true;
 
-  constructor(store: PostgresStore<Tx>, exchange: Exchange<Tx, unknown>, key: RequestKey, failed: Failed) {
+  constructor(
+    store: PostgresStore<Tx>,
+    exchange: Exchange<Tx, unknown>,
+    key: RequestKey,
+    caller: Caller,
+    failed: Failed,
+  ) {
     this.#store = store;
     this.#exchange = exchange;
     this.#key = key;
+    this.#caller = caller;
     this.#failed = failed;
   }
 
@@ -57,7 +66,7 @@ export class RequestTransaction<Tx> {
         return await this.#tryClaim(hash);
       } catch (error) {
         // Concurrent requests with one key conflict under SERIALIZABLE. The next try sees the stored response.
-        if (isConflict(error) && conflicts < CONFLICT_RETRIES_MAX) {
+        if (conflictOf(error) && conflicts < CONFLICT_RETRIES_MAX) {
           conflicts += 1;
           continue;
         }
@@ -75,6 +84,7 @@ export class RequestTransaction<Tx> {
 
   async #tryClaim(hash: string): Promise<Claim<Tx> | Answer> {
     const session = this.#store.protocol.session();
+    session.lifetime.obey(this.#store.strictness);
     let stored: string | undefined;
 
     try {
@@ -91,7 +101,7 @@ export class RequestTransaction<Tx> {
     }
 
     await abandon(session, undefined, STATEMENT_TIMEOUT_MS);
-    return replay(stored, this.#exchange.message).catch((error: unknown) => this.#failed(500, error));
+    return replay(stored, this.#exchange.message, this.#caller).catch((error: unknown) => this.#failed(500, error));
   }
 
   async #respond({ session, tx }: Claim<Tx>): Promise<void> {
@@ -141,7 +151,10 @@ export class RequestTransaction<Tx> {
   /** Returns the answer that replaces the handler's response, if any. */
   async #commit(session: Session<Tx>, capture: Capture): Promise<Answer | undefined> {
     try {
-      await within(STATEMENT_TIMEOUT_MS, this.#store.finishRequest(session, this.#key, toStored(capture)));
+      await within(
+        STATEMENT_TIMEOUT_MS,
+        this.#store.finishRequest(session, this.#key, toStored(capture, this.#caller)),
+      );
       session.release();
       return undefined;
     } catch (error) {
@@ -149,7 +162,7 @@ export class RequestTransaction<Tx> {
       if (["PB007", "25P02"].includes(sqlstate(error) ?? "")) return this.#failed(500, endedEarly(error));
 
       await abandon(session, error, STATEMENT_TIMEOUT_MS);
-      return this.#failed(503, error);
+      return this.#failed(error === session.lifetime.failure ? 500 : 503, error);
     }
   }
 

@@ -1,12 +1,13 @@
 // The queue's protocol on MySQL and MariaDB, which have no notifications.
 
 import type { Connection, Pool } from "mysql2/promise";
+import { privateMember } from "../core/private-members.js";
 import { MysqlSession } from "../session/mysql.js";
 import { integer, text } from "../sql/mysql-wire.js";
 import { sql, type Statement } from "../sql/statement.js";
 import type { LeasedRow, Protocol } from "./protocol.js";
 
-export function mysqlProtocol(pool: Pool, schema: Statement): Protocol<Connection> {
+export function mysqlProtocol(pool: Pool, schema: Statement): Protocol<Connection, MysqlSession> {
   return {
     schema,
     text,
@@ -20,10 +21,18 @@ export function mysqlProtocol(pool: Pool, schema: Statement): Protocol<Connectio
     finish: (lease) => [sql`CALL ${schema}.finish_lease(${lease})`],
     isDrained: (consumer) => sql`CALL ${schema}.is_drained(${text(consumer)})`,
     take: (consumer, batch) => sql`CALL ${schema}.take(${text(consumer)}, ${integer(batch)})`,
-    leasedRows: (result) => result as readonly LeasedRow[],
+    // The row with the status has no lease.
+    leasedRows: (result) => result.filter((row) => row.lease !== null) as LeasedRow[],
+    readIntact: (session, read) => session.readIntact(read),
     // The server's default may be to leave a transaction open.
     sendAlone: (session, statement) => session.commit([statement]),
-    // 0 means no limit.
-    poolSize: () => (pool.pool.config as { connectionLimit?: number }).connectionLimit || undefined,
+    lender: () => ({
+      pool,
+      core: pool.pool,
+      // 0 means no limit.
+      size: Number(privateMember("mysql2", pool.pool, "config.connectionLimit", "warn")) || undefined,
+      lendsWith: "getConnection",
+      runsWith: ["query", "execute"],
+    }),
   };
 }

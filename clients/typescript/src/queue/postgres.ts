@@ -2,7 +2,7 @@
 
 import { PostgresSession } from "../session/postgres.js";
 import { SAVEPOINT } from "../session/session.js";
-import { watchPool } from "../sql/pg-pool.js";
+import { optionsOf, watchPool } from "../sql/pg-pool.js";
 import type { Adapter } from "../sql/postgres.js";
 import { sql, type Statement } from "../sql/statement.js";
 import type { LeasedRow, Protocol } from "./protocol.js";
@@ -42,11 +42,11 @@ export function postgresProtocol<Tx>(adapter: Adapter<Tx>, schema: Statement): P
       return session.commit([statement]);
     },
 
-    poolSize() {
-      if (adapter.poolSize) return adapter.poolSize();
+    lender() {
+      const pool = adapter.pool?.();
+      if (!pool) return adapter.lender?.();
 
-      const pool = adapter.pool?.() as { options?: { max?: number } } | undefined;
-      return pool ? pool.options?.max : "hidden";
+      return { pool, size: optionsOf(pool)?.max, lendsWith: "connect", runsWith: ["query"] };
     },
 
     async watch(consumer, wake, stop) {

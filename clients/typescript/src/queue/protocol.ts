@@ -1,5 +1,7 @@
 // What differs between the databases in the queue's protocol, and the values that it exchanges.
 
+import type { Message } from "../core/event.js";
+import type { Lender } from "../session/beside.js";
 import { isTrue, type Result, type Session } from "../session/session.js";
 import type { Statement } from "../sql/statement.js";
 import type { QueuedEvent } from "../sql/store.js";
@@ -7,15 +9,34 @@ import type { QueuedEvent } from "../sql/store.js";
 /** The events of one transaction. */
 export interface Lease {
   id: string;
-  /** A lease of the `first` version comes from `take`, on a queue that has not been migrated. */
-  version: "first" | "guarded";
+  /** Whether the lease comes from `take`, from `dispatch` or from `dispatch_leases`. */
+  version: "first" | "older" | "current";
   refusesCommit: boolean;
   events: [QueuedEvent, ...QueuedEvent[]];
 }
 
-/** How a lease ends after a rollback. The comment of `end_lease` explains each outcome. */
+/** What a worker tells `dispatch_leases`, whose comment explains each value. */
+export interface Report {
+  held: Record<string, number | null>;
+  max: number;
+  done: string[];
+  withTransaction: string[];
+  withoutTransaction: string[];
+  untilEmpty: boolean;
+}
+
+export interface Reply {
+  leases: Lease[];
+  lost: string[];
+  isDrained: boolean;
+  leaseMs: number;
+}
+
+/** The arguments of `fail_lease`, whose comment explains each kind. */
 export interface Ending {
-  outcome: "failed" | "deferred" | "dead" | "unhandled" | "ended";
+  kind: "not_begun" | "ended" | "later" | "stale" | "permanent" | "unhandled" | "error" | "external";
+  code: string;
+  number: number;
   reason: string;
   delayMs: number;
 }
@@ -40,9 +61,11 @@ export interface Protocol<Tx, Own extends Session<Tx> = Session<Tx>> {
   /** Runs a routine that does not commit by itself, in a transaction of its own. */
   sendAlone(session: Own, statement: Statement): Promise<Result>;
   leasedRows(result: Result): readonly LeasedRow[];
+  /** Keeps the connection's settings from changing the text that `read` returns. */
+  readIntact?(session: Own, read: () => Promise<Result>): Promise<Result>;
 
-  /** The pool's size, if it is limited and known. `hidden` means that its connections cannot be closed either. */
-  poolSize(): number | "hidden" | undefined;
+  /** The pool, unless the ORM hides it. */
+  lender(): Lender | undefined;
   /** Runs beside a worker until `stop`, and never rejects. If `wake` is given, it may call that for new events. */
   watch?(consumer: string, wake: (() => void) | undefined, stop: AbortSignal): Promise<void>;
 }
@@ -61,6 +84,10 @@ export function toLeases(rows: readonly LeasedRow[], version: Lease["version"]):
 }
 
 function toEvent(row: LeasedRow): QueuedEvent {
+  return { ...toMessage(row), topic: String(row.topic), attempts: Number(row.attempts) };
+}
+
+export function toMessage(row: LeasedRow): Message {
   return {
     eventId: String(row.event_id),
     eventType: String(row.event_type),
@@ -71,7 +98,5 @@ function toEvent(row: LeasedRow): QueuedEvent {
     contentType: String(row.content_type),
     headers: JSON.parse(String(row.headers)) as Record<string, string>,
     payload: typeof row.payload === "string" ? Buffer.from(row.payload, "hex") : row.payload,
-    topic: String(row.topic),
-    attempts: Number(row.attempts),
   };
 }

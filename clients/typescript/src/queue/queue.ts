@@ -3,14 +3,20 @@
 import { randomUUID } from "node:crypto";
 import { within } from "../core/deadline.js";
 import { PostboxError } from "../core/errors.js";
-import { isTrue, type Result, SAVEPOINT, type Session } from "../session/session.js";
-import { translate } from "../sql/failure.js";
+import { isTrue, type Result, type Session } from "../session/session.js";
+import { notInstalled, sqlstate, translate } from "../sql/failure.js";
 import { sql, type Statement } from "../sql/statement.js";
 import { type Declaration, declarationJson } from "./declaration.js";
-import { type Ending, type Lease, type Protocol, toLeases } from "./protocol.js";
+import { isRoutineMissing, OlderQueue } from "./older.js";
+import { type Ending, type Lease, type Protocol, type Reply, type Report, toLeases } from "./protocol.js";
 
-/** `end_lease` may need this long to terminate a session that still holds the lease. */
+/** `fail_lease` may need this long to terminate a session that still holds the lease. */
 const SEIZE_MS = 3_000;
+/** How often a worker on an older queue looks whether that has been migrated. */
+const MIGRATION_CHECK_MS = 60_000;
+
+/** By default, a call runs in autocommit mode. So does a `seizing` one, which gets more time. */
+export type Call = (statement: Statement, mode?: "transaction" | "seizing") => Promise<Result>;
 
 export interface QueueSettings {
   consumer: string;
@@ -18,6 +24,7 @@ export interface QueueSettings {
   concurrency: number;
   batch: number;
   statementTimeoutMs: number;
+  strict: boolean;
 }
 
 export class Queue<Tx> {
@@ -25,11 +32,17 @@ export class Queue<Tx> {
   readonly #settings: QueueSettings;
   readonly #worker = randomUUID();
   readonly #sessions = new Set<Session<Tx>>();
+  readonly #older: OlderQueue;
+  readonly #warn: (message: string) => void;
+  /** When `dispatch_leases` was last found missing, unless it exists. */
+  #missingAt: number | undefined;
   #isClosed = false;
 
-  constructor(protocol: Protocol<Tx>, settings: QueueSettings) {
+  constructor(protocol: Protocol<Tx>, settings: QueueSettings, warn: (message: string) => void) {
     this.#protocol = protocol;
     this.#settings = settings;
+    this.#older = new OlderQueue(protocol, settings, this.#call);
+    this.#warn = warn;
   }
 
   async declare(declaration: Declaration): Promise<void> {
@@ -37,68 +50,80 @@ export class Queue<Tx> {
     await this.#call(this.#protocol.declare(this.#settings.consumer, options), "transaction");
   }
 
-  async dispatch(held: string, max: number): Promise<Lease[]> {
-    const { schema, text, integer } = this.#protocol;
+  /** `needsCurrent` refuses an older queue, which cannot complete a lease without a transaction. */
+  async dispatch(report: Report, needsCurrent: boolean): Promise<Reply> {
+    const { text, integer } = this.#protocol;
     const { consumer, name, concurrency, batch } = this.#settings;
+    const list = sql`${text(consumer)}, ${text(this.#worker)}, ${text(name)}, ${integer(concurrency)},
+      ${text(JSON.stringify(report.held))}, ${integer(report.max)}, ${integer(batch)}`;
 
-    const result = await this.#call(sql`
-      CALL ${schema}.dispatch(${text(consumer)}, ${text(this.#worker)}, ${text(name)}, ${integer(concurrency)},
-        ${text(held)}, ${integer(max)}, ${integer(batch)})`);
-    return toLeases(this.#protocol.leasedRows(result), "guarded");
+    const isOlder = performance.now() - (this.#missingAt ?? -Infinity) < MIGRATION_CHECK_MS;
+    if (isOlder && !needsCurrent) return this.#older.dispatch(list, report);
+
+    try {
+      this.#older.isFirstVersion = false;
+      const reply = await this.#dispatchLeases(list, report);
+      this.#missingAt = undefined;
+      return reply;
+    } catch (error) {
+      if (!isRoutineMissing(error)) throw error;
+      if (needsCurrent) {
+        throw notInstalled("queue", "a handler without a transaction needs dispatch_leases", sqlstate(error), error);
+      }
+    }
+
+    if (this.#missingAt === undefined) this.#warn("the queue is older than this library; hint: run `postbox migrate`");
+    this.#missingAt = performance.now();
+    return this.#older.dispatch(list, report);
   }
 
-  async take(): Promise<Lease[]> {
-    const result = await this.#call(this.#protocol.take(this.#settings.consumer, this.#settings.batch), "transaction");
-    return toLeases(this.#protocol.leasedRows(result), "first");
+  async #dispatchLeases(list: Statement, report: Report): Promise<Reply> {
+    const { schema, text } = this.#protocol;
+    const json = JSON.stringify({
+      done: report.done,
+      with_transaction: report.withTransaction,
+      without_transaction: report.withoutTransaction,
+      until_empty: report.untilEmpty,
+      strict: this.#settings.strict,
+    });
+
+    const result = await this.#call(sql`CALL ${schema}.dispatch_leases(${list}, ${text(json)})`);
+    const status = JSON.parse(String(result[0]?.status)) as { lost: string[]; is_drained: boolean; lease_ms: number };
+    const leases = toLeases(this.#protocol.leasedRows(result), "current");
+    return { leases, lost: status.lost, isDrained: status.is_drained, leaseMs: status.lease_ms };
   }
 
   begin(session: Session<Tx>, lease: Lease): Promise<Tx> {
-    const { schema, uuid } = this.#protocol;
-    // Prisma cannot read the type `void`, which `complete` returns.
-    const statements =
-      lease.version === "guarded"
-        ? this.#protocol.begin(lease.id)
-        : [sql`SELECT ${schema}.complete(${uuid(lease.id)}) IS NULL`, SAVEPOINT];
-
+    const statements = lease.version === "first" ? this.#older.firstBegin(lease) : this.#protocol.begin(lease.id);
     return within(this.#settings.statementTimeoutMs, session.begin(statements, lease));
   }
 
   /** Commits, and returns false if the handler had committed by itself. */
   async finish(session: Session<Tx>, lease: Lease): Promise<boolean> {
-    const statements = lease.version === "guarded" ? this.#protocol.finish(lease.id) : [sql`RELEASE ${SAVEPOINT}`];
+    const statements = lease.version === "first" ? this.#older.firstFinish : this.#protocol.finish(lease.id);
     const [row] = await within(this.#settings.statementTimeoutMs, session.commit(statements));
     return lease.version === "first" || isTrue(row?.is_intact);
   }
 
-  async end({ id, version }: Lease, { outcome, reason, delayMs }: Ending): Promise<void> {
-    const { schema, text, uuid, float } = this.#protocol;
-    const seconds = float(delayMs / 1000);
+  /** Ends a lease, and returns what the database has decided. */
+  async fail(lease: Lease, ending: Ending): Promise<{ outcome: string; note?: string | undefined }> {
+    if (lease.version !== "current") return { outcome: await this.#older.fail(lease, ending) };
 
-    if (version === "guarded") {
-      const statement = sql`CALL ${schema}.end_lease(${text(id)}, ${text(outcome)}, ${text(reason)}, ${seconds})`;
-      await this.#call(statement, "autocommit", SEIZE_MS);
-    } else if (outcome === "deferred") {
-      await this.#call(sql`SELECT ${schema}.defer(${uuid(id)}, ${seconds}, ${text(reason)})`, "transaction");
-    } else {
-      await this.#call(sql`SELECT ${schema}.fail(${uuid(id)}, ${text(reason)})`, "transaction");
-    }
+    const { schema, text, integer, float } = this.#protocol;
+    const statement = sql`
+      CALL ${schema}.fail_lease(${text(lease.id)}, ${text(ending.kind)}, ${text(ending.code)},
+        ${integer(ending.number)}, ${text(ending.reason)}, ${float(ending.delayMs / 1000)})`;
+
+    const [row] = await this.#call(statement, "seizing");
+    return { outcome: String(row?.outcome), note: (row?.note as string | Buffer | null)?.toString() };
   }
 
-  async isLost(lease: Lease): Promise<boolean> {
+  async leave(held: Report["held"]): Promise<void> {
+    if (this.#older.isFirstVersion) return;
+
     const { schema, text } = this.#protocol;
-    const [row] = await this.#call(sql`CALL ${schema}.check_lease(${text(lease.id)})`);
-    return isTrue(row?.is_lost);
-  }
-
-  async isDrained(): Promise<boolean> {
-    const [row] = await this.#call(this.#protocol.isDrained(this.#settings.consumer));
-    return isTrue(row?.is_drained);
-  }
-
-  async leave(held: string): Promise<void> {
-    const { schema, text } = this.#protocol;
-    const { consumer } = this.#settings;
-    await this.#call(sql`CALL ${schema}.leave_queue(${text(consumer)}, ${text(this.#worker)}, ${text(held)})`);
+    const list = sql`${text(this.#settings.consumer)}, ${text(this.#worker)}, ${text(JSON.stringify(held))}`;
+    await this.#call(sql`CALL ${schema}.leave_queue(${list})`);
   }
 
   /** Closes the session afterwards, unless `work` has released it. */
@@ -121,18 +146,20 @@ export class Queue<Tx> {
     for (const session of this.#sessions) session.close();
   }
 
-  #call(statement: Statement, mode: "autocommit" | "transaction" = "autocommit", extraMs = 0): Promise<Result> {
+  readonly #call: Call = (statement, mode) => {
     const { statementTimeoutMs } = this.#settings;
+    const answerMs = statementTimeoutMs + (mode === "seizing" ? SEIZE_MS : 0);
 
     return this.withSession(async (session) => {
       await within(statementTimeoutMs, session.connect(), "connection");
 
-      const sent = mode === "autocommit" ? session.send([statement]) : this.#protocol.sendAlone(session, statement);
-      const result = await within(statementTimeoutMs + extraMs, sent);
+      const send = (): Promise<Result> =>
+        mode === "transaction" ? this.#protocol.sendAlone(session, statement) : session.send([statement]);
+      const result = await within(answerMs, this.#protocol.readIntact?.(session, send) ?? send());
       session.release();
       return result;
     }).catch((error: unknown) => {
       throw translate(error, "queue");
     });
-  }
+  };
 }

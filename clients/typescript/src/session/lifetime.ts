@@ -1,12 +1,46 @@
 // A handler's `tx` dies with the handler. Work that it has left running must not reach another transaction.
 
-import { NotInTransactionError } from "../core/errors.js";
+import { NotInTransactionError, PostboxError } from "../core/errors.js";
+import { placeInCode, Strictness, warnOnConsole } from "../core/strictness.js";
 
 export type Method = (...args: unknown[]) => unknown;
 
+const LENIENT = new Strictness();
+
 export class Lifetime {
+  #failure: Error | undefined;
+  #strictness = LENIENT;
+  #warn = warnOnConsole;
+  #hasWarnedLate = false;
   #isOver = false;
   #isOutside: () => boolean = () => false;
+
+  get isOver(): boolean {
+    return this.#isOver;
+  }
+
+  /** The first refusal. The transaction must not commit after one, even if the handler has swallowed it. */
+  get failure(): Error | undefined {
+    return this.#failure;
+  }
+
+  obey(strictness: Strictness, warn: (message: string) => void = warnOnConsole): void {
+    this.#strictness = strictness;
+    this.#warn = warn;
+  }
+
+  fail(error: Error): Error {
+    this.#failure ??= error;
+    return error;
+  }
+
+  /** Returns the refusal in strict mode, and warns otherwise. */
+  doubt(message: string, code?: string): Error | undefined {
+    if (this.#strictness.isStrict) return this.fail(new PostboxError(message, { code }));
+
+    this.#strictness.warnOnce(message, this.#warn);
+    return undefined;
+  }
 
   /** Also refuses statements while the driver knows that no transaction is open, because each would commit. */
   confine(isOutside: () => boolean): void {
@@ -19,13 +53,22 @@ export class Lifetime {
 
   /** Returns the error for a statement that begins now, unless it may run. */
   refusal(): Error | undefined {
-    if (this.#isOver) {
-      return new NotInTransactionError("tx was used after its handler had ended; hint: await all work that uses tx");
-    }
-    if (this.#isOutside()) {
-      return new NotInTransactionError("the handler has ended its transaction; hint: nest with a savepoint");
-    }
-    return undefined;
+    if (this.#isOver) return this.#refuseLate();
+    if (!this.#isOutside()) return undefined;
+
+    return this.fail(new NotInTransactionError("the handler has ended its transaction; hint: nest with a savepoint"));
+  }
+
+  /** Nobody may be waiting for the statement, and the transaction may have committed, so this also warns. */
+  #refuseLate(): Error {
+    const place = placeInCode();
+    const detail = place ? `, in ${place}` : "";
+    const message = `tx was used after its handler had ended${detail}; hint: await all work that uses tx`;
+    const refusal = this.fail(new NotInTransactionError(message));
+
+    if (!this.#hasWarnedLate) this.#warn(message);
+    this.#hasWarnedLate = true;
+    return refusal;
   }
 
   check(): void {
@@ -52,6 +95,13 @@ export function overlay<T extends object>(target: T, members: object, beforeCall
       });
     },
 
+    // A wrapper around a replaced member must not land underneath it, where the two would call each other.
+    set: (_, name, value) => Reflect.set(Object.hasOwn(members, name) ? members : target, name, value),
+    defineProperty: (_, name, descriptor) =>
+      Object.hasOwn(members, name) && "value" in descriptor
+        ? Reflect.set(members, name, descriptor.value)
+        : Reflect.defineProperty(target, name, descriptor),
+
     // Knex's transaction is a function.
     apply(_, self, args): unknown {
       beforeCall?.();
@@ -65,4 +115,16 @@ export function guardCalls<T extends object>(target: T, lifetime: Lifetime): T {
   return overlay(target, {}, () => {
     lifetime.check();
   });
+}
+
+/** Wraps a method of one object, if it has that. A tracer can still patch the object's class later. */
+export function intercept(target: object, name: string, around: (proceed: Method, args: unknown[]) => unknown): void {
+  const method: unknown = Reflect.get(target, name);
+  if (typeof method !== "function") return;
+
+  const source = Object.hasOwn(target, name) ? { [name]: method } : (Object.getPrototypeOf(target) as object);
+  const wrapper = new Proxy(method, {
+    apply: (_, self, args) => around((...passed) => (Reflect.get(source, name) as Method).apply(self, passed), args),
+  });
+  Reflect.set(target, name, wrapper);
 }

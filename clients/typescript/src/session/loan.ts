@@ -3,9 +3,9 @@
 
 import { AsyncLocalStorage } from "node:async_hooks";
 import { PostboxError } from "../core/errors.js";
-import { destroy, ignore, type PgPool } from "../sql/pg-pool.js";
+import { destroy, ignore, type PgPool, trackStatus } from "../sql/pg-pool.js";
 import type { Statement } from "../sql/statement.js";
-import { Lifetime, type Method } from "./lifetime.js";
+import { intercept, Lifetime } from "./lifetime.js";
 import { guardClient, type PgClient, sendAll } from "./pg-client.js";
 import type { Result } from "./session.js";
 
@@ -20,11 +20,16 @@ export class Loan {
 
   #client: PgClient | undefined;
   #giveBack: (isClosed: boolean) => void = ignore;
+  #untrack: () => void = ignore;
   #expected: { pool: PgPool; handOver: "guarded" | "plain" } | undefined;
   #state: "open" | "released" | "closed" = "open";
 
   get client(): PgClient | undefined {
     return this.#client;
+  }
+
+  get isOver(): boolean {
+    return this.lifetime.isOver;
   }
 
   /** Takes over a borrowed client. One that arrives after the caller's deadline goes straight back. */
@@ -36,6 +41,7 @@ export class Loan {
 
     client.on("error", ignore);
     this.#client = client;
+    this.#untrack = trackStatus(client);
     this.#giveBack = giveBack;
   }
 
@@ -49,13 +55,11 @@ export class Loan {
     if (observedPools.has(pool)) return;
     observedPools.add(pool);
 
-    const observed = pool as unknown as { connect: Method };
-    const connect = observed.connect.bind(pool);
-    observed.connect = (...args) => {
+    intercept(pool, "connect", (connect, args) => {
       const loan = ormScope.getStore();
       const connecting = connect(...args);
       return loan && args.length === 0 ? loan.#intercept(pool, connecting as Promise<PgClient>) : connecting;
-    };
+    });
   }
 
   async #intercept(pool: PgPool, connecting: Promise<PgClient>): Promise<PgClient> {
@@ -86,6 +90,14 @@ export class Loan {
     return ormScope.getStore() === this && this.#state !== "released" ? undefined : this.lifetime.refusal();
   }
 
+  /** After its commit, an ORM rejects a statement before the client sees it, which would leave no trace in the log. */
+  logLateCalls(target: object, name: string): void {
+    intercept(target, name, (proceed, args) => {
+      this.refusal();
+      return proceed(...args);
+    });
+  }
+
   /** Returns the rows of each statement. */
   async send(statements: Statement[]): Promise<Result[]> {
     this.#expected = undefined;
@@ -105,6 +117,7 @@ export class Loan {
     this.lifetime.end();
     if (!this.#client) return;
 
+    this.#untrack();
     if (state === "closed") destroy(this.#client);
     else this.#client.off("error", ignore);
     this.#giveBack(state === "closed");

@@ -4,6 +4,7 @@ import type { Connection } from "mysql2/promise";
 import { PostboxError } from "../core/errors.js";
 import { rollsBack } from "../sql/failure.js";
 import { guardCalls, type Lifetime, type Method, overlay } from "./lifetime.js";
+import { overlapped } from "./nesting.js";
 
 export class MysqlHandle<Tx extends Connection> {
   readonly tx: Tx;
@@ -17,6 +18,10 @@ export class MysqlHandle<Tx extends Connection> {
   readonly #refusesCommit: boolean;
   /** The number of open nested transactions. */
   #depth = 0;
+  /** Whether the open nested transactions belong to concurrent tasks. */
+  #hasOverlapped = false;
+  /** The number of statements that wait or run. */
+  #pending = 0;
   #rejectRunning: ((error: Error) => void) | undefined;
 
   constructor(connection: Tx, lifetime: Lifetime, refusesCommit: boolean) {
@@ -32,7 +37,10 @@ export class MysqlHandle<Tx extends Connection> {
         const statement = (await prepare(...args)) as object;
         return overlay(statement, { execute: this.#queued(statement, "execute") });
       },
-      beginTransaction: () => this.#enqueue(() => this.#nest()),
+      beginTransaction: () => {
+        const isConcurrent = this.#pending > 0;
+        return this.#enqueue(() => this.#nest(isConcurrent));
+      },
       commit: () => this.#enqueue(() => this.#commit()),
       rollback: () => this.#enqueue(() => this.#rollBack()),
       // The pool must not lend the connection out before its transaction has ended.
@@ -69,11 +77,18 @@ export class MysqlHandle<Tx extends Connection> {
     this.idle = result.catch((error: unknown) => {
       if (rollsBack(error)) this.rolledBackBy = error as Error;
     });
-    return result;
+
+    this.#pending += 1;
+    try {
+      return await result;
+    } finally {
+      this.#pending -= 1;
+    }
   }
 
   /** A second BEGIN would commit the transaction. */
-  async #nest(): Promise<void> {
+  async #nest(isConcurrent: boolean): Promise<void> {
+    this.#hasOverlapped = this.#depth > 0 && (this.#hasOverlapped || isConcurrent);
     await this.#connection.query(`SAVEPOINT postbox_nested_${this.#depth + 1}`);
     this.#depth += 1;
   }
@@ -88,7 +103,10 @@ export class MysqlHandle<Tx extends Connection> {
   }
 
   #rollBack(): Promise<void> {
-    return this.#depth > 0 ? this.#unnest("ROLLBACK TO") : this.#connection.rollback();
+    if (this.#depth === 0) return this.#connection.rollback();
+
+    if (this.#hasOverlapped) this.#lifetime.fail(overlapped());
+    return this.#unnest("ROLLBACK TO");
   }
 
   async #unnest(verb: string): Promise<void> {

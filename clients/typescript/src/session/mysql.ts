@@ -1,13 +1,18 @@
 // Sessions on MySQL and MariaDB. mysql2 sends one statement per round trip.
 
+import type { Socket } from "node:net";
 import type { Pool, PoolConnection, ResultSetHeader } from "mysql2/promise";
 import { TIMER_MS_MAX } from "../core/deadline.js";
 import { PostboxError } from "../core/errors.js";
+import { privateMember } from "../core/private-members.js";
 import { AUTOCOMMIT, execute } from "../sql/mysql-wire.js";
 import { sql, type Statement } from "../sql/statement.js";
 import { Lifetime } from "./lifetime.js";
 import { MysqlHandle } from "./mysql-handle.js";
-import { abandon, isSavepointGone, type Result, type Session } from "./session.js";
+import { abandon, isSavepointGone, isTrue, type Result, type Session } from "./session.js";
+
+/** The character set in which each connection gets its results. */
+const resultCharsets = new WeakMap<object, string>();
 
 export class MysqlSession implements Session<PoolConnection> {
   readonly lifetime: Lifetime = new Lifetime();
@@ -65,8 +70,34 @@ export class MysqlSession implements Session<PoolConnection> {
     return (Array.isArray(result[0]) ? result[0] : result) as Result;
   }
 
+  /** The server replaces what a connection's character set lacks with `?`, so such a connection reads bytes. */
+  async readIntact(read: () => Promise<Result>): Promise<Result> {
+    const charset = await this.#resultCharset();
+    if (charset === "utf8mb4") return read();
+
+    // After an error, the caller closes the connection.
+    await this.#connection.query("SET character_set_results = binary");
+    const result = await read();
+    await this.#connection.query(`SET character_set_results = ${charset}`);
+    return result;
+  }
+
+  async #resultCharset(): Promise<string> {
+    const { connection } = this.#connection;
+    const known = resultCharsets.get(connection);
+    if (known) return known;
+
+    const [row] = (await execute(this.#connection, sql`SELECT @@character_set_results AS value`)) as Result;
+    const charset = String(row?.value);
+    resultCharsets.set(connection, charset);
+    return charset;
+  }
+
   async commit(statements: Statement[]): Promise<Result> {
     const result = await this.send(statements);
+    const isIntact = isTrue(result[0]?.is_intact ?? true);
+    if (isIntact && this.lifetime.failure) throw this.lifetime.failure;
+
     await this.#end("COMMIT");
     return result;
   }
@@ -95,7 +126,7 @@ export class MysqlSession implements Session<PoolConnection> {
 
     // mysql2 only half-closes the socket, and then waits for the server.
     connection.destroy();
-    (connection.connection as { stream?: { destroy(): void } }).stream?.destroy();
+    (privateMember("mysql2", connection, "connection.stream", "warn") as Socket | undefined)?.destroy();
     this.#handle?.failRunningStatement();
   }
 

@@ -1,45 +1,70 @@
 // A client of the package `pg`, which is also underneath the ORMs.
 
 import type { EventEmitter } from "node:events";
+import { privateMember } from "../core/private-members.js";
 import { type Closable, ignore } from "../sql/pg-pool.js";
 import type { Statement } from "../sql/statement.js";
-import { type Lifetime, overlay } from "./lifetime.js";
+import { type Lifetime, type Method, overlay } from "./lifetime.js";
 import type { Result } from "./session.js";
 
 export interface PgClient extends Closable, EventEmitter {
-  query(...args: unknown[]): unknown;
+  query: Method;
   release: () => void;
 }
 
-/** The first argument of `query`. Cursors and streams have `handleError`. */
-interface QueryConfig {
-  callback?: unknown;
-  handleError?(error: Error, connection: unknown): void;
-}
+type Limit = Pick<Lifetime, "refusal" | "isOver">;
 
-/** Returns the client for a handler, who can neither outlive `lifetime` nor give the connection away. */
-export function guardClient<Client extends object>(target: Client, lifetime: Pick<Lifetime, "refusal">): Client {
+/** The function inside each guarded `query`. */
+const unguarded = new WeakMap<Method, Method>();
+
+/**
+ * Returns the client for a handler, who can neither outlive `lifetime` nor give the connection away. A wrapper that is
+ * assigned to `query` stays on the pooled client, as it does without postbox, and the guard moves around it.
+ */
+export function guardClient<Client extends object>(target: Client, lifetime: Limit): Client {
   const client = target as PgClient;
+  let guard = guardQuery(client, lifetime);
+
   return overlay(target, {
     release: ignore,
-    end: () => (lifetime.refusal() ? Promise.resolve() : client.end()),
-    query(...args: unknown[]): unknown {
-      const refusal = lifetime.refusal();
-      return refusal ? refuse(refusal, args) : client.query(...args);
+    end: () => (lifetime.isOver ? Promise.resolve() : client.end()),
+    get query(): Method {
+      if (unguarded.get(guard.query) !== client.query) guard = guardQuery(client, lifetime);
+      return guard.query;
+    },
+    set query(wrapper: Method) {
+      guard.isWrapped = true;
+      client.query = unguarded.get(wrapper) ?? wrapper;
+      guard = guardQuery(client, lifetime);
     },
   });
 }
 
+function guardQuery(client: PgClient, lifetime: Limit): { query: Method; isWrapped: boolean } {
+  const query = new Proxy(client.query, {
+    apply(method, _this, args: unknown[]): unknown {
+      const refusal = guard.isWrapped ? undefined : lifetime.refusal();
+      return refusal ? refuse(refusal, args) : method.apply(client, args);
+    },
+  });
+  const guard = { query, isWrapped: false };
+
+  unguarded.set(query, client.query);
+  return guard;
+}
+
 /** Delivers the error in the way that the caller expects its result. */
-function refuse(error: Error, args: unknown[]): unknown {
-  const config = args[0] as QueryConfig;
+export function refuse(error: Error, args: unknown[]): unknown {
+  const config = args[0] as { callback?: unknown };
   const callback = [...args, config.callback].find((argument) => typeof argument === "function");
+  // Only cursors and streams have this method.
+  const handleError = privateMember("pg", config, "handleError", "ignore") as Method | undefined;
 
   if (callback) process.nextTick(callback, error);
-  else if (config.handleError) process.nextTick(() => config.handleError?.(error, undefined));
+  else if (handleError) process.nextTick(() => handleError.call(config, error));
   else return Promise.reject(error);
 
-  return config.handleError ? config : undefined;
+  return handleError ? config : undefined;
 }
 
 /** Runs the statements in one round trip, and returns the rows of each. */

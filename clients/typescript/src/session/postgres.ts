@@ -6,9 +6,9 @@ import { PostboxError } from "../core/errors.js";
 import { ignore, isIdle } from "../sql/pg-pool.js";
 import type { Adapter } from "../sql/postgres.js";
 import { sql, type Statement } from "../sql/statement.js";
-import { guardIsolation } from "./isolation.js";
 import type { Lifetime } from "./lifetime.js";
 import { Loan } from "./loan.js";
+import { guardNesting } from "./nesting.js";
 import { guardClient } from "./pg-client.js";
 import { isTrue, type Result, type Session } from "./session.js";
 
@@ -16,12 +16,17 @@ const BEGIN = sql`BEGIN`;
 const COMMIT = sql`COMMIT`;
 const ROLLBACK = sql`ROLLBACK`;
 
+/** The ORM's transaction, whose callback waits for the verdict. */
+interface OrmTransaction {
+  verdict: Deferred<"commit" | "rollback">;
+  ended: Promise<unknown>;
+}
+
 export class PostgresSession<Tx> implements Session<Tx> {
   readonly #adapter: Adapter<Tx>;
   readonly #loan = new Loan();
   readonly lifetime: Lifetime = this.#loan.lifetime;
-  /** The ORM's transaction, whose callback waits for the verdict. */
-  #orm: { verdict: Deferred<"commit" | "rollback">; ended: Promise<unknown> } | undefined;
+  #orm: OrmTransaction | undefined;
 
   constructor(adapter: Adapter<Tx>) {
     this.#adapter = adapter;
@@ -29,6 +34,10 @@ export class PostgresSession<Tx> implements Session<Tx> {
 
   get isIdle(): boolean {
     return isIdle(this.#loan.client);
+  }
+
+  get hidesStatus(): boolean {
+    return this.#loan.client === undefined;
   }
 
   /** Whether the statements of one `send` share a round trip, and so a transaction. */
@@ -60,7 +69,7 @@ export class PostgresSession<Tx> implements Session<Tx> {
 
     const tx = await begun.promise;
     await this.send(statements);
-    return guardIsolation(this.#adapter, tx);
+    return guardNesting(this.#adapter, tx, this.lifetime);
   }
 
   async send(statements: Statement[]): Promise<Result> {
@@ -69,12 +78,19 @@ export class PostgresSession<Tx> implements Session<Tx> {
   }
 
   async commit(statements: Statement[]): Promise<Result> {
+    if (this.lifetime.failure) throw this.lifetime.failure;
     if (!this.#orm) return (await this.#loan.send([...statements, COMMIT])).at(-2) ?? [];
 
+    return this.#commitThrough(this.#orm, statements);
+  }
+
+  async #commitThrough(orm: OrmTransaction, statements: Statement[]): Promise<Result> {
     const result = await this.send(statements);
     if (isTrue(result[0]?.is_intact ?? true)) {
-      this.#orm.verdict.resolve("commit");
-      await this.#orm.ended;
+      if (this.lifetime.failure) throw this.lifetime.failure;
+
+      orm.verdict.resolve("commit");
+      await orm.ended;
     } else {
       // After a handler's commit, the ORM's idea of the transaction may be wrong.
       await this.send([COMMIT]);

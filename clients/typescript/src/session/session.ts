@@ -22,6 +22,8 @@ export interface Session<Tx> {
   readonly rolledBackBy?: Error | undefined;
   /** Whether the driver knows that no transaction is open. */
   readonly isIdle?: boolean;
+  /** Whether statements could commit one by one without `isIdle` showing that. */
+  readonly hidesStatus?: boolean;
 
   /** Prepares for `send` in autocommit mode. */
   connect(): Promise<void>;

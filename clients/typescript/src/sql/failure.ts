@@ -74,9 +74,9 @@ export function sqlstate(error: unknown): string | undefined {
   return statesOf(error)[0];
 }
 
-/** Whether the database ended the transaction for a serialization failure or a deadlock. */
-export function isConflict(error: unknown): boolean {
-  return statesOf(error).some((state) => state === "40001" || state === "40P01");
+/** The SQLSTATE of a serialization failure or a deadlock among the error's causes. */
+export function conflictOf(error: unknown): string | undefined {
+  return statesOf(error).find((state) => state === "40001" || state === "40P01");
 }
 
 /** MySQL's error number. */

@@ -1,17 +1,20 @@
 // postbox's statements on MySQL and MariaDB, which have no `publish` function. They are those of the Rust crate.
 
+import { EventEmitter } from "node:events";
 import type { Connection, Pool, ResultSetHeader } from "mysql2/promise";
 import { InvalidEventError, SequenceConflictError } from "../core/errors.js";
 import { uuid7 } from "../core/ids.js";
+import { privateMember } from "../core/private-members.js";
 import { checkSize, contentTypeOf, type Row } from "../core/row.js";
+import type { Strictness } from "../core/strictness.js";
 import { mysqlProtocol } from "../queue/mysql.js";
-import type { Protocol } from "../queue/protocol.js";
+import { type LeasedRow, type Protocol, toMessage } from "../queue/protocol.js";
 import { MysqlHandle } from "../session/mysql-handle.js";
 import type { Rehearsal } from "../session/rehearsal.js";
 import { notInTransaction, translate, type SchemaPart } from "./failure.js";
 import { AUTOCOMMIT, bytes, execute, IN_TRANSACTION, integer, text } from "./mysql-wire.js";
 import { identifier, sql, type Statement } from "./statement.js";
-import type { Guard, InOrder, Store } from "./store.js";
+import type { Guard, InOrder, OutboxRow, Store } from "./store.js";
 
 /** The width of the outbox's text columns. */
 const TEXT_CHARS_MAX = 1_000;
@@ -21,7 +24,12 @@ export class MysqlStore implements Store<Connection> {
   readonly #schema: Statement;
   readonly #payloadBytesMax: number;
 
-  constructor(pool: Pool, schema: string, payloadBytesMax: number) {
+  constructor(
+    pool: Pool,
+    readonly strictness: Strictness,
+    schema: string,
+    payloadBytesMax: number,
+  ) {
     this.#schema = identifier(schema, "`");
     this.#payloadBytesMax = payloadBytesMax;
     this.protocol = mysqlProtocol(pool, this.#schema);
@@ -105,6 +113,38 @@ export class MysqlStore implements Store<Connection> {
     return (await this.#call(tx, "inbox", sql`accept_newer(${guardList(guard)})`)) === "1";
   }
 
+  async highestId(tx: Connection): Promise<string> {
+    checkTransaction(tx);
+    const statement = sql`
+      SELECT CAST(coalesce(max(id), 0) AS CHAR) AS value
+      FROM ${this.#schema}.outbox`;
+    return valueOf(await run(tx, "outbox", statement));
+  }
+
+  /** Text is read as bytes, because the connection's character set may lack some characters. */
+  async outboxAfter(tx: Connection, id: string): Promise<OutboxRow[]> {
+    const statement = sql`
+      SELECT id, event_id, aggregate_seq, schema_version, CAST(event_type AS BINARY) AS event_type,
+        CAST(aggregate_type AS BINARY) AS aggregate_type, CAST(aggregate_id AS BINARY) AS aggregate_id,
+        CAST(content_type AS BINARY) AS content_type, CAST(headers AS BINARY) AS headers,
+        CAST(destination AS BINARY) AS destination, coalesce(CAST(payload AS BINARY), payload_binary) AS payload,
+        timestampdiff(MICROSECOND, utc_timestamp(6), available_at) AS delay_us
+      FROM ${this.#schema}.outbox
+      WHERE id > ${integer(BigInt(id))}
+      ORDER BY id`;
+
+    const rows = (await run(tx, "outbox", statement)) as (LeasedRow & { destination: Buffer | null })[];
+    return rows.map((row) => ({
+      id: String(row.id),
+      delayMs: Math.max(Number(row.delay_us) / 1000, 0),
+      event: { ...toMessage(row), destination: row.destination?.toString() ?? null },
+    }));
+  }
+
+  isTransaction(tx: Connection): boolean {
+    return (tx as { connection?: unknown } | undefined)?.connection instanceof EventEmitter && !isIdle(tx);
+  }
+
   rehearsal(tx: Connection): Rehearsal<Connection> {
     checkTransaction(tx);
     let handle: MysqlHandle<Connection> | undefined;
@@ -118,7 +158,6 @@ export class MysqlStore implements Store<Connection> {
         await handle?.idle;
         return tx.query(statement);
       },
-      check: (name) => `RELEASE SAVEPOINT ${name}`,
     };
   }
 
@@ -129,14 +168,14 @@ export class MysqlStore implements Store<Connection> {
 }
 
 /** Older releases of mysql2 do not keep the status. */
-function statusOf(tx: Connection): number | undefined {
-  return (tx as { connection?: { serverStatus?: number } }).connection?.serverStatus;
+function isIdle(tx: Connection): boolean {
+  const status = Number(privateMember("mysql2", tx, "connection.serverStatus", "ignore") ?? 0);
+  return (status & (IN_TRANSACTION | AUTOCOMMIT)) === AUTOCOMMIT;
 }
 
 function checkTransaction(tx: Connection): void {
-  const isIdle = ((statusOf(tx) ?? 0) & (IN_TRANSACTION | AUTOCOMMIT)) === AUTOCOMMIT;
   // Only a connection of mysql2/promise wraps another one.
-  if ("connection" in tx && !isIdle) return;
+  if ("connection" in tx && !isIdle(tx)) return;
   throw notInTransaction("pass a connection of mysql2/promise after beginTransaction()");
 }
 

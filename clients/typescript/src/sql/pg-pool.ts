@@ -1,10 +1,15 @@
 // What a worker does directly on a pool of the package `pg`, which is also underneath most ORMs.
 
 import type { EventEmitter } from "node:events";
+import type { Socket } from "node:net";
 import { setTimeout } from "node:timers/promises";
 import { STATEMENT_TIMEOUT_MS, within } from "../core/deadline.js";
+import { privateMember } from "../core/private-members.js";
 
 const RECONNECT_DELAY_MS = 1_000;
+
+/** The connections of `trackStatus` that are outside a transaction. */
+const idleConnections = new WeakSet<object>();
 
 /** A `Pool` of the package `pg`. This type spares users of ORMs the package `@types/pg`. */
 export interface PgPool extends Pick<EventEmitter, "on" | "off"> {
@@ -18,14 +23,17 @@ interface Listener extends Closable, EventEmitter {
 }
 
 export interface Closable {
-  readonly connection?: { stream?: { destroy(): void } };
   end(): Promise<void>;
 }
 
 /** Closes the connection without waiting for the server. A pool of pg drops such a client when it is released. */
 export function destroy(client: Closable): void {
   client.end().catch(ignore);
-  client.connection?.stream?.destroy();
+  if (!isNative(client)) (privateMember("pg", client, "connection.stream", "warn") as Socket | undefined)?.destroy();
+}
+
+function isNative(client: unknown): boolean {
+  return privateMember("pg", client, "native", "ignore") !== undefined;
 }
 
 export function ignore(): void {
@@ -38,10 +46,36 @@ export function checkPool(pool: unknown, hint: string): void {
   throw new TypeError(`postbox needs a Pool of the package pg; hint: ${hint}`);
 }
 
-/** Whether pg knows that the client is outside a transaction. Older releases of pg do not keep the state. */
+/** Whether the server's last reply says that the client is outside a transaction. */
 export function isIdle(client: unknown): boolean {
   const status = (client as { getTransactionStatus?(): string | null } | undefined)?.getTransactionStatus?.();
-  return status === "I" || status === null;
+  if (status === undefined) return idleConnections.has(privateMember("pg", client, "connection", "ignore") as object);
+
+  // pg has no status before it connects, and pg-native has none while a statement runs.
+  return status === "I" || (status === null && !isNative(client));
+}
+
+/** Keeps the server's status for `isIdle`, which pg up to 8.20 drops. Returns the function that ends this. */
+export function trackStatus(client: object): () => void {
+  if ("getTransactionStatus" in client || isNative(client)) return ignore;
+
+  const connection = privateMember("pg", client, "connection", "warn") as EventEmitter | undefined;
+  if (!connection) return ignore;
+
+  const track = ({ status }: { status: string }): void => {
+    if (status === "I") idleConnections.add(connection);
+    else idleConnections.delete(connection);
+  };
+  connection.prependListener("readyForQuery", track);
+
+  return () => {
+    connection.off("readyForQuery", track);
+    idleConnections.delete(connection);
+  };
+}
+
+export function optionsOf(pool: PgPool): { max?: number } | undefined {
+  return (pool as { options?: { max?: number } }).options;
 }
 
 /** Keeps a lost connection from ending the process, as pg's unhandled `error` event would, and listens for events. */
@@ -70,8 +104,10 @@ export async function watchPool(
 
 /** Uses a connection outside the pool, so that the handlers can have all of the pool's. */
 async function listen(pool: PgPool, consumer: string, wake: () => void, stop: AbortSignal): Promise<void> {
-  const { Client, options } = pool as unknown as { Client: new (options: unknown) => Listener; options: unknown };
-  const client = new Client(options);
+  const Client = privateMember("pg", pool, "Client", "warn") as (new (options: unknown) => Listener) | undefined;
+  if (!Client) return;
+
+  const client = new Client(optionsOf(pool));
   let end = ignore;
   try {
     await new Promise<void>((resolve, reject) => {

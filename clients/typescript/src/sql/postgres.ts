@@ -2,19 +2,20 @@
 // so that no type parser or naming plugin changes what is stored or read.
 
 import { PostboxError } from "../core/errors.js";
-import type { Message } from "../core/event.js";
 import type { Row } from "../core/row.js";
+import type { Strictness } from "../core/strictness.js";
 import { postgresProtocol } from "../queue/postgres.js";
 import type { Protocol } from "../queue/protocol.js";
-import { guardIsolation } from "../session/isolation.js";
+import type { Lender } from "../session/beside.js";
 import { guardCalls, type Lifetime } from "../session/lifetime.js";
 import type { Loan } from "../session/loan.js";
+import { guardNesting } from "../session/nesting.js";
 import type { Rehearsal } from "../session/rehearsal.js";
 import type { Session } from "../session/session.js";
 import { translate, type SchemaPart } from "./failure.js";
 import type { PgPool } from "./pg-pool.js";
 import { identifier, sql, Statement } from "./statement.js";
-import type { Guard, InOrder, Store } from "./store.js";
+import type { Guard, InOrder, OutboxRow, PublishedEvent, Store } from "./store.js";
 
 export type Rows = readonly { value: string | null }[];
 
@@ -22,6 +23,8 @@ export type Rows = readonly { value: string | null }[];
 export interface Adapter<Tx> {
   /** Runs the statement, or throws `NotInTransactionError` without a round trip. */
   query(tx: Tx, statement: Statement): Promise<Rows>;
+  /** Tells an open transaction from a mock or a pool. */
+  isTransaction(tx: Tx): boolean;
   /** Gives the loan a connection in autocommit mode. */
   connect(loan: Loan): Promise<void>;
   /**
@@ -33,25 +36,29 @@ export interface Adapter<Tx> {
   guard?(tx: Tx, lifetime: Lifetime): Tx;
   /** The methods of `tx` that nest a transaction. */
   nestsWith?: string[];
+  /** Whether the ORM lets several nested transactions run at once. */
+  nestsConcurrently?: boolean;
   /** The pool underneath, if it can be reached. */
   pool?(): PgPool | undefined;
-  /** Overrides the size of `pool`. */
-  poolSize?(): number | undefined;
+  /** The ORM's own pool, if it does not use pg's. */
+  lender?(): Lender;
 }
 
-/** A `Message` as JSON holds it. */
-type Wire<T extends Message> = Omit<T, "aggregateSeq" | "payload"> & Record<"aggregateSeq" | "payload", string | null>;
-
-const MESSAGE_FIELDS = sql`'eventId', event_id, 'eventType', event_type, 'aggregateType', aggregate_type,
-  'aggregateId', aggregate_id, 'aggregateSeq', aggregate_seq::text, 'schemaVersion', schema_version,
-  'contentType', content_type`;
+/** An `OutboxRow` as JSON holds it. */
+type Wire = Omit<OutboxRow, "event"> &
+  Omit<PublishedEvent, "aggregateSeq" | "payload"> &
+  Record<"aggregateSeq" | "payload", string | null>;
 
 export class PostgresStore<Tx> implements Store<Tx> {
   readonly protocol: Protocol<Tx>;
   readonly #adapter: Adapter<Tx>;
   readonly #schema: Statement;
 
-  constructor(adapter: Adapter<Tx>, schema = "postbox") {
+  constructor(
+    adapter: Adapter<Tx>,
+    readonly strictness: Strictness,
+    schema = "postbox",
+  ) {
     this.#adapter = adapter;
     this.#schema = identifier(schema, '"');
     this.protocol = postgresProtocol(adapter, this.#schema);
@@ -140,27 +147,53 @@ export class PostgresStore<Tx> implements Store<Tx> {
     await session.commit([]);
   }
 
-  async published(tx: Tx): Promise<(Message & { destination: string | null })[]> {
+  async published(tx: Tx): Promise<PublishedEvent[]> {
+    return (await this.#readOutbox(tx, sql`txid = pg_current_xact_id()`)).map((row) => row.event);
+  }
+
+  async highestId(tx: Tx): Promise<string> {
     const statement = sql`
-      SELECT json_build_object(${MESSAGE_FIELDS}, 'destination', destination,
+      SELECT coalesce(max(id), 0)::text AS value
+      FROM ${this.#schema}.outbox`;
+    return valueOf((await this.#query(tx, "outbox", statement))[0]);
+  }
+
+  outboxAfter(tx: Tx, id: string): Promise<OutboxRow[]> {
+    return this.#readOutbox(tx, sql`id > ${id}::bigint`);
+  }
+
+  async #readOutbox(tx: Tx, condition: Statement): Promise<OutboxRow[]> {
+    const statement = sql`
+      SELECT json_build_object('id', id::text, 'eventId', event_id, 'eventType', event_type,
+        'aggregateType', aggregate_type, 'aggregateId', aggregate_id, 'aggregateSeq', aggregate_seq::text,
+        'schemaVersion', schema_version, 'contentType', content_type, 'destination', destination,
+        'delayMs', 1000 * greatest(extract(epoch FROM available_at) - extract(epoch FROM clock_timestamp()), 0),
         'headers', (SELECT coalesce(json_object_agg(h.key, h.value), '{}') FROM jsonb_each_text(headers::jsonb) h
                     WHERE h.value IS NOT NULL),
         'payload', encode(coalesce(convert_to(payload::text, 'UTF8'), payload_binary), 'base64'))::text AS value
-      FROM ${this.#schema}.outbox WHERE txid = pg_current_xact_id() ORDER BY id`;
-    return (await this.#query(tx, "outbox", statement)).map(messageOf<Message & { destination: string | null }>);
+      FROM ${this.#schema}.outbox
+      WHERE ${condition}
+      ORDER BY id`;
+    return (await this.#query(tx, "outbox", statement)).map(outboxRowOf);
+  }
+
+  isTransaction(tx: Tx): boolean {
+    return Boolean(tx) && this.#adapter.isTransaction(tx);
   }
 
   rehearsal(tx: Tx): Rehearsal<Tx> {
     const adapter = this.#adapter;
     return {
       handle: (lifetime) =>
-        guardIsolation(adapter, adapter.guard?.(tx, lifetime) ?? guardCalls(tx as Tx & object, lifetime)),
+        guardNesting(adapter, adapter.guard?.(tx, lifetime) ?? guardCalls(tx as Tx & object, lifetime), lifetime),
       run: (text) => adapter.query(tx, new Statement([text])),
       // A holdable cursor runs its query at the commit. This one fails without needing the queue's functions.
-      guard: (name) => `
-        DECLARE ${name} NO SCROLL CURSOR WITH HOLD FOR
-        SELECT current_setting('a handler must not commit its transaction')`,
-      check: (name) => `CLOSE ${name}`,
+      guard: {
+        begin: (name) => `
+          DECLARE ${name} NO SCROLL CURSOR WITH HOLD FOR
+          SELECT current_setting('a handler must not commit its transaction')`,
+        end: (name) => `CLOSE ${name}`,
+      },
     };
   }
 
@@ -201,11 +234,12 @@ function valueOf(row: Rows[number] | undefined): string {
   throw new PostboxError("the result of a statement lacks its column `value`; hint: let plugins pass raw results");
 }
 
-function messageOf<T extends Message>(row: Rows[number]): Omit<T, "aggregateSeq" | "payload"> & Message {
-  const wire = JSON.parse(valueOf(row)) as Wire<T> & Wire<Message>;
-  return {
+function outboxRowOf(row: Rows[number]): OutboxRow {
+  const { id, delayMs, ...wire } = JSON.parse(valueOf(row)) as Wire;
+  const event = {
     ...wire,
     aggregateSeq: wire.aggregateSeq === null ? null : BigInt(wire.aggregateSeq),
     payload: wire.payload === null ? null : Buffer.from(wire.payload, "base64"),
   };
+  return { id, delayMs, event };
 }

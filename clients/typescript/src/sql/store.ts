@@ -4,6 +4,7 @@ import { InvalidIdError } from "../core/errors.js";
 import type { Id, Message } from "../core/event.js";
 import { idText, seqOf, toEventId } from "../core/ids.js";
 import type { Row } from "../core/row.js";
+import type { Strictness } from "../core/strictness.js";
 import type { Protocol } from "../queue/protocol.js";
 import type { Rehearsal } from "../session/rehearsal.js";
 
@@ -24,6 +25,19 @@ export interface QueuedEvent extends Message {
   readonly topic: string;
   /** The number of earlier attempts that failed. */
   readonly attempts: number;
+}
+
+/** An event read back from the outbox. */
+export interface PublishedEvent extends Message {
+  /** The event's own destination, if it has one. */
+  readonly destination: string | null;
+}
+
+export interface OutboxRow {
+  id: string;
+  /** What is left of the event's delay, on the database's clock. */
+  delayMs: number;
+  event: PublishedEvent;
 }
 
 /** A checked `Position` of one consumer. */
@@ -55,7 +69,12 @@ export interface Store<Tx> {
   accept(tx: Tx, consumer: string, eventId: string): Promise<boolean>;
   acceptInOrder(tx: Tx, guard: Guard, eventId: string): Promise<InOrder>;
   acceptNewer(tx: Tx, guard: Guard): Promise<boolean>;
+  highestId(tx: Tx): Promise<string>;
+  outboxAfter(tx: Tx, id: string): Promise<OutboxRow[]>;
   rehearsal(tx: Tx): Rehearsal<Tx>;
 
+  /** Tells an open transaction from a mock or a pool, without a statement. */
+  isTransaction(tx: Tx): boolean;
+  readonly strictness: Strictness;
   readonly protocol: Protocol<Tx>;
 }

@@ -1,21 +1,24 @@
-// Runs one lease: begins its transaction, calls the handlers, and commits or records the failure.
+// Runs one lease: begins its transaction if it needs one, calls the handlers, and commits or records the failure.
 
 import { setTimeout as delay } from "node:timers/promises";
 import { Deferred } from "../core/deferred.js";
 import { PostboxError } from "../core/errors.js";
 import type { Lease } from "../queue/protocol.js";
+import type { Lifetime } from "../session/lifetime.js";
 import { abandon, CANCELLED_PROBE_MS_MAX, probe, type Session } from "../session/session.js";
 import { sqlstate, translate } from "../sql/failure.js";
 import type { QueuedEvent } from "../sql/store.js";
+import type { Settled } from "./held.js";
 import { endingOf, type Failure, isFatal } from "./outcome.js";
 import { PAUSE_MS_MIN, RECONNECT_MS_MAX, type Run } from "./run.js";
-import { shutdownReason, watch } from "./watchdog.js";
+import { LostError, shutdownReason } from "./watchdog.js";
 
 type Handled = { state: "returned" } | { state: "failed" | "cancelled"; error: unknown };
 
 export class Attempt<Tx> {
   readonly #run: Run<Tx>;
   readonly #lease: Lease;
+  readonly #hasTransaction: boolean;
   readonly #cancellation = new AbortController();
   /** The event whose handler started last. */
   #event: QueuedEvent | undefined;
@@ -23,16 +26,38 @@ export class Attempt<Tx> {
   constructor(run: Run<Tx>, lease: Lease) {
     this.#run = run;
     this.#lease = lease;
+    this.#hasTransaction = run.handlers.needsTransaction(lease.events[0]);
   }
 
-  /** Resolves when the lease has an outcome, whether or not its handler ever returns. */
-  async settle(): Promise<Failure | undefined> {
-    const failure = await this.#run.queue.withSession((session) => this.#apply(session));
-    if (failure) await this.#record(failure);
-    return failure;
+  /** Resolves when the lease has succeeded or failed, whether or not its handler ever returns. */
+  async apply(): Promise<Failure | undefined> {
+    if (!this.#hasTransaction) return this.#applyWithoutTransaction();
+
+    const turns = await this.#run.takeTurn();
+    if (!turns) return { error: shutdownReason(), transaction: "not begun" };
+
+    try {
+      return await this.#run.queue.withSession((session) => this.#applyIn(session));
+    } finally {
+      turns.giveBack();
+    }
   }
 
-  async #apply(session: Session<Tx>): Promise<Failure | undefined> {
+  async #applyWithoutTransaction(): Promise<Failure | undefined> {
+    if (!this.#run.watchdog.areLeasesSafe) {
+      return { error: new PostboxError("no heartbeat has renewed the lease"), transaction: "not begun" };
+    }
+
+    const handled = await this.#supervise();
+    if (handled.state === "returned") return undefined;
+
+    if (handled.state === "cancelled") this.#cancellation.abort(handled.error);
+    return { error: handled.error, transaction: "none" };
+  }
+
+  async #applyIn(session: Session<Tx>): Promise<Failure | undefined> {
+    session.lifetime.obey(this.#run.store.strictness, this.#warn);
+
     let tx: Tx;
     try {
       tx = await this.#run.queue.begin(session, this.#lease);
@@ -44,42 +69,44 @@ export class Attempt<Tx> {
     }
     if (this.#run.phase === "cancelling") return { error: shutdownReason(), transaction: "not begun" };
 
-    const handled = await this.#supervise(session, tx);
+    const handled = await this.#supervise(tx, session.lifetime);
     if (handled.state === "returned") return this.#commit(session);
     if (handled.state === "failed") return this.#rollBack(session, handled.error);
 
     this.#cancellation.abort(handled.error);
-    const found = await probe(session, CANCELLED_PROBE_MS_MAX);
+    const mustWait = handled.error instanceof LostError && session.hidesStatus;
+    const found = await probe(session, mustWait ? this.#run.settings.statementTimeoutMs : CANCELLED_PROBE_MS_MAX);
     return { error: handled.error, transaction: found === "ended" ? "ended" : "rolled back" };
   }
 
   /** Waits until the handlers have ended or must be cancelled. The handle dies at that moment. */
-  #supervise(session: Session<Tx>, tx: Tx): Promise<Handled> {
+  #supervise(tx?: Tx, lifetime?: Lifetime): Promise<Handled> {
     const handled = new Deferred<Handled>();
     const end = (result: Handled): void => {
-      session.lifetime.end();
+      lifetime?.end();
       unwatch();
       handled.resolve(result);
     };
-    const unwatch = watch(this.#run, this.#lease, {
-      warn: (message) => {
-        this.#run.warn(message, this.#event);
-      },
+    const unwatch = this.#run.watchdog.watch({
+      lease: this.#lease,
+      hasTransaction: this.#hasTransaction,
+      warn: this.#warn,
       cancel: (error) => {
         end({ state: "cancelled", error });
       },
     });
 
-    void this.#handleAll(session, tx).then(end);
+    void this.#handleAll(tx, lifetime).then(end);
     return handled.promise;
   }
 
-  async #handleAll(session: Session<Tx>, tx: Tx): Promise<Handled> {
+  async #handleAll(tx?: Tx, lifetime?: Lifetime): Promise<Handled> {
     try {
       for (const event of this.#lease.events) {
-        session.lifetime.check();
+        if (lifetime?.isOver || lifetime?.failure) break;
+
         this.#event = event;
-        await this.#run.handle(tx, event, this.#cancellation);
+        await this.#run.handlers.run(event, this.#cancellation, tx, lifetime);
       }
       return { state: "returned" };
     } catch (error) {
@@ -88,11 +115,13 @@ export class Attempt<Tx> {
   }
 
   async #commit(session: Session<Tx>): Promise<Failure | undefined> {
+    if (session.lifetime.failure) return this.#rollBack(session, session.lifetime.failure);
+
     try {
       const isIntact = await this.#run.queue.finish(session, this.#lease);
       session.release();
 
-      if (!isIntact) this.#run.warn("the handler committed by itself, so its writes were not atomic", this.#event);
+      if (!isIntact) this.#warn("the handler committed by itself, so its writes were not atomic");
       return undefined;
     } catch (cause) {
       const code = sqlstate(cause);
@@ -117,20 +146,37 @@ export class Attempt<Tx> {
     return { error: session.rolledBackBy ?? error, transaction: "rolled back" };
   }
 
-  /** Tries until the outcome is stored. Otherwise the event would run again, even if some of its writes have stayed. */
-  async #record(failure: Failure): Promise<void> {
+  /** Tries until a failure is stored. Otherwise the event would run again, even if some of its writes have stayed. */
+  async settle(failure: Failure | undefined): Promise<Settled> {
+    if (!failure) return this.#hasTransaction ? "recorded" : "done";
+
     const run = this.#run;
     const ending = endingOf(failure);
-    if (ending.outcome !== "deferred") run.report(failure.error, this.#event);
+    const failedAt = performance.now();
+    let mayLog = ending.kind !== "not_begun" && ending.kind !== "later";
 
     for (let pauseMs = PAUSE_MS_MIN; run.phase !== "ended"; pauseMs = Math.min(pauseMs * 2, RECONNECT_MS_MAX)) {
       try {
-        await run.queue.end(this.#lease, ending);
-        return;
+        const { outcome, note } = await run.queue.fail(this.#lease, ending);
+        if (mayLog && (outcome !== "deferred" || note)) run.report(failure.error, this.#event);
+        if (note) this.#warn(note);
+        return "recorded";
       } catch (error) {
+        if (mayLog) run.report(failure.error, this.#event);
+        mayLog = false;
         run.report(error);
       }
+
+      // Without a shutdown timeout, nothing else would end the worker during an outage.
+      if (run.isStopping && performance.now() - failedAt >= run.settings.statementTimeoutMs) break;
       await delay(pauseMs);
     }
+
+    this.#warn("could not record the failure before the shutdown, so the lease will expire");
+    return "unrecorded";
   }
+
+  readonly #warn = (message: string): void => {
+    this.#run.warn(message, this.#event);
+  };
 }

@@ -2,17 +2,17 @@
 
 import { DeadlineError } from "../core/deadline.js";
 import type { Declaration } from "../queue/declaration.js";
-import type { Lease } from "../queue/protocol.js";
-import { describe, errno, sqlstate } from "../sql/failure.js";
+import type { Lease, Reply } from "../queue/protocol.js";
+import { describe, sqlstate } from "../sql/failure.js";
 import { Attempt } from "./attempt.js";
-import { Held } from "./held.js";
+import { Held, type Settled } from "./held.js";
 import { type Failure, isFatal } from "./outcome.js";
 import { PAUSE_MS_MIN, RECONNECT_MS_MAX, type Run } from "./run.js";
 
 const HEARTBEAT_MS = 1_000;
-/** How often a worker on the queue's first version looks whether that has been migrated. */
-const MIGRATION_CHECK_MS = 60_000;
-/** The limit of `dispatch`. */
+/** A stopping worker tries for this long to report its last completions. */
+const LAST_TRIES_MS = 4_000;
+/** The limit of `dispatch_leases`. */
 const LEASES_MAX = 10_000;
 
 export type Until = "stopped" | "empty";
@@ -24,12 +24,12 @@ export class Dispatcher<Tx> {
   readonly #declaration: Declaration | undefined;
   #isDeclared = false;
   #answeredAt = performance.now();
-  /** When `dispatch` was last found missing, unless it exists. */
-  #missingAt: number | undefined;
   /** Whether the database may count leases as this worker's that it has dropped, or whose reply was lost. */
   #mustReturn = false;
   /** Since when every attempt has failed to begin its transaction. */
   #stalledAt: number | undefined;
+  /** Since when every call has failed. */
+  #failedAt: number | undefined;
   #isWoken = false;
   #endSleep: (() => void) | undefined;
 
@@ -48,14 +48,14 @@ export class Dispatcher<Tx> {
 
   /** Returns once the worker is stopping and holds no lease. */
   async work(): Promise<void> {
-    const run = this.#run;
     let pauseMs = PAUSE_MS_MIN;
 
-    while (run.phase !== "ended" && (!run.isStopping || this.#held.size > 0)) {
+    while (this.#hasWork()) {
       try {
         pauseMs = (await this.#step()) ? PAUSE_MS_MIN : Math.min(pauseMs * 2, this.#idleMsMax());
       } catch (error) {
         this.#mustReturn = true;
+        this.#failedAt ??= performance.now();
         this.#report(error);
         pauseMs = Math.min(pauseMs * 2, RECONNECT_MS_MAX);
       }
@@ -65,8 +65,27 @@ export class Dispatcher<Tx> {
       this.#isWoken = false;
     }
 
-    if (this.#missingAt !== undefined) return;
-    await run.queue.leave(this.#held.toJson(performance.now())).catch((error: unknown) => {
+    if (this.#run.phase !== "ended") await this.#leave();
+  }
+
+  #hasWork(): boolean {
+    if (this.#run.phase === "ended") return false;
+    if (!this.#run.isStopping || this.#held.size > 0) return true;
+
+    const now = performance.now();
+    return this.#held.done.size > 0 && now - (this.#failedAt ?? now) < LAST_TRIES_MS;
+  }
+
+  async #leave(): Promise<void> {
+    const run = this.#run;
+    const held = this.#held.ages(performance.now());
+
+    for (const { id, events } of this.#held.done.values()) {
+      held[id] = 0;
+      run.warn("could not record that the handler has succeeded, so it will run again", events[0]);
+    }
+
+    await run.queue.leave(held).catch((error: unknown) => {
       if (!run.failure) run.warn(`could not leave the queue, so the worker's leases will expire: ${describe(error)}`);
     });
   }
@@ -94,52 +113,39 @@ export class Dispatcher<Tx> {
 
     const mayTake = !this.#mustReturn && !run.isStopping;
     const wanted = mayTake ? Math.min(this.#held.wanted(now), LEASES_MAX) : 0;
-    if (wanted === 0 && !this.#mustReturn && now - this.#answeredAt < HEARTBEAT_MS) return false;
+    const isDue = this.#mustReturn || this.#held.mustReport || now - this.#answeredAt >= HEARTBEAT_MS;
+    if (wanted === 0 && !isDue) return false;
 
-    const wasIdle = mayTake && this.#held.size === 0;
-    const leases = await this.#take(wanted);
+    const isIdle = mayTake && this.#held.size === 0;
+    const { leases, isDrained } = await this.#dispatch(wanted, isIdle && this.#until === "empty");
     this.#answeredAt = performance.now();
+    this.#failedAt = undefined;
     this.#mustReturn = false;
 
     this.#held.add(leases, this.#answeredAt);
     this.#fillSlots();
-    if (leases.length > 0) return true;
 
-    if (this.#until === "empty" && wasIdle && (this.#missingAt !== undefined || (await run.queue.isDrained()))) {
-      run.stop();
-    }
-    return false;
+    // The queue's first version gives one lease per call.
+    if (leases[0]?.version === "first") this.wake();
+    if (isDrained) run.stop();
+    return leases.length > 0;
   }
 
-  async #take(wanted: number): Promise<Lease[]> {
-    const run = this.#run;
+  async #dispatch(max: number, untilEmpty: boolean): Promise<Reply> {
+    const { queue, watchdog, handlers } = this.#run;
     if (this.#declaration && !this.#isDeclared) {
-      await run.queue.declare(this.#declaration);
+      await queue.declare(this.#declaration);
       this.#isDeclared = true;
     }
 
     const now = performance.now();
-    if (this.#missingAt === undefined || now - this.#missingAt >= MIGRATION_CHECK_MS) {
-      try {
-        const leases = await run.queue.dispatch(this.#held.toJson(now), wanted);
-        this.#missingAt = undefined;
-        return leases;
-      } catch (error) {
-        if (sqlstate(error) !== "42883" && errno(error) !== 1305) throw error;
-      }
+    const done = [...this.#held.done.keys()];
+    const report = { held: this.#held.ages(now), max, done, untilEmpty, ...watchdog.due(now) };
+    const reply = await queue.dispatch(report, handlers.hasAnyWithoutTransaction);
 
-      if (this.#missingAt === undefined) {
-        run.warn("the queue cannot notice a handler that ends its transaction; hint: run `postbox migrate`");
-      }
-      this.#missingAt = now;
-    }
-
-    // The first version cannot return a lease, so nothing is taken ahead.
-    if (run.isStopping || this.#held.size >= run.settings.concurrency) return [];
-
-    const leases = await run.queue.take();
-    if (leases.length > 0) this.wake();
-    return leases;
+    for (const id of done) this.#held.done.delete(id);
+    watchdog.accept(reply, now);
+    return reply;
   }
 
   #fillSlots(): void {
@@ -151,13 +157,18 @@ export class Dispatcher<Tx> {
   }
 
   async #occupySlot(lease: Lease): Promise<void> {
+    const attempt = new Attempt(this.#run, lease);
+    let settled: Settled = "unrecorded";
+
     try {
-      this.#checkProgress(await new Attempt(this.#run, lease).settle());
+      const failure = await attempt.apply();
+      settled = await attempt.settle(failure);
+      this.#checkProgress(failure);
     } catch (error) {
       this.#run.fail(error);
     }
 
-    this.#held.finish(lease, performance.now());
+    this.#held.finish(lease, settled, performance.now());
     this.#fillSlots();
     this.wake();
   }
@@ -179,6 +190,8 @@ export class Dispatcher<Tx> {
 
   #report(error: unknown): void {
     const run = this.#run;
+    if (run.phase === "ended") return;
+
     const isPoolBusy = error instanceof DeadlineError && error.awaited === "connection" && this.#held.size > 0;
 
     const isRemoved = this.#isDeclared && sqlstate(error) === "PB011";

@@ -1,6 +1,6 @@
 // The leases that a worker holds, and how many more it wants. This module has no clock and no I/O.
 
-import type { Lease } from "../queue/protocol.js";
+import type { Lease, Report } from "../queue/protocol.js";
 
 /** A worker takes as many leases ahead as it has finished in this time, so slow handlers get none. */
 const AHEAD_WINDOW_MS = 100;
@@ -8,8 +8,15 @@ const AHEAD_MAX = 64;
 /** A lease that has waited this long for a slot goes back to the queue, where other workers can take it. */
 const WAIT_MS_MAX = 500;
 
+/** The database has the lease's outcome, or has yet to hear of its success, or could not be told of its failure. */
+export type Settled = "recorded" | "done" | "unrecorded";
+
 export class Held {
+  /** The leases that have succeeded without a transaction, until a call has reported them. */
+  readonly done: Map<string, Lease> = new Map();
+
   readonly #concurrency: number;
+  readonly #unrecorded: string[] = [];
   readonly #running = new Map<string, number>();
   readonly #finishedAt: number[] = [];
   #waiting: { lease: Lease; since: number }[] = [];
@@ -20,6 +27,11 @@ export class Held {
 
   get size(): number {
     return this.#waiting.length + this.#running.size;
+  }
+
+  /** While leases wait, the next call is near, and further completions can share it. */
+  get mustReport(): boolean {
+    return this.done.size > 0 && this.#waiting.length === 0;
   }
 
   /** When the oldest waiting lease must be dropped. */
@@ -35,14 +47,17 @@ export class Held {
   start(isStopping: boolean, now: number): Lease | undefined {
     const lease = this.#waiting[0]?.lease;
     if (!lease || this.#running.size >= this.#concurrency) return undefined;
-    if (isStopping && lease.version === "guarded") return undefined;
+    if (isStopping && lease.version !== "first") return undefined;
 
     this.#waiting.shift();
     this.#running.set(lease.id, now);
     return lease;
   }
 
-  finish(lease: Lease, now: number): void {
+  finish(lease: Lease, settled: Settled, now: number): void {
+    if (settled === "done") this.done.set(lease.id, lease);
+    if (settled === "unrecorded") this.#unrecorded.push(lease.id);
+
     this.#running.delete(lease.id);
     if (this.#finishedAt.push(now) > AHEAD_MAX) this.#finishedAt.shift();
   }
@@ -59,11 +74,12 @@ export class Held {
     return this.#waiting.length > allowance / 2 ? 0 : this.#concurrency + allowance - this.size;
   }
 
-  /** The argument `held` of `dispatch`. */
-  toJson(now: number): string {
-    const held: Record<string, number | null> = {};
+  /** The argument `held` of `dispatch_leases`. */
+  ages(now: number): Report["held"] {
+    const held: Report["held"] = {};
+    for (const id of this.#unrecorded) held[id] = 0;
     for (const { lease } of this.#waiting) held[lease.id] = null;
     for (const [id, since] of this.#running) held[id] = Math.round(now - since);
-    return JSON.stringify(held);
+    return held;
   }
 }

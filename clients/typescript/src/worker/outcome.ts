@@ -1,11 +1,9 @@
-// Decides what an error means for its lease and for the worker.
+// Describes a lease's failure for the database, which decides the outcome, and tells which errors end the worker.
 
 import { PermanentError, PostboxError, TryLater } from "../core/errors.js";
 import type { Ending } from "../queue/protocol.js";
-import { describe, errno, isConflict, rollsBack, sqlstate } from "../sql/failure.js";
+import { conflictOf, describe, errno, sqlstate } from "../sql/failure.js";
 
-/** The wait after a failure that is not the event's fault. */
-const CONFLICT_DELAY_MS = 20;
 /** The longest delay that the queue accepts. */
 const DELAY_MS_MAX = 30 * 86_400_000;
 /** The queue stores no more of an error. */
@@ -18,19 +16,32 @@ export class UnhandledError extends PostboxError {}
 export interface Failure {
   error: unknown;
   /** `ended` means that the handler has ended the transaction, so some of its writes may have stayed. */
-  transaction: "not begun" | "rolled back" | "ended";
+  transaction: "not begun" | "rolled back" | "ended" | "none";
 }
 
-export function endingOf({ error, transaction }: Failure): Ending {
-  const reason = describe(error).slice(0, REASON_CHARS_MAX).replaceAll("\0", "\\0");
-  const ending = (outcome: Ending["outcome"], delayMs = 0): Ending => ({ outcome, reason, delayMs });
+export function endingOf(failure: Failure): Ending {
+  const { error, transaction } = failure;
+  const kind = kindOf(failure);
+  // In the other cases, a conflict among the causes must not lead to an immediate retry.
+  const cause = transaction === "rolled back" && kind !== "later" ? error : undefined;
 
-  if (transaction === "not begun") return ending("deferred", CONFLICT_DELAY_MS);
-  if (transaction === "ended") return ending("ended");
-  if (error instanceof TryLater) return ending("deferred", Math.min(error.delayMs, DELAY_MS_MAX));
-  if (isConflict(error) || rollsBack(error) || isOptimisticLock(error)) return ending("deferred", CONFLICT_DELAY_MS);
-  if (error instanceof PermanentError) return ending("dead");
-  return ending(error instanceof UnhandledError ? "unhandled" : "failed");
+  return {
+    kind,
+    code: conflictOf(cause) ?? sqlstate(cause) ?? "",
+    number: Number(errno(cause)) || 0,
+    reason: describe(error).slice(0, REASON_CHARS_MAX).replaceAll("\0", "\\0"),
+    delayMs: error instanceof TryLater ? Math.min(error.delayMs, DELAY_MS_MAX) : 0,
+  };
+}
+
+function kindOf({ error, transaction }: Failure): Ending["kind"] {
+  if (transaction === "not begun") return "not_begun";
+  if (transaction === "ended") return "ended";
+  if (error instanceof TryLater) return "later";
+  if (error instanceof PermanentError) return "permanent";
+  if (error instanceof UnhandledError) return "unhandled";
+  if (transaction === "none") return "external";
+  return isOptimisticLock(error) ? "stale" : "error";
 }
 
 /** Only TypeORM has such an error. */

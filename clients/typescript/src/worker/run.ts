@@ -1,11 +1,13 @@
 // What the dispatcher and the attempts of a running worker share: the phase, the log and the shutdown's timers.
 
 import { Deferred } from "../core/deferred.js";
-import type { Protocol } from "../queue/protocol.js";
 import { Queue } from "../queue/queue.js";
 import { describeWithStack } from "../sql/failure.js";
-import type { QueuedEvent } from "../sql/store.js";
+import type { QueuedEvent, Store } from "../sql/store.js";
+import type { Handlers } from "./handlers.js";
 import type { Settings } from "./settings.js";
+import { type Turns, turnsOf } from "./turns.js";
+import { Watchdog } from "./watchdog.js";
 
 /** The wait after an empty or failed call doubles from this. */
 export const PAUSE_MS_MIN = 10;
@@ -16,8 +18,7 @@ const CLEANUP_MS_MAX = 5_000;
 
 export class Run<Tx> {
   readonly queue: Queue<Tx>;
-  /** Each of these cancels one running handler at the shutdown's deadline. */
-  readonly cancellers: Set<() => void> = new Set();
+  readonly watchdog: Watchdog;
   readonly stopping: Deferred = new Deferred();
   /** Resolves when the worker must not wait for the database any longer. */
   readonly overdue: Deferred = new Deferred();
@@ -26,13 +27,28 @@ export class Run<Tx> {
   failure: { error: unknown } | undefined;
 
   #timer: NodeJS.Timeout | undefined;
+  #hasWaitedForTurn = false;
 
   constructor(
-    protocol: Protocol<Tx>,
+    readonly store: Store<Tx>,
     readonly settings: Settings,
-    readonly handle: (tx: Tx, event: QueuedEvent, cancellation: AbortController) => Promise<void>,
+    readonly handlers: Handlers<Tx>,
   ) {
-    this.queue = new Queue(protocol, settings);
+    this.queue = new Queue(store.protocol, settings, this.warn.bind(this));
+    this.watchdog = new Watchdog(settings);
+  }
+
+  /** Returns what the turn must be given back to, or nothing if the worker stops first. */
+  async takeTurn(): Promise<Turns | undefined> {
+    const turns = turnsOf(this.store.protocol.lender());
+    if (turns.tryTake()) return turns;
+
+    if (!this.#hasWaitedForTurn) {
+      this.warn("handlers wait for the pool; hint: allow one connection more than the concurrency of all its workers");
+    }
+    this.#hasWaitedForTurn = true;
+
+    return !this.isStopping && (await turns.wait(this)) ? turns : undefined;
   }
 
   get isStopping(): boolean {
@@ -44,12 +60,15 @@ export class Run<Tx> {
 
     this.phase = "stopping";
     this.stopping.resolve();
-    this.#timer = setTimeout(this.#cancel, this.settings.shutdownTimeoutMs);
+    if (this.#hasWaitedForTurn) turnsOf(this.store.protocol.lender()).withdraw(this);
+
+    const { shutdownTimeoutMs } = this.settings;
+    if (shutdownTimeoutMs < Infinity) this.#timer = setTimeout(this.#cancel, shutdownTimeoutMs);
   };
 
   readonly #cancel = (): void => {
     this.phase = "cancelling";
-    for (const cancel of this.cancellers) cancel();
+    this.watchdog.shutDown();
 
     this.#timer = setTimeout(() => {
       this.warn("the database did not answer during the shutdown; the worker's leases will expire");
@@ -60,6 +79,7 @@ export class Run<Tx> {
   end(): void {
     this.phase = "ended";
     clearTimeout(this.#timer);
+    this.watchdog.close();
     this.queue.close();
   }
 
@@ -73,7 +93,7 @@ export class Run<Tx> {
   }
 
   report(error: unknown, event?: QueuedEvent): void {
-    this.#notify(this.settings.onError, error, event);
+    if (this.phase !== "ended") this.#notify(this.settings.onError, error, event);
   }
 
   warn(message: string, event?: QueuedEvent): void {
@@ -82,7 +102,7 @@ export class Run<Tx> {
 
   #notify<T>(callback: (subject: T, event?: QueuedEvent) => void, subject: T, event?: QueuedEvent): void {
     try {
-      if (this.phase !== "ended") callback(subject, event);
+      callback(subject, event);
     } catch (error) {
       this.fail(error);
     }

@@ -15,7 +15,7 @@ export interface WorkerOptions {
   declare?: boolean | undefined;
   /** The consumer's retry policy. It needs `declare`. */
   retry?: RetryPolicy | undefined;
-  /** How many transactions run at once. The default is 1. The pool needs a connection for each, and a spare one. */
+  /** How many handlers run at once. The default is 1. The pool needs a connection per transaction, and a spare one. */
   concurrency?: number | undefined;
   /**
    * How many events share a transaction, up to 10,000. The default is 1. A batch is faster, but its slowest event
@@ -34,7 +34,7 @@ export interface WorkerOptions {
   warnAfterMs?: number | undefined;
   /** Limits each of the worker's own statements, and its wait for a connection. The default is 30,000. */
   statementTimeoutMs?: number | undefined;
-  /** How long a stopping worker waits before it cancels its handlers, which uses no attempt. The default is 20,000. */
+  /** How long a stopping worker waits before it cancels its handlers, which uses no attempt. By default, for ever. */
   shutdownTimeoutMs?: number | undefined;
   /**
    * Gets each error that the worker survives, with the event if its handler had started. The default writes to
@@ -45,9 +45,12 @@ export interface WorkerOptions {
   onWarning?: ((message: string, event?: QueuedEvent) => void) | undefined;
 }
 
-export type Settings = { [Name in keyof WorkerOptions]-?: NonNullable<WorkerOptions[Name]> } & { consumer: string };
+export type Settings = { [Name in keyof WorkerOptions]-?: NonNullable<WorkerOptions[Name]> } & {
+  consumer: string;
+  strict: boolean;
+};
 
-export function toSettings(consumer: string, options: WorkerOptions): Settings {
+export function toSettings(consumer: string, options: WorkerOptions, strict: boolean): Settings {
   if (options.retry && !options.declare) {
     throw new TypeError("only a worker that declares its consumer can set `retry`; hint: add `declare: true`");
   }
@@ -65,6 +68,7 @@ export function toSettings(consumer: string, options: WorkerOptions): Settings {
 
   return {
     consumer,
+    strict,
     declare: options.declare ?? false,
     retry: options.retry ?? {},
     concurrency: inRange("concurrency", options.concurrency ?? 1, 1, 10_000),
@@ -72,13 +76,17 @@ export function toSettings(consumer: string, options: WorkerOptions): Settings {
     pollIntervalMs: inRange("pollIntervalMs", options.pollIntervalMs ?? 500, 10),
     listen: options.listen ?? true,
     name: options.name ?? `${hostname()}:${process.pid}`,
-    timeoutMs: options.timeoutMs === undefined ? Infinity : inRange("timeoutMs", options.timeoutMs, 1),
+    timeoutMs: limit("timeoutMs", options.timeoutMs, 1),
     warnAfterMs: inRange("warnAfterMs", options.warnAfterMs ?? 60_000, 1),
     statementTimeoutMs: inRange("statementTimeoutMs", options.statementTimeoutMs ?? STATEMENT_TIMEOUT_MS, 1),
-    shutdownTimeoutMs: inRange("shutdownTimeoutMs", options.shutdownTimeoutMs ?? 20_000, 0),
+    shutdownTimeoutMs: limit("shutdownTimeoutMs", options.shutdownTimeoutMs, 0),
     onError: options.onError ?? logError,
     onWarning: options.onWarning ?? logWarning,
   };
+}
+
+function limit(name: string, ms: number | undefined, min: number): number {
+  return ms === undefined ? Infinity : inRange(name, ms, min);
 }
 
 function inRange(name: string, value: number, min: number, max = TIMER_MS_MAX): number {

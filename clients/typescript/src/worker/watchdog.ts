@@ -1,13 +1,20 @@
-// Watches the running handlers of one lease, and tells when they must be cancelled.
+// Watches a worker's running handlers, and tells when they must be cancelled.
 
+import { TIMER_MS_MAX } from "../core/deadline.js";
 import { PostboxError, TryLater } from "../core/errors.js";
-import type { Lease } from "../queue/protocol.js";
-import type { Run } from "./run.js";
+import type { Lease, Reply, Report } from "../queue/protocol.js";
+import type { Settings } from "./settings.js";
 
-/** How often the worker looks whether a long handler still has its transaction. */
-const CHECK_INTERVAL_MS = 2_000;
+/** The database is asked about the handlers that have run for this long. */
+const CHECK_AFTER_MS = 2_000;
+/** This is just below the heartbeat's interval, so that each heartbeat asks. */
+const CHECK_INTERVAL_MS = 900;
+
+export class LostError extends PostboxError {}
 
 export interface Watched {
+  lease: Lease;
+  hasTransaction: boolean;
   warn(message: string): void;
   cancel(reason: Error): void;
 }
@@ -16,41 +23,93 @@ export function shutdownReason(): Error {
   return new TryLater(0, "the worker shut down before the handler returned");
 }
 
-/** Returns the function that ends the watch. */
-export function watch<Tx>(run: Run<Tx>, lease: Lease, watched: Watched): () => void {
-  const { timeoutMs, warnAfterMs } = run.settings;
-  let isWatching = true;
+export class Watchdog {
+  readonly #settings: Settings;
+  /** When each running handler began. */
+  readonly #running = new Map<Watched, number>();
+  #checkedAt = 0;
+  #safeUntil = 0;
+  #expiry: NodeJS.Timeout | undefined;
 
-  function warn(): void {
-    watched.warn(`the handler is still running after ${warnAfterMs} ms`);
+  constructor(settings: Settings) {
+    this.#settings = settings;
   }
 
-  function timeOut(): void {
-    watched.cancel(new PostboxError(`the handler exceeded its timeout of ${timeoutMs} ms`));
+  /** Whether no other worker can take a lease that only the heartbeats hold. */
+  get areLeasesSafe(): boolean {
+    return performance.now() < this.#safeUntil;
   }
 
-  function shutDown(): void {
-    watched.warn("the shutdown's deadline has passed, so the handler is cancelled");
-    watched.cancel(shutdownReason());
+  /** Returns the function that ends the watch. */
+  watch(watched: Watched): () => void {
+    const { timeoutMs, warnAfterMs } = this.#settings;
+
+    function warn(): void {
+      watched.warn(`the handler is still running after ${warnAfterMs} ms`);
+    }
+
+    function timeOut(): void {
+      watched.cancel(new PostboxError(`the handler exceeded its timeout of ${timeoutMs} ms`));
+    }
+
+    const warning = setTimeout(warn, warnAfterMs);
+    const timeout = timeoutMs < Infinity ? setTimeout(timeOut, timeoutMs) : undefined;
+    this.#running.set(watched, performance.now());
+
+    return () => {
+      this.#running.delete(watched);
+      clearTimeout(warning);
+      clearTimeout(timeout);
+    };
   }
 
-  async function check(): Promise<void> {
-    // The dispatcher reports an outage.
-    const isLost = await run.queue.isLost(lease).catch(() => false);
-    if (!isWatching) return;
+  /** Returns the leases that the next call should check. */
+  due(now: number): Pick<Report, "withTransaction" | "withoutTransaction"> {
+    const due = { withTransaction: [] as string[], withoutTransaction: [] as string[] };
+    if (now - this.#checkedAt < CHECK_INTERVAL_MS) return due;
+    this.#checkedAt = now;
 
-    if (isLost) watched.cancel(new PostboxError("the handler has lost its transaction"));
-    else checking?.refresh();
+    for (const [{ lease, hasTransaction }, since] of this.#running) {
+      const list = hasTransaction ? due.withTransaction : due.withoutTransaction;
+      if (now - since >= CHECK_AFTER_MS && lease.version !== "first") list.push(lease.id);
+    }
+    return due;
   }
 
-  const warning = setTimeout(warn, warnAfterMs);
-  const timeout = timeoutMs < Infinity ? setTimeout(timeOut, timeoutMs) : undefined;
-  const checking = lease.version === "guarded" ? setTimeout(() => void check(), CHECK_INTERVAL_MS) : undefined;
-  run.cancellers.add(shutDown);
+  /** Takes the reply to a call that began at `calledAt`. */
+  accept({ lost, leaseMs }: Reply, calledAt: number): void {
+    this.#safeUntil = calledAt + leaseMs;
+    const safeMs = Math.max(this.#safeUntil - performance.now(), 0);
+    clearTimeout(this.#expiry);
+    this.#expiry = setTimeout(this.#expire, Math.min(safeMs, TIMER_MS_MAX)).unref();
 
-  return () => {
-    isWatching = false;
-    run.cancellers.delete(shutDown);
-    for (const timer of [warning, timeout, checking]) clearTimeout(timer);
+    for (const watched of this.#running.keys()) {
+      if (!lost.includes(watched.lease.id)) continue;
+
+      if (watched.hasTransaction) watched.cancel(new LostError("the handler has lost its transaction"));
+      else postpone(watched, "the lease has ended");
+    }
+  }
+
+  shutDown(): void {
+    for (const watched of this.#running.keys()) {
+      watched.warn("the shutdown's deadline has passed, so the handler is cancelled");
+      watched.cancel(shutdownReason());
+    }
+  }
+
+  close(): void {
+    clearTimeout(this.#expiry);
+  }
+
+  readonly #expire = (): void => {
+    for (const watched of this.#running.keys()) {
+      if (!watched.hasTransaction) postpone(watched, "no heartbeat has renewed the lease");
+    }
   };
+}
+
+function postpone(watched: Watched, reason: string): void {
+  watched.warn(`${reason}, so the handler is cancelled`);
+  watched.cancel(new TryLater(0, reason));
 }

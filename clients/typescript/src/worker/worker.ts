@@ -1,19 +1,15 @@
 // The public face of a worker: its handlers and its middleware. `dispatcher.ts` runs it.
 
-import { continueContext } from "../core/context.js";
 import type { EventDefinition } from "../core/event.js";
 import type { Declaration } from "../queue/declaration.js";
+import { Lifetime } from "../session/lifetime.js";
 import { rehearse } from "../session/rehearsal.js";
 import type { QueuedEvent, Store } from "../sql/store.js";
 import { Dispatcher, type Until } from "./dispatcher.js";
-import { type Middleware, runChain } from "./middleware.js";
-import { UnhandledError } from "./outcome.js";
+import { Handlers, type Registration, type Route } from "./handlers.js";
+import type { Middleware } from "./middleware.js";
 import { Run } from "./run.js";
 import { type Settings, toSettings, type WorkerOptions } from "./settings.js";
-import { telemetry } from "./telemetry.js";
-
-const UNHANDLED_HINT =
-  "add one, or ignore other types with the worker's option `declare: true`, and retry the event if it is dead";
 
 /**
  * Applies an event in the transaction `tx`, which the worker commits. Returning counts as applied, so await all work.
@@ -22,27 +18,27 @@ const UNHANDLED_HINT =
  */
 export type Handler<Tx, Event = QueuedEvent> = (tx: Tx, event: Event) => PromiseLike<unknown>;
 
+type Typed<Data> = QueuedEvent & { readonly data: Data };
+type HandlerWithoutTransaction<Event = QueuedEvent> = (event: Event) => PromiseLike<unknown>;
+
 /** Applies the events in one consumer's receive queue. Run any number of workers, in any number of processes. */
 export class Worker<Tx> {
-  readonly #store: Store<Tx>;
+  /** @internal */
+  readonly store: Store<Tx>;
+  /** @internal */
+  readonly handlers: Handlers<Tx>;
   readonly #settings: Settings;
-  readonly #middleware: Middleware<Tx>[] = [];
-  readonly #handlers = new Map<string, Handler<Tx>>();
-  readonly #eventTypes = new Set<string>();
-  #fallback: Handler<Tx> | undefined;
   #activeRuns = 0;
 
   /** @internal */
   constructor(store: Store<Tx>, consumer: string, options: WorkerOptions) {
-    this.#store = store;
-    this.#settings = toSettings(consumer, options);
-
-    const builtIn = telemetry(consumer);
-    if (builtIn) this.use(builtIn);
+    this.store = store;
+    this.handlers = new Handlers(store.protocol, consumer);
+    this.#settings = toSettings(consumer, options, store.strictness.isStrict);
   }
 
   /**
-   * Adds middleware around all handlers. The first one added is the outermost.
+   * Adds middleware around all handlers that have a transaction. The first one added is the outermost.
    *
    * @example
    * worker.use(async (tx, event, next) => {
@@ -51,18 +47,15 @@ export class Worker<Tx> {
    * });
    */
   use(middleware: Middleware<Tx>): this {
-    this.#middleware.push(middleware);
+    this.handlers.use(middleware);
     return this;
   }
 
   /** Registers the handler of a defined event. `event.data` is validated, and an event that does not fit fails. */
-  on<Data>(definition: EventDefinition<never, Data>, handler: Handler<Tx, QueuedEvent & { readonly data: Data }>): this;
+  on<Data>(definition: EventDefinition<never, Data>, handler: Handler<Tx, Typed<Data>>): this;
   /** Registers the handler of an event type and schema version with any payload. */
   on(eventType: string, schemaVersion: number, handler: Handler<Tx>): this;
-  on<Data>(
-    ...args:
-      [EventDefinition<never, Data>, Handler<Tx, QueuedEvent & { readonly data: Data }>] | [string, number, Handler<Tx>]
-  ): this {
+  on<Data>(...args: [EventDefinition<never, Data>, Handler<Tx, Typed<Data>>] | [string, number, Handler<Tx>]): this {
     if (args.length === 2) {
       const [definition, handler] = args;
       return this.on(definition.eventType, definition.schemaVersion, async (tx, event) =>
@@ -70,12 +63,36 @@ export class Worker<Tx> {
       );
     }
     const [eventType, schemaVersion, handler] = args;
-    const key = keyOf({ eventType, schemaVersion });
-    if (this.#handlers.has(key)) throw new TypeError(`${key} already has a handler`);
-    this.#checkUndeclared();
-    this.#handlers.set(key, handler);
-    this.#eventTypes.add(eventType);
-    return this;
+    return this.#add({ eventType, schemaVersion }, { hasTransaction: true, handler });
+  }
+
+  /**
+   * Registers a handler for mail or another external call. It holds no connection, and runs at least once, in order per
+   * aggregate. Pass `eventId` as the call's idempotency key. The worker's `batch` must be 1.
+   *
+   * @example
+   * worker.onWithoutTransaction(OrderPlaced, ({ eventId, data }) => sendMail(data, { idempotencyKey: eventId }));
+   */
+  onWithoutTransaction<Data>(
+    definition: EventDefinition<never, Data>,
+    handler: HandlerWithoutTransaction<Typed<Data>>,
+  ): this;
+  /** Registers such a handler for an event type and schema version with any payload. */
+  onWithoutTransaction(eventType: string, schemaVersion: number, handler: HandlerWithoutTransaction): this;
+  onWithoutTransaction<Data>(
+    ...args:
+      | [EventDefinition<never, Data>, HandlerWithoutTransaction<Typed<Data>>]
+      | [string, number, HandlerWithoutTransaction]
+  ): this {
+    if (args.length === 2) {
+      const [definition, handler] = args;
+      return this.onWithoutTransaction(definition.eventType, definition.schemaVersion, async (event) =>
+        handler({ ...event, data: await definition.parse(event) }),
+      );
+    }
+
+    const [eventType, schemaVersion, handler] = args;
+    return this.#add({ eventType, schemaVersion }, { hasTransaction: false, handler: (_, event) => handler(event) });
   }
 
   /**
@@ -83,15 +100,17 @@ export class Worker<Tx> {
    * option `declare`. It never gets an unknown version of a type that has a handler.
    */
   fallback(handler: Handler<Tx>): this {
-    if (this.#fallback) throw new TypeError("the worker already has a fallback handler");
-    this.#checkUndeclared();
-    this.#fallback = handler;
-    return this;
+    return this.#add("fallback", { hasTransaction: true, handler });
+  }
+
+  /** Registers a fallback that runs as the handlers of {@link onWithoutTransaction} do. */
+  fallbackWithoutTransaction(handler: HandlerWithoutTransaction): this {
+    return this.#add("fallback", { hasTransaction: false, handler: (_, event) => handler(event) });
   }
 
   /**
-   * Applies events until `signal` aborts, and then gives the running handlers `shutdownTimeoutMs` to finish. It waits
-   * out a database outage.
+   * Applies events until `signal` aborts, and then lets the running handlers finish, for at most `shutdownTimeoutMs`.
+   * It waits out a database outage.
    *
    * @throws If the queue, the consumer or a privilege is missing, or if the declaration is invalid.
    */
@@ -110,18 +129,24 @@ export class Worker<Tx> {
 
   /** @internal */
   rehearse(tx: Tx, event: QueuedEvent): Promise<void> {
-    return rehearse(this.#store.rehearsal(tx), (handle) => this.#handle(handle, event, new AbortController()));
+    const lifetime = new Lifetime();
+    lifetime.obey(this.store.strictness, (message) => {
+      this.#settings.onWarning(message, event);
+    });
+
+    const work = (handle: Tx): Promise<void> => this.handlers.run(event, new AbortController(), handle, lifetime);
+    return rehearse(this.store.rehearsal(tx), lifetime, work);
   }
 
   async #run(until: Until, signal: AbortSignal | undefined): Promise<void> {
-    if (this.#handlers.size === 0 && !this.#fallback) {
+    if (this.handlers.eventTypes?.length === 0) {
       throw new TypeError("the worker has no handler, so every event would become dead; hint: call on() before run()");
     }
     if (signal?.aborted) return;
 
-    const { protocol } = this.#store;
+    const { protocol } = this.store;
     const { consumer, listen } = this.#settings;
-    const run = new Run(protocol, this.#settings, this.#handle);
+    const run = new Run(this.store, this.#settings, this.handlers);
     const dispatcher = new Dispatcher(run, until, this.#declaration());
     signal?.addEventListener("abort", run.stop);
     this.#checkPool(run);
@@ -141,36 +166,32 @@ export class Worker<Tx> {
 
   #declaration(): Declaration | undefined {
     if (!this.#settings.declare) return undefined;
-    return { eventTypes: this.#fallback ? null : [...this.#eventTypes].sort(), retry: this.#settings.retry };
+    return { eventTypes: this.handlers.eventTypes, retry: this.#settings.retry };
   }
 
-  #checkUndeclared(): void {
-    if (this.#settings.declare && this.#activeRuns > 0) {
+  #add(route: Route | "fallback", registration: Registration<Tx>): this {
+    const { declare, batch } = this.#settings;
+    if (declare && this.#activeRuns > 0) {
       throw new TypeError("the worker has already declared its event types; hint: add all handlers before run()");
     }
+    if (batch > 1 && !registration.hasTransaction) {
+      throw new TypeError(`a handler without a transaction cannot run in a batch of ${batch}; hint: remove \`batch\``);
+    }
+
+    this.handlers.add(route, registration);
+    return this;
   }
 
   #checkPool(run: Run<Tx>): void {
-    const size = this.#store.protocol.poolSize();
-    const needed = this.#settings.concurrency + 1;
+    const lender = this.store.protocol.lender();
 
-    if (size === "hidden") {
-      run.warn("the worker cannot close a connection that hangs; hint: pass the option `pool` to createPostbox");
-    } else if (size !== undefined && size < needed) {
-      run.warn(`the pool's size is ${size}, so heartbeats wait for handlers; hint: allow ${needed} connections`);
+    if (!lender) {
+      run.warn(
+        "the worker can neither close a connection that hangs nor notice a write beside a transaction; " +
+          "hint: pass the option `pool` to createPostbox",
+      );
+    } else if (lender.size === 1) {
+      run.warn("the pool's size is 1, so heartbeats wait for handlers; hint: allow 2 connections or more");
     }
   }
-
-  readonly #handle = (tx: Tx, event: QueuedEvent, cancellation: AbortController): Promise<void> => {
-    const handler = this.#eventTypes.has(event.eventType) ? this.#handlers.get(keyOf(event)) : this.#fallback;
-    if (!handler) {
-      return Promise.reject(new UnhandledError(`${keyOf(event)} has no handler; hint: ${UNHANDLED_HINT}`));
-    }
-
-    return continueContext(event, cancellation, () => runChain(this.#middleware, tx, event, () => handler(tx, event)));
-  };
-}
-
-function keyOf(event: { eventType: string; schemaVersion: number }): string {
-  return `event type ${JSON.stringify(event.eventType)}, version ${event.schemaVersion},`;
 }

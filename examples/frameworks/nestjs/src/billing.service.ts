@@ -12,7 +12,8 @@ export class BillingService implements OnApplicationBootstrap, OnModuleDestroy {
   private running?: Promise<void>;
 
   constructor(@Inject(POSTBOX) postbox: Postbox) {
-    this.worker = postbox.worker("billing", { declare: true }).on(OrderPlaced, async (tx, { data }) => {
+    const options = { declare: true, shutdownTimeoutMs: 20_000 };
+    this.worker = postbox.worker("billing", options).on(OrderPlaced, async (tx, { data }) => {
       await tx.insert(Invoice, { orderId: data.id, total: data.total });
     });
   }

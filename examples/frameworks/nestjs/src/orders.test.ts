@@ -1,6 +1,6 @@
 import assert from "node:assert/strict";
 import { after, test } from "node:test";
-import { handle, published } from "postbox/testing";
+import { published, TestRelay } from "postbox/testing";
 import { createPostbox } from "postbox/typeorm";
 import type { EntityManager } from "typeorm";
 import { BillingService } from "./billing.service.js";
@@ -11,7 +11,7 @@ import { OrderPlaced, OrdersService } from "./orders.service.js";
 await dataSource.initialize();
 after(() => dataSource.destroy());
 
-const postbox = createPostbox(dataSource);
+const postbox = createPostbox(dataSource, { strict: true });
 
 /** Runs a test in a transaction, and rolls it back. */
 async function rolledBack(work: (tx: EntityManager) => Promise<void>): Promise<void> {
@@ -37,7 +37,9 @@ test("placing an order publishes an event", () =>
 test("a placed order is billed", () =>
   rolledBack(async (tx) => {
     const { worker } = new BillingService(postbox);
-    await handle(worker, tx, OrderPlaced.create({ id: 42, customer: "ann", total: 10 }));
+    const relay = await TestRelay.start([worker], tx);
+    const orderId = await new OrdersService(tx, postbox).place("ann", 10);
+    await relay.drain();
 
-    assert.equal(await tx.countBy(Invoice, { orderId: 42, total: 10 }), 1);
+    assert.equal(await tx.countBy(Invoice, { orderId, total: 10 }), 1);
   }));

@@ -6,7 +6,9 @@ export const POSTBOX = Symbol("postbox");
 export type Postbox = ReturnType<typeof createPostbox>;
 
 @Module({
-  providers: [{ provide: POSTBOX, inject: [DataSource], useFactory: (db: DataSource) => createPostbox(db) }],
+  providers: [
+    { provide: POSTBOX, inject: [DataSource], useFactory: (db: DataSource) => createPostbox(db, { strict: true }) },
+  ],
   exports: [POSTBOX],
 })
 export class PostboxModule {}

@@ -1,0 +1,134 @@
+// Runs a test's events from the outbox through workers, without a relay or a queue.
+
+import { STATEMENT_TIMEOUT_MS } from "./core/deadline.js";
+import { PostboxError } from "./core/errors.js";
+import { abandon } from "./session/session.js";
+import type { OutboxRow, PublishedEvent, Store } from "./sql/store.js";
+import type { Worker } from "./worker/worker.js";
+
+/** Ends a drain whose handlers publish in a cycle. */
+const EVENTS_MAX = 10_000;
+
+/** What has happened to a row of the outbox. */
+interface Progress {
+  dueAtMs: number;
+  isDelivered: boolean;
+}
+
+/**
+ * Runs the events that a test publishes through the workers' middleware and handlers. The role needs `SELECT` on the
+ * outbox.
+ *
+ * @example
+ * const relay = await TestRelay.start([billing, mail], tx);
+ * await placeOrder(tx);
+ * await relay.drain();
+ */
+export class TestRelay<Tx> {
+  readonly #store: Store<Tx>;
+  readonly #tx: Tx | undefined;
+  /** For each worker and event id, the number of failed attempts until the event is applied. */
+  readonly #inboxes: Map<Worker<Tx>, Map<string, number | "applied">>;
+  readonly #progress = new Map<string, Progress>();
+  #startId = "0";
+  #nowMs = 0;
+
+  private constructor(workers: readonly Worker<Tx>[], tx: Tx | undefined) {
+    const [first] = workers;
+    if (!first) throw new TypeError("a test relay needs a worker");
+
+    this.#store = first.store;
+    this.#tx = tx;
+    this.#inboxes = new Map(workers.map((worker) => [worker, new Map<string, number | "applied">()]));
+  }
+
+  /**
+   * Starts after the events that are in the outbox now. With `tx`, everything runs in that transaction. Without it, the
+   * relay sees committed events, and each handler commits.
+   */
+  static async start<Tx>(workers: readonly Worker<Tx>[], tx?: NoInfer<Tx>): Promise<TestRelay<Tx>> {
+    const relay = new TestRelay(workers, tx);
+    relay.#startId = await relay.#inTransaction(relay.#store, (own) => relay.#store.highestId(own));
+    return relay;
+  }
+
+  /**
+   * Runs each new event through each worker that handles its type, until the handlers publish no more. Returns the
+   * events in order.
+   *
+   * @throws What a handler throws. Its writes are undone, and the next call tries again.
+   */
+  async drain(): Promise<PublishedEvent[]> {
+    const events: PublishedEvent[] = [];
+    let afterId = this.#startId;
+
+    for (;;) {
+      const rows = await this.#read(afterId);
+      if (rows.length === 0) return events;
+
+      for (const { id, event, progress } of rows) {
+        afterId = id;
+        if (progress.isDelivered || progress.dueAtMs > this.#nowMs) continue;
+
+        if (events.length === EVENTS_MAX) {
+          throw new PostboxError(`more than ${EVENTS_MAX} events; hint: look for a cycle with ${event.eventType}`);
+        }
+
+        await this.#deliver(event);
+        progress.isDelivered = true;
+        events.push(event);
+      }
+    }
+  }
+
+  /** Moves the relay's clock, so that the next `drain` runs the delayed events that are due by then. */
+  async advance(ms: number): Promise<void> {
+    if (!(ms >= 0)) throw new RangeError(`ms is ${ms}, but must be 0 or more`);
+
+    // The delays of the events so far count from the earlier time.
+    await this.#read(this.#startId);
+    this.#nowMs += ms;
+  }
+
+  async #read(afterId: string): Promise<(OutboxRow & { progress: Progress })[]> {
+    const rows = await this.#inTransaction(this.#store, (tx) => this.#store.outboxAfter(tx, afterId));
+
+    return rows.map((row) => {
+      const progress = this.#progress.get(row.id) ?? { dueAtMs: this.#nowMs + row.delayMs, isDelivered: false };
+      this.#progress.set(row.id, progress);
+      return { ...row, progress };
+    });
+  }
+
+  async #deliver({ destination, ...message }: PublishedEvent): Promise<void> {
+    for (const [worker, inbox] of this.#inboxes) {
+      const attempts = inbox.get(message.eventId) ?? 0;
+      if (attempts === "applied" || !worker.handlers.takesType(message)) continue;
+
+      const event = { ...message, topic: destination ?? message.aggregateType, attempts };
+      inbox.set(event.eventId, attempts + 1);
+
+      if (worker.handlers.needsTransaction(event))
+        await this.#inTransaction(worker.store, (tx) => worker.rehearse(tx, event));
+      else await worker.handlers.run(event, new AbortController());
+      inbox.set(event.eventId, "applied");
+    }
+  }
+
+  async #inTransaction<T>(store: Store<Tx>, work: (tx: Tx) => Promise<T>): Promise<T> {
+    if (this.#tx !== undefined) return work(this.#tx);
+
+    const session = store.protocol.session();
+    session.lifetime.obey(store.strictness);
+
+    try {
+      const result = await work(await session.begin([]));
+      await session.commit([]);
+      session.release();
+      return result;
+    } catch (error) {
+      await abandon(session, error, STATEMENT_TIMEOUT_MS);
+      throw error;
+    }
+  }
+}

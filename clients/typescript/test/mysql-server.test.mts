@@ -1,0 +1,108 @@
+// Workers and the test relay on MySQL, through a pool whose character set has no emoji.
+
+import assert from "node:assert/strict";
+import { randomUUID } from "node:crypto";
+import { after, before } from "node:test";
+import { type Connection, createPool, type RowDataPacket } from "mysql2/promise";
+import { outsideTransaction } from "postbox";
+import { createPostbox, transaction } from "postbox/mysql2";
+import { schemaSql } from "postbox/schema";
+import { handle, TestRelay } from "postbox/testing";
+import { server } from "./servers.mjs";
+
+const { url, test } = server("TEST_MYSQL_URL", "a MySQL or MariaDB server on which you may create databases");
+const schema = `postbox_test_${randomUUID().replaceAll("-", "")}`;
+const address = url ? { uri: url } : { socketPath: "/TEST_MYSQL_URL-is-not-set" };
+const admin = createPool({ ...address, multipleStatements: true });
+const pool = createPool({ ...address, charset: "utf8" });
+const postbox = createPostbox(pool, { schema, strict: true });
+const placed = { aggregateType: "order", aggregateId: "🛒", eventType: "order.placed" };
+
+if (url) {
+  // The server finds the end of a routine without the command-line client's delimiters.
+  const script = (schemaSql("mysql", "outbox") + schemaSql("mysql", "queue")).replace(/^DELIMITER .*/gm, "");
+  before(() => admin.query(script.replaceAll(";;", ";").replaceAll("`postbox`", schema)));
+  after(() => admin.query(`DROP DATABASE ${schema}`).finally(() => Promise.all([admin.end(), pool.end()])));
+}
+
+test("a handler gets its event intact, and its connection keeps the character set", async () => {
+  const id = `X'${"1".repeat(32)}'`;
+  await admin.query(`
+    CALL ${schema}.subscribe('mail');
+
+    INSERT INTO ${schema}.queue (consumer, lane, id, event_id, state, is_raw, received_at, topic, aggregate_type,
+      aggregate_id, event_type, schema_version, content_type, headers)
+    VALUES ('mail', ${id}, 1, ${id}, 'new', false, now(), 'order', 'order',
+      '🛒', 'order.placed', 1, 'text/plain', '{"note": "🎁"}');
+
+    INSERT INTO ${schema}.queue_lane (consumer, lane, head, due_at)
+    VALUES ('mail', ${id}, 1, '2000-01-01')`);
+
+  let seen: unknown[] = [];
+  const worker = postbox.worker("mail").fallback(async (tx, { aggregateId, headers }) => {
+    const [rows] = await tx.query<RowDataPacket[]>("SELECT @@character_set_results = @@character_set_client AS same");
+    seen = [aggregateId, headers.note, rows[0]?.same];
+  });
+  await worker.runUntilEmpty();
+  assert.deepEqual(seen, ["🛒", "🎁", 1]);
+});
+
+test("the test relay follows a handler's delayed event, in a transaction and after commits", async () => {
+  const overdue = { ...placed, eventType: "order.overdue", jsonText: '"🎁"', delayMs: 3_600_000 };
+  const worker = postbox.worker("billing").on("order.placed", 1, (tx) => postbox.publish(tx, overdue));
+
+  async function check(tx?: Connection): Promise<void> {
+    const relay = await TestRelay.start([worker], tx);
+    await (tx ? postbox.publish(tx, placed) : transaction(pool, (own) => postbox.publish(own, placed)));
+    assert.deepEqual(
+      (await relay.drain()).map(({ aggregateId }) => aggregateId),
+      ["🛒"],
+    );
+
+    await relay.advance(overdue.delayMs);
+    assert.deepEqual(
+      (await relay.drain()).map(({ payload }) => String(payload)),
+      [overdue.jsonText],
+    );
+  }
+
+  await transaction(pool, check);
+  await check();
+});
+
+test("a write beside the transaction needs the way out", async () => {
+  const run = (handler: () => Promise<unknown>): Promise<void> =>
+    transaction(pool, (tx) => handle(postbox.worker("billing").fallback(handler), tx, placed));
+
+  for (const write of [
+    (): Promise<unknown> => pool.execute(`DELETE FROM ${schema}.outbox`),
+    (): Promise<unknown> => transaction(pool, (other) => postbox.publish(other, placed)),
+  ]) {
+    await assert.rejects(run(write), /mysql-server\.test\.mjs:\d+.* beside/);
+    await run(() => outsideTransaction(write));
+  }
+});
+
+test("the rollback of a nested transaction fails the outer one only if another ran concurrently", async () => {
+  async function nest(tx: Connection, end: "commit" | "rollback", work?: () => Promise<void>): Promise<void> {
+    await tx.beginTransaction();
+    await work?.();
+    await tx[end]();
+  }
+
+  await assert.rejects(
+    transaction(pool, (tx) => Promise.all([nest(tx, "rollback"), nest(tx, "commit")])),
+    /one at a time/,
+  );
+  await transaction(pool, (tx) => nest(tx, "commit", () => nest(tx, "rollback")));
+});
+
+test("code may wrap tx.query", async (t) => {
+  await transaction(pool, async (tx) => {
+    const query = t.mock.fn(tx.query.bind(tx));
+    tx.query = query;
+
+    await tx.query("SELECT 1");
+    assert.equal(query.mock.callCount(), 1);
+  });
+});
