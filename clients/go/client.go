@@ -19,6 +19,7 @@ import (
 	"fmt"
 	"log/slog"
 	"strings"
+	"sync"
 
 	"postbox/internal/adapter"
 )
@@ -46,6 +47,10 @@ type Client[Tx any] struct {
 	driver  Driver[Tx]
 	dialect dialect
 	config  Config
+
+	isStrict bool
+	// warnings has the texts that warnOnce has logged.
+	warnings *sync.Map
 }
 
 // payloadBytesDefault leaves 16 KiB of a broker's usual 1 MB for the envelope and the headers.
@@ -53,7 +58,7 @@ const payloadBytesDefault = 1_000_000 - 16*1024
 
 // New returns a client. It does not connect. config may be nil.
 func New[Tx any](driver Driver[Tx], config *Config) *Client[Tx] {
-	c := &Client[Tx]{driver: driver, config: *cmp.Or(config, &Config{})}
+	c := &Client[Tx]{driver: driver, config: *cmp.Or(config, &Config{}), warnings: &sync.Map{}}
 	schema := cmp.Or(c.config.Schema, "postbox")
 	switch driver.Database() {
 	case adapter.Postgres:
@@ -92,6 +97,7 @@ func (c *Client[Tx]) onPostgres(feature string) (*postgres, error) {
 
 // dialect holds the statements that every database has. Its methods return the driver's errors.
 type dialect interface {
+	outboxDialect
 	publish(ctx context.Context, q adapter.Querier, rows []outboxRow) error
 	nextSeq(ctx context.Context, q adapter.Querier, of aggregate) (int64, error)
 	accept(ctx context.Context, q adapter.Querier, consumer, eventID string) (bool, error)

@@ -53,7 +53,7 @@ func (w *Worker[Tx]) declarationJSON(workerID string) (string, error) {
 
 // eventTypes returns nil if the worker takes all types.
 func (w *Worker[Tx]) eventTypes() []string {
-	if w.fallback != nil {
+	if w.fallback.isSet() {
 		return nil
 	}
 

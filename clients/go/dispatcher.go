@@ -9,8 +9,8 @@ import (
 
 const (
 	heartbeatInterval = time.Second
-	// migrationInterval is how often a worker on the queue's first version looks whether that has been migrated.
-	migrationInterval = time.Minute
+	// doneWaitMax is how long completions wait for a call that also takes leases.
+	doneWaitMax = 20 * time.Millisecond
 	// leasesMax is the limit of the SQL procedure dispatch.
 	leasesMax = 10_000
 )
@@ -19,15 +19,19 @@ type dispatcher[Tx any] struct {
 	*run[Tx]
 	mode       runMode
 	answeredAt time.Time
+	checkedAt  time.Time
 	isDeclared bool
-	// missingAt is when the procedure dispatch was last found missing. It is zero if the procedure exists.
+	charset    resultCharset
+	protocol   protocol
+	// missingAt is when the procedure dispatch_leases was last found missing.
 	missingAt time.Time
+	// emptyAt is when a stopping worker's last slot became free.
+	emptyAt time.Time
 }
 
-// loop returns once the worker is stopping and holds no lease.
 func (d *dispatcher[Tx]) loop() {
 	wait := idleMin
-	for d.ctx.Err() == nil && (!d.isStopping() || d.held.count() > 0) {
+	for d.ctx.Err() == nil && !d.hasFinished() {
 		switch hasTaken, err := d.step(); {
 		case err != nil:
 			d.report(err)
@@ -44,12 +48,24 @@ func (d *dispatcher[Tx]) loop() {
 		}
 	}
 
-	if !d.missingAt.IsZero() || d.ctx.Err() != nil {
+	if d.protocol == withTake || d.ctx.Err() != nil {
 		return
 	}
 	if err := d.leave(); err != nil && d.failure.Load() == nil {
 		d.warn("could not leave the queue; the worker's leases will expire", "error", err)
 	}
+}
+
+// hasFinished reports whether the worker is stopping, holds no lease, and has tried to report its completions.
+func (d *dispatcher[Tx]) hasFinished() bool {
+	if !d.isStopping() || d.held.count() > 0 {
+		return false
+	}
+
+	if d.emptyAt.IsZero() {
+		d.emptyAt = time.Now()
+	}
+	return !d.held.hasDone() || time.Since(d.emptyAt) >= cleanupMax
 }
 
 // step calls the database if there is a reason to, and reports whether that gave any lease.
@@ -66,15 +82,16 @@ func (d *dispatcher[Tx]) step() (bool, error) {
 	if !hasDropped && !isStopping {
 		wanted = min(d.held.wanted(now), leasesMax)
 	}
-	if wanted == 0 && !hasDropped && now.Sub(d.answeredAt) < heartbeatInterval {
+
+	interval := heartbeatInterval
+	if d.held.hasDone() {
+		interval = doneWaitMax
+	}
+	if wanted == 0 && !hasDropped && now.Sub(d.answeredAt) < interval {
 		return false, nil
 	}
 
-	wasIdle := wanted > 0 && d.held.count() == 0
 	leases, err := d.fetch(wanted)
-	if err == nil && len(leases) == 0 && wasIdle && d.mode == untilEmpty {
-		err = d.stopIfDrained()
-	}
 	if err != nil {
 		return false, err
 	}
@@ -93,44 +110,37 @@ func (d *dispatcher[Tx]) fetch(wanted int) ([]*lease, error) {
 		d.isDeclared = true
 	}
 
-	if d.missingAt.IsZero() || time.Since(d.missingAt) >= migrationInterval {
-		leases, err := d.dispatch(wanted)
-		if err == nil {
-			d.missingAt = time.Time{}
-		}
-		if !hasState(err, "42883") && !hasMySQLNumber(err, 1305) {
-			return leases, err
-		}
-
-		if d.missingAt.IsZero() {
-			d.warn("the queue cannot notice a handler that ends its transaction; hint: run `postbox migrate`")
-		}
-		d.missingAt = time.Now()
+	began := time.Now()
+	req := d.newRequest(wanted, began)
+	reply, err := d.exchange(req)
+	if err != nil {
+		return nil, err
 	}
 
-	// A lease from take uses an attempt if it expires, so it must not wait for a slot or for another's connection.
-	count := d.held.count()
-	size := d.pool.Size()
-	if wanted == 0 || count >= d.config.Concurrency || size > 0 && count >= size {
-		return nil, nil
+	safeUntil := began.Add(time.Duration(reply.LeaseMillis) * time.Millisecond)
+	d.safeUntil.Store(&safeUntil)
+	d.held.confirm(req, reply.Lost)
+	if reply.IsDrained {
+		d.stop()
 	}
 
-	leases, err := d.take()
-	if len(leases) > 0 {
-		d.wake() // further slots may be free
+	for _, l := range reply.leases {
+		l.isExternal = d.isExternal(l.messages[0])
 	}
-	return leases, err
+	return reply.leases, nil
 }
 
-func (d *dispatcher[Tx]) stopIfDrained() error {
-	if d.missingAt.IsZero() {
-		if isDrained, err := d.ask(d.queue.isDrained(d.consumer)); !isDrained {
-			return err
-		}
+func (d *dispatcher[Tx]) newRequest(wanted int, now time.Time) request {
+	checksLeases := now.Sub(d.checkedAt) >= heartbeatInterval
+	if checksLeases {
+		d.checkedAt = now
 	}
 
-	d.stop()
-	return nil
+	req := d.held.describe(checksLeases, now)
+	req.wanted = wanted
+	req.UntilEmpty = d.mode == untilEmpty
+	req.Strict = d.client.isStrict
+	return req
 }
 
 func (d *dispatcher[Tx]) report(err error) {

@@ -20,7 +20,7 @@ type Handler[Tx any] func(ctx context.Context, tx Tx, message *Message) error
 // Middleware wraps each call of a handler, inside its transaction.
 type Middleware[Tx any] func(next Handler[Tx]) Handler[Tx]
 
-// Use adds middleware around all handlers. The first one added is the outermost.
+// Use adds middleware around all handlers that have a transaction. The first one added is the outermost.
 func (w *Worker[Tx]) Use(middleware ...Middleware[Tx]) {
 	w.middleware = append(w.middleware, middleware...)
 }
@@ -41,18 +41,33 @@ func Handle[Tx any, E Typed](w *Worker[Tx], handler func(ctx context.Context, tx
 // HandleType registers the handler for an event type and a schema version, with any payload. It panics if these already
 // have a handler.
 func (w *Worker[Tx]) HandleType(eventType string, schemaVersion int32, handler Handler[Tx]) {
-	at := route{eventType, schemaVersion}
-	if w.handlers[at] != nil {
-		panic(fmt.Sprintf("postbox: %q version %d already has a handler", eventType, schemaVersion))
-	}
-	w.handlers[at] = handler
+	w.register(route{eventType, schemaVersion}, registration[Tx]{transactional: handler})
 }
 
 // HandleOther registers the handler for all other event types, but not for an unknown version of a type that has a
 // handler. An event without a handler fails, unless the consumer lists its event types, as after [Worker.Declare].
 // HandleOther panics if it is called twice.
 func (w *Worker[Tx]) HandleOther(handler Handler[Tx]) {
-	if w.fallback != nil {
+	w.registerFallback(registration[Tx]{transactional: handler})
+}
+
+// registration holds at most one handler.
+type registration[Tx any] struct {
+	transactional Handler[Tx]
+	external      HandlerWithoutTransaction
+}
+
+func (r registration[Tx]) isSet() bool { return r.transactional != nil || r.external != nil }
+
+func (w *Worker[Tx]) register(at route, handler registration[Tx]) {
+	if w.handlers[at].isSet() {
+		panic(fmt.Sprintf("postbox: %q version %d already has a handler", at.eventType, at.version))
+	}
+	w.handlers[at] = handler
+}
+
+func (w *Worker[Tx]) registerFallback(handler registration[Tx]) {
+	if w.fallback.isSet() {
 		panic("postbox: the worker already has a handler for other events")
 	}
 	w.fallback = handler
@@ -66,17 +81,22 @@ func (w *Worker[Tx]) chain() Handler[Tx] {
 	}
 
 	return func(ctx context.Context, tx Tx, message *Message) error {
-		if _, err := w.handlerOf(message); err != nil {
-			return err
+		if !w.handlerOf(message).isSet() {
+			return unhandledError{message.Type, message.SchemaVersion}
+		}
+
+		if tracker, ok := w.client.driver.(adapter.Tracker); ok {
+			scope, _ := adapter.ScopeOf(ctx)
+			defer tracker.Enter(scope)()
 		}
 		return next(handlerContext(ctx, w.client.config.Propagator, message.Headers), tx, message)
 	}
 }
 
 func (w *Worker[Tx]) callHandler(ctx context.Context, tx Tx, message *Message) error {
-	handler, err := w.handlerOf(message)
-	if err != nil {
-		return err
+	handler := w.handlerOf(message).transactional
+	if handler == nil { // middleware can change the type
+		return unhandledError{message.Type, message.SchemaVersion}
 	}
 
 	if binder, ok := w.client.driver.(adapter.Binder[Tx]); ok {
@@ -85,15 +105,12 @@ func (w *Worker[Tx]) callHandler(ctx context.Context, tx Tx, message *Message) e
 	return handler(ctx, tx, message)
 }
 
-func (w *Worker[Tx]) handlerOf(message *Message) (Handler[Tx], error) {
-	at := route{message.Type, message.SchemaVersion}
-	if handler := w.handlers[at]; handler != nil {
-		return handler, nil
+func (w *Worker[Tx]) handlerOf(message *Message) registration[Tx] {
+	handler := w.handlers[route{message.Type, message.SchemaVersion}]
+	if handler.isSet() || w.handlesType(message.Type) {
+		return handler
 	}
-	if w.fallback == nil || w.handlesType(message.Type) {
-		return nil, unhandledError(at)
-	}
-	return w.fallback, nil
+	return w.fallback
 }
 
 func (w *Worker[Tx]) handlesType(eventType string) bool {

@@ -3,7 +3,6 @@ package postbox
 // This file tracks the leases that a worker holds, and how many more it wants. It has no clock and no I/O.
 
 import (
-	"encoding/json"
 	"slices"
 	"sync"
 	"time"
@@ -15,18 +14,24 @@ const (
 	aheadMax    = 64
 	// A lease that has waited for waitMax goes back to the queue, where other workers can take it.
 	waitMax = 500 * time.Millisecond
+	// checkAfter is the age from which the database checks that a handler still has its lease.
+	checkAfter = 2 * time.Second
 )
 
 type held struct {
 	slots int
 
 	mutex    sync.Mutex
-	waiting  []waitingLease
-	running  map[string]time.Time
+	waiting  []timedLease
+	running  map[string]timedLease
 	finished []time.Time
+	// done has the leases that succeeded without a transaction, until the database knows that.
+	done []string
+	// unrecorded has the leases whose failure a stopping worker could not record.
+	unrecorded []string
 }
 
-type waitingLease struct {
+type timedLease struct {
 	*lease
 	since time.Time
 }
@@ -36,7 +41,7 @@ func (h *held) add(leases []*lease, now time.Time) {
 	defer h.mutex.Unlock()
 
 	for _, l := range leases {
-		h.waiting = append(h.waiting, waitingLease{l, now})
+		h.waiting = append(h.waiting, timedLease{l, now})
 	}
 }
 
@@ -46,19 +51,35 @@ func (h *held) start(isStopping bool, now time.Time) *lease {
 	h.mutex.Lock()
 	defer h.mutex.Unlock()
 
-	if len(h.waiting) == 0 || len(h.running) >= h.slots || isStopping && h.waiting[0].isGuarded {
+	if len(h.waiting) == 0 || len(h.running) >= h.slots || isStopping && h.waiting[0].isGuarded() {
 		return nil
 	}
 
 	next := h.waiting[0].lease
 	h.waiting = slices.Delete(h.waiting, 0, 1)
-	h.running[next.id] = now
+	h.running[next.id] = timedLease{next, now}
 	return next
 }
 
-func (h *held) finish(l *lease, now time.Time) {
+// remainder says what the database still has to learn about a lease that leaves its slot.
+type remainder int
+
+const (
+	nothingToReport remainder = iota
+	successToReport
+	failureToReport
+)
+
+func (h *held) finish(l *lease, rest remainder, now time.Time) {
 	h.mutex.Lock()
 	defer h.mutex.Unlock()
+
+	switch rest {
+	case successToReport:
+		h.done = append(h.done, l.id)
+	case failureToReport:
+		h.unrecorded = append(h.unrecorded, l.id)
+	}
 
 	delete(h.running, l.id)
 	h.finished = append(h.finished, now)
@@ -73,8 +94,8 @@ func (h *held) dropWaiting(limit time.Duration, now time.Time) bool {
 	defer h.mutex.Unlock()
 
 	before := len(h.waiting)
-	h.waiting = slices.DeleteFunc(h.waiting, func(l waitingLease) bool {
-		return l.isGuarded && now.Sub(l.since) >= limit
+	h.waiting = slices.DeleteFunc(h.waiting, func(l timedLease) bool {
+		return l.isGuarded() && now.Sub(l.since) >= limit
 	})
 	return len(h.waiting) < before
 }
@@ -112,19 +133,49 @@ func (h *held) wanted(now time.Time) int {
 	return h.slots - len(h.running) + allowance - len(h.waiting)
 }
 
-// encode returns the argument held of dispatch.
-func (h *held) encode(now time.Time) string {
+func (h *held) hasDone() bool {
 	h.mutex.Lock()
 	defer h.mutex.Unlock()
 
-	ages := make(map[string]any, len(h.waiting)+len(h.running))
+	return len(h.done) > 0
+}
+
+// describe lists the leases at one instant. The database would return a lease that is neither held nor done.
+func (h *held) describe(checksLeases bool, now time.Time) request {
+	h.mutex.Lock()
+	defer h.mutex.Unlock()
+
+	req := request{ages: make(map[string]any, len(h.waiting)+len(h.running)), Done: slices.Clone(h.done)}
 	for _, l := range h.waiting {
-		ages[l.id] = nil
+		req.ages[l.id] = nil
 	}
-	for id, since := range h.running {
-		ages[id] = max(now.Sub(since).Milliseconds(), 0)
+	for _, id := range h.unrecorded {
+		req.ages[id] = 0
 	}
 
-	text, _ := json.Marshal(ages) // strings and integers cannot fail
-	return string(text)
+	for id, l := range h.running {
+		req.ages[id] = max(now.Sub(l.since).Milliseconds(), 0)
+
+		switch calledAt := l.calledAt.Load(); {
+		case !checksLeases || calledAt == nil || now.Sub(*calledAt) < checkAfter:
+		case l.isExternal:
+			req.WithoutTransaction = append(req.WithoutTransaction, id)
+		case l.isGuarded():
+			req.WithTransaction = append(req.WithTransaction, id)
+		}
+	}
+	return req
+}
+
+// confirm forgets the completions that a call has reported, and signals the leases that it has found lost.
+func (h *held) confirm(req request, lost []string) {
+	h.mutex.Lock()
+	defer h.mutex.Unlock()
+
+	h.done = h.done[len(req.Done):]
+	for _, id := range lost {
+		if l, isRunning := h.running[id]; isRunning {
+			signal(l.lost)
+		}
+	}
 }

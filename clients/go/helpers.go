@@ -7,6 +7,7 @@ import (
 	"context"
 	"database/sql"
 	"encoding/json"
+	"errors"
 	"fmt"
 
 	"postbox/internal/adapter"
@@ -52,13 +53,10 @@ func (c *Client[Tx]) Published(ctx context.Context, tx Tx) ([]*Message, error) {
 
 // Deliver runs the worker's middleware and handler on the event in tx, and returns their error. It is meant for tests:
 // it uses no queue, and does not deduplicate. The event is checked, encoded and decoded as if it had been published.
-// As in production, it fails if the handler ends tx, or ignores an error that aborts it.
+//
+// tx may be a mock, and is unused by a handler without a transaction. Deliver sends no statement unless the client is
+// strict. It then also fails if the handler ends a real transaction, or ignores an error that aborts it.
 func (w *Worker[Tx]) Deliver(ctx context.Context, tx Tx, event Event) error {
-	q, err := w.client.use(tx)
-	if err != nil {
-		return err
-	}
-
 	event.Headers = mergeHeaders(contextHeaders(ctx, w.client.config.Propagator), event.Headers)
 	row, err := newRow(event, w.client.config.PayloadBytesMax)
 	if err != nil {
@@ -81,31 +79,96 @@ func (w *Worker[Tx]) Deliver(ctx context.Context, tx Tx, event Event) error {
 		return err
 	}
 
-	if _, err := q.Exec(ctx, statement("SAVEPOINT postbox_deliver")); err != nil {
+	if w.isExternal(message) {
+		return w.deliverExternal(ctx, message)
+	}
+	if _, err := w.client.use(tx); err != nil {
 		return err
 	}
+	if !w.client.isStrict || w.client.driver.TxID(tx) == nil {
+		return w.deliverOnHandle(ctx, tx, message)
+	}
+
+	// A mock of database/sql shows itself only by refusing a statement.
+	if err := w.savepoint(ctx, tx, ""); isFromServer(err) || errors.Is(err, sql.ErrTxDone) {
+		return err
+	} else if err != nil {
+		return w.deliverOnHandle(ctx, tx, message)
+	}
+	return w.deliverInSavepoint(ctx, tx, message)
+}
+
+// deliverAtomically undoes the writes of a handler that fails or panics.
+func (w *Worker[Tx]) deliverAtomically(ctx context.Context, tx Tx, message *Message) error {
+	if err := w.savepoint(ctx, tx, ""); err != nil {
+		return err
+	}
+
+	hasSucceeded := false
+	defer func() {
+		if !hasSucceeded && w.savepoint(ctx, tx, "ROLLBACK TO ") == nil {
+			_ = w.savepoint(ctx, tx, "RELEASE ") // the handler's error matters more
+		}
+	}()
+
+	err := w.deliverInSavepoint(ctx, tx, message)
+	hasSucceeded = err == nil
+	return err
+}
+
+func (w *Worker[Tx]) deliverInSavepoint(ctx context.Context, tx Tx, message *Message) error {
 	if err := w.deliverOnHandle(ctx, tx, message); err != nil {
 		return err
 	}
-	if _, err := q.Exec(context.WithoutCancel(ctx), statement("RELEASE SAVEPOINT postbox_deliver")); err != nil {
+	if err := w.savepoint(ctx, tx, "RELEASE "); err != nil {
 		return fmt.Errorf("postbox: the handler ended its transaction, or left it unusable: %w", err)
 	}
 	return nil
 }
 
+// savepoint makes the helpers' savepoint, or applies a verb to it.
+func (w *Worker[Tx]) savepoint(ctx context.Context, tx Tx, verb string) error {
+	ctx = context.WithoutCancel(ctx)
+	text := verb + "SAVEPOINT postbox_deliver"
+	q, err := w.client.use(tx)
+	if err != nil {
+		return err
+	}
+
+	if inner, ok := w.client.driver.TxID(tx).(*sql.Tx); ok { // an ORM may prepare it, which MySQL refuses
+		_, err = inner.ExecContext(ctx, text)
+	} else {
+		_, err = q.Exec(ctx, statement(text))
+	}
+	return err
+}
+
 // deliverOnHandle calls the handler on the test's goroutine, where t.Fatal works.
 func (w *Worker[Tx]) deliverOnHandle(ctx context.Context, tx Tx, message *Message) error {
-	if w.timeout > 0 {
-		var cancel context.CancelFunc
-		ctx, cancel = context.WithTimeoutCause(ctx, w.timeout, timeoutError(w.timeout))
-		defer cancel()
+	return w.withTimeout(ctx, func(ctx context.Context) error {
+		ctx, handle, scope := w.lendInScope(ctx, message.ID, func(ctx context.Context) adapter.Handle[Tx] {
+			if lender, ok := w.client.driver.(adapter.Lender[Tx]); ok {
+				return lender.Lend(ctx, tx)
+			}
+			return adapter.Unwrapped(tx)
+		})
+
+		err := w.chain()(ctx, handle.Tx, message)
+		misuse := handle.Revoke(false)
+		return cmp.Or(scope.Close(), err, misuse)
+	})
+}
+
+func (w *Worker[Tx]) deliverExternal(ctx context.Context, message *Message) error {
+	return w.withTimeout(ctx, func(ctx context.Context) error { return w.externalChain()(ctx, message) })
+}
+
+func (w *Worker[Tx]) withTimeout(ctx context.Context, call func(context.Context) error) error {
+	if w.timeout == 0 {
+		return call(ctx)
 	}
 
-	handle := adapter.Unwrapped(tx)
-	if lender, ok := w.client.driver.(adapter.Lender[Tx]); ok {
-		handle = lender.Lend(ctx, tx)
-	}
-
-	err := w.chain()(ctx, handle.Tx, message)
-	return cmp.Or(err, handle.Revoke(false), context.Cause(ctx))
+	ctx, cancel := context.WithTimeoutCause(ctx, w.timeout, timeoutError(w.timeout))
+	defer cancel()
+	return cmp.Or(call(ctx), context.Cause(ctx))
 }

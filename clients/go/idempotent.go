@@ -29,8 +29,8 @@ type IdempotentConfig struct {
 	// Tenant returns the scope of a request's key, such as the authenticated user, so that no client gets another
 	// client's response. By default, all clients share one scope.
 	//
-	// Authenticate before the middleware runs. To notice the opposite order, the middleware may call Tenant again while
-	// the handler runs, and refuses the request if the result has changed.
+	// Authenticate before the middleware runs. It may call Tenant again during the request. If the result has changed,
+	// or is empty although the request has credentials, only a retry with the same headers gets the response.
 	Tenant func(*http.Request) string
 	// Patience is how long a retry waits for the original request before it gets a 409. A waiting request occupies no
 	// connection. The default is 5 seconds.
@@ -47,11 +47,11 @@ type IdempotentConfig struct {
 //
 //   - 400: the key is missing, not ASCII, or longer than 1,000 bytes.
 //   - 409: the original request is still running.
-//   - 411: the body is empty and has no declared length, so earlier middleware may have read it.
+//   - 411: the client is strict, and the body is empty and has no declared length, so it may have been read.
 //   - 413: the request body exceeds 2 MiB.
-//   - 422: the key was used with another method, path, query or body.
-//   - 500: the response is incomplete or exceeds 2 MiB, the handler ended or aborted the transaction, earlier
-//     middleware consumed the body, or later middleware set the tenant.
+//   - 422: the key was used with another method, path, query or body, or perhaps by another caller.
+//   - 500: the response is incomplete or exceeds 2 MiB, the handler ended or aborted the transaction, or earlier
+//     middleware consumed the body.
 //   - 503: the database failed, or the outcome of the commit is unknown. The client should retry with the same key.
 //
 // It needs `postbox migrate requests`. It panics unless the client's driver has a PostgreSQL pool.
@@ -93,12 +93,22 @@ func (m *idempotent[Tx]) respond(r *http.Request) *response {
 	}
 
 	body, hash, err := readRequest(r)
-	if err != nil {
+	isDoubtful := err == errBodyUnknown || err == errBodyShort
+	if isDoubtful && !m.client.isStrict {
+		m.warn(r, err.Error())
+	} else if err != nil {
 		return m.refuseBody(r, err)
 	}
 
-	scope := &requestScope[Tx]{request: r, body: body, tenantOf: m.config.Tenant}
+	scope := &requestScope[Tx]{request: r, body: body, tenantOf: m.config.Tenant, caller: callerOf(r, key)}
 	scope.receipt = receipt{key: key, hash: hash, tenant: scope.tenantIn(r.Context())}
+
+	if scope.tenant == "" && hasCredentials(r) {
+		scope.isInDoubt = m.config.Tenant != nil || m.client.isStrict
+		if m.config.Tenant == nil {
+			m.warn(r, "the request has credentials, but all callers share their keys; hint: set IdempotentConfig.Tenant")
+		}
+	}
 	return m.claim(scope)
 }
 
@@ -109,7 +119,7 @@ func (m *idempotent[Tx]) refuseBody(r *http.Request, err error) *response {
 	case errBodyUnknown:
 		m.log(r, http.StatusLengthRequired, err)
 		return problem(http.StatusLengthRequired, "This request needs a Content-Length header.")
-	case errBodyConsumed:
+	case errBodyConsumed, errBodyShort:
 		return m.failure(r, http.StatusInternalServerError, err)
 	default:
 		return problem(http.StatusBadRequest, "The request body could not be read.")
@@ -157,12 +167,12 @@ func (m *idempotent[Tx]) attempt(scope *requestScope[Tx]) (*response, error) {
 		return m.run(scope, conn), nil
 	}
 
-	abandonRequest(ctx, conn, err)
+	abandonTransaction(ctx, conn, err)
 	if err != nil {
 		return nil, err
 	}
 
-	answer, err := decodeResponse(*stored)
+	answer, err := decodeResponse(*stored, scope.caller, scope.isInDoubt)
 	if err != nil {
 		err = fmt.Errorf("cannot decode the stored response: %w", err)
 		return m.failure(scope.request, http.StatusInternalServerError, err), nil
@@ -192,10 +202,10 @@ func (m *idempotent[Tx]) run(scope *requestScope[Tx], conn adapter.Conn[Tx]) *re
 	}
 
 	// The transaction ends with the request, even if the handler goes on. Whoever calls keep first owns conn.
-	keep := context.AfterFunc(ctx, func() { abandonRequest(ctx, conn, handle.Revoke(true)) })
+	keep := context.AfterFunc(ctx, func() { abandonTransaction(ctx, conn, handle.Revoke(true)) })
 	defer func() {
 		if keep() {
-			abandonRequest(ctx, conn, handle.Revoke(true)) // a timeout middleware may have left the handler running
+			abandonTransaction(ctx, conn, handle.Revoke(true)) // a timeout middleware may have left the handler running
 		}
 	}()
 
@@ -208,14 +218,16 @@ func (m *idempotent[Tx]) run(scope *requestScope[Tx], conn adapter.Conn[Tx]) *re
 	if ctx.Err() != nil || answer.isImplicit && scope.hasTimedOut() {
 		return m.failure(r, http.StatusServiceUnavailable, cmp.Or(ctx.Err(), context.DeadlineExceeded))
 	}
-	if err := cmp.Or(flaw, handle.Revoke(false), scope.checkTenant()); err != nil {
+	if err := cmp.Or(flaw, handle.Revoke(false)); err != nil {
 		return m.failure(r, http.StatusInternalServerError, err)
 	}
+
+	stored := m.encode(scope, answer)
 	if !keep() {
 		return m.failure(r, http.StatusServiceUnavailable, ctx.Err())
 	}
 
-	switch err := m.finish(ctx, conn, scope.receipt, answer); {
+	switch err := m.finish(ctx, conn, scope.receipt, stored); {
 	case hasState(err, "PB007", "25P02"): // a retry could repeat what the handler wrote after its transaction
 		err = fmt.Errorf("the handler ended or aborted its transaction: %w", err)
 		return m.failure(r, http.StatusInternalServerError, err)
@@ -226,18 +238,30 @@ func (m *idempotent[Tx]) run(scope *requestScope[Tx], conn adapter.Conn[Tx]) *re
 	}
 }
 
+func (m *idempotent[Tx]) encode(scope *requestScope[Tx], answer *response) string {
+	if !scope.needsBinding() {
+		return plainJSON(answer.encode())
+	}
+
+	if scope.hasTenantChanged.Load() {
+		m.warn(scope.request, "the tenant changed during the request, so only a retry with the same headers gets "+
+			"the response; hint: unless this is a login or a logout, put authentication outside Idempotent")
+	}
+	return plainJSON(answer.encodeFor(scope.caller))
+}
+
 // finish stores the response, commits, and releases conn.
-func (m *idempotent[Tx]) finish(ctx context.Context, conn adapter.Session, claim receipt, answer *response) error {
+func (m *idempotent[Tx]) finish(ctx context.Context, conn adapter.Session, claim receipt, stored string) error {
 	ctx, cancel := context.WithTimeout(ctx, statementTimeoutDefault)
 	defer cancel()
 
 	const function = "finish_request($1::text, $2::text, $3::text::json, $4::text)"
-	_, err := conn.Exec(ctx, m.pg.call(function, m.operation, claim.key, answer.encode(), claim.tenant))
+	_, err := conn.Exec(ctx, m.pg.call(function, m.operation, claim.key, stored, claim.tenant))
 	if err == nil {
 		_, err = conn.Commit(ctx)
 	}
 	if err != nil {
-		abandonRequest(ctx, conn, err)
+		abandonTransaction(ctx, conn, err)
 		return err
 	}
 
@@ -245,8 +269,8 @@ func (m *idempotent[Tx]) finish(ctx context.Context, conn adapter.Session, claim
 	return nil
 }
 
-// abandonRequest rolls back. It keeps the connection only if cause is nil or an ordinary error of the server.
-func abandonRequest(ctx context.Context, conn adapter.Session, cause error) {
+// abandonTransaction rolls back. It keeps the connection only if cause is nil or an ordinary error of the server.
+func abandonTransaction(ctx context.Context, conn adapter.Session, cause error) {
 	ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), cleanupMax)
 	defer cancel()
 
@@ -256,6 +280,10 @@ func abandonRequest(ctx context.Context, conn adapter.Session, cause error) {
 	} else {
 		conn.Discard()
 	}
+}
+
+func (m *idempotent[Tx]) warn(r *http.Request, text string) {
+	m.client.warnOnce(r.Context(), "postbox: "+m.operation+": "+text)
 }
 
 func (m *idempotent[Tx]) log(r *http.Request, status int, cause error) {

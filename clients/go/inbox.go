@@ -11,7 +11,7 @@ import (
 // Do not call Once in a [Worker]'s handler with the worker's consumer. The id is already in that inbox, so the handler
 // would skip every event.
 func (c *Client[Tx]) Once(ctx context.Context, tx Tx, consumer, eventID string) (bool, error) {
-	q, err := c.use(tx)
+	q, err := c.useToWrite(ctx, tx)
 	if err != nil {
 		return false, err
 	}
@@ -39,7 +39,7 @@ const (
 // reads the message's ID, AggregateType, AggregateID and AggregateSeq. The numbers must count 1, 2, 3, ... A missing
 // number, or one below 1, is [ErrInvalidID].
 func (c *Client[Tx]) AcceptInOrder(ctx context.Context, tx Tx, consumer string, message *Message) (Verdict, error) {
-	q, err := c.use(tx)
+	q, err := c.useToWrite(ctx, tx)
 	if err != nil {
 		return "", err
 	}
@@ -70,7 +70,7 @@ func (c *Client[Tx]) AcceptInOrder(ctx context.Context, tx Tx, consumer string, 
 // has applied for the aggregate. Use it for events that replace the whole state. It also closes a gap: after 57,
 // [Client.AcceptInOrder] expects 58. A missing number is [ErrInvalidID].
 func (c *Client[Tx]) AcceptNewer(ctx context.Context, tx Tx, consumer string, message *Message) (bool, error) {
-	q, err := c.use(tx)
+	q, err := c.useToWrite(ctx, tx)
 	if err != nil {
 		return false, err
 	}

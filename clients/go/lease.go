@@ -8,6 +8,9 @@ import (
 	"encoding/json"
 	"errors"
 	"fmt"
+	"slices"
+	"sync/atomic"
+	"time"
 
 	"postbox/internal/adapter"
 )
@@ -17,33 +20,72 @@ var errUndecodable = errors.New("postbox: cannot decode the queue's reply")
 // lease holds the events of one transaction, of which there is at least one.
 type lease struct {
 	// id is a checked UUID, and so is safe in a SQL literal.
-	id string
-	// isGuarded is false for a lease from take, on the queue's first version.
-	isGuarded bool
-	messages  []*Message
+	id       string
+	protocol protocol
+	messages []*Message
+	// isExternal means that the handler has no transaction.
+	isExternal bool
+	// calledAt is nil unless a handler is running.
+	calledAt atomic.Pointer[time.Time]
+	// lost tells the running handler's slot that the lease or its transaction is gone.
+	lost chan struct{}
 }
 
-// leaseReader groups adjacent events by their lease.
-type leaseReader struct {
-	isGuarded bool
+// isGuarded is false on the queue's first version.
+func (l *lease) isGuarded() bool { return l.protocol != withTake }
+
+// reply is the result of one call of the dispatcher. Its exported fields are those of the column status.
+type reply struct {
+	Lost        []string `json:"lost"`
+	IsDrained   bool     `json:"is_drained"`
+	LeaseMillis int64    `json:"lease_ms"`
+
+	protocol  protocol
 	leases    []*lease
+	hasStatus bool
 }
 
-// readRow reads a row of take, or of MySQL's dispatch.
-func (r *leaseReader) readRow(row adapter.Row) error {
+// columnCounts has the width of a row. The worker needs none of the columns that follow attempts, except for status.
+var columnCounts = map[protocol]int{withTake: 13, withDispatch: 14, withDispatchLeases: 15}
+
+func skipColumns(count int) []any { return slices.Repeat([]any{new(any)}, count) }
+
+func (r *reply) lacksStatus() bool { return r.protocol == withDispatchLeases && !r.hasStatus }
+
+// readStatus reads a row in which status follows these columns.
+func (r *reply) readStatus(row adapter.Row, columns ...any) error {
+	var status []byte
+	if err := row.Scan(append(columns, &status)...); err != nil {
+		return err
+	}
+
+	r.hasStatus = true
+	if status == nil { // the consumer has just been removed, as the next call will report
+		return nil
+	}
+	if err := json.Unmarshal(status, r); err != nil {
+		return fmt.Errorf("%w: %w", errUndecodable, err)
+	}
+	return nil
+}
+
+// readRow reads a row of take, or of one of MySQL's procedures.
+func (r *reply) readRow(row adapter.Row) error {
+	width := columnCounts[r.protocol]
+	if r.lacksStatus() {
+		return r.readStatus(row, skipColumns(width-1)...)
+	}
+
 	var m Message
 	var id string
 	var headers string
 	var payload sql.Null[[]byte]
-	var unused any
 
 	columns := []any{
 		&id, &m.ID, &m.Type, &m.AggregateType, &m.AggregateID, &m.AggregateSeq, &m.SchemaVersion, &m.ContentType,
-		&headers, &payload, &m.Topic, &m.Attempts, &unused,
+		&headers, &payload, &m.Topic, &m.Attempts,
 	}
-	if r.isGuarded {
-		columns = append(columns, &unused) // refuses_commit: the handles that can refuse a commit always do
-	}
+	columns = append(columns, skipColumns(width-len(columns))...)
 	if err := row.Scan(columns...); err != nil {
 		return err
 	}
@@ -75,9 +117,15 @@ func (b *hexBytes) UnmarshalText(text []byte) (err error) {
 	return err
 }
 
-func (r *leaseReader) readJSON(row adapter.Row) error {
+func (r *reply) readJSON(row adapter.Row) error {
 	var text []byte
-	if err := row.Scan(&text); err != nil {
+	var err error
+	if r.lacksStatus() {
+		err = r.readStatus(row, &text)
+	} else {
+		err = row.Scan(&text)
+	}
+	if err != nil {
 		return err
 	}
 
@@ -106,7 +154,8 @@ func (r *leaseReader) readJSON(row adapter.Row) error {
 	return nil
 }
 
-func (r *leaseReader) add(id string, message *Message, headers string) error {
+// add groups adjacent events by their lease.
+func (r *reply) add(id string, message *Message, headers string) error {
 	if err := json.Unmarshal([]byte(headers), &message.Headers); err != nil {
 		return fmt.Errorf("%w: the headers of event %s: %w", errUndecodable, message.ID, err)
 	}
@@ -115,7 +164,7 @@ func (r *leaseReader) add(id string, message *Message, headers string) error {
 		if parseUUID(id) == "" {
 			return fmt.Errorf("%w: the lease %q is not a UUID", errUndecodable, id)
 		}
-		r.leases = append(r.leases, &lease{id: id, isGuarded: r.isGuarded})
+		r.leases = append(r.leases, &lease{id: id, protocol: r.protocol, lost: make(chan struct{}, 1)})
 	}
 
 	last := r.leases[len(r.leases)-1]

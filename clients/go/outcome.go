@@ -1,36 +1,41 @@
 package postbox
 
-// This file decides how a lease ends after a failure.
+// This file describes a failure to the database, which decides the lease's outcome.
 
 import (
 	"context"
+	"database/sql"
 	"errors"
 	"fmt"
 	"strings"
 	"time"
 )
 
-const (
-	// conflictDelay is the wait after a failure that is not the event's fault.
-	conflictDelay = 20 * time.Millisecond
-	// delayMax is the longest delay that the queue accepts.
-	delayMax = 30 * 24 * time.Hour
-)
-
-// outcome is an argument of the SQL procedure end_lease, whose comment explains each value.
-type outcome string
+// failureKind is an argument of the SQL procedure fail_lease, whose comment explains each value.
+type failureKind string
 
 const (
-	outcomeFailed    outcome = "failed"
-	outcomeDeferred  outcome = "deferred"
-	outcomeDead      outcome = "dead"
-	outcomeUnhandled outcome = "unhandled"
-	outcomeEnded     outcome = "ended"
+	kindNotBegun  failureKind = "not_begun"
+	kindEnded     failureKind = "ended"
+	kindLater     failureKind = "later"
+	kindPermanent failureKind = "permanent"
+	kindUnhandled failureKind = "unhandled"
+	kindError     failureKind = "error"
+	kindExternal  failureKind = "external"
 )
+
+// outcomeDeferred is the outcome that uses no attempt.
+const outcomeDeferred = "deferred"
+
+// verdict is the result of fail_lease.
+type verdict struct {
+	outcome string
+	note    sql.NullString
+}
 
 var (
 	errAborted  = errors.New("the handler ignored an error that aborted its transaction; hint: use a savepoint")
-	errLost     = errors.New("the handler has lost its transaction")
+	errLost     = errors.New("the handler has lost its transaction or its lease")
 	errShutdown = errors.New("the worker shut down before the handler returned")
 	errGoexit   = errors.New("the handler called runtime.Goexit")
 )
@@ -49,9 +54,9 @@ func (e unhandledError) Error() string {
 
 // ending describes a lease whose events were not applied.
 type ending struct {
-	outcome outcome
-	delay   time.Duration
-	cause   error
+	kind  failureKind
+	delay time.Duration
+	cause error
 }
 
 // endingOf classifies a failure after which the transaction is not known to have ended early.
@@ -60,18 +65,16 @@ func endingOf(cause error) *ending {
 	_, isUnhandled := cause.(unhandledError)
 
 	switch {
-	case isConflict(cause):
-		return &ending{outcome: outcomeDeferred, delay: conflictDelay, cause: cause}
 	case errors.As(cause, &later) && later != nil:
-		return &ending{outcome: outcomeDeferred, delay: min(max(later.Delay, 0), delayMax), cause: cause}
+		return &ending{kind: kindLater, delay: later.Delay, cause: cause}
 	case cause == errShutdown:
-		return &ending{outcome: outcomeDeferred, cause: cause}
+		return &ending{kind: kindLater, cause: cause}
 	case errors.As(cause, new(*PermanentError)):
-		return &ending{outcome: outcomeDead, cause: cause}
+		return &ending{kind: kindPermanent, cause: cause}
 	case isUnhandled:
-		return &ending{outcome: outcomeUnhandled, cause: cause}
+		return &ending{kind: kindUnhandled, cause: cause}
 	default:
-		return &ending{outcome: outcomeFailed, cause: cause}
+		return &ending{kind: kindError, cause: cause}
 	}
 }
 

@@ -20,7 +20,7 @@ func (c *Client[Tx]) Publish(ctx context.Context, tx Tx, event Event) (string, e
 
 // PublishAll is [Client.Publish] for several events, which keep their order. It is one statement on PostgreSQL.
 func (c *Client[Tx]) PublishAll(ctx context.Context, tx Tx, events []Event) ([]string, error) {
-	q, err := c.use(tx)
+	q, err := c.useToWrite(ctx, tx)
 	if err != nil || len(events) == 0 {
 		return nil, err
 	}
@@ -42,7 +42,7 @@ func (c *Client[Tx]) PublishAll(ctx context.Context, tx Tx, events []Event) ([]s
 // NextSeq returns the aggregate's next sequence number, for [Event.AggregateSeq]. The numbers are 1, 2, 3, ... without
 // gaps, if you publish each one. Other callers for the same aggregate wait until tx ends.
 func (c *Client[Tx]) NextSeq(ctx context.Context, tx Tx, aggregateType, aggregateID string) (int64, error) {
-	q, err := c.use(tx)
+	q, err := c.useToWrite(ctx, tx)
 	if err != nil {
 		return 0, err
 	}
@@ -59,7 +59,7 @@ func (c *Client[Tx]) Audit(ctx context.Context, tx Tx, entity, id, action string
 	if err != nil {
 		return err
 	}
-	q, err := c.use(tx)
+	q, err := c.useToWrite(ctx, tx)
 	if err != nil {
 		return err
 	}

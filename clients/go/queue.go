@@ -5,6 +5,7 @@ package postbox
 
 import (
 	"context"
+	"encoding/json"
 	"errors"
 	"fmt"
 	"strings"
@@ -13,23 +14,41 @@ import (
 	"postbox/internal/adapter"
 )
 
-// seizingMax is the time that end_lease may need to terminate a session that still holds the lease.
+// seizingMax is the time that fail_lease may need to terminate a session that still holds the lease.
 const seizingMax = 3 * time.Second
 
 var errNoConnection = errors.New("the pool gave no connection within the statement timeout")
 
 // queueDialect is a dialect that has a receive queue.
 type queueDialect interface {
+	olderDialect
 	declareConsumer(consumer, options string) adapter.Statement
-	// dispatch takes the arguments of the SQL procedure.
-	dispatch(ctx context.Context, conn adapter.Session, args ...any) ([]*lease, error)
-	take(ctx context.Context, conn adapter.Session, consumer string, batch int) ([]*lease, error)
-	beginLease(l *lease) []adapter.Statement
-	finishLease(l *lease) []adapter.Statement
-	endLease(l *lease, e *ending) adapter.Statement
-	checkLease(l *lease) adapter.Statement
-	isDrained(consumer string) adapter.Statement
-	leaveQueue(consumer, worker string) adapter.Statement
+	// dispatchLeases takes the arguments of the SQL procedure.
+	dispatchLeases(ctx context.Context, conn adapter.Session, reply *reply, args ...any) error
+	beginLease(id string) []adapter.Statement
+	finishLease(id string) []adapter.Statement
+	// failLease takes the arguments of the SQL procedure, with the delay in microseconds.
+	failLease(args ...any) adapter.Statement
+	leaveQueue(consumer, worker, held string) adapter.Statement
+}
+
+// request is one call of the dispatcher. Its exported fields are the argument report of dispatch_leases.
+type request struct {
+	Done               []string `json:"done,omitempty"`
+	WithTransaction    []string `json:"with_transaction,omitempty"`
+	WithoutTransaction []string `json:"without_transaction,omitempty"`
+	UntilEmpty         bool     `json:"until_empty,omitempty"`
+	Strict             bool     `json:"strict,omitempty"`
+
+	// ages is the argument held.
+	ages   map[string]any
+	wanted int
+}
+
+// plainJSON encodes a value that consists of strings, integers and booleans, which cannot fail.
+func plainJSON(value any) string {
+	text, _ := json.Marshal(value)
+	return string(text)
 }
 
 func (r *run[Tx]) declareConsumer() error {
@@ -43,51 +62,64 @@ func (r *run[Tx]) declareConsumer() error {
 	})
 }
 
-func (r *run[Tx]) dispatch(wanted int) (leases []*lease, err error) {
-	err = r.call(r.ctx, r.statementTimeout, func(ctx context.Context, conn adapter.Session) error {
-		leases, err = r.queue.dispatch(ctx, conn, r.consumer, r.id, r.name, int64(r.config.Concurrency),
-			r.held.encode(time.Now()), int64(wanted), int64(r.config.Batch))
-		return err
+func (d *dispatcher[Tx]) dispatchLeases(req request) (*reply, error) {
+	return d.receive(func(ctx context.Context, conn adapter.Session, reply *reply) error {
+		return d.queue.dispatchLeases(ctx, conn, reply, append(d.arguments(req), plainJSON(req))...)
 	})
-	return leases, err
 }
 
-func (r *run[Tx]) take() (leases []*lease, err error) {
-	err = r.call(r.ctx, r.statementTimeout, func(ctx context.Context, conn adapter.Session) error {
-		leases, err = r.queue.take(ctx, conn, r.consumer, r.config.Batch)
-		return err
-	})
-	return leases, err
+// arguments returns those that precede report.
+func (d *dispatcher[Tx]) arguments(req request) []any {
+	concurrency := int64(d.config.Concurrency)
+	return []any{d.consumer, d.id, d.name, concurrency, plainJSON(req.ages), int64(req.wanted), int64(d.config.Batch)}
 }
 
-func (r *run[Tx]) endLease(l *lease, e *ending) error {
+// receive makes a call that returns events.
+func (d *dispatcher[Tx]) receive(read func(context.Context, adapter.Session, *reply) error) (*reply, error) {
+	result := &reply{protocol: d.protocol}
+	return result, d.call(d.ctx, d.statementTimeout, func(ctx context.Context, conn adapter.Session) error {
+		if d.client.driver.Database() != adapter.MySQL {
+			return read(ctx, conn, result)
+		}
+		return d.charset.readIntact(ctx, conn, func() error { return read(ctx, conn, result) })
+	})
+}
+
+func (r *run[Tx]) failLease(l *lease, e *ending) (result verdict, err error) {
+	var state string
+	var number uint64
+	if !l.isExternal {
+		state, number = serverCode(e.cause)
+	}
+
 	timeout := max(r.statementTimeout, r.statementTimeout+seizingMax) // the sum can overflow
-	return r.call(r.ctx, timeout, func(ctx context.Context, conn adapter.Session) error {
-		if !l.isGuarded {
-			return conn.QueryAlone(ctx, r.queue.endLease(l, e), func(adapter.Row) error { return nil })
+	err = r.call(r.ctx, timeout, func(ctx context.Context, conn adapter.Session) error {
+		if l.protocol != withDispatchLeases {
+			result, err = r.endOlderLease(ctx, conn, l, e)
+			return err
 		}
 
-		_, err := conn.Exec(ctx, r.queue.endLease(l, e))
-		return err
+		micros := e.delay.Microseconds()
+		fail := r.queue.failLease(l.id, string(e.kind), storable(state), int64(number), e.reason(), micros)
+		return conn.Query(ctx, fail, func(row adapter.Row) error { return row.Scan(&result.outcome, &result.note) })
 	})
+	return result, err
 }
 
+// leave keeps the leases whose results are not stored, so that they expire and do not run again at once.
 func (r *run[Tx]) leave() error {
 	ctx, cancel := context.WithTimeout(r.ctx, cleanupMax)
 	defer cancel()
 
-	return r.call(ctx, r.statementTimeout, func(ctx context.Context, conn adapter.Session) error {
-		_, err := conn.Exec(ctx, r.queue.leaveQueue(r.consumer, r.id))
-		return err
-	})
-}
+	rest := r.held.describe(false, time.Now())
+	for _, id := range rest.Done {
+		rest.ages[id] = 0
+	}
 
-func (r *run[Tx]) ask(question adapter.Statement) (answer bool, err error) {
-	err = r.call(r.ctx, r.statementTimeout, func(ctx context.Context, conn adapter.Session) error {
-		answer, err = queryValue[bool](ctx, conn, question)
+	return r.call(ctx, r.statementTimeout, func(ctx context.Context, conn adapter.Session) error {
+		_, err := conn.Exec(ctx, r.queue.leaveQueue(r.consumer, r.id, plainJSON(rest.ages)))
 		return err
 	})
-	return answer && err == nil, err
 }
 
 func (r *run[Tx]) call(
@@ -131,5 +163,6 @@ func isFatal(err error) bool {
 	state, _ := serverCode(err)
 	return strings.HasPrefix(state, "42") ||
 		hasState(err, "3F000", "PB010", "PB011", "PB012") ||
+		errors.Is(err, errors.ErrUnsupported) ||
 		errors.Is(err, errUndecodable)
 }

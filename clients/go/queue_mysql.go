@@ -17,50 +17,51 @@ func (m mysql) declareConsumer(consumer, options string) adapter.Statement {
 	return m.procedure("declare_consumer($text, $text)", consumer, options)
 }
 
-func (m mysql) dispatch(ctx context.Context, conn adapter.Session, args ...any) ([]*lease, error) {
-	reader := leaseReader{isGuarded: true}
-	err := conn.Query(ctx, m.procedure("dispatch($text, ?, $text, ?, ?, ?, ?)", args...), reader.readRow)
-	return reader.leases, err
+func (m mysql) dispatchLeases(ctx context.Context, conn adapter.Session, reply *reply, args ...any) error {
+	return conn.Query(ctx, m.procedure("dispatch_leases($text, ?, $text, ?, ?, ?, ?, ?)", args...), reply.readRow)
 }
 
-func (m mysql) take(ctx context.Context, conn adapter.Session, consumer string, batch int) ([]*lease, error) {
-	var reader leaseReader
-	err := conn.Query(ctx, m.procedure("take($text, ?)", consumer, int64(batch)), reader.readRow)
-	return reader.leases, err
+func (m mysql) beginLease(id string) []adapter.Statement {
+	return []adapter.Statement{m.procedure("begin_lease('" + id + "')")}
 }
 
-func (m mysql) beginLease(l *lease) []adapter.Statement {
-	if !l.isGuarded {
-		return []adapter.Statement{m.call("complete('" + l.id + "')")}
+func (m mysql) finishLease(id string) []adapter.Statement {
+	return []adapter.Statement{m.procedure("finish_lease('" + id + "')")}
+}
+
+func (m mysql) failLease(args ...any) adapter.Statement {
+	return m.procedure("fail_lease(?, ?, ?, ?, $text, ? / 1e6)", args...)
+}
+
+func (m mysql) leaveQueue(consumer, worker, held string) adapter.Statement {
+	return m.procedure("leave_queue($text, ?, ?)", consumer, worker, held)
+}
+
+// resultCharset is the character set in which a pool's connections return text. It is empty until it is known.
+type resultCharset string
+
+// readIntact runs read with results in utf8mb4. Any other character set would replace an emoji with a question mark.
+// The caller discards the connection after an error.
+func (c *resultCharset) readIntact(ctx context.Context, conn adapter.Session, read func() error) error {
+	if *c == "" {
+		name, err := queryValue[string](ctx, conn, statement("SELECT coalesce(@@character_set_results, 'utf8mb4')"))
+		if err != nil {
+			return err
+		}
+		*c = resultCharset(name)
 	}
-	return []adapter.Statement{m.procedure("begin_lease('" + l.id + "')")}
-}
-
-func (m mysql) finishLease(l *lease) []adapter.Statement {
-	if !l.isGuarded {
-		return nil
+	if *c == "utf8mb4" {
+		return read()
 	}
-	return []adapter.Statement{m.procedure("finish_lease('" + l.id + "')")}
-}
 
-func (m mysql) endLease(l *lease, e *ending) adapter.Statement {
-	micros := e.delay.Microseconds()
-	switch {
-	case l.isGuarded:
-		return m.procedure("end_lease(?, ?, $text, ? / 1e6)", l.id, string(e.outcome), e.reason(), micros)
-	case e.outcome == outcomeDeferred:
-		return m.call("defer(?, ? / 1e6, $text)", l.id, micros, e.reason())
-	default:
-		return m.call("fail(?, $text)", l.id, e.reason())
+	const widen = "SET @postbox_charset = @@character_set_results, character_set_results = utf8mb4"
+	if _, err := conn.Exec(ctx, statement(widen)); err != nil {
+		return err
 	}
-}
+	if err := read(); err != nil {
+		return err
+	}
 
-func (m mysql) checkLease(l *lease) adapter.Statement { return m.procedure("check_lease(?)", l.id) }
-
-func (m mysql) isDrained(consumer string) adapter.Statement {
-	return m.procedure("is_drained($text)", consumer)
-}
-
-func (m mysql) leaveQueue(consumer, worker string) adapter.Statement {
-	return m.procedure("leave_queue($text, ?, '{}')", consumer, worker)
+	_, err := conn.Exec(ctx, statement("SET character_set_results = @postbox_charset"))
+	return err
 }

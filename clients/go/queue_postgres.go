@@ -21,62 +21,26 @@ func (p *postgres) declareConsumer(consumer, options string) adapter.Statement {
 	return p.call("declare_consumer($1::text, $2::text)", consumer, options)
 }
 
-func (p *postgres) dispatch(ctx context.Context, conn adapter.Session, args ...any) ([]*lease, error) {
-	const call = "dispatch($1::text, $2::text, $3::text, $4::integer, $5::text, $6::integer, $7::integer)"
-	reader := leaseReader{isGuarded: true}
-	err := conn.Query(ctx, p.procedure(call, args...), reader.readJSON)
-	return reader.leases, err
+func (p *postgres) dispatchLeases(ctx context.Context, conn adapter.Session, reply *reply, args ...any) error {
+	const parameters = "$1::text, $2::text, $3::text, $4::integer, $5::text, $6::integer, $7::integer, $8::text"
+	return conn.Query(ctx, p.procedure("dispatch_leases("+parameters+")", args...), reply.readJSON)
 }
 
-func (p *postgres) take(ctx context.Context, conn adapter.Session, consumer string, batch int) ([]*lease, error) {
-	var reader leaseReader
-	err := conn.QueryAlone(ctx, statement(`
-		SELECT lease::text, event_id::text, event_type, aggregate_type, aggregate_id, aggregate_seq, schema_version,
-			content_type, headers::text, payload, topic, attempts, NULL AS received_at
-		FROM `+p.schema+`.take($1::text, $2::integer)`, consumer, int64(batch)), reader.readRow)
-	return reader.leases, err
-}
-
-func (p *postgres) beginLease(l *lease) []adapter.Statement {
-	if !l.isGuarded {
-		complete := p.call("complete($1::text::uuid)", l.id)
-		complete.Inlined = p.call("complete('" + l.id + "'::uuid)").SQL
-		return []adapter.Statement{complete}
-	}
-
-	begin := p.call("begin_lease($1::text)", l.id)
-	begin.Inlined = p.call("begin_lease('" + l.id + "')").SQL
+func (p *postgres) beginLease(id string) []adapter.Statement {
+	begin := p.call("begin_lease($1::text)", id)
+	begin.Inlined = p.call("begin_lease('" + id + "')").SQL
 	return []adapter.Statement{begin, statement("SAVEPOINT postbox_handler")}
 }
 
-func (p *postgres) finishLease(l *lease) []adapter.Statement {
-	if !l.isGuarded {
-		return nil
-	}
-	return []adapter.Statement{statement(restoreRole), p.call("finish_lease($1::text)", l.id)}
+func (p *postgres) finishLease(id string) []adapter.Statement {
+	return []adapter.Statement{statement(restoreRole), p.call("finish_lease($1::text)", id)}
 }
 
-func (p *postgres) endLease(l *lease, e *ending) adapter.Statement {
-	switch {
-	case l.isGuarded:
-		const call = "end_lease($1::text, $2::text, $3::text, $4::bigint / 1e6::double precision)"
-		return p.procedure(call, l.id, string(e.outcome), e.reason(), e.delay.Microseconds())
-	case e.outcome == outcomeDeferred:
-		const call = "defer($1::text::uuid, $2::bigint / 1e6::double precision, $3::text)"
-		return p.call(call, l.id, e.delay.Microseconds(), e.reason())
-	default:
-		return p.call("fail($1::text::uuid, $2::text)", l.id, e.reason())
-	}
+func (p *postgres) failLease(args ...any) adapter.Statement {
+	const call = "fail_lease($1::text, $2::text, $3::text, $4::integer, $5::text, $6::bigint / 1e6::double precision)"
+	return p.procedure(call, args...)
 }
 
-func (p *postgres) checkLease(l *lease) adapter.Statement {
-	return p.procedure("check_lease($1::text)", l.id)
-}
-
-func (p *postgres) isDrained(consumer string) adapter.Statement {
-	return p.call("is_drained($1::text)", consumer)
-}
-
-func (p *postgres) leaveQueue(consumer, worker string) adapter.Statement {
-	return p.procedure("leave_queue($1::text, $2::text, '{}')", consumer, worker)
+func (p *postgres) leaveQueue(consumer, worker, held string) adapter.Statement {
+	return p.procedure("leave_queue($1::text, $2::text, $3::text)", consumer, worker, held)
 }

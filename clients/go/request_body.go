@@ -23,10 +23,12 @@ const bodyHint = "; hint: run Idempotent first, or restore r.Body and r.ContentL
 var (
 	errBodyTooLarge = errors.New("the request body exceeds 2 MiB")
 	errBodyConsumed = errors.New("earlier middleware has consumed the request body" + bodyHint)
+	errBodyShort    = errors.New("the request body is shorter than its Content-Length" + bodyHint)
 	errBodyUnknown  = errors.New("a body of unknown length is empty, and may have been consumed" + bodyHint)
 )
 
-// readRequest returns what is left of the body, and a hash that covers all of its content.
+// readRequest returns what is left of the body, and a hash that covers all of its content. errBodyUnknown and
+// errBodyShort are only doubts about that, and come with both results.
 func readRequest(r *http.Request) (body []byte, hash string, err error) {
 	body, err = io.ReadAll(io.LimitReader(cmp.Or(r.Body, io.ReadCloser(http.NoBody)), bodyBytesMax+1))
 	switch {
@@ -40,7 +42,9 @@ func readRequest(r *http.Request) (body []byte, hash string, err error) {
 		form, err := encodeForm(r)
 		return body, requestHash(r, append(form, body...)), err
 	case r.ContentLength < 0:
-		return nil, "", errBodyUnknown
+		return body, requestHash(r, body), errBodyUnknown
+	case len(bytes.TrimSpace(body)) > 0: // middleware may have replaced it, such as by its plain text
+		return body, requestHash(r, body), errBodyShort
 	default:
 		return nil, "", errBodyConsumed
 	}

@@ -5,17 +5,18 @@ package postbox
 
 import (
 	"bytes"
+	"cmp"
 	"context"
-	"errors"
 	"io"
 	"net/http"
 	"sync/atomic"
+	"time"
 
 	"postbox/internal/adapter"
 )
 
-var errTenantLate = errors.New("postbox: the tenant was not known when the key was looked up, so a replay would " +
-	"skip authentication; hint: put the authentication middleware outside Idempotent")
+// recheckMax limits a further call of Tenant, which may need a connection while the request holds the pool's last one.
+const recheckMax = time.Second
 
 // requestScopeKey keeps the transactions of different clients apart.
 type requestScopeKey[Tx any] struct{ client *Client[Tx] }
@@ -25,17 +26,19 @@ type requestScope[Tx any] struct {
 	request  *http.Request
 	body     []byte
 	tenantOf func(*http.Request) string
+	caller   string
+	// isInDoubt means that, even before the handler runs, the tenant is known not to identify the caller.
+	isInDoubt bool
 
 	tx Tx
 	// outerCtx is the context that the middleware has passed on, and innerCtx the last one that RequestTx got.
-	outerCtx     context.Context
-	innerCtx     atomic.Pointer[context.Context]
-	isTenantLate atomic.Bool
+	outerCtx         context.Context
+	innerCtx         atomic.Pointer[context.Context]
+	hasTenantChanged atomic.Bool
 }
 
 // RequestTx returns the transaction that this client's [Client.Idempotent] has begun for a request. The middleware
 // ends it, and it stops working when the request does. Outside the middleware, the error is [ErrNotInTransaction].
-// RequestTx also fails if ctx has another tenant than the one that the middleware saw.
 func (c *Client[Tx]) RequestTx(ctx context.Context) (Tx, error) {
 	var none Tx
 	scope, ok := ctx.Value(requestScopeKey[Tx]{c}).(*requestScope[Tx])
@@ -44,11 +47,8 @@ func (c *Client[Tx]) RequestTx(ctx context.Context) (Tx, error) {
 	}
 
 	scope.innerCtx.Store(&ctx)
-	mayDiffer := ctx != scope.outerCtx || scope.tenant == ""
-	if mayDiffer && scope.tenantIn(ctx) != scope.tenant {
-		scope.isTenantLate.Store(true)
-		c.logger().ErrorContext(ctx, errTenantLate.Error())
-		return none, errTenantLate
+	if ctx != scope.outerCtx { // needsBinding sees only the last context
+		scope.recheckTenant(ctx)
 	}
 
 	if binder, ok := c.driver.(adapter.Binder[Tx]); ok {
@@ -77,14 +77,32 @@ func (s *requestScope[Tx]) tenantIn(ctx context.Context) string {
 	return s.tenantOf(s.copyRequest(ctx))
 }
 
-// checkTenant runs after the handler. If that never showed its context, credentials without a tenant are refused.
-func (s *requestScope[Tx]) checkTenant() error {
-	hasCredentials := s.request.Header.Get("Authorization") != "" || s.request.Header.Get("Cookie") != ""
-	isUnchecked := s.tenantOf != nil && s.tenant == "" && s.innerCtx.Load() == nil
-	if s.isTenantLate.Load() || isUnchecked && hasCredentials {
-		return errTenantLate
+func (s *requestScope[Tx]) recheckTenant(ctx context.Context) {
+	if s.tenantOf == nil || s.hasTenantChanged.Load() {
+		return
 	}
-	return nil
+
+	ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), recheckMax)
+	defer cancel()
+	defer func() {
+		if recover() != nil { // such as after a logout
+			s.hasTenantChanged.Store(true)
+		}
+	}()
+
+	if s.tenantIn(ctx) != s.tenant || ctx.Err() != nil {
+		s.hasTenantChanged.Store(true)
+	}
+}
+
+// needsBinding reports, after the handler, whether its response may belong to another user than the key's tenant.
+func (s *requestScope[Tx]) needsBinding() bool {
+	inner := s.innerCtx.Load()
+	s.recheckTenant(*cmp.Or(inner, &s.outerCtx))
+
+	// Without the handler's context, nothing shows whether later middleware has authenticated a guest.
+	isUnchecked := inner == nil && s.tenantOf != nil && s.tenant == ""
+	return s.isInDoubt || isUnchecked || s.hasTenantChanged.Load()
 }
 
 // hasTimedOut reports whether the deadline of a later middleware has passed.

@@ -43,12 +43,30 @@ func isStatus(status int) bool { return status >= 100 && status <= 999 }
 // storedResponse is the format that all of postbox's libraries share. A header value has one character per byte,
 // because it need not be UTF-8.
 type storedResponse struct {
-	Status  int         `json:"status"`
-	Headers [][2]string `json:"headers"`
-	Body    []byte      `json:"body"`
+	Status  int            `json:"status"`
+	Headers [][2]string    `json:"headers"`
+	Body    []byte         `json:"body"`
+	Bound   *boundResponse `json:"bound,omitempty"`
 }
 
-func (r *response) encode() string {
+// boundResponse is a response that only its own caller may get. It is stored inside the response for all others.
+type boundResponse struct {
+	Caller   string         `json:"caller"`
+	Response storedResponse `json:"response"`
+}
+
+func otherCaller() *response {
+	return problem(http.StatusUnprocessableEntity,
+		"This Idempotency-Key was already used, and this request is not shown to come from the same caller.")
+}
+
+func (r *response) encodeFor(caller string) storedResponse {
+	stored := otherCaller().encode()
+	stored.Bound = &boundResponse{Caller: caller, Response: r.encode()}
+	return stored
+}
+
+func (r *response) encode() storedResponse {
 	stored := storedResponse{Status: r.status, Headers: [][2]string{}, Body: append([]byte{}, r.body...)}
 	for _, name := range slices.Sorted(maps.Keys(r.header)) {
 		if strings.EqualFold(name, "Set-Cookie") { // a session must not be replayed to whoever sends the retry
@@ -62,15 +80,23 @@ func (r *response) encode() string {
 			stored.Headers = append(stored.Headers, [2]string{strings.ToLower(name), string(chars)})
 		}
 	}
-	text, _ := json.Marshal(stored) // strings and integers cannot fail
-	return string(text)
+	return stored
 }
 
-func decodeResponse(text string) (*response, error) {
+// decodeResponse returns what a retry gets. A caller whose tenant is in doubt gets only a response that is bound to it.
+func decodeResponse(text, caller string, isInDoubt bool) (*response, error) {
 	var stored storedResponse
 	if err := json.Unmarshal([]byte(text), &stored); err != nil {
 		return nil, err
 	}
+
+	switch {
+	case stored.Bound != nil && stored.Bound.Caller == caller:
+		stored = stored.Bound.Response
+	case stored.Bound != nil || isInDoubt:
+		return otherCaller(), nil
+	}
+
 	if !isStatus(stored.Status) || stored.Body == nil {
 		return nil, errors.New("it has no status or no body")
 	}

@@ -1,7 +1,7 @@
 package postbox
 
 // This file starts and stops one run of a worker. Its dispatcher (dispatcher.go) takes leases. Each lease gets a slot
-// with a transaction (slot.go), in which its handlers run under supervision (supervise.go).
+// (slot.go), in which its handlers run under supervision (supervise.go).
 
 import (
 	"context"
@@ -22,6 +22,8 @@ const (
 	reconnectDelay = time.Second
 	// cleanupMax is the time to record the cancelled handlers' outcomes and to leave the queue.
 	cleanupMax = 5 * time.Second
+	// listenPoolMin is the smallest pool whose owner can be expected to spare a connection for notifications.
+	listenPoolMin = 3
 )
 
 type runMode int
@@ -34,15 +36,19 @@ const (
 // run is what the dispatcher and the slots share.
 type run[Tx any] struct {
 	*Worker[Tx]
-	id      string
-	queue   queueDialect
-	pool    adapter.Pool[Tx]
-	handler Handler[Tx]
-	held    held
-	wakes   chan struct{}
-	failure atomic.Pointer[error]
+	id              string
+	queue           queueDialect
+	pool            adapter.Pool[Tx]
+	handler         Handler[Tx]
+	externalHandler HandlerWithoutTransaction
+	held            held
+	wakes           chan struct{}
+	failure         atomic.Pointer[error]
 	// borrowed counts the connections that the slots have.
-	borrowed atomic.Int64
+	borrowed        atomic.Int64
+	hasWarnedOfPool atomic.Bool
+	// safeUntil is when the leases can expire, unless another heartbeat arrives.
+	safeUntil atomic.Pointer[time.Time]
 
 	// A shutdown has three phases. When stopping ends, no further lease starts. When cancelling is closed, the
 	// handlers are cancelled. When ctx ends, so do the worker's own statements.
@@ -72,19 +78,23 @@ func (w *Worker[Tx]) newRun() (*run[Tx], error) {
 		return nil, fmt.Errorf("postbox: a worker needs PostgreSQL or MySQL: %w", errors.ErrUnsupported)
 	case pool == nil:
 		return nil, errors.New("postbox: a worker needs a pool; hint: pass one to the driver")
-	case len(w.handlers) == 0 && w.fallback == nil:
+	case len(w.handlers) == 0 && !w.fallback.isSet():
 		return nil, errors.New("postbox: the worker has no handler, so every event would fail; hint: register one")
+	case w.hasExternal && w.config.Batch > 1:
+		const problem = "postbox: Batch is %d, but a handler has no transaction to share; hint: set Batch to 1"
+		return nil, fmt.Errorf(problem, w.config.Batch)
 	}
 
 	return &run[Tx]{
-		Worker:     w,
-		id:         newUUID(),
-		queue:      queue,
-		pool:       pool,
-		handler:    w.chain(),
-		held:       held{slots: w.config.Concurrency, running: map[string]time.Time{}},
-		wakes:      make(chan struct{}, 1),
-		cancelling: make(chan struct{}),
+		Worker:          w,
+		id:              newUUID(),
+		queue:           queue,
+		pool:            pool,
+		handler:         w.chain(),
+		externalHandler: w.externalChain(),
+		held:            held{slots: w.config.Concurrency, running: map[string]timedLease{}},
+		wakes:           make(chan struct{}, 1),
+		cancelling:      make(chan struct{}),
 	}, nil
 }
 
@@ -93,11 +103,6 @@ func (r *run[Tx]) work(ctx context.Context, mode runMode) error {
 	r.ctx, abandon = context.WithCancel(context.WithoutCancel(ctx))
 	defer abandon()
 	r.stopping, r.stop = context.WithCancel(ctx)
-
-	if size := r.pool.Size(); size > 0 && size <= r.config.Concurrency {
-		r.warn("the pool has no spare connection for heartbeats; hint: make it larger than the concurrency",
-			"connections", size, "concurrency", r.config.Concurrency)
-	}
 
 	done := make(chan struct{})
 	go func() {
@@ -110,6 +115,9 @@ func (r *run[Tx]) work(ctx context.Context, mode runMode) error {
 
 	<-r.stopping.Done()
 	r.shutDown(done)
+	if leases := r.held.describe(false, time.Now()).Done; len(leases) > 0 {
+		r.warn("could not report that handlers have succeeded, so their events may run again", "leases", leases)
+	}
 
 	if failure := r.failure.Load(); failure != nil {
 		return r.client.explain(*failure, "queue")
@@ -119,6 +127,10 @@ func (r *run[Tx]) work(ctx context.Context, mode runMode) error {
 
 func (r *run[Tx]) shutDown(done <-chan struct{}) {
 	r.wake()
+	if r.shutdownTimeout == 0 {
+		<-done
+		return
+	}
 	if pause(r.ctx, r.shutdownTimeout, done) {
 		return
 	}
@@ -138,16 +150,19 @@ func (r *run[Tx]) fail(err error) {
 }
 
 // wake ends the dispatcher's wait.
-func (r *run[Tx]) wake() {
+func (r *run[Tx]) wake() { signal(r.wakes) }
+
+// signal never waits. The channel has room for one value.
+func signal(channel chan<- struct{}) {
 	select {
-	case r.wakes <- struct{}{}:
-	default: // already woken
+	case channel <- struct{}{}:
+	default:
 	}
 }
 
 func (r *run[Tx]) listen() {
 	listener, ok := r.pool.(adapter.Listener)
-	if !ok || r.config.DisableListen {
+	if !ok || r.config.DisableListen || r.pool.Size() < listenPoolMin {
 		return
 	}
 

@@ -28,17 +28,15 @@ func (r *run[Tx]) nextLease() *lease { return r.held.start(r.isStopping(), time.
 func (r *run[Tx]) occupySlot(l *lease) {
 	for l != nil {
 		a := &attempt[Tx]{run: r, lease: l, firstID: l.messages[0].ID}
-		if ending := a.apply(); ending != nil {
-			a.record(ending)
-		}
+		rest := a.handle()
+		r.held.finish(l, rest, time.Now())
 
-		r.held.finish(l, time.Now())
 		l = r.nextLease()
 		r.wake()
 	}
 }
 
-// attempt is the transaction of one lease. Its steps return nil after a success.
+// attempt is the work on one lease. Its steps return nil after a success.
 type attempt[Tx any] struct {
 	*run[Tx]
 	lease   *lease
@@ -48,6 +46,22 @@ type attempt[Tx any] struct {
 	conn      adapter.Conn[Tx]
 	// isReusable means that the server has confirmed the transaction's end, and that the connection is healthy.
 	isReusable bool
+}
+
+func (a *attempt[Tx]) handle() remainder {
+	work := a.applyInTurn
+	if a.lease.isExternal {
+		work = a.callExternal
+	}
+
+	switch failure := work(); {
+	case failure != nil:
+		return a.record(failure)
+	case a.lease.isExternal:
+		return successToReport
+	default:
+		return nothingToReport
+	}
 }
 
 func (a *attempt[Tx]) apply() *ending {
@@ -63,7 +77,7 @@ func (a *attempt[Tx]) apply() *ending {
 		return a.notBegun(err)
 	}
 
-	result := a.supervise()
+	result := a.callInTransaction()
 	failure := cmp.Or(result.err, result.misuse)
 	switch {
 	case failure == nil:
@@ -87,8 +101,8 @@ func (a *attempt[Tx]) abandon(result handlerResult, failure error) *ending {
 	}
 
 	switch {
-	case result.misuse == adapter.ErrBusyOutside && a.lease.isGuarded:
-		return &ending{outcome: outcomeEnded, cause: failure}
+	case result.misuse == adapter.ErrBusyOutside && a.lease.isGuarded():
+		return &ending{kind: kindEnded, cause: failure}
 	case errors.Is(result.misuse, adapter.ErrBusy):
 		return endingOf(failure)
 	default:
@@ -101,7 +115,10 @@ func (a *attempt[Tx]) begin() error {
 	ctx, cancel := context.WithTimeout(a.ctx, a.statementTimeout)
 	defer cancel()
 
-	return a.conn.Begin(ctx, a.queue.beginLease(a.lease)...)
+	if !a.lease.isGuarded() {
+		return a.conn.Begin(ctx, a.queue.complete(a.lease.id))
+	}
+	return a.conn.Begin(ctx, a.queue.beginLease(a.lease.id)...)
 }
 
 func (a *attempt[Tx]) notBegun(err error) *ending {
@@ -115,17 +132,20 @@ func (a *attempt[Tx]) notBegun(err error) *ending {
 	}
 
 	cause := fmt.Errorf("cannot begin the transaction: %w", err)
-	return &ending{outcome: outcomeDeferred, delay: conflictDelay, cause: cause}
+	return &ending{kind: kindNotBegun, cause: cause}
 }
 
 func (a *attempt[Tx]) commit() *ending {
 	ctx, cancel := context.WithTimeout(a.ctx, a.statementTimeout)
 	defer cancel()
 
-	isIntact, err := a.conn.Commit(ctx, a.queue.finishLease(a.lease)...)
+	var closing []adapter.Statement
+	if a.lease.isGuarded() {
+		closing = a.queue.finishLease(a.lease.id)
+	}
+
+	isIntact, err := a.conn.Commit(ctx, closing...)
 	switch {
-	case hasState(err, "PB014"):
-		return &ending{outcome: outcomeEnded, cause: err}
 	case hasState(err, "25P02"):
 		return a.undo(errAborted)
 	case isConflict(err):
@@ -134,7 +154,7 @@ func (a *attempt[Tx]) commit() *ending {
 	case isFromServer(err):
 		return endingOf(err)
 	case err != nil:
-		return endingOf(fmt.Errorf("cannot commit: %w; hint: check the network, and that all rows are closed", err))
+		return endingOf(fmt.Errorf("cannot commit: %w", err))
 	}
 
 	if !isIntact {
@@ -154,7 +174,7 @@ func (a *attempt[Tx]) undo(failure error) *ending {
 
 // probe looks for the savepoint, which exists only in the worker's transaction, and works even if that is aborted.
 func (a *attempt[Tx]) probe(failure error, timeout time.Duration) (result *ending, isIntact bool) {
-	if !a.lease.isGuarded || rollsBack(failure) {
+	if !a.lease.isGuarded() || rollsBack(failure) {
 		return endingOf(failure), true
 	}
 
@@ -163,7 +183,7 @@ func (a *attempt[Tx]) probe(failure error, timeout time.Duration) (result *endin
 
 	_, err := a.conn.Exec(ctx, statement("ROLLBACK TO SAVEPOINT postbox_handler"))
 	if hasState(err, "3B001", "25P01") || hasMySQLNumber(err, 1305) {
-		return &ending{outcome: outcomeEnded, cause: failure}, false
+		return &ending{kind: kindEnded, cause: failure}, false
 	}
 	return endingOf(failure), err == nil
 }
@@ -185,19 +205,28 @@ func (a *attempt[Tx]) release() {
 }
 
 // record tries until the outcome is stored. Otherwise the event would run again, even if some writes have stayed.
-func (a *attempt[Tx]) record(e *ending) {
-	if e.outcome != outcomeDeferred {
-		// The plus sign makes an error that has a stack print it.
-		a.report("the handler failed", "outcome", e.outcome, "error", fmt.Sprintf("%+v", e.cause))
-	}
+// A stopping worker does not wait out an outage.
+func (a *attempt[Tx]) record(e *ending) remainder {
+	cause := fmt.Sprintf("%+v", e.cause) // the plus sign makes an error that has a stack print it
+	giveUpAt := time.Now().Add(cleanupMax)
 
-	for wait := idleMin; a.ctx.Err() == nil; wait = min(2*wait, reconnectDelay) {
-		err := a.endLease(a.lease, e)
-		if err == nil {
-			return
+	for wait := idleMin; ; wait = min(2*wait, reconnectDelay) {
+		result, err := a.failLease(a.lease, e)
+		switch {
+		case err != nil:
+			a.report("could not record the failure yet", "error", err, "failure", cause)
+		case result.note.Valid:
+			a.report("the handler failed", "outcome", result.outcome, "error", cause, "note", result.note.String)
+		case result.outcome != outcomeDeferred:
+			a.report("the handler failed", "outcome", result.outcome, "error", cause)
 		}
 
-		a.report("could not record the failure yet", "error", err)
+		if err == nil {
+			return nothingToReport
+		}
+		if a.ctx.Err() != nil || a.isStopping() && time.Now().After(giveUpAt) {
+			return failureToReport
+		}
 		pause(a.ctx, wait, nil)
 	}
 }

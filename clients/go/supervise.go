@@ -9,9 +9,6 @@ import (
 	"time"
 )
 
-// checkInterval is how often the worker looks whether a long handler still has its transaction.
-const checkInterval = 2 * time.Second
-
 type handlerResult struct {
 	// err is the handler's error, or the reason for cancelling it.
 	err error
@@ -21,39 +18,65 @@ type handlerResult struct {
 	cancel context.CancelCauseFunc
 }
 
-// supervise returns when the handlers have ended or must be cancelled. Their handle is then revoked.
-func (a *attempt[Tx]) supervise() handlerResult {
-	// The context outlives a handler that returns, which may have passed it to background work.
-	ctx, cancel := context.WithCancelCause(context.WithoutCancel(a.ctx))
-	handle := a.conn.Lend(ctx)
-	abort := func(reason error) handlerResult {
-		return handlerResult{err: reason, misuse: handle.Revoke(true), cancel: cancel}
+// newContext returns a context that outlives a handler that returns, which may have passed it to background work.
+func (a *attempt[Tx]) newContext() (context.Context, context.CancelCauseFunc) {
+	return context.WithCancelCause(context.WithoutCancel(a.ctx))
+}
+
+// callInTransaction lends the transaction to the handlers, and then revokes their handle.
+func (a *attempt[Tx]) callInTransaction() handlerResult {
+	ctx, cancel := a.newContext()
+	ctx, handle, scope := a.lendInScope(ctx, a.firstID, a.conn.Lend)
+
+	isRunning, err := a.supervise(ctx, func(ctx context.Context, message *Message) error {
+		return a.handler(ctx, handle.Tx, message)
+	})
+	result := handlerResult{err: err, misuse: handle.Revoke(isRunning)}
+
+	// A cancelled handler keeps its scope, because the retry would repeat what it goes on to write.
+	if isRunning {
+		result.cancel = cancel
+	} else if refusal := scope.Close(); refusal != nil && !isConflict(err) {
+		result.err = refusal
 	}
+	return result
+}
+
+type messageFunc = func(context.Context, *Message) error
+
+// supervise returns the handlers' error, or the reason for cancelling one that is still running.
+func (a *attempt[Tx]) supervise(ctx context.Context, handler messageFunc) (isRunning bool, err error) {
+	now := time.Now()
+	a.lease.calledAt.Store(&now)
+	defer a.lease.calledAt.Store(nil)
 
 	returned := make(chan error, 1)
-	go a.callHandlers(ctx, handle.Tx, returned)
+	go a.callHandlers(ctx, handler, returned)
 
 	var timeout <-chan time.Time
 	if a.timeout > 0 {
 		timeout = time.After(a.timeout)
 	}
 	warning := time.After(a.warnAfter)
-	check := time.After(checkInterval)
-	checked := make(chan bool, 1)
 
 	for {
+		var expiry <-chan time.Time
+		if a.lease.isExternal { // no lock protects its lease
+			expiry = time.After(a.safeFor())
+		}
+
 		var reason error
 		select {
 		case err := <-returned:
-			return handlerResult{err: err, misuse: handle.Revoke(false)}
+			return false, err
 		case <-warning:
 			a.report("the handler is still running", "after", a.warnAfter)
-		case <-check:
-			go func() { checked <- a.isLost() }()
-		case isLost := <-checked:
-			check = time.After(checkInterval)
-			if isLost {
-				reason = errLost
+		case <-a.lease.lost:
+			reason = errLost
+		case <-expiry:
+			if a.safeFor() <= 0 {
+				a.report("no heartbeat has reached the database, so the handler is cancelled")
+				reason = errUnconfirmed
 			}
 		case <-timeout:
 			reason = timeoutError(a.timeout)
@@ -63,12 +86,12 @@ func (a *attempt[Tx]) supervise() handlerResult {
 		}
 
 		if reason != nil && len(returned) == 0 { // a handler that has returned is not cancelled
-			return abort(reason)
+			return true, reason
 		}
 	}
 }
 
-func (a *attempt[Tx]) callHandlers(ctx context.Context, tx Tx, returned chan<- error) {
+func (a *attempt[Tx]) callHandlers(ctx context.Context, handler messageFunc, returned chan<- error) {
 	var err error
 	defer func() {
 		if value := recover(); value != nil {
@@ -80,18 +103,9 @@ func (a *attempt[Tx]) callHandlers(ctx context.Context, tx Tx, returned chan<- e
 	for _, message := range a.lease.messages {
 		a.currentID.Store(message.ID)
 		err = errGoexit // stays if the handler neither returns nor panics
-		err = a.handler(ctx, tx, message)
+		err = handler(ctx, message)
 		if err != nil || ctx.Err() != nil {
 			return
 		}
 	}
-}
-
-func (a *attempt[Tx]) isLost() bool {
-	if !a.lease.isGuarded {
-		return false
-	}
-
-	isLost, _ := a.ask(a.queue.checkLease(a.lease)) // the dispatcher reports an outage
-	return isLost
 }

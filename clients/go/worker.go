@@ -14,16 +14,14 @@ const (
 	pollIntervalDefault     = 500 * time.Millisecond
 	statementTimeoutDefault = 30 * time.Second
 	warnAfterDefault        = time.Minute
-	// shutdownTimeoutDefault and cleanupMax together fit into Kubernetes' grace period of 30 seconds.
-	shutdownTimeoutDefault = 20 * time.Second
 	// batchMax is the limit of the SQL procedure dispatch.
 	batchMax = 10_000
 )
 
 // WorkerConfig holds a worker's settings. The zero value of each field selects its default.
 type WorkerConfig struct {
-	// Concurrency is the number of transactions that run at once, each on a connection of the pool. The default is 1.
-	// Give the pool one more connection, for the worker's heartbeats.
+	// Concurrency is the number of handlers that run at once. The default is 1. Each transaction takes a connection,
+	// and all workers of a pool together leave one of its connections free.
 	Concurrency int
 	// Batch is the number of events that share a transaction, up to 10,000. The default is 1. A batch is much faster,
 	// but its slowest event delays the others. If it fails, its events run alone, and none has used an attempt.
@@ -41,11 +39,15 @@ type Worker[Tx any] struct {
 	client     *Client[Tx]
 	consumer   string
 	config     WorkerConfig
-	handlers   map[route]Handler[Tx]
-	fallback   Handler[Tx]
+	handlers   map[route]registration[Tx]
+	fallback   registration[Tx]
 	middleware []Middleware[Tx]
 	declares   bool
 	retry      RetryPolicy
+
+	// An external handler is one without a transaction.
+	hasExternal        bool
+	externalMiddleware []func(HandlerWithoutTransaction) HandlerWithoutTransaction
 
 	name             string
 	timeout          time.Duration
@@ -67,11 +69,10 @@ func (c *Client[Tx]) NewWorker(consumer string, config *WorkerConfig) *Worker[Tx
 		client:           c,
 		consumer:         consumer,
 		config:           settings,
-		handlers:         map[route]Handler[Tx]{},
+		handlers:         map[route]registration[Tx]{},
 		name:             fmt.Sprintf("%s:%d", host, os.Getpid()),
 		statementTimeout: statementTimeoutDefault,
 		warnAfter:        warnAfterDefault,
-		shutdownTimeout:  shutdownTimeoutDefault,
 	}
 }
 
@@ -97,13 +98,13 @@ func (w *Worker[Tx]) SetWarnAfter(delay time.Duration) {
 }
 
 // SetShutdownTimeout sets how long a stopping worker waits before it cancels its handlers, which uses no attempt. The
-// worker returns at most five seconds later. Zero or less selects the default of 20 seconds.
+// worker returns at most five seconds later. Zero or less selects the default, which is no limit.
 func (w *Worker[Tx]) SetShutdownTimeout(timeout time.Duration) {
-	w.shutdownTimeout = cmp.Or(max(timeout, 0), shutdownTimeoutDefault)
+	w.shutdownTimeout = max(timeout, 0)
 }
 
-// Run applies events until ctx ends. It then lets the running handlers finish within the shutdown timeout, and returns
-// nil.
+// Run applies events until ctx ends. It then lets the running handlers finish, and returns nil. See
+// [Worker.SetShutdownTimeout].
 //
 // Run waits out a database outage. It returns an error if the queue ([ErrNotInstalled]), the consumer
 // ([ErrUnknownConsumer]) or a privilege is missing. It needs a handler, a pool, and PostgreSQL or MySQL.

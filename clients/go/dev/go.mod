@@ -19,6 +19,7 @@ replace (
 tool honnef.co/go/tools/cmd/staticcheck
 
 require (
+	github.com/DATA-DOG/go-sqlmock v1.5.2
 	github.com/go-sql-driver/mysql v1.11.0
 	github.com/jackc/pgx/v5 v5.13.0
 	github.com/lib/pq v1.12.3

@@ -2,6 +2,7 @@
 package postboxgorm
 
 import (
+	"cmp"
 	"context"
 	"database/sql"
 	"errors"
@@ -18,6 +19,8 @@ import (
 //
 // In a handler's transaction, Begin and Transaction make savepoints, so helpers that manage their own transaction work
 // unchanged. Only postbox can commit the outermost transaction.
+//
+// Driver adds callbacks to db, which notice a handler's write through it. Call it before other goroutines use db.
 func Driver(db *gorm.DB) (postbox.Driver[*gorm.DB], error) {
 	pool, err := db.DB()
 	if err != nil {
@@ -37,11 +40,14 @@ func Driver(db *gorm.DB) (postbox.Driver[*gorm.DB], error) {
 	}
 
 	d.Driver = postboxsql.ORM(d.base, unwrap, nil)
+	if err := d.registerCallbacks(); err != nil {
+		return nil, fmt.Errorf("postbox: cannot register GORM's callbacks: %w", err)
+	}
 	return d, nil
 }
 
 type driver struct {
-	// Driver provides Database and Use.
+	// Driver provides Database, PoolID and Use.
 	postbox.Driver[*gorm.DB]
 	base postbox.Driver[*sql.Tx]
 	db   *gorm.DB
@@ -82,6 +88,7 @@ func (d driver) Lend(ctx context.Context, tx *gorm.DB) adapter.Handle[*gorm.DB] 
 
 func (d driver) lend(ctx context.Context, db *gorm.DB, tx gorm.Tx) adapter.Handle[*gorm.DB] {
 	root := newLevel(tx, d.pool)
+	root.scope, _ = adapter.ScopeOf(ctx)
 
 	// GORM's default transaction would cost each write a savepoint, and then point its statement back at the pool.
 	session := db.Session(&gorm.Session{Context: ctx, SkipDefaultTransaction: true})
@@ -95,5 +102,9 @@ type conn struct {
 }
 
 func (c conn) Lend(ctx context.Context) adapter.Handle[*gorm.DB] {
-	return c.driver.lend(ctx, c.driver.db, c.Conn.Lend(ctx).Tx)
+	inner := c.Conn.Lend(ctx)
+	outer := c.driver.lend(ctx, c.driver.db, inner.Tx)
+
+	revoke := func(isRunning bool) error { return cmp.Or(outer.Revoke(isRunning), inner.Revoke(isRunning)) }
+	return adapter.Handle[*gorm.DB]{Tx: outer.Tx, Revoke: revoke}
 }

@@ -9,6 +9,7 @@ import (
 	"fmt"
 	"slices"
 	"sync"
+	"sync/atomic"
 
 	"gorm.io/gorm"
 
@@ -26,6 +27,9 @@ var (
 type stack struct {
 	tx   gorm.Tx
 	pool *sql.DB
+	// scope is nil for a request.
+	scope     *adapter.Scope
+	isRevoked atomic.Bool
 
 	// mutex is never held during a statement, so that revoking does not wait.
 	mutex sync.Mutex
@@ -61,6 +65,9 @@ func (l *level) BeginTx(ctx context.Context, options *sql.TxOptions) (gorm.ConnP
 	nested := &level{stack: l.stack, ctx: context.WithoutCancel(ctx)}
 	if options != nil && *options != (sql.TxOptions{}) {
 		return nested, errOptions
+	}
+	if !l.admits() {
+		return nested, sql.ErrTxDone
 	}
 	if err := l.push(nested); err != nil {
 		return nested, err
@@ -166,5 +173,6 @@ func (s *stack) revoke(bool) error {
 		s.misuse = errLeftOpen
 	}
 	s.open = nil
+	s.isRevoked.Store(true)
 	return s.misuse
 }

@@ -8,21 +8,21 @@ import (
 )
 
 func (l *level) ExecContext(ctx context.Context, query string, args ...any) (sql.Result, error) {
-	if !l.isOpen() {
+	if !l.admits() {
 		return nil, sql.ErrTxDone
 	}
 	return l.tx.ExecContext(ctx, query, args...)
 }
 
 func (l *level) QueryContext(ctx context.Context, query string, args ...any) (*sql.Rows, error) {
-	if !l.isOpen() {
+	if !l.admits() {
 		return nil, sql.ErrTxDone
 	}
 	return l.tx.QueryContext(ctx, query, args...)
 }
 
 func (l *level) PrepareContext(ctx context.Context, query string) (*sql.Stmt, error) {
-	if !l.isOpen() {
+	if !l.admits() {
 		return nil, sql.ErrTxDone
 	}
 	return l.tx.PrepareContext(ctx, query)
@@ -38,9 +38,17 @@ func (l *level) StmtContext(ctx context.Context, stmt *sql.Stmt) *sql.Stmt {
 
 func (l *level) GetDBConn() (*sql.DB, error) { return l.pool, nil }
 
+// admits reports whether a statement may start.
+func (l *level) admits() bool {
+	if l.isRevoked.Load() {
+		l.scope.NoticeLate()
+	}
+	return l.isOpen()
+}
+
 // guard cancels the context of a closed level. Only database/sql can put an error into a Row or a Stmt.
 func (l *level) guard(ctx context.Context) context.Context {
-	if l.isOpen() {
+	if l.admits() {
 		return ctx
 	}
 

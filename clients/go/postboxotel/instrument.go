@@ -71,13 +71,13 @@ func Instrument[Tx any](worker *postbox.Worker[Tx], options ...Option) error {
 	}
 
 	worker.Use(func(next postbox.Handler[Tx]) postbox.Handler[Tx] {
-		return func(ctx context.Context, tx Tx, message *postbox.Message) (err error) {
-			started := time.Now()
-			ctx = i.start(ctx, message)
-			defer func() { i.end(ctx, time.Since(started), err) }()
-
-			err = errPanic // stays if next does not return
-			return next(ctx, tx, message)
+		return func(ctx context.Context, tx Tx, message *postbox.Message) error {
+			return i.observe(ctx, message, func(ctx context.Context) error { return next(ctx, tx, message) })
+		}
+	})
+	worker.UseWithoutTransaction(func(next postbox.HandlerWithoutTransaction) postbox.HandlerWithoutTransaction {
+		return func(ctx context.Context, message *postbox.Message) error {
+			return i.observe(ctx, message, func(ctx context.Context) error { return next(ctx, message) })
 		}
 	})
 	return nil
@@ -88,6 +88,15 @@ type instruments struct {
 	duration   metric.Float64Histogram
 	spanName   string
 	attributes []attribute.KeyValue
+}
+
+func (i instruments) observe(ctx context.Context, m *postbox.Message, next func(context.Context) error) (err error) {
+	started := time.Now()
+	ctx = i.start(ctx, m)
+	defer func() { i.end(ctx, time.Since(started), err) }()
+
+	err = errPanic // stays if next does not return
+	return next(ctx)
 }
 
 func (i instruments) start(ctx context.Context, message *postbox.Message) context.Context {

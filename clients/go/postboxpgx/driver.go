@@ -13,7 +13,8 @@ import (
 )
 
 // Driver returns the driver for [postbox.New]. The client then takes a [pgx.Tx], so passing it a pool or a connection
-// does not compile. Only workers and the request middleware use the pool, which may otherwise be nil.
+// does not compile. Only workers and the request middleware use the pool, which may otherwise be nil. Give a
+// worker's pool the [Tracer].
 func Driver(pool *pgxpool.Pool) postbox.Driver[pgx.Tx] {
 	return driver{pool}
 }
@@ -42,7 +43,27 @@ func isOpen(tx pgx.Tx) bool {
 	return conn == nil || conn.PgConn() == nil || conn.PgConn().TxStatus() != 'I'
 }
 
-func (driver) Lend(_ context.Context, tx pgx.Tx) adapter.Handle[pgx.Tx] { return lend(tx, &gate{}) }
+// Lend passes on a mock, and any transaction unless the worker is strict, because a test may rely on its type.
+func (d driver) Lend(ctx context.Context, tx pgx.Tx) adapter.Handle[pgx.Tx] {
+	scope, _ := adapter.ScopeOf(ctx)
+	if !scope.IsStrict || d.TxID(tx) == nil {
+		return adapter.Unwrapped(tx)
+	}
+	return lend(tx, &gate{scope: scope})
+}
+
+func (d driver) PoolID() any { return d.pool }
+
+func (d driver) TxID(tx pgx.Tx) any {
+	if lent, ok := tx.(*lentTx); ok {
+		return d.TxID(lent.Tx)
+	}
+
+	if conn := tx.Conn(); conn != nil && conn.PgConn() != nil {
+		return conn
+	}
+	return nil
+}
 
 func (d driver) Size() int { return int(d.pool.Stat().MaxConns()) }
 

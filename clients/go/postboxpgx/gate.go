@@ -11,7 +11,9 @@ import (
 // gate decides whether a handler or the library may use a connection. pgx allows only one of them at a time.
 type gate struct {
 	// conn is nil for a transaction that the application has begun.
-	conn  *pgconn.PgConn
+	conn *pgconn.PgConn
+	// scope is nil for a request.
+	scope *adapter.Scope
 	mutex sync.Mutex
 	// running counts the handler's statements whose results are still open.
 	running      int
@@ -32,6 +34,9 @@ func (g *gate) enter() bool {
 	defer g.mutex.Unlock()
 
 	if g.isRevoked {
+		if !g.isRolledBack {
+			g.scope.NoticeLate()
+		}
 		return false
 	}
 

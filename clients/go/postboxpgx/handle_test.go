@@ -58,7 +58,7 @@ func TestAConnectionThatAFailedHandlerHasSeenIsClosed(t *testing.T) {
 	Equal(t, conn.Ping(t.Context()) != nil, true)
 }
 
-func TestDeliverRefusesWhatAWorkerRefuses(t *testing.T) {
+func TestAStrictDeliverRefusesWhatAWorkerRefuses(t *testing.T) {
 	misuses := map[string]func(context.Context, pgx.Tx) error{
 		"commit":       func(ctx context.Context, tx pgx.Tx) error { return tx.Commit(ctx) },
 		"rollback":     func(ctx context.Context, tx pgx.Tx) error { return tx.Rollback(ctx) },
@@ -70,8 +70,9 @@ func TestDeliverRefusesWhatAWorkerRefuses(t *testing.T) {
 
 	for name, misuse := range misuses {
 		t.Run(name, func(t *testing.T) {
-			pool, pb := Connect(t, nil)
-			Contains(t, Apply(t, postboxpgx.Driver(pool), misuse), "dead")
+			pool, pb := Connect(t, Quiet)
+			pb.SetStrict(true)
+			Contains(t, ApplyWith(t, pb, misuse), "dead")
 
 			worker := pb.NewWorker("billing", nil)
 			worker.HandleOther(func(ctx context.Context, tx pgx.Tx, _ *postbox.Message) error {

@@ -22,8 +22,10 @@ type conn struct {
 	database adapter.Database
 	pooled   *sql.Conn
 	// raw is kept only to close it. database/sql would wait for the blocked call first.
-	raw      driver.Conn
-	tx       *sql.Tx
+	raw driver.Conn
+	tx  *sql.Tx
+	// lent is nil unless tx belongs to a lease.
+	lent     *lentTx
 	isBroken atomic.Bool
 }
 
@@ -69,6 +71,7 @@ func (c *conn) closeUnless(returned <-chan struct{}) {
 // use runs call in the transaction, or on the connection if there is none any more.
 func (c *conn) use(ctx context.Context, call func(querier) error) error {
 	return c.within(ctx, func() error {
+		c.closeHandle()
 		if c.tx != nil {
 			if err := call(querier{c.tx}); !errors.Is(err, sql.ErrTxDone) {
 				return err
@@ -103,7 +106,7 @@ func (c *conn) Discard() {
 	go func() {
 		defer close(closed)
 		if c.tx != nil {
-			_ = c.tx.Rollback() // kills the handle at once, and then waits for its statements
+			_ = c.end(driver.Tx.Rollback) // kills the handle at once, and then waits for its statements
 		}
 
 		// With stdlib.OpenDBFromPool, closing returns the connection to pgx's pool, unless it is in a transaction.

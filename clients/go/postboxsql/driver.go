@@ -30,6 +30,10 @@ func (d sqlDriver) Database() adapter.Database { return d.database }
 
 func (sqlDriver) Use(tx *sql.Tx) (adapter.Querier, bool) { return querier{tx}, tx != nil }
 
+func (d sqlDriver) PoolID() any { return d.db }
+
+func (sqlDriver) TxID(tx *sql.Tx) any { return tx }
+
 func (d sqlDriver) Pool() adapter.Pool[*sql.Tx] {
 	if d.db == nil {
 		return nil

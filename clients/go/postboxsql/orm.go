@@ -4,6 +4,7 @@ import (
 	"context"
 	"database/sql"
 	"database/sql/driver"
+	"reflect"
 
 	"postbox"
 	"postbox/internal/adapter"
@@ -51,6 +52,19 @@ func (o orm[Tx]) Use(tx Tx) (adapter.Querier, bool) {
 	}
 }
 
+func (o orm[Tx]) PoolID() any { return o.base.PoolID() }
+
+func (o orm[Tx]) TxID(tx Tx) any {
+	if o.unwrap == nil || reflect.ValueOf(&tx).Elem().IsZero() { // a program that only consumes needs no unwrap
+		return nil
+	}
+
+	if inner, ok := o.unwrap(tx).(*sql.Tx); ok {
+		return inner
+	}
+	return nil
+}
+
 func (o orm[Tx]) Pool() adapter.Pool[Tx] {
 	if o.base.Pool() == nil {
 		return nil
@@ -74,5 +88,6 @@ type ormConn[Tx any] struct {
 }
 
 func (c ormConn[Tx]) Lend(ctx context.Context) adapter.Handle[Tx] {
-	return adapter.Unwrapped(c.wrap(ctx, c.Conn.Lend(ctx).Tx))
+	inner := c.Conn.Lend(ctx)
+	return adapter.Handle[Tx]{Tx: c.wrap(ctx, inner.Tx), Revoke: inner.Revoke}
 }

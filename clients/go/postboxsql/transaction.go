@@ -6,6 +6,7 @@ import (
 	"cmp"
 	"context"
 	"database/sql"
+	"database/sql/driver"
 	"errors"
 	"strings"
 
@@ -50,6 +51,14 @@ func (c *conn) Begin(ctx context.Context, opening ...adapter.Statement) error {
 	if err := c.begin(ctx, sql.LevelDefault); err != nil {
 		return err
 	}
+	if len(opening) == 0 {
+		return nil
+	}
+
+	var err error
+	if c.lent, err = intercept(c.tx); err != nil {
+		return err
+	}
 	return c.sendAll(ctx, opening)
 }
 
@@ -60,7 +69,15 @@ func (c *conn) begin(ctx context.Context, level sql.IsolationLevel) error {
 	})
 }
 
-func (c *conn) Lend(context.Context) adapter.Handle[*sql.Tx] { return adapter.Unwrapped(c.tx) }
+func (c *conn) Lend(ctx context.Context) adapter.Handle[*sql.Tx] {
+	if c.lent == nil {
+		return adapter.Unwrapped(c.tx)
+	}
+
+	scope, _ := adapter.ScopeOf(ctx)
+	c.lent.refusesCommit = scope.IsStrict
+	return adapter.Handle[*sql.Tx]{Tx: c.tx, Revoke: c.lent.revoke}
+}
 
 func (c *conn) Commit(ctx context.Context, closing ...adapter.Statement) (bool, error) {
 	isIntact := true
@@ -76,7 +93,7 @@ func (c *conn) Commit(ctx context.Context, closing ...adapter.Statement) (bool, 
 	if !isIntact {
 		return false, c.commitRest(ctx)
 	}
-	if err := c.within(ctx, c.tx.Commit); err != nil {
+	if err := c.within(ctx, func() error { return c.end(driver.Tx.Commit) }); err != nil {
 		return true, err
 	}
 
@@ -101,7 +118,7 @@ func (c *conn) Rollback(ctx context.Context) error {
 		return sql.ErrTxDone
 	}
 
-	err := c.within(ctx, c.tx.Rollback)
+	err := c.within(ctx, func() error { return c.end(driver.Tx.Rollback) })
 	if errors.Is(err, sql.ErrTxDone) {
 		err = c.send(ctx, "ROLLBACK")
 	}

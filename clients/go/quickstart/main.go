@@ -29,8 +29,12 @@ func main() {
 	ctx, stop := signal.NotifyContext(context.Background(), os.Interrupt, syscall.SIGTERM)
 	defer stop()
 
-	pool := must(pgxpool.New(ctx, os.Getenv("DATABASE_URL")))
+	config := must(pgxpool.ParseConfig(os.Getenv("DATABASE_URL")))
+	config.ConnConfig.Tracer = postboxpgx.Tracer() // notices a handler that writes through the pool
+	pool := must(pgxpool.NewWithConfig(ctx, config))
+
 	pb := postbox.New(postboxpgx.Driver(pool), nil)
+	pb.SetStrict(true)
 
 	switch args := os.Args[1:]; {
 	case len(args) == 3 && args[0] == "place":
@@ -47,6 +51,7 @@ func main() {
 		worker := pb.NewWorker("billing", nil)
 		worker.Declare(nil) // the consumer gets only the event types that have a handler
 		worker.SetTimeout(60 * time.Second)
+		worker.SetShutdownTimeout(20 * time.Second)
 		postbox.Handle(worker, bill)
 		check(worker.Run(ctx)) // returns after SIGTERM or Ctrl-C, once the running handler has finished
 

@@ -22,6 +22,13 @@ import (
 
 const handlers = 16
 
+// The mode postbox-slow-calls runs many slow handlers on few connections.
+const (
+	slowHandlers    = 200
+	slowConnections = 2
+	slowCall        = time.Second
+)
+
 type executor interface {
 	Exec(ctx context.Context, sql string, args ...any) (pgconn.CommandTag, error)
 }
@@ -29,14 +36,17 @@ type executor interface {
 // effects times the handlers, from the first call to the last write.
 type effects struct {
 	expected int64
-	written  atomic.Int64
-	start    atomic.Pointer[time.Time]
-	elapsed  chan time.Duration
+	// delay precedes each write.
+	delay   time.Duration
+	written atomic.Int64
+	start   atomic.Pointer[time.Time]
+	elapsed chan time.Duration
 }
 
 func (e *effects) write(ctx context.Context, db executor, event string) error {
 	now := time.Now()
 	e.start.CompareAndSwap(nil, &now)
+	time.Sleep(e.delay)
 
 	_, err := db.Exec(ctx, "INSERT INTO effect VALUES ($1)", event)
 	if e.written.Add(1) == e.expected {
@@ -51,15 +61,32 @@ func main() {
 	events := must(strconv.ParseInt(os.Args[3], 10, 64))
 	size := must(strconv.Atoi(os.Args[4]))
 
+	effects := &effects{expected: events, elapsed: make(chan time.Duration, 1)}
+	concurrency := handlers
 	config := must(pgxpool.ParseConfig(os.Args[2]))
 	config.MaxConns = handlers + 4
+
+	if mode == "postbox-slow-calls" {
+		effects.delay = slowCall
+		concurrency = slowHandlers
+		config.MaxConns = slowConnections
+	}
 	pool := must(pgxpool.NewWithConfig(ctx, config))
-	effects := &effects{expected: events, elapsed: make(chan time.Duration, 1)}
 
 	var stop func()
 	switch mode {
 	case "postbox":
-		stop = startPostbox(ctx, pool, effects)
+		worker := newWorker(pool, concurrency)
+		worker.HandleOther(func(ctx context.Context, tx pgx.Tx, message *postbox.Message) error {
+			return effects.write(ctx, tx, message.ID)
+		})
+		stop = startPostbox(ctx, worker)
+	case "postbox-without-transaction", "postbox-slow-calls":
+		worker := newWorker(pool, concurrency)
+		worker.HandleOtherWithoutTransaction(func(ctx context.Context, message *postbox.Message) error {
+			return effects.write(ctx, pool, message.ID)
+		})
+		stop = startPostbox(ctx, worker)
 	case "river", "river-transactional":
 		stop = startRiver(ctx, &riverWorker{pool: pool, effects: effects, isTransactional: mode != "river"}, size)
 	default:
@@ -76,14 +103,14 @@ func main() {
 	fmt.Printf("{\"rate\": %.0f}\n", float64(events)/elapsed.Seconds())
 }
 
-func startPostbox(ctx context.Context, pool *pgxpool.Pool, effects *effects) (stop func()) {
+func newWorker(pool *pgxpool.Pool, concurrency int) *postbox.Worker[pgx.Tx] {
 	client := postbox.New(postboxpgx.Driver(pool), nil)
-	worker := client.NewWorker("billing", &postbox.WorkerConfig{Concurrency: handlers})
+	worker := client.NewWorker("billing", &postbox.WorkerConfig{Concurrency: concurrency})
 	worker.SetTimeout(time.Minute)
-	worker.HandleOther(func(ctx context.Context, tx pgx.Tx, message *postbox.Message) error {
-		return effects.write(ctx, tx, message.ID)
-	})
+	return worker
+}
 
+func startPostbox(ctx context.Context, worker *postbox.Worker[pgx.Tx]) (stop func()) {
 	ended := make(chan struct{})
 	go func() {
 		check(worker.RunUntilEmpty(ctx))

@@ -1,11 +1,13 @@
 package main
 
 import (
+	"cmp"
 	"context"
 	"database/sql"
 	"log"
 	"net/url"
 	"os"
+	"strconv"
 	"strings"
 
 	_ "github.com/go-sql-driver/mysql"
@@ -25,10 +27,12 @@ import (
 	"postbox/postboxsql"
 )
 
-var behindPooler = os.Getenv("POOLER") == "1"
+var (
+	behindPooler = os.Getenv("POOLER") == "1"
+	poolSize     = must(strconv.Atoi(cmp.Or(os.Getenv("POOL_SIZE"), "10")))
+)
 
 const (
-	poolSize       = 10
 	insertNumbered = "INSERT INTO effect (event_id, detail) VALUES ($1, $2)"
 	insertMarked   = "INSERT INTO effect (event_id, detail) VALUES (?, ?)"
 )
@@ -58,7 +62,10 @@ func main() {
 	}
 	switch name {
 	case "pgx":
-		run(pgxAdapter(must(pgxpool.New(context.Background(), pgxURL+"&pool_max_conns=10"))))
+		config := must(pgxpool.ParseConfig(pgxURL))
+		config.MaxConns = int32(poolSize)
+		config.ConnConfig.Tracer = postboxpgx.Tracer()
+		run(pgxAdapter(must(pgxpool.NewWithConfig(context.Background(), config))))
 	case "stdlib":
 		run(sqlAdapter(must(sql.Open("pgx", pgxURL)), postboxsql.Postgres, insertNumbered))
 	case "libpq":

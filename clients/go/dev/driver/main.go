@@ -28,6 +28,8 @@ type session[Tx any] struct {
 func run[Tx any](a adapter[Tx]) {
 	config := postbox.Config{Schema: os.Getenv("SCHEMA"), Propagator: postbox.OpenTelemetry(propagation.TraceContext{})}
 	s := &session[Tx]{adapter: a, pb: postbox.New(a.driver, &config)}
+	s.pb.SetStrict(os.Getenv("STRICT") == "1")
+
 	ctx, stop := signal.NotifyContext(context.Background(), syscall.SIGTERM)
 	go func() {
 		defer stop()

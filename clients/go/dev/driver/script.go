@@ -6,13 +6,24 @@ import (
 	"encoding/json"
 	"errors"
 	"log"
+	"os"
 	"strings"
 	"time"
 
 	"postbox"
 )
 
-const lateDelay = 300 * time.Millisecond
+const (
+	lateDelay    = 300 * time.Millisecond
+	fileInterval = 50 * time.Millisecond
+)
+
+func (s *session[Tx]) handleCall(ctx context.Context, m *postbox.Message) error {
+	log.Printf("call %s;", m.ID)
+
+	var none Tx
+	return s.handleScript(ctx, none, m)
+}
 
 func (s *session[Tx]) handleScript(ctx context.Context, tx Tx, m *postbox.Message) error {
 	var commands []string
@@ -58,6 +69,10 @@ func (s *session[Tx]) obey(ctx context.Context, tx Tx, command string) error {
 			_ = s.exec(context.Background(), tx, text)
 			log.Println("late work ended")
 		})
+	case "until":
+		for _, err := os.Stat(text); err != nil; _, err = os.Stat(text) {
+			time.Sleep(fileInterval)
+		}
 	case "hang":
 		select {}
 	case "wait":

@@ -40,12 +40,13 @@ type request struct {
 	Action        string
 	Data          json.RawMessage
 
-	TimeoutS          float64 `json:"timeout_s"`
-	StatementTimeoutS float64 `json:"statement_timeout_s"`
-	WarnAfterS        float64 `json:"warn_after_s"`
-	ShutdownTimeoutS  float64 `json:"shutdown_timeout_s"`
-	UntilEmpty        bool    `json:"until_empty"`
-	Middleware        bool
+	TimeoutS           float64 `json:"timeout_s"`
+	StatementTimeoutS  float64 `json:"statement_timeout_s"`
+	WarnAfterS         float64 `json:"warn_after_s"`
+	ShutdownTimeoutS   float64 `json:"shutdown_timeout_s"`
+	UntilEmpty         bool    `json:"until_empty"`
+	Middleware         bool
+	WithoutTransaction bool `json:"without_transaction"`
 }
 
 type wireEvent struct {

@@ -19,6 +19,9 @@ func (s *session[Tx]) work(ctx context.Context, r request) {
 	worker.SetStatementTimeout(seconds(r.StatementTimeoutS))
 	worker.SetWarnAfter(seconds(r.WarnAfterS))
 	worker.SetShutdownTimeout(seconds(r.ShutdownTimeoutS))
+	if r.WithoutTransaction {
+		worker.HandleTypeWithoutTransaction("call", 1, s.handleCall)
+	}
 	if r.Middleware {
 		worker.Use(logging[Tx]("outer"), logging[Tx]("inner"))
 	}

@@ -128,18 +128,20 @@ func openMySQL(t *testing.T) *sql.DB {
 	return db
 }
 
-func onMySQL(t *testing.T) mail {
+func onMySQL(t *testing.T, furtherParts ...string) mail {
 	db := openMySQL(t)
 	schema := "postbox_test_" + strings.ToLower(rand.Text())
 	t.Cleanup(func() { Must(db.Exec("DROP DATABASE " + schema)) })
 
-	for _, statement := range Must(postbox.SchemaStatements("mysql", "queue")) {
-		Must(db.Exec(strings.ReplaceAll(statement, "`postbox`", schema)))
+	for _, part := range append(furtherParts, "queue") {
+		for _, statement := range Must(postbox.SchemaStatements("mysql", part)) {
+			Must(db.Exec(strings.ReplaceAll(statement, "`postbox`", schema)))
+		}
 	}
 
 	config := *Quiet
 	config.Schema = schema
-	dialect := strings.NewReplacer("@", schema+".", "#1", "X"+uuidOf("1"), "#2", "X"+uuidOf("2"))
+	dialect := strings.NewReplacer("@@", "@@", "@", schema+".", "#1", "X"+uuidOf("1"), "#2", "X"+uuidOf("2"))
 	return mail{db, postbox.New(postboxsql.MySQL(db), &config), dialect}
 }
 

@@ -1,4 +1,4 @@
-// Package interop tests the library with goose, lib/pq, MySQL and SQLite, which its own go.mod must not require.
+// Package interop tests the library with goose, sqlmock, lib/pq, MySQL and SQLite, which its go.mod must not require.
 package interop
 
 import (
@@ -67,7 +67,7 @@ func TestSQLiteRefusesAnEndedTransaction(t *testing.T) {
 	Is(t, ErrorOf(pb.Publish(t.Context(), tx, Marked())), postbox.ErrNotInTransaction)
 }
 
-func TestOpenRowsOfLibPQGiveOneEffectOrADeadEvent(t *testing.T) {
+func TestAHandlerMayLeaveRowsOfLibPQUnread(t *testing.T) {
 	t.Setenv("PGSSLMODE", "disable") // lib/pq's default needs TLS
 	db := Must(sql.Open("postgres", DatabaseURL(t)))
 	defer db.Close()

@@ -48,6 +48,10 @@ type Driver[Tx any] interface {
 	Use(tx Tx) (Querier, bool)
 	// Pool returns nil if the application has given none.
 	Pool() Pool[Tx]
+	// PoolID is equal for all drivers of one pool.
+	PoolID() any
+	// TxID is equal for all handles and savepoints of one open transaction. It is nil if that is unknown, as for a mock.
+	TxID(tx Tx) any
 }
 
 // Lender is a Driver that wraps a transaction before a handler gets it.
@@ -59,6 +63,12 @@ type Lender[Tx any] interface {
 // Binder is a Driver whose transactions carry a context.
 type Binder[Tx any] interface {
 	Bind(ctx context.Context, tx Tx) Tx
+}
+
+// Tracker is a Driver that notices a handler's statements even if they lack its context.
+type Tracker interface {
+	// Enter and leave are called on the handler's goroutine.
+	Enter(scope *Scope) (leave func())
 }
 
 // Pool lends connections to workers and to the request middleware.

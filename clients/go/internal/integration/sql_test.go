@@ -1,8 +1,10 @@
 package integration
 
 import (
+	"context"
 	"crypto/rand"
 	"database/sql"
+	"errors"
 	"net/http"
 	"testing"
 
@@ -28,7 +30,7 @@ func openAll(t *testing.T) map[string]*sql.DB {
 	return all
 }
 
-func TestOpenRowsGiveOneEffectOrADeadEvent(t *testing.T) {
+func TestAHandlerMayLeaveRowsUnread(t *testing.T) {
 	for _, db := range openAll(t) {
 		LeaveRowsOpen(t, db)
 	}
@@ -43,4 +45,23 @@ func TestRequestsLeaveAReadOnlyConnection(t *testing.T) {
 		Equal(t, s.post(t.Context(), "/", "").Code, http.StatusServiceUnavailable)
 		Equal(t, s.post(t.Context(), "/", "").Code, http.StatusSeeOther)
 	}
+}
+
+func TestARollbackBeforeAnErrorIsAnOrdinaryFailure(t *testing.T) {
+	reason := Apply(t, postboxsql.Postgres(openAll(t)["stdlib"]), func(_ context.Context, tx *sql.Tx) error {
+		Check(tx.Rollback())
+		return errors.New("it failed")
+	})
+	Equal(t, reason, "dead: it failed")
+}
+
+func TestAStrictWorkerRefusesPublishingInAnotherTransaction(t *testing.T) {
+	db := openAll(t)["stdlib"]
+	pb, _ := Logged(postboxsql.Postgres(db), true)
+
+	Contains(t, ApplyWith(t, pb, func(ctx context.Context, _ *sql.Tx) error {
+		other := Must(db.Begin())
+		defer other.Rollback()
+		return ErrorOf(pb.Publish(ctx, other, Marked()))
+	}), "sql_test.go:")
 }

@@ -43,6 +43,7 @@ func inBothOrders(t *testing.T, other middleware, test func(*testing.T, *stack))
 
 func newStack(t *testing.T, other middleware, isOutside bool) *stack {
 	pool, pb := Connect(t, Quiet)
+	pb.SetStrict(true)
 	event := Marked()
 	s := &stack{isOutside: isOutside}
 	s.key = rand.Text()
@@ -111,22 +112,23 @@ func TestNoReplaySkipsAuthentication(t *testing.T) {
 	inBothOrders(t, authenticate, func(t *testing.T, s *stack) {
 		for _, user := range []string{"ann", "bob", "ann"} {
 			w := s.send(t.Context(), "", "Authorization: "+user)
-			Equal(t, w.Body.String() == user, s.isOutside)
-			Equal(t, w.Code == http.StatusInternalServerError, !s.isOutside)
+			isServed := s.isOutside || user == "ann"
+			Equal(t, w.Body.String() == user, isServed)
+			Equal(t, w.Code == http.StatusUnprocessableEntity, !isServed)
 		}
 
-		Equal(t, s.send(t.Context(), "").Code, http.StatusUnauthorized)
-		Equal(t, s.events(), map[bool]int{true: 2, false: 0}[s.isOutside])
+		Equal(t, s.send(t.Context(), "").Code, map[bool]int{true: 401, false: 422}[s.isOutside])
+		Equal(t, s.events(), map[bool]int{true: 2, false: 1}[s.isOutside])
 	})
 }
 
-func TestLateAuthenticationIsRefusedWithoutRequestTx(t *testing.T) {
+func TestLateAuthenticationBindsTheResponseWithoutRequestTx(t *testing.T) {
 	s := newStack(t, func(http.Handler) http.Handler {
 		return authenticate(http.RedirectHandler("/receipt", http.StatusSeeOther))
 	}, false)
 
-	Equal(t, s.send(t.Context(), "", "Authorization: ann").Code, http.StatusInternalServerError)
-	Equal(t, s.send(t.Context(), "").Code, http.StatusUnauthorized)
+	Equal(t, s.send(t.Context(), "", "Authorization: ann").Code, http.StatusSeeOther)
+	Equal(t, s.send(t.Context(), "").Code, http.StatusUnprocessableEntity)
 }
 
 func TestACrossSiteRequestUsesNoKey(t *testing.T) {

@@ -30,16 +30,19 @@ const (
 // packageURL names the database that the tests of one package share.
 var packageURL string
 
+// suite is a [testing.M].
+type suite interface{ Run() int }
+
 // Main is the TestMain of a package that needs PostgreSQL. It runs the tests on a new database with all of postbox's
 // parts, and then drops it.
-func Main(m *testing.M) {
+func Main(m suite) {
 	if err := run(m); err != nil {
 		fmt.Fprintln(os.Stderr, err)
 		os.Exit(1)
 	}
 }
 
-func run(m *testing.M) error {
+func run(m suite) error {
 	if os.Getenv(urlVariable) == "" {
 		return runWithoutDatabase(m)
 	}
@@ -57,7 +60,7 @@ func run(m *testing.M) error {
 	return drop()
 }
 
-func runWithoutDatabase(m *testing.M) error {
+func runWithoutDatabase(m suite) error {
 	if isRequired() {
 		return errors.New("TEST_REQUIRE_DATABASES is 1, but " + missingURL)
 	}

@@ -41,13 +41,18 @@ func Enqueue(t *testing.T, pool *pgxpool.Pool, eventTypes ...string) (consumer s
 }
 
 // Apply runs a worker on one event with one attempt. It returns the event's error, or "" if it is applied.
-func Apply[Tx any](t *testing.T, driver postbox.Driver[Tx], handler func(context.Context, Tx) error) (reason string) {
+func Apply[Tx any](t *testing.T, driver postbox.Driver[Tx], handler func(context.Context, Tx) error) string {
+	return ApplyWith(t, postbox.New(driver, Quiet), handler)
+}
+
+// ApplyWith is [Apply] for a given client.
+func ApplyWith[Tx any](t *testing.T, pb *postbox.Client[Tx], handler func(context.Context, Tx) error) (reason string) {
 	pool, _ := Connect(t, nil)
 	defer pool.Close()
 	ctx, stop := context.WithTimeout(t.Context(), time.Minute)
 	defer stop()
 
-	worker := postbox.New(driver, Quiet).NewWorker(Enqueue(t, pool, "a"), &postbox.WorkerConfig{DisableListen: true})
+	worker := pb.NewWorker(Enqueue(t, pool, "a"), &postbox.WorkerConfig{DisableListen: true})
 	worker.HandleOther(func(ctx context.Context, tx Tx, _ *postbox.Message) error { return handler(ctx, tx) })
 	expect.Check(worker.RunUntilEmpty(ctx))
 
@@ -58,16 +63,19 @@ func Apply[Tx any](t *testing.T, driver postbox.Driver[Tx], handler func(context
 	return reason
 }
 
-// LeaveRowsOpen checks that a handler that leaves its rows open gives either one effect or a dead event.
+// LeaveRowsOpen checks that the event of a handler that leaves its rows unread is applied.
 func LeaveRowsOpen(t *testing.T, db *sql.DB) {
 	pool, _ := Connect(t, nil)
 	event := Marked()
 	driver := postboxsql.Postgres(db)
 
-	reason := Apply(t, driver, func(ctx context.Context, tx *sql.Tx) error {
-		expect.Must(postbox.New(driver, nil).Publish(ctx, tx, event))
-		return expect.ErrorOf(tx.QueryContext(ctx, "SELECT true FROM generate_series(1, 3)"))
-	})
-
-	expect.Equal(t, Committed(pool, event), map[bool]int{true: 1, false: 0}[reason == ""])
+	for _, isStrict := range []bool{false, true} {
+		pb, log := Logged(driver, isStrict)
+		reason := ApplyWith(t, pb, func(ctx context.Context, tx *sql.Tx) error {
+			expect.Must(pb.Publish(ctx, tx, event))
+			return expect.ErrorOf(tx.QueryContext(ctx, "SELECT true FROM generate_series(1, 3)"))
+		})
+		expect.Equal(t, reason+log.String(), "")
+	}
+	expect.Equal(t, Committed(pool, event), 2)
 }

@@ -27,6 +27,11 @@ import (
 func TestMain(m *testing.M) { Main(m) }
 
 func TestEachCallGetsASpanAndADuration(t *testing.T) {
+	t.Run("with a transaction", func(t *testing.T) { checkTelemetry(t, "order.placed") })
+	t.Run("without one", func(t *testing.T) { checkTelemetry(t, "mail") })
+}
+
+func checkTelemetry(t *testing.T, eventType string) {
 	pool, pb := Connect(t, nil)
 	spans := tracetest.NewSpanRecorder()
 	reader := sdkmetric.NewManualReader()
@@ -37,7 +42,10 @@ func TestEachCallGetsASpanAndADuration(t *testing.T) {
 
 	var result error
 	worker.HandleOther(func(context.Context, pgx.Tx, *postbox.Message) error { return result })
+	worker.HandleTypeWithoutTransaction("mail", 1, func(context.Context, *postbox.Message) error { return result })
+
 	event := Marked()
+	event.Type = eventType
 	event.Headers = map[string]string{"traceparent": "00-4bf92f3577b34da6a3ce929d0e0e4736-00f067aa0ba902b7-01"}
 	for _, result = range []error{nil, postbox.Permanent(errors.New("no"))} {
 		Is(t, worker.Deliver(t.Context(), Begin(t, pool), event), result)

@@ -1,0 +1,80 @@
+package integration
+
+import (
+	"context"
+	"testing"
+
+	"gorm.io/gorm"
+
+	"postbox"
+	. "postbox/internal/testkit"
+	. "postbox/internal/testkit/expect"
+	"postbox/postboxgorm"
+)
+
+func TestAWriteThroughTheGlobalDBIsLoggedOrRefused(t *testing.T) {
+	db, takeNotes := openGORM(t, true)
+	driver := Must(postboxgorm.Driver(db))
+	update := "UPDATE " + db.NamingStrategy.TableName("invoice") + " SET note = 'b' RETURNING note"
+
+	for name, write := range map[string]func(context.Context){
+		"create":      func(context.Context) { db.Create(&invoice{Note: "b"}) },
+		"update":      func(ctx context.Context) { db.WithContext(ctx).Where("true").Updates(&invoice{Note: "b"}) },
+		"delete":      func(context.Context) { db.Delete(&invoice{}, "true") },
+		"exec":        func(context.Context) { db.Exec(update) },
+		"scan":        func(context.Context) { db.Raw(update).Scan(new([]string)) },
+		"find":        func(context.Context) { db.Raw(update).Find(new([]invoice)) },
+		"transaction": func(context.Context) { createInOwnTransaction(db) },
+	} {
+		t.Run(name, func(t *testing.T) {
+			for _, isStrict := range []bool{false, true} {
+				Check(db.Create(&invoice{Note: "a"}).Error)
+				pb, log := Logged(driver, isStrict)
+				reason := ApplyWith(t, pb, func(ctx context.Context, _ *gorm.DB) error {
+					write(ctx)
+					return nil
+				})
+
+				Contains(t, log.String(), "_test.go:")
+				Equal(t, reason != "", isStrict)
+				Equal(t, takeNotes() == "a", isStrict)
+			}
+		})
+	}
+}
+
+func TestAStrictWorkerAllowsAllOtherWorkAndLogsALateStatement(t *testing.T) {
+	db, takeNotes := openGORM(t, false)
+	pb, log := Logged(Must(postboxgorm.Driver(db)), true)
+
+	var kept *gorm.DB
+	Equal(t, ApplyWith(t, pb, func(ctx context.Context, tx *gorm.DB) error {
+		kept = tx
+		unrelated := make(chan error)
+		go func() { unrelated <- db.Create(&invoice{Note: "a"}).Error }()
+		Check(<-unrelated)
+
+		Check(db.Find(new([]invoice)).Error)
+		Check(db.WithContext(postbox.OutsideTransaction(ctx)).Create(&invoice{Note: "a"}).Error)
+		Check(tx.Session(&gorm.Session{PrepareStmt: true}).Create(&invoice{Note: "a"}).Error)
+		Check(createInOwnTransaction(tx))
+		return ErrorOf(tx.Model(&invoice{}).Rows()) // stay unread
+	}), "")
+	Equal(t, log.String(), "")
+
+	kept.Create(&invoice{Note: "b"})
+	Contains(t, log.String(), "beside_test.go:")
+	Equal(t, takeNotes(), "aaaa")
+}
+
+func TestTheTestRelayRunsOnGORM(t *testing.T) {
+	db, _ := openGORM(t, true)
+	pb, _ := Logged(Must(postboxgorm.Driver(db)), true)
+	CheckTestRelay(t, pb, nil, func(event postbox.Event) {
+		Check(db.Transaction(func(tx *gorm.DB) error { return ErrorOf(pb.Publish(t.Context(), tx, event)) }))
+	})
+
+	tx := db.Begin()
+	defer tx.Rollback()
+	CheckTestRelay(t, pb, tx, func(event postbox.Event) { Must(pb.Publish(t.Context(), tx, event)) })
+}

@@ -1,0 +1,97 @@
+package postbox
+
+// This file registers and runs the handlers that have no transaction.
+
+import (
+	"context"
+	"errors"
+	"slices"
+	"time"
+)
+
+var errUnconfirmed = Later(0, errors.New("the worker's heartbeats do not reach the database, so its lease may expire"))
+
+// HandlerWithoutTransaction makes an external call for an event, and holds no connection meanwhile. It runs at least
+// once and in order per aggregate, so pass message.ID as the call's idempotency key. An error or a panic uses one of
+// the event's attempts, unless the error is [Later].
+//
+// ctx is that of a [Handler], and also ends if another worker may have taken the event. The worker's Batch must be 1.
+type HandlerWithoutTransaction func(ctx context.Context, message *Message) error
+
+// HandleWithoutTransaction is [Handle] for a [HandlerWithoutTransaction].
+func HandleWithoutTransaction[Tx any, E Typed](
+	w *Worker[Tx], handler func(ctx context.Context, event E, message *Message) error,
+) {
+	at := routeOf[E]()
+	w.HandleTypeWithoutTransaction(at.eventType, at.version, func(ctx context.Context, message *Message) error {
+		event, err := PayloadOf[E](message)
+		if err != nil {
+			return err
+		}
+		return handler(ctx, event, message)
+	})
+}
+
+// HandleTypeWithoutTransaction is [Worker.HandleType] for a [HandlerWithoutTransaction].
+func (w *Worker[Tx]) HandleTypeWithoutTransaction(
+	eventType string, schemaVersion int32, handler HandlerWithoutTransaction,
+) {
+	w.register(route{eventType, schemaVersion}, registration[Tx]{external: handler})
+	w.hasExternal = true
+}
+
+// HandleOtherWithoutTransaction is [Worker.HandleOther] for a [HandlerWithoutTransaction].
+func (w *Worker[Tx]) HandleOtherWithoutTransaction(handler HandlerWithoutTransaction) {
+	w.registerFallback(registration[Tx]{external: handler})
+	w.hasExternal = true
+}
+
+// UseWithoutTransaction adds middleware around the handlers without a transaction, which that of [Worker.Use] does not
+// wrap. The first one added is the outermost.
+func (w *Worker[Tx]) UseWithoutTransaction(middleware ...func(HandlerWithoutTransaction) HandlerWithoutTransaction) {
+	w.externalMiddleware = append(w.externalMiddleware, middleware...)
+}
+
+func (w *Worker[Tx]) isExternal(message *Message) bool { return w.handlerOf(message).external != nil }
+
+// externalChain is chain for the handlers without a transaction.
+func (w *Worker[Tx]) externalChain() HandlerWithoutTransaction {
+	next := func(ctx context.Context, message *Message) error {
+		if !w.isExternal(message) { // middleware can change the type
+			return unhandledError{message.Type, message.SchemaVersion}
+		}
+		return w.handlerOf(message).external(ctx, message)
+	}
+	for _, middleware := range slices.Backward(w.externalMiddleware) {
+		next = middleware(next)
+	}
+
+	return func(ctx context.Context, message *Message) error {
+		return next(handlerContext(ctx, w.client.config.Propagator, message.Headers), message)
+	}
+}
+
+// callExternal is apply for a handler without a transaction.
+func (a *attempt[Tx]) callExternal() *ending {
+	if a.safeFor() <= 0 {
+		return endingOf(errUnconfirmed)
+	}
+
+	ctx, cancel := a.newContext()
+	isRunning, err := a.supervise(ctx, a.externalHandler)
+	if isRunning {
+		cancel(err)
+	}
+	if err == nil {
+		return nil
+	}
+
+	e := endingOf(err)
+	if e.kind == kindError {
+		e.kind = kindExternal
+	}
+	return e
+}
+
+// safeFor returns the time for which no other worker can take this worker's leases.
+func (r *run[Tx]) safeFor() time.Duration { return time.Until(*r.safeUntil.Load()) }
