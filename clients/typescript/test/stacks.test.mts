@@ -111,6 +111,11 @@ test("a guest is served, and only the same caller gets the response", async (t) 
   assert.deepEqual(await statuses(await listen(t, fastify().post("/", route))), [200, 200, 422]);
 });
 
+test("a response is bound if a request with credentials has an empty tenant", async (t) => {
+  const route = forFastify.idempotent(postbox, { ...options, tenant: () => "" }, place);
+  assert.deepEqual(await statuses(await listen(t, fastify().post("/", route))), [200, 200, 422]);
+});
+
 test("a response is bound if the handler logs in or out", async (t) => {
   for (const after of [() => "ann", () => assert.fail("the user is gone")]) {
     const tenant = (request: object): string => (users.has(request) ? after() : "before");
@@ -161,7 +166,7 @@ test("a caller is computed as in the other libraries", async (t) => {
   }
 });
 
-test("a body that a serverless adapter has parsed still tells requests apart, unless strict mode refuses it", async (t) => {
+test("the hash covers a body that a serverless adapter has parsed, which strict mode refuses", async (t) => {
   const parse: RequestHandler = (request, _response, next) => {
     void text(request).then((body) => {
       Object.defineProperty(request, "readableDidRead", { value: false }).body = JSON.parse(body) as unknown;

@@ -40,7 +40,9 @@ export function callerOf<Request>(
     throw new TypeError("the tenant of an idempotent request must be a string; hint: return String(user?.id)");
   }
 
-  const isUnnamed = NO_TENANT.test(tenant);
+  const hasCredentials = Boolean(message.headers.authorization ?? message.headers.cookie);
+  const isEmpty = options.tenant !== undefined && tenant === "";
+  const isUnnamed = NO_TENANT.test(tenant) || (isEmpty && hasCredentials);
   if (isUnnamed) {
     strictness.warnOnce(
       `a request for ${options.operation} has the tenant "${tenant}", so only a retry with the same headers gets ` +
@@ -48,7 +50,7 @@ export function callerOf<Request>(
     );
   }
 
-  const isUnscoped = tenant === "" && Boolean(message.headers.authorization ?? message.headers.cookie);
+  const isUnscoped = !options.tenant && hasCredentials;
   if (isUnscoped) {
     strictness.warnOnce(
       `a request for ${options.operation} has credentials but no tenant, so all callers share their keys; ` +
