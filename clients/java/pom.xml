@@ -146,6 +146,7 @@
         <configuration>
           <configLocation>checkstyle.xml</configLocation>
           <sourceDirectories><directory>${project.basedir}</directory></sourceDirectories>
+          <excludes>target/**</excludes>
           <consoleOutput>true</consoleOutput>
         </configuration>
         <dependencies>

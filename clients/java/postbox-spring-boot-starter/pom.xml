@@ -66,6 +66,11 @@
           <artifactId>postgresql</artifactId>
           <scope>test</scope>
         </dependency>
+        <dependency>
+          <groupId>org.mariadb.jdbc</groupId>
+          <artifactId>mariadb-java-client</artifactId>
+          <scope>test</scope>
+        </dependency>
       </dependencies>
     </profile>
   </profiles>

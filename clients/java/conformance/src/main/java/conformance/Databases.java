@@ -9,6 +9,7 @@ public final class Databases {
 
     public static HikariDataSource pool(String url, boolean isPooler) {
         HikariDataSource pool = new HikariDataSource();
+        pool.setMaximumPoolSize(Integer.parseInt(System.getenv().getOrDefault("POOL_SIZE", "10")));
         // When requests arrive together, HikariCP can open one connection too few. A minimum makes up for that.
         pool.setMinimumIdle(url.startsWith("sqlite:") ? 0 : 5);
         if (url.startsWith("sqlite:")) {

@@ -56,9 +56,9 @@ public final class Driver {
         boolean isPooler = "1".equals(System.getenv("POOLER"));
         boolean isMariaDb = name.equals("jdbc-mariadb"); // the URL's scheme selects the JDBC driver
         DataSource pool = Databases.pool(isMariaDb ? url.replaceFirst("mysql", "mariadb") : url, isPooler);
-        postbox = Postbox.create().withSchema(schema);
+        postbox = Postbox.create().withSchema(schema).withStrict("1".equals(System.getenv("STRICT")));
         adapter = name.startsWith("spring")
-            ? new SpringAdapter(pool, name.equals("spring-jpa"), schema, isPooler)
+            ? new SpringAdapter(pool, name.equals("spring-jpa"), schema, isPooler, postbox.isStrict())
             : new JdbcAdapter(postbox, pool, isPooler);
     }
 

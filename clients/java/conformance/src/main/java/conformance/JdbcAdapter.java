@@ -43,6 +43,9 @@ record JdbcAdapter(Postbox postbox, DataSource pool, boolean isPooler) implement
     @Override
     public void work(WorkRequest request) throws SQLException, InterruptedException {
         Handlers handlers = handlers(postbox);
+        if (request.hasCalls()) {
+            handlers = handlers.onWithoutTransaction("call", 1, Script::call);
+        }
         for (Middleware middleware : request.middleware()) {
             handlers = handlers.use(middleware);
         }

@@ -1,5 +1,7 @@
 package conformance;
 
+import java.nio.file.Files;
+import java.nio.file.Path;
 import java.sql.Connection;
 import java.sql.SQLException;
 import java.sql.Statement;
@@ -11,6 +13,12 @@ import postbox.PermanentException;
 
 /** The handler of {@code script}, which runs the commands in its payload. */
 record Script(Session session) {
+    /** The handler of {@code call}, whose commands need no session. */
+    static void call(Message message) throws SQLException, InterruptedException {
+        System.err.println("call " + message.eventId() + ";");
+        new Script(null).handle(message);
+    }
+
     void handle(Message message) throws SQLException, InterruptedException {
         for (String command : message.json(String[].class)) {
             if (command.equals("first") && message.attempts() > 0) {
@@ -34,6 +42,7 @@ record Script(Session session) {
             case "late" -> leaveRunning(session.connection(), sql);
             case "hang" -> new Semaphore(0).acquireUninterruptibly();
             case "wait" -> awaitCancellation();
+            case "until" -> awaitFile(Path.of(sql));
             case "fail" -> throw new IllegalStateException("it failed");
             case "permanent" -> throw new PermanentException("it failed");
             case "first" -> { }
@@ -58,6 +67,12 @@ record Script(Session session) {
             }
             System.err.println("late work ended");
         });
+    }
+
+    private static void awaitFile(Path file) throws InterruptedException {
+        while (!Files.exists(file)) {
+            Thread.sleep(100);
+        }
     }
 
     private static void awaitCancellation() throws InterruptedException {

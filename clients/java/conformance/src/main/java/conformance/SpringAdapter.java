@@ -65,11 +65,12 @@ final class SpringAdapter implements Adapter {
     private final Map<String, Object> settings = new HashMap<>();
     private SpringSession session;
 
-    SpringAdapter(DataSource pool, boolean usesJpa, String schema, boolean isPooler) {
+    SpringAdapter(DataSource pool, boolean usesJpa, String schema, boolean isPooler, boolean isStrict) {
         this.pool = pool;
         persistence = usesJpa ? Jpa.class : Jdbc.class;
         settings.putAll(Map.of("postbox.schema", schema, "postbox.worker.listen", !isPooler, "consumer", "billing"));
         settings.putAll(Map.of("postbox.worker.enabled", false, "spring.main.banner-mode", "off"));
+        settings.put("postbox.strict", isStrict);
 
         // Hibernate would ask for SQL's keywords at startup. That query contains "dispatch", a cue of the test proxy.
         settings.put("spring.jpa.properties.hibernate.boot.allow_jdbc_metadata_access", "false");
@@ -100,6 +101,9 @@ final class SpringAdapter implements Adapter {
             "spring.transaction.default-timeout=5s"); // the suite's slow handler must outlast it
         for (String name : List.of("timeout", "statement_timeout", "warn_after", "shutdown_timeout")) {
             request.deadline(name).ifPresent(time -> application.properties("postbox.worker." + name + "=" + time));
+        }
+        if (request.hasCalls()) {
+            application.sources(Calls.class);
         }
         application.initializers(context -> request.middleware()
             .forEach(middleware -> context.getBeanFactory().registerSingleton(middleware.toString(), middleware)));
@@ -170,6 +174,13 @@ final class SpringAdapter implements Adapter {
         @PostMapping("/orders")
         Map<String, String> place(@RequestBody JsonNode request, HttpServletResponse response) throws SQLException {
             return Shop.place(session, request, response);
+        }
+    }
+
+    static class Calls {
+        @PostboxHandler(consumer = "${consumer}", type = "call", withoutTransaction = true)
+        public void onCall(Message message) throws SQLException, InterruptedException {
+            Script.call(message);
         }
     }
 

@@ -24,6 +24,10 @@ record WorkRequest(JsonNode request) {
         return request.path("until_empty").asBoolean();
     }
 
+    boolean hasCalls() {
+        return request.path("without_transaction").asBoolean();
+    }
+
     Optional<Duration> deadline(String name) {
         return Optional.of(request.path(name + "_s"))
             .filter(JsonNode::isNumber)

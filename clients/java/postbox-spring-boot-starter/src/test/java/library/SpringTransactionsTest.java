@@ -21,10 +21,12 @@ import java.util.List;
 import java.util.UUID;
 import java.util.concurrent.CompletableFuture;
 import java.util.concurrent.CopyOnWriteArrayList;
+import java.util.concurrent.atomic.AtomicInteger;
 import org.junit.jupiter.api.BeforeEach;
 import org.junit.jupiter.api.Test;
 import org.junit.jupiter.params.ParameterizedTest;
 import org.junit.jupiter.params.provider.ValueSource;
+import org.springframework.beans.factory.annotation.Autowired;
 import org.springframework.boot.autoconfigure.AutoConfigurationPackage;
 import org.springframework.boot.autoconfigure.AutoConfigurations;
 import org.springframework.boot.autoconfigure.jackson.JacksonAutoConfiguration;
@@ -35,12 +37,14 @@ import org.springframework.boot.test.context.runner.ApplicationContextRunner;
 import org.springframework.context.ApplicationContext;
 import org.springframework.context.annotation.Bean;
 import org.springframework.dao.DataAccessException;
+import org.springframework.jdbc.core.JdbcTemplate;
 import org.springframework.jdbc.core.simple.JdbcClient;
 import org.springframework.jdbc.support.JdbcTransactionManager;
 import org.springframework.mock.web.MockHttpServletRequest;
 import org.springframework.mock.web.MockHttpServletResponse;
 import org.springframework.transaction.TransactionTimedOutException;
 import org.springframework.transaction.annotation.Isolation;
+import org.springframework.transaction.annotation.Propagation;
 import org.springframework.transaction.annotation.Transactional;
 import org.springframework.transaction.support.TransactionSynchronization;
 import org.springframework.transaction.support.TransactionSynchronizationManager;
@@ -53,9 +57,12 @@ import postbox.Postbox;
 import postbox.Transactions;
 import postbox.spring.PostboxAutoConfiguration;
 import postbox.spring.PostboxHandler;
+import postbox.spring.PostboxTemplate;
 import postbox.spring.PostboxWorkers;
 import testkit.NeedsDatabase;
 import testkit.TestDatabase;
+import testkit.TestLog;
+import testkit.TestMySql;
 
 /** Spring's transaction settings and callbacks, inside a handler's or a request's transaction. */
 @NeedsDatabase
@@ -69,12 +76,56 @@ class SpringTransactionsTest {
     }
 
     @Test
-    void aHandlerWithAnotherManagerFailsTheStart() {
-        application(false, Elsewhere.class)
+    void doubtfulHandlersFailOnlyAStrictStart() {
+        assertDoubtful("different isolation level", application(false, TwoLevels.class));
+        assertDoubtful("another manager", withTwoManagers(Elsewhere.class));
+        withTwoManagers(Idempotent.class).run(context -> assertThat(context).hasNotFailed());
+    }
+
+    private static void assertDoubtful(String problem, ApplicationContextRunner strict) {
+        strict.run(context -> assertThat(context).getFailure().hasMessageContaining(problem));
+
+        try (TestLog log = new TestLog()) {
+            strict.withPropertyValues("postbox.strict=false").run(context -> assertThat(context).hasNotFailed());
+            assertThat(log.lines).singleElement().asString().contains(problem);
+        }
+    }
+
+    private ApplicationContextRunner withTwoManagers(Class<?> handlers) {
+        return application(false, handlers)
             .withBean("main", JdbcTransactionManager.class, () -> new JdbcTransactionManager(POOL),
                 bean -> bean.setPrimary(true))
-            .withBean("other", JdbcTransactionManager.class, () -> new JdbcTransactionManager(new HikariDataSource()))
-            .run(context -> assertThat(context).getFailure().hasMessageContaining("another manager"));
+            .withBean("other", JdbcTransactionManager.class, () -> new JdbcTransactionManager(new HikariDataSource()));
+    }
+
+    @Test
+    void onMySqlAHandlerMayCallAReadCommittedService() {
+        try (TestMySql database = TestMySql.create("queue"); TestLog log = new TestLog()) {
+            database.enqueue(consumer, "1");
+            application(false, CallsLedger.class)
+                .withBean(JdbcTransactionManager.class, () -> new JdbcTransactionManager(database.source()))
+                .withBean(JdbcTemplate.class, database::jdbc)
+                .withBean(Ledger.class)
+                .withPropertyValues("postbox.strict=false", "postbox.schema=" + database.schema())
+                .run(context -> context.getBean(PostboxWorkers.class).runUntilEmpty(consumer));
+
+            assertThat(database.jdbc().queryForList("SELECT n FROM effect")).hasSize(1);
+            assertThat(log.lines).singleElement().asString().contains("Ledger.book", "another isolation level");
+        }
+    }
+
+    @ParameterizedTest
+    @ValueSource(booleans = {false, true})
+    void aWriteInANewTransactionNeedsTheWayOut(boolean usesJpa) {
+        application(usesJpa, Beside.class).withBean(Separate.class).run(context -> {
+            deliver(context, "beside", "{}");
+            deliver(context, "outside", "{}");
+        });
+
+        List<String> errors = TestDatabase.awaitDead(consumer, 2);
+        assertThat(errors.get(0)).contains("beside its transaction at library.SpringTransactionsTest$Beside.beside");
+        assertThat(errors.get(1)).contains("it failed");
+        assertThat(column("SELECT id FROM orders")).containsExactlyInAnyOrder("2", "3");
     }
 
     @ParameterizedTest
@@ -111,11 +162,23 @@ class SpringTransactionsTest {
     }
 
     @Test
-    void anOptimisticLockUsesNoAttempt() {
+    void anOptimisticLockHasFiveFreeRetries() {
         JDBC.sql("CREATE TABLE stock AS SELECT 1 AS id, 0 AS version, 0 AS sold").update();
-        application(true, Contended.class).run(context -> deliver(context, "any", "{}"));
+        application(true, Contended.class).run(context -> {
+            deliver(context, "any", "{}");
+            assertThat(column("SELECT sold || '/' || version FROM stock")).containsExactly("1/2");
 
-        assertThat(column("SELECT sold || '/' || version FROM stock")).containsExactly("1/2");
+            deliver(context, "outdated", "{}");
+            JDBC.sql("ALTER PROCEDURE postbox.dispatch_leases RENAME TO unmigrated").update();
+            try {
+                deliver(context, "outdated", "{}");
+            } finally {
+                JDBC.sql("ALTER PROCEDURE postbox.unmigrated RENAME TO dispatch_leases").update();
+            }
+
+            assertThat(TestDatabase.awaitDead(consumer, 2)).allMatch(error -> error.contains("OptimisticLock"));
+            assertThat(context.getBean(Contended.class).merges).hasValue(12);
+        });
     }
 
     @Test
@@ -162,7 +225,7 @@ class SpringTransactionsTest {
     private ApplicationContextRunner application(boolean usesJpa, Class<?> handlers) {
         return new ApplicationContextRunner()
             .withInitializer(context -> context.getBeanFactory().registerSingleton("dataSource", POOL))
-            .withPropertyValues("consumer=" + consumer, "postbox.worker.enabled=false")
+            .withPropertyValues("consumer=" + consumer, "postbox.worker.enabled=false", "postbox.strict=true")
             .withUserConfiguration(Entities.class, handlers)
             .withConfiguration(AutoConfigurations.of(
                 usesJpa ? HibernateJpaAutoConfiguration.class : DataSourceTransactionManagerAutoConfiguration.class,
@@ -176,6 +239,61 @@ class SpringTransactionsTest {
         @Transactional("other")
         @PostboxHandler(consumer = "any", fallback = true)
         public void handle(Message message) {}
+    }
+
+    static class Idempotent {
+        @Transactional("other")
+        @PostboxHandler(consumer = "any", fallback = true, withoutTransaction = true)
+        public void handle(Message message) {}
+    }
+
+    static class TwoLevels extends Seats {
+        @Transactional(isolation = Isolation.READ_COMMITTED)
+        @PostboxHandler(consumer = "${consumer}", type = "other")
+        public void other(Message message) {}
+    }
+
+    static class Ledger {
+        @Autowired JdbcTemplate jdbc;
+
+        @Transactional(isolation = Isolation.READ_COMMITTED)
+        public void book() {
+            jdbc.update("INSERT INTO effect VALUES (1)");
+        }
+    }
+
+    static class CallsLedger {
+        @Autowired Ledger ledger;
+
+        @PostboxHandler(consumer = "${consumer}", fallback = true)
+        public void handle(Message message) {
+            ledger.book();
+        }
+    }
+
+    static class Separate {
+        @Transactional(propagation = Propagation.REQUIRES_NEW)
+        public void run(String sql) {
+            new JdbcTemplate(POOL).execute(sql);
+        }
+    }
+
+    static class Beside {
+        @Autowired Separate separate;
+        @Autowired PostboxTemplate postbox;
+
+        @PostboxHandler(consumer = "${consumer}", type = "beside")
+        public void beside(Message message) {
+            separate.run("INSERT INTO orders VALUES (1, 1)");
+        }
+
+        @PostboxHandler(consumer = "${consumer}", type = "outside")
+        public void outside(Message message) {
+            separate.run("SELECT id FROM orders");
+            postbox.outsideTransaction(() -> separate.run("INSERT INTO orders VALUES (2, 1)"));
+            postbox.outsideTransaction(JDBC.sql("INSERT INTO orders VALUES (3, 1)")::update);
+            throw new IllegalStateException("it failed");
+        }
     }
 
     @Transactional(isolation = Isolation.SERIALIZABLE)
@@ -245,6 +363,16 @@ class SpringTransactionsTest {
 
     static class Contended {
         @PersistenceContext EntityManager entities;
+        final AtomicInteger merges = new AtomicInteger();
+
+        @PostboxHandler(consumer = "${consumer}", type = "outdated")
+        public void mergeFirstVersion(Message message) {
+            merges.incrementAndGet();
+
+            Stock outdated = new Stock();
+            outdated.id = 1;
+            entities.merge(outdated);
+        }
 
         @PostboxHandler(consumer = "${consumer}", fallback = true)
         public void handle(Message message) {

@@ -7,6 +7,7 @@ import java.time.Duration;
 import java.util.Base64;
 import java.util.Map;
 import java.util.concurrent.Callable;
+import java.util.concurrent.ConcurrentHashMap;
 import org.springframework.beans.factory.annotation.Autowired;
 import org.springframework.boot.autoconfigure.SpringBootApplication;
 import org.springframework.boot.web.servlet.FilterRegistrationBean;
@@ -35,6 +36,7 @@ import postbox.spring.PostboxTemplate;
 @RestController
 class Shop {
     static final byte[] WEBHOOK_KEY = new byte[32];
+    static final Map<String, String> MAILS = new ConcurrentHashMap<>();
 
     @Autowired Invoices invoices;
     @Autowired PostboxTemplate postbox;
@@ -62,6 +64,11 @@ class Shop {
 
     @PostboxHandler(consumer = "billing", fallback = true)
     public void ignore(Message message) {}
+
+    @PostboxHandler(consumer = "mail", withoutTransaction = true)
+    public void confirm(OrderPlaced order, Message message) {
+        sendMail("Thank you for order " + order.id(), message.eventId());
+    }
 
     @PostMapping("/hooks/postbox")
     @Transactional
@@ -116,6 +123,10 @@ class Shop {
     public byte[] large() {
         place(1, 1);
         return new byte[3 << 20];
+    }
+
+    private static void sendMail(String text, String idempotencyKey) {
+        MAILS.put(idempotencyKey, text);
     }
 
     private static boolean isTaxServiceUp(OrderPlaced order) {

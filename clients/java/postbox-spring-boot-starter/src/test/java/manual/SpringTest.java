@@ -2,6 +2,7 @@ package manual;
 
 import static java.nio.charset.StandardCharsets.UTF_8;
 import static org.assertj.core.api.Assertions.assertThat;
+import static org.assertj.core.api.Assertions.assertThatThrownBy;
 import static testkit.TestDatabase.column;
 
 import java.net.URI;
@@ -20,6 +21,7 @@ import org.junit.jupiter.api.Test;
 import org.springframework.beans.factory.annotation.Autowired;
 import org.springframework.boot.test.context.SpringBootTest;
 import org.springframework.boot.test.web.server.LocalServerPort;
+import org.springframework.dao.DataIntegrityViolationException;
 import org.springframework.jdbc.core.simple.JdbcClient;
 import org.springframework.test.annotation.DirtiesContext;
 import org.springframework.test.context.DynamicPropertyRegistry;
@@ -28,6 +30,7 @@ import org.springframework.transaction.annotation.Transactional;
 import postbox.Correlation;
 import postbox.Event;
 import postbox.Message;
+import postbox.TestRelay;
 import postbox.spring.PostboxTemplate;
 import postbox.spring.PostboxTestTemplate;
 import testkit.NeedsDatabase;
@@ -36,7 +39,7 @@ import testkit.TestDatabase;
 /** Runs the page's Spring examples in a whole application with JPA. */
 @SpringBootTest(
     webEnvironment = SpringBootTest.WebEnvironment.RANDOM_PORT,
-    properties = {"server.address=127.0.0.1", "spring.main.banner-mode=off"})
+    properties = {"server.address=127.0.0.1", "spring.main.banner-mode=off", "postbox.strict=true"})
 @DirtiesContext
 @NeedsDatabase
 class SpringTest {
@@ -52,6 +55,7 @@ class SpringTest {
     @DynamicPropertySource
     static void database(DynamicPropertyRegistry settings) {
         TestDatabase.register("billing");
+        TestDatabase.register("mail");
         settings.add("spring.datasource.url", TestDatabase.POOL::getJdbcUrl);
         settings.add("spring.datasource.username", TestDatabase.POOL::getUsername);
         settings.add("spring.datasource.password", TestDatabase.POOL::getPassword);
@@ -70,6 +74,40 @@ class SpringTest {
 
         tester.handle("billing", new OrderPlaced(42, 10));
         assertThat(invoices.existsById(42L)).isTrue();
+    }
+
+    @Test
+    @Transactional
+    void placingAnOrderBillsIt() throws Exception {
+        TestRelay relay = tester.relay();
+        shop.place(42, 10);
+
+        relay.drain();
+        assertThat(invoices.existsById(42L)).isTrue();
+    }
+
+    @Test
+    void theTestRelayAlsoWorksAfterCommits() throws Exception {
+        TestRelay relay = tester.relay();
+        shop.place(43, 10);
+
+        String eventId = relay.drain().get(0).eventId();
+        assertThat(column("SELECT order_id FROM invoices")).containsExactly("43");
+        assertThat(Shop.MAILS).containsEntry(eventId, "Thank you for order 43");
+    }
+
+    @Test
+    @Transactional
+    void theTestRelayRetriesAfterJpaHasFailed() throws Exception {
+        TestRelay relay = tester.relay();
+        shop.place(13, 10);
+        assertThatThrownBy(relay::drain).isInstanceOf(DataIntegrityViolationException.class);
+
+        jdbc.sql("ALTER TABLE invoices DROP CONSTRAINT invoices_order_id_check").update();
+        assertThat(invoices.count()).isZero();
+
+        relay.drain();
+        assertThat(invoices.count()).isOne();
     }
 
     @Test

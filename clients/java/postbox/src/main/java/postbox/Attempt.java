@@ -10,13 +10,14 @@ import java.util.concurrent.CancellationException;
 import java.util.concurrent.CompletableFuture;
 
 /**
- * One lease's transaction. It runs on a thread of its own, which its {@link Slot} can abandon at any step. From then
- * on, the connection belongs to the slot.
+ * One lease's handlers, and their transaction if they have one. It runs on a thread that its {@link Slot} can abandon
+ * at any step. From then on, the connection belongs to the slot.
  */
 final class Attempt {
     /** Limits the probe and the closing of a cancelled connection, which may still be busy. */
     private static final Duration CLEANUP_MAX = Duration.ofSeconds(1);
 
+    final boolean hasTransaction;
     private final WorkerState worker;
     private final WorkerSettings settings;
     private final Lease lease;
@@ -41,12 +42,16 @@ final class Attempt {
         settings = worker.settings;
         isPlainJdbc = settings.transactions() instanceof JdbcTransactions;
         current = lease.messages().get(0);
+        hasTransaction = settings.handlers().needsTransaction(current);
     }
 
     void run() {
         try {
             enter(Step.BEGINNING);
-            if (settings.transactions() instanceof JdbcTransactions plain) {
+            if (!hasTransaction) {
+                enter(Step.HANDLING);
+                settings.handlers().dispatch(null, current);
+            } else if (settings.transactions() instanceof JdbcTransactions plain) {
                 try (Connection borrowed = plain.dataSource().getConnection()) {
                     adopt(borrowed); // on MySQL, leaving autocommit mode is already a round trip
                     JdbcTransactions.run(borrowed, this::apply);
@@ -87,7 +92,7 @@ final class Attempt {
 
         if (seen.step() == Step.HANDLING) {
             warn("cancelling the handler, because " + reason.getMessage(), null);
-            if (!handle.isBusy()) {
+            if (hasTransaction && !handle.isBusy()) {
                 Waits.endsWithin(worker.threads.submit(this::probe), CLEANUP_MAX);
             }
         }
@@ -112,21 +117,25 @@ final class Attempt {
         }
     }
 
-    /** Returns nothing after a commit. A failure to begin is logged, or ends the worker if waiting cannot help. */
-    synchronized Optional<Outcome> outcome() {
+    /** Returns nothing after a success. A failure to begin is logged, or ends the worker if waiting cannot help. */
+    synchronized Optional<LeaseFailure> failure() {
         if (failure == null) {
             return Optional.empty();
         }
+        if (hasEndedTransaction) {
+            return Optional.of(new LeaseFailure(LeaseFailure.Kind.ENDED, failure));
+        }
         if (progress.step() != Step.BEGINNING) {
-            return Optional.of(Outcome.of(failure, hasEndedTransaction));
+            LeaseFailure.Kind otherwise = hasTransaction ? LeaseFailure.Kind.ERROR : LeaseFailure.Kind.EXTERNAL;
+            return Optional.of(LeaseFailure.of(failure, otherwise));
         }
 
         if (!isCancelled && Failures.isFatal(failure)) {
             worker.fail(failure);
         } else if (!Failures.isConflict(failure)) {
-            warn("cannot begin the handler's transaction: " + Failures.describe(failure), null);
+            warn("cannot begin the handler: " + Failures.describe(failure), null);
         }
-        return Optional.of(Outcome.blameless(failure));
+        return Optional.of(new LeaseFailure(LeaseFailure.Kind.NOT_BEGUN, failure));
     }
 
     /** The cause may be null. */
@@ -166,11 +175,12 @@ final class Attempt {
         }
 
         // The connections of Transactions.of() refuse a commit under every policy.
-        handle = new Handle(tx, lease.refusesCommit() || isPlainJdbc);
+        boolean isStrict = settings.postbox().isStrict();
+        handle = new Handle(tx, lease.refusesCommit() || isPlainJdbc || isStrict, isStrict);
     }
 
     private void runHandlers() throws Exception {
-        handle.lend(lent -> settings.transactions().runHandler(lent, tx -> {
+        handle.lend(lent -> settings.runHandler(lent, tx -> {
             for (Message message : lease.messages()) {
                 handle.checkAlive();
                 current = message;
@@ -183,12 +193,12 @@ final class Attempt {
     private void finish() throws SQLException {
         enter(Step.CLOSING);
         try {
+            handle.checkSucceeded();
             if (!statements.finish(isPlainJdbc)) {
                 warn("the handler committed by itself, so its writes were not atomic", null);
             }
         } catch (SQLException error) {
             fail(error);
-            hasEndedTransaction = Failures.hasState(error, "PB014");
 
             if (Failures.hasState(error, "25P02")) {
                 inspect(error);

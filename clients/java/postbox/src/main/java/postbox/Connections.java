@@ -6,7 +6,6 @@ import java.sql.SQLException;
 import java.sql.SQLTimeoutException;
 import java.sql.SQLTransientConnectionException;
 import java.time.Duration;
-import java.util.Optional;
 import java.util.concurrent.CompletableFuture;
 import java.util.concurrent.ExecutionException;
 import java.util.concurrent.ExecutorService;
@@ -48,16 +47,6 @@ record Connections(DataSource dataSource, Duration timeout, ExecutorService thre
             if (result.cancel(true) && borrowed.join() != null) {
                 discardLater(borrowed.join());
             }
-        }
-    }
-
-    /** Returns the pool's size, if it has HikariCP's property for that. */
-    Optional<Integer> poolSize() {
-        try {
-            Object size = dataSource.getClass().getMethod("getMaximumPoolSize").invoke(dataSource);
-            return size instanceof Integer known && known > 0 ? Optional.of(known) : Optional.empty();
-        } catch (ReflectiveOperationException unknown) {
-            return Optional.empty();
         }
     }
 

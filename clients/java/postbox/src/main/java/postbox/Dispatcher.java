@@ -65,7 +65,8 @@ final class Dispatcher {
     private boolean step(Duration pause) throws SQLException, InterruptedException {
         boolean hasDropped = held.dropOverdue();
         int wanted = hasDropped ? 0 : Math.min(held.wanted(settings.concurrency()), LEASES_MAX);
-        if (wanted == 0 && !hasDropped && !sinceCall.hasReached(HEARTBEAT.minus(pause))) {
+        boolean hasNews = hasDropped || !held.unconfirmedEvents().isEmpty();
+        if (wanted == 0 && !hasNews && !sinceCall.hasReached(HEARTBEAT.minus(pause))) {
             return false;
         }
 
@@ -74,14 +75,20 @@ final class Dispatcher {
             isDeclared = true;
         }
 
-        boolean mayEnd = settings.endsWhenEmpty() && wanted > 0 && held.isIdle();
-        Duration listening = wanted > 0 && shouldListen(pause) ? pause : Duration.ZERO;
         Stopwatch call = Stopwatch.start();
-        List<Lease> leases = worker.connections.call(listening, connection -> take(connection, wanted, listening));
+        ReceiveQueue.Reply reply;
+        try {
+            Duration listening = wanted > 0 && shouldListen(pause) && worker.pool.join(this) ? pause : Duration.ZERO;
+            reply = worker.connections.call(listening, connection -> takeOrListen(connection, wanted, listening));
+        } finally {
+            worker.pool.leave(this);
+        }
         sinceCall = call;
+
+        List<Lease> leases = reply.leases();
         held.add(leases);
 
-        if (leases.isEmpty() && mayEnd && worker.connections.call(Duration.ZERO, worker.queue::isDrained)) {
+        if (reply.isDrained()) {
             worker.stop();
         }
         if (!leases.isEmpty() && !leases.get(0).isGuarded()) {
@@ -94,23 +101,33 @@ final class Dispatcher {
 
     /** Listens only on the connection of a free slot, so that a small pool is enough. */
     private boolean shouldListen(Duration pause) {
-        return settings.listens() && held.size() < settings.concurrency() && pause.compareTo(LISTEN_MIN) >= 0;
+        boolean hasRoom = held.size() < settings.concurrency() && worker.pool.size() > 2;
+        return settings.listens() && hasRoom && pause.compareTo(LISTEN_MIN) >= 0;
     }
 
     /** Takes after LISTEN, so that no event can arrive unnoticed between the two. */
-    private List<Lease> take(Connection connection, int wanted, Duration listening) throws SQLException {
+    private ReceiveQueue.Reply takeOrListen(Connection connection, int wanted, Duration listening) throws SQLException {
         if (listening.isZero() || !Notifications.isSupported(connection)) {
-            return worker.queue.lease(connection, held, wanted);
+            return take(connection, wanted);
         }
 
         try (Notifications notifications = new Notifications(connection)) {
-            List<Lease> leases = worker.queue.lease(connection, held, wanted);
-            BooleanSupplier isWoken = () -> worker.wake.availablePermits() > 0;
-            if (leases.isEmpty() && notifications.await(settings.consumer(), listening, isWoken)) {
+            ReceiveQueue.Reply reply = take(connection, wanted);
+            BooleanSupplier isWoken = () -> worker.wake.availablePermits() > 0 || worker.pool.isContended();
+            if (reply.leases().isEmpty() && notifications.await(settings.consumer(), listening, isWoken)) {
                 worker.wake.release();
             }
-            return leases;
+            return reply;
         }
+    }
+
+    private ReceiveQueue.Reply take(Connection connection, int wanted) throws SQLException {
+        boolean mayEnd = settings.endsWhenEmpty() && wanted > 0 && held.isIdle();
+        HeldLeases.Report report = held.report();
+
+        ReceiveQueue.Reply reply = worker.queue.dispatch(connection, report, wanted, mayEnd);
+        held.confirm(report, reply);
+        return reply;
     }
 
     private void report(Exception error, Stopwatch round) {
@@ -133,9 +150,18 @@ final class Dispatcher {
     }
 
     private void leave() throws InterruptedException {
+        List<String> unconfirmed = held.unconfirmedEvents();
+        try {
+            if (!unconfirmed.isEmpty()) {
+                worker.connections.call(Duration.ZERO, connection -> take(connection, 0));
+            }
+        } catch (SQLException error) {
+            worker.warn("cannot report the events " + unconfirmed + ", so they will run again: " + error);
+        }
+
         try {
             if (worker.queue.isRegistered()) {
-                worker.connections.call(Duration.ZERO, worker.queue::leave);
+                worker.connections.call(Duration.ZERO, connection -> worker.queue.leave(connection, held.report()));
             }
         } catch (SQLException error) {
             worker.warn("cannot leave the queue, so the worker's leases will expire: " + error);

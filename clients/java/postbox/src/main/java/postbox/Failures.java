@@ -30,12 +30,17 @@ final class Failures {
     private static final Set<Integer> CODES_LIMIT = Set.of(1203, 1226, 1461);
     /** MySQL has one code for a missing routine and a missing savepoint. */
     private static final int CODE_MISSING = 1305;
+    private static final int CODE_NOT_GRANTED = 1370;
 
     private Failures() {}
 
-    /** Whether the error is a serialization failure, a deadlock or a failed optimistic lock. */
+    /** Whether the error is a serialization failure or a deadlock. */
     static boolean isConflict(Throwable error) {
-        return hasState(error, "40001", "40P01") || rollsBack(error) || causes(error, Throwable.class)
+        return hasState(error, "40001", "40P01") || rollsBack(error);
+    }
+
+    static boolean isOptimisticLock(Throwable error) {
+        return causes(error, Throwable.class)
             .flatMap(cause -> Stream.<Class<?>>iterate(cause.getClass(), Objects::nonNull, Class::getSuperclass))
             .anyMatch(type -> OPTIMISTIC_LOCKS.contains(type.getName()));
     }
@@ -51,7 +56,7 @@ final class Failures {
     }
 
     static boolean isMissingRoutine(SQLException error) {
-        return hasState(error, "42883") || error.getErrorCode() == CODE_MISSING;
+        return hasState(error, "42883") || hasCode(error, Set.of(CODE_MISSING, CODE_NOT_GRANTED));
     }
 
     static boolean isMissingSavepoint(SQLException error) {
@@ -83,6 +88,13 @@ final class Failures {
             return database;
         }
         throw new CompletionException(wrapper.getCause());
+    }
+
+    /** Returns the innermost error with an SQLSTATE, because the outer ones follow from it. */
+    static Optional<SQLException> databaseCause(Throwable error) {
+        return causes(error, SQLException.class)
+            .filter(cause -> cause.getSQLState() != null)
+            .reduce((outer, inner) -> inner);
     }
 
     static Optional<Duration> requestedDelay(Throwable error) {

@@ -1,5 +1,6 @@
 package postbox;
 
+import java.lang.System.Logger.Level;
 import java.lang.reflect.InvocationHandler;
 import java.lang.reflect.InvocationTargetException;
 import java.lang.reflect.Method;
@@ -13,6 +14,8 @@ import java.sql.SQLException;
 import java.sql.Statement;
 import java.util.Set;
 import java.util.concurrent.locks.ReentrantLock;
+import java.util.regex.Pattern;
+import postbox.internal.Doubts;
 
 /**
  * Lends a transaction to a handler. The connection that the handler gets, and its statements and results, stop working
@@ -22,19 +25,23 @@ final class Handle {
     /** The types that can run a statement, or lead back to the connection. */
     private static final Set<Class<?>> WRAPPED = Set.of(
         Statement.class, PreparedStatement.class, CallableStatement.class, ResultSet.class, DatabaseMetaData.class);
+    private static final Pattern BEGINS_STATEMENT = Pattern.compile("createStatement|prepare|execute");
 
     private final Connection connection;
     private final Connection lent;
     private final boolean refusesCommit;
-    private final ReentrantLock calls = new ReentrantLock();
+    private final boolean isStrict;
+    /** Fair, so that a statement which waits at the handler's end is refused before the commit. */
+    private final ReentrantLock calls = new ReentrantLock(true);
     private volatile boolean isDead;
     private volatile boolean isUnwrapped;
     /** An error after which the transaction must not commit, even if the handler catches it. */
     private volatile SQLException failure;
 
-    Handle(Connection connection, boolean refusesCommit) {
+    Handle(Connection connection, boolean refusesCommit, boolean isStrict) {
         this.connection = connection;
         this.refusesCommit = refusesCommit;
+        this.isStrict = isStrict;
         lent = wrap(Connection.class, connection);
     }
 
@@ -54,10 +61,14 @@ final class Handle {
             calls.unlock();
         }
 
+        checkSucceeded();
+        return result;
+    }
+
+    void checkSucceeded() throws SQLException {
         if (failure != null) {
             throw failure;
         }
-        return result;
     }
 
     void kill() {
@@ -75,9 +86,13 @@ final class Handle {
 
     void checkAlive() throws SQLException {
         if (isDead || failure != null) {
-            throw new SQLException(
-                "the handler's transaction has ended; hint: finish all work before returning", "25000", failure);
+            throw ended();
         }
+    }
+
+    private SQLException ended() {
+        return new SQLException(
+            "the handler's transaction has ended; hint: finish all work before returning", "25000", failure);
     }
 
     private <T> T wrap(Class<T> type, Object target) {
@@ -96,6 +111,11 @@ final class Handle {
     private Object call(Object target, Method method, Object[] arguments) throws Throwable {
         calls.lock();
         try {
+            if (isDead && failure == null && BEGINS_STATEMENT.matcher(method.getName()).lookingAt()) {
+                failure = ended();
+                Worker.LOG.log(Level.WARNING, "refused a statement that a handler left running", failure);
+            }
+
             checkAlive();
             if (target == connection && !shouldForward(method.getName(), arguments)) {
                 return null;
@@ -127,13 +147,21 @@ final class Handle {
             throw GuardedConnection.refusal(name);
         }
 
-        // MySQL would apply the level only to later transactions.
-        boolean setsIsolation = name.equals("setTransactionIsolation");
-        if (setsIsolation && !arguments[0].equals(connection.getTransactionIsolation())) {
-            throw new SQLException(
-                "cannot change the isolation level of an open transaction; hint: set it on the pool", "25001");
+        if (!name.equals("setTransactionIsolation")) {
+            return true;
         }
-        return !setsIsolation;
+        if (arguments[0].equals(connection.getTransactionIsolation())) {
+            return false;
+        }
+
+        // PostgreSQL's driver throws, but MySQL applies the level only to later transactions.
+        String problem = "cannot change the isolation level of an open transaction at " + Doubts.place()
+            + "; hint: set it on the pool";
+        if (isStrict) {
+            throw new SQLException(problem, "25001");
+        }
+        Doubts.warn(problem);
+        return true;
     }
 
     private static Object invoke(Object target, Method method, Object[] arguments) throws Throwable {

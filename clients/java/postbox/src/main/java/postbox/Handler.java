@@ -13,4 +13,11 @@ public interface Handler<T> {
      * @param message the event's id, headers and other metadata
      */
     void handle(Connection tx, T event, Message message) throws Exception;
+
+    /** Makes an external call, such as sending a mail. See {@link Handlers#onWithoutTransaction}. */
+    @FunctionalInterface
+    interface WithoutTransaction<T> {
+        /** Runs at least once, so use {@link Message#eventId} as the call's idempotency key. */
+        void handle(T event, Message message) throws Exception;
+    }
 }

@@ -71,6 +71,28 @@ public final class Handlers {
         return new Handlers(byKey, Objects.requireNonNull(handler), middleware);
     }
 
+    /**
+     * Adds a handler that holds no connection while it runs, for mail and other external calls. It runs at least once,
+     * in order per aggregate. Its worker's batch must be 1.
+     *
+     * @throws IllegalArgumentException if the class is no event, or its type and version already have a handler
+     */
+    public <T> Handlers onWithoutTransaction(Class<T> record, Handler.WithoutTransaction<? super T> handler) {
+        EventType type = EventClasses.typeOf(record);
+        return on(type.name(), type.version(), new External(message -> handler.handle(message.json(record), message)));
+    }
+
+    /** Adds a handler without a transaction that takes any payload. */
+    public Handlers onWithoutTransaction(
+            String eventType, int schemaVersion, MessageHandler.WithoutTransaction handler) {
+        return on(eventType, schemaVersion, new External(Objects.requireNonNull(handler)));
+    }
+
+    /** Adds a {@link #fallback} without a transaction. */
+    public Handlers fallbackWithoutTransaction(MessageHandler.WithoutTransaction handler) {
+        return fallback(new External(Objects.requireNonNull(handler)));
+    }
+
     /** Adds middleware around all handlers. The first one added is the outermost. */
     public Handlers use(Middleware inner) {
         List<Middleware> copy = new ArrayList<>(middleware);
@@ -83,12 +105,23 @@ public final class Handlers {
         return fallback == null ? byKey.keySet().stream().map(Key::eventType).distinct().sorted().toList() : null;
     }
 
+    boolean hasAnyWithoutTransaction() {
+        return fallback instanceof External || byKey.values().stream().anyMatch(External.class::isInstance);
+    }
+
+    boolean needsTransaction(Message message) {
+        return !(find(message) instanceof External);
+    }
+
+    boolean takes(String eventType) {
+        return fallback != null || handlesType(eventType);
+    }
+
     /** Runs the event's handler in the event's trace, and with its correlation id. */
     void dispatch(Connection tx, Message message) throws Exception {
-        Key key = new Key(message.eventType(), message.schemaVersion());
-        MessageHandler handler = byKey.containsKey(key) || handlesType(key.eventType()) ? byKey.get(key) : fallback;
+        MessageHandler handler = find(message);
         if (handler == null) {
-            throw new Unhandled(key);
+            throw new Unhandled(new Key(message.eventType(), message.schemaVersion()));
         }
 
         Runnable leaveTrace = Tracing.enter(message.headers());
@@ -111,7 +144,7 @@ public final class Handlers {
 
         AtomicInteger unfinished = new AtomicInteger();
         AtomicReference<Exception> failure = new AtomicReference<>();
-        middleware.get(index).around(tx, message, () -> {
+        Middleware.Next next = () -> {
             unfinished.incrementAndGet();
             try {
                 runFrom(index + 1, handler, tx, message);
@@ -120,11 +153,23 @@ public final class Handlers {
                 throw error;
             }
             unfinished.decrementAndGet();
-        });
+        };
+
+        if (handler instanceof External) {
+            middleware.get(index).aroundWithoutTransaction(message, next);
+        } else {
+            middleware.get(index).around(tx, message, next);
+        }
 
         if (unfinished.get() > 0) {
             throw new IllegalStateException("a middleware returned although its handler has not", failure.get());
         }
+    }
+
+    /** Returns null if there is none. */
+    private MessageHandler find(Message message) {
+        Key key = new Key(message.eventType(), message.schemaVersion());
+        return byKey.containsKey(key) || handlesType(key.eventType()) ? byKey.get(key) : fallback;
     }
 
     private boolean handlesType(String eventType) {
@@ -138,6 +183,13 @@ public final class Handlers {
         private Unhandled(Key key) {
             super("there is no handler for " + key + "; hint: add one, or ignore other types with the worker's "
                 + "`declare()` (in Spring, `postbox.worker.declare=true`), and retry the event if it is dead");
+        }
+    }
+
+    private record External(MessageHandler.WithoutTransaction handler) implements MessageHandler {
+        @Override
+        public void handle(Connection unused, Message message) throws Exception {
+            handler.handle(message);
         }
     }
 

@@ -4,8 +4,10 @@ import java.time.Duration;
 import java.util.ArrayDeque;
 import java.util.Deque;
 import java.util.HashMap;
+import java.util.HashSet;
 import java.util.List;
 import java.util.Map;
+import java.util.Set;
 
 /** The leases that a worker holds, and how many more it wants. The dispatcher adds them, and the slots run them. */
 final class HeldLeases {
@@ -14,10 +16,23 @@ final class HeldLeases {
     private static final int AHEAD_MAX = 64;
     /** A lease that has waited this long for a slot goes back to the queue, where other workers can take it. */
     private static final Duration WAIT_MAX = Duration.ofMillis(500);
+    /** Just below the time between heartbeats, so that most of them ask about the long handlers. */
+    private static final Duration CHECK_INTERVAL = Duration.ofMillis(800);
 
     private final Deque<Waiting> waiting = new ArrayDeque<>();
+    /** The leases of the slots. The value is null while a slot waits for a connection. */
     private final Map<String, Stopwatch> running = new HashMap<>();
+    /** The leases whose handlers have run for a while, and whether each has a transaction. */
+    private final Map<String, Boolean> watched = new HashMap<>();
+    private final Set<String> lost = new HashSet<>();
+    /** Successes without a transaction, until the database has confirmed them. */
+    private final Map<String, Lease> done = new HashMap<>();
+    /** Failures that a stopping worker could not record. They must expire, and not return as if never begun. */
+    private final Set<String> abandoned = new HashSet<>();
     private final Deque<Stopwatch> finished = new ArrayDeque<>();
+    private Stopwatch sinceCheck = Stopwatch.start();
+    private Stopwatch sinceRenewal = Stopwatch.start();
+    private Duration term = Duration.ZERO;
     private boolean isStopping;
     private boolean isClosed;
 
@@ -38,12 +53,39 @@ final class HeldLeases {
         }
 
         Lease lease = waiting.remove().lease();
-        running.put(lease.id(), Stopwatch.start());
+        running.put(lease.id(), null);
         return lease;
+    }
+
+    synchronized void begin(Lease lease) {
+        running.put(lease.id(), Stopwatch.start());
+    }
+
+    /** Makes the dispatcher ask about the lease from now on, and returns whether it is known to be lost. */
+    synchronized boolean watch(Lease lease, boolean hasTransaction) {
+        watched.put(lease.id(), hasTransaction);
+        return lost.contains(lease.id());
+    }
+
+    /** Whether another worker may have taken the leases that no transaction locks. */
+    synchronized boolean hasExpired() {
+        return sinceRenewal.hasReached(term);
+    }
+
+    synchronized void complete(Lease lease) {
+        done.put(lease.id(), lease);
+        finish(lease);
+    }
+
+    synchronized void abandon(Lease lease) {
+        abandoned.add(lease.id());
+        finish(lease);
     }
 
     synchronized void finish(Lease lease) {
         running.remove(lease.id());
+        watched.remove(lease.id());
+        lost.remove(lease.id());
 
         finished.add(Stopwatch.start());
         if (finished.size() > AHEAD_MAX) {
@@ -72,12 +114,32 @@ final class HeldLeases {
         return waiting.size() + running.size();
     }
 
-    /** Returns the argument {@code held} of {@code dispatch}. */
-    synchronized String toJson() {
+    /** Returns the ids of the events whose success the database has not confirmed. */
+    synchronized List<String> unconfirmedEvents() {
+        return done.values().stream().map(lease -> lease.messages().get(0).eventId()).toList();
+    }
+
+    /** Takes one snapshot, because the database returns a lease that is neither held nor done. */
+    synchronized Report report() {
         Map<String, Long> held = new HashMap<>();
         waiting.forEach(one -> held.put(one.lease().id(), null));
-        running.forEach((id, since) -> held.put(id, since.elapsed().toMillis()));
-        return Json.writeOwn(held);
+        running.forEach((id, since) -> held.put(id, since == null ? null : since.elapsed().toMillis()));
+        abandoned.forEach(id -> held.put(id, 0L));
+
+        Map<String, Boolean> asked = Map.of();
+        if (sinceCheck.hasReached(CHECK_INTERVAL)) {
+            sinceCheck = Stopwatch.start();
+            asked = Map.copyOf(watched);
+        }
+        return new Report(held, List.copyOf(done.keySet()), asked, Stopwatch.start());
+    }
+
+    synchronized void confirm(Report report, ReceiveQueue.Reply reply) {
+        report.done().forEach(done::remove);
+        reply.lost().stream().filter(watched::containsKey).forEach(lost::add);
+
+        sinceRenewal = report.since();
+        term = reply.term();
     }
 
     synchronized void stop() {
@@ -87,6 +149,13 @@ final class HeldLeases {
     synchronized void close() {
         isClosed = true;
         notifyAll();
+    }
+
+    /** What one call tells the database. */
+    record Report(Map<String, Long> held, List<String> done, Map<String, Boolean> watched, Stopwatch since) {
+        List<String> running(boolean hasTransaction) {
+            return watched.keySet().stream().filter(id -> watched.get(id) == hasTransaction).toList();
+        }
     }
 
     private record Waiting(Lease lease, Stopwatch since) {}

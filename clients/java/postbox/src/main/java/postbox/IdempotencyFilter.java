@@ -33,9 +33,9 @@ import java.util.regex.Pattern;
  *   <li>400 if the key is missing, or is not 1 to 1,000 ASCII characters
  *   <li>409 if the original request is still in progress
  *   <li>413 if the request body exceeds 2 MiB
- *   <li>422 if the key was used with a different method, path, query or body
+ *   <li>422 if the key was used with a different method, path, query or body, or is bound to another caller
  *   <li>500 if the response body exceeds 2 MiB, the servlet has ended or aborted the transaction, an earlier filter
- *       has consumed the request body, or the authentication comes later
+ *       has consumed the request body, or in strict mode if Spring Security comes later
  *   <li>503 if the database failed or the outcome of the commit is unknown; retry with the same key
  * </ul>
  */
@@ -57,6 +57,7 @@ public final class IdempotencyFilter implements Filter {
     private final Postbox postbox;
     private final Transactions transactions;
     private final String operation;
+    /** Null if all callers share their keys. */
     private final Function<HttpServletRequest, String> tenant;
     private final Duration patience;
     /** The level in SQL, or null for the connection's default. */
@@ -64,7 +65,7 @@ public final class IdempotencyFilter implements Filter {
 
     /** Creates the filter of one operation, such as {@code order.place}. Keys are scoped to the operation. */
     public IdempotencyFilter(Postbox postbox, Transactions transactions, String operation) {
-        this(postbox, transactions, operation, request -> "", Duration.ofSeconds(5), null);
+        this(postbox, transactions, operation, null, Duration.ofSeconds(5), null);
     }
 
     private IdempotencyFilter(
@@ -73,7 +74,7 @@ public final class IdempotencyFilter implements Filter {
         this.postbox = Objects.requireNonNull(postbox);
         this.transactions = Objects.requireNonNull(transactions);
         this.operation = Objects.requireNonNull(operation);
-        this.tenant = Objects.requireNonNull(tenant);
+        this.tenant = tenant;
         this.patience = Objects.requireNonNull(patience);
         this.isolation = isolation;
     }
@@ -81,8 +82,12 @@ public final class IdempotencyFilter implements Filter {
     /**
      * Scopes keys to a tenant or user, so that no client gets another client's response. The function may return null
      * for an anonymous client. Put this filter after your authentication.
+     *
+     * <p>If the tenant is null or changes during the request, as in a login, the response is bound to the caller: only
+     * a retry with the same headers gets it.
      */
     public IdempotencyFilter withTenant(Function<HttpServletRequest, String> tenantOf) {
+        Objects.requireNonNull(tenantOf);
         return new IdempotencyFilter(postbox, transactions, operation, tenantOf, patience, isolation);
     }
 
@@ -135,13 +140,13 @@ public final class IdempotencyFilter implements Filter {
                 throw Problem.noKey();
             }
 
-            ReceivedBody body = ReceivedBody.read(request, BODY_BYTES_MAX);
-            TenantGuard guard = new TenantGuard(request, tenant);
+            ReceivedBody body = ReceivedBody.read(request, BODY_BYTES_MAX, operation, postbox.isStrict());
+            TenantGuard guard = new TenantGuard(request, key, tenant, operation, postbox.isStrict());
             Receipt receipt = new Receipt(postbox, operation, guard.tenant(), key, hash(request, body.bytes()));
 
             String stored = runOnce(receipt, new BufferedRequest(request, body, guard), buffer, chain);
             if (stored != null) {
-                StoredResponse.decode(stored).replay(buffer);
+                guard.open(StoredResponse.decode(stored)).replay(buffer);
             }
         } catch (Problem problem) {
             buffer.reset();
@@ -202,11 +207,12 @@ public final class IdempotencyFilter implements Filter {
             return stored;
         }
 
-        Handle handle = new Handle(tx, true);
+        Handle handle = new Handle(tx, true, postbox.isStrict());
         try {
             StoredResponse response =
                 handle.lend(lent -> transactions.runHandler(lent, shared -> serve(shared, request, buffer, chain)));
             receipt.finish(tx, response.encode());
+            handle.checkSucceeded();
             return null;
         } catch (Exception error) {
             if (handle.isUnwrapped() || Failures.spoilsConnection(error)) {
@@ -240,8 +246,7 @@ public final class IdempotencyFilter implements Filter {
         }
 
         request.tenantGuard().observe(request);
-        request.tenantGuard().check();
-        return response;
+        return request.tenantGuard().seal(response);
     }
 
     /** All of postbox's libraries compute the same hash. */

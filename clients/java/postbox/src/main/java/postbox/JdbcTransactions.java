@@ -4,13 +4,19 @@ import java.lang.System.Logger.Level;
 import java.sql.Connection;
 import java.sql.SQLException;
 import javax.sql.DataSource;
+import postbox.internal.SideWrites;
 
 /** Transactions without a framework. */
 record JdbcTransactions(DataSource dataSource) implements Transactions {
     @Override
     public <T, E extends Exception> T run(Work<T, E> work) throws SQLException, E {
         try (Connection connection = dataSource.getConnection()) {
-            return run(connection, tx -> work.run(GuardedConnection.of(tx)));
+            return run(connection, tx -> {
+                Postbox.Action<SQLException> check = SideWrites.watch(dataSource, tx);
+                T result = work.run(GuardedConnection.of(tx));
+                check.run();
+                return result;
+            });
         }
     }
 

@@ -4,9 +4,9 @@ import java.util.ArrayList;
 import java.util.List;
 
 /**
- * The events of one transaction, of which there is at least one.
+ * The events that succeed or fail together, of which there is at least one.
  *
- * @param isGuarded whether it comes from {@code dispatch}, and not from {@code take} of the queue's first version
+ * @param isGuarded false if it comes from {@code take} of the queue's first version
  */
 record Lease(String id, List<Message> messages, boolean isGuarded, boolean refusesCommit) {
     /** Joins adjacent rows of the same lease. */

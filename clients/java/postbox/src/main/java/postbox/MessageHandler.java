@@ -7,4 +7,11 @@ import java.sql.Connection;
 public interface MessageHandler {
     /** Applies the event, under the rules of {@link Handler#handle}. */
     void handle(Connection tx, Message message) throws Exception;
+
+    /** Makes an external call for an event with any payload. */
+    @FunctionalInterface
+    interface WithoutTransaction {
+        /** Runs under the rules of {@link Handler.WithoutTransaction#handle}. */
+        void handle(Message message) throws Exception;
+    }
 }

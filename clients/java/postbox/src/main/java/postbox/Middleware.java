@@ -11,6 +11,11 @@ public interface Middleware {
      */
     void around(Connection tx, Message message, Next next) throws Exception;
 
+    /** Takes the place of {@link #around} for a handler without a transaction. By default it only runs the handler. */
+    default void aroundWithoutTransaction(Message message, Next next) throws Exception {
+        next.run();
+    }
+
     /** The remaining middleware and the handler. */
     @FunctionalInterface
     interface Next {

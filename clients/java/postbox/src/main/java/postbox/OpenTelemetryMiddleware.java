@@ -33,6 +33,11 @@ public final class OpenTelemetryMiddleware implements Middleware {
 
     @Override
     public void around(Connection tx, Message message, Next next) throws Exception {
+        aroundWithoutTransaction(message, next);
+    }
+
+    @Override
+    public void aroundWithoutTransaction(Message message, Next next) throws Exception {
         AttributesBuilder attributes = Attributes.builder()
             .put("messaging.system", "postbox")
             .put("messaging.operation.name", "process")

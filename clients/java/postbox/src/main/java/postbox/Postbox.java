@@ -10,6 +10,7 @@ import java.util.Map;
 import java.util.Objects;
 import java.util.UUID;
 import javax.sql.DataSource;
+import postbox.internal.SideWrites;
 
 /**
  * Publishes and deduplicates events in the caller's transaction, on PostgreSQL, MySQL, MariaDB or SQLite. An instance
@@ -33,23 +34,25 @@ public final class Postbox {
     final Json json;
     private final String schema;
     private final int payloadBytesMax;
+    private final boolean isStrict;
     private final PostgresDialect postgres;
 
-    private Postbox(String schema, Json json, int payloadBytesMax) {
+    private Postbox(String schema, Json json, int payloadBytesMax, boolean isStrict) {
         this.schema = schema;
         this.json = json;
         this.payloadBytesMax = payloadBytesMax;
+        this.isStrict = isStrict;
         postgres = new PostgresDialect(schema);
     }
 
     /** Creates an instance for the schema {@code postbox}, whose JSON has dates and times as ISO 8601 text. */
     public static Postbox create() {
-        return new Postbox("postbox", new Json(new Jackson2Codec(Json.OWN)), PAYLOAD_BYTES_MAX);
+        return new Postbox("postbox", new Json(new Jackson2Codec(Json.OWN)), PAYLOAD_BYTES_MAX, false);
     }
 
     /** Returns a copy for another schema on PostgreSQL, database on MySQL or table prefix on SQLite, unquoted. */
     public Postbox withSchema(String name) {
-        return new Postbox(name, json, payloadBytesMax);
+        return new Postbox(name, json, payloadBytesMax, isStrict);
     }
 
     /**
@@ -62,7 +65,7 @@ public final class Postbox {
     }
 
     Postbox withCodec(PayloadCodec codec) {
-        return new Postbox(schema, new Json(codec), payloadBytesMax);
+        return new Postbox(schema, new Json(codec), payloadBytesMax, isStrict);
     }
 
     /**
@@ -70,7 +73,25 @@ public final class Postbox {
      * SQL function {@code payload_max} sets the limit instead.
      */
     public Postbox withPayloadBytesMax(int bytes) {
-        return new Postbox(schema, json, bytes);
+        return new Postbox(schema, json, bytes, isStrict);
+    }
+
+    /**
+     * Returns a copy whose workers, filters and test helpers refuse what they would otherwise only log, such as a write
+     * beside a handler's transaction. The default is false.
+     */
+    public Postbox withStrict(boolean strict) {
+        return new Postbox(schema, json, payloadBytesMax, strict);
+    }
+
+    /** Returns the setting of {@link #withStrict}. */
+    public boolean isStrict() {
+        return isStrict;
+    }
+
+    /** Lets a handler write in other transactions. Those writes stay if it fails, and its retry repeats them. */
+    public <E extends Exception> void outsideTransaction(Action<E> action) throws E {
+        SideWrites.allow(action);
     }
 
     /**
@@ -201,12 +222,21 @@ public final class Postbox {
         if (tx.getAutoCommit()) {
             throw new NotInTransactionException();
         }
+        SideWrites.check(tx);
+
         Dialect dialect = dialect(tx);
         try {
             return call.run(dialect);
         } catch (SQLException error) {
             throw dialect.translate(error, part);
         }
+    }
+
+    /** The code for {@link #outsideTransaction}. */
+    @FunctionalInterface
+    public interface Action<E extends Exception> {
+        /** Runs the code. */
+        void run() throws E;
     }
 
     @FunctionalInterface

@@ -1,6 +1,7 @@
 package postbox;
 
 import java.sql.Connection;
+import java.sql.DatabaseMetaData;
 import java.sql.SQLException;
 import java.util.List;
 import java.util.Objects;
@@ -29,29 +30,57 @@ public final class PostboxTester {
 
     /**
      * Runs the middleware and the event's handler in this transaction. The event is converted to JSON and back, as in a
-     * real delivery.
+     * real delivery. The connection may be a mock, and may be null for a handler without a transaction.
      *
      * @param event an {@link EventType} record or an {@link Event}
      * @throws IllegalStateException if the event has no handler
-     * @throws SQLException if the handler ends the transaction, or catches an error that aborts it
+     * @throws SQLException in strict mode, if the handler ends the transaction, or catches an error that aborts it
      * @throws Exception whatever the handler throws
      */
     public void handle(Connection tx, Handlers handlers, Object event) throws Exception {
-        if (tx.getAutoCommit()) {
-            throw new NotInTransactionException();
-        }
         OutboxRow row = OutboxRow.of(Event.of(event), postbox.json);
         Event.Fields fields = row.event();
         var metadata = new Message.Metadata(row.id().toString(), fields.eventType, fields.aggregateType,
             fields.aggregateId, fields.aggregateSeq, fields.schemaVersion, row.contentType());
         Message message = new Message(metadata, row.headers(), row.payload(), 0, postbox.json);
 
-        Sql.execute(tx, "SAVEPOINT postbox_test");
-        new Handle(tx, true).lend(lent -> {
-            handlers.dispatch(lent, message);
-            return null;
-        });
+        if (!handlers.needsTransaction(message)) {
+            handlers.dispatch(null, message);
+        } else if (tx.getAutoCommit()) {
+            throw new NotInTransactionException();
+        } else if (postbox.isStrict() && isReal(tx)) {
+            lendInSavepoint(tx, true, lent -> {
+                handlers.dispatch(lent, message);
+                return null;
+            });
+        } else {
+            handlers.dispatch(GuardedConnection.of(tx), message);
+        }
+    }
 
+    private static boolean isReal(Connection tx) throws SQLException {
+        DatabaseMetaData database = tx.getMetaData();
+        return database != null && String.valueOf(database.getURL()).startsWith("jdbc:");
+    }
+
+    /** Lends a test's transaction as a worker lends its own. A failure undoes only the handler's writes. */
+    static void lendInSavepoint(Connection tx, boolean isStrict, Transactions.Work<?, Exception> handler)
+            throws Exception {
+        Sql.execute(tx, "SAVEPOINT postbox_test");
+        try {
+            new Handle(tx, true, isStrict).lend(handler);
+            release(tx);
+        } catch (Throwable error) {
+            try {
+                Sql.execute(tx, "ROLLBACK TO SAVEPOINT postbox_test");
+            } catch (SQLException ended) {
+                error.addSuppressed(ended);
+            }
+            throw error;
+        }
+    }
+
+    private static void release(Connection tx) throws SQLException {
         try {
             Sql.execute(tx, "RELEASE SAVEPOINT postbox_test");
         } catch (SQLException error) {

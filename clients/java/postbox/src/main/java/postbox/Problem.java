@@ -5,12 +5,15 @@ import static java.nio.charset.StandardCharsets.UTF_8;
 import jakarta.servlet.http.HttpServletResponse;
 import java.io.IOException;
 import java.lang.System.Logger.Level;
+import java.util.List;
 import java.util.Map;
 import java.util.TreeMap;
+import postbox.internal.Doubts;
 
 /** An error response of {@link IdempotencyFilter}, sent as problem details (RFC 9457). */
 final class Problem extends Exception {
     private static final long serialVersionUID = 1L;
+    private static final String CONTENT_TYPE = "application/problem+json";
     private static final System.Logger LOG = System.getLogger(IdempotencyFilter.class.getName());
 
     private final int status;
@@ -40,6 +43,19 @@ final class Problem extends Exception {
             "this idempotency key was used for another request; hint: reuse a key only to retry the same request");
     }
 
+    static Problem otherCaller() {
+        return new Problem(422, "Unprocessable Entity", "this idempotency key was used, and this caller is not shown "
+            + "to be the same; hint: retry with the headers of the first request");
+    }
+
+    /** Refuses the request in strict mode, and otherwise warns. */
+    static void doubt(boolean isStrict, String reason) throws Problem {
+        if (isStrict) {
+            throw internal(reason, null);
+        }
+        Doubts.warn(reason);
+    }
+
     /** Logs the reason, which the client must not see. The cause may be null. */
     static Problem internal(String reason, Throwable cause) {
         LOG.log(Level.ERROR, "idempotent request failed: " + reason, cause);
@@ -54,8 +70,17 @@ final class Problem extends Exception {
 
     void write(HttpServletResponse response) throws IOException {
         response.setStatus(status);
-        response.setContentType("application/problem+json");
+        response.setContentType(CONTENT_TYPE);
+        response.getOutputStream().write(body());
+    }
+
+    /** Returns this problem as a stored response that hides the real one. */
+    StoredResponse around(StoredResponse.Bound bound) {
+        return new StoredResponse(status, List.of(List.of("content-type", CONTENT_TYPE)), body(), bound);
+    }
+
+    private byte[] body() {
         var details = new TreeMap<>(Map.of("status", status, "title", title, "detail", getMessage()));
-        response.getOutputStream().write(Json.writeOwn(details).getBytes(UTF_8));
+        return Json.writeOwn(details).getBytes(UTF_8);
     }
 }

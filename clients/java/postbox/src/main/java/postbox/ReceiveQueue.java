@@ -1,7 +1,6 @@
 package postbox;
 
 import com.fasterxml.jackson.databind.JsonNode;
-import java.lang.System.Logger.Level;
 import java.net.InetAddress;
 import java.net.UnknownHostException;
 import java.sql.Connection;
@@ -10,27 +9,27 @@ import java.sql.SQLException;
 import java.sql.SQLFeatureNotSupportedException;
 import java.time.Duration;
 import java.util.ArrayList;
+import java.util.HashMap;
 import java.util.List;
 import java.util.Locale;
 import java.util.Map;
 import java.util.Objects;
+import java.util.Optional;
 import java.util.UUID;
 
 /** Calls the queue's routines that run outside a handler's transaction. Each connection is in autocommit mode. */
 final class ReceiveQueue {
-    /** How often a worker on the queue's first version looks whether that has been migrated. */
-    private static final Duration MIGRATION_CHECK = Duration.ofMinutes(1);
-
     private final WorkerSettings settings;
     private final String workerId = UUID.randomUUID().toString();
     private final String workerName;
-    /** Runs since {@code dispatch} was last found missing. Null if it exists. */
-    private volatile Stopwatch sinceMissing;
+    private final OlderQueue older;
+    private final ResultCharset charset = new ResultCharset();
     private volatile boolean isRegistered;
 
     ReceiveQueue(WorkerSettings settings) {
         this.settings = settings;
         workerName = Objects.requireNonNullElseGet(settings.name(), () -> host() + ":" + ProcessHandle.current().pid());
+        older = new OlderQueue(this, settings);
     }
 
     Void declare(Connection connection) throws SQLException {
@@ -44,57 +43,34 @@ final class ReceiveQueue {
     }
 
     /** Sends a heartbeat, and takes up to {@code wanted} leases. */
-    List<Lease> lease(Connection connection, HeldLeases held, int wanted) throws SQLException {
-        Stopwatch missing = sinceMissing;
-        if (missing == null || missing.hasReached(MIGRATION_CHECK)) {
+    Reply dispatch(Connection connection, HeldLeases.Report report, int wanted, boolean mayEnd) throws SQLException {
+        Connections.Call<Reply> call = same -> {
             try {
-                return dispatch(connection, held.toJson(), wanted);
-            } catch (SQLException error) {
-                if (!Failures.isMissingRoutine(error)) {
-                    throw error;
+                if (older.mayBeMigrated()) {
+                    return dispatchLeases(connection, report, wanted, mayEnd);
                 }
+            } catch (SQLException error) {
+                older.activate(error);
             }
-
-            sinceMissing = Stopwatch.start();
-            if (missing == null) {
-                Worker.LOG.log(Level.WARNING,
-                    "the queue cannot notice a handler that ends its transaction; hint: run `postbox migrate`");
-            }
-        }
-
-        return wanted > 0 && held.size() < settings.concurrency() ? take(connection) : List.of();
+            return older.dispatch(connection, report, wanted, mayEnd);
+        };
+        return isPostgres(connection) ? call.run(connection) : charset.inUnicode(connection, call);
     }
 
-    Void end(Connection connection, Lease lease, Outcome outcome) throws SQLException {
-        String reason = Failures.describe(outcome.error());
-        String uuid = dialect(connection).uuidParameter();
-
-        if (lease.isGuarded()) {
-            String kind = outcome.kind().name().toLowerCase(Locale.ROOT);
-            query(connection, "CALL %s(?, ?, ?, ?)", "end_lease", row -> null,
-                lease.id(), kind, reason, outcome.seconds());
-        } else if (outcome.kind() == Outcome.Kind.DEFERRED) {
-            String sql = readCommitted(connection, "SELECT %s(" + uuid + ", ?, ?)");
-            query(connection, sql, "defer", row -> null, lease.id(), outcome.seconds(), reason);
-        } else {
-            String sql = readCommitted(connection, "SELECT %s(" + uuid + ", ?)");
-            query(connection, sql, "fail", row -> null, lease.id(), reason);
-        }
-        return null;
-    }
-
-    boolean isLost(Connection connection, Lease lease) throws SQLException {
-        return query(connection, "CALL %s(?)", "check_lease", row -> row.getBoolean("is_lost"), lease.id()).get(0);
-    }
-
-    boolean isDrained(Connection connection) throws SQLException {
-        if (sinceMissing != null) {
-            return true;
+    LeaseFailure.Outcome fail(Connection connection, Lease lease, LeaseFailure failure, boolean hasTransaction)
+            throws SQLException {
+        if (older.isActive() || !lease.isGuarded()) {
+            return older.fail(connection, lease, failure);
         }
 
-        String sql = isPostgres(connection) ? "SELECT %s(?)" : "CALL %s(?)";
-        Sql.Reader<Boolean> reader = row -> row.getBoolean("is_drained");
-        return query(connection, sql, "is_drained", reader, settings.consumer()).contains(true);
+        Optional<SQLException> cause = hasTransaction ? Failures.databaseCause(failure.error()) : Optional.empty();
+        String kind = failure.kind().name().toLowerCase(Locale.ROOT);
+        String code = cause.map(SQLException::getSQLState).orElse("");
+        int number = cause.map(SQLException::getErrorCode).orElse(0);
+
+        return query(connection, "CALL %s(?, ?, ?, ?, ?, ?)", "fail_lease",
+            row -> new LeaseFailure.Outcome(row.getString("outcome"), row.getString("note")),
+            lease.id(), kind, code, number, Failures.describe(failure.error()), failure.seconds()).get(0);
     }
 
     /** Whether the database has confirmed a heartbeat. */
@@ -102,30 +78,61 @@ final class ReceiveQueue {
         return isRegistered;
     }
 
-    Void leave(Connection connection) throws SQLException {
-        query(connection, "CALL %s(?, ?, ?)", "leave_queue", row -> null, settings.consumer(), workerId, "{}");
+    Void leave(Connection connection, HeldLeases.Report report) throws SQLException {
+        Map<String, Long> held = new HashMap<>(report.held());
+        report.done().forEach(id -> held.put(id, 0L));
+
+        query(connection, "CALL %s(?, ?, ?)", "leave_queue", row -> null,
+            settings.consumer(), workerId, Json.writeOwn(held));
         return null;
     }
 
-    private List<Lease> dispatch(Connection connection, String held, int wanted) throws SQLException {
-        Sql.Reader<List<Lease.Row>> reader = isPostgres(connection)
-            ? row -> parse(row.getString("events"))
-            : row -> List.of(read(row, row.getBoolean("refuses_commit")));
-        List<List<Lease.Row>> rows = query(connection, "CALL %s(?, ?, ?, ?, ?, ?, ?)", "dispatch", reader,
-            settings.consumer(), workerId, workerName, settings.concurrency(), held, wanted, settings.batch());
+    private Reply dispatchLeases(Connection connection, HeldLeases.Report report, int wanted, boolean mayEnd)
+            throws SQLException {
+        String news = Json.writeOwn(Map.of(
+            "done", report.done(),
+            "with_transaction", report.running(true),
+            "without_transaction", report.running(false),
+            "until_empty", mayEnd,
+            "strict", settings.postbox().isStrict()));
 
-        sinceMissing = null;
+        List<String> statuses = new ArrayList<>();
+        List<Lease> leases =
+            lease(connection, "dispatch_leases", row -> statuses.add(row.getString("status")), report, wanted, news);
+        older.deactivate();
+
+        JsonNode status = Json.readOwn(statuses.get(0));
+        List<String> lost = new ArrayList<>();
+        status.get("lost").forEach(id -> lost.add(id.textValue()));
+
+        Duration term = Duration.ofMillis(status.get("lease_ms").longValue());
+        return new Reply(leases, lost, status.get("is_drained").booleanValue(), term);
+    }
+
+    /** Calls a routine whose first arguments and columns are those of {@code dispatch}. */
+    List<Lease> lease(
+            Connection connection, String routine, Sql.Reader<?> furtherColumns, HeldLeases.Report report, int wanted,
+            String... furtherArguments) throws SQLException {
+        List<Object> arguments = new ArrayList<>(List.of(settings.consumer(), workerId, workerName,
+            settings.concurrency(), Json.writeOwn(report.held()), wanted, settings.batch()));
+        arguments.addAll(List.of(furtherArguments));
+
+        boolean isPostgres = isPostgres(connection);
+        List<Lease.Row> rows = new ArrayList<>();
+        query(connection, "CALL %s(?" + ", ?".repeat(arguments.size() - 1) + ")", routine, row -> {
+            if (isPostgres) {
+                rows.addAll(parse(row.getString("events")));
+            } else if (row.getString("lease") != null) {
+                rows.add(read(row, row.getBoolean("refuses_commit")));
+            }
+            return furtherColumns.read(row);
+        }, arguments.toArray());
+
         isRegistered = true;
-        return Lease.group(rows.stream().flatMap(List::stream).toList(), true);
+        return Lease.group(rows, true);
     }
 
-    private List<Lease> take(Connection connection) throws SQLException {
-        String sql = readCommitted(connection, isPostgres(connection) ? "SELECT * FROM %s(?, ?)" : "CALL %s(?, ?)");
-        var rows = query(connection, sql, "take", row -> read(row, false), settings.consumer(), settings.batch());
-        return Lease.group(rows, false);
-    }
-
-    private Lease.Row read(ResultSet row, boolean refusesCommit) throws SQLException {
+    Lease.Row read(ResultSet row, boolean refusesCommit) throws SQLException {
         Message message = Message.read(row, settings.postbox().json).of(settings.consumer());
         return new Lease.Row(row.getString("lease"), message, refusesCommit);
     }
@@ -140,11 +147,11 @@ final class ReceiveQueue {
     }
 
     /** The commit shares the round trip, so a connection that goes silent holds no lock. MySQL sets its own level. */
-    private String readCommitted(Connection connection, String sql) throws SQLException {
+    String readCommitted(Connection connection, String sql) throws SQLException {
         return isPostgres(connection) ? "BEGIN ISOLATION LEVEL READ COMMITTED; " + sql + "; COMMIT" : sql;
     }
 
-    private <T> List<T> query(Connection connection, String sql, String routine, Sql.Reader<T> reader, Object... values)
+    <T> List<T> query(Connection connection, String sql, String routine, Sql.Reader<T> reader, Object... values)
             throws SQLException {
         Dialect dialect = dialect(connection);
         try {
@@ -154,11 +161,11 @@ final class ReceiveQueue {
         }
     }
 
-    private boolean isPostgres(Connection connection) throws SQLException {
+    boolean isPostgres(Connection connection) throws SQLException {
         return dialect(connection) instanceof PostgresDialect;
     }
 
-    private Dialect dialect(Connection connection) throws SQLException {
+    Dialect dialect(Connection connection) throws SQLException {
         Dialect dialect = settings.postbox().dialect(connection);
         if (dialect instanceof SqliteDialect) {
             throw new SQLFeatureNotSupportedException("there is no receive queue on SQLite", "0A000");
@@ -173,4 +180,7 @@ final class ReceiveQueue {
             return System.getenv().getOrDefault("HOSTNAME", "unknown");
         }
     }
+
+    /** The term is the time for which the worker's leases are safe without another call. */
+    record Reply(List<Lease> leases, List<String> lost, boolean isDrained, Duration term) {}
 }

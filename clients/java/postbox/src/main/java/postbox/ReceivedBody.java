@@ -22,7 +22,8 @@ import java.util.stream.Stream;
  * @param isParsed whether it is a form that the container has parsed for an earlier filter, such as one against CSRF
  */
 record ReceivedBody(byte[] bytes, boolean isParsed) {
-    static ReceivedBody read(HttpServletRequest request, int bytesMax) throws IOException, Problem {
+    static ReceivedBody read(HttpServletRequest request, int bytesMax, String operation, boolean isStrict)
+            throws IOException, Problem {
         ServletInputStream input = request.getInputStream();
         boolean wasConsumed = isStreamed(request) && input.isFinished();
         byte[] unread = input.readNBytes(bytesMax + 1);
@@ -36,8 +37,12 @@ record ReceivedBody(byte[] bytes, boolean isParsed) {
         }
 
         // Without the body, different requests would have the same hash.
-        if (unread.length < request.getContentLengthLong() || wasConsumed && unread.length == 0) {
+        if (unread.length < request.getContentLengthLong()) {
             throw Problem.internal("an earlier filter has read the request body; hint: put it after this one", null);
+        }
+        if (wasConsumed && unread.length == 0) {
+            Problem.doubt(isStrict, "a request body of unknown length to " + operation + " is empty, or an earlier "
+                + "filter has read it; hint: put that filter after this one");
         }
         return new ReceivedBody(unread, false);
     }

@@ -4,70 +4,116 @@ import java.sql.SQLException;
 import java.time.Duration;
 import java.util.Optional;
 import java.util.concurrent.CancellationException;
-import java.util.concurrent.CompletableFuture;
+import java.util.concurrent.ExecutorService;
+import java.util.concurrent.Executors;
 import java.util.concurrent.Future;
 import java.util.concurrent.TimeoutException;
-import java.util.concurrent.atomic.AtomicBoolean;
 
 /** Runs one lease after another. It watches each {@link Attempt} from outside, and records how that has ended. */
-record Slot(WorkerState worker) {
+final class Slot {
     /** The precision of the deadlines. */
     private static final Duration TICK = Duration.ofMillis(50);
-    /** How often the worker looks whether a long handler still has its transaction. */
-    private static final Duration CHECK_INTERVAL = Duration.ofSeconds(2);
-    /** The time that {@code end_lease} may need to terminate a session. */
+    /** When the worker begins to ask whether a handler still has its lease. */
+    private static final Duration WATCH_AFTER = Duration.ofSeconds(2);
+    /** The time that {@code fail_lease} may need to terminate a session. */
     private static final Duration SEIZE_MAX = Duration.ofSeconds(3);
 
+    private final WorkerState worker;
+    /** One thread, so that handlers keep their thread-local values. Only a cancellation replaces it. */
+    private ExecutorService thread;
+
+    Slot(WorkerState worker) {
+        this.worker = worker;
+        thread = Executors.newSingleThreadExecutor(worker::newThread);
+    }
+
     void run() throws InterruptedException {
-        for (Lease lease = worker.held.start(); lease != null; lease = worker.held.start()) {
-            Attempt attempt = new Attempt(worker, lease);
-            try {
-                watch(attempt, lease);
-            } finally {
-                attempt.release();
+        try {
+            for (Lease lease = worker.held.start(); lease != null; lease = worker.held.start()) {
+                run(new Attempt(worker, lease), lease);
+                worker.wake.release();
+            }
+        } finally {
+            thread.shutdownNow();
+        }
+    }
+
+    private void run(Attempt attempt, Lease lease) throws InterruptedException {
+        try {
+            boolean mayBegin = attempt.hasTransaction ? awaitConnection(lease) : !worker.held.hasExpired();
+            if (!mayBegin) {
+                worker.held.finish(lease); // the database returns a lease that is not held
+                return;
             }
 
-            Optional<Outcome> outcome = attempt.outcome();
-            if (outcome.isPresent()) {
-                record(attempt, lease, outcome.get());
-            }
+            worker.held.begin(lease);
+            watch(attempt, lease);
+        } finally {
+            release(attempt);
+        }
 
+        Optional<LeaseFailure> failure = attempt.failure();
+        if (failure.isEmpty() && !attempt.hasTransaction) {
+            worker.held.complete(lease);
+        } else if (failure.isEmpty() || record(attempt, lease, failure.get())) {
             worker.held.finish(lease);
-            worker.wake.release();
+        } else {
+            worker.held.abandon(lease);
+        }
+    }
+
+    /** Returns false if the worker stops first. */
+    private boolean awaitConnection(Lease lease) throws InterruptedException {
+        if (worker.pool.join(this)) {
+            return true;
+        }
+
+        // A listening dispatcher gives way at once, which is no reason to warn.
+        Stopwatch waiting = Stopwatch.start();
+        while (!worker.pool.awaitTurn(this, TICK)) {
+            if (worker.isCancelling || worker.stopping.isDone() && lease.isGuarded()) {
+                return false;
+            }
+            if (waiting.hasReached(TICK) && !worker.hasWaitedForPool.getAndSet(true)) {
+                worker.warn("handlers wait for a connection, because the pool has only " + worker.pool.size()
+                    + "; hint: give it one more than the total concurrency of its workers");
+            }
+        }
+        return true;
+    }
+
+    private void release(Attempt attempt) throws InterruptedException {
+        try {
+            attempt.release();
+        } finally {
+            worker.pool.leave(this);
         }
     }
 
     /** Returns when the attempt has ended or is cancelled. */
     private void watch(Attempt attempt, Lease lease) throws InterruptedException {
-        Future<?> transaction = worker.threads.submit(attempt::run);
-        Future<?> check = CompletableFuture.completedFuture(null);
-        AtomicBoolean isLost = new AtomicBoolean();
-        Duration checkAt = CHECK_INTERVAL;
+        Future<?> running = thread.submit(attempt::run);
         boolean hasWarned = false;
 
-        while (!Waits.endsWithin(transaction, TICK)) {
+        while (!Waits.endsWithin(running, TICK)) {
             Attempt.Progress progress = attempt.progress();
-            Exception reason = reasonToCancel(progress, isLost.get());
+            Exception reason = reasonToCancel(progress, lease, attempt.hasTransaction);
             if (reason != null && attempt.cancel(progress, reason)) {
+                thread.shutdown();
+                thread = Executors.newSingleThreadExecutor(worker::newThread);
                 return;
             }
-            if (progress.step() != Attempt.Step.HANDLING) {
-                continue;
-            }
 
-            if (!hasWarned && progress.since().hasReached(worker.settings.warnAfter())) {
+            boolean isHandling = progress.step() == Attempt.Step.HANDLING;
+            if (isHandling && !hasWarned && progress.since().hasReached(worker.settings.warnAfter())) {
                 attempt.warn("the handler is still running after " + worker.settings.warnAfter(), null);
                 hasWarned = true;
-            }
-            if (lease.isGuarded() && check.isDone() && progress.since().hasReached(checkAt)) {
-                check = worker.spawn(() -> isLost.set(isLost(lease)));
-                checkAt = progress.since().elapsed().plus(CHECK_INTERVAL);
             }
         }
     }
 
     /** Returns null if there is none. */
-    private Exception reasonToCancel(Attempt.Progress progress, boolean isLost) {
+    private Exception reasonToCancel(Attempt.Progress progress, Lease lease, boolean hasTransaction) {
         WorkerSettings settings = worker.settings;
         boolean isHandling = progress.step() == Attempt.Step.HANDLING;
 
@@ -77,8 +123,13 @@ record Slot(WorkerState worker) {
         if (isHandling && settings.timeout() != null && progress.since().hasReached(settings.timeout())) {
             return new TimeoutException("the handler exceeded its timeout of " + settings.timeout());
         }
-        if (isHandling && isLost) {
-            return new CancellationException("the handler has lost its transaction");
+
+        boolean isWatched = isHandling && lease.isGuarded() && progress.since().hasReached(WATCH_AFTER);
+        if (isWatched && worker.held.watch(lease, hasTransaction)) {
+            return new CancellationException("the handler has lost its " + (hasTransaction ? "transaction" : "lease"));
+        }
+        if (!hasTransaction && worker.held.hasExpired()) {
+            return new RetryLaterException(Duration.ZERO, "the worker's heartbeats do not reach the database");
         }
         if (worker.isCancelling && progress.step() != Attempt.Step.CLOSING) {
             return new RetryLaterException(Duration.ZERO, "the worker shut down before the handler returned");
@@ -86,26 +137,30 @@ record Slot(WorkerState worker) {
         return null;
     }
 
-    private boolean isLost(Lease lease) throws InterruptedException {
-        try {
-            return worker.connections.call(Duration.ZERO, connection -> worker.queue.isLost(connection, lease));
-        } catch (SQLException outage) { // the dispatcher reports it
-            return false;
-        }
-    }
-
-    /** Tries until the outcome is stored. Otherwise the event would run again, even if some writes have stayed. */
-    private void record(Attempt attempt, Lease lease, Outcome outcome) throws InterruptedException {
-        if (outcome.kind() != Outcome.Kind.DEFERRED) {
-            attempt.warn("the handler failed", outcome.error());
-        }
+    /**
+     * Tries until the failure is stored. Otherwise the event would run again, even if some writes have stayed. Returns
+     * false if a stopping worker gives up, because an outage must not hold up a shutdown for ever.
+     */
+    private boolean record(Attempt attempt, Lease lease, LeaseFailure failure) throws InterruptedException {
+        Stopwatch trying = Stopwatch.start();
+        Throwable unlogged = failure.error();
 
         for (Duration pause = WorkerState.PAUSE_MIN; ; pause = Waits.doubled(pause, WorkerState.RECONNECT_DELAY)) {
             try {
-                worker.connections.call(SEIZE_MAX, connection -> worker.queue.end(connection, lease, outcome));
-                return;
+                LeaseFailure.Outcome outcome = worker.connections.call(
+                    SEIZE_MAX, connection -> worker.queue.fail(connection, lease, failure, attempt.hasTransaction));
+                if (!outcome.isRoutine()) {
+                    String note = outcome.note() == null ? "" : ": " + outcome.note();
+                    attempt.warn("the handler failed" + note, unlogged);
+                }
+                return true;
             } catch (SQLException error) {
-                attempt.warn("cannot record the failure yet: " + error, null);
+                attempt.warn("cannot record the failure yet: " + error, unlogged);
+                unlogged = null;
+            }
+
+            if (worker.stopping.isDone() && trying.hasReached(worker.settings.statementTimeout())) {
+                return false;
             }
             Thread.sleep(pause.toMillis());
         }

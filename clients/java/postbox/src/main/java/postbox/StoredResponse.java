@@ -1,5 +1,6 @@
 package postbox;
 
+import com.fasterxml.jackson.annotation.JsonInclude;
 import jakarta.servlet.http.HttpServletResponse;
 import java.io.IOException;
 import java.util.ArrayList;
@@ -9,7 +10,8 @@ import java.util.Locale;
 import java.util.Set;
 
 /** A response in the table {@code request}, in the format of all of postbox's libraries. The body is base64 there. */
-record StoredResponse(int status, List<List<String>> headers, byte[] body) {
+@JsonInclude(JsonInclude.Include.NON_NULL)
+record StoredResponse(int status, List<List<String>> headers, byte[] body, Bound bound) {
     static StoredResponse of(BufferedResponse response) {
         List<List<String>> headers = new ArrayList<>();
         response.ownHeaders().forEach((name, values) -> {
@@ -18,7 +20,7 @@ record StoredResponse(int status, List<List<String>> headers, byte[] body) {
                 values.forEach(value -> headers.add(List.of(name, value)));
             }
         });
-        return new StoredResponse(response.getStatus(), headers, response.body());
+        return new StoredResponse(response.getStatus(), headers, response.body(), null);
     }
 
     static StoredResponse decode(String json) throws Problem {
@@ -28,10 +30,19 @@ record StoredResponse(int status, List<List<String>> headers, byte[] body) {
         } catch (IOException error) { // its text could quote the response
             stored = null;
         }
-        if (stored == null || stored.status() < 200 || stored.headers() == null || stored.body() == null) {
+        if (!isValid(stored)) {
             throw Problem.internal("cannot decode the stored response", null);
         }
         return stored;
+    }
+
+    private static boolean isValid(StoredResponse stored) {
+        return stored != null && stored.status() >= 200 && stored.headers() != null && stored.body() != null
+            && (stored.bound() == null || isValid(stored.bound().response()));
+    }
+
+    StoredResponse boundTo(String caller) {
+        return Problem.otherCaller().around(new Bound(caller, this));
     }
 
     String encode() {
@@ -51,4 +62,7 @@ record StoredResponse(int status, List<List<String>> headers, byte[] body) {
         response.setHeader("Idempotency-Replayed", "true");
         response.getOutputStream().write(body);
     }
+
+    /** A response that only one {@link Caller} may get. */
+    record Bound(String caller, StoredResponse response) {}
 }

@@ -4,32 +4,49 @@ import jakarta.servlet.DispatcherType;
 import jakarta.servlet.http.HttpServletRequest;
 import java.util.Objects;
 import java.util.function.Function;
+import postbox.internal.Doubts;
 
-/** Finds a request's tenant, and refuses an order of filters in which a replay would skip the authentication. */
+/** Finds a request's tenant, and binds its response to the caller if that tenant may not identify the user. */
 final class TenantGuard {
     private static final String SPRING_SECURITY = "org.springframework.security.web.";
     /** Spring Security sets these attributes while a request is inside its chain, and behind its authorization. */
     private static final String IN_CHAIN = SPRING_SECURITY + "FilterChainProxy.APPLIED";
     private static final String AUTHORIZED = SPRING_SECURITY + "access.intercept.AuthorizationFilter.APPLIED";
 
+    private final String operation;
+    private final boolean isStrict;
+    /** Null if all callers share their keys. */
     private final Function<HttpServletRequest, String> tenantOf;
+    /** Null for a guest, whom a later filter may still authenticate unnoticed. */
     private final String tenant;
+    private final String caller;
+    private final boolean isDoubtfulAtStart;
     private volatile boolean isAuthenticatedLate;
+    private volatile boolean hasTenantChanged;
 
-    TenantGuard(HttpServletRequest request, Function<HttpServletRequest, String> tenantOf) throws Problem {
+    TenantGuard(
+            HttpServletRequest request, String key, Function<HttpServletRequest, String> tenantOf, String operation,
+            boolean isStrict) throws Problem {
+        this.operation = operation;
+        this.isStrict = isStrict;
+        this.tenantOf = tenantOf;
+
         var security = request.getServletContext().getFilterRegistration("springSecurityFilterChain");
         boolean isSecured = security != null && security.getUrlPatternMappings().contains("/*");
-        if (isSecured && request.getAttribute(IN_CHAIN) == null) {
-            throw tooEarly();
-        }
+        isAuthenticatedLate = isSecured && request.getAttribute(IN_CHAIN) == null;
+        checkOrder();
 
-        this.tenantOf = tenantOf;
-        tenant = tenantOf.apply(request);
+        tenant = tenantOf == null ? "" : tenantOf.apply(request);
+        caller = Caller.of(request, key);
 
-        if (tenant == null && request.getHeader("Authorization") != null && request.getUserPrincipal() == null) {
-            throw Problem.internal("the request has credentials, but neither a user nor a tenant; hint: put the filter "
-                + "after your authentication, or return \"\" from withTenant if all clients share their keys", null);
+        boolean hasAuthorization = request.getHeader("Authorization") != null;
+        boolean isShared = "".equals(tenant) && (hasAuthorization || request.getHeader("Cookie") != null);
+        boolean isUnchecked = tenant == null && hasAuthorization && request.getUserPrincipal() == null;
+        if (isShared || isUnchecked) {
+            Doubts.warn("a request to " + operation + " has credentials, but no tenant; hint: put the filter after "
+                + "your authentication, and return the user from withTenant, or a constant such as \"all\"");
         }
+        isDoubtfulAtStart = isAuthenticatedLate || isUnchecked || isShared && isStrict;
     }
 
     String tenant() {
@@ -46,20 +63,38 @@ final class TenantGuard {
 
     /** Takes the request as later filters have left or wrapped it. */
     void observe(HttpServletRequest request) {
-        if (tenant().isEmpty() && !Objects.requireNonNullElse(tenantOf.apply(request), "").isEmpty()) {
-            isAuthenticatedLate = true;
+        try {
+            if (tenantOf != null && !tenant().equals(Objects.requireNonNullElse(tenantOf.apply(request), ""))) {
+                hasTenantChanged = true;
+            }
+        } catch (RuntimeException loggedOut) { // the function may expect a session or a user that is gone
+            hasTenantChanged = true;
         }
     }
 
-    /** Call this before storing the response. */
-    void check() throws Problem {
+    /** Returns what to store for the servlet's response. */
+    StoredResponse seal(StoredResponse response) throws Problem {
+        checkOrder();
+
+        boolean isDoubtful = isDoubtfulAtStart || isAuthenticatedLate || hasTenantChanged || tenant == null;
+        return isDoubtful ? response.boundTo(caller) : response;
+    }
+
+    /** Returns what this caller may see of a stored response. */
+    StoredResponse open(StoredResponse stored) throws Problem {
+        if (stored.bound() == null && !isDoubtfulAtStart) {
+            return stored;
+        }
+        if (stored.bound() != null && caller.equals(stored.bound().caller())) {
+            return stored.bound().response();
+        }
+        throw Problem.otherCaller();
+    }
+
+    private void checkOrder() throws Problem {
         if (isAuthenticatedLate) {
-            throw tooEarly();
+            Problem.doubt(isStrict, "the filter of " + operation + " runs before Spring Security, so a replay skips "
+                + "its checks; hint: put it after your authentication and authorization filters");
         }
-    }
-
-    private static Problem tooEarly() {
-        return Problem.internal("the filter runs before the authentication, so it would replay a response to any "
-            + "client; hint: put it after your authentication and authorization filters", null);
     }
 }

@@ -25,6 +25,7 @@ public final class Worker implements AutoCloseable {
     static final System.Logger LOG = System.getLogger(Worker.class.getName());
     /** The time to record the cancelled handlers' outcomes and to leave the queue. */
     private static final Duration CLEANUP_MAX = Duration.ofSeconds(5);
+    private static final Duration FOREVER = Duration.ofNanos(Long.MAX_VALUE);
 
     private final WorkerState state;
     private final CompletableFuture<Void> ended = new CompletableFuture<>();
@@ -47,8 +48,8 @@ public final class Worker implements AutoCloseable {
     }
 
     /**
-     * Stops taking events, and waits for the running handlers until the {@link Builder#shutdownTimeout}. Called from a
-     * handler, it does not wait.
+     * Stops taking events, and waits for the running handlers, at most until a {@link Builder#shutdownTimeout}. Called
+     * from a handler, it does not wait.
      */
     @Override
     public void close() {
@@ -78,17 +79,13 @@ public final class Worker implements AutoCloseable {
 
     /** Starts the slots and the dispatcher, and later runs the shutdown's timers. */
     private void supervise() throws InterruptedException {
-        int concurrency = state.settings.concurrency();
-        state.connections.poolSize().filter(size -> size <= concurrency).ifPresent(size -> state.warn(
-            "a pool of " + size + " leaves no connection for heartbeats; hint: raise it to " + (concurrency + 1)));
-
-        for (int slot = 0; slot < concurrency; slot++) {
+        for (int slot = 0; slot < state.settings.concurrency(); slot++) {
             state.spawn(new Slot(state)::run);
         }
         Future<?> dispatcher = state.spawn(new Dispatcher(state)::run);
 
         state.stopping.join();
-        if (Waits.endsWithin(dispatcher, state.settings.shutdownTimeout())) {
+        if (Waits.endsWithin(dispatcher, Objects.requireNonNullElse(state.settings.shutdownTimeout(), FOREVER))) {
             return;
         }
 
@@ -118,7 +115,7 @@ public final class Worker implements AutoCloseable {
         private Duration timeout;
         private Duration statementTimeout = Duration.ofSeconds(30);
         private Duration warnAfter = Duration.ofSeconds(60);
-        private Duration shutdownTimeout = Duration.ofSeconds(20);
+        private Duration shutdownTimeout;
 
         Builder(Postbox postbox, DataSource dataSource, String consumer, Handlers handlers) {
             this.postbox = postbox;
@@ -143,7 +140,7 @@ public final class Worker implements AutoCloseable {
             return declare();
         }
 
-        /** Sets how many transactions run at once. The default is 1. Give the pool one connection more. */
+        /** Sets how many handlers run at once. The default is 1. The pool's workers leave one connection free. */
         public Builder concurrency(int threads) {
             require(threads >= 1, "concurrency is " + threads + ", but must be at least 1");
             concurrency = threads;
@@ -206,7 +203,7 @@ public final class Worker implements AutoCloseable {
 
         /**
          * Sets how long a shutdown waits before it cancels the running handlers, which uses no attempt. The worker ends
-         * at most five seconds later. The default is 20 seconds.
+         * at most five seconds later. By default there is no limit.
          */
         public Builder shutdownTimeout(Duration limit) {
             require(!limit.isNegative(), "shutdownTimeout is " + limit + ", but must not be negative");
@@ -250,11 +247,18 @@ public final class Worker implements AutoCloseable {
             }
         }
 
-        private Worker launch(boolean endsWhenEmpty) {
+        WorkerSettings settings(boolean endsWhenEmpty) {
+            require(batch == 1 || !handlers.hasAnyWithoutTransaction(),
+                "batch is " + batch + ", but " + consumer + " has a handler without a transaction; hint: set it to 1");
+
             boolean listens = listen && OptionalClasses.PGJDBC && !endsWhenEmpty;
-            Worker worker = new Worker(new WorkerSettings(
+            return new WorkerSettings(
                 postbox, dataSource, transactions, consumer, handlers, name, concurrency, batch, pollInterval, listens,
-                timeout, statementTimeout, warnAfter, shutdownTimeout, endsWhenEmpty, declares, retry));
+                timeout, statementTimeout, warnAfter, shutdownTimeout, endsWhenEmpty, declares, retry);
+        }
+
+        private Worker launch(boolean endsWhenEmpty) {
+            Worker worker = new Worker(settings(endsWhenEmpty));
 
             Thread supervisor = new Thread(worker::run, "postbox-" + consumer);
             supervisor.setDaemon(false);

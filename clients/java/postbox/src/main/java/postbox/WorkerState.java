@@ -7,6 +7,7 @@ import java.util.concurrent.ExecutorService;
 import java.util.concurrent.Executors;
 import java.util.concurrent.Future;
 import java.util.concurrent.Semaphore;
+import java.util.concurrent.atomic.AtomicBoolean;
 import java.util.concurrent.atomic.AtomicInteger;
 import java.util.concurrent.atomic.AtomicReference;
 
@@ -21,12 +22,14 @@ final class WorkerState {
     final WorkerSettings settings;
     final ReceiveQueue queue;
     final Connections connections;
+    final PoolShare pool;
     final HeldLeases held = new HeldLeases();
     /** Daemon threads, so that a handler which never returns cannot keep the JVM alive. */
     final ExecutorService threads = Executors.newCachedThreadPool(this::newThread);
     /** A permit wakes the dispatcher. */
     final Semaphore wake = new Semaphore(0);
     final AtomicInteger transactionsOpen = new AtomicInteger();
+    final AtomicBoolean hasWaitedForPool = new AtomicBoolean();
     final AtomicReference<Throwable> failure = new AtomicReference<>();
     /** Completes after the first look at the queue, unless that ends the worker. */
     final CompletableFuture<Void> started = new CompletableFuture<>();
@@ -39,6 +42,7 @@ final class WorkerState {
     WorkerState(WorkerSettings settings) {
         this.settings = settings;
         queue = new ReceiveQueue(settings);
+        pool = new PoolShare(settings.dataSource());
         connections = new Connections(settings.dataSource(), settings.statementTimeout(), threads);
     }
 
@@ -77,7 +81,7 @@ final class WorkerState {
         return OWNER.get() == this;
     }
 
-    private Thread newThread(Runnable work) {
+    Thread newThread(Runnable work) {
         Runnable owned = () -> {
             OWNER.set(this);
             work.run();

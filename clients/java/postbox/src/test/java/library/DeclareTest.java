@@ -2,15 +2,12 @@ package library;
 
 import static org.assertj.core.api.Assertions.assertThat;
 import static org.assertj.core.api.Assertions.assertThatThrownBy;
-import static org.junit.jupiter.api.Assumptions.assumeFalse;
 
 import com.fasterxml.jackson.databind.ObjectMapper;
 import com.fasterxml.jackson.databind.node.ObjectNode;
 import java.io.IOException;
-import java.net.URI;
 import java.sql.SQLException;
 import java.time.Duration;
-import java.util.UUID;
 import java.util.concurrent.atomic.AtomicInteger;
 import java.util.concurrent.atomic.AtomicReference;
 import javax.sql.DataSource;
@@ -20,7 +17,6 @@ import org.junit.jupiter.api.Nested;
 import org.junit.jupiter.api.Test;
 import org.junit.jupiter.api.Timeout;
 import org.springframework.jdbc.core.JdbcTemplate;
-import org.springframework.jdbc.datasource.DriverManagerDataSource;
 import postbox.Handlers;
 import postbox.MessageHandler;
 import postbox.NotInstalledException;
@@ -29,6 +25,7 @@ import postbox.RetryPolicy;
 import postbox.Schema;
 import postbox.Worker;
 import testkit.NeedsDatabase;
+import testkit.TestMySql;
 import testkit.TestServer;
 
 /** A worker declares its consumer. In the statements, {@code @} is the schema, and {@code #1} is a UUID. */
@@ -98,20 +95,9 @@ class DeclareTest {
     class OnMySql extends Cases {
         @BeforeEach
         void install() {
-            String address = System.getenv().getOrDefault("TEST_MYSQL_URL", "");
-            String missing = "TEST_MYSQL_URL is not set; hint: use the mysql:// URL of a user who may create databases";
-            assumeFalse(address.isEmpty() && !"1".equals(System.getenv("TEST_REQUIRE_DATABASES")), missing);
-            assertThat(address).withFailMessage(missing).isNotEmpty();
-
-            URI server = URI.create(address);
-            String[] login = server.getUserInfo().split(":", 2);
-            String url = "jdbc:mariadb://" + server.getAuthority().replaceAll(".*@", "") + "/?allowMultiQueries=true";
-            database = new DriverManagerDataSource(url, login[0], login.length > 1 ? login[1] : "");
-            schema = "postbox_test_" + UUID.randomUUID().toString().replace("-", "");
-
-            // The server finds the end of a routine without the command-line client's delimiters.
-            String script = Schema.sql("mysql", "queue").replaceAll("(?m)^DELIMITER .*", "").replace(";;", ";");
-            new JdbcTemplate(database).execute(script.replace("`postbox`", schema));
+            TestMySql created = TestMySql.create("queue");
+            database = created.source();
+            schema = created.schema();
         }
 
         @AfterEach

@@ -70,6 +70,8 @@ class FilterStackTest {
 
     private final IdempotencyFilter unscoped = new IdempotencyFilter(Postbox.create(), Transactions.of(POOL), "place");
     private final IdempotencyFilter once = unscoped.withTenant(HttpServletRequest::getRemoteUser);
+    private final IdempotencyFilter strict =
+        new IdempotencyFilter(Postbox.create().withStrict(true), Transactions.of(POOL), "place");
     private final String key = UUID.randomUUID().toString();
     private final TomcatServletWebServerFactory tomcat = new TomcatServletWebServerFactory(0);
     private WebServer server;
@@ -87,7 +89,7 @@ class FilterStackTest {
 
     @Test
     void afterSpringSecurityEachUserHasTheirOwnKeys() throws Exception {
-        serve(security(), once);
+        serve(security(), strict.withTenant(HttpServletRequest::getRemoteUser));
 
         assertThat(send(as("ann")).body()).isEqualTo("ann[1, 10]");
         assertThat(send(as("bob")).body()).isEqualTo("bob[1, 10]");
@@ -98,31 +100,33 @@ class FilterStackTest {
         assertOrders(2);
     }
 
-    @Test
-    void beforeSpringSecurityItIsRefused() throws Exception {
-        serve(unscoped, security());
+    @ParameterizedTest
+    @ValueSource(booleans = {true, false})
+    void beforeSpringSecurityAStrictFilterIsRefused(boolean isOutside) throws Exception {
+        serve(isOutside ? new Filter[] {strict, security()} : new Filter[] {security(strict)});
         assertRefused(as("ann"));
     }
 
-    @Test
-    void beforeSpringSecuritysAuthorizationItIsRefused() throws Exception {
-        serve(security(unscoped));
-        assertRefused(as("ann"));
+    @ParameterizedTest
+    @ValueSource(booleans = {true, false})
+    void beforeSpringSecurityOnlyTheSameCallerGetsAReplay(boolean isOutside) throws Exception {
+        serve(isOutside ? new Filter[] {unscoped, security()} : new Filter[] {security(unscoped)});
+
+        assertThat(send(as("ann")).body()).isEqualTo("ann[1, 10]");
+        assertThat(send(as("ann").header("X-Request-Id", "2")).body()).isEqualTo("ann[1, 10]");
+        assertThat(send(as("bob")).statusCode()).isEqualTo(422);
+        assertThat(send(form("amount=10")).statusCode()).isEqualTo(422);
+        assertOrders(1);
     }
 
     @Test
-    void credentialsThatNobodyHasCheckedAreRefused() throws Exception {
-        serve(once);
-        assertRefused(as("ann"));
-    }
-
-    @Test
-    void aTenantThatAppearsLaterIsRefused() throws Exception {
-        serve(unscoped.withTenant(request -> (String) request.getAttribute("user")), (request, response, chain) -> {
-            request.setAttribute("user", "ann");
+    void anEmptyChunkedFormIsServedAfterAFilterHasParsedIt() throws Exception {
+        serveWith((request, response, chain) -> {
+            request.getParameterMap();
             chain.doFilter(request, response);
-        });
-        assertRefused(form("amount=10"));
+        }, true);
+
+        assertThat(send(chunked("")).body()).isEqualTo("null[1]");
     }
 
     @ParameterizedTest
@@ -142,10 +146,11 @@ class FilterStackTest {
     @ParameterizedTest
     @ValueSource(booleans = {true, false})
     void onlyALaterFilterMayConsumeTheBody(boolean isOutside) throws Exception {
-        serveWith((request, response, chain) -> {
+        Filter reading = (request, response, chain) -> {
             request.getInputStream().readAllBytes();
             chain.doFilter(request, response);
-        }, isOutside);
+        };
+        serve(isOutside ? reading : strict, isOutside ? strict : reading);
 
         assertThat(send(chunked("amount=10")).statusCode()).isEqualTo(isOutside ? 500 : 201);
         assertThat(send(form("amount=999")).statusCode()).isEqualTo(isOutside ? 500 : 422);

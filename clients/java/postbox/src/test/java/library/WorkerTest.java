@@ -17,14 +17,18 @@ import java.sql.Connection;
 import java.sql.PreparedStatement;
 import java.sql.SQLException;
 import java.time.Duration;
+import java.util.List;
 import java.util.UUID;
+import java.util.concurrent.CopyOnWriteArrayList;
 import java.util.concurrent.atomic.AtomicReference;
 import org.junit.jupiter.api.BeforeEach;
 import org.junit.jupiter.api.Test;
 import org.junit.jupiter.api.extension.RegisterExtension;
 import org.junit.jupiter.params.ParameterizedTest;
 import org.junit.jupiter.params.provider.ValueSource;
+import org.mockito.Mockito;
 import org.postgresql.jdbc.PgConnection;
+import org.springframework.jdbc.core.simple.JdbcClient;
 import postbox.Event;
 import postbox.Handlers;
 import postbox.OpenTelemetryMiddleware;
@@ -35,6 +39,8 @@ import postbox.Transactions;
 import postbox.Worker;
 import testkit.NeedsDatabase;
 import testkit.TestDatabase;
+import testkit.TestLog;
+import testkit.TestMySql;
 
 /** The handler's connection, middleware, and the test helper. */
 @NeedsDatabase
@@ -45,6 +51,7 @@ class WorkerTest {
     private static final String INSERT = "INSERT INTO invoices VALUES (1, 1)";
 
     private final Postbox postbox = Postbox.create();
+    private final Postbox strict = postbox.withStrict(true);
     private final String consumer = UUID.randomUUID().toString();
 
     @BeforeEach
@@ -59,12 +66,13 @@ class WorkerTest {
         AtomicReference<PreparedStatement> leaked = new AtomicReference<>();
         Handlers handlers = Handlers.create().fallback((tx, message) -> leaked.set(tx.prepareStatement(INSERT)));
 
-        Transactions.of(POOL).run(tx -> {
-            new PostboxTester(postbox).handle(tx, handlers, EVENT);
+        try (TestLog log = new TestLog()) {
+            postbox.worker(POOL, consumer, handlers).runUntilEmpty();
+
             assertThatThrownBy(leaked.get()::execute).hasMessageContaining("has ended");
             assertThatThrownBy(leaked.get().getConnection()::createStatement).hasMessageContaining("has ended");
-            return null;
-        });
+            assertThat(log.lines).contains("refused a statement that a handler left running");
+        }
     }
 
     @Test
@@ -100,12 +108,12 @@ class WorkerTest {
 
     @ParameterizedTest
     @ValueSource(strings = {"COMMIT", "ROLLBACK", "SELECT 1 / 0"})
-    void theTesterRefusesAnEndedTransaction(String sql) {
+    void aStrictTesterRefusesAnEndedTransaction(String sql) {
         Handlers handlers = Handlers.create()
             .fallback((tx, message) -> catchThrowable(() -> tx.createStatement().execute(sql)));
 
         assertThatThrownBy(() -> Transactions.of(POOL).run(tx -> {
-            new PostboxTester(postbox).handle(tx, handlers, EVENT);
+            new PostboxTester(strict).handle(tx, handlers, EVENT);
             return null;
         })).hasMessageContaining("ended its transaction");
     }
@@ -146,6 +154,91 @@ class WorkerTest {
             .put("messaging.consumer.group.name", consumer)
             .put("error.type", "java.io.IOException")
             .build());
+    }
+
+    @Test
+    void theTesterSendsNothingToAMock() throws Exception {
+        Connection mock = Mockito.mock(Connection.class);
+        PreparedStatement insert = Mockito.mock(PreparedStatement.class);
+        Mockito.when(mock.prepareStatement(INSERT)).thenReturn(insert);
+        Handlers handlers = Handlers.create().fallback((tx, message) -> tx.prepareStatement(INSERT).execute());
+
+        new PostboxTester(postbox).handle(mock, handlers, EVENT);
+        Mockito.verify(mock).getAutoCommit();
+        Mockito.verify(mock).prepareStatement(INSERT);
+        Mockito.verifyNoMoreInteractions(mock);
+
+        new PostboxTester(strict).handle(mock, handlers, EVENT);
+        Mockito.verify(insert, Mockito.times(2)).execute();
+    }
+
+    @Test
+    void aSlotKeepsItsThread() throws Exception {
+        for (int event = 1; event < 10; event++) {
+            TestDatabase.enqueue(consumer, "any", "{}");
+        }
+
+        List<Thread> threads = new CopyOnWriteArrayList<>();
+        Handlers handlers = Handlers.create().fallback((tx, message) -> threads.add(Thread.currentThread()));
+        postbox.worker(POOL, consumer, handlers).runUntilEmpty();
+
+        assertThat(threads).hasSize(10).containsOnly(threads.get(0));
+    }
+
+    @Test
+    void workersOfOnePoolLeaveAConnectionForReads() throws Exception {
+        for (int event = 1; event < 8; event++) {
+            TestDatabase.enqueue(consumer, "any", "{}");
+        }
+
+        try (HikariDataSource pool = TestDatabase.newPool(); TestLog log = new TestLog()) {
+            pool.setMaximumPoolSize(4);
+            Worker.Builder builder = strict.worker(pool, consumer, Handlers.create().fallback((tx, message) -> {
+                TestDatabase.eventually(() -> assertThat(log.lines).anyMatch(line -> line.contains("has only 4")));
+                pool.getConnection().close();
+                tx.createStatement().execute("INSERT INTO orders VALUES (txid_current(), 1)");
+            })).concurrency(2);
+
+            Worker first = builder.start();
+            Worker second = builder.start();
+            try (first; second) {
+                TestDatabase.eventually(() -> assertThat(column("SELECT id FROM orders")).hasSize(8));
+            }
+        }
+    }
+
+    @Test
+    void aHandlerWithoutATransactionSkipsTheMiddlewareThatNeedsOne() throws Exception {
+        Handlers handlers = Handlers.create()
+            .fallbackWithoutTransaction(message -> Transactions.of(POOL).run(tx -> strict.publish(tx, EVENT)))
+            .use(new OpenTelemetryMiddleware(TELEMETRY.getOpenTelemetry()))
+            .use((tx, message, next) -> tx.rollback());
+        Worker.Builder worker = strict.worker(POOL, consumer, handlers);
+
+        worker.runUntilEmpty();
+        assertThat(column("SELECT id FROM postbox.outbox")).hasSize(1);
+        assertThat(column("SELECT id FROM postbox.queue WHERE consumer = ?", consumer)).isEmpty();
+        assertThat(TELEMETRY.getSpans()).hasSize(1);
+
+        assertThatThrownBy(worker.batch(2)::start).hasMessageContaining("set it to 1");
+    }
+
+    @Test
+    void anEmojiSurvivesANarrowCharacterSet() throws Exception {
+        try (TestMySql database = TestMySql.create("queue"); HikariDataSource pool = new HikariDataSource()) {
+            pool.setDataSource(database.source());
+            pool.setMaximumPoolSize(1);
+            pool.setConnectionInitSql("SET NAMES utf8mb3");
+            database.enqueue(consumer, "📦");
+
+            AtomicReference<String> seen = new AtomicReference<>();
+            Handlers handlers = Handlers.create().fallback((tx, message) -> seen.set(message.aggregateId()));
+            postbox.withSchema(database.schema()).worker(pool, consumer, handlers).runUntilEmpty();
+
+            assertThat(seen).hasValue("📦");
+            assertThat(JdbcClient.create(pool).sql("SELECT @@character_set_results").query().singleValue())
+                .isEqualTo("utf8mb3");
+        }
     }
 
     private static Handlers failing() {

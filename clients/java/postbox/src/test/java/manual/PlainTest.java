@@ -26,7 +26,7 @@ class PlainTest {
         TestDatabase.clear();
         TestDatabase.register("ledger");
 
-        Postbox postbox = Postbox.create();
+        Postbox postbox = Postbox.create().withStrict(true);
 
         Transactions.of(dataSource).run(tx -> {
             insert(tx, "orders", 42, 10);
@@ -36,7 +36,7 @@ class PlainTest {
         Handlers handlers = Handlers.create()
             .on(OrderPlaced.class, (tx, order, message) -> insert(tx, "invoices", order.id(), order.total()));
         Worker worker = postbox.worker(dataSource, "ledger", handlers)
-            .concurrency(4).timeout(Duration.ofSeconds(60)).start();
+            .concurrency(4).timeout(Duration.ofSeconds(60)).shutdownTimeout(Duration.ofSeconds(20)).start();
         Runtime.getRuntime().addShutdownHook(new Thread(worker::close));
 
         try (worker) {

@@ -7,6 +7,7 @@ import org.springframework.beans.factory.annotation.Autowired;
 import org.springframework.boot.test.context.SpringBootTest;
 import org.springframework.jdbc.core.simple.JdbcClient;
 import org.springframework.transaction.annotation.Transactional;
+import postbox.TestRelay;
 import postbox.spring.PostboxTestTemplate;
 
 @SpringBootTest(properties = "postbox.worker.enabled=false")
@@ -25,7 +26,11 @@ class OrdersTest {
 
     @Test
     void aPlacedOrderIsBilled() throws Exception {
-        tester.handle("billing", new OrderPlaced(42, "ann", 10));
-        assertThat(jdbc.sql("SELECT total FROM invoices WHERE order_id = 42").query(int.class).single()).isEqualTo(10);
+        TestRelay relay = tester.relay();
+        long id = orders.place("ann", 10);
+
+        relay.drain();
+        assertThat(jdbc.sql("SELECT total FROM invoices WHERE order_id = ?").param(id).query(int.class).single())
+            .isEqualTo(10);
     }
 }

@@ -21,9 +21,12 @@ import org.springframework.transaction.TransactionDefinition;
 import org.springframework.transaction.interceptor.TransactionAttribute;
 import org.springframework.util.Assert;
 import org.springframework.util.ReflectionUtils;
+import postbox.Handler;
 import postbox.Handlers;
 import postbox.Message;
+import postbox.MessageHandler;
 import postbox.Middleware;
+import postbox.internal.Doubts;
 
 /** Finds and checks the {@link PostboxHandler} methods of all beans when the application starts. */
 final class HandlerMethods implements SmartInitializingSingleton {
@@ -80,7 +83,12 @@ final class HandlerMethods implements SmartInitializingSingleton {
 
     private void register(Object bean, Method method, PostboxHandler declared) {
         String consumer = environment.resolveRequiredPlaceholders(declared.consumer());
-        checkJoinsTransaction(consumer, AopProxyUtils.ultimateTargetClass(bean), method);
+        Class<?> type = AopProxyUtils.ultimateTargetClass(bean);
+
+        checkSynchronous(type, method);
+        if (!declared.withoutTransaction()) {
+            checkJoinsTransaction(consumer, type, method);
+        }
 
         Method target = AopUtils.selectInvocableMethod(method, bean.getClass());
         ReflectionUtils.makeAccessible(target);
@@ -90,43 +98,70 @@ final class HandlerMethods implements SmartInitializingSingleton {
         if (declared.fallback() || !declared.type().isEmpty()) {
             Assert.isTrue(parameters.equals(List.of(Message.class)), "it must take only a Message");
             Assert.isTrue(!declared.fallback() || declared.type().isEmpty(), "a fallback cannot have a type");
-            handlers = declared.fallback()
-                ? handlers.fallback((tx, message) -> invoke(target, bean, message))
-                : handlers.on(declared.type(), declared.version(), (tx, message) -> invoke(target, bean, message));
+            handlers = withUntyped(handlers, declared, message -> invoke(target, bean, message));
         } else {
+            boolean takesMessage = parameters.size() == 2 && parameters.get(1) == Message.class;
             Assert.isTrue(declared.version() == 1, "the record's @EventType sets the version");
-            if (parameters.size() == 2 && parameters.get(1) == Message.class) {
-                handlers = handlers.on(parameters.get(0), (tx, event, message) -> invoke(target, bean, event, message));
-            } else {
-                Assert.isTrue(parameters.size() == 1, "it must take an @EventType record, and optionally a Message");
-                handlers = handlers.on(parameters.get(0), (tx, event, message) -> invoke(target, bean, event));
-            }
+            Assert.isTrue(takesMessage || parameters.size() == 1,
+                "it must take an @EventType record, and optionally a Message");
+
+            Handler.WithoutTransaction<Object> call = takesMessage
+                ? (event, message) -> invoke(target, bean, event, message)
+                : (event, message) -> invoke(target, bean, event);
+            handlers = declared.withoutTransaction()
+                ? handlers.onWithoutTransaction(parameters.get(0), call)
+                : handlers.on(parameters.get(0), (tx, event, message) -> call.handle(event, message));
         }
         byConsumer.put(consumer, handlers);
     }
 
-    /** Otherwise the handler's writes would commit apart from the record of the event. */
-    private void checkJoinsTransaction(String consumer, Class<?> type, Method method) {
+    private static Handlers withUntyped(
+            Handlers handlers, PostboxHandler declared, MessageHandler.WithoutTransaction call) {
+        if (declared.withoutTransaction()) {
+            return declared.fallback()
+                ? handlers.fallbackWithoutTransaction(call)
+                : handlers.onWithoutTransaction(declared.type(), declared.version(), call);
+        }
+
+        MessageHandler bound = (tx, message) -> call.handle(message);
+        return declared.fallback() ? handlers.fallback(bound) : handlers.on(declared.type(), declared.version(), bound);
+    }
+
+    private static void checkSynchronous(Class<?> type, Method method) {
         boolean isAsync = AnnotatedElementUtils.hasAnnotation(method, Async.class)
             || AnnotatedElementUtils.hasAnnotation(type, Async.class);
         Assert.isTrue(method.getReturnType() == void.class && !isAsync,
             "it must return void and not be @Async, because the event counts as applied when it returns");
+    }
 
+    /** Otherwise the handler's writes would commit apart from the record of the event. */
+    private void checkJoinsTransaction(String consumer, Class<?> type, Method method) {
         TransactionAttribute own = transactional.settings(method, type);
         if (own == null) {
             return;
         }
         Assert.isTrue(TransactionalMethods.joins(own),
             "its @Transactional does not join the worker's transaction; hint: remove the propagation");
-        Assert.isTrue(transactional.sharesManager(own, type, transactions),
-            "its @Transactional uses another manager than the worker; hint: keep the queue in that manager's database, "
-                + "and define a PostboxTemplate bean with that manager");
+
+        if (!transactional.sharesManager(own, type, transactions)) {
+            doubt(method, "its @Transactional uses another manager than the worker, so a retry can repeat its writes; "
+                + "hint: set `withoutTransaction = true` if they are idempotent, or keep the queue in that manager's "
+                + "database and define a PostboxTemplate bean with that manager");
+            return;
+        }
 
         int level = own.getIsolationLevel();
-        if (level != TransactionDefinition.ISOLATION_DEFAULT) {
-            Assert.isTrue(isolations.computeIfAbsent(consumer, first -> level) == level,
+        boolean isDeclared = level != TransactionDefinition.ISOLATION_DEFAULT;
+        if (isDeclared && isolations.computeIfAbsent(consumer, first -> level) != level) {
+            doubt(method,
                 "another handler of " + consumer + " asks for a different isolation level; hint: use the same one");
+            isolations.put(consumer, TransactionDefinition.ISOLATION_DEFAULT);
         }
+    }
+
+    private void doubt(Method method, String problem) {
+        Assert.isTrue(!transactions.isStrict(), problem);
+        Doubts.warn("handler " + method + ": " + problem);
     }
 
     private static void invoke(Method method, Object bean, Object... arguments) throws Exception {

@@ -11,6 +11,11 @@ import postbox.Middleware;
 record ObservationMiddleware(ObservationRegistry registry) implements Middleware {
     @Override
     public void around(Connection tx, Message message, Next next) throws Exception {
+        aroundWithoutTransaction(message, next);
+    }
+
+    @Override
+    public void aroundWithoutTransaction(Message message, Next next) throws Exception {
         ReceiverContext<Message> context = new ReceiverContext<>((carrier, name) -> carrier.headers().get(name));
         context.setCarrier(message);
 

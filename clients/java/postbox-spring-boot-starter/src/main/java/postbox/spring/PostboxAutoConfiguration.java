@@ -31,7 +31,7 @@ public final class PostboxAutoConfiguration {
     @ConditionalOnMissingBean
     Postbox postboxCore(Environment environment, BeanFactory beans) {
         Binder settings = Binder.get(environment);
-        Postbox postbox = Postbox.create();
+        Postbox postbox = Postbox.create().withStrict(settings.bind("postbox.strict", Boolean.class).orElse(false));
         postbox = settings.bind("postbox.schema", String.class).map(postbox::withSchema).orElse(postbox);
         postbox = settings.bind("postbox.payload-bytes-max", Integer.class)
             .map(postbox::withPayloadBytesMax).orElse(postbox);

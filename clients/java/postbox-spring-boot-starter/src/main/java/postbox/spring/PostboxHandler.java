@@ -37,4 +37,10 @@ public @interface PostboxHandler {
 
     /** Whether the method takes the event types that have no handler. If it returns, the event counts as applied. */
     boolean fallback() default false;
+
+    /**
+     * Whether the method runs without a transaction or a connection, for mail and other external calls. It then runs at
+     * least once, so use {@link postbox.Message#eventId} as the call's idempotency key.
+     */
+    boolean withoutTransaction() default false;
 }

@@ -13,6 +13,8 @@ import org.springframework.jdbc.support.SQLExceptionSubclassTranslator;
 import org.springframework.jdbc.support.SQLExceptionTranslator;
 import org.springframework.transaction.IllegalTransactionStateException;
 import org.springframework.transaction.PlatformTransactionManager;
+import org.springframework.transaction.TransactionDefinition;
+import org.springframework.transaction.support.TransactionTemplate;
 import postbox.InOrder;
 import postbox.NotInTransactionException;
 import postbox.NotInstalledException;
@@ -43,9 +45,10 @@ public final class PostboxTemplate {
      */
     public PostboxTemplate(Postbox postbox, PlatformTransactionManager manager) {
         this.postbox = Objects.requireNonNull(postbox);
-        transactions = SpringTransactions.of(manager);
+        transactions = SpringTransactions.of(manager, postbox.isStrict());
         CommitMarker.watch(transactions.manager());
         TransactionMarker.watch(transactions.manager());
+        SeparateTransactions.watch(transactions);
     }
 
     /** Publishes an {@link postbox.EventType} record or an {@link postbox.Event}. See {@link Postbox#publish}. */
@@ -84,6 +87,16 @@ public final class PostboxTemplate {
     /** See {@link Postbox#acceptNewer}. */
     public boolean acceptNewer(String consumer, String aggregateType, String aggregateId, long seq) {
         return call(tx -> postbox.acceptNewer(tx, consumer, aggregateType, aggregateId, seq));
+    }
+
+    /**
+     * Suspends the current transaction, if there is one, and runs code whose writes should stay even if its handler
+     * fails. See {@link Postbox#outsideTransaction}.
+     */
+    public void outsideTransaction(Runnable action) {
+        var suspending = new TransactionTemplate(transactions.manager());
+        suspending.setPropagationBehavior(TransactionDefinition.PROPAGATION_NOT_SUPPORTED);
+        postbox.outsideTransaction(() -> suspending.executeWithoutResult(none -> action.run()));
     }
 
     /** Throws only unchecked exceptions, because {@code @Transactional} commits after a checked one. */

@@ -1,9 +1,12 @@
 package postbox.spring;
 
+import java.sql.SQLException;
 import java.util.List;
 import postbox.Handlers;
 import postbox.Message;
 import postbox.PostboxTester;
+import postbox.TestRelay;
+import postbox.Worker;
 
 /** The methods of {@link PostboxTester}, for {@code @Transactional} tests. The starter provides it as a bean. */
 public final class PostboxTestTemplate {
@@ -22,6 +25,14 @@ public final class PostboxTestTemplate {
         return template.call(tester::published);
     }
 
+    /**
+     * Returns a relay for all {@link PostboxHandler} methods, and for the events that are published from now on. It
+     * works inside the test's transaction if there is one, and otherwise commits.
+     */
+    public TestRelay relay() throws SQLException {
+        return new TestRelay(methods.byConsumer().keySet().stream().map(this::worker).toArray(Worker.Builder[]::new));
+    }
+
     /** Runs the consumer's {@link PostboxHandler} in the current transaction. See {@link PostboxTester#handle}. */
     public void handle(String consumer, Object event) throws Exception {
         SpringTransactions transactions = methods.transactions(consumer);
@@ -36,5 +47,11 @@ public final class PostboxTestTemplate {
             tester.handle(tx, handlers, event);
             return null;
         });
+    }
+
+    private Worker.Builder worker(String consumer) {
+        SpringTransactions transactions = methods.transactions(consumer);
+        return template.postbox.worker(transactions.dataSource(), consumer, methods.byConsumer().get(consumer))
+            .transactions(new TestTransactions(transactions));
     }
 }

@@ -19,16 +19,16 @@ import postbox.Transactions;
 
 /** Begins and joins the transactions of a JDBC or JPA transaction manager, on that manager's own data source. */
 record SpringTransactions(
-        AbstractPlatformTransactionManager manager, DataSource dataSource, int timeoutSeconds, int isolation)
-        implements Transactions {
+        AbstractPlatformTransactionManager manager, DataSource dataSource, int timeoutSeconds, int isolation,
+        boolean isStrict) implements Transactions {
     /** Spring has no value for "no timeout" that overrides a default. Drivers count milliseconds in an int. */
     private static final Duration TIMEOUT_MAX = Duration.ofDays(24);
-    private static final TransactionDefinition MANDATORY =
+    static final TransactionDefinition MANDATORY =
         new DefaultTransactionDefinition(TransactionDefinition.PROPAGATION_MANDATORY);
-    private static final boolean HAS_JPA = ClassUtils.isPresent(
+    static final boolean HAS_JPA = ClassUtils.isPresent(
         "org.springframework.orm.jpa.JpaTransactionManager", SpringTransactions.class.getClassLoader());
 
-    static SpringTransactions of(PlatformTransactionManager manager) {
+    static SpringTransactions of(PlatformTransactionManager manager, boolean isStrict) {
         DataSource dataSource = null;
         if (manager instanceof DataSourceTransactionManager jdbc) {
             dataSource = jdbc.getDataSource();
@@ -40,15 +40,15 @@ record SpringTransactions(
                 "postbox needs a JDBC or JPA transaction manager with a DataSource, not " + manager.getClass());
         }
         var known = (AbstractPlatformTransactionManager) manager;
-        return new SpringTransactions(
-            known, dataSource, TransactionDefinition.TIMEOUT_DEFAULT, TransactionDefinition.ISOLATION_DEFAULT);
+        return new SpringTransactions(known, dataSource,
+            TransactionDefinition.TIMEOUT_DEFAULT, TransactionDefinition.ISOLATION_DEFAULT, isStrict);
     }
 
     /** Returns a copy with this isolation level, to which {@code spring.transaction.default-timeout} does not apply. */
     SpringTransactions forWorker(int level) {
         boolean hasTimeout = manager.getDefaultTimeout() != TransactionDefinition.TIMEOUT_DEFAULT;
         int seconds = hasTimeout ? (int) TIMEOUT_MAX.toSeconds() : timeoutSeconds;
-        return new SpringTransactions(manager, dataSource, seconds, level);
+        return new SpringTransactions(manager, dataSource, seconds, level, isStrict);
     }
 
     @Override
@@ -84,9 +84,13 @@ record SpringTransactions(
         manager.commit(joined); // only leaves the outer transaction
     }
 
+    static boolean isOpen() {
+        return TransactionSynchronizationManager.isActualTransactionActive() && !CommitMarker.hasEnded();
+    }
+
     /** Runs the work in the current transaction. An exception marks that transaction as rollback-only. */
     <T, E extends Exception> T join(Work<T, E> work) throws SQLException, E {
-        if (!TransactionSynchronizationManager.isActualTransactionActive() || CommitMarker.hasEnded()) {
+        if (!isOpen()) {
             throw new IllegalTransactionStateException(
                 "postbox needs an open transaction; hint: call it from a @Transactional method, before the commit");
         }

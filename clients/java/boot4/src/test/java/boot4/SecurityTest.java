@@ -1,0 +1,44 @@
+package boot4;
+
+import static org.assertj.core.api.Assertions.assertThat;
+import static testkit.TestDatabase.POOL;
+
+import jakarta.servlet.Filter;
+import java.util.List;
+import java.util.UUID;
+import org.junit.jupiter.api.Test;
+import org.springframework.mock.web.MockFilterChain;
+import org.springframework.mock.web.MockHttpServletRequest;
+import org.springframework.mock.web.MockHttpServletResponse;
+import org.springframework.security.web.DefaultSecurityFilterChain;
+import org.springframework.security.web.FilterChainProxy;
+import org.springframework.security.web.access.intercept.AuthorizationFilter;
+import postbox.IdempotencyFilter;
+import postbox.Postbox;
+import postbox.Transactions;
+import testkit.NeedsDatabase;
+
+/** The filter recognizes the newest Spring Security by two request attributes that are not in its API. */
+@NeedsDatabase
+class SecurityTest {
+    @Test
+    void aStrictFilterMustFollowTheChainAndItsAuthorization() throws Exception {
+        Filter once = new IdempotencyFilter(Postbox.create().withStrict(true), Transactions.of(POOL), "place");
+        Filter chain = new FilterChainProxy(new DefaultSecurityFilterChain(request -> true));
+        Filter authorization = new AuthorizationFilter((user, request) -> null);
+
+        for (Filter security : List.of(chain, authorization)) {
+            assertThat(post(security, once)).isEqualTo(200);
+            assertThat(post(once, security)).isEqualTo(500);
+        }
+    }
+
+    private static int post(Filter outer, Filter inner) throws Exception {
+        var request = new MockHttpServletRequest("POST", "/orders");
+        request.addHeader("Idempotency-Key", UUID.randomUUID().toString());
+
+        var response = new MockHttpServletResponse();
+        outer.doFilter(request, response, (wrapped, held) -> inner.doFilter(wrapped, held, new MockFilterChain()));
+        return response.getStatus();
+    }
+}

@@ -1,0 +1,165 @@
+package postbox;
+
+import java.sql.Connection;
+import java.sql.SQLException;
+import java.time.Duration;
+import java.util.ArrayList;
+import java.util.Comparator;
+import java.util.HashMap;
+import java.util.List;
+import java.util.Map;
+import java.util.Objects;
+
+/**
+ * Runs the events that a test publishes through its workers' handlers, on the calling thread. It needs only the
+ * privilege {@code SELECT} on the outbox, and keeps its state in memory. Create it before the test publishes.
+ *
+ * <pre>{@code
+ * TestRelay relay = new TestRelay(tx, postbox.worker(dataSource, "billing", handlers));
+ * postbox.publish(tx, new OrderPlaced(42, 10));
+ * relay.drain();
+ * }</pre>
+ */
+public final class TestRelay {
+    /** More events in one call mean that handlers publish in a cycle. */
+    private static final int EVENTS_MAX = 10_000;
+    private static final String EVENTS = """
+        SELECT id, event_id, event_type, aggregate_type, aggregate_id, aggregate_seq, schema_version, content_type,
+          headers, 0 AS attempts, coalesce(%s, payload_binary) AS payload, %s AS delay_ms
+        FROM %s
+        WHERE id > ?
+        ORDER BY id""";
+
+    /** Null if the workers' own transactions are used. */
+    private final Connection connection;
+    private final List<WorkerSettings> workers;
+    private final Postbox postbox;
+    private final long startId;
+    /** The clock's value when each event was first read. */
+    private final Map<String, Duration> publishedAt = new HashMap<>();
+    /** For each event id, the number of workers that are through with it. */
+    private final Map<String, Integer> progress = new HashMap<>();
+    private Duration clock = Duration.ZERO;
+
+    /** Reads committed events, and runs each handler in a transaction of its worker. */
+    public TestRelay(Worker.Builder... workers) throws SQLException {
+        this(null, List.of(workers));
+    }
+
+    /** Does everything on this connection: inside its transaction if it has one, and otherwise in new ones. */
+    public TestRelay(Connection connection, Worker.Builder... workers) throws SQLException {
+        this(Objects.requireNonNull(connection), List.of(workers));
+    }
+
+    private TestRelay(Connection connection, List<Worker.Builder> builders) throws SQLException {
+        if (builders.isEmpty()) {
+            throw new IllegalArgumentException("a test relay needs at least one worker");
+        }
+
+        this.connection = connection;
+        workers = builders.stream().map(builder -> builder.settings(true)).toList();
+        postbox = workers.get(0).postbox();
+
+        startId = inTransaction(workers.get(0), tx -> {
+            String sql = "SELECT max(id) FROM " + postbox.dialect(tx).name("outbox");
+            return Sql.query(tx, sql, row -> row.getLong(1)).get(0);
+        });
+    }
+
+    /**
+     * Gives each new event to each worker that has a handler for its type, in order, until the handlers publish no
+     * more. Returns those events, including any that no worker takes.
+     *
+     * @throws IllegalStateException after 10,000 events
+     * @throws Exception whatever a handler throws. Its writes are undone, and the next call runs it again.
+     */
+    public List<Message> drain() throws Exception {
+        List<Message> drained = new ArrayList<>();
+        List<Row> rows = read(startId);
+
+        while (!rows.isEmpty()) {
+            for (Row row : rows.stream().sorted(Comparator.comparing(Row::dueAt)).toList()) {
+                if (row.dueAt().compareTo(clock) <= 0 && deliver(row.message())) {
+                    drained.add(row.message());
+                }
+                if (drained.size() > EVENTS_MAX) {
+                    throw new IllegalStateException("there are more than " + EVENTS_MAX + " events; hint: look for a "
+                        + "cycle of handlers that publishes " + row.message().eventType());
+                }
+            }
+            rows = read(rows.get(rows.size() - 1).id());
+        }
+        return drained;
+    }
+
+    /** Moves this relay's clock, so that the next {@link #drain} runs the delayed events that are due by then. */
+    public void advance(Duration time) throws SQLException {
+        if (time.isNegative()) {
+            throw new IllegalArgumentException("the time is " + time + ", but must not be negative");
+        }
+
+        read(startId); // the delays of the events so far count from the old time
+        clock = clock.plus(time);
+    }
+
+    /** Returns false if all workers have had the event before. */
+    private boolean deliver(Message message) throws Exception {
+        int first = progress.getOrDefault(message.eventId(), 0);
+        for (int index = first; index < workers.size(); index++) {
+            WorkerSettings worker = workers.get(index);
+            if (worker.handlers().takes(message.eventType())) {
+                handle(worker, message.of(worker.consumer()));
+            }
+            progress.put(message.eventId(), index + 1);
+        }
+        return first < workers.size();
+    }
+
+    private void handle(WorkerSettings worker, Message message) throws Exception {
+        Transactions.Work<Void, Exception> handler = tx -> {
+            worker.handlers().dispatch(tx, message);
+            return null;
+        };
+        if (!worker.handlers().needsTransaction(message)) {
+            handler.run(null);
+            return;
+        }
+
+        inTransaction(worker, tx -> {
+            PostboxTester.lendInSavepoint(tx, worker.postbox().isStrict(), lent -> worker.runHandler(lent, handler));
+            return null;
+        });
+    }
+
+    private List<Row> read(long afterId) throws SQLException {
+        return inTransaction(workers.get(0), tx -> Sql.query(tx, query(postbox.dialect(tx)), row -> {
+            Message message = Message.read(row, postbox.json);
+            Duration published = publishedAt.computeIfAbsent(message.eventId(), first -> clock);
+            return new Row(row.getLong("id"), message, published.plusMillis(Math.max(0, row.getLong("delay_ms"))));
+        }, afterId));
+    }
+
+    private static String query(Dialect dialect) {
+        String table = dialect.name("outbox");
+        if (dialect instanceof PostgresDialect) {
+            return EVENTS.formatted("convert_to(payload::text, 'UTF8')",
+                "floor(extract(epoch FROM available_at - statement_timestamp()) * 1000)::int8", table);
+        }
+        if (dialect instanceof MySqlDialect) {
+            return EVENTS.formatted("CAST(payload AS BINARY)",
+                "timestampdiff(MICROSECOND, utc_timestamp(6), available_at) DIV 1000", table);
+        }
+        return EVENTS.formatted("CAST(payload AS BLOB)",
+            "available_at - CAST(round((julianday('now') - 2440587.5) * 86400000) AS INTEGER)", table);
+    }
+
+    private <T, E extends Exception> T inTransaction(WorkerSettings worker, Transactions.Work<T, E> work)
+            throws SQLException, E {
+        if (connection == null) {
+            return worker.transactions().run(work);
+        }
+        return connection.getAutoCommit() ? JdbcTransactions.run(connection, work) : work.run(connection);
+    }
+
+    private record Row(long id, Message message, Duration dueAt) {}
+}

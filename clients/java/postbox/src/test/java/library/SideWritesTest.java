@@ -1,0 +1,103 @@
+package library;
+
+import static org.assertj.core.api.Assertions.assertThat;
+import static org.assertj.core.api.Assertions.assertThatThrownBy;
+import static org.assertj.core.api.Assertions.catchThrowable;
+import static testkit.TestDatabase.POOL;
+import static testkit.TestDatabase.column;
+
+import java.sql.Connection;
+import java.sql.SQLException;
+import java.util.UUID;
+import javax.sql.DataSource;
+import org.junit.jupiter.api.BeforeEach;
+import org.junit.jupiter.api.Test;
+import org.postgresql.jdbc.PgConnection;
+import postbox.Event;
+import postbox.Handlers;
+import postbox.MessageHandler;
+import postbox.Postbox;
+import postbox.TestRelay;
+import postbox.Transactions;
+import testkit.NeedsDatabase;
+import testkit.TestDatabase;
+import testkit.TestLog;
+import testkit.TestMySql;
+
+/** A handler writes in another transaction than its own. */
+@NeedsDatabase
+class SideWritesTest {
+    private static final Event EVENT = Event.of("order", "1", "any");
+    private static final String INSERT = "INSERT INTO orders VALUES (txid_current(), 1)";
+
+    private final Postbox strict = Postbox.create().withStrict(true);
+    private final String consumer = UUID.randomUUID().toString();
+
+    @BeforeEach
+    void reset() {
+        TestDatabase.clear();
+        TestDatabase.register(consumer);
+    }
+
+    @Test
+    void aWriteIsLoggedOnceWithItsPlace() throws Exception {
+        try (TestLog log = new TestLog()) {
+            deliver(Postbox.create(), (tx, message) -> separately(POOL, INSERT));
+            deliver(Postbox.create(), (tx, message) -> separately(POOL, INSERT));
+
+            assertThat(log.lines).singleElement().asString().contains("SideWritesTest.java:", "outsideTransaction");
+        }
+        assertThat(column("SELECT id FROM orders")).hasSize(2);
+    }
+
+    @Test
+    void aRefusalFailsTheEventEvenIfItIsCaught() throws Exception {
+        deliver(strict, (tx, message) -> catchThrowable(() -> separately(POOL, INSERT)));
+        deliver(strict, (tx, message) -> {
+            try (Connection other = POOL.getConnection()) {
+                other.setAutoCommit(false);
+                catchThrowable(() -> strict.publish(other, EVENT));
+                other.commit();
+            }
+        });
+
+        assertThat(TestDatabase.awaitDead(consumer, 2)).allMatch(error -> error.contains("beside its transaction"));
+        assertThat(column("SELECT id FROM orders UNION SELECT id FROM postbox.outbox")).isEmpty();
+    }
+
+    @Test
+    void readsWrappersAndTheWayOutAreAllowed() throws Exception {
+        deliver(strict, (tx, message) -> {
+            strict.outsideTransaction(() -> separately(POOL, INSERT));
+            separately(POOL, "SELECT id FROM orders FOR UPDATE");
+            strict.publish(tx.unwrap(PgConnection.class), EVENT);
+        });
+
+        assertThat(column("SELECT id FROM orders UNION ALL SELECT id FROM postbox.outbox")).hasSize(2);
+    }
+
+    @Test
+    void mySqlTellsReadsFromWrites() throws Exception {
+        try (TestMySql database = TestMySql.create("outbox")) {
+            Postbox postbox = strict.withSchema(database.schema());
+            DataSource pool = database.source();
+            Handlers handlers = Handlers.create().fallback((tx, message) -> separately(pool, message.aggregateId()));
+            TestRelay relay = new TestRelay(postbox.worker(pool, consumer, handlers));
+
+            Transactions.of(pool).run(tx -> postbox.publish(tx, Event.of("sql", "SELECT n FROM effect", "any")));
+            assertThat(relay.drain()).hasSize(1);
+
+            Transactions.of(pool).run(tx -> postbox.publish(tx, Event.of("sql", "DELETE FROM effect", "any")));
+            assertThatThrownBy(relay::drain).hasMessageContaining("beside its transaction");
+        }
+    }
+
+    private void deliver(Postbox postbox, MessageHandler handler) throws Exception {
+        TestDatabase.enqueue(consumer, "any", "{}");
+        postbox.worker(POOL, consumer, Handlers.create().fallback(handler)).runUntilEmpty();
+    }
+
+    private static void separately(DataSource pool, String sql) throws SQLException {
+        Transactions.of(pool).run(tx -> tx.createStatement().execute(sql));
+    }
+}

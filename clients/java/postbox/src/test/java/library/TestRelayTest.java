@@ -1,0 +1,110 @@
+package library;
+
+import static org.assertj.core.api.Assertions.assertThat;
+import static org.assertj.core.api.Assertions.assertThatThrownBy;
+import static testkit.TestDatabase.POOL;
+
+import java.io.IOException;
+import java.sql.Connection;
+import java.sql.DriverManager;
+import java.sql.SQLException;
+import java.time.Duration;
+import java.util.ArrayList;
+import java.util.Collections;
+import java.util.List;
+import java.util.concurrent.atomic.AtomicBoolean;
+import org.junit.jupiter.api.Test;
+import postbox.Event;
+import postbox.Handlers;
+import postbox.Message;
+import postbox.Postbox;
+import postbox.Schema;
+import postbox.TestRelay;
+import testkit.NeedsDatabase;
+import testkit.TestMySql;
+
+/** The test relay on each database. */
+@NeedsDatabase
+class TestRelayTest {
+    private static final Event PLACED = Event.of("order", "1", "placed").withJson("é");
+    private static final Event REMINDED = Event.of("order", "1", "reminded").withDelay(Duration.ofDays(2));
+
+    @Test
+    void onPostgres() throws Exception {
+        try (Connection connection = POOL.getConnection()) {
+            check(Postbox.create(), connection);
+        }
+    }
+
+    @Test
+    void onMySql() throws Exception {
+        try (TestMySql mySql = TestMySql.create("outbox"); Connection connection = mySql.source().getConnection()) {
+            check(Postbox.create().withSchema(mySql.schema()), connection);
+        }
+    }
+
+    @Test
+    void onSqlite() throws Exception {
+        try (Connection connection = sqlite()) {
+            check(Postbox.create(), connection);
+        }
+    }
+
+    @Test
+    void aCycleIsAnError() throws Exception {
+        Postbox postbox = Postbox.create();
+        List<Event> more = Collections.nCopies(10_000, Event.of("order", "1", "other"));
+        Handlers handlers = Handlers.create().on("placed", 1, (tx, message) -> {
+            postbox.publishAll(tx, more);
+            postbox.publish(tx, PLACED);
+        });
+
+        try (Connection tx = POOL.getConnection()) {
+            tx.setAutoCommit(false);
+            TestRelay relay = new TestRelay(tx, postbox.worker(POOL, "echo", handlers));
+
+            postbox.publish(tx, PLACED);
+            assertThatThrownBy(relay::drain).hasMessageContaining("cycle");
+        }
+    }
+
+    private static void check(Postbox postbox, Connection connection) throws Exception {
+        for (boolean commits : List.of(true, false)) {
+            List<String> mails = new ArrayList<>();
+            Handlers mail = Handlers.create().fallbackWithoutTransaction(message -> mails.add(message.eventType()));
+
+            AtomicBoolean fails = new AtomicBoolean(true);
+            Handlers billing = Handlers.create().on("placed", 1, (tx, message) -> {
+                assertThat(message.json(String.class)).isEqualTo("é");
+                postbox.publishAll(tx, List.of(REMINDED, Event.of("order", "1", "billed")));
+                if (fails.getAndSet(false)) {
+                    throw new IOException("it failed");
+                }
+            });
+
+            connection.setAutoCommit(false);
+            TestRelay relay = new TestRelay(
+                connection, postbox.worker(POOL, "mail", mail), postbox.worker(POOL, "billing", billing));
+            relay.advance(Duration.ofDays(7));
+            postbox.publish(connection, PLACED);
+            connection.setAutoCommit(commits);
+
+            assertThatThrownBy(relay::drain).hasMessage("it failed");
+            assertThat(relay.drain()).map(Message::eventType).containsExactly("placed", "billed");
+
+            relay.advance(Duration.ofDays(1));
+            assertThat(relay.drain()).isEmpty();
+
+            relay.advance(Duration.ofDays(1));
+            assertThat(relay.drain()).hasSize(1);
+            assertThat(mails).containsExactly("placed", "billed", "reminded");
+        }
+        connection.rollback();
+    }
+
+    private static Connection sqlite() throws SQLException {
+        Connection connection = DriverManager.getConnection("jdbc:sqlite::memory:");
+        connection.createStatement().executeUpdate(Schema.sql("sqlite", "outbox"));
+        return connection;
+    }
+}
