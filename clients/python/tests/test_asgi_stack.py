@@ -143,6 +143,12 @@ def test_credentials_without_a_tenant_are_logged_and_strict_mode_replays_no_shar
     assert strict.post("/pay").status_code == 422
 
 
+@pytest.mark.parametrize("tenant", ["", "None"])
+def test_a_tenant_that_names_no_client_binds_the_response(tenant, shop):
+    shop.stack(parser, is_inside=False, tenant=lambda scope: tenant)
+    assert statuses(shop, "/pay") == [200, 422, 200]
+
+
 def test_callers_are_those_of_the_other_libraries():
     shared = json.loads((Path(__file__).parents[2] / "conformance/callers.json").read_text())
     assert _caller._IGNORED.pattern == shared["ignored"]

@@ -22,7 +22,7 @@ from postbox import Event, Inbox, Outbox, PostboxError, Worker, outside_transact
 from postbox._beside import is_write
 from postbox.asgi import IdempotencyMiddleware
 from postbox.sqlalchemy import async_database, database
-from postbox.testing import handle
+from postbox.testing import TestRelay, handle
 
 INSERT = text("INSERT INTO effect SELECT count(*) FROM effect")
 both_modes = pytest.mark.parametrize("strict", [False, True])
@@ -154,10 +154,54 @@ def test_a_handler_without_a_transaction_commits_its_own_scoped_session(commits,
     scoped = scoped_session(sessionmaker(engine))
 
     def handler(event):
-        scoped.execute(text("SELECT 1"))
         scoped.add(Effect(id=1))
+        scoped.flush()
         if commits:
             scoped.commit()
 
     queue.drain(database(scoped), handler, without_transaction=True, strict=True)
     assert (counts(queue.db)[0], "commit()" in caplog.text, engine.pool.checkedout()) == (commits, not commits, 0)
+    assert bool(queue.is_dead()) != commits
+
+
+def test_each_handler_has_its_own_scoped_session_outside_the_transaction(queue, engine):
+    scoped = scoped_session(sessionmaker(engine), lambda: "one scope")
+    sessions = []
+
+    def handler(tx, event):
+        with outside_transaction():
+            sessions.extend([tx, scoped()])
+            scoped.execute(INSERT)
+            scoped.commit()
+            scoped.execute(text("SELECT 1"))
+
+    queue.drain(database(scoped), handler, events=2, strict=True)
+    assert (len(set(sessions)), counts(queue.db), engine.pool.checkedout(), queue.is_dead()) == (4, (2, 0), 0, None)
+
+
+@pytest.mark.parametrize("has_connection", [False, True])
+def test_the_test_relay_keeps_flasks_session_in_the_tests_transaction(has_connection, url, db):
+    app = flask.Flask(__name__)
+    app.config["SQLALCHEMY_DATABASE_URI"] = with_driver(url, "psycopg")
+    orm = flask_sqlalchemy.SQLAlchemy(app)
+    worker = Worker(database(orm.session), "mail", strict=True)
+    worker.on("placed")(lambda tx, event: Outbox().publish(orm.session, Event("order", 1, "billed")))
+
+    @worker.on("billed", without_transaction=True)
+    def mail(event):
+        orm.session.execute(INSERT)
+        if event.attempts:
+            orm.session.commit()
+
+    with app.app_context(), orm.engine.connect() as connection:
+        tx = connection if has_connection else orm.session
+        tx.begin()
+        relay = TestRelay(tx, worker)
+        Outbox().publish(tx, Event("order", 1, "placed"))
+
+        with pytest.raises(PostboxError, match="call commit"):
+            relay.drain()
+        relay.drain()
+        assert tx.scalar(text("SELECT count(*) FROM effect")) == 1
+
+    assert counts(db) == (0, 0)

@@ -84,7 +84,7 @@ def test_the_workers_of_one_pool_leave_a_connection_for_reads(db, url, caplog):
     assert len(reads) == 8
 
 
-def test_a_tracers_proxy_sees_the_statements_and_dies_after_a_failure(queue, url):
+def test_a_tracers_proxy_sees_the_statements_and_dies_after_a_failure(queue, url, caplog):
     traced = []
     failed = []
 
@@ -92,6 +92,9 @@ def test_a_tracers_proxy_sees_the_statements_and_dies_after_a_failure(queue, url
         def execute(self, sql):
             traced.append(sql)
             return self.__wrapped__.execute(sql)
+
+        def commit(self):
+            self.__wrapped__.commit()
 
     @contextmanager
     def connect():
@@ -106,7 +109,7 @@ def test_a_tracers_proxy_sees_the_statements_and_dies_after_a_failure(queue, url
         assert failed[0].closed
 
     queue.drain(database(connect), handler, events=3)
-    assert (traced, counts(queue.db)) == ([INSERT] * 3, (2, 0))
+    assert (traced, counts(queue.db), len(caplog.records)) == ([INSERT] * 3, (2, 0), 1)
 
 
 def test_a_handler_may_wrap_a_method_of_its_connection(queue, url):
@@ -151,6 +154,23 @@ def test_a_shutdown_has_no_deadline_by_default(queue, url):
     queue.send()
     asyncio.run(worker.run())
     assert counts(queue.db) == (1, 0)
+
+
+@pytest.mark.parametrize("divisor", [1, 0], ids=["succeeds", "fails"])
+def test_a_worker_stops_during_an_outage_and_logs_what_it_could_not_store(divisor, queue, url, caplog):
+    with ConnectionPool(url, min_size=2, open=True) as pool:
+        worker = Worker(database(pool.connection), queue.name, statement_timeout=timedelta(seconds=1))
+
+        @worker.on("raw", without_transaction=True)
+        def handler(event):
+            pool.close()
+            worker.stop()
+            divmod(1, divisor)
+
+        queue.send()
+        worker.run()
+
+    assert ("are not stored" in caplog.text, "ZeroDivisionError" in caplog.text) == (True, divisor == 0)
 
 
 def test_a_handler_without_a_transaction_is_refused_in_a_batch():

@@ -47,7 +47,7 @@ def outside_transaction() -> Iterator[None]:
         with postbox.outside_transaction(), engine.begin() as other:
             other.execute(insert(attempts).values(event_id=event.event_id))
 
-    It also works in async code. In the block, a scoped session is not the worker's.
+    It also works in async code. In the block, the worker's scoped session is a new one, which you commit.
     """
     with holding(_is_outside, True):
         yield

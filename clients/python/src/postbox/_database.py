@@ -125,8 +125,19 @@ class Link(ABC, Generic[Tx]):
             time.sleep(seconds)
 
 
-Binding = Callable[[Callable[[], Any]], AbstractContextManager[object]]
-Cleaning = Callable[[], AbstractAsyncContextManager[object]]
+class Scope:
+    """Manages a framework's global handle around a handler. `test` is a test's session or connection of SQLAlchemy."""
+
+    def in_transaction(self, source: Callable[[], Any], is_strict: bool) -> AbstractAsyncContextManager[None]:
+        """Points the handle at the transaction that `source` returns."""
+        return nullcontext()
+
+    def without_transaction(self, is_strict: bool, test: Any = None) -> AbstractAsyncContextManager[None]:
+        """Releases what the handler opens through the handle."""
+        return nullcontext()
+
+    def handle_for(self, test: Any) -> AbstractAsyncContextManager[Any]:
+        return nullcontext(test)
 
 
 class _Source(Generic[Tx]):
@@ -135,17 +146,11 @@ class _Source(Generic[Tx]):
         connect: Callable[[], AbstractAsyncContextManager[Link[Tx]]],
         *,
         is_thread_local: bool = False,
-        binding: Binding = nullcontext,
-        cleaning: Cleaning = nullcontext,
+        scope: Scope | None = None,
     ) -> None:
-        """`binding` points the framework's global handle at the transaction that a function returns.
-
-        `cleaning` releases what a handler without a transaction has opened through that handle.
-        """
         self._connect = connect
         self._is_thread_local = is_thread_local
-        self._binding = binding
-        self._cleaning = cleaning
+        self._scope = scope or Scope()
 
 
 class Database(_Source[Tx]):

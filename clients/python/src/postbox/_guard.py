@@ -1,5 +1,6 @@
 """Ends a handler's access to its transaction. Each adapter passes its handle's statements through a `Guard`."""
 
+import inspect
 import logging
 import threading
 from collections.abc import Callable, Iterator
@@ -105,8 +106,9 @@ def guarded(connection: Any, guard: Guard, sender: str, refused: tuple[str, ...]
     if type(connection) is not connection.__class__ or not hasattr(type(connection), sender):
         # A twin would bypass the tracer's or the pool's proxy, so the connection itself is guarded for a time.
         guard.is_exposed = True
-        methods = {name: partial(_only_bypassed, guard, getattr(connection, name)) for name in refused}
-        with patched(connection, **methods, **{sender: partial(send, guard, getattr(connection, sender))}):
+        inner = inspect.unwrap(connection)  # the proxy's own methods call those that are replaced here
+        methods = {name: partial(_only_bypassed, guard, getattr(inner, name)) for name in refused}
+        with patched(inner, **methods, **{sender: partial(send, guard, getattr(inner, sender))}):
             yield connection
         return
 

@@ -128,14 +128,16 @@ class Receipt:
         self._is_bound = True
         warn_once(f"the idempotent request {self._operation} is replayed only to the same headers, because {reason}")
 
-    def check_shared_keys(self) -> None:
-        """Call before `begin` if the application has set no tenant."""
-        if not any(name.lower() in ("authorization", "cookie") for name, _ in self._headers):
+    def check_tenant(self, has_function: bool) -> None:
+        """Call before `begin`. `str(user.pk)` makes "None" of a guest."""
+        has_credentials = any(name.lower() in ("authorization", "cookie") for name, _ in self._headers)
+        is_unnamed = self._tenant == "None" or (not self._tenant and has_credentials)
+        if not is_unnamed:
             return
 
-        hint = "hint: set `tenant` to the authenticated client"
-        if self._is_strict:
-            self.bind(f"it has credentials but no tenant; {hint}")
+        hint = "hint: set `tenant` to the authenticated client, or to a guest's session"
+        if has_function or self._is_strict:
+            self.bind(f"its tenant names no client; {hint}")
         else:
             warn_once(f"all clients share the keys and responses of the idempotent request {self._operation}; {hint}")
 

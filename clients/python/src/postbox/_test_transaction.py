@@ -6,6 +6,7 @@ from importlib import import_module
 from typing import Any
 from unittest.mock import NonCallableMock
 
+from postbox._database import Scope
 from postbox._drivers import IN_TRANSACTION
 from postbox._errors import NotInTransaction
 from postbox._event import ReceivedEvent
@@ -24,16 +25,23 @@ _ENDED = (
 
 
 async def run_handler(worker: AnyWorker, tx: Any, event: ReceivedEvent, is_checked: bool) -> None:
-    if not worker._handlers.needs_transaction(event):
-        return await worker._handlers.handle(None, event)
-
     package = None if isinstance(tx, NonCallableMock) else package_of(tx)
-    async with _checked(worker, tx) if package and is_checked else nullcontext(tx) as handle:
-        with worker._database._binding(lambda: handle):
-            await worker._handlers.handle(handle, event)
+    has_sessions = package == "sqlalchemy" and not worker._database._is_thread_local
+    scope = worker._database._scope if has_sessions else Scope()
+    is_strict = worker._settings.strict
 
-            if package == "sqlalchemy" and hasattr(tx, "flush"):
-                await resolved(tx.flush())
+    if not worker._handlers.needs_transaction(event):
+        async with scope.without_transaction(is_strict, tx):
+            return await worker._handlers.handle(None, event)
+
+    async with (
+        scope.handle_for(tx) as given,
+        _checked(worker, given) if package and is_checked else nullcontext(given) as handle,
+        scope.in_transaction(lambda: handle, is_strict),
+    ):
+        await worker._handlers.handle(handle, event)
+        if package == "sqlalchemy" and hasattr(handle, "flush"):
+            await resolved(handle.flush())
 
 
 @asynccontextmanager

@@ -137,8 +137,8 @@ class IdempotencyMiddleware:
         is_misordered = self._has_inner_authentication and "user" not in scope
         if is_misordered:
             receipt.bind(_LATE_AUTHENTICATION)
-        elif not self._has_tenant:
-            receipt.check_shared_keys()
+        else:
+            receipt.check_tenant(self._has_tenant)
 
         async def commit(response: Response) -> Any:
             if exchange.is_cut:
@@ -170,7 +170,8 @@ class IdempotencyMiddleware:
                 return await _send(send, answer)
 
             try:
-                with self._database._binding(lambda: receipt.tx):
+                # The response is sent within the block, so a refusal at its end would come too late.
+                async with self._database._scope.in_transaction(lambda: receipt.tx, is_strict=False):
                     await self._app(inner, exchange.receive, exchange.send)
             except* _NotCommitted:
                 pass

@@ -4,7 +4,6 @@ from collections.abc import AsyncIterator, Callable, Iterator
 from contextlib import (
     asynccontextmanager,
     contextmanager,
-    nullcontext,
     suppress,
 )
 from functools import partial
@@ -18,8 +17,8 @@ from sqlalchemy.orm import Session, scoped_session, sessionmaker
 from sqlalchemy.pool import AssertionPool, NullPool, QueuePool, StaticPool
 
 from postbox import _versions
-from postbox._database import AsyncDatabase, Binding, Cleaning, Database, Link, Pool
-from postbox._doubts import place, warn_once
+from postbox._database import AsyncDatabase, Database, Link, Pool
+from postbox._doubts import place
 from postbox._drivers import PLACEHOLDERS, dialect_of
 from postbox._errors import NotInTransaction, PostboxError
 from postbox._executor import run_blocking
@@ -61,7 +60,7 @@ def database(source: Any, /) -> Database[Any]:
         with _engine_of(source, make_session).connect() as connection:
             yield _Link(connection, connection, make_session)
 
-    return Database(link, binding=_binding_of(source), cleaning=_cleaning_of(source))
+    return Database(link, scope=Registry.of(source) if _is_scoped(source) else None)
 
 
 @overload
@@ -79,7 +78,7 @@ def async_database(source: Any, /) -> AsyncDatabase[Any]:
         async with _engine_of(source, make_session).connect() as connection:
             yield _Link(connection, connection.sync_connection, make_session)
 
-    return AsyncDatabase(link, binding=_binding_of(source), cleaning=_cleaning_of(source))
+    return AsyncDatabase(link, scope=Registry.of(source) if _is_scoped(source) else None)
 
 
 def _is_scoped(source: object) -> bool:
@@ -113,28 +112,6 @@ def _engine_of(source: Any, make_session: Any) -> Any:
     if getattr(make_session.kw.get("bind"), "sync_engine", None) is engine:
         return session.bind
     return import_module("sqlalchemy.ext.asyncio").AsyncEngine(engine)
-
-
-def _binding_of(source: Any) -> Binding:
-    return Registry.of(source).binding if _is_scoped(source) else nullcontext
-
-
-def _cleaning_of(source: Any) -> Cleaning:
-    """A handler without a transaction gets a session of its own from the scoped one, as a request does."""
-
-    @asynccontextmanager
-    async def own_session() -> AsyncIterator[None]:
-        session = source.session_factory()
-        try:
-            with Registry.of(source).binding(lambda: session):
-                yield
-
-            if session.new or session.dirty or session.deleted:
-                warn_once("a handler without a transaction left changes in its scoped session; hint: call commit()")
-        finally:
-            await resolved(session.close())
-
-    return own_session if _is_scoped(source) else nullcontext
 
 
 def _refuse_commit(guard: Guard) -> NoReturn:

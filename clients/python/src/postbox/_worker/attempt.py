@@ -64,7 +64,7 @@ class Attempt:
             await self._record(run.lines.recorder, failure_of(error, has_transaction=False))
 
     async def _handle_without_transaction(self) -> None:
-        async with self._run.database._cleaning():
+        async with self._run.database._scope.without_transaction(self._run.settings.strict):
             await self._run.handlers.handle(None, self._event)
 
     async def _apply_in_transaction(self, line: Line) -> Failure | None:
@@ -88,15 +88,16 @@ class Attempt:
 
     async def _handle(self, link: Link[Any], tx: Any) -> None:
         try:
-            with link.around_handler(), self._run.database._binding(lambda: tx), watching(tx, link.driver, link.guard):
-                for event in self._lease.events:
-                    link.guard.check()  # a cancelled batch starts no further handler
-                    self._event = event
-                    await self._run.handlers.handle(tx, event)
+            async with self._run.database._scope.in_transaction(lambda: tx, link.guard.is_strict):
+                with link.around_handler(), watching(tx, link.driver, link.guard):
+                    for event in self._lease.events:
+                        link.guard.check()  # a cancelled batch starts no further handler
+                        self._event = event
+                        await self._run.handlers.handle(tx, event)
 
-                    if callbacks := link.take_callbacks():
-                        self._callbacks.append((event, callbacks))
-                await link.flush()
+                        if callbacks := link.take_callbacks():
+                            self._callbacks.append((event, callbacks))
+                    await link.flush()
             link.guard.raise_refusal()
         finally:
             link.revoke()

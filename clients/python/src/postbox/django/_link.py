@@ -9,7 +9,7 @@ from django.db import DEFAULT_DB_ALIAS, close_old_connections, connections, tran
 from django.db.backends.base.base import BaseDatabaseWrapper
 
 from postbox import _beside
-from postbox._database import Database, Link, Pool
+from postbox._database import Database, Link, Pool, Scope
 from postbox._drivers import dialect_of
 from postbox._errors import NotInTransaction, PostboxError
 from postbox._guard import Guard
@@ -39,16 +39,17 @@ def database(using: str = DEFAULT_DB_ALIAS) -> Database[BaseDatabaseWrapper]:
             if not is_sound and using in connections:
                 del connections[using]  # it stays in its atomic block, so the thread needs a new one
 
-    return Database(link, is_thread_local=True, cleaning=_like_a_request)
+    return Database(link, is_thread_local=True, scope=_LikeARequest())
 
 
-@asynccontextmanager
-async def _like_a_request() -> AsyncIterator[None]:
-    close_old_connections()
-    try:
-        yield
-    finally:
+class _LikeARequest(Scope):
+    @asynccontextmanager
+    async def without_transaction(self, is_strict: bool, test: Any = None) -> AsyncIterator[None]:
         close_old_connections()
+        try:
+            yield
+        finally:
+            close_old_connections()
 
 
 def request_database(using: str) -> Database[BaseDatabaseWrapper]:

@@ -69,8 +69,7 @@ def idempotent(
 
         client = tenant(request) if tenant else ""
         receipt = Receipt(database, schema, operation, client, key, _headers_of(request), strict)
-        if tenant is None:
-            receipt.check_shared_keys()
+        receipt.check_tenant(tenant is not None)
 
         try:
             if answer := run_blocking(receipt.begin(_request_hash(request, body), patience)):
