@@ -27,6 +27,8 @@ final class BufferedResponse extends HttpServletResponseWrapper {
     private boolean isFlushed;
     /** The body of an error response, once a second response has begun. */
     private byte[] firstBody;
+    /** Older versions of Tomcat do not return this header. */
+    private long announcedLength;
 
     BufferedResponse(HttpServletResponse response) {
         super(response);
@@ -55,9 +57,8 @@ final class BufferedResponse extends HttpServletResponseWrapper {
 
     /** Whether the body is shorter than the servlet has announced. */
     boolean isTruncated() {
-        String length = getHeader("Content-Length");
-        return length != null && !isFinished && getStatus() != SC_NO_CONTENT && getStatus() != SC_NOT_MODIFIED
-            && body().length < Long.parseLong(length);
+        return !isFinished && getStatus() != SC_NO_CONTENT && getStatus() != SC_NOT_MODIFIED
+            && body().length < announcedLength;
     }
 
     void send() throws IOException {
@@ -118,6 +119,45 @@ final class BufferedResponse extends HttpServletResponseWrapper {
     }
 
     @Override
+    public void setContentLength(int length) {
+        setContentLengthLong(length);
+    }
+
+    @Override
+    public void setContentLengthLong(long length) {
+        super.setContentLengthLong(length);
+        announcedLength = length;
+    }
+
+    @Override
+    public void setHeader(String name, String value) {
+        super.setHeader(name, value);
+        noteLength(name, value);
+    }
+
+    @Override
+    public void setIntHeader(String name, int value) {
+        setHeader(name, Integer.toString(value));
+    }
+
+    @Override
+    public void addHeader(String name, String value) {
+        super.addHeader(name, value);
+        noteLength(name, value);
+    }
+
+    @Override
+    public void addIntHeader(String name, int value) {
+        addHeader(name, Integer.toString(value));
+    }
+
+    private void noteLength(String name, String value) {
+        if ("Content-Length".equalsIgnoreCase(name)) {
+            announcedLength = value != null && value.matches("\\d{1,18}") ? Long.parseLong(value) : 0;
+        }
+    }
+
+    @Override
     public void flushBuffer() {
         isFlushed = true;
     }
@@ -148,6 +188,7 @@ final class BufferedResponse extends HttpServletResponseWrapper {
         isError = false;
         isFlushed = false;
         firstBody = null;
+        announcedLength = 0;
     }
 
     /** A success cannot replace an error that has been written. An error can replace a success, and rolls it back. */
