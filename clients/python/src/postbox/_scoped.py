@@ -14,6 +14,7 @@ from postbox._context import holding
 from postbox._database import Scope
 from postbox._doubts import place
 from postbox._guard import Guard
+from postbox._sqlalchemy_hooks import listen
 from postbox._wire import resolved
 
 
@@ -39,7 +40,7 @@ class _OwnSession:
         return self._session
 
     def _after_begin(self, _session: Session, _transaction: object, connection: Connection) -> None:
-        event.listen(connection, "before_cursor_execute", self._before_execute)
+        listen(connection, "before_cursor_execute", self._before_execute)
 
     def _before_execute(self, _connection: Connection, _cursor: object, sql: str, *_: object) -> None:
         self._has_written |= is_write(sql)

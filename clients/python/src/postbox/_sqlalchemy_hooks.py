@@ -1,5 +1,6 @@
 """Importing this module adds the listeners that notice a handler's writes through other connections and sessions."""
 
+from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
 from typing import Any
@@ -16,6 +17,20 @@ from postbox._errors import PostboxError
 
 # A scoped session keeps its connection from one handler to the next.
 _sessions: WeakKeyDictionary[Connection, ref[Session]] = WeakKeyDictionary()
+
+
+def listen(connection: Connection, name: str, listener: Callable[..., None]) -> None:
+    """Sets a connection's listener. SQLAlchemy 2.0.0 cannot add one if the engine comes from `execution_options`."""
+    setattr(connection, f"_postbox_{name}", listener)
+
+
+def _forward(name: str, connection: Connection, *arguments: object) -> None:
+    if listener := getattr(connection, f"_postbox_{name}", None):
+        listener(connection, *arguments)
+
+
+for _name in ["commit", "rollback", "before_cursor_execute"]:
+    event.listen(Engine, _name, partial(_forward, _name))
 
 
 @event.listens_for(Engine, "before_cursor_execute")

@@ -10,7 +10,7 @@ from functools import partial
 from importlib import import_module
 from typing import TYPE_CHECKING, Any, NoReturn, TypeVar, overload
 
-from sqlalchemy import event, util
+from sqlalchemy import util
 from sqlalchemy.engine import Connection, Engine
 from sqlalchemy.exc import UnboundExecutionError
 from sqlalchemy.orm import Session, scoped_session, sessionmaker
@@ -24,6 +24,7 @@ from postbox._errors import NotInTransaction, PostboxError
 from postbox._executor import run_blocking
 from postbox._guard import Guard, patched, send_blocking
 from postbox._scoped import Registry
+from postbox._sqlalchemy_hooks import listen
 from postbox._wire import DbApiWire, PsycopgWire, Wire, resolved
 
 if TYPE_CHECKING:  # this part of SQLAlchemy needs greenlet
@@ -38,7 +39,6 @@ if TYPE_CHECKING:  # this part of SQLAlchemy needs greenlet
 __all__ = ["async_database", "database"]
 
 _versions.require("sqlalchemy")
-import_module("postbox._sqlalchemy_hooks")  # now, because adding listeners is not safe while other threads run them
 
 _Session = TypeVar("_Session", bound=Session)
 _AsyncSession = TypeVar("_AsyncSession", bound="AsyncSession")
@@ -202,11 +202,11 @@ class _Link(Link[Any]):
             method = getattr(self._sync_connection, name)
             setattr(self._sync_connection, name, partial(send_blocking, self.guard, method))
 
-        event.listen(self._sync_connection, "commit", self._before_commit)
+        listen(self._sync_connection, "commit", self._before_commit)
 
     @contextmanager
     def around_handler(self) -> Iterator[None]:
-        event.listen(self._sync_connection, "rollback", self._before_rollback)
+        listen(self._sync_connection, "rollback", self._before_rollback)
         yield
 
     def _before_commit(self, _connection: Connection) -> None:
