@@ -58,7 +58,7 @@ class Subscribe(Operation):
     def __init__(
         self,
         consumer: str,
-        *,
+        # Django 4.2 drops keyword-only arguments when it squashes migrations.
         event_types: Names | None = None,
         topics: Names | None = None,
         retry: RetryPolicy | None = None,
