@@ -87,7 +87,8 @@ BEGIN
     drained := {schema}.is_drained(consumer);
   END IF;
 
-  SELECT json_build_object('lost', lost, 'is_drained', drained, 'lease_ms', greatest(c.lease_ms, 3000)) INTO status
+  -- The stored heartbeat can be 900 ms older than this call.
+  SELECT json_build_object('lost', lost, 'is_drained', drained, 'lease_ms', greatest(c.lease_ms, 3000) - 900) INTO status
   FROM {schema}.queue_consumer c
   WHERE c.consumer = consumer;
   COMMIT;

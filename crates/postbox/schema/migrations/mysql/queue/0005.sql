@@ -347,8 +347,11 @@ BEGIN
       INTO drained;
     END IF;
 
+    -- The stored heartbeat can be 900 ms older than this call.
     SET summary = concat(
-      '{"lost": ', lost, ', "is_drained": ', IF(drained, 'true', 'false'), ', "lease_ms": ', greatest(term_ms, 3000), '}'
+      '{"lost": ', lost,
+      ', "is_drained": ', IF(drained, 'true', 'false'),
+      ', "lease_ms": ', greatest(term_ms, 3000) - 900, '}'
     );
 
     SELECT IF(p.n = 1, NULL, {schema}.queue_uuid(s.id)) AS lease,
