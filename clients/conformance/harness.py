@@ -66,16 +66,16 @@ def postbox(folder, *arguments):
 class Database:
     """A new database with the table `effect`, and postbox's parts under a name that needs quoting."""
 
-    def __init__(self, kind, folder, schema=None, *, has_old_queue=False):
+    def __init__(self, kind, folder, schema=None, *, queue_version=None):
         self.kind, self.folder, self.name = kind, folder, unique()
         self.schema = schema or {"postgres": 'Post"box 1', "mysql": f"{self.name}-Box", "sqlite": "shop"}[kind]
         key = self.connect()
         self.sql(f"CREATE TABLE effect (id {key}, event_id text, detail text)")
         self.configure("")
         parts = {"postgres": ["requests", "audit", "queue"], "mysql": ["queue"], "sqlite": []}[kind]
-        postbox(folder, "migrate", "outbox", "inbox", *([] if has_old_queue else parts))
-        if has_old_queue:
-            self.install("queue/0001.sql")
+        postbox(folder, "migrate", "outbox", "inbox", *([] if queue_version else parts))
+        for version in range(queue_version or 0):
+            self.install(f"queue/{version + 1:04}.sql")
 
     def install(self, migration):
         """Runs one of the crate's migrations, without recording it."""
@@ -156,9 +156,10 @@ class Database:
 class Driver:
     """A running conformance driver."""
 
-    def __init__(self, library, adapter, database, *, pooler=False, schema=None, url=None):
+    def __init__(self, library, adapter, database, *, pooler=False, schema=None, url=None, strict=False, pool_size=10):
         url = f"{os.environ['POOLER_URL']}/{database.name}" if pooler else url or database.url
         env = {**os.environ, "SCHEMA": schema or database.schema, "POOLER": "1" if pooler else ""}
+        env |= {"STRICT": "1" if strict else "", "POOL_SIZE": str(pool_size)}
         command = [CLIENTS / library / "tasks", "driver", adapter, url]
         pipe = subprocess.PIPE
         self.process = subprocess.Popen(command, stdin=pipe, stdout=pipe, stderr=pipe, env=env)

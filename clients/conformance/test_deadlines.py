@@ -52,6 +52,17 @@ def test_a_handler_that_is_busy_outside_its_transaction_repeats_nothing(queue):
     assert queue.written("a") in (["", "a"] if queue.db.kind == "postgres" else [""])
 
 
+@pytest.mark.postgres
+def test_an_error_names_the_servers_idle_timeout(queue):
+    queue.register(attempts_max=1)
+    queue.db.sql(f"ALTER DATABASE {queue.db.name} SET idle_in_transaction_session_timeout = '2s'")
+    queue.add("a", "wait")
+
+    queue.worker().logs("idle_in_transaction_session_timeout")
+    assert queue.settled() == {"a": 1}
+    assert "without a transaction" in queue.errors()["a"]
+
+
 def running_ms(queue):
     """How long each handler had run at its worker's last heartbeat."""
     reports = [json.loads(held) for held in queue.db.column("SELECT concat(held) FROM postbox.queue_worker")]
@@ -90,7 +101,7 @@ def test_read_only_connections_are_replaced(queue):
 
 def test_a_connection_may_go_silent_at_any_statement(queue):
     queue.register(attempts_max=1_000)
-    lengths = {b"begin_lease": 5, b"finish_lease": 4, b"ROLLBACK TO": 2, b"end_lease": 2, b"dispatch": 2}
+    lengths = {b"begin_lease": 5, b"finish_lease": 4, b"ROLLBACK TO": 2, b"fail_lease": 2, b"dispatch": 2}
     points = [(marker, offset) for marker, length in lengths.items() for offset in range(length)]
     cues = [Cue(*point, reaches_server) for point in points for reaches_server in [False, True]]
 

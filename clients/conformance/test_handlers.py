@@ -84,10 +84,10 @@ def test_work_that_is_left_running_reaches_no_transaction(queue):
 
 
 @pytest.mark.postgres
-def test_another_isolation_level_is_honoured_or_refused(queue):
+def test_a_strict_worker_honours_or_refuses_another_isolation_level(queue):
     queue.register()
     queue.add("a", "serializable INSERT INTO effect (detail) VALUES (current_setting('transaction_isolation'))")
-    queue.worker()
+    queue.worker(strict=True)
     assert (list(queue.settled()), queue.db.effects()) in [(["a"], []), ([], ["serializable"])]
 
 
@@ -102,12 +102,21 @@ def test_a_handler_may_change_its_role_and_check_its_constraints(queue):
 
 
 @pytest.mark.postgres
-def test_a_commit_is_refused_through_a_pooler(queue):
+def test_a_strict_worker_refuses_a_commit_through_a_pooler(queue):
     queue.register()
     for misuse in ["helper", "nothing"]:
         add_cell(queue, misuse, "succeeds")
-    queue.worker(pooler=True)
+    queue.worker(pooler=True, strict=True)
     assert (list(queue.settled()), queue.db.effects()) == (["helper/succeeds"], ["a", "z"])
+
+
+@pytest.mark.postgres
+def test_a_handler_may_make_its_transaction_read_only(queue):
+    queue.register(attempts_max=1)
+    queue.add("reads", "sql SET TRANSACTION READ ONLY")
+    queue.add("writes", f"sql {write('writes', 'a')}", "sql SET TRANSACTION READ ONLY")
+    queue.worker()
+    assert (queue.settled(), queue.written("writes")) == ({}, "a")
 
 
 @pytest.mark.slow

@@ -39,7 +39,7 @@ def test_a_listed_type_waits_for_its_handler_and_middleware_wraps_the_others(que
 
 
 def test_a_worker_runs_on_the_queues_first_version_and_through_its_migration(adapter, tmp_path, start):
-    queue = Queue(adapter["database"], tmp_path, start, has_old_queue=True)
+    queue = Queue(adapter["database"], tmp_path, start, queue_version=1)
     queue.register(attempts_max=2)
     queue.add("retried", f"sql {write('retried', 'a')}", "first", "fail")
     queue.add("hopeless", f"sql {write('hopeless', 'x')}", "permanent")
@@ -52,6 +52,16 @@ def test_a_worker_runs_on_the_queues_first_version_and_through_its_migration(ada
     queue.add("later", f"sql {write('later', 'b')}")
     assert (queue.settled(), queue.db.effects()) == ({"hopeless": 2}, ["a", "b"])
     assert queue.db.column("SELECT refuses_commit FROM postbox.queue_consumer") == [False]
+
+
+def test_a_worker_runs_on_the_queue_of_release_0_4(adapter, tmp_path, start):
+    queue = Queue(adapter["database"], tmp_path, start, queue_version=4)
+    queue.register(attempts_max=2)
+    queue.add("retried", f"sql {write('retried', 'a')}", "first", "fail")
+    queue.add("hopeless", f"sql {write('hopeless', 'x')}", "permanent")
+
+    queue.worker(until_empty=True).logs("postbox migrate")
+    assert (queue.left(), queue.db.effects()) == ([("hopeless", "dead", 1)], ["a"])
 
 
 @pytest.mark.postgres

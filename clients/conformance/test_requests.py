@@ -40,6 +40,17 @@ def waiting(db):
     return len(db.sql("SELECT 1 FROM pg_stat_activity WHERE datname = current_database() AND wait_event = 'advisory'"))
 
 
+def test_a_response_that_is_bound_to_another_caller_is_not_replayed(db, port):
+    key = unique()
+    post(port, key)
+    [response] = db.column("SELECT response FROM postbox.request WHERE key = %s", key)
+    stored = {"status": 422, "headers": [], "body": b64(b"{}"), "bound": {"caller": "another", "response": response}}
+    db.sql("UPDATE postbox.request SET response = %s WHERE key = %s", json.dumps(stored), key)
+
+    retry = post(port, key)
+    assert (retry.status, b"event_id" in retry.body, db.effects()) == (422, False, [TEXT])
+
+
 def test_a_retry_gets_the_stored_response(db, port):
     key = unique()
     first, retry = post(port, key), post(port, key)
