@@ -139,6 +139,8 @@ mod takeover;
 #[cfg(feature = "server-tests")]
 mod terminal;
 #[cfg(feature = "server-tests")]
+mod timers;
+#[cfg(feature = "server-tests")]
 mod toolchains;
 #[cfg(feature = "server-tests")]
 mod upgrade;
