@@ -13,16 +13,23 @@ const AGGREGATES: u64 = 3_000;
 /// postbox while another transaction stays open, so that the server can remove no dead row.
 const BESIDE_OPEN_TRANSACTION: &str = "postbox-beside-open-transaction";
 
+/// postbox with a handler that does what the peers' default modes do.
+const WITHOUT_TRANSACTION: &str = "postbox-without-transaction";
+/// 200 handlers without a transaction on two connections. Each waits for a second, so the best rate is 200.
+const SLOW_CALLS: &str = "postbox-slow-calls";
+const SLOW_CALLS_MAX: u64 = 2_000;
+
 /// Each library's contenders, with postbox first. The second also commits the effect together with the completion.
 const CONTENDERS: [(&str, &[&str]); 2] = [
-    ("go", &["postbox", "river-transactional", "river", BESIDE_OPEN_TRANSACTION]),
-    ("typescript", &["postbox", "pg-boss-transactional", "pg-boss", "graphile-worker"]),
+    ("go", &["postbox", "river-transactional", WITHOUT_TRANSACTION, "river", BESIDE_OPEN_TRANSACTION, SLOW_CALLS]),
+    ("typescript", &["postbox", "pg-boss-transactional", WITHOUT_TRANSACTION, "pg-boss", "graphile-worker"]),
 ];
 
 pub(super) async fn run(scale: Scale) -> Result<()> {
     let binary = builds::full_relay(scale.small)?;
     let world = ReceiveWorld::start(&binary, "queue", Setup { bench: true, ..Setup::default() }, "").await?;
     let events = scale.events(30_000);
+    let events_of = |contender: &str| if contender == SLOW_CALLS { events.min(SLOW_CALLS_MAX) } else { events };
 
     for (library, contenders) in CONTENDERS {
         let tasks = format!("clients/{library}/tasks");
@@ -31,7 +38,7 @@ pub(super) async fn run(scale: Scale) -> Result<()> {
         let mut rates = vec![Vec::new(); contenders.len()];
         for _ in 0..scale.rounds(3) {
             for (contender, rates) in contenders.iter().zip(&mut rates) {
-                rates.push(measure(&world.consumer_url, &tasks, contender, events, scale.size).await?);
+                rates.push(measure(&world.consumer_url, &tasks, contender, events_of(contender), scale.size).await?);
             }
         }
 
@@ -40,7 +47,7 @@ pub(super) async fn run(scale: Scale) -> Result<()> {
                 ("scenario", "workers".into()),
                 ("library", library.into()),
                 ("contender", (*contender).into()),
-                ("events", events.into()),
+                ("events", events_of(contender).into()),
                 ("events_per_s", median(own.clone()).round().into()),
                 ("ratio_of_postbox", ratio(&rates[0], own).into()),
             ];
@@ -59,7 +66,7 @@ async fn measure(url: &str, tasks: &str, contender: &str, events: u64, size: usi
     client.batch_execute(reset).await?;
 
     let mode = if contender == BESIDE_OPEN_TRANSACTION { "postbox" } else { contender };
-    if mode == "postbox" {
+    if mode.starts_with("postbox") {
         enqueue(&client, events, &format!("(n % {AGGREGATES})::text"), "'new'", size).await?;
     }
     if contender == BESIDE_OPEN_TRANSACTION {
