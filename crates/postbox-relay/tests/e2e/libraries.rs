@@ -10,6 +10,9 @@ use std::process::{Command, Stdio};
 
 const CLIENTS: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../clients");
 
+/// The releases with libraries, and their commits.
+const RELEASES: [(&str, &str); 2] = [("0.3.0", "53b560c"), ("0.4.0", "74aaa3d")];
+
 /// One test for each adapter in the library's `conformance.json`, whose names have `-` for `_`.
 macro_rules! adapters {
     ($library:ident: $($adapter:ident)*) => {
@@ -21,6 +24,12 @@ macro_rules! adapters {
         #[test]
         fn each_adapter_has_a_test() {
             assert_eq!(super::adapters_of(stringify!($library)), [$(stringify!($adapter).replace('_', "-")),*]);
+        }
+
+        #[test]
+        #[ignore = "a release check, which needs the repository's history"]
+        fn each_releases_tests_pass() {
+            super::released_tests_pass(stringify!($library));
         }
 
         mod full_tier_adapters {$(
@@ -72,6 +81,11 @@ mod rust_crate {
 #[test]
 fn full_tier_python_works_with_its_oldest_dependencies() {
     own_tests_pass("python", "oldest");
+}
+
+#[test]
+fn full_tier_typescript_works_with_its_oldest_dependencies() {
+    own_tests_pass("typescript", "oldest");
 }
 
 #[test]
@@ -141,10 +155,26 @@ fn conforms(library: &str, arguments: &str) {
     toolchains::run(&mut suite); // pytest also fails if it finds no test
 }
 
+fn released_tests_pass(library: &str) {
+    for (version, commit) in RELEASES {
+        let release = Folder::new();
+        let path = release.path().display();
+        let extract =
+            format!("git -C '{CLIENTS}/..' archive {commit} -o '{path}/all.tar'; tar -C '{path}' -xf '{path}/all.tar'");
+        toolchains::run(&mut toolchains::shell(&extract));
+
+        let mut test = tasks(library, &format!("released-tests '{path}' {version}"));
+        run_with_databases(library, test.env("POSTBOX", env!("CARGO_BIN_EXE_postbox")));
+    }
+}
+
 fn own_tests_pass(library: &str, task: &str) {
+    run_with_databases(library, &mut tasks(library, task));
+}
+
+fn run_with_databases(library: &str, test: &mut Command) {
     prepare(library);
 
-    let mut test = tasks(library, task);
     test.env("TEST_REQUIRE_DATABASES", "1");
     test.env("TEST_DATABASE_URL", Postgres::shared(PgVersion::installed()).admin_url());
     test.env("TEST_MYSQL_URL", format!("mysql://root@127.0.0.1:{}", MariaDb::shared().port()));
@@ -153,7 +183,7 @@ fn own_tests_pass(library: &str, task: &str) {
     }
 
     let _turn = postbox_testkit::lock(if library == "java" { "maven" } else { library });
-    toolchains::run(&mut test);
+    toolchains::run(test);
 }
 
 /// `UPDATE_DOCS=1` rewrites the files.
