@@ -132,8 +132,8 @@ fn run_parts(parts: &[&Part], report: &mut Report) {
 fn release_checks(report: &mut Report) {
     report.step("API compatibility", semver::check);
     report.tests("the releases' library tests", || {
-        Profile::Servers.build()?;
-        Tests::new(Profile::Servers, &["--run-ignored=only".into(), "each_releases_tests_pass".into()])
+        Profile::Full.build()?;
+        Tests::new(Profile::Full, &["each_releases_tests_pass".into()])
     });
     report.step("optimized simulator", || shell::run(shell::cargo(&["x", "sim", "--seeds", "5000"])));
     report.step("packaged build", lean::check_full);

@@ -26,9 +26,9 @@ macro_rules! adapters {
             assert_eq!(super::adapters_of(stringify!($library)), [$(stringify!($adapter).replace('_', "-")),*]);
         }
 
+        /// The release checks run this too. It needs the repository's history.
         #[test]
-        #[ignore = "a release check, which needs the repository's history"]
-        fn each_releases_tests_pass() {
+        fn full_tier_each_releases_tests_pass() {
             super::released_tests_pass(stringify!($library));
         }
 
