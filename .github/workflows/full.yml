@@ -41,6 +41,8 @@ jobs:
     steps:
       - uses: actions/checkout@v6
         with:
+          fetch-depth: 0 # the libraries run the tests of earlier releases
+        with:
           persist-credentials: false
       - uses: ./.github/actions/setup
       - run: cargo x test --only "$PART" --install

@@ -53,6 +53,11 @@ macro_rules! library {
             }
 
             #[test]
+            fn full_tier_own_tests_pass_on_the_oldest_versions() {
+                super::own_tests_pass(stringify!($library), "oldest");
+            }
+
+            #[test]
             fn full_tier_quick_start_has_one_effect_in_another_language() {
                 super::has_one_effect(stringify!($library), stringify!($consumer));
             }
@@ -76,16 +81,6 @@ library!(java, consumed by typescript:
 
 mod rust_crate {
     adapters!(rust: sqlx sqlx_mysql);
-}
-
-#[test]
-fn full_tier_python_works_with_its_oldest_dependencies() {
-    own_tests_pass("python", "oldest");
-}
-
-#[test]
-fn full_tier_typescript_works_with_its_oldest_dependencies() {
-    own_tests_pass("typescript", "oldest");
 }
 
 #[test]

@@ -153,7 +153,7 @@ async fn a_shutdown_waits_for_a_slow_handler() {
         stopping.notified().await;
 
         tokio::time::pause();
-        tokio::time::sleep(Duration::from_secs(120)).await;
+        tokio::time::sleep(Duration::from_secs(120)).await; // the schedule, in virtual time
         tokio::time::resume();
         Ok(())
     };
