@@ -84,7 +84,7 @@ public final class SideWrites {
 
         // On PostgreSQL, a first statement would keep the application from setting an isolation level.
         SideWrites guard = CURRENT.get();
-        OptionalLong before = ask(tx, null, WRITES_MYSQL);
+        OptionalLong before = mySqlWrites(tx);
         return () -> {
             if (ask(tx, WRITES_POSTGRES, before.isPresent() ? WRITES_MYSQL : null).orElse(0) > before.orElse(0)) {
                 guard.report();
@@ -119,12 +119,20 @@ public final class SideWrites {
         Doubts.warn(problem);
     }
 
-    private static OptionalLong session(Connection tx) {
+    private static OptionalLong mySqlWrites(Connection tx) {
+        try {
+            return ask(tx, null, WRITES_MYSQL);
+        } catch (SQLException unsupported) {
+            return OptionalLong.empty(); // the transaction is still empty
+        }
+    }
+
+    private static OptionalLong session(Connection tx) throws SQLException {
         return ask(tx, "SELECT pg_backend_pid()", "SELECT connection_id()");
     }
 
-    /** Sums the last column. Returns nothing if the query is null, or if the transaction is aborted or broken. */
-    private static OptionalLong ask(Connection tx, String onPostgres, String onMySql) {
+    /** Sums the last column. Returns nothing if the query is null, or if the transaction was aborted already. */
+    private static OptionalLong ask(Connection tx, String onPostgres, String onMySql) throws SQLException {
         try (Statement statement = tx.createStatement()) {
             String sql = switch (tx.getMetaData().getDatabaseProductName()) {
                 case "PostgreSQL" -> onPostgres;
@@ -141,7 +149,11 @@ public final class SideWrites {
                 sum += rows.getLong(rows.getMetaData().getColumnCount());
             }
             return OptionalLong.of(sum);
-        } catch (SQLException unusable) {
+        } catch (SQLException error) {
+            // This error has aborted the transaction, whose commit would then roll back silently.
+            if (!"25P02".equals(error.getSQLState())) {
+                throw error;
+            }
             return OptionalLong.empty();
         }
     }
