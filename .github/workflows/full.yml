@@ -42,7 +42,6 @@ jobs:
       - uses: actions/checkout@v6
         with:
           fetch-depth: 0 # the libraries run the tests of earlier releases
-        with:
           persist-credentials: false
       - uses: ./.github/actions/setup
       - run: cargo x test --only "$PART" --install
