@@ -4,6 +4,7 @@ import type { OutgoingEvent } from "./core/event.js";
 import { uuid7 } from "./core/ids.js";
 import { contentTypeOf, toRow } from "./core/row.js";
 import type { PostgresPostbox } from "./postbox.js";
+import { undoOnFailure } from "./session/rehearsal.js";
 import type { PublishedEvent } from "./sql/store.js";
 import type { Worker } from "./worker/worker.js";
 
@@ -19,7 +20,7 @@ export function published<Tx>(postbox: PostgresPostbox<Tx>, tx: NoInfer<Tx>): Pr
  * Runs the worker's middleware and handler with your `tx`, which may be a mock, as if the event had been received. It
  * throws what the handler throws, and fails if the event has no handler.
  *
- * With `strict` and a real transaction, it also refuses what a worker refuses, and undoes a failed handler's writes.
+ * In a real transaction, it undoes a failed handler's writes. With `strict`, it also refuses what a worker refuses.
  */
 export async function handle<Tx>(worker: Worker<Tx>, tx: NoInfer<Tx>, event: OutgoingEvent): Promise<void> {
   const row = await toRow(event);
@@ -38,6 +39,8 @@ export async function handle<Tx>(worker: Worker<Tx>, tx: NoInfer<Tx>, event: Out
   };
 
   const { store, handlers } = worker;
-  const isGuarded = store.strictness.isStrict && handlers.needsTransaction(queued) && store.isTransaction(tx);
-  await (isGuarded ? worker.rehearse(tx, queued) : handlers.run(queued, new AbortController(), tx));
+  const run = (): Promise<void> => handlers.run(queued, new AbortController(), tx);
+  if (!handlers.needsTransaction(queued) || !store.isTransaction(tx)) return run();
+
+  await (store.strictness.isStrict ? worker.rehearse(tx, queued) : undoOnFailure(store.rehearsal(tx), run));
 }

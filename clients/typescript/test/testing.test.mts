@@ -35,6 +35,15 @@ test("handle passes on a mock or a pool, and sends no statement", async () => {
   }
 });
 
+test("handle undoes a failed handler's writes without strict", () =>
+  rolledBack(async (tx) => {
+    const worker = createPostbox(pool).worker("billing");
+    worker.fallback((own) => own.query("CREATE TEMP TABLE undone (); SELECT 1 / 0"));
+
+    await assert.rejects(handle(worker, tx, event()), /division by zero/);
+    assert.deepEqual((await tx.query("SELECT to_regclass('undone') AS found")).rows, [{ found: null }]);
+  }));
+
 test("drain follows the handlers' events, and gives each to a worker once", () =>
   rolledBack(async (tx) => {
     const mailed: Message[] = [];

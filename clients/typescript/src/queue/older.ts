@@ -1,4 +1,4 @@
-// All that a worker does on a queue without `dispatch_leases` and `fail_lease`, which came with version 5.
+// All that a worker does on a queue without `dispatch_leases` and `fail_lease`.
 
 import { isTrue, SAVEPOINT } from "../session/session.js";
 import { errno, sqlstate } from "../sql/failure.js";

@@ -41,3 +41,19 @@ export async function rehearse<Tx>(
     throw error;
   }
 }
+
+/** Refuses nothing. The savepoint is never released, because the handler may have ended the transaction. */
+export async function undoOnFailure<Tx>(rehearsal: Rehearsal<Tx>, work: () => Promise<void>): Promise<void> {
+  rehearsals += 1;
+  const name = `postbox_test_${rehearsals}`;
+
+  // An older pg does not tell whether a transaction is open, so this can fail.
+  await rehearsal.run(`SAVEPOINT ${name}`).catch(() => undefined);
+
+  try {
+    await work();
+  } catch (error) {
+    await rehearsal.run(`ROLLBACK TO SAVEPOINT ${name}`).catch(() => undefined);
+    throw error;
+  }
+}
