@@ -1600,8 +1600,11 @@ BEGIN
       INTO drained;
     END IF;
 
+    -- The stored heartbeat can be 900 ms older than this call.
     SET summary = concat(
-      '{"lost": ', lost, ', "is_drained": ', IF(drained, 'true', 'false'), ', "lease_ms": ', greatest(term_ms, 3000), '}'
+      '{"lost": ', lost,
+      ', "is_drained": ', IF(drained, 'true', 'false'),
+      ', "lease_ms": ', greatest(term_ms, 3000) - 900, '}'
     );
 
     SELECT IF(p.n = 1, NULL, `postbox`.queue_uuid(s.id)) AS lease,
@@ -1780,7 +1783,7 @@ DELIMITER ;
 CREATE TABLE IF NOT EXISTS `postbox`.migration (part varchar(32), version int, checksum char(16) NOT NULL,
   compatible_from int NOT NULL, applied_at datetime NOT NULL, PRIMARY KEY (part, version)) ENGINE = InnoDB;
 INSERT INTO `postbox`.migration (part, version, checksum, compatible_from, applied_at)
-  VALUES ('queue', 5, '91b87b8cab6d2795', 1, utc_timestamp()) ON DUPLICATE KEY UPDATE version = version;
+  VALUES ('queue', 5, '711780553dbfaa02', 1, utc_timestamp()) ON DUPLICATE KEY UPDATE version = version;
 COMMIT;
 -- compatible-from: 1
 -- take() and dispatch() close each other's leases, by one retry policy, and record the events that they ignore.

@@ -397,7 +397,7 @@ END IF;
 INSERT INTO "postbox".migration (part, version, checksum, compatible_from) VALUES ('inbox', 2, '0588030e2de8e0b6', 1);
 END IF;
 END $postbox$;
--- postbox, schema "postbox": queue, version 5. One transaction, safe to run again. Run as the role that will own the schema:
+-- postbox, schema "postbox": queue, version 6. One transaction, safe to run again. Run as the role that will own the schema:
 --   psql -v ON_ERROR_STOP=1 -f FILE
 SET LOCAL standard_conforming_strings = on;
 SET LOCAL client_min_messages = warning;
@@ -1783,12 +1783,12 @@ END $postbox$;
 DO $postbox$ BEGIN
 IF NOT EXISTS (SELECT FROM "postbox".migration WHERE part = 'queue' AND version = 5) THEN
 IF ARRAY[
-  'column queue_consumer.renamed_to', 'column queue_consumer.revision', 'column queue.conflicts',
-  'column queue_declaration.consumer', 'column queue_declaration.declarer', 'column queue_declaration.kind',
-  'column queue_declaration.options', 'column queue_declaration.declared_us', 'column queue_declaration.first_us',
-  'column queue_declaration.live_until_us', 'column queue_declaration.replaced_us', 'column queue_declaration.lapsed_us',
-  'key queue_declaration.PRIMARY', 'column queue_ignored.ignored_at', 'column queue_ignored.event_id',
-  'column queue_ignored.consumer', 'column queue_ignored.event_type', 'key queue_ignored.PRIMARY'
+  'column queue_consumer.renamed_to', 'column queue_consumer.revision', 'column queue_declaration.consumer',
+  'column queue_declaration.declarer', 'column queue_declaration.kind', 'column queue_declaration.options',
+  'column queue_declaration.declared_us', 'column queue_declaration.first_us', 'column queue_declaration.live_until_us',
+  'column queue_declaration.replaced_us', 'column queue_declaration.lapsed_us', 'key queue_declaration.PRIMARY',
+  'column queue_ignored.ignored_at', 'column queue_ignored.event_id', 'column queue_ignored.consumer',
+  'column queue_ignored.event_type', 'key queue_ignored.PRIMARY'
 ] <@ ARRAY(
 SELECT 'column ' || c.relname || '.' || a.attname
 FROM pg_class c
@@ -1803,8 +1803,7 @@ WHERE c.relnamespace = '"postbox"'::regnamespace AND i.indisunique AND i.indpred
 ELSE
 EXECUTE $step$
 -- compatible-from: 1
--- The database lists its consumers with their declarations, and tells an ignored event from an applied one. It
--- decides what a handler's failure means, and completes the leases of handlers without a transaction.
+-- The database lists its consumers with their declarations, and tells an ignored event from an applied one.
 
 -- The existing consumers get the revision 0, and new ones 1.
 ALTER TABLE "postbox".queue_consumer
@@ -1812,11 +1811,7 @@ ALTER TABLE "postbox".queue_consumer
   ADD COLUMN revision   bigint NOT NULL DEFAULT 0;
 
 ALTER TABLE "postbox".queue_consumer
-  ALTER COLUMN revision SET DEFAULT 1,
-  ALTER COLUMN refuses_commit SET DEFAULT FALSE;
-
-ALTER TABLE "postbox".queue
-  ADD COLUMN conflicts bigint NOT NULL DEFAULT 0;
+  ALTER COLUMN revision SET DEFAULT 1;
 
 -- What each process has declared about a consumer. The consumer gets whatever any declaration asks for, so an old
 -- replica takes nothing away from a new one. A relay or a receiver lets a declaration lapse once others have replaced it.
@@ -2221,6 +2216,66 @@ BEGIN
   RETURN 'failure';
 END $body$;
 
+-- A role that can read or change the table `queue` can do the same with the new tables.
+DO $body$
+DECLARE
+  queue        regclass := pg_typeof(NULL::"postbox".queue)::text;
+  declarations regclass := pg_typeof(NULL::"postbox".queue_declaration)::text;
+  ignored      regclass := pg_typeof(NULL::"postbox".queue_ignored)::text;
+  granted      record;
+  routine      regprocedure;
+BEGIN
+  FOR granted IN
+    SELECT DISTINCT CASE a.grantee WHEN 0 THEN 'PUBLIC' ELSE a.grantee::regrole::text END AS role,
+      CASE a.privilege_type WHEN 'SELECT' THEN 'SELECT' ELSE 'SELECT, INSERT, UPDATE, DELETE' END AS privileges
+    FROM pg_catalog.pg_class c, aclexplode(coalesce(c.relacl, acldefault('r', c.relowner))) a
+    WHERE c.oid = queue AND a.privilege_type IN ('SELECT', 'INSERT', 'DELETE')
+  LOOP
+    EXECUTE format('GRANT %s ON %s, %s TO %s', granted.privileges, declarations, ignored, granted.role);
+
+    FOR routine IN
+      SELECT p.oid
+      FROM pg_catalog.pg_proc p
+      JOIN pg_catalog.pg_class c ON c.relnamespace = p.pronamespace
+      WHERE c.oid = queue
+        AND p.proname IN ('queue_reconsider', 'queue_check_option', 'declare_consumer')
+        AND p.proacl IS NOT NULL
+    LOOP
+      EXECUTE format('GRANT EXECUTE ON FUNCTION %s TO %s', routine, granted.role);
+    END LOOP;
+  END LOOP;
+END $body$;
+$step$;
+END IF;
+INSERT INTO "postbox".migration (part, version, checksum, compatible_from) VALUES ('queue', 5, 'da46be842fbc7704', 1);
+END IF;
+END $postbox$;
+DO $postbox$ BEGIN
+IF NOT EXISTS (SELECT FROM "postbox".migration WHERE part = 'queue' AND version = 6) THEN
+IF ARRAY[
+  'column queue.conflicts'
+] <@ ARRAY(
+SELECT 'column ' || c.relname || '.' || a.attname
+FROM pg_class c
+JOIN pg_attribute a ON a.attrelid = c.oid
+WHERE c.relnamespace = '"postbox"'::regnamespace AND c.relkind IN ('r', 'p') AND a.attnum > 0
+UNION ALL
+SELECT 'key ' || c.relname || '.PRIMARY'
+FROM pg_class c
+JOIN pg_index i ON i.indrelid = c.oid
+WHERE c.relnamespace = '"postbox"'::regnamespace AND i.indisunique AND i.indpred IS NULL) THEN
+-- The step has run, and only its record is missing.
+ELSE
+EXECUTE $step$
+-- compatible-from: 1
+-- The database decides what a handler's failure means, and completes the leases of handlers without a transaction.
+
+ALTER TABLE "postbox".queue_consumer
+  ALTER COLUMN refuses_commit SET DEFAULT false;
+
+ALTER TABLE "postbox".queue
+  ADD COLUMN conflicts bigint NOT NULL DEFAULT 0;
+
 CREATE OR REPLACE FUNCTION "postbox".queue_dispatch(
   consumer    text,
   worker      uuid,
@@ -2441,7 +2496,8 @@ BEGIN
     drained := "postbox".is_drained(consumer);
   END IF;
 
-  SELECT json_build_object('lost', lost, 'is_drained', drained, 'lease_ms', greatest(c.lease_ms, 3000)) INTO status
+  -- The stored heartbeat can be 900 ms older than this call.
+  SELECT json_build_object('lost', lost, 'is_drained', drained, 'lease_ms', greatest(c.lease_ms, 3000) - 900) INTO status
   FROM "postbox".queue_consumer c
   WHERE c.consumer = consumer;
   COMMIT;
@@ -2567,39 +2623,28 @@ BEGIN
   CALL "postbox".end_lease(lease, outcome, reason, delay);
 END $body$;
 
--- A role that can read or change the table `queue` can do the same with the new tables.
+-- If the database restricts new routines, a role that can change the table `queue` can still call these.
 DO $body$
 DECLARE
-  queue        regclass := pg_typeof(NULL::"postbox".queue)::text;
-  declarations regclass := pg_typeof(NULL::"postbox".queue_declaration)::text;
-  ignored      regclass := pg_typeof(NULL::"postbox".queue_ignored)::text;
-  granted      record;
-  routine      regprocedure;
+  granted record;
 BEGIN
   FOR granted IN
-    SELECT DISTINCT CASE a.grantee WHEN 0 THEN 'PUBLIC' ELSE a.grantee::regrole::text END AS role,
-      CASE a.privilege_type WHEN 'SELECT' THEN 'SELECT' ELSE 'SELECT, INSERT, UPDATE, DELETE' END AS privileges
-    FROM pg_catalog.pg_class c, aclexplode(coalesce(c.relacl, acldefault('r', c.relowner))) a
-    WHERE c.oid = queue AND a.privilege_type IN ('SELECT', 'INSERT', 'DELETE')
+    SELECT p.oid::regprocedure AS routine, CASE a.grantee WHEN 0 THEN 'PUBLIC' ELSE a.grantee::regrole::text END AS role
+    FROM pg_catalog.pg_class c
+    JOIN pg_catalog.pg_proc p ON p.pronamespace = c.relnamespace
+    CROSS JOIN aclexplode(coalesce(c.relacl, acldefault('r', c.relowner))) a
+    WHERE c.oid = pg_typeof(NULL::"postbox".queue)::text::regclass
+      AND a.privilege_type = 'DELETE'
+      AND p.proacl IS NOT NULL
+      AND p.proname IN ('dispatch_leases', 'fail_lease', 'queue_finish', 'queue_finish_at_commit',
+        'queue_count_conflict', 'queue_timeout_hint')
   LOOP
-    EXECUTE format('GRANT %s ON %s, %s TO %s', granted.privileges, declarations, ignored, granted.role);
-
-    FOR routine IN
-      SELECT p.oid
-      FROM pg_catalog.pg_proc p
-      JOIN pg_catalog.pg_class c ON c.relnamespace = p.pronamespace
-      WHERE c.oid = queue
-        AND p.proname IN ('queue_reconsider', 'queue_check_option', 'declare_consumer', 'queue_finish',
-          'dispatch_leases', 'queue_count_conflict', 'queue_timeout_hint', 'fail_lease', 'queue_finish_at_commit')
-        AND p.proacl IS NOT NULL
-    LOOP
-      EXECUTE format('GRANT EXECUTE ON ROUTINE %s TO %s', routine, granted.role);
-    END LOOP;
+    EXECUTE format('GRANT EXECUTE ON ROUTINE %s TO %s', granted.routine, granted.role);
   END LOOP;
 END $body$;
 $step$;
 END IF;
-INSERT INTO "postbox".migration (part, version, checksum, compatible_from) VALUES ('queue', 5, '204bc3daf12f3657', 1);
+INSERT INTO "postbox".migration (part, version, checksum, compatible_from) VALUES ('queue', 6, '06defc29dec440a4', 1);
 END IF;
 END $postbox$;
 DO $postbox$ BEGIN -- restores the settings for the rest of the transaction
