@@ -94,8 +94,11 @@ fn the_current_schema_matches_the_migrations_on_mysql() {
             WHERE event_schema = '{schema}'
             ORDER BY 1");
 
+        // After any later ALTER TABLE, MySQL shows a constraint's literals in their column's character set.
+        let objects = run(&show_all).replace("_binary'", "_utf8mb4'");
+
         // The client escapes backslashes and line breaks.
-        let dump = (run(&show_all) + "\n" + &events).replace(&database, "postbox");
+        let dump = (objects + "\n" + &events).replace(&database, "postbox");
         Vec::from_iter(dump.split("\\\\").map(|piece| piece.replace("\\n", "\n"))).join("\\")
     });
 }
