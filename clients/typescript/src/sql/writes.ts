@@ -1,7 +1,8 @@
 // Tells from a statement's text whether it writes. A write inside one of the application's functions is not seen.
 
 /** Comments, strings and quoted names. */
-const OPAQUE = /--.*|\/\*[^]*?\*\/|\bescape\s*'\\'|'[^'\\]*(?:\\[^][^'\\]*)*'|"[^"]*"|`[^`]*`|(\$(?:[a-z_]\w*)?\$)[^]*?\1/gi;
+const OPAQUE =
+  /--.*|\/\*[^]*?\*\/|\bescape\s*'\\'|'[^'\\]*(?:\\[^][^'\\]*)*'|"[^"]*"|`[^`]*`|(\$(?:[a-z_]\w*)?\$)[^]*?\1/gi;
 const WRITE = /(?:^|;)\s*(?:insert|update|delete|merge|replace|truncate)\b/i;
 const WRITE_AFTER_WITH = /(?:^|;)\s*with\b[^;]*?[()]\s*(?:insert\s+into|update\s|delete\s+from|merge\s+into)/i;
 /** The library always quotes its schema. */
