@@ -2497,7 +2497,8 @@ BEGIN
   END IF;
 
   -- The stored heartbeat can be 900 ms older than this call.
-  SELECT json_build_object('lost', lost, 'is_drained', drained, 'lease_ms', greatest(c.lease_ms, 3000) - 900) INTO status
+  SELECT json_build_object('lost', lost, 'is_drained', drained IS TRUE,
+    'lease_ms', greatest(max(c.lease_ms), 3000) - 900) INTO status
   FROM "postbox".queue_consumer c
   WHERE c.consumer = consumer;
   COMMIT;
@@ -2644,7 +2645,7 @@ BEGIN
 END $body$;
 $step$;
 END IF;
-INSERT INTO "postbox".migration (part, version, checksum, compatible_from) VALUES ('queue', 6, '06defc29dec440a4', 1);
+INSERT INTO "postbox".migration (part, version, checksum, compatible_from) VALUES ('queue', 6, '1726746e0ad76255', 1);
 END IF;
 END $postbox$;
 DO $postbox$ BEGIN -- restores the settings for the rest of the transaction

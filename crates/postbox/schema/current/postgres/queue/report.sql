@@ -88,7 +88,8 @@ BEGIN
   END IF;
 
   -- The stored heartbeat can be 900 ms older than this call.
-  SELECT json_build_object('lost', lost, 'is_drained', drained, 'lease_ms', greatest(c.lease_ms, 3000) - 900) INTO status
+  SELECT json_build_object('lost', lost, 'is_drained', drained IS TRUE,
+    'lease_ms', greatest(max(c.lease_ms), 3000) - 900) INTO status
   FROM {schema}.queue_consumer c
   WHERE c.consumer = consumer;
   COMMIT;
