@@ -98,6 +98,9 @@ impl Queue {
         if self.dialect == Dialect::MySql && (version::WORKERS..version::MYSQL_RETRY_POLICY).contains(&installed) {
             warnings.push(warning("warning: in this version of the queue, take() cannot end the leases of dispatch()"));
         }
+        if self.dialect == Dialect::Postgres && installed < version::POSTGRES_REPORTS {
+            warnings.push(warning("warning: this version of the queue cannot run handlers without a transaction"));
+        }
         Ok(warnings)
     }
 

@@ -63,6 +63,8 @@ mod version {
     pub(super) const DECLARATIONS: i32 = 5;
     /// `take` and `dispatch` end each other's leases, as they always have on PostgreSQL.
     pub(super) const MYSQL_RETRY_POLICY: i32 = 6;
+    /// `dispatch_leases`, which MySQL gets together with the declarations.
+    pub(super) const POSTGRES_REPORTS: i32 = 6;
 }
 
 /// The queue in one database, as far as it concerns some of its consumers. Clones share their connection.
