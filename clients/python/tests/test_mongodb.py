@@ -330,13 +330,20 @@ def test_concurrent_transactions_apply_an_event_once(winner, app, mongo):
 
 
 def test_concurrent_transactions_that_create_the_inbox_apply_an_event_once(app, mongo):
+    def apply(tx):
+        if app.run(app.inbox.once(tx, EVENT_ID)):
+            app.write_effect(tx)
+
     mongo.create_collection("effect")
     with pytest.raises(OperationFailure) as conflict, app.transaction() as second, app.transaction() as first:
-        for tx in [first, second]:
-            if app.run(app.inbox.once(tx, EVENT_ID)):
-                app.write_effect(tx)
+        apply(first)
+        apply(second)
     assert conflict.value.has_error_label("TransientTransactionError")
-    assert counts(mongo) == (1, 0, 1)
+
+    # The server may report the conflict before either transaction commits. In both cases, the application retries.
+    with app.transaction() as retry:
+        apply(retry)
+    assert counts(mongo) == (1, 0, 1), conflict.value
 
 
 @only_async

@@ -67,9 +67,12 @@ impl Mongod {
     pub fn start(arguments: &[&str]) -> Result<Mongod> {
         let port = free_port()?;
         let program = program()?.display().to_string();
+
+        // By default, a transaction that waits 5 ms for a lock is aborted, which a busy machine can cause at any time.
         let usual = format!(
             "--dbpath {{folder}} --bind_ip 127.0.0.1 --port {port} --nounixsocket --wiredTigerCacheSizeGB 0.25 \
-             --setParameter diagnosticDataCollectionEnabled=false --setParameter enableTestCommands=1"
+             --setParameter diagnosticDataCollectionEnabled=false --setParameter enableTestCommands=1 \
+             --setParameter maxTransactionLockRequestTimeoutMillis=10000"
         );
         let command = Vec::from_iter([&*program].into_iter().chain(usual.split(' ')).chain(arguments.iter().copied()));
         let mut server = Supervisor::in_folder("MongoDB", &command, Vec::new())?;
