@@ -46,7 +46,7 @@ final class TenantGuard {
             Doubts.warn("a request to " + operation + " has credentials, but no tenant; hint: put the filter after "
                 + "your authentication, and return the user from withTenant, or a constant such as \"all\"");
         }
-        isDoubtfulAtStart = isAuthenticatedLate || isUnchecked || isShared && isStrict;
+        isDoubtfulAtStart = isAuthenticatedLate || isUnchecked || isShared && (isStrict || tenantOf != null);
     }
 
     String tenant() {

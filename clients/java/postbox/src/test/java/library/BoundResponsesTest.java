@@ -57,6 +57,13 @@ class BoundResponsesTest {
     }
 
     @Test
+    void anEmptyTenantBindsTheResponseWithoutStrictMode() throws Exception {
+        IdempotencyFilter lenient = new IdempotencyFilter(Postbox.create(), Transactions.of(POOL), operation);
+
+        assertBound("Cookie", lenient.withTenant(request -> ""));
+    }
+
+    @Test
     void anUnboundResponseReachesOnlyCallersWhoShareTheirKeys() throws Exception {
         IdempotencyFilter shared = new IdempotencyFilter(Postbox.create(), Transactions.of(POOL), operation);
 

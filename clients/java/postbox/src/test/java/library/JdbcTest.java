@@ -137,6 +137,17 @@ class JdbcTest {
     }
 
     @Test
+    void aHelperCannotRollBackInsideATransaction() {
+        assertThatThrownBy(() -> Transactions.of(POOL).run(tx -> {
+            execute(tx, "INSERT INTO invoices VALUES (1, 1)");
+            tx.rollback();
+            return postbox.publish(tx, Event.of("order", "1", "order.billed"));
+        })).hasMessageContaining("cannot call rollback()");
+
+        assertThat(column("SELECT id FROM postbox.outbox")).isEmpty();
+    }
+
+    @Test
     void aWorkerListensWithOneConnectionThatHasNoAutocommit() throws SQLException {
         Handlers handlers = Handlers.create()
             .fallback((tx, message) -> execute(tx, "INSERT INTO invoices VALUES (1, 1)"));

@@ -76,6 +76,17 @@ class SideWritesTest {
         assertThat(column("SELECT id FROM orders UNION ALL SELECT id FROM postbox.outbox")).hasSize(2);
     }
 
+    /** The failed query aborts the other transaction, whose commit would then roll back without an error. */
+    @Test
+    void aFailedCheckIsNotTakenForARead() throws Exception {
+        deliver(Postbox.create(), (tx, message) -> separately(POOL, """
+            CREATE SCHEMA shadow;
+            CREATE FUNCTION shadow.pg_backend_pid() RETURNS text RETURN '';
+            SET LOCAL search_path = shadow, pg_catalog"""));
+
+        assertThat(TestDatabase.awaitDead(consumer, 1).get(0)).contains("operator does not exist");
+    }
+
     @Test
     void mySqlTellsReadsFromWrites() throws Exception {
         try (TestMySql database = TestMySql.create("outbox")) {
