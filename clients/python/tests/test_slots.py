@@ -18,6 +18,7 @@ import postbox.sqlalchemy
 from conftest import Queue, counts, until, with_driver
 from postbox import AsyncWorker, NotInTransaction, PostboxError, Worker
 from postbox._versions import private
+from postbox._worker.dispatcher import Dispatcher
 from postbox.psycopg import async_database, database
 
 INSERT = "INSERT INTO effect SELECT count(*) FROM effect"
@@ -41,11 +42,20 @@ def test_a_heartbeat_never_shares_the_handlers_connection(kind, queue, url, monk
     monkeypatch.setattr("postbox._worker.dispatcher._HEARTBEAT_S", 0.01)
     engine = create_engine(with_driver(url, "psycopg"), poolclass=StaticPool)
     queue.allow_attempts(2)
+    is_calling = threading.Event()
+
+    async def call(dispatcher, real=Dispatcher._call):
+        is_calling.set()
+        await real(dispatcher)
+        is_calling.clear()
+
+    monkeypatch.setattr(Dispatcher, "_call", call)
 
     def handler(tx, event):
         execute = tx.execute if kind == "function" else tx.exec_driver_sql
         execute(INSERT)
-        execute("SELECT pg_sleep(0.1)")  # several heartbeats are due meanwhile
+        until(is_calling.is_set)
+        execute("SELECT 1")
         assert event.attempts
 
     with psycopg.connect(url) as only:
@@ -141,15 +151,19 @@ def test_a_forgotten_task_that_is_refused_before_the_commit_fails_the_event(queu
 def test_a_shutdown_has_no_deadline_by_default(queue, url):
     worker = AsyncWorker(async_database(url), queue.name, statement_timeout=timedelta(days=1))
 
+    async def run_ready_tasks():
+        for _ in range(100):
+            await asyncio.sleep(0)  # one iteration of the event loop
+
     @worker.fallback
     async def handler(tx, event):
         worker.stop()
         await tx.execute(INSERT)
-        await tx.execute("SELECT pg_sleep(0.01)")  # yields to the shutdown
+        await run_ready_tasks()
 
         loop = asyncio.get_running_loop()
         loop.time = lambda real=loop.time: real() + 3600
-        await tx.execute("SELECT pg_sleep(0.01)")
+        await run_ready_tasks()
 
     queue.send()
     asyncio.run(worker.run())

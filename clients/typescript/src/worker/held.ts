@@ -8,7 +8,7 @@ const AHEAD_MAX = 64;
 /** A lease that has waited this long for a slot goes back to the queue, where other workers can take it. */
 const WAIT_MS_MAX = 500;
 
-/** The database has the lease's outcome, or has yet to hear of its success, or could not be told of its failure. */
+/** The outcome is stored; the success awaits the next dispatch; or storing the failure did not succeed. */
 export type Settled = "recorded" | "done" | "unrecorded";
 
 export class Held {
