@@ -11,6 +11,15 @@ pub(crate) const FOLLOWER_MARK: &str = "postbox-follower";
 pub(crate) const GROUP_CHANGED: &str = "the topic or its group was changed in the broker; hint: the receiver continues \
     by itself; if this repeats, another application or database uses the same `group`";
 
+/// The clocks of two hosts differ by less than this many microseconds.
+const CLOCK_MARGIN: i64 = 600_000_000;
+
+/// A message's time for `Incoming::repeat_of`. A producer can choose the time, and one in the future proves nothing.
+pub(crate) fn plausible_time(micros: impl TryInto<i64>) -> i64 {
+    let latest = jiff::Timestamp::now().as_microsecond() + CLOCK_MARGIN;
+    micros.try_into().ok().filter(|micros| (0..=latest).contains(micros)).unwrap_or(0)
+}
+
 pub(crate) fn mark(subscription: &Subscription) -> &'static str {
     if subscription.stores_position { FOLLOWER_MARK } else { "postbox" }
 }

@@ -35,8 +35,12 @@ pub trait Receiver: Send + Sync {
 /// A broker that keeps messages after they are read. These calls change nothing.
 #[async_trait]
 pub trait Log: Send + Sync {
-    /// Finds the position at which the consumer would continue at `target`.
-    async fn locate(&self, subscription: &Subscription, target: Target) -> Result<Move, String>;
+    /// Finds the position at which the consumer would continue at `target`. With `allows_repeats`, the messages after
+    /// it count as never read.
+    async fn locate(&self, subscription: &Subscription, target: Target, allows_repeats: bool) -> Result<Move, String>;
+
+    /// How old a message in the topic can be, if the broker tells. `Duration::MAX` stands for no limit.
+    async fn retention(&self, subscription: &Subscription) -> Result<Option<Duration>, String>;
 
     /// Up to `count` of the latest messages.
     async fn recent(&self, subscription: &Subscription, count: usize) -> Result<Vec<Incoming>, String>;
@@ -161,6 +165,9 @@ pub struct Incoming {
     pub body: Option<Vec<u8>>,
     /// Identifies the message within its topic, also when it is delivered again.
     pub position: Option<String>,
+    /// Set if the consumer has been past this message before. It is the broker's time of the message, in microseconds
+    /// since 1970, or 0 if that is unknown.
+    pub repeat_of: Option<i64>,
 }
 
 impl Incoming {

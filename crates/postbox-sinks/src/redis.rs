@@ -7,8 +7,10 @@ mod config;
 mod connection;
 mod connector;
 mod receiver;
+mod reply;
 mod scratch;
 mod search;
+mod trim;
 
 pub use config::RedisConfig;
 
@@ -24,6 +26,7 @@ use redis::aio::MultiplexedConnection;
 use redis::{Cmd, Pipeline, Value};
 use std::num::NonZeroU64;
 use std::sync::Arc;
+use trim::Trimmer;
 
 /// The field of an entry that holds the body. All other fields are headers.
 const PAYLOAD: &str = "payload";
@@ -36,6 +39,7 @@ pub struct RedisSink {
     blame: Blame,
     create_streams: bool,
     length_max: Option<NonZeroU64>,
+    trimmer: Trimmer,
     message_bytes_max: usize,
 }
 
@@ -50,6 +54,7 @@ impl RedisSink {
             Reloading::new(config, RedisConfig::server).map_err(|message| BuildError::new("redis", message))?;
 
         Ok(RedisSink {
+            trimmer: Trimmer::new(&server),
             link: Link::new(server),
             blame: Blame::default(),
             create_streams: config.create_streams,
@@ -112,6 +117,10 @@ impl Sink for RedisSink {
 
     async fn send(&self, batch: &[Message]) -> Vec<Outcome> {
         let outcomes = self.link.send(batch, async |connection| self.append(connection, batch).await).await;
+
+        let stored = batch.iter().zip(&outcomes).filter(|(_, outcome)| outcome.is_ok());
+        self.trimmer.add(stored.map(|(message, _)| &*message.destination));
+
         self.blame.assign(batch, outcomes)
     }
 

@@ -16,8 +16,19 @@ pub struct Sought {
     pub id: [u8; 16],
     /// When it was written, in microseconds since the Unix epoch. Zero if that is unknown.
     pub written_at: i64,
+    /// Counts the events as the source has listed them.
+    number: u32,
     placement: u32,
     is_found: bool,
+}
+
+/// Sorts events as they were written. Those of one transaction can have the same time.
+type Order = (i64, u32);
+
+impl Sought {
+    fn order(&self) -> Order {
+        (self.written_at, self.number)
+    }
 }
 
 /// The events that one destination should have.
@@ -30,6 +41,8 @@ pub struct Search {
     aliases: HashMap<u128, [u8; 16]>,
     earliest: i64,
     remaining: usize,
+    /// The first event that the destination has shown, apart from replays.
+    first_original: Option<Order>,
     found: Arc<AtomicU64>,
 }
 
@@ -38,6 +51,8 @@ pub struct Search {
 pub struct Expiry {
     /// For each partition: the time up to which messages may be gone, in microseconds since the Unix epoch.
     horizons: Vec<Option<i64>>,
+    /// This event is still there, so the later ones have not expired.
+    kept: Option<Order>,
     /// Why, as a clause for the operator.
     pub reason: String,
 }
@@ -45,7 +60,15 @@ pub struct Expiry {
 impl Search {
     /// `found` counts the events that are ticked off, for a display of progress.
     pub fn new(found: Arc<AtomicU64>) -> Search {
-        Search { events: Vec::new(), is_sorted: true, aliases: HashMap::new(), earliest: i64::MAX, remaining: 0, found }
+        Search {
+            events: Vec::new(),
+            is_sorted: true,
+            aliases: HashMap::new(),
+            earliest: i64::MAX,
+            remaining: 0,
+            first_original: None,
+            found,
+        }
     }
 
     /// `placement` is from [`Connector::placement`](crate::connector::Connector::placement).
@@ -57,7 +80,8 @@ impl Search {
         }
         let stamped_at = message.timestamp_ms().map_or(written_at, |millis| millis.saturating_mul(1_000));
         self.earliest = self.earliest.min(written_at).min(stamped_at);
-        self.events.push(Sought { id, written_at, placement, is_found: false });
+        let number = self.events.len() as u32;
+        self.events.push(Sought { id, written_at, number, placement, is_found: false });
         (self.is_sorted, self.remaining) = (false, self.remaining + 1);
     }
 
@@ -76,6 +100,16 @@ impl Search {
         let alias = || self.aliases.get(&xxhash_rust::xxh3::xxh3_128(value)).copied();
         if let Some(id) = (!self.aliases.is_empty()).then(alias).flatten().or_else(|| parse_id(value)) {
             self.tick(id);
+        }
+    }
+
+    /// Like `saw`, for a destination that is one log and is read in its order.
+    pub fn saw_in_order(&mut self, value: &[u8], is_replay: bool) {
+        self.saw(value);
+
+        if self.first_original.is_none() && !is_replay {
+            let index = parse_id(value).and_then(|id| self.events.binary_search_by_key(&id, |event| event.id).ok());
+            self.first_original = index.map(|index| self.events[index].order());
         }
     }
 
@@ -133,11 +167,22 @@ impl Expiry {
     }
 
     pub(crate) fn by_partition(horizons: Vec<Option<i64>>, reason: impl Into<String>) -> Expiry {
-        Expiry { horizons, reason: reason.into() }
+        Expiry { horizons, kept: None, reason: reason.into() }
+    }
+
+    /// For a log that reports a deletion after its first message. A backlog is written before any of it is sent, so
+    /// only the order tells a deleted event from an expired one. Without such a report, the order proves too little,
+    /// because the events of different aggregates overtake each other.
+    pub fn with_holes(self, search: &Search) -> Expiry {
+        Expiry { kept: search.first_original, ..self }
     }
 
     /// Whether the event's absence proves nothing. An event is sent after it is written, and expires after that.
     pub fn covers(&self, event: &Sought) -> bool {
+        if self.kept.is_some_and(|kept| kept < event.order()) {
+            return false;
+        }
+
         let partition = (event.placement as usize).checked_rem(self.horizons.len());
         partition.and_then(|partition| self.horizons[partition]).is_some_and(|horizon| event.written_at <= horizon)
     }
@@ -147,6 +192,22 @@ impl Expiry {
 mod tests {
     use super::*;
     use postbox_engine::{Event, EventParts, Headers};
+
+    #[test]
+    fn a_hole_begins_after_the_first_event_that_is_no_replay() {
+        let mut search = Search::new(Arc::default());
+        for id in [4, 3, 2, 1] {
+            let event = Event::new(&EventParts { event_id: [id; 16], ..EventParts::default() });
+            search.add(&Message { event, destination: "t".into(), headers: Headers::default(), body: None }, 10, 0);
+        }
+        for (id, is_replay) in [(4, true), (2, false)] {
+            search.saw_in_order(Uuid::from_bytes([id; 16]).to_string().as_bytes(), is_replay);
+        }
+
+        let expiry = Expiry::until(20, "").with_holes(&search);
+        let covered = search.into_absent().into_iter().map(|event| (event.id[0], expiry.covers(&event)));
+        assert_eq!(Vec::from_iter(covered), [(1, false), (3, true)]);
+    }
 
     #[test]
     fn an_absent_event_is_covered_only_by_the_horizon_of_its_partition() {

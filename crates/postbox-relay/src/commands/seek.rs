@@ -7,8 +7,7 @@ use crate::service::{SeekRequest, Service};
 use crate::{console, identity};
 use postbox_sinks::internal::receive::Target;
 
-const REREAD_NOTICE: &str =
-    "A message that is read again is dropped if its id is still in the inbox, and is otherwise applied.";
+const REREAD_NOTICE: &str = "A message that is read again is dropped if its id is still in the inbox.";
 
 #[derive(Clone, Debug, clap::Args)]
 #[command(after_help = "\
@@ -28,7 +27,7 @@ pub(crate) struct Args {
     /// Only these topics; separate several by commas
     #[arg(long, value_name = "TOPIC", value_delimiter = ',')]
     topic: Vec<String>,
-    /// Go back even past a change of the events' ids, which applies them again
+    /// Apply events again that the inbox has forgotten, or whose ids have changed
     #[arg(long)]
     allow_repeats: bool,
     /// Show the new positions, and change nothing

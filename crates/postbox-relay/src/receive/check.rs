@@ -4,13 +4,16 @@ use super::decode::{self, Reading, Rules};
 use super::receiver::Receiver;
 use postbox_sinks::connector::Diagnosis;
 use postbox_sinks::internal::receive::{Fetched, Log, Subscription};
-use postbox_sources::internal::queue::{Fate, QueueEvent, Recognition};
+use postbox_sinks::units::show_duration;
+use postbox_sources::internal::queue::{Fate, Link, QueueEvent, Recognition};
 use std::time::Duration;
 use tokio::time::timeout;
 
 const TIMEOUT: Duration = Duration::from_secs(30);
 const SAMPLES: usize = 3;
 const NAME_CHARS_MAX: usize = 80;
+/// Periods are compared in whole hours, because the database's clock differs from ours.
+const HOUR_SECONDS: u64 = 3_600;
 
 impl Receiver {
     pub(crate) async fn diagnose(&self) -> Vec<Diagnosis> {
@@ -53,6 +56,7 @@ impl Receiver {
         }
 
         if let Some(log) = self.broker.log() {
+            results.extend(self.compare_retention(log, &subscription).await);
             match self.samples(log, &subscription, &mut warnings).await {
                 Ok(lines) => results.extend(lines.into_iter().map(Diagnosis::passed)),
                 Err(error) => warnings.push(format!("cannot show recent messages: {error}")),
@@ -63,6 +67,25 @@ impl Receiver {
         warnings.dedup();
         results.extend(warnings.iter().map(|text| Diagnosis::passed(format!("warning: {text}"))));
         Ok(results)
+    }
+
+    /// A note if the topic keeps messages for longer than the inbox keeps their ids. Many users may not read that.
+    async fn compare_retention(&self, log: &dyn Log, subscription: &Subscription) -> Option<Diagnosis> {
+        let in_topic = log.retention(subscription).await.ok()??;
+        let memory = Link::open(&self.store.queues.queue).await.ok()?.memory(&self.name).await.ok()?;
+        let micros = jiff::Timestamp::now().as_microsecond() - memory.retained_from;
+        let in_inbox = whole_hours(Duration::from_micros(micros.try_into().ok()?));
+
+        let period = match in_topic {
+            Duration::MAX => "of any age".into(),
+            limited if whole_hours(limited) > in_inbox => format!("for {}", show_duration(whole_hours(limited))),
+            _ => return None,
+        };
+        Some(Diagnosis::passed(format!(
+            "the broker keeps messages {period}, but the inbox keeps their ids for {}, and cannot recognise older ones \
+             after a rewind; hint: if you go back that far, raise inbox_retention()",
+            show_duration(in_inbox)
+        )))
     }
 
     async fn samples(
@@ -123,6 +146,10 @@ impl Receiver {
             )
         })
     }
+}
+
+fn whole_hours(period: Duration) -> Duration {
+    Duration::from_secs(period.as_secs().saturating_add(HOUR_SECONDS / 2) / HOUR_SECONDS * HOUR_SECONDS)
 }
 
 fn describe(Reading { event, format, id_origin, .. }: &Reading) -> String {

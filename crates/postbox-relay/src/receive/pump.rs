@@ -324,7 +324,7 @@ pub(super) async fn limited<T>(call: impl Future<Output = Result<T, String>>) ->
 
 fn reason_of_death(event: &QueueEvent) -> Option<&str> {
     match &event.fate {
-        Fate::Dead(reason) | Fate::Undecodable(reason) => Some(reason),
-        Fate::Apply | Fate::Ignore => None,
+        Fate::Dead(reason) | Fate::Undecodable(reason) | Fate::Skipped(reason) => Some(reason),
+        Fate::Apply | Fate::Ignore | Fate::SetAside(_) => None,
     }
 }

@@ -6,7 +6,7 @@ use crate::failure::Failure;
 use postbox_sinks::internal::receive::{Move, Target};
 
 impl Receiver {
-    pub(crate) async fn locate(&self, topic: &str, target: Target) -> Result<Move, Failure> {
+    pub(crate) async fn locate(&self, topic: &str, target: Target, allows_repeats: bool) -> Result<Move, Failure> {
         let broker = self.settings.origin();
         let Some(log) = self.broker.log() else {
             return Err(Failure::usage(format!("consumer {} has no position in {broker}", self.name))
@@ -18,7 +18,8 @@ impl Receiver {
             );
         };
 
-        let found = limited(log.locate(&self.subscription(topic, false, Some(&progress)), target)).await;
+        let subscription = self.subscription(topic, false, Some(&progress));
+        let found = limited(log.locate(&subscription, target, allows_repeats)).await;
         found.map_err(|error| Failure::failed(format!("topic {topic}: {error}")))
     }
 }

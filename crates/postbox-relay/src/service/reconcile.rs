@@ -10,7 +10,7 @@ use crate::config::ReceiveSettings;
 use crate::receive::advice;
 use crate::streams;
 use postbox_engine::internal::swap_event_id;
-use postbox_engine::{Event, Route};
+use postbox_engine::{Event, Route, SourceErrorKind};
 use postbox_sinks::connector::Connector;
 use postbox_sinks::internal::{Expiry, Search, Sought};
 use postbox_sources::Location;
@@ -219,6 +219,16 @@ fn select(stream: &str, events: &[Sought], states: &[&str]) -> Selection {
     }
 }
 
+/// The time up to which the inbox has deleted the consumer's ids, if the user may read that.
+async fn horizon(link: Option<&Link>, consumer: &str) -> Result<Option<i64>, Error> {
+    let Some(link) = link else { return Ok(None) };
+
+    match link.horizon(consumer).await {
+        Err(error) if error.kind == SourceErrorKind::Refused => Ok(None),
+        horizon => Ok(horizon?),
+    }
+}
+
 impl<'a> Target<'a> {
     async fn inbox(location: &Location, consumer: &'a str, result: &mut Reconciliation) -> Result<Target<'a>, Error> {
         let inbox = open_inbox(location).await?;
@@ -226,17 +236,21 @@ impl<'a> Target<'a> {
         if !usage.has_ids && !usage.has_positions {
             result.warning = Some(format!("the inbox has no event of the consumer {consumer:?}; hint: check its name"));
         }
-        let expiry = match usage.has_positions {
-            true => Expiry::any("the consumer uses a version guard, which keeps no event ids"),
-            false => Expiry::until(
-                Moment::Ago(usage.retention).micros(jiff::Timestamp::now().as_microsecond()),
-                "the inbox no longer keeps such old ids",
-            ),
-        };
 
         // An inbox needs no queue beside it, and its reader no privileges on one.
+        let link = async { Link::open(&Arc::new(Queue::new(location, Vec::new()).ok()?)).await.ok() }.await;
+
+        let expiry = if usage.has_positions {
+            Expiry::any("the consumer uses a version guard, which keeps no event ids")
+        } else {
+            // Raising the retention brings no id back.
+            let retained_from = Moment::Ago(usage.retention).micros(jiff::Timestamp::now().as_microsecond());
+            let forgotten_until = horizon(link.as_deref(), consumer).await?.unwrap_or(retained_from);
+            Expiry::until(retained_from.max(forgotten_until), "the inbox no longer keeps such old ids")
+        };
+
         let listed = async {
-            let link = Link::open(&Arc::new(Queue::new(location, Vec::new()).ok()?)).await.ok()?;
+            let link = link?;
             let roster = Box::pin(link.roster()).await.ok().filter(|roster| roster.has_declarations())?;
             Some((link, roster.get(consumer)?.clone()))
         };

@@ -44,26 +44,28 @@ impl Service {
         let receiver = self.blocking(move |settings| Receiver::new(settings, &name)).await?;
         let mut positions = Vec::new();
         for topic in topics {
-            let found = receiver.locate(topic, target).await?;
+            let found = receiver.locate(topic, target, allows_repeats).await?;
             preview.extend(found.preview.iter().map(|line| format!("  topic {topic}: {line}")));
             positions.push((topic.clone(), found.position));
         }
 
-        if !allows_repeats {
-            self.require_same_ids(&consumer, target).await?;
+        let since = match target {
+            Target::Start => Some(0),
+            Target::Time(millis) => Some(millis * 1_000),
+            Target::End => None,
+        };
+        if let Some(since) = since {
+            if !allows_repeats {
+                self.require_same_ids(&consumer, since).await?;
+            }
+            preview.extend(self.repeat_notes(&consumer, since, allows_repeats).await);
         }
 
         let words = format!("{} to {place}", topics.join(", "));
         Ok(SeekPlan { seek: Seek { consumer, broker: section.origin(), positions, words, who, why }, preview })
     }
 
-    async fn require_same_ids(&self, consumer: &str, target: Target) -> Result<(), Failure> {
-        let since = match target {
-            Target::Start => 0,
-            Target::Time(millis) => millis * 1_000,
-            Target::End => return Ok(()),
-        };
-
+    async fn require_same_ids(&self, consumer: &str, since: i64) -> Result<(), Failure> {
         let section = &self.settings.receive[consumer];
         let changed = self.queue(self.settings.queue_of(section))?.ids_changed_at(consumer, &section.policy()).await?;
         let Some(changed) = changed.filter(|changed| *changed > since) else { return Ok(()) };

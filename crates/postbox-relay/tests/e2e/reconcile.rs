@@ -137,7 +137,9 @@ fn an_inbox_on_postgres_or_mysql() {
         .env("POSTBOX__SOURCE__SCHEMA", &schema)
         .ok(&["migrate", "inbox"]);
     let id = ids[0].replace('-', "");
-    mysql.run("root", &format!("INSERT INTO {schema}.inbox VALUES (X'{id}', 'billing', utc_timestamp(), 0)")).unwrap();
+    mysql
+        .run("root", &format!("INSERT INTO {schema}.inbox VALUES (X'{id}', 'billing', utc_timestamp(), 0, NULL)"))
+        .unwrap();
     for (url, schema) in [(&*url, "postbox"), (&mysql.url(&schema), &schema)] {
         let report = reconcile(&outbox.folder, 3, &["--inbox", url, "--inbox-schema", schema, "--consumer", "billing"]);
         assert_eq!(missing(&report), [&ids[1]]);
@@ -198,6 +200,43 @@ fn a_redis_stream() {
         runtime.block_on(server.run(&format!("XRANGE {} - +", stream.topic()))).unwrap();
     run(&format!("XDEL {} {}", stream.topic(), entries[0].0));
     assert_eq!(reconcile(&outbox.folder, 4, &[])["streams"][0]["not_verifiable"], 3);
+}
+
+/// All events are written before the first is sent, so their times cannot tell trimming from deletion.
+#[test]
+fn entries_deleted_from_the_middle_of_a_redis_stream_are_missing() {
+    let runtime = Runtime::new().unwrap();
+    let server = redis::Redis::shared().unwrap();
+    let stream = runtime.block_on(redis::Stream::shared()).unwrap();
+    let key = stream.topic();
+    let run = |command: String| runtime.block_on(server.run::<()>(&command)).unwrap();
+
+    let (outbox, _) = delivered("redis", &format!("topic = '{key}'"), &stream.options(), 0);
+    outbox.sql(&insert("postbox.outbox", &["order.placed"; 100]));
+    drain(&outbox);
+
+    let entries: Vec<(String, ::redis::Value)> = runtime.block_on(server.run(&format!("XRANGE {key} - +"))).unwrap();
+    entries[40..43].iter().for_each(|(id, _)| run(format!("XDEL {key} {id}")));
+    assert_eq!(missing(&reconcile(&outbox.folder, 3, &["--resend", "--yes"])).len(), 3);
+
+    drain(&outbox);
+    assert_eq!(reconcile(&outbox.folder, 0, &[])["streams"][0]["found"], 100);
+
+    run(format!("XTRIM {key} MAXLEN 90"));
+    assert_eq!(reconcile(&outbox.folder, 4, &[])["streams"][0]["not_verifiable"], 10);
+}
+
+#[test]
+fn a_message_deleted_from_the_middle_of_a_limited_nats_stream_is_missing() {
+    let runtime = Runtime::new().unwrap();
+    let config = Config { max_messages: 3, ..Config::default() };
+    let stream = runtime.block_on(Box::pin(nats::Stream::shared(config))).unwrap();
+    let (outbox, ids) = delivered("nats", &format!("topic = '{}'", stream.topic()), &stream.options(), 4);
+    assert!(runtime.block_on(stream.stream.delete_message(3)).unwrap());
+
+    let report = reconcile(&outbox.folder, 3, &[]);
+    assert_eq!(missing(&report), [&ids[2]]);
+    assert_eq!(report["streams"][0]["not_verifiable"], 1);
 }
 
 #[test]

@@ -53,7 +53,11 @@ impl Receiver for KafkaSink {
         let topic = connect(self, subscription)?;
         let subscription = subscription.clone();
 
-        let cursor = blocking(|| Cursor::open(topic, subscription)).await?;
+        let mut cursor = blocking(|| Cursor::open(topic, subscription)).await?;
+        if !cursor.position.last.is_empty() {
+            let policy = self.topic_setting(&cursor.subscription.topic, "cleanup.policy").await;
+            cursor.may_be_compacted = policy.as_deref() != Some("delete");
+        }
         Ok(Box::new(KafkaReader(Some(cursor))))
     }
 
@@ -74,10 +78,20 @@ impl Receiver for KafkaSink {
 
 #[async_trait]
 impl Log for KafkaSink {
-    async fn locate(&self, subscription: &Subscription, target: Target) -> Result<Move, String> {
+    async fn locate(&self, subscription: &Subscription, target: Target, allows_repeats: bool) -> Result<Move, String> {
         let topic = connect(self, subscription)?;
         let stored = positions::parse(subscription).unwrap_or_default();
-        blocking(move || locate(&topic, stored, target)).await
+        blocking(move || locate(&topic, stored, target, allows_repeats)).await
+    }
+
+    async fn retention(&self, subscription: &Subscription) -> Result<Option<Duration>, String> {
+        let topic = &subscription.topic;
+        if self.topic_setting(topic, "cleanup.policy").await.as_deref() == Some("compact") {
+            return Ok(Some(Duration::MAX));
+        }
+
+        let millis = self.topic_setting(topic, "retention.ms").await.and_then(|text| text.parse::<i64>().ok());
+        Ok(millis.map(|millis| u64::try_from(millis).map_or(Duration::MAX, Duration::from_millis)))
     }
 
     async fn recent(&self, subscription: &Subscription, count: usize) -> Result<Vec<Incoming>, String> {
@@ -86,7 +100,7 @@ impl Log for KafkaSink {
     }
 }
 
-fn locate(topic: &Topic, stored: Option<Position>, target: Target) -> Result<Move, Error> {
+fn locate(topic: &Topic, stored: Option<Position>, target: Target, allows_repeats: bool) -> Result<Move, Error> {
     let description = topic.describe()?;
     let partitions = topic.partitions(description.partitions)?;
     let stored = stored.filter(|stored| !stored.is_of_other_topic(description.id.as_deref())).unwrap_or_default();
@@ -98,12 +112,18 @@ fn locate(topic: &Topic, stored: Option<Position>, target: Target) -> Result<Mov
     };
 
     let mut preview = Vec::new();
+    let mut furthest = Offsets::new();
     for partition in partitions {
         let from = stored.next.get(&partition.number).copied().or(partition.committed);
         let to = *next.entry(partition.number).or_insert(partition.stable);
         preview.push(positions::preview(&format!("partition {} continues at offset", partition.number), from, to));
+
+        let read = stored.furthest.get(&partition.number).copied().or(from).unwrap_or(0);
+        furthest.insert(partition.number, if allows_repeats { read.min(to) } else { read });
     }
-    Ok(Move { position: positions::to_text(&Position::at(description.id, next)), preview })
+
+    let position = Position { furthest, ..Position::at(description.id, next) };
+    Ok(Move { position: positions::to_text(&position), preview })
 }
 
 fn recent(topic: &Topic, count: usize) -> Result<Vec<Incoming>, Error> {

@@ -3,7 +3,6 @@
 use super::KafkaSink;
 use super::side_clients::TIMEOUT;
 use crate::search::{Expiry, Search};
-use rdkafka::admin::{AdminOptions, ResourceSpecifier};
 use rdkafka::consumer::{BaseConsumer, Consumer};
 use rdkafka::error::{KafkaError, KafkaResult, RDKafkaErrorCode};
 use rdkafka::message::{BorrowedMessage, Headers, Message};
@@ -40,19 +39,12 @@ impl KafkaSink {
         if search.is_complete() || horizons.is_empty() {
             return Ok(Expiry::default());
         }
-        let policy = self.cleanup_policy(topic).await;
+        let policy = self.topic_setting(topic, "cleanup.policy").await;
         Ok(match policy.as_deref() {
             Some("delete") => Expiry::by_partition(horizons, format!("topic {topic} has deleted its older records")),
             Some(_) => Expiry::any(format!("topic {topic} is compacted")),
             None => Expiry::any(format!("topic {topic} may be compacted, and the user lacks DescribeConfigs on it")),
         })
-    }
-
-    async fn cleanup_policy(&self, topic: &str) -> Option<String> {
-        let (admin, options) = (self.admin().ok()?, AdminOptions::new().request_timeout(Some(TIMEOUT)));
-        let config =
-            admin.client.describe_configs([&ResourceSpecifier::Topic(topic)], &options).await.ok()?.pop()?.ok()?;
-        config.get("cleanup.policy")?.value.clone()
     }
 }
 

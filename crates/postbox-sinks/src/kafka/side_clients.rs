@@ -3,7 +3,7 @@
 use super::KafkaSink;
 use postbox_auth::kafka::Subscription;
 use rdkafka::TopicPartitionList;
-use rdkafka::admin::AdminClient;
+use rdkafka::admin::{AdminClient, AdminOptions, ResourceSpecifier};
 use rdkafka::client::DefaultClientContext;
 use rdkafka::consumer::{BaseConsumer, Consumer};
 use rdkafka::error::{KafkaError, KafkaResult, RDKafkaErrorCode};
@@ -39,6 +39,16 @@ impl KafkaSink {
         let client: Arc<AdminClient<DefaultClientContext>> = Arc::new(self.client_config()?.create()?);
         let subscription = self.cluster.supply_credentials(&client, AdminClient::inner);
         Ok(SideClient { client, subscription })
+    }
+
+    /// `None` if the broker does not tell, as when the user lacks DescribeConfigs.
+    pub(super) async fn topic_setting(&self, topic: &str, name: &str) -> Option<String> {
+        let admin = self.admin().ok()?;
+        let options = AdminOptions::new().request_timeout(Some(TIMEOUT));
+
+        let mut configs = admin.client.describe_configs([&ResourceSpecifier::Topic(topic)], &options).await.ok()?;
+        let config = configs.pop()?.ok()?;
+        config.get(name)?.value.clone()
     }
 
     /// A consumer that never joins its group and never commits, so the group's members do not notice it.

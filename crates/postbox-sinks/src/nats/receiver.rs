@@ -16,6 +16,7 @@ use crate::reloading::Reloading;
 use async_trait::async_trait;
 use durable::{Durable, Info};
 use position::Position;
+use std::time::Duration;
 use stream::{State, Stream};
 use tracked::TrackedReader;
 use untracked::UntrackedReader;
@@ -87,7 +88,7 @@ fn adopt(info: Option<&Info>, state: &State, start: Start) -> Option<Position> {
 
 #[async_trait]
 impl Log for Reloading<Servers> {
-    async fn locate(&self, subscription: &Subscription, target: Target) -> Result<Move, String> {
+    async fn locate(&self, subscription: &Subscription, target: Target, allows_repeats: bool) -> Result<Move, String> {
         let mut durable = Box::pin(self.durable(subscription)).await?;
         if let Some(hint) = durable.stream.obstacle().await? {
             return Err(format!("the receiver cannot keep a position in the stream; hint: {hint}"));
@@ -105,13 +106,25 @@ impl Log for Reloading<Servers> {
                 durable.stream.sequence_before((millis.max(0) as u64).saturating_mul(1_000_000), &state).await?
             }
         };
-        let from = match positions::parse::<Position>(subscription) {
-            Ok(Some(stored)) if stored.belongs_to(&state) => Some(stored.sequence),
-            _ => durable.info().await?.and_then(|info| info.passed()),
+        let stored: Option<Position> = positions::parse(subscription).unwrap_or_default();
+        let stored = stored.filter(|stored| stored.belongs_to(&state));
+        let from = match &stored {
+            Some(stored) => Some(stored.sequence),
+            None => durable.info().await?.and_then(|info| info.passed()),
         };
 
+        let read = stored.as_ref().map(Position::furthest).or(from).unwrap_or(0);
+        let mut position = Position::after(to, &state);
+        position.furthest = Some(if allows_repeats { read.min(to) } else { read });
+
         let preview = vec![positions::preview("continues after message", from, to)];
-        Ok(Move { position: positions::to_text(&Position::after(to, &state)), preview })
+        Ok(Move { position: positions::to_text(&position), preview })
+    }
+
+    async fn retention(&self, subscription: &Subscription) -> Result<Option<Duration>, String> {
+        let stream = Box::pin(self.durable(subscription)).await?.stream;
+        let state = stream.state().await?;
+        Ok(state.is_log.then_some(state.age_max.unwrap_or(Duration::MAX)))
     }
 
     async fn recent(&self, subscription: &Subscription, count: usize) -> Result<Vec<Incoming>, String> {

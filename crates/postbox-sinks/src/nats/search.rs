@@ -29,7 +29,7 @@ pub(super) async fn search(connection: &Connection, subject: &str, search: &mut 
     let first_read_at = Box::pin(read(connection, &name, subject, search)).await.map_err(|error| {
         format!("cannot read the stream {name:?}: {error}; hint: the user must be allowed to create consumers")
     })?;
-    Ok(expiry(&name, &info().await?, first_read_at))
+    Ok(expiry(&name, &info().await?, first_read_at, search))
 }
 
 /// Returns the time of the first message.
@@ -65,7 +65,7 @@ async fn read(
         first_at.get_or_insert((info.published.unix_timestamp_nanos() / 1_000) as i64);
         let header = |name: &str| message.headers.as_ref()?.get(name);
         if let (Some(id), None) = (header("event_id"), header("dead-reason")) {
-            search.saw(id.as_str().as_bytes());
+            search.saw_in_order(id.as_str().as_bytes(), header("replay").is_some());
         }
         if search.is_complete() || info.pending == 0 {
             break;
@@ -76,10 +76,11 @@ async fn read(
 }
 
 /// Without a limit that removes messages, an absent one was lost or deleted.
-fn expiry(name: &str, info: &Value, first_read_at: Option<i64>) -> Expiry {
+fn expiry(name: &str, info: &Value, first_read_at: Option<i64>, search: &Search) -> Expiry {
     let (config, state) = (&info["config"], &info["state"]);
     let is_set = |key: &str| config[key].as_i64() > Some(0);
-    let has_removed = state["first_seq"].as_u64() > Some(1) || state["num_deleted"].as_u64() > Some(0);
+    let has_holes = state["num_deleted"].as_u64() > Some(0);
+    let has_removed = state["first_seq"].as_u64() > Some(1) || has_holes;
     let drops_oldest = is_set("max_age") || config["discard"] == "old" && (is_set("max_msgs") || is_set("max_bytes"));
     let oldest = state["first_ts"].as_str().and_then(|time| time.parse::<jiff::Timestamp>().ok());
     let oldest = oldest.filter(|_| state["messages"] != 0).map(jiff::Timestamp::as_microsecond);
@@ -87,7 +88,8 @@ fn expiry(name: &str, info: &Value, first_read_at: Option<i64>) -> Expiry {
     match () {
         () if has_removed && is_set("max_msgs_per_subject") => Expiry::until(first_read_at.unwrap_or(i64::MAX), reason),
         () if state["first_seq"].as_u64() > Some(1) && drops_oldest => {
-            Expiry::until(oldest.unwrap_or(i64::MAX), reason)
+            let expiry = Expiry::until(oldest.unwrap_or(i64::MAX), reason);
+            if has_holes { expiry.with_holes(search) } else { expiry }
         }
         () => Expiry::default(),
     }

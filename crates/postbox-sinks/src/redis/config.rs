@@ -6,12 +6,13 @@ use crate::connector::{InvalidOption, check_range};
 use crate::secret::SecretUrl;
 use crate::settings::{read_secret, read_url, secret};
 use crate::tls::TlsFiles;
-use crate::units::{show_size, size};
+use crate::units::{duration, show_size, size};
 use redis::{Client, ClientTlsConfig, ConnectionAddr, ConnectionInfo, IntoConnectionInfo, TlsCertificates};
 use secrecy::{ExposeSecret, SecretString};
-use serde::Deserialize;
+use serde::{Deserialize, Deserializer};
 use std::num::NonZeroU64;
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 const URL_HINT: &str = "write redis://user@host:6379/0 or rediss://..., and percent-encode special characters";
 
@@ -30,12 +31,18 @@ pub struct RedisConfig {
     #[serde(default)]
     pub(super) create_streams: bool,
     pub(super) length_max: Option<NonZeroU64>,
+    #[serde(default, deserialize_with = "some_duration")]
+    read_retention: Option<Duration>,
     #[serde(default)]
     wait_aof: bool,
     #[serde(default)]
     wait_aof_replicas: u16,
     #[serde(default = "default_message_bytes_max", deserialize_with = "size")]
     pub(super) message_bytes_max: usize,
+}
+
+fn some_duration<'de, D: Deserializer<'de>>(from: D) -> Result<Option<Duration>, D::Error> {
+    duration(from).map(Some)
 }
 
 fn default_message_bytes_max() -> usize {
@@ -57,7 +64,11 @@ impl RedisConfig {
             let settings = info.redis_settings().clone().set_password(password.expose_secret());
             info = info.set_redis_settings(settings);
         }
-        Ok(Server { client: self.client(info)?, synced: [self.wait_aof.into(), self.wait_aof_replicas.into()] })
+        Ok(Server {
+            client: self.client(info)?,
+            synced: [self.wait_aof.into(), self.wait_aof_replicas.into()],
+            read_retention: self.read_retention,
+        })
     }
 
     fn client(&self, info: ConnectionInfo) -> Result<Client, String> {

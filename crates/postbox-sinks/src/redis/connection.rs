@@ -4,6 +4,7 @@ use crate::link::Endpoint;
 use async_trait::async_trait;
 use redis::aio::MultiplexedConnection;
 use redis::{AsyncConnectionConfig, Client, ErrorKind, Pipeline, Value};
+use std::time::Duration;
 
 /// Long enough for `appendfsync everysec` on a busy disk, and shorter than the timeout for connecting.
 const SYNC_TIMEOUT_MS: u64 = 10_000;
@@ -12,6 +13,7 @@ pub(super) struct Server {
     pub(super) client: Client,
     /// The arguments of `WAITAOF`: how many primaries (0 or 1) and replicas must have synced a write.
     pub(super) synced: [i64; 2],
+    pub(super) read_retention: Option<Duration>,
 }
 
 #[async_trait]

@@ -2,7 +2,7 @@
 
 use super::connection::Server;
 use super::scratch::ScratchStream;
-use super::{RedisConfig, RedisSink, missing_stream, validate_key};
+use super::{RedisConfig, RedisSink, missing_stream, trim, validate_key};
 use crate::connector::{Connector, Destinations, Diagnosis, InvalidOption, RelayContext, SinkOptions};
 use crate::error::BuildError;
 use crate::outcome::{Outcome, failed, invalid_topic, unavailable};
@@ -14,6 +14,9 @@ use async_trait::async_trait;
 use postbox_engine::{SendError, Sink};
 use redis::{Cmd, FromRedisValue};
 use std::collections::BTreeMap;
+
+const UNTRIMMED: &str = "the sink does not trim its Redis streams; hint: unless a receiver does, set \
+    `read_retention = \"7d\"`, which removes only entries that every group has read";
 
 impl SinkOptions for RedisConfig {
     fn validate(&self, _relay: &RelayContext) -> Result<(), InvalidOption> {
@@ -42,7 +45,8 @@ impl SinkOptions for RedisConfig {
 #[async_trait]
 impl Connector for RedisSink {
     fn warning(&self) -> Option<&str> {
-        self.length_max.map(|_| "`length_max` trims entries even if no consumer has read them")
+        self.length_max
+            .map(|_| "`length_max` trims entries even if no consumer has read them; hint: `read_retention` does not")
     }
 
     fn validate_destination(&self, destination: &str) -> Result<(), String> {
@@ -74,6 +78,10 @@ impl Connector for RedisSink {
         results.extend(destinations.unchecked());
         for key in &destinations.fixed {
             results.extend(self.check_stream(key).await.err().map(Diagnosis::failed));
+            results.extend(trim::diagnose(&self.link.endpoint, key).await);
+        }
+        if self.length_max.is_none() && self.link.endpoint.latest().read_retention.is_none() {
+            results.push(Diagnosis::passed(UNTRIMMED));
         }
         match self.query(&["INFO"]).await {
             Ok(Some(info)) => results.extend(diagnose_server(&info)),

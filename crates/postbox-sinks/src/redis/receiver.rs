@@ -4,6 +4,8 @@ mod position;
 mod stream;
 
 use super::connection::Server;
+use super::reply::Id;
+use super::trim::{self, Trimmer};
 use super::{PAYLOAD, validate_key};
 use crate::connector::Diagnosis;
 use crate::positions::{self, FOLLOWER_MARK, GROUP_CHANGED};
@@ -14,10 +16,12 @@ use crate::reloading::Reloading;
 use async_trait::async_trait;
 use position::Position;
 use postbox_engine::Headers;
-use stream::{Entry, Id, State, Stream};
+use std::time::{Duration, UNIX_EPOCH};
+use stream::{Entry, State, Stream};
 
 struct RedisReader {
     stream: Stream,
+    trimmer: Trimmer,
     position: Position,
     opening: Opening,
     /// At the last check.
@@ -61,6 +65,7 @@ impl Receiver for Reloading<Server> {
 
         Ok(Box::new(RedisReader {
             stream,
+            trimmer: Trimmer::new(self),
             position,
             opening,
             followed: state.group.as_ref().map(|group| group.last),
@@ -86,6 +91,7 @@ impl Receiver for Reloading<Server> {
         if !stream.has_scripts {
             results.push(Diagnosis::passed("warning: reading is slower, and not bounded in bytes; hint: allow EVAL"));
         }
+        results.extend(trim::diagnose(self, &subscription.topic).await);
 
         let info = stream.run::<String>(&redis::cmd("INFO")).await.unwrap_or_default();
         Ok([results, super::connector::diagnose_server(&info)].concat())
@@ -94,7 +100,7 @@ impl Receiver for Reloading<Server> {
 
 #[async_trait]
 impl Log for Reloading<Server> {
-    async fn locate(&self, subscription: &Subscription, target: Target) -> Result<Move, String> {
+    async fn locate(&self, subscription: &Subscription, target: Target, allows_repeats: bool) -> Result<Move, String> {
         let mut stream = Stream::connect(self, subscription).await?;
         let state = stream.state().await?;
 
@@ -108,18 +114,29 @@ impl Log for Reloading<Server> {
         };
 
         let mut from = state.group.as_ref().map(|group| group.last);
+        let mut read = from.unwrap_or_default();
         if let Ok(Some(mut stored)) = positions::parse::<Position>(subscription) {
             resume(&mut stored, &mut stream, &state).await?;
             position.generation = stored.generation;
             from = Some(stored.last);
+            read = stored.furthest();
 
             if position.last <= stored.highest && target != Target::End {
                 position = Position { last: position.last, is_moved: true, end_when_moved: state.last, ..stored };
             }
         }
 
+        position.furthest = Some(if allows_repeats { read.min(position.last) } else { read });
+
         let preview = vec![positions::preview("continues after the entry", from, position.last)];
         Ok(Move { position: positions::to_text(&position), preview })
+    }
+
+    /// Redis has no such setting, so this is the age of the oldest entry.
+    async fn retention(&self, subscription: &Subscription) -> Result<Option<Duration>, String> {
+        let state = Stream::connect(self, subscription).await?.state().await?;
+        let now = UNIX_EPOCH.elapsed().unwrap_or_default();
+        Ok(state.first.map(|first| now.saturating_sub(Duration::from_millis(first.0))))
     }
 
     async fn recent(&self, subscription: &Subscription, count: usize) -> Result<Vec<Incoming>, String> {
@@ -147,10 +164,12 @@ impl RedisReader {
         self.stream.subscription.batch_max.min(self.stream.entries_max())
     }
 
-    fn fetched(&self, entry: Entry) -> Fetched {
+    fn fetched(&self, entry: Entry, furthest: Id) -> Fetched {
+        let repeat_of = (entry.id <= furthest).then(|| positions::plausible_time(entry.id.0.saturating_mul(1_000)));
+
         match entry.excessive_bytes() {
             Some(bytes) => Fetched::Gap(positions::oversize_gap(&format!("the entry {}", entry.id), bytes)),
-            None => Fetched::Message(incoming(entry, self.position.generation)),
+            None => Fetched::Message(Incoming { repeat_of, ..incoming(entry, self.position.generation) }),
         }
     }
 
@@ -169,11 +188,14 @@ impl RedisReader {
         let reached = entries.last().map(|entry| entry.id);
         let mut entries = std::collections::BTreeMap::from_iter(entries.into_iter().map(|entry| (entry.id, entry)));
 
+        // An adopted group has passed its unacknowledged entries, but they are no repeats.
+        let furthest = self.position.furthest.unwrap_or_default();
+
         let mut batch = Vec::new();
         for id in behind.iter().take_while(|id| reached.is_none_or(|reached| **id <= reached)) {
             self.unacknowledged.push(id.to_string());
             batch.push(match entries.remove(id) {
-                Some(entry) => self.fetched(entry),
+                Some(entry) => self.fetched(entry, furthest),
                 None => Fetched::Gap(format!("Redis has deleted the unacknowledged entry {id}")),
             });
         }
@@ -228,7 +250,11 @@ impl Reader for RedisReader {
         }
 
         self.state = stream.state().await?;
-        self.follow().await
+        self.follow().await?;
+
+        // Only now does the group protect the entries that this reader needs.
+        self.trimmer.add([self.stream.subscription.topic.as_str()]);
+        Ok(())
     }
 
     fn position(&self) -> Option<String> {
@@ -249,6 +275,7 @@ impl Reader for RedisReader {
         let (state, entries) = self.stream.read(&from, count, is_routine).await?;
         self.is_at_end = entries.len() < count && entries.iter().map(Entry::bytes).sum::<usize>() < BATCH_BYTES;
 
+        let furthest = self.position.furthest();
         let mut gap = None;
         if let Some(state) = state {
             self.require_undisturbed(&state)?;
@@ -257,7 +284,7 @@ impl Reader for RedisReader {
         } else {
             self.position.advance(&entries);
         }
-        Ok(gap.into_iter().chain(entries.into_iter().map(|entry| self.fetched(entry))).collect())
+        Ok(gap.into_iter().chain(entries.into_iter().map(|entry| self.fetched(entry, furthest))).collect())
     }
 
     async fn acknowledge(&mut self) -> Result<(), String> {

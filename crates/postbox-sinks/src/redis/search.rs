@@ -1,9 +1,8 @@
 //! Reads a stream for `postbox reconcile`, with `XRANGE`, which no consumer group notices.
 
 use super::RedisSink;
+use super::reply::{Id, Info, field};
 use crate::search::{Expiry, Search};
-use redis::{FromRedisValue, Value};
-use std::collections::HashMap;
 
 /// Each entry arrives with its payload, so a read aims at this many bytes, and starts small.
 const BYTES: usize = 4 << 20;
@@ -19,14 +18,15 @@ impl RedisSink {
         if self.run::<u64>(redis::cmd("EXISTS").arg(key)).await.map_err(failed)? == 0 {
             return Ok(Expiry::default());
         }
-        let end = text(&self.stream_info(key).await.map_err(failed)?, "last-generated-id").unwrap_or("+".into());
+        let end: String =
+            field(&self.stream_info(key).await.map_err(failed)?, "last-generated-id").unwrap_or("+".into());
         while !search.is_complete() {
             let range = redis::cmd("XRANGE").arg(key).arg(&start).arg(&end).arg("COUNT").arg(count).clone();
             let entries: Vec<Entry> = self.run(&range).await.map_err(failed)?;
             for (_, fields) in &entries {
                 let field = |name: &str| fields.chunks_exact(2).find(|pair| pair[0] == name.as_bytes());
                 if let (Some(id), None) = (field("event_id"), field("dead-reason")) {
-                    search.saw(&id[1]);
+                    search.saw_in_order(&id[1], field("replay").is_some());
                 }
             }
             let Some((last, _)) = entries.last() else { break };
@@ -34,31 +34,29 @@ impl RedisSink {
             (start, count) =
                 (format!("({last}"), (BYTES * entries.len() / bytes.max(1)).clamp(1, ENTRIES_MAX.min(8 * count)));
         }
-        Ok(Self::expiry(key, &self.stream_info(key).await.map_err(failed)?))
+        Ok(Self::expiry(key, &self.stream_info(key).await.map_err(failed)?, search))
     }
 
-    async fn stream_info(&self, key: &str) -> Result<HashMap<String, Value>, String> {
+    async fn stream_info(&self, key: &str) -> Result<Info, String> {
         self.run(redis::cmd("XINFO").arg("STREAM").arg(key)).await
     }
 
     /// Trimming is by design, and `XDEL` is not. Redis counts only their sum, and Redis 6 not even that.
-    fn expiry(key: &str, info: &HashMap<String, Value>) -> Expiry {
-        let number = |name| text(info, name).and_then(|text| text.parse::<u64>().ok());
+    fn expiry(key: &str, info: &Info, search: &Search) -> Expiry {
+        let number = |name| field::<u64>(info, name);
         let removed = number("entries-added").zip(number("length")).map(|(added, length)| added.saturating_sub(length));
-        let has_deleted = text(info, "max-deleted-entry-id").is_some_and(|id| id != "0-0");
+        let deleted = field::<String>(info, "max-deleted-entry-id").and_then(|id| Id::parse(&id)).unwrap_or_default();
+        let has_deleted = deleted != Id::default();
         if removed == Some(has_deleted.into()) {
             return Expiry::default();
         }
-        let first = info.get("first-entry").and_then(|entry| Entry::from_redis_value_ref(entry).ok());
-        let millis = first.and_then(|(id, _)| id.split('-').next()?.parse::<i64>().ok());
-        let horizon = millis.map_or(i64::MAX, |millis| millis.saturating_mul(1_000).saturating_add(999));
-        Expiry::until(
-            horizon,
-            format!("the stream {key:?} {} trimmed", if has_deleted { "may have been" } else { "was" }),
-        )
-    }
-}
 
-fn text(info: &HashMap<String, Value>, name: &str) -> Option<String> {
-    String::from_redis_value_ref(info.get(name)?).ok()
+        let first = field::<Entry>(info, "first-entry").and_then(|(id, _)| Id::parse(&id));
+        let millis = first.and_then(|first| i64::try_from(first.0).ok());
+        let horizon = millis.map_or(i64::MAX, |millis| millis.saturating_mul(1_000).saturating_add(999));
+        let verb = if has_deleted { "may have been" } else { "was" };
+
+        let expiry = Expiry::until(horizon, format!("the stream {key:?} {verb} trimmed"));
+        if first.is_some_and(|first| first < deleted) { expiry.with_holes(search) } else { expiry }
+    }
 }

@@ -1,6 +1,6 @@
 //! Reads all partitions of a topic from a position, and lets the group follow. Every call blocks.
 
-use super::position::{Offsets, Position};
+use super::position::{Offsets, Partition, Position, Record};
 use super::topic::{Topic, offsets};
 use super::{Error, incoming};
 use crate::positions::{self, GROUP_CHANGED};
@@ -9,17 +9,23 @@ use rdkafka::Offset;
 use rdkafka::consumer::{CommitMode, Consumer};
 use rdkafka::error::{KafkaError, RDKafkaErrorCode};
 use rdkafka::message::Message;
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 const WAIT: Duration = Duration::from_secs(1);
-/// How much of a log is read again after it was cut back. The inbox may have forgotten older events.
+/// A log that was cut back is read again from this long before the newest record that was read.
 const REREAD_MILLIS: i64 = 86_400_000;
+const DIVERGED: &str =
+    "a partition no longer has the last record that was read; hint: the receiver goes back by itself";
 
 pub(super) struct Cursor {
     topic: Topic,
-    subscription: Subscription,
+    pub(super) subscription: Subscription,
     pub(super) position: Position,
     pub(super) opening: Opening,
+    pub(super) may_be_compacted: bool,
+    /// The earlier readers' last records, by partition, until this reader reaches them.
+    unverified: BTreeMap<i32, Record>,
     /// What this reader has last committed.
     committed: Offsets,
     /// The next poll fails with this, so that the records before it are stored first.
@@ -35,22 +41,37 @@ impl Cursor {
         let is_unrecorded = stored.is_none() && topic.is_follower(description.partitions)?;
 
         let mut position = stored.unwrap_or_else(|| Position::adopt(&partitions, subscription.start));
-        if position.topic_id.is_some() && partitions.iter().any(|partition| position.is_beyond(partition)) {
-            let since = jiff::Timestamp::now().as_millisecond() - REREAD_MILLIS;
-            position.limit_rereading(&partitions, &topic.offsets_at(partitions.len(), since)?);
-        }
+        limit_rereading(&topic, &mut position, &partitions)?;
 
         let mut opening = position.resume(description.id, &partitions);
         opening.gaps.extend(is_unrecorded.then(|| positions::unrecorded_gap(&subscription)));
 
-        Ok(Cursor { topic, subscription, position, opening, committed: Offsets::new(), error: None })
+        Ok(Cursor {
+            topic,
+            subscription,
+            unverified: position.last.clone(),
+            position,
+            opening,
+            may_be_compacted: true,
+            committed: Offsets::new(),
+            error: None,
+        })
     }
 
     pub(super) fn start(&mut self) -> Result<(), Error> {
         self.commit()?;
         self.position.is_moved = false;
 
-        Ok(self.topic.consumer().incremental_assign(&self.topic.list(&self.position.next)?)?)
+        Ok(self.topic.consumer().incremental_assign(&self.topic.list(&self.fetch_offsets())?)?)
+    }
+
+    /// Where the client reads next. That is before the position until a partition's last record is verified.
+    fn fetch_offsets(&self) -> Offsets {
+        let mut offsets = self.position.next.clone();
+        for (partition, last) in &self.unverified {
+            offsets.entry(*partition).and_modify(|next| *next = last.offset.min(*next));
+        }
+        offsets
     }
 
     pub(super) fn commit(&mut self) -> Result<(), Error> {
@@ -89,15 +110,35 @@ impl Cursor {
                 Some(Err(error)) if error.rdkafka_error_code().is_some_and(is_disconnect) => break,
                 Some(record) => record?,
             };
-            self.position.next.insert(record.partition(), record.offset() + 1);
 
+            let partition = record.partition();
+            let time = record.timestamp().to_millis().unwrap_or(0);
+            let key = record.key().unwrap_or_default();
+            let found = Record::new(record.offset(), time, key, record.payload().unwrap_or_default());
+
+            if let Some(last) = self.unverified.get(&partition).copied().filter(|last| last.offset <= found.offset) {
+                if last.is_contradicted_by(found, self.may_be_compacted) {
+                    self.position.diverged.insert(partition);
+                    self.error = Some(Error(DIVERGED.into()));
+                    return Ok(());
+                }
+
+                self.unverified.remove(&partition);
+                if found.offset == last.offset && found.offset < self.position.next[&partition] {
+                    continue;
+                }
+            }
+
+            let is_repeat = self.position.pass(partition, found);
             if record.payload_len() > self.subscription.message_bytes_max {
-                let name = format!("the record at offset {} of partition {}", record.offset(), record.partition());
+                self.position.last.remove(&partition); // the next reader must not fetch this record again
+                let name = format!("the record at offset {} of partition {partition}", record.offset());
                 batch.push(Fetched::Gap(positions::oversize_gap(&name, record.payload_len())));
                 continue;
             }
 
-            let message = incoming(&record);
+            let mut message = incoming(&record);
+            message.repeat_of = is_repeat.then(|| positions::plausible_time(time.saturating_mul(1_000)));
             bytes += message.bytes();
             batch.push(Fetched::Message(message));
         }
@@ -118,11 +159,11 @@ impl Cursor {
         Ok(description.partitions)
     }
 
-    /// The next reader notices what retention has deleted. It cannot notice a log that was cut and has grown again.
+    /// The next reader notices what retention has deleted. It may miss a log that was cut and has grown again.
     fn truncation(&self, error: &KafkaError) -> Option<Fetched> {
         error.rdkafka_error_code().filter(|code| *code == RDKafkaErrorCode::AutoOffsetReset)?;
 
-        let next = &self.position.next;
+        let next = self.fetch_offsets();
         let firsts = self.topic.bounds(next.len(), Offset::Beginning).unwrap_or_default();
         let is_retention = firsts.iter().any(|(partition, first)| next[partition] < *first);
 
@@ -164,6 +205,21 @@ impl Cursor {
         let ends = self.topic.bounds(self.position.next.len(), Offset::End)?;
         Ok(ends.iter().map(|(partition, end)| (end - self.position.next[partition]).max(0) as u64).sum())
     }
+}
+
+/// Finds out by the records' times how far to go back in each partition that was cut.
+fn limit_rereading(topic: &Topic, position: &mut Position, partitions: &[Partition]) -> Result<(), Error> {
+    let now = jiff::Timestamp::now().as_millisecond();
+
+    for partition in partitions {
+        if position.is_cut(partition) {
+            let newest = position.last.get(&partition.number).map_or(now, |last| last.time.clamp(0, now));
+            let recent = topic.offset_at(partition.number, newest - REREAD_MILLIS)?;
+            let first_new = topic.offset_at(partition.number, newest + 1)?;
+            position.limit_rereading(partition, recent, first_new);
+        }
+    }
+    Ok(())
 }
 
 fn is_disconnect(code: RDKafkaErrorCode) -> bool {

@@ -2,7 +2,8 @@
 
 use crate::receive::{Opening, Start};
 use serde::{Deserialize, Serialize};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
+use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 /// By partition.
 pub(super) type Offsets = BTreeMap<i32, i64>;
@@ -16,6 +17,37 @@ pub(super) struct Position {
     pub(super) begun: Offsets,
     /// The group has not followed yet, so its offsets mean nothing.
     pub(super) is_moved: bool,
+    /// A record before these offsets is a repeat. `next` stands in for a missing one.
+    #[serde(default)]
+    pub(super) furthest: Offsets,
+    /// By partition. A log that loses its end gives the offsets again, so each reader looks for this record.
+    #[serde(default)]
+    pub(super) last: BTreeMap<i32, Record>,
+    /// The partitions in which a reader did not find that record. The next reader goes back in them.
+    #[serde(default)]
+    pub(super) diverged: BTreeSet<i32>,
+}
+
+/// The identity of a record.
+#[derive(Clone, Copy, Debug, Deserialize, Serialize)]
+pub(super) struct Record {
+    pub(super) offset: i64,
+    pub(super) digest: u64,
+    /// In milliseconds since 1970. A position has the latest time of all records up to this one.
+    pub(super) time: i64,
+}
+
+impl Record {
+    /// Positions store the digest, so this rule must never change.
+    pub(super) fn new(offset: i64, time: i64, key: &[u8], value: &[u8]) -> Record {
+        let seed = xxh3_64_with_seed(key, time as u64);
+        Record { offset, digest: xxh3_64_with_seed(value, seed), time }
+    }
+
+    /// `found` is the log's first record at or after this one's offset.
+    pub(super) fn is_contradicted_by(&self, found: Record, may_be_compacted: bool) -> bool {
+        if found.offset == self.offset { found.digest != self.digest } else { !may_be_compacted }
+    }
 }
 
 /// A partition in the broker.
@@ -30,7 +62,7 @@ pub(super) struct Partition {
 
 impl Position {
     pub(super) fn at(topic_id: Option<String>, next: Offsets) -> Position {
-        Position { topic_id, begun: next.clone(), next, is_moved: true }
+        Position { topic_id, begun: next.clone(), next, is_moved: true, ..Position::default() }
     }
 
     /// The position of a consumer that has stored none.
@@ -48,19 +80,44 @@ impl Position {
         self.topic_id.as_deref().zip(topic_id).is_some_and(|(stored, found)| stored != found)
     }
 
-    pub(super) fn is_beyond(&self, partition: &Partition) -> bool {
-        self.next.get(&partition.number).is_some_and(|next| *next > partition.end)
+    /// Whether the partition has lost records that were read.
+    pub(super) fn is_cut(&self, partition: &Partition) -> bool {
+        let Partition { number, end, .. } = partition;
+
+        self.diverged.contains(number)
+            || self.next.get(number).is_some_and(|next| next > end)
+            || self.last.get(number).is_some_and(|last| last.offset >= *end)
     }
 
-    /// A log that was cut back at an unknown offset is read again from `recent`, or else from its end.
-    pub(super) fn limit_rereading(&mut self, partitions: &[Partition], recent: &Offsets) {
-        for partition in partitions {
-            if self.is_beyond(partition) {
-                let limit = recent.get(&partition.number).copied().unwrap_or(partition.stable);
-                let begun = self.begun.entry(partition.number).or_default();
-                *begun = limit.max(*begun).min(partition.end);
-            }
+    /// A log that was cut back at an unknown offset is read again from `recent`, or else from its end. `first_new` is
+    /// the first record that is newer than all that were read.
+    pub(super) fn limit_rereading(&mut self, partition: &Partition, recent: Option<i64>, first_new: Option<i64>) {
+        let number = partition.number;
+        let kept_max = self.last.get(&number).map_or(partition.end, |last| last.offset.min(partition.end));
+
+        let furthest = self.furthest.entry(number).or_insert(kept_max);
+        *furthest = first_new.unwrap_or(kept_max).min(kept_max).min(*furthest);
+
+        // Without topic ids, this could be a new topic.
+        if self.topic_id.is_some() {
+            let begun = self.begun.entry(number).or_default();
+            *begun = recent.unwrap_or(partition.stable).max(*begun).min(kept_max);
         }
+    }
+
+    /// Returns whether the record is a repeat.
+    pub(super) fn pass(&mut self, partition: i32, record: Record) -> bool {
+        self.next.insert(partition, record.offset + 1);
+
+        let last = self.last.entry(partition).or_insert(record);
+        if record.offset > last.offset {
+            *last = Record { time: record.time.max(last.time), ..record };
+        }
+
+        let furthest = self.furthest.entry(partition).or_default();
+        let is_repeat = record.offset < *furthest;
+        *furthest = (record.offset + 1).max(*furthest);
+        is_repeat
     }
 
     pub(super) fn resume(&mut self, topic_id: Option<String>, partitions: &[Partition]) -> Opening {
@@ -85,14 +142,23 @@ impl Position {
         let stored = self.next.get(&number).copied().unwrap_or(0);
         let begun = self.begun.get(&number).copied().filter(|begun| *begun <= end).unwrap_or(0);
         let committed = partition.committed.filter(|_| !self.is_moved).unwrap_or(stored);
+        let is_cut = self.is_cut(partition);
 
         if stored < first {
             opening.gaps.push(format!("partition {number}: Kafka has deleted the offsets {stored} to {}", first - 1));
         } else if stored > end {
             opening.gaps.push(format!("partition {number}: the log ends at offset {end}, but {stored} had been read"));
+        } else if is_cut {
+            opening.gaps.push(format!("partition {number}: the log was cut back, and has lost records that were read"));
         }
 
-        let next = if stored > end { begun } else { stored.min(committed) }.max(first);
+        self.furthest.entry(number).or_insert(stored);
+        self.diverged.remove(&number);
+        if is_cut || self.last.get(&number).is_some_and(|last| last.offset < first) {
+            self.last.remove(&number);
+        }
+
+        let next = stored.min(if is_cut { begun } else { committed }).max(first);
         opening.is_group_ahead |= committed > stored;
         self.next.insert(number, next);
         self.begun.insert(number, begun.min(next));
@@ -133,8 +199,31 @@ mod tests {
         assert_eq!(resume(stored(21), None), (12, 1, false), "what was skipped at first stays skipped");
 
         let mut limited = stored(21);
-        limited.limit_rereading(&log(None), &[(0, 14)].into());
+        limited.limit_rereading(&log(None)[0], Some(14), None);
         assert_eq!(resume(limited, None), (14, 1, false));
+    }
+
+    #[test]
+    fn a_position_of_release_0_4_knows_its_repeats() {
+        let mut position = stored(14);
+        position.resume(Some("a".into()), &log(Some(0)));
+
+        assert_eq!([13, 14].map(|offset| position.pass(0, Record::new(offset, 0, b"", b""))), [true, false]);
+    }
+
+    #[test]
+    fn only_compaction_excuses_a_missing_record() {
+        let last = Record::new(5, 1, b"a", b"b");
+        let later = Record { offset: 6, ..last };
+
+        assert!(!last.is_contradicted_by(last, false));
+        assert!(last.is_contradicted_by(Record::new(5, 2, b"a", b"b"), true));
+        assert_eq!([false, true].map(|is_compacted| last.is_contradicted_by(later, is_compacted)), [true, false]);
+    }
+
+    #[test]
+    fn digests_never_change() {
+        assert_eq!(Record::new(0, 0, b"a", b"b").digest, 16_769_568_593_148_757_260);
     }
 
     #[test]

@@ -95,6 +95,12 @@ impl Topic {
         offsets(&self.consumer().offsets_for_times(self.list_all(partitions, Offset::Offset(millis.max(0)))?, TIMEOUT)?)
     }
 
+    /// The partition's first record at or after this time.
+    pub(super) fn offset_at(&self, partition: i32, millis: i64) -> KafkaResult<Option<i64>> {
+        let time = self.list(&Offsets::from([(partition, millis.max(0))]))?;
+        Ok(offsets(&self.observer.client.offsets_for_times(time, TIMEOUT)?)?.remove(&partition))
+    }
+
     /// The first or the last offset of each partition.
     pub(super) fn bounds(&self, partitions: usize, end: Offset) -> KafkaResult<Offsets> {
         self.bounds_for(&self.observer.client, partitions, end)

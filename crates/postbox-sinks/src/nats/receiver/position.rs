@@ -17,6 +17,8 @@ pub(super) struct Position {
     pub(super) begun: u64,
     /// The durable consumer has not followed yet, so its position means nothing.
     pub(super) is_moved: bool,
+    /// A message up to this number is a repeat. Without it, `sequence` stands in.
+    pub(super) furthest: Option<u64>,
 }
 
 impl Position {
@@ -28,7 +30,12 @@ impl Position {
             checked: sequence,
             begun: sequence,
             is_moved: true,
+            furthest: None,
         }
+    }
+
+    pub(super) fn furthest(&self) -> u64 {
+        self.furthest.unwrap_or(self.sequence)
     }
 
     /// Some servers change a stream's time of creation in a restart or a restore, but its messages keep theirs.
@@ -52,7 +59,11 @@ impl Position {
     /// Goes back to the last message that is left of those that were read, and returns the gap.
     pub(super) fn cut_back(&mut self, last_kept: u64, state: &State) -> String {
         let gap = format!("the stream has lost its end, which had been read up to message {}", self.sequence);
-        *self = Position { begun: self.begun.min(last_kept), ..Position::after(last_kept, state) };
+        *self = Position {
+            begun: self.begun.min(last_kept),
+            furthest: Some(self.furthest().min(last_kept)),
+            ..Position::after(last_kept, state)
+        };
         gap
     }
 
@@ -72,6 +83,7 @@ impl Position {
     }
 
     pub(super) fn pass(&mut self, stored: &Stored) {
+        self.furthest = Some(self.furthest().max(stored.sequence));
         self.sequence = self.sequence.max(stored.sequence);
         self.time = self.time.max(stored.time);
         self.checked = self.checked.max(stored.sequence);

@@ -6,6 +6,7 @@ use crate::receive::Incoming;
 use base64::prelude::{BASE64_STANDARD, Engine};
 use postbox_engine::{Headers, SendErrorKind};
 use serde_json::{Value, json};
+use std::time::Duration;
 
 const PERMISSIONS_HINT: &str = "allow the user to publish to $JS.API.STREAM.INFO.* and $JS.API.STREAM.MSG.GET.*";
 /// By default, a server drops a client that it owes more.
@@ -31,6 +32,7 @@ pub(super) struct State {
     pub(super) last_time: u64,
     /// Whether messages stay after their acknowledgement.
     pub(super) is_log: bool,
+    pub(super) age_max: Option<Duration>,
     /// Whether every message matches the subject.
     pub(super) is_read_whole: bool,
     /// Whether a message can replace earlier ones.
@@ -123,6 +125,7 @@ impl Stream {
             last_time: nanos(&state["last_ts"]).unwrap_or(0),
             keeps_only_latest: config["max_msgs_per_subject"] == 1,
             is_log: config["retention"] == "limits",
+            age_max: config["max_age"].as_u64().filter(|nanos| *nanos > 0).map(Duration::from_nanos),
             is_read_whole: subjects.all(|subject| covers(&self.subject, subject)) && !has_other_input,
             is_compacted: config["max_msgs_per_subject"].as_i64() > Some(0) || config["allow_rollup_hdrs"] == true,
         })

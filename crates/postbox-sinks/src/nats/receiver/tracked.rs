@@ -167,7 +167,10 @@ impl Reader for TrackedReader {
 
         let mut gaps = Vec::new();
         let mut batch = Vec::with_capacity(messages.len());
-        for stored in messages {
+        for mut stored in messages {
+            let is_repeat = stored.sequence <= self.position.furthest();
+            stored.message.repeat_of = is_repeat.then(|| positions::plausible_time(stored.time / 1_000));
+
             gaps.extend(self.position.skip(stored.sequence.saturating_sub(1), &self.state));
             self.position.pass(&stored);
             batch.push(Fetched::Message(stored.message));

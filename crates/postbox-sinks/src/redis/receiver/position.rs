@@ -3,8 +3,9 @@
 //! Ids are not consecutive, but Redis counts the entries that it has added. Each of them is behind the position, still ahead,
 //! or lost. The number ahead is known at the stream's end, and when trimming has passed the position.
 
-use super::stream::{Entry, Id, State};
+use super::stream::{Entry, State};
 use crate::receive::{Opening, Start};
+use crate::redis::reply::Id;
 use serde::{Deserialize, Serialize};
 
 #[derive(Clone, Debug, Default, Deserialize, Serialize)]
@@ -26,6 +27,8 @@ pub(super) struct Position {
     /// The stream's last id at the time of that move.
     #[serde(default)]
     pub(super) end_when_moved: Id,
+    /// An entry up to this id is a repeat. Without it, `highest` stands in.
+    pub(super) furthest: Option<Id>,
 }
 
 impl Position {
@@ -58,6 +61,10 @@ impl Position {
             None if start == Start::Now => Position::at_end(state),
             None => Position::at_start(state),
         }
+    }
+
+    pub(super) fn furthest(&self) -> Id {
+        self.furthest.unwrap_or(self.highest)
     }
 
     /// The name of a member of the group, which marks the stream as the one that this position belongs to.
@@ -106,7 +113,9 @@ impl Position {
         } else if is_contradicted {
             opening.gaps.push(format!("Redis has lost the end of the stream, which had been read up to {highest}"));
             let last = self.last.min(followed).min(state.last);
-            *self = Position { generation: self.generation, ..Position::after(last, None, state) };
+            let are_ids_reused = digest.is_some() && digest != self.digest;
+            let furthest = Some(self.furthest().min(if are_ids_reused { last } else { state.last }));
+            *self = Position { generation: self.generation, furthest, ..Position::after(last, None, state) };
         } else {
             opening.is_group_ahead = followed > highest;
             self.last = self.last.min(followed);
@@ -140,6 +149,7 @@ impl Position {
         let highest = self.highest;
         self.counted += entries.iter().filter(|entry| entry.id > highest).count() as u64;
         if let Some(entry) = entries.last() {
+            self.furthest = Some(self.furthest().max(entry.id));
             self.last = entry.id;
             if entry.id >= highest {
                 self.highest = entry.id;

@@ -3,11 +3,10 @@
 use crate::link::Endpoint;
 use crate::receive::{BATCH_BYTES, Subscription};
 use crate::redis::connection::Server;
+use crate::redis::reply::{Id, Info, UNEXPECTED, field};
 use crate::reloading::Reloading;
 use redis::aio::MultiplexedConnection;
 use redis::{Cmd, FromRedisValue, RedisError, Value};
-use serde::{Deserialize, Serialize};
-use std::collections::HashMap;
 
 const SCRIPT: &str = include_str!("read.lua");
 const WAIT_MS: u64 = 1_000;
@@ -17,13 +16,6 @@ const ENTRIES_MAX: usize = 2_000;
 const UNMEASURED_ENTRIES: usize = 100;
 /// The client keeps a buffer of the size of its largest reply, so a larger one ends the connection.
 const BUFFER_BYTES_MAX: usize = 24 << 20;
-const UNEXPECTED: &str = "Redis sent an unexpected reply; hint: use Redis 6.2 or later";
-
-type Info = HashMap<String, Value>;
-
-/// Milliseconds, and a number within them.
-#[derive(Clone, Copy, Debug, Default, Deserialize, Eq, Ord, PartialEq, PartialOrd, Serialize)]
-pub(super) struct Id(pub(super) u64, pub(super) u64);
 
 pub(super) struct Entry {
     pub(super) id: Id,
@@ -184,19 +176,6 @@ impl Stream {
     }
 }
 
-impl Id {
-    fn parse(text: &str) -> Option<Id> {
-        let (millis, number) = text.split_once('-')?;
-        Some(Id(millis.parse().ok()?, number.parse().ok()?))
-    }
-}
-
-impl std::fmt::Display for Id {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(f, "{}-{}", self.0, self.1)
-    }
-}
-
 impl State {
     pub(super) fn has_member(&self, name: &str) -> bool {
         self.group.as_ref().is_some_and(|group| group.members.iter().any(|member| member == name))
@@ -218,10 +197,6 @@ impl Entry {
         let [size] = &self.fields[..] else { return None };
         std::str::from_utf8(size).ok()?.parse().ok()
     }
-}
-
-fn field<T: FromRedisValue>(info: &Info, name: &str) -> Option<T> {
-    T::from_redis_value_ref(info.get(name).filter(|value| **value != Value::Nil)?).ok()
 }
 
 fn parse_state(mut info: Info, group: &str) -> Option<State> {

@@ -5,9 +5,11 @@ mod clients;
 mod foreign;
 mod load;
 mod positions;
+mod repeats;
 mod seeded;
 mod sizes;
 mod suite;
+mod trimming;
 
 use super::{Server, Shop};
 use crate::harness::until;

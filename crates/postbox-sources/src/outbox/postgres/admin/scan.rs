@@ -43,7 +43,8 @@ fn list_events_sql(states: &str) -> String {
     format!(
         "SELECT state, uuid_send(event_id), aggregate_type, aggregate_id, event_type, destination,
            (extract(epoch FROM greatest(least(created_at, now()), 'epoch')) * 1000000)::bigint, id
-         FROM ({states}) e"
+         FROM ({states}) e
+         ORDER BY id"
     )
 }
 

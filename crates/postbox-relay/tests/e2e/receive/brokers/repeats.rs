@@ -1,0 +1,173 @@
+//! A consumer goes back further than its inbox remembers.
+
+use super::{Scene, Server, foreign, numbered, on_brokers};
+use crate::kafka::topic_name;
+use postbox_testkit::services::Kafka;
+use serde_json::json;
+
+on_brokers!(a_rewound_group_repeats_nothing: kafka nats redis);
+on_brokers!(a_seek_repeats_only_with_consent: kafka nats redis);
+on_brokers!(a_first_reading_is_applied_however_old: kafka nats redis);
+
+impl Scene {
+    /// As if every message so far were older than the inbox's retention.
+    fn forget(&self) {
+        let now = if self.shop.server == Server::Postgres { "now()" } else { "utc_timestamp(6)" };
+        self.shop.sql(&format!(
+            "DELETE FROM postbox.inbox;
+             DELETE FROM postbox.inbox_horizon;
+             INSERT INTO postbox.inbox_horizon (consumer, forgotten_until) VALUES ('billing', {now})"
+        ));
+    }
+
+    fn seek(&self, to: &str, flags: &[&str]) -> String {
+        self.shop.folder.ok(&[&["seek", "billing", "--yes", "--to", to], flags].concat()).stderr
+    }
+}
+
+fn a_rewound_group_repeats_nothing(sink: &'static str) {
+    sets_aside(&Scene::new(sink, "batch_max = 1"));
+}
+
+#[test]
+fn a_rewound_group_repeats_nothing_on_mysql() {
+    sets_aside(&Scene::on(Server::MySql, "redis", ""));
+}
+
+fn sets_aside(scene: &Scene) {
+    scene.write("a1 a2");
+    scene.receives("a1 a2");
+    scene.write("a3");
+    scene.forget();
+
+    scene.place_group(false);
+    scene.receives("a3");
+    assert_eq!(scene.shop.states(), "a1:discarded a2:discarded");
+
+    scene.shop.events("retry", &["--state", "discarded", "--error", "may have been applied"]);
+    assert_eq!(scene.shop.apply(2), "a1 a2");
+}
+
+fn a_seek_repeats_only_with_consent(sink: &'static str) {
+    let scene = Scene::new(sink, "");
+    scene.write("a1 a2");
+    scene.receives("a1 a2");
+
+    scene.forget();
+    scene.seek("start", &["--allow-repeats"]);
+    scene.receives("a1 a2");
+
+    // The consent was for one reading, and a second move still knows how far the consumer had read.
+    scene.write("a3");
+    scene.forget();
+    for to in ["1h", "start"] {
+        let preview = scene.seek(to, &[]);
+        assert!(preview.contains("--allow-repeats"), "{preview}");
+    }
+    scene.receives("a3");
+    assert_eq!(scene.shop.states(), "a1:discarded a2:discarded");
+}
+
+fn a_first_reading_is_applied_however_old(sink: &'static str) {
+    let scene = Scene::new(sink, "");
+    scene.write("a1");
+    scene.forget();
+    scene.seek("end", &[]);
+    scene.seek("start", &[]);
+    scene.receives("a1");
+
+    scene.recreate();
+    scene.write("a2 a3");
+    scene.forget();
+    scene.receives("a2 a3");
+}
+
+/// The position is what ten more records leave behind that the partition has lost.
+#[test]
+fn a_kafka_partition_that_was_cut_and_has_grown_gives_its_new_records() {
+    let scene = Scene::new("kafka", "");
+    scene.write("a1");
+    scene.receives("a1");
+
+    let stored = scene.shop.sql("SELECT position FROM postbox.queue_topic");
+    let mut position: serde_json::Value = stored[0][0].parse().unwrap();
+    position["next"]["0"] = 11.into();
+    position["furthest"]["0"] = 11.into();
+    position["last"]["0"]["offset"] = 10.into();
+    scene.shop.sql(&format!("UPDATE postbox.queue_topic SET position = '{position}'"));
+    assert!(scene.delete_group());
+
+    scene.write(&numbered(12..=36));
+    scene.forget();
+    scene.receives(&numbered(12..=36));
+    assert_eq!(scene.gaps().len(), 1, "{:?}", scene.gaps());
+}
+
+#[test]
+fn full_tier_kafka_loses_the_end_of_a_segment_while_the_receiver_is_stopped() {
+    let mut broker = Kafka::start().unwrap();
+    let address = broker.bootstrap();
+    let mut scene = Scene::new("kafka", "");
+    broker.create_topic(&scene.topic, 1, &[]).unwrap();
+    scene.options = format!("brokers = '{address}'");
+    scene.configure(&scene.topic, "");
+
+    let deliver = |names: String| {
+        let producer = scene.kafka_producer("bootstrap.servers", &address);
+        scene.produce_with(&producer, &Vec::from_iter(names.split(' ').map(foreign)));
+        scene.receives(&names);
+    };
+
+    deliver(numbered(1..=20));
+    let path = broker.folder().join(format!("node/data/{}-0/{:020}.log", scene.topic, 0));
+    let segment = std::fs::read(&path).unwrap();
+    deliver(numbered(21..=30));
+
+    broker.crash().unwrap();
+    std::fs::write(&path, segment).unwrap();
+    broker.restart().unwrap();
+
+    deliver(numbered(31..=55));
+    assert_eq!(scene.gaps().len(), 1, "{:?}", scene.gaps());
+}
+
+#[test]
+fn reconcile_cannot_verify_what_the_inbox_has_forgotten() {
+    let scene = Scene::new("redis", "");
+    scene.send("a1");
+    scene.receives("a1");
+    scene.forget();
+
+    let run = scene.shop.folder.run(&["reconcile", "--since", "1h", "--consumer", "billing"]);
+    assert_eq!(run.code, Some(4), "{run:?}");
+}
+
+on_brokers!(check_compares_a_topic_with_the_inbox: kafka nats redis);
+
+fn check_compares_a_topic_with_the_inbox(sink: &'static str) {
+    const MILLIS: i64 = 90 * 86_400_000;
+    let scene = Scene::new(sink, "");
+    match sink {
+        "kafka" => {
+            let topic = topic_name();
+            Kafka::shared().create_topic(&topic, 1, &[("retention.ms", &MILLIS.to_string())]).unwrap();
+            scene.configure(&topic, "");
+        }
+        "nats" => {
+            let name = scene.nats_stream();
+            let config = json!({ "name": name, "subjects": [scene.topic], "max_age": MILLIS * 1_000_000 });
+            scene.nats().api(&format!("STREAM.UPDATE.{name}"), &config);
+        }
+        _ => scene.redis(&format!("XADD KEY {}-0 type a1", jiff::Timestamp::now().as_millisecond() - MILLIS)),
+    }
+
+    let report = scene.check();
+    assert!(report.contains("the broker keeps messages for 90d"), "{report}");
+
+    scene.shop.sql(
+        "CREATE OR REPLACE FUNCTION postbox.inbox_retention() RETURNS interval
+         LANGUAGE sql STABLE PARALLEL SAFE
+         RETURN interval '91 days'",
+    );
+    assert!(!scene.check().contains("the broker keeps messages"));
+}

@@ -1,0 +1,77 @@
+//! `read_retention` on Redis. Each scene's stream also has the group `readers`, of another application.
+
+use super::Scene;
+use crate::harness::until;
+use postbox_testkit::brokers::redis::Redis;
+
+/// Redis trims whole nodes, so each entry gets its own.
+fn scene_on(server: &Redis, retention: &str) -> Scene {
+    let mut scene = Scene::at("redis", "", server.stream());
+    scene.redis::<()>("CONFIG SET stream-node-max-entries 1");
+    assert!(scene.check().contains("read_retention"));
+
+    scene.options.insert_str(0, &format!("read_retention = '{retention}'\n"));
+    scene.configure(&scene.topic, "");
+    assert!(!scene.check().contains("read_retention"));
+    scene
+}
+
+fn ids(scene: &Scene) -> Vec<String> {
+    let entries: Vec<(String, redis::Value)> = scene.redis("XRANGE KEY - +");
+    entries.into_iter().map(|(id, _)| id).collect()
+}
+
+#[test]
+fn an_idle_relay_trims_what_every_redis_group_has_acknowledged() {
+    let server = Redis::start().unwrap();
+    let scene = scene_on(&server, "1ms");
+    scene.place_group(false);
+    let _relay = scene.shop.folder.relay(&["--config", "relay.toml"]);
+    scene.shop.publish("a1 a2 a3 a4 a5 a6");
+    until("all are sent", || ids(&scene).len() == 6);
+    let all = ids(&scene);
+
+    scene.redis::<()>(&format!("XGROUP SETID KEY billing {}", all[3]));
+    scene.redis::<()>("XREADGROUP GROUP readers one STREAMS KEY >");
+    scene.redis::<()>(&format!("XACK KEY readers {} {}", all[0], all[2]));
+    until("an unacknowledged entry is the first", || ids(&scene) == all[1..]);
+
+    scene.redis::<()>(&format!("XACK KEY readers {}", all.join(" ")));
+    until("the slower group's last entry is the first", || ids(&scene) == all[3..]);
+    assert!(scene.check().contains(r#"the group "billing" has not finished"#));
+
+    scene.delete_group();
+    until("only the last entry is left", || ids(&scene) == all[5..]);
+    assert!(!scene.check().contains("read_retention"));
+}
+
+#[test]
+fn a_receiver_trims_only_old_redis_entries_and_sees_no_gap() {
+    let server = Redis::start().unwrap();
+    let scene = scene_on(&server, "1d");
+    scene.redis::<()>("XGROUP DESTROY KEY readers");
+    scene.redis::<()>("XADD KEY 1-0 type a1 aggregate_id a");
+    scene.write("a2 a3");
+    assert!(scene.check().contains("no consumer group"));
+    scene.receives("a1 a2 a3");
+
+    let _receiver = scene.shop.receiver();
+    until("the old entry is trimmed", || ids(&scene).len() == 2);
+
+    scene.write("a4");
+    assert_eq!(scene.shop.apply(1), "a4");
+    assert_eq!(scene.gaps(), [""; 0]);
+}
+
+#[test]
+fn check_names_the_redis_commands_that_trimming_needs() {
+    let server = Redis::start().unwrap();
+    let mut scene = scene_on(&server, "1d");
+    scene.options = scene.options.replace("//:", "//limited:");
+    scene.configure(&scene.topic, "");
+    let check = || scene.shop.folder.ok(&["check", "--config", "relay.toml"]).stdout;
+    assert!(check().contains("TYPE, XINFO, XPENDING, XRANGE and XTRIM"));
+
+    scene.redis::<()>("ACL SETUSER limited +type +xinfo +xpending +xrange +xtrim");
+    assert!(!check().contains("read_retention"));
+}
