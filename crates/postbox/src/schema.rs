@@ -72,11 +72,12 @@ macro_rules! part {
 pub const POSTGRES: &[Part] = &[
     part!("outbox", 1 => "postgres/outbox/0001.sql", 2 => "postgres/outbox/0002.sql", 3 => "postgres/outbox/0003.sql",
         4 => "postgres/outbox/0004.sql", 5 => "postgres/outbox/0005.sql", 6 => "postgres/outbox/0006.sql"),
-    part!("inbox", 1 => "postgres/inbox/0001.sql", 2 => "postgres/inbox/0002.sql"),
+    part!("inbox", 1 => "postgres/inbox/0001.sql", 2 => "postgres/inbox/0002.sql", 3 => "postgres/inbox/0003.sql"),
     part!("requests", 1 => "postgres/requests/0001.sql", 2 => "postgres/requests/0002.sql"),
     part!("audit", 1 => "postgres/audit/0001.sql", 2 => "postgres/audit/0002.sql"),
     part!("queue", 1 => "postgres/queue/0001.sql", 2 => "postgres/queue/0002.sql", 3 => "postgres/queue/0003.sql",
-        4 => "postgres/queue/0004.sql", 5 => "postgres/queue/0005.sql", 6 => "postgres/queue/0006.sql"),
+        4 => "postgres/queue/0004.sql", 5 => "postgres/queue/0005.sql", 6 => "postgres/queue/0006.sql",
+        7 => "postgres/queue/0007.sql", 8 => "postgres/queue/0008.sql"),
 ];
 
 /// The parts for SQLite 3.38 and later. To use another table prefix, replace every occurrence of `"postbox_`.
@@ -90,7 +91,8 @@ pub const SQLITE: &[Part] = &[
 /// The parts for MySQL 8.0, MariaDB 10.6 and later: inbox, idempotent requests, outbox and receive queue. The queue
 /// needs the inbox.
 pub const MYSQL: &[Part] = &[
-    part!("inbox", 1 => "mysql/inbox/0001.sql", 2 => "mysql/inbox/0002.sql"),
+    part!("inbox", 1 => "mysql/inbox/0001.sql", 2 => "mysql/inbox/0002.sql", 3 => "mysql/inbox/0003.sql",
+        4 => "mysql/inbox/0004.sql"),
     part!("requests", 1 => "mysql/requests/0001.sql"),
     part!("outbox", 1 => "mysql/outbox/0001.sql"),
     part!("queue", 1 => "mysql/queue/0001.sql", 2 => "mysql/queue/0002.sql", 3 => "mysql/queue/0003.sql",

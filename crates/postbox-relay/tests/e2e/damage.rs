@@ -212,7 +212,8 @@ fn an_older_version_is_repaired_and_migrated(server: Server) {
     let shop = Shop::empty(server);
 
     for part in if server == Server::Postgres { POSTGRES } else { MYSQL } {
-        let older = Part { steps: &part.steps[..(part.steps.len() - 1).max(1)], ..*part };
+        // From version 7 on, PostgreSQL's queue needs the newest inbox.
+        let older = Part { steps: &part.steps[..(part.steps.len() - 1).clamp(1, 6)], ..*part };
         let week = std::time::Duration::from_secs(7 * 86_400);
         shop.sql(&match server {
             Server::Postgres => postbox_sources::postgres::migrate::script("postbox", &older, week).unwrap(),

@@ -26,8 +26,11 @@ const LOCK_TIMEOUT_SECONDS: u32 = 300;
 /// The errors for a table, column, index, routine or event that already exists.
 const ALREADY_EXISTS: [u16; 5] = [1050, 1060, 1061, 1304, 1537];
 
-/// From this version on, the queue's new procedures get the definer of its older ones, whoever migrates.
-const QUEUE_KEEPS_OWNER_FROM: i32 = 5;
+/// From these versions on, a part's new procedures get the definer of the named older routine, whoever migrates.
+const KEEPS_OWNER_FROM: [(&str, i32, &str); 2] = [("queue", 5, "take"), ("inbox", 3, "accept")];
+
+/// The step that adds the table `inbox_horizon`.
+const HORIZON_STEP: (&str, i32) = ("inbox", 3);
 
 /// Returns the verified version of the part, or 0 if the part, the `migration` table or the database does not exist.
 pub(super) async fn installed(conn: &mut Conn, database: &str, part: &Part) -> Result<i32, SourceError> {
@@ -79,18 +82,23 @@ async fn migrate_on(target: &Target, conn: &mut Conn, database: &str, part: &Par
 
     let mut to = from;
     for step in part.steps.iter().filter(|step| step.version > from) {
-        // Workers must not call a routine between its DROP and its CREATE.
-        let disturbs_workers = part.name == "queue" && from > 0 && replaces_routines(step);
-        if disturbs_workers {
-            let locked = lock_queue(target, database).await?;
+        if from > 0 && replaces_routines(step) {
+            // Workers must not call a routine between its DROP and its CREATE.
+            let locked = if part.name == "queue" { Some(lock_queue(target, database).await?) } else { None };
             let grants = replacement::grants(conn, database).await;
 
             let applied = Step { conn, database, part, step }.apply().await;
             replacement::restore_grants(conn, database, &grants).await;
-            let _ = locked.disconnect().await;
+            if let Some(locked) = locked {
+                let _ = locked.disconnect().await;
+            }
             applied?;
         } else {
             Step { conn, database, part, step }.apply().await?;
+        }
+
+        if from > 0 && (part.name, step.version) == HORIZON_STEP {
+            replacement::copy_table_grants(conn, database, "inbox", "inbox_horizon").await;
         }
         to = step.version;
     }
@@ -327,9 +335,10 @@ impl Step<'_> {
 
         // An INSERT commits together with its progress. DDL commits by itself, and fails if it is repeated.
         self.conn.query_drop("START TRANSACTION").await?;
-        let keeps_owner = self.part.name == "queue" && self.step.version >= QUEUE_KEEPS_OWNER_FROM;
-        let result = if keeps_owner {
-            replacement::run(self.conn, self.database, template).await
+        let kept =
+            KEEPS_OWNER_FROM.iter().find(|(part, from, _)| *part == self.part.name && self.step.version >= *from);
+        let result = if let Some((_, _, model)) = kept {
+            replacement::run(self.conn, self.database, template, model).await
         } else {
             self.conn.query_drop(template.replace("{schema}", &quote(self.database))).await
         };

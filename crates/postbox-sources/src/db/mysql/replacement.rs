@@ -1,4 +1,4 @@
-//! Replaces routines of a queue that is in use. A routine runs as its definer, and dropping it also drops its grants. So
+//! Replaces routines of a part that is in use. A routine runs as its definer, and dropping it also drops its grants. So
 //! the routines that stay could lose their right to call the new ones, if another user migrates.
 
 use super::error::number;
@@ -9,8 +9,9 @@ use mysql_async::prelude::Queryable;
 /// The error for naming another definer without the privilege for that.
 const NEEDS_SUPER: u16 = 1227;
 
-/// Runs one statement of a migration that replaces routines. `template` has the placeholder `{schema}`.
-pub(super) async fn run(conn: &mut Conn, database: &str, template: &str) -> mysql_async::Result<()> {
+/// Runs one statement of a migration that replaces routines. `template` has the placeholder `{schema}`. A new
+/// procedure gets the definer of the routine `model`.
+pub(super) async fn run(conn: &mut Conn, database: &str, template: &str, model: &str) -> mysql_async::Result<()> {
     let schema = quote(database);
     let sql = template.replace("{schema}", &schema);
 
@@ -22,7 +23,7 @@ pub(super) async fn run(conn: &mut Conn, database: &str, template: &str) -> mysq
     }
 
     if let Some((name, _)) = template.strip_prefix("CREATE PROCEDURE {schema}.").and_then(|rest| rest.split_once('('))
-        && let Some(owner) = other_owner(conn, database).await?
+        && let Some(owner) = other_owner(conn, database, model).await?
     {
         match conn.query_drop(sql.replacen("CREATE", &format!("CREATE DEFINER = {owner}"), 1)).await {
             Err(error) if number(&error) == Some(NEEDS_SUPER) => conn.query_drop(sql).await?,
@@ -32,9 +33,7 @@ pub(super) async fn run(conn: &mut Conn, database: &str, template: &str) -> mysq
         // The server gives these privileges to a routine's creator. Most owners have them for the whole database.
         let grant = format!("GRANT EXECUTE, ALTER ROUTINE ON PROCEDURE {schema}.{name} TO {owner}");
         if conn.query_drop(&grant).await.is_err() {
-            tracing::warn!(
-                "the queue's routines run as {owner}; hint: unless it may execute all routines, run {grant}"
-            );
+            tracing::warn!("postbox's routines run as {owner}; hint: unless it may execute all routines, run {grant}");
         }
         return Ok(());
     }
@@ -50,9 +49,7 @@ pub(super) async fn grants(conn: &mut Conn, database: &str) -> Vec<String> {
     let rows: Vec<(String, String, String)> = conn.exec(find_grants, (database,)).await.unwrap_or_default();
 
     let grant = |(routine, user, host): &(String, String, String)| {
-        // A role on MariaDB has no host.
-        let account = if host.is_empty() { quote(user) } else { format!("{}@{}", quote(user), quote(host)) };
-        format!("GRANT EXECUTE ON PROCEDURE {}.{} TO {account}", quote(database), quote(routine))
+        format!("GRANT EXECUTE ON PROCEDURE {}.{} TO {}", quote(database), quote(routine), account(user, host))
     };
     rows.iter().map(grant).collect()
 }
@@ -68,10 +65,34 @@ pub(super) async fn restore_grants(conn: &mut Conn, database: &str, earlier: &[S
     }
 }
 
-/// The quoted account that has created the queue, unless that is the present user.
-async fn other_owner(conn: &mut Conn, database: &str) -> mysql_async::Result<Option<String>> {
+/// Gives each account that has privileges on the single table `model` the same ones on `table`, as far as the user may
+/// see those.
+pub(super) async fn copy_table_grants(conn: &mut Conn, database: &str, model: &str, table: &str) {
+    let find_grants = "SELECT table_priv, user, host
+        FROM mysql.tables_priv
+        WHERE db = ? AND table_name = ? AND table_priv <> ''";
+    let rows: Vec<(String, String, String)> = conn.exec(find_grants, (database, model)).await.unwrap_or_default();
+
+    for (privileges, user, host) in rows {
+        let on_rows = ["Select", "Insert", "Update", "Delete"];
+        let copied = Vec::from_iter(privileges.split(',').filter(|privilege| on_rows.contains(privilege))).join(", ");
+
+        let grant = format!("GRANT {copied} ON {}.{table} TO {}", quote(database), account(&user, &host));
+        if !copied.is_empty() && conn.query_drop(&grant).await.is_err() {
+            tracing::warn!("the users of the table {model} also need {table}; hint: run {grant}");
+        }
+    }
+}
+
+/// A role on MariaDB has no host.
+fn account(user: &str, host: &str) -> String {
+    if host.is_empty() { quote(user) } else { format!("{}@{}", quote(user), quote(host)) }
+}
+
+/// The quoted account that has created the routine `model`, unless that is the present user.
+async fn other_owner(conn: &mut Conn, database: &str, model: &str) -> mysql_async::Result<Option<String>> {
     let present: Option<String> = conn.query_first("SELECT current_user()").await?;
-    let other = definer_of(conn, database, "take").await?.filter(|owner| Some(owner) != present.as_ref());
+    let other = definer_of(conn, database, model).await?.filter(|owner| Some(owner) != present.as_ref());
 
     let account = other.as_ref().and_then(|owner| owner.rsplit_once('@'));
     Ok(account.map(|(user, host)| format!("{}@{}", quote(user), quote(host))))

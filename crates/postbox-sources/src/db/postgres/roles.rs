@@ -88,17 +88,25 @@ pub fn service_script(schema: &str, part: &str, service: &str) -> Result<String,
 }
 
 /// The grants on one part's tables. `schema` and `service` are quoted.
-/// Any part that is not named below is `audit`. The queue's `DO` block skips tables that an older version lacks.
+/// Any part that is not named below is `audit`. The `DO` blocks skip tables that an older version lacks.
 fn part_grants_sql(schema: &str, part: &str, service: &str) -> String {
+    let inbox = format!(
+        "GRANT SELECT, INSERT ON {schema}.inbox TO {service};\n\
+         DO $postbox$ BEGIN\n\
+         GRANT SELECT, INSERT ON {schema}.inbox_horizon TO {service};\n\
+         EXCEPTION WHEN undefined_table THEN NULL; -- the migration that adds this table also grants it\n\
+         END $postbox$;"
+    );
+
     match part {
         "inbox" => format!(
-            "GRANT SELECT, INSERT ON {schema}.inbox TO {service};\n\
+            "{inbox}\n\
              GRANT SELECT, INSERT, UPDATE ON {schema}.inbox_position TO {service};\n\
              GRANT SELECT, INSERT, UPDATE, DELETE ON {schema}.inbox_dead TO {service};\n"
         ),
         "queue" => format!(
             "GRANT SELECT ON {schema}.migration, {schema}.queue_event TO {service};\n\
-             GRANT SELECT, INSERT ON {schema}.inbox TO {service};\n\
+             {inbox}\n\
              GRANT SELECT, INSERT, UPDATE, DELETE ON {schema}.queue, {schema}.queue_applied, \
                {schema}.queue_consumer, {schema}.queue_lane,\n  \
                {schema}.queue_lease, {schema}.queue_operation, {schema}.queue_position, \

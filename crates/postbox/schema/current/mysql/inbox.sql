@@ -16,9 +16,19 @@ CREATE TABLE {schema}.inbox (
   consumer    varbinary(255) NOT NULL,
   accepted_at datetime       NOT NULL,            -- UTC
   duplicates  int unsigned   NOT NULL DEFAULT 0,  -- how often accept() saw the event again
+  digest      bigint,                             -- identifies the event's type and aggregate; null matches any
 
   PRIMARY KEY (event_id, consumer),
   KEY accepted_at (accepted_at)
+) ENGINE = InnoDB;
+
+-- How far back each consumer's inbox reaches. Its horizon is its greatest `forgotten_until`, which is the newest
+-- `accepted_at` that expiry has deleted.
+CREATE TABLE {schema}.inbox_horizon (
+  consumer        varbinary(255) NOT NULL,
+  forgotten_until datetime       NOT NULL,  -- UTC
+
+  PRIMARY KEY (consumer, forgotten_until)
 ) ENGINE = InnoDB;
 
 -- The last sequence number that a consumer has applied for each aggregate, for accept_in_order() and accept_newer().
@@ -210,19 +220,61 @@ BEGIN
   RETURN TRUE;
 END;;
 
--- Deletes the event ids that are older than the retention, in small batches.
+-- Deletes a consumer's ids, positions and horizon, so that it applies events again, for example to rebuild a search
+-- index from a replay. The caller needs the privilege to delete from these tables.
+CREATE PROCEDURE {schema}.inbox_forget(name varchar(256) CHARACTER SET utf8mb4)
+MODIFIES SQL DATA SQL SECURITY INVOKER
+BEGIN
+  DELETE FROM {schema}.inbox
+  WHERE consumer = name;
+
+  DELETE FROM {schema}.inbox_position
+  WHERE consumer = name;
+
+  DELETE FROM {schema}.inbox_horizon
+  WHERE consumer = name;
+END;;
+
+-- Deletes the event ids that are older than the retention, in small batches. Each statement commits by itself, so the
+-- horizons move first, and only the ids behind them are deleted.
 CREATE PROCEDURE {schema}.inbox_expire()
 MODIFIES SQL DATA
-REPEAT
-  DELETE FROM {schema}.inbox
-  WHERE accepted_at < utc_timestamp() - INTERVAL {schema}.inbox_retention() DAY
-  LIMIT 1000;
-UNTIL row_count() < 1000 END REPEAT;;
+BEGIN
+  DECLARE oldest datetime DEFAULT utc_timestamp() - INTERVAL {schema}.inbox_retention() DAY;
+
+  REPEAT
+    INSERT INTO {schema}.inbox_horizon (consumer, forgotten_until)
+    SELECT batch.consumer, max(batch.accepted_at)
+    FROM (
+      SELECT consumer, accepted_at
+      FROM {schema}.inbox
+      WHERE accepted_at < oldest
+      ORDER BY accepted_at
+      LIMIT 1000
+    ) batch
+    GROUP BY batch.consumer
+    ON DUPLICATE KEY UPDATE forgotten_until = forgotten_until;
+
+    DELETE FROM {schema}.inbox_horizon
+    WHERE forgotten_until < (
+      SELECT h.newest
+      FROM (SELECT consumer, max(forgotten_until) AS newest FROM {schema}.inbox_horizon GROUP BY consumer) h
+      WHERE h.consumer = inbox_horizon.consumer
+    )
+    LIMIT 1000;
+
+    DELETE FROM {schema}.inbox
+    WHERE accepted_at < oldest
+      AND accepted_at <= (SELECT max(h.forgotten_until) FROM {schema}.inbox_horizon h WHERE h.consumer = inbox.consumer)
+    ORDER BY accepted_at
+    LIMIT 1000;
+  UNTIL row_count() < 1000 END REPEAT;
+END;;
 
 DELIMITER ;
 
--- This needs event_scheduler = ON, which is the default on MySQL but not on MariaDB. Without it, call the procedure
--- once a day, outside a transaction.
+-- This needs event_scheduler = ON, which is the default on MySQL but not on MariaDB. A relay or a receiver also
+-- calls the procedure. With neither, call it once a day, outside a transaction.
 CREATE EVENT {schema}.inbox_expire
 ON SCHEDULE EVERY 1 HOUR
 DO CALL {schema}.inbox_expire();

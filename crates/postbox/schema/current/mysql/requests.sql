@@ -136,8 +136,8 @@ UNTIL row_count() < 1000 END REPEAT;;
 
 DELIMITER ;
 
--- This needs event_scheduler = ON, which is the default on MySQL but not on MariaDB. Without it, call the procedure
--- once a day, outside a transaction.
+-- This needs event_scheduler = ON, which is the default on MySQL but not on MariaDB. A relay or a receiver also
+-- calls the procedure. With neither, call it once a day, outside a transaction.
 CREATE EVENT {schema}.request_expire
 ON SCHEDULE EVERY 1 HOUR
 DO CALL {schema}.request_expire();

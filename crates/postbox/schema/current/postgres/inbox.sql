@@ -16,9 +16,101 @@ RETURNS interval
 LANGUAGE sql STABLE PARALLEL SAFE
 RETURN interval '30 days';
 
+-- How far back each consumer's inbox reaches. Its horizon is its greatest `forgotten_until`, which is the newest
+-- `accepted_at` that expiry has deleted. The table has no unique key, so that no writer ever waits for another.
+CREATE TABLE {schema}.inbox_horizon (
+  consumer        text        NOT NULL,
+  forgotten_until timestamptz NOT NULL
+);
+
+-- Without a primary key, deletions would otherwise fail in a database that publishes all tables.
+ALTER TABLE {schema}.inbox_horizon REPLICA IDENTITY FULL;
+
+CREATE INDEX inbox_horizon_consumer ON {schema}.inbox_horizon (consumer, forgotten_until);
+
+-- Moves the horizon of consumers[i] forward to times[i], and deletes the rows that a newer one has made obsolete.
+CREATE FUNCTION {schema}.inbox_advance_horizon(consumers text[], times timestamptz[])
+RETURNS void
+LANGUAGE plpgsql STRICT
+AS $body$
+BEGIN
+  INSERT INTO {schema}.inbox_horizon (consumer, forgotten_until)
+  SELECT n.consumer, n.newest
+  FROM unnest(consumers, times) n (consumer, newest)
+  WHERE NOT EXISTS (
+    SELECT
+    FROM {schema}.inbox_horizon h
+    WHERE h.consumer = n.consumer AND h.forgotten_until >= n.newest);
+
+  BEGIN
+    DELETE FROM {schema}.inbox_horizon
+    WHERE ctid = ANY (ARRAY(
+      SELECT h.ctid
+      FROM {schema}.inbox_horizon h
+      WHERE h.forgotten_until < (
+        SELECT max(n.forgotten_until)
+        FROM {schema}.inbox_horizon n
+        WHERE n.consumer = h.consumer)
+      FOR UPDATE SKIP LOCKED));
+  EXCEPTION WHEN serialization_failure THEN
+    NULL;                                        -- the caller's snapshot has a row that another call has deleted
+  END;
+END $body$;
+
+-- Finds the ranges of 256 pages that have expired ids. The inbox has no index on its time, so this reads a random
+-- sample of about 512 pages per partition. A relay or a receiver passes each range to inbox_expire_range().
+CREATE FUNCTION {schema}.inbox_expired_ranges()
+RETURNS TABLE (bin integer, first_page bigint)
+LANGUAGE plpgsql SECURITY DEFINER
+SET search_path = pg_catalog, pg_temp
+AS $body$
+DECLARE
+  relation text;
+  pages    bigint;
+BEGIN
+  FOR number IN 0..7 LOOP
+    relation := $name${schema}.inbox_$name$ || number;
+    pages := pg_relation_size(relation::regclass) / current_setting('block_size')::integer;
+
+    RETURN QUERY EXECUTE format(
+      'SELECT DISTINCT $1, (ctid::text::point)[0]::bigint / 256 * 256
+       FROM %s TABLESAMPLE SYSTEM ($2)
+       WHERE accepted_at < $3', relation)
+    USING number, 100.0 * 512 / greatest(pages, 512), now() - {schema}.inbox_retention();
+  END LOOP;
+END $body$;
+
+-- Deletes the expired ids in 256 pages of one partition, and moves the horizons past them. It waits for no row lock.
+CREATE FUNCTION {schema}.inbox_expire_range(bin integer, first_page bigint)
+RETURNS void
+LANGUAGE plpgsql SECURITY DEFINER
+SET search_path = pg_catalog, pg_temp
+AS $body$
+DECLARE
+  consumers text[];
+  times     timestamptz[];
+BEGIN
+  EXECUTE format(
+    'WITH gone AS (
+       DELETE FROM %1$s
+       WHERE ctid = ANY (ARRAY(
+         SELECT ctid
+         FROM %1$s
+         WHERE ctid >= $1 AND ctid < $2 AND accepted_at < $3
+         FOR UPDATE SKIP LOCKED))
+       RETURNING consumer, accepted_at)
+     SELECT array_agg(consumer), array_agg(newest)
+     FROM (SELECT consumer, max(accepted_at) AS newest FROM gone GROUP BY consumer) g',
+    $name${schema}.inbox_$name$ || bin)
+  INTO consumers, times
+  USING format('(%s,0)', first_page)::tid, format('(%s,0)', first_page + 256)::tid, now() - {schema}.inbox_retention();
+
+  PERFORM {schema}.inbox_advance_horizon(consumers, times);
+END $body$;
+
 -- Deletes the expired ids in a random range of 256 pages of a random partition, and returns now().
 --
--- The default of inbox.accepted_at calls this for one row in a thousand, so the inbox needs no scheduled job. That call
+-- The default of inbox.accepted_at calls this for one row in a thousand, so ids also expire without a relay. That call
 -- makes no other transaction wait. `alone` says that the call has a transaction of its own. It then truncates a
 -- partition that has expired completely and is not in use, which leaves no dead rows.
 CREATE FUNCTION {schema}.inbox_expire(alone boolean DEFAULT true)
@@ -27,13 +119,15 @@ LANGUAGE plpgsql SECURITY DEFINER
 SET search_path = pg_catalog, pg_temp
 AS $body$
 DECLARE
-  bin   text := $name${schema}.inbox_$name$ || floor(random() * 8);      -- the partition
-  past  timestamptz := now() - {schema}.inbox_retention();               -- older rows have expired
-  pages bigint := pg_relation_size(bin::regclass) / current_setting('block_size')::integer;
-  piece bigint := greatest(floor(random() * (256 + pages)) - 256, 0);    -- the first page of the range
-  page  bigint := piece + floor(random() * least(256, pages - piece));   -- a sample page in the range
-  old   boolean;                                                         -- the sample has an expired row
-  young boolean;                                                         -- the partition may have an unexpired row
+  number integer := floor(random() * 8);
+  bin    text := $name${schema}.inbox_$name$ || number;                   -- the partition
+  past   timestamptz := now() - {schema}.inbox_retention();               -- older rows have expired
+  pages  bigint := pg_relation_size(bin::regclass) / current_setting('block_size')::integer;
+  piece  bigint := greatest(floor(random() * (256 + pages)) - 256, 0);    -- the first page of the range
+  page   bigint := piece + floor(random() * least(256, pages - piece));   -- a sample page in the range
+  old    boolean;                                                         -- the sample has an expired row
+  young  boolean;                                                         -- the partition may have an unexpired row
+  stored record;                                                          -- each consumer's newest row in it
 BEGIN
   -- Usually nothing has expired, so a single page decides whether to go on.
   EXECUTE format('SELECT EXISTS (SELECT FROM %s WHERE ctid >= $1 AND ctid < $2 AND accepted_at < $3)', bin)
@@ -56,10 +150,7 @@ BEGIN
   END IF;
 
   IF young THEN
-    EXECUTE format('DELETE FROM %1$s WHERE ctid = ANY (ARRAY(
-      SELECT ctid FROM %1$s WHERE ctid >= $1 AND ctid < $2 AND accepted_at < $3 FOR UPDATE SKIP LOCKED))', bin)
-    USING format('(%s,0)', piece)::tid, format('(%s,0)', piece + 256)::tid, past;
-
+    PERFORM {schema}.inbox_expire_range(number, piece);
     RETURN now();
   END IF;
 
@@ -67,11 +158,13 @@ BEGIN
   BEGIN
     EXECUTE format('LOCK TABLE %s IN ACCESS EXCLUSIVE MODE NOWAIT', bin);
 
-    EXECUTE format('SELECT EXISTS (SELECT FROM %s WHERE accepted_at >= $1)', bin)
-    INTO young
-    USING past;
+    EXECUTE format(
+      'SELECT array_agg(consumer) AS consumers, array_agg(newest) AS times
+       FROM (SELECT consumer, max(accepted_at) AS newest FROM %s GROUP BY consumer) g', bin)
+    INTO stored;
 
-    IF NOT young THEN
+    IF past > ALL (stored.times) THEN
+      PERFORM {schema}.inbox_advance_horizon(stored.consumers, stored.times);
       EXECUTE format('TRUNCATE %s', bin);
     END IF;
   EXCEPTION WHEN lock_not_available OR object_in_use THEN
@@ -92,7 +185,8 @@ END $body$;
 CREATE TABLE {schema}.inbox (
   event_id    uuid        NOT NULL,
   consumer    text        NOT NULL,
-  accepted_at timestamptz NOT NULL DEFAULT CASE WHEN random() < 0.001 THEN {schema}.inbox_expire(false) ELSE now() END
+  accepted_at timestamptz NOT NULL DEFAULT CASE WHEN random() < 0.001 THEN {schema}.inbox_expire(false) ELSE now() END,
+  digest      bigint                             -- identifies the event's type and aggregate; null matches any
 ) PARTITION BY LIST ((get_byte(uuid_send(event_id), 2) >> 5));
 
 -- A logical replication subscriber may have the inbox as a single table without a key.
@@ -481,8 +575,8 @@ BEGIN
   RETURN true;
 END $body$;
 
--- Deletes a consumer's ids and positions, so that it applies events again, for example to rebuild a search index from a
--- replay. Run it as the tables' owner. Returns the number of deleted ids.
+-- Deletes a consumer's ids, positions and horizon, so that it applies events again, for example to rebuild a search
+-- index from a replay. Run it as the tables' owner. Returns the number of deleted ids.
 CREATE FUNCTION {schema}.inbox_forget(consumer text)
 RETURNS bigint
 LANGUAGE plpgsql
@@ -496,6 +590,9 @@ BEGIN
 
   DELETE FROM {schema}.inbox_position p
   WHERE p.consumer = inbox_forget.consumer;
+
+  DELETE FROM {schema}.inbox_horizon h
+  WHERE h.consumer = inbox_forget.consumer;
 
   RETURN count;
 END $body$;

@@ -51,7 +51,8 @@ DEFERRABLE INITIALLY DEFERRED
 FOR EACH ROW
 EXECUTE FUNCTION {schema}.request_is_answered();
 
--- Deletes a batch of expired receipts. begin_request() calls this for one new request in a hundred.
+-- Deletes a batch of expired receipts. begin_request() calls this for one new request in a hundred, and a relay or a
+-- receiver on a timer.
 CREATE FUNCTION {schema}.request_expire()
 RETURNS void
 LANGUAGE sql SECURITY DEFINER

@@ -111,7 +111,7 @@ async fn a_migration_resumes_after_a_missing_privilege_is_granted() {
 
     // With a binary log, creating a function needs SUPER.
     assert_refused(migrate(&owner, &database, INBOX).await, "log_bin_trust_function_creators");
-    assert_eq!(versions(&root(), &database, INBOX).await, (0, 2));
+    assert_eq!(versions(&root(), &database, INBOX).await, (0, 4));
 }
 
 #[tokio::test]
@@ -144,7 +144,7 @@ async fn someone_elses_table_is_refused_before_anything_changes() {
 async fn a_part_from_the_raw_file_is_recorded() {
     let database = MariaDb::shared().create_database();
     sql(&INBOX.steps[0].mysql(&database));
-    assert_eq!(versions(&root(), &database, INBOX).await, (1, 2));
+    assert_eq!(versions(&root(), &database, INBOX).await, (1, 4));
 }
 
 #[tokio::test]
@@ -173,7 +173,10 @@ async fn replaced_routines_keep_their_owner_whoever_migrates() {
         let privileges = "SELECT, INSERT, UPDATE, DELETE, CREATE, ALTER, EVENT, CREATE VIEW, CREATE ROUTINE";
         run(&format!("GRANT {privileges} ON {database}.* TO owner"));
 
-        versions(&login("owner"), &database, INBOX).await;
+        versions(&login("owner"), &database, &Part { steps: &INBOX.steps[..2], ..*INBOX }).await;
+        assert_eq!(versions(&login(upgrader), &database, INBOX).await.0, 2);
+        server.run("owner", &format!("CALL {database}.inbox_expire()")).unwrap();
+
         versions(&login("owner"), &database, &Part { steps: &queue.steps[..4], ..*queue }).await;
         server.run("root", &script(&database, queue, 5)).expect_err("version 5 is not installed");
         assert_eq!(versions(&login(upgrader), &database, queue).await.0, 4);
