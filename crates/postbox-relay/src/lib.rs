@@ -12,6 +12,7 @@ mod dashboard;
 mod demo;
 mod destinations;
 mod escape;
+mod expiry;
 pub mod failure;
 mod http;
 mod identity;

@@ -3,6 +3,7 @@
 use crate::config::{Config, Listen, MAIN_STREAM, Settings};
 use crate::dashboard::Dashboard;
 use crate::destinations::Reporters;
+use crate::expiry::Expiry;
 use crate::failure::{Failure, with_causes};
 use crate::http;
 use crate::monitor::{self, Monitor};
@@ -125,6 +126,7 @@ pub struct Runner {
     pub(crate) streams: Vec<NamedStream>,
     pub(crate) reporters: Reporters,
     pub(crate) receivers: Vec<Arc<Receiver>>,
+    pub(crate) expiries: Vec<Expiry>,
     /// With `[tenants]`, this runs the streams, and the other fields are empty.
     tenants: Option<Tenants>,
     /// Whether to go on even if every stream is refused from the start.
@@ -144,12 +146,19 @@ impl Runner {
         let streams = streams::build_all(settings)?;
         let receivers = Receiver::all(settings)?.into_iter().map(Arc::new).collect();
         let reporters = Reporters::new(settings, &streams);
-        Ok(Runner { reporters, receivers, ..Runner::of_streams(streams) })
+        Ok(Runner { reporters, receivers, expiries: Expiry::all(settings), ..Runner::of_streams(streams) })
     }
 
     pub(crate) fn of_streams(streams: Vec<NamedStream>) -> Runner {
         let reporters = Reporters::default();
-        Runner { streams, reporters, receivers: Vec::new(), tenants: None, outlasts_refusals: false }
+        Runner {
+            streams,
+            reporters,
+            receivers: Vec::new(),
+            expiries: Vec::new(),
+            tenants: None,
+            outlasts_refusals: false,
+        }
     }
 
     pub(crate) fn outlasting_refusals(self) -> Runner {
@@ -198,6 +207,9 @@ impl Runner {
             not_refused: AtomicUsize::new(self.streams.len()),
             outlasts_refusals: self.outlasts_refusals,
         });
+        // Dropping the set ends its tasks.
+        let _expiring = JoinSet::from_iter(self.expiries.into_iter().map(Expiry::run));
+
         let mut running = JoinSet::new();
         for stream in self.streams {
             if let Some(queues) = stream.queues.clone() {

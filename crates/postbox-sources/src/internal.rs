@@ -18,8 +18,19 @@ pub mod connection_limit {
     pub use crate::db::connection_limit::*;
 }
 
+#[cfg(feature = "postgres")]
+pub mod copies {
+    pub use crate::admin::copies::{COPY_HINT, Inherited, Reset};
+    pub use crate::copies::{inherited, reset};
+}
+
 pub mod erasure {
     pub use crate::admin::erasure::*;
+}
+
+#[cfg(feature = "postgres")]
+pub mod expiry {
+    pub use crate::expiry::*;
 }
 
 pub mod lease {

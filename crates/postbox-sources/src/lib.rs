@@ -7,8 +7,12 @@
 
 pub mod admin;
 mod config;
+#[cfg(feature = "postgres")]
+mod copies;
 mod db;
 mod error;
+#[cfg(feature = "postgres")]
+mod expiry;
 #[doc(hidden)]
 pub mod internal;
 #[cfg(any(feature = "dynamodb", feature = "mongodb"))]

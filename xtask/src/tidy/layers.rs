@@ -42,7 +42,7 @@ const STACKS: &[Stack] = &[
             &["config"],
             &["shared"],
             &["outbox", "table", "keyed", "queue"],
-            &["registry", "tenants"],
+            &["registry", "copies", "tenants", "expiry"],
             &["sandbox", "released", "internal"],
         ],
         is_complete: true,

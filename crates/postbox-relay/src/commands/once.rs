@@ -3,10 +3,12 @@
 //! The stored status decides the exit code. So a run that gives up early can only report too much, never too little.
 
 use crate::console::Console;
+use crate::expiry::Expiry;
 use crate::failure::Failure;
 use crate::run::Runner;
 use crate::service::{Leftovers, Run, Service};
 use crate::signals::stdout_closed;
+use futures_util::future::{join, join_all};
 use postbox_engine::StreamCounters;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -16,6 +18,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 const SETTLING: Duration = Duration::from_secs(1);
 /// How long the run waits for progress with unread events, beyond the lease that a crashed run may have left.
 const PATIENCE: Duration = Duration::from_secs(5);
+/// How long a backlog of expired rows may keep the run going. The next run continues with it.
+const EXPIRY_MAX: Duration = Duration::from_secs(20);
 
 pub(super) type Counters = [(Arc<str>, Arc<StreamCounters>)];
 
@@ -37,12 +41,15 @@ pub(super) async fn run(
     }
     let (run, counters) = (service.begin_run().await?, runner.counters());
     let prints = service.settings.stream.values().all(|stream| stream.prints());
+
+    let expiries = std::mem::take(&mut runner.expiries);
+    let expired = tokio::time::timeout(EXPIRY_MAX, join_all(expiries.iter().map(Expiry::catch_up)));
     let stop = async {
         tokio::select! {
             biased; // a signal ends the run at once
             () = stop => {}
             () = stdout_closed(), if prints => {}
-            () = Box::pin(finished(service, &run, &counters, SETTLING)) => {}
+            _ = Box::pin(join(finished(service, &run, &counters, SETTLING), expired)) => {}
         }
     };
     runner.reporters.set_scheduled();

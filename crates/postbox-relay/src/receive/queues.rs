@@ -150,10 +150,6 @@ impl Queues {
         let renew = |session: Arc<Session>| async move {
             let lifetime = self.state().lifetime;
             let roster = Arc::new(session.link.declare(&self.own, lifetime).await?);
-            if roster.has_declarations() && !roster.consumers.is_empty() {
-                // A relay that only prints needs no right to change the queue.
-                drop(session.link.expire_ignored().await);
-            }
 
             let mut state = self.state();
             state.roster = Some(roster.clone());

@@ -6,11 +6,11 @@ use super::status::{shard_count_mismatch, stall};
 use crate::config::{Database, DeadName, StreamSettings};
 use crate::failure::{Code, Failure};
 use crate::streams;
-use crate::validation::Validator;
+use crate::validation::{Validator, check_unused_schemas};
 use postbox_engine::{Event, EventParts, Route};
 use postbox_sinks::connector::{Destinations, Diagnosis};
 use postbox_sources::admin::{Finding, RoutingSample, StreamStatus};
-use postbox_sources::internal::objects;
+use postbox_sources::internal::{expiry, objects};
 use std::collections::BTreeSet;
 use std::path::Path;
 
@@ -57,6 +57,7 @@ impl Service {
     pub(crate) async fn check(&self) -> CheckReport {
         let mut report = CheckReport::default();
         report.add(self.blocking(Validator::load).await.map(|_| Vec::new()).map_err(Failure::from));
+        report.findings.extend(self.blocking(check_unused_schemas).await);
         let mut healthy = Vec::new();
         for database in self.settings.databases() {
             let first = report.findings.len();
@@ -91,6 +92,8 @@ impl Service {
             report.findings.extend(self.check_stored_consumers().await);
         }
         if report.problems() == 0 {
+            report.findings.extend(self.check_expiry().await);
+
             // Parts that are valid on their own may still conflict.
             report.add(self.blocking(|settings| streams::build_all(settings).map(|_| Vec::new())).await);
         }
@@ -112,7 +115,21 @@ impl Service {
             report.add(self.check_queue(queue).await);
         }
         report.findings.extend(self.check_stored_consumers().await);
+        report.findings.extend(self.check_expiry().await);
         report
+    }
+
+    /// Only warns, because overdue rows keep no event from being delivered.
+    async fn check_expiry(&self) -> Vec<Finding> {
+        let mut findings = Vec::new();
+
+        for database in self.settings.schemas().into_iter().filter(|it| it.product_without_sql().is_none()) {
+            let warnings = Box::pin(expiry::check(&database.location())).await.unwrap_or_else(|error| {
+                vec![Finding { ok: true, what: format!("warning: expiry was not checked: {error}"), remedy: None }]
+            });
+            findings.extend(warnings.into_iter().map(|it| Finding { what: database.label(&it.what), ..it }));
+        }
+        findings
     }
 
     async fn check_source(&self, database: Database<'_>) -> Result<Vec<Finding>, Failure> {

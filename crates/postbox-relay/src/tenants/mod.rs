@@ -11,6 +11,7 @@ mod board;
 mod budget;
 mod declarations;
 mod destinations;
+mod expiry;
 mod policy;
 mod relays;
 mod server;

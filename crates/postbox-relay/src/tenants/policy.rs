@@ -56,6 +56,14 @@ pub(super) enum Verdict {
     End,
 }
 
+impl Progress {
+    /// The permit lets retention keep others waiting. A busy tenant's turn may never end, so it returns the permit as
+    /// soon as that time is over.
+    pub(super) fn needs_maintenance_permit(&self) -> bool {
+        !self.has_started || !self.is_retention_done && self.age < MAINTENANCE_SLICE
+    }
+}
+
 impl Plan {
     pub(super) fn judge(&self, progress: Progress) -> Verdict {
         let Progress { start_took, age, quiet_for, has_result, .. } = progress;

@@ -22,6 +22,8 @@ pub(super) struct Server {
     pub(super) failing: Semaphore,
     /// One tenant at a time gets a turn for its retention.
     pub(super) maintenance: Semaphore,
+    /// One tenant at a time uses a connection from `probes` to delete its expired rows.
+    pub(super) expiry: Semaphore,
     /// The connections of finished probes, if all tenants have the same URL.
     idle: Mutex<Vec<ProbeConnection>>,
     idle_max: AtomicUsize,
@@ -36,6 +38,7 @@ impl Server {
             probes: Budget::default(),
             failing: Semaphore::new(1),
             maintenance: Semaphore::new(1),
+            expiry: Semaphore::new(1),
             idle: Mutex::default(),
             idle_max: AtomicUsize::new(0),
             shares_url: context.shares_url,

@@ -12,7 +12,7 @@ use postbox_engine::internal::{is_retention_done, move_to_totals};
 use postbox_engine::{SourceError, Stopped, StreamCounters};
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::sync::{oneshot, watch};
+use tokio::sync::{SemaphorePermit, oneshot, watch};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
 
@@ -88,7 +88,13 @@ impl<'a> Turn<'a> {
     }
 
     /// Returns once the streams have drained and released their leases. The turn also ends if `stopped` closes.
-    pub(super) async fn run(mut self, plan: Plan, mut grant: Grant<'_>, mut stopped: watch::Receiver<()>) -> Outcome {
+    pub(super) async fn run(
+        mut self,
+        plan: Plan,
+        mut grant: Grant<'_>,
+        mut maintenance: Option<SemaphorePermit<'_>>,
+        mut stopped: watch::Receiver<()>,
+    ) -> Outcome {
         while self.streams.iter().any(|stream| stream.stop.is_some()) {
             tokio::select! {
                 biased; // a stop signal takes priority
@@ -102,6 +108,9 @@ impl<'a> Turn<'a> {
             let progress = self.observe();
             if progress.has_result {
                 grant.reduce_to(self.context.connections.running);
+            }
+            if !progress.needs_maintenance_permit() {
+                drop(maintenance.take());
             }
 
             match plan.judge(progress) {

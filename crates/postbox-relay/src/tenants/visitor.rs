@@ -4,6 +4,7 @@
 use super::Context;
 use super::board::{Activity, Entry};
 use super::declarations;
+use super::expiry;
 use super::policy::{Plan, SLICE};
 use super::relays::Duty;
 use super::server::Server;
@@ -15,7 +16,7 @@ use postbox_engine::{SourceError, SourceErrorKind, Stopped};
 use postbox_sources::internal::tenants::{Probe, Probed};
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::sync::watch;
+use tokio::sync::{SemaphorePermit, watch};
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 /// Another relay's tenant is probed once in this many intervals.
@@ -90,9 +91,13 @@ impl Visitor {
     pub(super) async fn run(self) -> Stopped {
         let server = self.server.clone();
         let place = self.place.clone();
+        let context = self.context.clone();
+        let entry = self.entry.clone();
+
+        let expire = unless_closed(self.stopped.clone(), expiry::run(&context, &server, &place.settings, &entry));
         let declare = declarations::run(&server, &place.settings, self.stopped.clone());
 
-        tokio::join!(Box::pin(self.visit_until_stopped()), Box::pin(declare)).0
+        tokio::join!(Box::pin(self.visit_until_stopped()), Box::pin(declare), Box::pin(expire)).0
     }
 
     async fn visit_until_stopped(mut self) -> Stopped {
@@ -162,9 +167,8 @@ impl Visitor {
 
         let mut has_sent = false;
         if has_work || maintenance.is_some() {
-            has_sent = self.take_turn(has_work, maintenance.is_some()).await;
+            has_sent = self.take_turn(has_work, maintenance).await;
         }
-        drop(maintenance);
         let probe_error = probed.is_assumed.then(|| SLOW_PROBE.into());
         self.report(self.turn_error.clone().or(probe_error));
 
@@ -187,11 +191,11 @@ impl Visitor {
     }
 
     /// Waits for connections, and runs the streams. Returns whether an event had a result.
-    async fn take_turn(&mut self, has_work: bool, is_maintenance: bool) -> bool {
+    async fn take_turn(&mut self, has_work: bool, maintenance: Option<SemaphorePermit<'_>>) -> bool {
         let settings = &self.place.settings;
         let plan = Plan {
             has_work,
-            is_maintenance,
+            is_maintenance: maintenance.is_some(),
             patience: self.patience,
             idle_after: self.context.section.probe_interval,
             standby_max: settings.relay.lease + STANDBY_MARGIN,
@@ -205,7 +209,7 @@ impl Visitor {
         };
         let ended = tokio::select! {
             biased; // the turn first, because the status never ends
-            ended = Box::pin(self.run_turn(plan)) => ended,
+            ended = Box::pin(self.run_turn(plan, maintenance)) => ended,
             () = keep_status => None,
         };
         self.entry.health().activity = Activity::Idle;
@@ -216,6 +220,9 @@ impl Visitor {
             self.maintenance_at = now; // only another turn can show that the error is gone
         } else if progress.has_started && progress.is_retention_done {
             self.maintenance_at = now + maintenance_interval(settings);
+        } else if plan.is_maintenance {
+            // A busy tenant's next visit follows at once. Every other tenant gets a chance at the permit first.
+            self.maintenance_at = now + 2 * self.context.section.probe_interval;
         }
         if has_failed_events {
             self.status_at = now;
@@ -230,7 +237,7 @@ impl Visitor {
     }
 
     /// `None` if the visitor was stopped before the turn began.
-    async fn run_turn(&self, plan: Plan) -> Option<Outcome> {
+    async fn run_turn(&self, plan: Plan, maintenance: Option<SemaphorePermit<'_>>) -> Option<Outcome> {
         let connections = self.context.connections;
         self.entry.health().activity = Activity::Waiting;
         let grant = self.unless_stopped(self.server.turns.take(connections.running + connections.starting)).await?;
@@ -242,7 +249,7 @@ impl Visitor {
         }
 
         Some(match Turn::start(&self.context, &self.entry, &self.place.settings) {
-            Ok(turn) => turn.run(plan, grant, self.stopped.clone()).await,
+            Ok(turn) => turn.run(plan, grant, maintenance, self.stopped.clone()).await,
             Err(failure) => Outcome::refused(failure),
         })
     }

@@ -103,7 +103,7 @@ impl Queue {
     }
 
     /// Deletes the pieces of events that have expired or were erased.
-    pub(super) fn delete_orphans_sql(&self, consumer: &str) -> String {
+    pub(crate) fn delete_orphans_sql(&self, consumer: &str) -> String {
         format!(
             "DELETE FROM {schema}.queue_piece
              WHERE {ours}

@@ -14,6 +14,8 @@ on_both_servers! {
     a_resumed_stream_continues
     a_turn_that_publishes_clears_the_crash_history
     retention_runs_without_events
+    a_busy_tenant_leaves_retention_to_the_idle_ones
+    stored_responses_expire_without_events
 }
 
 impl Platform {
@@ -149,6 +151,51 @@ fn retention_runs_without_events(platform: &Platform) {
     assert_eq!(delivered(&relay, 1), "a:1");
 
     until("the event has expired", || platform.sql_of("a", "SELECT count(*) FROM SCHEMA.outbox") == "0");
+    relay.stop();
+}
+
+fn a_busy_tenant_leaves_retention_to_the_idle_ones(platform: &Platform) {
+    // The webhook never answers, so the busy tenant's first turn never ends.
+    let (arrived, arrival) = std::sync::mpsc::channel();
+    let url = serve(move |_, _: String| {
+        let _ = arrived.send(());
+        loop {
+            std::thread::park();
+        }
+    });
+
+    platform.configure("", "[source]\nretention = '4s'");
+    platform.add(&["busy"]);
+    platform.create("idle");
+    platform.folder.ok(&["migrate", "--tenant", "idle"]);
+    platform.publish("idle", 1);
+    platform.configure("", "[source]\nretention = '1h'");
+    platform.folder.ok(&["relay", "--once", "--tenant", "idle"]);
+    assert_eq!(platform.sql_of("idle", "SELECT count(*) FROM SCHEMA.outbox"), "1");
+
+    let webhook = format!("webhook = {{ url = '{url}', allow_private = true, sign = false, timeout = '9m' }}");
+    let stream = format!("[relay]\nsend_timeout = '10m'\n[stream.main]\nsink = 'webhook'\n{webhook}");
+    platform.configure("", &format!("[source]\nretention = '4s'\n{stream}"));
+    platform.publish("busy", 1);
+    let _relay = platform.folder.relay(&[]);
+    arrival.recv_timeout(crate::harness::DEADLINE).unwrap();
+
+    platform.list("idle");
+
+    until("the event has expired", || platform.sql_of("idle", "SELECT count(*) FROM SCHEMA.outbox") == "0");
+    let lease = if platform.layout == Layout::MySql { "table_lease" } else { "lease" };
+    assert_eq!(platform.sql_of("busy", &format!("SELECT epoch FROM SCHEMA.{lease} WHERE owner IS NOT NULL")), "1");
+}
+
+fn stored_responses_expire_without_events(platform: &Platform) {
+    platform.add(&["a"]);
+    platform.folder.ok(&["migrate", "requests"]);
+    platform.sql_of("a", "INSERT INTO SCHEMA.request VALUES ('a', 'b', 'c', 'hash', '{}', '2020-01-01')");
+    assert!(platform.folder.ok(&["check"]).stdout.contains("expiry is overdue"));
+
+    let relay = platform.folder.relay(&[]);
+
+    until("the response has expired", || platform.sql_of("a", "SELECT count(*) FROM SCHEMA.request") == "0");
     relay.stop();
 }
 

@@ -15,6 +15,8 @@ mod options;
 mod retention;
 mod schema;
 mod selection;
+#[cfg(feature = "postgres")]
+pub(crate) mod service_tables;
 mod state;
 
 pub(crate) use admin::interface::SqliteAdmin;

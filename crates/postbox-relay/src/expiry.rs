@@ -1,0 +1,69 @@
+//! The timer that deletes expired inbox rows, stored responses and queue records. Every relay and receiver runs it for
+//! each of its databases, with a connection that lasts only for a round.
+
+use crate::config::{Database, Settings};
+use crate::failure::with_causes;
+use postbox_sources::Location;
+use postbox_sources::internal::expiry;
+use std::time::Duration;
+use tokio::time::{sleep, timeout};
+
+/// The time before the first round, in which the streams connect, and between the rounds of a backlog.
+pub(crate) const PAUSE: Duration = Duration::from_secs(1);
+/// Short enough that a round has little to do, and long enough that its connection costs nothing.
+const INTERVAL_MAX: Duration = Duration::from_secs(600);
+/// The database may be restarting, or not migrated yet.
+const RETRY_INTERVAL: Duration = Duration::from_secs(30);
+/// A round takes a few seconds at most, unless the database hangs, or a MySQL procedure has a large backlog.
+const ROUND_TIMEOUT: Duration = Duration::from_secs(20);
+
+/// The expiry of one database.
+pub(crate) struct Expiry {
+    location: Location,
+    interval: Duration,
+}
+
+impl Expiry {
+    pub(crate) fn all(settings: &Settings) -> Vec<Expiry> {
+        settings.schemas().into_iter().filter_map(Expiry::new).collect()
+    }
+
+    /// `None` for a database without SQL.
+    pub(crate) fn new(database: Database<'_>) -> Option<Expiry> {
+        // Whoever keeps events only briefly wants their traces gone soon too.
+        let interval = (database.section.retention / 8).clamp(PAUSE, INTERVAL_MAX);
+
+        database.product_without_sql().is_none().then(|| Expiry { location: database.location(), interval })
+    }
+
+    /// Runs until the future is dropped.
+    pub(crate) async fn run(self) {
+        let mut pause = PAUSE;
+        loop {
+            sleep(pause).await;
+            pause = self.round().await;
+        }
+    }
+
+    /// Runs one round, and returns the time until the next one.
+    pub(crate) async fn round(&self) -> Duration {
+        match self.try_round().await {
+            Some(true) => self.interval,
+            Some(false) => PAUSE,
+            None => RETRY_INTERVAL.min(self.interval),
+        }
+    }
+
+    /// Runs rounds until nothing is left, or one fails.
+    pub(crate) async fn catch_up(&self) {
+        while self.try_round().await == Some(false) {
+            sleep(PAUSE).await;
+        }
+    }
+
+    /// Whether the round has finished its work. The stream or the receiver reports a database that fails.
+    async fn try_round(&self) -> Option<bool> {
+        let result = timeout(ROUND_TIMEOUT, Box::pin(expiry::expire(&self.location))).await.ok()?;
+        result.inspect_err(|error| tracing::debug!(error = with_causes(error), "could not delete expired rows")).ok()
+    }
+}

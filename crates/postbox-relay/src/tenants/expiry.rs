@@ -1,0 +1,29 @@
+//! Expires a tenant's inbox, requests and queue records, whether it is idle or in an endless turn.
+
+use super::Context;
+use super::board::Entry;
+use super::relays::Duty;
+use super::server::Server;
+use crate::config::Settings;
+use crate::expiry::{Expiry, PAUSE};
+use tokio::time::sleep;
+
+/// Runs until the future is dropped. It connects within the budget of the probes.
+pub(super) async fn run(context: &Context, server: &Server, settings: &Settings, entry: &Entry) {
+    let Some(expiry) = Expiry::new(settings.source_database()) else { return };
+
+    let mut pause = PAUSE;
+    loop {
+        sleep(pause).await;
+        if context.relays.duty(&entry.name) == Duty::Foreign {
+            pause = context.section.probe_interval;
+            continue;
+        }
+
+        // A failing tenant may hang, and must not keep the healthy ones waiting.
+        let permits = if entry.health().error.is_some() { &server.failing } else { &server.expiry };
+        let _permit = permits.acquire().await;
+        let _connection = server.reserve_connection().await;
+        pause = expiry.round().await;
+    }
+}

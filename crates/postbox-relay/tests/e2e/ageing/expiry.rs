@@ -1,0 +1,252 @@
+//! Relays and receivers delete expired rows without any traffic, and `check` reports those that nobody deletes.
+
+use crate::deploys::Site;
+use crate::harness::{Folder, until};
+use crate::receive::{Server, on_both};
+use postbox::schema::{MYSQL, POSTGRES, Part};
+use postbox_testkit::services::{PgVersion, Postgres};
+use std::time::Duration;
+
+on_both! {
+    a_receiver_expires_every_store_and_nothing_younger
+    a_relay_with_few_privileges_expires_on_a_timer
+    an_older_inbox_expires_after_its_migration
+    forgetting_clears_one_consumers_horizon
+}
+
+/// Each table, with the column from which its retention counts.
+pub(super) const STORES: [(&str, &str); 5] = [
+    ("inbox", "accepted_at"),
+    ("request", "created_at"),
+    ("queue", "received_at"),
+    ("queue_applied", "applied_at"),
+    ("queue_ignored", "ignored_at"),
+];
+
+/// Moves every stored time back.
+pub(super) fn pass_days(site: &Site, days: u32) {
+    let times = STORES.iter().chain(&[("inbox_horizon", "forgotten_until"), ("outbox", "created_at")]);
+    let updates =
+        times.map(|(table, time)| format!("UPDATE postbox.{table} SET {time} = {time} - INTERVAL '{days}' DAY;"));
+
+    site.sql(&String::from_iter(updates));
+}
+
+/// The number of rows in each of the [`STORES`].
+pub(super) fn sizes(site: &Site) -> Vec<u32> {
+    let counts = STORES.map(|(table, _)| format!("(SELECT count(*) FROM postbox.{table})"));
+    site.sql(&format!("SELECT {}", counts.join(", ")))[0].iter().map(|count| count.parse().unwrap()).collect()
+}
+
+/// Adds 2,500 ids of the consumer `search`, and as many responses. That is more than two batches.
+fn fill(site: &Site) {
+    let (id, now) = match site.server {
+        Server::Postgres => ("gen_random_uuid()", "now()"),
+        Server::MySql => ("unhex(replace(uuid(), '-', ''))", "utc_timestamp()"),
+    };
+    let numbers = "WITH RECURSIVE n (i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n WHERE i < 50)";
+
+    site.sql(&format!(
+        "INSERT INTO postbox.inbox (event_id, consumer, accepted_at)
+         {numbers} SELECT {id}, 'search', {now} FROM n a, n b;
+         INSERT INTO postbox.request
+         {numbers} SELECT a.i, b.i, '', 'hash', '1', {now} FROM n a, n b"
+    ));
+}
+
+fn overdue_tables(report: &str) -> Vec<&str> {
+    report.split("expiry is overdue: table ").skip(1).map(|rest| rest.split(' ').next().unwrap()).collect()
+}
+
+fn horizons(site: &Site) -> Vec<Vec<String>> {
+    site.sql("SELECT consumer, forgotten_until FROM postbox.inbox_horizon ORDER BY 1")
+}
+
+fn newest_ids(site: &Site) -> Vec<Vec<String>> {
+    site.sql("SELECT consumer, max(accepted_at) FROM postbox.inbox GROUP BY consumer ORDER BY 1")
+}
+
+/// Creates a user without privileges, and returns its name and its URL.
+fn new_user(site: &Site) -> (String, String) {
+    let user = postbox_testkit::unique_name("relay");
+    site.sql(&format!("CREATE USER {user}"));
+
+    let url = site.url.replace("postgres@", "root@").replace("root@", &format!("{user}@"));
+    (user, url)
+}
+
+fn a_receiver_expires_every_store_and_nothing_younger(server: Server) {
+    let site = Site::new(server);
+    let file = site.broker_file(&[("billing", "event_types = ['placed']\nretry.attempts_max = 1\nlease = '1h'")]);
+    site.postbox("migrate requests");
+
+    let relay = site.lead(&format!("--config {file}"));
+    site.publish("viewed placed");
+    site.wait_for_queued("billing", 1);
+    assert_eq!(site.apply("billing"), "placed");
+    site.publish("placed");
+    site.wait_for_queued("billing", 1);
+    let lease = &site.call("take('billing', 1)").unwrap()[0][0];
+    site.sql(&format!("SELECT postbox.fail('{lease}', 'a bug')"));
+    assert_eq!(site.apply("billing"), "");
+    site.postbox(&format!("events discard --consumer billing --state dead --yes --config {file}"));
+    relay.stop();
+    fill(&site);
+    assert_eq!(sizes(&site), [2503, 2500, 1, 1, 1]);
+
+    let mut newest = Vec::new();
+    for (days, overdue, left) in [
+        (6, &["queue_applied"][..], [2503, 2500, 1, 0, 1]),
+        (23, &["request"], [2503, 0, 1, 0, 1]),
+        (3, &["queue", "queue_ignored", "inbox"], [0; 5]),
+    ] {
+        pass_days(&site, days);
+        newest = newest_ids(&site);
+        assert_eq!(overdue_tables(&site.postbox(&format!("check --config {file}"))), overdue);
+
+        let receiver = site.folder.start(&["receive", "--config", &file]);
+        until("the expired rows are gone", || sizes(&site) == left);
+        receiver.stop();
+    }
+
+    assert_eq!(horizons(&site), newest);
+    assert!(overdue_tables(&site.postbox(&format!("check --config {file}"))).is_empty());
+}
+
+/// The relay has the outbox's grants, and so may neither delete from the inbox nor change the queue.
+fn a_relay_with_few_privileges_expires_on_a_timer(server: Server) {
+    let site = Site::new(server);
+    let (user, url) = new_user(&site);
+    site.sql(&site.folder.ok(&["migrate", "--print", "--roles", &format!("{user},{user}")]).stdout);
+    site.postbox("migrate requests");
+
+    let folder = Folder::with_config(&format!(
+        "source = {{ url = '{url}', schema = '{}', retention = '8s' }}\nstream.main.sink = 'stdout'",
+        site.schema
+    ));
+    for hint in folder.run(&["check"]).stdout.split("turn event_scheduler on, or run ").skip(1) {
+        site.sql(hint.lines().next().unwrap());
+    }
+    assert!(!folder.run(&["check"]).stdout.contains("may never expire"));
+
+    let relay = folder.leading_relay();
+    for _ in 0..2 {
+        fill(&site);
+        site.sql("UPDATE postbox.inbox SET accepted_at = '2020-01-01'");
+        site.sql("UPDATE postbox.request SET created_at = '2020-01-01'");
+
+        until("the expired rows are gone", || sizes(&site) == [0; 5]);
+    }
+    relay.stop();
+}
+
+/// Without a horizon, nobody could tell what the relay has deleted.
+fn an_older_inbox_expires_after_its_migration(server: Server) {
+    let site = Site::new(server);
+    site.sql(&match server {
+        Server::Postgres => {
+            let older = Part { steps: &POSTGRES[1].steps[..2], ..POSTGRES[1] };
+            let script = postbox_sources::postgres::migrate::script("postbox", &older, Duration::from_secs(60));
+            format!("DROP SCHEMA postbox CASCADE; COMMIT;\n{}", script.unwrap())
+        }
+        Server::MySql => {
+            let older = Part { steps: &MYSQL[0].steps[..2], ..MYSQL[0] };
+            format!("DROP DATABASE {};\n{}", site.database, postbox_sources::mysql::script(&site.database, &older, 0))
+        }
+    });
+    site.postbox("migrate outbox requests");
+    fill(&site);
+    let (user, _) = new_user(&site);
+    site.sql(&format!("GRANT SELECT, INSERT ON postbox.inbox TO {user}"));
+    site.sql("UPDATE postbox.inbox SET accepted_at = '2020-01-01'");
+
+    site.postbox("relay --once");
+    assert!(site.postbox("check").contains("`postbox migrate inbox`, so that relays expire it"));
+    let newest = newest_ids(&site);
+
+    site.postbox("migrate inbox");
+    site.postbox("relay --once");
+    assert!(newest_ids(&site).is_empty());
+    assert_eq!(horizons(&site), newest);
+
+    let privileges = site.sql(&format!(
+        "SELECT privilege_type
+         FROM information_schema.table_privileges
+         WHERE table_name = 'inbox_horizon' AND table_schema = '{}' AND grantee LIKE '%{user}%'
+         ORDER BY 1",
+        site.schema
+    ));
+    assert_eq!(privileges, [["INSERT"], ["SELECT"]]);
+}
+
+fn forgetting_clears_one_consumers_horizon(server: Server) {
+    let site = Site::new(server);
+    site.sql(
+        "SELECT postbox.accept_any('billing', 1), postbox.accept_any('search', 1);
+         INSERT INTO postbox.inbox_horizon VALUES ('billing', '2020-01-01'), ('search', '2020-01-01')",
+    );
+
+    site.call("inbox_forget('search')").unwrap();
+
+    let consumers = site.sql("SELECT consumer FROM postbox.inbox UNION ALL SELECT consumer FROM postbox.inbox_horizon");
+    assert_eq!(consumers, [["billing"], ["billing"]]);
+}
+
+/// With `alone`, the function truncates the partitions.
+#[test]
+fn expiry_without_a_relay_records_the_horizon() {
+    for alone in [false, true] {
+        let site = Site::new(Server::Postgres);
+        site.postbox("migrate requests");
+        fill(&site);
+        site.sql("UPDATE postbox.inbox SET accepted_at = now() - interval '31 days' - random() * interval '1 day'");
+        let newest = newest_ids(&site);
+
+        site.sql(&format!("SELECT postbox.inbox_expire({alone}) FROM generate_series(1, 1000)"));
+
+        assert!(newest_ids(&site).is_empty());
+        assert_eq!(horizons(&site), newest);
+    }
+}
+
+#[test]
+fn an_open_transaction_that_has_moved_the_horizon_blocks_no_other() {
+    let site = Site::new(Server::Postgres);
+    site.postbox("migrate requests");
+    fill(&site);
+    pass_days(&site, 31);
+    site.sql("INSERT INTO postbox.inbox_horizon VALUES ('search', '2020-01-01')");
+
+    let database = site.database.clone();
+    let handler = std::thread::spawn(move || {
+        let expire = "SELECT postbox.inbox_expire_range(0, 0); SELECT pg_sleep(600)";
+        drop(Postgres::shared(PgVersion::installed()).execute(&database, expire));
+    });
+    let sleeper = "FROM pg_stat_activity WHERE wait_event = 'PgSleep' AND datname = current_database()";
+    until("the transaction is open", || !site.sql(&format!("SELECT 1 {sleeper}")).is_empty());
+
+    site.sql("SET LOCAL lock_timeout = '5s'; SELECT postbox.inbox_expire_range(n, 0) FROM generate_series(0, 7) n");
+    site.sql(&format!("SELECT pg_terminate_backend(pid) {sleeper}"));
+    handler.join().unwrap();
+
+    assert!(horizons(&site).contains(&newest_ids(&site)[0]));
+}
+
+#[test]
+fn sqlite_expires_what_its_triggers_would() {
+    let folder = Folder::with_config("source.url = 'sqlite:shop.db'\nstream.main.sink = 'stdout'");
+    folder.ok(&["migrate", "outbox", "inbox", "requests"]);
+
+    let database = rusqlite::Connection::open(folder.file("shop.db")).unwrap();
+    let fill = "INSERT INTO postbox_inbox (event_id, consumer) VALUES (29, 'billing'), (32, 'billing');
+        UPDATE postbox_inbox SET accepted_at = accepted_at - event_id * 86400000;
+        INSERT INTO postbox_request (operation, key, request_hash) VALUES ('pay', 6, ''), ('pay', 9, '');
+        UPDATE postbox_request SET created_at = created_at - key * 86400000";
+    database.execute_batch(fill).unwrap();
+    assert_eq!(overdue_tables(&folder.ok(&["check"]).stdout), ["inbox", "request"]);
+
+    folder.ok(&["relay", "--once"]);
+
+    let left = "SELECT group_concat(event_id || ' ' || key) FROM postbox_inbox, postbox_request";
+    assert_eq!(database.query_row(left, [], |row| row.get::<_, String>(0)).unwrap(), "29 6");
+}

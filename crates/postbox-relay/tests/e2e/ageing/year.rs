@@ -1,0 +1,91 @@
+//! A year of a small shop, compressed by moving the stored times back. The outbox keeps the whole year, so replays
+//! reach much further back than the inbox does.
+
+use super::expiry::{pass_days, sizes};
+use crate::deploys::Site;
+use crate::receive::{Server, on_both};
+
+on_both!(each_event_has_one_effect_and_every_store_keeps_its_retention);
+
+/// Longer than every retention but the outbox's.
+const MONTH_DAYS: u32 = 31;
+const CONFIG: &str = "source.retention = '400d'
+    stream.main.sink = 'queue'
+    receive.billing = { from = 'queue', event_types = ['placed'], lease = '1h', retry.attempts_max = 1 }";
+
+/// Handles a request. It publishes one event that the consumer applies, and one that it ignores.
+fn place_order(site: &Site, order: u32) {
+    // The time in a version 7 UUID could not be moved.
+    let id = if site.server == Server::Postgres { "gen_random_uuid()" } else { "uuid()" };
+
+    site.sql(&format!(
+        "BEGIN;
+         SELECT postbox.begin_request('place', '{order}', 'hash', '');
+         INSERT INTO postbox.outbox (event_id, aggregate_type, aggregate_id, event_type, payload)
+         VALUES ({id}, 'order', '{order}', 'placed', '1'), ({id}, 'order', '{order}', 'viewed', '1');
+         SELECT postbox.finish_request('place', '{order}', '1', '');
+         COMMIT"
+    ));
+}
+
+/// Applies all that is due. An effect is a row with the event's id.
+fn work(site: &Site) {
+    loop {
+        let events = site.call("take('billing', 1000)").unwrap();
+        let Some(first) = events.first() else { return };
+
+        let effects = Vec::from_iter(events.iter().map(|event| format!("('{}')", event[1]))).join(", ");
+        site.sql(&format!(
+            "BEGIN; INSERT INTO effect VALUES {effects}; SELECT postbox.complete('{}'); COMMIT",
+            first[0]
+        ));
+    }
+}
+
+fn each_event_has_one_effect_and_every_store_keeps_its_retention(server: Server) {
+    let site = Site::new(server);
+    std::fs::write(site.folder.file("postbox.toml"), CONFIG).unwrap();
+    site.postbox("migrate outbox queue requests");
+    site.sql("CREATE TABLE effect (event_id char(36))");
+
+    // The first event dies, and stays dead until May.
+    place_order(&site, 0);
+    site.postbox("relay --once");
+    let lease = &site.call("take('billing', 1)").unwrap()[0][0];
+    site.sql(&format!("SELECT postbox.fail('{lease}', 'a bug')"));
+    work(&site);
+
+    for month in 1..=12 {
+        pass_days(&site, MONTH_DAYS);
+        place_order(&site, month);
+        site.postbox("relay --once");
+
+        if month == 5 {
+            site.postbox("events retry --consumer billing --state dead --yes");
+        }
+        work(&site);
+
+        if [3, 5, 10].contains(&month) {
+            site.postbox("events replay --since 400d --yes");
+            site.postbox("relay --once");
+            work(&site);
+
+            let set_aside = site.sql("SELECT 1 FROM postbox.queue WHERE state = 'discarded'");
+            assert!(!set_aside.is_empty(), "month {month}: the replay has reached beyond the inbox");
+        }
+
+        let effects = site.sql("SELECT 1 FROM effect").len() as u32;
+        assert_eq!(effects, month + u32::from(month >= 5), "month {month}");
+    }
+
+    let mut placed = site.sql("SELECT event_id FROM postbox.outbox WHERE event_type = 'placed'");
+    let mut effects = site.sql("SELECT event_id FROM effect");
+    placed.sort();
+    effects.sort();
+    assert_eq!(effects, placed);
+
+    // Only December's order has left any rows.
+    assert_eq!(sizes(&site), [2, 1, 0, 1, 1]);
+    assert_eq!(site.sql("SELECT consumer FROM postbox.inbox_horizon"), [["billing"]]);
+    assert!(!site.postbox("check").contains("expiry is overdue"));
+}
