@@ -80,6 +80,7 @@ interface Consumer {
   duplicates: number;
   last_applied_s: number | null;
   paused: Pause | null;
+  is_copy: boolean;
   lacks_worker: boolean;
   workers: WorkerStatus[] | null;
   running: Running[] | null;
@@ -234,5 +235,6 @@ interface Responses {
     total: number;
     affected: Record<string, number>;
     unaffected: Record<string, number>;
+    notes?: string[];
   };
 }

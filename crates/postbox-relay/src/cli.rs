@@ -5,8 +5,8 @@ use crate::commands::scope::Scoped;
 use crate::commands::tenants::Reach;
 use crate::commands::{
     check, completions, config, consumers, dashboard, events, import, init, man, migrate, pause, publish, rebase,
-    receive, reconcile, recover, register, relay, repair, reshard, retire, run, schema, seek, status, tenants, trace,
-    verify,
+    receive, reconcile, recover, register, relay, repair, reset_copy, reshard, retire, run, schema, seek, status,
+    tenants, trace, verify,
 };
 use crate::config::{LogFormat, Settings, log_format};
 use crate::console;
@@ -103,6 +103,8 @@ enum Command {
     Reshard(Scoped<reshard::Args>),
     /// Resume an outbox after a restore, copy or cluster upgrade
     Rebase(Scoped<rebase::Args>),
+    /// Delete the events that a copy of a database has inherited, to use it for staging
+    ResetCopy(Scoped<reset_copy::Args>),
     /// Restart a stream that has lost its replication slot or its position in MongoDB's or DynamoDB's change log
     Recover(Scoped<recover::Args>),
     /// Recreate dropped tables, and undo changes to the outbox that would make relays skip events
@@ -184,6 +186,9 @@ impl Cli {
         }
 
         match self.command.reach() {
+            _ if matches!(self.command, Command::ResetCopy(_)) => {
+                Err(Failure::usage("reset-copy deletes the events of one tenant at a time").remedy("use --tenant NAME"))
+            }
             Reach::Whole if settings.tenants.is_some() => run(settings),
             Reach::Named { .. } if !all_tenants => {
                 Err(Failure::usage("the configuration has tenants, and none is selected")
@@ -268,6 +273,7 @@ impl Command {
             Command::Trace(args) => block_on(trace::run(&existing(), &args)),
             Command::Reshard(scoped) => block_on(reshard::run(&scoped.narrow(existing())?, &scoped.args)),
             Command::Rebase(scoped) => block_on(rebase::run(&scoped.narrow(existing())?, &scoped.args)),
+            Command::ResetCopy(scoped) => block_on(reset_copy::run(&scoped.narrow(existing())?, scoped.args)),
             Command::Recover(scoped) => block_on(recover::run(&scoped.narrow(existing())?, &scoped.args)),
             Command::Repair(scoped) => block_on(repair::run(&scoped.narrow(existing())?, &scoped.args)),
             Command::Retire(scoped) => block_on(retire::run(&scoped.narrow(existing())?, &scoped.args)),

@@ -20,6 +20,7 @@ pub(crate) mod recover;
 pub(crate) mod register;
 pub(crate) mod relay;
 pub(crate) mod repair;
+pub(crate) mod reset_copy;
 pub(crate) mod reshard;
 pub(crate) mod retire;
 pub(crate) mod run;

@@ -7,15 +7,21 @@ use crate::console;
 use crate::failure::Failure;
 use crate::service::Service;
 
+const COPY_NOTICE: &str = "Its timers and queued events run too. If the original database is still running, its relays \
+     publish the same events. For a staging copy, run `postbox reset-copy DATABASE` instead, which deletes them.";
+
 #[derive(Clone, Debug, clap::Args)]
 #[command(after_help = "\
 Run it when relays refuse the outbox. Stop the relays first, and connect as the tables' owner to the database that takes
 over. Applications may keep writing, and block briefly. Pending events are then published. Events that this database
-records as published are not sent again. A copy for inspection needs no rebase: just start no relay on it.
+records as published are not sent again. The database's workers, which have waited too, continue.
+
+For a staging copy, run `postbox reset-copy` instead. A copy that you only inspect needs neither.
 
 On an existing table or event store whose keys have started over, it restarts the streams at the first pending row. It
-forgets their held events, whose keys now belong to other rows, and gives derived event ids a new namespace. On the
-WAL source, it changes that namespace, and sends the rows with reused keys again.
+forgets their held events, whose keys now belong to other rows, and gives that table's derived event ids a new
+namespace. On the WAL source, it changes that namespace, and sends the rows with reused keys again. These sources notice
+a restored database by themselves, except for a disk snapshot: run it after restoring one, before any relay starts.
 
 After logical replication, it also sets the sequences of a queue and of the audit trail.
 
@@ -29,19 +35,26 @@ pub(crate) struct Args {
 
 pub(crate) async fn run(service: &Service, args: &Args) -> Result<(), Failure> {
     for_each_database(service, service.settings.schemas(), async |database| {
+        if service.waits_for_unread_outbox(database).await {
+            let url = database.section.url();
+            let notice = format!("This resumes the outbox in {url}, for which the workers wait. {COPY_NOTICE}");
+            args.confirm.ask(&database.label(&notice))?;
+            service.rebase_unread_outbox(database).await?;
+        }
+
         if database.is_queue {
-            args.confirm.ask(&database.label(&format!("This sets the queue's sequences in {}.", database.section.url())))?;
+            args.confirm
+                .ask(&database.label(&format!("This sets the queue's sequences in {}.", database.section.url())))?;
             advance_sequences(service, database).await?;
             console::notice(&database.label("done"));
             return Ok(());
         }
 
-        let consequence = if database.is_log() {
-            "If the original database is still running, its relays publish the same events."
+        let consequence = if database.is_own_outbox() {
+            COPY_NOTICE
         } else {
-            "If the table's keys have started over, a polling source forgets its held events, and the derived event ids \
-             change for all tables that share source.schema. Consumers then apply an earlier event of those tables again \
-             if it is retried or replayed, so let their streams finish first."
+            "If the table's keys have started over, a polling source forgets its held events, and that table's derived \
+             event ids change. Other tables keep theirs."
         };
         args.confirm.ask(&database.label(&format!(
             "This resumes the outbox in {}, including all unpublished events. {consequence}",

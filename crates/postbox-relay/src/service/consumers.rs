@@ -8,6 +8,7 @@ use crate::receive::Receiver;
 use postbox_sinks::connector::Diagnosis;
 use postbox_sinks::registry::SinkType;
 use postbox_sources::admin::Finding;
+use postbox_sources::internal::copies::COPY_HINT;
 use postbox_sources::internal::objects;
 use postbox_sources::internal::queue::{ConsumerStatus, Running, WorkerStatus};
 use serde_json::{Value, json};
@@ -50,6 +51,7 @@ impl Consumer<'_> {
             "last_applied_s": status.last_applied.map(seconds),
             "stall": status.stall,
             "paused": status.pause,
+            "is_copy": status.is_copy,
             "lacks_worker": status.lacks_worker(),
             "workers": work.map(|work| Vec::from_iter(work.workers.iter().map(worker_json))),
             "running": work.map(|work| Vec::from_iter(work.running.iter().map(running_json))),
@@ -62,6 +64,12 @@ impl Consumer<'_> {
 
     /// `postbox status`, `postbox check` and the dashboard all report these.
     pub(crate) fn worker_problems(&self) -> impl Iterator<Item = WorkerProblem> + use<> {
+        let copy = self.status.is_copy.then(|| WorkerProblem {
+            code: "copy",
+            stops_all: true,
+            message: "Workers get no events, because this database was restored or copied".into(),
+            hint: COPY_HINT,
+        });
         let absent = self.status.lacks_worker().then(|| WorkerProblem {
             code: "no_worker",
             stops_all: true,
@@ -83,7 +91,7 @@ impl Consumer<'_> {
             message: format!("Events that wait for a handler: {}", work.unhandled),
             hint: "deploy a worker that handles their type and version; a type that nobody declares lapses after 5 minutes",
         });
-        [absent, slow, unhandled].into_iter().flatten()
+        [copy, absent, slow, unhandled].into_iter().flatten()
     }
 }
 

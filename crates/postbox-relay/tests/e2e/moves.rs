@@ -104,7 +104,11 @@ fn case_r5_an_outbox_goes_through_pg_upgrade_full_tier() {
     writer.writes();
     server.upgrade().unwrap();
     writer.writes();
-    not_ready(&relay, "database", &["pg_upgrade", "\"mend\":\"postbox rebase\""]);
+    not_ready(
+        &relay,
+        "database",
+        &["pg_upgrade", "\"mend\":\"if this database replaces the original, run `postbox rebase`"],
+    );
     folder.ok(&["rebase", "--yes"]);
     ready(&relay);
     writer.writes();
@@ -147,6 +151,7 @@ fn case_r5_an_outbox_follows_by_logical_replication_to_a_newer_server() {
     until("all has arrived", || !here(&arrived).is_empty());
     // What it brought after a rebase would never be sent.
     there.run(&["rebase", "--yes"]).failed_with(1, &["subscription move", "DROP SUBSCRIPTION"]);
+    there.run(&["reset-copy", &name(&to), "--yes"]).failed_with(1, &["DROP SUBSCRIPTION move"]);
     on_new("DROP SUBSCRIPTION move");
     refused(&there, &["logical copy", "postbox rebase"]);
     there.run(&["publish", "order", "1", "order.early", "1"]).failed_with(1, &["duplicate key"]);

@@ -1,6 +1,8 @@
 //! What operators can ask of a source: the [`Admin`] interface and its results. The engine does not use this module.
 
 pub(crate) mod acts;
+#[cfg(feature = "postgres")]
+pub(crate) mod copies;
 pub(crate) mod destinations;
 #[allow(missing_docs, reason = "only `internal` exports it")]
 pub(crate) mod erasure;

@@ -4,6 +4,7 @@
 use super::status::LONG;
 use super::{MIGRATE_HINT, Queue, version};
 use crate::admin::Finding;
+use crate::admin::copies::COPY_HINT;
 use crate::db::queue_faults;
 use crate::db::sql::{Connection, Dialect};
 use postbox_engine::SourceError;
@@ -20,6 +21,11 @@ impl Queue {
             findings.push(Finding { ok: false, what: problem, remedy: None });
         }
 
+        if self.is_copy().await? {
+            let what = "workers get no events, because this database was restored or copied".into();
+            findings.push(Finding { ok: false, what, remedy: Some(COPY_HINT.into()) });
+        }
+
         findings.extend(self.migration_warnings().await?);
         if self.dialect == Dialect::Postgres {
             findings.extend(self.old_transaction().await?);
@@ -29,6 +35,9 @@ impl Queue {
         findings.extend(self.faults().await?);
         if self.dialect == Dialect::MySql {
             findings.extend(self.unflushed_commits().await?);
+
+            let problems = self.query("check the queue's routines", foreign_routines_sql(&self.name)).await?;
+            findings.extend(problems.iter().map(|row| Finding { ok: false, what: row.text(0), remedy: None }));
         }
         Ok(findings)
     }
@@ -101,6 +110,13 @@ impl Queue {
         if self.dialect == Dialect::Postgres && installed < version::POSTGRES_REPORTS {
             warnings.push(warning("warning: this version of the queue cannot run handlers without a transaction"));
         }
+        if installed < self.digests_version() {
+            warnings.push(warning("warning: in this version of the queue, a late replay repeats effects"));
+        }
+        if self.dialect == Dialect::Postgres && installed < version::POSTGRES_COPIES {
+            warnings
+                .push(warning("warning: in this version of the queue, workers do not wait in a copy of the database"));
+        }
         Ok(warnings)
     }
 
@@ -153,4 +169,21 @@ impl Queue {
         let remedy = format!("let it end; to see it, run SELECT * FROM pg_stat_activity WHERE pid = {pid}");
         Ok(Some(Finding { ok: true, what, remedy: Some(remedy) }))
     }
+}
+
+/// Selects a problem if a MySQL queue was restored under another name together with its routines. These name their
+/// database, so the copy's workers would take the original's events.
+pub(crate) fn foreign_routines_sql(schema: &str) -> String {
+    let name = Dialect::MySql.literal(schema);
+    let quoted = Dialect::MySql.literal(&Dialect::MySql.identifier(schema));
+
+    format!(
+        "SELECT concat('the routines of this copy still use the tables of the original; ',
+           'hint: restore a dump without --routines and --events into a new database, and run `postbox migrate`')
+         FROM information_schema.routines
+         WHERE routine_schema = {name}
+           AND routine_name = 'queue_promote_some'
+           AND routine_definition <> ''
+           AND locate(lower({quoted}), lower(routine_definition)) = 0"
+    )
 }

@@ -7,6 +7,7 @@
 
 mod admin;
 mod checks;
+mod digest;
 mod erase;
 mod event;
 mod inlet;
@@ -25,10 +26,13 @@ mod registration;
 mod reread;
 mod resolve;
 mod roster;
+mod screening;
 mod status;
 mod topics;
 mod workers;
 
+pub use digest::Digest;
+pub(crate) use checks::foreign_routines_sql;
 pub use event::{Fate, QueueEvent};
 pub use inlet::Inlet;
 pub use lease::Report;
@@ -40,8 +44,10 @@ pub use recognition::Recognition;
 pub use registration::Policy;
 pub use reread::Reread;
 pub use roster::{Declaration, DeclarerKind, MAIN_STREAM, Names, Options, OwnDeclaration, Roster, StoredConsumer};
+pub use screening::SET_ASIDE;
 pub use status::ConsumerStatus;
 pub use topics::{Checkpoint, Seek, TopicProgress};
+pub(crate) use workers::SILENCE_MAX;
 pub use workers::{Running, Work, WorkerStatus};
 
 use crate::admin::find_part;
@@ -56,15 +62,19 @@ use std::sync::{Arc, Mutex, PoisonError};
 const MIGRATE_HINT: &str = "run `postbox migrate queue`";
 
 /// The versions of the queue's schema, by what each adds.
-mod version {
+pub(crate) mod version {
     pub(super) const WORKERS: i32 = 2;
-    pub(super) const TOPICS: i32 = 3;
+    pub(crate) const TOPICS: i32 = 3;
     pub(super) const SUBSCRIPTIONS: i32 = 4;
-    pub(super) const DECLARATIONS: i32 = 5;
+    pub(crate) const DECLARATIONS: i32 = 5;
     /// `take` and `dispatch` end each other's leases, as they always have on PostgreSQL.
     pub(super) const MYSQL_RETRY_POLICY: i32 = 6;
     /// `dispatch_leases`, which MySQL gets together with the declarations.
     pub(super) const POSTGRES_REPORTS: i32 = 6;
+    /// Workers wait in a copy of the database.
+    pub(super) const POSTGRES_COPIES: i32 = 8;
+    /// The inbox's digests and horizons, which MySQL also gets together with the declarations.
+    pub(super) const POSTGRES_DIGESTS: i32 = 7;
 }
 
 /// The queue in one database, as far as it concerns some of its consumers. Clones share their connection.
@@ -161,6 +171,11 @@ impl Queue {
         Ok(self.version().await? >= version::TOPICS)
     }
 
+    /// The first version whose inbox has digests and horizons.
+    fn digests_version(&self) -> i32 {
+        if self.dialect == Dialect::Postgres { version::POSTGRES_DIGESTS } else { version::DECLARATIONS }
+    }
+
     /// Ends an `INSERT` that leaves an existing row as it is.
     fn or_keep_sql(&self) -> &'static str {
         match self.dialect {
@@ -175,7 +190,7 @@ impl Queue {
     }
 
     /// Locks a consumer's receiver row, so that no event arrives, and selects the newest event's id. `name` is a literal.
-    fn lock_receiver_sql(&self, name: &str) -> String {
+    pub(crate) fn lock_receiver_sql(&self, name: &str) -> String {
         let schema = &self.schema;
         format!(
             "SELECT last_id

@@ -3,7 +3,7 @@
 use super::workers::SILENCE_MAX;
 use super::{Queue, Running, Work, version};
 use crate::admin::{Admin, Pause};
-use crate::db::sql::Row;
+use crate::db::sql::{Dialect, Row};
 use postbox_engine::SourceError;
 use std::time::Duration;
 
@@ -41,6 +41,8 @@ pub struct ConsumerStatus {
     /// The time since a worker last applied an event, if that is less than about a day.
     pub last_applied: Option<Duration>,
     pub pause: Option<Pause>,
+    /// Whether the workers get no events, because relays refuse this database as a copy.
+    pub is_copy: bool,
     /// The workers and their leases. `None` on the first version of the queue's schema, which has no heartbeats.
     pub work: Option<Work>,
 }
@@ -78,12 +80,28 @@ impl Queue {
         let pauses = self.pauses().await?;
         let mut consumers = Vec::from_iter(receivers.into_iter().map(|receiver| receiver.status(&counts, &pauses)));
 
-        if self.version().await? >= version::WORKERS {
+        let installed = self.version().await?;
+        let is_copy = self.is_copy_at(installed).await?;
+
+        if installed >= version::WORKERS {
             for status in &mut consumers {
+                status.is_copy = is_copy;
                 status.work = Some(Box::pin(self.work(&status.consumer)).await?);
             }
         }
         Ok(consumers)
+    }
+
+    /// Whether the workers get no events, because relays refuse this database as a copy.
+    pub async fn is_copy(&self) -> Result<bool, SourceError> {
+        self.is_copy_at(self.version().await?).await
+    }
+
+    async fn is_copy_at(&self, installed: i32) -> Result<bool, SourceError> {
+        if self.dialect != Dialect::Postgres || installed < version::POSTGRES_COPIES {
+            return Ok(false);
+        }
+        Ok(self.query(ACTION, format!("SELECT {}.queue_is_copy()::int", self.schema)).await?[0].flag(0))
     }
 
     async fn read_receivers(&self) -> Result<Vec<Receiver>, SourceError> {

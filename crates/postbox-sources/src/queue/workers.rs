@@ -12,7 +12,7 @@ use std::time::Duration;
 
 const ACTION: &str = "read the workers' status";
 /// Heartbeats come every second. A worker is silent after this long without one.
-pub(super) const SILENCE_MAX: Duration = Duration::from_secs(15);
+pub(crate) const SILENCE_MAX: Duration = Duration::from_secs(15);
 /// The rate is the average over this many seconds.
 const RATE_WINDOW_S: u32 = 10;
 

@@ -16,8 +16,8 @@ pub const POSTGRES: &[Files] = &[
     ("audit", files!("postgres": "audit")),
     (
         "queue",
-        files!("postgres/queue": "tables", "enqueue", "outcomes", "lease", "take", "dispatch", "consumers",
-            "declare", "report", "failures", "operations"),
+        files!("postgres/queue": "tables", "receipts", "enqueue", "outcomes", "lease", "take", "dispatch", "consumers",
+            "declare", "report", "failures", "operations", "copies"),
     ),
 ];
 

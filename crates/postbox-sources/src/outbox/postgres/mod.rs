@@ -20,6 +20,7 @@ pub use log::{PostgresGroup, PostgresLog};
 pub(crate) use log::{ShardedGroup, SharedResources};
 pub use options::PostgresOptions;
 pub use state::cursor::Mark;
+pub(crate) use state::identity::is_copy;
 pub(crate) use state::probe::OutboxProbe;
 
 /// Admin operations on events: retry, discard and replay.

@@ -2,14 +2,16 @@
 //!
 //! A cursor consists of transaction ids, which are valid only in the cluster and database that wrote it. After a
 //! restore, a copy or a failover that lost transactions, the cursor would skip or resend events. This module only
-//! detects the problem. An operator fixes it with `postbox rebase`.
+//! detects the problem. An operator fixes it with `postbox rebase`, or with `postbox reset-copy` in staging. The SQL
+//! function `queue_is_copy` makes the same comparison for workers.
 
 use super::cursor::newest_cursors_sql;
+use crate::admin::copies::COPY_HINT;
 use crate::outbox::postgres::schema::layout::{self, sequence_value_sql};
 use postbox::schema::quote;
 use postbox_engine::SourceError;
 use postbox_postgres::internal::error::{STATEMENT_TIMEOUT, failed, refused, with_timeout};
-use postbox_postgres::internal::session::Session;
+use postbox_postgres::internal::session::{Session, connect_admin};
 use tokio_postgres::error::SqlState;
 
 /// Identifies the cluster, the database and the partition generation. Every cursor row stores it.
@@ -29,6 +31,12 @@ struct StoredIdentity {
     system_id: i64,
     database: u32,
     ahead: bool,
+}
+
+impl StoredIdentity {
+    fn is_of_other_cluster(&self, system_id: i64) -> bool {
+        self.system_id != system_id && self.system_id != 0 && system_id != 0
+    }
 }
 
 /// Whether the stored transaction ids are valid on this server.
@@ -70,6 +78,21 @@ pub(crate) async fn foreign_cursor(
     current: Identity,
     datname: &str,
 ) -> Result<Option<String>, SourceError> {
+    let stored = stored_identity(session, schema).await?;
+    Ok(stored.and_then(|stored| mismatch_reason(&stored, current.system_id, current.database, datname)))
+}
+
+/// Whether the cursor was written in another database. One that is only ahead may be the original's, after a failover.
+pub(crate) async fn is_copy(url: &str, schema: &str) -> Result<bool, SourceError> {
+    let session = connect_admin(url).await?;
+    let (current, _) = current_identity(&session).await?;
+
+    let stored = stored_identity(&session, schema).await?;
+    Ok(stored
+        .is_some_and(|stored| stored.is_of_other_cluster(current.system_id) || stored.database != current.database))
+}
+
+async fn stored_identity(session: &Session, schema: &str) -> Result<Option<StoredIdentity>, SourceError> {
     let schema = quote(schema);
     let newest_cursor = format!(
         "SELECT system_id, database, pg_snapshot_xmax(since) > pg_snapshot_xmax(pg_current_snapshot())
@@ -79,10 +102,7 @@ pub(crate) async fn foreign_cursor(
     );
 
     let row = with_timeout(STATEMENT_TIMEOUT, "read the cursor", session.query_opt(&newest_cursor, &[])).await?;
-    let Some(row) = row else { return Ok(None) };
-
-    let stored = StoredIdentity { system_id: row.get(0), database: row.get(1), ahead: row.get(2) };
-    Ok(mismatch_reason(&stored, current.system_id, current.database, datname))
+    Ok(row.map(|row| StoredIdentity { system_id: row.get(0), database: row.get(1), ahead: row.get(2) }))
 }
 
 /// Returns the identity of the connected database, with generation 0, and the database's name.
@@ -108,16 +128,14 @@ async fn system_id(session: &Session) -> Result<i64, SourceError> {
     }
 }
 
-/// The hint for every problem that a rebase fixes. `/readyz` extracts the command at its end.
-const REBASE_HINT: &str = "nothing is lost while the relays wait, and the tables' owner can resume the outbox in \
-     this database; hint: run `postbox rebase`";
+const ALL_WAIT: &str = "nothing is lost while the relays wait, as do the workers of an up-to-date queue in this schema";
 
 /// Explains to the operator why the stored identity is not that of this database, if it is not.
 fn mismatch_reason(stored: &StoredIdentity, system_id: i64, database: u32, datname: &str) -> Option<String> {
-    if stored.system_id != system_id && stored.system_id != 0 && system_id != 0 {
+    if stored.is_of_other_cluster(system_id) {
         return Some(format!(
             "its transaction ids belong to cluster {}, but this is cluster {system_id} (after a restored dump, a \
-             logical copy or pg_upgrade); {REBASE_HINT}",
+             logical copy or pg_upgrade); {ALL_WAIT}; hint: {COPY_HINT}",
             stored.system_id
         ));
     }
@@ -125,14 +143,14 @@ fn mismatch_reason(stored: &StoredIdentity, system_id: i64, database: u32, datna
     if stored.database != database {
         return Some(format!(
             "database {datname} is a copy of another database in this cluster, so pending events would be sent \
-             twice; {REBASE_HINT}"
+             twice; {ALL_WAIT}; hint: {COPY_HINT}"
         ));
     }
 
     stored.ahead.then(|| {
         format!(
             "it is ahead of the server's transaction ids, because the server was restored to an earlier time or \
-             lost transactions in a failover; {REBASE_HINT}"
+             lost transactions in a failover; {ALL_WAIT}; hint: run `postbox rebase`"
         )
     })
 }
@@ -168,7 +186,7 @@ async fn inspect_ids(session: &Session, schema: &str, identity: Identity) -> Res
     if let Some(txid) = future_txid {
         return Ok(Verdict::NeedsRebase(format!(
             "the outbox of schema {schema} has rows from another cluster: this server has not reached their \
-             transaction id {txid}; {REBASE_HINT}"
+             transaction id {txid}; nothing is lost while the relays wait; hint: {COPY_HINT}"
         )));
     }
 

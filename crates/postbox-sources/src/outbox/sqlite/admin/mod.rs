@@ -4,6 +4,8 @@
 //! outbox does not exist, if this build cannot use the schema, or if SQLite reports an error.
 
 pub(super) mod archive_replay;
+#[cfg(feature = "postgres")]
+pub(crate) mod copies;
 mod destinations;
 pub(super) mod erase;
 mod health;

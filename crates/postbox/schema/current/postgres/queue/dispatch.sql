@@ -247,7 +247,7 @@ BEGIN
     due_from := {schema}.queue_heartbeat(consumer, worker, name, concurrency, held::jsonb);
   END IF;
 
-  IF max > 0 AND NOT policy.is_paused THEN
+  IF max > 0 AND NOT policy.is_paused AND NOT {schema}.queue_is_copy() THEN
     events := {schema}.queue_lease_due(policy, worker, concurrency, held, max, batch, due_from);
   END IF;
 

@@ -69,7 +69,7 @@ BEGIN
     PERFORM {schema}.queue_expire(consumer);
   END IF;
 
-  IF policy.is_paused THEN
+  IF policy.is_paused OR {schema}.queue_is_copy() THEN
     RETURN;
   END IF;
 
@@ -151,12 +151,13 @@ LANGUAGE plpgsql
 SET enable_seqscan = off
 AS $body$
 DECLARE
-  taker xid8;
+  taker   xid8;
+  address text;
 BEGIN
   UPDATE {schema}.queue_lease s
   SET state = 'done', ended_at = clock_timestamp()
   WHERE s.id = lease AND s.state = 'open'
-  RETURNING s.taken_by INTO taker;
+  RETURNING s.taken_by, s.ctid INTO taker, address;
 
   IF NOT FOUND THEN
     RAISE EXCEPTION 'lease % has ended', lease
@@ -165,6 +166,9 @@ BEGIN
     RAISE EXCEPTION 'take() is not committed yet'
       USING ERRCODE = 'PB010', HINT = 'Commit after take(), then begin the handler''s transaction.';
   END IF;
+
+  -- For queue_readmit().
+  address := set_config('postbox.lease_row', address, true);
 END $body$;
 
 -- Call this after the rollback. Returns false if the lease had already ended, perhaps because a commit that seemed to

@@ -1,0 +1,71 @@
+//! `postbox reset-copy`: turns a copy of a database into a clean staging database.
+
+use super::confirm::Confirm;
+use crate::failure::Failure;
+use crate::service::{ResetRequest, Service};
+use crate::{console, escape, identity};
+use postbox_sources::internal::copies::Inherited;
+
+const WARNING: &str = "These events will never be delivered from this database, and this cannot be undone. If the \
+     database replaces the original, as after a restore or an upgrade, run `postbox rebase` instead.";
+
+#[derive(Clone, Debug, clap::Args)]
+#[command(after_help = "\
+Deletes all events and timers in postbox's own outbox, the streams' progress and destinations, the queued events, and the
+consumers' positions in brokers. Consumers, the inbox and your own tables stay. Connect as the tables' owner.
+
+It refuses a database that has another name, one that is in use, and one that it cannot recognize as a copy. If the
+database replaces the original, run `postbox rebase` instead.
+
+Examples:
+  postbox reset-copy shop_staging --dry-run
+  postbox reset-copy shop_staging --why 'weekly refresh' --yes")]
+pub(crate) struct Args {
+    /// The copy's name, as a safeguard: the database on PostgreSQL, source.schema on MySQL, or the SQLite file's name
+    database: String,
+    /// Accept a copy that postbox cannot recognize: a snapshot, one without an outbox, or any on MySQL and SQLite
+    #[arg(long)]
+    unverified: bool,
+    /// Show what would be deleted, and change nothing
+    #[arg(long)]
+    dry_run: bool,
+    /// The reason to record in `postbox events log`
+    #[arg(long, value_name = "TEXT")]
+    why: Option<String>,
+    #[command(flatten)]
+    confirm: Confirm,
+}
+
+pub(crate) async fn run(service: &Service, args: Args) -> Result<(), Failure> {
+    let Args { database, unverified, dry_run, why, confirm } = args;
+    let request = ResetRequest { database, allows_unverified: unverified, who: identity::operator(), why };
+    let plan = service.plan_reset(request).await?;
+
+    let source = plan.database.section;
+    console::notice(&format!("This deletes from schema {} in {}:", source.schema, source.url()));
+    preview(&plan.inherited).iter().for_each(|line| console::notice(line));
+    if !plan.inherited.is_proven_copy {
+        console::warning("postbox could not verify that this database is a copy");
+    }
+    if dry_run {
+        console::notice("dry run: nothing was changed");
+        return Ok(());
+    }
+
+    confirm.ask(WARNING)?;
+    service.reset_copy(plan).await?;
+    console::notice("done: you can start the relays and workers, with brokers and sinks that are not the original's");
+    Ok(())
+}
+
+fn preview(inherited: &Inherited) -> Vec<String> {
+    let Inherited { events, timers, streams, queued, positions, consumers, .. } = inherited;
+    let names = |all: &[String]| if all.is_empty() { "none".into() } else { escape::line(&all.join(", ")) };
+
+    vec![
+        format!("  events in the outbox: {events} (timers: {timers})"),
+        format!("  streams, with their progress and destinations: {}", names(streams)),
+        format!("  queued events: {queued} (consumers: {})", names(consumers)),
+        format!("  positions in brokers: {positions}"),
+    ]
+}

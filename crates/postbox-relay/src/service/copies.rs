@@ -1,0 +1,94 @@
+//! Ends the wait of a copied database's workers, and guards the reset that makes a copy a clean staging database.
+
+use super::error::Error;
+use super::sources::Service;
+use crate::config::{Database, MAIN_STREAM};
+use postbox_sources::internal::copies::{self, Inherited, Reset};
+
+pub(crate) struct ResetRequest {
+    /// The name of the database that the operator means.
+    pub(crate) database: String,
+    /// The operator vouches that it is a copy.
+    pub(crate) allows_unverified: bool,
+    pub(crate) who: String,
+    pub(crate) why: Option<String>,
+}
+
+/// A database that passed the guards of `reset-copy`. Nothing has been changed yet.
+pub(crate) struct ResetPlan<'a> {
+    pub(crate) database: Database<'a>,
+    pub(crate) inherited: Inherited,
+    request: ResetRequest,
+}
+
+impl Service {
+    /// Whether the database's workers wait for the rebase of an outbox that this configuration does not read.
+    pub(crate) async fn waits_for_unread_outbox(&self, database: Database<'_>) -> bool {
+        let reads_outbox = database.is_own_outbox() && !database.is_queue;
+        if reads_outbox || database.queue().consumers().next().is_none() {
+            return false;
+        }
+
+        // A queue that is not installed has no workers, and the rebase itself reports an outage.
+        let Ok(queue) = self.queue(database.queue()) else { return false };
+        queue.is_copy().await.unwrap_or(false)
+    }
+
+    pub(crate) async fn rebase_unread_outbox(&self, database: Database<'_>) -> Result<(), Error> {
+        self.installer(database.queue())?.rebase().await?;
+        Ok(())
+    }
+
+    pub(crate) async fn plan_reset(&self, request: ResetRequest) -> Result<ResetPlan<'_>, Error> {
+        let [database] = self.settings.schemas()[..] else {
+            return Err(Error::invalid("the configuration has several databases", "name the copy with --source NAME"));
+        };
+        if !database.is_own_outbox() {
+            return Err(Error::refused(
+                format!("reset-copy does not support a source of type {}", database.section.kind.name()),
+                "its events are your own data, so delete the unsent ones from the copy before a relay starts there",
+            ));
+        }
+        self.admin(database)?; // reports an invalid URL
+
+        let inherited = Box::pin(copies::inherited(&database.location())).await?;
+        require_copy(&inherited, &request)?;
+        Ok(ResetPlan { database, inherited, request })
+    }
+
+    pub(crate) async fn reset_copy(&self, plan: ResetPlan<'_>) -> Result<(), Error> {
+        // Somebody may have rebased the database, or started a relay, while the prompt was open.
+        let ResetPlan { database, request, .. } = self.plan_reset(plan.request).await?;
+
+        let stream = self.settings.stream.keys().next().map_or(MAIN_STREAM, String::as_str);
+        let reset = Reset { stream: stream.into(), who: request.who, why: request.why };
+        Ok(Box::pin(copies::reset(&database.location(), &reset)).await?)
+    }
+}
+
+fn require_copy(inherited: &Inherited, request: &ResetRequest) -> Result<(), Error> {
+    let name = &inherited.database;
+    if *name != request.database {
+        return Err(Error::refused(
+            format!("the configuration leads to database {name}, and not to {}", request.database),
+            "check that source.url and source.schema are those of the copy",
+        ));
+    }
+
+    if let Some(process) = inherited.processes.first() {
+        return Err(Error::refused(
+            format!("database {name} is in use by {process}, so it may be the original"),
+            "check source.url; if this is the copy, stop its relays, receivers and workers, and wait until their \
+             leases and those of the original have expired",
+        ));
+    }
+
+    if !inherited.is_proven_copy && !request.allows_unverified {
+        return Err(Error::refused(
+            format!("nothing shows that database {name} is a copy, so it may be the original"),
+            "check source.url; postbox recognizes only a dump or clone of an outbox on PostgreSQL before its rebase, \
+             so add --unverified if you are sure that this is another kind of copy",
+        ));
+    }
+    Ok(())
+}

@@ -1,0 +1,256 @@
+//! Production's database is copied, either to replace it or for staging.
+
+use crate::deploys::Site;
+use crate::harness::{Folder, until};
+use crate::hints::follow_hint;
+use crate::once::once;
+use crate::postgres::refused;
+use crate::receive::{Server, on_both};
+use postbox_testkit::services::{MariaDb, PgVersion, Postgres};
+use postbox_testkit::unique_name;
+
+on_both!(a_reset_copy_runs_only_its_own_events the_original_is_not_reset);
+
+const CONFIG: &str = "[stream.main]\nsink = 'queue'\n[receive.billing]\nfrom = 'queue'\n";
+const WAITING: &str = "workers get no events";
+const WORKER: &str = "'billing', '00000000-0000-4000-8000-000000000001', 'web-1', 1, '{}', 1, 10";
+
+/// Has a queued event, a pending one, a timer, and a position in a broker.
+fn production(server: Server) -> Site {
+    let site = Site::new(server);
+    std::fs::write(site.folder.file("postbox.toml"), CONFIG).unwrap();
+    site.postbox("migrate");
+
+    site.sql(
+        "INSERT INTO postbox.outbox (aggregate_type, aggregate_id, event_type, available_at)
+         VALUES ('order', '2', 'timer', now() + INTERVAL '2' DAY);
+         INSERT INTO postbox.queue_topic (consumer, topic, broker, position)
+         VALUES ('billing', 'order', 'redis', '{}')",
+    );
+    site.publish("queued");
+    once(&site.folder, 0, 0);
+
+    site.publish("pending");
+    site
+}
+
+/// Restores a dump into a new database.
+fn restore(original: &Site, options: &str) -> Site {
+    let server = original.server;
+    let url = match server {
+        Server::Postgres => Postgres::shared(PgVersion::installed()).create_database(),
+        Server::MySql => MariaDb::shared().url(&MariaDb::shared().create_database()),
+    };
+    let database = url.rsplit('/').next().unwrap().to_owned();
+    let schema = if server == Server::Postgres { "postbox" } else { &database }.to_owned();
+    let folder = Folder::with_config(CONFIG).env("DATABASE_URL", &url).env("POSTBOX__SOURCE__SCHEMA", &schema);
+
+    let restored = folder.shell(&match server {
+        Server::Postgres => format!("pg_dump {options} '{}' | psql -qXv ON_ERROR_STOP=1 '{url}'", original.url),
+        Server::MySql => {
+            let login = format!("--no-defaults -h 127.0.0.1 -P {} -u root", MariaDb::shared().port());
+            // A pipe would deadlock, because the dump locks the server's routines while it writes them.
+            format!("mariadb-dump {login} {options} {} >dump && mariadb {login} {database} <dump", original.database)
+        }
+    });
+    assert_eq!(restored.code, Some(0), "{restored:?}");
+
+    Site { folder, server, database, schema, url }
+}
+
+fn counts(site: &Site) -> [usize; 3] {
+    ["outbox", "queue", "queue_topic"].map(|table| site.sql(&format!("SELECT 1 FROM postbox.{table}")).len())
+}
+
+#[test]
+fn workers_wait_in_a_copy_until_the_rebase() {
+    let original = production(Server::Postgres);
+    let role = unique_name("worker");
+    original.sql(&format!("CREATE USER {role}"));
+    original.sql(&original.folder.ok(&["migrate", "queue", "--print", "--roles", &role]).stdout);
+
+    let copy = restore(&original, "");
+    let as_worker = |sql: &str| {
+        let url = copy.url.replace("postgres@", &format!("{role}@"));
+        let exited = copy.folder.shell(&format!("psql -XAt '{url}' -c \"{sql}\""));
+        assert_eq!(exited.code, Some(0), "{exited:?}");
+        exited.stdout
+    };
+    let dispatch = format!("CALL postbox.dispatch({WORKER})");
+    assert_eq!(as_worker("SELECT * FROM postbox.take('billing')"), "");
+    assert_eq!(as_worker(&dispatch), "[]\n");
+    assert!(as_worker(&format!("CALL postbox.dispatch_leases({WORKER}, '{{}}')")).starts_with("[]|"));
+
+    assert!(copy.postbox("status").contains(WAITING));
+    assert_eq!(copy.folder.json(&["status", "--json"])[1]["is_copy"], true);
+    refused(&copy.folder, &["workers", "postbox rebase", "postbox reset-copy"]);
+    copy.folder.run(&["rebase"]).failed_with(2, &["timers", "postbox reset-copy"]);
+
+    follow_hint(&copy.folder, WAITING);
+    assert!(as_worker(&dispatch).contains("queued"));
+    assert_eq!(original.apply("billing"), "queued");
+}
+
+/// A database in another cluster often has the same oid.
+#[test]
+fn workers_wait_for_a_cursor_of_another_cluster_or_a_later_time() {
+    for change in ["system_id = 7", "since = '4000000000:4000000000:'"] {
+        let site = production(Server::Postgres);
+        site.sql(&format!("UPDATE postbox.cursor SET {change}"));
+        assert_eq!(site.apply("billing"), "", "{change}");
+
+        follow_hint(&site.folder, WAITING);
+        assert_eq!(site.apply("billing"), "queued");
+    }
+}
+
+/// The consumer `billing` in the site's database, fed by an outbox on SQLite.
+fn consumer_in(site: &Site) -> Folder {
+    let url = &site.url;
+    Folder::with_config(&format!("source.url = 'sqlite:shop.db'\nsources.b.url = '{url}'\n{CONFIG}source = 'b'"))
+}
+
+#[test]
+fn a_configuration_without_the_outbox_can_end_the_wait() {
+    let copy = restore(&production(Server::Postgres), "");
+    let folder = consumer_in(&copy);
+    folder.ok(&["migrate"]);
+
+    follow_hint(&folder, WAITING);
+    assert_eq!(copy.apply("billing"), "queued");
+}
+
+#[test]
+fn workers_continue_in_a_restored_database_that_only_consumes() {
+    let original = Site::new(Server::Postgres);
+    let folder = consumer_in(&original);
+    folder.ok(&["migrate"]);
+    folder.ok(&["publish", "order", "1", "queued", "1"]);
+    once(&folder, 0, 0);
+
+    assert_eq!(restore(&original, "").apply("billing"), "queued");
+
+    let staging = restore(&original, "");
+    let folder = consumer_in(&staging);
+    let reset = ["reset-copy", &staging.database, "--unverified", "--yes", "--source=b"];
+    folder.run(&reset[..4]).failed_with(2, &["several databases", "--source"]);
+    folder.ok(&reset);
+    assert_eq!(staging.apply("billing"), "");
+}
+
+#[test]
+fn the_clones_of_test_runners_work() {
+    let server = Postgres::shared(PgVersion::installed());
+    let template = Site::new(Server::Postgres);
+    let database = unique_name("clone");
+    let create = format!("CREATE DATABASE {database} TEMPLATE {}", template.database);
+    until("nobody is connected to the template", || server.execute("postgres", &create).is_ok());
+
+    let url = server.url(&database);
+    let folder = Folder::with_config(CONFIG).env("DATABASE_URL", &url);
+    let clone = Site { folder, database, url, ..template };
+
+    for site in [clone, restore(&production(Server::Postgres), "--schema-only")] {
+        site.postbox("migrate");
+        site.publish("new");
+        once(&site.folder, 0, 0);
+        assert_eq!(site.apply("billing"), "new");
+    }
+}
+
+fn a_reset_copy_runs_only_its_own_events(server: Server) {
+    let original = production(server);
+    let copy = restore(&original, "");
+    let mut reset = vec!["reset-copy", &copy.database, "--why=refresh"];
+    reset.extend((server == Server::MySql).then_some("--unverified"));
+
+    let preview = ["outbox: 3 (timers: 1)", "destinations: main", "queued events: 1", "brokers: 1"];
+    copy.folder.run(&reset).failed_with(2, &preview);
+    reset.push("--yes");
+    copy.folder.run(&[&reset[..], &["--dry-run"]].concat()).failed_with(0, &preview);
+    assert_eq!(counts(&copy), [3, 1, 1]);
+
+    copy.folder.ok(&reset);
+    assert_eq!([counts(&copy), counts(&original)], [[0, 0, 0], [3, 1, 1]]);
+    let leases = if server == Server::Postgres { "lease" } else { "table_lease" };
+    assert!(copy.sql(&format!("SELECT destinations FROM postbox.{leases}")).is_empty());
+
+    copy.postbox("migrate");
+    copy.publish("new");
+    once(&copy.folder, 0, 0);
+    assert_eq!(copy.apply("billing"), "new");
+    assert_eq!(copy.folder.json(&["status", "--json"])[0]["delayed"], 0);
+    copy.postbox("check");
+
+    let log = copy.postbox("events log");
+    assert_eq!(log.lines().filter(|line| line.contains("reset-copy") && line.contains("refresh")).count(), 2, "{log}");
+}
+
+fn the_original_is_not_reset(server: Server) {
+    let site = production(server);
+    let forced = ["reset-copy", &site.database, "--yes", "--unverified"];
+
+    site.folder.run(&["reset-copy", "staging", "--yes", "--unverified"]).failed_with(1, &["and not to staging"]);
+    site.folder.run(&forced[..3]).failed_with(1, &["nothing shows"]);
+    site.folder.run(&[&forced[..], &["--all-tenants"]].concat()).failed_with(2, &["one tenant at a time"]);
+
+    let relay = site.folder.leading_relay();
+    site.wait_for_queued("billing", 2);
+    site.folder.run(&forced).failed_with(1, &["in use by relay"]);
+    relay.stop();
+
+    site.sql(&format!("CALL postbox.dispatch({WORKER})"));
+    site.folder.run(&forced).failed_with(1, &["in use by worker web-1"]);
+
+    site.sql("UPDATE postbox.queue_receiver SET owner = 'web-2', expires_us = 9000000000000000");
+    site.folder.run(&forced).failed_with(1, &["in use by receiver web-2"]);
+    assert_eq!(counts(&site), [3, 2, 1]);
+}
+
+#[test]
+fn a_rebased_copy_counts_as_an_original() {
+    let copy = restore(&production(Server::Postgres), "");
+    copy.postbox("rebase --yes");
+    copy.folder.run(&["reset-copy", &copy.database, "--yes"]).failed_with(1, &["nothing shows", "--unverified"]);
+
+    copy.folder.ok(&["reset-copy", &copy.database, "--yes", "--unverified"]);
+    copy.publish("new");
+    once(&copy.folder, 0, 0);
+    assert_eq!(copy.apply("billing"), "new");
+}
+
+#[test]
+fn a_mysql_copy_whose_routines_use_the_original_is_refused() {
+    let copy = restore(&production(Server::MySql), "--routines");
+    let reset = copy.folder.run(&["reset-copy", &copy.database, "--yes", "--unverified"]);
+    reset.failed_with(1, &["the tables of the original", "without --routines"]);
+
+    let check = copy.folder.run(&["check"]);
+    assert!(check.code == Some(3) && check.stdout.contains("the tables of the original"), "{check:?}");
+}
+
+#[test]
+fn a_sqlite_file_is_reset() {
+    let folder = Folder::new().env("DATABASE_URL", "sqlite:staging.db");
+    let reset = ["reset-copy", "staging.db", "--yes", "--unverified"];
+    folder.ok(&["migrate"]);
+
+    let relay = folder.leading_relay();
+    folder.run(&reset).failed_with(1, &["in use by relay"]);
+    relay.stop();
+
+    folder.ok(&["publish", "order", "1", "inherited", "1"]);
+    folder.run(&reset[..3]).failed_with(1, &["nothing shows"]);
+    folder.run(&reset).failed_with(0, &["outbox: 1", "destinations: main"]);
+
+    folder.ok(&["publish", "order", "1", "order.new", "1"]);
+    assert!(once(&folder, 0, 1).stdout.contains("order.new"));
+    assert!(folder.ok(&["events", "log"]).stdout.contains("reset-copy"));
+}
+
+#[test]
+fn an_existing_table_is_refused_by_name() {
+    let url = Postgres::shared(PgVersion::installed()).create_database();
+    let folder = Folder::with_config("source.type = 'table'\nsource.table.name = 'outbox'").env("DATABASE_URL", &url);
+    folder.run(&["reset-copy", "shop", "--yes"]).failed_with(1, &["a source of type table"]);
+}
