@@ -7,6 +7,7 @@ use std::path::Path;
 
 const UPDATE: &str = "UPDATE_DOCS=1 cargo test -p postbox-relay --lib reference_pages";
 const MARKER: &str = "<!-- The rest of this page is generated. See CONTRIBUTING.md. -->\n";
+const MAINTENANCE: [&str; 6] = ["reshard", "rebase", "reset-copy", "recover", "repair", "retire"];
 
 /// Compares the part of the page after the marker. The introduction before it is not generated.
 fn assert_current(page: &str, generated: &str) {
@@ -33,7 +34,8 @@ fn help_sections(command: &mut clap::Command) -> String {
     // These have their own pages.
     let on_this_page = command
         .get_subcommands_mut()
-        .filter(|subcommand| !["consumers", "events", "schema"].contains(&subcommand.get_name()));
+        .filter(|subcommand| !["consumers", "events", "schema"].contains(&subcommand.get_name()))
+        .filter(|subcommand| !MAINTENANCE.contains(&subcommand.get_name()));
     section + &on_this_page.map(help_sections).collect::<String>()
 }
 
@@ -45,6 +47,9 @@ fn commands() {
     assert_current("consumer-commands.md", &help_sections(cli.find_subcommand_mut("consumers").unwrap()));
     assert_current("event-commands.md", &help_sections(cli.find_subcommand_mut("events").unwrap()));
     assert_current("schema-commands.md", &help_sections(cli.find_subcommand_mut("schema").unwrap()));
+
+    let maintenance = MAINTENANCE.map(|name| help_sections(cli.find_subcommand_mut(name).unwrap()));
+    assert_current("maintenance-commands.md", &maintenance.concat());
 }
 
 #[test]

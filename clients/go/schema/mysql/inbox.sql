@@ -159,3 +159,97 @@ CREATE TABLE IF NOT EXISTS `postbox`.migration (part varchar(32), version int, c
 INSERT INTO `postbox`.migration (part, version, checksum, compatible_from, applied_at)
   VALUES ('inbox', 2, '62a45a4ff959628b', 1, utc_timestamp()) ON DUPLICATE KEY UPDATE version = version;
 COMMIT;
+-- compatible-from: 1
+-- The inbox records how far back it reaches, and can tell a duplicate from another event with the same id.
+SET sql_mode = 'TRADITIONAL', NAMES utf8mb4;
+
+-- Identifies the event's type and aggregate. Null matches any.
+ALTER TABLE `postbox`.inbox
+  ADD COLUMN digest bigint;
+
+-- How far back each consumer's inbox reaches. Its horizon is its greatest `forgotten_until`, which is the newest
+-- `accepted_at` that expiry has deleted.
+CREATE TABLE `postbox`.inbox_horizon (
+  consumer        varbinary(255) NOT NULL,
+  forgotten_until datetime       NOT NULL,  -- UTC
+
+  PRIMARY KEY (consumer, forgotten_until)
+) ENGINE = InnoDB;
+
+DELIMITER ;;
+
+-- Deletes a consumer's ids, positions and horizon, so that it applies events again, for example to rebuild a search
+-- index from a replay. The caller needs the privilege to delete from these tables.
+CREATE PROCEDURE `postbox`.inbox_forget(name varchar(256) CHARACTER SET utf8mb4)
+MODIFIES SQL DATA SQL SECURITY INVOKER
+BEGIN
+  DELETE FROM `postbox`.inbox
+  WHERE consumer = name;
+
+  DELETE FROM `postbox`.inbox_position
+  WHERE consumer = name;
+
+  DELETE FROM `postbox`.inbox_horizon
+  WHERE consumer = name;
+END;;
+
+DELIMITER ;
+
+CREATE TABLE IF NOT EXISTS `postbox`.migration (part varchar(32), version int, checksum char(16) NOT NULL,
+  compatible_from int NOT NULL, applied_at datetime NOT NULL, PRIMARY KEY (part, version)) ENGINE = InnoDB;
+INSERT INTO `postbox`.migration (part, version, checksum, compatible_from, applied_at)
+  VALUES ('inbox', 3, '503532f7ccf644cb', 1, utc_timestamp()) ON DUPLICATE KEY UPDATE version = version;
+COMMIT;
+-- compatible-from: 1
+-- Expiry records each consumer's horizon.
+--
+-- MySQL cannot replace a routine atomically. A call between the DROP and the CREATE fails, and deletes nothing. It is
+-- safe to repeat this step.
+SET sql_mode = 'TRADITIONAL', NAMES utf8mb4;
+
+DELIMITER ;;
+
+-- Deletes the event ids that are older than the retention, in small batches. Each statement commits by itself, so the
+-- horizons move first, and only the ids behind them are deleted.
+DROP PROCEDURE IF EXISTS `postbox`.inbox_expire;;
+CREATE PROCEDURE `postbox`.inbox_expire()
+MODIFIES SQL DATA
+BEGIN
+  DECLARE oldest datetime DEFAULT utc_timestamp() - INTERVAL `postbox`.inbox_retention() DAY;
+
+  REPEAT
+    INSERT INTO `postbox`.inbox_horizon (consumer, forgotten_until)
+    SELECT batch.consumer, max(batch.accepted_at)
+    FROM (
+      SELECT consumer, accepted_at
+      FROM `postbox`.inbox
+      WHERE accepted_at < oldest
+      ORDER BY accepted_at
+      LIMIT 1000
+    ) batch
+    GROUP BY batch.consumer
+    ON DUPLICATE KEY UPDATE forgotten_until = forgotten_until;
+
+    DELETE FROM `postbox`.inbox_horizon
+    WHERE forgotten_until < (
+      SELECT h.newest
+      FROM (SELECT consumer, max(forgotten_until) AS newest FROM `postbox`.inbox_horizon GROUP BY consumer) h
+      WHERE h.consumer = inbox_horizon.consumer
+    )
+    LIMIT 1000;
+
+    DELETE FROM `postbox`.inbox
+    WHERE accepted_at < oldest
+      AND accepted_at <= (SELECT max(h.forgotten_until) FROM `postbox`.inbox_horizon h WHERE h.consumer = inbox.consumer)
+    ORDER BY accepted_at
+    LIMIT 1000;
+  UNTIL row_count() < 1000 END REPEAT;
+END;;
+
+DELIMITER ;
+
+CREATE TABLE IF NOT EXISTS `postbox`.migration (part varchar(32), version int, checksum char(16) NOT NULL,
+  compatible_from int NOT NULL, applied_at datetime NOT NULL, PRIMARY KEY (part, version)) ENGINE = InnoDB;
+INSERT INTO `postbox`.migration (part, version, checksum, compatible_from, applied_at)
+  VALUES ('inbox', 4, '1800c33eb3dd43a6', 1, utc_timestamp()) ON DUPLICATE KEY UPDATE version = version;
+COMMIT;

@@ -159,6 +159,100 @@ CREATE TABLE IF NOT EXISTS `postbox`.migration (part varchar(32), version int, c
 INSERT INTO `postbox`.migration (part, version, checksum, compatible_from, applied_at)
   VALUES ('inbox', 2, '62a45a4ff959628b', 1, utc_timestamp()) ON DUPLICATE KEY UPDATE version = version;
 COMMIT;
+-- compatible-from: 1
+-- The inbox records how far back it reaches, and can tell a duplicate from another event with the same id.
+SET sql_mode = 'TRADITIONAL', NAMES utf8mb4;
+
+-- Identifies the event's type and aggregate. Null matches any.
+ALTER TABLE `postbox`.inbox
+  ADD COLUMN digest bigint;
+
+-- How far back each consumer's inbox reaches. Its horizon is its greatest `forgotten_until`, which is the newest
+-- `accepted_at` that expiry has deleted.
+CREATE TABLE `postbox`.inbox_horizon (
+  consumer        varbinary(255) NOT NULL,
+  forgotten_until datetime       NOT NULL,  -- UTC
+
+  PRIMARY KEY (consumer, forgotten_until)
+) ENGINE = InnoDB;
+
+DELIMITER ;;
+
+-- Deletes a consumer's ids, positions and horizon, so that it applies events again, for example to rebuild a search
+-- index from a replay. The caller needs the privilege to delete from these tables.
+CREATE PROCEDURE `postbox`.inbox_forget(name varchar(256) CHARACTER SET utf8mb4)
+MODIFIES SQL DATA SQL SECURITY INVOKER
+BEGIN
+  DELETE FROM `postbox`.inbox
+  WHERE consumer = name;
+
+  DELETE FROM `postbox`.inbox_position
+  WHERE consumer = name;
+
+  DELETE FROM `postbox`.inbox_horizon
+  WHERE consumer = name;
+END;;
+
+DELIMITER ;
+
+CREATE TABLE IF NOT EXISTS `postbox`.migration (part varchar(32), version int, checksum char(16) NOT NULL,
+  compatible_from int NOT NULL, applied_at datetime NOT NULL, PRIMARY KEY (part, version)) ENGINE = InnoDB;
+INSERT INTO `postbox`.migration (part, version, checksum, compatible_from, applied_at)
+  VALUES ('inbox', 3, '503532f7ccf644cb', 1, utc_timestamp()) ON DUPLICATE KEY UPDATE version = version;
+COMMIT;
+-- compatible-from: 1
+-- Expiry records each consumer's horizon.
+--
+-- MySQL cannot replace a routine atomically. A call between the DROP and the CREATE fails, and deletes nothing. It is
+-- safe to repeat this step.
+SET sql_mode = 'TRADITIONAL', NAMES utf8mb4;
+
+DELIMITER ;;
+
+-- Deletes the event ids that are older than the retention, in small batches. Each statement commits by itself, so the
+-- horizons move first, and only the ids behind them are deleted.
+DROP PROCEDURE IF EXISTS `postbox`.inbox_expire;;
+CREATE PROCEDURE `postbox`.inbox_expire()
+MODIFIES SQL DATA
+BEGIN
+  DECLARE oldest datetime DEFAULT utc_timestamp() - INTERVAL `postbox`.inbox_retention() DAY;
+
+  REPEAT
+    INSERT INTO `postbox`.inbox_horizon (consumer, forgotten_until)
+    SELECT batch.consumer, max(batch.accepted_at)
+    FROM (
+      SELECT consumer, accepted_at
+      FROM `postbox`.inbox
+      WHERE accepted_at < oldest
+      ORDER BY accepted_at
+      LIMIT 1000
+    ) batch
+    GROUP BY batch.consumer
+    ON DUPLICATE KEY UPDATE forgotten_until = forgotten_until;
+
+    DELETE FROM `postbox`.inbox_horizon
+    WHERE forgotten_until < (
+      SELECT h.newest
+      FROM (SELECT consumer, max(forgotten_until) AS newest FROM `postbox`.inbox_horizon GROUP BY consumer) h
+      WHERE h.consumer = inbox_horizon.consumer
+    )
+    LIMIT 1000;
+
+    DELETE FROM `postbox`.inbox
+    WHERE accepted_at < oldest
+      AND accepted_at <= (SELECT max(h.forgotten_until) FROM `postbox`.inbox_horizon h WHERE h.consumer = inbox.consumer)
+    ORDER BY accepted_at
+    LIMIT 1000;
+  UNTIL row_count() < 1000 END REPEAT;
+END;;
+
+DELIMITER ;
+
+CREATE TABLE IF NOT EXISTS `postbox`.migration (part varchar(32), version int, checksum char(16) NOT NULL,
+  compatible_from int NOT NULL, applied_at datetime NOT NULL, PRIMARY KEY (part, version)) ENGINE = InnoDB;
+INSERT INTO `postbox`.migration (part, version, checksum, compatible_from, applied_at)
+  VALUES ('inbox', 4, '1800c33eb3dd43a6', 1, utc_timestamp()) ON DUPLICATE KEY UPDATE version = version;
+COMMIT;
 -- The receive queue on MySQL 8.0, MariaDB 10.6 and later, for their command line client. It needs the inbox. `postbox` stands for the
 -- quoted name of postbox's database. The protocol is that of the PostgreSQL queue:
 --
@@ -1254,7 +1348,14 @@ COMMIT;
 -- compatible-from: 1
 -- The database lists its consumers with their declarations, and tells an ignored event from an applied one. It
 -- decides what a handler's failure means, and completes the leases of handlers without a transaction.
+-- It needs version 3 of the inbox.
 SET sql_mode = 'TRADITIONAL', NAMES utf8mb4;
+
+-- Earlier versions have not recorded what expired, so assume that everything beyond the retention has.
+REPLACE INTO `postbox`.inbox_horizon (consumer, forgotten_until)
+SELECT consumer, utc_timestamp() - INTERVAL `postbox`.inbox_retention() DAY
+FROM `postbox`.queue_receiver
+WHERE received > 0;
 
 -- The existing consumers get the revision 0, and new ones 1.
 ALTER TABLE `postbox`.queue_consumer
@@ -1783,10 +1884,11 @@ DELIMITER ;
 CREATE TABLE IF NOT EXISTS `postbox`.migration (part varchar(32), version int, checksum char(16) NOT NULL,
   compatible_from int NOT NULL, applied_at datetime NOT NULL, PRIMARY KEY (part, version)) ENGINE = InnoDB;
 INSERT INTO `postbox`.migration (part, version, checksum, compatible_from, applied_at)
-  VALUES ('queue', 5, '711780553dbfaa02', 1, utc_timestamp()) ON DUPLICATE KEY UPDATE version = version;
+  VALUES ('queue', 5, '6000f5acaba8b3ee', 1, utc_timestamp()) ON DUPLICATE KEY UPDATE version = version;
 COMMIT;
 -- compatible-from: 1
 -- take() and dispatch() close each other's leases, by one retry policy, and record the events that they ignore.
+-- Applying an event renews its row in the inbox.
 --
 -- MySQL cannot replace a routine atomically. `postbox migrate` makes the workers wait meanwhile. With this script, a
 -- worker's call between a DROP and its CREATE fails, and changes nothing. It is safe to repeat this step.
@@ -1796,10 +1898,12 @@ DELIMITER ;;
 
 -- Removes the events of a locked lease that is done, releases its lanes, and deletes it.
 DROP PROCEDURE IF EXISTS `postbox`.queue_apply;;
-CREATE PROCEDURE `postbox`.queue_apply(name varbinary(255), lease_id binary(16), ended datetime(6)) MODIFIES SQL DATA
+CREATE PROCEDURE `postbox`.queue_apply(name varbinary(255), lease_id binary(16), ended datetime(6))
+MODIFIES SQL DATA
 BEGIN
   DECLARE this binary(16);
   DECLARE first_id, last_id bigint;
+  DECLARE was_refused, is_stale boolean;
   DECLARE CONTINUE HANDLER FOR NOT FOUND SET this = NULL;
 
   lanes: LOOP
@@ -1807,8 +1911,40 @@ BEGIN
     FROM `postbox`.queue_lane l FORCE INDEX (queue_lane_lease)
     WHERE l.lease = lease_id
     LIMIT 1;
+
     IF this IS NULL THEN
       LEAVE lanes;
+    END IF;
+
+    SELECT max(i.duplicates > 0), max(i.accepted_at IS NULL OR i.accepted_at < utc_timestamp() - INTERVAL 12 HOUR)
+    INTO was_refused, is_stale
+    FROM `postbox`.queue e FORCE INDEX (PRIMARY)
+    LEFT JOIN `postbox`.inbox i FORCE INDEX (PRIMARY) ON i.event_id = e.event_id AND i.consumer = name
+    WHERE e.consumer = name AND e.lane = this AND e.id BETWEEN first_id AND last_id AND e.state IN ('new', 'suspect');
+
+    -- A handler that calls accept() finds the receiver's row, and skips its event. accept() cannot be replaced while
+    -- consumers call it, but it counts its refusals.
+    IF was_refused THEN
+      UPDATE `postbox`.queue e FORCE INDEX (PRIMARY)
+      STRAIGHT_JOIN `postbox`.inbox i FORCE INDEX (PRIMARY) ON i.event_id = e.event_id AND i.consumer = name
+      SET i.duplicates = 0,
+        e.state = 'skipped',
+        e.error = concat(
+          'accept() refused the event while it was queued, so the handler may have skipped it; ',
+          'hint: remove that call from the handler, and retry the event; ',
+          'if only another process made the call, the event is applied: discard it'
+        )
+      WHERE e.consumer = name AND e.lane = this AND e.id BETWEEN first_id AND last_id AND e.state IN ('new', 'suspect')
+        AND i.duplicates > 0;
+    END IF;
+
+    -- An event can wait for longer than the inbox keeps its id, so the retention starts again now.
+    IF is_stale THEN
+      INSERT INTO `postbox`.inbox (event_id, consumer, accepted_at)
+      SELECT e.event_id, name, utc_timestamp()
+      FROM `postbox`.queue e FORCE INDEX (PRIMARY)
+      WHERE e.consumer = name AND e.lane = this AND e.id BETWEEN first_id AND last_id AND e.state IN ('new', 'suspect')
+      ON DUPLICATE KEY UPDATE accepted_at = utc_timestamp();
     END IF;
 
     INSERT INTO `postbox`.queue_applied (consumer, applied_at, event_id)
@@ -1816,7 +1952,7 @@ BEGIN
     FROM `postbox`.queue e FORCE INDEX (PRIMARY)
     WHERE e.consumer = name AND e.lane = this AND e.id BETWEEN first_id AND last_id AND e.state IN ('new', 'suspect');
 
-    -- concat() keeps the planner off the index of states.
+    -- concat() keeps the planner from using the index queue_state.
     DELETE FROM `postbox`.queue
     WHERE consumer = name AND lane = this AND id BETWEEN first_id AND last_id AND concat(state) IN ('new', 'suspect');
 
@@ -2037,5 +2173,5 @@ DELIMITER ;
 CREATE TABLE IF NOT EXISTS `postbox`.migration (part varchar(32), version int, checksum char(16) NOT NULL,
   compatible_from int NOT NULL, applied_at datetime NOT NULL, PRIMARY KEY (part, version)) ENGINE = InnoDB;
 INSERT INTO `postbox`.migration (part, version, checksum, compatible_from, applied_at)
-  VALUES ('queue', 6, '036d8eb96c2501fd', 1, utc_timestamp()) ON DUPLICATE KEY UPDATE version = version;
+  VALUES ('queue', 6, '76e353ff10667a9c', 1, utc_timestamp()) ON DUPLICATE KEY UPDATE version = version;
 COMMIT;

@@ -3,7 +3,7 @@
 DO $postbox$ BEGIN -- saves the settings that this script changes
 PERFORM set_config('postbox.saved_' || name, current_setting(name), true) FROM unnest('{lock_timeout,client_min_messages,standard_conforming_strings}'::text[]) name;
 END $postbox$;
--- postbox, schema "postbox": inbox, version 2. One transaction, safe to run again. Run as the role that will own the schema:
+-- postbox, schema "postbox": inbox, version 3. One transaction, safe to run again. Run as the role that will own the schema:
 --   psql -v ON_ERROR_STOP=1 -f FILE
 SET LOCAL standard_conforming_strings = on;
 SET LOCAL client_min_messages = warning;
@@ -395,6 +395,233 @@ END $body$;
 $step$;
 END IF;
 INSERT INTO "postbox".migration (part, version, checksum, compatible_from) VALUES ('inbox', 2, '0588030e2de8e0b6', 1);
+END IF;
+END $postbox$;
+DO $postbox$ BEGIN
+IF NOT EXISTS (SELECT FROM "postbox".migration WHERE part = 'inbox' AND version = 3) THEN
+IF ARRAY[
+  'column inbox.digest', 'column inbox_horizon.consumer', 'column inbox_horizon.forgotten_until'
+] <@ ARRAY(
+SELECT 'column ' || c.relname || '.' || a.attname
+FROM pg_class c
+JOIN pg_attribute a ON a.attrelid = c.oid
+WHERE c.relnamespace = '"postbox"'::regnamespace AND c.relkind IN ('r', 'p') AND a.attnum > 0
+UNION ALL
+SELECT 'key ' || c.relname || '.PRIMARY'
+FROM pg_class c
+JOIN pg_index i ON i.indrelid = c.oid
+WHERE c.relnamespace = '"postbox"'::regnamespace AND i.indisunique AND i.indpred IS NULL) THEN
+-- The step has run, and only its record is missing.
+ELSE
+EXECUTE $step$
+-- compatible-from: 1
+-- The inbox records how far back it reaches, and can tell a duplicate from another event with the same id.
+
+-- Identifies the event's type and aggregate. Null matches any.
+ALTER TABLE "postbox".inbox
+  ADD COLUMN digest bigint;
+
+-- How far back each consumer's inbox reaches. Its horizon is its greatest `forgotten_until`, which is the newest
+-- `accepted_at` that expiry has deleted. The table has no unique key, so that no writer ever waits for another.
+CREATE TABLE "postbox".inbox_horizon (
+  consumer        text        NOT NULL,
+  forgotten_until timestamptz NOT NULL
+);
+
+-- Without a primary key, deletions would otherwise fail in a database that publishes all tables.
+ALTER TABLE "postbox".inbox_horizon REPLICA IDENTITY FULL;
+
+CREATE INDEX inbox_horizon_consumer ON "postbox".inbox_horizon (consumer, forgotten_until);
+
+-- Moves the horizon of consumers[i] forward to times[i], and deletes the rows that a newer one has made obsolete.
+CREATE FUNCTION "postbox".inbox_advance_horizon(consumers text[], times timestamptz[])
+RETURNS void
+LANGUAGE plpgsql STRICT
+AS $body$
+BEGIN
+  INSERT INTO "postbox".inbox_horizon (consumer, forgotten_until)
+  SELECT n.consumer, n.newest
+  FROM unnest(consumers, times) n (consumer, newest)
+  WHERE NOT EXISTS (
+    SELECT
+    FROM "postbox".inbox_horizon h
+    WHERE h.consumer = n.consumer AND h.forgotten_until >= n.newest);
+
+  BEGIN
+    DELETE FROM "postbox".inbox_horizon
+    WHERE ctid = ANY (ARRAY(
+      SELECT h.ctid
+      FROM "postbox".inbox_horizon h
+      WHERE h.forgotten_until < (
+        SELECT max(n.forgotten_until)
+        FROM "postbox".inbox_horizon n
+        WHERE n.consumer = h.consumer)
+      FOR UPDATE SKIP LOCKED));
+  EXCEPTION WHEN serialization_failure THEN
+    NULL;                                        -- the caller's snapshot has a row that another call has deleted
+  END;
+END $body$;
+
+-- Finds the ranges of 256 pages that have expired ids. The inbox has no index on its time, so this reads a random
+-- sample of about 512 pages per partition. A relay or a receiver passes each range to inbox_expire_range().
+CREATE FUNCTION "postbox".inbox_expired_ranges()
+RETURNS TABLE (bin integer, first_page bigint)
+LANGUAGE plpgsql SECURITY DEFINER
+SET search_path = pg_catalog, pg_temp
+AS $body$
+DECLARE
+  relation text;
+  pages    bigint;
+BEGIN
+  FOR number IN 0..7 LOOP
+    relation := $name$"postbox".inbox_$name$ || number;
+    pages := pg_relation_size(relation::regclass) / current_setting('block_size')::integer;
+
+    RETURN QUERY EXECUTE format(
+      'SELECT DISTINCT $1, (ctid::text::point)[0]::bigint / 256 * 256
+       FROM %s TABLESAMPLE SYSTEM ($2)
+       WHERE accepted_at < $3', relation)
+    USING number, 100.0 * 512 / greatest(pages, 512), now() - "postbox".inbox_retention();
+  END LOOP;
+END $body$;
+
+-- Deletes the expired ids in 256 pages of one partition, and moves the horizons past them. It waits for no row lock.
+CREATE FUNCTION "postbox".inbox_expire_range(bin integer, first_page bigint)
+RETURNS void
+LANGUAGE plpgsql SECURITY DEFINER
+SET search_path = pg_catalog, pg_temp
+AS $body$
+DECLARE
+  consumers text[];
+  times     timestamptz[];
+BEGIN
+  EXECUTE format(
+    'WITH gone AS (
+       DELETE FROM %1$s
+       WHERE ctid = ANY (ARRAY(
+         SELECT ctid
+         FROM %1$s
+         WHERE ctid >= $1 AND ctid < $2 AND accepted_at < $3
+         FOR UPDATE SKIP LOCKED))
+       RETURNING consumer, accepted_at)
+     SELECT array_agg(consumer), array_agg(newest)
+     FROM (SELECT consumer, max(accepted_at) AS newest FROM gone GROUP BY consumer) g',
+    $name$"postbox".inbox_$name$ || bin)
+  INTO consumers, times
+  USING format('(%s,0)', first_page)::tid, format('(%s,0)', first_page + 256)::tid, now() - "postbox".inbox_retention();
+
+  PERFORM "postbox".inbox_advance_horizon(consumers, times);
+END $body$;
+
+CREATE OR REPLACE FUNCTION "postbox".inbox_expire(alone boolean DEFAULT true)
+RETURNS timestamptz
+LANGUAGE plpgsql SECURITY DEFINER
+SET search_path = pg_catalog, pg_temp
+AS $body$
+DECLARE
+  number integer := floor(random() * 8);
+  bin    text := $name$"postbox".inbox_$name$ || number;                   -- the partition
+  past   timestamptz := now() - "postbox".inbox_retention();               -- older rows have expired
+  pages  bigint := pg_relation_size(bin::regclass) / current_setting('block_size')::integer;
+  piece  bigint := greatest(floor(random() * (256 + pages)) - 256, 0);    -- the first page of the range
+  page   bigint := piece + floor(random() * least(256, pages - piece));   -- a sample page in the range
+  old    boolean;                                                         -- the sample has an expired row
+  young  boolean;                                                         -- the partition may have an unexpired row
+  stored record;                                                          -- each consumer's newest row in it
+BEGIN
+  -- Usually nothing has expired, so a single page decides whether to go on.
+  EXECUTE format('SELECT EXISTS (SELECT FROM %s WHERE ctid >= $1 AND ctid < $2 AND accepted_at < $3)', bin)
+  INTO old
+  USING format('(%s,0)', page)::tid, format('(%s,0)', page + 1)::tid, past;
+
+  IF NOT old THEN
+    RETURN now();
+  END IF;
+
+  -- Truncation needs READ COMMITTED, because an older snapshot could miss the newest row. If there is an unexpired row,
+  -- the last page usually has one, so the query looks there first.
+  young := true;
+  IF alone AND current_setting('transaction_isolation') = 'read committed' THEN
+    EXECUTE format(
+      $look$SELECT EXISTS (SELECT FROM %1$s WHERE ctid >= '(%2$s,0)' AND accepted_at >= $1) OR EXISTS (SELECT FROM %1$s WHERE accepted_at >= $1)$look$,
+      bin, pages - 1)
+    INTO young
+    USING past;
+  END IF;
+
+  IF young THEN
+    PERFORM "postbox".inbox_expire_range(number, piece);
+    RETURN now();
+  END IF;
+
+  -- A row may have arrived in the meantime, so the check is repeated under the lock.
+  BEGIN
+    EXECUTE format('LOCK TABLE %s IN ACCESS EXCLUSIVE MODE NOWAIT', bin);
+
+    EXECUTE format(
+      'SELECT array_agg(consumer) AS consumers, array_agg(newest) AS times
+       FROM (SELECT consumer, max(accepted_at) AS newest FROM %s GROUP BY consumer) g', bin)
+    INTO stored;
+
+    IF past > ALL (stored.times) THEN
+      PERFORM "postbox".inbox_advance_horizon(stored.consumers, stored.times);
+      EXECUTE format('TRUNCATE %s', bin);
+    END IF;
+  EXCEPTION WHEN lock_not_available OR object_in_use THEN
+    NULL;                                        -- a later call tries again
+  END;
+
+  RETURN now();
+END $body$;
+
+CREATE OR REPLACE FUNCTION "postbox".inbox_forget(consumer text)
+RETURNS bigint
+LANGUAGE plpgsql
+AS $body$
+DECLARE
+  count bigint;
+BEGIN
+  DELETE FROM "postbox".inbox i
+  WHERE i.consumer = inbox_forget.consumer;
+  GET DIAGNOSTICS count = ROW_COUNT;
+
+  DELETE FROM "postbox".inbox_position p
+  WHERE p.consumer = inbox_forget.consumer;
+
+  DELETE FROM "postbox".inbox_horizon h
+  WHERE h.consumer = inbox_forget.consumer;
+
+  RETURN count;
+END $body$;
+
+-- The new table gets the privileges of the inbox. If the database restricts new functions, they get those of
+-- inbox_expire(). Both include the owner, who need not be the role that migrates.
+DO $body$
+DECLARE
+  inbox   regclass := pg_typeof(NULL::"postbox".inbox)::text;
+  horizon regclass := pg_typeof(NULL::"postbox".inbox_horizon)::text;
+  granted record;
+BEGIN
+  FOR granted IN
+    SELECT a.privilege_type, 'TABLE ' || horizon::text AS object, a.grantee
+    FROM pg_catalog.pg_class c
+    CROSS JOIN aclexplode(coalesce(c.relacl, acldefault('r', c.relowner))) a
+    WHERE c.oid = inbox
+    UNION
+    SELECT a.privilege_type, 'FUNCTION ' || added.oid::regprocedure::text, a.grantee
+    FROM pg_catalog.pg_class c
+    JOIN pg_catalog.pg_proc model ON model.pronamespace = c.relnamespace AND model.proname = 'inbox_expire'
+    JOIN pg_catalog.pg_proc added ON added.pronamespace = c.relnamespace AND added.proacl IS NOT NULL
+    CROSS JOIN aclexplode(coalesce(model.proacl, acldefault('f', model.proowner))) a
+    WHERE c.oid = inbox AND added.proname IN ('inbox_advance_horizon', 'inbox_expired_ranges', 'inbox_expire_range')
+  LOOP
+    EXECUTE format('GRANT %s ON %s TO %s', granted.privilege_type, granted.object,
+      CASE granted.grantee WHEN 0 THEN 'PUBLIC' ELSE granted.grantee::regrole::text END);
+  END LOOP;
+END $body$;
+$step$;
+END IF;
+INSERT INTO "postbox".migration (part, version, checksum, compatible_from) VALUES ('inbox', 3, 'e6dfe10614a492ba', 1);
 END IF;
 END $postbox$;
 DO $postbox$ BEGIN -- restores the settings for the rest of the transaction

@@ -3,7 +3,7 @@
 DO $postbox$ BEGIN -- saves the settings that this script changes
 PERFORM set_config('postbox.saved_' || name, current_setting(name), true) FROM unnest('{lock_timeout,client_min_messages,standard_conforming_strings}'::text[]) name;
 END $postbox$;
--- postbox, schema "postbox": inbox, version 2. One transaction, safe to run again. Run as the role that will own the schema:
+-- postbox, schema "postbox": inbox, version 3. One transaction, safe to run again. Run as the role that will own the schema:
 --   psql -v ON_ERROR_STOP=1 -f FILE
 SET LOCAL standard_conforming_strings = on;
 SET LOCAL client_min_messages = warning;
@@ -397,7 +397,234 @@ END IF;
 INSERT INTO "postbox".migration (part, version, checksum, compatible_from) VALUES ('inbox', 2, '0588030e2de8e0b6', 1);
 END IF;
 END $postbox$;
--- postbox, schema "postbox": queue, version 6. One transaction, safe to run again. Run as the role that will own the schema:
+DO $postbox$ BEGIN
+IF NOT EXISTS (SELECT FROM "postbox".migration WHERE part = 'inbox' AND version = 3) THEN
+IF ARRAY[
+  'column inbox.digest', 'column inbox_horizon.consumer', 'column inbox_horizon.forgotten_until'
+] <@ ARRAY(
+SELECT 'column ' || c.relname || '.' || a.attname
+FROM pg_class c
+JOIN pg_attribute a ON a.attrelid = c.oid
+WHERE c.relnamespace = '"postbox"'::regnamespace AND c.relkind IN ('r', 'p') AND a.attnum > 0
+UNION ALL
+SELECT 'key ' || c.relname || '.PRIMARY'
+FROM pg_class c
+JOIN pg_index i ON i.indrelid = c.oid
+WHERE c.relnamespace = '"postbox"'::regnamespace AND i.indisunique AND i.indpred IS NULL) THEN
+-- The step has run, and only its record is missing.
+ELSE
+EXECUTE $step$
+-- compatible-from: 1
+-- The inbox records how far back it reaches, and can tell a duplicate from another event with the same id.
+
+-- Identifies the event's type and aggregate. Null matches any.
+ALTER TABLE "postbox".inbox
+  ADD COLUMN digest bigint;
+
+-- How far back each consumer's inbox reaches. Its horizon is its greatest `forgotten_until`, which is the newest
+-- `accepted_at` that expiry has deleted. The table has no unique key, so that no writer ever waits for another.
+CREATE TABLE "postbox".inbox_horizon (
+  consumer        text        NOT NULL,
+  forgotten_until timestamptz NOT NULL
+);
+
+-- Without a primary key, deletions would otherwise fail in a database that publishes all tables.
+ALTER TABLE "postbox".inbox_horizon REPLICA IDENTITY FULL;
+
+CREATE INDEX inbox_horizon_consumer ON "postbox".inbox_horizon (consumer, forgotten_until);
+
+-- Moves the horizon of consumers[i] forward to times[i], and deletes the rows that a newer one has made obsolete.
+CREATE FUNCTION "postbox".inbox_advance_horizon(consumers text[], times timestamptz[])
+RETURNS void
+LANGUAGE plpgsql STRICT
+AS $body$
+BEGIN
+  INSERT INTO "postbox".inbox_horizon (consumer, forgotten_until)
+  SELECT n.consumer, n.newest
+  FROM unnest(consumers, times) n (consumer, newest)
+  WHERE NOT EXISTS (
+    SELECT
+    FROM "postbox".inbox_horizon h
+    WHERE h.consumer = n.consumer AND h.forgotten_until >= n.newest);
+
+  BEGIN
+    DELETE FROM "postbox".inbox_horizon
+    WHERE ctid = ANY (ARRAY(
+      SELECT h.ctid
+      FROM "postbox".inbox_horizon h
+      WHERE h.forgotten_until < (
+        SELECT max(n.forgotten_until)
+        FROM "postbox".inbox_horizon n
+        WHERE n.consumer = h.consumer)
+      FOR UPDATE SKIP LOCKED));
+  EXCEPTION WHEN serialization_failure THEN
+    NULL;                                        -- the caller's snapshot has a row that another call has deleted
+  END;
+END $body$;
+
+-- Finds the ranges of 256 pages that have expired ids. The inbox has no index on its time, so this reads a random
+-- sample of about 512 pages per partition. A relay or a receiver passes each range to inbox_expire_range().
+CREATE FUNCTION "postbox".inbox_expired_ranges()
+RETURNS TABLE (bin integer, first_page bigint)
+LANGUAGE plpgsql SECURITY DEFINER
+SET search_path = pg_catalog, pg_temp
+AS $body$
+DECLARE
+  relation text;
+  pages    bigint;
+BEGIN
+  FOR number IN 0..7 LOOP
+    relation := $name$"postbox".inbox_$name$ || number;
+    pages := pg_relation_size(relation::regclass) / current_setting('block_size')::integer;
+
+    RETURN QUERY EXECUTE format(
+      'SELECT DISTINCT $1, (ctid::text::point)[0]::bigint / 256 * 256
+       FROM %s TABLESAMPLE SYSTEM ($2)
+       WHERE accepted_at < $3', relation)
+    USING number, 100.0 * 512 / greatest(pages, 512), now() - "postbox".inbox_retention();
+  END LOOP;
+END $body$;
+
+-- Deletes the expired ids in 256 pages of one partition, and moves the horizons past them. It waits for no row lock.
+CREATE FUNCTION "postbox".inbox_expire_range(bin integer, first_page bigint)
+RETURNS void
+LANGUAGE plpgsql SECURITY DEFINER
+SET search_path = pg_catalog, pg_temp
+AS $body$
+DECLARE
+  consumers text[];
+  times     timestamptz[];
+BEGIN
+  EXECUTE format(
+    'WITH gone AS (
+       DELETE FROM %1$s
+       WHERE ctid = ANY (ARRAY(
+         SELECT ctid
+         FROM %1$s
+         WHERE ctid >= $1 AND ctid < $2 AND accepted_at < $3
+         FOR UPDATE SKIP LOCKED))
+       RETURNING consumer, accepted_at)
+     SELECT array_agg(consumer), array_agg(newest)
+     FROM (SELECT consumer, max(accepted_at) AS newest FROM gone GROUP BY consumer) g',
+    $name$"postbox".inbox_$name$ || bin)
+  INTO consumers, times
+  USING format('(%s,0)', first_page)::tid, format('(%s,0)', first_page + 256)::tid, now() - "postbox".inbox_retention();
+
+  PERFORM "postbox".inbox_advance_horizon(consumers, times);
+END $body$;
+
+CREATE OR REPLACE FUNCTION "postbox".inbox_expire(alone boolean DEFAULT true)
+RETURNS timestamptz
+LANGUAGE plpgsql SECURITY DEFINER
+SET search_path = pg_catalog, pg_temp
+AS $body$
+DECLARE
+  number integer := floor(random() * 8);
+  bin    text := $name$"postbox".inbox_$name$ || number;                   -- the partition
+  past   timestamptz := now() - "postbox".inbox_retention();               -- older rows have expired
+  pages  bigint := pg_relation_size(bin::regclass) / current_setting('block_size')::integer;
+  piece  bigint := greatest(floor(random() * (256 + pages)) - 256, 0);    -- the first page of the range
+  page   bigint := piece + floor(random() * least(256, pages - piece));   -- a sample page in the range
+  old    boolean;                                                         -- the sample has an expired row
+  young  boolean;                                                         -- the partition may have an unexpired row
+  stored record;                                                          -- each consumer's newest row in it
+BEGIN
+  -- Usually nothing has expired, so a single page decides whether to go on.
+  EXECUTE format('SELECT EXISTS (SELECT FROM %s WHERE ctid >= $1 AND ctid < $2 AND accepted_at < $3)', bin)
+  INTO old
+  USING format('(%s,0)', page)::tid, format('(%s,0)', page + 1)::tid, past;
+
+  IF NOT old THEN
+    RETURN now();
+  END IF;
+
+  -- Truncation needs READ COMMITTED, because an older snapshot could miss the newest row. If there is an unexpired row,
+  -- the last page usually has one, so the query looks there first.
+  young := true;
+  IF alone AND current_setting('transaction_isolation') = 'read committed' THEN
+    EXECUTE format(
+      $look$SELECT EXISTS (SELECT FROM %1$s WHERE ctid >= '(%2$s,0)' AND accepted_at >= $1) OR EXISTS (SELECT FROM %1$s WHERE accepted_at >= $1)$look$,
+      bin, pages - 1)
+    INTO young
+    USING past;
+  END IF;
+
+  IF young THEN
+    PERFORM "postbox".inbox_expire_range(number, piece);
+    RETURN now();
+  END IF;
+
+  -- A row may have arrived in the meantime, so the check is repeated under the lock.
+  BEGIN
+    EXECUTE format('LOCK TABLE %s IN ACCESS EXCLUSIVE MODE NOWAIT', bin);
+
+    EXECUTE format(
+      'SELECT array_agg(consumer) AS consumers, array_agg(newest) AS times
+       FROM (SELECT consumer, max(accepted_at) AS newest FROM %s GROUP BY consumer) g', bin)
+    INTO stored;
+
+    IF past > ALL (stored.times) THEN
+      PERFORM "postbox".inbox_advance_horizon(stored.consumers, stored.times);
+      EXECUTE format('TRUNCATE %s', bin);
+    END IF;
+  EXCEPTION WHEN lock_not_available OR object_in_use THEN
+    NULL;                                        -- a later call tries again
+  END;
+
+  RETURN now();
+END $body$;
+
+CREATE OR REPLACE FUNCTION "postbox".inbox_forget(consumer text)
+RETURNS bigint
+LANGUAGE plpgsql
+AS $body$
+DECLARE
+  count bigint;
+BEGIN
+  DELETE FROM "postbox".inbox i
+  WHERE i.consumer = inbox_forget.consumer;
+  GET DIAGNOSTICS count = ROW_COUNT;
+
+  DELETE FROM "postbox".inbox_position p
+  WHERE p.consumer = inbox_forget.consumer;
+
+  DELETE FROM "postbox".inbox_horizon h
+  WHERE h.consumer = inbox_forget.consumer;
+
+  RETURN count;
+END $body$;
+
+-- The new table gets the privileges of the inbox. If the database restricts new functions, they get those of
+-- inbox_expire(). Both include the owner, who need not be the role that migrates.
+DO $body$
+DECLARE
+  inbox   regclass := pg_typeof(NULL::"postbox".inbox)::text;
+  horizon regclass := pg_typeof(NULL::"postbox".inbox_horizon)::text;
+  granted record;
+BEGIN
+  FOR granted IN
+    SELECT a.privilege_type, 'TABLE ' || horizon::text AS object, a.grantee
+    FROM pg_catalog.pg_class c
+    CROSS JOIN aclexplode(coalesce(c.relacl, acldefault('r', c.relowner))) a
+    WHERE c.oid = inbox
+    UNION
+    SELECT a.privilege_type, 'FUNCTION ' || added.oid::regprocedure::text, a.grantee
+    FROM pg_catalog.pg_class c
+    JOIN pg_catalog.pg_proc model ON model.pronamespace = c.relnamespace AND model.proname = 'inbox_expire'
+    JOIN pg_catalog.pg_proc added ON added.pronamespace = c.relnamespace AND added.proacl IS NOT NULL
+    CROSS JOIN aclexplode(coalesce(model.proacl, acldefault('f', model.proowner))) a
+    WHERE c.oid = inbox AND added.proname IN ('inbox_advance_horizon', 'inbox_expired_ranges', 'inbox_expire_range')
+  LOOP
+    EXECUTE format('GRANT %s ON %s TO %s', granted.privilege_type, granted.object,
+      CASE granted.grantee WHEN 0 THEN 'PUBLIC' ELSE granted.grantee::regrole::text END);
+  END LOOP;
+END $body$;
+$step$;
+END IF;
+INSERT INTO "postbox".migration (part, version, checksum, compatible_from) VALUES ('inbox', 3, 'e6dfe10614a492ba', 1);
+END IF;
+END $postbox$;
+-- postbox, schema "postbox": queue, version 8. One transaction, safe to run again. Run as the role that will own the schema:
 --   psql -v ON_ERROR_STOP=1 -f FILE
 SET LOCAL standard_conforming_strings = on;
 SET LOCAL client_min_messages = warning;
@@ -2646,6 +2873,643 @@ END $body$;
 $step$;
 END IF;
 INSERT INTO "postbox".migration (part, version, checksum, compatible_from) VALUES ('queue', 6, '1726746e0ad76255', 1);
+END IF;
+END $postbox$;
+DO $postbox$ BEGIN
+IF NOT EXISTS (SELECT FROM "postbox".migration WHERE part = 'queue' AND version = 7) THEN
+IF ARRAY[
+  'routine queue_accept/0', 'routine queue_renew/0', 'routine queue_readmit/0',
+  'routine queue_store/0'
+] <@ ARRAY(
+SELECT 'routine ' || p.proname || '/' || (
+  SELECT count(*)
+  FROM unnest(p.proargtypes::oid[]) parameter
+  JOIN pg_type t ON t.oid = parameter
+  WHERE t.typnamespace = p.pronamespace)
+FROM pg_proc p
+WHERE p.pronamespace = '"postbox"'::regnamespace) THEN
+-- The step has run, and only its record is missing.
+ELSE
+EXECUTE $step$
+-- compatible-from: 1
+-- The inbox tells two events with one id apart, and keeps the id of an event that is applied late. It needs version 3
+-- of the inbox.
+
+-- Earlier versions have not recorded what expired, so assume that everything beyond the retention has.
+WITH earlier AS (
+  SELECT consumer
+  FROM "postbox".queue_receiver
+  WHERE received > 0)
+INSERT INTO "postbox".inbox_horizon (consumer, forgotten_until)
+SELECT consumer, now() - "postbox".inbox_retention()
+FROM earlier
+ON CONFLICT DO NOTHING;
+
+-- Like accept_all(), and stores the events' digests. Raises PB015 if the inbox has another digest for one of the ids.
+-- The receiver then compares the two, and repeats the batch with a new id for each event that is no duplicate.
+CREATE FUNCTION "postbox".queue_accept(consumer text, event_ids uuid[], digests bigint[])
+RETURNS uuid[]
+LANGUAGE plpgsql
+SET enable_seqscan = off
+AS $body$
+#variable_conflict use_variable
+DECLARE
+  fresh uuid[];
+BEGIN
+  INSERT INTO "postbox".inbox (event_id, consumer, digest)
+  SELECT m.event_id, consumer, m.digest
+  FROM (SELECT unnest(event_ids) AS event_id, unnest(digests) AS digest) m
+  ORDER BY m.event_id;
+
+  RETURN event_ids;
+EXCEPTION WHEN unique_violation THEN
+  WITH accepted AS (
+    INSERT INTO "postbox".inbox AS i (event_id, consumer, digest)
+    SELECT m.event_id, consumer, m.digest
+    FROM unnest(event_ids, digests) m (event_id, digest)
+    ORDER BY m.event_id
+    ON CONFLICT DO NOTHING
+    RETURNING i.event_id)
+  SELECT coalesce(array_agg(a.event_id), '{}') INTO fresh
+  FROM accepted a;
+
+  -- The last condition selects the id's partition.
+  PERFORM
+  FROM unnest(event_ids, digests) m (event_id, digest)
+  WHERE m.digest <> (
+    SELECT i.digest
+    FROM "postbox".inbox i
+    WHERE i.event_id = m.event_id
+      AND i.consumer = consumer
+      AND get_byte(uuid_send(i.event_id), 2) >> 5 = get_byte(uuid_send(m.event_id), 2) >> 5);
+
+  IF FOUND THEN
+    RAISE EXCEPTION 'the inbox has one of these ids for another event'
+      USING ERRCODE = 'PB015';
+  END IF;
+  RETURN fresh;
+END $body$;
+
+-- An event can wait for longer than the inbox keeps its id, so the retention starts again when it leaves the queue.
+CREATE FUNCTION "postbox".queue_renew()
+RETURNS trigger
+LANGUAGE plpgsql SECURITY DEFINER
+SET search_path = pg_catalog, pg_temp
+SET enable_seqscan = off
+AS $body$
+BEGIN
+  UPDATE "postbox".inbox i
+  SET accepted_at = now()
+  WHERE i.event_id = OLD.event_id
+    AND i.consumer = OLD.consumer
+    AND i.accepted_at < now() - least("postbox".inbox_retention() / 2, interval '1 day');
+
+  INSERT INTO "postbox".inbox (event_id, consumer, accepted_at)
+  VALUES (OLD.event_id, OLD.consumer, now())
+  ON CONFLICT DO NOTHING;
+
+  RETURN NULL;
+END $body$;
+
+CREATE TRIGGER queue_renew AFTER DELETE ON "postbox".queue
+FOR EACH ROW
+WHEN (OLD.state = 'suspect' OR OLD.state = 'new' AND OLD.received_at < now() - interval '1 hour')
+EXECUTE FUNCTION "postbox".queue_renew();
+
+-- For a handler that records its own event, with accept() or an INSERT. It would find the receiver's row, and skip the
+-- event. Its first insert therefore replaces that row. To any other transaction, the event stays a duplicate.
+CREATE FUNCTION "postbox".queue_readmit()
+RETURNS trigger
+LANGUAGE plpgsql SECURITY DEFINER
+SET search_path = pg_catalog, pg_temp
+SET enable_seqscan = off
+SET enable_bitmapscan = off
+SET jit = off
+AS $body$
+DECLARE
+  address tid := current_setting('postbox.lease_row');
+  lease   record;
+BEGIN
+  SELECT s.consumer, s.lanes, s.firsts, s.lasts INTO lease
+  FROM "postbox".queue_lease s
+  WHERE s.ctid = address;
+
+  IF lease.consumer IS DISTINCT FROM NEW.consumer THEN
+    RETURN NEW;
+  END IF;
+
+  PERFORM
+  FROM unnest(lease.lanes, lease.firsts, lease.lasts) run (lane, first, last)
+  WHERE NEW.event_id IN (
+    SELECT e.event_id
+    FROM "postbox".queue e
+    WHERE e.consumer = lease.consumer AND e.lane = run.lane AND e.id BETWEEN run.first AND run.last)
+  LIMIT 1;
+
+  -- A row from this transaction has its start time.
+  IF FOUND THEN
+    DELETE FROM "postbox".inbox i
+    WHERE i.event_id = NEW.event_id AND i.consumer = NEW.consumer AND i.accepted_at <> now()
+    RETURNING i.digest INTO NEW.digest;
+  END IF;
+  RETURN NEW;
+END $body$;
+
+-- begin_lease() and complete() set this for the handler's transaction.
+CREATE TRIGGER queue_readmit BEFORE INSERT ON "postbox".inbox
+FOR EACH ROW
+WHEN (current_setting('postbox.lease_row', true) <> '')
+EXECUTE FUNCTION "postbox".queue_readmit();
+
+CREATE FUNCTION "postbox".queue_store(
+  consumer        text,
+  term            text,
+  messages        integer,
+  event_ids       uuid[],
+  lanes           uuid[],
+  states          text[],
+  errors          text[],
+  topics          text[],
+  event_types     text[],
+  aggregate_types text[],
+  aggregate_ids   text[],
+  aggregate_seqs  bigint[],
+  schema_versions integer[],
+  content_types   text[],
+  headers         json[],
+  payloads        bytea[],
+  digests         bigint[]
+)
+RETURNS integer
+LANGUAGE plpgsql
+SET jit = off
+SET plan_cache_mode = force_generic_plan
+AS $body$
+#variable_conflict use_variable
+DECLARE
+  last_id bigint;
+  fresh   uuid[];
+  this    uuid;
+BEGIN
+  -- The commit must be durable, because the broker forgets these messages after it.
+  IF current_setting('synchronous_commit') = 'off' THEN
+    PERFORM set_config('synchronous_commit', 'on', true);
+  END IF;
+
+  SELECT r.last_id INTO last_id
+  FROM "postbox".queue_receiver r
+  WHERE r.consumer = consumer AND (term IS NULL OR r.term = term)
+  FOR UPDATE;
+
+  -- A rename may have committed while this call waited for the lock.
+  IF NOT FOUND OR EXISTS (
+    SELECT
+    FROM "postbox".queue_consumer c
+    WHERE c.consumer = consumer AND c.renamed_to IS NOT NULL
+  ) THEN
+    RETURN NULL;
+  END IF;
+
+  fresh := "postbox".queue_accept(consumer, event_ids, digests);
+
+  -- An event that was ignored is no duplicate if the consumer wants its type now.
+  IF cardinality(fresh) < cardinality(event_ids) THEN
+    fresh := fresh || "postbox".queue_reconsider(consumer, ARRAY(
+      SELECT m.event_id
+      FROM unnest(event_ids, states, event_types) m (event_id, state, event_type)
+      JOIN "postbox".queue_consumer c ON c.consumer = consumer
+      WHERE m.state <> 'ignored' AND (c.event_types IS NULL OR c.event_types::jsonb @> to_jsonb(m.event_type))
+      EXCEPT
+      SELECT unnest(fresh)));
+  END IF;
+
+  -- The relay's heartbeats and unwanted dead letters are ignored whatever the consumer's types are.
+  IF 'ignored' = ANY (states) THEN
+    INSERT INTO "postbox".queue_ignored (consumer, event_id, event_type)
+    SELECT consumer, m.event_id, left(m.event_type, 255)
+    FROM unnest(event_ids, states, event_types, headers) m (event_id, state, event_type, header)
+    WHERE m.state = 'ignored'
+      AND m.event_id IN (SELECT unnest(fresh))
+      AND m.event_type <> 'postbox.heartbeat'
+      AND strpos(m.header::text, '"dead-attempts":') = 0
+    ON CONFLICT DO NOTHING;
+  END IF;
+
+  WITH stored AS (
+    INSERT INTO "postbox".queue AS e (
+      consumer, id, event_id, lane, state, is_raw,
+      error, topic, event_type, aggregate_type, aggregate_id, aggregate_seq,
+      schema_version, content_type, headers, payload)
+    SELECT
+      consumer, last_id + m.n, m.event_id, m.lane, replace(m.state, 'raw', 'skipped'), m.state = 'raw',
+      m.error, m.topic, m.event_type, m.aggregate_type, m.aggregate_id, m.aggregate_seq,
+      m.schema_version, m.content_type, m.header, m.payload
+    FROM (
+      SELECT
+        generate_series(1, cardinality(event_ids)) AS n,
+        unnest(event_ids) AS event_id,
+        unnest(lanes) AS lane,
+        unnest(states) AS state,
+        unnest(errors) AS error,
+        unnest(topics) AS topic,
+        unnest(event_types) AS event_type,
+        unnest(aggregate_types) AS aggregate_type,
+        unnest(aggregate_ids) AS aggregate_id,
+        unnest(aggregate_seqs) AS aggregate_seq,
+        unnest(schema_versions) AS schema_version,
+        unnest(content_types) AS content_type,
+        unnest(headers) AS header,
+        unnest(payloads) AS payload
+    ) m
+    WHERE m.state <> 'ignored'
+      AND (cardinality(fresh) = cardinality(event_ids) OR m.event_id IN (SELECT unnest(fresh)))
+    RETURNING e.lane, e.id, e.state)
+  -- The lanes are locked last, because workers skip or wait for them until the commit.
+  INSERT INTO "postbox".queue_lane AS l (consumer, lane, head)
+  SELECT consumer, s.lane, min(s.id)
+  FROM stored s
+  WHERE s.state IN ('new', 'dead')
+  GROUP BY s.lane
+  ORDER BY s.lane
+  ON CONFLICT ON CONSTRAINT queue_lane_pkey DO UPDATE
+  SET head = l.head
+  WHERE false;
+
+  last_id := last_id + cardinality(event_ids);
+
+  -- An early event enters its lane at once if no lower number is missing.
+  IF 'early' = ANY (states) THEN
+    FOR this IN
+      SELECT DISTINCT m.lane
+      FROM unnest(lanes, states) m (lane, state)
+      WHERE m.state = 'early'
+      ORDER BY 1
+    LOOP
+      last_id := last_id + "postbox".queue_promote(consumer, this, 0, last_id);
+    END LOOP;
+  END IF;
+
+  UPDATE "postbox".queue_receiver r
+  SET last_id = last_id,
+    received = r.received + cardinality(fresh),
+    duplicates = r.duplicates + messages - cardinality(fresh)
+  WHERE r.consumer = consumer;
+
+  PERFORM pg_notify('postbox_queue', consumer)
+  WHERE cardinality(fresh) > 0;
+
+  RETURN cardinality(fresh);
+END $body$;
+
+CREATE OR REPLACE FUNCTION "postbox".queue_enqueue(
+  consumer        text,
+  term            text,
+  messages        integer,
+  event_ids       uuid[],
+  lanes           uuid[],
+  states          text[],
+  errors          text[],
+  topics          text[],
+  event_types     text[],
+  aggregate_types text[],
+  aggregate_ids   text[],
+  aggregate_seqs  bigint[],
+  schema_versions integer[],
+  content_types   text[],
+  headers         json[],
+  payloads        bytea[]
+)
+RETURNS integer
+LANGUAGE plpgsql
+AS $body$
+BEGIN
+  RETURN "postbox".queue_store(
+    consumer, term, messages, event_ids, lanes, states, errors, topics, event_types, aggregate_types, aggregate_ids,
+    aggregate_seqs, schema_versions, content_types, headers, payloads, NULL);
+END $body$;
+
+CREATE OR REPLACE FUNCTION "postbox".complete(lease uuid)
+RETURNS void
+LANGUAGE plpgsql
+SET enable_seqscan = off
+AS $body$
+DECLARE
+  taker   xid8;
+  address text;
+BEGIN
+  UPDATE "postbox".queue_lease s
+  SET state = 'done', ended_at = clock_timestamp()
+  WHERE s.id = lease AND s.state = 'open'
+  RETURNING s.taken_by, s.ctid INTO taker, address;
+
+  IF NOT FOUND THEN
+    RAISE EXCEPTION 'lease % has ended', lease
+      USING ERRCODE = 'PB009', HINT = 'Roll back. Call complete() once for each lease, first in the transaction.';
+  ELSIF taker = pg_current_xact_id() THEN
+    RAISE EXCEPTION 'take() is not committed yet'
+      USING ERRCODE = 'PB010', HINT = 'Commit after take(), then begin the handler''s transaction.';
+  END IF;
+
+  -- For queue_readmit().
+  address := set_config('postbox.lease_row', address, true);
+END $body$;
+
+-- If the database restricts new routines, a role that can change the table `queue` can still call these.
+DO $body$
+DECLARE
+  granted record;
+BEGIN
+  FOR granted IN
+    SELECT p.oid::regprocedure AS routine, CASE a.grantee WHEN 0 THEN 'PUBLIC' ELSE a.grantee::regrole::text END AS role
+    FROM pg_catalog.pg_class c
+    JOIN pg_catalog.pg_proc p ON p.pronamespace = c.relnamespace
+    CROSS JOIN aclexplode(coalesce(c.relacl, acldefault('r', c.relowner))) a
+    WHERE c.oid = pg_typeof(NULL::"postbox".queue)::text::regclass
+      AND a.privilege_type = 'INSERT'
+      AND p.proacl IS NOT NULL
+      AND p.proname IN ('queue_accept', 'queue_store')
+  LOOP
+    EXECUTE format('GRANT EXECUTE ON ROUTINE %s TO %s', granted.routine, granted.role);
+  END LOOP;
+END $body$;
+$step$;
+END IF;
+INSERT INTO "postbox".migration (part, version, checksum, compatible_from) VALUES ('queue', 7, 'a399f59a697e6287', 1);
+END IF;
+END $postbox$;
+DO $postbox$ BEGIN
+IF NOT EXISTS (SELECT FROM "postbox".migration WHERE part = 'queue' AND version = 8) THEN
+IF ARRAY[
+  'routine queue_is_copy/0'
+] <@ ARRAY(
+SELECT 'routine ' || p.proname || '/' || (
+  SELECT count(*)
+  FROM unnest(p.proargtypes::oid[]) parameter
+  JOIN pg_type t ON t.oid = parameter
+  WHERE t.typnamespace = p.pronamespace)
+FROM pg_proc p
+WHERE p.pronamespace = '"postbox"'::regnamespace) THEN
+-- The step has run, and only its record is missing.
+ELSE
+EXECUTE $step$
+-- compatible-from: 1
+-- Workers get no events in a copy of a database, for as long as relays refuse its outbox.
+
+-- Whether relays refuse the outbox in this schema, because its cursor comes from another database or a later time.
+-- Workers then get no events until `postbox rebase` or `postbox reset-copy`. It is false where no relay has stored a
+-- cursor, as in a database that only consumes, or in a test's clone. It runs as its owner, who may read the cursor.
+CREATE FUNCTION "postbox".queue_is_copy()
+RETURNS boolean
+LANGUAGE plpgsql SECURITY DEFINER
+SET search_path = pg_catalog, pg_temp
+SET enable_seqscan = off
+AS $body$
+DECLARE
+  newest record;
+BEGIN
+  IF to_regclass($name$"postbox".cursor$name$) IS NULL THEN
+    RETURN false;
+  END IF;
+
+  SELECT c.system_id,
+    c.database <> (SELECT d.oid FROM pg_database d WHERE d.datname = current_database()) AS is_foreign,
+    pg_snapshot_xmax(c.since) > pg_snapshot_xmax(pg_current_snapshot()) AS is_ahead
+  INTO newest
+  FROM "postbox".cursor c
+  ORDER BY c.seq DESC
+  LIMIT 1;
+
+  IF newest.is_foreign OR newest.is_ahead THEN
+    RETURN true;
+  ELSIF NOT FOUND OR newest.system_id = 0 THEN
+    RETURN false;
+  END IF;
+
+  -- pg_control_system() reads a file under a lock that checkpoints take, so each session calls it only once.
+  IF coalesce(current_setting('postbox.system_id', true), '') = '' THEN
+    PERFORM set_config('postbox.system_id', (pg_control_system()).system_identifier::text, false);
+  END IF;
+  RETURN newest.system_id::text <> current_setting('postbox.system_id');
+EXCEPTION
+  -- A relay also accepts a cluster that it may not identify. A table without these columns is not postbox's.
+  WHEN insufficient_privilege OR undefined_column THEN
+    RETURN false;
+END $body$;
+
+-- Every worker needs this, even where default privileges withhold EXECUTE.
+GRANT EXECUTE ON FUNCTION "postbox".queue_is_copy() TO PUBLIC;
+
+CREATE OR REPLACE FUNCTION "postbox".take(consumer text, max integer DEFAULT 1)
+RETURNS TABLE (
+  lease          uuid,
+  event_id       uuid,
+  event_type     text,
+  aggregate_type text,
+  aggregate_id   text,
+  aggregate_seq  bigint,
+  schema_version integer,
+  content_type   text,
+  headers        json,
+  payload        bytea,
+  topic          text,
+  attempts       integer,
+  received_at    timestamptz
+)
+LANGUAGE plpgsql
+SET enable_seqscan = off
+SET enable_bitmapscan = off
+SET enable_sort = off
+SET jit = off
+SET plan_cache_mode = force_generic_plan
+AS $body$
+#variable_conflict use_variable
+DECLARE
+  policy  record;
+  due     refcursor;
+  this    record;                                -- the current lane
+  event   record;
+  room    integer := max;                        -- how many more events fit into the batch
+  bytes   bigint := 0;
+  runs    integer := 0;                          -- the number of lanes in the batch
+  lanes   uuid[];
+  firsts  bigint[];
+  lasts   bigint[];
+BEGIN
+  IF current_setting('transaction_isolation') <> 'read committed' OR pg_current_xact_id_if_assigned() IS NOT NULL THEN
+    RAISE EXCEPTION 'take() needs a READ COMMITTED transaction of its own'
+      USING ERRCODE = 'PB010',
+      HINT = 'Call it in autocommit mode, or between BEGIN ISOLATION LEVEL READ COMMITTED and COMMIT.';
+  ELSIF (max BETWEEN 1 AND 10000) IS NOT TRUE THEN
+    RAISE EXCEPTION 'max is %, but must be 1 to 10000', max
+      USING ERRCODE = 'PB012';
+  END IF;
+
+  SELECT c.lease_ms, c.is_paused INTO policy
+  FROM "postbox".queue_consumer c
+  WHERE c.consumer = consumer;
+  IF NOT FOUND THEN
+    RAISE EXCEPTION 'there is no consumer %', quote_nullable(consumer)
+      USING ERRCODE = 'PB011',
+      HINT = 'Use the name of a table [receive.NAME], and run `postbox migrate` with that configuration.';
+  END IF;
+
+  -- The handler's commit flushes this transaction too. If a server crash loses it, the next take() repeats its work.
+  PERFORM set_config('synchronous_commit', 'off', true);
+
+  PERFORM "postbox".queue_settle(consumer);
+
+  IF random() < 0.01 THEN
+    PERFORM "postbox".queue_expire(consumer);
+  END IF;
+
+  IF policy.is_paused OR "postbox".queue_is_copy() THEN
+    RETURN;
+  END IF;
+
+  -- A FOR loop would read ahead, and lock lanes that it does not need.
+  OPEN due FOR
+    SELECT l.lane, l.head
+    FROM "postbox".queue_lane l
+    WHERE l.consumer = consumer AND l.due_at <= now()
+    ORDER BY l.due_at
+    FOR NO KEY UPDATE SKIP LOCKED;
+
+  WHILE room > 0 LOOP
+    FETCH due INTO this;
+    EXIT WHEN NOT FOUND;
+
+    FOR event IN
+      SELECT e.*
+      FROM "postbox".queue e
+      WHERE e.consumer = consumer AND e.lane = this.lane AND e.id >= this.head AND e.state IN ('new', 'suspect', 'dead')
+      ORDER BY e.id
+      LIMIT room
+    LOOP
+      EXIT WHEN event.state = 'dead';
+
+      -- The batch ends before a suspect event, which must run alone, and before its payloads exceed 16 MiB.
+      bytes := bytes + coalesce(octet_length(event.payload), 0);
+      IF runs > 0 AND (event.state = 'suspect' OR bytes > 16777216) THEN
+        room := 0;
+        EXIT;
+      ELSIF this.lane IS DISTINCT FROM lanes[runs] THEN
+        runs := runs + 1;
+        lanes[runs] := this.lane;
+        firsts[runs] := event.id;
+        lease := coalesce(lease, gen_random_uuid());
+      END IF;
+      lasts[runs] := event.id;
+
+      event_id := event.event_id;
+      event_type := event.event_type;
+      aggregate_type := event.aggregate_type;
+      aggregate_id := event.aggregate_id;
+      aggregate_seq := event.aggregate_seq;
+      schema_version := event.schema_version;
+      content_type := event.content_type;
+      headers := event.headers;
+      payload := event.payload;
+      topic := event.topic;
+      attempts := event.attempts;
+      received_at := event.received_at;
+      RETURN NEXT;
+
+      room := CASE WHEN event.state = 'suspect' THEN 0 ELSE room - 1 END;
+      EXIT WHEN room = 0;
+    END LOOP;
+
+    IF this.lane = lanes[runs] THEN
+      UPDATE "postbox".queue_lane l
+      SET due_at = NULL
+      WHERE l.consumer = consumer AND l.lane = this.lane;
+    ELSIF room > 0 THEN
+      -- The lane's first event was dead when it arrived, so the lane is not marked as blocked yet.
+      PERFORM "postbox".queue_advance(consumer, ARRAY[this.lane]);
+    END IF;
+  END LOOP;
+  CLOSE due;
+
+  IF runs > 0 THEN
+    INSERT INTO "postbox".queue_lease (id, consumer, lanes, firsts, lasts, expires_at)
+    VALUES (lease, consumer, lanes, firsts, lasts, clock_timestamp() + policy.lease_ms * interval '1 ms');
+  END IF;
+END $body$;
+
+CREATE OR REPLACE FUNCTION "postbox".queue_dispatch(
+  consumer    text,
+  worker      uuid,
+  name        text,
+  concurrency integer,
+  held        text,
+  max         integer,
+  batch       integer
+)
+RETURNS text
+LANGUAGE plpgsql
+SET enable_seqscan = off
+SET enable_bitmapscan = off
+SET enable_sort = off
+SET jit = off
+SET plan_cache_mode = force_generic_plan
+SET lock_timeout = '5s'
+AS $body$
+#variable_conflict use_variable
+DECLARE
+  policy   "postbox".queue_consumer;
+  seen_at  timestamptz;
+  due_from timestamptz;
+  events   text[] := '{}';
+BEGIN
+  IF (max BETWEEN 0 AND 10000 AND batch BETWEEN 1 AND 10000 AND concurrency >= 1 AND held IS NOT NULL) IS NOT TRUE THEN
+    RAISE EXCEPTION 'max must be 0 to 10000, batch 1 to 10000, concurrency at least 1, and held a JSON object'
+      USING ERRCODE = 'PB012';
+  END IF;
+
+  SELECT c.* INTO policy
+  FROM "postbox".queue_consumer c
+  WHERE c.consumer = consumer;
+  IF NOT FOUND THEN
+    RAISE EXCEPTION 'there is no consumer %', quote_nullable(consumer)
+      USING ERRCODE = 'PB011',
+      HINT = 'Use the name of a table [receive.NAME], and run `postbox migrate` with that configuration.';
+  END IF;
+
+  -- dispatch_leases() sets this for a strict worker.
+  IF current_setting('postbox.strict', true) = 'on' THEN
+    policy.refuses_commit := true;
+  END IF;
+
+  SELECT w.seen_at, w.due_from INTO seen_at, due_from
+  FROM "postbox".queue_worker w
+  WHERE w.consumer = consumer AND w.id = worker;
+
+  -- After a recent heartbeat, close only the leases that have ended since. Otherwise, this call is a heartbeat.
+  IF max > 0 AND seen_at BETWEEN now() - interval '900 ms' AND now() THEN
+    PERFORM "postbox".queue_close(consumer, ARRAY(
+      SELECT s.ctid
+      FROM "postbox".queue_lease s
+      WHERE s.consumer = consumer AND s.ended_at >= seen_at - interval '250 ms'
+      ORDER BY s.ended_at
+      FOR UPDATE SKIP LOCKED));
+  ELSE
+    PERFORM "postbox".queue_sweep(consumer, worker, held::jsonb);
+    due_from := "postbox".queue_heartbeat(consumer, worker, name, concurrency, held::jsonb);
+  END IF;
+
+  IF max > 0 AND NOT policy.is_paused AND NOT "postbox".queue_is_copy() THEN
+    events := "postbox".queue_lease_due(policy, worker, concurrency, held, max, batch, due_from);
+  END IF;
+
+  -- Expiry runs about once per 500 events, and occasionally while the queue is idle.
+  IF random() * 500 < cardinality(events) + 1 THEN
+    PERFORM "postbox".queue_expire(consumer);
+  END IF;
+
+  RETURN '[' || array_to_string(events, ',') || ']';
+END $body$;
+$step$;
+END IF;
+INSERT INTO "postbox".migration (part, version, checksum, compatible_from) VALUES ('queue', 8, '1af8d699b23395b1', 1);
 END IF;
 END $postbox$;
 DO $postbox$ BEGIN -- restores the settings for the rest of the transaction

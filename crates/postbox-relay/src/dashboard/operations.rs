@@ -83,7 +83,13 @@ pub(super) async fn preview(
 ) -> Result<Json<Value>, ApiError> {
     let scope = app.scope(&mut parameters).await?;
     let plan = plan(&app, &scope.service, &verb, parameters, &Body::default()).await?;
-    Ok(Json(json!({ "total": plan.total(), "affected": plan.affected, "unaffected": plan.unaffected })))
+    let notes = scope.service.notes_on(&plan).await;
+
+    let mut preview = json!({ "total": plan.total(), "affected": plan.affected, "unaffected": plan.unaffected });
+    if !notes.is_empty() {
+        preview["notes"] = json!(notes);
+    }
+    Ok(Json(preview))
 }
 
 pub(super) async fn execute(

@@ -1,7 +1,7 @@
 //! The problems of stored consumers that both a relay's log and `postbox check` report.
 
 use postbox_sources::admin::Finding;
-use postbox_sources::internal::queue::{DeclarerKind, StoredConsumer};
+use postbox_sources::internal::queue::{DeclarerKind, SET_ASIDE, StoredConsumer};
 use std::fmt;
 use std::time::Duration;
 
@@ -74,6 +74,19 @@ pub(crate) fn passed_over(consumer: &StoredConsumer, counts: &[(String, u64)]) -
     };
     let problem = format!("consumer {name} has ignored events that it wants now: {}", counts.join(", "));
     (!counts.is_empty()).then_some(Advice { problem, hint })
+}
+
+pub(crate) fn set_aside(name: &str, count: u64) -> Option<Advice> {
+    (count > 0).then(|| Advice {
+        problem: format!(
+            "consumer {name} has set aside {count} repeated events, which are older than its inbox remembers"
+        ),
+        hint: format!(
+            "they expire by themselves; to apply them, perhaps for the second time, run `postbox events retry \
+             --consumer {} --state discarded --error '{SET_ASIDE}'`",
+            word(name)
+        ),
+    })
 }
 
 pub(crate) fn bypassed(name: &str) -> Advice {

@@ -52,12 +52,12 @@ impl History {
         })
     }
 
-    /// The events since a time that have the consumer's topics and types, in their order. `selects` gets each one's topic
+    /// The selected events that have the consumer's topics and types, in their order. `selects` gets each one's topic
     /// and time.
     pub(crate) async fn list(
         &self,
         target: &Target,
-        since: Option<i64>,
+        selection: &Selection,
         selects: impl Fn(&str, i64) -> bool + Sync,
     ) -> Result<Vec<Entry>, SourceError> {
         // Sequence order needs every number, whatever its event's type.
@@ -80,8 +80,7 @@ impl History {
 
         // A stream that has never run has published nothing.
         if self.admin.poll_status().await?.iter().any(|shard| shard.stream == self.stream) {
-            let selection = Selection { since: since.map(Moment::At), ..Selection::default() };
-            self.admin.scan(&self.stream, &selection, &mut visit).await?;
+            self.admin.scan(&self.stream, selection, &mut visit).await?;
         }
 
         // MySQL's scan is in order, and gives every row the id 0.
@@ -125,10 +124,12 @@ impl History {
         // Before these times, an event's absence from the inbox proves nothing, or is what the operator wanted.
         let memory = self.link.memory(&consumer.name).await?;
         let since = (declared_at - COMMIT_MARGIN_US).max(memory.retained_from).max(memory.moved_at);
+        let since = since.max(self.link.horizon(&consumer.name).await?.unwrap_or_default());
+        let selection = Selection { since: Some(Moment::At(since)), ..Selection::default() };
 
         let target = Target::stored(&self.settings, consumer, MAIN_STREAM, roster)?;
         let mut entries =
-            self.list(&target, Some(since), |topic, time| was_declared(consumer, topic, time.max(declared_at))).await?;
+            self.list(&target, &selection, |topic, time| was_declared(consumer, topic, time.max(declared_at))).await?;
 
         let receipts =
             self.link.receipts(&consumer.name, &Vec::from_iter(entries.iter().map(|entry| entry.id))).await?;

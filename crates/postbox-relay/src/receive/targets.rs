@@ -143,6 +143,7 @@ fn fetched(message: &Message) -> Fetched {
         headers,
         body: message.body().map(<[u8]>::to_vec),
         position: Some(message.id_text()),
+        repeat_of: (event.replay() > 0).then(|| event.created_at()),
         ..Incoming::default()
     })
 }

@@ -5,9 +5,12 @@
 
 use super::error::Error;
 use super::membership::Membership;
+use super::operations::describe;
 use crate::config::{MAIN_STREAM, Provenance};
+use crate::receive::advice::word;
 use crate::receive::{Entry, History, Target, keeps_ids, store_history};
-use postbox_sources::acts::Moment;
+use postbox_sources::acts::{Moment, Selection};
+use postbox_sources::admin::Filter;
 use postbox_sources::internal::queue::{Declaration, DeclarerKind, Options, Receipt, StoredConsumer};
 use std::collections::HashSet;
 use std::time::{Duration, Instant};
@@ -20,8 +23,10 @@ pub(crate) struct BackfillRequest {
     pub(crate) consumer: String,
     /// Declares the consumer first.
     pub(crate) declaration: Option<Options>,
-    pub(crate) stream: Option<String>,
-    pub(crate) since: Option<Moment>,
+    /// Its states do not count.
+    pub(crate) selection: Selection,
+    /// Also the events that the inbox may have forgotten.
+    pub(crate) allows_repeats: bool,
     /// Only the events that the consumer has ignored because of their type.
     pub(crate) only_ignored: bool,
 }
@@ -36,6 +41,24 @@ pub(crate) struct BackfillPlan {
     pub(crate) too_old: usize,
     /// The missing and the queued events, in their order.
     ordered: Vec<Entry>,
+}
+
+impl BackfillPlan {
+    /// The warning about the events that are too old.
+    pub(crate) fn left_out(&self, consumer: &str) -> Option<String> {
+        (self.too_old > 0).then(|| {
+            format!(
+                "{} events are left out, because the inbox no longer knows whether they were applied; hint: to apply \
+                 them, perhaps for the second time, use `postbox events replay --consumer {} --allow-repeats`",
+                self.too_old,
+                word(consumer)
+            )
+        })
+    }
+
+    pub(crate) fn lateness(&self, consumer: &str) -> String {
+        format!("{} events come after newer events of their aggregates, which {consumer} has applied", self.late)
+    }
 }
 
 impl Membership<'_> {
@@ -72,7 +95,8 @@ impl Membership<'_> {
             }
         }
 
-        let selection = format!("backfill from stream {stream}");
+        let selection = format!("backfill from stream {stream} {}", describe(&request.selection, &Filter::default()));
+        let selection = selection.trim_end().to_owned() + if request.allows_repeats { " --allow-repeats" } else { "" };
         self.link.record(self.record("replay", name, &selection, plan.missing.len() as u64)).await?;
         self.resume(name).await?;
         Ok(plan)
@@ -98,7 +122,7 @@ impl Membership<'_> {
 
         let configured = settings.receive.get(name).filter(|section| section.provenance == Provenance::File);
         let mut streams = configured.map_or(vec![MAIN_STREAM], |section| settings.streams_reaching(section));
-        streams.retain(|stream| request.stream.as_ref().is_none_or(|only| only == stream));
+        streams.retain(|stream| request.selection.stream.as_ref().is_none_or(|only| only == stream));
         if streams.len() > 1 {
             let hint = format!("set --stream to one of: {}", streams.join(", "));
             return Err(Error::invalid(format!("consumer {name} gets several streams"), hint));
@@ -113,7 +137,7 @@ impl Membership<'_> {
             return Err(Error::refused(
                 format!("consumer {name} does not get its events unchanged from an outbox on PostgreSQL or MySQL here"),
                 "pass the configuration that has its stream; otherwise use `postbox seek` for a broker, or `postbox \
-                 events replay` for another source",
+                 events replay` without --consumer for another source",
             ));
         };
 
@@ -156,13 +180,12 @@ impl Membership<'_> {
         target: &Target,
     ) -> Result<BackfillPlan, Error> {
         let name = &target.name;
-        let since = request.since.map(|since| since.micros(self.roster.now));
-        let entries = Box::pin(history.list(target, since, |_, _| true)).await?;
+        let since = request.selection.since.map(|since| Moment::At(since.micros(self.roster.now)));
+        let selection = Selection { since, stream: None, ..request.selection.clone() };
+        let entries = Box::pin(history.list(target, &selection, |_, _| true)).await?;
         let receipts = self.link.receipts(name, &Vec::from_iter(entries.iter().map(|entry| entry.id))).await?;
 
-        let retained_from = self.link.memory(name).await?.retained_from;
-        let is_old = |entry: &Entry| entry.written_at < retained_from;
-        let may_have_forgotten = entries.iter().any(is_old) && !self.link.remembers_all(name).await?;
+        let horizon = if request.allows_repeats { None } else { self.horizon(name, &entries).await? };
 
         let mut plan = BackfillPlan::default();
         let mut overtaken_keys = HashSet::new();
@@ -171,7 +194,7 @@ impl Membership<'_> {
                 Some(Receipt::Applied) => drop(overtaken_keys.insert(entry.key)),
                 Some(Receipt::Queued) => plan.ordered.push(entry),
                 None if request.only_ignored => {}
-                None if may_have_forgotten && is_old(&entry) => plan.too_old += 1,
+                None if horizon.is_some_and(|horizon| entry.written_at <= horizon) => plan.too_old += 1,
                 None | Some(Receipt::Ignored) => {
                     plan.late += usize::from(overtaken_keys.contains(&entry.key));
                     plan.missing.insert(entry.id);
@@ -182,5 +205,16 @@ impl Membership<'_> {
 
         plan.ordered.reverse();
         Ok(plan)
+    }
+
+    /// Ids that an operator or an older schema has deleted leave no horizon, so without one, the inbox is counted.
+    async fn horizon(&self, name: &str, entries: &[Entry]) -> Result<Option<i64>, Error> {
+        if let Some(horizon) = self.link.horizon(name).await? {
+            return Ok(Some(horizon));
+        }
+
+        let retained_from = self.link.memory(name).await?.retained_from;
+        let has_older = entries.iter().any(|entry| entry.written_at < retained_from);
+        Ok((has_older && !self.link.remembers_all(name).await?).then_some(retained_from))
     }
 }

@@ -85,6 +85,21 @@ impl Service {
         })
     }
 
+    /// What the operator should know about the consumers that a planned replay reaches.
+    pub(crate) async fn notes_on(&self, plan: &OperationPlan<'_>) -> Vec<String> {
+        let Act { verb, selection, to, .. } = &plan.act;
+        if *verb != Verb::Replay || plan.total() == 0 {
+            return Vec::new();
+        }
+
+        let target = to.as_deref().or(selection.stream.as_deref());
+        let mut streams = Vec::from_iter(self.settings.stream.keys().map(String::as_str));
+        streams.retain(|name| plan.database.stream(name).is_some() && target.is_none_or(|target| target == *name));
+
+        let since = selection.since.map_or(0, |since| since.micros(jiff::Timestamp::now().as_microsecond()));
+        Box::pin(self.replay_notes(&streams, since)).await
+    }
+
     /// An operation changes exactly one outbox or queue, and is recorded there.
     async fn single_database(&self, verb: Verb, stream: Option<&str>) -> Result<Database<'_>, Error> {
         let mut all = self.settings.stores();
@@ -148,7 +163,7 @@ fn validate(verb: Verb, selection: &Selection, filter: &Filter) -> Result<(), Er
 }
 
 /// The selection as command-line arguments, for the log of admin operations.
-fn describe(selection: &Selection, filter: &Filter) -> String {
+pub(super) fn describe(selection: &Selection, filter: &Filter) -> String {
     const IDS_MAX: usize = 20;
     let Selection { events, event_type, aggregate, since, until, states, stream } = selection.clone();
     let mut words: Vec<String> = events.iter().take(IDS_MAX).map(ToString::to_string).collect();

@@ -48,6 +48,7 @@ impl Service {
             findings.extend(self.unserved_subscribers(roster).await.into_iter().map(Advice::warning));
             findings.extend(self.bypassed_consumers(link, roster).await?);
         }
+        findings.extend(self.compare_retention(database, link, roster).await?);
 
         for consumer in &roster.consumers {
             let name = &consumer.name;
@@ -62,6 +63,7 @@ impl Service {
 
             let counts = link.passed_over(consumer, database.section.retention).await?;
             findings.extend(advice::passed_over(consumer, &counts).map(Advice::warning));
+            findings.extend(advice::set_aside(name, link.set_aside(name).await?).map(Advice::warning));
 
             if !is_configured && !consumer.is_attended() && !self.may_have_worker(database, consumer).await? {
                 findings.push(advice::abandoned(name).warning());

@@ -35,6 +35,8 @@ mod tenants;
 #[cfg(feature = "server-tests")]
 mod adversarial;
 #[cfg(feature = "server-tests")]
+mod ageing;
+#[cfg(feature = "server-tests")]
 mod alerts;
 #[cfg(feature = "server-tests")]
 mod altered;

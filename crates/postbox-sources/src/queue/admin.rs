@@ -89,10 +89,11 @@ impl Admin for Queue {
             Dialect::Postgres => format!("{id} = ANY (a.event_ids)"),
             Dialect::MySql => format!("a.event_id = {id}"),
         };
+        // The margin covers a row in the inbox that was renewed just after the event was applied.
         let first_applied_at = format!(
             "(SELECT a.applied_at
               FROM {schema}.queue_applied a
-              WHERE a.consumer = i.consumer AND a.applied_at >= i.accepted_at AND {has_event}
+              WHERE a.consumer = i.consumer AND a.applied_at >= i.accepted_at - INTERVAL '1' MINUTE AND {has_event}
               ORDER BY a.applied_at
               LIMIT 1)"
         );

@@ -1,7 +1,7 @@
 //! An event on its way into the queue.
 
-use super::Policy;
-use sha2::{Digest, Sha256};
+use super::{Digest, Policy};
+use sha2::{Digest as _, Sha256};
 use uuid::Uuid;
 
 /// A decoded message. No text contains a NUL character.
@@ -23,6 +23,9 @@ pub struct QueueEvent {
     pub headers: String,
     pub payload: Option<Vec<u8>>,
     pub fate: Fate,
+    pub digest: Digest,
+    /// Set if the message is a replay or was read before: when it was written, in microseconds since the Unix epoch.
+    pub repeat_of: Option<i64>,
 }
 
 /// What becomes of a message.
@@ -36,6 +39,10 @@ pub enum Fate {
     Dead(String),
     /// It is dead because it cannot be decoded. The other fields hold the message as it arrived.
     Undecodable(String),
+    /// It is dead for this reason, and blocks nothing unless the consumer requires sequence order.
+    Skipped(String),
+    /// It is stored as discarded, for this reason.
+    SetAside(String),
 }
 
 impl QueueEvent {
@@ -79,12 +86,13 @@ impl QueueEvent {
             Fate::Ignore => ("ignored", None),
             _ if self.is_unlisted(policy) => ("ignored", None),
             Fate::Undecodable(error) => ("raw", Some(error)),
+            Fate::SetAside(error) => ("discarded", Some(error)),
             _ if policy.requires_sequence && !is_numbered => ("skipped", Some(UNNUMBERED)),
             Fate::Apply if policy.requires_sequence => ("early", None),
             Fate::Apply => ("new", None),
-            Fate::Dead(error) if policy.requires_sequence => ("early", Some(error)),
+            Fate::Dead(error) | Fate::Skipped(error) if policy.requires_sequence => ("early", Some(error)),
             Fate::Dead(error) if policy.dead_blocks => ("dead", Some(error)),
-            Fate::Dead(error) => ("skipped", Some(error)),
+            Fate::Dead(error) | Fate::Skipped(error) => ("skipped", Some(error)),
         }
     }
 }

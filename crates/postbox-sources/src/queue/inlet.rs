@@ -3,7 +3,7 @@
 
 use super::postgres::Bulk;
 use super::topics::CheckpointSql;
-use super::{Checkpoint, Link, Policy, Queue, QueueEvent};
+use super::{Checkpoint, Link, Policy, Queue, QueueEvent, screening};
 use crate::db::sql::{Dialect, Row};
 use postbox_engine::SourceError;
 use std::collections::HashSet;
@@ -39,6 +39,18 @@ pub(super) struct Part<'a> {
     pub(super) checkpoint: Option<&'a CheckpointSql>,
     /// Whether this part ends the batch, and so stores the checkpoint. Earlier parts only test its condition.
     pub(super) is_last: bool,
+    /// Whether the inbox can store digests.
+    pub(super) has_digests: bool,
+}
+
+/// The result of one attempt to store a [`Part`].
+#[derive(Clone, Copy, PartialEq)]
+pub(super) enum Outcome {
+    Stored,
+    /// The term, the topic's revision or the policy's guard no longer holds.
+    Refused,
+    /// Nothing was stored, because the inbox has another digest for one of the ids.
+    NeedsScreening,
 }
 
 impl Inlet {
@@ -102,10 +114,13 @@ impl Inlet {
             None => None,
         };
 
+        let has_digests = self.has_version(self.queue.digests_version()).await?;
+
         loop {
             // An empty batch also takes one round, which checks the term and stores the checkpoint.
             let (first, rest) = events.split_at(self.part_length(events));
-            let part = Part { events: first, term, checkpoint: checkpoint.as_ref(), is_last: rest.is_empty() };
+            let part =
+                Part { events: first, term, checkpoint: checkpoint.as_ref(), is_last: rest.is_empty(), has_digests };
 
             let is_stored = self.store_part(part).await?;
             if !is_stored || part.is_last {
@@ -127,6 +142,18 @@ impl Inlet {
     }
 
     async fn store_part(&self, part: Part<'_>) -> Result<bool, SourceError> {
+        let needs_screening = part.has_digests && screening::is_needed(part.events);
+        let mut outcome = if needs_screening { Outcome::NeedsScreening } else { self.write(part).await? };
+
+        // This repeats only if another stream has stored one of the ids since the screening.
+        while outcome == Outcome::NeedsScreening {
+            let events = Box::pin(self.screen(part.events)).await?;
+            outcome = self.write(Part { events: &events, ..part }).await?;
+        }
+        Ok(outcome == Outcome::Stored)
+    }
+
+    async fn write(&self, part: Part<'_>) -> Result<Outcome, SourceError> {
         let Some(url) = self.queue.server.postgres_url() else {
             #[cfg(feature = "mysql")]
             return Box::pin(super::mysql::store(self, part)).await;

@@ -91,6 +91,7 @@ impl Link {
 
         let statements = [
             self.merge_events_sql(&old, &new, has_wider_new),
+            self.copy_inbox_sql(&old, &new, self.has_horizons().await?),
             self.move_state_sql(&old, &new),
             self.rebuild_lanes_sql(&format!("consumer IN ({old}, {new})")),
             // The old name keeps its inbox. If it comes back, it must not take these events for applied.
@@ -156,15 +157,26 @@ impl Link {
             format!("DELETE FROM {schema}.queue_ignored WHERE consumer = {new} AND {}", is_in("inbox", old)),
             // The new name's remaining events go behind all of the old one's.
             format!("UPDATE {schema}.queue SET id = id + ({last_ids}) WHERE consumer = {new}"),
+        ]
+    }
+
+    fn copy_inbox_sql(&self, old: &str, new: &str, has_horizons: bool) -> Vec<String> {
+        let schema = &self.queue.schema;
+        let copy = |table: &str, columns: &str| {
             format!(
-                "INSERT INTO {schema}.inbox (event_id, consumer, accepted_at)
-                 SELECT i.event_id, {new}, i.accepted_at
-                 FROM {schema}.inbox i
+                "INSERT INTO {schema}.{table} (consumer, {columns})
+                 SELECT {new}, {columns}
+                 FROM {schema}.{table} i
                  WHERE i.consumer = {old}
                  {or_keep}",
-                or_keep = self.or_keep_sql("inbox"),
-            ),
-        ]
+                or_keep = self.or_keep_sql(table),
+            )
+        };
+
+        if !has_horizons {
+            return vec![copy("inbox", "event_id, accepted_at")];
+        }
+        vec![copy("inbox", "event_id, accepted_at, digest"), copy("inbox_horizon", "forgotten_until")]
     }
 
     fn move_state_sql(&self, old: &str, new: &str) -> Vec<String> {

@@ -1,10 +1,10 @@
-//! Stores a batch on MySQL and MariaDB, which have no arrays. It does what `queue_enqueue` does on PostgreSQL.
+//! Stores a batch on MySQL and MariaDB, which have no arrays. It does what `queue_store` does on PostgreSQL.
 //!
 //! A lane holds one aggregate's events in order. In sequence order, an event is stored as `early`, and is released
 //! (promoted) into its lane once all lower `aggregate_seq` have arrived. `is_migrated` and `has_topics` both mean that
 //! the queue's schema has its third version.
 
-use super::inlet::{Part, distinct};
+use super::inlet::{Outcome, Part, distinct};
 use super::pieces::{PIECE_BYTES, Pieces};
 use super::receipts::TYPE_CHARS_MAX;
 use super::topics::CheckpointSql;
@@ -13,7 +13,7 @@ use crate::db::sql::{Dialect, join};
 use crate::error::refused;
 use postbox_engine::SourceError;
 use std::borrow::Cow;
-use std::collections::{BTreeMap, BTreeSet, HashSet};
+use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use uuid::Uuid;
 
 const ACTION: &str = "store events";
@@ -33,22 +33,26 @@ struct Locked {
     packet_bytes: usize,
     /// The events that the consumer has received before.
     known: HashSet<Uuid>,
+    /// The digests that the inbox has for them.
+    digests: HashMap<Uuid, i64>,
 }
 
-/// Returns false if another receiver has taken the lease (the term has changed), or if the topic's revision, which each
-/// batch raises, is not the expected one.
-///
 /// The first transaction inserts the events. Further ones follow until the batch has released all early events that it
 /// can, and only the last one stores the checkpoint. After a crash, the batch therefore comes again and continues.
-pub(super) async fn store(inlet: &Inlet, mut part: Part<'_>) -> Result<bool, SourceError> {
+pub(super) async fn store(inlet: &Inlet, mut part: Part<'_>) -> Result<Outcome, SourceError> {
     let is_migrated = inlet.has_topics().await?;
     let early_events = part.events.iter().filter(|event| event.state(&inlet.policy).0 == "early");
     let early_lanes = BTreeSet::from_iter(early_events.map(QueueEvent::lane));
 
     loop {
         let Some(mut locked) = lock(inlet, part, is_migrated).await? else {
-            return inlet.query(ACTION, "ROLLBACK".into()).await.map(|_| false);
+            return inlet.query(ACTION, "ROLLBACK".into()).await.map(|_| Outcome::Refused);
         };
+
+        let differs = |event: &QueueEvent| locked.digests.get(&event.event_id).is_some_and(|it| *it != event.digest.0);
+        if part.events.iter().any(differs) {
+            return inlet.query(ACTION, "ROLLBACK".into()).await.map(|_| Outcome::NeedsScreening);
+        }
 
         reconsider(inlet, part, &mut locked.known).await?;
 
@@ -59,7 +63,7 @@ pub(super) async fn store(inlet: &Inlet, mut part: Part<'_>) -> Result<bool, Sou
         }
 
         let statements = [
-            insert_statements(inlet, &rows, part.events.len(), locked.last_id),
+            insert_statements(inlet, &rows, part, locked.last_id),
             ignored_statements(inlet, &rows).await?,
             after_rows,
             closing_statements(inlet, part, &early_lanes, is_migrated),
@@ -67,7 +71,7 @@ pub(super) async fn store(inlet: &Inlet, mut part: Part<'_>) -> Result<bool, Sou
         let room = inlet.link.connection.batch(ACTION, statements.into_iter().flatten()).await?;
         // The last row is the unused part of `PROMOTIONS_MAX`. At 0, another round without events releases more.
         if room.last().is_some_and(|row| row.int(0) > 0) {
-            return Ok(true);
+            return Ok(Outcome::Stored);
         }
         part.events = &[];
     }
@@ -92,14 +96,18 @@ async fn lock(inlet: &Inlet, part: Part<'_>, is_migrated: bool) -> Result<Option
     }
 
     let ids = join(part.events.iter().map(|event| inlet.queue.uuid_sql(event.event_id)), ",");
-    let find_known = |table: &str| {
-        format!("; SELECT hex(event_id) FROM {schema}.{table} WHERE consumer = {name} AND event_id IN ({ids})")
+    let find_known = |table: &str, digest: &str| {
+        format!(
+            "; SELECT hex(event_id), {digest}
+             FROM {schema}.{table}
+             WHERE consumer = {name} AND event_id IN ({ids})"
+        )
     };
     if !ids.is_empty() {
-        sql += &find_known("inbox");
+        sql += &find_known("inbox", if part.has_digests { "digest" } else { "NULL" });
         // An event can stay in the queue for longer than the inbox keeps its id.
         if is_migrated {
-            sql += &find_known("queue FORCE INDEX (queue_event_id)");
+            sql += &find_known("queue FORCE INDEX (queue_event_id)", "NULL");
         }
     }
 
@@ -114,6 +122,7 @@ async fn lock(inlet: &Inlet, part: Part<'_>, is_migrated: bool) -> Result<Option
         last_id: receiver.int(1),
         packet_bytes: receiver.int(2) as usize,
         known: rows.iter().filter_map(|row| row.text(0).parse().ok()).collect(),
+        digests: rows.iter().filter_map(|row| Some((row.text(0).parse().ok()?, row.optional_int(1)?))).collect(),
     }))
 }
 
@@ -205,6 +214,7 @@ async fn new_row<'a>(
 
             outline.fate = match event.fate {
                 Fate::Undecodable(_) => Fate::Undecodable(reason),
+                Fate::Skipped(_) | Fate::SetAside(_) => event.fate.clone(),
                 _ => Fate::Dead(reason),
             };
         }
@@ -290,7 +300,7 @@ fn closing_statements(inlet: &Inlet, part: Part<'_>, early_lanes: &BTreeSet<Uuid
 }
 
 /// Adds the events that are new, and counts the other messages as duplicates.
-fn insert_statements(inlet: &Inlet, events: &[Cow<'_, QueueEvent>], messages: usize, last_id: i64) -> Vec<String> {
+fn insert_statements(inlet: &Inlet, events: &[Cow<'_, QueueEvent>], part: Part<'_>, last_id: i64) -> Vec<String> {
     let queue = &inlet.queue;
     let schema = &queue.schema;
     let name = inlet.name();
@@ -310,8 +320,7 @@ fn insert_statements(inlet: &Inlet, events: &[Cow<'_, QueueEvent>], messages: us
         rows.push(QueueRow { event, consumer: &name, lane: &lane, id, state, error }.values_sql(queue));
     }
 
-    let accepted = events.iter().map(|event| format!("({}, {name}, utc_timestamp())", queue.uuid_sql(event.event_id)));
-    let mut statements = inserts(&format!("{schema}.inbox (event_id, consumer, accepted_at)"), accepted, "");
+    let mut statements = inbox_statements(inlet, events, part.has_digests);
     statements.extend(inserts(&format!("{schema}.queue ({QUEUE_COLUMNS})"), rows.into_iter(), ""));
 
     let lanes = heads.iter().map(|(lane, head)| format!("({name}, {lane}, {head}, utc_timestamp(6))"));
@@ -319,7 +328,7 @@ fn insert_statements(inlet: &Inlet, events: &[Cow<'_, QueueEvent>], messages: us
     statements.extend(inserts(&format!("{schema}.queue_lane (consumer, lane, head, due_at)"), lanes, or_keep));
 
     let received = events.len();
-    let duplicates = messages - received;
+    let duplicates = part.events.len() - received;
     statements.push(format!(
         "UPDATE {schema}.queue_receiver
          SET last_id = last_id + {received}, received = received + {received}, duplicates = duplicates + {duplicates}
@@ -332,6 +341,18 @@ fn insert_statements(inlet: &Inlet, events: &[Cow<'_, QueueEvent>], messages: us
         statements.push(format!("CALL {schema}.queue_count({name}, 0, {unlisted})"));
     }
     statements
+}
+
+fn inbox_statements(inlet: &Inlet, events: &[Cow<'_, QueueEvent>], has_digests: bool) -> Vec<String> {
+    let queue = &inlet.queue;
+    let name = inlet.name();
+    let column = if has_digests { ", digest" } else { "" };
+
+    let rows = events.iter().map(|event| {
+        let digest = if has_digests { format!(", {}", event.digest.0) } else { String::new() };
+        format!("({}, {name}, utc_timestamp(){digest})", queue.uuid_sql(event.event_id))
+    });
+    inserts(&format!("{}.inbox (event_id, consumer, accepted_at{column})", queue.schema), rows, "")
 }
 
 /// The columns that [`QueueRow::values_sql`] fills, in its order.

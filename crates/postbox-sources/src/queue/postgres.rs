@@ -1,6 +1,6 @@
 //! Stores a batch on PostgreSQL, with one unnamed statement, which also works through a pooler.
 
-use super::inlet::{Part, distinct};
+use super::inlet::{Outcome, Part, distinct};
 use super::{Inlet, QueueEvent};
 use crate::db::sql::{join, postgres_failed};
 use postbox_engine::SourceError;
@@ -38,9 +38,7 @@ impl Bulk {
         Ok(Bulk { session: connect_admin(url).await?, old_events: Mutex::default() })
     }
 
-    /// Returns false, and stores no events, if another receiver has taken the lease (the term has changed), or if the
-    /// topic's revision, which each batch raises, is not the expected one.
-    pub(super) async fn store(&self, inlet: &Inlet, part: Part<'_>) -> Result<bool, SourceError> {
+    pub(super) async fn store(&self, inlet: &Inlet, part: Part<'_>) -> Result<Outcome, SourceError> {
         self.restore_inbox(inlet, part.events).await?;
 
         let stored = match part.events {
@@ -49,11 +47,17 @@ impl Bulk {
             }
             _ => enqueue(&self.session, inlet, part, None).await,
         };
-        stored.map_err(|error| super::with_queue_hint(postgres_failed("store events", error)))
+
+        match stored {
+            Ok(true) => Ok(Outcome::Stored),
+            Ok(false) => Ok(Outcome::Refused),
+            Err(error) if has_other_digest(&error) => Ok(Outcome::NeedsScreening),
+            Err(error) => Err(super::with_queue_hint(postgres_failed("store events", error))),
+        }
     }
 
     /// Puts the ids of those `events` back into the inbox that have been queued for about as long as its retention, or
-    /// longer. `queue_enqueue` then drops them as duplicates.
+    /// longer. `queue_store` then drops them as duplicates.
     async fn restore_inbox(&self, inlet: &Inlet, events: &[QueueEvent]) -> Result<(), SourceError> {
         let schema = &inlet.queue.schema;
         let name = inlet.name();
@@ -111,13 +115,21 @@ impl Bulk {
             session.client.query_typed(&sql, &[(&piece, Type::BYTEA)]).await?;
         }
 
-        let is_stored = enqueue(session, inlet, part, Some(object)).await?;
-        session.batch_execute(&format!("SELECT lo_unlink({object}); COMMIT")).await?;
-        Ok(is_stored)
+        let stored = enqueue(session, inlet, part, Some(object)).await;
+        match &stored {
+            Ok(_) => session.batch_execute(&format!("SELECT lo_unlink({object}); COMMIT")).await?,
+            Err(error) if has_other_digest(error) => session.batch_execute("ROLLBACK").await?,
+            Err(_) => {} // the link is closed
+        }
+        stored
     }
 }
 
-/// Passes the events to `queue_enqueue`, as one array for each column. `uploaded` is the large object with the
+fn has_other_digest(error: &Error) -> bool {
+    error.code().is_some_and(|state| state.code() == "PB015")
+}
+
+/// Passes the events to `queue_store`, as one array for each column. `uploaded` is the large object with the
 /// payload of the only event.
 async fn enqueue(session: &Session, inlet: &Inlet, part: Part<'_>, uploaded: Option<u32>) -> Result<bool, Error> {
     fn column<'a, T>(events: &[&'a QueueEvent], value: impl Fn(&'a QueueEvent) -> T) -> Vec<T> {
@@ -127,7 +139,7 @@ async fn enqueue(session: &Session, inlet: &Inlet, part: Part<'_>, uploaded: Opt
     let events = distinct(part.events);
     let sql = enqueue_sql(inlet, part, &events, uploaded);
     // `$3` counts the messages including repeats, for the count of duplicates. `state` returns the state and the error.
-    let parameters: [(&(dyn ToSql + Sync), Type); 16] = [
+    let parameters: [(&(dyn ToSql + Sync), Type); 17] = [
         (&inlet.consumer, Type::TEXT),
         (&part.term.map(|term| term.to_string()), Type::TEXT),
         (&(part.events.len() as i32), Type::INT4),
@@ -144,6 +156,7 @@ async fn enqueue(session: &Session, inlet: &Inlet, part: Part<'_>, uploaded: Opt
         (&column(&events, |event| &*event.content_type), Type::TEXT_ARRAY),
         (&column(&events, |event| &*event.headers), Type::TEXT_ARRAY),
         (&column(&events, |event| if uploaded.is_some() { None } else { event.payload.as_deref() }), Type::BYTEA_ARRAY),
+        (&column(&events, |event| event.digest.0), Type::INT8_ARRAY),
     ];
 
     // Behind a pooler, `scoped` runs the statement in a transaction that has the session's settings.
@@ -152,14 +165,15 @@ async fn enqueue(session: &Session, inlet: &Inlet, part: Part<'_>, uploaded: Opt
 }
 
 /// Stores the checkpoint and the events atomically. It selects no row if the checkpoint is refused, and NULL if
-/// `queue_enqueue` refuses the term.
+/// `queue_store` refuses the term.
 fn enqueue_sql(inlet: &Inlet, part: Part<'_>, events: &[&QueueEvent], uploaded: Option<u32>) -> String {
     format!(
         "WITH admitted AS (
            {admission}
          ), batch AS MATERIALIZED (
-           SELECT {schema}.queue_enqueue(
-             $1, $2, $3, $4::uuid[], $5::uuid[], $6, $7, $8, $9, $10, $11, $12, $13, $14, $15::json[], {payloads}
+           SELECT {schema}.{function}(
+             $1, $2, $3, $4::uuid[], $5::uuid[], $6, $7, $8, $9, $10, $11, $12, $13, $14, $15::json[],
+             {payloads}{digests}
            ) AS stored
            FROM admitted
          )
@@ -168,6 +182,8 @@ fn enqueue_sql(inlet: &Inlet, part: Part<'_>, events: &[&QueueEvent], uploaded: 
         admission = admission_sql(inlet, part),
         schema = inlet.queue.schema,
         payloads = uploaded.map_or("$16".into(), |object| format!("ARRAY[lo_get({object})]")),
+        function = if part.has_digests { "queue_store" } else { "queue_enqueue" },
+        digests = if part.has_digests { ", $17" } else { "" },
         count_unlisted = count_unlisted_sql(inlet, events),
     )
 }
@@ -195,7 +211,7 @@ fn admission_sql(inlet: &Inlet, part: Part<'_>) -> String {
 
 /// An expression that adds the events whose type the consumer does not list to its counter `ignored`; the 0 is for
 /// `failures`. Duplicates are left out, since the statement's snapshot shows the inbox from before the batch. `stored`
-/// is the result of `queue_enqueue`, which is NULL if it has refused the batch.
+/// is the result of `queue_store`, which is NULL if it has refused the batch.
 fn count_unlisted_sql(inlet: &Inlet, events: &[&QueueEvent]) -> String {
     let schema = &inlet.queue.schema;
     let ids = join(events.iter().filter(|event| event.is_unlisted(&inlet.policy)).map(|event| event.event_id), ",");

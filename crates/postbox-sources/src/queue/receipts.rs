@@ -1,6 +1,6 @@
 //! What a consumer's database remembers of past events: which have arrived, and which of those were only ignored.
 
-use super::{Link, StoredConsumer};
+use super::{Link, SET_ASIDE, StoredConsumer};
 use crate::db::sql::{Dialect, join};
 use postbox_engine::SourceError;
 use std::collections::HashMap;
@@ -12,8 +12,10 @@ const ACTION: &str = "look up past events";
 pub(super) const TYPE_CHARS_MAX: usize = 255;
 const IDS_PER_QUERY: usize = 5_000;
 const COUNTED_MAX: usize = 100_000;
-/// A relay expires rows every ten seconds, so this keeps up with 5,000 ignored events per second.
-const EXPIRED_MAX: usize = 50_000;
+/// The version of the part `inbox` that adds the table `inbox_horizon`.
+const HORIZONS_VERSION: i32 = 3;
+/// An event's time comes from its producer's clock, which may be ahead of the consumer's.
+const CLOCK_MARGIN_US: i64 = 300_000_000;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Receipt {
@@ -104,31 +106,61 @@ impl Link {
         Ok(rows.iter().map(|row| (row.text(0), row.int(1).unsigned_abs())).collect())
     }
 
-    /// Deletes some of the records of ignored events that are older than the inbox's retention.
-    pub async fn expire_ignored(&self) -> Result<(), SourceError> {
-        let schema = &self.queue.schema;
-        let oldest = self.retained_from_sql();
+    /// The inbox may have forgotten the events that were written up to this time, in microseconds since the Unix epoch.
+    /// `None` if none of the consumer's ids has expired, or if the inbox is too old to tell.
+    pub async fn horizon(&self, consumer: &str) -> Result<Option<i64>, SourceError> {
+        // An inbox can be installed without a queue.
+        let find_version = format!(
+            "SELECT 1
+             FROM {schema}.migration
+             WHERE part = 'inbox' AND version = {HORIZONS_VERSION}",
+            schema = self.queue.schema,
+        );
+        if self.query(ACTION, find_version).await?.is_empty() {
+            return Ok(None);
+        }
 
-        let delete_expired = match self.queue.dialect {
+        let read_horizon = format!(
+            "SELECT {newest}
+             FROM {schema}.inbox_horizon
+             WHERE {own_rows}",
+            newest = self.queue.dialect.micros("max(forgotten_until)"),
+            schema = self.queue.schema,
+            own_rows = self.queue.consumers_sql(Some(consumer)),
+        );
+        Ok(self.query(ACTION, read_horizon).await?[0].micros(0).map(|time| time + CLOCK_MARGIN_US))
+    }
+
+    /// Whether the queue is new enough to use the inbox's horizons and digests.
+    pub async fn has_horizons(&self) -> Result<bool, SourceError> {
+        Ok(self.version().await? >= self.queue.digests_version())
+    }
+
+    /// The number of repeated events that were set aside, and are still stored.
+    pub async fn set_aside(&self, consumer: &str) -> Result<u64, SourceError> {
+        let count_events = format!(
+            "SELECT count(*)
+             FROM {schema}.queue
+             WHERE {own_rows} AND state = 'discarded' AND error LIKE '%{SET_ASIDE}%'",
+            schema = self.queue.schema,
+            own_rows = self.queue.consumers_sql(Some(consumer)),
+        );
+        Ok(self.query(ACTION, count_events).await?[0].int(0).unsigned_abs())
+    }
+
+    /// The SQL with which the schema's owner changes the inbox's retention.
+    pub fn set_retention_sql(&self, days: u64) -> String {
+        let function = format!("FUNCTION {}.inbox_retention", self.queue.schema);
+
+        match self.queue.dialect {
             Dialect::Postgres => format!(
-                "DELETE FROM {schema}.queue_ignored
-                 WHERE ctid = ANY (ARRAY(
-                   SELECT ctid
-                   FROM {schema}.queue_ignored
-                   WHERE ignored_at < {oldest}
-                   ORDER BY ignored_at
-                   LIMIT {EXPIRED_MAX}
-                   FOR UPDATE SKIP LOCKED))"
+                "CREATE OR REPLACE {function}() RETURNS interval LANGUAGE sql STABLE PARALLEL SAFE \
+                 RETURN interval '{days} days'"
             ),
-            Dialect::MySql => format!(
-                "SET @postbox_oldest = {oldest};
-                 DELETE FROM {schema}.queue_ignored
-                 WHERE ignored_at < @postbox_oldest
-                 ORDER BY ignored_at
-                 LIMIT {EXPIRED_MAX}"
-            ),
-        };
-        self.query("expire the records of ignored events", delete_expired).await.map(drop)
+            Dialect::MySql => {
+                format!("DROP {function}; CREATE {function}() RETURNS int DETERMINISTIC NO SQL RETURN {days}")
+            }
+        }
     }
 
     pub async fn memory(&self, consumer: &str) -> Result<Memory, SourceError> {

@@ -49,7 +49,10 @@ struct Resolution<'a> {
 
 pub(super) fn require_supported(act: &Act) -> Result<(), SourceError> {
     if act.verb == Verb::Replay {
-        return Err(refused("a queue keeps no applied events; hint: replay them from the stream that published them"));
+        return Err(refused(
+            "a queue keeps no applied events; hint: run `postbox events replay` with the configuration of the \
+            stream that published them",
+        ));
     }
     Ok(())
 }

@@ -4,6 +4,7 @@ use super::{Add, Backfill, Change, Past, Remove, Rename};
 use crate::failure::Failure;
 use crate::service::{BackfillRequest, Membership, Service};
 use crate::{console, identity};
+use postbox_sources::acts::Selection;
 use postbox_sources::internal::queue::{Names, Options};
 
 impl Change {
@@ -61,8 +62,8 @@ impl Past {
         BackfillRequest {
             consumer,
             declaration: None,
-            stream: self.stream.clone(),
-            since: self.since,
+            selection: Selection { stream: self.stream.clone(), since: self.since, ..Selection::default() },
+            allows_repeats: false,
             only_ignored: false,
         }
     }
@@ -76,35 +77,28 @@ async fn deliver(
 ) -> Result<(), Failure> {
     let name = &request.consumer;
     let now = membership.roster.now;
-    if request.since.is_some_and(|since| since.micros(now) > now) {
+    if past.since.is_some_and(|since| since.micros(now) > now) {
         return Err(Failure::usage("--since is in the future").remedy("check its time zone"));
     }
 
     let plan = Box::pin(membership.plan_backfill(request)).await?;
-    if plan.too_old > 0 {
-        let count = plan.too_old;
-        console::warning(&format!(
-            "{count} events are left out, because the inbox no longer knows whether they were applied"
-        ));
-    }
+    plan.left_out(name).inspect(|warning| console::warning(warning));
 
     // An event that was ignored is late by its nature.
-    let lateness =
-        |count| format!("{count} events come after newer events of their aggregates, which {name} has applied");
     if plan.late > 0 && !past.allow_late && !request.only_ignored {
-        return Err(Failure::failed(format!("nothing was changed: {}", lateness(plan.late))).remedy(
+        return Err(Failure::failed(format!("nothing was changed: {}", plan.lateness(name))).remedy(
             "if its handlers tolerate that, add --allow-late; otherwise clear its data, and start it under a new name \
              with `postbox consumers add NAME --since TIME`",
         ));
     } else if plan.late > 0 {
-        console::warning(&lateness(plan.late));
+        console::warning(&plan.lateness(name));
     }
 
     let preview = format!("backfill: consumer {name} gets {} past events, and is paused meanwhile", plan.missing.len());
     if change.is_approved(&mut membership, &preview).await? {
         let done = Box::pin(membership.backfill(request)).await?;
         if done.late > plan.late {
-            console::warning(&lateness(done.late));
+            console::warning(&done.lateness(name));
         }
         console::notice(&format!("done: queued {} events", done.missing.len()));
     }

@@ -1,5 +1,6 @@
 //! `postbox events retry`, `discard` and `replay`: previews the operation, asks for confirmation, and reports the result.
 
+use super::replay;
 use super::selection::SelectionArgs;
 use crate::commands::confirm::Confirm;
 use crate::commands::output::{Format, print, print_json};
@@ -37,6 +38,9 @@ pub(crate) struct ReplayOptions {
     /// Limit the rate. Events that become due during an outage are sent at once after it
     #[arg(long, value_name = "N/s", value_parser = parse_rate)]
     rate: Option<f64>,
+    /// With --consumer: also apply the events that its inbox has forgotten, perhaps for the second time
+    #[arg(long)]
+    allow_repeats: bool,
 }
 
 pub(super) async fn run(service: &Service, verb: Verb, args: ChangeArgs, replay: ReplayOptions) -> Result<(), Failure> {
@@ -50,6 +54,11 @@ pub(super) async fn run(service: &Service, verb: Verb, args: ChangeArgs, replay:
         operator: identity::operator(),
         reason: args.why,
     };
+    if let Some(backfill) = replay::for_one_consumer(service, &request, replay.allow_repeats)? {
+        let confirm = (!args.dry_run).then_some(args.confirm);
+        return Box::pin(replay::run(service, &backfill, request.reason, confirm, args.format.json)).await;
+    }
+
     let plan = service.plan_operation(request, &mut |n| report_progress("counted", n, None)).await?;
     let total = plan.total();
     let mut preview = plan.database.label(&format!("{}: {}", verb.name(), by_state(&plan.affected)));
@@ -62,6 +71,8 @@ pub(super) async fn run(service: &Service, verb: Verb, args: ChangeArgs, replay:
     if let Some(stream) = &plan.ignoring_stream {
         preview += &format!("; events that the routes of {stream} ignore are counted but not sent (see --type)");
     }
+    service.notes_on(&plan).await.iter().for_each(|note| console::notice(note));
+
     let (execute, mut done) = (total > 0 && !args.dry_run, Done::default());
     if execute {
         args.confirm.ask(&preview)?;

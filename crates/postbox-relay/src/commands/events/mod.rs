@@ -5,6 +5,7 @@ mod change;
 mod erase;
 mod index;
 mod query;
+mod replay;
 pub(super) mod selection;
 
 use super::scope::Scoped;
@@ -65,9 +66,13 @@ Replayed events keep their order within an aggregate. New events do not wait for
 once more. --state skipped selects the events from before a stream's `begin`, which backfills a new consumer.
 If the outbox has several streams, name one with --stream or --to.
 
+With --consumer, only that consumer gets the events that its inbox does not have. A consumer's queue applies no replayed
+event that is older than its inbox remembers, unless you name the consumer and add --allow-repeats.
+
 Examples:
   postbox events replay --type 'order.*' --since 2026-12-17T09:00:00Z --until 2026-12-17T10:00:00Z --dry-run
   postbox events replay --aggregate order/42 --yes
+  postbox events replay --since 90d --consumer search
   postbox events replay --since 3d --rate 200/s --to audit     # the events that audit skipped when it began
   postbox events replay --since 3d --stream main --to audit    # the events that main published
   postbox events replay --archive --aggregate order/42 --since 2026-03-01T00:00:00Z --yes

@@ -28,6 +28,8 @@ pub(super) struct Id<'a> {
 
 pub(super) struct Aggregate {
     pub(super) r#type: String,
+    /// If false, the type is only the topic's name.
+    pub(super) is_type_declared: bool,
     pub(super) id: Option<String>,
     pub(super) order_scope: Option<String>,
 }
@@ -119,6 +121,20 @@ fn agreed_id<'a>(opened: &'a Opened<'_>, format: Format) -> Result<Option<(&'sta
     Ok(Some((name, text.clone())))
 }
 
+/// When a replayed event was written, in microseconds since the Unix epoch. `None` unless the message says both.
+pub(super) fn replay_of(opened: &Opened<'_>, id: Uuid) -> Option<i64> {
+    opened.header("replay").or_else(|| opened.header("ce_replay")).filter(|value| value == "true")?;
+
+    if let Some(time) = opened.header("ce_time").and_then(|time| time.parse::<jiff::Timestamp>().ok()) {
+        return Some(time.as_microsecond());
+    }
+
+    // A tenant's ids may be combined with its name, which keeps the time only in version 7.
+    let is_intact = id.get_version_num() == 7 || opened.header("postbox-tenant").is_none();
+    let (seconds, _) = id.get_timestamp().filter(|_| is_intact)?.to_unix();
+    Some(seconds as i64 * 1_000_000)
+}
+
 pub(super) fn aggregate(parts: &Parts<'_>, format: Format, rules: Rules<'_>) -> Result<Aggregate, String> {
     let opened = parts.opened;
     let fields = &rules.settings.fields;
@@ -138,6 +154,7 @@ pub(super) fn aggregate(parts: &Parts<'_>, format: Format, rules: Rules<'_>) -> 
     let has_scope = rules.recognition == Recognition::Whole && is_type_inferred;
 
     Ok(Aggregate {
+        is_type_declared: declared.is_some(),
         r#type: declared.unwrap_or_else(|| parts.topic.trim_start_matches(DEBEZIUM_PREFIX).into()),
         id: key.or(id).map(Cow::into_owned),
         order_scope: has_scope.then(|| rules.topic.trim_start_matches(DEBEZIUM_PREFIX).into()),

@@ -17,7 +17,7 @@ use envelope::Opened;
 use fields::Parts;
 use identity::Format;
 use postbox_sinks::internal::receive::{Fetched, Incoming};
-use postbox_sources::internal::queue::{Fate, QueueEvent, Recognition};
+use postbox_sources::internal::queue::{Digest, Fate, QueueEvent, Recognition};
 use std::borrow::Cow;
 use uuid::Uuid;
 
@@ -120,8 +120,16 @@ fn read_fields(message: &Incoming, opened: Opened<'_>, rules: Rules<'_>) -> Resu
     let content_type = parts.find("", None, &["content_type", "ce_datacontenttype", "content-type"])?;
     let schema_version = parts.number("schema_version", fields.schema_version.as_ref(), "ce_schemaversion")?;
 
+    let digest = Digest::new(
+        event_type.as_deref().unwrap_or_default(),
+        if aggregate.is_type_declared { &aggregate.r#type } else { "" },
+        aggregate.id.as_deref().unwrap_or_default(),
+    );
+
     let mut event = QueueEvent {
         event_id: id.uuid,
+        digest,
+        repeat_of: message.repeat_of.into_iter().chain(identity::replay_of(&opened, id.uuid)).min(),
         topic: topic.into(),
         event_type: event_type.unwrap_or_default().into(),
         aggregate_type: aggregate.r#type,

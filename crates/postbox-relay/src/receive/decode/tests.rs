@@ -84,6 +84,8 @@ fn every_envelope_gives_the_same_event() {
                 headers: event.headers.clone(),
                 payload: payload.map(Into::into),
                 fate: Fate::Apply,
+                digest: Digest::new("order.placed", "büro", "42"),
+                repeat_of: None,
             };
             assert_eq!(event, expected, "{envelope}");
         }

@@ -16,17 +16,17 @@ use postbox_testkit::services::{MariaDb, PgVersion, Postgres};
 use postbox_testkit::unique_name;
 
 /// A database with an outbox and a queue, and a folder without a default configuration file.
-struct Site {
-    folder: Folder,
-    server: Server,
+pub(crate) struct Site {
+    pub(crate) folder: Folder,
+    pub(crate) server: Server,
     /// Also the aggregate type of the events, so that their topic on a shared broker is unique.
-    database: String,
-    schema: String,
-    url: String,
+    pub(crate) database: String,
+    pub(crate) schema: String,
+    pub(crate) url: String,
 }
 
 impl Site {
-    fn new(server: Server) -> Site {
+    pub(crate) fn new(server: Server) -> Site {
         let url = match server {
             Server::Postgres => Postgres::shared(PgVersion::installed()).create_database(),
             Server::MySql => MariaDb::shared().url(&MariaDb::shared().create_database()),
@@ -42,35 +42,35 @@ impl Site {
         Site { folder, server, database, schema, url }
     }
 
-    fn sql(&self, sql: &str) -> Vec<Vec<String>> {
+    pub(crate) fn sql(&self, sql: &str) -> Vec<Vec<String>> {
         self.server.run(&self.database, sql).unwrap()
     }
 
-    fn call(&self, routine: &str) -> Result<Vec<Vec<String>>, String> {
+    pub(crate) fn call(&self, routine: &str) -> Result<Vec<Vec<String>>, String> {
         let keyword = if self.server == Server::Postgres { "SELECT * FROM" } else { "CALL" };
         self.server.run(&self.database, &format!("{keyword} postbox.{routine}"))
     }
 
     /// Runs a command that must succeed, and returns all its output.
     #[track_caller]
-    fn postbox(&self, line: &str) -> String {
+    pub(crate) fn postbox(&self, line: &str) -> String {
         let exited = self.folder.ok(&Vec::from_iter(line.split(' ')));
         exited.stdout + &exited.stderr
     }
 
     /// Writes a file with `sink = "queue"`, and returns its name. Each consumer comes with further keys of its table.
-    fn queue_file(&self, consumers: &[(&str, &str)]) -> String {
+    pub(crate) fn queue_file(&self, consumers: &[(&str, &str)]) -> String {
         self.file("sink = 'queue'", "from = 'queue'", consumers)
     }
 
-    fn broker_file(&self, consumers: &[(&str, &str)]) -> String {
+    pub(crate) fn broker_file(&self, consumers: &[(&str, &str)]) -> String {
         let url = redis::url(Redis::shared().unwrap().port);
         let stream = format!("sink = 'redis'\nredis = {{ url = '{url}', create_streams = true }}");
 
         self.file(&stream, &format!("from = 'redis'\nredis.url = '{url}'\ntopics = ['{}']", self.database), consumers)
     }
 
-    fn file(&self, stream: &str, origin: &str, consumers: &[(&str, &str)]) -> String {
+    pub(crate) fn file(&self, stream: &str, origin: &str, consumers: &[(&str, &str)]) -> String {
         let tables = consumers.iter().map(|(name, keys)| format!("[receive.{name}]\n{origin}\n{keys}\n"));
         let name = unique_name("release") + ".toml";
 
@@ -80,18 +80,18 @@ impl Site {
     }
 
     /// Starts `postbox run` with these options, and waits until its application runs.
-    fn run(&self, options: &str) -> Running {
+    pub(crate) fn run(&self, options: &str) -> Running {
         crate::run::start(&self.folder, &Vec::from_iter(options.split_whitespace()), "trap 'exit 0' TERM")
     }
 
-    fn lead(&self, options: &str) -> Running {
+    pub(crate) fn lead(&self, options: &str) -> Running {
         let running = self.run(options);
         running.stderr.wait_for("lease acquired");
         running
     }
 
     /// Publishes one event of each type, for a single aggregate.
-    fn publish(&self, types: &str) {
+    pub(crate) fn publish(&self, types: &str) {
         let rows = Vec::from_iter(types.split(' ').map(|name| format!("('{}', '1', '{name}', '1')", self.database)));
         self.sql(&format!(
             "INSERT INTO postbox.outbox (aggregate_type, aggregate_id, event_type, payload) VALUES {}",
@@ -100,13 +100,13 @@ impl Site {
     }
 
     /// Publishes events, and waits until the stream has recorded them as published.
-    fn deliver(&self, types: &str) {
+    pub(crate) fn deliver(&self, types: &str) {
         self.publish(types);
         until("the events are published", || self.folder.json(&["status", "--json"])[0]["pending"] == 0);
     }
 
     /// Applies all that is due, as a worker in SQL does, and returns the types in that order.
-    fn apply(&self, consumer: &str) -> String {
+    pub(crate) fn apply(&self, consumer: &str) -> String {
         let mut applied = Vec::new();
         loop {
             let rows = self.call(&format!("take('{consumer}', 1000)")).unwrap();
@@ -117,14 +117,14 @@ impl Site {
         }
     }
 
-    fn wait_for_queued(&self, consumer: &str, count: usize) {
+    pub(crate) fn wait_for_queued(&self, consumer: &str, count: usize) {
         let queued = format!("SELECT 1 FROM postbox.queue WHERE consumer = '{consumer}'");
         until("the events are queued", || self.sql(&queued).len() >= count);
     }
 
     /// Runs the first command that `text` names after `problem`. `NEW` and `OLD` stand for `name`.
     #[track_caller]
-    fn follow(&self, text: &str, problem: &str, name: &str) -> String {
+    pub(crate) fn follow(&self, text: &str, problem: &str, name: &str) -> String {
         let hint = text.split_once(problem).and_then(|(_, rest)| rest.split_once("`postbox ")?.1.split_once('`'));
         let (command, _) = hint.unwrap_or_else(|| panic!("no hint for {problem:?}: {text}"));
 

@@ -109,7 +109,7 @@ CREATE TABLE {schema}.queue_topic (
 --
 --   skipped    It is dead, but blocks nothing.
 --   early      It waits for a lower aggregate_seq.
---   discarded  An operator has given it up.
+--   discarded  An operator has given it up, or it was set aside because it may have been applied before.
 --   reread     It is an undecodable message that an operator has retried.
 CREATE TABLE {schema}.queue (
   consumer       varbinary(255) NOT NULL,

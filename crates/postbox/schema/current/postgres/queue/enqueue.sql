@@ -25,7 +25,7 @@ $body$;
 --
 --   raw      an undecodable message, which is stored as `skipped`
 --   ignored  an event that is only recorded
-CREATE FUNCTION {schema}.queue_enqueue(
+CREATE FUNCTION {schema}.queue_store(
   consumer        text,
   term            text,
   messages        integer,
@@ -41,7 +41,8 @@ CREATE FUNCTION {schema}.queue_enqueue(
   schema_versions integer[],
   content_types   text[],
   headers         json[],
-  payloads        bytea[]
+  payloads        bytea[],
+  digests         bigint[]
 )
 RETURNS integer
 LANGUAGE plpgsql
@@ -73,7 +74,7 @@ BEGIN
     RETURN NULL;
   END IF;
 
-  fresh := {schema}.accept_all(consumer, event_ids);
+  fresh := {schema}.queue_accept(consumer, event_ids, digests);
 
   -- An event that was ignored is no duplicate if the consumer wants its type now.
   IF cardinality(fresh) < cardinality(event_ids) THEN
@@ -162,6 +163,34 @@ BEGIN
   WHERE cardinality(fresh) > 0;
 
   RETURN cardinality(fresh);
+END $body$;
+
+-- queue_store() for the receivers of earlier releases, which have no digests.
+CREATE FUNCTION {schema}.queue_enqueue(
+  consumer        text,
+  term            text,
+  messages        integer,
+  event_ids       uuid[],
+  lanes           uuid[],
+  states          text[],
+  errors          text[],
+  topics          text[],
+  event_types     text[],
+  aggregate_types text[],
+  aggregate_ids   text[],
+  aggregate_seqs  bigint[],
+  schema_versions integer[],
+  content_types   text[],
+  headers         json[],
+  payloads        bytea[]
+)
+RETURNS integer
+LANGUAGE plpgsql
+AS $body$
+BEGIN
+  RETURN {schema}.queue_store(
+    consumer, term, messages, event_ids, lanes, states, errors, topics, event_types, aggregate_types, aggregate_ids,
+    aggregate_seqs, schema_versions, content_types, headers, payloads, NULL);
 END $body$;
 
 -- Moves an event from outside its lane to the lane's end. The caller has locked the receiver's row.

@@ -102,7 +102,7 @@ CREATE TABLE {schema}.queue_topic (
 --
 --   skipped    is dead, but does not block
 --   early      waits for a lower aggregate_seq
---   discarded  was abandoned by an operator
+--   discarded  was abandoned by an operator, or set aside because it may have been applied before
 --   reread     waits for the receiver to decode it again
 CREATE TABLE {schema}.queue (
   id             bigint      NOT NULL,           -- the order within the lane

@@ -1,7 +1,14 @@
 -- compatible-from: 1
 -- The database lists its consumers with their declarations, and tells an ignored event from an applied one. It
 -- decides what a handler's failure means, and completes the leases of handlers without a transaction.
+-- It needs version 3 of the inbox.
 SET sql_mode = 'TRADITIONAL', NAMES utf8mb4;
+
+-- Earlier versions have not recorded what expired, so assume that everything beyond the retention has.
+REPLACE INTO {schema}.inbox_horizon (consumer, forgotten_until)
+SELECT consumer, utc_timestamp() - INTERVAL {schema}.inbox_retention() DAY
+FROM {schema}.queue_receiver
+WHERE received > 0;
 
 -- The existing consumers get the revision 0, and new ones 1.
 ALTER TABLE {schema}.queue_consumer

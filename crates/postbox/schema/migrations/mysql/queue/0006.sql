@@ -1,5 +1,6 @@
 -- compatible-from: 1
 -- take() and dispatch() close each other's leases, by one retry policy, and record the events that they ignore.
+-- Applying an event renews its row in the inbox.
 --
 -- MySQL cannot replace a routine atomically. `postbox migrate` makes the workers wait meanwhile. With this script, a
 -- worker's call between a DROP and its CREATE fails, and changes nothing. It is safe to repeat this step.
@@ -9,10 +10,12 @@ DELIMITER ;;
 
 -- Removes the events of a locked lease that is done, releases its lanes, and deletes it.
 DROP PROCEDURE IF EXISTS {schema}.queue_apply;;
-CREATE PROCEDURE {schema}.queue_apply(name varbinary(255), lease_id binary(16), ended datetime(6)) MODIFIES SQL DATA
+CREATE PROCEDURE {schema}.queue_apply(name varbinary(255), lease_id binary(16), ended datetime(6))
+MODIFIES SQL DATA
 BEGIN
   DECLARE this binary(16);
   DECLARE first_id, last_id bigint;
+  DECLARE was_refused, is_stale boolean;
   DECLARE CONTINUE HANDLER FOR NOT FOUND SET this = NULL;
 
   lanes: LOOP
@@ -20,8 +23,40 @@ BEGIN
     FROM {schema}.queue_lane l FORCE INDEX (queue_lane_lease)
     WHERE l.lease = lease_id
     LIMIT 1;
+
     IF this IS NULL THEN
       LEAVE lanes;
+    END IF;
+
+    SELECT max(i.duplicates > 0), max(i.accepted_at IS NULL OR i.accepted_at < utc_timestamp() - INTERVAL 12 HOUR)
+    INTO was_refused, is_stale
+    FROM {schema}.queue e FORCE INDEX (PRIMARY)
+    LEFT JOIN {schema}.inbox i FORCE INDEX (PRIMARY) ON i.event_id = e.event_id AND i.consumer = name
+    WHERE e.consumer = name AND e.lane = this AND e.id BETWEEN first_id AND last_id AND e.state IN ('new', 'suspect');
+
+    -- A handler that calls accept() finds the receiver's row, and skips its event. accept() cannot be replaced while
+    -- consumers call it, but it counts its refusals.
+    IF was_refused THEN
+      UPDATE {schema}.queue e FORCE INDEX (PRIMARY)
+      STRAIGHT_JOIN {schema}.inbox i FORCE INDEX (PRIMARY) ON i.event_id = e.event_id AND i.consumer = name
+      SET i.duplicates = 0,
+        e.state = 'skipped',
+        e.error = concat(
+          'accept() refused the event while it was queued, so the handler may have skipped it; ',
+          'hint: remove that call from the handler, and retry the event; ',
+          'if only another process made the call, the event is applied: discard it'
+        )
+      WHERE e.consumer = name AND e.lane = this AND e.id BETWEEN first_id AND last_id AND e.state IN ('new', 'suspect')
+        AND i.duplicates > 0;
+    END IF;
+
+    -- An event can wait for longer than the inbox keeps its id, so the retention starts again now.
+    IF is_stale THEN
+      INSERT INTO {schema}.inbox (event_id, consumer, accepted_at)
+      SELECT e.event_id, name, utc_timestamp()
+      FROM {schema}.queue e FORCE INDEX (PRIMARY)
+      WHERE e.consumer = name AND e.lane = this AND e.id BETWEEN first_id AND last_id AND e.state IN ('new', 'suspect')
+      ON DUPLICATE KEY UPDATE accepted_at = utc_timestamp();
     END IF;
 
     INSERT INTO {schema}.queue_applied (consumer, applied_at, event_id)
@@ -29,7 +64,7 @@ BEGIN
     FROM {schema}.queue e FORCE INDEX (PRIMARY)
     WHERE e.consumer = name AND e.lane = this AND e.id BETWEEN first_id AND last_id AND e.state IN ('new', 'suspect');
 
-    -- concat() keeps the planner off the index of states.
+    -- concat() keeps the planner from using the index queue_state.
     DELETE FROM {schema}.queue
     WHERE consumer = name AND lane = this AND id BETWEEN first_id AND last_id AND concat(state) IN ('new', 'suspect');
 

@@ -1,0 +1,91 @@
+//! `postbox events replay --consumer`: puts the events straight into one consumer's queue, as a backfill does.
+
+use super::change::events;
+use crate::commands::confirm::Confirm;
+use crate::commands::output::{print, print_json};
+use crate::failure::Failure;
+use crate::service::{BackfillRequest, OperationRequest, Service};
+use crate::{console, identity};
+use postbox_sources::acts::{Selection, Verb};
+use postbox_sources::admin::Filter;
+use serde_json::json;
+
+/// `None` unless the request is a replay that names a consumer, with `--consumer` or `--to`.
+pub(super) fn for_one_consumer(
+    service: &Service,
+    request: &OperationRequest,
+    allows_repeats: bool,
+) -> Result<Option<BackfillRequest>, Failure> {
+    let settings = &service.settings;
+    let mut selection = request.selection.clone();
+
+    let is_replay = request.verb == Verb::Replay && !settings.stream.is_empty();
+    let target = request.to.clone().or_else(|| selection.stream.take());
+    let consumer = match target.filter(|name| is_replay && settings.receive.contains_key(name)) {
+        Some(consumer) => consumer,
+        None if allows_repeats => {
+            return Err(Failure::usage("--allow-repeats applies to one consumer; nothing was changed")
+                .remedy("add --consumer with a name from `postbox consumers`"));
+        }
+        None => return Ok(None),
+    };
+
+    let has_filter = request.filter != Filter::default() || !selection.states.is_empty();
+    if has_filter || request.rate.is_some() || request.from_archive {
+        return Err(Failure::usage(
+            "a replay to one consumer takes no --header, --error, --state, --rate or --archive",
+        )
+        .remedy("select by event id, --type, --aggregate, --since or --until; or replay to the whole stream"));
+    }
+    if (Selection { stream: None, ..selection.clone() }) == Selection::default() {
+        return Err(Failure::usage("specify which events to replay; nothing was changed")
+            .remedy("list event ids, or add --type, --aggregate, --since or --until"));
+    }
+    Ok(Some(BackfillRequest { consumer, declaration: None, selection, allows_repeats, only_ignored: false }))
+}
+
+/// Without `confirm`, it is a dry run.
+pub(super) async fn run(
+    service: &Service,
+    request: &BackfillRequest,
+    why: Option<String>,
+    confirm: Option<Confirm>,
+    is_json: bool,
+) -> Result<(), Failure> {
+    let name = &request.consumer;
+    let mut membership = service.membership(None, &[name], identity::operator(), why).await?;
+    let plan = Box::pin(membership.plan_backfill(request)).await?;
+
+    let mut warnings = Vec::from_iter(plan.left_out(name));
+    warnings.extend((plan.late > 0).then(|| plan.lateness(name)));
+    if request.allows_repeats {
+        let since = request.selection.since.map_or(0, |since| since.micros(membership.roster.now));
+        warnings.extend(service.repeat_notes(name, since, true).await);
+    }
+    warnings.iter().for_each(|warning| console::warning(warning));
+
+    let total = plan.missing.len() as u64;
+    let mut summary = format!("replay: consumer {name} gets {} that its inbox does not have", events(total));
+    let mut changed = 0;
+
+    // This also runs without events, so that it resumes the consumer after an interrupted replay.
+    if let Some(confirm) = confirm {
+        confirm.ask(&format!("{summary}, and is paused meanwhile"))?;
+        membership.reconnect().await?;
+
+        changed = Box::pin(membership.backfill(request)).await?.missing.len() as u64;
+        summary = format!("done: queued {}", events(changed));
+    }
+
+    if is_json {
+        return print_json(&json!({
+            "verb": Verb::Replay.name(),
+            "source": membership.database.name,
+            "meant": { "published": total },
+            "others": { "forgotten": plan.too_old },
+            "changed": changed,
+            "record": null,
+        }));
+    }
+    print(&membership.database.label(&format!("{summary}\n")))
+}

@@ -1,0 +1,134 @@
+//! An id in the inbox that does not mean "applied": that of another event, or of the event that a handler is applying.
+
+use crate::deploys::Site;
+use crate::harness::until;
+use crate::receive::{Server, on_both};
+use postbox_testkit::brokers::redis::{Redis, url};
+
+on_both!(
+    another_event_with_a_known_id_is_dead_and_blocks_nothing
+    two_events_with_one_id_in_a_batch_are_told_apart
+    a_row_without_a_digest_matches_any_event
+    a_handler_that_calls_accept_loses_no_event
+    accept_outside_the_handler_refuses_a_queued_event
+);
+
+const ID: &str = "0198c5a2-7b1e-4c3d-9f00-0123456789ab";
+
+/// Each event is a type, an aggregate id and a payload.
+fn publish_with_one_id(site: &Site, events: &[[&str; 3]]) {
+    let row = |values: &[&str; 3]| format!("('{ID}', '{}', '{}')", site.database, values.join("', '"));
+
+    site.sql(&format!(
+        "INSERT INTO postbox.outbox (event_id, aggregate_type, event_type, aggregate_id, payload)
+         VALUES {}",
+        Vec::from_iter(events.iter().map(row)).join(", ")
+    ));
+}
+
+/// Has the consumer receive such events from a broker, in one batch. MySQL's outbox would refuse the repeated id.
+fn receive_with_one_id(site: &Site, consumer: &str, events: &[[&str; 3]]) {
+    let mut broker = redis::Client::open(url(Redis::shared().unwrap().port)).unwrap().get_connection().unwrap();
+    for [event_type, aggregate_id, payload] in events {
+        let fields = format!(
+            "event_id {ID} event_type {event_type} aggregate_type {aggregate_type} aggregate_id {aggregate_id} \
+             payload {payload}",
+            aggregate_type = site.database
+        );
+        let mut add = redis::cmd("XADD");
+        add.arg(&site.database).arg("*").arg(Vec::from_iter(fields.split(' '))).exec(&mut broker).unwrap();
+    }
+
+    let running = site.run(&format!("--config {}", site.broker_file(&[(consumer, "")])));
+    site.publish("later");
+    until("all have arrived", || !site.sql("SELECT 1 FROM postbox.queue WHERE event_type = 'later'").is_empty());
+    running.stop();
+}
+
+#[test]
+fn an_orders_uuid_as_the_id_of_two_events_is_loud_on_postgres() {
+    let site = Site::new(Server::Postgres);
+    let running = site.run("--consumer billing");
+
+    publish_with_one_id(&site, &[["placed", "1", "1"]]);
+    site.wait_for_queued("billing", 1);
+    publish_with_one_id(&site, &[["paid", "1", "1"]]);
+    running.stderr.wait_for("the ids of other events");
+    running.stop();
+
+    assert!(site.postbox("events list --state dead").contains("paid"));
+    site.postbox(&format!("events retry --consumer billing --error {ID} --yes"));
+    assert_eq!(site.apply("billing"), "placed paid");
+}
+
+fn another_event_with_a_known_id_is_dead_and_blocks_nothing(server: Server) {
+    let site = Site::new(server);
+    receive_with_one_id(&site, "old", &[["placed", "1", "1"]]);
+    assert_eq!(site.apply("old"), "placed later");
+
+    // The new name has the digests too. The second delivery is a duplicate of the dead event.
+    site.postbox("consumers rename old billing --yes");
+    for _ in 0..2 {
+        receive_with_one_id(&site, "billing", &[["paid", "1", "1"]]);
+        assert_eq!(site.apply("billing"), "later");
+    }
+
+    site.postbox(&format!("events retry --consumer billing --yes --config {}", site.broker_file(&[("billing", "")])));
+    assert_eq!(site.apply("billing"), "paid");
+}
+
+fn two_events_with_one_id_in_a_batch_are_told_apart(server: Server) {
+    let site = Site::new(server);
+    receive_with_one_id(&site, "billing", &[["placed", "1", "1"], ["placed", "2", "1"], ["placed", "1", "2"]]);
+
+    assert_eq!(site.apply("billing"), "placed later");
+    assert_eq!(site.sql("SELECT aggregate_id, state FROM postbox.queue_event"), [["2", "dead"]]);
+}
+
+fn a_row_without_a_digest_matches_any_event(server: Server) {
+    let site = Site::new(server);
+    site.sql(&format!("SELECT postbox.accept('billing', '{ID}')"));
+    receive_with_one_id(&site, "billing", &[["placed", "1", "1"], ["paid", "1", "1"]]);
+
+    assert_eq!(site.sql("SELECT event_type FROM postbox.queue"), [["later"]]);
+}
+
+/// Queues one event with the id [`ID`], and returns its lease.
+fn lease_one(site: &Site) -> String {
+    publish_with_one_id(site, &[["placed", "1", "1"]]);
+    site.run("--consumer billing").stop();
+
+    site.call("take('billing', 1)").unwrap()[0][0].clone()
+}
+
+fn accept_sql() -> String {
+    format!("SELECT CASE WHEN postbox.accept('billing', '{ID}') THEN 'new' ELSE 'duplicate' END")
+}
+
+fn a_handler_that_calls_accept_loses_no_event(server: Server) {
+    let site = Site::new(server);
+    let lease = lease_one(&site);
+    let accept = accept_sql();
+
+    let answers = site.sql(&format!("BEGIN; SELECT postbox.complete('{lease}'); {accept}; {accept}; COMMIT")).concat();
+    assert_eq!(site.apply("billing"), "");
+
+    if server == Server::Postgres {
+        assert_eq!(answers[answers.len() - 2..], ["new", "duplicate"]);
+    } else {
+        assert!(site.postbox(&format!("trace {ID}")).contains("remove that call"));
+        site.postbox("events retry --consumer billing --yes");
+        assert_eq!(site.apply("billing"), "placed");
+    }
+
+    assert!(site.sql("SELECT 1 FROM postbox.queue").is_empty());
+    assert_eq!(site.sql("SELECT count(digest) FROM postbox.inbox"), [["1"]]);
+}
+
+/// The previous release of a service may still read the broker by itself.
+fn accept_outside_the_handler_refuses_a_queued_event(server: Server) {
+    let site = Site::new(server);
+    lease_one(&site);
+
+    assert_eq!(site.sql(&accept_sql()), [["duplicate"]]);
+}

@@ -1,0 +1,144 @@
+//! Replays that reach further back than the inbox remembers.
+
+use crate::deploys::Site;
+use crate::harness::until;
+use crate::receive::{Server, on_both};
+
+on_both!(
+    a_late_replay_repeats_nothing_without_consent
+    a_late_replay_through_a_broker_repeats_nothing
+    a_replay_can_name_one_consumer
+    an_old_event_that_comes_for_the_first_time_is_applied
+    a_longer_retention_or_a_new_name_does_not_restore_the_memory
+    applying_a_long_dead_event_renews_its_id
+);
+
+/// Publishes an event that was written 40 days ago.
+fn publish_old(site: &Site, event_type: &str) {
+    let seconds = jiff::Timestamp::now().as_second().unsigned_abs() - 40 * 86_400;
+    let id = uuid::Uuid::new_v7(uuid::Timestamp::from_unix(uuid::NoContext, seconds, 0));
+
+    site.sql(&format!(
+        "INSERT INTO postbox.outbox (event_id, aggregate_type, aggregate_id, event_type, created_at)
+         VALUES ('{id}', '{}', '1', '{event_type}', now() - INTERVAL '40' DAY)",
+        site.database
+    ));
+}
+
+/// Lets 40 days pass for the inbox, and its ids expire.
+fn forget(site: &Site) {
+    site.sql("UPDATE postbox.inbox SET accepted_at = accepted_at - INTERVAL '40' DAY");
+
+    let running = site.run("--consumer billing");
+    until("the ids have expired", || site.sql("SELECT 1 FROM postbox.inbox").is_empty());
+    running.stop();
+}
+
+/// The consumer `billing` has applied the events `old` and `recent`, and has forgotten the first.
+fn aged_site(server: Server) -> Site {
+    let mut site = Site::new(server);
+    site.folder = site.folder.env("POSTBOX__SOURCE__RETENTION", "90d");
+    site.postbox("migrate");
+
+    publish_old(&site, "old");
+    site.run("--consumer billing").stop();
+    assert_eq!(site.apply("billing"), "old");
+    forget(&site);
+
+    site.publish("recent");
+    site.run("--consumer billing").stop();
+    assert_eq!(site.apply("billing"), "recent");
+    site
+}
+
+/// Replays everything while `postbox run` has these options, and returns the command's output.
+fn replay(site: &Site, config: &str, consumer: &str) -> String {
+    let read_count = format!("SELECT received + duplicates FROM postbox.queue_receiver WHERE consumer = '{consumer}'");
+    let count = || site.sql(&read_count)[0][0].parse::<usize>().unwrap();
+    let expected = count() + site.sql("SELECT 1 FROM postbox.outbox").len();
+
+    let running = site.run(config);
+    let output = site.postbox(format!("events replay --since 90d --yes {config}").trim_end());
+    until("the replay has arrived", || count() >= expected);
+    running.stop();
+    output
+}
+
+fn a_late_replay_repeats_nothing_without_consent(server: Server) {
+    let site = aged_site(server);
+    site.postbox("consumers add search --yes");
+
+    let preview = replay(&site, "", "billing");
+    assert!(preview.contains("consumer billing has forgotten") && !preview.contains("search"), "{preview}");
+    assert_eq!(["billing", "search"].map(|name| site.apply(name)), ["", "old recent"]);
+
+    let report = site.postbox("check");
+    let hint = report.split_once("has set aside 1 ").unwrap().1.split('`').nth(1).unwrap();
+    let (command, error) = hint.split_once(" '").unwrap();
+    site.folder.ok(&Vec::from_iter(command.split(' ').skip(1).chain([error.trim_end_matches('\''), "--yes"])));
+
+    assert_eq!(site.apply("billing"), "old");
+    assert!(!site.postbox("check").contains("set aside"));
+}
+
+fn a_late_replay_through_a_broker_repeats_nothing(server: Server) {
+    let site = aged_site(server);
+    let config = format!("--config {}", site.broker_file(&[("billing", "")]));
+
+    assert!(replay(&site, &config, "billing").contains("out of sight"));
+    assert_eq!(site.sql("SELECT event_type, state FROM postbox.queue_event"), [["old", "discarded"]]);
+}
+
+fn a_replay_can_name_one_consumer(server: Server) {
+    let site = aged_site(server);
+    site.postbox("consumers add search --yes");
+
+    site.postbox("events replay --since 90d --consumer search --dry-run");
+    site.postbox("events replay --type old --consumer search --yes");
+    assert_eq!(site.sql("SELECT consumer, event_type FROM postbox.queue"), [["search", "old"]]);
+
+    let output = site.postbox("events replay --since 90d --consumer billing --yes");
+    assert!(output.contains("1 events are left out") && output.contains("--allow-repeats"), "{output}");
+    assert_eq!(site.apply("billing"), "");
+
+    site.folder.run(&["events", "replay", "--since", "90d", "--allow-repeats"]).failed_with(2, &["--consumer"]);
+    site.postbox("events replay --since 90d --consumer billing --allow-repeats --yes");
+    assert_eq!(site.apply("billing"), "old");
+}
+
+/// A timer is such an event.
+fn an_old_event_that_comes_for_the_first_time_is_applied(server: Server) {
+    let site = aged_site(server);
+    publish_old(&site, "due");
+    site.run("--consumer billing").stop();
+
+    assert_eq!(site.apply("billing"), "due");
+}
+
+fn a_longer_retention_or_a_new_name_does_not_restore_the_memory(server: Server) {
+    let site = aged_site(server);
+
+    let report = site.postbox("check");
+    let hint = report.split_once("keeps its events for").unwrap().1.split_once("run ").unwrap().1;
+    site.sql(hint.lines().next().unwrap());
+    assert!(!site.postbox("check").contains("keeps its events for"));
+
+    site.postbox("consumers rename billing invoicing --yes");
+    site.postbox("consumers backfill invoicing --since 90d --yes");
+    replay(&site, "", "invoicing");
+    assert_eq!(site.apply("invoicing"), "");
+}
+
+fn applying_a_long_dead_event_renews_its_id(server: Server) {
+    let site = Site::new(server);
+    site.publish("placed");
+    site.run("--consumer billing").stop();
+
+    site.sql("UPDATE postbox.queue SET state = 'dead', received_at = received_at - INTERVAL '40' DAY");
+    forget(&site);
+    site.postbox("events retry --consumer billing --yes");
+    assert_eq!(site.apply("billing"), "placed");
+
+    replay(&site, "", "billing");
+    assert!(site.sql("SELECT 1 FROM postbox.queue").is_empty());
+}

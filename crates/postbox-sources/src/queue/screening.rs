@@ -1,0 +1,134 @@
+//! Decides about the events for which the presence of an id in the inbox is not the whole answer.
+//!
+//! - An event with the id of a different one is no duplicate. It gets an id of its own, and is dead.
+//! - A repeated message whose id the inbox may have forgotten is set aside: it is stored as discarded.
+//!
+//! Both are rare, so an ordinary batch is stored without a lookup.
+
+use super::{Digest, Fate, Inlet, QueueEvent};
+use crate::db::sql::join;
+use postbox_engine::SourceError;
+use std::collections::{HashMap, HashSet};
+use uuid::Uuid;
+
+/// Is part of the error of each event that was set aside, so that an operator can select those.
+pub const SET_ASIDE: &str = "may have been applied";
+
+/// What the inbox has for the ids of a batch.
+#[derive(Default)]
+struct Records {
+    digests: HashMap<Uuid, Digest>,
+    /// The events that were never applied, because of their type.
+    ignored: HashSet<Uuid>,
+}
+
+/// Whether the batch has a repeated message, or one id with two digests.
+pub(super) fn is_needed(events: &[QueueEvent]) -> bool {
+    let mut digests = HashMap::with_capacity(events.len());
+
+    events.iter().any(|event| {
+        let first = *digests.entry(event.event_id).or_insert(event.digest);
+        event.repeat_of.is_some() || first != event.digest
+    })
+}
+
+impl Inlet {
+    /// The events as they are to be stored.
+    pub(super) async fn screen(&self, events: &[QueueEvent]) -> Result<Vec<QueueEvent>, SourceError> {
+        // In this order, an id that expires meanwhile shows in one of the two.
+        let mut records = self.records(events).await?;
+        let horizon = self.link.horizon(&self.consumer).await?;
+
+        let mut events = events.to_vec();
+        let mut set_aside = 0;
+        let mut reused_ids = Vec::new();
+        for event in &mut events {
+            let id = event.event_id;
+            let is_known = records.digests.contains_key(&id);
+            let stored = *records.digests.entry(id).or_insert(event.digest);
+
+            if !stored.matches(event.digest) {
+                self.separate(event);
+                reused_ids.push(id);
+                continue;
+            }
+            event.digest = stored;
+
+            // Sequence numbers never expire, and so show a repeat by themselves.
+            let can_repeat = self.wants(event) && !records.ignored.contains(&id) && !self.policy.requires_sequence;
+            let Some(written_at) = event.repeat_of.filter(|_| can_repeat) else { continue };
+
+            // A known event is dropped as a duplicate, unless its id expires before the batch is stored.
+            if is_known || horizon.is_some_and(|horizon| written_at <= horizon) {
+                set_aside += usize::from(!is_known);
+                event.fate = Fate::SetAside(format!(
+                    "the event came again, and {SET_ASIDE} before its id expired from the inbox; hint: to apply it \
+                     anyway, retry it with --state discarded"
+                ));
+            }
+        }
+
+        self.log(set_aside, &reused_ids);
+        Ok(events)
+    }
+
+    fn wants(&self, event: &QueueEvent) -> bool {
+        matches!(event.fate, Fate::Apply | Fate::Dead(_)) && !event.is_unlisted(&self.policy)
+    }
+
+    /// The new id is the same for each delivery. Inboxes store it, so this rule must never change.
+    fn separate(&self, event: &mut QueueEvent) {
+        let id = event.event_id;
+        let name = format!("postbox.reused_id\n{id}\n{}", event.digest.0);
+        event.event_id = postbox::to_event_id(&name).expect("the name is not empty");
+
+        if self.wants(event) {
+            event.fate = Fate::Skipped(format!(
+                "its id {id} belongs to an earlier event of another type or aggregate; hint: have the producer give \
+                 each event its own id, and retry this event to apply it under a derived id"
+            ));
+        }
+    }
+
+    fn log(&self, set_aside: usize, reused_ids: &[Uuid]) {
+        let consumer = &self.consumer;
+
+        if set_aside > 0 {
+            tracing::warn!(
+                %consumer,
+                events = set_aside,
+                "set aside repeated events that are older than the inbox remembers; hint: see `postbox check`"
+            );
+        }
+        if let Some(first) = reused_ids.first() {
+            tracing::warn!(
+                %consumer,
+                %first,
+                events = reused_ids.len(),
+                "events have the ids of other events; hint: see `postbox events list --state dead`"
+            );
+        }
+    }
+
+    async fn records(&self, events: &[QueueEvent]) -> Result<Records, SourceError> {
+        let queue = &self.queue;
+        let find_events = format!(
+            "SELECT {event_id}, coalesce(i.digest, 0), g.event_id IS NOT NULL
+             FROM {schema}.inbox i
+             LEFT JOIN {schema}.queue_ignored g ON g.consumer = {name} AND g.event_id = i.event_id
+             WHERE i.consumer = {name} AND i.event_id IN ({ids})",
+            event_id = queue.uuid_text_sql("i.event_id"),
+            schema = queue.schema,
+            name = self.name(),
+            ids = join(events.iter().map(|event| queue.uuid_sql(event.event_id)), ","),
+        );
+
+        let mut records = Records::default();
+        for row in self.query("look up repeated events", find_events).await? {
+            let id = row.text(0).parse().expect("the column holds a UUID");
+            records.digests.insert(id, Digest(row.int(1)));
+            records.ignored.extend(row.flag(2).then_some(id));
+        }
+        Ok(records)
+    }
+}
