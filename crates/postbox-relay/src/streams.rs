@@ -8,7 +8,7 @@ use crate::config::{DeadName, MAIN_STREAM, RelaySection, Settings, StreamSetting
 use crate::failure::{Failure, with_causes};
 use crate::receive::QueueSink;
 use crate::telemetry::{Tally, Telemetry};
-use crate::validation::Validator;
+use crate::validation::{Validator, log_unused_schemas};
 use postbox_engine::internal::{with_encoder, with_tenant};
 use postbox_engine::{DynSink, RelayOptions, Route, Stream, Throttle};
 use postbox_sinks::connector::Connector;
@@ -71,6 +71,7 @@ impl Builder {
     fn new(settings: &Settings) -> Result<Builder, Failure> {
         settings.validate()?; // a program may have created the settings without `load`
         settings.refuse_unread_sources()?;
+        log_unused_schemas(settings);
 
         Ok(Builder { validator: Validator::load(settings)?, telemetry: Telemetry::new(settings)? })
     }

@@ -103,6 +103,20 @@ fn a_document_with_other_names_is_dead_until_they_are_configured() {
 }
 
 #[test]
+fn a_payload_that_mongoose_has_omitted_is_reported() {
+    let shop = Shop::migrated("");
+    shop.insert("outbox", doc! { "aggregateId": 1, "payload": {}, "__v": 0 });
+    shop.insert("outbox", doc! { "aggregateId": 1, "payload": null, "__v": 0 });
+    assert!(!shop.folder.ok(&["check"]).stdout.contains("minimize"));
+
+    for _ in 0..2 {
+        shop.insert("outbox", doc! { "aggregateId": 1, "__v": 0 });
+    }
+    assert!(shop.folder.ok(&["check"]).stdout.contains("minimize: false"));
+    assert_eq!(crate::once::once(&shop.folder, 0, 4).stderr.matches("minimize: false").count(), 1);
+}
+
+#[test]
 fn an_operator_finds_and_repairs_an_event() {
     let receiver = crate::on_call::Receiver::start();
     let shop = Shop::migrated(&receiver.stream_keys());

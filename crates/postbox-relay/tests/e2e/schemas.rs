@@ -37,3 +37,26 @@ fn an_event_that_does_not_fit_its_schema_is_refused_at_the_write_and_dead_at_the
     );
     folder.run_relay(&[]).failed_with(2, &["order.placed.1.json is not a valid JSON Schema", "fix or remove the file"]);
 }
+
+#[test]
+fn a_schema_in_a_subfolder_is_reported() {
+    let folder = Folder::with_config("[schemas]\ndir = \"schemas\"\n");
+    std::fs::create_dir_all(folder.file("schemas/sales")).unwrap();
+    for (name, text) in [
+        ("order.paid.1.json", r#"{"$ref": "sales/money.1.json"}"#),
+        ("sales/money.1.json", "true"),
+        ("sales/order.placed.1.json", "false"),
+    ] {
+        std::fs::write(folder.file("schemas").join(name), text).unwrap();
+    }
+    folder.ok(&["migrate"]);
+
+    let warning = "sales/order.placed.1.json (1 in all)";
+    assert!(folder.ok(&["check"]).stdout.contains(warning));
+    assert!(folder.ok(&["relay", "--once"]).stderr.contains(warning));
+
+    let moved = folder.file("schemas/order.placed.1.json");
+    std::fs::rename(folder.file("schemas/sales/order.placed.1.json"), moved).unwrap();
+    assert!(!folder.ok(&["check"]).stdout.contains("subfolders"));
+    folder.run(&["publish", "order", "7", "order.placed", "{}"]).failed_with(1, &["was not written"]);
+}

@@ -3,6 +3,7 @@
 use super::changes::{NO_WAIT, Operations};
 use super::checkpoint::Position;
 use super::client::{Connection, Mongodb};
+use super::document::MINIMIZED;
 use super::error::Context;
 use super::existing::NEWEST;
 use super::fields::Field;
@@ -38,6 +39,7 @@ async fn run_checks(source: &Arc<Mongodb>, findings: &mut Vec<Finding>) -> Resul
     if leases.is_empty() || connection.outbox_id().await?.is_some() {
         findings.push(finding(Ok(check_change_stream(connection).await?)));
         findings.push(finding(check_documents(source, connection).await));
+        findings.extend(check_tombstones(source, connection).await?);
         findings.extend(check_event_ids(source, connection).await?);
     }
     if leases.is_empty() {
@@ -95,6 +97,14 @@ async fn check_documents(source: &Mongodb, connection: &Connection) -> Result<St
             Ok(format!("fields of the newest document: {}", pairs.join(", ")))
         }
     }
+}
+
+async fn check_tombstones(source: &Mongodb, connection: &Connection) -> Result<Option<Finding>, SourceError> {
+    let parser = source.parser().await?;
+    let newest = connection.sample(NEWEST).await?;
+
+    let has_minimized = newest.iter().any(|document| parser.read(document).is_minimized());
+    Ok(has_minimized.then(|| finding(Ok(format!("warning: {MINIMIZED}")))))
 }
 
 /// Reports a field that looks like the event id, and may repeat.

@@ -11,12 +11,16 @@ use mongodb::bson::{RawBsonRef, RawDocument};
 use postbox_engine::{Event, EventParts, PageBuilder};
 use postbox_input::internal::rfc3339;
 use std::borrow::Cow;
-use std::sync::Arc;
+use std::sync::{Arc, Once};
 use uuid::Uuid;
 
 const BSON: &str = "application/bson";
 /// Carries an id that is not a UUID, as it does for a table.
 const ID_HEADER: &str = "outbox_id";
+
+/// The warning for [`Document::is_minimized`].
+pub(super) const MINIMIZED: &str = "a document from Mongoose has no payload, so it is sent as a tombstone; hint: Mongoose \
+     omits an empty payload unless its schema has `minimize: false`; for a tombstone, write `payload: null`";
 
 /// Reads the documents of one collection.
 pub(super) struct Parser {
@@ -25,6 +29,7 @@ pub(super) struct Parser {
     collection: Uuid,
     /// The fields that may be the event id without being configured (see `ids`). `None` accepts every usual name.
     id_fields: Option<Vec<String>>,
+    minimized_warning: Once,
 }
 
 /// A document whose fields and event id have been found, but not yet converted.
@@ -58,7 +63,7 @@ fn string_or_json(value: RawBsonRef<'_>) -> Option<Cow<'_, str>> {
 
 impl Parser {
     pub(super) fn new(fields: &Arc<Fields>, collection: Uuid, id_fields: Option<Vec<String>>) -> Parser {
-        Parser { fields: fields.clone(), collection, id_fields }
+        Parser { fields: fields.clone(), collection, id_fields, minimized_warning: Once::new() }
     }
 
     /// The event id for a document's id. A UUID is kept, and any other id is hashed. An ObjectId is unique everywhere,
@@ -147,6 +152,19 @@ impl<'a> Converter<'a, '_> {
 impl Document<'_> {
     pub(super) fn event_id(&self) -> Uuid {
         self.event_id
+    }
+
+    /// Whether this may be a tombstone only because Mongoose, which adds `__v`, has left out the payload `{}`.
+    pub(super) fn is_minimized(&self) -> bool {
+        let lacks_payload = self.found.entry(Field::Payload).is_none() && self.found.unused.is_none();
+        lacks_payload && matches!(self.raw.get("__v"), Ok(Some(_)))
+    }
+
+    /// Logs the first such document of a parser.
+    pub(super) fn warn_if_minimized(&self) {
+        if self.is_minimized() {
+            self.parser.minimized_warning.call_once(|| tracing::warn!(event_id = %self.event_id, "{MINIMIZED}"));
+        }
     }
 
     /// When the document was written, if it tells. Microseconds since the Unix epoch.
