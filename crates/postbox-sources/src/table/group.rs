@@ -5,9 +5,10 @@ use super::admin::backend::Backend;
 use super::admin::polled::PolledBackend;
 use super::definition::{Table, TableKind};
 use super::leases::TableLeases;
-use super::polled::PolledTerm;
-use super::wal::Pump;
+use super::polled::{PolledTerm, baseline};
+use super::state::restore::HighestKey;
 use super::wal::admin::WalBackend;
+use super::wal::{Pump, keys};
 use crate::admin::Admin;
 use crate::config::{SourceConfig, Told};
 use crate::error::refused;
@@ -35,7 +36,8 @@ pub(crate) fn open_group(
     in_flight: Arc<Hands>,
 ) -> Result<BoxGroup, SourceError> {
     let shared_table = Arc::new(table.clone());
-    let leases = move || TableLeases::new(shared_table.clone());
+    let highest_key: HighestKey = if table.wal.is_some() { keys::highest_key } else { baseline::highest_key };
+    let leases = move || TableLeases::new(shared_table.clone(), highest_key);
     let group = match table.wal {
         Some(_) => BoxGroup::new(LeasedGroup::<CaptureTerm<Pump>>::new(leases, config, event_bytes_max, in_flight)?),
         None => BoxGroup::new(LeasedGroup::<PolledTerm>::new(leases, config, event_bytes_max, in_flight)?),

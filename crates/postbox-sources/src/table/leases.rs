@@ -10,6 +10,7 @@ use super::maintenance::Maintenance;
 use super::mapping::Mapping;
 use super::rows::{Detail, Fetcher};
 use super::state::lease::{self, Candidate, Remembered, Stored};
+use super::state::restore::{self, Adopter, HighestKey};
 use super::state::{rehearsal, retention, schema, start};
 use crate::config::SourceConfig;
 use crate::db::sql::{Connection, Purpose};
@@ -25,6 +26,7 @@ use tokio::sync::Mutex;
 /// One relay's access to a stream's lease, across all of its lease terms.
 pub(crate) struct TableLeases {
     table: Arc<Table>,
+    highest_key: HighestKey,
     /// Whether the connection for the lease holds this relay's advisory lock. A standby takes over early if it finds
     /// that lock free, because the holder has then disconnected.
     early_takeover: AtomicBool,
@@ -51,9 +53,10 @@ pub(crate) struct TableLease {
 }
 
 impl TableLeases {
-    pub(super) fn new(table: Arc<Table>) -> TableLeases {
+    pub(super) fn new(table: Arc<Table>, highest_key: HighestKey) -> TableLeases {
         TableLeases {
             table,
+            highest_key,
             early_takeover: AtomicBool::new(false),
             remembered: Remembered::default(),
             standby: Mutex::default(),
@@ -89,6 +92,26 @@ impl TableLeases {
     ) -> Result<Attempt<TableLease>, SourceError> {
         *self.standby.lock().await = Some(kept);
         Ok(Attempt::Wait(wait))
+    }
+
+    /// Maps and verifies the table. In a restored database, new rows first get a namespace of their own.
+    async fn map_for_term(
+        &self,
+        holder: &Holder,
+        connection: &Connection,
+        stored: &Stored,
+    ) -> Result<Arc<Mapping>, SourceError> {
+        loop {
+            let mapping = schema::open(connection, &self.table).await?;
+            let candidate = self.candidate(holder, connection, &mapping);
+            reported(&candidate, verify(connection, &mapping, stored).await).await?;
+
+            let adopt = restore::adopt(connection, &mapping, self.highest_key, Adopter::Relay(&stored.stream));
+            let is_outdated = reported(&candidate, Box::pin(adopt).await).await?;
+            if !is_outdated {
+                return Ok(mapping);
+            }
+        }
     }
 
     /// Reads the stream's lease row, and creates it for a new stream.
@@ -146,9 +169,8 @@ impl LeaseStore for TableLeases {
 
         // Map the table again, after reading the lease row. `postbox rebase` changes the derived event ids. A rebase
         // then either shows in this mapping, or makes taking the lease fail.
-        let mapping = schema::open(&connection, &self.table).await?;
+        let mapping = Box::pin(self.map_for_term(holder, &connection, &stored)).await?;
         let candidate = self.candidate(holder, &connection, &mapping);
-        reported(&candidate, verify(&connection, &mapping, &stored).await).await?;
 
         let reading = self.table.connect(Purpose::Relay).await?;
         // Set before the write, because the write can succeed without a reply, and the lease must then be released.

@@ -2,6 +2,7 @@
 
 use super::definition::Table;
 use super::mapping::Mapping;
+use super::polled::baseline::needs_review_sql;
 use super::polled::pending::unread_rows;
 use super::state::lease::{self, Stored};
 use super::state::schema;
@@ -65,11 +66,16 @@ fn stream_sql<'a>(
     let dialect = mapping.dialect;
     let unread_rows = unread_rows(mapping, &config.stream, stored)?;
 
+    let mut reasons = vec![format!("EXISTS (SELECT 1 FROM {unread_rows})")];
+    if let Some(stored) = stored {
+        reasons.extend(needs_review_sql(mapping, stored)?);
+    }
+
     Ok(StreamSql {
         config,
         dialect,
         is_served: stored.and_then(Stored::live_owner).is_some().to_string(),
-        has_unread: format!("EXISTS (SELECT 1 FROM {unread_rows})"),
+        has_unread: reasons.join(" OR "),
         held: mapping.table.side_table("held"),
         is_own_held: format!("stream = {}", dialect.literal(&config.stream)),
         key: "order_key",

@@ -9,7 +9,7 @@ on_both_servers! {
     a_reused_key_never_gets_an_old_event_id
 }
 
-fn event_store(keys: &str) -> Shop {
+pub(super) fn event_store(keys: &str) -> Shop {
     let shop = Shop::postgres();
     shop.sql(OUTBOX);
     shop.write_config(&format!(
@@ -77,7 +77,7 @@ fn a_reused_key_never_gets_an_old_event_id(shop: &Shop) {
     shop.insert("b1 b2 b3 b4 b5 b6 b7");
     not_ready(&relay, "database", &["consumers would drop them as duplicates", "postbox rebase"]);
     assert_eq!(relay.stdout.all().len(), 5);
-    shop.folder.run(&["rebase"]).failed_with(2, &["all tables that share source.schema", "--yes"]);
+    shop.folder.run(&["rebase"]).failed_with(2, &["Other tables keep theirs", "--yes"]);
     shop.folder.ok(&["rebase", "--yes"]);
     assert_eq!(BTreeSet::from_iter(messages(&relay, 12).iter().map(|message| message["id"].to_string())).len(), 12);
 }
@@ -90,7 +90,7 @@ fn a_relay_that_starts_during_a_rebase_uses_the_new_ids() {
     let before = shop.relay_once(1);
     shop.sql("TRUNCATE outbox RESTART IDENTITY");
     shop.insert("b1");
-    // These are the writes of `postbox rebase`. The lock stops the relay after it has read the old namespace.
+    // These are the writes of 0.4.0's `postbox rebase`. The lock stops the relay after it has read the old namespace.
     shop.sql(&format!(
         "BEGIN; LOCK postbox.table_lease IN EXCLUSIVE MODE;
          UPDATE postbox.table_lease SET epoch = epoch + 1, baseline = NULL;

@@ -220,6 +220,25 @@ fn a_large_object_is_not_sent_as_its_number() {
 }
 
 #[test]
+fn a_large_object_in_a_text_column_is_reported() {
+    let shop = Shop::postgres();
+    shop.sql("CREATE TABLE outbox (id int PRIMARY KEY, payload text, sent boolean)");
+    shop.sql("INSERT INTO outbox VALUES (1, '99999999999', true), (2, '20000', true), (3, '{}', true)");
+    shop.configure("", "");
+    shop.folder.ok(&["migrate"]);
+    assert!(!shop.check(0, &[]).contains("ids of large objects"));
+
+    shop.sql("INSERT INTO outbox VALUES (4, lo_from_bytea(0, '7'))");
+    assert!(crate::once::once(&shop.folder, 0, 1).stderr.contains("large object"));
+    let output = shop.check(0, &["ids of large objects"]);
+
+    let (_, expression) = output.lines().find_map(|line| line.split_once("set payload = ")).unwrap();
+    shop.configure(&format!("payload = {expression}"), "");
+    shop.folder.ok(&["events", "replay", "4", "--yes"]);
+    assert_eq!(shop.relay_once(1)[0]["payload"], 7);
+}
+
+#[test]
 fn a_due_time_without_a_zone_is_not_guessed() {
     let shop = Shop::postgres();
     shop.sql(&format!(

@@ -25,6 +25,7 @@ mod mapping;
 mod operations;
 mod presets;
 mod recognition;
+pub(crate) mod restores;
 mod values;
 
 use crate::harness::{Folder, Running, until};

@@ -24,6 +24,8 @@ macro_rules! on_both_servers {
 mod consumers;
 mod delivery;
 #[cfg(feature = "server-tests")]
+mod event_stores;
+#[cfg(feature = "server-tests")]
 mod idle;
 #[cfg(feature = "server-tests")]
 mod listings;

@@ -2,6 +2,7 @@
 
 use super::{OUTBOX, Shop, insert};
 use crate::monitoring::not_ready;
+use crate::tables::restores::{Consumer, shell};
 use crate::tables::{messages, names};
 
 const TABLES: &str = "other_tables = ['billing']";
@@ -70,6 +71,43 @@ fn the_keys_of_a_second_table_cannot_start_over_unnoticed() {
     shop.folder.ok(&["rebase", "--yes"]);
     let line = shop.folder.leading_relay().stdout.wait_for("\"b\"");
     assert_ne!(line.parse::<serde_json::Value>().unwrap()["id"], old_id);
+}
+
+#[test]
+fn a_restored_database_keeps_the_ids_of_its_rows_and_reuses_none() {
+    let shop = with_two_tables();
+    let mut consumer = Consumer::default();
+    shop.sql(&insert_billing("a1"));
+    consumer.receive(&shop.folder, 1);
+    shop.sql(&insert_billing("a2"));
+
+    let copy = Shop::new();
+    copy.sql("CREATE TABLE shifts_the_object_ids ()");
+    copy.configure(TABLES, "");
+    let restore = format!("pg_dump '{}' | psql -qXv ON_ERROR_STOP=1 \"$DATABASE_URL\"", shop.server.admin_url());
+    shell(&copy.folder, &restore);
+    shop.sql(&insert_billing("b1"));
+    consumer.receive(&shop.folder, 2);
+
+    copy.sql(&insert_billing("c1"));
+    copy.check(3, &["postbox recover"]);
+    copy.folder.ok(&["recover", "main", "--yes"]);
+    consumer.receive(&copy.folder, 3);
+    consumer.replay(&copy.folder, 3);
+}
+
+#[test]
+fn a_rebase_leaves_the_ids_of_the_other_table() {
+    let shop = with_two_tables();
+    let mut consumer = Consumer::default();
+    shop.sql("ALTER TABLE outbox DROP id, ADD id serial PRIMARY KEY");
+    shop.sql(&format!("{}; {}", insert("a1"), insert_billing("b1")));
+    consumer.receive(&shop.folder, 2);
+
+    shop.sql(&format!("TRUNCATE billing RESTART IDENTITY; {}", insert_billing("c1")));
+    shop.folder.ok(&["rebase", "--yes"]);
+    consumer.receive(&shop.folder, 2); // from the WAL, and again from the table
+    consumer.replay(&shop.folder, 2);
 }
 
 #[test]

@@ -2,6 +2,7 @@
 
 use super::lexer::SCHEMA;
 use super::object::{Kind, Object};
+use super::side_tables::ID_HISTORY;
 use crate::admin::Finding;
 use crate::db::ledger;
 
@@ -52,7 +53,9 @@ impl Damage {
         if self.lacks_table("table_lease") || self.lacks_table("table_held") {
             let others = ["table_lease", "table_held", "table_operation"].into_iter();
             let others = others.filter(|table| !self.lacks_table(table));
-            repair.extend(others.map(|table| format!("DELETE FROM {}.{table}", self.schema)));
+            repair.extend(
+                others.map(|table| format!("DELETE FROM {}.{table} WHERE stream <> '{ID_HISTORY}'", self.schema)),
+            );
         }
 
         let mut statements = Vec::from_iter(self.missing.iter().flat_map(|object| &object.statements));
@@ -95,6 +98,7 @@ fn consequence(object: &Object) -> Option<&'static str> {
             "run `postbox migrate` for the configured consumers, and one `postbox run` with --consumer for each subscriber"
         }
         (Kind::Table, "table_lease" | "table_held") => "its streams start over, as their `begin` says",
+        (Kind::Table, "table_operation") => "derived event ids change, if there has been a restore or a rebase",
         (Kind::Rows, _) if object.table == "table_identity" => "derived event ids differ from the earlier ones",
         _ => return None,
     })

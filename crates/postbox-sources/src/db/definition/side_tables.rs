@@ -9,6 +9,9 @@ macro_rules! sql {
     };
 }
 
+/// The `stream` of the rows in `table_operation` that have the history of derived event ids. They must never be deleted.
+pub(crate) const ID_HISTORY: &str = "(ids)";
+
 pub(crate) const POSTGRES: Part = Part {
     name: "table_source",
     steps: &[

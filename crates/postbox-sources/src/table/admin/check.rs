@@ -8,7 +8,7 @@ use crate::admin::Finding;
 use crate::db::sql::{ColumnKind, Connection, Dialect, Purpose, join};
 use crate::table::definition::Table;
 use crate::table::mapping::time_zone::{self, Ambiguity};
-use crate::table::mapping::{Known, Mapping};
+use crate::table::mapping::{Known, Mapping, large_objects};
 use crate::table::rows::DEFAULT_ID_HEADER;
 use crate::table::state::schema;
 use postbox_engine::SourceError;
@@ -105,6 +105,11 @@ pub(crate) async fn check_time_zone(
 ) -> Result<Option<Finding>, SourceError> {
     let ambiguity = time_zone::ambiguity(connection, mapping).await?;
     Ok(ambiguity.map(|Ambiguity { problem, hint, .. }| warning(&problem, hint)))
+}
+
+/// Warns if the payloads are only the ids of large objects.
+pub(crate) async fn check_payloads(connection: &Connection, mapping: &Mapping) -> Result<Option<Finding>, SourceError> {
+    Ok(large_objects::check(connection, mapping).await?.map(|(problem, hint)| warning(&problem, hint)))
 }
 
 /// One line for each event field, and one for the columns that are not used.

@@ -236,7 +236,7 @@ fn spellings(uuid: &Uuid) -> [String; 4] {
 
 /// SQL for the hash from which a row's UUID is derived, in hexadecimal digits.
 fn id_hash_sql(mapping: &Mapping) -> String {
-    let prefix = mapping.dialect.literal(&mapping.ids.prefix);
+    let prefix = mapping.dialect.literal(mapping.ids.prefix());
     let id = id_text(mapping);
     let hashed = format!("concat({prefix}, {id})");
 

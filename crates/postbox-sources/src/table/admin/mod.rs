@@ -26,7 +26,7 @@ pub(super) mod streams;
 use super::definition::Table;
 use super::mapping::Mapping;
 use super::state::lease::{self, Stored};
-use super::state::{grants, schema};
+use super::state::{grants, restore, schema};
 use crate::admin::acts::{Act, Counts, Done, Listed, Record, Selection, Shown};
 use crate::admin::destinations::StoredDestinations;
 use crate::admin::erasure::{Erased, Erasure};
@@ -309,6 +309,11 @@ impl Admin for TableAdmin {
         let migrated = Box::pin(schema::migrate(&self.table, part)).await?;
         // For an existing table, the part `outbox` means the side tables.
         if part == "outbox" {
+            if !self.table.is_own {
+                let connection = self.connect().await?;
+                Box::pin(restore::record_origin(&connection, &self.table)).await?;
+                self.keep(connection);
+            }
             self.backend.finish_migration(self).await?;
         }
         Ok(migrated)

@@ -7,6 +7,7 @@
 
 use crate::table::catalog::Description;
 use crate::table::definition::{Table, TableKind};
+use crate::table::ids::IdHistory;
 use std::sync::Arc;
 
 /// The word of a stream that follows the current rules. Any other follows those of postbox 0.2.
@@ -15,8 +16,8 @@ pub(crate) const RULES: &str = "rules=2";
 /// What the side tables have stored before the table is mapped.
 #[derive(Clone, Default)]
 pub(crate) struct Known {
-    /// The random value from `table_identity` that is part of each derived event id; see `table::ids`.
-    pub(crate) namespace: String,
+    /// The namespaces of derived event ids.
+    pub(crate) ids: Arc<IdHistory>,
     /// `source_table` and `mapped_fields` of each stream. A WAL source has only its own streams here.
     pub(crate) streams: Arc<[(String, String)]>,
 }

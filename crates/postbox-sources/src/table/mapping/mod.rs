@@ -10,6 +10,7 @@ mod fields;
 mod guard;
 mod key;
 mod known;
+pub(super) mod large_objects;
 pub(super) mod library;
 mod marker;
 mod order;
@@ -38,7 +39,7 @@ use columns::Columns;
 use known::History;
 use postbox_engine::SourceError;
 use std::collections::BTreeSet;
-use std::sync::Arc;
+use std::sync::{Arc, Once};
 
 /// How one table's rows become events. All SQL on that table is built from it.
 pub(super) struct Mapping {
@@ -69,6 +70,8 @@ pub(super) struct Mapping {
     /// Whether the side tables can store a stream's baseline: what it relies on in the table, to notice later changes.
     /// This and `has_history_and_pauses` are false until the caller, usually `state::schema::open`, sets them.
     pub(super) has_baseline: bool,
+    /// Limits the warning of `large_objects` to one per lease term.
+    large_object_warning: Once,
 }
 
 /// How the published rows are known.
@@ -175,7 +178,7 @@ impl Mapping {
         Mapping {
             table: table.clone(),
             name: description.sql_name(dialect),
-            ids: Ids::new(&known.namespace, &description.label()),
+            ids: known.ids.of(&description.label()),
             known: known.clone(),
             history,
             description,
@@ -189,6 +192,7 @@ impl Mapping {
             stores_unicode: true,
             has_history_and_pauses: false,
             has_baseline: false,
+            large_object_warning: Once::new(),
         }
     }
 

@@ -67,6 +67,14 @@ impl Checkpoint {
         }
     }
 
+    /// Makes all positions above `last` unread.
+    pub(crate) fn rewind(&mut self, last: i64) {
+        self.highest = self.highest.min(last);
+        for (first, end) in std::mem::take(&mut self.gaps) {
+            self.add_gap(first, end.min(last));
+        }
+    }
+
     /// Gives up all positions through `through`, which can no longer commit. Returns those ranges.
     pub(super) fn close_gaps(&mut self, through: i64) -> Vec<(i64, i64)> {
         let mut closed = Vec::new();

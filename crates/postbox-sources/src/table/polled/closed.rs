@@ -36,6 +36,12 @@ impl ClosedGaps {
         format!("{position}::bigint <@ '{{{gaps}}}'::int8multirange")
     }
 
+    /// The SQL condition that one of the gaps has a row. `None` if there is no gap.
+    pub(super) fn has_late_row_sql(&self, mapping: &Mapping) -> Option<String> {
+        let gaps = self.0.iter().map(|(first, last, _)| (*first, *last));
+        (!self.0.is_empty()).then(|| format!("EXISTS ({})", positions::rows_in(mapping, gaps, 1)))
+    }
+
     /// Removes and returns the positions that now have a row. A gap expires only after a last check, however late that is.
     pub(super) async fn take_late_rows(
         &mut self,

@@ -12,7 +12,7 @@ use super::select::{
 use crate::db::sql::{ColumnKind, Dialect, Row};
 use crate::shared::id_header::with_id;
 use crate::shared::size_limit;
-use crate::table::mapping::{Field, Mapping};
+use crate::table::mapping::{Field, Mapping, large_objects};
 use bytes::Bytes;
 use postbox_engine::{EventParts, HeldId, PageBuilder};
 use std::borrow::Cow;
@@ -224,6 +224,7 @@ impl<'a> Cells<'a> {
 
         let fields = &self.mapping.fields;
         if let Some(payload) = self.content(PAYLOAD, fields.payload.as_ref(), "payload") {
+            large_objects::watch(self.mapping, &payload);
             let is_binary = fields.payload.as_ref().is_some_and(|field| field.kind == ColumnKind::Binary);
             return (Some(payload), if is_binary { BINARY } else { JSON });
         }

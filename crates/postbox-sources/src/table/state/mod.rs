@@ -8,10 +8,12 @@
 
 pub(super) mod grants;
 pub(super) mod held;
+pub(super) mod id_history;
 pub(super) mod lease;
 pub(super) mod operation;
 pub(super) mod record;
 pub(super) mod rehearsal;
+pub(super) mod restore;
 pub(super) mod retention;
 pub(super) mod schema;
 pub(super) mod start;

@@ -9,7 +9,7 @@ use crate::db::sql::{Connection, Dialect, Server};
 use crate::error::refused;
 use crate::table::definition::Table;
 use crate::table::mapping::{Known, Mapping};
-use crate::table::state::lease;
+use crate::table::state::{id_history, lease};
 use postbox::schema::{self, Part};
 use postbox_engine::SourceError;
 use std::sync::Arc;
@@ -146,7 +146,8 @@ pub(crate) async fn require(connection: &Connection, table: &Table) -> Result<In
             "table_identity must have exactly one row; hint: restore it, or leave it empty and run `postbox repair`",
         ));
     };
-    let known = Known { namespace: identity.text(0), streams: lease::mappings(connection, table).await?.into() };
+    let ids = id_history::read(connection, table, identity.text(0)).await?;
+    let known = Known { ids: Arc::new(ids), streams: lease::mappings(connection, table).await?.into() };
 
     // The version of the `table_baseline` migration in the lists above.
     let baseline_version = if dialect == Dialect::Postgres { 4 } else { 3 };

@@ -10,6 +10,8 @@ use crate::db::sql::{ColumnKind, Connection};
 use crate::error::refused;
 use crate::table::ids::Ids;
 use crate::table::mapping::Mapping;
+use crate::table::state::id_history::side_tables_id_sql;
+use crate::table::state::lease::Stored;
 use postbox_engine::SourceError;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
@@ -33,6 +35,9 @@ pub(super) struct Keys {
     highest: Option<i64>,
     /// Whether `highest` comes from the sequence.
     is_drawn: bool,
+    /// The id of the side tables, which a restore of the whole database changes along with that of the sequence.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    side_tables: Option<i64>,
 }
 
 impl Keys {
@@ -48,7 +53,8 @@ impl Keys {
         // The column's default may have changed since the table was mapped.
         let read_sequence = format!(
             "SELECT seqrelid, pg_relation_filenode(seqrelid), md5(s::text), seqstart, readable::int,
-               CASE WHEN readable THEN pg_sequence_last_value(seqrelid) ELSE (SELECT max({key}) FROM {table}) END
+               CASE WHEN readable THEN pg_sequence_last_value(seqrelid) ELSE (SELECT max({key}) FROM {table}) END,
+               {side_tables}
              FROM pg_sequence s, has_sequence_privilege(seqrelid, 'SELECT') readable
              WHERE seqincrement > 0
                AND seqrelid = coalesce(
@@ -61,6 +67,7 @@ impl Keys {
                     AND refclassid = 'pg_class'::regclass),
                  pg_get_serial_sequence({table_name}, {column_name})::regclass)",
             key = key.sql,
+            side_tables = side_tables_id_sql(&outbox.table),
             table = outbox.name,
             table_name = outbox.dialect.literal(&outbox.name),
             column_name = outbox.dialect.literal(&column.name),
@@ -74,6 +81,7 @@ impl Keys {
             start: row.int(3),
             is_drawn: row.flag(4),
             highest: row.optional_int(5),
+            side_tables: row.optional_int(6),
         }))
     }
 
@@ -155,6 +163,12 @@ impl EarlierIds {
     }
 }
 
+/// The highest key that a stream has seen the table's sequence at.
+pub(in crate::table) fn highest_key(stored: &Stored, table: &Mapping) -> Option<i64> {
+    let baseline: Baseline = stored.baseline(table).ok()??;
+    baseline.key_state(table)?.keys.as_ref()?.highest
+}
+
 /// Keys that were given out for the second time.
 pub(crate) struct Reuse {
     /// The SQL condition for the rows that have them.
@@ -180,7 +194,9 @@ pub(crate) async fn reuse(
     let has_moved_back = now.is_drawn && now.highest.zip(earlier.highest).is_some_and(|(now, before)| now < before);
     if !has_moved_back {
         let is_restarted = earlier.sequence != now.sequence || earlier.file != now.file;
-        if !is_restarted {
+        // `state::restore` gives the new rows of a restored database their namespace.
+        let is_restored = earlier.side_tables.is_some() && earlier.side_tables != now.side_tables;
+        if !is_restarted || is_restored {
             return Ok(None);
         }
 
@@ -212,13 +228,12 @@ pub(crate) async fn reuse(
     });
 
     let before = connection.now().await?;
-    let earlier_ids = EarlierIds { namespace: outbox.known.namespace.clone(), above, before, first_row };
+    let earlier_ids = EarlierIds { namespace: outbox.ids.newest_namespace().into(), above, before, first_row };
     Ok(Some(Reuse { rows, earlier_ids, error: started_over(outbox), now }))
 }
 
 /// Selects 1 if a restart is harmless: the table has rows with keys up to `passed`, and none of them is new. New
 /// settings explain the sequence's new file, so the restart is then also harmless if the table has no such row.
-/// new file, so they need no such row.
 fn harmless_restart_sql(outbox: &Mapping, is_new: &str, passed: i64, has_new_settings: bool) -> String {
     let test = if has_new_settings { "IS NOT FALSE" } else { "IS TRUE" };
     format!(

@@ -10,7 +10,7 @@ use crate::admin::Finding;
 use crate::db::sql::{ColumnKind, Connection, Dialect, join};
 use crate::table::admin::backlog;
 use crate::table::admin::check::{
-    check_privileges, check_time_zone, connect, examine, failed, passed, warning, without_baseline,
+    check_payloads, check_privileges, check_time_zone, connect, examine, failed, passed, warning, without_baseline,
 };
 use crate::table::catalog;
 use crate::table::definition::Table;
@@ -53,6 +53,7 @@ pub(super) async fn run(table: &Arc<Table>, findings: &mut Vec<Finding>) -> Resu
 
     // This selects every mapped column from no rows, so the size limit of 0 does not matter.
     Fetcher::new(mapping.clone(), Detail::Full, 0).check(&connection).await?;
+    findings.extend(check_payloads(&connection, &mapping).await?);
     match &mapping.progress {
         Progress::Marker(marker) => {
             findings.push(describe::pending_index(&mapping, marker));

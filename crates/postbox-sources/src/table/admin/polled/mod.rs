@@ -145,7 +145,7 @@ impl Backend for PolledBackend {
     }
 
     async fn rebase(&self, session: &Session) -> Result<Option<u64>, SourceError> {
-        rebase::run(session).await
+        Box::pin(rebase::run(session)).await
     }
 
     async fn plan_recovery(&self, _: &Session, _: &str, _: Resend) -> Result<Option<String>, SourceError> {

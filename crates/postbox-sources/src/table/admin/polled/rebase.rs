@@ -4,56 +4,99 @@
 //! it has stored about the table; see `table::polled::baseline`.
 
 use crate::table::admin::Session;
+use crate::table::mapping::Mapping;
 use crate::table::polled::baseline::{self, Verdict};
 use crate::table::polled::checkpoint::Checkpoint;
+use crate::table::state::id_history;
+use crate::table::state::lease::Stored;
+use crate::table::state::restore::{self, Adopter};
+use crate::table::state::start::START;
 use postbox_engine::SourceError;
-use uuid::Uuid;
+
+const ACTION: &str = "rebase the streams";
 
 /// Restarts all streams if the table reuses keys. Returns the number of pending rows, or `None` if no rebase was
 /// needed.
 ///
-/// The keys now belong to other events, so the held rows, which refer to events by key, are deleted. The namespace, a
-/// random value that is part of each derived event id, is replaced. Otherwise consumers would drop new events as
-/// duplicates.
+/// The keys now belong to other events, so the held rows, which refer to events by key, are deleted. The table gets a
+/// new namespace for its derived event ids. Otherwise consumers would drop new events as duplicates. Neither applies to
+/// the earlier rows that a restored table still has.
 pub(super) async fn run(session: &Session) -> Result<Option<u64>, SourceError> {
-    if !is_needed(session).await? {
-        return Ok(None);
+    let Session { connection, mapping, streams, .. } = session;
+    let Some(stopped) = stopped_stream(session).await? else { return adopt(session).await };
+    let kept = baseline::last_restored_key(connection, mapping, stopped).await?;
+
+    let mut statements = Vec::new();
+    for stored in streams {
+        statements.extend(restart_sql(mapping, stored, kept));
     }
+    statements.extend(id_history::rebase_sql(connection, mapping, [(mapping.description.label(), kept)].into()).await?);
+    statements.push(count_pending_sql(mapping, kept));
 
-    let mapping = &*session.mapping;
-    let lease = mapping.table.side_table("lease");
-    let held = mapping.table.side_table("held");
-    let identity = mapping.table.side_table("identity");
-    let streams = mapping.dialect.literals(session.stream_names(None)?);
-
-    let clear_baseline = if mapping.has_baseline { ", baseline = NULL" } else { "" };
-    // The new epoch rejects all further writes of a relay that still has the old position.
-    let restart_streams = format!(
-        "UPDATE {lease}
-         SET checkpoint = NULL, start_position = NULL, epoch = epoch + 1{clear_baseline}
-         WHERE stream IN {streams}"
-    );
-    let delete_held = format!("DELETE FROM {held} WHERE stream IN {streams}");
-    let renew_namespace = format!("UPDATE {identity} SET namespace = '{namespace}'", namespace = Uuid::now_v7());
-    // An event store has no marker for published rows, and is read again from its first row.
-    let is_pending = mapping.marker().map_or("true", |marker| &marker.pending);
-    let count_pending = format!("SELECT count(*) FROM {table} WHERE {is_pending}", table = mapping.name);
-
-    let statements = vec![restart_streams, delete_held, renew_namespace, count_pending];
-    let rows = session.connection.transaction("rebase the streams", statements).await?;
+    let rows = connection.transaction(ACTION, statements).await?;
     Ok(rows.first().map(|row| row.int(0).unsigned_abs()))
 }
 
-/// Whether any stream has an unreadable checkpoint, or finds keys that it has seen before.
-async fn is_needed(session: &Session) -> Result<bool, SourceError> {
-    let mut is_needed = false;
+/// The streams of a restored database need no restart, because their state was restored too.
+async fn adopt(session: &Session) -> Result<Option<u64>, SourceError> {
+    let Session { connection, mapping, streams, .. } = session;
+    if !Box::pin(restore::adopt(connection, mapping, baseline::highest_key, Adopter::Operator)).await? {
+        return Ok(None);
+    }
+
+    let passed = streams.iter().map(|stored| baseline::highest_key(stored, mapping)).min().flatten();
+    Ok(Some(connection.query_one(ACTION, count_pending_sql(mapping, passed)).await?.int(0).unsigned_abs()))
+}
+
+/// A stream that has an unreadable checkpoint, or finds keys that it has seen before.
+async fn stopped_stream(session: &Session) -> Result<Option<&Stored>, SourceError> {
+    let mut stopped = None;
     for stored in &session.streams {
         if Checkpoint::parse(stored.checkpoint.as_deref()).is_err() {
-            is_needed = true;
+            stopped = Some(stored);
             continue;
         }
-        let verdict = baseline::verify(&session.connection, &session.mapping, stored).await?;
-        is_needed |= matches!(verdict, Verdict::KeysReused(_));
+        if let Verdict::KeysReused(_) = baseline::verify(&session.connection, &session.mapping, stored).await? {
+            stopped = Some(stored);
+        }
     }
-    Ok(is_needed)
+    Ok(stopped)
+}
+
+/// Makes a stream forget the keys above `kept`, or else all keys.
+fn restart_sql(mapping: &Mapping, stored: &Stored, kept: Option<i64>) -> [String; 2] {
+    let of_stream = format!("stream = {}", mapping.dialect.literal(&stored.stream));
+
+    let checkpoint = stored.checkpoint.as_deref().and_then(|text| Checkpoint::parse(Some(text)).ok());
+    let checkpoint = checkpoint.zip(kept).map(|(mut checkpoint, kept)| {
+        checkpoint.rewind(kept);
+        checkpoint.to_string()
+    });
+
+    // The new epoch rejects all further writes of a relay that still has the old position.
+    let restart = format!(
+        "UPDATE {lease}
+         SET checkpoint = {checkpoint}, start_position = {start}, epoch = epoch + 1{clear_baseline}
+         WHERE {of_stream}",
+        lease = mapping.table.side_table("lease"),
+        checkpoint = mapping.dialect.optional(checkpoint.as_deref()),
+        start = stored.start_position.min(kept).map_or("NULL".into(), |start| start.to_string()),
+        clear_baseline = if mapping.has_baseline { ", baseline = NULL" } else { "" },
+    );
+
+    // Another stream's keys may be text, which `CASE` keeps from the cast.
+    let is_reused = match kept {
+        Some(kept) => format!("CASE WHEN {of_stream} THEN CAST(row_key AS DECIMAL(65)) > {kept} END"),
+        None => of_stream,
+    };
+    [restart, format!("DELETE FROM {held} WHERE {is_reused}", held = mapping.table.side_table("held"))]
+}
+
+/// An event store has no marker for published rows, so its rows above `passed` count.
+fn count_pending_sql(mapping: &Mapping, passed: Option<i64>) -> String {
+    let is_pending = match mapping.marker() {
+        Some(marker) => marker.pending.clone(),
+        None => format!("{} > {}", mapping.key.sql, passed.unwrap_or(START)),
+    };
+    format!("SELECT count(*) FROM {table} WHERE {is_pending}", table = mapping.name)
 }

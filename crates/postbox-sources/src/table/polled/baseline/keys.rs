@@ -8,7 +8,7 @@
 //! columns. `mapping.marker()` is the SQL for an outbox's pending rows, and `None` for an event store.
 
 use super::{ACTION, accept_sql};
-use crate::db::sql::Connection;
+use crate::db::sql::{Connection, join};
 use crate::table::mapping::Mapping;
 use crate::table::state::FINISHED;
 use postbox_engine::SourceError;
@@ -138,6 +138,34 @@ impl Keys {
             key = mapping.key.sql,
         );
         Ok(!connection.query(ACTION, find_passed_key).await?.is_empty())
+    }
+
+    /// Whether the table has a witness up to the key `last`, and all of those are unchanged.
+    pub(super) async fn are_intact_through(
+        &self,
+        connection: &Connection,
+        mapping: &Mapping,
+        last: i64,
+    ) -> Result<bool, SourceError> {
+        let found = self.read_witness_rows(connection, mapping, &format!("{} <= {last}", mapping.key.sql)).await?;
+        Ok(!found.is_empty() && found.iter().all(|row| self.witnesses.contains(row)))
+    }
+
+    /// The condition that another row has taken the position of an event store's witness.
+    pub(super) fn has_replaced_witness_sql(&self, mapping: &Mapping) -> Option<String> {
+        if self.witnesses.is_empty() || self.basis != mapping.digest_basis() {
+            return None;
+        }
+
+        let keys = Vec::from_iter(self.witnesses.iter().map(|(key, _)| key.to_string()));
+        let known = self.witnesses.iter().map(|(key, digest)| format!("({key}, {})", mapping.dialect.literal(digest)));
+        Some(format!(
+            "EXISTS (SELECT 1 FROM {rows} AND ({key}, {digest}) NOT IN ({known}))",
+            rows = mapping.rows_with(&keys),
+            key = mapping.key.sql,
+            digest = mapping.digest_sql(),
+            known = join(known, ", "),
+        ))
     }
 
     /// The rows that have the witnesses' keys now and meet `pending`. Empty if the digests of an event store cannot be

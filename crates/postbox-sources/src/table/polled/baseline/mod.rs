@@ -10,9 +10,11 @@
 
 mod keys;
 mod left_behind;
+mod review;
 mod swapped;
 
 pub(in crate::table) use keys::Witness;
+pub(in crate::table) use review::needs_review_sql;
 
 use super::checkpoint::Checkpoint;
 use super::closed::ClosedGaps;
@@ -21,7 +23,9 @@ use crate::db::sql::{Connection, Dialect, table_changed};
 use crate::error::refused;
 use crate::table::catalog;
 use crate::table::mapping::{Mapping, Progress};
+use crate::table::state::id_history::side_tables_id_sql;
 use crate::table::state::lease::Stored;
+use crate::table::state::restore;
 use keys::{Evidence, Keys};
 use postbox_engine::SourceError;
 use serde::{Deserialize, Serialize};
@@ -59,6 +63,9 @@ struct Structure {
     /// `ALTER TABLE`.
     #[serde(skip_serializing_if = "Option::is_none")]
     created: Option<i64>,
+    /// The id of the side tables on PostgreSQL, which a restore changes along with all other ids.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    side_tables: Option<i64>,
 }
 
 /// The result of [`verify`].
@@ -144,6 +151,34 @@ pub(crate) async fn verify(
     Ok(Verdict::Safe(baseline))
 }
 
+/// The highest key that a stream has recorded. [`verify`] reports a damaged state.
+pub(in crate::table) fn highest_key(stored: &Stored, mapping: &Mapping) -> Option<i64> {
+    // A new stream may have skipped rows of the copy itself.
+    stored.settled_at?;
+
+    let baseline: Option<Baseline> = stored.baseline(mapping).ok().flatten();
+    let checkpoint = stored.checkpoint.as_deref().and_then(|text| Checkpoint::parse(Some(text)).ok());
+    baseline.and_then(|baseline| baseline.keys.highest).max(checkpoint.map(|checkpoint| checkpoint.highest))
+}
+
+/// If the table has returned to a dump without its side tables, the highest key in that dump. The witnesses must
+/// confirm that the rows up to it are the stream's earlier ones.
+pub(crate) async fn last_restored_key(
+    connection: &Connection,
+    mapping: &Mapping,
+    stored: &Stored,
+) -> Result<Option<i64>, SourceError> {
+    if !mapping.has_numbered_keys() || mapping.fields.event_id.is_some() {
+        return Ok(None);
+    }
+    let Some(baseline) = stored.baseline::<Baseline>(mapping)? else { return Ok(None) };
+    let Some(last) = restore::last_loaded_id(connection, mapping).await? else { return Ok(None) };
+
+    let (_, counter) = Structure::read(connection, mapping).await?;
+    let is_confirmed = counter >= Some(last) && baseline.keys.are_intact_through(connection, mapping, last).await?;
+    Ok(is_confirmed.then_some(last))
+}
+
 /// The statement with which an operator accepts the table as it is.
 fn accept_sql(mapping: &Mapping, stream: &str) -> String {
     let leases = mapping.table.side_table("lease");
@@ -161,13 +196,14 @@ impl Structure {
         let sequence_id = row.int(3) as u32;
         let sequence_file = row.int(4) as u32;
         let created = row.optional_int(5);
+        let side_tables = row.optional_int(6);
 
         if !is_unchanged {
             return Err(table_changed());
         }
 
         let members = members.split(' ').filter_map(|id| id.parse().ok()).collect();
-        let structure = Structure { members, sequence: (sequence_id, sequence_file), created };
+        let structure = Structure { members, sequence: (sequence_id, sequence_file), created, side_tables };
         let counter = if mapping.key_sequence().is_some() { last_drawn } else { None };
         Ok((structure, counter))
     }
@@ -178,6 +214,10 @@ impl Structure {
 
     /// The members that `now` no longer has.
     fn without(&self, now: &Structure) -> Vec<u32> {
+        // After a restore, the ids may belong to any relation.
+        if self.side_tables.is_some() && self.side_tables != now.side_tables {
+            return Vec::new();
+        }
         self.members.iter().copied().filter(|id| !now.members.contains(id)).collect()
     }
 
@@ -208,13 +248,15 @@ fn structure_sql(mapping: &Mapping) -> String {
                (SELECT string_agg(id::text, ' ' ORDER BY depth, id) FROM members),
                s,
                pg_relation_filenode(s),
-               NULL
+               NULL,
+               {side_tables}
              FROM (SELECT {sequence}::oid) sequence (s)",
+            side_tables = side_tables_id_sql(&mapping.table),
             with_members = catalog::members_sql(&dialect.literal(&mapping.name)),
             sequence = mapping.key_sequence().map_or("NULL".into(), |sequence| sequence.id.to_string()),
         ),
         Dialect::MySql => format!(
-            "SELECT {is_unchanged}, auto_increment - 1, '', 0, 0, unix_timestamp(create_time)
+            "SELECT {is_unchanged}, auto_increment - 1, '', 0, 0, unix_timestamp(create_time), NULL
              FROM information_schema.tables
              WHERE table_schema = {schema} AND table_name = {table}",
             schema = dialect.literal(&mapping.description.schema),

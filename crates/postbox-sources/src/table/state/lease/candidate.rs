@@ -129,8 +129,11 @@ impl Candidate<'_> {
             epoch = stored.epoch + 1,
             holder = dialect.literal(self.holder),
         );
-        let remembered =
-            if mapping.has_baseline { None } else { Some((self.remembered.clone(), mapping.known.namespace.clone())) };
+        let remembered = if mapping.has_baseline {
+            None
+        } else {
+            Some((self.remembered.clone(), mapping.known.ids.identity.clone()))
+        };
 
         Lease {
             table: mapping.table.side_table("lease"),
@@ -151,7 +154,7 @@ impl Candidate<'_> {
         let kept = if self.mapping.has_baseline { remembered.take()? } else { remembered.clone()? };
 
         // `postbox rebase` changes the namespace of derived event ids. A baseline from before the rebase is void.
-        (kept.namespace == self.mapping.known.namespace).then_some(kept.json)
+        (kept.namespace == self.mapping.known.ids.identity).then_some(kept.json)
     }
 
     /// The update that begins the next term. It applies only if no other term has begun since `stored` was read, and the

@@ -4,7 +4,8 @@ use crate::admin::Finding;
 use crate::db::sql::Connection;
 use crate::shared::size_limit::UNLIMITED;
 use crate::table::admin::check::{
-    check_privileges, check_time_zone, connect, describe_columns, examine, failed, passed, warning, without_baseline,
+    check_payloads, check_privileges, check_time_zone, connect, describe_columns, examine, failed, passed, warning,
+    without_baseline,
 };
 use crate::table::admin::{Session, backlog};
 use crate::table::definition::{Table, Wal};
@@ -40,6 +41,7 @@ pub(super) async fn source(table: &Arc<Table>, wal: &Wal, findings: &mut Vec<Fin
         // Fails if the role may not read the table.
         let read_nothing = format!("SELECT FROM {table} LIMIT 0", table = mapping.name);
         connection.query("read the table", read_nothing).await?;
+        findings.extend(check_payloads(&connection, &mapping).await?);
     }
 
     if let Some(prefix) = &wal.options.message_prefix {

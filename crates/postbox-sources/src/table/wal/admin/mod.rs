@@ -139,7 +139,7 @@ impl Backend for WalBackend {
     }
 
     async fn rebase(&self, session: &Session) -> Result<Option<u64>, SourceError> {
-        rebase::run(session).await
+        Box::pin(rebase::run(session)).await
     }
 
     async fn plan_recovery(

@@ -6,42 +6,54 @@
 use super::open_decoder;
 use crate::db::sql::{Dialect, join};
 use crate::table::admin::Session;
+use crate::table::state::id_history;
+use crate::table::state::restore::{self, Adopter};
 use crate::table::wal::baseline::Baseline;
 use crate::table::wal::keys;
 use postbox_engine::SourceError;
 use std::collections::BTreeMap;
-use uuid::Uuid;
 
 /// For each table, the SQL conditions for its rows with reused keys. Each stream contributes at most one.
 type ReusedRows<'a> = BTreeMap<&'a str, Vec<String>>;
 
-/// Gives derived ids a new namespace. The rows with reused keys are sent again, because a running relay may have sent
-/// some before it noticed. Returns their number.
-/// Returns `None`, and changes nothing, if no key was reused.
+/// Gives each table with reused keys a new namespace for its derived ids. The rows with those keys are sent again, because
+/// a running relay may have sent some before it noticed. Returns their number, or `None` if no rebase was needed.
 pub(super) async fn run(session: &Session) -> Result<Option<u64>, SourceError> {
+    let Session { connection, mapping, .. } = session;
     let tables = open_decoder(session).await?.tables();
 
-    let mut statements = Vec::new();
-    let mut reused_rows = ReusedRows::new();
+    let mut baselines = Vec::new();
     for stored in &session.streams {
-        let Some(mut baseline) = stored.baseline::<Baseline>(&session.mapping)? else { continue };
-        for table in &tables {
-            let reuse = keys::reuse(&session.connection, table, &baseline).await?;
-            baseline.rebase(table, reuse.as_ref());
-            if let Some(reuse) = reuse {
-                reused_rows.entry(&table.name).or_default().push(reuse.rows);
-            }
-        }
-        statements.push(store_baseline_sql(session, &stored.stream, &baseline));
-    }
-    if reused_rows.is_empty() {
-        return Ok(None);
+        baselines.extend(stored.baseline::<Baseline>(mapping)?.map(|baseline| (&stored.stream, baseline)));
     }
 
-    let identity = session.mapping.table.side_table("identity");
-    statements.push(format!("UPDATE {identity} SET namespace = '{namespace}'", namespace = Uuid::now_v7()));
+    let mut reused_rows = ReusedRows::new();
+    let mut rebased = BTreeMap::new();
+    for table in &tables {
+        let mut reuses = Vec::new();
+        for (_, baseline) in &baselines {
+            reuses.push(keys::reuse(connection, table, baseline).await?);
+        }
+        if reuses.iter().all(Option::is_none) {
+            continue;
+        }
+
+        for ((_, baseline), reuse) in baselines.iter_mut().zip(&reuses) {
+            baseline.rebase(table, reuse.as_ref());
+        }
+        reused_rows.insert(&table.name, reuses.into_iter().flatten().map(|reuse| reuse.rows).collect());
+        rebased.insert(table.description.label(), None);
+    }
+    if rebased.is_empty() {
+        let is_adopted = Box::pin(restore::adopt(connection, mapping, keys::highest_key, Adopter::Operator)).await?;
+        return Ok(is_adopted.then_some(0));
+    }
+
+    let mut statements =
+        Vec::from_iter(baselines.iter().map(|(stream, baseline)| store_baseline_sql(session, stream, baseline)));
+    statements.extend(id_history::rebase_sql(connection, mapping, rebased).await?);
     statements.push(count_sql(reused_rows));
-    let rows = session.connection.transaction("rebase the streams", statements).await?;
+    let rows = connection.transaction("rebase the streams", statements).await?;
     Ok(rows.first().map(|row| row.int(0).unsigned_abs()))
 }
 

@@ -147,7 +147,7 @@ impl Decoder {
             return outbox.mapping.ids.clone();
         }
         let messages = message::describe(&self.wal.subject(), &Vec::new());
-        Ids::new(&self.copies.known.namespace, &messages.label())
+        self.copies.known.ids.of(&messages.label())
     }
 
     /// Follows a change of the table's columns, or refuses it.
