@@ -108,6 +108,9 @@ fn returns_twice(shop: &Shop) {
 
     shop.restore(shop);
     shop.insert("c1 c2 c3");
+    if !shop.is_mysql {
+        shop.sql("REINDEX TABLE CONCURRENTLY outbox");
+    }
     assert!(consumer.receive(&shop.folder, 4).contains("last_inherited_id=3"));
     consumer.replay(&shop.folder, 6);
     for id in [consumer.ids["a3"].as_str(), consumer.ids["c1"].as_str(), "4"] {
@@ -280,9 +283,11 @@ fn diverge(original: &Postgres, copy: &Postgres, database: &str) -> Folder {
 fn a_clone_of_a_template_shares_only_the_inherited_ids() {
     let mut consumer = Consumer::default();
     let (server, folder) = on_its_own_server(&mut consumer);
+    server.execute("shop", "CREATE ROLE shop; ALTER TABLE outbox OWNER TO shop").unwrap();
     server.execute("postgres", "CREATE DATABASE clone TEMPLATE shop").unwrap();
 
     let clone = diverge(&server, &server, "clone");
+    server.execute("postgres", "GRANT CONNECT ON DATABASE clone TO shop").unwrap();
     consumer.receive(&folder, 2);
     consumer.receive(&clone, 2);
 }
@@ -302,6 +307,21 @@ fn a_promoted_standby_shares_only_the_inherited_ids() {
     consumer.receive(&folder, 2);
     consumer.receive(&promoted, 2);
     consumer.replay(&promoted, 4);
+}
+
+#[test]
+fn a_promoted_standby_can_restart_before_the_relay_returns() {
+    let mut consumer = Consumer::default();
+    let (primary, folder) = on_its_own_server(&mut consumer);
+    consumer.receive(&folder, 1);
+
+    let mut standby = primary.standby(None).unwrap();
+    standby.execute("postgres", "SELECT pg_promote(true, 180)").unwrap();
+    let promoted = diverge(&primary, &standby, "shop");
+    standby.restart().unwrap();
+
+    consumer.receive(&folder, 1);
+    consumer.receive(&promoted, 1);
 }
 
 #[test]

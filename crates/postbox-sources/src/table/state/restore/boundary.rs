@@ -44,7 +44,7 @@ pub(super) async fn find(
 
     let inherited = match evidence.new_since().filter(|_| table.fields.created_at.is_some()) {
         Some(time) => before_first_new_id(connection, table, floor, time).await?.or(highest),
-        None if may_have_sent_more => highest,
+        None if may_have_sent_more || evidence.may_be_original => highest,
         None => None,
     };
     Ok(read.max(inherited))

@@ -9,6 +9,12 @@ use crate::table::state::id_history::if_supported;
 use postbox_engine::SourceError;
 
 const SECOND: i64 = 1_000_000;
+/// The age of `CREATE DATABASE`. A grant or a rename rewrites the database's own row, but not those of its objects'
+/// owners.
+const DATABASE_AGE: &str = "(
+    SELECT greatest(age(d.xmin), (SELECT max(age(s.xmin)) FROM pg_shdepend s WHERE s.dbid = d.oid))
+    FROM pg_database d
+    WHERE d.datname = current_database())";
 
 #[derive(Default)]
 pub(super) struct Evidence {
@@ -20,6 +26,10 @@ pub(super) struct Evidence {
     pub(super) leased_until: Option<i64>,
     /// The last commit that a standby or a point-in-time recovery has replayed.
     replayed_at: Option<i64>,
+    /// The server was promoted. If it has restarted since, its start says nothing about the promotion.
+    is_promoted: bool,
+    /// On MariaDB, a change of the files' owner renews their creation time, as a container may do at each start.
+    pub(super) may_be_original: bool,
     server_started_at: Option<i64>,
     /// On MySQL, when the table and the side tables were created.
     tables_created_at: Vec<i64>,
@@ -52,6 +62,11 @@ impl Evidence {
             evidence.tables_created_at.extend(now.load.parse::<i64>().ok().map(|seconds| seconds * SECOND));
             evidence.tables_created_at.extend(mysql_created_at(connection, table).await?);
             evidence.rounding = SECOND;
+
+            let started_at = evidence.server_started_at.unwrap_or_default();
+            evidence.may_be_original = now.server == earlier.server
+                && now.load != earlier.load
+                && evidence.tables_created_at.iter().all(|time| *time <= started_at);
             return Ok(evidence);
         }
 
@@ -59,9 +74,10 @@ impl Evidence {
         if now.is_reload_of(earlier) {
             evidence.copied_by = Some(oldest_index_age_sql(table));
         } else if now.database != earlier.database {
-            evidence.copied_by = Some("(SELECT age(xmin) FROM pg_database WHERE datname = current_database())".into());
+            evidence.copied_by = Some(DATABASE_AGE.into());
         } else {
             evidence.replayed_at = postgres_time(connection, "pg_last_xact_replay_timestamp()").await?;
+            evidence.is_promoted = now.is_copy_of(earlier);
         }
         Ok(evidence)
     }
@@ -87,16 +103,28 @@ impl Evidence {
         // A failover must keep the ids of all rows that were in flight, and no relay sends beyond its lease.
         let estimate = if self.is_failover() { self.leased_until } else { Some(self.active_at) };
 
+        if self.is_promoted {
+            return after_replay.or(self.leased_until).or(estimate);
+        }
         after_replay.or(self.restored_at()).or(estimate)
     }
 }
 
-/// A dump creates a table's indexes after it has loaded the rows.
+/// A dump creates a table's indexes after it has loaded the rows. `REINDEX CONCURRENTLY` replaces an index, but not
+/// the dependency of its constraint.
 pub(super) fn oldest_index_age_sql(table: &Mapping) -> String {
     format!(
         "(SELECT max(age(xmin))
-          FROM pg_index
-          WHERE indrelid = {name}::regclass
+          FROM (
+            SELECT xmin
+            FROM pg_index
+            WHERE indrelid = {name}::regclass
+            UNION ALL
+            SELECT d.xmin
+            FROM pg_constraint c
+            JOIN pg_depend d ON d.classid = c.tableoid AND d.objid = c.oid
+            WHERE c.conrelid = {name}::regclass AND c.contype IN ('p', 'u')
+          ) created
           HAVING min(age(xmin)) >= 0)",
         name = table.dialect.literal(&table.name),
     )
@@ -139,6 +167,14 @@ mod tests {
         assert_eq!(replica().new_since(), Some(110));
         assert_eq!(Evidence { replayed_at: Some(102), ..replica() }.new_since(), Some(103));
         assert_eq!(Evidence { replayed_at: Some(50), ..replica() }.new_since(), Some(110), "an earlier promotion");
+    }
+
+    #[test]
+    fn a_restart_after_a_promotion_does_not_make_new_rows_old() {
+        let restarted = || Evidence { is_promoted: true, server_started_at: Some(300), ..replica() };
+
+        assert_eq!(restarted().new_since(), Some(110));
+        assert_eq!(Evidence { leased_until: None, ..restarted() }.new_since(), Some(100));
     }
 
     #[test]
