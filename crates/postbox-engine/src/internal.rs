@@ -7,6 +7,7 @@ pub use crate::log_source::with_write_pause;
 pub use crate::meter::{is_retention_done, note_retention_done};
 pub use crate::poison::for_short_terms;
 pub use crate::route::encoder::{Encoder, Encoding, with_encoder};
+pub use crate::route::envelope::CREATED_AT_HEADER;
 pub use crate::route::row_headers::{ID_HEADER_MARK, ROW_HEADER_PREFIX};
 pub use crate::route::tenant::{HEADER as TENANT_HEADER, Tenant, swap_event_id, with_tenant};
 pub use crate::source::split_hint;

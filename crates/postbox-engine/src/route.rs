@@ -8,7 +8,7 @@
 //! the body.
 
 pub(crate) mod encoder;
-mod envelope;
+pub(crate) mod envelope;
 mod pattern;
 pub(crate) mod row_headers;
 pub(crate) mod tenant;

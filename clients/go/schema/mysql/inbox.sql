@@ -163,9 +163,9 @@ COMMIT;
 -- The inbox records how far back it reaches, and can tell a duplicate from another event with the same id.
 SET sql_mode = 'TRADITIONAL', NAMES utf8mb4;
 
--- Identifies the event's type and aggregate. Null matches any.
+-- Identifies the event's type and aggregate. Null matches any. An INSERT without a column list leaves it out.
 ALTER TABLE `postbox`.inbox
-  ADD COLUMN digest bigint;
+  ADD COLUMN digest bigint /*!80023 INVISIBLE */ /*M! INVISIBLE */;
 
 -- How far back each consumer's inbox reaches. Its horizon is its greatest `forgotten_until`, which is the newest
 -- `accepted_at` that expiry has deleted.
@@ -198,7 +198,7 @@ DELIMITER ;
 CREATE TABLE IF NOT EXISTS `postbox`.migration (part varchar(32), version int, checksum char(16) NOT NULL,
   compatible_from int NOT NULL, applied_at datetime NOT NULL, PRIMARY KEY (part, version)) ENGINE = InnoDB;
 INSERT INTO `postbox`.migration (part, version, checksum, compatible_from, applied_at)
-  VALUES ('inbox', 3, '503532f7ccf644cb', 1, utc_timestamp()) ON DUPLICATE KEY UPDATE version = version;
+  VALUES ('inbox', 3, 'e37506546101e5b4', 1, utc_timestamp()) ON DUPLICATE KEY UPDATE version = version;
 COMMIT;
 -- compatible-from: 1
 -- Expiry records each consumer's horizon.

@@ -163,9 +163,9 @@ COMMIT;
 -- The inbox records how far back it reaches, and can tell a duplicate from another event with the same id.
 SET sql_mode = 'TRADITIONAL', NAMES utf8mb4;
 
--- Identifies the event's type and aggregate. Null matches any.
+-- Identifies the event's type and aggregate. Null matches any. An INSERT without a column list leaves it out.
 ALTER TABLE `postbox`.inbox
-  ADD COLUMN digest bigint;
+  ADD COLUMN digest bigint /*!80023 INVISIBLE */ /*M! INVISIBLE */;
 
 -- How far back each consumer's inbox reaches. Its horizon is its greatest `forgotten_until`, which is the newest
 -- `accepted_at` that expiry has deleted.
@@ -198,7 +198,7 @@ DELIMITER ;
 CREATE TABLE IF NOT EXISTS `postbox`.migration (part varchar(32), version int, checksum char(16) NOT NULL,
   compatible_from int NOT NULL, applied_at datetime NOT NULL, PRIMARY KEY (part, version)) ENGINE = InnoDB;
 INSERT INTO `postbox`.migration (part, version, checksum, compatible_from, applied_at)
-  VALUES ('inbox', 3, '503532f7ccf644cb', 1, utc_timestamp()) ON DUPLICATE KEY UPDATE version = version;
+  VALUES ('inbox', 3, 'e37506546101e5b4', 1, utc_timestamp()) ON DUPLICATE KEY UPDATE version = version;
 COMMIT;
 -- compatible-from: 1
 -- Expiry records each consumer's horizon.
@@ -1367,7 +1367,8 @@ ALTER TABLE `postbox`.queue_consumer
   ALTER COLUMN refuses_commit SET DEFAULT FALSE;
 
 ALTER TABLE `postbox`.queue
-  ADD COLUMN conflicts bigint NOT NULL DEFAULT 0;
+  ADD COLUMN conflicts bigint NOT NULL DEFAULT 0,
+  ADD COLUMN digest    bigint;
 
 -- What each process has declared about a consumer. The consumer gets whatever any declaration asks for, so an old
 -- replica takes nothing away from a new one. A relay or a receiver lets a declaration lapse once others have replaced it.
@@ -1884,7 +1885,7 @@ DELIMITER ;
 CREATE TABLE IF NOT EXISTS `postbox`.migration (part varchar(32), version int, checksum char(16) NOT NULL,
   compatible_from int NOT NULL, applied_at datetime NOT NULL, PRIMARY KEY (part, version)) ENGINE = InnoDB;
 INSERT INTO `postbox`.migration (part, version, checksum, compatible_from, applied_at)
-  VALUES ('queue', 5, '6000f5acaba8b3ee', 1, utc_timestamp()) ON DUPLICATE KEY UPDATE version = version;
+  VALUES ('queue', 5, 'fa48503356c051ad', 1, utc_timestamp()) ON DUPLICATE KEY UPDATE version = version;
 COMMIT;
 -- compatible-from: 1
 -- take() and dispatch() close each other's leases, by one retry policy, and record the events that they ignore.
@@ -1940,8 +1941,8 @@ BEGIN
 
     -- An event can wait for longer than the inbox keeps its id, so the retention starts again now.
     IF is_stale THEN
-      INSERT INTO `postbox`.inbox (event_id, consumer, accepted_at)
-      SELECT e.event_id, name, utc_timestamp()
+      INSERT INTO `postbox`.inbox (event_id, consumer, accepted_at, digest)
+      SELECT e.event_id, name, utc_timestamp(), e.digest
       FROM `postbox`.queue e FORCE INDEX (PRIMARY)
       WHERE e.consumer = name AND e.lane = this AND e.id BETWEEN first_id AND last_id AND e.state IN ('new', 'suspect')
       ON DUPLICATE KEY UPDATE accepted_at = utc_timestamp();
@@ -2173,5 +2174,5 @@ DELIMITER ;
 CREATE TABLE IF NOT EXISTS `postbox`.migration (part varchar(32), version int, checksum char(16) NOT NULL,
   compatible_from int NOT NULL, applied_at datetime NOT NULL, PRIMARY KEY (part, version)) ENGINE = InnoDB;
 INSERT INTO `postbox`.migration (part, version, checksum, compatible_from, applied_at)
-  VALUES ('queue', 6, '76e353ff10667a9c', 1, utc_timestamp()) ON DUPLICATE KEY UPDATE version = version;
+  VALUES ('queue', 6, 'ec97aa2993aefab3', 1, utc_timestamp()) ON DUPLICATE KEY UPDATE version = version;
 COMMIT;

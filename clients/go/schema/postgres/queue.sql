@@ -2878,16 +2878,17 @@ END $postbox$;
 DO $postbox$ BEGIN
 IF NOT EXISTS (SELECT FROM "postbox".migration WHERE part = 'queue' AND version = 7) THEN
 IF ARRAY[
-  'routine queue_accept/0', 'routine queue_renew/0', 'routine queue_readmit/0',
-  'routine queue_store/0'
+  'column queue.digest'
 ] <@ ARRAY(
-SELECT 'routine ' || p.proname || '/' || (
-  SELECT count(*)
-  FROM unnest(p.proargtypes::oid[]) parameter
-  JOIN pg_type t ON t.oid = parameter
-  WHERE t.typnamespace = p.pronamespace)
-FROM pg_proc p
-WHERE p.pronamespace = '"postbox"'::regnamespace) THEN
+SELECT 'column ' || c.relname || '.' || a.attname
+FROM pg_class c
+JOIN pg_attribute a ON a.attrelid = c.oid
+WHERE c.relnamespace = '"postbox"'::regnamespace AND c.relkind IN ('r', 'p') AND a.attnum > 0
+UNION ALL
+SELECT 'key ' || c.relname || '.PRIMARY'
+FROM pg_class c
+JOIN pg_index i ON i.indrelid = c.oid
+WHERE c.relnamespace = '"postbox"'::regnamespace AND i.indisunique AND i.indpred IS NULL) THEN
 -- The step has run, and only its record is missing.
 ELSE
 EXECUTE $step$
@@ -2904,6 +2905,9 @@ INSERT INTO "postbox".inbox_horizon (consumer, forgotten_until)
 SELECT consumer, now() - "postbox".inbox_retention()
 FROM earlier
 ON CONFLICT DO NOTHING;
+
+ALTER TABLE "postbox".queue
+  ADD COLUMN digest bigint;
 
 -- Like accept_all(), and stores the events' digests. Raises PB015 if the inbox has another digest for one of the ids.
 -- The receiver then compares the two, and repeats the batch with a new id for each event that is no duplicate.
@@ -2964,8 +2968,8 @@ BEGIN
     AND i.consumer = OLD.consumer
     AND i.accepted_at < now() - least("postbox".inbox_retention() / 2, interval '1 day');
 
-  INSERT INTO "postbox".inbox (event_id, consumer, accepted_at)
-  VALUES (OLD.event_id, OLD.consumer, now())
+  INSERT INTO "postbox".inbox (event_id, consumer, accepted_at, digest)
+  VALUES (OLD.event_id, OLD.consumer, now(), OLD.digest)
   ON CONFLICT DO NOTHING;
 
   RETURN NULL;
@@ -3099,11 +3103,11 @@ BEGIN
     INSERT INTO "postbox".queue AS e (
       consumer, id, event_id, lane, state, is_raw,
       error, topic, event_type, aggregate_type, aggregate_id, aggregate_seq,
-      schema_version, content_type, headers, payload)
+      schema_version, content_type, headers, payload, digest)
     SELECT
       consumer, last_id + m.n, m.event_id, m.lane, replace(m.state, 'raw', 'skipped'), m.state = 'raw',
       m.error, m.topic, m.event_type, m.aggregate_type, m.aggregate_id, m.aggregate_seq,
-      m.schema_version, m.content_type, m.header, m.payload
+      m.schema_version, m.content_type, m.header, m.payload, m.digest
     FROM (
       SELECT
         generate_series(1, cardinality(event_ids)) AS n,
@@ -3119,7 +3123,8 @@ BEGIN
         unnest(schema_versions) AS schema_version,
         unnest(content_types) AS content_type,
         unnest(headers) AS header,
-        unnest(payloads) AS payload
+        unnest(payloads) AS payload,
+        unnest(digests) AS digest
     ) m
     WHERE m.state <> 'ignored'
       AND (cardinality(fresh) = cardinality(event_ids) OR m.event_id IN (SELECT unnest(fresh)))
@@ -3234,7 +3239,7 @@ BEGIN
 END $body$;
 $step$;
 END IF;
-INSERT INTO "postbox".migration (part, version, checksum, compatible_from) VALUES ('queue', 7, 'a399f59a697e6287', 1);
+INSERT INTO "postbox".migration (part, version, checksum, compatible_from) VALUES ('queue', 7, 'd3e5ec05da52431a', 1);
 END IF;
 END $postbox$;
 DO $postbox$ BEGIN

@@ -74,6 +74,20 @@ fn metadata(event: &Event, texts: &Texts<'_>, replay: bool, more: usize) -> Head
     headers
 }
 
+/// The header of a replay that says when its event was written.
+#[doc(hidden)]
+pub const CREATED_AT_HEADER: &str = "postbox-created-at";
+
+/// Lets a consumer tell whether its inbox may have forgotten a replayed event. A CloudEvent, which has no header
+/// `replay`, and a version 7 UUID already have the time.
+pub(crate) fn date_replay(message: &mut crate::Message) {
+    let version = message.event.event_id()[6] >> 4;
+
+    if version != 7 && message.headers.get("replay").is_some() {
+        message.headers.push(CREATED_AT_HEADER, rfc3339(message.event.created_at()).as_bytes());
+    }
+}
+
 /// The headers of an encoded [`Verbatim`], which replace the `plain` headers.
 pub(super) fn verbatim(encoded: &[u8], replay: bool) -> Built<Headers> {
     let problem = "the stored key and headers are damaged, or a newer postbox wrote them; \

@@ -49,7 +49,8 @@ impl BackfillPlan {
         (self.too_old > 0).then(|| {
             format!(
                 "{} events are left out, because the inbox no longer knows whether they were applied; hint: to apply \
-                 them, perhaps for the second time, use `postbox events replay --consumer {} --allow-repeats`",
+                 them, perhaps for the second time, select them in `postbox events replay` with --consumer {} \
+                 --allow-repeats",
                 self.too_old,
                 word(consumer)
             )

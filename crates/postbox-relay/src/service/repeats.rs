@@ -64,8 +64,8 @@ impl Service {
 
         if !allows_repeats {
             return Ok(vec![format!(
-                "{forgotten}, so it sets those aside if they come again; hint: to apply them, perhaps for the second \
-                 time, name the consumer and add --allow-repeats"
+                "{forgotten}, so a relay or receiver of this release sets those aside, if they have a time; hint: to \
+                 apply them, perhaps for the second time, name the consumer and add --allow-repeats"
             )]);
         }
 

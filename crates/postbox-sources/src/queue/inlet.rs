@@ -145,7 +145,7 @@ impl Inlet {
         let needs_screening = part.has_digests && screening::is_needed(part.events);
         let mut outcome = if needs_screening { Outcome::NeedsScreening } else { self.write(part).await? };
 
-        // This repeats only if another stream has stored one of the ids since the screening.
+        // This repeats only if one of the ids has entered the inbox since the screening.
         while outcome == Outcome::NeedsScreening {
             let events = Box::pin(self.screen(part.events)).await?;
             outcome = self.write(Part { events: &events, ..part }).await?;

@@ -31,8 +31,8 @@ mod status;
 mod topics;
 mod workers;
 
-pub use digest::Digest;
 pub(crate) use checks::foreign_routines_sql;
+pub use digest::Digest;
 pub use event::{Fate, QueueEvent};
 pub use inlet::Inlet;
 pub use lease::Report;

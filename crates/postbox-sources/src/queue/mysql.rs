@@ -33,7 +33,7 @@ struct Locked {
     packet_bytes: usize,
     /// The events that the consumer has received before.
     known: HashSet<Uuid>,
-    /// The digests that the inbox has for them.
+    /// The digests that the queue, or else the inbox, has for them.
     digests: HashMap<Uuid, i64>,
 }
 
@@ -96,7 +96,8 @@ async fn lock(inlet: &Inlet, part: Part<'_>, is_migrated: bool) -> Result<Option
     }
 
     let ids = join(part.events.iter().map(|event| inlet.queue.uuid_sql(event.event_id)), ",");
-    let find_known = |table: &str, digest: &str| {
+    let digest = if part.has_digests { "digest" } else { "NULL" };
+    let find_known = |table: &str| {
         format!(
             "; SELECT hex(event_id), {digest}
              FROM {schema}.{table}
@@ -104,10 +105,10 @@ async fn lock(inlet: &Inlet, part: Part<'_>, is_migrated: bool) -> Result<Option
         )
     };
     if !ids.is_empty() {
-        sql += &find_known("inbox", if part.has_digests { "digest" } else { "NULL" });
+        sql += &find_known("inbox");
         // An event can stay in the queue for longer than the inbox keeps its id.
         if is_migrated {
-            sql += &find_known("queue FORCE INDEX (queue_event_id)", "NULL");
+            sql += &find_known("queue FORCE INDEX (queue_event_id)");
         }
     }
 
@@ -317,11 +318,15 @@ fn insert_statements(inlet: &Inlet, events: &[Cow<'_, QueueEvent>], part: Part<'
         if matches!(state, "new" | "dead") {
             heads.entry(lane.clone()).or_insert(id);
         }
-        rows.push(QueueRow { event, consumer: &name, lane: &lane, id, state, error }.values_sql(queue));
+        rows.push(QueueRow { event, consumer: &name, lane: &lane, id, state, error }.values_sql(queue, part));
     }
 
-    let mut statements = inbox_statements(inlet, events, part.has_digests);
-    statements.extend(inserts(&format!("{schema}.queue ({QUEUE_COLUMNS})"), rows.into_iter(), ""));
+    let digest = if part.has_digests { ", digest" } else { "" };
+    let accepted = events.iter().map(|event| {
+        format!("({}, {name}, utc_timestamp(){})", queue.uuid_sql(event.event_id), and_digest(event, part))
+    });
+    let mut statements = inserts(&format!("{schema}.inbox (event_id, consumer, accepted_at{digest})"), accepted, "");
+    statements.extend(inserts(&format!("{schema}.queue ({QUEUE_COLUMNS}{digest})"), rows.into_iter(), ""));
 
     let lanes = heads.iter().map(|(lane, head)| format!("({name}, {lane}, {head}, utc_timestamp(6))"));
     let or_keep = " ON DUPLICATE KEY UPDATE head = head";
@@ -343,16 +348,9 @@ fn insert_statements(inlet: &Inlet, events: &[Cow<'_, QueueEvent>], part: Part<'
     statements
 }
 
-fn inbox_statements(inlet: &Inlet, events: &[Cow<'_, QueueEvent>], has_digests: bool) -> Vec<String> {
-    let queue = &inlet.queue;
-    let name = inlet.name();
-    let column = if has_digests { ", digest" } else { "" };
-
-    let rows = events.iter().map(|event| {
-        let digest = if has_digests { format!(", {}", event.digest.0) } else { String::new() };
-        format!("({}, {name}, utc_timestamp(){digest})", queue.uuid_sql(event.event_id))
-    });
-    inserts(&format!("{}.inbox (event_id, consumer, accepted_at{column})", queue.schema), rows, "")
+/// Ends a list of values with the event's digest, if the tables have that column.
+fn and_digest(event: &QueueEvent, part: Part<'_>) -> String {
+    if part.has_digests { format!(", {}", event.digest.0) } else { String::new() }
 }
 
 /// The columns that [`QueueRow::values_sql`] fills, in its order.
@@ -371,7 +369,7 @@ struct QueueRow<'a> {
 
 impl QueueRow<'_> {
     /// The text stays on one line, because it is sent for each event.
-    fn values_sql(self, queue: &Queue) -> String {
+    fn values_sql(self, queue: &Queue, part: Part<'_>) -> String {
         let QueueRow { event, consumer, lane, id, state, error } = self;
         // An undecodable message is stored as `skipped`, which is dead but blocks no lane. `is_raw` makes a retry
         // decode it again.
@@ -388,7 +386,8 @@ impl QueueRow<'_> {
 
         format!(
             "({consumer}, {lane}, {id}, {event_id}, '{state}', {is_raw}, utc_timestamp(6), {aggregate_seq}, \
-             {schema_version}, {texts}, {error}, {payload})",
+             {schema_version}, {texts}, {error}, {payload}{digest})",
+            digest = and_digest(event, part),
             event_id = queue.uuid_sql(event.event_id),
             aggregate_seq = event.aggregate_seq.map_or("NULL".into(), |seq| seq.to_string()),
             schema_version = event.schema_version,

@@ -39,7 +39,7 @@ impl Bulk {
     }
 
     pub(super) async fn store(&self, inlet: &Inlet, part: Part<'_>) -> Result<Outcome, SourceError> {
-        self.restore_inbox(inlet, part.events).await?;
+        self.restore_inbox(inlet, part).await?;
 
         let stored = match part.events {
             [QueueEvent { payload: Some(payload), .. }] if payload.len() > PARAMETER_BYTES_MAX => {
@@ -56,9 +56,10 @@ impl Bulk {
         }
     }
 
-    /// Puts the ids of those `events` back into the inbox that have been queued for about as long as its retention, or
+    /// Puts the ids of those events back into the inbox that have been queued for about as long as its retention, or
     /// longer. `queue_store` then drops them as duplicates.
-    async fn restore_inbox(&self, inlet: &Inlet, events: &[QueueEvent]) -> Result<(), SourceError> {
+    async fn restore_inbox(&self, inlet: &Inlet, part: Part<'_>) -> Result<(), SourceError> {
+        let events = part.events;
         let schema = &inlet.queue.schema;
         let name = inlet.name();
 
@@ -83,10 +84,12 @@ impl Bulk {
             return Ok(());
         }
 
+        let columns = if part.has_digests { "event_id, consumer, digest" } else { "event_id, consumer" };
+
         // The queue is read again, because a restore may have removed the events since the lookup.
         let record_old_events = format!(
-            "INSERT INTO {schema}.inbox (event_id, consumer)
-             SELECT event_id, consumer
+            "INSERT INTO {schema}.inbox ({columns})
+             SELECT {columns}
              FROM {schema}.queue
              WHERE consumer = {name}
                AND event_id = ANY ('{{{ids}}}'::uuid[])

@@ -158,7 +158,10 @@ impl Link {
                  RETURN interval '{days} days'"
             ),
             Dialect::MySql => {
-                format!("DROP {function}; CREATE {function}() RETURNS int DETERMINISTIC NO SQL RETURN {days}")
+                format!(
+                    "DROP {function}; CREATE {function}() RETURNS int DETERMINISTIC NO SQL RETURN {days}; \
+                     -- then repeat any grant on this function"
+                )
             }
         }
     }

@@ -6,7 +6,7 @@
 //! Both are rare, so an ordinary batch is stored without a lookup.
 
 use super::{Digest, Fate, Inlet, QueueEvent};
-use crate::db::sql::join;
+use crate::db::sql::{Dialect, join};
 use postbox_engine::SourceError;
 use std::collections::{HashMap, HashSet};
 use uuid::Uuid;
@@ -105,23 +105,34 @@ impl Inlet {
                 %consumer,
                 %first,
                 events = reused_ids.len(),
-                "events have the ids of other events; hint: see `postbox events list --state dead`"
+                "events have the ids of other events; hint: `postbox events list --state dead` shows those that \
+                 still need a retry"
             );
         }
     }
 
     async fn records(&self, events: &[QueueEvent]) -> Result<Records, SourceError> {
         let queue = &self.queue;
-        let find_events = format!(
-            "SELECT {event_id}, coalesce(i.digest, 0), g.event_id IS NOT NULL
-             FROM {schema}.inbox i
-             LEFT JOIN {schema}.queue_ignored g ON g.consumer = {name} AND g.event_id = i.event_id
-             WHERE i.consumer = {name} AND i.event_id IN ({ids})",
-            event_id = queue.uuid_text_sql("i.event_id"),
-            schema = queue.schema,
-            name = self.name(),
-            ids = join(events.iter().map(|event| queue.uuid_sql(event.event_id)), ","),
+        let schema = &queue.schema;
+        let name = self.name();
+        let event_id = queue.uuid_text_sql("e.event_id");
+        let ids = join(events.iter().map(|event| queue.uuid_sql(event.event_id)), ",");
+
+        let mut find_events = format!(
+            "SELECT {event_id}, coalesce(e.digest, 0), g.event_id IS NOT NULL
+             FROM {schema}.inbox e
+             LEFT JOIN {schema}.queue_ignored g ON g.consumer = {name} AND g.event_id = e.event_id
+             WHERE e.consumer = {name} AND e.event_id IN ({ids})"
         );
+
+        // An event can outstay its row in the inbox. On PostgreSQL, an attempt to store the batch restores that row.
+        if queue.dialect == Dialect::MySql {
+            find_events += &format!(
+                "; SELECT {event_id}, e.digest, FALSE
+                 FROM {schema}.queue e FORCE INDEX (queue_event_id)
+                 WHERE e.consumer = {name} AND e.event_id IN ({ids}) AND e.digest IS NOT NULL"
+            );
+        }
 
         let mut records = Records::default();
         for row in self.query("look up repeated events", find_events).await? {

@@ -132,8 +132,7 @@ fn case_i4_mysql_equal_requests_at_once_have_one_effect_and_equal_answers() {
 #[test]
 fn case_i5_mysql_lets_go_what_is_older_than_its_retention_and_nothing_else() {
     let db = shop();
-    let fill = "INSERT INTO `post``box`.inbox (event_id, consumer, accepted_at)
-                  SELECT unhex(left(sha2(number, 256), 32)), 'billing', utc_timestamp()
+    let fill = "INSERT INTO `post``box`.inbox SELECT unhex(left(sha2(number, 256), 32)), 'billing', utc_timestamp(), 0
                   FROM `post``box`.request_gate LIMIT 1500;
                 INSERT INTO `post``box`.request SELECT number, 'order.place', '', '', '{}', utc_timestamp()
                   FROM `post``box`.request_gate LIMIT 1500;";

@@ -3,6 +3,7 @@
 use super::LeaseTerm;
 use crate::dead_reason::poison_error;
 use crate::poison::POISON_CRASHES;
+use crate::route::envelope::date_replay;
 use crate::telemetry::Counters;
 use crate::{Batch, Claimed, Message, Outcome, SendError, SendErrorKind, Sink, Source, Verdict};
 use std::collections::BTreeSet;
@@ -95,7 +96,11 @@ impl<S: Source, K: Sink> LeaseTerm<'_, S, K> {
         }
 
         let routed = route.message(&claimed.event, claimed.replay).map_err(|error| Unsent::Dead(error.to_string()))?;
-        let message = routed.ok_or(Unsent::Ignored)?;
+        let mut message = routed.ok_or(Unsent::Ignored)?;
+        if claimed.replay {
+            date_replay(&mut message);
+        }
+
         route.encode(message).map_err(|error| match error {
             Some(error) if error.kind == SendErrorKind::Rejected => Unsent::Dead(error.message),
             Some(error) if error.kind == SendErrorKind::PlaceUnavailable => Unsent::Held(error),

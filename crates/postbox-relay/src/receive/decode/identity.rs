@@ -3,6 +3,7 @@
 use super::Rules;
 use super::envelope::{self, Opened};
 use super::fields::Parts;
+use postbox_engine::internal::CREATED_AT_HEADER;
 use postbox_sources::internal::queue::Recognition;
 use std::borrow::Cow;
 use uuid::Uuid;
@@ -125,13 +126,12 @@ fn agreed_id<'a>(opened: &'a Opened<'_>, format: Format) -> Result<Option<(&'sta
 pub(super) fn replay_of(opened: &Opened<'_>, id: Uuid) -> Option<i64> {
     opened.header("replay").or_else(|| opened.header("ce_replay")).filter(|value| value == "true")?;
 
-    if let Some(time) = opened.header("ce_time").and_then(|time| time.parse::<jiff::Timestamp>().ok()) {
+    let stated = opened.header(CREATED_AT_HEADER).or_else(|| opened.header("ce_time"));
+    if let Some(time) = stated.and_then(|time| time.parse::<jiff::Timestamp>().ok()) {
         return Some(time.as_microsecond());
     }
 
-    // A tenant's ids may be combined with its name, which keeps the time only in version 7.
-    let is_intact = id.get_version_num() == 7 || opened.header("postbox-tenant").is_none();
-    let (seconds, _) = id.get_timestamp().filter(|_| is_intact)?.to_unix();
+    let (seconds, _) = id.get_timestamp().filter(|_| id.get_version_num() == 7)?.to_unix();
     Some(seconds as i64 * 1_000_000)
 }
 

@@ -16,6 +16,7 @@ use crate::config::{DeadLetters, Field, ReceiveSettings};
 use envelope::Opened;
 use fields::Parts;
 use identity::Format;
+use postbox_engine::internal::CREATED_AT_HEADER;
 use postbox_sinks::internal::receive::{Fetched, Incoming};
 use postbox_sources::internal::queue::{Digest, Fate, QueueEvent, Recognition};
 use std::borrow::Cow;
@@ -27,8 +28,15 @@ const JSON: &str = "application/json";
 /// Of an event's topic, types and aggregate id together.
 const NAMES_BYTES_MAX: usize = 256 << 10;
 /// These headers have become columns, or only served the transport.
-const CONSUMED_HEADERS: [&str; 6] =
-    ["event_type", "aggregate_type", "aggregate_seq", "schema_version", "content_type", "content-type"];
+const CONSUMED_HEADERS: [&str; 7] = [
+    "event_type",
+    "aggregate_type",
+    "aggregate_seq",
+    "schema_version",
+    "content_type",
+    "content-type",
+    CREATED_AT_HEADER,
+];
 
 /// How the messages of one topic are read.
 #[derive(Clone, Copy)]

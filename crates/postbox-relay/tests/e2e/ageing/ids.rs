@@ -9,6 +9,7 @@ on_both!(
     another_event_with_a_known_id_is_dead_and_blocks_nothing
     two_events_with_one_id_in_a_batch_are_told_apart
     a_row_without_a_digest_matches_any_event
+    a_digest_outlasts_a_long_wait_in_the_queue
     a_handler_that_calls_accept_loses_no_event
     accept_outside_the_handler_refuses_a_queued_event
 );
@@ -91,6 +92,23 @@ fn a_row_without_a_digest_matches_any_event(server: Server) {
     receive_with_one_id(&site, "billing", &[["placed", "1", "1"], ["paid", "1", "1"]]);
 
     assert_eq!(site.sql("SELECT event_type FROM postbox.queue"), [["later"]]);
+}
+
+fn a_digest_outlasts_a_long_wait_in_the_queue(server: Server) {
+    let site = Site::new(server);
+    let forget = "DELETE FROM postbox.inbox; DELETE FROM postbox.queue WHERE event_type = 'later'";
+    receive_with_one_id(&site, "billing", &[["placed", "1", "1"]]);
+    site.sql("UPDATE postbox.queue SET received_at = received_at - INTERVAL '40' DAY");
+
+    site.sql(forget);
+    receive_with_one_id(&site, "billing", &[["paid", "1", "1"]]);
+
+    site.sql(forget);
+    assert_eq!(site.apply("billing"), "placed");
+    receive_with_one_id(&site, "billing", &[["shipped", "1", "1"]]);
+
+    let dead = site.sql("SELECT event_type FROM postbox.queue_event WHERE state = 'dead' ORDER BY id");
+    assert_eq!(dead, [["paid"], ["shipped"]]);
 }
 
 /// Queues one event with the id [`ID`], and returns its lease.

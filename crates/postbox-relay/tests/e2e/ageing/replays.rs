@@ -18,6 +18,9 @@ fn publish_old(site: &Site, event_type: &str) {
     let seconds = jiff::Timestamp::now().as_second().unsigned_abs() - 40 * 86_400;
     let id = uuid::Uuid::new_v7(uuid::Timestamp::from_unix(uuid::NoContext, seconds, 0));
 
+    // On one of the servers, the id does not tell the event's age.
+    let id = if site.server == Server::MySql { postbox::to_event_id(event_type).unwrap() } else { id };
+
     site.sql(&format!(
         "INSERT INTO postbox.outbox (event_id, aggregate_type, aggregate_id, event_type, created_at)
          VALUES ('{id}', '{}', '1', '{event_type}', now() - INTERVAL '40' DAY)",

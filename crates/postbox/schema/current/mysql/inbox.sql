@@ -16,7 +16,9 @@ CREATE TABLE {schema}.inbox (
   consumer    varbinary(255) NOT NULL,
   accepted_at datetime       NOT NULL,            -- UTC
   duplicates  int unsigned   NOT NULL DEFAULT 0,  -- how often accept() saw the event again
-  digest      bigint,                             -- identifies the event's type and aggregate; null matches any
+
+  -- Identifies the event's type and aggregate; null matches any. An INSERT without a column list leaves it out.
+  digest      bigint /*!80023 INVISIBLE */ /*M! INVISIBLE */,
 
   PRIMARY KEY (event_id, consumer),
   KEY accepted_at (accepted_at)

@@ -134,6 +134,7 @@ CREATE TABLE {schema}.queue (
   last_outcome   varbinary(9),                           -- `abandoned`, `unhandled`, or null for any other
   is_in_pieces   boolean        NOT NULL DEFAULT FALSE,  -- the headers and the payload are in queue_piece
   conflicts      bigint         NOT NULL DEFAULT 0,      -- see fail_lease()
+  digest         bigint,                                 -- as in the inbox, whose row can expire first
 
   PRIMARY KEY (consumer, lane, id),
   KEY queue_state (consumer, state, lane, aggregate_seq, id),

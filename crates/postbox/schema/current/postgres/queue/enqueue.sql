@@ -103,11 +103,11 @@ BEGIN
     INSERT INTO {schema}.queue AS e (
       consumer, id, event_id, lane, state, is_raw,
       error, topic, event_type, aggregate_type, aggregate_id, aggregate_seq,
-      schema_version, content_type, headers, payload)
+      schema_version, content_type, headers, payload, digest)
     SELECT
       consumer, last_id + m.n, m.event_id, m.lane, replace(m.state, 'raw', 'skipped'), m.state = 'raw',
       m.error, m.topic, m.event_type, m.aggregate_type, m.aggregate_id, m.aggregate_seq,
-      m.schema_version, m.content_type, m.header, m.payload
+      m.schema_version, m.content_type, m.header, m.payload, m.digest
     FROM (
       SELECT
         generate_series(1, cardinality(event_ids)) AS n,
@@ -123,7 +123,8 @@ BEGIN
         unnest(schema_versions) AS schema_version,
         unnest(content_types) AS content_type,
         unnest(headers) AS header,
-        unnest(payloads) AS payload
+        unnest(payloads) AS payload,
+        unnest(digests) AS digest
     ) m
     WHERE m.state <> 'ignored'
       AND (cardinality(fresh) = cardinality(event_ids) OR m.event_id IN (SELECT unnest(fresh)))

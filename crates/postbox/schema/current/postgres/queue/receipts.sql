@@ -59,8 +59,8 @@ BEGIN
     AND i.consumer = OLD.consumer
     AND i.accepted_at < now() - least({schema}.inbox_retention() / 2, interval '1 day');
 
-  INSERT INTO {schema}.inbox (event_id, consumer, accepted_at)
-  VALUES (OLD.event_id, OLD.consumer, now())
+  INSERT INTO {schema}.inbox (event_id, consumer, accepted_at, digest)
+  VALUES (OLD.event_id, OLD.consumer, now(), OLD.digest)
   ON CONFLICT DO NOTHING;
 
   RETURN NULL;

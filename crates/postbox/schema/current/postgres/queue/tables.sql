@@ -126,6 +126,7 @@ CREATE TABLE {schema}.queue (
   payload        bytea,
   last_outcome   text,                           -- of its last lease: `abandoned`, `unhandled`, or null for any other
   conflicts      bigint      NOT NULL DEFAULT 0, -- see fail_lease()
+  digest         bigint,                         -- as in the inbox, whose row can expire first
   PRIMARY KEY (consumer, lane, id)
 ) WITH (autovacuum_vacuum_scale_factor = 0.02);
 

@@ -2,9 +2,9 @@
 -- The inbox records how far back it reaches, and can tell a duplicate from another event with the same id.
 SET sql_mode = 'TRADITIONAL', NAMES utf8mb4;
 
--- Identifies the event's type and aggregate. Null matches any.
+-- Identifies the event's type and aggregate. Null matches any. An INSERT without a column list leaves it out.
 ALTER TABLE {schema}.inbox
-  ADD COLUMN digest bigint;
+  ADD COLUMN digest bigint /*!80023 INVISIBLE */ /*M! INVISIBLE */;
 
 -- How far back each consumer's inbox reaches. Its horizon is its greatest `forgotten_until`, which is the newest
 -- `accepted_at` that expiry has deleted.

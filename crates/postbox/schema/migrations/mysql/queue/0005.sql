@@ -20,7 +20,8 @@ ALTER TABLE {schema}.queue_consumer
   ALTER COLUMN refuses_commit SET DEFAULT FALSE;
 
 ALTER TABLE {schema}.queue
-  ADD COLUMN conflicts bigint NOT NULL DEFAULT 0;
+  ADD COLUMN conflicts bigint NOT NULL DEFAULT 0,
+  ADD COLUMN digest    bigint;
 
 -- What each process has declared about a consumer. The consumer gets whatever any declaration asks for, so an old
 -- replica takes nothing away from a new one. A relay or a receiver lets a declaration lapse once others have replaced it.

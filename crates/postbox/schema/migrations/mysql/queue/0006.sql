@@ -52,8 +52,8 @@ BEGIN
 
     -- An event can wait for longer than the inbox keeps its id, so the retention starts again now.
     IF is_stale THEN
-      INSERT INTO {schema}.inbox (event_id, consumer, accepted_at)
-      SELECT e.event_id, name, utc_timestamp()
+      INSERT INTO {schema}.inbox (event_id, consumer, accepted_at, digest)
+      SELECT e.event_id, name, utc_timestamp(), e.digest
       FROM {schema}.queue e FORCE INDEX (PRIMARY)
       WHERE e.consumer = name AND e.lane = this AND e.id BETWEEN first_id AND last_id AND e.state IN ('new', 'suspect')
       ON DUPLICATE KEY UPDATE accepted_at = utc_timestamp();

@@ -12,6 +12,9 @@ SELECT consumer, now() - {schema}.inbox_retention()
 FROM earlier
 ON CONFLICT DO NOTHING;
 
+ALTER TABLE {schema}.queue
+  ADD COLUMN digest bigint;
+
 -- Like accept_all(), and stores the events' digests. Raises PB015 if the inbox has another digest for one of the ids.
 -- The receiver then compares the two, and repeats the batch with a new id for each event that is no duplicate.
 CREATE FUNCTION {schema}.queue_accept(consumer text, event_ids uuid[], digests bigint[])
@@ -71,8 +74,8 @@ BEGIN
     AND i.consumer = OLD.consumer
     AND i.accepted_at < now() - least({schema}.inbox_retention() / 2, interval '1 day');
 
-  INSERT INTO {schema}.inbox (event_id, consumer, accepted_at)
-  VALUES (OLD.event_id, OLD.consumer, now())
+  INSERT INTO {schema}.inbox (event_id, consumer, accepted_at, digest)
+  VALUES (OLD.event_id, OLD.consumer, now(), OLD.digest)
   ON CONFLICT DO NOTHING;
 
   RETURN NULL;
@@ -206,11 +209,11 @@ BEGIN
     INSERT INTO {schema}.queue AS e (
       consumer, id, event_id, lane, state, is_raw,
       error, topic, event_type, aggregate_type, aggregate_id, aggregate_seq,
-      schema_version, content_type, headers, payload)
+      schema_version, content_type, headers, payload, digest)
     SELECT
       consumer, last_id + m.n, m.event_id, m.lane, replace(m.state, 'raw', 'skipped'), m.state = 'raw',
       m.error, m.topic, m.event_type, m.aggregate_type, m.aggregate_id, m.aggregate_seq,
-      m.schema_version, m.content_type, m.header, m.payload
+      m.schema_version, m.content_type, m.header, m.payload, m.digest
     FROM (
       SELECT
         generate_series(1, cardinality(event_ids)) AS n,
@@ -226,7 +229,8 @@ BEGIN
         unnest(schema_versions) AS schema_version,
         unnest(content_types) AS content_type,
         unnest(headers) AS header,
-        unnest(payloads) AS payload
+        unnest(payloads) AS payload,
+        unnest(digests) AS digest
     ) m
     WHERE m.state <> 'ignored'
       AND (cardinality(fresh) = cardinality(event_ids) OR m.event_id IN (SELECT unnest(fresh)))
