@@ -78,6 +78,7 @@ pub(super) const PARTS: &[Part] = &[
         &[OnMysql("test(mysql) & test(receive::)"), Harness("crash --kills 3 --receive all")],
     ),
     Part::new("deploys", &["deploys"], &[]),
+    Part::new("ageing", &["ageing"], &[]),
     // Libraries.
     Part::new("postbox", &["rust_crate"], &[OnMysql("test(rust_crate::) & test(mysql)")])
         .and("package(=postbox) | binary(~released)"),
