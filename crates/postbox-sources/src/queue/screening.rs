@@ -116,10 +116,11 @@ impl Inlet {
         let schema = &queue.schema;
         let name = self.name();
         let event_id = queue.uuid_text_sql("e.event_id");
+        let is_ignored = queue.dialect.flag("g.event_id IS NOT NULL");
         let ids = join(events.iter().map(|event| queue.uuid_sql(event.event_id)), ",");
 
         let mut find_events = format!(
-            "SELECT {event_id}, coalesce(e.digest, 0), g.event_id IS NOT NULL
+            "SELECT {event_id}, coalesce(e.digest, 0), {is_ignored}
              FROM {schema}.inbox e
              LEFT JOIN {schema}.queue_ignored g ON g.consumer = {name} AND g.event_id = e.event_id
              WHERE e.consumer = {name} AND e.event_id IN ({ids})"
