@@ -137,9 +137,7 @@ fn an_inbox_on_postgres_or_mysql() {
         .env("POSTBOX__SOURCE__SCHEMA", &schema)
         .ok(&["migrate", "inbox"]);
     let id = ids[0].replace('-', "");
-    mysql
-        .run("root", &format!("INSERT INTO {schema}.inbox VALUES (X'{id}', 'billing', utc_timestamp(), 0, NULL)"))
-        .unwrap();
+    mysql.run("root", &format!("INSERT INTO {schema}.inbox VALUES (X'{id}', 'billing', utc_timestamp(), 0)")).unwrap();
     for (url, schema) in [(&*url, "postbox"), (&mysql.url(&schema), &schema)] {
         let report = reconcile(&outbox.folder, 3, &["--inbox", url, "--inbox-schema", schema, "--consumer", "billing"]);
         assert_eq!(missing(&report), [&ids[1]]);

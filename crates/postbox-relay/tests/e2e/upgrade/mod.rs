@@ -181,9 +181,9 @@ fn mysql_parts_have_a_version_record() {
     assert_eq!(accept(), "1");
     run(&["requests", "--from", "1"]).expect_err("this part is not installed");
     run(&["inbox", "--from", "2"]).expect_err("this version is not installed");
-    for args in [&["inbox", "--from", "1"][..], &["requests"], &["inbox", "requests", "--from", "2"]] {
+    for args in [&["inbox", "--from", "1"][..], &["requests"], &["inbox", "requests", "--from", "4"]] {
         run(args).unwrap();
     }
     let recorded = server.run("root", "SELECT part, version FROM postbox.migration ORDER BY 1, 2").unwrap();
-    assert_eq!((&*recorded, &*accept()), ("inbox\t1\ninbox\t2\nrequests\t1", "0"));
+    assert_eq!((&*recorded, &*accept()), ("inbox\t1\ninbox\t2\ninbox\t3\ninbox\t4\nrequests\t1", "0"));
 }

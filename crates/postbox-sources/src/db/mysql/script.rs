@@ -10,7 +10,7 @@ use postbox_engine::key_of;
 ///
 /// ```
 /// let script = postbox_sources::mysql::script("postbox", &postbox::schema::MYSQL[0], 1);
-/// assert!(script.contains("`postbox`.migration") && !script.contains("CREATE TABLE `postbox`.inbox"));
+/// assert!(script.contains("`postbox`.migration") && !script.contains("CREATE TABLE `postbox`.inbox ("));
 /// ```
 pub fn script(database: &str, part: &Part, installed: i32) -> String {
     let schema = quote(database);

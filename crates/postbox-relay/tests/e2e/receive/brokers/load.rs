@@ -21,6 +21,7 @@ fn a_message_costs_at_most_one_statement(sink: &'static str) {
     let receiver = shop.receiver();
     shop.deliver("a0");
     ready(&receiver);
+    until("the first round of expiry is over", || log().contains("inbox_expired_ranges()"));
 
     let started = Instant::now();
     let before = statements();
@@ -34,11 +35,14 @@ fn a_message_costs_at_most_one_statement(sink: &'static str) {
     assert!(count <= EVENTS + IDLE_STATEMENTS_PER_SECOND * seconds, "{count} statements in {seconds} s");
 }
 
+fn log() -> String {
+    let bytes = std::fs::read(Postgres::shared(PgVersion::installed()).folder().join("log")).unwrap();
+    String::from_utf8_lossy(&bytes).into()
+}
+
 /// Leaves out the test's own query.
 fn statements() -> usize {
-    let log = std::fs::read(Postgres::shared(PgVersion::installed()).folder().join("log")).unwrap();
-
-    String::from_utf8_lossy(&log)
+    log()
         .lines()
         .filter(|line| line.contains("LOG:  statement:") || line.contains("LOG:  execute "))
         .filter(|line| !line.contains("SELECT received FROM"))
