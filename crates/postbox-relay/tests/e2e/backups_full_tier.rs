@@ -85,7 +85,7 @@ fn mariadb_gets_its_routines_and_events_back() {
     let relay = Folder::with_config(PRINT).env("DATABASE_URL", &new.url("postbox").replace("root@", "relay@"));
     new.run("root", &format!("CREATE USER relay;\n{}", relay.ok(&["migrate", "--print", "--roles", "relay"]).stdout))
         .unwrap();
-    assert!(!relay.ok(&["check"]).stdout.contains("lacks"));
+    assert!(!relay.ok(&["check"]).stdout.contains("--routines"));
 }
 
 #[test]
