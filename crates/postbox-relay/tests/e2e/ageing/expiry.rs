@@ -129,6 +129,11 @@ fn a_relay_with_few_privileges_expires_on_a_timer(server: Server) {
     }
     assert!(!folder.run(&["check"]).stdout.contains("may never expire"));
 
+    // MySQL's scheduler is on by default, so `check` has asked for no grant there.
+    if server == Server::MySql && site.sql("SELECT @@event_scheduler") == [["ON"]] {
+        site.sql(&format!("GRANT EXECUTE ON {}.* TO {user}", site.schema));
+    }
+
     let relay = folder.leading_relay();
     for _ in 0..2 {
         fill(&site);
