@@ -5,7 +5,7 @@
 SET sql_mode = 'TRADITIONAL', NAMES utf8mb4;
 
 -- Earlier versions have not recorded what expired, so assume that everything beyond the retention has.
-REPLACE INTO {schema}.inbox_horizon (consumer, forgotten_until)
+INSERT IGNORE INTO {schema}.inbox_horizon (consumer, forgotten_until)
 SELECT consumer, utc_timestamp() - INTERVAL {schema}.inbox_retention() DAY
 FROM {schema}.queue_receiver
 WHERE received > 0;
