@@ -4,7 +4,7 @@ use crate::deploys::Site;
 use crate::harness::{Folder, until};
 use crate::receive::{Server, on_both};
 use postbox::schema::{MYSQL, POSTGRES, Part};
-use postbox_testkit::services::{PgVersion, Postgres};
+use sqlx::{Connection, PgConnection, raw_sql};
 use std::time::Duration;
 
 on_both! {
@@ -222,17 +222,12 @@ fn an_open_transaction_that_has_moved_the_horizon_blocks_no_other() {
     pass_days(&site, 31);
     site.sql("INSERT INTO postbox.inbox_horizon VALUES ('search', '2020-01-01')");
 
-    let database = site.database.clone();
-    let handler = std::thread::spawn(move || {
-        let expire = "SELECT postbox.inbox_expire_range(0, 0); SELECT pg_sleep(600)";
-        drop(Postgres::shared(PgVersion::installed()).execute(&database, expire));
-    });
-    let sleeper = "FROM pg_stat_activity WHERE wait_event = 'PgSleep' AND datname = current_database()";
-    until("the transaction is open", || !site.sql(&format!("SELECT 1 {sleeper}")).is_empty());
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
+    let mut handler = runtime.block_on(PgConnection::connect(&site.url)).unwrap();
+    runtime.block_on(raw_sql("BEGIN; SELECT postbox.inbox_expire_range(0, 0)").execute(&mut handler)).unwrap();
 
     site.sql("SET LOCAL lock_timeout = '5s'; SELECT postbox.inbox_expire_range(n, 0) FROM generate_series(0, 7) n");
-    site.sql(&format!("SELECT pg_terminate_backend(pid) {sleeper}"));
-    handler.join().unwrap();
+    drop(handler);
 
     assert!(horizons(&site).contains(&newest_ids(&site)[0]));
 }
