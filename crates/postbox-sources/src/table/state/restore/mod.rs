@@ -47,7 +47,7 @@ pub(crate) async fn record_origin(connection: &Connection, table: &Table) -> Res
     append(connection, table, history, &id_history::entry(history, origin, BTreeMap::new()), None).await
 }
 
-/// Adopts the database if it is a copy. If this returns true, `source` is out of date. Another process may have added an
+/// Adopts the database if it is a copy. If this returns true, `source` is stale. Another process may have added an
 /// entry first, so a relay maps its table again and repeats the call.
 pub(in crate::table) async fn adopt(
     connection: &Connection,
