@@ -12,6 +12,7 @@ use super::zone::Zone;
 use crate::db::location::{Database, Location};
 use crate::error::refused;
 use postbox_engine::{SourceError, SourceErrorKind};
+use postbox_postgres::internal::error::{STATEMENT_TIMEOUT, with_timeout};
 use postbox_postgres::internal::session::{Session, connect_bare};
 use postbox_postgres::internal::shared::open_state_session;
 use std::sync::{Arc, Weak};
@@ -245,6 +246,13 @@ impl Connection {
         self.batch(action, [vec!["BEGIN".into()], statements, vec!["COMMIT".into()]].into_iter().flatten()).await
     }
 
+    /// Call this before a plain `SET`. Behind a pooler in session mode, each transaction would otherwise repeat the
+    /// connection's first settings, and override it.
+    pub(crate) async fn claim_session(&self) -> Result<(), SourceError> {
+        let Some(session) = self.session.upgrade() else { return Ok(()) };
+        with_timeout(STATEMENT_TIMEOUT, "configure the connection", session.claim()).await
+    }
+
     /// Makes the server abandon each later query after `timeout`. Behind a pooler, the setting would reach other clients,
     /// so the usual timeout stays.
     pub(crate) async fn limit_queries(&self, timeout: Duration) -> Result<(), SourceError> {
@@ -259,6 +267,8 @@ impl Connection {
                 "SET autocommit = 1 /*M! , max_statement_time = {seconds} */ /*!80000 , max_execution_time = {millis} */"
             ),
         };
+
+        self.claim_session().await?;
         self.query("limit the query time", set_timeout).await.map(drop)
     }
 

@@ -50,11 +50,6 @@ pub(super) async fn connect(url: &str, purpose: Purpose, time_zone: Option<Zone<
 /// Sends `sql` in one round trip, and adds the rows of all its statements to `rows`.
 pub(super) async fn run(session: &Session, action: &str, sql: &str, rows: &mut Rows) -> Result<(), Failure> {
     let receive = async {
-        // Behind a pooler, the settings that each transaction repeats would override a plain `SET`.
-        if sql.starts_with("SET ") && !sql.starts_with("SET LOCAL ") {
-            session.claim().await?;
-        }
-
         let mut messages = std::pin::pin!(session.simple_query_raw(sql).await?);
         while let Some(message) = messages.try_next().await? {
             if let SimpleQueryMessage::Row(row) = message {

@@ -70,6 +70,7 @@ impl Scan {
     pub(crate) async fn open(outbox: &Outbox, snapshot: Option<&str>, selection: &str) -> Result<Scan, SourceError> {
         let connection = outbox.mapping.table.connect(Purpose::Admin).await?;
         let now = connection.now().await?;
+        connection.claim_session().await?;
         connection.query(ACTION, declare_cursor_sql(outbox, snapshot, selection)).await?;
 
         let is_hex = !outbox.encoding.is_utf8();

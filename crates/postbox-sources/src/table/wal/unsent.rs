@@ -88,6 +88,7 @@ async fn open(copies: &Mapping, slot: &Slot, publication: &str) -> Result<Connec
          SELECT pg_copy_logical_replication_slot({slot}, {copy}, true)",
         slot = SQL.literal(&slot.name)
     );
+    connection.claim_session().await?;
     if let Err(error) = connection.query(ACTION, copy_slot).await {
         let hint = "connect as a role with REPLICATION, and leave one of max_replication_slots free";
         return Err(connection.blame(error, &format!("slot {}", slot.name), hint));
