@@ -97,19 +97,31 @@ pub(super) async fn finished(service: &Service, run: &Run, counters: &Counters, 
             changed = Instant::now();
         }
         let is_trying = snapshots.iter().any(|counters| counters.tenures == 0 || counters.in_hand > 0);
-        // Waiting events that no failed one holds back are due, however long the relay takes to load them.
-        let has_due = active.iter().any(|left| left.waiting > 0 && left.retry + left.dead == 0);
-        let patience = match leftovers.is_some() && active.iter().all(|left| !left.is_behind && !left.has_old_position)
-        {
-            true if active.iter().all(|left| !left.has_work()) => Duration::ZERO,
-            true if !is_trying && !has_due => SETTLING,
-            _ => service.settings.relay.lease + PATIENCE,
-        };
+        let longest = service.settings.relay.lease + PATIENCE;
+        let patience = if leftovers.is_some() { patience(&active, is_trying, longest) } else { longest };
         if changed.elapsed() >= patience && started.elapsed() >= length_min {
             return;
         }
         // Counting a large backlog is costly, and must not slow its delivery down.
         tokio::time::sleep(POLL_INTERVAL.max(4 * polled.elapsed())).await;
+    }
+}
+
+/// How long to wait for progress. `is_trying` means that a stream has events in flight, or has not had its lease yet.
+fn patience(streams: &[&Leftovers], is_trying: bool, longest: Duration) -> Duration {
+    let has_unread = streams.iter().any(|left| left.is_behind || left.has_old_position);
+    let has_work = streams.iter().any(|left| left.has_work());
+    // Waiting events that no failed one holds back are due, however long the relay takes to load them.
+    let has_due = streams.iter().any(|left| left.waiting > 0 && left.retry + left.dead == 0);
+
+    if has_unread || has_due {
+        longest
+    } else if !has_work {
+        Duration::ZERO
+    } else if is_trying {
+        longest
+    } else {
+        SETTLING
     }
 }
 
@@ -130,4 +142,20 @@ fn describe(left: &Leftovers) -> String {
     text.extend((left.delayed > 0).then(|| format!("; {} delayed, not due yet", left.delayed)));
     text.extend(left.is_paused.then_some("; the stream is paused"));
     text
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_run_waits_for_due_events_but_not_for_blocked_ones() {
+        let longest = Duration::from_secs(60);
+        let wait_for = |left: Leftovers| patience(&[&left], false, longest);
+
+        assert_eq!(wait_for(Leftovers { waiting: 1, ..Leftovers::default() }), longest);
+        assert_eq!(wait_for(Leftovers { waiting: 1, dead: 1, ..Leftovers::default() }), SETTLING);
+        assert_eq!(wait_for(Leftovers { waiting: 1, retry: 1, ..Leftovers::default() }), SETTLING);
+        assert_eq!(wait_for(Leftovers { delayed: 1, ..Leftovers::default() }), Duration::ZERO);
+    }
 }

@@ -15,6 +15,7 @@ pub(crate) struct Run {
 }
 
 /// One stream's undelivered events, over all its shards.
+#[cfg_attr(test, derive(Default))]
 pub(crate) struct Leftovers {
     pub(crate) stream: String,
     /// Whether events from before the run may be unread. The count of pending events can be 0 even so.

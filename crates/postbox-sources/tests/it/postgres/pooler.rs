@@ -8,10 +8,12 @@ use postbox_engine::{Log, LogSource, SourceErrorKind};
 use postbox_postgres::internal::session::{Role, connect};
 use postbox_sources::admin::Admin;
 use postbox_sources::postgres::{PostgresLog, PostgresOptions};
-use postbox_testkit::services::{PgBouncer, PgVersion, Postgres};
+use postbox_testkit::services::{PgBouncer, PgVersion, Postgres, TcpProxy};
 use postbox_testkit::source_suite::{Draft, End, Harness, Outbox, Setup};
+use std::future::poll_fn;
 use std::process::Command;
 use std::sync::Arc;
+use std::task::Poll;
 use std::time::Duration;
 use tokio::net::{TcpListener, TcpStream};
 use tokio_postgres::SimpleQueryMessage;
@@ -233,4 +235,26 @@ async fn a_backlog_is_delivered_and_archived_once() {
     relayed_until("the events and the lock are gone", &log, async || pooled.direct.one(is_done).await).await;
     assert_eq!(archived(folder.path()).len(), EVENTS);
     pooled.assert_clean();
+}
+
+/// Slow logins can make each attempt time out before the probe has made all of its own.
+#[tokio::test]
+async fn an_interrupted_probe_of_session_mode_continues() {
+    const LOGINS_PER_ATTEMPT: usize = 12;
+    let pooler = PgBouncer::start(Postgres::shared(PgVersion::installed()).port(), "session").unwrap();
+    let proxy = TcpProxy::start(pooler.port()).unwrap();
+    let url = pooler.url("postgres").replace(&pooler.port().to_string(), &proxy.port().to_string());
+
+    let mut has_connected = Vec::new();
+    for _ in 0..3 {
+        let limit = proxy.accepted() + LOGINS_PER_ATTEMPT;
+        let reaches_limit = poll_fn(|_| if proxy.accepted() >= limit { Poll::Ready(()) } else { Poll::Pending });
+
+        has_connected.push(tokio::select! {
+            biased; // each step of the login polls the limit first
+            () = reaches_limit => false,
+            session = Box::pin(connect(&url, Role::Table)) => session.is_ok(),
+        });
+    }
+    assert_eq!(has_connected, [false, false, true]);
 }
