@@ -21,14 +21,18 @@ const SAMPLED_DESTINATIONS_MAX: usize = 25;
 
 /// `None` if the route ignores or refuses such an event.
 pub(super) fn destination_of(route: &Route, sample: &RoutingSample) -> Option<String> {
-    let event = Event::new(&EventParts {
+    let parts = EventParts {
         aggregate_type: &sample.aggregate_type,
         event_type: &sample.event_type,
         destination: sample.destination.as_deref(),
         ..EventParts::default()
-    });
+    };
+    routed_to(route, &parts)
+}
 
-    Some(route.message(&event, false).ok()??.destination.to_string())
+/// `None` if the routes ignore or refuse the event.
+fn routed_to(route: &Route, parts: &EventParts<'_>) -> Option<String> {
+    Some(route.message(&Event::new(parts), false).ok()??.destination.to_string())
 }
 
 /// The destinations of failed and recent events, which templates or the events themselves chose.

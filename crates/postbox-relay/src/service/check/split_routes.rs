@@ -4,7 +4,7 @@
 //! types, because routes do not see an aggregate's id.
 
 use crate::config::StreamSettings;
-use postbox_engine::{Event, EventParts, Route, Rule};
+use postbox_engine::{EventParts, Route, Rule};
 use postbox_sources::admin::{Finding, RoutingSample};
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -47,10 +47,8 @@ fn example_topics<'a>(rules: &'a [Rule], route: &Route) -> Vec<(&'a str, String)
     let mut topics = Vec::new();
     for aggregate_type in aggregate_types {
         for event_type in &event_types {
-            let event = Event::new(&EventParts { aggregate_type, event_type, ..EventParts::default() });
-            if let Ok(Some(message)) = route.message(&event, false) {
-                topics.push((aggregate_type, message.destination.to_string()));
-            }
+            let parts = EventParts { aggregate_type, event_type, ..EventParts::default() };
+            topics.extend(super::routed_to(route, &parts).map(|topic| (aggregate_type, topic)));
         }
     }
     topics
