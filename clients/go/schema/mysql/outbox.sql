@@ -57,6 +57,23 @@ CREATE TABLE IF NOT EXISTS `postbox`.migration (part varchar(32), version int, c
 INSERT INTO `postbox`.migration (part, version, checksum, compatible_from, applied_at)
   VALUES ('outbox', 1, 'a658a03ac7b483c4', 1, utc_timestamp()) ON DUPLICATE KEY UPDATE version = version;
 COMMIT;
+-- compatible-from: 1
+-- An index by which a poll finds the pending events that are due, without reading the delayed ones.
+--
+-- Writers continue while the index is built. They do wait while the statement waits for an open transaction, so it gives
+-- up after a few seconds.
+SET lock_wait_timeout = 5;
+
+ALTER TABLE `postbox`.outbox
+  ADD KEY outbox_due (published_at, available_at);
+
+SET lock_wait_timeout = DEFAULT;
+
+CREATE TABLE IF NOT EXISTS `postbox`.migration (part varchar(32), version int, checksum char(16) NOT NULL,
+  compatible_from int NOT NULL, applied_at datetime NOT NULL, PRIMARY KEY (part, version)) ENGINE = InnoDB;
+INSERT INTO `postbox`.migration (part, version, checksum, compatible_from, applied_at)
+  VALUES ('outbox', 2, '41904b3cd2e22945', 1, utc_timestamp()) ON DUPLICATE KEY UPDATE version = version;
+COMMIT;
 -- The relay's state on MySQL and MariaDB. `postbox` is the quoted database name.
 -- Times are microseconds since 1970-01-01 UTC, by the database's clock.
 CREATE DATABASE IF NOT EXISTS `postbox`;

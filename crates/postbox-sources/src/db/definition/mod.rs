@@ -70,15 +70,17 @@ impl Product {
         parser.finish().into_iter().filter(|object| !object.is_replacement).collect()
     }
 
-    /// What shows that a step has run: the columns and primary keys that it adds, or else its new routines, which a dump
-    /// can lack. There is no evidence of a step that only replaces routines, or is not postbox's.
+    /// What shows that a step has run: the columns and primary keys that it adds. Without any, it is its other keys and
+    /// new routines, which a database can lack. There is no evidence of a step that only replaces routines, or is not
+    /// postbox's.
     pub(crate) fn evidence(self, step: &Migration) -> Vec<Object> {
         let is_own = self.parts().flat_map(|part| part.steps).any(|own| own.template == step.template);
         let mut added = if is_own { self.added_by(step) } else { Vec::new() };
 
         let is_structure = |object: &Object| matches!(object.kind, Kind::Column | Kind::PrimaryKey);
         let has_structure = added.iter().any(is_structure);
-        added.retain(|object| if has_structure { is_structure(object) } else { object.is_routine() });
+        let is_accessory = |object: &Object| object.kind == Kind::Key || object.is_routine();
+        added.retain(|object| if has_structure { is_structure(object) } else { is_accessory(object) });
         added
     }
 

@@ -1,11 +1,12 @@
-//! Keeps the polls of postbox's own outbox on MySQL away from its held rows. Those stay pending, so a full list reads
+//! Keeps the polls of postbox's own outbox on MySQL away from its delayed rows. Those stay pending, so a full list reads
 //! every one of them.
 //!
-//! While many rows are held, a poll lists only the keys that have not been seen yet: those above the highest one, and
-//! the gaps below it, where a transaction may still commit. Once a minute, a review closes the gaps that will stay
-//! empty, and a full list follows. That list also finds a row that someone has made pending again.
+//! A poll always lists every pending row that is due, so such a row is never overtaken. While many rows are delayed, it
+//! looks for new delayed ones only among the keys that it has not seen: those above the highest one, and the gaps below
+//! it, where a transaction may still commit. Once a minute, a review closes the gaps that will stay empty, and a full
+//! list follows.
 //!
-//! In an existing table, any row can become pending at any time, so all of its lists are full ones.
+//! This needs the index of version 2 of the outbox. Without it, and in an existing table, all lists are full ones.
 
 use super::checkpoint::Checkpoint;
 use super::pending;
@@ -20,8 +21,8 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 const ACTION: &str = "look for unread rows";
-/// Fewer held rows cost a poll about as much as the statement that checks the anchor.
-const HELD_MIN: usize = 100;
+/// Fewer delayed rows cost a poll about as much as the statement that checks the anchor.
+const DELAYED_MIN: usize = 100;
 /// A review reads all held rows.
 const REVIEW_INTERVAL: Duration = Duration::from_secs(60);
 /// Each gap costs a poll one lookup in the index.
@@ -32,7 +33,7 @@ const SEEDED_MAX: usize = 20_000;
 const INSERT_MAX_SQL: &str = "2000000 * CAST(greatest(@@global.innodb_lock_wait_timeout, 50) AS SIGNED)";
 
 pub(super) struct KeyRanges {
-    /// `None` while few rows are held.
+    /// `None` while few rows are delayed.
     seen: Option<Seen>,
     review_at: Instant,
 }
@@ -40,7 +41,7 @@ pub(super) struct KeyRanges {
 struct Seen {
     keys: Checkpoint,
     anchor: Anchor,
-    /// Whether a list since the last review has had all pending rows.
+    /// Whether the last list came after the review, and had all pending rows. A backlog is cheaper to list in full.
     is_complete: bool,
 }
 
@@ -59,8 +60,8 @@ impl KeyRanges {
     pub(super) async fn list(&mut self, shared: &Shared, limit: usize) -> Result<Vec<String>, SourceError> {
         let Shared { connection, mapping, stream, unrecorded, held_writes, .. } = shared;
 
-        let may_have_many = self.seen.is_none() && held_writes.load(Relaxed) >= HELD_MIN;
-        if mapping.table.is_own && (may_have_many || self.review_at <= Instant::now()) {
+        let may_have_many = self.seen.is_none() && held_writes.load(Relaxed) >= DELAYED_MIN;
+        if pending::has_due_index(mapping) && (may_have_many || self.review_at <= Instant::now()) {
             held_writes.store(0, Relaxed);
             self.seen = Box::pin(review(shared, self.seen.take())).await?;
             self.review_at = Instant::now() + REVIEW_INTERVAL;
@@ -83,13 +84,13 @@ impl KeyRanges {
         merge_oldest_gaps(&mut seen.keys);
 
         seen.anchor = anchor;
-        seen.is_complete |= keys.len() < limit;
+        seen.is_complete = keys.len() < limit;
         Ok(keys)
     }
 }
 
 async fn review(shared: &Shared, seen: Option<Seen>) -> Result<Option<Seen>, SourceError> {
-    if !has_many_held(shared).await? {
+    if !has_many_delayed(shared).await? {
         return Ok(None);
     }
 
@@ -107,16 +108,16 @@ async fn review(shared: &Shared, seen: Option<Seen>) -> Result<Option<Seen>, Sou
     Ok(Some(Seen { keys, anchor, is_complete: false }))
 }
 
-async fn has_many_held(shared: &Shared) -> Result<bool, SourceError> {
-    let find_held = format!(
+async fn has_many_delayed(shared: &Shared) -> Result<bool, SourceError> {
+    let find_delayed = format!(
         "SELECT 1
          FROM {held} FORCE INDEX (table_held_state)
-         WHERE state IN ('retry', 'waiting', 'delayed', 'dead')
+         WHERE state = 'delayed'
          LIMIT 1 OFFSET {others}",
         held = shared.mapping.table.side_table("held"),
-        others = HELD_MIN - 1,
+        others = DELAYED_MIN - 1,
     );
-    Ok(!shared.connection.query(ACTION, find_held).await?.is_empty())
+    Ok(!shared.connection.query(ACTION, find_delayed).await?.is_empty())
 }
 
 /// `None` if the table is empty, or has lost the `previous` anchor.

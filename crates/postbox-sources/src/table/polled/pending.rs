@@ -20,9 +20,11 @@ use std::collections::HashSet;
 /// The limit is rounded up in these steps. That keeps the query's text the same between polls, so its plan is reused.
 const LIMIT_STEP: usize = 256;
 const LIST_ACTION: &str = "list the pending rows";
+/// The index of postbox's own outbox on MySQL that finds the pending rows by `available_at`.
+const DUE_INDEX: &str = "outbox_due";
 
 /// The keys of the pending rows that are neither held nor already read, in delivery order. `unseen` is a condition
-/// that limits the list to some keys of postbox's own outbox.
+/// on the keys of postbox's own outbox, which leaves out the other rows until they are due.
 pub(super) async fn list_new(
     connection: &Connection,
     mapping: &Mapping,
@@ -41,11 +43,7 @@ pub(super) async fn list_new(
     let limit = limit + (read.len() + 1).next_multiple_of(LIMIT_STEP);
     let mut keys = match unseen {
         None => list(connection, mapping, stream, limit).await?,
-        Some(unseen) => {
-            let or_marked = marked.as_ref().map(|key| format!(" OR id = {key}")).unwrap_or_default();
-            let rows = format!("{} AND ({unseen}{or_marked})", unread_rows(mapping, stream, None)?);
-            poll(connection, mapping, oldest_keys_sql(mapping, &rows, limit)).await?
-        }
+        Some(unseen) => poll(connection, mapping, due_or_unseen_sql(mapping, stream, &unseen, limit)?).await?,
     };
     keys.retain(|key| !read.contains(&**key));
 
@@ -95,6 +93,36 @@ fn oldest_keys_sql(mapping: &Mapping, rows: &str, limit: usize) -> String {
         key = mapping.key_text(),
         oldest_first = mapping.order.oldest_first,
     )
+}
+
+pub(crate) fn has_due_index(mapping: &Mapping) -> bool {
+    mapping.table.is_own && mapping.description.indexes.iter().any(|index| index.name == DUE_INDEX)
+}
+
+/// One statement, so that both sets of rows come from one snapshot.
+fn due_or_unseen_sql(mapping: &Mapping, stream: &str, unseen: &str, limit: usize) -> Result<String, SourceError> {
+    Ok(format!(
+        "(
+           SELECT id AS postbox_key
+           FROM {outbox} FORCE INDEX ({DUE_INDEX})
+           WHERE published_at IS NULL
+             AND (available_at IS NULL OR available_at <= utc_timestamp(6))
+             AND {is_not_held}
+           ORDER BY id
+           LIMIT {limit}
+         ) UNION (
+           SELECT id
+           FROM {unread_rows}
+             AND ({unseen})
+           ORDER BY id
+           LIMIT {limit}
+         )
+         ORDER BY postbox_key
+         LIMIT {limit}",
+        outbox = mapping.name,
+        is_not_held = held::is_not_held(mapping, stream),
+        unread_rows = unread_rows(mapping, stream, None)?,
+    ))
 }
 
 /// The queries for a table whose `aggregate_seq` decides the order within an aggregate, whatever the age of its rows.

@@ -58,6 +58,7 @@ pub(crate) fn script(table: &Table, name: &str, installed: i32) -> Result<String
         // `installed` is the outbox's version, which does not say whether the side tables exist. So they get a script that
         // is safe to repeat.
         Dialect::MySql if installed > 0 && part.name == MYSQL.name => Ok(repeatable_mysql_script(schema)),
+        Dialect::MySql if installed > 0 && part.name == "outbox" => Ok(repeatable_outbox_upgrade(schema, part)),
         Dialect::MySql => Ok(crate::db::mysql::script(schema, part, installed)),
     };
     parts(table, name)?.into_iter().map(script).collect()
@@ -72,24 +73,37 @@ fn repeatable_mysql_script(schema: &str) -> String {
         let quoted_schema = Dialect::MySql.identifier(schema);
         let alter = format!("ALTER TABLE {quoted_schema}.{table} ADD COLUMN {column} text");
 
-        // Base64 means the same in every `sql_mode` of the client.
-        let schema_bytes = Dialect::MySql.bytes(schema.as_bytes());
-        let alter_bytes = Dialect::MySql.bytes(alter.as_bytes());
-        let alter_text = format!("CONVERT({alter_bytes} USING utf8mb4)");
-
-        // The script runs the ALTER as a prepared statement, or `DO 0`, which does nothing, if the column exists.
-        let guarded = format!(
-            "-- Adds the column {column} to {table}, unless it exists.\n\
-             SET @postbox_sql = IF(EXISTS (\
-               SELECT 1 FROM information_schema.columns \
-               WHERE CAST(table_schema AS BINARY) = {schema_bytes} \
-               AND table_name = '{table}' AND column_name = '{column}'), 'DO 0', {alter_text});\n\
-             PREPARE postbox_statement FROM @postbox_sql;\n\
-             EXECUTE postbox_statement"
-        );
-        script = script.replace(&alter, &guarded);
+        let existing = format!("columns WHERE table_name = '{table}' AND column_name = '{column}'");
+        let guarded = unless_exists(schema, &existing, &alter);
+        script =
+            script.replace(&alter, &format!("-- Adds the column {column} to {table}, unless it exists.\n{guarded}"));
     }
     script
+}
+
+/// The script that upgrades postbox's own outbox from any version.
+fn repeatable_outbox_upgrade(schema: &str, outbox: &Part) -> String {
+    let quoted_schema = Dialect::MySql.identifier(schema);
+    let alter = format!("ALTER TABLE {quoted_schema}.outbox\n  ADD KEY outbox_due (published_at, available_at)");
+
+    let guarded = unless_exists(schema, "statistics WHERE table_name = 'outbox' AND index_name = 'outbox_due'", &alter);
+    let commented = format!("-- Adds the key outbox_due to outbox, unless it exists.\n{guarded}");
+    crate::db::mysql::script(schema, outbox, 1).replace(&alter, &commented)
+}
+
+/// Statements that run `alter`, or `DO 0`, which does nothing. `existing` is `VIEW WHERE ..` in `information_schema`.
+fn unless_exists(schema: &str, existing: &str, alter: &str) -> String {
+    // Base64 means the same in every `sql_mode` of the client.
+    let schema_bytes = Dialect::MySql.bytes(schema.as_bytes());
+    let alter_bytes = Dialect::MySql.bytes(alter.as_bytes());
+
+    format!(
+        "SET @postbox_sql = IF(EXISTS (\
+           SELECT 1 FROM information_schema.{existing} \
+           AND CAST(table_schema AS BINARY) = {schema_bytes}), 'DO 0', CONVERT({alter_bytes} USING utf8mb4));\n\
+         PREPARE postbox_statement FROM @postbox_sql;\n\
+         EXECUTE postbox_statement"
+    )
 }
 
 /// What [`require`] finds in the side tables.

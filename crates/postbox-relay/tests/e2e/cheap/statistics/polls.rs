@@ -1,4 +1,4 @@
-//! The polls of the outbox on MySQL skip its held rows, and no others.
+//! The polls of the outbox on MySQL skip its delayed rows, and no others.
 
 use super::database::Database;
 use super::{FLAT_ROWS_MAX, STDOUT, enqueue, publish_sql};
@@ -65,6 +65,50 @@ fn mysql_polls_find_a_late_commit_and_reused_keys() {
     database.sql(&format!("TRUNCATE postbox.outbox; BEGIN; {events}; COMMIT"));
     relay.stdout.wait_for("reused.second");
     assert_precedes(&relay, "reused.first", "reused.second");
+}
+
+#[test]
+fn mysql_polls_keep_the_order_of_a_row_that_is_pending_again() {
+    let database = Database::mysql();
+    let folder = database.install(STDOUT);
+    let relay = folder.leading_relay();
+
+    database.sql(&publish_sql("later", 500));
+    until("the events are held", || database.count("table_held") == 500);
+    assert_polls_are_flat(&database, &relay);
+    until("the events are marked", || database.count("outbox WHERE published_at IS NULL") == 500);
+
+    database.sql(
+        "UPDATE postbox.outbox SET published_at = NULL, event_type = 'warm.again' WHERE event_type = 'warm.first'",
+    );
+    deliver(&database, &relay, "warm.last");
+    assert_precedes(&relay, "warm.again", "warm.last");
+}
+
+#[test]
+fn mysql_polls_work_before_the_migration_and_are_flat_after_it() {
+    let database = Database::mysql();
+    let folder = database.install(STDOUT);
+    database.sql(
+        "ALTER TABLE postbox.outbox DROP KEY outbox_due;
+         DELETE FROM postbox.migration WHERE part = 'outbox' AND version = 2",
+    );
+    enqueue(&database, &folder, "later", 500);
+
+    let relay = folder.leading_relay();
+    deliver(&database, &relay, "old.first");
+    assert!(folder.ok(&["check"]).stdout.contains("each poll reads all delayed events"));
+
+    // Writers wait behind the migration, so it must not outwait a long transaction.
+    let mut writer = database.begin(&publish_sql("old.second", 1));
+    folder.run(&["migrate"]).failed_with(1, &["a long transaction"]);
+    writer.write_line("COMMIT;");
+    relay.stdout.wait_for("old.second");
+
+    folder.ok(&["migrate"]);
+    deliver(&database, &relay, "old.third");
+    relay.stop();
+    assert_polls_are_flat(&database, &folder.leading_relay());
 }
 
 fn assert_precedes(relay: &Running, first: &str, second: &str) {

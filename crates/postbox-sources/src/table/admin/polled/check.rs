@@ -57,6 +57,7 @@ pub(super) async fn run(table: &Arc<Table>, findings: &mut Vec<Finding>) -> Resu
     match &mapping.progress {
         Progress::Marker(marker) => {
             findings.push(describe::pending_index(&mapping, marker));
+            findings.extend(describe::due_index(&mapping));
             if !table.is_own {
                 findings.extend(backlog::of_outbox(&connection, &mapping, marker).await?);
             }

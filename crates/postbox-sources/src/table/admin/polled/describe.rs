@@ -132,6 +132,13 @@ pub(super) fn pending_index(mapping: &Mapping, marker: &Marker) -> Finding {
     warning("no index finds the pending rows in order, so each poll may scan or sort the table", statement)
 }
 
+/// Warns if postbox's own outbox lacks the index of its version 2.
+pub(super) fn due_index(mapping: &Mapping) -> Option<Finding> {
+    let what = "without the index outbox_due, each poll reads all delayed events";
+    let hint = "run `postbox migrate`, or `postbox repair` if the index was dropped, and restart the relay";
+    (mapping.table.is_own && !pending::has_due_index(mapping)).then(|| warning(what, hint.into()))
+}
+
 /// Warns of an event store whose positions may commit late, or have no index.
 pub(super) fn position_warnings(mapping: &Mapping) -> Vec<Finding> {
     let mut warnings = Vec::new();

@@ -36,6 +36,7 @@ CREATE TABLE {schema}.outbox (
   PRIMARY KEY (id),
   UNIQUE KEY outbox_event_id (event_id),
   KEY outbox_published_at (published_at, id),
+  KEY outbox_due (published_at, available_at),  -- lets a poll skip the delayed events
 
   CONSTRAINT outbox_event_id_is_a_uuid
     CHECK (event_id REGEXP '^[0-9a-fA-F]{8}(-[0-9a-fA-F]{4}){3}-[0-9a-fA-F]{12}$'),
