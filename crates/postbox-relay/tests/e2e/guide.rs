@@ -58,7 +58,7 @@ fn the_guides_configurations_are_read() {
         "docs/sinks/streams.md",
         "docs/concepts/failures.md",
         "docs/operate/monitoring.md",
-        "docs/consume/receive.md",
+        "docs/consume/receivers.md",
         "docs/sinks/registry.md",
         "docs/sinks/amqp.md",
         "docs/sinks/eventbridge.md",
