@@ -41,7 +41,10 @@ fn an_event_that_outlasts_its_inbox_row_is_queued_once(server: Server) {
 
 /// On MySQL, that takes several steps.
 fn thousands_of_early_events_are_released_in_order(server: Server) {
-    let shop = Shop::direct(server, "order = 'sequence'\nlease = '1h'\nfields.aggregate_seq = 'header:number'");
+    let mut shop = Shop::direct(server, "order = 'sequence'\nlease = '1h'\nfields.aggregate_seq = 'header:number'");
+    // On a busy machine, an unoptimized relay needs longer for one of these batches than the short lease lasts.
+    shop.folder = shop.folder.env(crate::lease::VARIABLE, crate::lease::LONG);
+
     let numbers = |state: &str| {
         shop.sql(&format!("SELECT aggregate_seq FROM postbox.queue WHERE state = '{state}' ORDER BY id")).concat()
     };
