@@ -113,7 +113,7 @@ impl Shop {
 }
 
 /// MySQL has no `KILL USER`. A session may end by itself before its turn.
-fn kill_sessions(user: &str) {
+pub(crate) fn kill_sessions(user: &str) {
     let server = MariaDb::shared();
     let sessions = server.run("root", &format!("SELECT id FROM information_schema.processlist WHERE user = '{user}'"));
     for id in sessions.unwrap().lines() {

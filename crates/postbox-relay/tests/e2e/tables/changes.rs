@@ -2,10 +2,10 @@
 
 use super::{Shop, names};
 use crate::harness::Folder;
-use postbox_testkit::services::{MariaDb, PgVersion, Postgres};
+use postbox_testkit::services::{PgVersion, Postgres};
 
 on_both_servers! {
-    lost_connections_cost_no_event
+    lost_connections_cost_no_event.with_own_mysql_user()
     a_dropped_column_stops_the_stream
     a_row_that_cannot_be_read_is_dead_alone.with_short_lease() // a retry is noticed at a renewal
     a_marker_without_effect_stops_the_stream
@@ -20,10 +20,7 @@ fn lost_connections_cost_no_event(shop: &Shop) {
         shop.insert(&format!("a{n}"));
         shop.wait_for_sql("SELECT count(published_at) FROM outbox", &n.to_string());
         if shop.is_mysql {
-            let others = "FROM information_schema.processlist WHERE db = database() AND id <> connection_id()";
-            for id in shop.sql(&format!("SELECT group_concat(id) {others}")).split(',') {
-                let _ = MariaDb::shared().run("root", &format!("KILL {id}")); // it may have ended by itself
-            }
+            crate::logins::kill_sessions(&shop.database);
         } else {
             let others = "FROM pg_stat_activity WHERE datname = current_database() AND pid <> pg_backend_pid()";
             shop.sql(&format!("SELECT pg_terminate_backend(pid) {others}"));

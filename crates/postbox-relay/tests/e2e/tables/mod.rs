@@ -64,6 +64,20 @@ impl Shop {
         }
     }
 
+    /// A user with the database's name, by which a test finds the relay's sessions. Their database will not do, because
+    /// MySQL shows another one while a session opens a view of the catalog.
+    fn with_own_mysql_user(self) -> Shop {
+        if !self.is_mysql {
+            return self;
+        }
+
+        let name = &self.database;
+        self.sql(&format!("CREATE USER {name}; GRANT ALL ON {name}.* TO {name}"));
+
+        let url = MariaDb::shared().url(name).replace("root@", &format!("{name}@"));
+        Shop { folder: self.folder.env("DATABASE_URL", &url), ..self }
+    }
+
     /// See [`lease::SHORT`].
     fn with_short_lease(self) -> Shop {
         Shop { folder: self.folder.env(lease::VARIABLE, lease::SHORT), ..self }
