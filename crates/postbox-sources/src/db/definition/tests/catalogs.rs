@@ -95,7 +95,7 @@ fn the_current_schema_matches_the_migrations_on_mysql() {
             ORDER BY 1");
 
         // After any later ALTER TABLE, MySQL shows a constraint's literals in their column's character set.
-        let objects = run(&show_all).replace("_binary'", "_utf8mb4'");
+        let objects = run(&show_all).replace("_binary'", "_utf8mb4'").replace("_ascii'", "_utf8mb4'");
 
         // The client escapes backslashes and line breaks.
         let dump = (objects + "\n" + &events).replace(&database, "postbox");
