@@ -4,6 +4,7 @@
 
 use crate::admin::{Migrated, find_part};
 use crate::db::definition::side_tables::{MYSQL, POSTGRES, WAL};
+use crate::db::definition::{Kind, Product, lexer};
 use crate::db::ledger;
 use crate::db::sql::{Connection, Dialect, Server};
 use crate::error::refused;
@@ -57,38 +58,39 @@ pub(crate) fn script(table: &Table, name: &str, installed: i32) -> Result<String
         Dialect::Postgres => crate::db::postgres::migrate::script(schema, part, Duration::ZERO),
         // `installed` is the outbox's version, which does not say whether the side tables exist. So they get a script that
         // is safe to repeat.
-        Dialect::MySql if installed > 0 && part.name == MYSQL.name => Ok(repeatable_mysql_script(schema)),
-        Dialect::MySql if installed > 0 && part.name == "outbox" => Ok(repeatable_outbox_upgrade(schema, part)),
+        Dialect::MySql if installed > 0 && part.name == MYSQL.name => Ok(repeatable_mysql_script(schema, part, 0)),
+        Dialect::MySql if installed > 0 && part.name == "outbox" => Ok(repeatable_mysql_script(schema, part, 1)),
         Dialect::MySql => Ok(crate::db::mysql::script(schema, part, installed)),
     };
     parts(table, name)?.into_iter().map(script).collect()
 }
 
-/// The script for the side tables, in a form that skips what exists. MySQL has no `ADD COLUMN IF NOT EXISTS`.
-fn repeatable_mysql_script(schema: &str) -> String {
-    let plain = crate::db::mysql::script(schema, &MYSQL, 0);
+/// The script for the steps after `installed`, in a form that skips the tables, columns and keys that exist. MySQL has no
+/// `ADD COLUMN IF NOT EXISTS`.
+fn repeatable_mysql_script(schema: &str, part: &Part, installed: i32) -> String {
+    let quoted_schema = Dialect::MySql.identifier(schema);
+    let plain = crate::db::mysql::script(schema, part, installed);
     let mut script = plain.replace("\nCREATE TABLE `", "\nCREATE TABLE IF NOT EXISTS `");
 
-    for (table, column) in [("table_held", "history"), ("table_lease", "baseline"), ("table_lease", "destinations")] {
-        let quoted_schema = Dialect::MySql.identifier(schema);
-        let alter = format!("ALTER TABLE {quoted_schema}.{table} ADD COLUMN {column} text");
+    for step in part.steps {
+        let statements = lexer::statements(step.template, Product::MySql);
+        for object in Product::MySql.added_by(step) {
+            let (view, name_column) = match object.kind {
+                Kind::Column => ("columns", "column_name"),
+                Kind::Key => ("statistics", "index_name"),
+                _ => continue,
+            };
+            let origin = object.statements.first().map(|statement| statements[statement.position]);
+            let Some(template) = origin.filter(|template| template.starts_with("ALTER TABLE ")) else { continue };
 
-        let existing = format!("columns WHERE table_name = '{table}' AND column_name = '{column}'");
-        let guarded = unless_exists(schema, &existing, &alter);
-        script =
-            script.replace(&alter, &format!("-- Adds the column {column} to {table}, unless it exists.\n{guarded}"));
+            let alter = template.replace("{schema}", &quoted_schema);
+            let existing =
+                format!("{view} WHERE table_name = '{}' AND {name_column} = '{}'", object.table, object.name);
+            let guarded = unless_exists(schema, &existing, &alter);
+            script = script.replace(&alter, &format!("-- Adds the {object}, unless it exists.\n{guarded}"));
+        }
     }
     script
-}
-
-/// The script that upgrades postbox's own outbox from any version.
-fn repeatable_outbox_upgrade(schema: &str, outbox: &Part) -> String {
-    let quoted_schema = Dialect::MySql.identifier(schema);
-    let alter = format!("ALTER TABLE {quoted_schema}.outbox\n  ADD KEY outbox_due (published_at, available_at)");
-
-    let guarded = unless_exists(schema, "statistics WHERE table_name = 'outbox' AND index_name = 'outbox_due'", &alter);
-    let commented = format!("-- Adds the key outbox_due to outbox, unless it exists.\n{guarded}");
-    crate::db::mysql::script(schema, outbox, 1).replace(&alter, &commented)
 }
 
 /// Statements that run `alter`, or `DO 0`, which does nothing. `existing` is `VIEW WHERE ..` in `information_schema`.
