@@ -136,6 +136,7 @@ impl Directory {
             Dialect::MySql => Some("SET sql_mode = DEFAULT"),
         };
         if let Some(setting) = setting {
+            connection.claim_session().await?;
             connection.query("configure the connection", setting.into()).await?;
         }
         Ok(Session { connection, number: None, listing: None })
