@@ -11,6 +11,7 @@ use postbox_engine::SourceErrorKind::{self, Refused, Unavailable};
 pub(super) const UNKNOWN_DATABASE: u16 = 1049;
 pub(super) const UNKNOWN_COLUMN: u16 = 1054;
 pub(super) const UNKNOWN_TABLE: u16 = 1146;
+const LOCK_WAIT_TIMEOUT: u16 = 1205;
 
 pub(super) const VERIFIED_TLS_HINT: &str = "the account's plugin mysql_clear_password sends the password itself, which \
     postbox allows only over verified TLS; connect over TCP with ssl-mode=VERIFY_IDENTITY and ssl-ca=FILE in the URL";
@@ -51,8 +52,16 @@ pub(super) fn number(error: &Error) -> Option<u16> {
 /// Whether the server denied a login, so that another password might be accepted. Azure reports an expired token
 /// as 9119.
 pub(super) fn is_access_denied(error: &SourceError) -> bool {
-    let driver = error.source.as_ref().and_then(|source| source.downcast_ref::<Error>());
-    matches!(driver.and_then(number), Some(1045 | 1698 | 9119))
+    matches!(cause_number(error), Some(1045 | 1698 | 9119))
+}
+
+/// Whether the statement gave up waiting for another transaction's lock.
+pub(super) fn is_lock_timeout(error: &SourceError) -> bool {
+    cause_number(error) == Some(LOCK_WAIT_TIMEOUT)
+}
+
+fn cause_number(error: &SourceError) -> Option<u16> {
+    number(error.source.as_ref()?.downcast_ref()?)
 }
 
 /// The server's message, unless it quotes a value that may be part of a payload.
@@ -88,7 +97,7 @@ fn classify(number: u16) -> (SourceErrorKind, &'static str) {
         1021 | 1114 => (Unavailable, "free some space on the server's disk"),
         1129 => (Unavailable, "unblock this host with `mysqladmin flush-hosts`"),
         1153 => (Unavailable, "raise the server's max_allowed_packet"),
-        1205 => (Unavailable, "look for a long transaction in information_schema.innodb_trx"),
+        LOCK_WAIT_TIMEOUT => (Unavailable, "look for a long transaction in information_schema.innodb_trx"),
         // These errors also occur during a failover.
         1290 | 1792 | 1836 => (Unavailable, "if the server is a read-only replica, connect to the primary"),
         _ => (Unavailable, ""),

@@ -6,7 +6,7 @@
 //! A part is a separately installable piece of postbox's schema, such as the inbox, and a step is one of its versions.
 //! The table `migration`, also called the ledger, records the finished steps.
 
-use super::error::{UNKNOWN_COLUMN, UNKNOWN_DATABASE, UNKNOWN_TABLE, failed, number};
+use super::error::{UNKNOWN_COLUMN, UNKNOWN_DATABASE, UNKNOWN_TABLE, failed, is_lock_timeout, number};
 use super::queue_lock::lock_queue;
 use super::script::{checksum, create_ledger, quote, record};
 use super::target::Target;
@@ -31,6 +31,9 @@ const KEEPS_OWNER_FROM: [(&str, i32, &str); 2] = [("queue", 5, "take"), ("inbox"
 
 /// The step that adds the table `inbox_horizon`.
 const HORIZON_STEP: (&str, i32) = ("inbox", 3);
+
+/// The step that only adds an index, without which the outbox still works.
+const OPTIONAL_STEP: (&str, i32) = ("outbox", 2);
 
 /// Returns the verified version of the part, or 0 if the part, the `migration` table or the database does not exist.
 pub(super) async fn installed(conn: &mut Conn, database: &str, part: &Part) -> Result<i32, SourceError> {
@@ -93,8 +96,16 @@ async fn migrate_on(target: &Target, conn: &mut Conn, database: &str, part: &Par
                 let _ = locked.disconnect().await;
             }
             applied?;
-        } else {
-            Step { conn, database, part, step }.apply().await?;
+        } else if let Err(error) = (Step { conn, database, part, step }).apply().await {
+            if !can_postpone(part, step, &error) {
+                return Err(error);
+            }
+
+            tracing::warn!(
+                "the outbox in database {database} stays at version {to}, because a long transaction or a dump uses it; \
+                 it works, but each poll reads all delayed events; hint: run `postbox migrate` again later"
+            );
+            break;
         }
 
         if from > 0 && (part.name, step.version) == HORIZON_STEP {
@@ -105,6 +116,13 @@ async fn migrate_on(target: &Target, conn: &mut Conn, database: &str, part: &Par
 
     target.ownership.require(conn, true).await?;
     Ok(Migrated { from, to, retention_changed: false })
+}
+
+/// Whether a failed step can be left to the next migration. A dump must not fail a deployment for the sake of an index,
+/// and each retry would hold up the writers again.
+fn can_postpone(part: &Part, step: &Migration, error: &SourceError) -> bool {
+    let is_last = step.version == part.steps.len() as i32;
+    (part.name, step.version) == OPTIONAL_STEP && is_last && is_lock_timeout(error)
 }
 
 fn replaces_routines(step: &Migration) -> bool {

@@ -101,7 +101,10 @@ fn mysql_polls_work_before_the_migration_and_are_flat_after_it() {
 
     // Writers wait behind the migration, so it must not outwait a long transaction.
     let mut writer = database.begin(&publish_sql("old.second", 1));
-    folder.run(&["migrate"]).failed_with(1, &["a long transaction"]);
+    assert!(folder.ok(&["migrate"]).stderr.contains("stays at version 1, because a long transaction"));
+    assert!(
+        folder.ok(&["run", "--migrate", "--", "echo", "application started"]).stdout.contains("application started")
+    );
     writer.write_line("COMMIT;");
     relay.stdout.wait_for("old.second");
 
@@ -109,6 +112,17 @@ fn mysql_polls_work_before_the_migration_and_are_flat_after_it() {
     deliver(&database, &relay, "old.third");
     relay.stop();
     assert_polls_are_flat(&database, &folder.leading_relay());
+}
+
+#[test]
+fn mysql_repair_restores_the_index_of_due_events() {
+    let database = Database::mysql();
+    let folder = database.install(STDOUT);
+    database.sql("ALTER TABLE postbox.outbox DROP KEY outbox_due");
+    assert!(folder.run(&["check"]).stdout.contains("`postbox repair` if the index was dropped"));
+
+    folder.ok(&["repair", "--yes"]);
+    assert!(!folder.ok(&["check"]).stdout.contains("outbox_due"));
 }
 
 fn assert_precedes(relay: &Running, first: &str, second: &str) {
