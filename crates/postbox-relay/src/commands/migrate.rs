@@ -70,6 +70,7 @@ pub(crate) async fn run(service: &Service, args: &Args) -> Result<(), Failure> {
         return script::run(service, args);
     }
     super::config::note_missing_url(&service.settings);
+    console::print_schema_warnings();
 
     let mut databases = args.targets(&service.settings);
     let selected = Settings::select(databases.clone(), args.source.as_deref());

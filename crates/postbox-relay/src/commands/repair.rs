@@ -22,6 +22,8 @@ pub(crate) struct Args {
 }
 
 pub(crate) async fn run(service: &Service, args: &Args) -> Result<(), Failure> {
+    console::print_schema_warnings();
+
     for_each_database(service, service.settings.schemas(), async |database| {
         let url = database.section.url();
         let notice =

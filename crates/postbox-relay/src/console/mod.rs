@@ -1,6 +1,7 @@
 //! Writes log lines and notices to stderr. On a terminal, it keeps the relay's live status line below them.
 
 mod json;
+mod warnings;
 
 use crate::config::{ConfigError, LogFormat, Settings};
 use crate::escape;
@@ -17,6 +18,8 @@ use tracing_subscriber::filter::{LevelFilter, Targets};
 use tracing_subscriber::fmt::format::debug_fn;
 use tracing_subscriber::layer::SubscriberExt;
 use tracing_subscriber::util::SubscriberInitExt;
+
+pub(crate) use warnings::print_schema_warnings;
 
 const CLEAR: &str = "\r\x1b[2K";
 /// The sinks report their clients' errors with a hint. The clients' own log lines repeat them, and can sound final.
