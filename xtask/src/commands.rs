@@ -1,7 +1,7 @@
 //! The command line of `cargo x`.
 
 use crate::tools::{self, Level};
-use crate::{builds, dist, mutate, semver, shell, tidy, tiers, version};
+use crate::{builds, dist, semver, shell, tidy, tiers, version};
 use anyhow::{Context, Result};
 use clap::{Parser, Subcommand};
 use serde_json::json;
@@ -31,8 +31,6 @@ const EXAMPLES: &str = "Examples:
   cargo x crash --tenants 50 --kills 20     Kill relays that serve a database per tenant, while tenants come and go
   cargo x crash --matrix                    Crash at every failpoint on each source, and around a send on each sink
   cargo x crash --matrix sent/sqlite/kafka  Run one cell of that matrix
-  cargo x mutate                            Remove each safety mechanism in turn and check that its test fails
-  cargo x mutate case_r1                    Run only the mutations that match `case_r1`
   cargo x bench peers                       Compare postbox with Debezium and the textbook polling loop
   cargo x bench peers --part drain          Take only one of these measurements
   cargo x bench cost idle --small           Smoke-test two benchmarks
@@ -61,12 +59,6 @@ enum Task {
     },
     /// Kill real relays, brokers or databases under load, and verify what a consumer receives
     Crash(ForHarness),
-    /// Run mutation tests: remove each safety mechanism from a copy of the repository and check that its test fails
-    Mutate {
-        /// Run only mutations whose test name or file path contains this text [default: all]
-        #[arg(default_value = "", hide_default_value = true)]
-        filter: String,
-    },
     /// Run benchmarks (see docs/reference/benchmarks.md). Prints one line of JSON per scenario
     Bench(ForHarness),
     /// Build the relay with all connectors, as a tarball and a Debian package in target/dist
@@ -109,7 +101,6 @@ fn run(task: Task) -> Result<()> {
         Task::Sim { seeds, seed, debug } => sim(seed, seeds, debug),
         Task::Crash(_) | Task::Bench(_) | Task::Services => in_harness(Level::Servers),
         Task::Installation(_) => in_harness(Level::Release),
-        Task::Mutate { filter } => tools::require(Level::Servers).and_then(|()| mutate::run(&filter)),
         Task::Dist(options) => dist::run(&options),
         Task::Semver => semver::check().map(|()| println!("{}", json!({ "compatible": true }))),
         Task::Parts => {

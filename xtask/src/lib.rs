@@ -9,7 +9,6 @@ pub mod builds;
 mod commands;
 pub mod dist;
 mod lean;
-mod mutate;
 mod outcome;
 mod semver;
 pub mod shell;

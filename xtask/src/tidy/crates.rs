@@ -29,11 +29,6 @@ const ALLOWED: &[(&str, &[&str], &[&str])] = &[
     ("embedded", &["postbox", "postbox-relay"], &[]),
 ];
 
-/// Our crates.
-pub(crate) fn names() -> impl Iterator<Item = &'static str> {
-    ALLOWED.iter().map(|(name, ..)| *name)
-}
-
 /// No crate has a dependency that `ALLOWED` omits.
 pub(super) fn dependencies(tree: &Tree) -> Vec<String> {
     let mut problems = Vec::new();

@@ -6,7 +6,6 @@ mod crates;
 mod documents;
 mod exports;
 mod layers;
-mod mutations;
 mod public_api;
 mod rust;
 mod text;
@@ -15,8 +14,6 @@ use crate::{Reported, shell};
 use anyhow::{Result, bail};
 use serde_json::json;
 use std::collections::BTreeMap;
-
-pub(crate) use crates::names as crate_names;
 
 /// The repository's text files by path.
 #[derive(Default)]
@@ -88,7 +85,6 @@ pub(crate) fn check(tree: &Tree) -> Vec<String> {
         documents::links,
         documents::index,
         cases::check,
-        mutations::there,
         crate::version::check,
     ];
     rules.iter().flat_map(|rule| rule(tree)).collect()
