@@ -172,7 +172,7 @@ mod tests {
     }
 
     #[test]
-    fn case_k9_what_the_destination_asks_for_is_the_least_pause_and_an_outage_of_its_place_costs_no_attempt() {
+    fn what_the_destination_asks_for_is_the_least_pause_and_an_outage_of_its_place_costs_no_attempt() {
         let (retry, mut rng) = (Retry { attempts_max: 3, ..Retry::default() }, Rng::new(7));
         let error = |kind| SendError { retry_after: Some(Duration::from_secs(600)), ..SendError::new(kind, "no") };
         for (kind, before, attempts) in [
@@ -195,7 +195,7 @@ mod tests {
     }
 
     #[test]
-    fn case_o7_attempts_spent_beyond_a_lowered_limit_end_with_the_next_answer() {
+    fn attempts_spent_beyond_a_lowered_limit_end_with_the_next_answer() {
         let (lowered, error) =
             (Retry { attempts_max: 3, ..Retry::default() }, SendError::new(SendErrorKind::Failed, "no"));
         let dead = Verdict::Dead { attempts: 8, error: "no".into() };

@@ -213,7 +213,7 @@ mod tests {
     }
 
     #[test]
-    fn case_t1_tls_is_verified_in_full_unless_the_url_says_otherwise() {
+    fn tls_is_verified_in_full_unless_the_url_says_otherwise() {
         assert_eq!(tls_mode("postgres://u@db.example.org/shop"), TlsMode::VerifyFull);
         assert_eq!(tls_mode("host=db.example.org user=u sslmode=require"), TlsMode::Require);
         assert_eq!(tls_mode("postgres://u@db/shop?sslmode=require&sslrootcert=%2Fca.pem"), TlsMode::VerifyCa);
@@ -228,7 +228,7 @@ mod tests {
     }
 
     #[test]
-    fn case_t2_a_bad_url_is_explained_without_its_password() {
+    fn a_bad_url_is_explained_without_its_password() {
         for (url, expected) in [
             ("postgres://u:p@ss:/%word@h/d", "percent-encoded"),
             ("postgres://u:p@x?hunter2=1@h/d", "percent-encoded"),

@@ -331,7 +331,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn case_l5_a_server_that_says_nothing_more_is_given_up() {
+    async fn a_server_that_says_nothing_more_is_given_up() {
         let (mut wire, mut server) = wire();
         server.write_all(&row(&[Some(b"one")])).await.unwrap();
         assert!(wire.row().await.unwrap().is_some());

@@ -342,7 +342,7 @@ mod tests {
     }
 
     #[test]
-    fn case_k2_the_session_ends_before_a_dropped_call_passes_its_turn_on() {
+    fn the_session_ends_before_a_dropped_call_passes_its_turn_on() {
         let config: KafkaConfig = serde_json::from_str(r#"{"brokers": "127.0.0.1:1"}"#).unwrap();
         let sink = KafkaSink::new(&config).unwrap();
         let (_first, second, mut third) =

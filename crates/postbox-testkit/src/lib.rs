@@ -5,8 +5,6 @@
 //! - [`host`]: shares the slow servers between the test processes of a run.
 //! - [`faulty`]: wrappers that inject faults into a source or a sink.
 //! - [`adversary`]: concurrent PostgreSQL writers that exercise difficult transaction patterns.
-//!
-//! A rule's documentation may start with the failure cases that it covers, such as `O5` in `docs/internals/cases.md`.
 
 #![allow(missing_docs, reason = "internal test crate: self-explanatory items are undocumented")]
 

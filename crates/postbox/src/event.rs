@@ -400,7 +400,7 @@ mod tests {
     }
 
     #[test]
-    fn case_w5_what_can_be_known_is_known_at_the_write() {
+    fn what_can_be_known_is_known_at_the_write() {
         assert!(matches!(error_of(&Event::new("", "42", "x")), EventError::MissingName { field: "aggregate type" }));
         assert!(matches!(error_of(&Event::new("order", "42", "")), EventError::MissingName { field: "event type" }));
         assert!(matches!(error_of(&event().destination("")), EventError::EmptyDestination));
@@ -428,7 +428,7 @@ mod tests {
     }
 
     #[test]
-    fn case_p1_json_is_scanned_and_not_changed() {
+    fn json_is_scanned_and_not_changed() {
         for text in [
             "9007199254740993",
             "1e400",

@@ -198,7 +198,7 @@ mod tests {
     }
 
     #[test]
-    fn case_w1_w3_the_event_lives_and_dies_with_its_transaction_and_savepoint() {
+    fn the_event_lives_and_dies_with_its_transaction_and_savepoint() {
         let mut db = shop();
         let tx = db.transaction().expect("begin");
         publish(&tx, &event()).expect("published");
@@ -271,7 +271,7 @@ mod tests {
     }
 
     #[test]
-    fn case_w5_errors_are_typed_and_name_the_remedy() {
+    fn errors_are_typed_and_name_the_remedy() {
         let mut db = shop();
         let tx = db.transaction().expect("begin");
         let large = publish(&tx, &event().binary(vec![0; PAYLOAD_BYTES_MAX + 1])).expect_err("too large");

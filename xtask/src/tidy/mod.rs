@@ -1,7 +1,6 @@
 //! Project rules that the compiler cannot check, as pure functions over the repository's text. Each rule reports the
 //! file, the line and a fix, and has a test with a planted violation.
 
-mod cases;
 mod crates;
 mod documents;
 mod exports;
@@ -84,7 +83,6 @@ pub(crate) fn check(tree: &Tree) -> Vec<String> {
         documents::decisions,
         documents::links,
         documents::index,
-        cases::check,
         crate::version::check,
     ];
     rules.iter().flat_map(|rule| rule(tree)).collect()

@@ -21,7 +21,7 @@ use tokio::sync::{Barrier, RwLock};
 
 /// Each event is in the topic twice, as after a crash of its relay.
 #[tokio::test(flavor = "multi_thread")]
-async fn case_i1_what_is_delivered_twice_has_one_effect_in_its_order() {
+async fn what_is_delivered_twice_has_one_effect_in_its_order() {
     for batch_max in [1, 100] {
         let scene = Scene::set().await;
         for n in 0..1_000 {

@@ -139,7 +139,7 @@ fn plain_headers_say_only_what_is_not_usual() {
 }
 
 #[test]
-fn case_w5_no_name_that_is_written_here_may_come_from_a_row() {
+fn no_name_that_is_written_here_may_come_from_a_row() {
     let all = EventParts { content_type: "image/png", schema_version: 2, aggregate_seq: Some(7), ..parts() };
     use Envelope::{CloudEventsBinary, CloudEventsStructured, Debezium, Plain};
     for envelope in [Plain, Debezium, CloudEventsBinary, CloudEventsStructured] {
@@ -156,7 +156,7 @@ fn case_w5_no_name_that_is_written_here_may_come_from_a_row() {
 }
 
 #[test]
-fn case_k10_own_headers_pass_in_order_and_may_repeat() {
+fn own_headers_pass_in_order_and_may_repeat() {
     let headers = r#"{"traceparent":"00-ab-cd-01","x":"1","x":"","tenant":"zürich \"q\"\n"}"#;
     let message = message_in(Envelope::Plain, &EventParts { headers, ..parts() });
     let own = [("traceparent", "00-ab-cd-01"), ("x", "1"), ("x", ""), ("tenant", "zürich \"q\"\n")];
@@ -185,7 +185,7 @@ fn ordinary_headers_are_accepted() {
 }
 
 #[test]
-fn case_w5_bad_headers_are_that_events_error_and_quote_no_value() {
+fn bad_headers_are_that_events_error_and_quote_no_value() {
     for (headers, says) in [
         (r#"{"schema_version":"v5551234"}"#, "the value of \"schema_version\" is not a positive integer"),
         (r#"{"schema_version":2,"Schema-Version":5551234}"#, "\"Schema-Version\" contradicts"),
@@ -310,7 +310,7 @@ fn cloudevents_structured_is_one_document() {
 }
 
 #[test]
-fn case_p1_json_is_embedded_byte_for_byte() {
+fn json_is_embedded_byte_for_byte() {
     let deep = format!("{}{}", "[".repeat(100_000), "]".repeat(100_000));
     for payload in [
         "9007199254740993",
@@ -332,7 +332,7 @@ fn case_p1_json_is_embedded_byte_for_byte() {
 }
 
 #[test]
-fn case_p2_what_is_no_json_goes_as_base64() {
+fn what_is_no_json_goes_as_base64() {
     let body = |parts: EventParts<'_>| {
         String::from_utf8(message_in(Envelope::CloudEventsStructured, &parts).body.unwrap().to_vec()).unwrap()
     };

@@ -288,7 +288,7 @@ fn one_event_of_a_key_at_a_time_where_the_sink_keeps_no_order() {
 }
 
 #[test]
-fn case_o4_what_is_behind_a_failed_event_is_released_with_it() {
+fn what_is_behind_a_failed_event_is_released_with_it() {
     let mut lanes = lanes_with(true, &[1, 1, 1]);
     let batch = lanes.next_batch(10, usize::MAX).unwrap();
     lanes.complete(&batch, vec![Outcome::Published, outcome(1), Outcome::Published]);

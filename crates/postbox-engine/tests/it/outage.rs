@@ -179,7 +179,7 @@ impl Running {
 }
 
 #[tokio::test(start_paused = true)]
-async fn case_k1_half_an_hour_without_a_broker_costs_no_memory_and_no_attempt_and_then_it_drains_at_full_speed() {
+async fn half_an_hour_without_a_broker_costs_no_memory_and_no_attempt_and_then_it_drains_at_full_speed() {
     let relay = Running::start(RATE, 50, Trouble::Away);
     let began = relay.sink.began;
     sleep(Duration::from_secs(60)).await; // the relay knows
@@ -202,7 +202,7 @@ async fn case_k1_half_an_hour_without_a_broker_costs_no_memory_and_no_attempt_an
 
 /// The default send_timeout is 30 s.
 #[tokio::test(start_paused = true)]
-async fn case_k2_a_destination_slower_than_the_send_timeout_is_given_more_time() {
+async fn a_destination_slower_than_the_send_timeout_is_given_more_time() {
     for takes in [20, 31, 100, 479] {
         let relay = Running::start(RATE, 50, Trouble::Sluggish(Duration::from_secs(takes)));
         sleep(Duration::from_secs(1_000)).await;
@@ -230,7 +230,7 @@ async fn a_destination_that_takes_longer_than_the_longest_send_is_an_outage() {
 
 /// A slow batch every five minutes, among quick ones.
 #[tokio::test(start_paused = true)]
-async fn case_k2_what_is_slow_among_what_is_quick_gets_its_time_full_tier() {
+async fn what_is_slow_among_what_is_quick_gets_its_time_full_tier() {
     let relay = Running::start(RATE, u64::MAX, Trouble::Mixed(30_000, Duration::from_secs(100)));
     sleep(OUTAGE).await;
     let (passed, slow) = (relay.passed(), relay.sink.sends.load(Relaxed));

@@ -239,7 +239,7 @@ impl Running {
 const OK: Result<(), SendErrorKind> = Ok(());
 
 #[tokio::test(start_paused = true)]
-async fn case_l4_a_stop_finishes_what_is_in_flight_and_gives_back_the_rest() {
+async fn a_stop_finishes_what_is_in_flight_and_gives_back_the_rest() {
     // Two of the three are in flight; the lane of the third is not started, since a batch holds one.
     let mut sink = Script::new(&[(2_000, OK), (3_000, OK)], 1);
     sink.limits.in_flight_max = 2;
@@ -385,7 +385,7 @@ async fn at_the_drain_deadline_what_is_in_flight_is_abandoned_and_the_rest_is_se
 
 /// It ends within seconds of its deadline, and claims neither what was not recorded nor a lease that was not taken back.
 #[tokio::test(start_paused = true)]
-async fn case_l4_a_source_that_is_silent_keeps_no_relay_from_ending() {
+async fn a_source_that_is_silent_keeps_no_relay_from_ending() {
     let source = Told { silent: true, ..Told::with(&["a", "b", "c"]) };
     let relay = Running::start(source, Script::new(&[(1_000, OK), (1_000, OK)], 1));
     relay.sink.wait_for(3).await;
@@ -433,7 +433,7 @@ async fn a_refusal_by_the_source_ends_the_relay_with_its_error() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn case_k3_a_send_without_an_outcome_is_sent_again_and_costs_no_attempt() {
+async fn a_send_without_an_outcome_is_sent_again_and_costs_no_attempt() {
     // The first answer comes after the send timeout of 30 s.
     let relay = Running::start(Told::with(&["a"]), Script::new(&[(40_000, OK), (1, OK)], 1));
     relay.sink.wait_for(2).await;
@@ -445,7 +445,7 @@ async fn case_k3_a_send_without_an_outcome_is_sent_again_and_costs_no_attempt() 
 }
 
 #[tokio::test(start_paused = true)]
-async fn case_k1_during_an_outage_one_batch_probes_and_no_attempt_is_spent() {
+async fn during_an_outage_one_batch_probes_and_no_attempt_is_spent() {
     let out = (1, Err(SendErrorKind::Unavailable));
     let script: Vec<_> = std::iter::repeat_n(out, 40).chain(std::iter::repeat_n((1, OK), 4)).collect();
     let relay = Running::start(Told::with(&["a", "b", "c", "d"]), Script::new(&script, 1));
@@ -477,7 +477,7 @@ async fn of_a_batch_that_may_be_refused_for_the_destinations_sake_one_event_is_h
 }
 
 #[tokio::test(start_paused = true)]
-async fn case_k9_a_receiver_that_asks_for_a_pause_gets_it() {
+async fn a_receiver_that_asks_for_a_pause_gets_it() {
     const ASKED: Duration = Duration::from_secs(120);
     let out = [(1, Err(SendErrorKind::Unavailable)), (1, OK)];
     let relay = Running::start(Told::with(&["a"]), Script { retry_after: Some(ASKED), ..Script::new(&out, 1) });
@@ -489,7 +489,7 @@ async fn case_k9_a_receiver_that_asks_for_a_pause_gets_it() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn case_o6_an_event_without_a_route_is_dead_with_the_reason_and_the_others_flow() {
+async fn an_event_without_a_route_is_dead_with_the_reason_and_the_others_flow() {
     let source = Told::with(&["a", "b"]);
     let bad = EventParts { aggregate_type: "k", aggregate_id: "x", headers: "[]", ..Default::default() };
     source.events.lock().unwrap().insert(

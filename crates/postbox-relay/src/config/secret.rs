@@ -104,7 +104,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn case_t2_no_password_is_shown_however_odd() {
+    fn no_password_is_shown_however_odd() {
         for (url, shown) in [
             ("postgres://u:p%40ss@h:5432/db", "postgres://u:***@h:5432/db"),
             ("postgres://u:p@ss:/%word@h/db", "postgres://u:***@h/db"),

@@ -370,7 +370,7 @@ fn each_source_is_read_has_a_url_and_is_an_outbox_of_its_own() {
 }
 
 #[test]
-fn case_t2_secrets_come_from_files_and_are_not_shown() {
+fn secrets_come_from_files_and_are_not_shown() {
     let folder = tempfile::tempdir().unwrap();
     let (config, secret) = (folder.path().join("c.toml"), folder.path().join("secret"));
     std::fs::write(&secret, "p@ss:/%word\n").unwrap();

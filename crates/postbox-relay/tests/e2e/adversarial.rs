@@ -12,12 +12,12 @@ use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 const LINES: usize = 2_000;
 
 #[test]
-fn case_r1_r2_r3_r4_w3_nothing_is_lost_doubled_or_misordered_on_installed() {
+fn nothing_is_lost_doubled_or_misordered_on_installed() {
     against_the_adversary(PgVersion::installed());
 }
 
 #[test]
-fn case_r1_r2_r3_r4_w3_nothing_is_lost_doubled_or_misordered_on_18() {
+fn nothing_is_lost_doubled_or_misordered_on_18() {
     against_the_adversary(PgVersion::V18);
 }
 

@@ -94,7 +94,7 @@ fn a_file_without_tables_or_with_newer_ones_names_the_command() {
 
 /// At the write, where it is known; what only the destination knows is in `kafka`.
 #[test]
-fn case_w5_a_payload_too_large_is_refused_at_the_write_with_size_and_limit() {
+fn a_payload_too_large_is_refused_at_the_write_with_size_and_limit() {
     let (postgres, database) = migrated();
     let sqlite = Folder::new();
     sqlite.ok(&["migrate"]);
@@ -129,7 +129,7 @@ fn an_event_whose_id_cannot_be_printed_is_said_to_be_written() {
 
 /// Schema, stream and relay with names that would be statements.
 #[test]
-fn case_t5_names_from_the_configuration_are_quoted_or_refused() {
+fn names_from_the_configuration_are_quoted_or_refused() {
     const SCHEMA: &str = "a\"b'; DROP SCHEMA postbox CASCADE; --";
     const STREAM: &str = "x'); DROP SCHEMA postbox CASCADE; --";
     let configure = |folder: &Folder, schema: &str, retention: &str| {

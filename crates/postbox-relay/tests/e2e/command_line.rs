@@ -193,7 +193,7 @@ fn a_wrong_configuration_is_refused_before_anything_is_made() {
 }
 
 #[test]
-fn case_t1_check_warns_once_of_plain_text_that_leaves_this_machine() {
+fn check_warns_once_of_plain_text_that_leaves_this_machine() {
     let warnings = |place: &str| {
         let folder = Folder::new().env("POSTBOX__STREAM__MAIN__SINK", "kafka");
         let folder = folder.env("POSTBOX__STREAM__MAIN__KAFKA__BROKERS", place);
@@ -238,7 +238,7 @@ fn the_default_file_is_a_configuration_that_changes_nothing() {
 }
 
 #[test]
-fn case_t2_no_secret_is_in_any_output() {
+fn no_secret_is_in_any_output() {
     let folder = Folder::new();
     let secret = "p@ss:/%word";
     std::fs::write(folder.file("pw"), secret).unwrap();

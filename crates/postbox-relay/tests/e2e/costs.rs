@@ -44,7 +44,7 @@ const WAL: &str = "SELECT (pg_current_wal_insert_lsn() - '0/0')::bigint";
 /// The difference of the WAL's position over a relay's life, nobody writing, autovacuum off. The checkpoint comes before
 /// the pages are touched (by a first relay, by the writers), so that no image of a full page falls into the drain, nor one
 /// for a hint bit where the server has checksums: those are the checkpoint's price, whoever touches the page first.
-fn case_d3_draining_writes_little_wal_and_leaves_no_dead_row_in_the_log(version: PgVersion) {
+fn draining_writes_little_wal_and_leaves_no_dead_row_in_the_log(version: PgVersion) {
     let server = quiet_server(version);
     let (folder, database) = migrated(&server);
     server.execute(&database, "CHECKPOINT").unwrap();
@@ -161,7 +161,7 @@ fn repetitions(statements: &[Statement], start_ms: u64) -> usize {
 
 /// Where writers may notify it sleeps, elsewhere it polls: both at once, on one server. Their metrics are read all the time:
 /// the database is asked no more often for that.
-fn case_d3_an_idle_relay_makes_at_most_five_statements_a_second(version: PgVersion) {
+fn an_idle_relay_makes_at_most_five_statements_a_second(version: PgVersion) {
     let server = quiet_server(version);
     let [polls, sleeps] = [(); 2].map(|()| migrated(&server));
     server.execute("postgres", &format!("ALTER DATABASE {} SET postbox.wake = on", sleeps.1)).unwrap();
@@ -219,7 +219,7 @@ macro_rules! on_all_versions {
     } )* };
 }
 on_all_versions! {
-    case_d3_draining_writes_little_wal_and_leaves_no_dead_row_in_the_log
+    draining_writes_little_wal_and_leaves_no_dead_row_in_the_log
     draining_costs_no_more_behind_a_large_backlog_or_many_retained_rows_full_tier
-    case_d3_an_idle_relay_makes_at_most_five_statements_a_second
+    an_idle_relay_makes_at_most_five_statements_a_second
 }

@@ -130,7 +130,7 @@ fn a_file_that_was_away_is_gone_on_with() {
 
 /// The application makes the file, and is in its first transaction while the relay starts.
 #[test]
-fn case_d6_a_new_file_behind_a_lock_is_waited_for_and_named_full_tier() {
+fn a_new_file_behind_a_lock_is_waited_for_and_named_full_tier() {
     let folder = Folder::new();
     let hog = rusqlite::Connection::open(folder.file("postbox.db")).unwrap();
     hog.execute_batch("BEGIN IMMEDIATE").unwrap();
@@ -152,7 +152,7 @@ fn case_d6_a_new_file_behind_a_lock_is_waited_for_and_named_full_tier() {
 }
 
 #[test]
-fn case_l4_sigterm_drains_and_ends_with_0() {
+fn sigterm_drains_and_ends_with_0() {
     let folder = Folder::new();
     let relay = folder.relay(&[]);
     relay.stderr.wait_for("lease acquired");
@@ -168,7 +168,7 @@ fn case_l4_sigterm_drains_and_ends_with_0() {
 }
 
 #[test]
-fn case_v4_what_was_written_without_a_relay_comes_with_the_next_one() {
+fn what_was_written_without_a_relay_comes_with_the_next_one() {
     let folder = Folder::new();
     folder.ok(&["migrate"]);
     let args = ["publish", "order", "7", "order.placed", "{}", "--json", "--header", "tenant_id=acme"];
@@ -209,7 +209,7 @@ fn more_than_a_pipe_takes() -> Folder {
 }
 
 #[test]
-fn case_l4_signals_together_are_one_request_and_a_later_one_ends_at_once() {
+fn signals_together_are_one_request_and_a_later_one_ends_at_once() {
     let folder = more_than_a_pipe_takes();
     let mut relay = folder.relay_unread();
     relay.read_a_byte();

@@ -117,23 +117,23 @@ fn a_new_consumer_gets_its_history_without_a_seam_on_sqlite() {
 
 #[cfg(feature = "postgres-tests")]
 #[test]
-fn case_o8_a_replay_into_another_stream_goes_there_alone_on_postgresql() {
+fn a_replay_into_another_stream_goes_there_alone_on_postgresql() {
     replayed_into_another_stream(&migrated().0);
 }
 
 #[test]
-fn case_o8_a_replay_into_another_stream_goes_there_alone_on_sqlite() {
+fn a_replay_into_another_stream_goes_there_alone_on_sqlite() {
     replayed_into_another_stream(&Folder::new());
 }
 
 #[cfg(feature = "postgres-tests")]
 #[test]
-fn case_o8_replayed_twice_at_once_each_event_comes_once_more_for_each_on_postgresql() {
+fn replayed_twice_at_once_each_event_comes_once_more_for_each_on_postgresql() {
     replayed_twice_at_once(&migrated().0);
 }
 
 #[test]
-fn case_o8_replayed_twice_at_once_each_event_comes_once_more_for_each_on_sqlite() {
+fn replayed_twice_at_once_each_event_comes_once_more_for_each_on_sqlite() {
     replayed_twice_at_once(&Folder::new());
 }
 

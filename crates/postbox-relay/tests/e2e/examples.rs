@@ -63,7 +63,7 @@ const ORDER: Example = Example {
 };
 
 #[test]
-fn case_i1_i4_go_full_tier() {
+fn go_full_tier() {
     let payments = Example {
         file: "go/payments.go",
         path: "/payments",
@@ -75,47 +75,47 @@ fn case_i1_i4_go_full_tier() {
 }
 
 #[test]
-fn case_i1_i4_typescript_full_tier() {
+fn typescript_full_tier() {
     Example { file: "typescript/orders.ts", ..ORDER }.is_whole();
 }
 
 #[test]
-fn case_i1_i4_python_full_tier() {
+fn python_full_tier() {
     Example { file: "python/orders.py", ..ORDER }.is_whole();
 }
 
 #[test]
-fn case_i1_i4_java_full_tier() {
+fn java_full_tier() {
     Example { file: "java/Orders.java", ..ORDER }.is_whole();
 }
 
 #[test]
-fn case_i1_i4_spring_full_tier() {
+fn spring_full_tier() {
     Example { file: "spring/Orders.java", ..ORDER }.is_whole();
 }
 
 #[test]
-fn case_i1_i4_sqlalchemy_full_tier() {
+fn sqlalchemy_full_tier() {
     Example { file: "python/orders_sqlalchemy.py", ..ORDER }.is_whole();
 }
 
 #[test]
-fn case_i1_i4_rust_full_tier() {
+fn rust_full_tier() {
     Example { file: "examples/orders.rs", ..ORDER }.is_whole();
 }
 
 #[test]
-fn case_i1_i4_rust_webhook_full_tier() {
+fn rust_webhook_full_tier() {
     Example { file: "examples/orders_webhook.rs", ..ORDER }.is_whole();
 }
 
 #[test]
-fn case_i1_i4_sea_orm_full_tier() {
+fn sea_orm_full_tier() {
     Example { file: "examples/orders_sea_orm.rs", ..ORDER }.is_whole();
 }
 
 #[test]
-fn case_i1_i4_psql_full_tier() {
+fn psql_full_tier() {
     Example { file: "psql/place.sql", path: "", ..ORDER }.is_whole();
 }
 
@@ -133,7 +133,7 @@ fn each_example_has_less_than_150_lines() {
 
 /// Each run of an agent has three steps, each begun by the event of the one before.
 #[test]
-fn case_i1_an_agents_runs_come_to_their_end_and_each_step_counts_once_full_tier() {
+fn an_agents_runs_come_to_their_end_and_each_step_counts_once_full_tier() {
     let runs = Example {
         file: "python/agent.py",
         path: "/runs",

@@ -49,7 +49,7 @@ impl Pair {
 }
 
 #[test]
-fn case_r5_a_promotion_is_followed_without_a_restart() {
+fn a_promotion_is_followed_without_a_restart() {
     let mut pair = Pair::start();
     let before = pair.publish(1);
     pair.published(&before);
@@ -64,7 +64,7 @@ fn case_r5_a_promotion_is_followed_without_a_restart() {
 
 /// What the standby never received is gone, the cursor's last rows with it, and ids are drawn a second time.
 #[test]
-fn case_r5_a_promotion_that_lost_its_tail_loses_nothing_of_what_is_there() {
+fn a_promotion_that_lost_its_tail_loses_nothing_of_what_is_there() {
     let mut pair = Pair::start();
     let before = pair.publish(1);
     pair.published(&before);

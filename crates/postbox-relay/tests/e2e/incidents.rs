@@ -53,14 +53,14 @@ fn dies_and_is_sent_again(folder: &Folder, policy: &str) {
 }
 
 #[test]
-fn case_o3_a_dead_event_is_sent_again_on_postgresql() {
+fn a_dead_event_is_sent_again_on_postgresql() {
     for policy in ["skip", "block"] {
         dies_and_is_sent_again(&migrated().0, policy);
     }
 }
 
 #[test]
-fn case_o3_a_dead_event_is_sent_again_on_sqlite() {
+fn a_dead_event_is_sent_again_on_sqlite() {
     for policy in ["skip", "block"] {
         dies_and_is_sent_again(&Folder::new(), policy);
     }
@@ -97,7 +97,7 @@ fn a_corrected_payload_is_delivered_on_sqlite() {
 }
 
 #[test]
-fn case_o3_skip_frees_the_keys_that_dead_events_blocked() {
+fn skip_frees_the_keys_that_dead_events_blocked() {
     let folder = Folder::new();
     configure(&folder, "block", "");
     let relay = folder.leading_relay();
@@ -156,7 +156,7 @@ fn a_retired_stream_is_gone_and_the_others_go_on() {
 }
 
 #[test]
-fn case_r5_a_copied_database_goes_on_after_a_rebase() {
+fn a_copied_database_goes_on_after_a_rebase() {
     let (folder, database) = migrated();
     let before = folder.ok(&["publish", "order", "1", "order.placed", "1"]).stdout;
     let relay = folder.leading_relay();

@@ -145,7 +145,7 @@ fn a_committed_event_arrives_with_key_and_id() {
 }
 
 #[test]
-fn case_o6_a_missing_topic_is_named_and_the_events_wait_for_it() {
+fn a_missing_topic_is_named_and_the_events_wait_for_it() {
     let topic = topic_name();
     let broker = Kafka::shared();
     let (folder, _) = to_topic(
@@ -168,7 +168,7 @@ fn case_o6_a_missing_topic_is_named_and_the_events_wait_for_it() {
 }
 
 #[test]
-fn case_w5_and_o1_a_payload_too_large_is_dead_with_its_size_and_holds_only_its_key() {
+fn and_o1_a_payload_too_large_is_dead_with_its_size_and_holds_only_its_key() {
     let (folder, database, topic) = ready("dead = \"block\"", "message_bytes_max = 3000");
     write(&database, 2, 1, 2);
     let big = format!("\"{}\"", "x".repeat(5_000));
@@ -208,7 +208,7 @@ fn a_letter_too_large_for_its_topic_comes_without_the_payload() {
 }
 
 #[test]
-fn case_o5_what_the_brokers_topic_refuses_for_size_is_dead_with_the_reason() {
+fn what_the_brokers_topic_refuses_for_size_is_dead_with_the_reason() {
     let topic = topic_name();
     let broker = Kafka::shared();
     broker.create_topic(&topic, 3, &[("max.message.bytes", "2000")]).unwrap();
@@ -228,7 +228,7 @@ fn case_o5_what_the_brokers_topic_refuses_for_size_is_dead_with_the_reason() {
 }
 
 #[test]
-fn case_k1_a_broker_that_is_away_pauses_the_stream_and_costs_nothing_full_tier() {
+fn a_broker_that_is_away_pauses_the_stream_and_costs_nothing_full_tier() {
     let mut broker = Kafka::start().unwrap();
     let topic = topic_name();
     broker.create_topic(&topic, 3, &[]).unwrap();
@@ -267,7 +267,7 @@ fn a_broker_address_where_nobody_listens_is_named() {
 }
 
 #[test]
-fn case_l1_a_relay_killed_in_mid_batch_loses_nothing_full_tier() {
+fn a_relay_killed_in_mid_batch_loses_nothing_full_tier() {
     let (folder, database, topic) = ready("", "");
     // After repeated crashes, the next relay waits for the lease to expire.
     // So few in hand that the backlog lasts, however late the test looks.
@@ -289,7 +289,7 @@ fn case_l1_a_relay_killed_in_mid_batch_loses_nothing_full_tier() {
 }
 
 #[test]
-fn case_l2_a_relay_paused_beyond_its_lease_changes_nothing_afterwards_full_tier() {
+fn a_relay_paused_beyond_its_lease_changes_nothing_afterwards_full_tier() {
     let (folder, database, topic) = ready("", "");
     // So few in hand that it is paused with some of them sent, however late the test looks.
     let folder = folder.env(lease::VARIABLE, "2s").env("POSTBOX__RELAY__EVENTS_MAX", "100");

@@ -80,7 +80,7 @@ fn proxy(broker: &Kafka) -> &TcpProxy {
 }
 
 #[test]
-fn case_k1_while_the_broker_is_away_writers_go_on_and_memory_stays_flat_full_tier() {
+fn while_the_broker_is_away_writers_go_on_and_memory_stays_flat_full_tier() {
     let broker = proxied();
     let scene = Scene::set(&broker, "10s", "3s");
     proxy(&broker).set(Mode::Refuse);
@@ -101,7 +101,7 @@ fn case_k1_while_the_broker_is_away_writers_go_on_and_memory_stays_flat_full_tie
 }
 
 #[test]
-fn case_k2_a_broker_slower_than_the_lease_is_waited_for_full_tier() {
+fn a_broker_slower_than_the_lease_is_waited_for_full_tier() {
     let broker = proxied();
     let scene = Scene::with(&broker, &[("LEASE", "3s"), ("SEND_TIMEOUT", "60s"), ("EVENTS_MAX", "25")]);
     proxy(&broker).set(Mode::Delay(Duration::from_secs(2)));
@@ -114,7 +114,7 @@ fn case_k2_a_broker_slower_than_the_lease_is_waited_for_full_tier() {
 
 /// What was known of an outage is forgotten with the next acknowledgement: later ones may take their time.
 #[test]
-fn case_k2_a_short_outage_that_is_over_makes_nobody_impatient_full_tier() {
+fn a_short_outage_that_is_over_makes_nobody_impatient_full_tier() {
     let broker = proxied();
     let scene = Scene::set(&broker, "10s", "60s");
     proxy(&broker).set(Mode::Refuse);
@@ -133,7 +133,7 @@ fn case_k2_a_short_outage_that_is_over_makes_nobody_impatient_full_tier() {
 
 /// To connect and to learn of the topic takes longer than a session waits at first.
 #[test]
-fn case_k2_a_broker_that_takes_three_seconds_for_each_answer_gets_its_events_full_tier() {
+fn a_broker_that_takes_three_seconds_for_each_answer_gets_its_events_full_tier() {
     let (broker, topic) = (proxied(), topic_name());
     broker.create_topic(&topic, 3, &[]).unwrap();
     let mut reader = Reader::new(&broker.bootstrap(), &topic);
@@ -170,7 +170,7 @@ fn recorded(database: &str) -> BTreeSet<u32> {
 }
 
 #[test]
-fn case_l4_a_drain_without_answers_ends_at_its_deadline_with_0() {
+fn a_drain_without_answers_ends_at_its_deadline_with_0() {
     let broker = proxied();
     let Scene { folder, database, relay, mut reader, _passing } = with_a_batch_out(&broker, "1s");
     let stderr = relay.stderr.clone();
@@ -188,7 +188,7 @@ fn case_l4_a_drain_without_answers_ends_at_its_deadline_with_0() {
 }
 
 #[test]
-fn case_l4_answers_that_come_while_draining_are_recorded_and_nothing_else() {
+fn answers_that_come_while_draining_are_recorded_and_nothing_else() {
     let broker = proxied();
     let Scene { folder, database, mut relay, mut reader, _passing } = with_a_batch_out(&broker, "1h");
     let stderr = relay.stderr.clone();
@@ -211,7 +211,7 @@ fn case_l4_answers_that_come_while_draining_are_recorded_and_nothing_else() {
 
 /// It is connected and has its producer id, also when connections were cut meanwhile, so the first event finds both.
 #[test]
-fn case_l1_a_relay_that_stands_by_is_ready_to_send() {
+fn a_relay_that_stands_by_is_ready_to_send() {
     let broker = proxied();
     let mut scene = Scene::set(&broker, "3s", "30s");
     let ids = proxy(&broker).asked(Api::InitProducerId);
@@ -231,7 +231,7 @@ fn case_l1_a_relay_that_stands_by_is_ready_to_send() {
 }
 
 #[test]
-fn case_k2_a_frozen_broker_pauses_the_stream_and_nothing_overtakes_full_tier() {
+fn a_frozen_broker_pauses_the_stream_and_nothing_overtakes_full_tier() {
     let broker = proxied();
     let scene = Scene::set(&broker, "10s", "3s");
     proxy(&broker).set(Mode::Silent);
@@ -244,7 +244,7 @@ fn case_k2_a_frozen_broker_pauses_the_stream_and_nothing_overtakes_full_tier() {
 }
 
 #[test]
-fn case_k3_connections_that_end_before_the_acknowledgement() {
+fn connections_that_end_before_the_acknowledgement() {
     let broker = proxied();
     let scene = Scene::set(&broker, "10s", "30s");
     for n in 1..=10 {
@@ -257,7 +257,7 @@ fn case_k3_connections_that_end_before_the_acknowledgement() {
 
 /// The broker accepts what the relay has given up already.
 #[test]
-fn case_k3_what_is_accepted_after_the_timeout_comes_again_with_the_same_id_full_tier() {
+fn what_is_accepted_after_the_timeout_comes_again_with_the_same_id_full_tier() {
     let broker = proxied();
     let scene = Scene::set(&broker, "10s", "1s");
     proxy(&broker).set(Mode::Delay(Duration::from_millis(1_500)));
@@ -281,7 +281,7 @@ fn write_to(database: &str, key: &str, topic: &str) -> String {
 }
 
 #[test]
-fn case_o6_events_flow_while_four_hundred_topics_are_missing() {
+fn events_flow_while_four_hundred_topics_are_missing() {
     let (topic, broker) = (topic_name(), Kafka::shared());
     broker.create_topic(&topic, 3, &[]).unwrap();
     let patient = "retry = { base = \"50ms\", pause_max = \"500ms\", attempts_max = 1000 }";
@@ -310,7 +310,7 @@ fn case_o6_events_flow_while_four_hundred_topics_are_missing() {
 }
 
 #[test]
-fn case_o1_a_poisoned_key_waits_alone_among_a_thousand() {
+fn a_poisoned_key_waits_alone_among_a_thousand() {
     let (topic, missing, broker) = (topic_name(), topic_name(), Kafka::shared());
     broker.create_topic(&topic, 3, &[]).unwrap();
     let patient = "retry = { base = \"50ms\", pause_max = \"500ms\", attempts_max = 1000 }";

@@ -220,7 +220,7 @@ fn a_relay_that_stands_by_is_ready() {
 }
 
 #[test]
-fn case_v1_rights_revoked_under_the_relay_are_told_with_the_command_that_grants_them_full_tier() {
+fn rights_revoked_under_the_relay_are_told_with_the_command_that_grants_them_full_tier() {
     let (folder, database) = migrated();
     let relay = format!("relay_{database}");
     execute(&database, &folder.ok(&["migrate", "--print", "--roles", &format!("writer_{database},{relay}")]).stdout);
@@ -240,7 +240,7 @@ fn case_v1_rights_revoked_under_the_relay_are_told_with_the_command_that_grants_
 }
 
 #[test]
-fn case_v1_tables_that_are_gone_are_told_with_the_command_that_makes_them_full_tier() {
+fn tables_that_are_gone_are_told_with_the_command_that_makes_them_full_tier() {
     let (folder, database) = migrated();
     let relay = folder.leading_relay();
     ready(&relay);
@@ -254,7 +254,7 @@ fn case_v1_tables_that_are_gone_are_told_with_the_command_that_makes_them_full_t
 }
 
 #[test]
-fn case_v1_a_destination_that_is_out_or_silent_is_told_full_tier() {
+fn a_destination_that_is_out_or_silent_is_told_full_tier() {
     let port = free_port().unwrap();
     let config = format!(
         "[stream.main]\nsink = \"webhook\"\n[stream.main.webhook]\nurl = \"http://127.0.0.1:{port}/secret\"\nallow_private = true\n\
@@ -321,7 +321,7 @@ fn a_heartbeat_makes_the_whole_way_and_a_missing_one_is_told_full_tier() {
 
 /// What a plain INSERT writes, nobody has looked at before.
 #[test]
-fn case_w6_the_relay_tells_of_numbers_that_go_back() {
+fn the_relay_tells_of_numbers_that_go_back() {
     let (folder, database) = migrated();
     for seq in [1, 2, 5, 5, 4] {
         let write = "INSERT INTO postbox.outbox (aggregate_type, aggregate_id, aggregate_seq, event_type, payload)";

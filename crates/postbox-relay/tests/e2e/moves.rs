@@ -81,7 +81,7 @@ impl Outbox {
 }
 
 #[test]
-fn case_r5_an_outbox_goes_through_pg_upgrade_full_tier() {
+fn an_outbox_goes_through_pg_upgrade_full_tier() {
     let mut server = Postgres::start(PgVersion::installed()).unwrap();
     let url = server.create_database();
     let database = url.rsplit('/').next().unwrap();
@@ -118,7 +118,7 @@ fn case_r5_an_outbox_goes_through_pg_upgrade_full_tier() {
 
 /// The usual way to a new version without a pause: all tables follow by logical replication, then the applications move.
 #[test]
-fn case_r5_an_outbox_follows_by_logical_replication_to_a_newer_server() {
+fn an_outbox_follows_by_logical_replication_to_a_newer_server() {
     let old = Postgres::start(PgVersion::installed()).unwrap();
     let new = Postgres::start(PgVersion::V18).unwrap();
     let (from, to) = (old.create_database(), new.create_database());

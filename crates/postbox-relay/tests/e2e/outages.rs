@@ -14,7 +14,7 @@ fn database(url: &str) -> &str {
 }
 
 #[test]
-fn case_l5_a_server_whose_disk_is_full_is_told_and_goes_on_when_there_is_room_full_tier() {
+fn a_server_whose_disk_is_full_is_told_and_goes_on_when_there_is_room_full_tier() {
     let server = Postgres::on_a_disk_of(160).unwrap();
     let url = server.create_database();
     let config = "[stream.main]\nsink = \"stdout\"\nroutes = [{ event_type = \"order.*\", topic = \"t\" }]\n";
@@ -51,7 +51,7 @@ fn case_l5_a_server_whose_disk_is_full_is_told_and_goes_on_when_there_is_room_fu
 
 /// Whatever keeps it from recording: a full disk, a missing right, a trigger.
 #[test]
-fn case_l5_what_cannot_be_recorded_is_not_sent_again_and_again() {
+fn what_cannot_be_recorded_is_not_sent_again_and_again() {
     let (folder, database) = migrated();
     let relay = folder.leading_relay();
     execute(&database, "CREATE FUNCTION no() RETURNS trigger LANGUAGE plpgsql AS 'BEGIN RAISE ''not now''; END'");
@@ -68,7 +68,7 @@ fn case_l5_what_cannot_be_recorded_is_not_sent_again_and_again() {
 
 /// As providers do when a disk is nearly full, and people before they move.
 #[test]
-fn case_l5_a_database_that_is_made_read_only_is_told_and_goes_on_by_itself_full_tier() {
+fn a_database_that_is_made_read_only_is_told_and_goes_on_by_itself_full_tier() {
     let (folder, database) = migrated();
     let port = Postgres::shared(PgVersion::installed()).port();
     let url = format!("postgres://postgres@127.0.0.1:{port}/{database}?target_session_attrs=read-write"); // as is advised
@@ -93,7 +93,7 @@ fn case_l5_a_database_that_is_made_read_only_is_told_and_goes_on_by_itself_full_
 }
 
 #[test]
-fn case_l5_a_server_that_takes_no_writes_for_a_while_is_followed_without_a_restart_full_tier() {
+fn a_server_that_takes_no_writes_for_a_while_is_followed_without_a_restart_full_tier() {
     let mut server = Postgres::start(PgVersion::installed()).unwrap();
     let url = server.create_database();
     let folder = Folder::new().env("DATABASE_URL", &url);
@@ -124,7 +124,7 @@ fn case_l5_a_server_that_takes_no_writes_for_a_while_is_followed_without_a_resta
 
 /// What the relay has is enough to work, and to tell how things are.
 #[test]
-fn case_l5_a_relay_at_work_needs_no_further_connection() {
+fn a_relay_at_work_needs_no_further_connection() {
     let (relay, database) = limited(Postgres::shared(PgVersion::installed()));
     let running = relay.leading_relay();
     let ours = format!("usename = 'relay_{database}'");
@@ -182,7 +182,7 @@ fn limited(server: &Postgres) -> (Folder, String) {
 }
 
 #[test]
-fn case_l5_a_server_without_a_free_connection_is_told_and_not_pestered_full_tier() {
+fn a_server_without_a_free_connection_is_told_and_not_pestered_full_tier() {
     let mut server = Postgres::start(PgVersion::installed()).unwrap();
     let (folder, database) = limited(&server);
     let relay = folder.leading_relay();

@@ -22,7 +22,7 @@ fn publish(folder: &Folder) -> String {
 }
 
 #[test]
-fn case_d4_a_relay_works_in_transaction_mode() {
+fn a_relay_works_in_transaction_mode() {
     let (_, database) = fresh();
     execute(&database, &format!("ALTER DATABASE {database} SET postbox.wake = on"));
     let pooler = rotating_pooler();
@@ -157,7 +157,7 @@ fn a_wrong_password_through_a_pooler_stops_the_relay() {
 const WRITERS_NOTIFY: &str = "SELECT last_value < extract(epoch FROM clock_timestamp()) * 1000 FROM postbox.wake";
 
 #[test]
-fn case_d4_through_a_pooler_in_session_mode_the_relay_works_and_is_woken() {
+fn through_a_pooler_in_session_mode_the_relay_works_and_is_woken() {
     let (direct, database) = migrated();
     execute(&database, &format!("ALTER DATABASE {database} SET postbox.wake = on"));
     let pooler = pooler("session");
@@ -180,7 +180,7 @@ fn case_d4_through_a_pooler_in_session_mode_the_relay_works_and_is_woken() {
 /// An application's connections may well lead through a pool in transaction mode: every way of writing an event works there,
 /// over more clients than the pool has sessions, and wakes the relay beside them.
 #[test]
-fn case_d4_writers_through_a_pooler_in_transaction_mode_write_and_wake() {
+fn writers_through_a_pooler_in_transaction_mode_write_and_wake() {
     let (folder, database) = migrated();
     execute(&database, &format!("ALTER DATABASE {database} SET postbox.wake = on"));
     let (pooler, relay) = (pooler("transaction"), folder.leading_relay());

@@ -51,7 +51,7 @@ fn an_event_is_on_stdout_and_traced(version: PgVersion) {
 }
 
 #[test]
-fn case_p3_an_event_that_is_no_utf8_is_dead_with_the_columns_name_and_the_rest_flows() {
+fn an_event_that_is_no_utf8_is_dead_with_the_columns_name_and_the_rest_flows() {
     let server = Postgres::shared(PgVersion::installed());
     let url = server.create_database_with("TEMPLATE template0 ENCODING 'SQL_ASCII' LOCALE 'C'");
     let folder = Folder::new().env("DATABASE_URL", &url);
@@ -158,7 +158,7 @@ fn a_wrong_database_user_or_password_is_named_and_the_password_is_not() {
 }
 
 #[test]
-fn case_l5_a_password_that_is_changed_in_its_file_needs_no_restart() {
+fn a_password_that_is_changed_in_its_file_needs_no_restart() {
     let mut server = Postgres::start(PgVersion::installed()).unwrap();
     let url = server.create_database();
     let database = url.rsplit('/').next().unwrap().to_owned();
@@ -183,7 +183,7 @@ fn case_l5_a_password_that_is_changed_in_its_file_needs_no_restart() {
 }
 
 #[test]
-fn case_t3_a_role_without_rights_is_told_which_and_a_granted_one_is_enough() {
+fn a_role_without_rights_is_told_which_and_a_granted_one_is_enough() {
     let (folder, database) = migrated();
     let roles = ["service", "relay"].map(|role| format!("{role}_{database}"));
     let grants = folder.ok(&["migrate", "--print", "--roles", &format!("{0},{1}", roles[0], roles[1])]).stdout;

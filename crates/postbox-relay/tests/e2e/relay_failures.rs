@@ -12,7 +12,7 @@ use std::net::{Ipv4Addr, TcpListener, TcpStream};
 use std::sync::mpsc::{Receiver, Sender, channel};
 
 #[test]
-fn case_w4_ten_thousand_events_in_one_statement_and_the_relay_killed_among_them() {
+fn ten_thousand_events_in_one_statement_and_the_relay_killed_among_them() {
     const INSERT: &str = "INSERT INTO postbox.outbox (aggregate_type, aggregate_id, event_type, payload) \
         SELECT 'order', 'a' || n % 100, 'order.moved', n::text::json FROM generate_series(1, 10000) n";
     const COPY: &str = r#"COPY postbox.outbox (aggregate_type, aggregate_id, event_type, payload)
@@ -96,7 +96,7 @@ fn to_hook(folder: Folder, port: u16) -> Folder {
 }
 
 #[test]
-fn case_l3_a_send_that_outlasts_the_lease_keeps_it_and_is_sent_once() {
+fn a_send_that_outlasts_the_lease_keeps_it_and_is_sent_once() {
     let hook = Hook::on(0);
     let (folder, database) = migrated();
     let folder = to_hook(folder, hook.port).env(lease::VARIABLE, "2s");
@@ -123,7 +123,7 @@ fn case_l3_a_send_that_outlasts_the_lease_keeps_it_and_is_sent_once() {
 
 /// Beside the relay at work, and also where the first of them fails again.
 #[test]
-fn case_o2_dead_events_of_an_aggregate_are_sent_again_in_their_order() {
+fn dead_events_of_an_aggregate_are_sent_again_in_their_order() {
     let hook = Hook::on(0);
     let folder = migrated().0;
     // The running relay notices a retry at its next renewal.
@@ -148,7 +148,7 @@ fn case_o2_dead_events_of_an_aggregate_are_sent_again_in_their_order() {
 
 /// An event may name a receiver of its own: while that is out, its key waits, without an attempt, and all others flow.
 #[test]
-fn case_k9_a_receiver_that_one_event_names_is_out_and_the_others_flow() {
+fn a_receiver_that_one_event_names_is_out_and_the_others_flow() {
     let (hook, port) = (Hook::on(0), free_port().unwrap());
     let folder = to_hook(migrated().0, hook.port);
     let (place, relay) = (format!("http://127.0.0.1:{port}"), folder.leading_relay());
@@ -170,7 +170,7 @@ fn case_k9_a_receiver_that_one_event_names_is_out_and_the_others_flow() {
 }
 
 #[test]
-fn case_v3_status_tells_why_nothing_is_sent_and_which_event_failed() {
+fn status_tells_why_nothing_is_sent_and_which_event_failed() {
     status_tells_why(migrated().0);
     let sqlite = Folder::new();
     sqlite.ok(&["migrate"]);
@@ -210,7 +210,7 @@ fn status_tells_why(folder: Folder) {
 }
 
 #[test]
-fn case_v4_status_trace_and_check_work_while_no_relay_runs() {
+fn status_trace_and_check_work_while_no_relay_runs() {
     let (folder, database) = migrated();
     let none = folder.ok(&["status"]);
     assert!(none.stderr.contains("no relay has run"), "{none:?}");
@@ -258,7 +258,7 @@ time_t time(time_t *at) {
 "#;
 
 #[test]
-fn case_l7_a_relay_whose_clock_is_an_hour_off_does_as_the_others() {
+fn a_relay_whose_clock_is_an_hour_off_does_as_the_others() {
     let (folder, database) = migrated();
     let path = |name: &str| folder.file(name).display().to_string();
     std::fs::write(path("shift.c"), SHIFT).unwrap();

@@ -25,7 +25,7 @@ pub(crate) fn binary_request(stream: &TcpStream) -> (String, Vec<u8>) {
 }
 
 #[test]
-fn case_k9_a_failing_receiver_gets_the_event_again_with_the_same_id_and_signature_key() {
+fn a_failing_receiver_gets_the_event_again_with_the_same_id_and_signature_key() {
     let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).unwrap();
     let port = listener.local_addr().unwrap().port();
     let (seen, requests) = mpsc::channel();
@@ -105,7 +105,7 @@ fn outbox(url: &str, stream_keys: &str, events: usize) -> Folder {
 }
 
 #[test]
-fn case_k9_a_slow_receiver_with_a_long_backlog_does_not_delay_a_fast_one() {
+fn a_slow_receiver_with_a_long_backlog_does_not_delay_a_fast_one() {
     let ((slow, slow_requests), (fast, fast_requests)) = (mpsc::channel(), mpsc::channel());
     let stall = Arc::new(Mutex::new(()));
     let (_stalled, stall) = (stall.lock().unwrap(), stall.clone());
@@ -131,7 +131,7 @@ fn case_k9_a_slow_receiver_with_a_long_backlog_does_not_delay_a_fast_one() {
 }
 
 #[test]
-fn case_k9_an_overloaded_receiver_gets_fewer_requests_and_no_event_dies() {
+fn an_overloaded_receiver_gets_fewer_requests_and_no_event_dies() {
     let (began, counts) = (Instant::now(), Arc::new(Mutex::new((0, 0))));
     let seen = counts.clone();
     let url = serve(move |_, _| {

@@ -479,7 +479,7 @@ mod tests {
     }
 
     #[test]
-    fn case_t2_no_secret_in_debug_or_errors() {
+    fn no_secret_in_debug_or_errors() {
         let text = format!(
             "{:?}",
             config(r#", "user": "u", "password": "p@ss:/%word", "options": {"ssl.key.password": "hunter2"}"#).unwrap()
@@ -520,7 +520,7 @@ mod tests {
     }
 
     #[test]
-    fn case_t1_plain_text_leaves_this_machine_only_where_that_is_stated() {
+    fn plain_text_leaves_this_machine_only_where_that_is_stated() {
         for here in ["localhost", "localhost:9092, 127.3.2.1:1", "[::1]:9092", "PLAINTEXT://localhost:1"] {
             at(here, None).client(Login::Password).unwrap();
             assert_eq!(at(here, Some(Security::Plaintext)).warning(Login::Password), None, "{here}");

@@ -152,7 +152,7 @@ mod tests {
     }
 
     #[test]
-    fn case_k9_private_addresses_are_refused_however_they_are_spelled() {
+    fn private_addresses_are_refused_however_they_are_spelled() {
         for text in [
             "http://127.0.0.1/",
             "http://127.1/",
@@ -173,7 +173,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn case_k9_names_are_judged_by_their_addresses() {
+    async fn names_are_judged_by_their_addresses() {
         let error = resolve("localhost", false).await.unwrap_err();
         assert!(error.downcast_ref::<PrivateAddress>().is_some(), "{error}");
         assert!(!resolve("localhost", true).await.unwrap().is_empty());

@@ -90,7 +90,7 @@ mod tests {
     }
 
     #[test]
-    fn case_t2_a_bad_secret_is_refused_and_not_quoted() {
+    fn a_bad_secret_is_refused_and_not_quoted() {
         for bad in ["", "hunter2", "whsec_hunter2!", "whsec_aHVudGVyMg=="] {
             let error = signer(bad).err().unwrap();
             assert!(

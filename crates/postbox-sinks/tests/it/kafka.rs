@@ -106,7 +106,7 @@ async fn the_partition_is_that_of_java_clients() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn case_k10_keys_payloads_and_headers_arrive_as_they_are() {
+async fn keys_payloads_and_headers_arrive_as_they_are() {
     let topic = topic(1, &[]);
     let headers =
         r#"{"traceparent":"00-4bf92f3577b34da6a3ce929d0e0e4736-00f067aa0ba902b7-01","x":"1","x":"","u":"zürich\n"}"#;
@@ -146,7 +146,7 @@ async fn case_k10_keys_payloads_and_headers_arrive_as_they_are() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn case_k10_a_message_over_the_limit_is_refused_before_it_is_sent_and_its_neighbours_go() {
+async fn a_message_over_the_limit_is_refused_before_it_is_sent_and_its_neighbours_go() {
     let topic = topic(1, &[]);
     let sink = sink_with(&Kafka::shared().bootstrap(), r#", "message_bytes_max": 10000"#);
     // Search the greatest payload that goes: one byte more is refused, and nothing in between is lost.
@@ -178,7 +178,7 @@ async fn case_k10_a_message_over_the_limit_is_refused_before_it_is_sent_and_its_
 
 /// Also not from a batch that was called before the first one's answer.
 #[tokio::test(flavor = "multi_thread")]
-async fn case_o5_nothing_behind_a_message_refused_here_is_sent_before_the_relay_knows() {
+async fn nothing_behind_a_message_refused_here_is_sent_before_the_relay_knows() {
     use SendErrorKind::{Behind, Rejected};
     let topic = topic(1, &[]);
     let sink = sink_with(&Kafka::shared().bootstrap(), r#", "message_bytes_max": 10000"#);
@@ -199,7 +199,7 @@ async fn case_o5_nothing_behind_a_message_refused_here_is_sent_before_the_relay_
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn case_o6_a_missing_topic_is_its_events_fault_only() {
+async fn a_missing_topic_is_its_events_fault_only() {
     let there = topic(1, &[]);
     let missing = format!("{there}-missing");
     let sink = sink(&Kafka::shared().bootstrap());
@@ -240,7 +240,7 @@ async fn case_o6_a_missing_topic_is_its_events_fault_only() {
 
 /// They are asked for together: one after another, each with its pauses, they would take three minutes and more.
 #[tokio::test(flavor = "multi_thread")]
-async fn case_o6_hundreds_of_missing_topics_do_not_hold_the_others_up() {
+async fn hundreds_of_missing_topics_do_not_hold_the_others_up() {
     let there = topic(1, &[]);
     let sink = sink(&Kafka::shared().bootstrap());
     let missing = |n: u32| message(&format!("{there}-missing-{n}"), n, &format!("k{n}"), b"1");
@@ -258,13 +258,13 @@ async fn case_o6_hundreds_of_missing_topics_do_not_hold_the_others_up() {
 
 /// Once a send had no outcome, brokers are asked why: what goes to that partition waits, and all else flows.
 #[tokio::test(flavor = "multi_thread")]
-async fn case_k4_a_partition_without_a_leader_holds_up_its_own_events_alone() {
+async fn a_partition_without_a_leader_holds_up_its_own_events_alone() {
     without_a_leader("t", 1).await;
 }
 
 /// The same where that partition is all that its topic has.
 #[tokio::test(flavor = "multi_thread")]
-async fn case_k4_a_topic_without_a_leader_holds_up_its_own_events_alone() {
+async fn a_topic_without_a_leader_holds_up_its_own_events_alone() {
     without_a_leader("u", 0).await;
 }
 
@@ -357,7 +357,7 @@ async fn more_than_librdkafka_queues_waits_and_keeps_its_order() {
 /// The topic takes 2 kB at most and brokers refuse a whole batch, so its neighbours share an offender's refusal.
 /// What a consumer sees: everything but the offender, each key's first deliveries in order.
 #[tokio::test(flavor = "multi_thread")]
-async fn case_o5_the_head_is_refused_while_the_rest_of_its_key_is_in_flight() {
+async fn the_head_is_refused_while_the_rest_of_its_key_is_in_flight() {
     let topic = topic(2, &[("max.message.bytes", "2000")]);
     let sink = sink(&Kafka::shared().bootstrap());
     let small = [b'x'; 20];
@@ -374,7 +374,7 @@ async fn case_o5_the_head_is_refused_while_the_rest_of_its_key_is_in_flight() {
 /// Brokers take whatever number a producer's first batch in a partition has: had the first been refused, all that follow were
 /// accepted, and its neighbours came after them.
 #[tokio::test(flavor = "multi_thread")]
-async fn case_o5_the_first_batch_of_a_partition_is_refused_while_others_follow() {
+async fn the_first_batch_of_a_partition_is_refused_while_others_follow() {
     for _ in 0..10 {
         let topic = topic(1, &[("max.message.bytes", "4000")]);
         // Compressed, all batches are small but that of the offender, which is full after a few messages.
@@ -392,7 +392,7 @@ async fn case_o5_the_first_batch_of_a_partition_is_refused_while_others_follow()
 
 /// The first refusal is news and costs a session. From then on they end none, and their neighbours come once.
 #[tokio::test(flavor = "multi_thread")]
-async fn case_o1_what_a_topic_refuses_again_and_again_costs_its_neighbours_nothing() {
+async fn what_a_topic_refuses_again_and_again_costs_its_neighbours_nothing() {
     use SendErrorKind::{Behind, Rejected};
     let topic = topic(2, &[("max.message.bytes", "2000")]);
     let sink = sink(&Kafka::shared().bootstrap());
@@ -432,7 +432,7 @@ async fn a_topic_that_takes_less_than_a_batch_costs_no_event() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn case_k1_an_outage_is_nobodys_fault_and_says_what_to_do() {
+async fn an_outage_is_nobodys_fault_and_says_what_to_do() {
     let bootstrap = format!("127.0.0.1:{}", free_port().unwrap());
     let sink = sink(&bootstrap);
     let outcomes = within(sink.send(&[message("t", 0, "a", b"1"), message("t", 1, "b", b"2")])).await;
@@ -451,7 +451,7 @@ async fn case_k1_an_outage_is_nobodys_fault_and_says_what_to_do() {
 
 /// Nothing is lost, nothing overtakes, through a crash and a restart in the middle of a stream.
 #[tokio::test(flavor = "multi_thread")]
-async fn case_k4_a_broker_that_crashes_and_comes_back_full_tier() {
+async fn a_broker_that_crashes_and_comes_back_full_tier() {
     let mut kafka = Kafka::start().unwrap();
     kafka.create_topic("t", 3, &[]).unwrap();
     let bootstrap = kafka.bootstrap();
@@ -492,7 +492,7 @@ fn halt(kafka: &Kafka) {
 /// A broker that hangs, and a relay that gives a batch up: what was not on the wire is not sent any more, and what was
 /// called behind it does not overtake it.
 #[tokio::test(flavor = "multi_thread")]
-async fn case_k2_a_batch_given_up_is_not_sent_later_and_nothing_overtakes_it_full_tier() {
+async fn a_batch_given_up_is_not_sent_later_and_nothing_overtakes_it_full_tier() {
     let kafka = Kafka::start().unwrap();
     kafka.create_topic("t", 1, &[]).unwrap();
     let sink = sink(&kafka.bootstrap());
@@ -534,7 +534,7 @@ async fn case_k2_a_batch_given_up_is_not_sent_later_and_nothing_overtakes_it_ful
 
 /// A broker that takes long is no broker that is gone.
 #[tokio::test(flavor = "multi_thread")]
-async fn case_k2_a_slow_broker_is_waited_for_full_tier() {
+async fn a_slow_broker_is_waited_for_full_tier() {
     let kafka = Kafka::start().unwrap();
     kafka.create_topic("t", 1, &[]).unwrap();
     let sink = sink(&kafka.bootstrap());

@@ -78,7 +78,7 @@ fn stranger() -> (tempfile::TempDir, PathBuf, PathBuf) {
 
 /// Each mechanism has passwords of its own at the broker, so that no other can be taken for it.
 #[tokio::test(flavor = "multi_thread")]
-async fn case_t1_every_mechanism_with_and_without_tls() {
+async fn every_mechanism_with_and_without_tls() {
     topic("ways");
     let plaintext = broker().sasl_plaintext_bootstrap().unwrap();
     let ways = [("sasl_ssl", broker().bootstrap()), ("sasl_plaintext", plaintext)].into_iter().flat_map(|way| {
@@ -108,7 +108,7 @@ async fn case_t1_every_mechanism_with_and_without_tls() {
 
 /// Without a certificate of ours the broker lets all do all, and with one only what its subject may.
 #[tokio::test(flavor = "multi_thread")]
-async fn case_t1_tls_alone_with_and_without_a_certificate_of_ours() {
+async fn tls_alone_with_and_without_a_certificate_of_ours() {
     topic("certified");
     let with = |certificate: Option<[PathBuf; 2]>| {
         let ssl = broker().ssl_bootstrap().unwrap();
@@ -137,7 +137,7 @@ async fn case_t1_tls_alone_with_and_without_a_certificate_of_ours() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn case_t1_another_ca_is_refused() {
+async fn another_ca_is_refused() {
     let (_folder, other, _) = stranger();
     let error = within(sink(&broker().bootstrap(), &other, "admin", "admin-secret").check()).await.unwrap_err();
     assert_eq!(error.kind, SendErrorKind::Unavailable);
@@ -146,7 +146,7 @@ async fn case_t1_another_ca_is_refused() {
 
 /// The certificate is for localhost and 127.0.0.1; this is another name of the same broker.
 #[tokio::test(flavor = "multi_thread")]
-async fn case_t1_another_host_name_is_refused() {
+async fn another_host_name_is_refused() {
     let listener = TcpListener::bind((Ipv4Addr::new(127, 0, 0, 2), 0)).unwrap();
     let elsewhere = listener.local_addr().unwrap().to_string();
     std::thread::spawn(move || {
@@ -186,7 +186,7 @@ async fn openssl_stays_usable_while_the_process_exits() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn case_o6_a_missing_right_names_the_command_that_grants_it() {
+async fn a_missing_right_names_the_command_that_grants_it() {
     topic("forbidden");
     let sink = our_sink("app", "app-secret");
     let outcomes = within(sink.send(&[message("forbidden", 1, "k", b"1")])).await;
@@ -201,7 +201,7 @@ async fn case_o6_a_missing_right_names_the_command_that_grants_it() {
 
 /// Brokers tell of such a topic as of any other, so that only a message finds out: each would end the producer, and its neighbours went twice.
 #[tokio::test(flavor = "multi_thread")]
-async fn case_o6_a_topic_that_may_be_seen_and_not_written_to_costs_its_neighbours_nothing() {
+async fn a_topic_that_may_be_seen_and_not_written_to_costs_its_neighbours_nothing() {
     for (name, write) in [("visible", false), ("writable", true)] {
         topic(name);
         broker().allow("app", name, write).unwrap();

@@ -66,7 +66,7 @@ async fn a_prepared_sink_requests_metadata_without_waiting_for_a_timer() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn case_o6_the_topics_of_a_batch_are_looked_up_together() {
+async fn the_topics_of_a_batch_are_looked_up_together() {
     let counted = Counted::broker();
     let sink = counted.sink();
     counted.send_one(&sink, 0).await;

@@ -220,7 +220,7 @@ pub(crate) fn signed_with(key: &[u8], request: &Request) {
 }
 
 #[tokio::test]
-async fn case_k9_id_and_signature_over_attempts() {
+async fn id_and_signature_over_attempts() {
     let receiver = Receiver::start(&[Reply::Say("HTTP/1.1 500 Oops\r\ncontent-length: 4\r\n\r\nOops"), OK]);
     let sink = sink(&receiver.url());
     let error = refusal(&sink).await;
@@ -277,7 +277,7 @@ async fn cloudevents_over_http_in_both_modes() {
 }
 
 #[tokio::test]
-async fn case_k9_what_each_answer_means() {
+async fn what_each_answer_means() {
     use SendErrorKind::{Doubtful, PlaceUnavailable, Rejected, Unavailable};
     for (answer, kind, retry_after, says) in [
         ("429 Too Many Requests\r\nretry-after: 7", Unavailable, Some(7), "429"),
@@ -302,7 +302,7 @@ async fn case_k9_what_each_answer_means() {
 }
 
 #[tokio::test]
-async fn case_k9_redirects_are_not_followed() {
+async fn redirects_are_not_followed() {
     let target = Receiver::start(&[OK]);
     let text: &'static str =
         format!("HTTP/1.1 307 Over There\r\nlocation: {}\r\ncontent-length: 0\r\n\r\n", target.url()).leak();
@@ -318,7 +318,7 @@ async fn kind_of(sink: &WebhookSink, url: &str, n: u32) -> Option<SendErrorKind>
 }
 
 #[tokio::test]
-async fn case_k9_a_failure_uses_an_attempt_only_if_it_repeats_while_other_events_succeed() {
+async fn a_failure_uses_an_attempt_only_if_it_repeats_while_other_events_succeed() {
     use SendErrorKind::{Failed, PlaceUnavailable};
     let status = |status| Reply::Say(format!("HTTP/1.1 {status} No\r\ncontent-length: 0\r\n\r\n").leak());
     for (reply, free_failures) in
@@ -335,14 +335,14 @@ async fn case_k9_a_failure_uses_an_attempt_only_if_it_repeats_while_other_events
 }
 
 #[tokio::test]
-async fn case_k9_a_silent_receiver_pauses_the_stream() {
+async fn a_silent_receiver_pauses_the_stream() {
     let receiver = Receiver::start(&[Reply::Silence]);
     let error = refusal(&sink_with(&receiver.url(), r#", "allow_private": true, "timeout": "300ms""#)).await;
     assert!(error.kind == SendErrorKind::Doubtful && error.message.contains("did not answer in time"), "{error:?}");
 }
 
 #[tokio::test]
-async fn case_k9_a_gone_endpoint_is_suspended_and_other_endpoints_continue() {
+async fn a_gone_endpoint_is_suspended_and_other_endpoints_continue() {
     const GONE: Reply = Reply::Say("HTTP/1.1 410 Gone\r\nretry-after: 3600\r\ncontent-length: 2\r\n\r\nno");
     for (gone, other) in [("hook", "other"), ("other", "hook")] {
         let receiver = Receiver::start(&[GONE, OK]);
@@ -379,7 +379,7 @@ async fn an_empty_body_has_a_content_length() {
 
 /// Its events would fill all that is under way, each for as long as an answer may take.
 #[tokio::test]
-async fn case_k9_a_silent_url_is_asked_by_one_event_at_a_time_while_others_of_its_receiver_work() {
+async fn a_silent_url_is_asked_by_one_event_at_a_time_while_others_of_its_receiver_work() {
     let receiver = Receiver::start(&[OK]);
     let sink = sink_with(&receiver.url(), r#", "allow_private": true, "timeout": "200ms""#);
     let silent = receiver.url().replace("hook", "silent");
@@ -410,13 +410,13 @@ async fn an_event_that_a_silent_url_fails_again_holds_up_no_other_url_of_its_rec
 }
 
 #[tokio::test]
-async fn case_k9_a_body_without_end_ends_here() {
+async fn a_body_without_end_ends_here() {
     let receiver = Receiver::start(&[Reply::Flood]);
     post(&sink_with(&receiver.url(), r#", "allow_private": true, "timeout": "1h""#)).await.unwrap();
 }
 
 #[tokio::test]
-async fn case_k9_a_receiver_that_is_not_there_costs_no_attempt() {
+async fn a_receiver_that_is_not_there_costs_no_attempt() {
     let gone = format!("http://127.0.0.1:{}/", free_port().unwrap());
     let sink = sink(&gone);
     let error = refusal(&sink).await;
@@ -429,7 +429,7 @@ async fn case_k9_a_receiver_that_is_not_there_costs_no_attempt() {
 
 /// Its own events wait for it, without an attempt; all others go on.
 #[tokio::test]
-async fn case_k9_a_receiver_that_an_event_names_is_out_for_its_events_alone() {
+async fn a_receiver_that_an_event_names_is_out_for_its_events_alone() {
     let (own, port) = (Receiver::start(&[OK]), free_port().unwrap());
     let sink = sink(&own.url());
     let named = |n| {
@@ -446,7 +446,7 @@ async fn case_k9_a_receiver_that_an_event_names_is_out_for_its_events_alone() {
 }
 
 #[tokio::test]
-async fn case_k9_private_addresses_are_refused_unless_allowed() {
+async fn private_addresses_are_refused_unless_allowed() {
     let receiver = Receiver::start(&[OK]);
     let named = format!("http://localhost:{}/", receiver.port);
     // The event names the address itself; then a name leads there.
@@ -514,7 +514,7 @@ fn tls_receiver(config: Arc<rustls::ServerConfig>) -> Receiver {
 
 #[cfg(feature = "server-tests")]
 #[tokio::test]
-async fn case_t1_certificates_are_verified() {
+async fn certificates_are_verified() {
     let _ = rustls::crypto::ring::default_provider().install_default();
     let (ours, theirs) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
     let sink = |receiver: &Receiver| {

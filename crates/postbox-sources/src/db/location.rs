@@ -249,7 +249,7 @@ mod tests {
     }
 
     #[test]
-    fn case_t2_a_separate_password_needs_no_encoding_and_is_not_shown() {
+    fn a_separate_password_needs_no_encoding_and_is_not_shown() {
         let odd = "p@ss:/%wörd' \\";
         for url in ["postgres://u@h/d", "postgresql://u@h/d?sslmode=require", "host=h user=u"] {
             let location = location(url, Some(odd));

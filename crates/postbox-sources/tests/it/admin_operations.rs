@@ -104,7 +104,7 @@ fn soon(attempts: u32) -> Verdict {
 }
 
 /// O3. Under a relay at work: with one dead event all of its aggregate go again, in order, before what waits behind them.
-pub(crate) async fn case_o3_dead_events_go_again_in_order_with_no_attempt_spent(outbox: &impl Administered) {
+pub(crate) async fn dead_events_go_again_in_order_with_no_attempt_spent(outbox: &impl Administered) {
     let admin = &*outbox.admin();
     write(outbox, "a1 a2 a3 b1").await;
     let source = outbox.source(SETUP).await;
@@ -161,7 +161,7 @@ pub(crate) async fn what_is_given_up_in_hand_stays_so(outbox: &impl Administered
 }
 
 /// O8. Each request sends each event once more, in order, also where one of them fails; new events do not wait.
-pub(crate) async fn case_o8_each_request_sends_each_event_once_more_in_order(outbox: &impl Administered) {
+pub(crate) async fn each_request_sends_each_event_once_more_in_order(outbox: &impl Administered) {
     let admin = &*outbox.admin();
     write(outbox, "a1 a2 a3").await;
     let source = outbox.source(SETUP).await;
@@ -387,9 +387,9 @@ pub(crate) async fn a_pause_is_stored_once_and_reported(outbox: &impl Administer
 macro_rules! admin_suite {
     ($harness:expr) => {
         crate::admin_operations::admin_suite!(@rules $harness;
-            case_o3_dead_events_go_again_in_order_with_no_attempt_spent
+            dead_events_go_again_in_order_with_no_attempt_spent
             what_is_given_up_in_hand_stays_so
-            case_o8_each_request_sends_each_event_once_more_in_order
+            each_request_sends_each_event_once_more_in_order
             what_is_brought_back_keeps_its_time
             status_counts_each_state
             a_selection_lists_and_counts_the_same_events

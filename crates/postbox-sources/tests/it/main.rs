@@ -60,6 +60,6 @@ fn before_a_restore(file: &std::path::Path) {
 
 /// Two crates that do not know each other: what is refused at the write is what the relay cannot send.
 #[test]
-fn case_w5_the_names_refused_at_the_write_are_those_that_the_relay_writes() {
+fn the_names_refused_at_the_write_are_those_that_the_relay_writes() {
     assert_eq!(postbox::HEADERS_RESERVED, postbox_engine::Headers::OWN);
 }

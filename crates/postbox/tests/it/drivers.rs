@@ -54,7 +54,7 @@ async fn a_typed_event_has_its_version() {
 }
 
 #[tokio::test]
-async fn case_w1_sqlx_0_8() {
+async fn sqlx_0_8() {
     let (db, refusing) = scene().await;
     let pool = sqlx_08::PgPool::connect(&db.url).await.unwrap();
     let mut tx = pool.begin().await.unwrap();
@@ -75,7 +75,7 @@ async fn case_w1_sqlx_0_8() {
 }
 
 #[tokio::test]
-async fn case_w1_sea_orm() {
+async fn sea_orm() {
     use sea_orm::TransactionTrait;
     let (db, refusing) = scene().await;
     let pool = sea_orm::Database::connect(&db.url).await.unwrap();
@@ -97,7 +97,7 @@ async fn case_w1_sea_orm() {
 }
 
 #[tokio::test]
-async fn case_w1_w2_diesel_async() {
+async fn diesel_async() {
     use diesel_async::{AsyncConnection, AsyncPgConnection};
     use postbox::diesel::Tx;
     let (db, refusing) = scene().await;
@@ -129,7 +129,7 @@ async fn case_w1_w2_diesel_async() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn case_w1_w2_diesel() {
+async fn diesel() {
     let (db, refusing) = scene().await;
     let url = db.url.clone();
     // It blocks, so it has a thread without a runtime.

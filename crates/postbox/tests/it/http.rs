@@ -63,7 +63,7 @@ async fn told(app: &Router, request: Request<Body>) -> (u16, String, String, boo
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn case_i4_five_equal_requests_at_once_have_five_equal_answers_over_http() {
+async fn five_equal_requests_at_once_have_five_equal_answers_over_http() {
     let (db, app) = shop().await;
     let mut requests = tokio::task::JoinSet::new();
     for _ in 0..5 {
@@ -79,7 +79,7 @@ async fn case_i4_five_equal_requests_at_once_have_five_equal_answers_over_http()
 }
 
 #[tokio::test]
-async fn case_i4_what_is_no_repetition_is_told() {
+async fn what_is_no_repetition_is_told() {
     let (db, app) = shop().await;
     let with_key = |body: &str| request("/orders", &[("idempotency-key", "k")], body);
     let (status, _, problem, _) = told(&app, request("/orders", &[], "tea")).await;
@@ -97,7 +97,7 @@ async fn case_i4_what_is_no_repetition_is_told() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn case_i4_while_the_first_request_is_worked_on_others_are_told() {
+async fn while_the_first_request_is_worked_on_others_are_told() {
     let (db, app) = shop().await;
     let client = db.client().await;
     client.batch_execute("SELECT pg_advisory_lock(7)").await.unwrap();
@@ -133,7 +133,7 @@ async fn receipts_may_be_in_another_schema() {
 }
 
 #[tokio::test]
-async fn case_i4_the_whole_path_tells_requests_apart_in_a_nested_router() {
+async fn the_whole_path_tells_requests_apart_in_a_nested_router() {
     let (_db, routes) = shop().await;
     let app = Router::new().nest("/shops/{shop}", routes);
     for (path, status) in [("/shops/1/orders", 201), ("/shops/2/orders", 422), ("/shops/1/orders", 201)] {

@@ -45,7 +45,7 @@ async fn deliver(client: &mut Client, inbox: &Inbox, id: EventId, level: Isolati
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn case_i1_deliveries_at_the_same_instant_have_one_effect() {
+async fn deliveries_at_the_same_instant_have_one_effect() {
     for version in PgVersion::tested() {
         let db = Db::fresh(version).await;
         let (client, inbox) = (db.client().await, Inbox::new("billing"));
@@ -73,7 +73,7 @@ async fn case_i1_deliveries_at_the_same_instant_have_one_effect() {
 /// As the guide has it for any language: by the function, and by an INSERT. All deliveries add to one row, which is new or changed since the
 /// statement began.
 #[tokio::test]
-async fn case_i1_the_statement_of_the_effect_asks_once() {
+async fn the_statement_of_the_effect_asks_once() {
     const EVENTS: i32 = 50;
     let accept = "SELECT postbox.accept('billing', $1::text::uuid)";
     let insert = "INSERT INTO postbox.inbox (consumer, event_id) VALUES ('billing', $1::text::uuid) ON CONFLICT DO NOTHING RETURNING true";
@@ -105,7 +105,7 @@ async fn case_i1_the_statement_of_the_effect_asks_once() {
 }
 
 #[tokio::test]
-async fn case_i2_an_effect_that_fails_leaves_the_event_new() {
+async fn an_effect_that_fails_leaves_the_event_new() {
     let db = Db::fresh(PgVersion::V18).await;
     let (pool, inbox, id) = (db.pool().await, Inbox::new("billing"), event_id());
     let mut tx = pool.begin().await.unwrap();
@@ -133,7 +133,7 @@ async fn case_i2_an_effect_that_fails_leaves_the_event_new() {
 }
 
 #[tokio::test]
-async fn case_i3_a_late_old_version_overwrites_nothing() {
+async fn a_late_old_version_overwrites_nothing() {
     let db = Db::fresh(PgVersion::V14).await;
     let (mut client, inbox) = (db.client().await, Inbox::new("search"));
     let tx = client.transaction().await.unwrap();
@@ -176,7 +176,7 @@ async fn events_with_numbers_are_applied_in_their_order_and_a_gap_is_told() {
 
 /// Two who are given the next event at the same instant: one applies it.
 #[tokio::test(flavor = "multi_thread")]
-async fn case_i1_the_next_number_is_applied_once() {
+async fn the_next_number_is_applied_once() {
     let db = Db::fresh(PgVersion::installed()).await;
     let ids = [event_id(), event_id()];
     for (n, id) in ids.into_iter().enumerate() {
@@ -236,7 +236,7 @@ async fn a_prepared_statement_accepts_an_event_once() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn case_i1_a_transaction_begins_with_its_event_once() {
+async fn a_transaction_begins_with_its_event_once() {
     let db = Db::fresh(PgVersion::V14).await;
     let client = db.client().await;
     client.batch_execute(ACCOUNT).await.unwrap();
@@ -269,7 +269,7 @@ async fn case_i1_a_transaction_begins_with_its_event_once() {
 
 /// As a handler whose client has gone: another transaction must not commit what it had begun.
 #[tokio::test(flavor = "multi_thread")]
-async fn case_i2_who_is_dropped_while_a_transaction_begins_has_accepted_nothing() {
+async fn who_is_dropped_while_a_transaction_begins_has_accepted_nothing() {
     let db = Db::fresh(PgVersion::V18).await;
     let (pool, inbox) = (db.pool().await, Inbox::new("billing"));
     for step in 0..400 {
@@ -299,7 +299,7 @@ async fn a_transaction_that_the_driver_has_left_open_is_ended_first() {
 
 /// Time goes by: rows are told to be older than they are.
 #[tokio::test]
-async fn case_i5_the_inbox_lets_go_what_is_older_than_its_retention_and_nothing_else() {
+async fn the_inbox_lets_go_what_is_older_than_its_retention_and_nothing_else() {
     for version in PgVersion::tested() {
         let db = Db::fresh(version).await;
         let client = db.client().await;
@@ -328,7 +328,7 @@ async fn case_i5_the_inbox_lets_go_what_is_older_than_its_retention_and_nothing_
 
 /// Two events that were born around the instant at which the partition changes, and come again when the other one is the current one.
 #[tokio::test]
-async fn case_i5_no_duplicate_passes_at_the_edge_of_two_partitions() {
+async fn no_duplicate_passes_at_the_edge_of_two_partitions() {
     let db = Db::fresh(PgVersion::installed()).await;
     let client = db.client().await;
     for time in ["019a1fff-ffff", "019a2000-0000"] {
@@ -361,7 +361,7 @@ async fn a_look_for_what_may_go_reads_little() {
 
 /// A bin that somebody writes to is left alone, and nobody waits.
 #[tokio::test]
-async fn case_i5_an_old_event_that_comes_again_is_kept_from_then_on() {
+async fn an_old_event_that_comes_again_is_kept_from_then_on() {
     let db = Db::fresh(PgVersion::V18).await;
     let (mut client, inbox) = (db.client().await, Inbox::new("billing"));
     let old: EventId = "01000000-0000-7000-8000-000000000000".parse().unwrap(); // of the year 2004

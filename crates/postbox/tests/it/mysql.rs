@@ -56,7 +56,7 @@ fn at_once(count: usize, what: impl Fn() -> String + Sync) -> Vec<String> {
 }
 
 #[test]
-fn case_i1_i2_mysql_deliveries_at_once_have_one_effect_and_one_that_fails_leaves_the_event_new() {
+fn mysql_deliveries_at_once_have_one_effect_and_one_that_fails_leaves_the_event_new() {
     let db = shop();
     for (account, level) in LEVELS.iter().enumerate() {
         one(&db, &format!("INSERT INTO account VALUES ({account}, 0);"));
@@ -78,7 +78,7 @@ fn case_i1_i2_mysql_deliveries_at_once_have_one_effect_and_one_that_fails_leaves
 }
 
 #[test]
-fn case_i3_mysql_asks_by_number_and_by_version() {
+fn mysql_asks_by_number_and_by_version() {
     let db = shop();
     let id = |n| format!("019a2b3c-4d5e-7f60-8a9b-0c1d2e3f4a5{n}");
     let ask =
@@ -97,7 +97,7 @@ fn case_i3_mysql_asks_by_number_and_by_version() {
 }
 
 #[test]
-fn case_i4_mysql_equal_requests_at_once_have_one_effect_and_equal_answers() {
+fn mysql_equal_requests_at_once_have_one_effect_and_equal_answers() {
     let db = shop();
     let begin = "SET @answer = `post``box`.begin_request('order.place', 'key', 'hash', '');";
     for (account, level) in LEVELS.iter().enumerate() {
@@ -130,7 +130,7 @@ fn case_i4_mysql_equal_requests_at_once_have_one_effect_and_equal_answers() {
 }
 
 #[test]
-fn case_i5_mysql_lets_go_what_is_older_than_its_retention_and_nothing_else() {
+fn mysql_lets_go_what_is_older_than_its_retention_and_nothing_else() {
     let db = shop();
     let fill = "INSERT INTO `post``box`.inbox SELECT unhex(left(sha2(number, 256), 32)), 'billing', utc_timestamp(), 0
                   FROM `post``box`.request_gate LIMIT 1500;

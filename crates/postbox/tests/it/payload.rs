@@ -19,7 +19,7 @@ const TEXTS: &[&str] = &[
 ];
 
 #[tokio::test]
-async fn case_p1_json_stays_byte_for_byte() {
+async fn json_stays_byte_for_byte() {
     for version in PgVersion::tested() {
         let (db, outbox) = (Db::fresh(version).await, Outbox::default());
         let pool = db.pool().await;
@@ -48,7 +48,7 @@ async fn case_p1_json_stays_byte_for_byte() {
 }
 
 #[tokio::test]
-async fn case_p1_null_and_nothing_and_empty_are_three_things() {
+async fn null_and_nothing_and_empty_are_three_things() {
     for version in PgVersion::tested() {
         let (db, outbox) = (Db::fresh(version).await, Outbox::default());
         let mut client = db.client().await;
@@ -78,7 +78,7 @@ async fn case_p1_null_and_nothing_and_empty_are_three_things() {
 
 /// All bytes, in a database whose settings are odd; and every other field of the event.
 #[tokio::test]
-async fn case_p2_p3_bytes_and_fields_under_odd_settings() {
+async fn bytes_and_fields_under_odd_settings() {
     for version in PgVersion::tested() {
         let (db, outbox) = (Db::fresh(version).await, Outbox::default());
         let odd = "DO $$ BEGIN EXECUTE format('ALTER DATABASE %I SET bytea_output = ''escape''', current_database());
@@ -135,7 +135,7 @@ async fn a_delay_counts_from_the_databases_now() {
 
 /// What a database in LATIN1 can hold, it holds; what it cannot, it says at the write.
 #[tokio::test]
-async fn case_p3_a_database_in_another_encoding() {
+async fn a_database_in_another_encoding() {
     for version in PgVersion::tested() {
         let db = Db::fresh_with(version, "TEMPLATE template0 ENCODING 'LATIN1' LOCALE 'C'").await;
         let outbox = Outbox::default();

@@ -36,7 +36,7 @@ async fn orders(client: &Client) -> i64 {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn case_i4_five_equal_requests_at_once_have_one_effect_and_five_equal_answers() {
+async fn five_equal_requests_at_once_have_one_effect_and_five_equal_answers() {
     for version in PgVersion::tested() {
         let (db, client) = shop(version).await;
         let mut requests = tokio::task::JoinSet::new();
@@ -52,7 +52,7 @@ async fn case_i4_five_equal_requests_at_once_have_one_effect_and_five_equal_answ
 }
 
 #[tokio::test]
-async fn case_i4_a_key_is_of_one_request_operation_and_tenant_and_free_again_where_it_failed() {
+async fn a_key_is_of_one_request_operation_and_tenant_and_free_again_where_it_failed() {
     let (db, mut client) = shop(PgVersion::V18).await;
     let mut other = db.client().await;
     // The first try fails.
@@ -71,7 +71,7 @@ async fn case_i4_a_key_is_of_one_request_operation_and_tenant_and_free_again_whe
 }
 
 #[tokio::test]
-async fn case_i4_who_waits_too_long_for_the_first_is_told_that_it_runs() {
+async fn who_waits_too_long_for_the_first_is_told_that_it_runs() {
     let (db, mut client) = shop(PgVersion::V14).await;
     let mut other = db.client().await;
     let tx = client.transaction().await.unwrap();

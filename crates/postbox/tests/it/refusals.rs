@@ -5,7 +5,7 @@ use postbox::{Event, EventError, HEADERS_RESERVED, Outbox, PAYLOAD_BYTES_MAX, Pu
 use postbox_testkit::services::PgVersion;
 
 #[tokio::test]
-async fn case_w5_publish_refuses_with_codes_of_its_own() {
+async fn publish_refuses_with_codes_of_its_own() {
     let big = format!("postbox.publish('a', '1', 'x', to_json(repeat('x', {PAYLOAD_BYTES_MAX})))");
     let big_binary =
         format!("postbox.publish('a', '1', 'x', payload_binary => repeat('x', {PAYLOAD_BYTES_MAX} + 1)::bytea)");
@@ -52,7 +52,7 @@ async fn case_w5_publish_refuses_with_codes_of_its_own() {
 }
 
 #[tokio::test]
-async fn case_w5_a_plain_insert_is_refused_by_constraints() {
+async fn a_plain_insert_is_refused_by_constraints() {
     let refused = [
         ("'', '1', 'x', NULL, NULL, '{}', NULL, now()", "outbox_names_not_empty"),
         ("'a', '1', '', NULL, NULL, '{}', NULL, now()", "outbox_names_not_empty"),
@@ -77,7 +77,7 @@ async fn case_w5_a_plain_insert_is_refused_by_constraints() {
 }
 
 #[tokio::test]
-async fn case_w5_what_the_library_refuses_leaves_the_transaction_usable() {
+async fn what_the_library_refuses_leaves_the_transaction_usable() {
     for version in PgVersion::tested() {
         let (db, outbox) = (Db::fresh(version).await, Outbox::default().payload_bytes_max(10));
         let mut client = db.client().await;
@@ -98,7 +98,7 @@ async fn case_w5_what_the_library_refuses_leaves_the_transaction_usable() {
 
 /// The database's limit counts even if the application allows more; it is replaced without a lock.
 #[tokio::test]
-async fn case_w5_the_databases_own_limit() {
+async fn the_databases_own_limit() {
     for version in PgVersion::tested() {
         let (db, outbox) = (Db::fresh(version).await, Outbox::default());
         let pool = db.pool().await;

@@ -83,7 +83,7 @@ async fn an_insert_that_asks_for_its_number_waits_before_it_has_a_place() {
 
 /// Each reads max + 1 before the other commits.
 #[tokio::test]
-async fn case_w6_two_writers_that_take_the_same_number_are_told() {
+async fn two_writers_that_take_the_same_number_are_told() {
     for version in PgVersion::tested() {
         let db = Db::fresh(version).await;
         let (mut first, mut second) = (db.client().await, db.client().await);
@@ -112,7 +112,7 @@ async fn case_w6_two_writers_that_take_the_same_number_are_told() {
 
 /// Two transactions that wait for each other, and two that see different snapshots.
 #[tokio::test]
-async fn case_w7_conflicts_are_the_callers_to_repeat() {
+async fn conflicts_are_the_callers_to_repeat() {
     let db = Db::fresh(PgVersion::V18).await;
     let (mut first, mut second) = (db.client().await, db.client().await);
     let (one, two) = (first.transaction().await.unwrap(), second.transaction().await.unwrap());

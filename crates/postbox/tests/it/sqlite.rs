@@ -25,7 +25,7 @@ fn count(db: &Connection, table: &str) -> i64 {
 }
 
 #[test]
-fn case_w6_an_aggregates_numbers_are_used_once() {
+fn an_aggregates_numbers_are_used_once() {
     let (mut db, outbox) = (shop(), Outbox::default());
     let tx = begin(&mut db);
     let event = |seq| Event::new("order", "42", "order.moved").aggregate_seq(seq);
@@ -47,7 +47,7 @@ fn case_w6_an_aggregates_numbers_are_used_once() {
 }
 
 #[test]
-fn case_i2_i3_events_have_their_effect_once_and_in_order() {
+fn events_have_their_effect_once_and_in_order() {
     let (mut db, inbox, id) = (shop(), Inbox::new("billing"), event_id());
     let tx = begin(&mut db);
     let failing = |_: &rusqlite::Transaction<'_>| Err::<(), Box<dyn std::error::Error>>("away".into());
@@ -85,7 +85,7 @@ fn numbers_count_from_1_whatever_state_was_taken() {
 }
 
 #[test]
-fn case_i5_old_rows_go_with_new_ones() {
+fn old_rows_go_with_new_ones() {
     let (mut db, inbox) = (shop(), Inbox::new("billing"));
     let old = "WITH RECURSIVE n(n) AS (SELECT 1 UNION ALL SELECT n + 1 FROM n WHERE n < 100)
         INSERT INTO postbox_inbox SELECT n, 'billing', (unixepoch() - 86400 * iif(n <= 50, 31, 29)) * 1000 FROM n;
@@ -104,7 +104,7 @@ fn case_i5_old_rows_go_with_new_ones() {
 }
 
 #[test]
-fn case_i4_a_request_has_one_answer() {
+fn a_request_has_one_answer() {
     let mut db = shop();
     let tx = begin(&mut db);
     let receipt = Receipt::new("order.place", "key", "hash");

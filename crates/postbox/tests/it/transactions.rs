@@ -30,7 +30,7 @@ macro_rules! is_transaction {
 }
 
 #[test]
-fn case_w2_a_transaction_is_taken_and_no_pool_connection_or_url() {
+fn a_transaction_is_taken_and_no_pool_connection_or_url() {
     assert!(is_transaction!(&mut sqlx::Transaction<'_, sqlx::Postgres>));
     assert!(is_transaction!(&tokio_postgres::Transaction<'_>));
     assert!(!is_transaction!(&sqlx::PgPool) && !is_transaction!(sqlx::PgPool));
@@ -40,7 +40,7 @@ fn case_w2_a_transaction_is_taken_and_no_pool_connection_or_url() {
 }
 
 #[test]
-fn case_w2_sqlite_takes_a_transaction_or_savepoint_and_no_connection() {
+fn sqlite_takes_a_transaction_or_savepoint_and_no_connection() {
     use postbox::rusqlite::InTransaction;
     assert!(is_transaction!(rusqlite::Transaction<'_>, InTransaction));
     assert!(is_transaction!(rusqlite::Savepoint<'_>, InTransaction));
@@ -52,7 +52,7 @@ fn case_w2_sqlite_takes_a_transaction_or_savepoint_and_no_connection() {
 }
 
 #[tokio::test]
-async fn case_w1_committed_is_there_and_rolled_back_is_not() {
+async fn committed_is_there_and_rolled_back_is_not() {
     for version in PgVersion::tested() {
         let (db, outbox) = (Db::fresh(version).await, Outbox::default());
         let pool = db.pool().await;
@@ -82,7 +82,7 @@ async fn case_w1_committed_is_there_and_rolled_back_is_not() {
 }
 
 #[tokio::test]
-async fn case_w1_committed_is_there_also_after_a_crash() {
+async fn committed_is_there_also_after_a_crash() {
     let mut server = Postgres::start(PgVersion::V18).unwrap();
     let db = Db { url: server.create_database() };
     db.install().await;
@@ -98,7 +98,7 @@ async fn case_w1_committed_is_there_also_after_a_crash() {
 }
 
 #[tokio::test]
-async fn case_w3_savepoints_keep_what_was_released() {
+async fn savepoints_keep_what_was_released() {
     for version in PgVersion::tested() {
         let (db, outbox) = (Db::fresh(version).await, Outbox::default());
         let pool = db.pool().await;
@@ -128,7 +128,7 @@ async fn case_w3_savepoints_keep_what_was_released() {
 }
 
 #[tokio::test]
-async fn case_w3_a_function_that_catches_keeps_what_it_did_outside() {
+async fn a_function_that_catches_keeps_what_it_did_outside() {
     for version in PgVersion::tested() {
         let db = Db::fresh(version).await;
         let sql = "CREATE FUNCTION place() RETURNS void LANGUAGE plpgsql AS $$ BEGIN
@@ -146,7 +146,7 @@ async fn case_w3_a_function_that_catches_keeps_what_it_did_outside() {
 
 /// NOTIFY bars PREPARE TRANSACTION, so the wake-up must not come in its way, even when it is due.
 #[tokio::test]
-async fn case_w3_prepared_transactions() {
+async fn prepared_transactions() {
     for version in PgVersion::tested() {
         let db = Db::fresh(version).await;
         let client = db.client().await;
@@ -226,7 +226,7 @@ async fn the_transaction_id_is_taken_before_the_event_id_is_drawn() {
 
 /// The writer's own errors reach the writer, with their code.
 #[tokio::test]
-async fn case_w7_a_deadlock_is_the_callers_to_repeat() {
+async fn a_deadlock_is_the_callers_to_repeat() {
     for version in PgVersion::tested() {
         let (db, outbox) = (Db::fresh(version).await, Outbox::default());
         let (mut one, mut two) = (db.client().await, db.client().await);

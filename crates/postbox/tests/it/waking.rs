@@ -16,7 +16,7 @@ async fn next(heard: &mut UnboundedReceiver<Notification>) -> Notification {
 
 /// Notifications arrive in the order of commits, so a marker shows that none came before it.
 #[tokio::test]
-async fn case_d4_a_writer_notifies_once_and_only_when_the_wake_lease_has_passed() {
+async fn a_writer_notifies_once_and_only_when_the_wake_lease_has_passed() {
     for version in PgVersion::tested() {
         let db = Db::fresh(version).await;
         let (client, mut heard) = db.listener().await;
@@ -47,7 +47,7 @@ async fn case_d4_a_writer_notifies_once_and_only_when_the_wake_lease_has_passed(
 /// A commit with a notification takes a lock that all such commits of the server share. What is to notify cannot be
 /// prepared, so a prepared transaction shows that its commit takes none.
 #[tokio::test]
-async fn case_d4_while_the_relay_is_awake_commits_do_not_queue_for_the_lock_of_notify() {
+async fn while_the_relay_is_awake_commits_do_not_queue_for_the_lock_of_notify() {
     for version in PgVersion::tested() {
         let client = Db::fresh(version).await.client().await;
         let prepare = format!("BEGIN; {PUBLISH}; PREPARE TRANSACTION 'silent'");
@@ -64,7 +64,7 @@ async fn case_d4_while_the_relay_is_awake_commits_do_not_queue_for_the_lock_of_n
 
 /// Where transactions cannot be prepared, nothing has to be switched on.
 #[tokio::test]
-async fn case_d4_without_prepared_transactions_waking_is_on_by_itself() {
+async fn without_prepared_transactions_waking_is_on_by_itself() {
     let options = PgOptions { extra: vec![("max_prepared_transactions".into(), "0".into())], ..PgOptions::default() };
     let server = Postgres::start_with(PgVersion::V18, &options).unwrap();
     let db = Db { url: server.create_database() };

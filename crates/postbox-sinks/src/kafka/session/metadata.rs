@@ -335,7 +335,7 @@ mod tests {
     }
 
     #[test]
-    fn case_k2_a_slow_broker_is_not_asked_until_the_call_is_given_up() {
+    fn a_slow_broker_is_not_asked_until_the_call_is_given_up() {
         assert_eq!(lookup_time(Duration::from_millis(1)), 5 * Duration::from_millis(1) + 4 * LOOKUP_DELAY);
         for millis in 1..5_000 {
             let (response, lookup_time) = (Duration::from_millis(millis), lookup_time(Duration::from_millis(millis)));

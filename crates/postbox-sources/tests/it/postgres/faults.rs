@@ -13,14 +13,14 @@ on_installed_and_18! {
     a_renewal_tells_whether_to_try_again
     only_an_event_alone_in_hand_is_blamed_for_an_end
     a_lease_is_given_back_also_after_its_connection_has_ended
-    case_l2_a_settle_that_meets_a_takeover_waits_and_changes_nothing
-    case_l7_a_lease_from_before_the_servers_clock_went_back_holds_nobody_up
-    case_l5_a_crashed_server_loses_nothing
-    case_l5_a_half_open_connection_hangs_nothing_full_tier
-    case_r5_a_silent_host_keeps_the_next_from_no_turn
+    a_settle_that_meets_a_takeover_waits_and_changes_nothing
+    a_lease_from_before_the_servers_clock_went_back_holds_nobody_up
+    a_crashed_server_loses_nothing
+    a_half_open_connection_hangs_nothing_full_tier
+    a_silent_host_keeps_the_next_from_no_turn
     a_relay_that_takes_no_pages_holds_no_statement_open
     pages_are_closed_by_bytes
-    case_t3_a_missing_right_is_named
+    a_missing_right_is_named
 }
 
 async fn kill(db: &Db, role: &str) {
@@ -91,7 +91,7 @@ async fn a_lease_is_given_back_also_after_its_connection_has_ended(version: PgVe
 }
 
 /// The rival has written its epoch and not committed it yet.
-async fn case_l2_a_settle_that_meets_a_takeover_waits_and_changes_nothing(version: PgVersion) {
+async fn a_settle_that_meets_a_takeover_waits_and_changes_nothing(version: PgVersion) {
     let db = Db::new(version).await;
     let log = db.log();
     acquire(&log).await;
@@ -112,7 +112,7 @@ async fn case_l2_a_settle_that_meets_a_takeover_waits_and_changes_nothing(versio
     assert_eq!(db.one::<i64>("SELECT count(*) FROM postbox.cursor").await, before);
 }
 
-async fn case_l7_a_lease_from_before_the_servers_clock_went_back_holds_nobody_up(version: PgVersion) {
+async fn a_lease_from_before_the_servers_clock_went_back_holds_nobody_up(version: PgVersion) {
     let db = Db::new(version).await;
     acquire(&db.log()).await; // and its relay is gone
     db.sql("UPDATE postbox.lease SET owner = 'gone'").await;
@@ -124,7 +124,7 @@ async fn case_l7_a_lease_from_before_the_servers_clock_went_back_holds_nobody_up
 }
 
 /// Killed in the middle of a large window, with a transaction open; settles of the last moment may be lost, events not.
-async fn case_l5_a_crashed_server_loses_nothing(version: PgVersion) {
+async fn a_crashed_server_loses_nothing(version: PgVersion) {
     let mut server = Postgres::start(version).unwrap();
     let db = Db::on(&server, "postbox").await;
     db.insert(20_000, 50).await;
@@ -161,7 +161,7 @@ async fn case_l5_a_crashed_server_loses_nothing(version: PgVersion) {
     println!("read again after the crash: {again}");
 }
 
-async fn case_l5_a_half_open_connection_hangs_nothing_full_tier(version: PgVersion) {
+async fn a_half_open_connection_hangs_nothing_full_tier(version: PgVersion) {
     let db = Db::new(version).await;
     let proxy = TcpProxy::start(Postgres::shared(version).port()).unwrap();
     let mut options = db.options();
@@ -190,7 +190,7 @@ async fn case_l5_a_half_open_connection_hangs_nothing_full_tier(version: PgVersi
 }
 
 /// As where the old primary's machine is gone: nobody refuses.
-async fn case_r5_a_silent_host_keeps_the_next_from_no_turn(version: PgVersion) {
+async fn a_silent_host_keeps_the_next_from_no_turn(version: PgVersion) {
     let db = Db::new(version).await;
     let port = Postgres::shared(version).port();
     let proxy = TcpProxy::start(port).unwrap();
@@ -241,7 +241,7 @@ async fn pages_are_closed_by_bytes(version: PgVersion) {
     }
 }
 
-async fn case_t3_a_missing_right_is_named(version: PgVersion) {
+async fn a_missing_right_is_named(version: PgVersion) {
     let db = Db::new(version).await;
     let port = Postgres::shared(version).port();
     let database = db.url.rsplit('/').next().unwrap();
@@ -319,7 +319,7 @@ async fn a_server_that_only_speaks_the_protocol_is_refused_by_name() {
 }
 
 #[tokio::test]
-async fn case_t2_no_error_shows_the_password() {
+async fn no_error_shows_the_password() {
     let port = postbox_testkit::services::free_port().unwrap();
     let missing = Db::new(PgVersion::installed()).await;
     let schema = {

@@ -7,8 +7,8 @@ use postbox_testkit::services::{PgVersion, Postgres};
 
 on_installed_and_18! {
     relays_see_each_other_and_who_owns_what
-    case_l6_another_number_of_shards_than_configured_is_refused
-    case_d1_a_shard_without_events_keeps_no_bin
+    another_number_of_shards_than_configured_is_refused
+    a_shard_without_events_keeps_no_bin
     a_shard_without_events_follows_what_the_others_pass
     a_window_half_way_is_divided_where_it_stands
     two_that_begin_a_stream_at_once_agree
@@ -114,7 +114,7 @@ async fn a_new_stream_begins_where_it_is_told(version: PgVersion) {
     }
 }
 
-async fn case_l6_another_number_of_shards_than_configured_is_refused(version: PgVersion) {
+async fn another_number_of_shards_than_configured_is_refused(version: PgVersion) {
     let db = Db::new(version).await;
     let two = group(&db, "one", Some(2));
     two.look().await.unwrap();
@@ -125,7 +125,7 @@ async fn case_l6_another_number_of_shards_than_configured_is_refused(version: Pg
 }
 
 /// One aggregate writes, so one of the shards gets nothing: retention waits for its word all the same.
-async fn case_d1_a_shard_without_events_keeps_no_bin(version: PgVersion) {
+async fn a_shard_without_events_keeps_no_bin(version: PgVersion) {
     // Retention waits for every open transaction of the server, so the test has its own.
     let server = Postgres::start(version).unwrap();
     let db = Db::keeping(&server, "postbox", SECOND).await;

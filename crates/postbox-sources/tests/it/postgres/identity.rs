@@ -11,19 +11,19 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 on_installed_and_18! {
-    case_r5_a_copy_of_the_database_is_refused_and_mended
-    case_r5_a_standby_is_refused_until_it_is_promoted
-    case_r5_a_cursor_ahead_of_the_server_is_refused_and_mended
-    case_r5_rows_of_another_cluster_are_refused_and_mended
-    case_r5_an_upgraded_cluster_is_refused_and_mended_for_each_stream
-    case_r5_what_was_written_on_a_copy_is_pending_there
-    case_r5_a_shard_that_nobody_has_served_keeps_its_events
-    case_r5_what_was_decided_stays_so_whatever_time_its_writer_gave
-    case_r5_an_outbox_that_no_relay_ever_saw_goes_on
+    a_copy_of_the_database_is_refused_and_mended
+    a_standby_is_refused_until_it_is_promoted
+    a_cursor_ahead_of_the_server_is_refused_and_mended
+    rows_of_another_cluster_are_refused_and_mended
+    an_upgraded_cluster_is_refused_and_mended_for_each_stream
+    what_was_written_on_a_copy_is_pending_there
+    a_shard_that_nobody_has_served_keeps_its_events
+    what_was_decided_stays_so_whatever_time_its_writer_gave
+    an_outbox_that_no_relay_ever_saw_goes_on
     a_stream_that_begins_after_a_rebase_has_skipped_what_was_before
-    case_v1_a_truncated_outbox_loses_none_of_the_next_events
+    a_truncated_outbox_loses_none_of_the_next_events
     ids_must_be_drawn_one_by_one
-    case_l6_another_number_of_shards_is_refused
+    another_number_of_shards_is_refused
 }
 
 /// The refusal's text; it must hold all of `words`.
@@ -99,7 +99,7 @@ fn database(url: &str) -> &str {
     url.rsplit('/').next().unwrap()
 }
 
-async fn case_r5_a_copy_of_the_database_is_refused_and_mended(version: PgVersion) {
+async fn a_copy_of_the_database_is_refused_and_mended(version: PgVersion) {
     let db = used(version).await;
     let original = database(&db.url).to_owned();
     drop(db);
@@ -116,7 +116,7 @@ async fn case_r5_a_copy_of_the_database_is_refused_and_mended(version: PgVersion
     goes_on(&server.url(&copy)).await;
 }
 
-async fn case_r5_a_standby_is_refused_until_it_is_promoted(version: PgVersion) {
+async fn a_standby_is_refused_until_it_is_promoted(version: PgVersion) {
     let mut server = Postgres::start(version).unwrap();
     let db = Db::on(&server, "postbox").await;
     db.insert(3, 3).await;
@@ -131,7 +131,7 @@ async fn case_r5_a_standby_is_refused_until_it_is_promoted(version: PgVersion) {
     drain(&log, 3).await;
 }
 
-async fn case_r5_a_cursor_ahead_of_the_server_is_refused_and_mended(version: PgVersion) {
+async fn a_cursor_ahead_of_the_server_is_refused_and_mended(version: PgVersion) {
     let db = used(version).await;
     db.sql(
         r"UPDATE postbox.cursor SET since = regexp_replace(since::text, ':\d+:', ':900000000:')::pg_snapshot WHERE seq = (SELECT max(seq) FROM postbox.cursor)",
@@ -142,7 +142,7 @@ async fn case_r5_a_cursor_ahead_of_the_server_is_refused_and_mended(version: PgV
     goes_on(&db.url).await;
 }
 
-async fn case_r5_rows_of_another_cluster_are_refused_and_mended(version: PgVersion) {
+async fn rows_of_another_cluster_are_refused_and_mended(version: PgVersion) {
     let db = used(version).await;
     db.sql("SET session_replication_role = replica").await; // as logical replication writes
     db.sql("INSERT INTO postbox.outbox (txid, aggregate_type, aggregate_id, event_type) VALUES ('900000000', 'a', '1', 't')").await;
@@ -153,7 +153,7 @@ async fn case_r5_rows_of_another_cluster_are_refused_and_mended(version: PgVersi
 
 /// As pg_upgrade leaves it: the same transaction ids in a cluster of another name. Of two streams one is ahead, and had
 /// put an event into held that the other one lacks.
-async fn case_r5_an_upgraded_cluster_is_refused_and_mended_for_each_stream(version: PgVersion) {
+async fn an_upgraded_cluster_is_refused_and_mended_for_each_stream(version: PgVersion) {
     let db = used(version).await;
     let mut options = db.options();
     options.stream = "audit".into();
@@ -185,7 +185,7 @@ async fn case_r5_an_upgraded_cluster_is_refused_and_mended_for_each_stream(versi
 /// From the oldest version into the newest, as a dump and restore does; where transaction ids are small, so that the
 /// cursor seems to have passed what is written now.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn case_r5_r9_a_restored_dump_is_refused_and_mended_under_writers() {
+async fn a_restored_dump_is_refused_and_mended_under_writers() {
     let db = used(PgVersion::installed()).await;
     let ids = "DO $$ BEGIN FOR i IN 1..5000 LOOP PERFORM pg_current_xact_id(); COMMIT; END LOOP; END $$";
     db.sql(ids).await;
@@ -230,7 +230,7 @@ async fn case_r5_r9_a_restored_dump_is_refused_and_mended_under_writers() {
 
 /// A logical copy brings rows and not sequences, and retention has removed the low ids: what is written there has ids that the
 /// cursor has passed, and comes after what was pending. Also where the sequence was set right before anybody asked the relay.
-async fn case_r5_what_was_written_on_a_copy_is_pending_there(version: PgVersion) {
+async fn what_was_written_on_a_copy_is_pending_there(version: PgVersion) {
     for set_right in [false, true] {
         let db = used(version).await;
         db.sql("DELETE FROM postbox.outbox WHERE id < 8; UPDATE postbox.cursor SET system_id = 1").await;
@@ -250,7 +250,7 @@ async fn case_r5_what_was_written_on_a_copy_is_pending_there(version: PgVersion)
 }
 
 /// A writer whose clock is ahead may give an event a time at which the cursor had passed it long before.
-async fn case_r5_what_was_decided_stays_so_whatever_time_its_writer_gave(version: PgVersion) {
+async fn what_was_decided_stays_so_whatever_time_its_writer_gave(version: PgVersion) {
     for others in [false, true] {
         let db = used(version).await;
         let held = "SELECT array_agg(id || ' ' || state ORDER BY id) FROM postbox.held WHERE id IN (7, 8)";
@@ -272,7 +272,7 @@ async fn case_r5_what_was_decided_stays_so_whatever_time_its_writer_gave(version
     }
 }
 
-async fn case_r5_a_shard_that_nobody_has_served_keeps_its_events(version: PgVersion) {
+async fn a_shard_that_nobody_has_served_keeps_its_events(version: PgVersion) {
     let db = Db::new(version).await;
     db.insert(24, 12).await;
     let events = async |shard: i16| -> usize {
@@ -287,7 +287,7 @@ async fn case_r5_a_shard_that_nobody_has_served_keeps_its_events(version: PgVers
     assert_eq!(sent(shard(1), events(1).await).await.len(), events(1).await);
 }
 
-async fn case_r5_an_outbox_that_no_relay_ever_saw_goes_on(version: PgVersion) {
+async fn an_outbox_that_no_relay_ever_saw_goes_on(version: PgVersion) {
     let db = Db::new(version).await;
     db.insert(5, 3).await;
     db.sql("UPDATE postbox.outbox SET txid = '900000000'").await;
@@ -316,7 +316,7 @@ async fn a_stream_that_begins_after_a_rebase_has_skipped_what_was_before(version
 }
 
 /// As tests of services do between two of them. The next events have the numbers of those that are gone.
-async fn case_v1_a_truncated_outbox_loses_none_of_the_next_events(version: PgVersion) {
+async fn a_truncated_outbox_loses_none_of_the_next_events(version: PgVersion) {
     let db = Db::new(version).await;
     let log = db.log();
     acquire(&log).await;
@@ -344,7 +344,7 @@ async fn ids_must_be_drawn_one_by_one(version: PgVersion) {
     assert!(db.log().acquire().await.unwrap().is_ok());
 }
 
-async fn case_l6_another_number_of_shards_is_refused(version: PgVersion) {
+async fn another_number_of_shards_is_refused(version: PgVersion) {
     let db = used(version).await;
     let mut options = db.options();
     (options.shards, options.shard) = (2, 1);

@@ -9,11 +9,11 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 on_installed_and_18! {
-    case_r1_the_lower_id_commits_last
-    case_r2_an_open_transaction_delays_only_its_own_events
-    case_r3_gaps_of_rolled_back_ids_are_not_waited_for
+    the_lower_id_commits_last
+    an_open_transaction_delays_only_its_own_events
+    gaps_of_rolled_back_ids_are_not_waited_for
     an_event_of_a_long_transaction_is_as_old_as_its_commit
-    case_r4_an_older_transaction_that_writes_later_comes_later
+    an_older_transaction_that_writes_later_comes_later
     events_are_read_in_order_and_as_they_were_written
     a_large_window_is_paged_and_resumed
     late_events_wait_for_a_relay_that_takes_no_pages
@@ -22,8 +22,8 @@ on_installed_and_18! {
     a_trace_tells_by_when_an_event_was_handed_over
     held_events_come_when_they_are_due
     a_delayed_event_is_due_at_its_time_however_late_that_is_written
-    case_k2_no_answer_is_read_for_longer_than_half_a_minute_full_tier
-    case_d5_three_connections_and_settling_waits_behind_no_claim
+    no_answer_is_read_for_longer_than_half_a_minute_full_tier
+    three_connections_and_settling_waits_behind_no_claim
 }
 
 const INSERT: &str = "INSERT INTO postbox.outbox (aggregate_type, aggregate_id, event_type) VALUES ('order', '1', ";
@@ -42,7 +42,7 @@ async fn next_types(log: &PostgresLog, n: usize) -> Vec<String> {
     types
 }
 
-async fn case_r1_the_lower_id_commits_last(version: PgVersion) {
+async fn the_lower_id_commits_last(version: PgVersion) {
     let db = Db::new(version).await;
     let log = db.log();
     acquire(&log).await;
@@ -55,7 +55,7 @@ async fn case_r1_the_lower_id_commits_last(version: PgVersion) {
     assert_eq!(next_types(&log, 1).await[0], "lower");
 }
 
-async fn case_r2_an_open_transaction_delays_only_its_own_events(version: PgVersion) {
+async fn an_open_transaction_delays_only_its_own_events(version: PgVersion) {
     let db = Db::new(version).await;
     let log = db.log();
     acquire(&log).await;
@@ -86,7 +86,7 @@ async fn an_event_of_a_long_transaction_is_as_old_as_its_commit(version: PgVersi
     assert!(event.committed_at() - event.created_at() > half, "{} {}", event.committed_at(), event.created_at());
 }
 
-async fn case_r3_gaps_of_rolled_back_ids_are_not_waited_for(version: PgVersion) {
+async fn gaps_of_rolled_back_ids_are_not_waited_for(version: PgVersion) {
     let db = Db::new(version).await;
     let log = db.log();
     acquire(&log).await;
@@ -100,7 +100,7 @@ async fn case_r3_gaps_of_rolled_back_ids_are_not_waited_for(version: PgVersion) 
     assert!(db.one::<i64>("SELECT max(id) FROM postbox.outbox").await >= 3_003, "there are gaps");
 }
 
-async fn case_r4_an_older_transaction_that_writes_later_comes_later(version: PgVersion) {
+async fn an_older_transaction_that_writes_later_comes_later(version: PgVersion) {
     let db = Db::new(version).await;
     db.sql("CREATE TABLE app (id int PRIMARY KEY); INSERT INTO app VALUES (1)").await;
     let turn = "UPDATE app SET id = id WHERE id = 1"; // writers of one aggregate take turns
@@ -325,7 +325,7 @@ async fn held_events_come_when_they_are_due(version: PgVersion) {
 }
 
 /// The server ends a statement after a minute, and vacuum waits for it.
-async fn case_k2_no_answer_is_read_for_longer_than_half_a_minute_full_tier(version: PgVersion) {
+async fn no_answer_is_read_for_longer_than_half_a_minute_full_tier(version: PgVersion) {
     let db = Db::new(version).await;
     db.sql("INSERT INTO postbox.outbox (aggregate_type, aggregate_id, event_type, payload) \
             SELECT 'order', '1', 'placed', to_json((SELECT string_agg(md5((g * r)::text), '') FROM generate_series(1, 3000) r)) FROM generate_series(1, 500) g").await;
@@ -352,7 +352,7 @@ async fn case_k2_no_answer_is_read_for_longer_than_half_a_minute_full_tier(versi
 }
 
 /// A claim that takes long, here since a bin is locked, holds up reading alone: settling has a connection of its own.
-async fn case_d5_three_connections_and_settling_waits_behind_no_claim(version: PgVersion) {
+async fn three_connections_and_settling_waits_behind_no_claim(version: PgVersion) {
     let db = Db::new(version).await;
     db.sql("DO $$ BEGIN EXECUTE format('ALTER DATABASE %I SET postbox.wake = on', current_database()); END $$").await;
     let mut options = db.options();

@@ -10,13 +10,13 @@ use std::process::{Command, Stdio};
 use tokio_postgres::Client;
 
 super::on_all_versions! {
-    case_d6_five_start_at_once
-    case_d6_again_changes_nothing_and_keeps_waiting_events
-    case_d6_the_script_does_the_same
-    case_r8_hostile_names_and_no_search_path
-    case_d6_odd_settings_of_the_database
-    case_d6_a_newer_or_foreign_schema_is_refused
-    case_d6_missing_rights_are_named
+    five_start_at_once
+    again_changes_nothing_and_keeps_waiting_events
+    the_script_does_the_same
+    hostile_names_and_no_search_path
+    odd_settings_of_the_database
+    a_newer_or_foreign_schema_is_refused
+    missing_rights_are_named
     the_other_parts_need_no_outbox
 }
 
@@ -49,7 +49,7 @@ async fn shape(client: &Client, schema: &str) -> Vec<String> {
     client.query(sql, &[&schema]).await.unwrap().iter().map(|row| row.get(0)).collect()
 }
 
-async fn case_d6_five_start_at_once(pg: PgVersion) {
+async fn five_start_at_once(pg: PgVersion) {
     let (url, look) = empty(pg).await;
     let start = |_| {
         let url = url.clone();
@@ -65,7 +65,7 @@ async fn case_d6_five_start_at_once(pg: PgVersion) {
     assert_eq!(one::<i64>(&look, "SELECT count(*) FROM postbox.migration").await, i64::from(NEWEST));
 }
 
-async fn case_d6_again_changes_nothing_and_keeps_waiting_events(pg: PgVersion) {
+async fn again_changes_nothing_and_keeps_waiting_events(pg: PgVersion) {
     let mut db = Db::new(pg).await;
     db.insert(100, 10).await;
     let before = shape(&db.client, "postbox").await;
@@ -75,7 +75,7 @@ async fn case_d6_again_changes_nothing_and_keeps_waiting_events(pg: PgVersion) {
     require(&db.client, "postbox").await.unwrap();
 }
 
-async fn case_d6_the_script_does_the_same(pg: PgVersion) {
+async fn the_script_does_the_same(pg: PgVersion) {
     let mut migrated = Db::new(pg).await;
     let (url, mut client) = empty(pg).await;
     for retention in [WEEK, WEEK, SECOND * 7, SECOND * 7] {
@@ -120,7 +120,7 @@ fn psql(url: &str, sql: &str, round: &str) {
 }
 
 /// Several outboxes in one database, under names that need quoting, with nothing on the search path.
-async fn case_r8_hostile_names_and_no_search_path(pg: PgVersion) {
+async fn hostile_names_and_no_search_path(pg: PgVersion) {
     let (url, mut client) = empty(pg).await;
     client.batch_execute("SET search_path = ''").await.unwrap();
     let names = [r#"My-App"x"#, "it's", "ünï $1 %s %I", "a.b", "SELECT", "$$", r"back\slash", &"x".repeat(63), ":v"];
@@ -158,7 +158,7 @@ async fn case_r8_hostile_names_and_no_search_path(pg: PgVersion) {
     refused(&migrate(&mut client, "a$body$b", WEEK).await.unwrap_err(), "dollar quote");
 }
 
-async fn case_d6_odd_settings_of_the_database(pg: PgVersion) {
+async fn odd_settings_of_the_database(pg: PgVersion) {
     let (url, mut client) = empty(pg).await;
     let settings = [
         "default_transaction_isolation = 'serializable'",
@@ -181,7 +181,7 @@ async fn case_d6_odd_settings_of_the_database(pg: PgVersion) {
     assert!(!one::<bool>(&client, r#"SELECT postbox.headers_valid('{"a": "b\\nc"}')"#).await, "its line break is one");
 }
 
-async fn case_d6_a_newer_or_foreign_schema_is_refused(pg: PgVersion) {
+async fn a_newer_or_foreign_schema_is_refused(pg: PgVersion) {
     let mut db = Db::new(pg).await;
     refused(&require(&db.client, "nowhere").await.unwrap_err(), "run `postbox migrate`");
     db.sql("INSERT INTO postbox.migration (part, version, checksum) VALUES ('outbox', 1000, 'x')").await;
@@ -196,7 +196,7 @@ async fn case_d6_a_newer_or_foreign_schema_is_refused(pg: PgVersion) {
     assert_eq!(version(&db.client, "shop").await.unwrap(), 0, "all or nothing");
 }
 
-async fn case_d6_missing_rights_are_named(pg: PgVersion) {
+async fn missing_rights_are_named(pg: PgVersion) {
     let (_, mut client) = empty(pg).await;
     let role = "CREATE ROLE nobody_special"; // shared by the databases of the server
     let _ = client.batch_execute(role).await;
@@ -208,7 +208,7 @@ async fn case_d6_missing_rights_are_named(pg: PgVersion) {
 
 /// It waits for nobody longer than it says; what it found locked, it leaves as it was.
 #[tokio::test]
-async fn case_d6_a_lock_is_not_waited_for_for_ever() {
+async fn a_lock_is_not_waited_for_for_ever() {
     let mut db = Db::new(PgVersion::V18).await;
     let other = client(&db.url).await;
     other.batch_execute("BEGIN; LOCK TABLE postbox.migration").await.unwrap();

@@ -8,16 +8,16 @@ use std::time::Duration;
 use tokio_postgres::error::SqlState;
 
 on_installed_and_18! {
-    case_r8_a_hostile_schema_name_beside_another_outbox
-    case_r8_a_column_added_under_the_relay
-    case_p3_another_encoding_and_odd_settings
-    case_p3_text_that_is_no_utf8_spoils_its_row_alone
-    case_p3_text_without_utf8_is_refused_at_the_write_and_nothing_stands_still
+    a_hostile_schema_name_beside_another_outbox
+    a_column_added_under_the_relay
+    another_encoding_and_odd_settings
+    text_that_is_no_utf8_spoils_its_row_alone
+    text_without_utf8_is_refused_at_the_write_and_nothing_stands_still
     streams_are_independent
     shards_share_the_keys
 }
 
-async fn case_r8_a_hostile_schema_name_beside_another_outbox(version: PgVersion) {
+async fn a_hostile_schema_name_beside_another_outbox(version: PgVersion) {
     const SCHEMA: &str = r#"My-App"x 'y\"#;
     let db = Db::on(Postgres::shared(version), "postbox").await;
     let mut other = client(&db.url).await;
@@ -71,7 +71,7 @@ async fn case_r8_a_hostile_schema_name_beside_another_outbox(version: PgVersion)
     assert!(rebase::rebase(&db.url, SCHEMA, SECOND).await.unwrap().is_some());
 }
 
-async fn case_r8_a_column_added_under_the_relay(version: PgVersion) {
+async fn a_column_added_under_the_relay(version: PgVersion) {
     let db = Db::new(version).await;
     let log = db.log();
     acquire(&log).await;
@@ -85,7 +85,7 @@ async fn case_r8_a_column_added_under_the_relay(version: PgVersion) {
     log.release().await.unwrap();
 }
 
-async fn case_p3_another_encoding_and_odd_settings(version: PgVersion) {
+async fn another_encoding_and_odd_settings(version: PgVersion) {
     let server = Postgres::shared(version);
     let url = server.create_database_with("TEMPLATE template0 ENCODING 'LATIN1' LOCALE 'C'");
     let mut first = client(&url).await;
@@ -120,7 +120,7 @@ async fn case_p3_another_encoding_and_odd_settings(version: PgVersion) {
 }
 
 /// A database of encoding SQL_ASCII takes any bytes, and converts none.
-async fn case_p3_text_that_is_no_utf8_spoils_its_row_alone(version: PgVersion) {
+async fn text_that_is_no_utf8_spoils_its_row_alone(version: PgVersion) {
     let url = Postgres::shared(version).create_database_with("TEMPLATE template0 ENCODING 'SQL_ASCII' LOCALE 'C'");
     migrate::migrate(&mut client(&url).await, "postbox", WEEK).await.unwrap();
     let db = Db { client: client(&url).await, url };
@@ -151,7 +151,7 @@ async fn case_p3_text_that_is_no_utf8_spoils_its_row_alone(version: PgVersion) {
 
 /// WIN1252 takes byte 0x81, which is no character: the server could not send it in UTF-8, nor the rest of the page with it.
 /// The other way round, an error's text may hold what the database has no byte for.
-async fn case_p3_text_without_utf8_is_refused_at_the_write_and_nothing_stands_still(version: PgVersion) {
+async fn text_without_utf8_is_refused_at_the_write_and_nothing_stands_still(version: PgVersion) {
     let url = Postgres::shared(version).create_database_with("TEMPLATE template0 ENCODING 'WIN1252' LOCALE 'C'");
     migrate::migrate(&mut client(&url).await, "postbox", WEEK).await.unwrap();
     let db = Db { client: client(&url).await, url };

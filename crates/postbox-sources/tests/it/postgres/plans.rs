@@ -9,8 +9,8 @@ use std::collections::HashMap;
 use tokio::time::Instant;
 
 on_installed_and_18! {
-    case_r6_statistics_of_an_empty_table_do_not_spoil_the_plans
-    case_r7_retained_rows_and_old_snapshots_cost_a_poll_nothing
+    statistics_of_an_empty_table_do_not_spoil_the_plans
+    retained_rows_and_old_snapshots_cost_a_poll_nothing
     a_bulk_writer_is_not_walked_at_every_poll
     shards_of_one_process_read_each_event_once
     a_late_commit_is_found_without_reading_all_between
@@ -48,7 +48,7 @@ async fn one_by_one(db: &Db, log: &PostgresLog, n: u32) {
     }
 }
 
-async fn case_r6_statistics_of_an_empty_table_do_not_spoil_the_plans(version: PgVersion) {
+async fn statistics_of_an_empty_table_do_not_spoil_the_plans(version: PgVersion) {
     let db = unvacuumed(version).await;
     db.sql("ANALYZE").await;
     let before = reads(&db).await; // building indexes scans the bins
@@ -69,7 +69,7 @@ async fn case_r6_statistics_of_an_empty_table_do_not_spoil_the_plans(version: Pg
     assert!(entries < 75_000 * 3, "{entries} index entries for 75,000 events"); // a busy machine reads some pages twice
 }
 
-async fn case_r7_retained_rows_and_old_snapshots_cost_a_poll_nothing(version: PgVersion) {
+async fn retained_rows_and_old_snapshots_cost_a_poll_nothing(version: PgVersion) {
     let db = unvacuumed(version).await;
     db.insert(30_000, 100).await;
     let log = db.log();

@@ -11,20 +11,20 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 on_installed_and_18! {
-    case_d1_what_committed_after_a_long_time_is_not_passed_by_older_rows
-    case_d1_rows_of_another_cluster_pass_nothing
+    what_committed_after_a_long_time_is_not_passed_by_older_rows
+    rows_of_another_cluster_pass_nothing
     what_was_held_is_told_rightly_as_long_as_it_is_there
-    case_d1_a_bin_is_looked_at_again_under_its_lock
-    case_d1_a_bin_goes_when_all_have_passed_it_and_leaves_what_is_held
-    case_d2_what_is_held_keeps_no_bin_and_goes_when_somebody_decides
-    case_d2_a_dead_event_is_given_up_in_its_time_and_that_is_told
-    case_r9_a_relay_away_for_rounds_of_the_ring_finds_everything
-    case_d1_the_ring_turns_by_the_configured_retention_and_a_change_empties_nothing_too_early
-    case_d1_a_bins_age_is_not_what_its_writer_says
+    a_bin_is_looked_at_again_under_its_lock
+    a_bin_goes_when_all_have_passed_it_and_leaves_what_is_held
+    what_is_held_keeps_no_bin_and_goes_when_somebody_decides
+    a_dead_event_is_given_up_in_its_time_and_that_is_told
+    a_relay_away_for_rounds_of_the_ring_finds_everything
+    the_ring_turns_by_the_configured_retention_and_a_change_empties_nothing_too_early
+    a_bins_age_is_not_what_its_writer_says
     what_was_held_stays_a_retention_after_its_end
     the_cursor_is_thinned_out_and_still_tells_when
-    case_d1_a_long_history_of_the_cursor_goes_in_time
-    case_o8_what_is_to_go_once_more_is_kept_until_it_went_or_is_given_up
+    a_long_history_of_the_cursor_goes_in_time
+    what_is_to_go_once_more_is_kept_until_it_went_or_is_given_up
 }
 
 impl Db {
@@ -66,7 +66,7 @@ impl Db {
 
 /// A transaction open for longer than the retention, its event not read yet: rows of the cursor that are newer than its
 /// id are old by then, and have not passed it.
-async fn case_d1_what_committed_after_a_long_time_is_not_passed_by_older_rows(version: PgVersion) {
+async fn what_committed_after_a_long_time_is_not_passed_by_older_rows(version: PgVersion) {
     let server = Postgres::start(version).unwrap();
     let db = Db::keeping(&server, "postbox", SECOND).await;
     let log = db.stream("main");
@@ -108,7 +108,7 @@ async fn what_was_held_is_told_rightly_as_long_as_it_is_there(version: PgVersion
 }
 
 /// After a restore the cursor has rows that count in another server's transaction ids.
-async fn case_d1_rows_of_another_cluster_pass_nothing(version: PgVersion) {
+async fn rows_of_another_cluster_pass_nothing(version: PgVersion) {
     let server = Postgres::start(version).unwrap();
     let db = Db::keeping(&server, "postbox", SECOND).await;
     let log = db.stream("main");
@@ -126,7 +126,7 @@ async fn case_d1_rows_of_another_cluster_pass_nothing(version: PgVersion) {
 }
 
 /// What changes between the look without the lock and the lock must count. Here it is the retention that does.
-async fn case_d1_a_bin_is_looked_at_again_under_its_lock(version: PgVersion) {
+async fn a_bin_is_looked_at_again_under_its_lock(version: PgVersion) {
     let server = Postgres::start(version).unwrap();
     let db = Db::keeping(&server, "postbox", SECOND).await;
     db.sql(
@@ -144,7 +144,7 @@ async fn case_d1_a_bin_is_looked_at_again_under_its_lock(version: PgVersion) {
     assert_eq!(db.rows(0).await, 10);
 }
 
-async fn case_d1_a_bin_goes_when_all_have_passed_it_and_leaves_what_is_held(version: PgVersion) {
+async fn a_bin_goes_when_all_have_passed_it_and_leaves_what_is_held(version: PgVersion) {
     let server = Postgres::start(version).unwrap();
     let db = Db::keeping(&server, "postbox", SECOND).await;
     let (main, audit) = (db.stream("main"), db.stream("audit"));
@@ -193,7 +193,7 @@ async fn case_d1_a_bin_goes_when_all_have_passed_it_and_leaves_what_is_held(vers
     drain(&main, 1).await;
 }
 
-async fn case_r9_a_relay_away_for_rounds_of_the_ring_finds_everything(version: PgVersion) {
+async fn a_relay_away_for_rounds_of_the_ring_finds_everything(version: PgVersion) {
     let server = Postgres::start(version).unwrap();
     let db = Db::keeping(&server, "postbox", SECOND).await;
     let (main, audit) = (db.stream("main"), db.stream("audit"));
@@ -218,7 +218,7 @@ async fn case_r9_a_relay_away_for_rounds_of_the_ring_finds_everything(version: P
 
 /// `created_at` is the writer's to choose: what is imported is old, and clocks go wrong. Neither keeps a bin, nor the
 /// cursor's rows, nor takes one away that still tells something.
-async fn case_d1_a_bins_age_is_not_what_its_writer_says(version: PgVersion) {
+async fn a_bins_age_is_not_what_its_writer_says(version: PgVersion) {
     let server = Postgres::start(version).unwrap();
     let db = Db::keeping(&server, "postbox", SECOND).await;
     let log = db.stream("main");
@@ -364,7 +364,7 @@ impl Ring {
 }
 
 /// The function that users have, bins of one second and of two, events in all of them.
-async fn case_d1_the_ring_turns_by_the_configured_retention_and_a_change_empties_nothing_too_early(version: PgVersion) {
+async fn the_ring_turns_by_the_configured_retention_and_a_change_empties_nothing_too_early(version: PgVersion) {
     let server = Postgres::start(version).unwrap();
     let db = Db::keeping(&server, "postbox", SECOND * 2).await;
     let mut options = db.options();
@@ -404,7 +404,7 @@ async fn case_d1_the_ring_turns_by_the_configured_retention_and_a_change_empties
 }
 
 /// Eleven hours of it, a row for each second; and events go beside that.
-async fn case_d1_a_long_history_of_the_cursor_goes_in_time(version: PgVersion) {
+async fn a_long_history_of_the_cursor_goes_in_time(version: PgVersion) {
     let server = Postgres::start(version).unwrap();
     let db = Db::keeping(&server, "postbox", SECOND).await;
     let log = db.stream("main");
@@ -426,7 +426,7 @@ async fn case_d1_a_long_history_of_the_cursor_goes_in_time(version: PgVersion) {
     until("the event, too", async || count("outbox").await == 0).await;
 }
 
-async fn case_o8_what_is_to_go_once_more_is_kept_until_it_went_or_is_given_up(version: PgVersion) {
+async fn what_is_to_go_once_more_is_kept_until_it_went_or_is_given_up(version: PgVersion) {
     let server = Postgres::start(version).unwrap();
     let db = Db::keeping(&server, "postbox", SECOND).await;
     let log = db.stream("main");
@@ -481,7 +481,7 @@ async fn what_was_held_stays_a_retention_after_its_end(version: PgVersion) {
 }
 
 /// Only what is dead, and only after so long; by the relay, which says so.
-async fn case_d2_a_dead_event_is_given_up_in_its_time_and_that_is_told(version: PgVersion) {
+async fn a_dead_event_is_given_up_in_its_time_and_that_is_told(version: PgVersion) {
     let server = Postgres::start(version).unwrap();
     let db = Db::keeping(&server, "postbox", SECOND).await;
     let log = PostgresLog::new(PostgresOptions { retention: SECOND, dead_retention: Some(SECOND * 3), ..db.options() });
@@ -506,7 +506,7 @@ async fn case_d2_a_dead_event_is_given_up_in_its_time_and_that_is_told(version: 
 }
 
 /// A dead event with many behind it: they leave the ring in pieces, nobody else gets them, and they go when they are sent again.
-async fn case_d2_what_is_held_keeps_no_bin_and_goes_when_somebody_decides(version: PgVersion) {
+async fn what_is_held_keeps_no_bin_and_goes_when_somebody_decides(version: PgVersion) {
     const HELD: usize = 250;
     let server = Postgres::start(version).unwrap();
     let db = Db::keeping(&server, "postbox", SECOND).await;

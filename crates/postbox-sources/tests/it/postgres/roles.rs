@@ -11,10 +11,10 @@ use std::time::Duration;
 use tokio_postgres::Client;
 
 super::on_installed_and_18! {
-    case_t3_a_writer_writes_and_nothing_else
-    case_t3_a_service_uses_its_parts_and_nothing_else
-    case_t3_a_relay_relays_without_being_a_superuser
-    case_t3_roles_reach_the_bins_that_a_restored_outbox_gets
+    a_writer_writes_and_nothing_else
+    a_service_uses_its_parts_and_nothing_else
+    a_relay_relays_without_being_a_superuser
+    roles_reach_the_bins_that_a_restored_outbox_gets
 }
 
 /// A database with both roles, named after it since roles are the server's; and a way in as each of them.
@@ -56,7 +56,7 @@ async fn denied(client: &Client, statements: &[&str]) {
     }
 }
 
-async fn case_t3_a_service_uses_its_parts_and_nothing_else(pg: PgVersion) {
+async fn a_service_uses_its_parts_and_nothing_else(pg: PgVersion) {
     let url = Postgres::shared(pg).create_database();
     let mut owner = client(&url).await;
     let name: String = owner.query_one("SELECT current_database()::text", &[]).await.unwrap().get(0);
@@ -87,7 +87,7 @@ async fn case_t3_a_service_uses_its_parts_and_nothing_else(pg: PgVersion) {
     denied(&service, &more).await;
 }
 
-async fn case_t3_a_writer_writes_and_nothing_else(pg: PgVersion) {
+async fn a_writer_writes_and_nothing_else(pg: PgVersion) {
     let (db, writer, _) = with_roles(pg).await;
     let mut client = client(&writer).await;
     let tx = client.transaction().await.unwrap();
@@ -137,7 +137,7 @@ async fn case_t3_a_writer_writes_and_nothing_else(pg: PgVersion) {
     assert_eq!(db.one::<i64>("SELECT count(*) FROM postbox.outbox").await, 4);
 }
 
-async fn case_t3_a_relay_relays_without_being_a_superuser(pg: PgVersion) {
+async fn a_relay_relays_without_being_a_superuser(pg: PgVersion) {
     let (db, _, relay) = with_roles(pg).await;
     db.insert(50, 5).await;
     let log = PostgresLog::new(PostgresOptions { retention: SECOND, ttl: DEADLINE, ..PostgresOptions::new(&relay) });
@@ -176,7 +176,7 @@ async fn case_t3_a_relay_relays_without_being_a_superuser(pg: PgVersion) {
 }
 
 /// A restore into another cluster brings neither roles nor rights; they are made after it was mended.
-async fn case_t3_roles_reach_the_bins_that_a_restored_outbox_gets(pg: PgVersion) {
+async fn roles_reach_the_bins_that_a_restored_outbox_gets(pg: PgVersion) {
     let (db, _, relay) = with_roles(pg).await;
     db.insert(5, 5).await;
     let log = db.log();

@@ -28,7 +28,7 @@ pub(crate) fn with_tls(server: &Postgres) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn case_t1_the_servers_certificate_is_checked_as_the_url_says() {
+async fn the_servers_certificate_is_checked_as_the_url_says() {
     let server = Postgres::start(PgVersion::installed()).unwrap();
     with_tls(&server);
     let db = Db::on(&server, "postbox").await;

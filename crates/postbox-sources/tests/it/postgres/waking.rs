@@ -8,8 +8,8 @@ use std::time::{Duration, Instant};
 
 on_installed_and_18! {
     a_stale_wake_lease_is_ended_and_its_silent_writer_is_found
-    case_d4_a_lost_listener_is_survived
-    case_d4_asleep_the_log_finds_what_nobody_told_it_of
+    a_lost_listener_is_survived
+    asleep_the_log_finds_what_nobody_told_it_of
     where_writers_do_not_notify_the_log_polls
 }
 
@@ -109,7 +109,7 @@ async fn a_stale_wake_lease_is_ended_and_its_silent_writer_is_found(version: PgV
     rests(&db).await;
 }
 
-async fn case_d4_a_lost_listener_is_survived(version: PgVersion) {
+async fn a_lost_listener_is_survived(version: PgVersion) {
     let db = notifying(version).await;
     let log = db.log();
     acquire(&log).await;
@@ -128,7 +128,7 @@ async fn case_d4_a_lost_listener_is_survived(version: PgVersion) {
 }
 
 /// Asleep it still looks once a second: a notification can be lost, and this writer sends none.
-async fn case_d4_asleep_the_log_finds_what_nobody_told_it_of(version: PgVersion) {
+async fn asleep_the_log_finds_what_nobody_told_it_of(version: PgVersion) {
     let db = notifying(version).await;
     let log = db.log();
     acquire(&log).await;
@@ -142,7 +142,7 @@ async fn case_d4_asleep_the_log_finds_what_nobody_told_it_of(version: PgVersion)
 
 /// A full queue fails the commit of whoever notifies.
 #[tokio::test]
-async fn case_d4_writers_add_nothing_to_a_queue_that_is_half_full() {
+async fn writers_add_nothing_to_a_queue_that_is_half_full() {
     let extra = vec![("max_notify_queue_pages".into(), "64".into())];
     let server = Postgres::start_with(PgVersion::V18, &PgOptions { extra, ..PgOptions::default() }).unwrap();
     let db = Db::on(&server, "postbox").await;

@@ -150,7 +150,7 @@ async fn new_events_are_seen_while_the_relay_has_much_to_record() {
 /// A backup is written back into the file while the relay runs: new events get the numbers of lost ones, which the
 /// relay has passed in memory. It notices, whatever the backup knows of it and however many new ones there are. R5.
 #[tokio::test]
-async fn case_r5_a_database_put_back_under_the_relay_is_read_anew() {
+async fn a_database_put_back_under_the_relay_is_read_anew() {
     for (lease, recorded, new) in [
         (Lease::Renewed, true, 5),
         (Lease::Same, true, 5),
@@ -219,7 +219,7 @@ async fn put_back(lease: Lease, recorded: bool, new: i64) {
 
 /// A lease that a clock made which was ahead: of a machine that starts without one, say. L7.
 #[tokio::test]
-async fn case_l7_a_lease_from_before_the_clock_went_back_holds_nobody_up() {
+async fn a_lease_from_before_the_clock_went_back_holds_nobody_up() {
     let file = File::new();
     soon(file.log("gone").acquire()).await.unwrap().unwrap();
     assert!(soon(file.log("next").acquire()).await.unwrap().is_err(), "it may be at work");
@@ -229,7 +229,7 @@ async fn case_l7_a_lease_from_before_the_clock_went_back_holds_nobody_up() {
 
 /// The outbox dropped and made anew counts from one again, and the cursor stands at two.
 #[tokio::test]
-async fn case_v1_an_outbox_made_anew_is_refused_and_the_remedy_works() {
+async fn an_outbox_made_anew_is_refused_and_the_remedy_works() {
     let file = File::new();
     let db = file.connect();
     let source = file.source("r").await;

@@ -71,7 +71,7 @@ async fn a_relay_goes_on_where_the_last_one_stopped() {
 
 /// L2: a relay that lost its lease changes nothing any more.
 #[tokio::test]
-async fn case_l2_takeover_when_the_lease_ends_and_the_fence_holds() {
+async fn takeover_when_the_lease_ends_and_the_fence_holds() {
     let file = File::new();
     insert(&file.connect(), "a", 1);
     let log = |relay: &str| SqliteLog::new(Options { lease: LONG_LEASE, ..file.options(relay) });
@@ -147,7 +147,7 @@ fn retry(after_ms: u64, attempts: u32) -> Verdict {
 
 /// O2, O3: a failed event holds up its key alone, also over a restart.
 #[tokio::test]
-async fn case_o2_held_events_wait_behind_the_one_that_failed() {
+async fn held_events_wait_behind_the_one_that_failed() {
     let file = File::new();
     let db = file.connect();
     (1..=3).for_each(|n| insert(&db, "bad", n));
@@ -201,7 +201,7 @@ async fn a_held_state_that_is_not_known_is_named_and_taken_for_no_other() {
 }
 
 #[tokio::test]
-async fn case_o3_under_policy_block_a_dead_letter_holds_its_key() {
+async fn under_policy_block_a_dead_letter_holds_its_key() {
     let file = File::new();
     let db = file.connect();
     insert(&db, "bad", 1);
@@ -355,7 +355,7 @@ async fn traces_tell_when_by_whom_and_how_often() {
 
 /// D1: what is held stays, what a stream has not passed stays; all else goes, in pieces.
 #[tokio::test]
-async fn case_d1_retention_deletes_what_every_stream_has_passed() {
+async fn retention_deletes_what_every_stream_has_passed() {
     let file = File::new();
     let db = file.connect();
     let tx = Connection::unchecked_transaction(&db).unwrap();
@@ -396,7 +396,7 @@ async fn case_d1_retention_deletes_what_every_stream_has_passed() {
 
 /// Only what is dead, and only after so long; by the relay, which says so.
 #[tokio::test]
-async fn case_d2_a_dead_event_is_given_up_in_its_time_and_that_is_told() {
+async fn a_dead_event_is_given_up_in_its_time_and_that_is_told() {
     let file = File::new();
     (1..=3).for_each(|n| insert(&file.connect(), &n.to_string(), n));
     let open = async || {

@@ -105,7 +105,7 @@ fn finish(file: &File, relay: &Process, sent: &mut Vec<String>) {
 }
 
 #[test]
-fn case_l1_relays_are_killed_and_nothing_is_lost_or_overtaken() {
+fn relays_are_killed_and_nothing_is_lost_or_overtaken() {
     let file = File::new();
     let writers: Vec<Process> =
         ["a", "b", "c"].into_iter().map(|keys| Process::start(&file, &["write", keys, "100000"])).collect();
@@ -123,7 +123,7 @@ fn case_l1_relays_are_killed_and_nothing_is_lost_or_overtaken() {
 }
 
 #[test]
-fn case_w1_a_killed_writer_leaves_orders_with_events_or_nothing() {
+fn a_killed_writer_leaves_orders_with_events_or_nothing() {
     let file = File::new();
     let relay = Process::start(&file, &["relay", "r"]);
     let mut committed = 0;
@@ -168,7 +168,7 @@ fn a_standing_by_relay_takes_over_within_the_lease() {
 }
 
 #[test]
-fn case_w4_ten_thousand_events_in_one_statement_and_the_relay_killed_among_them() {
+fn ten_thousand_events_in_one_statement_and_the_relay_killed_among_them() {
     let file = File::new();
     let key = "printf('k%0200d', n % 100)"; // so long that a pipe holds a few hundred only
     let many = "WITH RECURSIVE n(n) AS (VALUES (1) UNION ALL SELECT n + 1 FROM n WHERE n < 10000)";
@@ -192,7 +192,7 @@ fn case_w4_ten_thousand_events_in_one_statement_and_the_relay_killed_among_them(
 
 /// A relay that was paused for longer than its lease ends when it wakes, and its record changes nothing.
 #[test]
-fn case_l2_a_paused_relay_finds_its_lease_lost() {
+fn a_paused_relay_finds_its_lease_lost() {
     let file = File::new();
     let writer = Process::start(&file, &["write", "a", "400"]);
     let mut paused = Process::start(&file, &["relay", "paused"]);

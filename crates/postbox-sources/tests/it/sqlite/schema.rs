@@ -7,7 +7,7 @@ use postbox_sources::sqlite::{Options, SqliteLog, VERSION, install, migrate, scr
 use std::sync::Barrier;
 
 #[test]
-fn case_d6_five_migrate_at_once_and_again() {
+fn five_migrate_at_once_and_again() {
     let file = File::unmigrated();
     let start = Barrier::new(5);
     let found: Vec<i64> = std::thread::scope(|s| {
@@ -42,7 +42,7 @@ fn the_script_makes_what_migrate_makes() {
 }
 
 #[tokio::test]
-async fn case_r8_two_outboxes_in_one_file_and_an_odd_name() {
+async fn two_outboxes_in_one_file_and_an_odd_name() {
     let file = File::new();
     let odd = "My-App\"x'; --";
     assert_eq!(migrate(&file.path, odd).unwrap(), 0);
@@ -98,7 +98,7 @@ fn a_plain_insert_gets_a_uuid_of_version_7() {
 
 /// What is wrong is refused where it is written, with a word on what.
 #[test]
-fn case_w5_bad_rows_are_refused_at_the_insert() {
+fn bad_rows_are_refused_at_the_insert() {
     let file = File::new();
     let db = file.connect();
     let refused = |columns: &str, values: &str| {

@@ -6,7 +6,7 @@ use rusqlite::params;
 use std::time::Duration;
 
 #[tokio::test]
-async fn case_w1_w3_only_what_commits_is_read_all_of_it_once() {
+async fn only_what_commits_is_read_all_of_it_once() {
     let file = File::new();
     let mut db = file.connect();
     let source = file.source("r").await;
@@ -31,7 +31,7 @@ async fn case_w1_w3_only_what_commits_is_read_all_of_it_once() {
 
 /// A failed statement of the application takes its event with it, and nothing of ours swallows the error.
 #[tokio::test]
-async fn case_w1_a_failed_business_statement_leaves_no_event() {
+async fn a_failed_business_statement_leaves_no_event() {
     let file = File::new();
     let mut db = file.connect();
     db.execute_batch("CREATE TABLE orders (n INTEGER PRIMARY KEY); INSERT INTO orders VALUES (7)").unwrap();
@@ -43,7 +43,7 @@ async fn case_w1_a_failed_business_statement_leaves_no_event() {
 }
 
 #[tokio::test]
-async fn case_p1_p2_bytes_in_are_bytes_out() {
+async fn bytes_in_are_bytes_out() {
     let file = File::new();
     let db = file.connect();
     let long = format!("[\"{}\"]", "é🦀".repeat(200_000));
@@ -92,7 +92,7 @@ async fn case_p1_p2_bytes_in_are_bytes_out() {
 
 /// A file whose texts are stored as UTF-16 gives the same bytes.
 #[tokio::test]
-async fn case_p3_a_file_in_utf16() {
+async fn a_file_in_utf16() {
     let file = File::unmigrated();
     file.connect().execute_batch("PRAGMA encoding = 'UTF-16'; CREATE TABLE orders (n INTEGER)").unwrap();
     postbox_sources::sqlite::migrate(&file.path, "postbox").unwrap();
