@@ -1,14 +1,21 @@
 //! The parts of the full tier, which `cargo x test --only` selects. The full tier is this list, so a new connector needs
-//! one entry here. A test may be in several parts, and one that no part names is in [`REST`].
+//! one entry here.
+//!
+//! A part has the folder of end-to-end tests with its name, if there is one. A test may be in several parts, and one that no
+//! part selects is in [`REST`].
 
 use super::steps::Step::{self, Harness, OnMysql};
+use crate::shell;
+
+const END_TO_END_TESTS: &str = "crates/postbox-relay/tests/e2e";
 
 /// The name of the part with the tests that no other part selects.
 const REST: &str = "relay";
 
 pub(super) struct Part {
     pub(super) name: &'static str,
-    /// Selects each test with one of these words in its path, as a module or between underscores.
+    /// Selects the tests in other folders and crates that have one of these words in their path, as a module or between
+    /// underscores.
     words: &'static [&'static str],
     /// Selects more tests, as a nextest filterset.
     filterset: Option<&'static str>,
@@ -26,8 +33,11 @@ impl Part {
 
     /// One filterset for each way in which the part names tests.
     fn selectors(&self) -> impl Iterator<Item = String> {
+        let has_folder = shell::root().join(END_TO_END_TESTS).join(self.name).is_dir();
+        let by_folder = has_folder.then(|| format!("(binary(=e2e) & test(/^{}::/))", self.name));
         let by_word = self.words.iter().map(|word| format!("test(/(^|::|_){word}(::|_|$)/)"));
-        by_word.chain(self.filterset.map(|filterset| format!("({filterset})")))
+
+        by_folder.into_iter().chain(by_word).chain(self.filterset.map(|filterset| format!("({filterset})")))
     }
 }
 
@@ -49,7 +59,7 @@ pub(super) const PARTS: &[Part] = &[
     ),
     Part::new(
         "table",
-        &["table", "tables", "replace_guide", "real_libraries", "dba"],
+        &["table"],
         &[Harness("crash --kills 3 --source table,table-sequence,table-timestamp,table-delete")],
     ),
     Part::new("event-store", &["event_store"], &[Harness("crash --kills 3 --source event-store")]),
@@ -77,12 +87,13 @@ pub(super) const PARTS: &[Part] = &[
         &["receive", "version_4"],
         &[OnMysql("test(mysql) & test(receive::)"), Harness("crash --kills 3 --receive all")],
     ),
-    Part::new("deploys", &["deploys"], &[]),
-    Part::new("ageing", &["ageing"], &[]),
-    Part::new("ordering", &["ordering"], &[Harness("bench commit-order --small")]),
-    Part::new("cheap", &["cheap"], &[]),
+    Part::new("deploys", &[], &[]),
+    Part::new("ageing", &[], &[]),
+    Part::new("ordering", &[], &[Harness("bench commit-order --small")]),
+    Part::new("cheap", &[], &[]),
     Part::new("pooler", &["pooler"], &[Harness("crash --pooler --kills 20")]),
     // Libraries.
+    Part::new("libraries", &[], &[]),
     Part::new("postbox", &["rust_crate"], &[OnMysql("test(rust_crate::) & test(mysql)")])
         .and("package(=postbox) | binary(~released)"),
     Part::new("typescript", &["typescript", "drizzle", "nestjs"], &[]),
@@ -93,13 +104,20 @@ pub(super) const PARTS: &[Part] = &[
     Part::new("postbox-engine", &[], &[Step::Simulation]).and("package(=postbox-engine) | package(=postbox-sim)"),
     // What belongs to no connector or library.
     Part::new(REST, &[], &[]),
+    Part::new("run", &[], &[]),
+    Part::new("commands", &[], &[]),
+    Part::new("schema", &[], &[]),
+    Part::new("upgrade", &[], &[]),
+    Part::new("monitoring", &[], &[]),
+    Part::new("dashboard", &[], &[]),
+    Part::new("manual", &[], &[]),
     Part::new(
         "tenants",
         &["tenants", "tenant"],
         &[Harness("crash --tenants 50 --kills 20"), Harness("crash --tenants 10 --kills 3 --source mysql")],
     ),
-    Part::new("init", &["init"], &[]),
-    Part::new("examples", &["examples", "rails", "laravel"], &[]),
+    Part::new("init", &[], &[]),
+    Part::new("examples", &[], &[]),
     Part::new(
         "benchmarks",
         &[],
@@ -144,8 +162,20 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_rest_is_the_complement_of_all_other_parts() {
-        let (rest, others): (Vec<_>, Vec<_>) = PARTS.iter().partition(|part| part.name == REST);
-        assert_eq!(filterset(&rest), Some(format!("not ({})", filterset(&others).unwrap())));
+    fn the_rest_has_its_folder_and_the_complement_of_all_parts() {
+        let rest = Vec::from_iter(PARTS.iter().filter(|part| part.name == REST));
+        let named = Vec::from_iter(PARTS.iter().flat_map(Part::selectors)).join(" | ");
+
+        assert_eq!(filterset(&rest), Some(format!("(binary(=e2e) & test(/^relay::/)) | not ({named})")));
+    }
+
+    #[test]
+    fn every_end_to_end_test_is_in_the_folder_of_a_part() {
+        for entry in shell::root().join(END_TO_END_TESTS).read_dir().unwrap() {
+            let name = entry.unwrap().file_name();
+            let is_part = PARTS.iter().any(|part| name == part.name);
+
+            assert!(is_part || name == "main.rs" || name == "support", "{name:?} is not the folder of a part");
+        }
     }
 }

@@ -1,11 +1,11 @@
 //! Production's database is copied, either to replace it or for staging.
 
 use crate::deploys::Site;
-use crate::harness::{Folder, until};
-use crate::hints::follow_hint;
-use crate::once::once;
-use crate::postgres::refused;
 use crate::receive::{Server, on_both};
+use crate::relay::once::once;
+use crate::support::harness::{Folder, until};
+use crate::support::hints::follow_hint;
+use crate::support::postgres::refused;
 use postbox_testkit::services::{MariaDb, PgVersion, Postgres};
 use postbox_testkit::unique_name;
 

@@ -1,8 +1,8 @@
 //! Relays and receivers delete expired rows without any traffic, and `check` reports those that nobody deletes.
 
 use crate::deploys::Site;
-use crate::harness::{Folder, until};
 use crate::receive::{Server, on_both};
+use crate::support::harness::{Folder, until};
 use postbox::schema::{MYSQL, POSTGRES, Part};
 use sqlx::{Connection, PgConnection, raw_sql};
 use std::time::Duration;

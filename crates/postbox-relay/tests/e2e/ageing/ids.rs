@@ -1,8 +1,8 @@
 //! An id in the inbox that does not mean "applied": that of another event, or of the event that a handler is applying.
 
 use crate::deploys::Site;
-use crate::harness::until;
 use crate::receive::{Server, on_both};
+use crate::support::harness::until;
 use postbox_testkit::brokers::redis::{Redis, url};
 
 on_both!(

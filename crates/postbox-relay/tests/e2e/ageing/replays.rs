@@ -1,8 +1,8 @@
 //! Replays that reach further back than the inbox remembers.
 
 use crate::deploys::Site;
-use crate::harness::until;
 use crate::receive::{Server, on_both};
+use crate::support::harness::until;
 use postbox::schema::{MYSQL, POSTGRES, Part};
 use std::time::Duration;
 

@@ -1,8 +1,8 @@
 //! The connections that `postbox run` keeps for local consumers, and what it asks on them.
 
-use crate::harness::{Folder, Running, until};
 use crate::receive::{Server, on_both};
 use crate::run::start;
+use crate::support::harness::{Folder, Running, until};
 use postbox_testkit::services::{MariaDb, PgOptions, PgVersion, Postgres};
 
 on_both!(a_relay_keeps_four_and_a_standby_one);

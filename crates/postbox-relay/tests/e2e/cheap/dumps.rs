@@ -1,7 +1,7 @@
 //! Retention deletes from `outbox_kept` beside a dump, and never beside a replay.
 
 use super::statistics::database::begin_on;
-use crate::harness::{Folder, until};
+use crate::support::harness::{Folder, until};
 use postbox_testkit::services::{PgVersion, Postgres};
 
 /// An event that no stream holds, as a replay from the archive restores it.

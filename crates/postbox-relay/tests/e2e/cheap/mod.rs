@@ -1,6 +1,7 @@
 //! What postbox costs its database, counted in rows, buffers, connections and locks.
 
 mod connections;
+mod costs;
 mod dumps;
 mod plans;
 mod statistics;

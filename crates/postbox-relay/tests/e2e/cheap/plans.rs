@@ -1,8 +1,8 @@
 //! What the routines of the queue and the inbox read on PostgreSQL, while the statistics say that their tables are
 //! empty. `plans.sql` has the workload.
 
-use crate::harness::Folder;
-use crate::once::once;
+use crate::relay::once::once;
+use crate::support::harness::Folder;
 use postbox_testkit::services::{PgOptions, PgVersion, Postgres};
 use std::collections::BTreeMap;
 use tokio::runtime::Runtime;

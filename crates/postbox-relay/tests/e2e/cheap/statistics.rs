@@ -3,7 +3,7 @@
 pub(super) mod database;
 mod polls;
 
-use crate::harness::Folder;
+use crate::support::harness::Folder;
 use database::Database;
 use postbox_testkit::services::PgVersion;
 

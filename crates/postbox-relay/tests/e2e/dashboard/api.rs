@@ -1,9 +1,9 @@
 //! Each route of the API. `Client` checks every response against the OpenAPI document.
 
 use super::Client;
-use crate::harness::{Folder, until};
-use crate::on_call::{QUOTED, Receiver};
-use crate::outbox::{Outbox, on_both_databases};
+use crate::commands::on_call::{QUOTED, Receiver};
+use crate::support::harness::{Folder, until};
+use crate::support::outbox::{Outbox, on_both_databases};
 use serde_json::{Value, json};
 
 on_both_databases! {
@@ -101,7 +101,7 @@ fn a_request_that_is_not_understood_is_refused() {
 
 #[test]
 fn a_missing_outbox_is_explained() {
-    let (folder, _) = crate::postgres::fresh();
+    let (folder, _) = crate::support::postgres::fresh();
     let dashboard = folder.start(&["dashboard", "--listen", "127.0.0.1:0"]);
     let api = Client::of(&dashboard);
     assert_eq!(problems(&api.get("overview")), ["database"]);

@@ -2,9 +2,9 @@
 
 use super::tenants::{ODD_NAME, Shops};
 use super::{Client, READ_TOKEN, TOKEN, tokens};
-use crate::harness::Running;
-use crate::on_call::Receiver;
-use crate::outbox::Outbox;
+use crate::commands::on_call::Receiver;
+use crate::support::harness::Running;
+use crate::support::outbox::Outbox;
 use std::path::Path;
 use std::process::Command;
 

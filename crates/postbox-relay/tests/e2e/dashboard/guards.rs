@@ -1,9 +1,9 @@
 //! The guards that SECURITY.md promises.
 
 use super::{Client, READ_TOKEN, TOKEN, tokens};
-use crate::harness::Folder;
-use crate::outbox::Outbox;
-use crate::postgres::execute;
+use crate::support::harness::Folder;
+use crate::support::outbox::Outbox;
+use crate::support::postgres::execute;
 
 const PAUSE: &str = "POST /api/v1/streams/main/pause";
 
@@ -72,7 +72,8 @@ fn blocked_queries_time_out_and_the_relay_keeps_its_lease() {
     // The test waits for renewals, so it uses the default lease.
     outbox.configure("relay.lease = '10s'\n[dashboard]\nlisten = '127.0.0.1:0'\nquery_timeout = '1s'");
     let mut command = outbox.folder.command(&["relay"]);
-    let relay = crate::harness::Running::new(command.env_remove(crate::lease::VARIABLE).spawn().unwrap());
+    let relay =
+        crate::support::harness::Running::new(command.env_remove(crate::support::lease::VARIABLE).spawn().unwrap());
     let client = Client::of(&relay);
     relay.stdout.wait_for(&outbox.publish("before"));
     // Searches wait for this lock, and lease renewals do not.
@@ -90,7 +91,7 @@ fn blocked_queries_time_out_and_the_relay_keeps_its_lease() {
                 }
             });
         }
-        let was_renewed = crate::harness::eventually(|| lease_end() > first_end + 3);
+        let was_renewed = crate::support::harness::eventually(|| lease_end() > first_end + 3);
         is_renewed.store(true, std::sync::atomic::Ordering::SeqCst);
         assert!(was_renewed);
     });

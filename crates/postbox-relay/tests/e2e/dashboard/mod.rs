@@ -5,7 +5,7 @@ pub(crate) mod browser;
 mod guards;
 mod tenants;
 
-use crate::harness::{DEADLINE, Running};
+use crate::support::harness::{DEADLINE, Running};
 use serde_json::{Value, json};
 use std::io::{Read, Write};
 use std::net::TcpStream;

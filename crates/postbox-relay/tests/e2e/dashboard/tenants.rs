@@ -1,10 +1,10 @@
 //! The API with `[tenants]`, where each tenant has a database of its own on PostgreSQL.
 
 use super::Client;
-use crate::harness::{Folder, Running, until};
-use crate::on_call::{QUOTED, Receiver};
-use crate::outbox::Outbox;
-use crate::postgres::{execute, fresh};
+use crate::commands::on_call::{QUOTED, Receiver};
+use crate::support::harness::{Folder, Running, until};
+use crate::support::outbox::Outbox;
+use crate::support::postgres::{execute, fresh};
 use postbox_testkit::services::{PgVersion, Postgres};
 use serde_json::{Value, json};
 

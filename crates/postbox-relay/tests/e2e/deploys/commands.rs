@@ -1,8 +1,8 @@
 //! `postbox consumers`: renaming a consumer, and giving one its history.
 
 use super::{Server, Site};
-use crate::harness::until;
 use crate::receive::on_both;
+use crate::support::harness::until;
 use sqlx::{Connection, PgConnection, raw_sql};
 
 on_both!(

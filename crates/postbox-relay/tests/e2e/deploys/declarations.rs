@@ -2,10 +2,10 @@
 
 use super::replica::Worker;
 use super::{Server, Site};
-use crate::harness::until;
-use crate::hints::follow_hint;
 use crate::monitoring::{address, metrics};
 use crate::receive::on_both;
+use crate::support::harness::until;
+use crate::support::hints::follow_hint;
 
 on_both!(
     an_old_leader_serves_the_consumers_of_other_files

@@ -1,9 +1,9 @@
 //! Two services keep `[stream.main]` with different routes. Each prints its events, under a topic with its own name.
 
-use crate::harness::{Folder, Running, until};
-use crate::lease;
 use crate::monitoring::{address, get, metrics, ready};
-use crate::postgres::{execute, fresh};
+use crate::support::harness::{Folder, Running, until};
+use crate::support::lease;
+use crate::support::postgres::{execute, fresh};
 use postbox_testkit::brokers::dynamodb::{DynamoDbLocal, transact};
 use postbox_testkit::brokers::{aws, mongodb};
 use postbox_testkit::services::{MariaDb, PgOptions, PgVersion, Postgres};

@@ -8,9 +8,9 @@ mod installations;
 mod replica;
 mod seeded;
 
-use crate::harness::{Folder, Running, until};
-use crate::lease;
 use crate::receive::Server;
+use crate::support::harness::{Folder, Running, until};
+use crate::support::lease;
 use postbox_testkit::brokers::redis::{self, Redis};
 use postbox_testkit::services::{MariaDb, PgVersion, Postgres};
 use postbox_testkit::unique_name;

@@ -1,7 +1,7 @@
 //! One replica of a service: a relay, and a worker for each of its consumers.
 
 use super::{Server, Site};
-use crate::harness::{Running, until};
+use crate::support::harness::{Running, until};
 use postbox::worker::{Declaration, HandlerError, QueuedEvent};
 use sqlx::{AssertSqlSafe, Pool, Transaction, raw_sql};
 use std::collections::BTreeMap;

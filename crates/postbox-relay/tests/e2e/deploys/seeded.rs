@@ -6,7 +6,7 @@
 
 use super::replica::{Release, Replica, Setup};
 use super::{Server, Site};
-use crate::harness::{eventually, until};
+use crate::support::harness::{eventually, until};
 use postbox_engine::Rng;
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;

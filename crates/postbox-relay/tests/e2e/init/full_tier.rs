@@ -8,9 +8,9 @@
 use super::lifecycle::Deployment;
 use super::{AWKWARD, Project};
 use crate::examples::{Door, Example, Service};
-use crate::harness::{DEADLINE, Folder, eventually, until};
-use crate::postgres::execute;
-use crate::toolchains;
+use crate::support::harness::{DEADLINE, Folder, eventually, until};
+use crate::support::postgres::execute;
+use crate::support::toolchains;
 use async_nats::jetstream::stream::Config as StreamConfig;
 use postbox_testkit::brokers::aws::{self, AwsTarget};
 use postbox_testkit::brokers::nats::{self, Nats};

@@ -3,9 +3,9 @@
 
 use super::Project;
 use crate::examples::post_with;
-use crate::harness::{Running, until};
-use crate::postgres::execute;
-use crate::toolchains;
+use crate::support::harness::{Running, until};
+use crate::support::postgres::execute;
+use crate::support::toolchains;
 use std::net::{Ipv4Addr, TcpStream};
 use std::os::unix::process::CommandExt;
 use std::process::Stdio;

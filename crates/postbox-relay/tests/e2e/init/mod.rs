@@ -6,8 +6,8 @@ mod names;
 mod sinks;
 mod sources;
 
-use crate::guide::listings;
-use crate::harness::Folder;
+use crate::manual::guide::listings;
+use crate::support::harness::Folder;
 
 /// Event types with reserved words, leading digits, collisions after conversion, and the syntax of every output language.
 const AWKWARD: &str = r#"class.import,3ds.passed,lamp.lit,LampLit,lamp_lit,注文.作成,発送.完了,a,type,Main,none,string,it's "x" \u0022 ${a} %s {{b}} `c` */ <d> 😀.é;--,*.any"#;

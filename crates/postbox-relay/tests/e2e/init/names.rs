@@ -1,7 +1,7 @@
 //! Any domain and event names. `full_tier` also compiles and runs the code for such names.
 
 use super::{AWKWARD, Project};
-use crate::harness::Folder;
+use crate::support::harness::Folder;
 
 #[test]
 fn names_are_kept_and_identifiers_adapt() {

@@ -1,8 +1,8 @@
 //! The configuration, alerts and runbook for every registered sink.
 
 use super::{AWKWARD, Project};
-use crate::guide::listings;
-use crate::harness::Folder;
+use crate::manual::guide::listings;
+use crate::support::harness::Folder;
 use postbox_sinks::registry::SinkType;
 use postbox_testkit::services::{PgVersion, Postgres};
 

@@ -1,7 +1,7 @@
 //! Transactions that publish before they update their row, with the setting `commit_order`.
 
 use super::shop::{Shop, UPDATE, Writer, shops};
-use crate::harness::until;
+use crate::support::harness::until;
 use postbox_testkit::services::PgVersion;
 use postbox_testkit::unique_name;
 

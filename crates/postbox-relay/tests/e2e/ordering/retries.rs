@@ -1,8 +1,8 @@
 //! The preview of `postbox events retry` counts the events that may arrive after later ones of their aggregate.
 
 use crate::deploys::Site;
-use crate::harness::Folder;
 use crate::receive::Server;
+use crate::support::harness::Folder;
 use serde_json::Value;
 
 /// Runs a stream for each `dead` policy, in which `placed` is dead for lack of a route. Order 1 has a later event,

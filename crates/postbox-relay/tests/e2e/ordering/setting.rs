@@ -2,8 +2,8 @@
 
 use super::shop::{CONFIG, Shop, shops};
 use crate::deploys::Site;
-use crate::hints::follow_hints;
 use crate::receive::Server;
+use crate::support::hints::follow_hints;
 use postbox_testkit::services::PgVersion;
 use postbox_testkit::unique_name;
 

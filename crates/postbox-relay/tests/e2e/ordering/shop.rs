@@ -1,6 +1,6 @@
 //! A PostgreSQL outbox with the setting `commit_order`, and writers whose statements a test interleaves.
 
-use crate::harness::Folder;
+use crate::support::harness::Folder;
 use postbox_testkit::services::{PgVersion, Postgres};
 use std::sync::LazyLock;
 use tokio::runtime::Runtime;

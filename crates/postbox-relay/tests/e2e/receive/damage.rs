@@ -1,8 +1,8 @@
 //! The queue loses a table, or its rows, while it has events. After the hints of `check`, each is applied once and in order.
 
 use super::{Server, Shop};
-use crate::hints::follow_hints;
-use crate::once::once;
+use crate::relay::once::once;
+use crate::support::hints::follow_hints;
 
 super::on_both! {
     queued_events_survive_the_loss_of_the_tables_beside_them

@@ -2,7 +2,7 @@
 //! conformance suite tests the guards.
 
 use super::{Server, Shop};
-use crate::harness::until;
+use crate::support::harness::until;
 use serde_json::{Value, json};
 
 super::on_both! {

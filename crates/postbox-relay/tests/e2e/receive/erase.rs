@@ -1,8 +1,8 @@
 //! `postbox events erase` in a consumer's queue.
 
 use super::{Server, Shop, on_both};
-use crate::erase::{erase, erase_unpublished};
-use crate::once::once;
+use crate::commands::erase::{erase, erase_unpublished};
+use crate::relay::once::once;
 
 on_both!(an_aggregate_leaves_the_queue_and_its_lane_continues an_event_that_a_worker_has_is_reported);
 

@@ -15,7 +15,7 @@ mod scenarios;
 mod setups;
 mod worker;
 
-use crate::harness::{Folder, Running, until};
+use crate::support::harness::{Folder, Running, until};
 use postbox_testkit::services::{MariaDb, PgVersion, Postgres};
 use protocol::Protocol;
 use serde_json::Value;
@@ -108,7 +108,7 @@ impl Shop {
         let config = format!(
             "source.url = 'sqlite:shop.db'\nrelay.lease = '{}'\n[sources.billing]\nurl = '{}'\nschema = '{}'\n\
              [stream.main]\n{stream}\n[receive.billing]\nsource = 'billing'\n{consumer}\n",
-            crate::lease::SHORT,
+            crate::support::lease::SHORT,
             self.url,
             self.schema(),
         );
@@ -117,7 +117,7 @@ impl Shop {
 
     fn outbox_sql(&self, sql: &str) {
         let outbox = rusqlite::Connection::open(self.folder.file("shop.db")).unwrap();
-        outbox.busy_timeout(crate::harness::DEADLINE).unwrap();
+        outbox.busy_timeout(crate::support::harness::DEADLINE).unwrap();
         outbox.execute_batch(sql).unwrap();
     }
 

@@ -2,9 +2,9 @@
 
 use super::{Server, Shop};
 use crate::dashboard::{assert_documented, browser, tokens};
-use crate::harness::{Folder, until};
 use crate::monitoring::{address, get, metrics, not_ready};
-use crate::postgres::{execute, fresh};
+use crate::support::harness::{Folder, until};
+use crate::support::postgres::{execute, fresh};
 use serde_json::{Value, json};
 use std::sync::{Arc, Mutex};
 

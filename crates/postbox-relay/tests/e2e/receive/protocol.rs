@@ -1,7 +1,7 @@
 //! Plays a worker in plain SQL, by either of the queue's two protocols.
 
 use super::{Server, Shop};
-use crate::harness::until;
+use crate::support::harness::until;
 use serde_json::Value;
 use std::sync::atomic::Ordering::Relaxed;
 

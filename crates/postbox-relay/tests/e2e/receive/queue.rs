@@ -1,7 +1,7 @@
 //! The queue's rules that do not depend on a worker's protocol. `scenarios` has the others.
 
 use super::{Server, Shop};
-use crate::harness::until;
+use crate::support::harness::until;
 
 /// No lease expires during a test that does not wait for it.
 const PATIENT: &str = "lease = '1h'\nretry = { base = '1ms', attempts_max = 2 }";
@@ -43,7 +43,7 @@ fn an_event_that_outlasts_its_inbox_row_is_queued_once(server: Server) {
 fn thousands_of_early_events_are_released_in_order(server: Server) {
     let mut shop = Shop::direct(server, "order = 'sequence'\nlease = '1h'\nfields.aggregate_seq = 'header:number'");
     // On a busy machine, an unoptimized relay needs longer for one of these batches than the short lease lasts.
-    shop.folder = shop.folder.env(crate::lease::VARIABLE, crate::lease::LONG);
+    shop.folder = shop.folder.env(crate::support::lease::VARIABLE, crate::support::lease::LONG);
 
     let numbers = |state: &str| {
         shop.sql(&format!("SELECT aggregate_seq FROM postbox.queue WHERE state = '{state}' ORDER BY id")).concat()

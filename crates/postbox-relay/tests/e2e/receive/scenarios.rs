@@ -1,7 +1,7 @@
 //! The queue's rules. Each scenario runs on both databases: with `take`, with `dispatch`, and with the two in turn.
 
 use super::{Protocol, Server, Shop};
-use crate::harness::until;
+use crate::support::harness::until;
 
 /// No lease expires unless a scenario ages it.
 const POLICY: &str = "lease = '1h'\nretry = { base = '1ms', attempts_max = 2 }";

@@ -1,9 +1,9 @@
 //! Queues with several tenants, with separate roles, and with objects that a copy has left out.
 
 use super::{Server, Shop, on_both};
-use crate::harness::Folder;
-use crate::hints::follow_hint;
-use crate::once::once;
+use crate::relay::once::once;
+use crate::support::harness::Folder;
+use crate::support::hints::follow_hint;
 
 on_both!(a_missing_routine_is_found_and_created_again each_printed_role_can_do_its_job);
 

@@ -1,7 +1,7 @@
 //! The Rust worker under failures, while a stream keeps filling the queue.
 
 use super::{Server, Shop};
-use crate::harness::{DEADLINE, until};
+use crate::support::harness::{DEADLINE, until};
 use postbox::worker::{HandlerError, QueuedEvent, Worker};
 use postbox_testkit::services::{PgBouncer, PgVersion, Postgres};
 use sqlx::{AssertSqlSafe, PgPool, Transaction, raw_sql};

@@ -1,7 +1,7 @@
 //! JSON goes into the outbox, and Confluent's own deserializers read it from Kafka. The reverse goes through a receiver.
 
 use super::{Billing, fixture, publish};
-use crate::outbox::Outbox;
+use crate::support::outbox::Outbox;
 use postbox_testkit::brokers::apicurio;
 use postbox_testkit::services::Kafka;
 use serde_json::{Value, json};
@@ -139,8 +139,8 @@ fn a_receiver_decodes_what_an_independent_client_has_written() {
     scene.outbox.folder.ok(&["events", "retry", "--consumer", "billing", "--yes"]);
     let _receiver = scene.outbox.folder.start(&["receive"]);
     let sql = "SELECT DISTINCT aggregate_id FROM postbox.queue_event";
-    let keys = || crate::postgres::execute(billing.0.rsplit('/').next().unwrap(), sql);
-    crate::harness::until("the keys are decoded", || keys() == [[Some("Zoë".to_owned())]]);
+    let keys = || crate::support::postgres::execute(billing.0.rsplit('/').next().unwrap(), sql);
+    crate::support::harness::until("the keys are decoded", || keys() == [[Some("Zoë".to_owned())]]);
     assert_received_as_published(&billing);
 }
 

@@ -4,7 +4,7 @@
 mod apicurio_full_tier;
 mod scripted;
 
-use crate::outbox::Outbox;
+use crate::support::outbox::Outbox;
 use postbox_testkit::services::{PgVersion, Postgres};
 use std::path::{Path, PathBuf};
 
@@ -33,8 +33,8 @@ impl Billing {
     fn wait_for(&self, count: usize) -> Vec<[String; 4]> {
         let sql =
             "SELECT state, event_type, content_type, encode(payload, 'escape') FROM postbox.queue_event ORDER BY 2, id";
-        let rows = || crate::postgres::execute(self.0.rsplit('/').next().unwrap(), sql);
-        crate::harness::until("the events are received", || rows().len() >= count);
+        let rows = || crate::support::postgres::execute(self.0.rsplit('/').next().unwrap(), sql);
+        crate::support::harness::until("the events are received", || rows().len() >= count);
         rows().into_iter().map(|row| [0, 1, 2, 3].map(|column| row[column].clone().unwrap_or_default())).collect()
     }
 }

@@ -2,7 +2,7 @@
 
 use super::{Billing, publish};
 use crate::monitoring::{not_ready, ready};
-use crate::outbox::Outbox;
+use crate::support::outbox::Outbox;
 use axum::http::{HeaderMap, StatusCode, Uri};
 use postbox_testkit::brokers::{self, Target};
 use serde_json::json;
@@ -151,7 +151,7 @@ fn a_receiver_keeps_its_batch_during_an_outage_and_decodes_again_on_request() {
     scene.fail(None);
     folder.ok(&["events", "retry", "--consumer", "billing", "--yes"]);
     let decoded = ["pending", "order.placed", "application/json", r#"{"total":21}"#];
-    crate::harness::until("the event is decoded", || billing.wait_for(1) == [decoded]);
+    crate::support::harness::until("the event is decoded", || billing.wait_for(1) == [decoded]);
     ready(&receiver);
 }
 
@@ -172,7 +172,7 @@ fn mistakes_in_the_table_are_named_before_anything_runs() {
         ),
     ] {
         scene.outbox.configure(&valid.replace(from, to));
-        crate::tables::check(&scene.outbox.folder, code, &[words]);
+        crate::table::check(&scene.outbox.folder, code, &[words]);
     }
     scene.outbox.configure(&valid);
     assert!(!scene.outbox.folder.ok(&["config", "print"]).stdout.contains("turnip"));

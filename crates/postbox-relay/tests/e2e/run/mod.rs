@@ -5,7 +5,7 @@ mod subscribers;
 #[cfg(feature = "server-tests")]
 mod surroundings;
 
-use crate::harness::{Folder, Running};
+use crate::support::harness::{Folder, Running};
 use std::os::unix::process::CommandExt;
 use tokio::signal::unix::{SignalKind, signal};
 

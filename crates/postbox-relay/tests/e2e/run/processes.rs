@@ -4,7 +4,7 @@
 //! of them is left behind.
 
 use super::{arguments, printing, start, start_as_service, with_programs};
-use crate::harness::{Folder, Running};
+use crate::support::harness::{Folder, Running};
 
 #[test]
 fn the_exit_code_is_the_applications() {

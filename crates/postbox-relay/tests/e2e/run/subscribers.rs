@@ -1,8 +1,8 @@
 //! Delivery without a configuration file, to the consumers that have subscribed in the database.
 
 use super::{arguments, start, with_programs};
-use crate::harness::{Folder, until};
 use crate::receive::{Server, on_both};
+use crate::support::harness::{Folder, until};
 use postbox_testkit::services::{MariaDb, PgVersion, Postgres};
 
 on_both!(

@@ -1,7 +1,7 @@
 //! `postbox run` as process 1, on a terminal, under `nohup`, through outages, and when its processes are signalled singly.
 
 use super::{WAIT, arguments, printing, start, with_programs};
-use crate::harness::{Folder, Running, until};
+use crate::support::harness::{Folder, Running, until};
 use postbox_testkit::services::{PgVersion, Postgres};
 use std::process::{Command, Stdio};
 

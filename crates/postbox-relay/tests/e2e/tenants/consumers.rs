@@ -1,7 +1,7 @@
 //! Each tenant's database lists its own consumers.
 
 use super::Platform;
-use crate::harness::until;
+use crate::support::harness::until;
 
 on_both_servers!(a_relay_serves_the_consumers_that_others_declare);
 

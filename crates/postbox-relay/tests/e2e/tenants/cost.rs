@@ -1,7 +1,7 @@
 //! What a turn costs the database, as counted by a proxy.
 
 use super::{Layout, Platform, delivered};
-use crate::harness::until;
+use crate::support::harness::until;
 use postbox_testkit::services::{PgVersion, Postgres};
 use std::io::{self, Read, Write};
 use std::net::{Ipv4Addr, Shutdown, TcpListener, TcpStream};

@@ -1,7 +1,7 @@
 //! Tenants come and go, and each message says whose it is.
 
 use super::{Layout, Platform, delivered, messages, tenant_of};
-use crate::harness::until;
+use crate::support::harness::until;
 use std::collections::BTreeSet;
 
 on_both_servers! {

@@ -1,7 +1,7 @@
 //! An idle tenant's event store changes in ways that add no row above its checkpoint.
 
 use super::{Layout, Platform, delivered};
-use crate::harness::{Folder, Running, until};
+use crate::support::harness::{Folder, Running, until};
 use postbox_testkit::services::{PgVersion, Postgres};
 
 /// The tenant `a` has sent the positions 1 and 3, and has given up position 2.

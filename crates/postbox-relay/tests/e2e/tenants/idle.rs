@@ -1,7 +1,7 @@
 //! An idle tenant has no connection, but everything that is due in it still happens.
 
 use super::{Layout, Platform, delivered};
-use crate::harness::until;
+use crate::support::harness::until;
 use crate::webhook::serve;
 use postbox_testkit::services::{PgVersion, Postgres};
 use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
@@ -178,7 +178,7 @@ fn a_busy_tenant_leaves_retention_to_the_idle_ones(platform: &Platform) {
     platform.configure("", &format!("[source]\nretention = '4s'\n{stream}"));
     platform.publish("busy", 1);
     let _relay = platform.folder.relay(&[]);
-    arrival.recv_timeout(crate::harness::DEADLINE).unwrap();
+    arrival.recv_timeout(crate::support::harness::DEADLINE).unwrap();
 
     platform.list("idle");
 
@@ -302,7 +302,7 @@ fn an_event_of_a_long_transaction_wakes_its_tenant() {
             DO $$ BEGIN
               WHILE NOT EXISTS (SELECT FROM pg_tables WHERE tablename = 'go') LOOP PERFORM pg_sleep(0.05); END LOOP;
             END $$";
-        crate::postgres::execute(&database, write)
+        crate::support::postgres::execute(&database, write)
     });
     let is_open = "SELECT count(*) FROM pg_stat_activity WHERE wait_event = 'PgSleep' AND backend_xid IS NOT NULL";
     until("the transaction has its event", || platform.sql(is_open) == "1");

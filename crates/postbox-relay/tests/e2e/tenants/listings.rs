@@ -1,8 +1,8 @@
 //! Listings that are empty, that differ between relays, or whose tenants would share a table.
 
 use super::{Layout, Platform, delivered, messages, tenant_of};
-use crate::harness::{Folder, Running, until};
 use crate::monitoring::{address, metrics};
+use crate::support::harness::{Folder, Running, until};
 
 on_both_servers! {
     a_service_starts_before_its_first_tenant

@@ -40,9 +40,9 @@ mod sharing;
 #[cfg(feature = "server-tests")]
 mod slow_sends;
 
-use crate::harness::{Folder, Running};
-use crate::lease;
-use crate::postgres::{execute, fresh};
+use crate::support::harness::{Folder, Running};
+use crate::support::lease;
+use crate::support::postgres::{execute, fresh};
 use postbox_testkit::services::{MariaDb, PgVersion, Postgres};
 use serde_json::Value;
 

@@ -1,8 +1,8 @@
 //! Commands, metrics and notifications cover all tenants, and name the worst.
 
 use super::{Layout, Platform};
-use crate::harness::until;
 use crate::monitoring::{address, metrics, reasons};
+use crate::support::harness::until;
 use crate::webhook::serve;
 use std::sync::{Arc, Mutex};
 

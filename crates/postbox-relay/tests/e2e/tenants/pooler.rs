@@ -1,7 +1,7 @@
 //! A pooler keeps connections for each tenant's database, unless it has a limit of its own.
 
 use super::{Layout, Platform, delivered};
-use crate::harness::until;
+use crate::support::harness::until;
 use postbox_testkit::services::{PgBouncer, PgVersion, Postgres};
 
 const TENANTS: [&str; 5] = ["a", "b", "c", "d", "e"];

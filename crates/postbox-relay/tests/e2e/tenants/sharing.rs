@@ -1,9 +1,9 @@
 //! Tenants share a server's connections, and relays share the tenants.
 
 use super::{Layout, Platform, delivered, messages, tenant_of};
-use crate::harness::{Running, until};
-use crate::lease;
 use crate::monitoring::{address, metrics};
+use crate::support::harness::{Running, until};
+use crate::support::lease;
 use postbox_testkit::services::{PgVersion, Postgres};
 use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering::SeqCst};
@@ -70,7 +70,7 @@ fn busy_tenants_take_turns_within_the_budget() {
 
         let has_had_turns =
             |tenant: &&str| relay.stderr.text().matches(&format!("acquired stream=main@{tenant}")).count() >= 2;
-        let has_rotated = crate::harness::eventually(|| busy.iter().all(has_had_turns));
+        let has_rotated = crate::support::harness::eventually(|| busy.iter().all(has_had_turns));
         is_done.store(true, SeqCst);
         assert!(has_rotated, "{}", relay.stderr.text());
         writer.join().unwrap()

@@ -1,7 +1,7 @@
 //! A turn that must make room waits for its sends. Only a shutdown abandons them.
 
 use super::{Layout, Platform};
-use crate::harness::{Running, until};
+use crate::support::harness::{Running, until};
 use crate::webhook::serve;
 use std::sync::{Arc, Mutex, mpsc};
 

@@ -1,8 +1,8 @@
 //! Restores a fixture's database, and works on its receive queues as a worker in plain SQL does.
 
 use super::fixture::Version;
-use crate::harness::{Folder, until};
-use crate::postgres::{execute, fresh};
+use crate::support::harness::{Folder, until};
+use crate::support::postgres::{execute, fresh};
 use postbox_testkit::services::{MariaDb, PgVersion, Postgres};
 use serde::Deserialize;
 use serde_json::Value;

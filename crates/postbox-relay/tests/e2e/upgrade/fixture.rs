@@ -1,6 +1,6 @@
 //! Reads the fixtures' files, and tests a restored source. From version 2 on, every source's fixture has the same events.
 
-use crate::harness::{Folder, until};
+use crate::support::harness::{Folder, until};
 use serde_json::Value;
 
 /// A stored format's version, which names a folder in `tests/fixtures`.

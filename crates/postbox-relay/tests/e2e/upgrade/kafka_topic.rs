@@ -1,6 +1,6 @@
 //! Restores a fixture's Kafka topic and its consumer group on the shared broker.
 
-use crate::harness::{DEADLINE, until};
+use crate::support::harness::{DEADLINE, until};
 use base64::prelude::{BASE64_URL_SAFE_NO_PAD, Engine};
 use postbox_testkit::services::Kafka;
 use rdkafka::consumer::{BaseConsumer, CommitMode, Consumer};

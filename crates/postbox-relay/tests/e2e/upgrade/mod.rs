@@ -8,10 +8,10 @@ mod version_2;
 mod version_3;
 mod version_4;
 
-use crate::harness::Folder;
-use crate::outbox::{Outbox, on_both_databases, payloads};
-use crate::postgres::{execute, fresh, refused};
-use crate::writer::Writer;
+use crate::support::harness::Folder;
+use crate::support::outbox::{Outbox, on_both_databases, payloads};
+use crate::support::postgres::{execute, fresh, refused};
+use crate::support::writer::Writer;
 use postbox::schema::{MYSQL, POSTGRES, Part, SQLITE};
 use postbox_testkit::services::{MariaDb, PgVersion, Postgres};
 use std::time::Duration;

@@ -2,8 +2,8 @@
 //! `released.sha256` pins them, and the files `tests/released*.rs` are their counterparts in Rust.
 
 use crate::libraries::{prepare, tasks};
-use crate::postgres::{execute, fresh};
-use crate::{lease, toolchains};
+use crate::support::postgres::{execute, fresh};
+use crate::support::{lease, toolchains};
 use postbox_testkit::services::{PgVersion, Postgres};
 
 const CONFIG: &str = "stream.main.sink = 'queue'

@@ -2,7 +2,7 @@
 
 use super::{OUTBOX, Shop, insert};
 use crate::monitoring::not_ready;
-use crate::tables::{messages, names};
+use crate::table::{messages, names};
 
 /// Moves each insert into a child, as partitioning did before PostgreSQL 10.
 const INHERITANCE: &str = "CREATE TABLE outbox_2026 () INHERITS (outbox);
@@ -125,7 +125,7 @@ fn the_hints_on_amazon_name_the_parameter_group() {
     let shop =
         Shop::on(postbox_testkit::services::PgVersion::installed(), "wal_level=replica rds.logical_replication=off");
     shop.install("", "");
-    assert!(!crate::tables::check(&shop.folder, 3, &["parameter group"]).contains("ALTER SYSTEM"));
+    assert!(!crate::table::check(&shop.folder, 3, &["parameter group"]).contains("ALTER SYSTEM"));
 }
 
 #[test]

@@ -1,8 +1,8 @@
 //! A standby is promoted. From PostgreSQL 17 on, it can have a copy of the slot.
 
 use super::{Shop, insert, options};
-use crate::harness::until;
-use crate::tables::names;
+use crate::support::harness::until;
+use crate::table::names;
 use postbox_testkit::services::{PgVersion, Postgres};
 
 const LIMIT: &str = "max_slot_wal_keep_size=1GB";

@@ -1,10 +1,10 @@
 //! Failed events and sink outages never hold the slot back.
 
 use super::Shop;
-use crate::harness::{DEADLINE, until};
+use crate::commands::on_call;
 use crate::monitoring::{address, metrics};
-use crate::on_call;
-use crate::tables::failures::{receiver, webhook_keys};
+use crate::support::harness::{DEADLINE, until};
+use crate::table::failures::{receiver, webhook_keys};
 use crate::webhook::request;
 use postbox_testkit::services::free_port;
 use std::io::Write;

@@ -1,7 +1,7 @@
 //! What the source reads, and how it maps rows and messages.
 
 use super::{OUTBOX, Shop, insert};
-use crate::tables::{messages, names};
+use crate::table::{messages, names};
 use postbox_testkit::services::PgVersion;
 use serde_json::json;
 

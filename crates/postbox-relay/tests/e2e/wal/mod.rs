@@ -2,6 +2,7 @@
 //! waits for all of its transactions.
 
 mod coverage;
+mod debezium;
 mod failover;
 mod failures;
 mod mapping;
@@ -10,9 +11,9 @@ mod slot;
 mod standbys;
 mod tables;
 
-use crate::harness::{Folder, Running, until};
-use crate::lease;
-use crate::tables::{messages, names};
+use crate::support::harness::{Folder, Running, until};
+use crate::support::lease;
+use crate::table::{messages, names};
 use postbox_testkit::services::{PgOptions, PgVersion, Postgres};
 
 /// Debezium's default table.
@@ -106,12 +107,12 @@ impl Shop {
 
     /// Asserts that `postbox check` ends with `code`, and prints all of these words.
     fn check(&self, code: i32, words: &[&str]) {
-        crate::tables::check(&self.folder, code, words);
+        crate::table::check(&self.folder, code, words);
     }
 
     /// Asserts that a relay exits with an error that has all of these words.
     fn refused(&self, words: &[&str]) {
-        crate::postgres::refused(&self.folder, words);
+        crate::support::postgres::refused(&self.folder, words);
     }
 
     /// Asserts that the relay prints exactly these events, and then a new one.
@@ -128,16 +129,16 @@ fn a_single_run_reads_to_the_end_and_an_erasure_removes_the_copies() {
     let shop = Shop::new();
     shop.install("", "dead = 'block'\nroutes = [{ event_type = 'order.placed', topic = 'orders' }]");
     shop.sql(&insert("a1"));
-    crate::once::once(&shop.folder, 0, 1);
+    crate::relay::once::once(&shop.folder, 0, 1);
     shop.sql(OTHER_WORK);
     shop.publish("a2");
-    crate::once::once(&shop.folder, 0, 1);
+    crate::relay::once::once(&shop.folder, 0, 1);
 
     shop.sql(&insert("b1").replace("order.placed", "unroutable"));
     shop.publish("b2 c1");
-    crate::once::once(&shop.folder, 3, 1);
-    crate::erase::erase_unpublished(&shop.folder, "order/b");
+    crate::relay::once::once(&shop.folder, 3, 1);
+    crate::commands::erase::erase_unpublished(&shop.folder, "order/b");
     assert_eq!(shop.sql("SELECT (SELECT count(*) FROM postbox.wal_event) + count(*) FROM postbox.table_held"), "0");
     shop.publish("b3");
-    crate::once::once(&shop.folder, 0, 1);
+    crate::relay::once::once(&shop.folder, 0, 1);
 }

@@ -1,9 +1,9 @@
 //! Each way in which a slot can miss events stops the stream, until `postbox recover` restarts it.
 
 use super::{OTHER_WORK, OUTBOX, Shop, insert};
-use crate::harness::until;
 use crate::monitoring::{address, metrics};
-use crate::tables::names;
+use crate::support::harness::until;
+use crate::table::names;
 use postbox_testkit::services::PgVersion;
 
 /// Lets a stream send `a1`, stops it, and writes the retained row `a2` and the deleted row `b1`.

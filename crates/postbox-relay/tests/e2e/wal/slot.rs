@@ -1,8 +1,8 @@
 //! The slot's life: what it needs, who reads it, and when it advances or is dropped.
 
 use super::{OTHER_WORK, OUTBOX, Shop, insert};
-use crate::harness::until;
-use crate::tables::names;
+use crate::support::harness::until;
+use crate::table::names;
 use postbox_testkit::services::PgVersion;
 
 #[test]

@@ -2,8 +2,8 @@
 
 use super::{OUTBOX, Shop, insert};
 use crate::monitoring::not_ready;
-use crate::tables::restores::{Consumer, shell};
-use crate::tables::{messages, names};
+use crate::table::restores::{Consumer, shell};
+use crate::table::{messages, names};
 
 const TABLES: &str = "other_tables = ['billing']";
 

@@ -38,7 +38,7 @@ import java.util.Map;
 
 /**
  * Publishes domain events with Eventuate Tram's JDBC producer, or handles them with its Kafka consumer.
- * The test in ../../e2e/real_libraries.rs runs it.
+ * The test in ../../e2e/table/real_libraries.rs runs it.
  */
 public final class Program {
   /** The library does not create its table. This is the one from the Flyway scripts of eventuate-common. */

@@ -1,5 +1,5 @@
 // Writes an outbox with pg-transactional-outbox, or passes the relayed bodies through that library's inbox.
-// The test in ../../e2e/real_libraries.rs runs it.
+// The test in ../../e2e/table/real_libraries.rs runs it.
 
 import { randomUUID } from "node:crypto";
 import { readFileSync } from "node:fs";

@@ -1,5 +1,5 @@
 // Writes an outbox with Watermill's Forwarder publisher, or reads Kafka with Watermill's subscriber.
-// The test in ../../e2e/real_libraries.rs runs it.
+// The test in ../../e2e/table/real_libraries.rs runs it.
 package main
 
 import (

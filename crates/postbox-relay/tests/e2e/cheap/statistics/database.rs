@@ -1,6 +1,6 @@
 //! A server of its own, which logs how many rows each statement reads, and never renews its statistics by itself.
 
-use crate::harness::{Folder, Running};
+use crate::support::harness::{Folder, Running};
 use postbox_testkit::services::{MariaDb, PgOptions, PgVersion, Postgres};
 use std::process::{Command, Stdio};
 

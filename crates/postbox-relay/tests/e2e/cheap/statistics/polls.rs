@@ -2,7 +2,7 @@
 
 use super::database::Database;
 use super::{FLAT_ROWS_MAX, STDOUT, enqueue, publish_sql};
-use crate::harness::{Running, until};
+use crate::support::harness::{Running, until};
 
 fn deliver(database: &Database, relay: &Running, event_type: &str) {
     database.sql(&publish_sql(event_type, 1));

@@ -1,6 +1,6 @@
 //! All databases of a MySQL server share the default schema, so each test has a server of its own.
 
-use crate::harness::{Folder, until};
+use crate::support::harness::{Folder, until};
 use postbox_testkit::services::MariaDb;
 use std::net::TcpListener;
 

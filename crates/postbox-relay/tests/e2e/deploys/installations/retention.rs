@@ -1,7 +1,7 @@
 //! A process without `source.retention` or `source.archive` removes nothing that another service wants to keep.
 
-use crate::harness::{Folder, until};
-use crate::outbox::{Outbox, on_both_databases};
+use crate::support::harness::{Folder, until};
+use crate::support::outbox::{Outbox, on_both_databases};
 use mongodb::bson::{Document, doc};
 use postbox_testkit::brokers::mongodb::shared_database;
 use postbox_testkit::services::MariaDb;

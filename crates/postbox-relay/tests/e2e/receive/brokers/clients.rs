@@ -1,7 +1,7 @@
 //! What other producers and operators do to a scene's topic, with the brokers' own clients.
 
 use super::{Scene, foreign};
-use crate::harness::{DEADLINE, until};
+use crate::support::harness::{DEADLINE, until};
 use postbox_testkit::brokers::{Foreign, nats, redis::url};
 use postbox_testkit::services::Kafka;
 use rdkafka::admin::{AdminClient, AdminOptions, NewPartitions};

@@ -1,8 +1,8 @@
 //! The ids, the order and the headers of other producers' messages.
 
 use super::{Scene, anonymous, foreign, on_brokers};
-use crate::harness::until;
 use crate::monitoring::not_ready;
+use crate::support::harness::until;
 use postbox_testkit::brokers::Foreign;
 
 const ID: &str = "0193abcd-ef00-7001-8002-10203040506f";

@@ -1,8 +1,8 @@
 //! The statements that a receiver sends to its database. A slow machine only lowers their rate.
 
 use super::{Scene, on_brokers};
-use crate::harness::until;
 use crate::monitoring::ready;
+use crate::support::harness::until;
 use postbox_testkit::services::{PgVersion, Postgres};
 use std::time::Instant;
 

@@ -13,8 +13,8 @@ mod suite;
 mod trimming;
 
 use super::{Server, Shop};
-use crate::harness::until;
 use crate::monitoring::ready;
+use crate::support::harness::until;
 use postbox_testkit::brokers::{self, Foreign, Target};
 use postbox_testkit::services::Kafka;
 use std::fmt::Debug;

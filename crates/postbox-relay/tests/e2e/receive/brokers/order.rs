@@ -1,8 +1,8 @@
 //! An aggregate's order when its topic gains partitions, and when its events start to arrive in another way.
 
 use super::{Scene, Server, foreign};
-use crate::harness::{DEADLINE, until};
 use crate::monitoring::ready;
+use crate::support::harness::{DEADLINE, until};
 use postbox_testkit::brokers::Foreign;
 use rdkafka::producer::Producer;
 

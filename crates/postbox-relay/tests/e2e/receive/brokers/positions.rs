@@ -1,8 +1,8 @@
 //! Restores, moves and deletions, in the database and in the broker.
 
 use super::{Scene, Server, foreign, numbered, on_brokers};
-use crate::harness::{DEADLINE, until};
 use crate::monitoring::{not_ready, ready};
+use crate::support::harness::{DEADLINE, until};
 use async_nats::jetstream::stream::{Config, RetentionPolicy};
 use postbox_testkit::brokers::nats::{self, Nats};
 use postbox_testkit::services::{PgVersion, Postgres};

@@ -5,7 +5,7 @@
 //! and `RECEIVE_SEEDS=17..18` repeats one.
 
 use super::{Scene, Server, anonymous, foreign};
-use crate::harness::{Running, eventually};
+use crate::support::harness::{Running, eventually};
 use postbox_engine::Rng;
 use postbox_testkit::brokers::Foreign;
 use postbox_testkit::brokers::nats::{self, Nats};

@@ -1,8 +1,8 @@
 //! Large messages and large backlogs. `RECEIVE_MEGABYTES=2000` lengthens the backlog, in rounds of 400.
 
 use super::{Scene, Server, foreign, numbered, on_brokers};
-use crate::harness::{Running, until};
 use crate::monitoring::{not_ready, ready};
+use crate::support::harness::{Running, until};
 use postbox_testkit::brokers::nats::{self, Nats};
 use postbox_testkit::brokers::rabbitmq::RabbitMq;
 use postbox_testkit::brokers::{Foreign, redis::Redis};

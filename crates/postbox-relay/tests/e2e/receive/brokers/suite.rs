@@ -1,8 +1,8 @@
 //! The conformance suite that every receiver passes, and the cases of single brokers.
 
 use super::{Scene, Server, foreign, numbered, on_brokers};
-use crate::harness::until;
 use crate::monitoring::{not_ready, ready};
+use crate::support::harness::until;
 use postbox_testkit::brokers;
 use serde_json::{Value, json};
 

@@ -1,7 +1,7 @@
 //! `read_retention` on Redis. Each scene's stream also has the group `readers`, of another application.
 
 use super::Scene;
-use crate::harness::until;
+use crate::support::harness::until;
 use postbox_testkit::brokers::redis::Redis;
 
 /// Redis trims whole nodes, so each entry gets its own.

@@ -5,7 +5,7 @@
 //! DynamoDB Local has one shard, so this does not cover a stored checkpoint with parents or finished shards.
 
 use super::{Fixture, VERSION};
-use crate::harness::{DEADLINE, Folder};
+use crate::support::harness::{DEADLINE, Folder};
 use postbox_testkit::brokers::aws::{self, REGION};
 use postbox_testkit::brokers::dynamodb::DynamoDbLocal;
 use serde_json::{Value, json};

@@ -4,7 +4,7 @@
 //! The database keeps its original name, because the lease and the derived event ids depend on it. No other test uses it.
 
 use super::{Fixture, VERSION, insert, refresh_held_times};
-use crate::harness::Folder;
+use crate::support::harness::Folder;
 use crate::upgrade::ACCEPTED;
 use postbox_testkit::services::MariaDb;
 

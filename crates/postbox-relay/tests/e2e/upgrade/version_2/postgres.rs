@@ -1,8 +1,8 @@
 //! The outbox, an existing table and an event store on PostgreSQL, each restored from a dump of its whole database.
 
 use super::{FIXTURES, Fixture, VERSION, insert, refresh_held_times};
-use crate::harness::Folder;
-use crate::postgres::{execute, fresh};
+use crate::support::harness::Folder;
+use crate::support::postgres::{execute, fresh};
 use crate::upgrade::fixture::adopt_outbox;
 use crate::upgrade::{ACCEPTED, ALL_PARTS};
 

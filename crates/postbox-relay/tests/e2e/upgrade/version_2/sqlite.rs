@@ -1,7 +1,7 @@
 //! The outbox on SQLite, in the very file that 0.2.0 wrote.
 
 use super::{FIXTURES, Fixture, VERSION, insert};
-use crate::harness::Folder;
+use crate::support::harness::Folder;
 use crate::upgrade::{ACCEPTED, ALL_PARTS};
 use postbox::rusqlite::{Inbox, Receipt};
 

@@ -7,7 +7,7 @@
 //! The slot itself and its unread WAL therefore come from the test. Their format is PostgreSQL's, not postbox's.
 
 use super::{Fixture, VERSION, Version, insert, refresh_held_times};
-use crate::harness::Folder;
+use crate::support::harness::Folder;
 use postbox_testkit::services::{PgVersion, Postgres};
 
 pub(in crate::upgrade) const SOURCE: &str = "type = 'wal'\nwal = { table = 'outbox', allow_unbounded_wal = true }";

@@ -5,7 +5,7 @@
 //! checkpoint in the middle of a scan of existing documents.
 
 use super::VERSION;
-use crate::harness::Folder;
+use crate::support::harness::Folder;
 use crate::upgrade::fixture::Fixture;
 use base64::prelude::{BASE64_STANDARD, Engine};
 use futures_util::StreamExt;

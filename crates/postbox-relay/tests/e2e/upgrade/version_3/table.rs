@@ -4,8 +4,8 @@
 //! those in the baseline, and leave its keys and row digests as 0.3.0 wrote them.
 
 use super::VERSION;
-use crate::harness::Folder;
-use crate::postgres::{execute, fresh};
+use crate::support::harness::Folder;
+use crate::support::postgres::{execute, fresh};
 use crate::upgrade::database::Database;
 use crate::upgrade::fixture::{Fixture, adopt_baseline, insert, refresh_held_times};
 

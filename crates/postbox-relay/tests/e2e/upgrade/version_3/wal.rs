@@ -4,7 +4,7 @@
 //! tests compute those again by the rules of 0.3.0, so they fail if the current binary has other rules.
 
 use super::VERSION;
-use crate::harness::Folder;
+use crate::support::harness::Folder;
 use crate::upgrade::fixture::{Fixture, insert};
 use crate::upgrade::version_2::wal::{SOURCE, restore};
 

@@ -4,7 +4,7 @@
 //! of the lease on `first`. A batch and `was-done` cover `second` too.
 
 use super::{VERSION, restore_and_deliver};
-use crate::harness::Folder;
+use crate::support::harness::Folder;
 use crate::upgrade::database::{Database, Taken, status};
 use crate::upgrade::fixture::assert_includes;
 use serde_json::json;

@@ -10,8 +10,8 @@ mod tenants;
 
 use super::database::Database;
 use super::fixture::{Version, adopt_baseline, adopt_outbox};
-use crate::harness::Folder;
-use crate::lease;
+use crate::support::harness::Folder;
+use crate::support::lease;
 
 const VERSION: Version = Version(4);
 

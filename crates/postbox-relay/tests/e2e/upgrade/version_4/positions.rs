@@ -9,7 +9,7 @@
 //! | Another | From the position | `u1` | `u2` |
 
 use super::{VERSION, assert_queued_as_released, connect};
-use crate::harness::Folder;
+use crate::support::harness::Folder;
 use crate::upgrade::database::Database;
 use crate::upgrade::kafka_topic::{KafkaTopic, Position};
 use postbox_testkit::brokers::nats::Nats;

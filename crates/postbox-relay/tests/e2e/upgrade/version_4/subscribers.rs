@@ -2,7 +2,7 @@
 //! `b2` are still in the outbox.
 
 use super::{VERSION, restore_and_deliver};
-use crate::harness::Folder;
+use crate::support::harness::Folder;
 use crate::upgrade::database::{Database, status};
 
 /// A replay has no second effect, whether its event was applied before or after the upgrade.

@@ -8,7 +8,7 @@
 //! | `p` | `pending` |
 
 use super::{VERSION, adopt, connect};
-use crate::harness::Folder;
+use crate::support::harness::Folder;
 use crate::upgrade::database::Database;
 use crate::upgrade::fixture::assert_includes;
 use serde_json::Value;

@@ -8,7 +8,7 @@
 //! | Another | From the position | `u1`, and an undecodable message | `u2` |
 
 use super::VERSION;
-use crate::harness::Folder;
+use crate::support::harness::Folder;
 use crate::upgrade::database::Database;
 use crate::upgrade::fixture::assert_includes;
 use crate::upgrade::kafka_topic::{KafkaTopic, Position};

@@ -1,7 +1,7 @@
 //! The receive queue on PostgreSQL and on MySQL, which a relay with `sink = "queue"` fills from an outbox on SQLite.
 
 use super::VERSION;
-use crate::harness::{Folder, until};
+use crate::support::harness::{Folder, until};
 use crate::upgrade::database::{Database, Taken, status};
 use crate::upgrade::fixture::assert_includes;
 use serde_json::json;

@@ -1,0 +1,242 @@
+//! `postbox events`, beside a relay at work, as people on call use it.
+
+use crate::support::harness::{Folder, until};
+use crate::support::postgres::{execute, migrated};
+use serde_json::Value;
+use std::collections::BTreeMap;
+
+fn publish(folder: &Folder, aggregate: &str, event_type: &str, payload: &str) -> String {
+    folder.ok(&["publish", "order", aggregate, event_type, payload]).stdout.trim().to_owned()
+}
+
+/// O8. Two commands at the same moment send each event once more each, with its id, marked, and in order.
+fn replayed_twice_at_once(folder: &Folder) {
+    let relay = folder.leading_relay();
+    let ids: Vec<String> =
+        (0..12).map(|n| publish(folder, &(n % 3).to_string(), "order.moved", &n.to_string())).collect();
+    relay.stdout.wait_until(|lines| lines.len() == 12);
+    until("the events are recorded", || folder.json(&["events", "list", "--state", "pending", "--json"])[0].is_null());
+    let replay = ["events", "replay", "--type", "order.*", "--yes"];
+    let both: Vec<_> = (0..2).map(|_| folder.command(&replay).spawn().unwrap()).collect();
+    for mut command in both {
+        assert!(command.wait().unwrap().success());
+    }
+    let next = publish(folder, "0", "order.paid", "12");
+    let lines = relay.stdout.wait_until(|lines| lines.len() == 37);
+    let (mut times, mut runs) = (BTreeMap::<String, usize>::new(), BTreeMap::<(usize, String), Vec<u64>>::new());
+    for line in &lines {
+        let event: Value = serde_json::from_str(line).unwrap();
+        let (id, aggregate) = (event["id"].as_str().unwrap(), event["aggregate_id"].as_str().unwrap());
+        let time = times.entry(id.into()).or_default();
+        *time += 1;
+        assert_eq!(event["headers"]["replay"] == "true", *time > 1, "{line}");
+        runs.entry((*time, aggregate.into())).or_default().push(event["payload"].as_u64().unwrap());
+    }
+    assert!(ids.iter().all(|id| times[id] == 3) && times[&next] == 1, "{times:?}");
+    assert!(runs.values().all(|run| run.is_sorted()), "{runs:?}");
+    relay.stop();
+    let log = folder.json(&["events", "log", "--json"]);
+    assert_eq!((log.as_array().unwrap().len(), &log[0]["events"], &log[0]["verb"]), (2, &12.into(), &"replay".into()));
+}
+
+/// A consumer of its own gets what another one had, in order, and nothing comes where it was.
+fn replayed_into_another_stream(folder: &Folder) {
+    let stream = |name: &str| format!("[stream.{name}]\nsink = \"stdout\"\nroutes = [{{ topic = \"{name}\" }}]\n");
+    let copy = stream("copy").replace("[{", "[{ event_type = \"note.*\", ignore = true }, {");
+    std::fs::write(folder.file("postbox.toml"), stream("main") + &copy).unwrap();
+    folder.ok(&["migrate"]);
+    let ids: Vec<String> =
+        (0..9).map(|n| publish(folder, &(n % 3).to_string(), "order.moved", &n.to_string())).collect();
+    let relay = folder.relay(&[]);
+    relay.stdout.wait_until(|lines| lines.len() == 18);
+    let pending = || folder.json(&["events", "list", "--state", "pending", "--json"]);
+    until("both streams have recorded the events", || pending()[0].is_null());
+    let replay = ["events", "replay", "--type", "order.*", "--stream", "main", "--to", "copy"];
+    let counted = folder.ok(&[&replay[..], &["--dry-run"]].concat()).stdout;
+    assert!(counted.contains("9 published") && counted.contains("routes of copy"), "{counted}");
+    folder.ok(&[&replay[..], &["--yes"]].concat());
+    let lines = relay.stdout.wait_until(|lines| lines.len() == 27);
+    let replayed = lines.iter().map(|line| serde_json::from_str::<Value>(line).unwrap());
+    let replayed: Vec<Value> = replayed.filter(|event| event["headers"]["replay"] == "true").collect();
+    assert!(replayed.iter().all(|event| event["destination"] == "copy"), "{replayed:?}");
+    for (n, aggregate) in ["0", "1", "2"].into_iter().enumerate() {
+        let came = replayed.iter().filter(|event| event["aggregate_id"] == aggregate);
+        let came: Vec<&str> = came.map(|event| event["id"].as_str().unwrap()).collect();
+        assert_eq!(came, ids.iter().skip(n).step_by(3).collect::<Vec<_>>());
+    }
+    relay.stop();
+}
+
+/// A consumer that begins now gets all that is new, and what was before when it asks for it: each event once, with no seam.
+fn history_comes_later(folder: &Folder) {
+    let stream = |name: &str, begin: &str| {
+        format!("[stream.{name}]\nsink = \"stdout\"\nbegin = \"{begin}\"\nroutes = [{{ topic = \"{name}\" }}]\n")
+    };
+    let write = |config: String| std::fs::write(folder.file("postbox.toml"), config).unwrap();
+    write(stream("main", "oldest"));
+    folder.ok(&["migrate"]);
+    let relay = folder.leading_relay();
+    let mut ids: Vec<String> = (0..5).map(|n| publish(folder, "1", "order.moved", &n.to_string())).collect();
+    relay.stdout.wait_until(|lines| lines.len() == 5);
+    relay.stop();
+    write(stream("main", "oldest") + &stream("new", "now"));
+    let relay = folder.leading_relay();
+    let told = |state: &str| {
+        folder.json(&["events", "list", "--stream", "new", "--state", state, "--json"]).as_array().unwrap().len()
+    };
+    until("the new stream has begun", || told("skipped") == 5);
+    ids.extend((5..8).map(|n| publish(folder, "1", "order.moved", &n.to_string())));
+    until("it has what is new", || told("published") == 3);
+    let replay = ["events", "replay", "--state", "skipped", "--stream", "new", "--yes", "--json"];
+    assert_eq!(folder.json(&replay)["meant"]["skipped"], 5);
+    let lines = relay.stdout.wait_until(|lines| lines.len() == 11);
+    let events = lines.iter().map(|line| serde_json::from_str::<Value>(line).unwrap());
+    let mut came: Vec<String> = events
+        .filter(|event| event["destination"] == "new")
+        .map(|event| event["id"].as_str().unwrap().into())
+        .collect();
+    assert_eq!(came[3..], ids[..5], "in order");
+    came.sort();
+    ids.sort();
+    assert_eq!(came, ids, "each once");
+    folder.run(&replay).failed_with(3, &[]); // one that was broken off goes on where it ended
+    folder.run(&["events", "replay", "--since", "1d", "--to", "new", "--yes"]).failed_with(3, &[]); // nothing comes twice
+    relay.stop();
+}
+
+#[cfg(feature = "postgres-tests")]
+#[test]
+fn a_new_consumer_gets_its_history_without_a_seam_on_postgresql() {
+    history_comes_later(&migrated().0);
+}
+
+#[test]
+fn a_new_consumer_gets_its_history_without_a_seam_on_sqlite() {
+    history_comes_later(&Folder::new());
+}
+
+#[cfg(feature = "postgres-tests")]
+#[test]
+fn a_replay_into_another_stream_goes_there_alone_on_postgresql() {
+    replayed_into_another_stream(&migrated().0);
+}
+
+#[test]
+fn a_replay_into_another_stream_goes_there_alone_on_sqlite() {
+    replayed_into_another_stream(&Folder::new());
+}
+
+#[cfg(feature = "postgres-tests")]
+#[test]
+fn replayed_twice_at_once_each_event_comes_once_more_for_each_on_postgresql() {
+    replayed_twice_at_once(&migrated().0);
+}
+
+#[test]
+fn replayed_twice_at_once_each_event_comes_once_more_for_each_on_sqlite() {
+    replayed_twice_at_once(&Folder::new());
+}
+
+/// What retention has removed goes out once more from the archive, marked and in order.
+#[cfg(feature = "postgres-tests")]
+#[test]
+fn archived_events_are_replayed_by_a_command() {
+    let (folder, database) = migrated();
+    let replay = ["events", "replay", "--archive", "--type", "order.*", "--yes"];
+    folder.run(&replay).failed_with(2, &["source.archive is not set"]);
+    let archive = folder.file("archive");
+    let folder = folder.env("POSTBOX__SOURCE__RETENTION", "1s").env("POSTBOX__SOURCE__ARCHIVE", &archive);
+    folder.ok(&["migrate"]);
+    let check = folder.run(&["check"]);
+    assert!(check.stdout.contains("FAIL  archive ") && check.stdout.contains("create the folder"), "{}", check.stdout);
+    std::fs::create_dir(&archive).unwrap();
+    folder.ok(&["check"]);
+    let relay = folder.leading_relay();
+    let ids: Vec<String> =
+        (0..9).map(|n| publish(&folder, &(n % 3).to_string(), "order.moved", &n.to_string())).collect();
+    relay.stdout.wait_until(|lines| lines.len() == 9);
+    let left = || execute(&database, "SELECT count(*) FROM postbox.outbox")[0][0].clone();
+    until("retention has removed them", || left().as_deref() == Some("0"));
+    folder.ok(&replay);
+    let lines = relay.stdout.wait_until(|lines| lines.len() == 18);
+    let again: Vec<Value> = lines[9..].iter().map(|line| serde_json::from_str(line).unwrap()).collect();
+    assert!(again.iter().all(|event| event["headers"]["replay"] == "true"), "{again:?}");
+    for (n, aggregate) in ["0", "1", "2"].into_iter().enumerate() {
+        let came = again.iter().filter(|event| event["aggregate_id"] == aggregate);
+        let came: Vec<&str> = came.map(|event| event["id"].as_str().unwrap()).collect();
+        assert_eq!(came, ids.iter().skip(n).step_by(3).collect::<Vec<_>>());
+    }
+    assert_eq!(folder.json(&["events", "log", "--json"])[0]["selection"], "--type order.* --archive");
+    relay.stop();
+    let new = "[stream.main]\nsink = \"stdout\"\n[stream.new]\nsink = \"stdout\"\nroutes = [{ topic = \"new\" }]\n";
+    std::fs::write(folder.file("postbox.toml"), new).unwrap();
+    let relay = folder.leading_relay();
+    until("the new stream has begun", || folder.json(&["status", "--json"]).as_array().unwrap().len() == 2);
+    folder.ok(&["events", "replay", "--archive", "--since", "1h", "--to", "new", "--yes"]);
+    let lines = relay.stdout.wait_until(|lines| lines.len() == 9);
+    assert!(lines.iter().all(|line| line.contains("\"destination\":\"new\"")), "{lines:?}");
+    relay.stop();
+}
+
+/// What is asked for is found by each way to name it; what cannot be done says why, and changes nothing.
+fn events_are_found_and_shown(folder: &Folder) {
+    std::fs::write(
+        folder.file("postbox.toml"),
+        "[stream.main]\nroutes = [{ event_type = \"order.*\", topic = \"t\" }]\n",
+    )
+    .unwrap();
+    let relay = folder.leading_relay();
+    let dead = publish(folder, "a/1", "invoice.sent", "1");
+    let published = publish(folder, "b", "order.paid", "{\"total\": 10}");
+    let dead_now = || folder.json(&["events", "list", "--state", "dead", "--json"]).as_array().unwrap().len() == 1;
+    until("it is dead", dead_now);
+    until("it is published", || folder.json(&["trace", &published, "--json"])[0]["state"] == "published");
+    for (selection, found) in [
+        (vec![], vec![&published, &dead]),
+        (vec![dead.as_str()], vec![&dead]),
+        (vec!["--type", "*.sent"], vec![&dead]),
+        (vec!["--aggregate", "order"], vec![&published, &dead]),
+        (vec!["--aggregate", "order/a/1"], vec![&dead]),
+        (vec!["--state", "published,dead", "--since", "1h"], vec![&published, &dead]),
+        (vec!["--until", "1h"], vec![]),
+        (vec!["--since", "2020-01-01T00:00:00Z", "--stream", "main", "--limit", "1"], vec![&published]),
+    ] {
+        let args = ["events", "list", "--json"].into_iter().chain(selection).collect::<Vec<_>>();
+        let listed = folder.json(&args);
+        let ids: Vec<&str> =
+            listed.as_array().unwrap().iter().map(|event| event["event_id"].as_str().unwrap()).collect();
+        assert_eq!(ids, found, "{args:?}");
+    }
+    let shown = folder.json(&["events", "show", &published, "--json"]);
+    assert_eq!((&shown["payload"], &shown["streams"][0]["state"]), (&"{\"total\": 10}".into(), &"published".into()));
+    assert!(folder.ok(&["events", "show", &published]).stdout.ends_with("{\"total\": 10}\n"));
+    let counted = folder.json(&["events", "retry", "--dry-run", "--json"]);
+    assert_eq!((&counted["meant"]["dead"], &counted["changed"]), (&1.into(), &0.into()));
+    let unknown = "01a2836a-0000-7000-8000-000000000000";
+    folder.run(&["events", "show", unknown]).failed_with(3, &["no event"]);
+    folder.run(&["events", "retry", unknown, "--yes"]).failed_with(3, &["no matching event"]);
+    folder.run(&["events", "retry"]).failed_with(2, &["without a terminal", "--yes"]);
+    folder.run(&["events", "discard", "--yes"]).failed_with(2, &["specify which events"]);
+    folder.run(&["events", "replay", "--state", "dead"]).failed_with(2, &["cannot replay events in the state dead"]);
+    folder.run(&["events", "list", "--since", "lately"]).failed_with(2, &["2h"]);
+    folder.run(&["events", "replay", &published, "--to", "none", "--yes"]).failed_with(1, &["use one of: main"]);
+    assert_eq!(folder.json(&["events", "log", "--json"]).as_array().unwrap().len(), 0, "nothing was changed");
+    folder.ok(&["events", "discard", &dead, "--yes", "--why", "a test"]);
+    let trace = folder.json(&["trace", &dead, "--json"])[0].clone();
+    assert_eq!(trace["state"], "discarded");
+    let operator = trace["operator"].as_str().unwrap();
+    assert!(operator.starts_with("discard by ") && operator.ends_with(": a test"), "{operator}");
+    assert_eq!(folder.json(&["status", "--json"])[0]["dead"], 0);
+    relay.stop();
+}
+
+#[cfg(feature = "postgres-tests")]
+#[test]
+fn events_are_found_shown_and_given_up_on_postgresql() {
+    events_are_found_and_shown(&migrated().0);
+}
+
+#[test]
+fn events_are_found_shown_and_given_up_on_sqlite() {
+    events_are_found_and_shown(&Folder::new());
+}

@@ -1,0 +1,133 @@
+//! Runs the commands of the recipes' pages in copies of examples/frameworks, and compares the pages with the files.
+//!
+//! A page's first shell block installs, migrates and runs the framework's tests. Its first line names the database. The
+//! second block starts the worker with `postbox run`.
+
+use crate::libraries::packages;
+use crate::manual::guide::listings;
+use crate::support::harness::until;
+use crate::support::terminal::{ROOT, Terminal};
+use std::path::Path;
+
+const PAGES: &str = "docs/libraries/frameworks";
+
+/// A copy of a recipe, whose first shell block has run.
+struct Recipe {
+    terminal: Terminal,
+    commands: Vec<&'static str>,
+}
+
+impl Recipe {
+    /// The commands' output must contain `test_summary`, which shows that the framework's tests ran.
+    fn set_up(name: &str, library: Option<&str>, test_summary: &str) -> Recipe {
+        let terminal = Terminal::new(library.map(packages));
+        terminal.run(&format!(
+            "folder=$PWD; cd '{ROOT}/examples/frameworks/{name}'
+             git ls-files -co --exclude-standard | xargs cp --parents -t \"$folder\""
+        ));
+
+        let commands = listings(postbox_testkit::page(&format!("{PAGES}/{name}.md")), "sh");
+        let printed = terminal.run(commands[0]);
+        assert!(printed.contains(test_summary), "{printed}");
+        Recipe { terminal, commands }
+    }
+
+    /// The state in which the first block has left the reader's shell.
+    fn environment(&self) -> String {
+        let export_url = self.commands[0].lines().next().unwrap();
+        format!("{export_url}\nPATH=$PWD/.venv/bin:$PATH")
+    }
+
+    /// Starts the worker, and waits until it has written an invoice into `table`.
+    fn check_worker(&self, table: &str, order_id: serde_json::Value) {
+        // `check` verifies the checksums and objects that the framework's migration tool installed.
+        self.terminal.run("DATABASE_URL=postgres://shop@localhost/shop postbox check");
+
+        let payload = serde_json::json!({ "id": order_id, "customer": "ann", "total": 10 });
+        self.terminal.sql(&format!("SELECT postbox.publish('order', '1', 'order.placed', '{payload}')"));
+        let mut worker = self.terminal.start(&format!("{}\n{}", self.environment(), self.commands[1]));
+
+        let invoices = || self.terminal.sql(&format!("SELECT order_id, total FROM {table}"));
+        until("the order is billed", || !invoices().is_empty() || worker.has_exited());
+        assert_eq!(invoices(), [[&*order_id.to_string().replace('"', ""), "10"]]);
+
+        // Some frameworks end with the signal's exit code after a graceful shutdown.
+        worker.signal("TERM");
+        assert!([0, 128 + 15].contains(&worker.wait()), "{}", worker.stdout.text());
+    }
+}
+
+#[test]
+fn the_pages_code_is_that_of_the_recipes() {
+    for page in std::fs::read_dir(Path::new(ROOT).join(PAGES)).unwrap() {
+        let page = page.unwrap().path();
+        let text = std::fs::read_to_string(&page).unwrap();
+
+        let mut compared = 0;
+        for pair in Vec::from_iter(text.split("```")).chunks_exact(2) {
+            let (language, code) = pair[1].split_once('\n').unwrap();
+            if language != "sh" {
+                let link = pair[0].rsplit("](../../../").next().unwrap().split(')').next().unwrap();
+                let file = std::fs::read_to_string(Path::new(ROOT).join(link)).expect(link);
+                assert!(file.contains(code), "{link} does not contain:\n{code}");
+                compared += 1;
+            }
+        }
+        assert!(compared >= 2, "{} shows too little of its recipe", page.display());
+    }
+}
+
+/// The library also publishes with only the writer role's privileges.
+#[test]
+fn full_tier_django_recipe() {
+    let recipe = Recipe::set_up("django", Some("python"), "Ran 3 tests");
+    recipe.check_worker("shop_invoice", 42.into());
+
+    let Recipe { terminal, .. } = &recipe;
+    let database = &terminal.database;
+    let environment = recipe.environment();
+    let grants =
+        terminal.run(&format!("{environment}\npostbox migrate --print --roles writer_{database},relay_{database}"));
+    terminal.sql(&format!("{grants} GRANT writer_{database} TO {database}"));
+    terminal.sql(&format!("GRANT SELECT, INSERT ON shop_order TO writer_{database}"));
+
+    let place = "from shop.orders import place_order; place_order('bob', 10)";
+    terminal.run(&format!("{environment}\nPGOPTIONS=-crole=writer_{database} python manage.py shell -c \"{place}\""));
+    assert_eq!(terminal.sql("SELECT payload ->> 'customer' FROM postbox.outbox ORDER BY id"), [["ann"], ["bob"]]);
+}
+
+#[test]
+fn full_tier_sqlalchemy_recipe() {
+    let order_id = "0193a5c0-7f3a-7000-8000-00000000002a";
+    Recipe::set_up("sqlalchemy", Some("python"), "2 passed").check_worker("invoices", order_id.into());
+}
+
+#[test]
+fn full_tier_python_webhook_recipe() {
+    Recipe::set_up("webhook", Some("python"), "4 passed");
+}
+
+#[test]
+fn full_tier_drizzle_recipe() {
+    Recipe::set_up("drizzle", Some("typescript"), "pass 2").check_worker("invoices", 42.into());
+}
+
+#[test]
+fn full_tier_nestjs_recipe() {
+    Recipe::set_up("nestjs", Some("typescript"), "pass 2").check_worker("invoices", 42.into());
+}
+
+#[test]
+fn full_tier_spring_recipe() {
+    Recipe::set_up("spring", Some("java"), "Tests run: 2, Failures: 0").check_worker("invoices", 42.into());
+}
+
+#[test]
+fn full_tier_rails_recipe() {
+    Recipe::set_up("rails", None, "4 runs").check_worker("invoices", 42.into());
+}
+
+#[test]
+fn full_tier_laravel_recipe() {
+    Recipe::set_up("laravel", None, "OK (4 tests").check_worker("invoices", 42.into());
+}

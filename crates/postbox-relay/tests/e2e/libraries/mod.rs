@@ -1,0 +1,278 @@
+//! The libraries in `clients`: their conformance suite, their own tests, and their quick starts across languages.
+
+use crate::support::harness::{Folder, Running, until};
+use crate::support::postgres::{execute, fresh};
+use crate::support::toolchains;
+use postbox_testkit::brokers::redis::{self, Redis};
+use postbox_testkit::services::{MariaDb, PgBouncer, PgVersion, Postgres};
+use std::path::{Path, PathBuf};
+use std::process::{Command, Stdio};
+
+const CLIENTS: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../clients");
+
+/// The releases with libraries, and their commits.
+const RELEASES: [(&str, &str); 2] = [("0.3.0", "53b560c"), ("0.4.0", "74aaa3d")];
+
+/// One test for each adapter in the library's `conformance.json`, whose names have `-` for `_`.
+macro_rules! adapters {
+    ($library:ident: $($adapter:ident)*) => {
+        #[test]
+        fn the_first_adapter_conforms() {
+            super::conforms(stringify!($library), "--first");
+        }
+
+        #[test]
+        fn each_adapter_has_a_test() {
+            assert_eq!(super::adapters_of(stringify!($library)), [$(stringify!($adapter).replace('_', "-")),*]);
+        }
+
+        /// The release checks run this too. It needs the repository's history.
+        #[test]
+        fn full_tier_each_releases_tests_pass() {
+            super::released_tests_pass(stringify!($library));
+        }
+
+        mod full_tier_adapters {$(
+            #[test]
+            fn $adapter() {
+                let option = concat!("--adapter=", stringify!($adapter)).replace('_', "-");
+                crate::libraries::conforms(stringify!($library), &option);
+            }
+        )*}
+    };
+}
+
+macro_rules! library {
+    ($library:ident, consumed by $consumer:ident: $($adapter:ident)*) => {
+        mod $library {
+            adapters!($library: $($adapter)*);
+
+            #[test]
+            fn own_tests_pass() {
+                super::own_tests_pass(stringify!($library), "test");
+            }
+
+            #[test]
+            fn full_tier_own_tests_pass_on_the_oldest_versions() {
+                super::own_tests_pass(stringify!($library), "oldest");
+            }
+
+            #[test]
+            fn full_tier_quick_start_has_one_effect_in_another_language() {
+                super::has_one_effect(stringify!($library), stringify!($consumer));
+            }
+        }
+    };
+}
+
+library!(typescript, consumed by python:
+    pg prisma drizzle kysely knex typeorm mysql2 better_sqlite3
+);
+library!(python, consumed by go:
+    psycopg psycopg_async asyncpg sqlalchemy_session sqlalchemy_connection sqlalchemy_async_session
+    sqlalchemy_async_connection django pymysql sqlalchemy_mysql django_mysql sqlite3 sqlalchemy_sqlite django_sqlite
+);
+library!(go, consumed by java:
+    pgx stdlib libpq gorm orm gorm_mysql mysql sqlite
+);
+library!(java, consumed by typescript:
+    jdbc jdbc_mysql jdbc_mariadb jdbc_sqlite spring_jdbc spring_jpa
+);
+
+mod rust_crate {
+    adapters!(rust: sqlx sqlx_mysql);
+}
+
+#[test]
+fn full_tier_the_rust_crate_quick_start_has_one_effect() {
+    has_one_effect("rust", "rust");
+}
+
+#[test]
+fn the_rust_crate_page_quotes_its_quick_start() {
+    let files = ["src/lib.rs", "src/bin/place.rs", "src/bin/bill.rs", "tests/page.rs", "examples/server.rs"];
+    let files = files.map(|file| postbox_testkit::page(&format!("clients/rust/quickstart/{file}")));
+
+    for listing in crate::manual::guide::listings(postbox_testkit::page("docs/libraries/rust.md"), "rust") {
+        assert!(files.iter().any(|file| file.contains(listing)), "the quick start does not contain:\n{listing}");
+    }
+}
+
+pub(crate) fn tasks(library: &str, arguments: &str) -> Command {
+    toolchains::shell(&format!("'{CLIENTS}/{library}/tasks' {arguments}"))
+}
+
+pub(crate) fn prepare(library: &str) {
+    let _turn = postbox_testkit::lock(if library == "java" { "maven" } else { library });
+    toolchains::run(&mut tasks(library, "prepare"));
+}
+
+/// A folder with the library's package files. The release checks name those of `cargo x dist` in `TEST_PACKAGES`.
+///
+/// They are built once per run. Maven would install a new jar over the one that another test's JVM is reading.
+pub(crate) fn packages(library: &str) -> PathBuf {
+    if let Some(built) = std::env::var_os("TEST_PACKAGES") {
+        return built.into();
+    }
+    let _turn = postbox_testkit::lock(&format!("packages-{library}"));
+    let folder = Path::new(env!("CARGO_TARGET_TMPDIR")).join("packages").join(library);
+    let run = std::env::var("NEXTEST_RUN_ID").unwrap_or_else(|_| std::process::id().to_string());
+    if !folder.join(&run).exists() {
+        if folder.exists() {
+            std::fs::remove_dir_all(&folder).unwrap();
+        }
+        let _turn = postbox_testkit::lock(if library == "java" { "maven" } else { library });
+        toolchains::run(&mut tasks(library, &format!("package '{}'", folder.display())));
+        std::fs::write(folder.join(run), "").unwrap();
+    }
+    folder
+}
+
+fn adapters_of(library: &str) -> Vec<String> {
+    let listed: serde_json::Value =
+        postbox_testkit::page(&format!("clients/{library}/conformance.json")).parse().unwrap();
+    listed["adapters"].as_array().unwrap().iter().map(|adapter| adapter["name"].as_str().unwrap().into()).collect()
+}
+
+/// The suite creates many databases and connections, so it has a server of its own.
+fn conforms(library: &str, arguments: &str) {
+    prepare(library);
+
+    let postgres = Postgres::start(PgVersion::installed()).unwrap();
+    let pooler = PgBouncer::start(postgres.port(), "transaction").unwrap();
+    let mut suite = toolchains::shell(&format!("'{CLIENTS}/conformance/run' {library} {arguments}"));
+    suite.env("POSTBOX", env!("CARGO_BIN_EXE_postbox"));
+    suite.env("POSTGRES_URL", format!("postgres://postgres@127.0.0.1:{}", postgres.port()));
+    suite.env("POOLER_URL", format!("postgres://postgres@127.0.0.1:{}", pooler.port()));
+    if arguments != "--first" {
+        suite.env("MYSQL_URL", format!("mysql://root@127.0.0.1:{}", MariaDb::shared().port()));
+    }
+    toolchains::run(&mut suite); // pytest also fails if it finds no test
+}
+
+fn released_tests_pass(library: &str) {
+    for (version, commit) in RELEASES {
+        let release = Folder::new();
+        let path = release.path().display();
+        let extract =
+            format!("git -C '{CLIENTS}/..' archive {commit} -o '{path}/all.tar'; tar -C '{path}' -xf '{path}/all.tar'");
+        toolchains::run(&mut toolchains::shell(&extract));
+
+        let mut test = tasks(library, &format!("released-tests '{path}' {version}"));
+        run_with_databases(library, test.env("POSTBOX", env!("CARGO_BIN_EXE_postbox")));
+    }
+}
+
+fn own_tests_pass(library: &str, task: &str) {
+    run_with_databases(library, &mut tasks(library, task));
+}
+
+fn run_with_databases(library: &str, test: &mut Command) {
+    prepare(library);
+
+    test.env("TEST_REQUIRE_DATABASES", "1");
+    test.env("TEST_DATABASE_URL", Postgres::shared(PgVersion::installed()).admin_url());
+    test.env("TEST_MYSQL_URL", format!("mysql://root@127.0.0.1:{}", MariaDb::shared().port()));
+    if matches!(library, "typescript" | "python") {
+        test.env("TEST_MONGODB_URL", postbox_testkit::brokers::mongodb::shared_database().unwrap());
+    }
+
+    let _turn = postbox_testkit::lock(if library == "java" { "maven" } else { library });
+    toolchains::run(test);
+}
+
+/// `UPDATE_DOCS=1` rewrites the files.
+#[test]
+fn the_schema_files_are_what_migrate_prints() {
+    use postbox::schema::{MYSQL, POSTGRES, SQLITE};
+    for (dialect, parts) in [("postgres", POSTGRES), ("mysql", MYSQL), ("sqlite", SQLITE)] {
+        for part in parts {
+            let mut arguments = vec!["migrate", part.name, "--print", "--dialect", dialect];
+            arguments.extend((dialect != "mysql").then_some("--no-transaction"));
+            let (printed, file) =
+                (Folder::new().ok(&arguments).stdout, format!("go/schema/{dialect}/{}.sql", part.name));
+            if std::env::var_os("UPDATE_DOCS").is_some() {
+                std::fs::write(Path::new(CLIENTS).join(&file), &printed).unwrap();
+            }
+            let stored = std::fs::read_to_string(Path::new(CLIENTS).join(&file)).unwrap_or_default();
+            assert!(stored == printed, "clients/{file} is outdated; hint: run this test with UPDATE_DOCS=1");
+        }
+    }
+}
+
+/// Installs a library's quick start outside the checkout.
+fn install(library: &str) -> Folder {
+    let (packages, folder) = (packages(library), Folder::new());
+    let _turn = (library == "java").then(|| postbox_testkit::lock("maven"));
+    toolchains::run(&mut tasks(library, &format!("install '{}' '{}'", packages.display(), folder.path().display())));
+    folder
+}
+
+/// While the table `gate` has a row, an insert into the table with that name waits.
+fn add_gates(database: &str, tables: &[&str]) {
+    let function = "CREATE TABLE gate (name text);
+        CREATE FUNCTION wait() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN
+          WHILE EXISTS (SELECT FROM public.gate WHERE name = TG_ARGV[0]) LOOP PERFORM pg_sleep(0.02); END LOOP;
+          RETURN NULL;
+        END $$;";
+    let trigger = |table| format!("CREATE TRIGGER wait AFTER INSERT ON {table} EXECUTE FUNCTION wait('{table}');");
+    execute(database, &(function.to_owned() + &String::from_iter(tables.iter().map(trigger))));
+}
+
+/// Kills a process in the middle of its transaction.
+fn kill_at(database: &str, table: &str, start: impl Fn() -> Running) {
+    execute(database, &format!("INSERT INTO gate VALUES ('{table}')"));
+    let process = start();
+    let waiting = "SELECT 1 FROM pg_stat_activity WHERE datname = current_database() AND wait_event = 'PgSleep'";
+    until(&format!("a process writes to {table}"), || !execute(database, waiting).is_empty());
+    process.kill();
+    execute(database, "DELETE FROM gate");
+}
+
+fn has_one_effect(publisher: &str, consumer: &str) {
+    let (publisher, consumer) = (install(publisher), install(consumer));
+    let ((outbox, shop), (queue, billing)) = (fresh(), fresh());
+    let (url, topic) = (redis::url(Redis::shared().unwrap().port), postbox_testkit::unique_name("order"));
+    let lease = format!("relay.lease = '{}'", crate::support::lease::SHORT);
+    let stream = format!("sink = 'redis'\nroutes = [{{ topic = '{topic}' }}]\nredis.url = '{url}'");
+    std::fs::write(outbox.file("postbox.toml"), format!("{lease}\n[stream.main]\n{stream}")).unwrap();
+    let receive = format!("from = 'redis'\ntopics = ['{topic}']\nredis.url = '{url}'");
+    std::fs::write(queue.file("postbox.toml"), format!("{lease}\n[receive.billing]\n{receive}")).unwrap();
+    outbox.ok(&["migrate"]);
+    queue.ok(&["migrate"]);
+    execute(&shop, "CREATE TABLE orders (id bigint PRIMARY KEY, total bigint)");
+    execute(&billing, "CREATE TABLE invoices (order_id bigint, total bigint)");
+    add_gates(&shop, &["postbox.outbox"]);
+    add_gates(&billing, &["postbox.queue", "invoices"]);
+    let program = |path: PathBuf, database: &str| {
+        let mut command = Command::new(path);
+        command.env("DATABASE_URL", Postgres::shared(PgVersion::installed()).url(database));
+        command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped());
+        command
+    };
+    let place = |id: &str| Running::new(program(publisher.file("place"), &shop).args([id, "10"]).spawn().unwrap());
+    let bill = || Running::new(program(consumer.file("bill"), &billing).spawn().unwrap());
+    let placed = |count: usize| until("the order is placed", || execute(&shop, "SELECT 1 FROM orders").len() == count);
+
+    kill_at(&shop, "postbox.outbox", || place("1"));
+    let _retried = place("1");
+    placed(1);
+    let relay = outbox.leading_relay();
+    kill_at(&billing, "postbox.queue", || queue.start(&["receive"]));
+    relay.kill();
+    let _second = place("2");
+    placed(2);
+    let _running = (outbox.relay(&[]), queue.start(&["receive"]));
+    kill_at(&billing, "invoices", bill);
+    let _worker = bill();
+    outbox.ok(&["events", "replay", "--since", "1h", "--yes"]);
+    until("the replay is dropped and the queue is empty", || {
+        let status = &queue.json(&["status", "--json"])[0];
+        status["received"] == 2
+            && status["duplicates"].as_u64() >= Some(1)
+            && status["pending"] == 0
+            && status["retry"] == 0
+    });
+    let invoices = execute(&billing, "SELECT order_id || ':' || total FROM invoices ORDER BY 1");
+    assert_eq!(invoices, [[Some("1:10".into())], [Some("2:10".into())]]);
+}

@@ -1,0 +1,191 @@
+//! Runs the manual's code blocks as written.
+//! The runbook has its own tests, which first reproduce each failure.
+
+use crate::support::harness::{Folder, Running, until};
+use crate::support::postgres::{execute, fresh};
+use postbox_testkit::services::{Kafka, MariaDb, PgVersion, Postgres};
+use std::process::{Command, Stdio};
+
+/// Returns the page's code blocks in `language`. Panics if there are none.
+pub(crate) fn listings<'p>(page: &'p str, language: &str) -> Vec<&'p str> {
+    let begin = format!("```{language}\n");
+    let all: Vec<&str> = page.split(&*begin).skip(1).map(|rest| rest.split("```").next().unwrap()).collect();
+    assert!(!all.is_empty());
+    all
+}
+
+/// Runs `sql` through psql, as a reader would, and returns the output.
+fn psql(folder: &Folder, url: &str, sql: &str) -> String {
+    std::fs::write(folder.file("listing.sql"), sql).unwrap();
+    let ended = folder.shell(&format!("psql -v ON_ERROR_STOP=1 '{url}' -f listing.sql"));
+    assert_eq!(ended.code, Some(0), "{sql}: {}", ended.stderr);
+    ended.stdout
+}
+
+/// Runs a script whose last line starts a relay. Once the relay holds its lease, Ctrl-C must stop it cleanly.
+fn run_until_interrupted(folder: &Folder, script: &str) {
+    let (setup, relay) = script.trim_end().rsplit_once('\n').unwrap_or(("", script));
+    let programs = std::path::Path::new(env!("CARGO_BIN_EXE_postbox")).parent().unwrap();
+    let mut shell = Command::new("sh");
+    shell.args(["-ec", &format!("{setup}\nexec env {relay}")]).current_dir(folder.path());
+    shell.env_clear().env("PATH", format!("{}:/usr/bin:/bin", programs.display()));
+    shell.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped());
+    let mut relay = Running::new(shell.spawn().unwrap());
+    relay.stderr.wait_for("lease acquired");
+    relay.signal("INT");
+    assert_eq!(relay.wait(), 0, "{script}: {}", relay.stderr.text());
+}
+
+#[test]
+fn the_guides_sql_runs() {
+    for path in ["docs/libraries/postgresql.md", "docs/concepts/ordering.md"] {
+        let page = postbox_testkit::page(path);
+        let (folder, database) = fresh();
+        let url = Postgres::shared(PgVersion::installed()).url(&database);
+        folder.ok(&["migrate", "outbox", "inbox"]);
+        psql(
+            &folder,
+            &url,
+            "CREATE TABLE orders (id int, state text, total int); CREATE TABLE spent (customer text PRIMARY KEY, total int)",
+        );
+        listings(page, "sql").iter().for_each(|sql| drop(psql(&folder, &url, sql)));
+    }
+}
+
+#[test]
+fn the_guides_configurations_are_read() {
+    for path in [
+        "docs/sinks/streams.md",
+        "docs/concepts/failures.md",
+        "docs/operate/monitoring.md",
+        "docs/consume/receivers.md",
+        "docs/sinks/registry.md",
+        "docs/sinks/amqp.md",
+        "docs/sinks/eventbridge.md",
+        "docs/sinks/pubsub.md",
+        "docs/sinks/kafka.md",
+        "docs/sinks/nats.md",
+        "docs/sinks/postgres.md",
+        "docs/sinks/queue.md",
+        "docs/sinks/rabbitmq.md",
+        "docs/sinks/redis.md",
+        "docs/sinks/sns.md",
+        "docs/sinks/sqs.md",
+    ] {
+        let page = postbox_testkit::page(path);
+        for listing in listings(page, "toml") {
+            let folder = Folder::with_config(listing);
+            let ended = folder.run(&["config", "print"]);
+            assert_eq!(ended.code, Some(0), "{listing}{}", ended.stderr);
+        }
+    }
+}
+
+#[test]
+fn the_guides_commands_for_kept_events_work() {
+    let page = postbox_testkit::page("docs/operate/retention.md");
+    let [replay, search] = &listings(page, "sh")[..] else { panic!("unexpected number of shell blocks") };
+    let folder = Folder::new();
+    folder.ok(&["migrate"]);
+    folder.ok(&["publish", "order", "42", "order.placed", "{\"total\": 10}"]);
+    let relay = folder.relay(&[]);
+    relay.stdout.wait_for("order.placed");
+    until("it is published", || folder.json(&["status", "--json"])[0]["pending"] == 0);
+    for line in replay.lines() {
+        assert_eq!(folder.shell(line).code, Some(0), "{line}");
+    }
+    relay.stdout.wait_until(|lines| lines.len() == 2);
+    relay.stop();
+    // A file in the archive's format.
+    let archived = r#"{"aggregate_id":"42","payload":"{\"total\": 10}"}"#;
+    folder.shell(&format!("mkdir 2026-12; echo '{archived}' | gzip > 2026-12/shop.jsonl.gz"));
+    assert!(folder.shell(search).stdout.contains("\"total\": 10"), "{search}");
+}
+
+#[test]
+fn the_guides_tables_for_consumers_are_made() {
+    let page = postbox_testkit::page("docs/consume/inbox.md");
+    let [postgres, mysql] = &listings(page, "sh")[..] else { panic!("unexpected number of shell blocks") };
+    let ended = fresh().0.shell(postgres);
+    assert_eq!(ended.code, Some(0), "{}", ended.stderr);
+    let server = MariaDb::start().unwrap();
+    let client = format!("mysql() {{ mariadb --no-defaults -h127.0.0.1 -P{} -uroot; }}", server.port());
+    let ended = Folder::new().shell(&format!("{client}\n{mysql}"));
+    assert_eq!((ended.code, &*ended.stderr), (Some(0), ""));
+    assert_eq!(server.run("root", "SELECT count(*) FROM postbox.inbox").unwrap(), "0");
+}
+
+#[test]
+fn the_guides_relays_run_until_a_signal_and_prometheus_reads_its_configuration() {
+    let page = postbox_testkit::page("docs/operate/relay.md");
+    let folder = Folder::new();
+    for line in listings(page, "sh")[0].lines() {
+        run_until_interrupted(&folder, line);
+        assert!(folder.file("postbox.db").exists());
+    }
+    let monitoring = postbox_testkit::page("docs/operate/monitoring.md");
+    std::fs::write(folder.file("prometheus.yml"), listings(monitoring, "yaml")[0]).unwrap();
+    std::fs::write(folder.file("postbox.yml"), include_str!("../../../../../deploy/alerts/postbox.yml")).unwrap();
+    let ended = folder.shell("promtool check config prometheus.yml");
+    assert_eq!(ended.code, Some(0), "{}{}", ended.stdout, ended.stderr);
+}
+
+/// Runs the setup commands that all examples share.
+#[test]
+fn the_examples_tables_and_relay_are_made_as_their_page_says() {
+    let page = postbox_testkit::page("examples/README.md");
+    let (folder, database) = fresh();
+    let topic = crate::kafka::topic_name();
+    Kafka::shared().create_topic(&topic, 1, &[]).unwrap();
+    let config = listings(page, "toml")[0].replace("localhost:9092", &Kafka::shared().bootstrap());
+    std::fs::write(folder.file("postbox.toml"), config.replace("\"order\"", &format!("{topic:?}"))).unwrap();
+    let folder = folder.env("POSTBOX__RECEIVE__BILLING__GROUP", &topic);
+    let commands = listings(page, "sh")[0]
+        .replace("postgres://localhost/shop", &Postgres::shared(PgVersion::installed()).url(&database));
+    run_until_interrupted(&folder, &commands);
+}
+
+#[test]
+fn the_examples_calls_by_orms_publish_full_tier() {
+    let page = postbox_testkit::page("examples/README.md");
+    let [drizzle, prisma] = &listings(page, "ts")[..] else { panic!("unexpected number of code blocks") };
+    let (folder, database) = fresh();
+    folder.ok(&["migrate"]);
+    let write = |name: &str, text: &str| std::fs::write(folder.file(name), text).unwrap();
+    write("package.json", r#"{"type": "module"}"#);
+    write(
+        "schema.prisma",
+        "generator client {\n  provider = \"prisma-client\"\n  output = \"./gen\"\n}\ndatasource db {\n  provider = \"postgresql\"\n}\n\
+         model Orders {\n  id Int @id\n}\n",
+    );
+    let data = "const [id, data] = [\"42\", { total: 10 }];\n";
+    write(
+        "drizzle.ts",
+        &format!(
+            "import {{ drizzle }} from \"drizzle-orm/node-postgres\";\nimport {{ sql }} from \"drizzle-orm\";\n\
+         const db = drizzle(process.env.DATABASE_URL);\n{data}{drizzle}process.exit(0);\n"
+        ),
+    );
+    write(
+        "prisma.ts",
+        &format!(
+            "import {{ PrismaClient }} from \"./gen/client\";\nimport {{ PrismaPg }} from \"@prisma/adapter-pg\";\n\
+         const prisma = new PrismaClient({{ adapter: new PrismaPg({{ connectionString: process.env.DATABASE_URL }}) }});\n\
+         {data}{prisma}process.exit(0);\n"
+        ),
+    );
+    let packages = "drizzle-orm@0.45 pg@8 prisma@7 @prisma/client@7 @prisma/adapter-pg@7 tsx@4";
+    let run = format!(
+        "npm install --no-audit --no-fund --loglevel=error {packages} && npx prisma generate --schema schema.prisma && npx tsx drizzle.ts && npx tsx prisma.ts"
+    );
+    let url = Postgres::shared(PgVersion::installed()).url(&database);
+    let ended = Command::new("sh").args(["-c", &run]).current_dir(folder.path()).env("DATABASE_URL", url).output();
+    let ended = ended.unwrap();
+    assert!(
+        ended.status.success(),
+        "{}{}",
+        String::from_utf8_lossy(&ended.stdout),
+        String::from_utf8_lossy(&ended.stderr)
+    );
+    assert_eq!(execute(&database, "SELECT count(*) FROM postbox.outbox"), [[Some("2".into())]]);
+}

@@ -1,0 +1,8 @@
+//! Runs the listings of the README and the manual, and follows the runbook.
+
+pub(crate) mod guide;
+mod incidents;
+mod limits;
+mod runbook;
+mod start;
+mod timers;

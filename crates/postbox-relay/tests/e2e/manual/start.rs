@@ -1,0 +1,196 @@
+//! A new user's first steps, as printed: the README's example, and the tutorial.
+
+use crate::libraries::packages;
+use crate::manual::guide::listings;
+use crate::support::harness::{Running, until};
+use crate::support::postgres::execute;
+use crate::support::terminal::{ROOT, Terminal};
+use postbox_testkit::brokers::redis::{self, Redis};
+use postbox_testkit::page;
+use postbox_testkit::services::{PgBouncer, PgVersion, Postgres};
+
+const TUTORIAL: &str = "docs/start/tutorial.md";
+
+#[test]
+fn the_pages_code_is_that_of_the_quick_starts() {
+    let quick_start = |path| page(&format!("clients/{path}"));
+
+    assert_eq!(listings(page("README.md"), "python"), [quick_start("python/quickstart/app.py")]);
+    assert_eq!(listings(page("README.md"), "ts"), [quick_start("typescript/quickstart/app.mts")]);
+
+    let programs = ["python/quickstart/events.py", "python/quickstart/place.py", "python/quickstart/slow_bill.py"];
+    assert_eq!(listings(page(TUTORIAL), "python"), programs.map(quick_start));
+}
+
+#[test]
+fn the_readme_applies_an_event_in_python() {
+    readme_applies_an_event("app.py");
+}
+
+#[test]
+fn full_tier_the_readme_applies_an_event_in_typescript() {
+    readme_applies_an_event("app.mts");
+}
+
+#[test]
+fn the_readme_needs_only_a_pooler_in_python() {
+    readme_needs_only_a_pooler("app.py");
+}
+
+#[test]
+fn full_tier_the_readme_needs_only_a_pooler_in_typescript() {
+    readme_needs_only_a_pooler("app.mts");
+}
+
+fn readme_applies_an_event(file: &str) {
+    run_readme(readme_commands(file), Postgres::shared(PgVersion::installed()).port(), assert_bills);
+}
+
+fn readme_needs_only_a_pooler(file: &str) {
+    // Enough events that a driver would start to prepare the handler's statement.
+    const PUBLISH: &str = "INSERT INTO postbox.outbox (aggregate_type, aggregate_id, event_type, payload)
+        SELECT 'order', 'a', 'order.placed', json_build_object('id', gen_random_uuid(), 'total', 1)
+        FROM generate_series(1, 60)";
+
+    let pooler = PgBouncer::start_rotating(Postgres::shared(PgVersion::installed()).port()).unwrap();
+    let commands = readme_commands(file).replace("postbox_example", "pooled_example");
+
+    run_readme(&commands, pooler.port(), |running, database| {
+        running.stdout.wait_for("billing order");
+        execute(database, PUBLISH);
+        until("all are billed", || execute(database, "SELECT count(*) FROM invoices") == [[Some("61".into())]]);
+        assert_bills(running, database);
+
+        // The example's worker has its option `listen` on.
+        let leftovers = pooler.leftovers(database).unwrap();
+        assert!(leftovers.iter().all(|leftover| leftover == "LISTEN postbox_queue"), "{leftovers:?}");
+    });
+}
+
+fn readme_commands(file: &str) -> &'static str {
+    listings(page("README.md"), "sh").into_iter().find(|block| block.contains(file)).unwrap()
+}
+
+/// Runs the commands in a fresh copy of the libraries. The binary under test stands for `cargo run`. `verify` gets the
+/// last command and the name of its database.
+fn run_readme(commands: &str, port: u16, verify: impl FnOnce(Running, &str)) {
+    let (setup, arguments) = commands.split_once("cargo run --").unwrap();
+    let database = setup.lines().find_map(|line| line.strip_prefix("createdb ")).unwrap();
+
+    let terminal = Terminal::new(None);
+    terminal.run(&format!("(cd '{ROOT}' && git ls-files clients 'LICENSE-*' | tar -cT -) | tar -x"));
+
+    let login = format!("export PGHOST=127.0.0.1 PGPORT={port} PGUSER={}", terminal.database);
+    terminal.run(&format!("{login}\nstate=$PWD/state\n{setup}export -p >\"$state\""));
+
+    // This shell continues with the variables and the folder of the first.
+    let running = terminal.start(&format!(". ./state\ncd \"$PWD\"\nsetsid postbox {arguments}"));
+    verify(running, database);
+}
+
+/// Ctrl-C reaches every process in the terminal's foreground, whose group `setsid` stands for.
+fn assert_bills(mut running: Running, database: &str) {
+    let billed = "SELECT total FROM invoices JOIN orders USING (total) WHERE order_id = id";
+    running.stdout.wait_for("billing order");
+    until("the order is billed", || execute(database, billed) == [[Some("10".into())]]);
+
+    running.signal_group("INT");
+    assert!([0, 128 + 2].contains(&running.wait()), "{}", running.stderr.text());
+}
+
+#[test]
+fn full_tier_the_packages_apply_an_event_in_python() {
+    packages_apply_an_event("python", "python", "app.py", "python3 -m venv .venv; . .venv/bin/activate");
+}
+
+#[test]
+fn full_tier_the_packages_apply_an_event_in_typescript() {
+    packages_apply_an_event("typescript", "ts", "app.mts", "echo {} > package.json");
+}
+
+/// `project` creates or enters the reader's empty project.
+fn packages_apply_an_event(library: &str, language: &str, file: &str, project: &str) {
+    let readme = page("README.md");
+    let commands =
+        listings(page("docs/start/install.md"), "sh").into_iter().find(|block| block.contains(file)).unwrap();
+    let [install, export, run] = Vec::from_iter(commands.lines())[..] else { panic!("expected three commands") };
+
+    let terminal = Terminal::new(Some(packages(library)));
+    gather_packages(&terminal);
+    terminal.write(file, listings(readme, language)[0]);
+    terminal.run(&format!("{project}\nrm .bin/postbox\nPACKAGES=$PWD/dist\n{install}"));
+
+    assert_bills(terminal.start(&format!("{project}\n{export}\nsetsid {run}")), &terminal.database);
+}
+
+/// Puts the library's package files and those of the binary into the folder `dist`, as `cargo x dist` does.
+fn gather_packages(terminal: &Terminal) {
+    let version = env!("CARGO_PKG_VERSION");
+    terminal.run(&format!(
+        r#"mkdir dist; cp "$PACKAGES"/postbox* dist
+           if [ ! -e dist/postbox-cli-{version}.tgz ]; then
+             mkdir -p prefix/bin prefix/share/doc/postbox
+             strip -o prefix/bin/postbox .bin/postbox
+             cp '{ROOT}'/LICENSE-* prefix/share/doc/postbox
+             touch prefix/share/doc/postbox/third-party-notices
+             '{ROOT}/clients/cli/package' "$PWD/prefix" {version} dist
+           fi"#
+    ));
+}
+
+#[test]
+fn full_tier_the_python_tutorial_bills_each_order_once() {
+    let tutorial = page(TUTORIAL);
+    let [_install, library, tables, run, place, kill, invoices, inspect, dashboard, _server, restart, place_last] =
+        listings(tutorial, "sh")[..]
+    else {
+        panic!("unexpected number of shell blocks")
+    };
+
+    let terminal = Terminal::new(None);
+    for (name, code) in ["events.py", "place.py", "bill.py"].into_iter().zip(listings(tutorial, "python")) {
+        terminal.write(name, code);
+    }
+    terminal.run(&format!("CHECKOUT='{ROOT}'\n{library}{tables}"));
+
+    let environment = format!(". .venv/bin/activate\n{}\n", tables.lines().next().unwrap());
+    let in_second_terminal = |commands: &str| terminal.run(&format!("{environment}{commands}"));
+    let billed = |count: usize| until("the order is billed", || terminal.sql("TABLE invoices").len() == count);
+
+    let mut worker = terminal.start(&format!("{environment}{run}"));
+    worker.stderr.wait_for("lease acquired");
+    in_second_terminal(place);
+    billed(1);
+
+    let (place_second, kill) = kill.split_once('\n').unwrap();
+    in_second_terminal(place_second);
+    let line = worker.stdout.wait_for("billing order 2");
+    in_second_terminal(&kill.replace("PROCESS", line.rsplit(' ').next().unwrap()));
+    assert_eq!(worker.wait(), 128 + 9);
+    assert_eq!(terminal.sql("TABLE invoices").len(), 1);
+
+    let worker = terminal.start(&format!("{environment}{run}"));
+    billed(2);
+    let table = in_second_terminal(invoices).replace(" \n", "\n");
+    assert!(table.contains(listings(tutorial, "text")[0]), "{table}");
+
+    let event_id = &terminal.sql("SELECT event_id FROM postbox.outbox ORDER BY id DESC")[0][0];
+    assert!(in_second_terminal(&inspect.replace("EVENT_ID", event_id)).contains("applied"));
+
+    let dashboard = terminal.start(&format!("{environment}{dashboard}"));
+    dashboard.stderr.wait_for("http://127.0.0.1:");
+    dashboard.stop();
+    worker.stop();
+
+    let broker = Redis::start().unwrap();
+    terminal
+        .write("postbox.toml", &listings(tutorial, "toml")[0].replace("redis://localhost", &redis::url(broker.port)));
+    let worker = terminal.start(&format!("{environment}{restart}"));
+    in_second_terminal(place_last.lines().next().unwrap());
+    billed(3);
+    worker.stop();
+
+    let entries: usize = tokio::runtime::Runtime::new().unwrap().block_on(broker.run("XLEN order")).unwrap();
+    assert_eq!(entries, 1);
+    assert_eq!(terminal.sql("SELECT order_id FROM invoices ORDER BY 1"), [["1"], ["2"], ["3"]]);
+}

@@ -1,0 +1,93 @@
+//! The manual's recipes for a timeout and a nightly job, with a relay and two replicas of the worker.
+
+use crate::manual::guide::listings;
+use crate::support::harness::{Folder, Running, until};
+use crate::support::postgres::{execute, fresh};
+use crate::support::terminal::ROOT;
+use postbox_testkit::page;
+use postbox_testkit::services::{PgVersion, Postgres};
+use std::process::{Command, Stdio};
+
+struct Recipe {
+    module: &'static str,
+    folder: Folder,
+    database: String,
+}
+
+impl Recipe {
+    fn new(module: &'static str, consumer: &str) -> Recipe {
+        crate::libraries::prepare("python");
+
+        let (folder, database) = fresh();
+        folder.ok(&["run", "--migrate", "--consumer", consumer, "--", "/bin/true"]);
+        execute(&database, "CREATE TABLE orders (id text PRIMARY KEY, state text)");
+        execute(&database, "CREATE TABLE reports (night text, orders bigint)");
+        Recipe { module, folder, database }
+    }
+
+    fn python(&self, arguments: &[&str]) -> Running {
+        let mut python = Command::new(format!("{ROOT}/clients/python/.venv/bin/python"));
+        python.arg("-B").args(arguments).current_dir(format!("{ROOT}/examples/recipes"));
+        python.env("DATABASE_URL", Postgres::shared(PgVersion::installed()).url(&self.database));
+        python.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped());
+        Running::new(python.spawn().unwrap())
+    }
+
+    fn start(&self) -> [Running; 3] {
+        [self.folder.relay(&[]), self.python(&["-m", self.module]), self.python(&["-m", self.module])]
+    }
+
+    /// Runs one line of Python in the transaction `tx`.
+    fn commit(&self, line: &str) {
+        let begin = "with psycopg.connect(os.environ['DATABASE_URL']) as tx, tx.transaction()";
+        let mut process = self.python(&["-c", &format!("from {} import *\n{begin}: {line}", self.module)]);
+        assert_eq!(process.wait(), 0, "{}", process.stderr.text());
+    }
+
+    fn values(&self, query: &str) -> String {
+        Vec::from_iter(execute(&self.database, query).into_iter().flatten().flatten()).join(" ")
+    }
+
+    fn wait_for_inbox(&self, events: usize) {
+        until("all have arrived", || execute(&self.database, "SELECT 1 FROM postbox.inbox").len() >= events);
+        until("all are applied", || self.values("SELECT count(*) FROM postbox.queue") == "0");
+    }
+}
+
+#[test]
+fn the_pages_code_is_that_of_the_recipes() {
+    let recipes = ["examples/recipes/unpaid.py", "examples/recipes/nightly.py"];
+    assert_eq!(listings(page("docs/libraries/timers.md"), "python"), recipes.map(page));
+}
+
+#[test]
+fn python_cancels_only_an_order_that_is_overdue_and_unpaid() {
+    let recipe = Recipe::new("unpaid", "timeouts");
+    let _running = recipe.start();
+
+    recipe.commit(
+        "soon = timedelta(seconds=2); place(tx, 'a'); place(tx, 'b', soon); place(tx, 'c', soon); assert pay(tx, 'b')",
+    );
+    recipe.wait_for_inbox(4);
+    recipe.commit("assert not pay(tx, 'c')");
+
+    assert_eq!(recipe.values("SELECT state FROM orders ORDER BY id"), "unpaid paid cancelled");
+    assert_eq!(recipe.values("SELECT aggregate_id FROM postbox.outbox WHERE event_type = 'order.cancelled'"), "c");
+}
+
+#[test]
+fn python_runs_a_nightly_job_once_however_often_it_is_published() {
+    let recipe = Recipe::new("nightly", "reports");
+    let publish = |time: &str| recipe.commit(&format!("publish_last_night(tx, datetime.fromisoformat('{time}'))"));
+
+    publish("2030-05-01T03:00Z");
+    publish("2030-04-30T23:00-04:00");
+    let _running = recipe.start();
+    recipe.wait_for_inbox(1);
+
+    publish("2030-05-02T02:59Z");
+    publish("2030-05-02T03:00Z");
+    until("the repetitions are dropped", || recipe.values("SELECT duplicates >= 2 FROM postbox.queue_receiver") == "t");
+    recipe.wait_for_inbox(2);
+    assert_eq!(recipe.values("SELECT night FROM reports ORDER BY night"), "2030-05-01 2030-05-02");
+}

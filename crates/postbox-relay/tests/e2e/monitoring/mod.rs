@@ -1,0 +1,342 @@
+//! What a running relay tells over HTTP: its metrics, and within a minute why nothing flows that should.
+
+mod alerts;
+mod grafana;
+mod observability;
+mod stalls;
+
+use crate::support::harness::{Exited, Folder, Running, eventually, until};
+use crate::support::postgres::{execute, migrated};
+use crate::webhook::request;
+use postbox_testkit::services::{PgVersion, Postgres, free_port};
+use serde_json::Value;
+use std::collections::BTreeMap;
+use std::io::{Read, Write};
+use std::net::{Ipv4Addr, TcpListener, TcpStream};
+
+/// Where the relay says that it answers.
+pub(crate) fn address(relay: &Running) -> String {
+    let line = relay.stderr.wait_for("/metrics");
+    line.split_once("http://").unwrap().1.split('/').next().unwrap().to_owned()
+}
+
+/// Status, headers and body.
+pub(crate) fn get(address: &str, path: &str) -> (u16, String, String) {
+    let mut stream = TcpStream::connect(address).unwrap();
+    write!(stream, "GET {path} HTTP/1.1\r\nhost: {address}\r\nconnection: close\r\n\r\n").unwrap();
+    let mut answer = String::new();
+    stream.read_to_string(&mut answer).unwrap();
+    let (head, body) = answer.split_once("\r\n\r\n").unwrap();
+    (head.split(' ').nth(1).unwrap().parse().unwrap(), head.to_owned(), body.to_owned())
+}
+
+/// Each series with its value.
+pub(crate) fn metrics(address: &str) -> BTreeMap<String, f64> {
+    let (status, head, body) = get(address, "/metrics");
+    assert!(status == 200 && head.contains("content-type: text/plain; version=0.0.4"), "{head}");
+    let samples = body.lines().filter(|line| !line.starts_with('#')).map(|line| line.rsplit_once(' ').unwrap());
+    samples.map(|(series, value)| (series.to_owned(), value.parse().unwrap())).collect()
+}
+
+const OWN: &str = "{stream=\"main\",shard=\"0\",sink=\"stdout\"}";
+const TOLD: &str = "{stream=\"main\",shard=\"0\"}";
+
+/// Of /readyz: the reasons, none where it is ready.
+pub(crate) fn reasons(address: &str) -> Vec<Value> {
+    let (status, _, body) = get(address, "/readyz");
+    let answer: Value = serde_json::from_str(&body).unwrap();
+    let reasons = answer["reasons"].as_array().unwrap().clone();
+    assert_eq!(
+        (status, answer["ready"].clone()),
+        if reasons.is_empty() { (200, true.into()) } else { (503, false.into()) }
+    );
+    reasons
+}
+
+/// Waits until `/readyz` has this reason with these words. The words that describe the cause, rather than the fix, must
+/// then be in every other view too.
+pub(crate) fn not_ready(relay: &Running, reason: &str, words: &[&str]) {
+    let (address, mut last) = (address(relay), Vec::new());
+    let is_it = |r: &Value| r["reason"] == reason && words.iter().all(|word| r.to_string().contains(word));
+    let deadline = std::time::Instant::now() + crate::support::harness::DEADLINE;
+    while !last.iter().any(is_it) {
+        assert!(std::time::Instant::now() < deadline, "never: {reason} {words:?}, but {last:?}");
+        std::thread::park_timeout(std::time::Duration::from_millis(50));
+        last = reasons(&address);
+    }
+    relay.stderr.wait_until(|lines| lines.iter().any(|line| line.contains("not ready") && line.contains(reason)));
+    let what = last.iter().find(|r| is_it(r)).unwrap()["what"].to_string();
+    // A late heartbeat does not keep a stream from progressing.
+    if reason != "heartbeat" {
+        assert_same_cause(relay, &Vec::from_iter(words.iter().copied().filter(|word| what.contains(word))));
+    }
+}
+
+/// Waits until the log, `status`, `check` and a dashboard without a relay all have these words, and `check` fails.
+fn assert_same_cause(relay: &Running, cause: &[&str]) {
+    let folder = relay.folder.as_ref().unwrap();
+    let dashboard = folder.start(&["dashboard", "--listen", "127.0.0.1:0"]);
+    let line = dashboard.stderr.wait_for("dashboard: http://");
+    let address = line.split_once("http://").unwrap().1.split('/').next().unwrap();
+    let output = |exited: Exited| exited.stdout + &exited.stderr;
+    let views: [(&str, &dyn Fn() -> Option<String>); 4] = [
+        ("the log", &|| Some(relay.stderr.text())),
+        ("status", &|| Some(output(folder.run(&["status"])))),
+        ("check", &|| Some(folder.run(&["check"])).filter(|check| check.code == Some(3)).map(output)),
+        ("the dashboard", &|| {
+            Some(get(address, "/api/v1/overview").2.parse::<Value>().unwrap()["problems"].to_string())
+        }),
+    ];
+    for (name, view) in views {
+        let mut text = None;
+        let names_it = eventually(|| {
+            text = view();
+            text.as_ref().is_some_and(|text| text != "[]" && cause.iter().all(|word| text.contains(word)))
+        });
+        assert!(names_it, "{name} does not name the cause {cause:?}: {text:?}");
+    }
+}
+
+pub(crate) fn ready(relay: &Running) {
+    let address = address(relay);
+    until("it is ready", || reasons(&address).is_empty());
+}
+
+#[test]
+fn metrics_say_what_passed_and_the_same_as_status() {
+    let (folder, database) = migrated();
+    let routes = "[stream.main]\nsink = \"stdout\"\nroutes = [{ event_type = \"order.*\", topic = \"t\" }]\n";
+    std::fs::write(folder.file("postbox.toml"), routes).unwrap();
+    let relay = folder.leading_relay();
+    ready(&relay);
+    let address = address(&relay);
+    assert_eq!(get(&address, "/livez").0, 200);
+    assert_eq!(get(&address, "/").0, 404);
+    let idle = metrics(&address);
+    for (name, value) in [("leading_shards", 1.0), ("published_events_total", 0.0)] {
+        assert_eq!(idle[&format!("postbox_{name}{OWN}")], value, "{name}");
+    }
+    assert_eq!(idle["postbox_ready_streams{stream=\"main\",sink=\"stdout\"}"], 1.0);
+
+    execute(
+        &database,
+        "SELECT postbox.publish('order', n::text, 'order.placed', '1') FROM generate_series(1, 20) n; \
+         SELECT postbox.publish('order', '1', 'order.due', '1', available_at => now() + interval '1 hour'); \
+         SELECT postbox.publish('order', '2', 'unknown', '1')",
+    );
+    let own = |name: &str| metrics(&address)[&format!("postbox_{name}{OWN}")];
+    until("all have passed", || own("published_events_total") == 20.0 && own("event_deaths_total") == 1.0);
+    let now = metrics(&address);
+    let histogram = |name: &str| (now[&format!("postbox_{name}_count{OWN}")], now[&format!("postbox_{name}_sum{OWN}")]);
+    let (sends, polls) = (histogram("send_duration_seconds"), histogram("poll_duration_seconds"));
+    assert!(sends.0 > 0.0 && sends.0 == now[&format!("postbox_sent_batches_total{OWN}")], "{now:?}");
+    assert!(polls.0 > 0.0 && polls.1 > 0.0, "{now:?}");
+    // By the database's clock: it is that of this machine, and no event was written before the relay ran.
+    let latency = histogram("publish_latency_seconds");
+    assert!(latency.0 == 20.0 && latency.1 > 0.0 && latency.1 < 20.0 * 60.0, "{latency:?}");
+
+    // What the tables tell is the same in both, once the relay has asked again.
+    let dead = || metrics(&address).get(&format!("postbox_dead_events{TOLD}")) == Some(&1.0);
+    until("the database was asked again", dead);
+    let (now, status) = (metrics(&address), folder.json(&["status", "--json"])[0].clone());
+    for name in ["pending", "retry", "waiting", "delayed", "replay", "dead"] {
+        assert_eq!(now[&format!("postbox_{name}_events{TOLD}")], status[name].as_f64().unwrap(), "{name}: {status}");
+    }
+    assert_eq!(now[&format!("postbox_owned_shards{TOLD}")], 1.0);
+    let old = "UPDATE postbox.held SET event_created_at = now() - interval '1 hour'; \
+               UPDATE postbox.cursor SET at = at - interval '2 hours'";
+    execute(&database, old);
+    for (metric, json) in
+        [(format!("dead_age_seconds{TOLD}"), "oldest_dead_s"), ("bin_age_seconds".into(), "oldest_bin_s")]
+    {
+        let metric = || metrics(&address)[&format!("postbox_{metric}")];
+        until("the age is told", || metric() > 3_000.0);
+        let status = folder.json(&["status", "--json"])[0][json].as_f64().unwrap();
+        assert!((status - metric()).abs() < 60.0, "{json}: {status} and {}", metric());
+    }
+    relay.stop();
+}
+
+/// Some events always wait while there is more to do than is done.
+#[test]
+fn a_relay_with_a_slow_destination_is_ready_as_long_as_events_flow_full_tier() {
+    let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).unwrap();
+    let url = format!("http://{}", listener.local_addr().unwrap());
+    std::thread::spawn(move || {
+        for mut stream in listener.incoming().map_while(Result::ok) {
+            request(&stream);
+            std::thread::sleep(std::time::Duration::from_millis(250)); // the schedule: 240 answers take a minute
+            stream.write_all(b"HTTP/1.1 204 No Content\r\nconnection: close\r\n\r\n").unwrap();
+        }
+    });
+    let (folder, database) = migrated();
+    let config = format!(
+        "[stream.main]\nsink = \"webhook\"\n[stream.main.webhook]\nurl = \"{url}\"\nallow_private = true\n\
+         secret = \"whsec_c2VjcmV0LWtleS1vZi10aGlzLXRlc3Q=\"\n"
+    );
+    std::fs::write(folder.file("postbox.toml"), config).unwrap();
+    execute(&database, "SELECT postbox.publish('order', '1', 'order.changed', '1') FROM generate_series(1, 240)");
+    let relay = folder.leading_relay();
+    let address = address(&relay);
+    let published =
+        || metrics(&address)["postbox_published_events_total{stream=\"main\",shard=\"0\",sink=\"webhook\"}"];
+    until("all are published", || published() == 240.0);
+    assert!(!relay.stderr.text().contains("not ready"), "{}", relay.stderr.text());
+    relay.stop();
+}
+
+#[test]
+fn several_relays_take_the_next_ports_and_a_configured_one_must_be_free() {
+    let folders = [(); 3].map(|()| Folder::new());
+    let relays: Vec<Running> = folders.iter().map(Folder::leading_relay).collect();
+    let mut addresses: Vec<String> = relays.iter().map(address).collect();
+    relays.iter().for_each(ready);
+    assert!(addresses.iter().all(|address| address.starts_with("127.0.0.1:")), "{addresses:?}");
+    addresses.sort();
+    addresses.dedup();
+    assert_eq!(addresses.len(), 3, "{addresses:?}");
+
+    let taken = format!("127.0.0.1:{}", free_port().unwrap());
+    let holder = TcpListener::bind(&taken).unwrap();
+    let folder = Folder::new().env("POSTBOX__HTTP__LISTEN", &taken);
+    folder.run_relay(&[]).failed_with(1, &["http.listen", &taken, "hint: "]);
+    assert!(!folder.file("postbox.db").exists(), "nothing was made");
+    drop(holder);
+    assert_eq!(address(&folder.leading_relay()), taken);
+
+    let folder = Folder::new().env("POSTBOX__HTTP__LISTEN", "off");
+    let silent = folder.leading_relay();
+    assert!(!silent.stderr.text().contains("http://"), "{}", silent.stderr.text());
+    Folder::new()
+        .env("POSTBOX__HTTP__LISTEN", ":80")
+        .run_relay(&[])
+        .failed_with(2, &["POSTBOX__HTTP__LISTEN", "127.0.0.1:7678"]);
+}
+
+#[test]
+fn a_relay_that_stands_by_is_ready() {
+    let (folder, _) = migrated();
+    let (first, second) = (folder.leading_relay(), folder.relay(&[]));
+    ready(&second);
+    let leads = |relay: &Running| metrics(&address(relay)).get(&format!("postbox_leading_shards{OWN}")).copied();
+    assert_eq!((leads(&first), leads(&second)), (Some(1.0), None));
+    first.stop();
+    second.stop();
+}
+
+#[test]
+fn rights_revoked_under_the_relay_are_told_with_the_command_that_grants_them_full_tier() {
+    let (folder, database) = migrated();
+    let relay = format!("relay_{database}");
+    execute(&database, &folder.ok(&["migrate", "--print", "--roles", &format!("writer_{database},{relay}")]).stdout);
+    execute(&database, &format!("ALTER ROLE {relay} LOGIN"));
+    let port = Postgres::shared(PgVersion::installed()).port();
+    let running = Folder::new().env("DATABASE_URL", &format!("postgres://{relay}@127.0.0.1:{port}/{database}"));
+    let running = running.leading_relay();
+    ready(&running);
+    execute(&database, &format!("REVOKE INSERT ON postbox.cursor FROM {relay}"));
+    // Nothing is to be recorded while nothing is written: the lease is kept.
+    folder.ok(&["publish", "order", "1", "order.placed", "1"]);
+    not_ready(&running, "database", &["INSERT on", "cursor", "--roles"]);
+    execute(&database, &format!("GRANT INSERT ON postbox.cursor TO {relay}"));
+    ready(&running);
+    until("it is recorded", || folder.json(&["status", "--json"])[0]["pending"] == 0);
+    running.stop();
+}
+
+#[test]
+fn tables_that_are_gone_are_told_with_the_command_that_makes_them_full_tier() {
+    let (folder, database) = migrated();
+    let relay = folder.leading_relay();
+    ready(&relay);
+    execute(&database, "DROP SCHEMA postbox CASCADE");
+    not_ready(&relay, "database", &["the outbox does not exist", "\"mend\":\"postbox migrate\""]);
+    folder.ok(&["migrate"]);
+    ready(&relay);
+    let id = folder.ok(&["publish", "order", "1", "order.placed", "1"]).stdout;
+    relay.stdout.wait_for(id.trim());
+    relay.stop();
+}
+
+#[test]
+fn a_destination_that_is_out_or_silent_is_told_full_tier() {
+    let port = free_port().unwrap();
+    let config = format!(
+        "[stream.main]\nsink = \"webhook\"\n[stream.main.webhook]\nurl = \"http://127.0.0.1:{port}/secret\"\nallow_private = true\n\
+         timeout = \"9m\"\nsecret = \"whsec_c2VjcmV0LWtleS1vZi10aGlzLXRlc3Q=\"\n[relay]\nsend_timeout = \"10m\"\n"
+    );
+    let folder = Folder::with_config(&config);
+    let relay = folder.leading_relay();
+    ready(&relay);
+    // It takes the request, and says nothing.
+    let receiver = TcpListener::bind((Ipv4Addr::LOCALHOST, port)).unwrap();
+    folder.ok(&["publish", "order", "1", "order.placed", "1"]);
+    let (request, _) = receiver.accept().unwrap();
+    not_ready(&relay, "silent", &["has not responded", "postbox check"]);
+    drop((request, receiver));
+    let place = format!("127.0.0.1:{port}");
+    not_ready(&relay, "destination", &[&place, "postbox check"]);
+    assert!(reasons(&address(&relay)).iter().all(|reason| !reason.to_string().contains("secret")));
+    let receiver = TcpListener::bind(&place).unwrap();
+    std::thread::spawn(move || {
+        for mut stream in receiver.incoming().map_while(Result::ok) {
+            let _ = stream.write_all(b"HTTP/1.1 204 No Content\r\nconnection: close\r\n\r\n");
+            let _ = stream.shutdown(std::net::Shutdown::Write);
+            let _ = stream.read_to_end(&mut Vec::new()); // closed before all is read, the answer would be lost
+        }
+    });
+    ready(&relay);
+    relay.stop();
+}
+
+/// They keep their own events back, which spends no attempt; here there are no others.
+#[test]
+fn receivers_that_the_routes_name_and_that_are_out_refuse_nothing_full_tier() {
+    let port = free_port().unwrap();
+    let folder = Folder::with_config(&format!(
+        "[stream.main]\nsink = \"webhook\"\nroutes = [{{ topic = \"http://127.0.0.1:{port}/\" }}]\n[stream.main.webhook]\nallow_private = true\n\
+         secret = \"whsec_c2VjcmV0LWtleS1vZi10aGlzLXRlc3Q=\"\n"
+    ));
+    let relay = folder.leading_relay();
+    for aggregate in ["1", "2"] {
+        folder.ok(&["publish", "order", aggregate, "order.placed", "1"]);
+    }
+    not_ready(&relay, "destination", &[&port.to_string(), "without using up attempts"]);
+    relay.stop();
+}
+
+#[test]
+fn a_heartbeat_makes_the_whole_way_and_a_missing_one_is_told_full_tier() {
+    for folder in [migrated().0, Folder::new()] {
+        let folder = folder.env("POSTBOX__HEARTBEAT__EVERY", "1s");
+        let relay = folder.leading_relay();
+        relay.stdout.wait_for("postbox.heartbeat");
+        let (address, series) =
+            (address(&relay), "postbox_heartbeat_duration_seconds{stream=\"main\",sink=\"stdout\"}");
+        until("its way is told", || metrics(&address).get(series).is_some_and(|took| (0.0..60.0).contains(took)));
+        relay.stop();
+    }
+    let nowhere =
+        "[heartbeat]\nevery = \"1s\"\n[stream.main]\nroutes = [{ event_type = \"order.*\", topic = \"t\" }]\n";
+    let folder = Folder::with_config(nowhere);
+    let relay = folder.leading_relay();
+    not_ready(&relay, "heartbeat", &["was not delivered"]);
+    relay.stop();
+}
+
+/// What a plain INSERT writes, nobody has looked at before.
+#[test]
+fn the_relay_tells_of_numbers_that_go_back() {
+    let (folder, database) = migrated();
+    for seq in [1, 2, 5, 5, 4] {
+        let write = "INSERT INTO postbox.outbox (aggregate_type, aggregate_id, aggregate_seq, event_type, payload)";
+        execute(&database, &format!("{write} VALUES ('order', '42', {seq}, 'order.paid', '{{}}')"));
+    }
+    let relay = folder.leading_relay();
+    relay.stdout.wait_until(|lines| lines.len() == 5);
+    assert!(relay.stderr.wait_for("aggregate_seq did not increase").contains("aggregate=\"order/42\""));
+    let told = metrics(&address(&relay));
+    let count = |name: &str| told[&format!("postbox_sequence_{name}_total{OWN}")];
+    assert_eq!((count("gaps"), count("returns")), (1.0, 2.0));
+    relay.stop();
+}

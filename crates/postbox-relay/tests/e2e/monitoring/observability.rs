@@ -1,0 +1,163 @@
+//! JSON logs, spans, delivery metrics and notifications. The collector, Slack and PagerDuty are local receivers.
+
+use crate::commands::on_call::{QUOTED, Receiver};
+use crate::monitoring::{address, get, metrics};
+use crate::support::harness::DEADLINE;
+use crate::support::outbox::Outbox;
+use crate::webhook::serve;
+use serde_json::Value;
+use std::sync::mpsc::channel;
+
+fn failing_outbox(sections: &str) -> (Outbox, Receiver) {
+    let (outbox, receiver) = (Outbox::sqlite(), Receiver::start());
+    outbox.configure(&format!("{sections}\n[stream.main]\n{}", receiver.stream_keys()));
+    (outbox, receiver)
+}
+
+#[test]
+fn every_line_on_stderr_is_json() {
+    let (outbox, _receiver) = failing_outbox("log.format = 'json'");
+    let folder = &outbox.folder;
+    let published =
+        folder.ok(&["publish", "order", "4\n2", "order.placed", "13", "--header", "correlation_id=\"c\x1b"]);
+    let mut relay = folder.leading_relay();
+    let dead: Value = relay.stderr.wait_for("an event is dead").parse().unwrap();
+    let expected = [
+        ("level", "warn"),
+        ("stream", "main"),
+        ("event_id", published.stdout.trim()),
+        ("aggregate", "order/4\n2"),
+        ("correlation_id", "\"c\x1b"),
+    ];
+    for (field, value) in expected {
+        assert_eq!(dead[field], value, "{dead}");
+    }
+    relay.signal("TERM");
+    assert_eq!(relay.wait(), 0);
+    let others = [
+        folder.run(&["events", "discard"]),
+        folder.run(&["events", "list", "--since", "2026-12-17", "--state", "nope"]),
+        folder.run(&["migrate"]),
+        folder.shell("POSTBOX__RELAY__LEASE=never postbox relay"),
+    ];
+    assert!(others.iter().all(|ended| !ended.stderr.is_empty()), "{others:?}");
+    let all = relay.stderr.text() + "\n" + &published.stderr + &String::from_iter(others.map(|ended| ended.stderr));
+    for line in all.lines() {
+        let entry: Value = line.parse().unwrap_or_else(|_| panic!("not JSON: {line}"));
+        assert!(["timestamp", "level", "message"].iter().all(|field| entry[field].is_string()), "{line}");
+    }
+    assert!(!all.contains(QUOTED));
+}
+
+#[test]
+fn results_and_attempts_are_counted_by_event_type() {
+    let (outbox, _receiver) = failing_outbox("");
+    outbox.folder.ok(&["publish", "order", "1", "order.\"failed", "13", "--header", "correlation_id=secret-id"]);
+    outbox.folder.ok(&["publish", "order", "secret-key", "order.placed", "1"]);
+    let relay = outbox.folder.leading_relay();
+    outbox.wait_for("dead", 1);
+    outbox.wait_for("pending", 0);
+    let (address, stream) = (address(&relay), "stream=\"main\",sink=\"webhook\"");
+    let metrics = metrics(&address);
+    for (event_type, result, count) in
+        [("order.placed", "published", 1), ("order.\\\"failed", "retried", 1), ("order.\\\"failed", "dead", 1)]
+    {
+        let series = format!(
+            "postbox_deliveries_total{{{stream},event_type=\"{event_type}\",destination=\"order\",result=\"{result}\"}}"
+        );
+        assert_eq!(metrics.get(&series), Some(&f64::from(count)), "{series}: {metrics:?}");
+    }
+    assert_eq!(metrics[&format!("postbox_delivery_attempts_count{{{stream}}}")], 2.0);
+    assert!(!get(&address, "/metrics").2.contains("secret"));
+    assert_eq!(get(&address, "/api/v1/events").0, 404);
+}
+
+#[test]
+fn slack_and_pagerduty_hear_of_lag_and_of_dead_events_full_tier() {
+    let (seen, requests) = channel();
+    let url = serve(move |head, body| {
+        let _ = seen.send((head.starts_with("post /slack"), body.parse::<Value>().unwrap())); // the test may have ended
+        (202, "")
+    });
+    let notify = format!(
+        "[notify]\nslack_webhook = '{url}/slack'\npagerduty_url = '{url}/pager'\npagerduty_key = 'key'\nlag_max = '1s'"
+    );
+    let (outbox, failing) = (Outbox::sqlite(), serve(|_, _| (422, QUOTED)));
+    let routes = "routes = [{ event_type = 'order.*', topic = 't' }]\nretry = { base = '1h', pause_max = '1h' }";
+    outbox.configure(&format!("{notify}\n[stream.main]\n{}{routes}", crate::table::failures::webhook_keys(&failing)));
+    outbox.folder.ok(&["publish", "order", "1", "order.late", "13"]);
+    outbox.folder.ok(&["publish", "order", "<!channel>", "unroutable", "1"]);
+    let _relay = outbox.folder.leading_relay();
+    let (mut slack, mut pager) = (String::new(), Vec::new());
+    let mut wait_for = |texts: &[&str], action: &str| {
+        let has = |pager: &[Value], class| {
+            pager.iter().any(|e| e["event_action"] == action && e["payload"]["class"] == class)
+        };
+        while !(texts.iter().all(|text| slack.contains(text)) && has(&pager, "lag") && has(&pager, "dead")) {
+            match requests.recv_timeout(DEADLINE).unwrap() {
+                (true, body) => slack += body["text"].as_str().unwrap(),
+                (false, body) => pager.push(body),
+            }
+        }
+        (std::mem::take(&mut slack), std::mem::take(&mut pager))
+    };
+    let (text, triggers) = wait_for(&["1 event is dead", " behind"], "trigger");
+    assert!(!text.contains("<!channel>") && !format!("{text}{triggers:?}").contains(QUOTED), "{text}");
+    outbox.folder.ok(&["events", "discard", "--state", "dead,retry", "--yes"]);
+    let (_, resolutions) = wait_for(&["back to normal"], "resolve");
+    for resolution in resolutions {
+        assert_eq!(resolution["routing_key"], "key");
+        assert!(triggers.iter().any(|trigger| trigger["dedup_key"] == resolution["dedup_key"]), "{resolution}");
+    }
+}
+
+#[test]
+fn spans_continue_the_trace_of_the_writer() {
+    use opentelemetry_proto::tonic::collector::trace::v1::ExportTraceServiceRequest;
+    use prost::Message;
+    use std::io::Write;
+
+    let (listener, (seen, spans)) = (std::net::TcpListener::bind("127.0.0.1:0").unwrap(), channel());
+    let (outbox, _receiver) =
+        failing_outbox(&format!("otlp = {{ url = 'http://{}', headers.x-key = 'k' }}", listener.local_addr().unwrap()));
+    std::thread::spawn(move || {
+        for mut stream in listener.incoming().map_while(Result::ok) {
+            let (head, body) = crate::webhook::binary_request(&stream);
+            assert!(head.starts_with("post /v1/traces ") && head.contains("x-key: k"), "{head}");
+            let resources = ExportTraceServiceRequest::decode(&*body).unwrap().resource_spans;
+            resources
+                .into_iter()
+                .flat_map(|each| each.scope_spans)
+                .flat_map(|each| each.spans)
+                .for_each(|span| drop(seen.send(span)));
+            stream.write_all(b"HTTP/1.1 200 OK\r\ncontent-length: 0\r\nconnection: close\r\n\r\n").unwrap();
+        }
+    });
+    let (trace, parent) = ("11".repeat(16), "22".repeat(8));
+    for (aggregate, payload, flags) in [("unsampled", "1", "00"), ("fails", "13", "01"), ("works", "1", "01")] {
+        outbox.folder.ok(&[
+            "publish",
+            "order",
+            aggregate,
+            "order.placed",
+            payload,
+            "--header",
+            &format!("traceparent=00-{trace}-{parent}-{flags}"),
+        ]);
+    }
+    let _relay = outbox.folder.leading_relay();
+    let spans = [0; 3].map(|_| spans.recv_timeout(DEADLINE).unwrap());
+    for span in &spans {
+        assert_eq!(
+            (&*span.trace_id, &*span.parent_span_id, &*span.name),
+            (&[0x11; 16][..], &[0x22; 8][..], "send order")
+        );
+    }
+    let failed =
+        spans.iter().filter(|span| span.status.as_ref().is_some_and(|status| status.message.contains("answered 4")));
+    let text = format!("{spans:?}");
+    assert!(
+        failed.count() == 2 && text.contains("order/works") && !text.contains("unsampled") && !text.contains(QUOTED),
+        "{text}"
+    );
+}

@@ -1,0 +1,278 @@
+//! Through a real PgBouncer. Transaction mode serves the commands and postbox's own outbox, but no other source.
+
+use crate::support::harness::{Folder, Running, until};
+use crate::support::lease;
+use crate::support::postgres::{execute, fresh, migrated, refused};
+use crate::table::{check, messages};
+use postbox_testkit::services::{PgBouncer, PgVersion, Postgres};
+
+fn pooler(mode: &str) -> PgBouncer {
+    PgBouncer::start(Postgres::shared(PgVersion::installed()).port(), mode).unwrap()
+}
+
+fn rotating_pooler() -> PgBouncer {
+    PgBouncer::start_rotating(Postgres::shared(PgVersion::installed()).port()).unwrap()
+}
+
+/// The variable that the hints name for a direct URL.
+const SOURCE_URL: &str = "POSTBOX__SOURCE__URL";
+
+fn publish(folder: &Folder) -> String {
+    folder.ok(&["publish", "order", "1", "order.placed", "{}"]).stdout.trim().into()
+}
+
+#[test]
+fn a_relay_works_in_transaction_mode() {
+    let (_, database) = fresh();
+    execute(&database, &format!("ALTER DATABASE {database} SET postbox.wake = on"));
+    let pooler = rotating_pooler();
+    let folder = Folder::new().env("DATABASE_URL", &pooler.url(&database));
+
+    folder.ok(&["migrate"]);
+    check(&folder, 0, &["transaction mode works", "wake an idle relay", "before its lease expires", SOURCE_URL]);
+
+    let relay = folder.leading_relay();
+    relay.stdout.wait_for(&publish(&folder));
+    assert!(folder.ok(&["status"]).stdout.contains("behind a pooler in transaction mode"));
+    assert_eq!(pooler.leftovers(&database).unwrap(), [""; 0]);
+    relay.stop();
+
+    let pending = publish(&folder);
+    execute(&database, "UPDATE postbox.cursor SET system_id = 1; ALTER TABLE postbox.outbox_0 SET UNLOGGED");
+    folder.ok(&["repair", "--yes"]);
+    folder.ok(&["rebase", "--yes"]);
+    folder.ok(&["reshard", "main", "2"]);
+    folder.ok(&["check"]);
+
+    let relay = folder.leading_relay();
+    relay.stdout.wait_for(&pending);
+    relay.stop();
+
+    let create_index = ["events", "index", "create", "--aggregate"];
+    folder.run(&create_index).failed_with(1, &["changing a search index", "pool_mode = transaction", SOURCE_URL]);
+    assert_eq!(pooler.leftovers(&database).unwrap(), [""; 0]);
+
+    let direct = folder.env(SOURCE_URL, &Postgres::shared(PgVersion::installed()).url(&database));
+    direct.ok(&create_index);
+    assert!(!check(&direct, 0, &["writers notify"]).contains("transaction mode"));
+}
+
+#[test]
+fn a_pooled_and_a_direct_relay_wait_for_each_others_leases() {
+    let (_, database) = migrated();
+    let pooler = rotating_pooler();
+    let start = |url: &str| {
+        let folder = Folder::with_config("[stream.main]\nsink = 'stdout'\nshards = 4");
+        let folder = folder.env("DATABASE_URL", url).env(lease::VARIABLE, lease::SHORT); // leases must expire
+        (folder.relay(&[]), folder)
+    };
+
+    let replace = |victim: Running, survivor: &Running| {
+        let is_shared = "SELECT count(DISTINCT owner) = 2 AND count(owner) = 4 FROM postbox.lease";
+        until("both relays have shards", || execute(&database, is_shared)[0][0].as_deref() == Some("t"));
+        victim.kill();
+
+        let publish = "SELECT postbox.publish('order', n::text, 'order.placed', '{}') FROM generate_series(1, 40) n";
+        for id in execute(&database, publish).into_iter().flatten().flatten() {
+            survivor.stdout.wait_for(&id);
+        }
+        assert!(!survivor.stderr.text().contains("taking over early"), "{}", survivor.stderr.text());
+    };
+
+    let (direct, _folder) = start(&Postgres::shared(PgVersion::installed()).url(&database));
+    let (pooled, _folder) = start(&pooler.url(&database));
+    replace(pooled, &direct);
+
+    let (pooled, _folder) = start(&pooler.url(&database));
+    replace(direct, &pooled);
+    assert_eq!(pooler.leftovers(&database).unwrap(), [""; 0]);
+}
+
+/// Runs the commands through the pooler while a relay connects directly. `insert` writes an event that no route matches.
+fn commands_work_through_the_pooler(table: &str, source: &str, insert: &str) {
+    let (direct, database) = fresh();
+    let pooler = rotating_pooler();
+    execute(&database, table);
+    let config = |event_type: &str| {
+        format!("{source}\n[stream.main]\nsink = 'stdout'\nroutes = [{{ event_type = '{event_type}', topic = 't' }}]")
+    };
+    let through = Folder::with_config(&config("*")).env("DATABASE_URL", &pooler.url(&database));
+    through.ok(&["migrate"]);
+    through.ok(&["migrate", "inbox"]);
+
+    let is_own_outbox = source.is_empty();
+    if !is_own_outbox {
+        check(&through, 3, &["pool_mode = transaction", SOURCE_URL, "privileges", "1 problem"]);
+        refused(&through, &["reads an existing table", "pool_mode = transaction", SOURCE_URL]);
+    }
+
+    std::fs::write(direct.file("postbox.toml"), config("other")).unwrap();
+    (0..2).for_each(|_| drop(execute(&database, insert)));
+    let relay = direct.leading_relay();
+    until("both events are dead", || through.json(&["status", "--json"])[0]["dead"] == 2);
+    relay.stop();
+    let dead = through.json(&["events", "list", "--state", "dead", "--since", "1 hour", "--json"]);
+    let [discarded, retried] = [0, 1].map(|n| dead[n]["event_id"].as_str().unwrap());
+    assert!(through.ok(&["events", "show", retried]).stdout.contains("order.placed"));
+    through.ok(&["events", "discard", discarded, "--why", "a test", "--yes"]);
+    through.ok(&["events", "retry", retried, "--yes"]);
+
+    std::fs::write(direct.file("postbox.toml"), config("*")).unwrap();
+    let relay = direct.leading_relay();
+    until("the event is published", || through.json(&["trace", retried, "--json"])[0]["state"] == "published");
+    through.ok(&["events", "replay", retried, "--yes"]);
+    assert!(messages(&relay, 2).iter().all(|message| message["id"] == retried));
+    relay.stop();
+
+    assert_eq!(pooler.leftovers(&database).unwrap(), [""; 0]);
+}
+
+#[test]
+fn commands_on_the_outbox_work_in_transaction_mode() {
+    commands_work_through_the_pooler("SELECT 1", "", "SELECT postbox.publish('order', '1', 'order.placed', '{}')");
+}
+
+#[test]
+fn commands_on_a_table_work_in_transaction_mode() {
+    commands_work_through_the_pooler(
+        "CREATE TABLE outbox (id serial PRIMARY KEY, aggregate_type text, aggregate_id text, event_type text, \
+         payload jsonb, created_at timestamp DEFAULT (now() AT TIME ZONE 'Asia/Tokyo'), published_at timestamptz)",
+        "[source]\ntype = 'table'\ntable = { name = 'outbox', time_zone = '+09:00' }",
+        "INSERT INTO outbox (aggregate_type, aggregate_id, event_type, payload) VALUES ('order', '1', 'order.placed', '{}')",
+    );
+}
+
+#[test]
+fn a_wrong_password_through_a_pooler_stops_the_relay() {
+    let (_, database) = migrated();
+    let pooler = PgBouncer::start_with_password(Postgres::shared(PgVersion::installed()).port(), "secret").unwrap();
+    let folder = Folder::with_config("source.password_file = 'password'").env("DATABASE_URL", &pooler.url(&database));
+    std::fs::write(folder.file("password"), "wrong").unwrap();
+    refused(&folder, &["authentication failed", "check the user, the password"]);
+    refused(&Folder::new().env("DATABASE_URL", &pooler.url(&database)), &["requires a password"]);
+    std::fs::write(folder.file("password"), "\u{feff}secret\r\n").unwrap();
+    folder.leading_relay().stop();
+}
+
+const WRITERS_NOTIFY: &str = "SELECT last_value < extract(epoch FROM clock_timestamp()) * 1000 FROM postbox.wake";
+
+#[test]
+fn through_a_pooler_in_session_mode_the_relay_works_and_is_woken() {
+    let (direct, database) = migrated();
+    execute(&database, &format!("ALTER DATABASE {database} SET postbox.wake = on"));
+    let pooler = pooler("session");
+    let folder = Folder::new().env("DATABASE_URL", &pooler.url(&database));
+    let folder = folder.env("POSTBOX__SOURCE__LISTEN_URL", &Postgres::shared(PgVersion::installed()).url(&database));
+    let one = |sql: &str| execute(&database, sql)[0][0].clone().unwrap();
+    folder.ok(&["check"]);
+    let relay = folder.leading_relay();
+    for _ in 0..3 {
+        until("it sleeps", || one(WRITERS_NOTIFY) == "t");
+        let id = direct.ok(&["publish", "order", "1", "order.placed", "{}"]).stdout;
+        relay.stdout.wait_for(id.trim());
+    }
+    let listening = "SELECT count(*) FROM pg_stat_activity WHERE datname = current_database() AND query LIKE 'LISTEN%'";
+    until("it listens", || one(listening) == "1");
+    folder.ok(&["status"]);
+    relay.stop();
+}
+
+/// An application's connections may well lead through a pool in transaction mode: every way of writing an event works there,
+/// over more clients than the pool has sessions, and wakes the relay beside them.
+#[test]
+fn writers_through_a_pooler_in_transaction_mode_write_and_wake() {
+    let (folder, database) = migrated();
+    execute(&database, &format!("ALTER DATABASE {database} SET postbox.wake = on"));
+    let (pooler, relay) = (pooler("transaction"), folder.leading_relay());
+    let asleep = || until("it sleeps", || execute(&database, WRITERS_NOTIFY)[0][0].as_deref() == Some("t"));
+    let came = |id: &str| relay.stdout.wait_for(id);
+    asleep();
+    came(
+        pooler.execute(&database, "SELECT postbox.publish('order', '1', 'order.placed', '1')").unwrap()[0][0]
+            .as_ref()
+            .unwrap(),
+    );
+    asleep();
+    let insert = "INSERT INTO postbox.outbox (aggregate_type, aggregate_id, event_type) VALUES ('order', '1', 'order.paid') RETURNING event_id";
+    came(pooler.execute(&database, insert).unwrap()[0][0].as_ref().unwrap());
+    asleep();
+    let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build().unwrap();
+    let ids = runtime.block_on(async {
+        let url = || pooler.url(&database);
+        let writers: Vec<_> = (0..CLIENTS).map(|n| tokio::spawn(by_each_driver(url(), n))).collect();
+        let mut ids = Vec::new();
+        for writer in writers {
+            ids.extend(writer.await.unwrap());
+        }
+        let keepers: Vec<_> = (0..CLIENTS).map(|_| tokio::spawn(keeps_a_statement(url()))).collect();
+        let mut refused = 0;
+        for keeper in keepers {
+            refused += usize::from(keeper.await.unwrap().is_err());
+        }
+        assert!(refused > 0, "what a driver keeps is lost there, or this test shows nothing");
+        ids
+    });
+    assert_eq!(ids.len(), CLIENTS * 10);
+    ids.iter().for_each(|id| drop(came(id)));
+    relay.stop();
+}
+
+/// More than the pool has sessions.
+const CLIENTS: usize = 15;
+
+async fn keeps_a_statement(url: String) -> Result<(), sqlx::Error> {
+    use sqlx::Connection;
+    let mut client = sqlx::PgConnection::connect(&url).await?;
+    for _ in 0..5 {
+        let mut tx = client.begin().await?;
+        sqlx::query("SELECT $1::int").bind(1).execute(&mut *tx).await?;
+        tx.commit().await?;
+    }
+    Ok(())
+}
+
+/// Five transactions of each driver, each over one connection.
+async fn by_each_driver(url: String, n: usize) -> Vec<String> {
+    use sqlx::Connection;
+    let (mut client, connection) = tokio_postgres::connect(&url, tokio_postgres::NoTls).await.unwrap();
+    tokio::spawn(connection);
+    let mut other = sqlx::PgConnection::connect(&url).await.unwrap();
+    let mut ids = Vec::new();
+    for _ in 0..5 {
+        let event = || postbox::Event::new("order", n.to_string(), "order.moved").json_text("1");
+        let tx = client.transaction().await.unwrap();
+        ids.push(postbox::publish(&tx, &event()).await.unwrap().to_string());
+        tx.commit().await.unwrap();
+        let mut tx = other.begin().await.unwrap();
+        // An application's own statements must not be kept either, behind such a pool.
+        sqlx::query("SELECT $1::int").bind(1).persistent(false).execute(&mut *tx).await.unwrap();
+        ids.push(postbox::publish(&mut tx, &event()).await.unwrap().to_string());
+        tx.commit().await.unwrap();
+    }
+    ids
+}
+
+#[test]
+fn a_busy_transaction_pool_never_gets_our_settings_full_tier() {
+    const LEAKED: &str = "SELECT current_setting('lock_timeout') <> '0' OR current_setting('statement_timeout') <> '0', \
+                          pg_sleep(random() / 1000)";
+    let ((_, database), pooler) = (migrated(), pooler("transaction"));
+    let folder = Folder::new().env("DATABASE_URL", &pooler.url(&database));
+    std::thread::scope(|scope| {
+        let commands = scope.spawn(|| {
+            for _ in 0..20 {
+                folder.leading_relay().stop();
+                folder.ok(&["events", "list", "--state", "dead"]);
+                folder.ok(&["check"]);
+            }
+        });
+        let application = || loop {
+            let last = commands.is_finished();
+            assert_eq!(pooler.execute(&database, LEAKED).unwrap()[0][0].as_deref(), Some("f"));
+            if last {
+                break;
+            }
+        };
+        std::thread::scope(|clients| (0..4).for_each(|_| drop(clients.spawn(application))));
+    });
+}

@@ -1,0 +1,228 @@
+//! What a DBA can change about the PostgreSQL outbox is harmless, or stops the relay before it skips an event.
+//! The cases follow docs/operate/altering.md.
+
+use crate::monitoring::not_ready;
+use crate::support::harness::{Running, until};
+use crate::support::outbox::{Outbox, payloads};
+use crate::support::postgres::{fresh, refused};
+use crate::upgrade::install_version_1;
+use postbox_testkit::services::{PgVersion, Postgres};
+
+const COLUMNS: &str = "aggregate_type, aggregate_id, event_type, payload";
+const RESTART: &str = "DELETE FROM postbox.outbox; ALTER TABLE postbox.outbox ALTER id RESTART";
+
+/// Events of one aggregate whose payloads count from `first` to `last`.
+fn insert(first: usize, last: usize) -> String {
+    format!(
+        "INSERT INTO postbox.outbox ({COLUMNS}) SELECT 'order', '1', 't', to_json(n) FROM generate_series({first}, {last}) n"
+    )
+}
+
+/// One event with a column that writers should leave out.
+fn insert_with(column: &str, value: &str, payload: usize) -> String {
+    format!(
+        "INSERT INTO postbox.outbox ({column}, {COLUMNS}) OVERRIDING SYSTEM VALUE VALUES ({value}, 'order', '1', 't', '{payload}')"
+    )
+}
+
+/// A running relay that has published events 1 to 100.
+fn relay_after_100(outbox: &Outbox) -> Running {
+    let relay = outbox.folder.leading_relay();
+    outbox.sql(&insert(1, 100));
+    outbox.wait_for("pending", 0);
+    relay
+}
+
+fn assert_delivered(relay: &Running, first: usize, last: usize) {
+    assert_eq!(payloads(&relay.stdout, last + 1 - first), Vec::from_iter(first..=last));
+}
+
+/// `change` also writes events 101 to `last`. The relay stops and names `cause`; after a repair, all arrive in order.
+fn stops_until_repaired(outbox: Outbox, change: &str, last: usize, cause: &str) {
+    // A repair fences the running relay, which then waits for its lease to expire.
+    let outbox = outbox.with_short_lease();
+    let relay = relay_after_100(&outbox);
+    // The lock keeps polls from seeing the transaction in progress. The relay would then read all its rows by txid,
+    // whatever their ids, and have no reason to stop.
+    outbox.sql(&format!("LOCK TABLE postbox.outbox; {change}"));
+    relay.stderr.wait_until(|lines| lines.iter().any(|line| line.contains(cause) && line.contains("postbox repair")));
+    outbox.check_reports(&[cause, "postbox repair"]);
+    until("status names the cause", || outbox.folder.ok(&["status"]).stdout.contains(cause));
+    assert_delivered(&relay, 1, 100);
+    outbox.folder.ok(&["repair", "--yes"]);
+    outbox.sql(&insert(last + 1, last + 1));
+    assert_delivered(&relay, 1, last + 1);
+    outbox.wait_for("pending", 0);
+    outbox.folder.ok(&["check"]);
+    outbox.folder.run(&["repair", "--yes"]).failed_with(0, &["nothing to repair"]);
+}
+
+#[test]
+fn row_level_security() {
+    let mut outbox = Outbox::postgres();
+    let database = outbox.database.clone().unwrap();
+    let role = format!("relay_{database}");
+    outbox.sql(&outbox.folder.ok(&["migrate", "--print", "--roles", &format!("writer_{database},{role}")]).stdout);
+    outbox.sql(&format!("ALTER ROLE {role} LOGIN"));
+    let url = Postgres::shared(PgVersion::installed()).url(&database).replace("postgres@", &format!("{role}@"));
+    outbox.folder = outbox.folder.env("DATABASE_URL", &url).env("POSTBOX__HTTP__LISTEN", "127.0.0.1:0");
+    for table in ["outbox", "held", "cursor"] {
+        outbox.sql(&format!("ALTER TABLE postbox.{table} ENABLE ROW LEVEL SECURITY"));
+        refused(&outbox.folder, &["row-level security", table]);
+        outbox.sql(&format!("ALTER TABLE postbox.{table} DISABLE ROW LEVEL SECURITY"));
+    }
+    let relay = relay_after_100(&outbox);
+    outbox.sql(&format!("ALTER TABLE postbox.outbox ENABLE ROW LEVEL SECURITY; {}", insert(101, 101)));
+    outbox.check_reports(&["row-level security on postbox.outbox", "BYPASSRLS"]);
+    not_ready(&relay, "database", &["row-level security"]);
+    outbox.sql(&format!("ALTER ROLE {role} BYPASSRLS"));
+    assert_delivered(&relay, 1, 101);
+}
+
+#[test]
+fn restarted_sequence() {
+    // A poll reads up to 1,000 events, and a larger window is paged by id.
+    for last in [105, 600, 1_101] {
+        stops_until_repaired(Outbox::postgres(), &format!("{RESTART}; {}", insert(101, last)), last, "outbox_id_seq");
+    }
+}
+
+#[test]
+fn sequence_set_back() {
+    let change =
+        format!("DELETE FROM postbox.outbox; SELECT setval('postbox.outbox_id_seq', 1); {}", insert(101, 1_101));
+    stops_until_repaired(Outbox::postgres(), &change, 1_101, "outbox_id_seq");
+}
+
+#[test]
+fn sequence_restarted_behind_a_backlog_keeps_order() {
+    // A repair fences the running relay, which then waits for its lease to expire.
+    let outbox = Outbox::postgres().with_short_lease();
+    outbox.configure("[stream.main]\nshards = 2\n");
+    let relay = relay_after_100(&outbox);
+    assert_delivered(&relay, 1, 100);
+    relay.stop();
+    outbox.sql(&insert(101, 110));
+    outbox.sql("DELETE FROM postbox.outbox WHERE id <= 100; ALTER TABLE postbox.outbox ALTER id RESTART");
+    outbox.sql(&insert(111, 120));
+    refused(&outbox.folder, &["outbox_id_seq", "postbox repair"]);
+    outbox.sql("SELECT setval('postbox.outbox_id_seq', 110)"); // not enough: the new events would overtake the backlog
+    let relay = outbox.folder.relay(&[]);
+    relay.stderr.wait_for("ids that were used before");
+    outbox.folder.run(&["repair", "--yes"]).failed_with(0, &["renumbered 10 events"]);
+    assert_delivered(&relay, 101, 120);
+}
+
+#[test]
+fn sequence_cache() {
+    let change = format!("ALTER SEQUENCE postbox.outbox_id_seq CACHE 50; {}", insert(101, 110));
+    stops_until_repaired(Outbox::postgres(), &change, 110, "CACHE 50");
+}
+
+#[test]
+fn gaps_and_high_ids_are_harmless() {
+    let outbox = Outbox::postgres();
+    let relay = relay_after_100(&outbox);
+    let jump = "SELECT setval('postbox.outbox_id_seq', 1e15::bigint)";
+    outbox.sql(&format!("{}; {jump}; {}; {}", insert(101, 900), insert(901, 1_500), insert_with("id", "9e18", 1_501)));
+    assert_delivered(&relay, 1, 1_501);
+}
+
+#[test]
+fn explicit_low_id_in_a_large_window() {
+    let change = format!("DELETE FROM postbox.outbox; {}; {}", insert_with("id", "7", 101), insert(102, 1_200));
+    stops_until_repaired(Outbox::postgres(), &change, 1_200, "set the column id");
+}
+
+#[test]
+fn explicit_id_never_overwrites_a_held_event() {
+    // A repair fences the running relay, which then waits for its lease to expire.
+    let outbox = Outbox::postgres().with_short_lease();
+    outbox.configure("[stream.main]\nroutes = [{ event_type = \"none\", topic = \"t\" }]\n");
+    let relay = outbox.folder.leading_relay();
+    outbox.sql(&insert_with("bin", "0", 1));
+    outbox.wait_for("dead", 1);
+    outbox.sql(&insert_with("id, bin", "1, 1", 2));
+    relay.stderr.wait_for("postbox repair");
+    outbox.folder.ok(&["repair", "--yes"]);
+    outbox.wait_for("dead", 2);
+    relay.stop();
+    outbox.configure("");
+    outbox.folder.ok(&["events", "retry", "--yes"]);
+    assert_delivered(&outbox.folder.leading_relay(), 1, 2);
+}
+
+#[test]
+fn detached_partition() {
+    let change =
+        format!("{}; ALTER TABLE postbox.outbox DETACH PARTITION postbox.outbox_3", insert_with("bin", "3", 101));
+    stops_until_repaired(Outbox::postgres(), &change, 101, "outbox_3");
+}
+
+#[test]
+fn added_partitions() {
+    let outbox = Outbox::postgres();
+    outbox.sql("CREATE TABLE postbox.rest PARTITION OF postbox.outbox DEFAULT");
+    relay_after_100(&outbox).stop();
+    for bin in 6..10 {
+        outbox.sql(&format!("CREATE TABLE postbox.mine_{bin} PARTITION OF postbox.outbox FOR VALUES IN ({bin})"));
+    }
+    refused(&outbox.folder, &["detach partitions that postbox did not create"]);
+}
+
+/// Version 1 has no write guard, so the rows are committed, and the repair has to find them.
+#[test]
+fn changed_defaults_on_version_1() {
+    for default in ["txid SET DEFAULT '5'", "bin SET DEFAULT -1"] {
+        let (folder, database) = fresh();
+        install_version_1(&database);
+        let outbox = Outbox { folder, database: Some(database) };
+        let change = format!("ALTER TABLE postbox.outbox ALTER {default}; {}", insert(101, 110));
+        stops_until_repaired(outbox, &change, 110, "default of outbox.txid or outbox.bin");
+    }
+}
+
+#[test]
+fn unreadable_rows_are_rejected_when_written() {
+    let outbox = Outbox::postgres();
+    let rejects = |column, value| {
+        let written = Postgres::shared(PgVersion::installed())
+            .execute(outbox.database.as_ref().unwrap(), &insert_with(column, value, 1));
+        assert!(format!("{:#}", written.unwrap_err()).contains("would never be published"), "{column} = {value}");
+    };
+    for (column, value) in
+        [("txid", "'5'"), ("txid", "'900000000'"), ("bin", "-1"), ("id", "0"), ("txid, bin", "'5', -1")]
+    {
+        rejects(column, value);
+    }
+    relay_after_100(&outbox).stop();
+    outbox.sql("UPDATE postbox.cursor SET system_id = 1");
+    outbox.folder.ok(&["rebase", "--yes"]);
+    rejects("bin", "0"); // a partition of the previous generation
+}
+
+#[test]
+fn check_reports_what_repair_restores() {
+    let outbox = Outbox::postgres();
+    relay_after_100(&outbox).stop();
+    for (change, cause) in [
+        ("ALTER TABLE postbox.outbox_2 SET UNLOGGED", "UNLOGGED"),
+        ("ALTER TABLE postbox.outbox DISABLE TRIGGER guard", "trigger guard"),
+        ("ALTER SEQUENCE postbox.outbox_id_seq INCREMENT -1", "INCREMENT -1"),
+        ("ALTER TABLE postbox.outbox ALTER id DROP IDENTITY", "outbox_id_seq"),
+        ("CREATE OR REPLACE FUNCTION postbox.bin() RETURNS smallint RETURN -1", "bin()"),
+        (
+            "CREATE OR REPLACE FUNCTION postbox.slot(aggregate_type text, aggregate_id text) RETURNS integer RETURN 0",
+            "slot()",
+        ),
+    ] {
+        outbox.sql(change);
+        outbox.check_reports(&[cause, "postbox repair"]);
+        crate::support::hints::follow_hints(&outbox.folder, |sql| outbox.sql(sql));
+
+        let event_id = outbox.publish("after");
+        assert!(outbox.folder.ok(&["relay", "--once"]).stdout.contains(&event_id), "{change}");
+    }
+    outbox.sql("DROP FUNCTION postbox.pending CASCADE; ALTER TABLE postbox.outbox ALTER payload TYPE jsonb");
+    refused(&outbox.folder, &["payload json"]);
+}

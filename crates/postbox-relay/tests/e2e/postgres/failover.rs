@@ -1,0 +1,92 @@
+//! Fail-over of the database: real streaming replication, a primary that dies, a standby that is promoted. The relay follows by
+//! the hosts in its URL, without a restart.
+
+use crate::support::harness::{Folder, Running, until};
+use postbox_testkit::services::{PgVersion, Postgres};
+
+/// A primary and its standby, and a relay that knows both.
+struct Pair {
+    primary: Postgres,
+    standby: Postgres,
+    folder: Folder,
+    relay: Running,
+    database: String,
+}
+
+impl Pair {
+    fn start() -> Pair {
+        let primary = Postgres::start(PgVersion::installed()).unwrap();
+        let database = primary.create_database().rsplit('/').next().unwrap().to_owned();
+        let standby = primary.standby(None).unwrap();
+        let hosts = format!("127.0.0.1:{},127.0.0.1:{}", primary.port(), standby.port());
+        let url = format!("postgres://postgres@{hosts}/{database}?target_session_attrs=read-write");
+        let folder = Folder::new().env("DATABASE_URL", &url);
+        folder.ok(&["migrate"]);
+        let relay = folder.leading_relay();
+        Pair { primary, standby, folder, relay, database }
+    }
+
+    fn publish(&self, n: u32) -> String {
+        let event = ["publish", "order", "1", "order.moved", &n.to_string()];
+        self.folder.ok(&event).stdout.trim().to_owned()
+    }
+
+    fn published(&self, id: &str) {
+        self.relay.stdout.wait_for(id);
+        until("it is recorded", || self.folder.json(&["trace", id, "--json"])[0]["state"] == "published");
+    }
+
+    /// Whether the standby has received all that was committed, also what the relay commits without waiting for the disk.
+    fn caught_up(&self) {
+        let sql = "SELECT count(*) FROM pg_stat_replication WHERE replay_lsn = pg_current_wal_insert_lsn()";
+        until("the standby has all", || self.primary.execute("postgres", sql).unwrap()[0][0].as_deref() == Some("1"));
+    }
+
+    fn fail_over(&mut self) {
+        self.primary.crash().unwrap();
+        self.standby.execute("postgres", "SELECT pg_promote()").unwrap();
+    }
+}
+
+#[test]
+fn a_promotion_is_followed_without_a_restart() {
+    let mut pair = Pair::start();
+    let before = pair.publish(1);
+    pair.published(&before);
+    pair.caught_up();
+    pair.fail_over();
+    let after = pair.publish(2);
+    pair.published(&after);
+    let stdout = pair.relay.stdout.clone();
+    pair.relay.stop();
+    assert_eq!(stdout.all().len(), 2, "nothing came twice: {}", stdout.text());
+}
+
+/// What the standby never received is gone, the cursor's last rows with it, and ids are drawn a second time.
+#[test]
+fn a_promotion_that_lost_its_tail_loses_nothing_of_what_is_there() {
+    let mut pair = Pair::start();
+    let before = pair.publish(1);
+    pair.published(&before);
+    pair.caught_up();
+    pair.standby.execute("postgres", "ALTER SYSTEM SET primary_conninfo = ''").unwrap();
+    pair.standby.execute("postgres", "SELECT pg_reload_conf()").unwrap();
+    let streaming = "SELECT count(*) FROM pg_stat_replication";
+    until("the standby receives no more", || {
+        pair.primary.execute("postgres", streaming).unwrap()[0][0].as_deref() == Some("0")
+    });
+    let tail: Vec<String> = (2..50).map(|n| pair.publish(n)).collect();
+    pair.published(tail.last().unwrap());
+    pair.fail_over();
+    let after: Vec<String> = (50..60).map(|n| pair.publish(n)).collect();
+    for id in &after {
+        pair.published(id);
+    }
+    let newest = "SELECT max(id) < 100 FROM postbox.outbox"; // a sequence is written ahead by 32
+    assert_eq!(pair.standby.execute(&pair.database, newest).unwrap()[0][0].as_deref(), Some("t"));
+    let stdout = pair.relay.stdout.clone();
+    pair.relay.stop();
+    let lines = stdout.all();
+    let place = |id: &String| lines.iter().position(|line| line.contains(id.as_str())).unwrap();
+    assert!(after.iter().map(place).is_sorted(), "{}", stdout.text());
+}

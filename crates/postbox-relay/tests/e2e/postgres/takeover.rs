@@ -1,0 +1,326 @@
+//! Early takeover on PostgreSQL. The lease lasts much longer than any wait here, so every takeover is an early one.
+
+use crate::support::harness::{Folder, Running, until};
+use crate::support::lease;
+use crate::support::postgres::{execute, fresh};
+use crate::table::{messages, names};
+use postbox_testkit::services::{PgOptions, PgVersion, Postgres, TcpProxy};
+
+const TABLE: &str =
+    "CREATE TABLE outbox (id serial PRIMARY KEY, aggregate_type text, aggregate_id text, event_type text,
+    payload jsonb, published_at timestamptz)";
+
+#[derive(Clone, Copy, PartialEq)]
+enum Source {
+    Outbox,
+    Table,
+    Wal,
+}
+
+struct Shop {
+    source: Source,
+    folder: Folder,
+    /// The WAL source has a server of its own.
+    server: Option<Postgres>,
+    database: String,
+}
+
+impl Shop {
+    /// `stream` has further keys of a stream that prints.
+    fn new(source: Source, stream: &str) -> Shop {
+        let (server, (folder, database)) = match source {
+            Source::Wal => {
+                let server = Postgres::start_with(PgVersion::installed(), &PgOptions::default()).unwrap();
+                let folder = Folder::new().env("DATABASE_URL", &server.admin_url());
+                (Some(server), (folder, "postgres".into()))
+            }
+            _ => (None, fresh()),
+        };
+        let keys = match source {
+            Source::Outbox => "",
+            Source::Table => "type = 'table'\n[source.table]\nname = 'outbox'",
+            Source::Wal => "type = 'wal'\n[source.wal]\ntable = 'outbox'\nallow_unbounded_wal = true",
+        };
+        let config =
+            format!("[source]\n{keys}\n[relay]\nlease = '{}'\n[stream.main]\nsink = 'stdout'\n{stream}", lease::LONG);
+        std::fs::write(folder.file("postbox.toml"), config).unwrap();
+        let shop = Shop { source, folder, server, database };
+        shop.sql(TABLE);
+        shop.folder.ok(&["migrate"]);
+        shop
+    }
+
+    /// Returns the first cell.
+    fn sql(&self, sql: &str) -> String {
+        let rows = match &self.server {
+            Some(server) => server.execute(&self.database, sql).unwrap(),
+            None => execute(&self.database, sql),
+        };
+        rows.first().and_then(|row| row[0].clone()).unwrap_or_default()
+    }
+
+    fn wait_for_sql(&self, sql: &str, value: &str) {
+        until(&format!("{sql} gives {value}"), || self.sql(sql) == value);
+    }
+
+    fn lease_table(&self) -> &'static str {
+        if self.source == Source::Outbox { "postbox.lease" } else { "postbox.table_lease" }
+    }
+
+    /// Writes the events `first..=last` of the aggregate `a`.
+    fn publish(&self, first: u32, last: u32) {
+        let table = if self.source == Source::Outbox { "postbox.outbox" } else { "outbox" };
+        self.sql(&format!(
+            "INSERT INTO {table} (aggregate_type, aggregate_id, event_type, payload)
+             SELECT 'order', 'a', 'order.placed', to_json(n) FROM generate_series({first}, {last}) n"
+        ));
+    }
+
+    /// Waits until every lease has a send window, without which its holder would keep it for the full time.
+    fn wait_for_windows(&self) {
+        let sql = format!("SELECT bool_and((window_epoch = epoch) IS TRUE) FROM {}", self.lease_table());
+        self.wait_for_sql(&sql, "t");
+    }
+
+    fn leader(&self) -> Running {
+        let relay = self.folder.leading_relay();
+        self.wait_for_windows();
+        relay
+    }
+
+    /// `status` must give this reason for a standby's wait, as text and in its JSON.
+    #[track_caller]
+    fn assert_explained(&self, is_early: bool, cause: &str) {
+        let (status, text) = (&self.folder.json(&["status", "--json"])[0], self.folder.ok(&["status"]).stdout);
+        assert_eq!(status["early_takeover"], is_early, "{status}");
+        assert!(status["standby_waits"].as_str().is_some_and(|waits| waits.contains(cause)), "{status}");
+        assert!(text.contains(cause) && text.contains("a standby waits until the lease expires"), "{text}");
+    }
+
+    /// Waits until a standby has tried to acquire the lease after this call began.
+    fn wait_for_attempt(&self) {
+        let begin = self.sql("SELECT clock_timestamp() + interval '500 ms'");
+        let attempts = format!(
+            "SELECT count(*) > 0 FROM pg_stat_activity WHERE datname = current_database() AND query_start > '{begin}'
+             AND application_name IN ('postbox settler', 'postbox table') AND query ~ 'greatest.until, closed|ORDER BY stream'"
+        );
+        self.wait_for_sql(&attempts, "t");
+    }
+}
+
+fn crash(mut relay: Running) {
+    relay.signal("KILL");
+    assert_eq!(relay.wait(), 128 + 9);
+}
+
+/// Waits until the relay has printed this event of the aggregate `a`.
+fn wait_for_event(relay: &Running, number: u32) {
+    relay
+        .stdout
+        .wait_until(|lines| lines.iter().any(|line| line.parse::<serde_json::Value>().unwrap()["payload"] == number));
+}
+
+fn a_standby_and_a_restarted_relay_take_over(source: Source) {
+    let shop = Shop::new(source, "");
+    let (first, standby) = (shop.leader(), shop.folder.relay(&[]));
+    shop.publish(1, 1);
+    assert_eq!(names(&first, 1), "a1");
+    crash(first);
+    shop.publish(2, 2);
+    wait_for_event(&standby, 2);
+    standby.stderr.wait_for("the lease holder has disconnected");
+    crash(standby);
+    let restarted = shop.folder.relay(&[]);
+    shop.publish(3, 3);
+    wait_for_event(&restarted, 3);
+}
+
+#[test]
+fn a_killed_relay_is_replaced_early() {
+    a_standby_and_a_restarted_relay_take_over(Source::Outbox);
+}
+
+#[test]
+fn a_killed_relay_of_a_table_is_replaced_early() {
+    a_standby_and_a_restarted_relay_take_over(Source::Table);
+}
+
+#[test]
+fn a_killed_relay_of_the_wal_is_replaced_early() {
+    a_standby_and_a_restarted_relay_take_over(Source::Wal);
+}
+
+#[test]
+fn the_shards_of_a_killed_relay_move_early() {
+    let shop = Shop::new(Source::Outbox, "shards = 4");
+    let (first, _second) = (shop.folder.leading_relay(), shop.folder.relay(&[]));
+    let owners = "SELECT count(DISTINCT owner) || ' own ' || count(owner) FROM postbox.lease";
+    shop.wait_for_sql(owners, "2 own 4");
+    shop.wait_for_windows();
+    crash(first);
+    shop.wait_for_sql(owners, "1 own 4");
+}
+
+/// The server closes the leader's connections, and the leader never learns it.
+fn a_disconnected_relay_stops_sending(source: Source) {
+    const EVENTS: u32 = 300;
+    let shop = Shop::new(source, "rate_max = 20");
+    let proxy = TcpProxy::start(Postgres::shared(PgVersion::installed()).port()).unwrap();
+    let url = format!(
+        "postgres://postgres@127.0.0.1:{}/{}?sslmode=disable&application_name=cut",
+        proxy.port(),
+        shop.database
+    );
+    shop.publish(1, EVENTS);
+    let cut_off = Running::new(shop.folder.command(&["relay"]).env("DATABASE_URL", url).spawn().unwrap());
+    messages(&cut_off, 1);
+    proxy.hang();
+    shop.sql(
+        "SELECT count(pg_terminate_backend(pid)) FROM pg_stat_activity WHERE datname = current_database() AND application_name = 'cut'",
+    );
+    let standby = shop.folder.relay(&[]);
+    wait_for_event(&standby, EVENTS);
+    // Both relays send at the same rate, so the first would have finished by now.
+    let sent = cut_off.stdout.all().len();
+    assert!(sent < EVENTS as usize, "the relay has sent all {sent} events without its lease");
+}
+
+#[test]
+fn a_relay_that_is_cut_off_stops_sending() {
+    a_disconnected_relay_stops_sending(Source::Outbox);
+}
+
+#[test]
+fn a_relay_of_a_table_that_is_cut_off_stops_sending() {
+    a_disconnected_relay_stops_sending(Source::Table);
+}
+
+fn the_full_wait_is_kept(source: Source, in_flight: &str) {
+    let shop = Shop::new(source, "");
+    let (table, leader) = (shop.lease_table(), shop.leader());
+    let epoch = || shop.sql(&format!("SELECT epoch FROM {table}"));
+    let first_epoch = epoch();
+    let set = |window_epoch: &str, server_started: &str, event: &str| {
+        shop.sql(&format!(
+            "UPDATE {table} SET window_epoch = {window_epoch}, server_started = {server_started}, {in_flight} = {event}"
+        ));
+    };
+    let this_server = "pg_postmaster_start_time()";
+    let healthy = &shop.folder.json(&["status", "--json"])[0];
+    assert!(healthy["early_takeover"] == true && healthy["standby_waits"].is_null(), "{healthy}");
+    leader.signal("STOP");
+    if source == Source::Outbox {
+        shop.sql("DELETE FROM postbox.relay"); // otherwise the standby would not even try
+    }
+    let standby = shop.folder.relay(&[]);
+    let assert_waits = |case: &str| {
+        shop.wait_for_attempt();
+        assert_eq!(epoch(), first_epoch, "{case}");
+    };
+    assert_waits("the holder is suspended, and still connected");
+    let duration = if source == Source::Outbox { "lasts" } else { "duration" };
+    shop.sql(&format!("UPDATE {table} SET {duration} = 3 * {duration}")); // as if two thirds of it had passed
+    shop.assert_explained(true, "stopped renewing its lease, but is still connected");
+    set("epoch - 1", this_server, "NULL");
+    crash(leader);
+    assert_waits("the holder is an older relay, which stores no window");
+    shop.assert_explained(false, "holds no advisory lock");
+    set("epoch", "now() - interval '1 year'", "NULL");
+    assert_waits("the server has restarted or failed over");
+    shop.assert_explained(false, "restarted or failed over");
+    set("epoch", this_server, "'1/0'");
+    assert_waits("a crash would be blamed on an event");
+    shop.assert_explained(false, "one event at a time");
+    set("epoch", this_server, "'0/0'"); // what poison isolation leaves behind
+    standby.stderr.wait_for("lease acquired");
+}
+
+#[test]
+fn a_standby_waits_for_the_lease_unless_it_is_sure() {
+    the_full_wait_is_kept(Source::Outbox, "hand");
+}
+
+#[test]
+fn a_standby_of_a_table_waits_for_the_lease_unless_it_is_sure() {
+    the_full_wait_is_kept(Source::Table, "in_flight");
+}
+
+#[test]
+fn a_role_without_advisory_locks_still_relays() {
+    let shop = Shop::new(Source::Outbox, "");
+    let role = format!("relay_{}", shop.database);
+    shop.sql(&shop.folder.ok(&["migrate", "--print", "--roles", &format!("writer_{},{role}", shop.database)]).stdout);
+    shop.sql(&format!(
+        "ALTER ROLE {role} LOGIN; REVOKE EXECUTE ON FUNCTION pg_advisory_lock_shared(int, int) FROM PUBLIC"
+    ));
+    let url =
+        Postgres::shared(PgVersion::installed()).url(&shop.database).replace("//postgres@", &format!("//{role}@"));
+    let relay = Running::new(shop.folder.command(&["relay"]).env("DATABASE_URL", url).spawn().unwrap());
+    shop.publish(1, 1);
+    assert_eq!(names(&relay, 1), "a1");
+    assert_eq!(shop.sql("SELECT count(window_epoch) FROM postbox.lease"), "0");
+    shop.assert_explained(false, "pg_advisory_lock_shared");
+}
+
+#[test]
+fn a_lease_without_a_takeover_column_still_relays() {
+    let shop = Shop::new(Source::Outbox, "");
+    shop.sql("ALTER TABLE postbox.lease DROP COLUMN window_until");
+    shop.publish(1, 1);
+    let relay = shop.folder.relay(&[]);
+    assert_eq!(names(&relay, 1), "a1");
+    shop.assert_explained(false, "out of date");
+}
+
+/// A pause starts a new lease term on a new connection.
+#[test]
+fn pausing_a_table_beside_a_standby_counts_no_crash() {
+    let mut shop = Shop::new(Source::Table, "");
+    shop.folder = shop.folder.env(lease::VARIABLE, "6s"); // a pause takes effect at the next renewal
+    let (leader, _standby) = (shop.leader(), shop.folder.relay(&[]));
+    shop.wait_for_attempt();
+    for (command, logged) in [("pause", "stream paused"), ("resume", "stream resumed")] {
+        shop.folder.ok(&[command, "main"]);
+        leader.stderr.wait_for(logged);
+    }
+    assert_eq!(shop.sql("SELECT crashes FROM postbox.table_lease"), "0");
+}
+
+/// The leader's sends are queued in the Kafka client when a standby takes over, and Kafka then comes back to it.
+#[test]
+fn a_replaced_relay_transmits_nothing_that_it_has_queued() {
+    use crate::kafka::{Reader, to_topic, topic_name, write};
+    use postbox_testkit::services::{Kafka, Mode};
+    let (direct, proxied, topic) = (Kafka::shared(), Kafka::behind_proxy().unwrap(), topic_name());
+    direct.create_topic(&topic, 3, &[]).unwrap();
+    let (folder, database) = to_topic(&direct.bootstrap(), &topic, "", "");
+    let (folder, mut reader) = (folder.env(lease::VARIABLE, lease::LONG), Reader::new(&direct.bootstrap(), &topic));
+    let proxy = TcpProxy::start(Postgres::shared(PgVersion::installed()).port()).unwrap();
+    let url = format!("postgres://postgres@127.0.0.1:{}/{database}?sslmode=disable&application_name=cut", proxy.port());
+    let mut command = folder.command(&["relay"]);
+    command.env("DATABASE_URL", url).env("POSTBOX__STREAM__MAIN__KAFKA__BROKERS", proxied.bootstrap());
+    let leader = Running::new(command.spawn().unwrap());
+    write(&database, 1, 1, 1);
+    until("the first event is recorded", || folder.json(&["status", "--json"])[0]["pending"] == 0);
+    proxied.proxy().unwrap().set(Mode::Refuse);
+    write(&database, 1, 2, 2);
+    let address = crate::monitoring::address(&leader);
+    let batches = "postbox_sent_batches_total{stream=\"main\",shard=\"0\",sink=\"kafka\"}";
+    until("the second is in the client", || crate::monitoring::metrics(&address)[batches] >= 2.0);
+    proxy.hang();
+    execute(
+        &database,
+        "SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE datname = current_database() AND application_name = 'cut'",
+    );
+    let _standby = folder.relay(&[]);
+    write(&database, 1, 3, 3);
+    reader.until_in_order(3);
+    // Whichever came first, the leader has given up its send before the standby began.
+    let log = leader.stderr.text();
+    assert!(log.contains("cancelled a send") || log.contains("sink unavailable"), "{log}");
+    proxied.proxy().unwrap().set(Mode::Pass);
+    write(&database, 1, 4, 4);
+    reader.until_in_order(4);
+    let payloads = Vec::from_iter(reader.until(|_| true).iter().map(|arrived| arrived.payload.clone()));
+    assert!(payloads.is_sorted(), "{payloads:?}");
+}

@@ -1,0 +1,91 @@
+//! An event above `event_bytes_max` is dead without being fetched, and the other events flow.
+
+use crate::support::harness::until;
+use crate::support::outbox::{Outbox, on_both_databases};
+
+on_both_databases! {
+    a_300_mb_event_does_not_crash_a_256_mb_relay_full_tier
+    every_column_counts_and_the_limit_can_be_raised
+    a_dead_event_is_sent_after_its_aggregate_is_corrected.with_short_lease() // a retry is noticed at a renewal
+    a_large_event_is_archived_whole_full_tier
+}
+
+/// Inserts an event in which one column has `bytes` zeros.
+fn insert(outbox: &Outbox, column: &str, bytes: usize) {
+    let (before, after, kind) = match column {
+        "payload" => ("\"", "\"", "json"),
+        "headers" => ("{\"a\": \"", "\"}", "jsonb"),
+        "payload_binary" => ("", "", "bytea"),
+        _ => ("", "", "text"),
+    };
+    let value = match (&outbox.database, kind) {
+        (Some(_), _) => format!("('{before}' || repeat(repeat('0', 100), {bytes} / 100) || '{after}')::{kind}"),
+        (None, "bytea") => format!("zeroblob({bytes})"),
+        (None, _) => format!("'{before}' || hex(zeroblob({bytes} / 2)) || '{after}'"),
+    };
+    let other = if column == "aggregate_id" { "content_type" } else { "aggregate_id" };
+    outbox.sql(&format!("INSERT INTO postbox.outbox (aggregate_type, event_type, {other}, {column}) VALUES ('order', 'large', '1', {value})"));
+}
+
+fn a_300_mb_event_does_not_crash_a_256_mb_relay_full_tier(outbox: &Outbox) {
+    outbox.configure("[stream.main]\ndead_topic = \"dead\"\n");
+    insert(outbox, "payload", 300_000_000);
+    let behind = outbox.publish("small");
+    let relay = outbox.folder.relay_with_memory(256 << 20);
+    relay.stdout.wait_for(&behind);
+    // The dead letter is read through its held row.
+    let letter = relay.stdout.wait_for("dead-reason");
+    assert!(
+        letter.contains("at least 3000000") && letter.contains("event_bytes_max") && !letter.contains("tombstone"),
+        "{letter}"
+    );
+    outbox.wait_for("dead", 1);
+    relay.stop();
+}
+
+fn every_column_counts_and_the_limit_can_be_raised(outbox: &Outbox) {
+    let columns = ["payload", "payload_binary", "headers", "aggregate_id", "content_type", "destination"];
+    outbox.configure("[stream.main]\nevent_bytes_max = \"100KB\"\n");
+    columns.iter().for_each(|column| insert(outbox, column, 102_400));
+    insert(outbox, "payload", 102_300);
+    let relay = outbox.folder.leading_relay();
+    outbox.wait_for("dead", 6);
+    assert!(relay.stdout.wait_for("large").len() > 102_300);
+    relay.stop();
+    outbox.folder.ok(&["events", "list"]);
+    outbox.configure("");
+    outbox.folder.ok(&["events", "retry", "--yes"]);
+    let relay = outbox.folder.leading_relay();
+    assert!(relay.stdout.wait_until(|lines| lines.len() == 6).iter().all(|line| line.len() > 102_400));
+}
+
+fn a_dead_event_is_sent_after_its_aggregate_is_corrected(outbox: &Outbox) {
+    outbox.configure("[stream.main]\nevent_bytes_max = \"10KB\"\n");
+    insert(outbox, "aggregate_id", 20_000);
+    let relay = outbox.folder.leading_relay();
+    outbox.wait_for("dead", 1);
+    outbox.sql("UPDATE postbox.outbox SET aggregate_id = 'corrected'");
+    outbox.folder.ok(&["events", "retry", "--yes"]);
+    relay.stdout.wait_for("corrected");
+}
+
+/// The archive takes such an event in pieces.
+fn a_large_event_is_archived_whole_full_tier(outbox: &Outbox) {
+    const BYTES: usize = 17_000_000;
+    std::fs::create_dir(outbox.folder.file("archive")).unwrap();
+    outbox.configure(
+        "[source]\nretention = \"1s\"\narchive = \"archive\"\n[stream.main]\nroutes = [{ ignore = true }]\n",
+    );
+    outbox.folder.ok(&["migrate"]);
+    insert(outbox, "payload", BYTES);
+    let relay = outbox.folder.leading_relay();
+    until("its retention is over", || {
+        outbox.folder.json(&["status", "--json"])[0]["last_settled_s"].as_f64() > Some(2.0) || outbox.database.is_some()
+    });
+    relay.stop();
+    let relay = outbox.folder.leading_relay(); // on SQLite, retention runs at the start and then once a minute
+    until("it is archived", || outbox.number("SELECT count(*) FROM postbox.outbox") == 0);
+    relay.stop();
+    outbox.folder.ok(&["events", "replay", "--archive", "--type", "large", "--yes"]);
+    assert_eq!(outbox.number("SELECT length(CAST(payload AS text)) FROM postbox.outbox"), BYTES as i64 + 2);
+}

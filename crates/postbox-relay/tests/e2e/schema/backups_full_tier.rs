@@ -1,0 +1,117 @@
+//! Each database is backed up with its own tools and their default options, and restored on a new server.
+
+use crate::relay::once::once;
+use crate::support::harness::Folder;
+use crate::support::hints::follow_hint;
+use postbox_testkit::brokers::mongodb::{self, Mongod};
+use postbox_testkit::services::{MariaDb, PgVersion, Postgres};
+
+const PRINT: &str = "stream.main.sink = 'stdout'";
+const QUEUE: &str = "stream.main.sink = 'queue'\nreceive.billing.from = 'queue'";
+
+/// Leaves one published and one pending event.
+fn used(config: &str, url: &str) -> Folder {
+    let folder = Folder::with_config(config).env("DATABASE_URL", url);
+    folder.ok(&["migrate"]);
+    publish(&folder, "first");
+    folder.ok(&["relay", "--once"]);
+    publish(&folder, "second");
+    folder
+}
+
+fn publish(folder: &Folder, event_type: &str) {
+    folder.ok(&["publish", "order", "1", event_type, "{}"]);
+}
+
+fn shell(folder: &Folder, script: &str) {
+    let output = std::process::Command::new("bash")
+        .args(["-eo", "pipefail", "-c", script])
+        .current_dir(folder.path())
+        .output()
+        .unwrap();
+    assert!(output.status.success(), "{output:?}");
+}
+
+#[test]
+fn postgres_continues_after_a_rebase() {
+    // Test servers of one version are copies of one cluster.
+    let [old, new] = [PgVersion::V14, PgVersion::installed()].map(|version| Postgres::start(version).unwrap());
+    let folder = used(QUEUE, &old.admin_url());
+
+    // A handler is running, in a transaction whose id the new server has not reached.
+    old.execute("postgres", "DO $$ BEGIN FOR n IN 1..1000 LOOP PERFORM txid_current(); COMMIT; END LOOP; END $$")
+        .unwrap();
+    old.execute("postgres", "SELECT FROM postbox.take('billing', 1)").unwrap();
+
+    let bin = PgVersion::installed().programs().unwrap().display().to_string();
+    shell(
+        &folder,
+        &format!("{bin}/pg_dump '{}' | {bin}/psql -v ON_ERROR_STOP=1 '{}'", old.admin_url(), new.admin_url()),
+    );
+    let folder = folder.env("DATABASE_URL", &new.admin_url());
+    publish(&folder, "third");
+
+    follow_hint(&folder, "cannot be trusted");
+    once(&folder, 0, 0);
+    let mut applied = Vec::new();
+    crate::support::harness::until("all are applied", || {
+        for row in new.execute("postgres", "SELECT * FROM postbox.take('billing', 1)").unwrap() {
+            new.execute("postgres", &format!("SELECT postbox.complete('{}')", row[0].as_ref().unwrap())).unwrap();
+            applied.extend(row[2].clone());
+        }
+        applied.len() == 3
+    });
+    assert_eq!(applied, ["first", "second", "third"]);
+}
+
+#[test]
+fn mariadb_gets_its_routines_and_events_back() {
+    let [old, new] = [(); 2].map(|()| MariaDb::start().unwrap());
+    let folder = used(QUEUE, &old.url(""));
+
+    let login = |server: &MariaDb| format!("--no-defaults -h 127.0.0.1 -P {} -u root", server.port());
+    shell(&folder, &format!("mariadb-dump {} --databases postbox | mariadb {}", login(&old), login(&new)));
+    let folder = folder.env("DATABASE_URL", &new.url(""));
+    publish(&folder, "third");
+
+    assert_eq!(folder.run(&["check"]).code, Some(3));
+    follow_hint(&folder, "--routines");
+    follow_hint(&folder, "event inbox_expire");
+    once(&folder, 0, 0);
+    let taken = new.run("root", "CALL postbox.take('billing', 9)").unwrap();
+    assert_eq!(Vec::from_iter(taken.lines().filter_map(|row| row.split('\t').nth(2))), ["first", "second", "third"]);
+
+    // A relay that may not see the routines does not miss them.
+    let relay = Folder::with_config(PRINT).env("DATABASE_URL", &new.url("postbox").replace("root@", "relay@"));
+    new.run("root", &format!("CREATE USER relay;\n{}", relay.ok(&["migrate", "--print", "--roles", "relay"]).stdout))
+        .unwrap();
+    assert!(!relay.ok(&["check"]).stdout.contains("--routines"));
+}
+
+#[test]
+fn sqlite_needs_nothing() {
+    for copy in ["sqlite3 old.db '.backup new.db'", "sqlite3 old.db .dump | sqlite3 -bail new.db"] {
+        let folder = used(PRINT, "sqlite:old.db").env("DATABASE_URL", "sqlite:new.db");
+        shell(&folder, copy);
+        publish(&folder, "third");
+
+        assert!(!once(&folder, 0, 2).stdout.contains("first"), "{copy}");
+        folder.ok(&["check"]);
+    }
+}
+
+#[test]
+fn mongodb_sends_its_documents_again_after_a_recovery() {
+    let servers = [(); 2].map(|()| Mongod::replica_set(1, &[]).unwrap().remove(0));
+    let [old, new] = servers.each_ref().map(|server| mongodb::url(&[server.port], "shop"));
+    let folder = used(PRINT, &old);
+
+    let bin = mongodb::tools().unwrap().display().to_string();
+    shell(&folder, &format!("{bin}/mongodump {old}; {bin}/mongorestore {new} dump/shop"));
+    let folder = folder.env("DATABASE_URL", &new);
+    publish(&folder, "third");
+
+    follow_hint(&folder, "lost its position");
+    let sent = once(&folder, 0, 3).stdout;
+    assert!(["first", "second", "third"].map(|name| sent.find(name).unwrap()).is_sorted());
+}

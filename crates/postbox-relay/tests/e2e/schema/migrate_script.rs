@@ -1,0 +1,161 @@
+//! `postbox migrate --print`: its dialects, its form for migration tools, its grants, and the schema versions after 1.
+
+use crate::support::harness::Folder;
+use crate::support::postgres::{execute, fresh, migrated};
+use crate::upgrade::install_version_1;
+
+const ALL_PARTS: [&str; 5] = ["migrate", "outbox", "inbox", "requests", "audit"];
+
+fn script(folder: &Folder, args: &[&str]) -> String {
+    folder.ok(&[&ALL_PARTS[..], &["--print"], args].concat()).stdout
+}
+
+fn value(database: &str, sql: &str) -> String {
+    execute(database, sql).pop().unwrap().remove(0).unwrap()
+}
+
+#[test]
+fn the_dialect_is_stated_and_can_be_chosen() {
+    let default = Folder::new().ok(&["migrate", "--print"]);
+    assert!(default.stdout.starts_with("-- Dialect: SQLite\n") && default.stderr.contains("--dialect"), "{default:?}");
+    for (url, dialect, name) in [
+        ("sqlite:shop.db", "sqlite", "SQLite"),
+        ("postgres://h/d", "PostgreSQL", "PostgreSQL"),
+        ("mysql://h/d", "mariadb", "MySQL and MariaDB"),
+    ] {
+        let configured = Folder::new().env("DATABASE_URL", url).ok(&["migrate", "inbox", "--print"]);
+        assert!(configured.stdout.starts_with(&format!("-- Dialect: {name}\n")) && configured.stderr.is_empty());
+        for folder in [Folder::new(), Folder::new().env("DATABASE_URL", "postgres://other/database")] {
+            let chosen = folder.ok(&["migrate", "inbox", "--print", "--dialect", dialect]);
+            assert_eq!((&*chosen.stdout, &*chosen.stderr), (&*configured.stdout, ""));
+        }
+    }
+    for (args, problem) in [
+        ("--dialect postgres", "--print"),
+        ("--no-transaction", "--print"),
+        ("--print --dialect oracle", "postgres, mysql, sqlite"),
+        ("--print --dialect mysql --no-transaction", "MySQL commits every schema change"),
+        ("--print --dialect mysql --from 1 --roles a,b", "cannot be used with"),
+        ("--print --dialect postgres --from 1", "--from is for MySQL"),
+    ] {
+        Folder::new().shell(&format!("postbox migrate {args}")).failed_with(2, &[problem]);
+    }
+}
+
+#[test]
+fn postgres_scripts_leave_the_tools_transaction_alone() {
+    let (folder, database) = fresh();
+    let roles = format!("writer_{database},relay_{database}");
+    let sql = script(&folder, &["--no-transaction"]) + &script(&folder, &["--no-transaction", "--roles", &roles]);
+    let state = format!(
+        "SELECT concat_ws(' ', current_setting('lock_timeout'), to_regclass('postbox.outbox'), to_regrole('writer_{database}') IS NULL)"
+    );
+    assert_eq!(value(&database, &format!("BEGIN; {sql} ROLLBACK; {state}")), "0 t");
+    let in_transaction = format!("BEGIN; SET LOCAL lock_timeout = '7s'; {sql} {state}; COMMIT");
+    assert_eq!(value(&database, &in_transaction), "7s postbox.outbox f");
+    assert_eq!(folder.ok(&ALL_PARTS).stderr.matches("nothing to do").count(), 4);
+}
+
+#[test]
+fn sqlite_scripts_leave_the_tools_transaction_alone() {
+    let folder = Folder::new().env("DATABASE_URL", "sqlite:shop.db");
+    let (sql, file) = (script(&folder, &["--no-transaction"]), rusqlite::Connection::open(folder.file("shop.db")));
+    file.unwrap().execute_batch(&format!("BEGIN; {sql} ROLLBACK; BEGIN; {sql} COMMIT")).unwrap();
+    let id = folder.ok(&["publish", "order", "1", "order.placed", "{}"]).stdout;
+    folder.leading_relay().stdout.wait_for(id.trim());
+    folder.ok(&["check"]);
+}
+
+/// The server is hardened, so the writer has only what the script grants.
+#[test]
+fn the_writer_role_can_insert_with_returning() {
+    let (folder, database) = fresh();
+    execute(&database, "ALTER DEFAULT PRIVILEGES REVOKE EXECUTE ON FUNCTIONS FROM PUBLIC");
+    folder.ok(&ALL_PARTS);
+    execute(&database, &script(&folder, &["--roles", &format!("writer_{database},relay_{database}")]));
+    for (sql, expected) in [
+        (
+            "INSERT INTO postbox.outbox (aggregate_type, aggregate_id, event_type) VALUES ('order', '1', 'placed')
+             RETURNING id, event_id, created_at, schema_version, content_type",
+            "1",
+        ),
+        ("INSERT INTO postbox.audit (entity, entity_id, action) VALUES ('order', '1', 'placed') RETURNING id, at", "1"),
+        ("SELECT postbox.next_seq('order', 7), postbox.publish('order', 7, 'placed', jsonb_build_object())", "1"),
+        (
+            "SELECT postbox.accept_any('billing', 'evt_1'), postbox.audit('order', 7, 'placed', jsonb_build_object())",
+            "t",
+        ),
+    ] {
+        assert_eq!(value(&database, &format!("SET ROLE writer_{database}; {sql}")), expected);
+    }
+}
+
+#[test]
+fn check_names_the_parts_that_are_outdated() {
+    let (folder, database) = fresh();
+    install_version_1(&database);
+    let report = folder.ok(&["check"]).stdout;
+    assert!(ALL_PARTS[1..].iter().all(|part| report.contains(&format!("postbox migrate {part}"))), "{report}");
+    assert_eq!(folder.ok(&ALL_PARTS).stderr.matches("from version 1").count(), 4);
+    folder.ok(&["migrate", "queue"]);
+    assert!(!folder.ok(&["check"]).stdout.contains("postbox migrate"));
+}
+
+#[test]
+fn repair_recreates_each_overload_in_its_newest_form() {
+    let (folder, database) = migrated();
+    // The current schema has other comments and white space than the migrations.
+    let functions = r"SELECT string_agg(
+          regexp_replace(pg_get_functiondef(oid), '--[^\n]*|\s', '', 'g'), '' ORDER BY oid::regprocedure::text)
+        FROM pg_proc WHERE pronamespace = 'postbox'::regnamespace";
+    let before = value(&database, functions);
+    for (object, name) in [
+        ("FUNCTION postbox.next_seq(text, text)", "function next_seq"),
+        ("DOMAIN postbox.outbox_text", "function publish"),
+    ] {
+        execute(&database, &format!("DROP {object} CASCADE"));
+        folder.run(&["migrate"]).failed_with(1, &[name, "postbox repair"]);
+        folder.ok(&["repair", "--yes"]);
+        assert_eq!(value(&database, functions), before);
+    }
+}
+
+mod mysql {
+    use crate::support::harness::Folder;
+    use postbox_testkit::services::MariaDb;
+
+    fn fresh() -> (Folder, String) {
+        let database = MariaDb::shared().create_database();
+        let folder = Folder::new().env("DATABASE_URL", &MariaDb::shared().url(&database));
+        (folder.env("POSTBOX__SOURCE__SCHEMA", &database), database)
+    }
+
+    #[test]
+    fn an_upgrade_of_the_outbox_includes_the_side_tables() {
+        let (server, (folder, database)) = (MariaDb::shared(), fresh());
+        let from = |version| folder.ok(&["migrate", "--print", "--from", version]).stdout;
+        assert_eq!(from("0"), folder.ok(&["migrate", "--print"]).stdout);
+        server.run("root", &from("1")).expect_err("the outbox is not installed");
+        server.run("root", &postbox::schema::MYSQL[2].steps[0].mysql(&database)).unwrap();
+        for _side_tables_exist in [false, true] {
+            server.run("root", &from("1")).unwrap();
+            folder.ok(&["check"]);
+        }
+    }
+
+    /// Only MariaDB has `RETURNING`, which needs the same privilege as this `SELECT`.
+    #[test]
+    fn the_writer_can_read_generated_values() {
+        let (server, (folder, database)) = (MariaDb::shared(), fresh());
+        folder.ok(&["migrate"]);
+        let [writer, relay] = ["w", "r"].map(|prefix| format!("{prefix}_{database}"));
+        let grants = folder.ok(&["migrate", "--print", "--roles", &format!("{writer},{relay}")]).stdout;
+        server.run("root", &format!("CREATE USER {writer}, {relay}; {grants}")).unwrap();
+        let insert = format!(
+            "INSERT INTO {database}.outbox (aggregate_type, aggregate_id, event_type) VALUES ('order', '1', 'placed');
+             SELECT id FROM {database}.outbox"
+        );
+        assert_eq!(server.run(&writer, &insert).unwrap(), "1");
+        server.run(&writer, &format!("SELECT payload FROM {database}.outbox")).expect_err("payloads stay private");
+    }
+}

@@ -1,0 +1,4 @@
+//! postbox's own outbox on SQLite.
+
+mod crashes;
+mod defaults;

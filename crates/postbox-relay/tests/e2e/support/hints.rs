@@ -1,0 +1,53 @@
+//! Does what `postbox check` advises.
+
+use crate::support::harness::Folder;
+
+/// Asserts that `check` reports `problem`, and that the first command after it ends the problem.
+#[track_caller]
+pub(crate) fn follow_hint(folder: &Folder, problem: &str) {
+    let report = folder.run(&["check"]).stdout;
+    let hint = report.split_once(problem).and_then(|(_, rest)| rest.split_once("`postbox ")?.1.split_once('`'));
+    let (command, _) = hint.unwrap_or_else(|| panic!("no hint for {problem:?}: {report}"));
+
+    folder.ok(&Vec::from_iter(command.split(' ').chain(["--yes"])));
+    let report = folder.ok(&["check"]).stdout;
+    assert!(!report.contains(problem), "{report}");
+}
+
+/// Follows the first hint of `check` until none is left. A hint is a command, or a statement for `run_sql`. A command
+/// that fails must name the next one, and no problem may come twice.
+/// There must be at least one, so `check` cannot overlook the caller's damage.
+#[track_caller]
+pub(crate) fn follow_hints(folder: &Folder, run_sql: impl Fn(&str)) {
+    let mut followed = Vec::new();
+    let mut refusal = None;
+
+    while let Some(problem) = refusal.take().or_else(|| first_problem(folder)) {
+        assert!(!followed.contains(&problem), "the hints lead in a circle: {followed:#?}");
+        let (_, hint) = problem.split_once("hint: ").unwrap_or_else(|| panic!("no hint: {problem}"));
+
+        if let Some(start) = hint.find("ALTER TABLE") {
+            run_sql(&hint[start..]);
+        } else {
+            let command = hint.split_once("`postbox ").or(hint.split_once("postbox "));
+            let (_, command) = command.unwrap_or_else(|| panic!("no command: {problem}"));
+
+            let exited = folder.run(&Vec::from_iter(command.split('`').next().unwrap().split(' ').chain(["--yes"])));
+            refusal = (exited.code != Some(0)).then_some(exited.stderr);
+        }
+        followed.push(problem);
+    }
+    assert!(!followed.is_empty(), "check has noticed nothing");
+}
+
+/// The first failure, or else the first warning that advises a repair or a migration, with its hint.
+fn first_problem(folder: &Folder) -> Option<String> {
+    let check = folder.run(&["check"]);
+    let report = check.stdout.replace("\n      hint: ", "; hint: ");
+
+    let failure = report.lines().find(|line| line.starts_with("FAIL"));
+    assert_eq!(failure.is_none(), check.code == Some(0), "{check:?}");
+
+    let warning = report.lines().find(|line| line.contains("`postbox repair") || line.contains("`postbox migrate"));
+    failure.or(warning).map(Into::into)
+}

@@ -1,0 +1,13 @@
+//! What the tests of all parts share. It has no tests of its own.
+
+pub(crate) mod harness;
+pub(crate) mod hints;
+pub(crate) mod lease;
+pub(crate) mod outbox;
+pub(crate) mod postgres;
+#[cfg(feature = "server-tests")]
+pub(crate) mod terminal;
+#[cfg(feature = "server-tests")]
+pub(crate) mod toolchains;
+#[cfg(feature = "server-tests")]
+pub(crate) mod writer;

@@ -1,0 +1,281 @@
+//! Applies random DBA operations to each SQL source, with the relay running or stopped, while a writer keeps a journal.
+//!
+//! Every committed event that still exists must arrive intact, be dead with a reason, or wait behind a stop whose hint then
+//! delivers it. The seed decides the source and the operations, but not the relay's timing. `DBA_SEEDS=0..500` runs more
+//! seeds, and `DBA_SEEDS=17..18` repeats one.
+
+mod database;
+mod operations;
+
+use crate::support::harness::{DEADLINE, Lines, Running};
+use database::{Database, Source};
+use postbox_engine::Rng;
+use postbox_testkit::services::{PgVersion, Postgres};
+use serde_json::{Value, json};
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
+use std::time::{Duration, Instant};
+
+const SOURCES: [Source; 10] = [
+    Source::Wal,
+    Source::Table,
+    Source::EventStore,
+    Source::MySqlTable,
+    Source::Outbox,
+    Source::Wal,
+    Source::Table,
+    Source::EventStore,
+    Source::MySqlOutbox,
+    Source::Wal,
+];
+const OPERATIONS: u64 = 6;
+/// How long the test waits for events before it asks `postbox check`.
+const PATIENCE: Duration = Duration::from_millis(700);
+
+fn seeds() -> Range<u64> {
+    let Ok(range) = std::env::var("DBA_SEEDS") else { return 0..SOURCES.len() as u64 };
+    let (first, end) = range.split_once("..").unwrap();
+    first.parse().unwrap()..end.parse().unwrap()
+}
+
+macro_rules! sources {
+    ($($name:ident: $source:ident,)*) => {$(
+        #[test]
+        fn $name() {
+            run(Source::$source);
+        }
+    )*};
+}
+
+sources! {
+    postgres_outbox: Outbox,
+    postgres_table: Table,
+    event_store: EventStore,
+    wal: Wal,
+}
+
+sources! {
+    mysql_outbox: MySqlOutbox,
+    mysql_table: MySqlTable,
+}
+
+fn run(source: Source) {
+    // A slot, and an event store's reader, wait for the transactions of the whole server.
+    let server = Postgres::start(PgVersion::installed()).unwrap();
+    let mut failed = Vec::new();
+    for seed in seeds().filter(|seed| SOURCES[*seed as usize % SOURCES.len()] == source) {
+        let mut rng = Rng::new(seed);
+        let database = Database::new(source, &server, rng.below(3) == 0);
+        let mut trial = Trial {
+            database,
+            rng,
+            relay: None,
+            outputs: Vec::new(),
+            journal: BTreeSet::new(),
+            written: 0,
+            story: Vec::new(),
+        };
+        match trial.run() {
+            Ok(hints) => println!("seed {seed}: {} events, {hints} hints", trial.journal.len()),
+            Err(problem) => {
+                let log = trial
+                    .outputs
+                    .iter()
+                    .rev()
+                    .take(2)
+                    .map(|(_, log)| log.all().into_iter().rev().take(4).collect::<Vec<_>>().join("\n"));
+                println!(
+                    "seed {seed} FAILED: {problem}\n  {}\n{}\n",
+                    trial.story.join("\n  "),
+                    Vec::from_iter(log).join("\n")
+                );
+                failed.push(seed);
+            }
+        }
+    }
+    assert_eq!(failed, [0; 0]);
+}
+
+struct Trial<'a> {
+    /// Dropped before the database.
+    relay: Option<Running>,
+    database: Database<'a>,
+    rng: Rng,
+    /// The stdout and stderr of each relay so far.
+    outputs: Vec<(Lines, Lines)>,
+    /// The numbers of the committed events.
+    journal: BTreeSet<u64>,
+    written: u64,
+    story: Vec<String>,
+}
+
+impl Trial<'_> {
+    /// Returns the number of hints that were needed.
+    fn run(&mut self) -> Result<usize, String> {
+        self.start();
+        self.write();
+        let (mut hints, operations) = (self.settle()?, self.database.operations());
+        for number in 1..=OPERATIONS {
+            let operation = operations[self.rng.below(operations.len() as u64) as usize];
+            for (n, step) in self.database.expand(operation, number).split(" | ").enumerate() {
+                match self.rng.below(6) {
+                    0 | 1 => self.start(),
+                    2 => self.stop(),
+                    _ => {}
+                }
+                if self.apply(step).is_err() && n == 0 {
+                    break;
+                }
+                // A relay cannot know of a child that came and went between two looks. A start is a look.
+                let must_look = n == 0 && operation.contains("INHERITS");
+                if must_look {
+                    self.stop();
+                }
+                self.write();
+                if must_look {
+                    hints += self.settle()?;
+                }
+            }
+            // Nor can it know of a table that replaced the original one, and was replaced in turn.
+            if operation.contains("outbox_{n}") || operation.contains("copy") || self.rng.below(4) == 0 {
+                hints += self.settle()?;
+            }
+        }
+        Ok(hints + self.settle()?)
+    }
+
+    fn start(&mut self) {
+        if self.relay.as_mut().is_none_or(Running::has_exited) {
+            let relay = self.database.folder.relay(&[]);
+            self.outputs.push((relay.stdout.clone(), relay.stderr.clone()));
+            self.story.push("(the relay starts)".into());
+            // Until its first message, the process has no signal handler.
+            relay.stderr.wait_until(|lines| !lines.is_empty());
+            self.relay = Some(relay);
+        }
+    }
+
+    fn stop(&mut self) {
+        if let Some(mut relay) = self.relay.take() {
+            if !relay.has_exited() {
+                relay.signal("TERM");
+            }
+            relay.wait();
+            self.story.push("(the relay stops)".into());
+        }
+    }
+
+    fn write(&mut self) {
+        let insert = self.database.expand("{write {t}}", 0);
+        let _ = self.apply(&insert); // an operation may have broken the application
+    }
+
+    /// Runs SQL, and adds its events to the journal if it succeeds.
+    fn apply(&mut self, step: &str) -> Result<(), String> {
+        let (mut sql, mut numbers) = (step.to_owned(), 0..0);
+        if let Some((table, rest)) = step.strip_prefix("{write ").and_then(|rest| rest.split_once('}')) {
+            numbers = self.written..self.written + 1 + self.rng.below(4);
+            self.written = numbers.end;
+            let rows = Vec::from_iter(numbers.clone().map(|n| format!("('order', '{}', 'e{n}', '[{n}]')", n % 3)));
+            sql = format!(
+                "INSERT INTO {table} (aggregate_type, aggregate_id, event_type, payload) VALUES {}{rest}",
+                rows.join(", ")
+            );
+        }
+        let result = self.database.sql(&sql).map(|_| self.journal.extend(numbers.clone()));
+        let error =
+            result.as_ref().err().map(|error| format!(": {}", error.lines().last().unwrap())).unwrap_or_default();
+        self.story.push(if numbers.is_empty() {
+            format!("{step}{error}")
+        } else {
+            format!("{step} {numbers:?}{error}")
+        });
+        result
+    }
+
+    /// The events that a consumer with an inbox has applied.
+    fn applied(&self) -> Result<BTreeSet<u64>, String> {
+        let mut by_id = BTreeMap::new();
+        for line in self.outputs.iter().flat_map(|(stdout, _)| stdout.all()) {
+            let message: Value = line.parse().unwrap();
+            let number = message["type"].as_str().and_then(|kind| kind.strip_prefix('e')?.parse::<u64>().ok());
+            let is_intact =
+                |n: &u64| message["payload"] == json!([n]) && message["aggregate_id"] == json!((n % 3).to_string());
+            by_id
+                .entry(message["id"].to_string())
+                .or_insert(number.filter(is_intact).ok_or(format!("altered: {line}"))?);
+        }
+        Ok(by_id.into_values().collect())
+    }
+
+    fn dead(&self) -> BTreeSet<u64> {
+        let listed = self.database.folder.run(&["events", "list", "--state", "dead", "--limit", "1000", "--json"]);
+        let events: Vec<Value> = serde_json::from_str(&listed.stdout).unwrap_or_default();
+        let with_reason = events.iter().filter(|event| event["error"].as_str().is_some_and(|error| !error.is_empty()));
+        with_reason.filter_map(|event| event["event_type"].as_str()?.strip_prefix('e')?.parse().ok()).collect()
+    }
+
+    /// Runs the relay and follows hints, until every event has arrived or is dead.
+    fn settle(&mut self) -> Result<usize, String> {
+        let (existing, deadline) = (self.database.existing(), Instant::now() + DEADLINE / 3);
+        let mut hints = 0;
+        loop {
+            self.start();
+            let (expected, asks_at) = (&self.journal & &existing, Instant::now() + PATIENCE);
+            while !self.applied()?.is_superset(&expected) && Instant::now() < asks_at {
+                std::thread::sleep(Duration::from_millis(20)); // the step of a wait
+            }
+            let mut missing = &expected - &self.applied()?;
+            if !missing.is_empty() {
+                missing = &missing - &self.dead();
+            }
+            let findings: Vec<Value> =
+                serde_json::from_str(&self.database.folder.run(&["check", "--json"]).stdout).unwrap();
+            match findings.iter().find(|finding| finding["ok"] == false) {
+                None if missing.is_empty() => return Ok(hints),
+                finding if Instant::now() > deadline => {
+                    return Err(format!("{missing:?} are missing; check says {finding:?}"));
+                }
+                Some(finding) => hints += usize::from(self.follow(finding)),
+                None => {}
+            }
+        }
+    }
+
+    /// Does the first thing that a finding advises. Returns false if that is no command or statement.
+    fn follow(&mut self, finding: &Value) -> bool {
+        let in_text = || Some(finding["what"].as_str()?.split_once("hint: ")?.1);
+        let hint = finding["remedy"].as_str().or_else(in_text).unwrap_or_default();
+        let command = hint.split('`').nth(1).and_then(|command| command.strip_prefix("postbox "));
+        let statement = ["WITH ", "ALTER ", "SELECT ", "UPDATE "].iter().filter_map(|start| hint.find(start)).min();
+        let story = match (command, statement) {
+            (Some(command), at) if at.is_none_or(|at| Some(at) > hint.find('`')) => {
+                let mut args = Vec::from_iter(command.split(' '));
+                args.extend(["recover", "rebase", "repair"].contains(&args[0]).then_some("--yes"));
+                if args[0] == "rebase" {
+                    self.stop();
+                }
+                if args[0] == "recover" {
+                    // The command says that it cannot send the rows that have left the table.
+                    self.journal = &self.journal & &self.database.in_table();
+                }
+                let output = self.database.folder.run(&args).stderr;
+                format!("postbox {command}: {}", output.lines().last().unwrap_or_default())
+            }
+            (_, Some(at)) => {
+                let end = ["; if ", "; only if", "; to drop", ", provided", ", or "]
+                    .iter()
+                    .filter_map(|end| hint[at..].find(end))
+                    .min();
+                let sql = &hint[at..end.map_or(hint.len(), |end| at + end)];
+                format!("{sql}: {:?}", self.database.sql(sql).err())
+            }
+            _ => return false,
+        };
+        let story = format!("HINT for {}: {story}", finding["what"]);
+        if !self.story.contains(&story) {
+            self.story.push(story);
+        }
+        true
+    }
+}

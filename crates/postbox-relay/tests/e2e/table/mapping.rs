@@ -1,0 +1,303 @@
+//! How columns are recognized and overridden, what consumers receive, and what `postbox check` says about it.
+
+use super::{OUTBOX, Shop, names};
+use serde_json::json;
+
+on_both_servers! {
+    the_published_shapes_need_only_the_name
+    any_naming_style_is_recognized
+    an_ambiguous_or_wrong_mapping_is_refused
+    expressions_override_columns
+    flags_and_statuses_mark_rows
+    text_ids_stay_text
+    foreign_headers_arrive
+    the_suggested_index_is_recognized
+    a_status_must_fit_its_column
+}
+
+const UUID: &str = "0193abcd-ef00-7001-8002-10203040506f";
+
+fn the_published_shapes_need_only_the_name(shop: &Shop) {
+    let typed = "aggregate_type text, event_type text, created_at timestamptz DEFAULT now(), published_at timestamptz";
+    let shapes = [
+        (
+            "id uuid PRIMARY KEY, aggregate_id uuid NOT NULL, event_type text, created_at timestamptz DEFAULT now(), published_at timestamptz".into(),
+            format!("(payload, id, aggregate_id, event_type) VALUES ('7', '{UUID}', '{UUID}', 'placed')"),
+            ("shape_0", UUID, "order: approximate, by created_at"),
+        ),
+        (
+            format!("id bigserial PRIMARY KEY, aggregate_id text, headers jsonb, attempt_count int, last_error text, {typed}"),
+            "(payload, aggregate_type, aggregate_id, event_type) VALUES ('7', 'order', '42', 'placed')".into(),
+            ("order", "42", "order: exact per aggregate, by id"),
+        ),
+        (
+            format!(
+                "event_id uuid PRIMARY KEY, aggregate_id uuid NOT NULL, aggregate_sequence bigint, headers jsonb, attempts int,
+                 next_attempt_at timestamptz, locked_by text, lock_until timestamptz, last_error text, {typed}"
+            ),
+            format!(
+                "(payload, event_id, aggregate_type, aggregate_id, aggregate_sequence, event_type) VALUES ('7', '{UUID}', 'order', '{UUID}', 1, 'placed')"
+            ),
+            ("order", UUID, "order: exact per aggregate, by aggregate_sequence"),
+        ),
+        (
+            format!("id uuid PRIMARY KEY, aggregate_id text, attempts int, last_error text, {typed}"),
+            format!("(payload, id, aggregate_type, aggregate_id, event_type) VALUES ('7', '{UUID}', 'order', '42', 'placed')"),
+            ("order", "42", "order: approximate, by created_at"),
+        ),
+        (
+            "id bigserial PRIMARY KEY, topic text, available_at timestamptz DEFAULT now(), attempts int, last_error text, processed_at timestamptz".into(),
+            "(payload, topic) VALUES ('7', 'placed')".into(),
+            ("placed", "1", "order: none"),
+        ),
+    ];
+    for (n, (columns, row, (destination, key, order))) in shapes.iter().enumerate() {
+        shop.sql(&format!("CREATE TABLE shape_{n} (payload jsonb, {columns}); INSERT INTO shape_{n} {row}"));
+        shop.write_config(&format!(
+            "source.type = 'table'\nsource.table.name = 'shape_{n}'\nstream.s{n}.sink = 'stdout'"
+        ));
+        shop.folder.ok(&["migrate"]);
+        let preview = [format!("destination: {destination}"), format!("key: {key}"), "body: 7".into()];
+        shop.check(
+            0,
+            &[order, "the oldest pending row", "mapping: payload = payload", &preview[0], &preview[1], &preview[2]],
+        );
+        let message = &shop.relay_once(1)[0];
+        let received = ["destination", "aggregate_id", "type", "payload"].map(|name| &message[name]);
+        assert_eq!(json!(received), json!([destination, key, "placed", 7]), "shape {n}");
+        let original =
+            if row.contains(UUID) { (&message["id"], UUID) } else { (&message["headers"]["outbox_id"], "1") };
+        assert_eq!(original.0, original.1, "shape {n}");
+        assert_eq!(
+            [shop.state(original.1), shop.state(message["id"].as_str().unwrap())],
+            ["published"; 2],
+            "shape {n}"
+        );
+    }
+}
+
+fn any_naming_style_is_recognized(shop: &Shop) {
+    shop.sql(
+        r#"CREATE TABLE "OutboxMessages" ("Id" serial PRIMARY KEY, "aggregateType" text, "AGGREGATE_ID" text, "Type" text,
+             "Content" bytea, "OccurredOnUtc" timestamptz DEFAULT now(), "ProcessedOnUtc" timestamptz);
+           INSERT INTO "OutboxMessages" ("aggregateType", "AGGREGATE_ID", "Type", "Content") VALUES ('order', 'größe', 'placed', 'hi')"#,
+    );
+    shop.configure("name = 'outboxmessages'", "");
+    shop.folder.ok(&["migrate"]);
+    let message = &shop.relay_once(1)[0];
+    assert_eq!(json!([message["aggregate_id"], message["type"]]), json!(["größe", "placed"]));
+    assert_eq!(message["headers"]["content_type"], "application/octet-stream");
+    assert_eq!(shop.sql(r#"SELECT count("ProcessedOnUtc") FROM "OutboxMessages""#), "1");
+}
+
+fn an_ambiguous_or_wrong_mapping_is_refused(shop: &Shop) {
+    shop.install("", "");
+    shop.insert("a1");
+    for (keys, words) in [
+        ("name = 'outbox_events'", &["does not exist", "similar name"][..]),
+        ("aggregate_type = 'order'", &["is not one of its columns", "\"'order'\""]),
+        ("aggregate_id = 'lower(nothing)'", &["aggregate_id: ", "nothing"]),
+        ("created_at = 'event_type'", &["must be a timestamp"]),
+        ("key = 'aggregate_id'", &["has no unique index"]),
+        ("done = 'delete'", &["would also send the rows that the column published_at marks"]),
+        ("done = 'event_type'", &["done_value"]),
+        ("done = ''", &["done = \"delete\""]),
+    ] {
+        shop.configure(keys, "");
+        shop.check(3, words);
+        shop.folder.run_relay(&[]).failed_with(1, words);
+    }
+    shop.sql("ALTER TABLE outbox RENAME COLUMN payload TO data; ALTER TABLE outbox ADD body text, ADD sent boolean");
+    shop.configure("", "");
+    let output = shop.check(3, &["payload is ambiguous", "data, body", "done is ambiguous", "published_at, sent"]);
+    assert!(!output.contains("payload = "), "a guess is not safe to paste: {output}");
+    assert_eq!(shop.sql("SELECT count(published_at) FROM outbox"), "0");
+}
+
+fn expressions_override_columns(shop: &Shop) {
+    let keys = "aggregate_type = \"'invoice' -- a comment\"\naggregate_id = 'upper(aggregate_id)'\nid_header = 'id'\norder = 'id DESC'";
+    shop.install(keys, "");
+    shop.insert("a1 a2");
+    shop.check(0, &["mapping: aggregate_id = upper(aggregate_id)", "order: by id DESC, as configured"]);
+    let first = &shop.relay_once(2)[0];
+    assert_eq!(
+        json!([first["destination"], first["aggregate_id"], first["headers"]["id"]]),
+        json!(["invoice", "A", "2"])
+    );
+}
+
+fn flags_and_statuses_mark_rows(shop: &Shop) {
+    shop.sql(
+        "CREATE TABLE outbox (id serial PRIMARY KEY, aggregate_id text, payload jsonb, status varchar(10) DEFAULT 'NEW', note text);
+         INSERT INTO outbox (aggregate_id, payload) VALUES ('a', '1');
+         INSERT INTO outbox (aggregate_id, payload, status) VALUES ('a', '2', 'SENT'), ('a', '3', 'FAILED')",
+    );
+    shop.configure("done_value = 'SENT'", "");
+    shop.folder.ok(&["migrate"]);
+    shop.check(0, &["will not be sent: FAILED (1)", "no creation time"]);
+    assert_eq!(shop.relay_once(1).len(), 1);
+    assert_eq!(["1", "2", "3"].map(|id| shop.state(id)), ["published", "published", "skipped"]);
+
+    shop.configure(
+        "done_value = 'SENT'\npending_values = ['NEW', 'FAILED']\ndone_set = \"status = 'SENT', note = 'by postbox'\"",
+        "",
+    );
+    let relay = shop.folder.leading_relay();
+    assert_eq!(names(&relay, 1), "a3");
+    shop.wait_for_sql("SELECT note FROM outbox WHERE id = 3", "by postbox");
+    relay.stop();
+
+    // A flag that is NULL is pending too.
+    for (column, kind, published) in [("is_sent", "boolean", "true"), ("dispatched", "smallint", "1")] {
+        shop.sql(&format!(
+            "ALTER TABLE outbox ADD {column} {kind}; UPDATE outbox SET {column} = {published} WHERE id = 2"
+        ));
+        shop.configure(&format!("done = '{column}'"), "");
+        assert_eq!(Vec::from_iter(shop.relay_once(2).iter().map(|message| message["payload"].clone())), [1, 3]);
+        assert_eq!(shop.sql(&format!("SELECT count(*) FROM outbox WHERE {column} = {published}")), "3");
+    }
+}
+
+fn text_ids_stay_text(shop: &Shop) {
+    let ids = [r#"it's "1", {x}\"#, "größe ☃", "007", "7", &UUID.to_uppercase()];
+    shop.sql("CREATE TABLE outbox (id varchar(40) PRIMARY KEY, payload text, created_at timestamptz DEFAULT now(), sent_at timestamptz)");
+    for id in ids {
+        shop.sql(&format!("INSERT INTO outbox (id, payload) VALUES ('{}', '1')", id.replace('\'', "''")));
+    }
+    shop.configure("", "");
+    shop.folder.ok(&["migrate"]);
+    let messages = shop.relay_once(ids.len());
+    for id in ids {
+        let message = messages.iter().find(|message| message["headers"]["outbox_id"] == id).expect(id);
+        assert_eq!([shop.state(id), shop.state(message["id"].as_str().unwrap())], ["published"; 2], "{id}");
+        assert_eq!(shop.folder.json(&["events", "show", id, "--json"])["event_id"], message["id"], "{id}");
+    }
+}
+
+#[test]
+fn mysql_binary_ids_and_bit_flags() {
+    let (shop, hex) = (Shop::mysql(), UUID.replace('-', ""));
+    shop.sql(&format!(
+        "CREATE TABLE outbox (id binary(16) PRIMARY KEY, aggregate_id binary(16), payload text CHARSET latin1, processed bit(1) NOT NULL);
+         INSERT INTO outbox VALUES (X'{hex}', X'{hex}', '\"é\"', 0)"
+    ));
+    shop.configure("", "");
+    shop.folder.ok(&["migrate"]);
+    let message = &shop.relay_once(1)[0];
+    assert_eq!(json!([message["id"], message["aggregate_id"], message["payload"]]), json!([UUID, UUID, "é"]));
+    assert_eq!(shop.state(UUID), "published");
+    shop.sql("ALTER TABLE outbox ENGINE = MyISAM");
+    shop.check(3, &["does not use InnoDB"]);
+}
+
+fn a_status_must_fit_its_column(shop: &Shop) {
+    let (create, status) = match shop.is_mysql {
+        true => ("", "enum('pending', 'sent')"),
+        false => ("CREATE TYPE status AS ENUM ('pending', 'sent');", "status"),
+    };
+    shop.sql(&format!(
+        "{create} CREATE TABLE outbox (id serial PRIMARY KEY, payload text, status {status} DEFAULT 'pending', phase varchar(4) DEFAULT 'new');
+         INSERT INTO outbox (payload) VALUES ('1')"
+    ));
+    shop.configure("done_value = 'published'", "");
+    shop.check(3, &["done_value: the column status cannot hold", "'pending','sent'"]);
+    shop.configure("done = 'phase'\ndone_value = 'published'", "");
+    shop.check(3, &["at most 4 characters"]);
+    shop.configure("done_value = 'sent'", "");
+    shop.folder.ok(&["migrate"]);
+    assert_eq!(shop.relay_once(1).len(), 1);
+}
+
+#[test]
+fn a_large_object_is_not_sent_as_its_number() {
+    let shop = Shop::postgres();
+    shop.sql("CREATE TABLE outbox (id int PRIMARY KEY, payload oid, sent boolean); INSERT INTO outbox VALUES (1, lo_from_bytea(0, '7'))");
+    shop.configure("", "");
+    shop.folder.ok(&["migrate"]);
+    let output = shop.check(3, &["large object"]);
+    shop.configure(output.lines().find_map(|line| line.split_once(", set ")).unwrap().1, "");
+    assert_eq!(shop.relay_once(1)[0]["payload"], 7);
+}
+
+#[test]
+fn a_large_object_in_a_text_column_is_reported() {
+    let shop = Shop::postgres();
+    shop.sql("CREATE TABLE outbox (id int PRIMARY KEY, payload text, sent boolean)");
+    shop.sql("INSERT INTO outbox VALUES (1, '99999999999', true), (2, '20000', true), (3, '{}', true)");
+    shop.configure("", "");
+    shop.folder.ok(&["migrate"]);
+    assert!(!shop.check(0, &[]).contains("ids of large objects"));
+
+    shop.sql("INSERT INTO outbox VALUES (4, lo_from_bytea(0, '7'))");
+    assert!(crate::relay::once::once(&shop.folder, 0, 1).stderr.contains("large object"));
+    let output = shop.check(0, &["ids of large objects"]);
+
+    let (_, expression) = output.lines().find_map(|line| line.split_once("set payload = ")).unwrap();
+    shop.configure(&format!("payload = {expression}"), "");
+    shop.folder.ok(&["events", "replay", "4", "--yes"]);
+    assert_eq!(shop.relay_once(1)[0]["payload"], 7);
+}
+
+#[test]
+fn a_due_time_without_a_zone_is_not_guessed() {
+    let shop = Shop::postgres();
+    shop.sql(&format!(
+        "ALTER DATABASE {} SET timezone = 'Asia/Tokyo';
+         CREATE TABLE outbox (id serial PRIMARY KEY, payload text, available_at timestamp, published_at timestamp);
+         INSERT INTO outbox (payload, available_at) VALUES ('1', now() AT TIME ZONE 'UTC' + '2h'), ('2', NULL)",
+        shop.database
+    ));
+    shop.configure("available_at = ''", "");
+    shop.folder.ok(&["migrate"]);
+    shop.check(0, &["warning: the times in published_at have no zone"]);
+    shop.configure("", "");
+    shop.folder.run_relay(&[]).failed_with(1, &["Asia/Tokyo", "time_zone = \"UTC\""]);
+    shop.configure("time_zone = 'UTC'", "");
+    assert_eq!(shop.relay_once(1)[0]["payload"], 2);
+    assert_eq!(shop.state("1"), "delayed");
+    assert_eq!(shop.sql("SELECT count(*) FROM outbox WHERE published_at <= now() AT TIME ZONE 'UTC'"), "1");
+}
+
+#[test]
+fn a_partitioned_table_accepts_the_suggested_index() {
+    let shop = Shop::postgres();
+    shop.sql(
+        "CREATE TABLE outbox (id serial, payload text, created_at timestamptz DEFAULT now(), sent_at timestamptz,
+           PRIMARY KEY (id, created_at)) PARTITION BY RANGE (created_at);
+         CREATE TABLE rest PARTITION OF outbox DEFAULT; INSERT INTO outbox (payload) VALUES ('1')",
+    );
+    shop.configure("", "");
+    shop.folder.ok(&["migrate"]);
+    shop.sql(suggested_index(&shop.check(0, &[])));
+    shop.check(0, &["index outbox_postbox_pending"]);
+    assert_eq!(shop.relay_once(1).len(), 1);
+}
+
+fn suggested_index(output: &str) -> &str {
+    output.lines().find_map(|line| Some(&line[line.find("CREATE INDEX")?..])).unwrap()
+}
+
+fn foreign_headers_arrive(shop: &Shop) {
+    shop.install("", "");
+    shop.insert("a1");
+    shop.sql(r#"UPDATE outbox SET headers = '{"retries": 3, "none": null, "tags": [true], "event_type": "Placed", "ce_id": "x", "Aggregate-Type": "Order"}'"#);
+    let mut headers = shop.relay_once(1)[0]["headers"].take();
+    headers.as_object_mut().unwrap().remove("event_id").unwrap();
+    let expected = json!({
+        "aggregate_type": "order", "event_type": "order.placed", "row_Aggregate-Type": "Order", "row_event_type": "Placed",
+        "outbox_id": "1", "retries": "3", "tags": "[true]", "ce_id": "x",
+    });
+    assert_eq!(headers, expected);
+}
+
+fn the_suggested_index_is_recognized(shop: &Shop) {
+    shop.sql(OUTBOX);
+    shop.configure("", "");
+    let output = shop
+        .check(3, &["run `postbox migrate`", "mapping: last_error = last_error", "no index finds the pending rows"]);
+    shop.sql(suggested_index(&output));
+    shop.folder.ok(&["migrate"]);
+    shop.insert("a1");
+    shop.check(0, &["index outbox_postbox_pending"]);
+    assert_eq!(shop.relay_once(1).len(), 1);
+}

@@ -1,0 +1,179 @@
+//! Existing outbox tables, event stores and the MySQL outbox, through the command line.
+
+/// Defines the tests `NAME::postgres` and `NAME::mysql` for functions that take a [`Shop`].
+/// `NAME.with_short_lease()` calls that method on the shop first.
+macro_rules! on_both_servers {
+    ($($name:ident $(.$adjust:ident())?)*) => { $(
+        mod $name {
+            #[test]
+            fn postgres() {
+                super::$name(&crate::table::Shop::postgres()$(.$adjust())?);
+            }
+
+            #[test]
+            fn mysql() {
+                super::$name(&crate::table::Shop::mysql()$(.$adjust())?);
+            }
+        }
+    )* };
+}
+
+mod changes;
+mod dba;
+pub(crate) mod failures;
+mod keys;
+mod mapping;
+mod operations;
+mod presets;
+mod real_libraries;
+mod recognition;
+mod replace_guide;
+pub(crate) mod restores;
+mod values;
+
+use crate::support::harness::{Folder, Running, until};
+use crate::support::lease;
+use crate::support::postgres::{execute, fresh};
+use postbox_testkit::services::MariaDb;
+use serde_json::Value;
+
+/// Shape B: a serial id, and columns for attempts and errors.
+const OUTBOX: &str =
+    "CREATE TABLE outbox (id serial PRIMARY KEY, aggregate_type text, aggregate_id text, event_type text,
+    payload jsonb, headers jsonb, created_at timestamptz DEFAULT now(), published_at timestamptz,
+    attempt_count int NOT NULL DEFAULT 0, last_error text)";
+
+/// A service's database, and the folder in which `postbox` runs.
+struct Shop {
+    folder: Folder,
+    database: String,
+    is_mysql: bool,
+}
+
+impl Shop {
+    fn postgres() -> Shop {
+        let (folder, database) = fresh();
+        Shop { folder: folder.env(lease::VARIABLE, lease::LONG), database, is_mysql: false }
+    }
+
+    /// The server is shared, so postbox's tables go into the service's database.
+    fn mysql() -> Shop {
+        let database = MariaDb::shared().create_database();
+        let folder = Folder::new().env("DATABASE_URL", &MariaDb::shared().url(&database));
+        Shop {
+            folder: folder.env("POSTBOX__SOURCE__SCHEMA", &database).env(lease::VARIABLE, lease::LONG),
+            database,
+            is_mysql: true,
+        }
+    }
+
+    /// A user with the database's name, by which a test finds the relay's sessions. Their database will not do, because
+    /// MySQL shows another one while a session opens a view of the catalog.
+    fn with_own_mysql_user(self) -> Shop {
+        if !self.is_mysql {
+            return self;
+        }
+
+        let name = &self.database;
+        self.sql(&format!("CREATE USER {name}; GRANT ALL ON {name}.* TO {name}"));
+
+        let url = MariaDb::shared().url(name).replace("root@", &format!("{name}@"));
+        Shop { folder: self.folder.env("DATABASE_URL", &url), ..self }
+    }
+
+    /// See [`lease::SHORT`].
+    fn with_short_lease(self) -> Shop {
+        Shop { folder: self.folder.env(lease::VARIABLE, lease::SHORT), ..self }
+    }
+
+    /// Runs SQL that is written for PostgreSQL, and returns the first cell.
+    fn sql(&self, sql: &str) -> String {
+        if !self.is_mysql {
+            return execute(&self.database, sql).first().and_then(|row| row[0].clone()).unwrap_or_default();
+        }
+        let words = [
+            (" uuid ", " char(36) "),
+            ("bigserial", "serial"),
+            ("jsonb", "json"),
+            ("bytea", "blob"),
+            ("timestamptz", "datetime(6)"),
+            ("now()", "now(6)"),
+        ];
+        let sql = words.iter().fold(sql.to_owned(), |sql, (from, to)| sql.replace(from, to));
+        let settings = "SET NAMES utf8mb4, sql_mode = 'ANSI_QUOTES,STRICT_ALL_TABLES,NO_BACKSLASH_ESCAPES'";
+        let output = MariaDb::shared().run("root", &format!("USE {}; {settings}; {sql}", self.database)).unwrap();
+        output.split(['\t', '\n']).next().unwrap().to_owned()
+    }
+
+    /// `table` has further keys of `[source.table]`, and `stream` those of a stream that prints.
+    fn configure(&self, table: &str, stream: &str) {
+        let sink = if stream.contains("sink =") { "" } else { "sink = \"stdout\"" };
+        let name = if table.contains("name =") { "" } else { "name = \"outbox\"" };
+        self.write_config(&format!(
+            "[source]\ntype = \"table\"\n[source.table]\n{name}\n{table}\n[stream.main]\n{sink}\n{stream}"
+        ));
+    }
+
+    fn write_config(&self, text: &str) {
+        std::fs::write(self.folder.file("postbox.toml"), text).unwrap();
+    }
+
+    /// Creates `OUTBOX` and the side tables.
+    fn install(&self, table: &str, stream: &str) {
+        self.sql(OUTBOX);
+        self.configure(table, stream);
+        self.folder.ok(&["migrate"]);
+    }
+
+    /// Inserts one row into `OUTBOX` for each name such as `a1`: the aggregate `a`, and the payload 1.
+    fn insert(&self, names: &str) {
+        let rows =
+            names.split(' ').map(|name| format!("('order', '{}', 'order.placed', '{}')", &name[..1], &name[1..]));
+        let rows = Vec::from_iter(rows).join(", ");
+        self.sql(&format!("INSERT INTO outbox (aggregate_type, aggregate_id, event_type, payload) VALUES {rows}"));
+    }
+
+    fn wait_for_status(&self, count: &str, value: u64) {
+        until(&format!("{count} is {value}"), || self.folder.json(&["status", "--json"])[0][count] == value);
+    }
+
+    fn wait_for_sql(&self, sql: &str, value: &str) {
+        until(&format!("{sql} gives {value}"), || self.sql(sql) == value);
+    }
+
+    fn state(&self, id: &str) -> Value {
+        self.folder.json(&["trace", id, "--json"])[0]["state"].take()
+    }
+
+    fn check(&self, code: i32, words: &[&str]) -> String {
+        check(&self.folder, code, words)
+    }
+
+    /// Runs a relay until it has printed `count` events.
+    fn relay_once(&self, count: usize) -> Vec<Value> {
+        let relay = self.folder.leading_relay();
+        let printed = messages(&relay, count);
+        self.wait_for_status("pending", 0);
+        relay.stop();
+        printed
+    }
+}
+
+/// Asserts that `postbox check` ends with `code`, and prints all of these words.
+pub(crate) fn check(folder: &Folder, code: i32, words: &[&str]) -> String {
+    let check = folder.run(&["check"]);
+    let output = format!("{}{}", check.stdout, check.stderr);
+    assert!(check.code == Some(code) && words.iter().all(|word| output.contains(word)), "{words:?}: {output}");
+    output
+}
+
+/// Waits for `count` messages on a relay's stdout.
+pub(crate) fn messages(relay: &Running, count: usize) -> Vec<Value> {
+    relay.stdout.wait_until(|lines| lines.len() >= count).iter().map(|line| line.parse().unwrap()).collect()
+}
+
+/// Waits for `count` messages, and returns their names as `Shop::insert` writes them.
+pub(crate) fn names(relay: &Running, count: usize) -> String {
+    let name = |message: &Value| format!("{}{}", message["aggregate_id"].as_str().unwrap(), message["payload"]);
+    Vec::from_iter(messages(relay, count).iter().map(name)).join(" ")
+}

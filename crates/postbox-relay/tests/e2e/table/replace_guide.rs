@@ -1,0 +1,140 @@
+//! Follows "Replace your own relay" with the page's own listings: from a hand-written loop to postbox, and back.
+
+use crate::kafka::{Reader, main_status, topic_name};
+use crate::manual::guide::listings;
+use crate::support::harness::{DEADLINE, until};
+use crate::support::postgres::{execute, fresh};
+use postbox_testkit::services::{Kafka, PgVersion, Postgres};
+use rdkafka::ClientConfig;
+use rdkafka::consumer::{BaseConsumer, Consumer};
+use rdkafka::message::{Headers, Message};
+use rdkafka::topic_partition_list::{Offset, TopicPartitionList};
+use std::ops::RangeInclusive;
+
+const PAGE: &str = "docs/sources/replace-your-relay.md";
+
+/// The page's code blocks in `language`, which must be exactly `N`.
+fn blocks<const N: usize>(language: &str) -> [&'static str; N] {
+    listings(postbox_testkit::page(PAGE), language).try_into().expect("the page has another number of code blocks")
+}
+
+/// Writes one event for each number. The number is the payload's `total`, and also becomes the row's id.
+fn write(database: &str, aggregate_type: &str, totals: RangeInclusive<u64>) {
+    let (first, last) = totals.into_inner();
+    let sql = format!(
+        "INSERT INTO outbox_events (aggregate_type, aggregate_id, event_type, payload)
+         SELECT '{aggregate_type}', '42', 'changed', jsonb_build_object('total', n) FROM generate_series({first}, {last}) n"
+    );
+    execute(database, &sql);
+}
+
+fn total(payload: &str) -> u64 {
+    serde_json::from_str::<serde_json::Value>(payload).unwrap()["total"].as_u64().unwrap()
+}
+
+/// The relay that postbox replaces. Publishes until no row is pending, and returns what it sent.
+fn old_relay(database: &str) -> Vec<u64> {
+    let poll = "SELECT id, payload FROM outbox_events WHERE published_at IS NULL ORDER BY id LIMIT 4";
+    let mut sent = Vec::new();
+    loop {
+        let rows = execute(database, poll);
+        if rows.is_empty() {
+            return sent;
+        }
+        for row in rows {
+            let [Some(id), Some(payload)] = &row[..] else { panic!("{row:?}") };
+            sent.push(total(payload));
+            execute(database, &format!("UPDATE outbox_events SET published_at = now() WHERE id = {id}"));
+        }
+    }
+}
+
+/// Reads `count` messages, and checks that each has the key and the id header that the page promises.
+fn consume(bootstrap: &str, topic: &str, count: usize) -> Vec<u64> {
+    let consumer: BaseConsumer =
+        ClientConfig::new().set("bootstrap.servers", bootstrap).set("group.id", "none").create().unwrap();
+    let mut partitions = TopicPartitionList::new();
+    (0..3).for_each(|partition| partitions.add_partition_offset(topic, partition, Offset::Beginning).unwrap());
+    consumer.assign(&partitions).unwrap();
+    let receive = |_| {
+        let message = consumer.poll(DEADLINE).expect("no message arrived").unwrap();
+        let total = total(std::str::from_utf8(message.payload().unwrap()).unwrap());
+        let id = message.headers().unwrap().iter().find(|header| header.key == "message_id").unwrap().value;
+        assert_eq!((message.key(), id), (Some(&b"42"[..]), Some(total.to_string().as_bytes())));
+        total
+    };
+    (0..count).map(receive).collect()
+}
+
+fn assert_prints(output: &str, listing: &str) {
+    for line in listing.lines() {
+        assert!(output.lines().any(|printed| printed == line), "no {line:?} in:\n{output}");
+    }
+}
+
+#[test]
+fn every_row_is_delivered_across_the_switch_and_back() {
+    let [create_table, create_index, count_pending, drop_side_tables] = blocks("sql");
+    let [first_check, migrate, second_check, start, status, list] = blocks("sh");
+    let ([first_config, final_config], [mapping, message]) = (blocks("toml"), blocks("text"));
+    let ((folder, database), broker, topic) = (fresh(), Kafka::shared(), topic_name());
+    let url = Postgres::shared(PgVersion::installed()).url(&database);
+    let localize = |listing: &str| {
+        let listing = listing.replace("postgres://localhost/shop", &url);
+        listing.replace("localhost:9092", &broker.bootstrap()).replace("shop.events", &topic)
+    };
+    let configure = |listing: &str| std::fs::write(folder.file("postbox.toml"), localize(listing)).unwrap();
+    let run = |command: &str| {
+        let ended = folder.shell(command);
+        assert_eq!(ended.code, Some(0), "{command}: {ended:?}");
+        ended.stdout
+    };
+    let pending = || execute(&database, count_pending)[0][0].clone().unwrap();
+    broker.create_topic(&topic, 3, &[]).unwrap();
+    execute(&database, create_table);
+    write(&database, "order", 1..=9);
+    assert_eq!(old_relay(&database), Vec::from_iter(1..=9));
+
+    // Steps 1 to 5 leave the rows to the old relay.
+    write(&database, "order", 10..=19);
+    configure(first_config);
+    let checked = folder.shell(first_check).stdout;
+    assert_prints(&checked, mapping);
+    assert!(checked.contains(create_index.trim_end().trim_end_matches(';')), "{checked}");
+    execute(&database, create_index);
+    run(migrate);
+    configure(final_config);
+    let checked = run(second_check);
+    assert_prints(&checked, &localize(message));
+    assert!(checked.contains("message_id=10") && !checked.contains("no index"), "{checked}");
+    assert_eq!(old_relay(&database), Vec::from_iter(10..=19));
+
+    // Steps 6 to 8. Rows are written while no relay runs, and while postbox runs.
+    write(&database, "order", 20..=29);
+    assert_eq!(start, "postbox relay\n");
+    let relay = folder.leading_relay();
+    write(&database, "order", 30..=39);
+    until("no row is pending", || pending() == "0");
+    assert!(run(status).contains("main"));
+
+    // Invoices have no route here, which makes them dead. One of the two is discarded.
+    relay.stop();
+    configure(&final_config.replace("{ topic", "{ aggregate_type = \"order\", topic"));
+    let relay = folder.leading_relay();
+    write(&database, "invoice", 40..=41);
+    until("both invoices are dead", || main_status(&folder)["dead"] == 2);
+    folder.ok(&["events", "discard", "41", "--yes"]);
+
+    // The way back.
+    relay.stop();
+    write(&database, "order", 42..=49);
+    let listed = run(list);
+    assert!(listed.contains(" dead ") && listed.contains(" discarded "), "{listed}");
+    assert_eq!(old_relay(&database), Vec::from_iter([40].into_iter().chain(42..=49)));
+    execute(&database, drop_side_tables);
+    write(&database, "order", 50..=50);
+    assert_eq!(old_relay(&database), [50]);
+
+    assert_eq!(Reader::new(&broker.bootstrap(), &topic).there(), 20);
+    assert_eq!(consume(&broker.bootstrap(), &topic, 20), Vec::from_iter(20..=39));
+}

@@ -1,0 +1,344 @@
+//! Derived ids after a restore, a clone, a failover and a rebase: inherited rows keep theirs, and new rows get unused ones.
+
+use super::keys::event_store;
+use super::{OUTBOX, Shop};
+use crate::relay::once::once;
+use crate::support::harness::{Folder, until};
+use postbox_testkit::services::{MariaDb, PgVersion, Postgres};
+use serde_json::Value;
+use std::collections::BTreeMap;
+
+on_both_servers! {
+    a_database_returns_to_its_dump_twice
+    a_dump_from_before_the_first_relay_is_noticed
+    a_dump_is_restored_beside_its_original
+    a_table_returns_without_its_side_tables
+    a_table_that_deletes_its_rows_returns_to_its_dump
+    a_rebase_leaves_the_ids_of_another_table
+}
+
+/// Knows each event by its name, such as `a1`, and asserts that names and ids correspond one to one.
+#[derive(Default)]
+pub(crate) struct Consumer {
+    ids: BTreeMap<String, String>,
+}
+
+impl Consumer {
+    /// Runs a relay, which must send `count` events. Returns its log.
+    #[track_caller]
+    pub(crate) fn receive(&mut self, folder: &Folder, count: usize) -> String {
+        let ended = once(folder, 0, count);
+        let log = ended.stderr;
+
+        for line in ended.stdout.lines() {
+            let message: Value = line.parse().unwrap();
+            let name = format!("{}{}", message["aggregate_id"].as_str().unwrap(), message["payload"]);
+            let id = message["id"].as_str().unwrap();
+
+            for (known_name, known_id) in &self.ids {
+                assert_eq!(*known_name == name, known_id == id, "{name} is {id}, {known_name} was {known_id}: {log}");
+            }
+            self.ids.insert(name, id.into());
+        }
+        log
+    }
+
+    #[track_caller]
+    pub(crate) fn replay(&mut self, folder: &Folder, count: usize) {
+        folder.ok(&["events", "replay", "--type", "order.placed", "--yes"]);
+        self.receive(folder, count);
+    }
+}
+
+/// Runs a command line that may use PostgreSQL's programs.
+#[track_caller]
+pub(crate) fn shell(folder: &Folder, line: &str) {
+    let programs = PgVersion::installed().programs().unwrap();
+    let ended = folder.shell(&format!("PATH={}:$PATH; {line}", programs.display()));
+    assert_eq!(ended.code, Some(0), "{ended:?}");
+}
+
+impl Shop {
+    fn mysql_login(&self) -> String {
+        format!("--no-defaults -h 127.0.0.1 -P {} -u root {}", MariaDb::shared().port(), self.database)
+    }
+
+    /// On MySQL, a table's creation time has whole seconds.
+    fn wait_for_a_new_second(&self) {
+        self.wait_for_sql(&format!("SELECT unix_timestamp() > {}", self.sql("SELECT unix_timestamp()")), "1");
+    }
+
+    /// Dumps one table, or else the database.
+    fn dump(&self, table: Option<&str>) {
+        let command = if self.is_mysql {
+            format!("mariadb-dump {} {}", self.mysql_login(), table.unwrap_or_default())
+        } else {
+            let only = table.map(|table| format!("-t {table}")).unwrap_or_default();
+            format!("pg_dump --clean --if-exists {only} \"$DATABASE_URL\"")
+        };
+        shell(&self.folder, &format!("{command} > dump.sql"));
+    }
+
+    fn restore(&self, original: &Shop) {
+        let client = if self.is_mysql {
+            self.wait_for_a_new_second();
+            format!("mariadb {}", self.mysql_login())
+        } else {
+            "psql -qXv ON_ERROR_STOP=1 \"$DATABASE_URL\"".into()
+        };
+        shell(&self.folder, &format!("{client} < {}", original.folder.file("dump.sql").display()));
+    }
+
+    /// The dump has `a1` and `a2` as published, and `a3` as pending. The consumer also has `a3`, `b1` and `b2`.
+    fn outlive_a_dump(&self, table: Option<&str>) -> Consumer {
+        let mut consumer = Consumer::default();
+        self.insert("a1 a2");
+        consumer.receive(&self.folder, 2);
+
+        self.insert("a3");
+        self.dump(table);
+        self.insert("b1 b2");
+        consumer.receive(&self.folder, 3);
+        consumer
+    }
+}
+
+fn returns_twice(shop: &Shop) {
+    let mut consumer = shop.outlive_a_dump(None);
+
+    shop.restore(shop);
+    shop.insert("c1 c2 c3");
+    if !shop.is_mysql {
+        shop.sql("REINDEX TABLE CONCURRENTLY outbox");
+    }
+    assert!(consumer.receive(&shop.folder, 4).contains("last_inherited_id=3"));
+    consumer.replay(&shop.folder, 6);
+    for id in [consumer.ids["a3"].as_str(), consumer.ids["c1"].as_str(), "4"] {
+        assert_eq!(shop.state(id), "published");
+    }
+    assert_ne!(shop.folder.run(&["trace", &consumer.ids["b1"]]).code, Some(0));
+
+    // This time the relay starts before the application.
+    shop.restore(shop);
+    consumer.receive(&shop.folder, 1);
+    shop.insert("d1");
+    assert!(!consumer.receive(&shop.folder, 1).contains("last_inherited_id"));
+    assert_eq!(missing_after_the_dump(shop, &consumer), [consumer.ids["d1"].clone()]);
+}
+
+/// What `reconcile` misses in an inbox that has all events but `d1`.
+fn missing_after_the_dump(shop: &Shop, consumer: &Consumer) -> Vec<String> {
+    let inbox = crate::support::outbox::Outbox::sqlite();
+    inbox.folder.ok(&["migrate", "inbox"]);
+    for (_, id) in consumer.ids.iter().filter(|(name, _)| *name != "d1") {
+        inbox.sql(&format!("INSERT INTO postbox.inbox (event_id, consumer) VALUES ('{id}', 'billing')"));
+    }
+
+    let url = format!("sqlite:{}", inbox.folder.file("postbox.db").display());
+    let ended = shop.folder.run(&["reconcile", "--since", "1h", "--json", "--inbox", &url, "--consumer", "billing"]);
+    let report: Value = ended.stdout.parse().unwrap();
+    report["missing"].as_array().unwrap().iter().map(|event| event["event_id"].as_str().unwrap().into()).collect()
+}
+
+fn a_database_returns_to_its_dump_twice(shop: &Shop) {
+    shop.install("", "");
+    returns_twice(shop);
+}
+
+#[test]
+fn an_event_store_returns_to_its_dump_twice() {
+    returns_twice(&event_store(""));
+}
+
+fn a_dump_from_before_the_first_relay_is_noticed(shop: &Shop) {
+    let mut consumer = Consumer::default();
+    shop.install("", "");
+    shop.dump(None);
+    shop.insert("a1");
+    consumer.receive(&shop.folder, 1);
+
+    shop.restore(shop);
+    shop.insert("b1");
+    consumer.receive(&shop.folder, 1);
+}
+
+fn a_dump_is_restored_beside_its_original(shop: &Shop) {
+    shop.install("", "");
+    let mut consumer = shop.outlive_a_dump(None);
+
+    // On MySQL, the database's name is part of the table's, so the copy needs a server of its own to keep it.
+    let server = shop.is_mysql.then(|| {
+        shop.wait_for_a_new_second();
+        MariaDb::start().unwrap()
+    });
+    let folder = match &server {
+        Some(server) => {
+            let name = &shop.database;
+            let dump = std::fs::read_to_string(shop.folder.file("dump.sql")).unwrap();
+            server.run("root", &format!("CREATE DATABASE {name}; USE {name};\n{dump}")).unwrap();
+            server.run("root", &format!("USE {name}; {}", insert("c", 1))).unwrap();
+            Folder::with_config(CONFIG).env("DATABASE_URL", &server.url(name)).env("POSTBOX__SOURCE__SCHEMA", name)
+        }
+        None => {
+            let copy = Shop::postgres();
+            copy.configure("", "");
+            copy.restore(shop);
+            copy.insert("c1");
+            copy.folder
+        }
+    };
+
+    consumer.receive(&folder, 2);
+    consumer.replay(&folder, 4);
+}
+
+fn returns_alone(shop: &Shop, pending: usize) {
+    let mut consumer = shop.outlive_a_dump(Some("outbox"));
+    shop.restore(shop);
+    shop.insert("c1 c2 c3");
+
+    shop.check(3, &["postbox rebase"]);
+    shop.folder.ok(&["rebase", "--yes"]);
+    consumer.receive(&shop.folder, pending);
+    consumer.replay(&shop.folder, 6);
+}
+
+fn a_table_returns_without_its_side_tables(shop: &Shop) {
+    shop.install("", "");
+    returns_alone(shop, 4);
+}
+
+#[test]
+fn an_event_store_returns_without_its_side_tables() {
+    returns_alone(&event_store(""), 3);
+}
+
+fn a_table_that_deletes_its_rows_returns_to_its_dump(shop: &Shop) {
+    shop.install("done = 'delete'\npending = 'true'", "");
+    let mut consumer = shop.outlive_a_dump(None);
+
+    shop.restore(shop);
+    shop.insert("c1");
+    consumer.receive(&shop.folder, 2);
+}
+
+fn a_rebase_leaves_the_ids_of_another_table(shop: &Shop) {
+    let mut consumer = Consumer::default();
+    let other = CONFIG.replace("outbox", "bills").replace("main", "bills");
+    shop.install("", "");
+    shop.insert("a1");
+    consumer.receive(&shop.folder, 1);
+    shop.sql(&format!("{OUTBOX}; {}", insert("x", 1)).replace("outbox", "bills"));
+    shop.write_config(&other);
+    consumer.receive(&shop.folder, 1);
+
+    shop.configure("", "");
+    shop.sql(if shop.is_mysql { "TRUNCATE outbox" } else { "TRUNCATE outbox RESTART IDENTITY" });
+    shop.insert("b1");
+    shop.folder.ok(&["rebase", "--yes"]);
+    consumer.receive(&shop.folder, 1);
+
+    shop.write_config(&other);
+    consumer.replay(&shop.folder, 1);
+
+    // The namespaces also outlive the streams.
+    shop.sql(if shop.is_mysql { "DROP TABLE table_lease" } else { "DROP TABLE postbox.table_lease" });
+    shop.folder.ok(&["repair", "--yes"]);
+    shop.sql("UPDATE bills SET published_at = NULL");
+    consumer.receive(&shop.folder, 1);
+}
+
+const CONFIG: &str = "source.type = 'table'\nsource.table.name = 'outbox'\nstream.main.sink = 'stdout'";
+
+fn insert(aggregate: &str, payload: u32) -> String {
+    format!(
+        "INSERT INTO outbox (aggregate_type, aggregate_id, event_type, payload)
+         VALUES ('order', '{aggregate}', 'order.placed', '{payload}')"
+    )
+}
+
+/// Publishes `a1` in the database `shop` of a new server, and leaves `a2` pending.
+fn on_its_own_server(consumer: &mut Consumer) -> (Postgres, Folder) {
+    let server = Postgres::start(PgVersion::installed()).unwrap();
+    server.execute("postgres", "CREATE DATABASE shop").unwrap();
+    server.execute("shop", &format!("{OUTBOX}; {}", insert("a", 1))).unwrap();
+
+    let folder = Folder::with_config(CONFIG).env("DATABASE_URL", &server.url("shop"));
+    folder.ok(&["migrate"]);
+    consumer.receive(&folder, 1);
+    server.execute("shop", &insert("a", 2)).unwrap();
+    (server, folder)
+}
+
+/// The original and its copy each get a row with the same key. A copy's sequence may have skipped some values.
+fn diverge(original: &Postgres, copy: &Postgres, database: &str) -> Folder {
+    let align = "SELECT setval('outbox_id_seq', 100)";
+    original.execute("shop", &format!("{align}; {}", insert("b", 1))).unwrap();
+    copy.execute(database, &format!("{align}; {}", insert("c", 1))).unwrap();
+
+    Folder::with_config(CONFIG).env("DATABASE_URL", &copy.url(database))
+}
+
+#[test]
+fn a_clone_of_a_template_shares_only_the_inherited_ids() {
+    let mut consumer = Consumer::default();
+    let (server, folder) = on_its_own_server(&mut consumer);
+    server.execute("shop", "CREATE ROLE shop; ALTER TABLE outbox OWNER TO shop").unwrap();
+    server.execute("postgres", "CREATE DATABASE clone TEMPLATE shop").unwrap();
+
+    let clone = diverge(&server, &server, "clone");
+    server.execute("postgres", "GRANT CONNECT ON DATABASE clone TO shop").unwrap();
+    consumer.receive(&folder, 2);
+    consumer.receive(&clone, 2);
+}
+
+#[test]
+fn a_promoted_standby_shares_only_the_inherited_ids() {
+    let mut consumer = Consumer::default();
+    let (primary, folder) = on_its_own_server(&mut consumer);
+    let standby = primary.standby(None).unwrap();
+    consumer.receive(&folder, 1);
+
+    primary.execute("shop", &insert("a", 3)).unwrap();
+    until("the standby has the row", || standby.execute("shop", "SELECT id FROM outbox").unwrap().len() == 3);
+    standby.execute("postgres", "SELECT pg_promote(true, 180)").unwrap();
+
+    let promoted = diverge(&primary, &standby, "shop");
+    consumer.receive(&folder, 2);
+    consumer.receive(&promoted, 2);
+    consumer.replay(&promoted, 4);
+}
+
+#[test]
+fn a_promoted_standby_can_restart_before_the_relay_returns() {
+    let mut consumer = Consumer::default();
+    let (primary, folder) = on_its_own_server(&mut consumer);
+    consumer.receive(&folder, 1);
+
+    let mut standby = primary.standby(None).unwrap();
+    standby.execute("postgres", "SELECT pg_promote(true, 180)").unwrap();
+    let promoted = diverge(&primary, &standby, "shop");
+    standby.restart().unwrap();
+
+    consumer.receive(&folder, 1);
+    consumer.receive(&promoted, 1);
+}
+
+#[test]
+fn a_disk_snapshot_needs_a_rebase() {
+    let mut consumer = Consumer::default();
+    let (original, folder) = on_its_own_server(&mut consumer);
+    assert!(folder.ok(&["rebase", "--yes"]).stderr.contains("nothing to do"));
+
+    // Without the signal file, the copy starts as after a crash, on the same timeline.
+    let mut snapshot = original.standby(None).unwrap();
+    snapshot.crash().unwrap();
+    std::fs::remove_file(snapshot.folder().join("data/standby.signal")).unwrap();
+    snapshot.restart().unwrap();
+
+    let restored = diverge(&original, &snapshot, "shop");
+    assert!(restored.ok(&["rebase", "--yes"]).stderr.contains("2 events were pending"));
+    assert!(restored.ok(&["rebase", "--yes"]).stderr.contains("nothing to do"));
+    consumer.receive(&folder, 2);
+    consumer.receive(&restored, 2);
+}
