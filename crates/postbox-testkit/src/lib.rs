@@ -19,10 +19,12 @@ mod process;
 pub mod services;
 pub mod sink_suite;
 pub mod source_suite;
+mod wait;
 
 pub use isolation::{lock, unique_name};
 pub use manual::page;
 pub use process::{is_running, is_stopped, signal};
+pub use wait::{blocking_poll_pause, poll_pause};
 
 use std::cell::Cell;
 use std::future::{Future, poll_fn};

@@ -61,19 +61,20 @@ pub(super) fn words(tree: &Tree) -> Vec<String> {
 
 /// Rejects unexplained sleeps in tests, which should poll for a condition with a deadline.
 ///
-/// A sleep is allowed if its line or the line above says "the step of a wait" (a polling interval) or "the schedule"
-/// (timing that is part of the scenario). Files that use virtual time are exempt.
+/// A sleep is allowed if its line or the line above says "the schedule", for timing that is part of the scenario. Files that
+/// use virtual time are exempt, and so are the released programs, which never change.
 pub(super) fn sleeps(tree: &Tree) -> Vec<String> {
     let mut problems = Vec::new();
-    let real_time = |(_, text): &(&str, &str)| !text.contains("start_paused = true");
-    for (path, text) in tree.ending(".rs").filter(real_time) {
+    let is_checked = |(path, text): &(&str, &str)| !text.contains("start_paused = true") && !path.contains("/released");
+    for (path, text) in tree.ending(".rs").filter(is_checked) {
         let whole = path.starts_with("tests/") || path.contains("/tests/") || path.ends_with("/tests.rs");
         let lines: Vec<&str> = text.lines().collect();
         let from = if whole { 0 } else { lines.iter().take_while(|l| l.trim() != "#[cfg(test)]").count() };
         for n in from..lines.len() {
             let said = [lines[n], lines[n.saturating_sub(1)]].concat();
-            if sleeps_here(lines[n]) && !said.contains("step of a wait") && !said.contains("the schedule") {
-                problems.push(format!("{path}:{}: sleep in a test; hint: poll for a condition with a deadline", n + 1));
+            if sleeps_here(lines[n]) && !said.contains("the schedule") {
+                problems
+                    .push(format!("{path}:{}: sleep in a test; hint: poll with `poll_pause` and a deadline", n + 1));
             }
         }
     }
@@ -121,11 +122,11 @@ mod tests {
         assert_eq!(sleeps(&tree(&[("crates/a/src/lib.rs", &product)])).len(), 0);
         let with_tests = format!("{product}#[cfg(test)]\nmod tests {{\n{call}}}\n");
         let found = sleeps(&tree(&[("crates/a/src/lib.rs", &with_tests)]));
-        assert_eq!(found, ["crates/a/src/lib.rs:6: sleep in a test; hint: poll for a condition with a deadline"]);
+        assert_eq!(found, ["crates/a/src/lib.rs:6: sleep in a test; hint: poll with `poll_pause` and a deadline"]);
         assert_eq!(sleeps(&tree(&[("crates/a/tests/e2e/main.rs", &product)])).len(), 1);
         let virtual_time = format!("#[tokio::test(start_paused = true)]\n{product}");
         assert_eq!(sleeps(&tree(&[("crates/a/tests/e2e/main.rs", &virtual_time)])).len(), 0);
-        let step = product.replace('\n', " // the step of a wait with a deadline\n");
-        assert_eq!(sleeps(&tree(&[("crates/a/tests/e2e/main.rs", &step)])).len(), 0);
+        let scheduled = product.replace('\n', " // the schedule\n");
+        assert_eq!(sleeps(&tree(&[("crates/a/tests/e2e/main.rs", &scheduled)])).len(), 0);
     }
 }

@@ -118,7 +118,7 @@ impl Scene {
         let deadline = Instant::now() + Duration::from_secs(60);
         while !fact().await {
             assert!(Instant::now() < deadline, "not within a minute: {what}");
-            tokio::time::sleep(Duration::from_millis(10)).await; // the step of a wait with a deadline
+            postbox_testkit::poll_pause().await;
         }
     }
 

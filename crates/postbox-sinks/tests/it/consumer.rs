@@ -40,7 +40,7 @@ pub(crate) fn wait_for_topic(client: &ClientConfig, topic: &str) {
     };
     while !consumer.fetch_metadata(Some(topic), DEADLINE).unwrap().topics().iter().any(leads) {
         assert!(Instant::now() < deadline, "no broker knows {topic}");
-        std::thread::sleep(Duration::from_millis(20)); // the step of a wait
+        postbox_testkit::blocking_poll_pause();
     }
 }
 

@@ -233,7 +233,7 @@ async fn a_missing_topic_is_its_events_fault_only() {
     let deadline = Instant::now() + DEADLINE;
     while within(sink.send(&batch[1..2])).await[0].is_err() {
         assert!(Instant::now() < deadline, "the topic is there now");
-        tokio::time::sleep(Duration::from_millis(20)).await; // the step of a wait
+        postbox_testkit::poll_pause().await;
     }
     assert_eq!(seen(&missing, 1).len(), 1);
 }
@@ -296,7 +296,7 @@ async fn without_a_leader(topic: &str, partition: i32) {
     let deadline = Instant::now() + DEADLINE;
     while kinds(&within(sink.send(&batch(50))).await) != [None, None, None] {
         assert!(Instant::now() < deadline, "it has a leader again");
-        tokio::time::sleep(Duration::from_millis(20)).await; // the step of a wait
+        postbox_testkit::poll_pause().await;
     }
 }
 
@@ -313,7 +313,7 @@ async fn a_broker_may_make_the_topic_when_it_is_named_first_full_tier() {
         while let [Some(kind)] = kinds(&within(sink.send(message)).await)[..] {
             assert!([SendErrorKind::PlaceUnavailable, SendErrorKind::Behind].contains(&kind), "{kind:?}");
             assert!(Instant::now() < deadline, "the topic is created");
-            tokio::time::sleep(Duration::from_millis(20)).await; // the step of a wait
+            postbox_testkit::poll_pause().await;
         }
     }
     assert_eq!(read_all(&plaintext(&kafka.bootstrap()), "made", 3).len(), 1);
@@ -485,7 +485,7 @@ fn halt(kafka: &Kafka) {
     let threads = || std::fs::read_dir(format!("/proc/{}/task", kafka.pid())).unwrap();
     while !threads().all(|task| std::fs::read_to_string(task.unwrap().path().join("stat")).is_ok_and(still)) {
         assert!(Instant::now() < deadline, "the broker does not stop");
-        std::thread::sleep(Duration::from_millis(5)); // the step of a wait
+        postbox_testkit::blocking_poll_pause();
     }
 }
 

@@ -8,7 +8,6 @@ use postbox_sinks::connector::{Connector, Destinations};
 use postbox_sinks::kafka::KafkaSink;
 use postbox_testkit::services::{OauthKafka, TokenEndpoint, free_port};
 use serde_json::{Value, json};
-use std::time::Duration;
 
 /// Contains characters that need encoding.
 const SECRET: &str = "hunter2 +/:%";
@@ -54,7 +53,7 @@ async fn send(sink: &KafkaSink, topic: &str, number: u32) -> Result<(), SendErro
 async fn until(fact: impl AsyncFn() -> bool) {
     within(async {
         while !fact().await {
-            tokio::time::sleep(Duration::from_millis(100)).await; // the step of a wait with a deadline
+            postbox_testkit::poll_pause().await;
         }
     })
     .await;

@@ -220,13 +220,13 @@ async fn a_topic_that_may_be_seen_and_not_written_to_costs_its_neighbours_nothin
         let outcomes = within(sink.send(&batch)).await;
         assert_eq!(crate::kinds(&outcomes), [None, Some(SendErrorKind::PlaceUnavailable)], "{outcomes:?}");
         sent += 1;
-        tokio::time::sleep(Duration::from_millis(50)).await; // the step of a wait with a deadline
+        postbox_testkit::poll_pause().await;
     }
     assert_eq!(crate::consumer::read_all(&client(), "writable", 1).len(), sent);
     broker().allow("app", "visible", true).unwrap();
     let granted = async {
         while outcome(&sink, "visible", number).await.is_err() {
-            tokio::time::sleep(Duration::from_millis(50)).await; // the step of a wait with a deadline
+            postbox_testkit::poll_pause().await;
         }
     };
     within(granted).await;

@@ -6,7 +6,6 @@ use postbox_engine::Sink;
 use postbox_sinks::kafka::KafkaSink;
 use postbox_testkit::services::{Api, Kafka, TcpProxy};
 use postbox_testkit::unique_name;
-use std::time::Duration;
 
 /// A topic on a broker behind a proxy, which counts the requests of one test.
 struct Counted {
@@ -35,7 +34,7 @@ impl Counted {
     async fn wait_for_requests(&self, api: Api, count: usize) {
         within(async {
             while self.asked(api) < count {
-                tokio::time::sleep(Duration::from_millis(10)).await; // the step of a wait with a deadline
+                postbox_testkit::poll_pause().await;
             }
         })
         .await;

@@ -2,11 +2,10 @@
 
 use postbox_testkit::sink_suite::{Capabilities, Destination, Harness, Received};
 use std::sync::Mutex;
-use std::time::Duration;
 
 /// One step of a wait; the suite has the deadline.
 async fn step() {
-    tokio::time::sleep(Duration::from_millis(20)).await; // the step of a wait with a deadline
+    postbox_testkit::poll_pause().await;
 }
 
 fn id_of(text: &[u8]) -> [u8; 16] {

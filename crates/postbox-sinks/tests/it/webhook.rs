@@ -111,7 +111,7 @@ impl Receiver {
         let deadline = std::time::Instant::now() + DEADLINE;
         while TcpStream::connect((Ipv4Addr::LOCALHOST, self.port)).is_ok() {
             assert!(std::time::Instant::now() < deadline, "the listener does not end");
-            std::thread::sleep(Duration::from_millis(1)); // the step of a wait
+            postbox_testkit::blocking_poll_pause();
         }
         for stream in self.shared.open.lock().unwrap().drain(..) {
             let _ = stream.shutdown(std::net::Shutdown::Both); // it may be gone already
@@ -477,7 +477,7 @@ async fn a_request_that_is_given_up_is_not_sent_again() {
     within(async {
         while receiver.count() == 0 {
             assert!(futures_util::poll!(&mut send).is_pending());
-            tokio::time::sleep(Duration::from_millis(5)).await; // the step of a wait
+            postbox_testkit::poll_pause().await;
         }
     })
     .await;

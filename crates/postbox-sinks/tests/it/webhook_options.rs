@@ -206,7 +206,7 @@ async fn concurrency_raises_the_number_of_requests() {
     let sends = futures_util::future::join_all((0..50).map(|_| send(&sink, "orders")));
     let all_arrive = async {
         while receiver.count() < 50 {
-            tokio::time::sleep(std::time::Duration::from_millis(10)).await; // the step of a wait
+            postbox_testkit::poll_pause().await;
         }
     };
     tokio::select! {

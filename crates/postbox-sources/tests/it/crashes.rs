@@ -10,8 +10,8 @@ pub(crate) async fn only_who_was_alone_in_hand_is_blamed<L: Log>(relay: impl Fn(
     let next = async |expected: Crashes| {
         let log = relay();
         let taken = async {
-            while let Err(remaining) = log.acquire().await.unwrap() {
-                tokio::time::sleep(remaining.min(Duration::from_millis(100))).await; // the step of a wait with a deadline
+            while log.acquire().await.unwrap().is_err() {
+                postbox_testkit::poll_pause().await;
             }
         };
         tokio::time::timeout(Duration::from_secs(180), taken).await.expect("the lease before ends");

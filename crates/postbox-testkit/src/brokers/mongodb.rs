@@ -104,7 +104,7 @@ impl Mongod {
                 return Ok(primary);
             }
             ensure!(Instant::now() < deadline, "no primary was elected:\n{}", members[0].server.log_tail());
-            std::thread::sleep(Duration::from_millis(100)); // the step of a wait with a deadline
+            crate::blocking_poll_pause();
         }
     }
 

@@ -102,7 +102,7 @@ impl Supervisor {
                 let what = if running { "timed out during startup" } else { "exited during startup" };
                 bail!("{} {what}; its log ends with:\n{}", self.name, self.log_tail());
             }
-            std::thread::sleep(Duration::from_millis(20)); // the step of a wait with a deadline
+            crate::blocking_poll_pause();
         }
     }
 

@@ -97,7 +97,7 @@ async fn send_once(sink: &impl Sink, messages: &[Message]) -> Outcomes {
         assert_no_overtaking(&batch, &batch_outcomes);
         outcomes.extend(batch_outcomes);
         if outcomes.iter().any(Result::is_err) {
-            tokio::time::sleep(Duration::from_millis(100)).await; // the step of a wait with a deadline
+            crate::poll_pause().await;
             break;
         }
     }

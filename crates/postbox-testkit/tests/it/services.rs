@@ -13,7 +13,7 @@ fn wait_for(what: &str, condition: impl Fn() -> bool) {
     let deadline = Instant::now() + Duration::from_secs(60);
     while !condition() {
         assert!(Instant::now() < deadline, "timed out waiting until: {what}");
-        std::thread::sleep(Duration::from_millis(10)); // the step of a wait with a deadline
+        postbox_testkit::blocking_poll_pause();
     }
 }
 

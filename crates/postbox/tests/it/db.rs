@@ -81,6 +81,6 @@ pub(crate) async fn wait_for(client: &Client, question: &str) {
             return;
         }
         assert!(Instant::now() < deadline, "never true: {question}");
-        tokio::time::sleep(Duration::from_millis(20)).await; // the step of a wait
+        postbox_testkit::poll_pause().await;
     }
 }

@@ -12,7 +12,7 @@ CREATE PROCEDURE shop.others_wait(count int)
 BEGIN
   DECLARE deadline datetime DEFAULT sysdate() + INTERVAL 30 SECOND;
   WHILE (SELECT count(*) FROM information_schema.innodb_trx WHERE trx_state = 'LOCK WAIT') < count AND sysdate() < deadline DO
-    DO sleep(0.15); -- the step of a wait with a deadline: who asks sooner gets the same answer again
+    DO sleep(0.15); -- the schedule: the server refreshes innodb_trx only after 0.1 s without a read
   END WHILE;
 END;;";
 
@@ -153,7 +153,7 @@ fn mysql_lets_go_what_is_older_than_its_retention_and_nothing_else() {
     let deadline = Instant::now() + Duration::from_secs(60);
     while db.run("root", count).unwrap() != "40\t130" {
         assert!(Instant::now() < deadline, "{}", db.run("root", count).unwrap());
-        thread::sleep(Duration::from_millis(100)); // the step of a wait with a deadline
+        postbox_testkit::blocking_poll_pause();
     }
 }
 

@@ -182,7 +182,7 @@ async fn an_ordered_event_waits_for_the_aggregates_other_writer() {
         let deadline = Instant::now() + Duration::from_secs(30);
         while shop.run(&waiting).unwrap() != "1" {
             assert!(Instant::now() < deadline, "the second writer did not wait");
-            tokio::time::sleep(Duration::from_millis(20)).await; // the step of a wait with a deadline
+            postbox_testkit::poll_pause().await;
         }
         shop.outbox.publish(&mut tx, &ordered("second")).await.unwrap();
         tx.commit().await.unwrap();

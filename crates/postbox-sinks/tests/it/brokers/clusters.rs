@@ -41,7 +41,7 @@ async fn send(sink: &impl Sink, unsent: &mut Vec<Message>) {
 async fn send_all(sink: &impl Sink, mut unsent: Vec<Message>) {
     while !unsent.is_empty() {
         send(sink, &mut unsent).await;
-        tokio::time::sleep(Duration::from_millis(100)).await; // the step of a wait
+        postbox_testkit::poll_pause().await;
     }
 }
 
@@ -103,7 +103,7 @@ fn nats_loses_nothing(version: &str) {
             if let Ok(Ok(received)) = tokio::time::timeout(Duration::from_secs(20), stream.received()).await {
                 break received;
             }
-            tokio::time::sleep(Duration::from_millis(100)).await; // the step of a wait
+            postbox_testkit::poll_pause().await;
         };
         assert_eq!(BTreeSet::from_iter(received.iter().map(|message| message.event_id)), &ids(&all) | &ids(&more));
     });

@@ -194,7 +194,7 @@ fn a_leaf_node_with_its_own_domain_works_and_an_absent_hub_costs_no_attempt() {
         let deliver = async || {
             while let Err(error) = send_one(&plain, &subject).await {
                 assert_eq!(error.kind, PlaceUnavailable, "{error}");
-                tokio::time::sleep(std::time::Duration::from_millis(50)).await; // the step of a wait
+                postbox_testkit::poll_pause().await;
             }
         };
         deliver().await;

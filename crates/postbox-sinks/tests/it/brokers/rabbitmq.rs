@@ -12,7 +12,6 @@ use postbox_testkit::brokers::Target;
 use postbox_testkit::brokers::rabbitmq::{MESSAGE_BYTES_MAX, PASSWORD, Queue, RabbitMq, decode_delivery, url};
 use postbox_testkit::run_rule;
 use postbox_testkit::services::{Mode, Side, TcpProxy};
-use std::time::Duration;
 use tokio::io::AsyncReadExt;
 
 const BODY_MAX: usize = 100 << 10;
@@ -331,7 +330,7 @@ fn full_tier_a_memory_alarm_and_a_crash_lose_nothing() {
         assert_error(&sink.check().await, Unavailable, "blocked");
         server.control(&["set_vm_memory_high_watermark", "absolute", "2GB"]).unwrap();
         while sink.check().await.is_err() {
-            tokio::time::sleep(Duration::from_millis(20)).await; // the step of a wait
+            postbox_testkit::poll_pause().await;
         }
         assert_eq!(kinds(&sink.send(&batch).await), [None; 100]);
         assert_eq!(proxy.accepted(), 1);

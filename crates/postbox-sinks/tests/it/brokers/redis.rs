@@ -8,7 +8,6 @@ use postbox_testkit::brokers::Target;
 use postbox_testkit::brokers::redis::{PASSWORD, Redis, Stream, url};
 use postbox_testkit::run_rule;
 use postbox_testkit::services::{TcpProxy, free_port};
-use std::time::Duration;
 
 postbox_testkit::sink_suite!(Suite(|| async {
     let build = |port| sink(&url(port), "message_bytes_max = '100KB'");
@@ -133,7 +132,7 @@ fn full_tier_waitaof_acknowledges_only_what_survives_a_failover() {
         let key = primary.stream().await.unwrap().topic();
         let sink = sink(&url(primary.port), "wait_aof = true\nwait_aof_replicas = 1");
         while sink.check().await.is_err() {
-            tokio::time::sleep(Duration::from_millis(20)).await; // the step of a wait
+            postbox_testkit::poll_pause().await;
         }
         assert_eq!(kinds(&sink.send(&[message(&key, 1), message("missing", 1)]).await), [None, Some(PlaceUnavailable)]);
         replica.crash_and_restart().unwrap(); // it restarts as a primary

@@ -101,7 +101,7 @@ async fn dead_events_expire_and_retiring_removes_everything() {
     let expired = async {
         while !admin.list(&Selection::default(), 1).await.unwrap().is_empty() {
             source.renew().await.unwrap();
-            tokio::time::sleep(second / 10).await; // the step of a wait
+            postbox_testkit::poll_pause().await;
         }
     };
     tokio::time::timeout(DEADLINE, expired).await.unwrap();

@@ -71,7 +71,7 @@ async fn a_renewal_tells_whether_to_try_again(version: PgVersion) {
         loop {
             match log.renew().await {
                 Err(error) if error.kind == SourceErrorKind::Disconnected => break error,
-                _ => tokio::time::sleep(Duration::from_millis(20)).await, // the step of a wait
+                _ => postbox_testkit::poll_pause().await,
             }
         }
     });
@@ -280,7 +280,7 @@ async fn the_relays_role_is_enough() {
         while db.one::<i64>("SELECT count(*) FROM postbox.outbox").await > 1_000 {
             db.insert(1, 1).await; // a later settle shows that the earlier ones are a retention old
             drain(&log, 1).await;
-            tokio::time::sleep(Duration::from_millis(20)).await; // the step of a wait
+            postbox_testkit::poll_pause().await;
         }
     })
     .await;

@@ -107,7 +107,7 @@ async fn a_copy_of_the_database_is_refused_and_mended(version: PgVersion) {
     let copy = format!("{original}_copy");
     in_time("nobody is connected to the original", async {
         while server.execute("postgres", &format!("CREATE DATABASE {copy} TEMPLATE {original}")).is_err() {
-            tokio::time::sleep(Duration::from_millis(20)).await; // the step of a wait
+            postbox_testkit::poll_pause().await;
         }
     })
     .await;

@@ -115,7 +115,7 @@ pub(crate) async fn in_time<T>(what: &str, fact: impl Future<Output = T>) -> T {
 pub(crate) async fn until(what: &str, fact: impl AsyncFn() -> bool) {
     in_time(what, async {
         while !fact().await {
-            tokio::time::sleep(Duration::from_millis(20)).await; // the step of a wait with a deadline
+            postbox_testkit::poll_pause().await;
         }
     })
     .await;
@@ -136,8 +136,8 @@ pub(crate) async fn relayed_until(what: &str, log: &PostgresLog, fact: impl Asyn
 
 pub(crate) async fn acquire(log: &PostgresLog) {
     in_time("the lease is ours", async {
-        while let Err(remaining) = log.acquire().await.unwrap() {
-            tokio::time::sleep(remaining.min(Duration::from_millis(100))).await; // the step of a wait with a deadline
+        while log.acquire().await.unwrap().is_err() {
+            postbox_testkit::poll_pause().await;
         }
     })
     .await;

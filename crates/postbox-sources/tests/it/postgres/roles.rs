@@ -42,7 +42,7 @@ async fn allowed(client: &Client, statements: &[&str]) {
                 // With NOWAIT: autovacuum has come between.
                 assert_eq!(error.code().map(|c| c.code()), Some("55P03"), "{sql}: {error:?}");
                 client.batch_execute("ROLLBACK").await.unwrap();
-                tokio::time::sleep(Duration::from_millis(20)).await; // the step of a wait
+                postbox_testkit::poll_pause().await;
             }
         };
         in_time(sql, done).await;
@@ -206,7 +206,7 @@ async fn a_bin_is_emptied(db: &Db, log: &PostgresLog) {
             let page = log.read(LIMIT).await.unwrap();
             log.record(&published(&page)).await.unwrap();
             log.renew().await.unwrap();
-            tokio::time::sleep(Duration::from_millis(20)).await; // the step of a wait
+            postbox_testkit::poll_pause().await;
         }
     })
     .await;

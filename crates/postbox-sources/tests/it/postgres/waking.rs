@@ -81,8 +81,7 @@ async fn asleep_the_log_is_quiet_and_writers_wake_it(version: PgVersion) {
         db.insert(0, 1).await;
         while polls() < before + n {
             assert!(Instant::now() < deadline, "notification {n} did not wake the reader");
-            let pause = || std::thread::sleep(Duration::from_millis(5)); // the step of a wait
-            tokio::task::spawn_blocking(pause).await.unwrap();
+            tokio::task::spawn_blocking(postbox_testkit::blocking_poll_pause).await.unwrap();
         }
     }
     tokio::time::resume();

@@ -100,6 +100,6 @@ pub(crate) fn until(what: &str, mut fact: impl FnMut() -> bool) {
     let deadline = Instant::now() + DEADLINE;
     while !fact() {
         assert!(Instant::now() < deadline, "not within {DEADLINE:?}: {what}");
-        std::thread::sleep(Duration::from_millis(5)); // the step of a wait
+        postbox_testkit::blocking_poll_pause();
     }
 }

@@ -223,7 +223,7 @@ impl Trial<'_> {
             self.start();
             let (expected, asks_at) = (&self.journal & &existing, Instant::now() + PATIENCE);
             while !self.applied()?.is_superset(&expected) && Instant::now() < asks_at {
-                std::thread::sleep(Duration::from_millis(20)); // the step of a wait
+                postbox_testkit::blocking_poll_pause();
             }
             let mut missing = &expected - &self.applied()?;
             if !missing.is_empty() {
