@@ -12,7 +12,7 @@ const GROUPS_SHOWN_MAX = 100;
  * @param {Session} session
  * @param {DeadGroup} group
  */
-function groupCard(session, { stream, error, count, event_types, oldest_written_at, newest_written_at }) {
+function groupCard(session, { stream, error, stack, count, event_types, oldest_written_at, newest_written_at }) {
   const selection = new URLSearchParams({ stream, state: "dead", error_pattern: error });
   const hidden = event_types.length - TYPES_SHOWN_MAX;
   const shown = event_types.slice(0, TYPES_SHOWN_MAX).map(eventType);
@@ -29,20 +29,40 @@ function groupCard(session, { stream, error, count, event_types, oldest_written_
       ]
     : [searchLink({ stream, state: "dead" }, "Show all dead events")];
   const text = h("div", "", h("h2", "", error || "No error was stored"), summary);
-  return h("section", "card group", badge("dead", number(count)), text, h("div", "tools", ...tools));
+  const frames = stack && h("pre", { tabIndex: 0, ariaLabel: "Stack of the newest event" }, stack);
+  return h("section", "card group", badge("dead", number(count)), text, h("div", "tools", ...tools), frames);
+}
+
+/**
+ * A button for each stream or consumer whose dead events no single group covers.
+ * @param {Session} session
+ * @param {DeadGroup[]} groups
+ * @param {boolean} isTruncated
+ */
+function retryAllButtons(session, groups, isTruncated) {
+  const names = [...new Set(groups.map((group) => group.stream))];
+  const buttons = names.flatMap((stream) => {
+    const own = groups.filter((group) => group.stream === stream);
+    const isCovered = own.length === 1 && own[0].error !== "" && !isTruncated;
+    const selection = new URLSearchParams({ stream, state: "dead" });
+    return isCovered ? [] : operationButton(session, "retry", selection, ` all of ${stream}`);
+  });
+
+  return buttons.length > 0 && h("div", "tools", ...buttons);
 }
 
 /** @param {Page} page */
 export function showDeadLetters({ root, session, signal }) {
   const [problem, list] = [h("div", ""), h("div", "stack", h("p", "muted", "Loading…"))];
   update(root, heading("Dead letters"), problem, list);
-  const cause = session.streams.length ? "its destination rejects it" : "it cannot be decoded";
+  const cause = session.consumers.length ? "it fails permanently" : "its destination rejects it";
   async function load() {
     const { groups, is_truncated, errors } = await get("dead-letters");
     update(
       list,
       ...errors.map(errorBox),
       is_truncated && hint("only the newest dead events are grouped. Retry and discard count all that match."),
+      retryAllButtons(session, groups, is_truncated),
       ...groups.slice(0, GROUPS_SHOWN_MAX).map((group) => groupCard(session, group)),
       groups.length > GROUPS_SHOWN_MAX &&
         searchLink(

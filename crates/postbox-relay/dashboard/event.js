@@ -44,7 +44,8 @@ function step(state, title, at, ...details) {
  * @param {Trace} trace
  */
 function timeline(session, { event_id, written_at, failures }, trace) {
-  const { stream, state, published_at, relay, attempts, error, operator } = trace;
+  const { stream, state, published_at, relay, attempts, stack, operator } = trace;
+  const error = stack ? `${trace.error?.split("\n")[0]}\n${stack}` : trace.error;
   const isConsumer = session.consumers.includes(stream);
   const own = failures.filter((failure) => failure.stream === stream);
   const steps = own.map((failure) => {

@@ -172,6 +172,7 @@ interface Trace {
   relay: string | null;
   attempts: number;
   error: string | null;
+  stack: string | null;
   operator: string | null;
 }
 
@@ -201,6 +202,7 @@ interface EventDetail extends EventSummary {
 interface DeadGroup {
   stream: string;
   error: string;
+  stack: string | null;
   count: number;
   event_types: string[];
   oldest_written_at: string;

@@ -10,6 +10,7 @@ use axum::extract::{Path, State};
 use axum::routing::{get, post};
 use axum::{Extension, Json, Router};
 use postbox_sources::acts::Payload;
+use postbox_sources::admin::Trace;
 use serde_json::{Value, json};
 use std::sync::Arc;
 
@@ -111,10 +112,16 @@ async fn event(State(app): State<Arc<App>>, Path(id): Path<String>, mut paramete
     });
     let is_hidden = bytes.is_some_and(|bytes| !app.section.payloads || bytes > PAYLOAD_BYTES_MAX);
     detail.event.payload.take_if(|_| is_hidden);
+
+    let stack_of = |trace: &Trace| app.stack(&service, &trace.stream, trace.error.as_ref()?);
+    let stacks = Vec::from_iter(detail.traces.iter().map(stack_of));
     app.redact(detail.traces.iter_mut().flat_map(|trace| &mut trace.error));
     app.redact(detail.failures.iter_mut().map(|failure| &mut failure.error));
     let mut body = detail.to_json();
     (body["payload_bytes"], body["payload_hidden"]) = (json!(bytes), json!(is_hidden));
+    for (index, stack) in stacks.into_iter().enumerate() {
+        body["streams"][index]["stack"] = json!(stack);
+    }
     Ok(Json(body))
 }
 
@@ -124,7 +131,12 @@ async fn dead_letters(State(app): State<Arc<App>>, mut parameters: Parameters) -
     let (dead, errors) = app
         .query(async { App::accept(service.dead_groups(&app.filter()).await?, service.settings.stores().len()) })
         .await?;
-    Ok(Json(json!({ "groups": dead.groups, "is_truncated": dead.is_truncated, "errors": errors })))
+
+    let mut groups = json!(dead.groups);
+    for (index, group) in dead.groups.iter().enumerate() {
+        groups[index]["stack"] = json!(app.stack(&service, &group.stream, &group.newest_error));
+    }
+    Ok(Json(json!({ "groups": groups, "is_truncated": dead.is_truncated, "errors": errors })))
 }
 
 async fn operation_log(State(app): State<Arc<App>>, mut parameters: Parameters) -> Answer {

@@ -15,6 +15,7 @@ mod operations;
 mod parameters;
 mod sampler;
 mod scope;
+mod stack;
 mod summary;
 mod survey;
 mod tenants;

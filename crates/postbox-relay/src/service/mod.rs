@@ -10,6 +10,7 @@ mod commit_order;
 mod connections;
 mod consumers;
 mod copies;
+mod dead_groups;
 mod destinations;
 mod erase;
 mod error;

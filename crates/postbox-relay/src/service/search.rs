@@ -1,13 +1,11 @@
-//! Parses and validates searches, groups dead events by their error, and manages the optional search indexes.
+//! Parses and validates searches, and manages the optional search indexes.
 
 use super::error::Error;
-use super::sources::{Partial, Service};
+use super::sources::Service;
 use crate::config::Database;
 use postbox_input::{time, units};
-use postbox_sources::acts::{Listed, Moment, Selection};
+use postbox_sources::acts::{Moment, Selection};
 use postbox_sources::admin::{ErrorMatch, Filter, SearchIndex};
-use serde::Serialize;
-use std::collections::{BTreeMap, BTreeSet};
 
 /// Only in a consumer's queue: the event waits for a lower `aggregate_seq`.
 pub(super) const EARLY: &str = "early";
@@ -17,27 +15,6 @@ pub(crate) const STATES: [&str; 10] =
 /// The states in which an event has no stored error.
 const STATES_WITHOUT_ERROR: [&str; 3] = ["pending", "published", "skipped"];
 const HEADER_FILTERS_MAX: usize = 10;
-/// Only this many of the newest dead events are grouped, which bounds time and memory.
-const GROUPED_EVENTS_MAX: usize = 5_000;
-
-/// The dead events of one stream whose errors have the same first line, apart from sizes.
-#[derive(Debug, PartialEq, Serialize)]
-pub(crate) struct DeadGroup {
-    pub(crate) stream: String,
-    /// A pattern that selects the group.
-    pub(crate) error: String,
-    pub(crate) count: u64,
-    pub(crate) event_types: BTreeSet<String>,
-    pub(crate) oldest_written_at: String,
-    pub(crate) newest_written_at: String,
-}
-
-pub(crate) struct DeadGroups {
-    /// The largest group first.
-    pub(crate) groups: Vec<DeadGroup>,
-    /// Older dead events were left out, so the counts are lower bounds.
-    pub(crate) is_truncated: bool,
-}
 
 /// Parses `NAME=VALUE`. The value may contain further equals signs.
 pub(crate) fn parse_header(text: &str) -> Result<(String, String), String> {
@@ -128,11 +105,6 @@ pub(super) fn error_text(error: &ErrorMatch) -> &str {
 }
 
 impl Service {
-    pub(crate) async fn dead_groups(&self, filter: &Filter) -> Result<Partial<DeadGroups>, Error> {
-        let dead = Selection { states: vec!["dead".into()], ..Selection::default() };
-        Ok(self.list(&dead, filter, GROUPED_EVENTS_MAX + 1).await?.map(group_by_error))
-    }
-
     pub(crate) async fn indexes(&self, database: Database<'_>) -> Result<Vec<SearchIndex>, Error> {
         Ok(self.admin(database)?.indexes().await?)
     }
@@ -145,41 +117,4 @@ impl Service {
     ) -> Result<(), Error> {
         Ok(self.admin(database)?.set_index(index, exists).await?)
     }
-}
-
-/// The first line, with `*` for each number of bytes. Otherwise every oversized event would be a group of its own.
-fn error_pattern(error: &str) -> String {
-    let mut words = Vec::from_iter(error.split('\n').next().unwrap_or_default().split(' '));
-    for n in 1..words.len() {
-        if words[n].starts_with("bytes") && words[n - 1].parse::<u64>().is_ok() {
-            words[n - 1] = "*";
-        }
-    }
-    words.join(" ")
-}
-
-fn group_by_error(events: Vec<Listed>) -> DeadGroups {
-    let is_truncated = events.len() > GROUPED_EVENTS_MAX;
-    let mut groups = BTreeMap::new();
-    for Listed { stream, error, event_type, written_at, .. } in events.into_iter().take(GROUPED_EVENTS_MAX) {
-        let error = error_pattern(&error.unwrap_or_default());
-        let group = groups.entry((stream.clone(), error.clone())).or_insert_with(|| DeadGroup {
-            stream,
-            error,
-            count: 0,
-            event_types: BTreeSet::new(),
-            oldest_written_at: written_at.clone(),
-            newest_written_at: written_at.clone(),
-        });
-        group.count += 1;
-        group.event_types.insert(event_type);
-        if written_at < group.oldest_written_at {
-            group.oldest_written_at = written_at;
-        } else if written_at > group.newest_written_at {
-            group.newest_written_at = written_at;
-        }
-    }
-    let mut groups = Vec::from_iter(groups.into_values());
-    groups.sort_by_key(|group| std::cmp::Reverse(group.count));
-    DeadGroups { groups, is_truncated }
 }

@@ -30,3 +30,9 @@ scenario("a consumer is paused from its page on a narrow screen", narrow, async 
   await see(card(page, "Problems"), "Paused by");
   assert.equal(await page.evaluate(() => document.documentElement.scrollWidth), 375);
 });
+
+scenario("one button retries all groups of a consumer", { path: "#/dead-letters" }, async (page) => {
+  await button(page, "Retry all of billing").click();
+  await button(page, "Retry 2 events").click();
+  await see(page, "No dead events");
+});

@@ -96,6 +96,8 @@ fn a_consumers_page_in_chromium_full_tier() {
         shop.end_next(browser::MARKUP, "dead");
     }
 
+    shop.sql("UPDATE postbox.queue SET error = 'another bug' WHERE event_type = 'b1'");
+
     shop.deliver("c1");
     let lease = shop.dispatch(browser::MARKUP, &json!({}), 1).remove(0);
     shop.dispatch(browser::MARKUP, &json!({ lease: 120_000 }), 0);
