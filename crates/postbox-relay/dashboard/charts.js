@@ -70,12 +70,24 @@ export const MEASURES = [
   },
 ];
 
-const [RATE, LAG, , FAILURES] = MEASURES;
+const [RATE, LAG, LATENCY, FAILURES] = MEASURES;
 
 /** @type {Measure[]} */
 export const CONSUMER_MEASURES = [
   { ...RATE, note: "applied per second", of: ["consumers"] },
   { ...LAG, note: "oldest not applied", of: ["consumers"] },
+  FAILURES,
+];
+
+/**
+ * The whole path, from the outbox to the handlers.
+ * @type {Measure[]}
+ */
+export const PATH_MEASURES = [
+  { ...RATE, title: "Published" },
+  { ...RATE, title: "Applied", of: ["consumers"] },
+  { ...LAG, note: "oldest event", of: ["streams", "consumers"] },
+  LATENCY,
   FAILURES,
 ];
 

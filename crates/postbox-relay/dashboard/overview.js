@@ -2,7 +2,7 @@
 
 import { pauseButton } from "./actions.js";
 import { get, poll } from "./api.js";
-import { CONSUMER_MEASURES, MEASURES, timeline } from "./charts.js";
+import { CONSUMER_MEASURES, MEASURES, PATH_MEASURES, timeline } from "./charts.js";
 import { badge, card, empty, errorBox, h, heading, hint, searchLink, table, update } from "./dom.js";
 import { ago, duration, number } from "./format.js";
 import { tenantOf } from "./tenant.js";
@@ -152,17 +152,23 @@ function consumersCard(session, consumers) {
   return card("Consumers", table(columns, consumers.map(row)));
 }
 
+/** @param {Session} session */
+function measuresOf({ streams, consumers }) {
+  if (streams.length === 0) return CONSUMER_MEASURES;
+  return consumers.length === 0 ? MEASURES : PATH_MEASURES;
+}
+
 /** @param {Page} page */
 export function showOverview({ root, session, signal }) {
   const hasStreams = session.streams.length > 0;
   /** @returns {string} */
   const selected = () => stream.value;
-  const charts = timeline(hasStreams ? MEASURES : CONSUMER_MEASURES, selected, signal);
-  const options = session.streams.map((name) => new Option(name));
+  const charts = timeline(measuresOf(session), selected, signal);
+  const options = [...session.streams, ...session.consumers].map((name) => new Option(name));
   const stream = h(
     "select",
-    { ariaLabel: "Stream in the charts", onchange: charts.draw },
-    new Option("All streams", ""),
+    { ariaLabel: "Stream or consumer in the charts", onchange: charts.draw },
+    new Option(session.consumers.length ? "Everything" : "All streams", ""),
     ...options,
   );
   const [problem, health, cards] = [h("div", ""), h("div", "", h("p", "muted", "Loading…")), h("div", "stack")];
