@@ -1,5 +1,7 @@
 //! Parses the command line and dispatches to a command. Each command's module defines its own arguments and help.
 
+mod help;
+
 use crate::commands::run::Role;
 use crate::commands::scope::Scoped;
 use crate::commands::tenants::Reach;
@@ -40,10 +42,11 @@ Examples:
   postbox check            # verify the database and the sinks
   DATABASE_URL=postgres://me@db/shop postbox migrate";
 
-/// Delivers committed events from your database to your broker
+/// Delivers committed events from your database to your handlers and brokers
 #[derive(Debug, Parser)]
 #[command(name = "postbox", version, after_help = AFTER_HELP, disable_help_subcommand = true, max_term_width = 120)]
 #[command(long_version = env!("RELAY_LONG_VERSION"))] // set by build.rs
+#[command(help_template = help::template())]
 pub struct Cli {
     /// Configuration file
     #[arg(long, global = true, value_name = "FILE", display_order = 100)]

@@ -1,0 +1,53 @@
+//! Lays out `postbox --help`, with the commands grouped by task. Clap itself lists them under one heading.
+
+use clap::Subcommand;
+use clap::builder::Styles;
+
+const GROUPS: [(&str, &[&str]); 7] = [
+    ("Set up", &["init", "migrate", "check", "config", "import", "verify"]),
+    ("Run", &["run", "relay", "receive", "publish"]),
+    ("Find a problem", &["status", "dashboard", "trace", "reconcile"]),
+    ("Handle an incident", &["events", "pause", "resume", "seek"]),
+    ("Deploy a change", &["consumers", "schema", "reshard", "retire"]),
+    ("Recover a database", &["rebase", "reset-copy", "recover", "repair"]),
+    ("Install help", &["completions", "man"]),
+];
+
+/// Clap's template for the top-level help.
+pub(super) fn template() -> String {
+    let commands = commands();
+    let styles = Styles::styled();
+    let header = styles.get_header();
+    let literal = styles.get_literal();
+
+    let mut template = String::from("{about-with-newline}\n{usage-heading} {usage}\n");
+    for (task, names) in GROUPS {
+        template += &format!("\n{header}{task}:{header:#}\n");
+
+        for command in names.iter().filter_map(|name| commands.find_subcommand(name)) {
+            let about = command.get_about().map(ToString::to_string).unwrap_or_default();
+            template += &format!("  {literal}{:<13}{literal:#}{about}\n", command.get_name());
+        }
+    }
+    template + &format!("\n{header}Options:{header:#}\n{{options}}{{after-help}}")
+}
+
+fn commands() -> clap::Command {
+    super::Command::augment_subcommands(clap::Command::new("postbox"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn every_command_is_in_one_group() {
+        let commands = commands();
+        let mut defined = Vec::from_iter(commands.get_subcommands().map(clap::Command::get_name));
+        let mut grouped = GROUPS.map(|(_, names)| names).concat();
+
+        defined.sort_unstable();
+        grouped.sort_unstable();
+        assert_eq!(grouped, defined);
+    }
+}
