@@ -12,6 +12,9 @@ use std::time::Duration;
 /// The search for later events can scan much of the outbox, and must not hold up a retry during an incident.
 const OVERTAKEN_TIMEOUT: Duration = Duration::from_secs(3);
 
+/// The states that a retry selects by default.
+const FAILED_STATES: [&str; 2] = ["dead", "retry"];
+
 pub(crate) struct OperationRequest {
     pub(crate) verb: Verb,
     pub(crate) selection: Selection,
@@ -74,7 +77,10 @@ impl Service {
     ) -> Result<OperationPlan<'_>, Error> {
         let OperationRequest { verb, selection, mut filter, to, rate, from_archive, operator, reason } = request;
         validate(verb, &selection, &filter)?;
-        let database = self.single_database(verb, selection.stream.as_deref().or(to.as_deref())).await?;
+        let database = match selection.stream.as_ref().or(to.as_ref()) {
+            Some(stream) => self.database_of_stream(stream).await?,
+            None => self.single_database(verb, &selection, &filter).await?,
+        };
         if !database.is_queue && selection.states.iter().any(|state| state == search::EARLY) {
             return Err(Error::invalid("only a consumer's queue has early events", "add --consumer"));
         }
@@ -129,22 +135,57 @@ impl Service {
     }
 
     /// An operation changes exactly one outbox or queue, and is recorded there.
-    async fn single_database(&self, verb: Verb, stream: Option<&str>) -> Result<Database<'_>, Error> {
-        let mut all = self.settings.stores();
-        all.retain(|database| !database.is_queue || verb != Verb::Replay || self.settings.stream.is_empty());
-        match (stream, &all[..]) {
-            (Some(stream), _) => self.database_of_stream(stream).await,
-            (None, [only]) => Ok(*only),
-            (None, _) => {
-                let streams = Vec::from_iter(self.settings.stream.keys().cloned()).join(", ");
-                let consumers = Vec::from_iter(self.settings.receive.keys().cloned()).join(", ");
-                let choices =
-                    [("consumer", consumers), ("stream", streams)].into_iter().filter(|(_, names)| !names.is_empty());
-                let choices = Vec::from_iter(choices.map(|(flag, names)| format!("--{flag} with one of {names}")));
-                let problem = "the events could belong to more than one stream or consumer; nothing was changed";
-                Err(Error::invalid(problem, format!("add {}", choices.join(", or "))))
+    async fn single_database(&self, verb: Verb, selection: &Selection, filter: &Filter) -> Result<Database<'_>, Error> {
+        let mut candidates = self.settings.stores();
+        candidates.retain(|database| !database.is_queue || verb != Verb::Replay || self.settings.stream.is_empty());
+
+        // A retry of failed events neither loses nor repeats any, so the events themselves may say where it applies.
+        let selects_failed = selection.states.iter().all(|state| FAILED_STATES.contains(&state.as_str()));
+        if verb == Verb::Retry && selects_failed && candidates.len() > 1 {
+            let affected = self.with_failed_events(&candidates, selection, filter).await?;
+            if affected.is_empty() {
+                return Ok(candidates[0]); // its preview reports that no event matches
+            }
+            candidates = affected;
+        }
+
+        match candidates[..] {
+            [only] => Ok(only),
+            _ => Err(self.ambiguous_database()),
+        }
+    }
+
+    /// The databases in which the selection has a dead or failing event.
+    async fn with_failed_events<'a>(
+        &self,
+        databases: &[Database<'a>],
+        selection: &Selection,
+        filter: &Filter,
+    ) -> Result<Vec<Database<'a>>, Error> {
+        let mut failed = selection.clone();
+        if failed.states.is_empty() {
+            failed.states = FAILED_STATES.map(String::from).into();
+        }
+
+        let mut affected = Vec::new();
+        for &database in databases {
+            let listed = self.admin(database)?.list_where(&failed, filter, 1).await;
+            let events = listed.map_err(|error| Error::from(error).in_database(database))?;
+            if !events.is_empty() {
+                affected.push(database);
             }
         }
+        Ok(affected)
+    }
+
+    fn ambiguous_database(&self) -> Error {
+        let streams = Vec::from_iter(self.settings.stream.keys().cloned()).join(", ");
+        let consumers = Vec::from_iter(self.settings.receive.keys().cloned()).join(", ");
+        let choices = [("consumer", consumers), ("stream", streams)].into_iter().filter(|(_, names)| !names.is_empty());
+        let choices = Vec::from_iter(choices.map(|(flag, names)| format!("--{flag} with one of {names}")));
+
+        let problem = "the events could belong to more than one stream or consumer; nothing was changed";
+        Error::invalid(problem, format!("add {}", choices.join(", or ")))
     }
 }
 
