@@ -57,6 +57,8 @@ pub(crate) struct Monitor {
     pub(crate) receivers: Vec<Arc<Receiver>>,
     pub(super) consumer_recipients: Vec<Recipient>,
     pub(crate) retention: Duration,
+    /// The name under which this process holds leases.
+    pub(super) relay_name: String,
     /// `None` disables heartbeats.
     pub(super) heartbeat_interval: Option<Duration>,
     observations: Mutex<Observations>,
@@ -155,6 +157,7 @@ impl Monitor {
             receivers: Vec::new(),
             consumer_recipients: Vec::new(),
             retention: database.section.retention,
+            relay_name: settings.relay_name(),
             heartbeat_interval: None,
             observations: Mutex::new(Observations { reasons, ..Observations::default() }),
         }
@@ -180,6 +183,7 @@ impl Monitor {
             receivers: receivers.cloned().collect(),
             consumer_recipients: Recipient::all(service.settings.notify.as_ref(), database, None),
             retention: database.section.retention,
+            relay_name: service.settings.relay_name(),
             heartbeat_interval: service.settings.heartbeat.every,
             observations: Mutex::new(Observations { polled_at, reasons, ..Observations::default() }),
         }

@@ -55,7 +55,7 @@ pub(super) async fn run(monitor: &Monitor, admin: &dyn Admin) {
                 }
             }
         }
-        unexplained.retain(|served| !log_standby(served, monitor.stream_status(&served.stream)));
+        unexplained.retain(|served| !log_standby(monitor, served));
         let needs_check = monitor.lock().reasons.iter().any(Reason::concerns_database);
         monitor.lock().finding = match needs_check {
             true => tokio::time::timeout(2 * POLL_TIMEOUT, admin.blocking_problem()).await.ok().flatten(),
@@ -99,11 +99,17 @@ fn may_be_paused(monitor: &Monitor) -> bool {
 
 /// Logs which relay holds the lease, to explain why this relay is idle. Returns false if a later poll must try again,
 /// for example because this one fell between two owners.
-fn log_standby(served: &MonitoredStream, status: Option<StreamStatus>) -> bool {
+fn log_standby(monitor: &Monitor, served: &MonitoredStream) -> bool {
     if served.counters.snapshot().tenures > 0 {
         return true;
     }
-    let Some(owner) = status.and_then(|status| status.owner) else { return false };
-    tracing::info!(stream = %served.stream, %owner, "standing by: another relay holds the lease");
+    let Some(owner) = monitor.stream_status(&served.stream).and_then(|status| status.owner) else { return false };
+
+    let reason = if owner == monitor.relay_name {
+        "the lease is recorded under this relay's own name; after a crash, it must expire first"
+    } else {
+        "another relay holds the lease"
+    };
+    tracing::info!(stream = %served.stream, %owner, "standing by: {reason}");
     true
 }
