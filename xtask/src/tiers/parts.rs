@@ -88,6 +88,7 @@ pub(super) const PARTS: &[Part] = &[
         &[OnMysql("test(mysql) & test(receive::)"), Harness("crash --kills 3 --receive all")],
     ),
     Part::new("deploys", &[], &[]),
+    Part::new("diagnostics", &[], &[]),
     Part::new("ageing", &[], &[]),
     Part::new("ordering", &[], &[Harness("bench commit-order --small")]),
     Part::new("cheap", &[], &[]),

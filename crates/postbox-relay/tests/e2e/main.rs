@@ -33,6 +33,8 @@ mod dashboard;
 #[cfg(feature = "server-tests")]
 mod deploys;
 #[cfg(feature = "server-tests")]
+mod diagnostics;
+#[cfg(feature = "server-tests")]
 mod dynamodb;
 #[cfg(feature = "server-tests")]
 mod examples;

@@ -1,0 +1,130 @@
+//! A deployment whose handler fails for every event, with the order's id in its message.
+
+use crate::dashboard::{browser, tokens};
+use crate::support::harness::{Folder, Running, until};
+use crate::support::postgres::{execute, fresh};
+use crate::support::terminal::ROOT;
+use postbox_testkit::services::{PgVersion, Postgres};
+use std::process::{Command, Stdio};
+
+const CONFIGURATION: &str = "
+[stream.main]
+sink = 'queue'
+
+[receive.billing]
+from = 'queue'
+retry = { base = '1ms', attempts_max = 2 }
+
+[dashboard]
+listen = '127.0.0.1:0'
+";
+
+struct Shop {
+    relay: Running,
+    folder: Folder,
+    database: String,
+}
+
+impl Shop {
+    fn start() -> Shop {
+        crate::libraries::prepare("python");
+
+        let (folder, database) = fresh();
+        std::fs::write(folder.file("postbox.toml"), CONFIGURATION.to_owned() + &tokens()).unwrap();
+        std::fs::write(folder.file("billing.py"), include_str!("billing.py")).unwrap();
+        folder.ok(&["migrate"]);
+        execute(&database, "CREATE TABLE invoices (order_id text)");
+
+        Shop { relay: folder.leading_relay(), folder, database }
+    }
+
+    fn deploy(&self, version: &str) -> Running {
+        let mut python = Command::new(format!("{ROOT}/clients/python/.venv/bin/python"));
+        python.arg(self.folder.file("billing.py")).arg(version).env("MARKUP", browser::MARKUP);
+        python.env("DATABASE_URL", Postgres::shared(PgVersion::installed()).url(&self.database));
+        python.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped());
+
+        Running::new(python.spawn().unwrap())
+    }
+
+    fn place_orders(&self, first: usize, last: usize) {
+        let publish = format!(
+            r#"SELECT postbox.publish('order', id::text, 'order.placed', '{{"card": "confidential"}}'::jsonb)
+               FROM generate_series({first}, {last}) id"#
+        );
+        execute(&self.database, &publish);
+    }
+
+    fn count(&self, rows: &str) -> usize {
+        execute(&self.database, &format!("SELECT 1 FROM {rows}")).len()
+    }
+
+    /// Lets the broken worker kill this many events, and returns its log.
+    fn kill_events(&self, events: usize) -> String {
+        let mut worker = self.deploy("broken");
+        self.place_orders(1, events);
+        until("all events are dead", || self.count("postbox.queue WHERE state = 'dead'") == events);
+
+        worker.signal("TERM");
+        assert_eq!(worker.wait(), 0);
+        worker.stderr.text()
+    }
+
+    fn assert_fix_bills_once(&self, orders: usize) {
+        let _worker = self.deploy("fixed");
+        until("the queue is empty", || self.count("postbox.queue") == 0);
+
+        assert_eq!(self.count("invoices"), orders);
+        assert_eq!(self.count("invoices GROUP BY order_id"), orders);
+    }
+}
+
+#[test]
+fn the_overview_leads_to_the_failing_line_and_one_retry_full_tier() {
+    let shop = Shop::start();
+
+    let log = shop.kill_events(500);
+    assert!(log.lines().count() < 200, "{log}");
+    assert!(log.contains("dead") && !log.contains("confidential"), "{log}");
+
+    // The relay is up to date, whereas the consumer is behind.
+    shop.place_orders(501, 501);
+    until("the last event is queued", || shop.count("postbox.queue") == 501);
+    execute(&shop.database, "UPDATE postbox.queue SET received_at = now() - interval '14 minutes'");
+
+    browser::run(&mut browser::tests_of("bad-deploy", &shop.relay));
+    shop.assert_fix_bills_once(501);
+}
+
+#[test]
+fn the_hint_in_the_workers_log_retries_the_dead_events() {
+    let shop = Shop::start();
+    let log = shop.kill_events(3);
+    assert!(log.contains("postbox events retry --consumer billing"), "{log}");
+
+    shop.folder.ok(&["events", "retry", "--consumer", "billing", "--yes"]);
+    shop.assert_fix_bills_once(3);
+}
+
+#[test]
+fn a_bare_retry_finds_the_consumer() {
+    let shop = Shop::start();
+    shop.folder.run(&["events", "retry", "--yes"]).failed_with(3, &["no matching event"]);
+    shop.kill_events(3);
+
+    assert_eq!(shop.folder.json(&["events", "retry", "--yes", "--json"])["changed"], 3);
+    shop.assert_fix_bills_once(3);
+}
+
+#[test]
+fn a_bare_retry_does_not_choose_between_a_stream_and_a_consumer() {
+    let shop = Shop::start();
+    shop.kill_events(1);
+    shop.relay.stop();
+
+    let folder = shop.folder.env("POSTBOX__STREAM__MAIN__EVENT_BYTES_MAX", "1KiB");
+    folder.ok(&["publish", "order", "large", "order.placed", &format!("\"{}\"", "x".repeat(2_000))]);
+    folder.run(&["relay", "--once"]).failed_with(3, &["dead"]);
+
+    folder.run(&["events", "retry", "--yes"]).failed_with(2, &["--consumer", "--stream"]);
+}

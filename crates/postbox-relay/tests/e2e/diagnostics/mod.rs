@@ -1,0 +1,4 @@
+//! What someone on call sees of a fault, and whether it leads to the fix.
+
+mod bad_deploy;
+mod leases;
