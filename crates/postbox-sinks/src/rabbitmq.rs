@@ -26,6 +26,9 @@ use postbox_engine::{Limits, Message, SendError, SendErrorKind, Sink};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+/// Ends each hint about events that no queue takes, because their type may need no consumer.
+const IGNORE_HINT: &str = "to drop such events on purpose, put a route for them with `ignore = true` first in `routes`";
+
 /// Publishes events to RabbitMQ.
 pub struct RabbitMqSink {
     endpoint: Arc<Endpoint>,
@@ -86,7 +89,7 @@ impl RabbitMqSink {
                  remove the key `exchange`"
             )),
             Reply::Returned => held(format!(
-                "the exchange {exchange:?} routes {key:?} to no queue; hint: bind a queue to this routing key"
+                "the exchange {exchange:?} routes {key:?} to no queue; hint: bind a queue to this routing key; {IGNORE_HINT}"
             )),
             Reply::Nacked => held(format!(
                 "a queue for the routing key {key:?} is full or down; hint: see `rabbitmqctl list_queues`"
@@ -147,12 +150,16 @@ impl Sink for RabbitMqSink {
 fn missing_exchange(Address { exchange, is_own, .. }: &Address<'_>) -> SendError {
     let name = exchange.as_str();
     if *is_own {
-        return held(format!("the exchange {name:?} does not exist; hint: declare it, or start a consumer that does"));
+        return held(format!(
+            "the exchange {name:?} does not exist; hint: declare it, or start a consumer that does; {IGNORE_HINT}"
+        ));
     }
     let text = format!("the exchange {name:?} does not exist; hint: declare it as durable, or correct `exchange`");
     SendError::new(SendErrorKind::Unavailable, text)
 }
 
 fn missing_queue(name: &str) -> SendError {
-    held(format!("the queue {name:?} was not found; hint: declare it, or set `exchange` to route by bindings"))
+    held(format!(
+        "the queue {name:?} was not found; hint: declare it, or set `exchange` to route by bindings; {IGNORE_HINT}"
+    ))
 }

@@ -11,6 +11,8 @@ use postbox_engine::{SendError, SendErrorKind};
 /// On Service Bus, the error of any slow operation. Also the link property that limits the wait for a session.
 pub(super) const TIMEOUT: &str = "com.microsoft:timeout";
 const ADDRESS_HINT: &str = "create the address or correct it; RabbitMQ's are /queues/NAME and /exchanges/NAME/KEY";
+const UNROUTABLE_HINT: &str = "bind a queue to the address; to drop such events on purpose, put a route for them with \
+                               `ignore = true` first in `routes`";
 
 /// The symbol of an error, such as `amqp:not-found`.
 pub(super) fn condition(error: &Error) -> String {
@@ -25,7 +27,7 @@ pub(super) fn outcome(address: &str, settled: Result<Settlement, link::SendError
             Some(error) => refusal(address, &error),
             None => held(text("rejected", "check whether the queue is full")),
         },
-        Ok(Settlement::Released(_)) => held(text("found no queue to store", "bind a queue to the address")),
+        Ok(Settlement::Released(_)) => held(text("found no queue to store", UNROUTABLE_HINT)),
         Ok(_) => doubtful(text("returned", "see the broker's log")),
         Err(link::SendError::MessageSizeExceeded(size)) => too_large(size.size as usize, size.max_size as usize),
         Err(link::SendError::LinkStateError(error)) => lost_link(address, link_error(&error), &error),
