@@ -166,7 +166,8 @@ impl Cluster {
         let last = if last.is_empty() { "no broker responded" } else { last };
         format!(
             "Kafka at {} cannot be reached: {last}; \
-             hint: check that the brokers are running and that the address and credentials are correct",
+             hint: check that the brokers are running and that the address and credentials are correct; the addresses \
+             in the brokers' `advertised.listeners` must also be reachable from this machine",
             self.brokers
         )
     }

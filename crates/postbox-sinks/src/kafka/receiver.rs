@@ -209,7 +209,10 @@ fn explain(error: &KafkaError) -> String {
             "another application is a member of the consumer group; stop it, or set `group` to another name"
         }
         Some(Code::AutoOffsetReset) => "the receiver reconnects, and stores a dead event if messages are missing",
-        _ => "check `brokers`, the security options and that the brokers are running",
+        _ => {
+            "check `brokers`, the security options and that the brokers are running; the addresses in the brokers' \
+             `advertised.listeners` must also be reachable from this machine"
+        }
     };
     format!("Kafka: {error}; hint: {hint}")
 }

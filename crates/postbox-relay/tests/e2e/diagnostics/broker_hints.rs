@@ -4,7 +4,9 @@ use crate::support::harness::until;
 use crate::support::outbox::Outbox;
 use postbox_testkit::brokers::Target;
 use postbox_testkit::brokers::rabbitmq::Queue;
+use postbox_testkit::services::{Kafka, KafkaOptions, TcpProxy};
 use std::collections::BTreeSet;
+use std::net::TcpListener;
 
 #[test]
 fn an_ignoring_route_releases_an_unbound_rabbitmq_event() {
@@ -53,4 +55,64 @@ fn an_ignoring_route_releases_an_unbound_rabbitmq_event() {
         let ids = messages.iter().map(|message| uuid::Uuid::from_bytes(message.event_id).to_string());
         BTreeSet::from_iter(ids) == expected
     });
+}
+
+/// Starts a broker that answers on its own port, but advertises the port of a proxy that has stopped.
+fn kafka_with_wrong_advertised_address() -> Kafka {
+    let upstream = TcpListener::bind("127.0.0.1:0").unwrap();
+    let proxy = TcpProxy::start(upstream.local_addr().unwrap().port()).unwrap();
+    let advertised = format!("PLAINTEXT://127.0.0.1:{}", proxy.port());
+    drop(proxy);
+
+    let extra = vec![("advertised.listeners".into(), advertised)];
+    Kafka::start_with(&KafkaOptions { extra, ..KafkaOptions::default() }).unwrap()
+}
+
+fn correct_advertised_address(kafka: &mut Kafka) {
+    let file = kafka.folder().join("node/server.properties");
+    let properties = std::fs::read_to_string(&file).unwrap();
+
+    // A property's last value applies.
+    std::fs::write(&file, format!("{properties}\nadvertised.listeners=PLAINTEXT://{}\n", kafka.bootstrap())).unwrap();
+    kafka.restart().unwrap();
+}
+
+#[test]
+fn correcting_advertised_listeners_ends_a_kafka_outage_full_tier() {
+    const HINT: &str = "advertised.listeners";
+    let mut kafka = kafka_with_wrong_advertised_address();
+    kafka.create_topic("order", 1, &[]).unwrap();
+    let brokers = format!("brokers = '{}'\n", kafka.bootstrap());
+
+    let producer = Outbox::sqlite();
+    producer.configure(&format!("[stream.main]\nsink = 'kafka'\n[stream.main.kafka]\n{brokers}"));
+    producer.publish("order.placed");
+    producer.publish("order.paid");
+
+    let consumer = Outbox::postgres();
+    consumer.configure(&format!(
+        "[receive.billing]\nfrom = 'kafka'\ntopics = ['order']\n[receive.billing.kafka]\n{brokers}"
+    ));
+    consumer.folder.ok(&["migrate"]);
+
+    producer.check_reports(&[HINT]);
+    consumer.check_reports(&[HINT]);
+
+    let relay = producer.folder.leading_relay();
+    let receiver = consumer.folder.start(&["receive"]);
+    relay.stderr.wait_for(HINT);
+    receiver.stderr.wait_for(HINT);
+
+    correct_advertised_address(&mut kafka);
+
+    until("both events are received", || {
+        consumer.number("SELECT count(*) FROM postbox.queue_event WHERE event_type LIKE 'order.%'") == 2
+    });
+    producer.wait_for("pending", 0);
+    relay.stop();
+    receiver.stop();
+
+    producer.folder.ok(&["check"]);
+    let report = consumer.folder.run(&["check"]).stdout;
+    assert!(report.contains("topic order: 1 partitions"), "{report}");
 }
