@@ -46,6 +46,7 @@ impl AmqpSink {
     pub fn new(config: &AmqpConfig) -> Result<AmqpSink, BuildError> {
         config.check().map_err(|error| error.building("amqp"))?;
         let broker = Reloading::new(config, AmqpConfig::broker).map_err(|message| BuildError::new("amqp", message))?;
+
         Ok(AmqpSink { link: Link::new(broker), blame: Blame::default(), message_bytes_max: config.message_bytes_max })
     }
 
@@ -56,6 +57,7 @@ impl AmqpSink {
                 Err(problem) => vec![Err(invalid_topic(problem)); messages.len()],
             }
         };
+
         groups::send_each(batch, ADDRESSES_MAX, |message| &*message.destination, send).await
     }
 }

@@ -332,12 +332,12 @@ mod tests {
     /// A waker that records the session state that the next call would see if it ran at once on another thread.
     struct Successor {
         session: Arc<Session>,
-        found_the_end: AtomicBool,
+        saw_session_end: AtomicBool,
     }
 
     impl Wake for Successor {
         fn wake(self: Arc<Self>) {
-            self.found_the_end.store(self.session.has_ended(), SeqCst);
+            self.saw_session_end.store(self.session.has_ended(), SeqCst);
         }
     }
 
@@ -345,15 +345,19 @@ mod tests {
     fn the_session_ends_before_a_dropped_call_passes_its_turn_on() {
         let config: KafkaConfig = serde_json::from_str(r#"{"brokers": "127.0.0.1:1"}"#).unwrap();
         let sink = KafkaSink::new(&config).unwrap();
-        let (_first, second, mut third) =
-            (sink.begin_call().unwrap(), sink.begin_call().unwrap(), sink.begin_call().unwrap());
+        let _first = sink.begin_call().unwrap();
+        let second = sink.begin_call().unwrap();
+        let mut third = sink.begin_call().unwrap();
+
         let successor =
-            Arc::new(Successor { session: third.guard.session.clone(), found_the_end: AtomicBool::default() });
+            Arc::new(Successor { session: third.guard.session.clone(), saw_session_end: AtomicBool::default() });
         let waker = Waker::from(successor.clone());
         assert!(Pin::new(&mut third.previous_turn).poll(&mut Context::from_waker(&waker)).is_pending());
+
         let mut second = Box::pin(second.send(&[]));
         assert!(second.as_mut().poll(&mut Context::from_waker(Waker::noop())).is_pending());
         drop(second);
-        assert!(successor.found_the_end.load(SeqCst));
+
+        assert!(successor.saw_session_end.load(SeqCst));
     }
 }

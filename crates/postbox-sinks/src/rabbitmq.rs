@@ -44,6 +44,7 @@ impl RabbitMqSink {
     pub fn new(config: &RabbitMqConfig) -> Result<RabbitMqSink, BuildError> {
         let invalid = |message| BuildError::new("rabbitmq", message);
         config.check().map_err(|error| error.building("rabbitmq"))?;
+
         Ok(RabbitMqSink {
             endpoint: Arc::new(config.endpoint().map_err(invalid)?),
             exchange: config.exchange.as_str().into(),
@@ -57,7 +58,10 @@ impl RabbitMqSink {
         for publish in batch {
             groups.entry(publish.address.exchange.as_str()).or_default().push(publish);
         }
+
         let replies = join_all(groups.values().map(|group| self.publish_to_one(connection, group))).await;
+
+        // Put the replies back into the order of the batch.
         let mut replies = BTreeMap::from_iter(groups.keys().copied().zip(replies.into_iter().map(Vec::into_iter)));
         let next = |publish: &&Publish<'_>| replies.get_mut(publish.address.exchange.as_str())?.next();
         batch.iter().map(next).collect::<Option<_>>().expect("one reply per message")
@@ -70,21 +74,21 @@ impl RabbitMqSink {
         if batch.len() == 1 || !replies.iter().any(Reply::needs_isolation) {
             return replies;
         }
+
         join_all(batch.iter().zip(replies).map(|(publish, reply)| async move {
-            match reply.needs_isolation() {
-                true => confirms::publish(connection, &[publish]).await.remove(0),
-                false => reply,
-            }
+            if reply.needs_isolation() { confirms::publish(connection, &[publish]).await.remove(0) } else { reply }
         }))
         .await
     }
 
     fn outcome(&self, connection: &Connection, address: &Address<'_>, reply: Reply) -> Result<(), SendError> {
-        let (exchange, key) = (address.exchange.as_str(), address.key);
+        let exchange = address.exchange.as_str();
+        let key = address.key;
+
         Err(match reply {
             Reply::Accepted => return Ok(()),
             Reply::Returned if exchange.is_empty() => missing_queue(key),
-            Reply::Returned if !address.is_own && key.starts_with(address::EXCHANGES) => held(format!(
+            Reply::Returned if !address.names_exchange && key.starts_with(address::EXCHANGES) => held(format!(
                 "the exchange {exchange:?} routes {key:?} to no queue; hint: to let destinations name their exchanges, \
                  remove the key `exchange`"
             )),
@@ -101,10 +105,7 @@ impl RabbitMqSink {
             Reply::Forbidden(reason) => {
                 let text = format!("{reason}; hint: allow the user to write to this exchange and routing key");
                 // A forbidden exchange and a forbidden routing key have the same code.
-                match connection.has_delivered() {
-                    true => held(text),
-                    false => SendError::new(SendErrorKind::Doubtful, text),
-                }
+                if connection.has_delivered() { held(text) } else { SendError::new(SendErrorKind::Doubtful, text) }
             }
             Reply::NoExchange => missing_exchange(address),
             Reply::Outage(error) => error,
@@ -130,10 +131,12 @@ impl Sink for RabbitMqSink {
             Ok(connection) => connection,
             Err(error) => return vec![Err(error); batch.len()],
         };
+
         let frame_max = connection.frame_max();
         let encoded: Vec<_> =
             batch.iter().map(|m| Publish::new(m, &self.exchange, self.message_bytes_max, frame_max)).collect();
         let valid: Vec<_> = encoded.iter().flatten().collect();
+
         let mut replies = self.publish(&connection, &valid).await.into_iter();
         let outcomes = encoded.into_iter().map(|encoded| {
             self.outcome(&connection, &encoded?.address, replies.next().expect("one reply per valid message"))
@@ -146,10 +149,10 @@ impl Sink for RabbitMqSink {
     }
 }
 
-/// Without the configured exchange, nothing can be sent. Any other holds up only its own events.
-fn missing_exchange(Address { exchange, is_own, .. }: &Address<'_>) -> SendError {
+/// A missing configured exchange pauses the stream. A missing exchange that a destination names holds only its own events.
+fn missing_exchange(Address { exchange, names_exchange, .. }: &Address<'_>) -> SendError {
     let name = exchange.as_str();
-    if *is_own {
+    if *names_exchange {
         return held(format!(
             "the exchange {name:?} does not exist; hint: declare it, or start a consumer that does; {IGNORE_HINT}"
         ));

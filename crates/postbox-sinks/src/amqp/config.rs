@@ -41,7 +41,7 @@ pub struct AmqpConfig {
     pub(super) message_bytes_max: usize,
 }
 
-/// Artemis takes an address of no stated type for a topic, which drops what nobody subscribes to.
+/// The sink always states a type, because Artemis would assume a topic, which drops the messages that nobody subscribes to.
 #[derive(Clone, Copy, Debug, Default, Deserialize)]
 #[serde(rename_all = "lowercase")]
 enum AddressType {
@@ -54,6 +54,7 @@ fn default_message_bytes_max() -> usize {
     16 << 20
 }
 
+/// The user and the password, or `None` for an anonymous login.
 type Login = Option<(String, SecretString)>;
 
 impl AmqpConfig {
@@ -63,12 +64,13 @@ impl AmqpConfig {
     }
 
     pub(super) fn broker(&self) -> Result<Broker, String> {
-        let (direct, file) = (self.connection_string.as_ref(), self.connection_string_file.as_deref());
-        let connection_string = read_secret("connection_string", direct, file)?;
+        let file = self.connection_string_file.as_deref();
+        let connection_string = read_secret("connection_string", self.connection_string.as_ref(), file)?;
         let (url, login) = match &connection_string {
             Some(text) => self.service_bus(text)?,
             None => self.url_and_login()?,
         };
+
         let files = TlsFiles {
             ca: self.ca_file.as_deref(),
             certificate: self.certificate_file.as_deref(),
@@ -78,9 +80,11 @@ impl AmqpConfig {
             "amqps" => Some(files.client_config()?.into()),
             _ => files.refuse("amqps").map(|()| None)?,
         };
+
         let host = url.host_str().unwrap_or_default().trim_matches(['[', ']']).to_owned();
         // Service Bus knows each address's type, and may create one that is asked for by type.
         let is_service_bus = connection_string.is_some() || host.contains(".servicebus.");
+
         Ok(Broker {
             virtual_host: self.virtual_host.clone().unwrap_or_else(|| host.clone()),
             host,
@@ -97,9 +101,12 @@ impl AmqpConfig {
     }
 
     fn service_bus(&self, connection_string: &SecretString) -> Result<(Url, Login), String> {
-        if self.url.is_some() || self.url_file.is_some() || self.password.is_some() || self.password_file.is_some() {
+        let has_url = self.url.is_some() || self.url_file.is_some();
+        let has_password = self.password.is_some() || self.password_file.is_some();
+        if has_url || has_password {
             return Err("`connection_string` is set beside a URL or a password; hint: remove those".into());
         }
+
         let parsed = service_bus::parse(connection_string.expose_secret())?;
         Ok((parsed.url, Some((parsed.key_name, parsed.key))))
     }
@@ -109,13 +116,16 @@ impl AmqpConfig {
         let url = Url::parse(url.expose_secret()).ok();
         let url = url.filter(|url| matches!(url.scheme(), "amqp" | "amqps") && url.has_host());
         let url = url.ok_or_else(|| format!("`url` is invalid; hint: {URL_HINT}"))?;
-        if !matches!(url.path(), "" | "/") || url.query().or(url.fragment()).is_some() {
+
+        let has_path = !matches!(url.path(), "" | "/");
+        if has_path || url.query().is_some() || url.fragment().is_some() {
             return Err(
                 "`url` has a path or a query; hint: percent-encode the password, and name RabbitMQ's virtual host \
                         with virtual_host = \"vhost:NAME\""
                     .into(),
             );
         }
+
         let decode = |text: &str| percent_decode_str(text).decode_utf8_lossy().into_owned();
         let password = read_secret("password", self.password.as_ref(), self.password_file.as_deref())?;
         let login = match (url.username(), password.or(url.password().map(|text| decode(text).into()))) {

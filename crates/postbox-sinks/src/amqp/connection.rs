@@ -21,6 +21,7 @@ use tokio::net::TcpStream;
 /// The connection counts as dead after this many milliseconds without a frame. The broker sends empty ones in between.
 const IDLE_TIMEOUT_MS: u32 = 60_000;
 
+/// Everything that is needed to open a connection.
 #[derive(Clone)]
 pub(super) struct Broker {
     pub(super) host: String,
@@ -33,7 +34,7 @@ pub(super) struct Broker {
     pub(super) address_type: Option<&'static str>,
     /// Whether a receiver must lock a session of Service Bus before it gets messages.
     pub(super) has_sessions: bool,
-    /// Set for a reader's connection.
+    /// Limits how much a receiver reads ahead from the socket. Only a receiver's connection has one.
     pub(super) valve: Option<Arc<Valve>>,
 }
 
@@ -76,9 +77,12 @@ impl Endpoint for Broker {
         let unreachable = |error: std::io::Error| format!("{error}; hint: check the address, the network and TLS");
         let mut tcp = TcpStream::connect((&*self.host, self.port)).await.map_err(unreachable)?;
         tcp.set_nodelay(true).map_err(unreachable)?;
+
         let stream = tcp.as_fd().try_clone_to_owned().map_err(unreachable)?.into();
         let socket = Socket { stream, is_closed: false.into() };
-        self.valve.iter().try_for_each(|valve| valve.install(&mut tcp)).map_err(unreachable)?;
+        if let Some(valve) = &self.valve {
+            valve.install(&mut tcp).map_err(unreachable)?;
+        }
 
         let builder = fe2o3_amqp::Connection::builder()
             .container_id(unique_name())
@@ -93,6 +97,7 @@ impl Endpoint for Broker {
                 Box::pin(builder.open_with_stream(encrypted.map_err(unreachable)?)).await
             }
         };
+
         let handle = opened.map_err(explain)?.into();
         Ok(Connection { handle, socket, address_type: self.address_type, idle: Mutex::default() })
     }
@@ -126,7 +131,7 @@ fn explain(error: OpenError) -> String {
     }
 }
 
-/// Containers and links need names that no other has.
+/// AMQP requires unique names for containers and links.
 pub(super) fn unique_name() -> String {
     format!("postbox-{}", uuid::Uuid::now_v7())
 }
@@ -136,6 +141,7 @@ impl Connection {
     pub(super) async fn session(&self) -> Result<SessionHandle<()>, SendError> {
         let mut handle = self.handle.lock().await;
         let begun = Box::pin(Session::begin(&mut handle)).await;
+
         // Artemis accepts an anonymous login, and refuses its first session.
         let hint = "check the user and the password, and see the broker's log";
         begun.map_err(|error| unavailable(format!("cannot begin an AMQP session: {error}; hint: {hint}")))
@@ -144,11 +150,13 @@ impl Connection {
     /// Dropping the future closes the connection, which discards the messages that the client has queued.
     pub(super) async fn closed_if_cancelled<T>(&self, work: impl Future<Output = T>) -> T {
         struct CloseOnDrop<'a>(&'a Socket);
+
         impl Drop for CloseOnDrop<'_> {
             fn drop(&mut self) {
                 self.0.close();
             }
         }
+
         let cancelled = CloseOnDrop(&self.socket);
         let output = work.await;
         std::mem::forget(cancelled);

@@ -54,8 +54,10 @@ impl Connector for AmqpSink {
             Ok(connection) => connection,
             Err(error) => return vec![Diagnosis::failed(error)],
         };
+
         let mut results = vec![Diagnosis::connection(Ok(()))];
         results.extend(destinations.unchecked());
+
         for address in &destinations.fixed {
             let attached = async {
                 validate_address(address).map_err(invalid_topic)?;
@@ -66,12 +68,14 @@ impl Connector for AmqpSink {
                 Err(error) => Diagnosis::failed(error.message.replace('\n', "; ")),
             });
         }
+
         if self.link.endpoint.latest().address_type == Some("topic") {
             results.push(Diagnosis::passed(
                 "warning: a topic drops the messages that no subscription takes, which AMQP does not show; hint: create \
                  durable subscriptions first",
             ));
         }
+
         connection.finish(&[]);
         results
     }

@@ -1,17 +1,19 @@
-//! A body's value as it arrived, so that it can be kept if the client cannot decode it.
+//! Holds the value of a received body in AMQP's encoding, so that the receiver can store it even if decoding fails.
 
 use fe2o3_amqp::types::primitives::Value;
 use serde::de::{Deserialize, Deserializer, Visitor};
 
 /// The client decodes recursively, without a limit of its own.
 const DEPTH_MAX: usize = 64;
+/// The format code of a value that is preceded by a descriptor.
 const DESCRIBED: u8 = 0;
 
 /// Like the client's `LazyValue`, which fails for a message of several frames.
 pub(super) struct Encoded(pub(super) Vec<u8>);
 
 impl Encoded {
-    /// The decoder misreads what follows an empty array. It then fails, or leaves bytes over.
+    /// Returns `None` for a value that the client cannot decode safely. Its decoder misreads the bytes after an empty array,
+    /// and then either fails or leaves bytes unread.
     pub(super) fn decode(&self) -> Option<Value> {
         skip_values(&mut &self.0[..], 1, DEPTH_MAX)?;
 
@@ -41,8 +43,10 @@ impl Visitor<'_> for EncodedVisitor {
     }
 }
 
-/// Passes a constructor and `count` values of its type. `None` if they are nested too deeply. The high half of a format code
-/// gives the value's layout (AMQP 1.0, 1.2).
+/// Skips a constructor and `count` values of its type. Returns `None` if they are malformed or nested too deeply.
+///
+/// The high four bits of a format code give the value's layout (AMQP 1.0, section 1.2): 0x4 has no data, 0x5 to 0x9 have a
+/// fixed size, and the others start with their size. Of those, 0xc and 0xd are lists or maps, and 0xe and 0xf are arrays.
 fn skip_values(bytes: &mut &[u8], count: usize, depth: usize) -> Option<()> {
     let depth = depth.checked_sub(1)?;
     let code = *bytes.split_off_first()?;
@@ -53,23 +57,27 @@ fn skip_values(bytes: &mut &[u8], count: usize, depth: usize) -> Option<()> {
 
     let layout = code >> 4;
     let width = if layout.is_multiple_of(2) { 1 } else { 4 };
-    let number =
+    let read_number =
         |bytes: &mut &[u8]| Some(bytes.split_off(..width)?.iter().fold(0, |n, byte| n << 8 | usize::from(*byte)));
 
     for _ in 0..count {
         let size = match layout {
             0x4 => break,
             0x5..=0x9 => 1 << (layout - 5),
-            0xa..=0xf => number(bytes)?,
+            0xa..=0xf => read_number(bytes)?,
             _ => return None,
         };
 
         let content = &mut bytes.split_off(..size)?;
-        let items = if layout >= 0xc { number(content)? } else { 0 };
-        if layout >= 0xe && items > 0 {
-            skip_values(content, items, depth)?;
+        let is_collection = layout >= 0xc;
+        let is_array = layout >= 0xe;
+        let items = if is_collection { read_number(content)? } else { 0 };
+        if is_array && items > 0 {
+            skip_values(content, items, depth)?; // an array's items share one constructor
         } else {
-            (0..items).try_for_each(|_| skip_values(content, 1, depth))?;
+            for _ in 0..items {
+                skip_values(content, 1, depth)?;
+            }
         }
     }
     Some(())

@@ -21,6 +21,7 @@ pub(super) fn condition(error: &Error) -> String {
 
 pub(super) fn outcome(address: &str, settled: Result<Settlement, link::SendError>) -> Outcome {
     let text = |problem, hint| format!("the broker {problem} a message for {address:?}; hint: {hint}");
+
     Err(match settled {
         Ok(Settlement::Accepted(_)) => return Ok(()),
         Ok(Settlement::Rejected(rejection)) => match rejection.error {
@@ -44,9 +45,11 @@ pub(super) fn too_large(bytes: usize, bytes_max: usize) -> SendError {
 }
 
 fn refusal(address: &str, error: &Error) -> SendError {
-    let (condition, description) = (condition(error), error.description.as_deref().unwrap_or_default());
+    let condition = condition(error);
+    let description = error.description.as_deref().unwrap_or_default();
     // The description may quote the message, so it is kept out of the first line, which is logged.
     let text = |hint| format!("the broker refused {address:?} with {condition}; hint: {hint}\n{description}");
+
     match &*condition {
         "amqp:link:message-size-exceeded" => rejected(text("raise the broker's limit, then retry the event")),
         "amqp:not-found" | "amqp:resource-deleted" | "amqp:invalid-field" => held(text(ADDRESS_HINT)),
@@ -59,7 +62,7 @@ fn refusal(address: &str, error: &Error) -> SendError {
     }
 }
 
-/// No message has been sent, so none is at fault.
+/// Classifies a failure to attach a sender. No message has been sent, so none is rejected.
 pub(super) fn refused_link(address: &str, error: &SenderAttachError) -> SendError {
     match error {
         SenderAttachError::RemoteClosedWithError(error)
@@ -118,7 +121,8 @@ pub(super) fn receiver_refusal(error: &ReceiverAttachError) -> Option<&Error> {
 
 /// Whether the broker has ended a new link because no session has messages.
 pub(super) fn is_idle_session(error: &RecvError) -> bool {
-    matches!(error, RecvError::LinkStateError(error) if link_error(error).is_some_and(|cause| condition(cause) == TIMEOUT))
+    let RecvError::LinkStateError(error) = error else { return false };
+    link_error(error).is_some_and(|cause| condition(cause) == TIMEOUT)
 }
 
 pub(super) fn explain_receiver(error: &ReceiverAttachError) -> String {
@@ -129,5 +133,6 @@ pub(super) fn explain_receiver(error: &ReceiverAttachError) -> String {
         "amqp:not-allowed" => "on Service Bus, `sessions` must match the queue's or subscription's setting",
         _ => "create the queue, or correct `topics`; RabbitMQ's addresses are /queues/NAME",
     };
+
     format!("the broker refused with {condition}: {}; hint: {hint}", cause.description.as_deref().unwrap_or_default())
 }

@@ -1,4 +1,4 @@
-//! Writes an AMQP value as JSON.
+//! Converts an AMQP value to JSON, for received bodies and properties that are neither text nor bytes.
 
 use fe2o3_amqp::types::primitives::Value;
 
@@ -30,9 +30,10 @@ fn non_finite(number: f64) -> String {
     quoted(&number.to_string().replace("inf", "Infinity"))
 }
 
+/// Formats a map's entry. A key that is not a string becomes a string that contains its JSON.
 fn member((key, value): (&Value, &Value)) -> String {
     let key = of(key);
-    // The short escapes would double the size of nested keys at each level.
+    // Escaping with `\"` and `\\` would double the size of nested keys at each level.
     let name = if key.starts_with('"') {
         key
     } else {
@@ -41,21 +42,21 @@ fn member((key, value): (&Value, &Value)) -> String {
     format!("{name}:{}", of(value))
 }
 
-/// An IEEE 754 decimal, whose coefficient is a binary integer.
+/// Formats an IEEE 754 decimal with a binary coefficient. The standard defines `exponent_bits` and `bias` for each size.
 fn decimal(bytes: &[u8], exponent_bits: usize, bias: i32) -> String {
     let bits = bytes.iter().fold(0, |bits, byte| bits << 8 | u128::from(*byte));
-    let low = |value: u128, count: usize| value & ((1 << count) - 1);
+    let low_bits = |value: u128, count: usize| value & ((1 << count) - 1);
     let sign = if bytes[0] >= 0x80 { "-" } else { "" };
 
     let width = bytes.len() * 8 - 1 - exponent_bits;
     let (exponent, coefficient) = match bytes[0] >> 2 & 0b11111 {
         0b11111 => return quoted("NaN"),
         0b11110 => return quoted(&format!("{sign}Infinity")),
-        0b11000.. => (bits >> (width - 2), 1 << width | low(bits, width - 2)), // the leading bits are implied
-        _ => (bits >> width, low(bits, width)),
+        0b11000.. => (bits >> (width - 2), 1 << width | low_bits(bits, width - 2)), // the leading bits are implied
+        _ => (bits >> width, low_bits(bits, width)),
     };
 
-    match low(exponent, exponent_bits) as i32 - bias {
+    match low_bits(exponent, exponent_bits) as i32 - bias {
         0 => format!("{sign}{coefficient}"),
         exponent @ -34..0 => {
             let places = exponent.unsigned_abs() as usize;

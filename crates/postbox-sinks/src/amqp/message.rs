@@ -1,4 +1,4 @@
-//! Converts between postbox's messages and AMQP's, in a way that keeps an event's headers from steering the broker.
+//! Converts between postbox's messages and AMQP's. Headers that a broker would interpret are packed into one property.
 
 use super::encoded::Encoded;
 use super::errors::too_large;
@@ -30,8 +30,9 @@ pub(super) fn validate_address_text(text: &str) -> Result<(), String> {
 /// Artemis schedules, groups or drops a message by properties such as `_AMQ_DUPL_ID` and `JMSXGroupID`. RabbitMQ gives
 /// `CC` and `BCC` a meaning when it dead-letters one.
 fn is_plain_property(name: &str, _value: &str) -> bool {
-    let steers = ["_", "AMQ", "JMS"].iter().any(|prefix| name.starts_with(prefix)) || matches!(name, "CC" | "BCC");
-    (1..=SHORT_BYTES_MAX).contains(&name.len()) && !name.contains('\0') && !steers
+    let is_interpreted =
+        ["_", "AMQ", "JMS"].iter().any(|prefix| name.starts_with(prefix)) || matches!(name, "CC" | "BCC");
+    (1..=SHORT_BYTES_MAX).contains(&name.len()) && !name.contains('\0') && !is_interpreted
 }
 
 pub(super) fn encode(message: &Message, bytes_max: usize) -> Result<messaging::Message<Data>, SendError> {
@@ -39,16 +40,19 @@ pub(super) fn encode(message: &Message, bytes_max: usize) -> Result<messaging::M
     if body.len() > bytes_max {
         return Err(too_large(body.len(), bytes_max));
     }
+
     let headers = portable::pack(portable::headers(message)?, usize::MAX, is_plain_property);
+
     let is_short = |text: &&str| text.len() <= SHORT_BYTES_MAX && text.bytes().all(|byte| matches!(byte, b' '..=b'~'));
-    let wrapped_as = message.headers.get("content-type").and_then(|value| std::str::from_utf8(value).ok());
-    let content_type = wrapped_as.or(message.body.is_none().then(|| message.event.content_type()));
+    let envelope_type = message.headers.get("content-type").and_then(|value| std::str::from_utf8(value).ok());
+    let content_type = envelope_type.or(message.body.is_none().then(|| message.event.content_type()));
     let properties = Properties {
         message_id: Some(MessageId::String(portable::deduplication_id(message))),
         group_id: Some(portable::group_id(message)),
         content_type: content_type.filter(is_short).filter(|text| !text.is_empty()).map(Into::into),
         ..Properties::default()
     };
+
     let headers = headers.into_iter().map(|(name, value)| (name.into_owned(), SimpleValue::String(value.into_owned())));
     Ok(messaging::Message {
         header: Some(Header { durable: true, ..Header::default() }),
@@ -84,7 +88,9 @@ pub(super) fn decode(message: messaging::Message<Body<Encoded>>) -> Fetched {
     ];
     let mut properties = Headers::with_capacity(160);
     for (name, value) in named {
-        value.iter().for_each(|value| properties.push(name, value.as_bytes()));
+        if let Some(value) = value {
+            properties.push(name, value.as_bytes());
+        }
     }
 
     let incoming =
@@ -98,14 +104,16 @@ pub(super) fn decode(message: messaging::Message<Body<Encoded>>) -> Fetched {
     }
 }
 
-/// The error has the encoded values.
+/// Returns the body's bytes. If a value cannot be decoded, the error holds the body in AMQP's encoding.
 fn body_bytes(body: Body<Encoded>) -> Result<Option<Vec<u8>>, Vec<u8>> {
     match body {
         Body::Empty => Ok(None),
         Body::Data(sections) => {
             let mut sections = sections.into_iter().map(|Data(bytes)| bytes.into_vec());
             let mut bytes = sections.next().unwrap_or_default();
-            sections.for_each(|section| bytes.extend(section));
+            for section in sections {
+                bytes.extend(section);
+            }
             Ok(Some(bytes))
         }
         Body::Value(value) => value.0.decode().map(bytes_of).ok_or(value.0.0),
@@ -146,12 +154,14 @@ mod tests {
     use postbox_engine::{Event, EventParts};
 
     #[test]
-    fn the_aggregate_is_the_group_and_steering_headers_are_packed() {
+    fn the_aggregate_is_the_group_and_broker_headers_are_packed() {
         let event = Event::new(&EventParts { aggregate_type: "order", aggregate_id: "42", ..EventParts::default() });
         let mut headers = Headers::default();
         headers.push("_AMQ_DUPL_ID", b"1");
         let message = Message { event, destination: "orders".into(), headers, body: None };
+
         let encoded = encode(&message, 1).unwrap();
+
         let properties = encoded.properties.unwrap();
         assert_eq!(properties.group_id.as_deref(), Some("order/42"));
         assert_eq!(properties.message_id, Some(MessageId::String(portable::deduplication_id(&message))));

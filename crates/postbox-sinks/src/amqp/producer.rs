@@ -25,7 +25,7 @@ pub(super) struct Producer {
     attached: Instant,
 }
 
-/// Returns one outcome per message.
+/// Sends the messages on an idle or new link, and returns one outcome per message. A link is reused only if all succeed.
 pub(super) async fn send(
     connection: &Connection,
     address: &str,
@@ -38,6 +38,7 @@ pub(super) async fn send(
         idle.retain(|producer| producer.attached.elapsed() < LINK_AGE_MAX);
         idle.iter().rposition(|producer| producer.address == address).and_then(|at| idle.remove(at))
     };
+
     let attached = match reused {
         Some(producer) => Ok(producer),
         None => Box::pin(Producer::attach(connection, address)).await,
@@ -46,6 +47,7 @@ pub(super) async fn send(
         Ok(producer) => producer,
         Err(error) => return vec![Err(error); messages.len()],
     };
+
     let outcomes = producer.transfer(messages, bytes_max).await;
     if outcomes.iter().all(Result::is_ok) {
         let mut idle = idle();
@@ -67,18 +69,26 @@ impl Producer {
             .sender_settle_mode(SenderSettleMode::Unsettled)
             .verify_incoming_source(false)
             .verify_incoming_target(false);
+
         let sender =
             Box::pin(link.attach(&mut session)).await.map_err(|error| errors::refused_link(address, &error))?;
         Ok(Producer { address: address.into(), sender, _session: session, attached: Instant::now() })
     }
 
+    /// Starts all transfers first, and then waits for the broker to settle each.
     async fn transfer(&mut self, messages: &[&Message], bytes_max: usize) -> Vec<Outcome> {
         let address = &self.address;
         let mut transfers = Vec::with_capacity(messages.len());
         // After this error, the link takes no further message.
         let mut broken: Option<SendError> = None;
         for message in messages {
-            let transfer = match broken.clone().map_or_else(|| message::encode(message, bytes_max), Err) {
+            let encoded = match &broken {
+                Some(error) => Err(error.clone()),
+                None => message::encode(message, bytes_max),
+            };
+
+            // `Ok` holds a settlement to wait for, and `Err` an outcome that is already known.
+            let transfer = match encoded {
                 Ok(encoded) => match tokio::time::timeout(CREDIT_WAIT, self.sender.send_batchable(encoded)).await {
                     Ok(Ok(settlement)) => Ok(settlement),
                     Ok(Err(error)) => Err(errors::outcome(address, Err(error))),
@@ -88,6 +98,7 @@ impl Producer {
                 },
                 Err(error) => Err(Err(error)),
             };
+
             if let Err(Err(error)) = &transfer
                 && error.kind != SendErrorKind::Rejected
             {
@@ -95,6 +106,7 @@ impl Producer {
             }
             transfers.push(transfer);
         }
+
         let mut outcomes = Vec::with_capacity(messages.len());
         // The client settles nothing on a link that the broker has detached without closing it.
         let mut detached = broken.filter(|error| error.kind == SendErrorKind::Unknown);

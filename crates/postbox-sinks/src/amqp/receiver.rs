@@ -2,6 +2,9 @@
 //!
 //! A queue with sessions on Service Bus gives a link one session, which is one aggregate. So each fetch locks the next
 //! sessions that have messages, and releases them after the acknowledgement.
+//!
+//! A link's credit is the number of messages that the broker may send on it. Credit does not limit bytes, so a [`Valve`]
+//! stops reading from the socket when the client has buffered enough.
 
 use super::connection::{Broker, Connection, unique_name};
 use super::encoded::Encoded;
@@ -25,13 +28,14 @@ use serde_amqp::descriptor::Descriptor;
 use std::sync::Arc;
 use std::time::Duration;
 
-const WAIT: Duration = Duration::from_secs(1);
+/// How long a fetch waits for its first message, or for a session that has messages.
+const FETCH_WAIT: Duration = Duration::from_secs(1);
 const CLOSE_WAIT: Duration = Duration::from_secs(10);
 /// The broker sends at most this many messages per fetch.
 const CREDIT_MAX: usize = 1_000;
-/// The same for all sessions together. They have no valve, because locking one needs a reply from behind the deliveries.
+/// The credit of all sessions together. They use no valve, because the reply that locks a session arrives behind deliveries.
 const SESSIONS_CREDIT_MAX: usize = 256;
-/// Each has a link and an AMQP session of its own.
+/// Each locked Service Bus session needs a link and an AMQP session of its own.
 const LOCKED_SESSIONS_MAX: usize = 32;
 /// A null value asks Service Bus for any session that has messages.
 const SESSION_FILTER: &str = "com.microsoft:session-filter";
@@ -42,7 +46,7 @@ pub(super) struct Consumer {
     link: fe2o3_amqp::Receiver,
     _session: SessionHandle<()>,
     unsettled: Vec<DeliveryInfo>,
-    /// What the last fetch has left of its credit.
+    /// The credit that the last fetch did not use.
     credit: usize,
     has_unreadable_message: bool,
     has_stream_offset: bool,
@@ -73,7 +77,9 @@ impl Receiver for Reloading<Broker> {
     }
 
     async fn diagnose(&self, subscription: &Subscription) -> Result<Vec<Diagnosis>, String> {
-        let (connection, address) = (self.open_connection().await?, &subscription.topic);
+        let connection = self.open_connection().await?;
+        let address = &subscription.topic;
+
         let source = if self.latest().has_sessions { next_session(address) } else { queue(&connection, address) };
         if let Some(consumer) = Consumer::attach(&connection, source).await? {
             consumer.close().await;
@@ -93,7 +99,8 @@ fn next_session(address: &str) -> Source {
     Source::builder().address(address).add_to_filter_using_legacy_format(SESSION_FILTER, Value::Null).build()
 }
 
-/// The client hides the link capabilities that would tell, but only a stream cares whether an offset is valid.
+/// Detects a RabbitMQ stream. The client hides the link capabilities that identify one, so this relies on the fact that
+/// only a stream refuses an invalid offset and accepts a valid one.
 async fn is_stream(broker: &Reloading<Broker>, address: &str) -> Result<bool, String> {
     let attach = async |offset: &str| {
         let connection = broker.open_connection().await?;
@@ -127,9 +134,10 @@ impl Consumer {
             .verify_incoming_source(false)
             .verify_incoming_target(false);
         if asks_for_session {
-            link =
-                link.properties([(Symbol::from(TIMEOUT), Value::Uint(WAIT.as_millis() as u32))].into_iter().collect());
+            let wait_ms = Value::Uint(FETCH_WAIT.as_millis() as u32);
+            link = link.properties([(Symbol::from(TIMEOUT), wait_ms)].into_iter().collect());
         }
+
         let link = match Box::pin(link.attach(&mut session)).await {
             Ok(link) => link,
             Err(error) => {
@@ -137,12 +145,17 @@ impl Consumer {
                 return if asks_for_session && is_idle { Ok(None) } else { Err(errors::explain_receiver(&error)) };
             }
         };
-        if link.source().as_ref().is_some_and(|source| matches!(source.distribution_mode, Some(DistributionMode::Copy)))
-        {
+
+        let is_copying = link
+            .source()
+            .as_ref()
+            .is_some_and(|source| matches!(source.distribution_mode, Some(DistributionMode::Copy)));
+        if is_copying {
             return Err(
                 "the address copies its messages, and keeps no position for a consumer; hint: use a queue".into()
             );
         }
+
         Ok(Some(Consumer {
             link,
             _session: session,
@@ -161,10 +174,11 @@ impl Consumer {
     /// The link has credit only during a fetch. Service Bus would otherwise deliver a message to a paused receiver again
     /// whenever its lock expires, and dead-letter it after ten deliveries.
     async fn fetch(&mut self, valve: &Valve, count_max: usize, bytes_max: usize) -> Result<Vec<Fetched>, String> {
-        // Behind a closed valve, the messages of the last credit are still on their way.
-        self.credit = if valve.is_closed() { self.credit } else { count_max }.clamp(1, CREDIT_MAX);
+        // While the valve is closed, messages for the previous credit are still in transit.
+        let credit = if valve.is_closed() { self.credit } else { count_max };
+        self.credit = credit.clamp(1, CREDIT_MAX);
 
-        // The next receive tells why a link has ended.
+        // If the link has ended, the next receive reports the cause.
         _ = self.link.set_credit(self.credit as u32).await;
         let batch = self.receive(valve, bytes_max).await?;
         _ = self.link.set_credit(0).await;
@@ -174,7 +188,8 @@ impl Consumer {
     async fn receive(&mut self, valve: &Valve, bytes_max: usize) -> Result<Vec<Fetched>, String> {
         let mut batch = Vec::new();
         let mut bytes = 0;
-        let mut next = tokio::time::timeout(WAIT, valve.next(Box::pin(self.link.recv::<Body<Encoded>>()))).await.ok();
+        let mut next =
+            tokio::time::timeout(FETCH_WAIT, valve.next(Box::pin(self.link.recv::<Body<Encoded>>()))).await.ok();
 
         while let Some(delivery) = next {
             let (info, message) = match delivery {
@@ -197,13 +212,13 @@ impl Consumer {
             batch.push(fetched);
 
             let has_room = bytes < bytes_max && self.credit > 0;
-            next = has_room.then(|| valve.try_next(self.link.recv())).flatten();
+            next = if has_room { valve.try_next(self.link.recv()) } else { None };
         }
         Ok(batch)
     }
 
     async fn close(self) {
-        // An outcome that this loses only causes a duplicate.
+        // If closing fails and loses an acknowledgement, the only effect is a duplicate.
         drop(tokio::time::timeout(CLOSE_WAIT, Box::pin(self.link.close())).await);
     }
 }
@@ -283,6 +298,7 @@ impl QueueReader {
         for attached in join_all(attaches).await {
             self.consumers.extend(attached?);
         }
+
         // A request that finds no session delays the others by the whole wait.
         let found = self.consumers.len();
         let wanted = if found == self.sessions_wanted { found * 2 } else { found / 2 };
@@ -302,8 +318,11 @@ impl Reader for QueueReader {
         if let Some(address) = self.with_sessions.clone() {
             self.lock_sessions(&address).await?;
         }
+
         let shares = self.consumers.len().max(1);
-        let (count_max, bytes_max) = (self.batch_max / shares, BATCH_BYTES / shares);
+        let count_max = self.batch_max / shares;
+        let bytes_max = BATCH_BYTES / shares;
+
         let mut batch = Vec::new();
         for fetched in
             join_all(self.consumers.iter_mut().map(|consumer| consumer.fetch(&self.valve, count_max, bytes_max))).await

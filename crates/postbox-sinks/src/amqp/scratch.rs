@@ -43,8 +43,10 @@ impl Scratch for ScratchQueue {
         let connection = self.broker.open_connection().await?;
         let source = Source::builder().dynamic(true).capabilities(vec![Symbol::from("temporary-queue")]).build();
         let consumer = Consumer::attach(&connection, source).await?;
+
         let named = consumer.and_then(|consumer| Some((consumer.address()?, consumer)));
         let (address, consumer) = named.ok_or("the broker has no temporary queues")?;
+
         self.created.get_or_init(|| address);
         *self.reader.lock().await = Some(QueueReader::of(consumer, connection, BATCH_MAX));
         Ok(())
@@ -55,6 +57,7 @@ impl Scratch for ScratchQueue {
             Some(reader) => reader,
             none => none.insert(QueueReader::open(&self.broker, &self.name, BATCH_MAX).await?),
         };
+
         let messages = ReadBack::all(reader.fetch().await?);
         reader.acknowledge().await?;
         Ok(messages)

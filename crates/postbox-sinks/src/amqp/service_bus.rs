@@ -1,4 +1,4 @@
-//! The connection strings of Azure Service Bus.
+//! Parses a connection string of Azure Service Bus into the URL and login that the AMQP sink connects with.
 
 use secrecy::SecretString;
 use std::collections::HashMap;
@@ -22,14 +22,17 @@ pub(super) fn parse(text: &str) -> Result<ConnectionString, String> {
     if pairs.contains_key("sharedaccesssignature") {
         return Err(invalid("has a signature, but postbox needs the key"));
     }
+
     let value = |name: &str| {
         let value = pairs.get(&name.to_lowercase()).copied().filter(|value| !value.is_empty());
         value.ok_or_else(|| invalid(&format!("has no {name}")))
     };
+
     let is_emulator = value("UseDevelopmentEmulator").is_ok_and(|value| value.eq_ignore_ascii_case("true"));
     let endpoint = value("Endpoint")?;
     let host = endpoint.split_once("://").map_or(endpoint, |(_, rest)| rest).trim_end_matches('/');
     let url = url::Url::parse(&format!("{}://{host}", if is_emulator { "amqp" } else { "amqps" }));
+
     Ok(ConnectionString {
         url: url.map_err(|_| invalid("has an invalid Endpoint"))?,
         key_name: value("SharedAccessKeyName")?.into(),
@@ -49,9 +52,11 @@ mod tests {
         let parsed = parse(text).unwrap();
         assert_eq!(parsed.url.as_str(), "amqps://shop.servicebus.windows.net");
         assert_eq!((&*parsed.key_name, parsed.key.expose_secret()), ("relay", "a+b/c="));
+
         let emulator =
             "endpoint=sb://localhost:5673; sharedaccesskeyname=a; sharedaccesskey=b; UseDevelopmentEmulator=True;";
         assert_eq!(parse(emulator).unwrap().url.as_str(), "amqp://localhost:5673");
+
         for text in ["Endpoint=sb://a/;SharedAccessSignature=TOKEN", "Endpoint=sb://a/;SharedAccessKey=TOKEN", "TOKEN"]
         {
             assert!(!parse(text).err().unwrap().contains("TOKEN"));

@@ -13,6 +13,7 @@ impl KafkaSink {
         if self.client.get("allow.auto.create.topics") == Some("false") {
             return None;
         }
+
         match self.brokers_auto_create().await {
             Some(false) => None,
             Some(true) => Some(Diagnosis::passed(
@@ -30,8 +31,9 @@ impl KafkaSink {
     async fn brokers_auto_create(&self) -> Option<bool> {
         let broker = self.metadata().await.ok()?.brokers().first()?.id();
         let admin = self.admin().ok()?;
-        let (resources, options) =
-            ([ResourceSpecifier::Broker(broker)], AdminOptions::new().request_timeout(Some(TIMEOUT)));
+        let resources = [ResourceSpecifier::Broker(broker)];
+        let options = AdminOptions::new().request_timeout(Some(TIMEOUT));
+
         let described = admin.client.describe_configs(&resources, &options).await;
         let configuration = described.ok()?.pop()?.ok()?;
         configuration.get("auto.create.topics.enable")?.value.as_deref()?.parse().ok()

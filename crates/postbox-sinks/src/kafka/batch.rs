@@ -144,18 +144,21 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn each_message_gets_its_own_outcome_and_the_place_is_free_again() {
+    async fn each_message_gets_its_outcome_and_the_slot_is_freed() {
         let batches = Batches::new();
         for _ in 0..3 * SLOTS {
             let mut ticket = batches.clone().open(3).await;
             ticket.enqueued();
             ticket.fail(1, error("local"));
             ticket.enqueued();
-            let (reports, opaques) = (batches.clone(), [ticket.opaque(2), ticket.opaque(0)]);
+
+            let reports = batches.clone();
+            let opaques = [ticket.opaque(2), ticket.opaque(0)];
             let reporter = std::thread::spawn(move || {
                 reports.report(opaques[0], Err(error("reported")));
                 reports.report(opaques[1], Ok(()));
             });
+
             ticket.reports().await;
             assert_eq!(ticket.outcomes(), [Ok(()), Err(error("local")), Err(error("reported"))]);
             reporter.join().unwrap();
@@ -164,15 +167,18 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_batch_given_up_keeps_its_place_until_its_reports_are_in() {
+    async fn a_cancelled_batch_keeps_its_slot_until_its_reports_arrive() {
         let batches = Batches::new();
         let mut ticket = batches.clone().open(3).await;
         ticket.enqueued();
         let opaque = ticket.opaque(0);
+
         drop(ticket);
         assert_eq!(lock(&batches.free).len(), SLOTS - 1);
+
         batches.report(opaque, Err(error("late")));
         assert_eq!(lock(&batches.free).len(), SLOTS);
+
         let ticket = batches.clone().open(0).await;
         ticket.reports().await;
         assert_eq!(ticket.outcomes(), []);

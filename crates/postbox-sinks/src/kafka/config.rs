@@ -93,6 +93,7 @@ pub enum Mechanism {
 pub(super) fn default_client_id() -> String {
     "postbox".into()
 }
+
 /// Leaves room for framing below the brokers' default limit of 1,048,588 bytes.
 pub(super) fn default_bytes_max() -> usize {
     1_000_000
@@ -192,6 +193,7 @@ fn host(broker: &str) -> Option<&str> {
         Some((host, port)) if !port.contains(']') => (host, port),
         _ => (address, "9092"),
     };
+
     let bracketed = host.strip_prefix('[').and_then(|host| host.strip_suffix(']'));
     let plain = Some(host).filter(|host| !host.is_empty() && !host.contains([':', '/', ' ']));
     bracketed.or(plain).filter(|_| port.parse::<u16>().is_ok_and(|port| port > 0))
@@ -209,6 +211,20 @@ impl KafkaConfig {
 
     /// Validates the configuration and returns all librdkafka settings except those of [`Batching`].
     pub(super) fn client(&self, login: Login) -> Result<ClientConfig, BuildError> {
+        self.check_brokers_and_sizes()?;
+
+        let mut client = self.producer_settings()?;
+        self.apply_security(self.security()?, login, &mut client)?;
+
+        // Detect invalid settings at startup. The error omits the value, which may be a secret.
+        client.create_native_config().map_err(|error| match error {
+            rdkafka::error::KafkaError::ClientConfig(_, why, name, _) => KafkaConfig::error(format!("{name}: {why}")),
+            other => KafkaConfig::error(other.to_string()),
+        })?;
+        Ok(client)
+    }
+
+    fn check_brokers_and_sizes(&self) -> Result<(), BuildError> {
         if self.brokers.trim().is_empty() {
             return Err(KafkaConfig::error("`brokers` is empty; hint: use the form \"host:9092\""));
         }
@@ -217,6 +233,7 @@ impl KafkaConfig {
                 "`brokers`: {wrong:?} is not a broker address; hint: use the form \"host:9092\""
             )));
         }
+
         for (name, bytes) in [("message_bytes_max", self.message_bytes_max), ("batch_bytes_max", self.batch_bytes_max)]
         {
             if !BYTES_RANGE.contains(&bytes) {
@@ -224,6 +241,11 @@ impl KafkaConfig {
                 return Err(KafkaConfig::error(format!("`{name}` is {bytes}; hint: use a value from {min} to {max}")));
             }
         }
+        Ok(())
+    }
+
+    /// Combines the user's `options` with the sink's own settings.
+    fn producer_settings(&self) -> Result<ClientConfig, BuildError> {
         let mut client = postbox_auth::internal::kafka_client_config();
         for (name, value) in &self.options {
             if let Some(reason) = reserved_reason(name) {
@@ -231,6 +253,7 @@ impl KafkaConfig {
             }
             client.set(name, value);
         }
+
         // The queue must fit the largest message, or that message would wait forever.
         let kbytes = QUEUE_KBYTES.max(self.message_bytes_max / 1024 + 1);
         for (name, value) in [
@@ -263,13 +286,6 @@ impl KafkaConfig {
                 client.set(name, value);
             }
         }
-        self.apply_security(self.security()?, login, &mut client)?;
-        // Detect invalid settings at startup. The error omits the value, which may be a secret.
-        let unknown = |e: rdkafka::error::KafkaError| match e {
-            rdkafka::error::KafkaError::ClientConfig(_, why, name, _) => KafkaConfig::error(format!("{name}: {why}")),
-            other => KafkaConfig::error(other.to_string()),
-        };
-        client.create_native_config().map_err(unknown)?;
         Ok(client)
     }
 
@@ -309,6 +325,7 @@ impl KafkaConfig {
             (Security::SaslPlaintext, Mechanism::Plain) => "events and the password",
             (Security::Plaintext | Security::SaslPlaintext, _) => "events",
         };
+
         let brokers = self.remote_brokers()?;
         Some(format!(
             "{what} go to {brokers} in plain text and can be read or modified in transit; \
@@ -340,6 +357,7 @@ impl KafkaConfig {
             Security::SaslSsl => "sasl_ssl",
         };
         client.set("security.protocol", protocol);
+
         let files = [
             ("ssl.ca.location", "ca_file", &self.ca_file),
             ("ssl.certificate.location", "certificate_file", &self.certificate_file),
@@ -356,10 +374,12 @@ impl KafkaConfig {
                 .map_err(|e| KafkaConfig::error(format!("cannot read `{name}` {}: {e}", file.display())))?;
             client.set(setting, file.to_string_lossy());
         }
+
         if login == Login::Token {
             client.set("sasl.mechanism", "OAUTHBEARER");
             return Ok(());
         }
+
         match (&self.user, self.secret()?) {
             (Some(user), Some(password)) if sasl => {
                 let mechanism = match self.mechanism {
@@ -434,15 +454,17 @@ mod tests {
     fn config(more: &str) -> Result<KafkaConfig, serde_json::Error> {
         serde_json::from_str(&format!(r#"{{"brokers": "localhost:9092"{more}}}"#))
     }
-    fn at(brokers: &str, security: Option<Security>) -> KafkaConfig {
+
+    fn with_brokers(brokers: &str, security: Option<Security>) -> KafkaConfig {
         KafkaConfig { brokers: brokers.into(), security, ..config("").unwrap() }
     }
+
     fn refused(more: &str) -> String {
         config(more).unwrap().client(Login::Password).unwrap_err().to_string()
     }
 
     #[test]
-    fn what_postbox_promises_cannot_be_switched_off() {
+    fn reserved_options_are_refused() {
         let client = config(r#", "options": {"compression.type": "lz4", "linger.ms": "1"}"#)
             .unwrap()
             .client(Login::Password)
@@ -453,6 +475,7 @@ mod tests {
             (Some("all"), Some("true"), Some("murmur2_random"))
         );
         assert_eq!((get("compression.type"), get("linger.ms")), (Some("lz4"), Some("1")));
+
         let families = [
             "delivery.report.only.error",
             "plugin.library.paths",
@@ -463,6 +486,7 @@ mod tests {
             let text = refused(&format!(r#", "options": {{"{name}": "hunter2"}}"#));
             assert!(text.contains(name) && text.contains("cannot be set") && !text.contains("hunter2"), "{text}");
         }
+
         let text = refused(r#", "options": {"compresion.type": "hunter2"}"#);
         assert!(text.contains("compresion.type") && !text.contains("hunter2"), "{text}");
         assert!(config(r#", "broker": "x""#).unwrap_err().to_string().contains("unknown field `broker`"));
@@ -474,6 +498,7 @@ mod tests {
             let text = refused(&format!(r#", "options": {{"topic.{name}": "1"}}"#));
             assert!(text.contains("cannot be set"), "{text}");
         }
+
         let allowed = r#", "options": {"topic.metadata.refresh.interval.ms": "9000", "topic.compression.type": "lz4"}"#;
         assert!(config(allowed).unwrap().client(Login::Password).is_ok());
     }
@@ -485,14 +510,16 @@ mod tests {
             config(r#", "user": "u", "password": "p@ss:/%word", "options": {"ssl.key.password": "hunter2"}"#).unwrap()
         );
         assert!(text.contains("password") && !text.contains("p@ss") && !text.contains("hunter2"), "{text}");
+
         let text = config(r#", "password": ["hunter2"]"#).unwrap_err().to_string();
         assert!(!text.contains("hunter2"), "{text}");
+
         assert!(refused(r#", "password": "a", "password_file": "/b""#).contains("not both"));
         assert!(refused(r#", "password_file": "/nonexistent/file""#).contains("`password_file` /nonexistent/file"));
     }
 
     #[test]
-    fn sizes_that_librdkafka_cannot_take_are_refused_with_key_and_range() {
+    fn invalid_sizes_are_refused_with_key_and_range() {
         for name in ["message_bytes_max", "batch_bytes_max"] {
             for bytes in ["0", "999", "1000000001"] {
                 let text = refused(&format!(r#", "{name}": {bytes}"#));
@@ -509,7 +536,7 @@ mod tests {
 
     #[test]
     fn brokers_are_hosts_with_ports() {
-        let client = |brokers: &str| at(brokers, Some(Security::Plaintext)).client(Login::Password);
+        let client = |brokers: &str| with_brokers(brokers, Some(Security::Plaintext)).client(Login::Password);
         for good in ["b", "b:9092, c:9093", "PLAINTEXT://b:1", "[::1]:9092", "10.0.0.1:65535"] {
             client(good).unwrap();
         }
@@ -520,25 +547,28 @@ mod tests {
     }
 
     #[test]
-    fn plain_text_leaves_this_machine_only_where_that_is_stated() {
-        for here in ["localhost", "localhost:9092, 127.3.2.1:1", "[::1]:9092", "PLAINTEXT://localhost:1"] {
-            at(here, None).client(Login::Password).unwrap();
-            assert_eq!(at(here, Some(Security::Plaintext)).warning(Login::Password), None, "{here}");
+    fn plain_text_to_remote_brokers_must_be_explicit() {
+        for local in ["localhost", "localhost:9092, 127.3.2.1:1", "[::1]:9092", "PLAINTEXT://localhost:1"] {
+            with_brokers(local, None).client(Login::Password).unwrap();
+            assert_eq!(with_brokers(local, Some(Security::Plaintext)).warning(Login::Password), None, "{local}");
         }
+
         for remote in
             ["b", "10.0.0.1:1", "[2001:db8::1]:9092", "PLAINTEXT://b:1", "localhost.b:1", "127.0.0.1.b", "0.0.0.0:1"]
         {
             let brokers = format!("localhost:9092, {remote}");
-            let text = at(&brokers, None).client(Login::Password).unwrap_err().to_string();
+            let text = with_brokers(&brokers, None).client(Login::Password).unwrap_err().to_string();
             assert!(text.contains(&format!("({remote})")) && text.contains("security = \"plaintext\" if"), "{text}");
-            at(&brokers, Some(Security::Plaintext)).client(Login::Password).unwrap();
-            let warned = |security| at(&brokers, Some(security)).warning(Login::Password);
+
+            with_brokers(&brokers, Some(Security::Plaintext)).client(Login::Password).unwrap();
+            let warned = |security| with_brokers(&brokers, Some(security)).warning(Login::Password);
             let text = warned(Security::Plaintext).unwrap();
             assert!(text.starts_with(&format!("events go to {remote} in plain text")), "{text}");
             assert_eq!(warned(Security::SaslPlaintext), Some(text));
             assert_eq!((warned(Security::Ssl), warned(Security::SaslSsl)), (None, None));
         }
-        let login = KafkaConfig { mechanism: Mechanism::Plain, ..at("b", Some(Security::SaslPlaintext)) };
+
+        let login = KafkaConfig { mechanism: Mechanism::Plain, ..with_brokers("b", Some(Security::SaslPlaintext)) };
         assert!(login.warning(Login::Password).unwrap().starts_with("events and the password go to b in"));
     }
 
@@ -552,7 +582,7 @@ mod tests {
 
     #[cfg(feature = "kafka-tls")]
     #[test]
-    fn half_a_protection_is_refused() {
+    fn incomplete_security_options_are_refused() {
         assert!(refused(r#", "security": "sasl_ssl", "user": "u""#).contains("SASL needs `user`"));
         assert!(refused(r#", "user": "u", "password": "p""#).contains("`user` and `password` require SASL"));
         assert!(refused(r#", "ca_file": "/x""#).contains("`ca_file` requires TLS"));

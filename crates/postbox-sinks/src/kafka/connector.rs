@@ -58,10 +58,12 @@ impl Connector for KafkaSink {
         if !results[0].ok {
             return results; // the topic check would fail on the same brokers
         }
+
         match self.check_topics(&topics.fixed).await {
             Ok(problems) => results.extend(problems.into_iter().map(Diagnosis::failed)),
             Err(error) => results.push(Diagnosis::failed(error)),
         }
+
         if topics.has_templates {
             results.push(Diagnosis::passed("topics with {..} depend on the event, and are checked on first use"));
         }

@@ -163,6 +163,7 @@ impl Cluster {
         if let Some(error) = self.tokens.as_ref().and_then(TokenSource::failure) {
             return self.no_token(&error);
         }
+
         let last = if last.is_empty() { "no broker responded" } else { last };
         format!(
             "Kafka at {} cannot be reached: {last}; \
@@ -196,7 +197,7 @@ mod tests {
     }
 
     #[test]
-    fn the_table() {
+    fn each_code_has_its_kind_and_follow_up() {
         let cluster = cluster();
         let kind = |code, alone| {
             let (error, follow_up) = cluster.classify(code, "shop", alone, Some("why"));
@@ -205,12 +206,14 @@ mod tests {
             );
             (error.kind, follow_up)
         };
+
         // An event must not become dead because of another message in its batch.
         for code in [Code::MessageSizeTooLarge, Code::InvalidRecord] {
             assert_eq!(kind(code, false), (Unavailable, FollowUp::Isolate));
             assert_eq!(kind(code, true), (Rejected, FollowUp::Nothing));
         }
         assert_eq!(kind(Code::InvalidDifferentRecord, false), (Unavailable, FollowUp::Isolate));
+
         assert_eq!(kind(Code::UnknownTopic, false), (Failed, FollowUp::TopicRefused));
         for code in [Code::TopicAuthorizationFailed, Code::InvalidTimestamp] {
             assert_eq!(
@@ -220,9 +223,11 @@ mod tests {
             );
         }
         assert_eq!(kind(Code::InvalidTopic, false), (Rejected, FollowUp::Nothing));
+
         for code in [Code::PurgeQueue, Code::ClusterAuthorizationFailed, Code::NotEnoughReplicas] {
             assert_eq!(kind(code, false), (Unavailable, FollowUp::Nothing));
         }
+
         let unknown =
             [Code::PurgeInflight, Code::MessageTimedOut, Code::RequestTimedOut, Code::OutOfOrderSequenceNumber];
         for code in unknown.into_iter().chain([Code::Fatal, Code::GaplessGuarantee, Code::Unknown]) {
@@ -231,7 +236,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_wrong_with_one_topic_never_stops_the_others() {
+    fn a_metadata_error_affects_only_its_topic() {
         let cluster = cluster();
         for code in [Code::InvalidReplicationFactor, Code::Unknown, Code::UnknownTopicOrPartition] {
             assert!(matches!(cluster.classify_metadata_error(code, "shop").kind, Failed | Rejected), "{code:?}");
@@ -242,10 +247,11 @@ mod tests {
     }
 
     #[test]
-    fn what_an_operator_can_mend_names_the_command() {
+    fn hints_name_the_command_that_fixes_the_error() {
         let cluster = cluster();
         assert!(cluster.missing("shop").contains("kafka-topics --bootstrap-server b:9092 --create --topic shop"));
         assert!(cluster.forbidden("shop").contains("--allow-principal 'User:app' --producer --topic shop"));
+
         let iam = Cluster { principal: Principal::Iam, ..cluster };
         assert!(iam.forbidden("shop").ends_with("kafka-cluster:WriteData on shop in the IAM policy"));
     }

@@ -22,9 +22,11 @@ fn measure(consumer: &BaseConsumer) -> KafkaResult<Vec<ConsumerLag>> {
             partitions.add_partition(topic.name(), partition.id());
         }
     }
+
     let offsets = committed_offsets(consumer, &partitions)?;
     let all = offsets.elements();
     let committed = all.iter().filter(|partition| matches!(partition.offset(), Offset::Offset(_)));
+
     let mut lags = Vec::new();
     for topic in BTreeSet::from_iter(committed.map(|partition| partition.topic())) {
         let mut messages = 0;

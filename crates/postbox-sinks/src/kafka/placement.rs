@@ -53,6 +53,7 @@ pub(super) fn missing_partition_error(message: &Message, partitions: usize) -> O
     if partitions == 0 || partition < partitions {
         return None;
     }
+
     let text = format!(
         "topic {} has {partitions} partitions, so partition {partition} does not exist; hint: add partitions with \
          `kafka-topics --alter`, then run `postbox events retry`",
@@ -72,6 +73,7 @@ mod tests {
         page.push(&EventParts { aggregate_id: "1", destination: Some("orders"), ..EventParts::default() });
         page.set_last_verbatim(&Verbatim::new(None).encoder(0).finish());
         let message = Route::new(vec![]).unwrap().message(&page.finish()[0], false).unwrap().unwrap();
+
         assert_eq!(missing_partition_error(&message, 0).map(|error| error.kind), Some(SendErrorKind::Unavailable));
         assert!(missing_partition_error(&message, 2).is_none());
     }

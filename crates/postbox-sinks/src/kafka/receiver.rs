@@ -1,5 +1,8 @@
 //! Reads a topic for `postbox receive`. The receiver's lease already admits only one reader, so it assigns itself all
 //! partitions, and never joins the consumer group.
+//!
+//! The consumer's database stores the position, and the group's offsets only mirror it. `position` decides where each
+//! partition resumes, `cursor` reads from there, `growth` delays new partitions, and `topic` queries the brokers.
 
 mod cursor;
 mod growth;
@@ -20,7 +23,7 @@ use rdkafka::message::{BorrowedMessage, Headers as _, Message};
 use std::time::Duration;
 use topic::Topic;
 
-/// The last offsets of a partition may hold only the markers of transactions.
+/// Limits the wait for a sample record, because a partition's last offsets may hold only transaction markers.
 const SAMPLE_WAIT: Duration = Duration::from_secs(3);
 
 /// A cause with a hint.
@@ -33,7 +36,8 @@ impl From<KafkaError> for Error {
 }
 
 async fn blocking<T: Send + 'static>(work: impl FnOnce() -> Result<T, Error> + Send + 'static) -> Result<T, String> {
-    tokio::task::spawn_blocking(work).await.map_err(|error| error.to_string())?.map_err(|Error(text)| text)
+    let result = tokio::task::spawn_blocking(work).await.map_err(|error| error.to_string())?;
+    result.map_err(|Error(text)| text)
 }
 
 fn connect(sink: &KafkaSink, subscription: &Subscription) -> Result<Topic, String> {
@@ -101,6 +105,7 @@ impl Log for KafkaSink {
     }
 }
 
+/// Computes the position that `postbox seek` moves the consumer to, and a preview line for each partition.
 fn locate(topic: &Topic, stored: Option<Position>, target: Target, allows_repeats: bool) -> Result<Move, Error> {
     let description = topic.describe()?;
     let partitions = topic.partitions(description.partitions)?;
@@ -127,6 +132,7 @@ fn locate(topic: &Topic, stored: Option<Position>, target: Target, allows_repeat
     Ok(Move { position: positions::to_text(&position), preview })
 }
 
+/// Reads up to `count` records from the ends of the partitions, as samples for `postbox check`.
 fn recent(topic: &Topic, count: usize) -> Result<Vec<Incoming>, Error> {
     let mut starts = Offsets::new();
     let mut available = 0;
@@ -141,7 +147,7 @@ fn recent(topic: &Topic, count: usize) -> Result<Vec<Incoming>, Error> {
     records.map(|record| Ok(incoming(&record?))).collect()
 }
 
-/// Empty during a call, and after an error.
+/// Runs the cursor's calls on the blocking thread pool. Holds `None` during a call, and after an error.
 struct KafkaReader(Option<Cursor>);
 
 impl KafkaReader {
@@ -186,10 +192,17 @@ fn incoming(message: &BorrowedMessage<'_>) -> Incoming {
     if let Some(all) = message.headers() {
         // rdkafka panics on a header name that is not UTF-8, and has no fallible accessor.
         let readable = (0..all.count()).filter_map(|index| std::panic::catch_unwind(|| all.get(index)).ok());
-        readable.for_each(|header| header.value.into_iter().for_each(|value| headers.push(header.key, value)));
+        for header in readable {
+            if let Some(value) = header.value {
+                headers.push(header.key, value);
+            }
+        }
     }
-    // With the timestamp, a topic that was created again does not repeat positions.
-    let (partition, offset, at) = (message.partition(), message.offset(), message.timestamp().to_millis().unwrap_or(0));
+
+    let partition = message.partition();
+    let offset = message.offset();
+    // The timestamp keeps positions unique if the topic is recreated.
+    let at = message.timestamp().to_millis().unwrap_or(0);
     Incoming {
         key: message.key().map(<[u8]>::to_vec),
         headers,

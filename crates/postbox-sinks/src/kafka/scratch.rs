@@ -59,7 +59,8 @@ impl Scratch for ScratchTopic {
         let reader = match self.reader.take() {
             Some(reader) => reader,
             None => {
-                let (reader, topic) = (self.sink.consumer(&self.name).map_err(|e| e.to_string())?, self.name.clone());
+                let reader = self.sink.consumer(&self.name).map_err(|error| error.to_string())?;
+                let topic = self.name.clone();
                 reader.call(move |consumer| assign(consumer, &topic)).await.map_err(|error| error.to_string())?;
                 reader
             }
@@ -74,10 +75,12 @@ impl Scratch for ScratchTopic {
 }
 
 fn assign(consumer: &BaseConsumer, topic: &str) -> KafkaResult<()> {
-    let (metadata, mut partitions) = (consumer.fetch_metadata(Some(topic), TIMEOUT)?, TopicPartitionList::new());
+    let metadata = consumer.fetch_metadata(Some(topic), TIMEOUT)?;
+    let mut partitions = TopicPartitionList::new();
     for partition in metadata.topics().iter().flat_map(|topic| topic.partitions()) {
         partitions.add_partition_offset(topic, partition.id(), Offset::Beginning)?;
     }
+
     if partitions.count() == 0 {
         return Err(KafkaError::MetadataFetch(RDKafkaErrorCode::UnknownTopicOrPartition));
     }

@@ -1,4 +1,6 @@
 //! Reads a topic for `postbox reconcile`. The consumer joins no group and commits nothing.
+//!
+//! A partition's horizon is the time of its oldest record. A missing event from before that time may have expired.
 
 use super::KafkaSink;
 use super::side_clients::TIMEOUT;
@@ -8,6 +10,7 @@ use rdkafka::error::{KafkaError, KafkaResult, RDKafkaErrorCode};
 use rdkafka::message::{BorrowedMessage, Headers, Message};
 use rdkafka::{Offset, TopicPartitionList};
 use std::collections::BTreeMap;
+use std::ops::Range;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -32,13 +35,18 @@ impl KafkaSink {
             format!("cannot read topic {topic}: {error}; hint: the user needs Read and Describe on the topic")
         };
         let consumer = self.consumer_with(GROUP, &SETTINGS).map_err(failed)?;
-        let (name, mut moved) = (topic.to_owned(), std::mem::replace(search, Search::new(Arc::default())));
+
+        // The blocking task must own the search, so it is moved there and back.
+        let name = topic.to_owned();
+        let mut moved = std::mem::replace(search, Search::new(Arc::default()));
         let (horizons, moved) = consumer.call(move |consumer| (read_topic(consumer, &name, &mut moved), moved)).await;
         *search = moved;
+
         let horizons = horizons.map_err(failed)?;
         if search.is_complete() || horizons.is_empty() {
             return Ok(Expiry::default());
         }
+
         let policy = self.topic_setting(topic, "cleanup.policy").await;
         Ok(match policy.as_deref() {
             Some("delete") => Expiry::by_partition(horizons, format!("topic {topic} has deleted its older records")),
@@ -48,7 +56,7 @@ impl KafkaSink {
     }
 }
 
-/// Returns the horizon of each partition, if events remain. A missing topic has no partitions.
+/// Searches the topic. If events are still missing, returns each partition's horizon. A missing topic has no partitions.
 fn read_topic(consumer: &BaseConsumer, topic: &str, search: &mut Search) -> KafkaResult<Vec<Option<i64>>> {
     let metadata = consumer.fetch_metadata(Some(topic), TIMEOUT)?;
     let mut times = TopicPartitionList::new();
@@ -64,14 +72,17 @@ fn read_topic(consumer: &BaseConsumer, topic: &str, search: &mut Search) -> Kafk
     if times.count() == 0 {
         return Ok(Vec::new());
     }
+
     let mut ranges = BTreeMap::new();
     for start in consumer.offsets_for_times(times, TIMEOUT)?.elements() {
         start.error()?;
         let (_, end) = consumer.fetch_watermarks(topic, start.partition(), TIMEOUT)?;
-        ranges.insert(start.partition(), (if let Offset::Offset(start) = start.offset() { start } else { end }, end));
+        let first = if let Offset::Offset(offset) = start.offset() { offset } else { end };
+        ranges.insert(start.partition(), first..end);
     }
+
     read(consumer, topic, &ranges, |message| {
-        tick(message, search);
+        record_event_ids(message, search);
         !search.is_complete()
     })?;
     if search.is_complete() {
@@ -80,14 +91,15 @@ fn read_topic(consumer: &BaseConsumer, topic: &str, search: &mut Search) -> Kafk
     ranges.into_keys().map(|partition| horizon(consumer, topic, partition)).collect()
 }
 
-/// The time of the partition's oldest record, if it has deleted any before it.
+/// The time of the partition's oldest record in microseconds, rounded up. `None` if the partition has deleted no record.
 fn horizon(consumer: &BaseConsumer, topic: &str, partition: i32) -> KafkaResult<Option<i64>> {
     let (first, end) = consumer.fetch_watermarks(topic, partition, TIMEOUT)?;
     if first == 0 {
         return Ok(None);
     }
+
     let mut oldest = None;
-    read(consumer, topic, &BTreeMap::from([(partition, (first, end))]), |message| {
+    read(consumer, topic, &BTreeMap::from([(partition, first..end)]), |message| {
         oldest = message.timestamp().to_millis();
         false
     })?;
@@ -98,17 +110,19 @@ fn horizon(consumer: &BaseConsumer, topic: &str, partition: i32) -> KafkaResult<
 fn read(
     consumer: &BaseConsumer,
     topic: &str,
-    ranges: &BTreeMap<i32, (i64, i64)>,
+    ranges: &BTreeMap<i32, Range<i64>>,
     mut visit: impl FnMut(&BorrowedMessage<'_>) -> bool,
 ) -> KafkaResult<()> {
-    let (mut assignment, mut ends) = (TopicPartitionList::new(), BTreeMap::new());
-    for (partition, (start, end)) in ranges.iter().filter(|(_, (start, end))| start < end) {
-        assignment.add_partition_offset(topic, *partition, Offset::Offset(*start))?;
-        ends.insert(*partition, *end);
+    let mut assignment = TopicPartitionList::new();
+    let mut ends = BTreeMap::new();
+    for (partition, range) in ranges.iter().filter(|(_, range)| range.start < range.end) {
+        assignment.add_partition_offset(topic, *partition, Offset::Offset(range.start))?;
+        ends.insert(*partition, range.end);
     }
     consumer.assign(&assignment)?;
-    let (mut heard_at, mut last_error) =
-        (Instant::now(), KafkaError::MessageConsumption(RDKafkaErrorCode::OperationTimedOut));
+
+    let mut last_message_at = Instant::now();
+    let mut last_error = KafkaError::MessageConsumption(RDKafkaErrorCode::OperationTimedOut);
     while !ends.is_empty() {
         match consumer.poll(Duration::from_secs(1)) {
             Some(Ok(message)) if !visit(&message) => break,
@@ -116,13 +130,15 @@ fn read(
                 if ends.get(&message.partition()).is_some_and(|end| message.offset() + 1 >= *end) {
                     ends.remove(&message.partition());
                 }
-                heard_at = Instant::now();
+                last_message_at = Instant::now();
             }
-            Some(Err(KafkaError::PartitionEOF(partition))) => _ = ends.remove(&partition),
+            Some(Err(KafkaError::PartitionEOF(partition))) => {
+                ends.remove(&partition);
+            }
             Some(Err(error)) if error.rdkafka_error_code() == Some(RDKafkaErrorCode::TopicAuthorizationFailed) => {
                 return Err(error);
             }
-            _ if heard_at.elapsed() > SILENCE_MAX => return Err(last_error),
+            _ if last_message_at.elapsed() > SILENCE_MAX => return Err(last_error),
             Some(Err(error)) => last_error = error, // the client recovers by itself
             None => {}
         }
@@ -130,13 +146,16 @@ fn read(
     consumer.unassign()
 }
 
-/// Finds the event's id wherever an envelope puts it. A dead letter is not the event.
-fn tick(message: &BorrowedMessage<'_>, search: &mut Search) {
+/// Reports the event's id to the search, wherever the envelope has put it. A dead letter does not count as a delivery.
+fn record_event_ids(message: &BorrowedMessage<'_>, search: &mut Search) {
     #[derive(serde::Deserialize)]
     struct CloudEvent<'a> {
         id: &'a str,
     }
-    let (mut id, mut other_id, mut is_structured) = (None, None, false);
+
+    let mut id = None;
+    let mut other_id = None;
+    let mut is_structured = false;
     for header in message.headers().into_iter().flat_map(Headers::iter) {
         match header.key {
             "event_id" => id = header.value,
@@ -146,7 +165,10 @@ fn tick(message: &BorrowedMessage<'_>, search: &mut Search) {
             _ => {}
         }
     }
+
     let document = message.payload().filter(|_| is_structured).map(serde_json::from_slice::<CloudEvent<'_>>);
     let in_document = document.and_then(Result::ok).map(|event| event.id.as_bytes());
-    [id, other_id, in_document].into_iter().flatten().for_each(|id| search.saw(id));
+    for id in [id, other_id, in_document].into_iter().flatten() {
+        search.saw(id);
+    }
 }

@@ -57,10 +57,12 @@ impl KafkaSettings {
             (None, None) => return Ok(None),
         };
         let source = source.map_err(|cause| error(format!("`{table}`: {cause}")))?;
+
         let config = &self.config;
         if !matches!(config.security, Some(Security::SaslSsl | Security::SaslPlaintext)) {
             return Err(error(format!("`{table}` requires SASL; hint: set security = \"sasl_ssl\"")));
         }
+
         let password_keys = [
             ("mechanism", config.mechanism != Mechanism::default()),
             ("user", config.user.is_some()),
@@ -137,6 +139,7 @@ impl From<Table> for KafkaSettings {
             password_file: table.password_file,
             options: table.options,
         };
+
         let oauthbearer = table.mechanism == Some(MechanismName::OauthBearer);
         KafkaSettings { config, oidc: table.oidc, msk_iam: table.msk_iam, oauthbearer }
     }
@@ -167,6 +170,7 @@ mod tests {
             "ca_file": "a", "certificate_file": "b", "key_file": "c", "user": "u", "password": "p",
             "password_file": "d", "options": {"e": "f"}"#;
         let mechanisms = ["PLAIN", "SCRAM-SHA-256", "SCRAM-SHA-512"].map(|name| format!(r#", "mechanism": "{name}""#));
+
         for keys in mechanisms.iter().map(String::as_str).chain(["", all]) {
             let json = format!(r#"{{"brokers": "b"{keys}}}"#);
             let settings: KafkaSettings = serde_json::from_str(&json).unwrap();
@@ -197,6 +201,7 @@ mod tests {
     #[test]
     fn tokens_need_sasl_and_exclude_passwords() {
         assert!(refused(&format!(r#"{OIDC}, "security": "ssl""#)).contains("`oidc` requires SASL"));
+
         for conflict in [
             r#""mechanism": "PLAIN""#,
             r#""user": "u""#,
@@ -206,6 +211,7 @@ mod tests {
             let text = refused(&format!(r#"{OIDC}, "security": "sasl_ssl", {conflict}"#));
             assert!(text.contains("conflicts with `oidc`"), "{text}");
         }
+
         let plain = settings(&format!(r#"{OIDC}, "security": "sasl_plaintext", "mechanism": "OAUTHBEARER""#));
         assert!(KafkaSink::with_settings(&plain).unwrap().warning().unwrap().starts_with("events and the token go to"));
     }

@@ -13,6 +13,7 @@ use std::time::{Duration, Instant};
 /// Covers a new connection and one request.
 pub(super) const TIMEOUT: Duration = Duration::from_secs(10);
 
+/// The delay between requests while a group has no coordinator.
 const COORDINATOR_PAUSE: Duration = Duration::from_millis(200);
 
 /// A client, and its supply of tokens. Destroying a client blocks, so that happens on a thread of its own.
@@ -23,10 +24,12 @@ pub(super) struct SideClient<C: Send + Sync + 'static> {
 
 impl<C: Send + Sync + 'static> Drop for SideClient<C> {
     fn drop(&mut self) {
-        let (subscription, client) = (self.subscription.take(), self.client.clone());
+        let subscription = self.subscription.take();
+        let client = self.client.clone();
+
         std::thread::spawn(move || {
             drop(subscription);
-            // The thread must hold the last reference, which the dropped value gives up in a moment.
+            // Wait until `self.client` is dropped, so that this thread holds the last reference.
             while Arc::strong_count(&client) > 1 {
                 std::thread::sleep(Duration::from_millis(10));
             }
@@ -41,7 +44,7 @@ impl KafkaSink {
         Ok(SideClient { client, subscription })
     }
 
-    /// `None` if the broker does not tell, as when the user lacks DescribeConfigs.
+    /// Reads a topic's setting. Returns `None` if that fails, for example because the user lacks DescribeConfigs.
     pub(super) async fn topic_setting(&self, topic: &str, name: &str) -> Option<String> {
         let admin = self.admin().ok()?;
         let options = AdminOptions::new().request_timeout(Some(TIMEOUT));
@@ -62,8 +65,11 @@ impl KafkaSink {
         settings: &[(&str, &str)],
     ) -> KafkaResult<SideClient<BaseConsumer>> {
         let mut config = self.client_config()?;
-        settings.iter().for_each(|(key, value)| _ = config.set(*key, *value));
+        for (key, value) in settings {
+            config.set(*key, *value);
+        }
         config.set("group.id", group).set("enable.auto.commit", "false").set("allow.auto.create.topics", "false");
+
         let client: Arc<BaseConsumer> = Arc::new(config.create()?);
         let subscription = self.cluster.supply_credentials(&client, BaseConsumer::client);
         Ok(SideClient { client, subscription })

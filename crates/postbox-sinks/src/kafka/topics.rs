@@ -25,14 +25,26 @@ pub(super) const TOPICS_MAX: usize = 10_000;
 #[derive(Default)]
 pub(super) struct TopicCache {
     states: Mutex<HashMap<Arc<str>, State>>,
-    /// Per topic, the smallest body recently refused as too large, and the time of the last refusal. A size of zero
-    /// means that the topic refuses every message.
-    too_large: Mutex<HashMap<Arc<str>, (usize, Instant)>>,
+    /// The topics that have recently refused a message.
+    too_large: Mutex<HashMap<Arc<str>, RefusedSize>>,
     /// When each topic began to refuse every message.
     refusing: Mutex<HashMap<Arc<str>, Instant>>,
     /// The dead letter topic. Its availability is no evidence that events can be delivered.
     dead_letter_topic: OnceLock<Arc<str>>,
     pub(super) metadata_timeout: MetadataTimeout,
+}
+
+/// Predicts which messages a topic will refuse.
+struct RefusedSize {
+    /// The size of the smallest refused body. Zero means that the topic refuses every message.
+    bytes: usize,
+    last_refused_at: Instant,
+}
+
+impl RefusedSize {
+    fn is_recent(&self) -> bool {
+        self.last_refused_at.elapsed() < REFUSED_SIZE_TTL
+    }
 }
 
 #[derive(Clone)]
@@ -119,6 +131,7 @@ impl TopicCache {
             }
         }
     }
+
     /// Returns the topics that were usable at their last lookup, excluding the dead letter topic.
     pub(super) fn usable(&self) -> HashSet<Arc<str>> {
         let topics = self.lock();
@@ -128,17 +141,22 @@ impl TopicCache {
             .map(|(topic, _)| topic.clone())
             .collect()
     }
+
     fn accepts_events(&self, topic: &str, state: &State) -> bool {
-        !matches!(state, State::Refused { .. })
-            && self.dead_letter_topic.get().is_none_or(|dead_letter_topic| **dead_letter_topic != *topic)
+        let is_refused = matches!(state, State::Refused { .. });
+        let is_for_dead_letters = self.dead_letter_topic.get().is_some_and(|name| **name == *topic);
+        !is_refused && !is_for_dead_letters
     }
+
     /// Records which topic receives dead letters.
     pub(super) fn set_dead_letter_topic(&self, topic: &Arc<str>) {
         self.dead_letter_topic.get_or_init(|| topic.clone());
     }
+
     pub(super) fn mark_available(&self, topic: &str, partitions: usize) {
         self.set(topic, State::Available { partitions, fetched_at: Some(Instant::now()) });
     }
+
     pub(super) fn mark_degraded(&self, topic: &str, partitions: usize, leaderless: Vec<usize>) {
         let fetched_at = Instant::now();
         let detected_at = if let TopicStatus::Degraded { degraded, .. } = self.status(topic) {
@@ -148,6 +166,7 @@ impl TopicCache {
         };
         self.set(topic, State::Degraded(Arc::new(Degraded { detected_at, fetched_at, partitions, leaderless })));
     }
+
     /// Forces new lookups after a session ends, to find out whether a single partition caused the failure.
     pub(super) fn mark_stale(&self) {
         for state in self.lock().values_mut() {
@@ -156,9 +175,11 @@ impl TopicCache {
             }
         }
     }
+
     pub(super) fn mark_refused(&self, topic: &str, error: SendError) {
         self.set(topic, State::Refused { since: Instant::now(), error });
     }
+
     /// Decides whether an unavailable topic pauses the stream.
     ///
     /// If no other usable topic is known, the stream pauses, because otherwise every event would be held. If one is
@@ -167,23 +188,28 @@ impl TopicCache {
     /// `Failed` stands for a topic that does not exist or cannot be created. Its events are always held, because a few
     /// misaddressed ones may be all that a relay has seen so far.
     pub(super) fn scope_error(&self, topic: &str, mut error: SendError) -> SendError {
-        let others = |(name, state): (&Arc<str>, &State)| **name != *topic && self.accepts_events(name, state);
+        let is_other_usable_topic =
+            |(name, state): (&Arc<str>, &State)| **name != *topic && self.accepts_events(name, state);
         match error.kind {
             SendErrorKind::Failed => {
-                (error.kind, error.retry_after) = (SendErrorKind::PlaceUnavailable, Some(ERROR_TTL))
+                error.kind = SendErrorKind::PlaceUnavailable;
+                error.retry_after = Some(ERROR_TTL);
             }
-            SendErrorKind::PlaceUnavailable if self.lock().iter().any(others) => {}
+            SendErrorKind::PlaceUnavailable if self.lock().iter().any(is_other_usable_topic) => {}
             SendErrorKind::PlaceUnavailable => return SendError::new(SendErrorKind::Doubtful, error.message),
             _ => return error,
         }
+
         let mut refusing = self.refusing();
         if refusing.len() >= TOPICS_MAX {
             refusing.clear();
         }
+
         let since = refusing.entry(topic.into()).or_insert_with(Instant::now).elapsed();
         error.retry_after = error.retry_after.map(|least| since.clamp(least, BACKOFF_MAX));
         error
     }
+
     /// Resets the topic's backoff after it accepted a message.
     pub(super) fn reset_backoff(&self, topic: &str) {
         let mut refusing = self.refusing();
@@ -191,33 +217,40 @@ impl TopicCache {
             refusing.remove(topic);
         }
     }
+
     fn refusing(&self) -> MutexGuard<'_, HashMap<Arc<str>, Instant>> {
         self.refusing.lock().unwrap_or_else(PoisonError::into_inner)
     }
+
     /// Records that the topic refused a body of this size.
     pub(super) fn record_refused_size(&self, topic: &str, bytes: usize) {
         let mut sizes = self.too_large.lock().unwrap_or_else(PoisonError::into_inner);
-        sizes.retain(|_, (_, last)| last.elapsed() < REFUSED_SIZE_TTL);
-        let smallest = sizes.get(topic).map_or(bytes, |(smallest, _)| bytes.min(*smallest));
-        sizes.insert(topic.into(), (smallest, Instant::now()));
+        sizes.retain(|_, refused| refused.is_recent());
+
+        let smallest = sizes.get(topic).map_or(bytes, |refused| bytes.min(refused.bytes));
+        sizes.insert(topic.into(), RefusedSize { bytes: smallest, last_refused_at: Instant::now() });
     }
+
     /// Records that the topic accepted a message from the side producer, which shows that an ACL or clock problem is
     /// fixed. A size threshold stays, because this message may just have compressed well.
     pub(super) fn record_side_success(&self, topic: &str) {
         let mut sizes = self.too_large.lock().unwrap_or_else(PoisonError::into_inner);
-        if sizes.get(topic).is_some_and(|(smallest, _)| *smallest == 0) {
+        if sizes.get(topic).is_some_and(|refused| refused.bytes == 0) {
             sizes.remove(topic);
         }
     }
+
     /// Whether any topic is expected to refuse messages.
     pub(super) fn expects_refusals(&self) -> bool {
         !self.too_large.lock().unwrap_or_else(PoisonError::into_inner).is_empty()
     }
+
     /// Returns the body size from which refusals are likely. It is an estimate, as brokers limit the compressed size.
     pub(super) fn refusal_threshold(&self, topic: &str) -> Option<usize> {
         let sizes = self.too_large.lock().unwrap_or_else(PoisonError::into_inner);
-        sizes.get(topic).filter(|(_, last)| last.elapsed() < REFUSED_SIZE_TTL).map(|(smallest, _)| *smallest)
+        sizes.get(topic).filter(|refused| refused.is_recent()).map(|refused| refused.bytes)
     }
+
     fn set(&self, topic: &str, state: State) {
         let mut topics = self.lock();
         if topics.len() >= TOPICS_MAX {
@@ -227,6 +260,8 @@ impl TopicCache {
     }
 }
 
+/// Kafka's limit for a topic name.
+const NAME_BYTES_MAX: usize = 249;
 const RULE: &str = "1 to 249 ASCII letters, digits, `.`, `_`, `-`";
 
 /// Validates a topic name against Kafka's naming rule.
@@ -240,7 +275,7 @@ pub(super) fn check_name(topic: &str) -> Result<(), String> {
 /// Validates a fragment of a topic name.
 pub(super) fn check_part(text: &str) -> Result<(), String> {
     let legal = |b: u8| b.is_ascii_alphanumeric() || b"._-".contains(&b);
-    if text.len() > 249 || !text.bytes().all(legal) {
+    if text.len() > NAME_BYTES_MAX || !text.bytes().all(legal) {
         return Err(format!("{text:?} is not valid in a topic name ({RULE}); hint: correct the stream's routes"));
     }
     Ok(())
@@ -258,6 +293,7 @@ mod tests {
         for bad in ["", ".", "..", "a b", "ä", "a/b", "a\0", &"x".repeat(250)] {
             assert!(check_name(bad).unwrap_err().contains("correct the stream's routes"), "{bad}");
         }
+
         for part in ["", ".", "..", "shop.", &"x".repeat(249)] {
             check_part(part).unwrap();
         }
@@ -267,34 +303,43 @@ mod tests {
     }
 
     #[test]
-    fn an_old_refusal_is_one_until_brokers_say_otherwise() {
+    fn a_stale_refusal_applies_until_the_next_lookup() {
         let topics = TopicCache::default();
         assert!(matches!(topics.status("t"), TopicStatus::Unknown));
+
         let missing = SendError::new(SendErrorKind::Failed, "missing");
         topics.mark_refused("t", missing.clone());
         assert!(matches!(topics.status("t"), TopicStatus::Refused { stale: false, .. }));
+
         let since = Instant::now().checked_sub(ERROR_TTL).unwrap();
         topics.set("t", State::Refused { since, error: missing });
         assert!(matches!(topics.status("t"), TopicStatus::Refused { stale: true, .. }));
+
         topics.mark_available("t", 3);
         assert!(matches!(topics.status("t"), TopicStatus::Available { partitions: 3, stale: false }));
     }
 
     #[test]
-    fn a_topic_that_refuses_all_is_the_streams_trouble_where_it_is_the_only_one() {
+    fn a_refusing_topic_pauses_the_stream_if_no_other_is_usable() {
         let topics = TopicCache::default();
         let least = Some(Duration::from_secs(30));
         let denied = SendError { retry_after: least, ..SendError::new(SendErrorKind::PlaceUnavailable, "denied") };
+
         topics.mark_available("t", 1);
         assert_eq!(topics.scope_error("t", denied.clone()).kind, SendErrorKind::Doubtful);
+
         topics.mark_available("u", 1);
         assert_eq!(topics.scope_error("t", denied.clone()), denied);
+
         topics.refusing().insert("t".into(), Instant::now().checked_sub(2 * BACKOFF_MAX).unwrap());
         assert_eq!(topics.scope_error("t", denied.clone()).retry_after, Some(BACKOFF_MAX));
+
         topics.reset_backoff("t");
         assert_eq!(topics.scope_error("t", denied.clone()), denied, "a success resets the backoff");
+
         topics.mark_refused("u", denied.clone());
         assert_eq!(topics.scope_error("t", denied.clone()).kind, SendErrorKind::Doubtful);
+
         topics.set_dead_letter_topic(&"dead".into());
         topics.mark_available("dead", 1);
         assert_eq!(

@@ -1,4 +1,4 @@
-//! The exchange and the routing key of a destination.
+//! Parses a message's destination into an exchange and a routing key, and validates both.
 
 use super::message::is_short_string;
 use lapin::types::ShortString;
@@ -13,25 +13,28 @@ pub(super) struct Address<'a> {
     /// Empty for the default exchange, whose routing keys are queue names.
     pub(super) exchange: ShortString,
     pub(super) key: &'a str,
-    /// Whether the destination has chosen the exchange.
-    pub(super) is_own: bool,
+    /// Whether the exchange comes from the destination, and not from the configuration.
+    pub(super) names_exchange: bool,
 }
 
 impl<'a> Address<'a> {
     /// With a configured exchange, every destination is a routing key.
     pub(super) fn new(configured: &ShortString, destination: &'a str) -> Result<Address<'a>, String> {
-        let address = match destination.strip_prefix(EXCHANGES).filter(|_| configured.as_str().is_empty()) {
-            None => Address { exchange: configured.clone(), key: destination, is_own: false },
+        let may_name_exchange = configured.as_str().is_empty();
+        let address = match destination.strip_prefix(EXCHANGES).filter(|_| may_name_exchange) {
+            None => Address { exchange: configured.clone(), key: destination, names_exchange: false },
             Some(rest) => {
                 let (name, key) = rest.split_once('/').unwrap_or((rest, ""));
                 let name = name.replace("%2F", "/").replace("%2f", "/");
                 if name.is_empty() || !is_short_string(&name) {
                     return Err(format!("the exchange's name after {EXCHANGES} needs 1 to 255 bytes, and no NUL"));
                 }
-                Address { exchange: name.into(), key, is_own: true }
+                Address { exchange: name.into(), key, names_exchange: true }
             }
         };
-        validate_routing_key(address.key).map(|()| address)
+
+        validate_routing_key(address.key)?;
+        Ok(address)
     }
 }
 
@@ -54,6 +57,7 @@ mod tests {
         let parts = |configured: &str, destination| {
             Address::new(&configured.into(), destination).map(|address| format!("{} {}", address.exchange, address.key))
         };
+
         assert_eq!(parts("", "/exchanges/Shop:Placed").unwrap(), "Shop:Placed ");
         assert_eq!(parts("", "/exchanges/a%2Fb/c/d").unwrap(), "a/b c/d");
         assert_eq!(parts("", "orders").unwrap(), " orders");

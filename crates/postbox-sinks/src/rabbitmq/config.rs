@@ -46,6 +46,7 @@ impl RabbitMqConfig {
             let problem = "is longer than 255 bytes or contains a NUL";
             return Err(InvalidOption::new("exchange", problem, "`rabbitmqctl list_exchanges` shows the names"));
         }
+
         // No server allows more than 512 MiB.
         check_range("message_bytes_max", self.message_bytes_max, 1 << 10..=512 << 20, show_size)
     }
@@ -59,6 +60,7 @@ impl RabbitMqConfig {
         // The parser's error could quote a part of the password.
         let mut uri: AMQPUri =
             url.expose_secret().parse().map_err(|_| format!("`url` is invalid; hint: {URL_HINT}"))?;
+
         // A trailing slash formally names the empty virtual host, but users mean the default one.
         if uri.vhost.is_empty() {
             uri.vhost = "/".into();
@@ -66,6 +68,7 @@ impl RabbitMqConfig {
         if let Some(password) = read_secret("password", self.password.as_ref(), self.password_file.as_deref())? {
             uri.authority.userinfo.password = password.expose_secret().into();
         }
+
         let files = TlsFiles {
             ca: self.ca_file.as_deref(),
             certificate: self.certificate_file.as_deref(),

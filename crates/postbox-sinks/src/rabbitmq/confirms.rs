@@ -52,6 +52,7 @@ pub(super) async fn publish(connection: &Connection, batch: &[&Publish<'_>]) -> 
         }))
         .await
     });
+
     let replies = match confirms.await {
         Ok(confirms) => replies(batch, &confirms),
         Err(error) => vec![Reply::Outage(error); batch.len()],
@@ -70,13 +71,16 @@ fn replies(batch: &[&Publish<'_>], confirms: &[lapin::Result<Confirmation>]) -> 
             returned.insert((id, message.routing_key.as_str()));
         }
     }
+
     // Publishes after a close fail with a local error, so prefer the server's.
     let errors = confirms.iter().filter_map(|confirm| confirm.as_ref().err());
     let closed = errors.max_by_key(|error| reply_code(error).is_some()).map(closed);
+
     let replies = batch.iter().zip(confirms).map(|(Publish { message, address, .. }, confirm)| {
         if !returned.is_empty() && returned.contains(&(message.id_text().as_str(), address.key)) {
             return Reply::Returned;
         }
+
         match (confirm, &closed) {
             // A close discards lapin's queue of returns. Only a confirm that found the queue empty is then conclusive.
             (Ok(Confirmation::Ack(None)), _) | (Ok(Confirmation::Ack(Some(_))), None) => Reply::Accepted,
@@ -88,6 +92,7 @@ fn replies(batch: &[&Publish<'_>], confirms: &[lapin::Result<Confirmation>]) -> 
     replies.collect()
 }
 
+/// Classifies the error with which a channel was closed.
 fn closed(error: &lapin::Error) -> Reply {
     let refused = |reason| format!("RabbitMQ refused the message: {reason}");
     match reply_code(error) {

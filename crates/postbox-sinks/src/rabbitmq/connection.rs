@@ -34,9 +34,10 @@ pub(super) struct Server {
 
 impl Server {
     fn explain(&self, error: &lapin::Error) -> SendError {
-        let hint = match error.is_amqp_error() {
-            true => "check the user, the password and the user's access to the virtual host",
-            false => "check `url`, the TLS options and that the server is running",
+        let hint = if error.is_amqp_error() {
+            "check the user, the password and the user's access to the virtual host"
+        } else {
+            "check `url`, the TLS options and that the server is running"
         };
 
         let address = &self.uri.authority;
@@ -47,6 +48,7 @@ impl Server {
 /// The server, and the current connection to it.
 pub(super) struct Endpoint {
     server: Reloading<Server>,
+    /// Limits how much a receiver reads ahead from the socket. Only a receiver's connection has one.
     pub(super) valve: Option<Arc<Valve>>,
     current: tokio::sync::Mutex<Option<Arc<Connection>>>,
 }
@@ -82,6 +84,7 @@ impl Endpoint {
         let handle = socket.stream.clone();
         let tls = server.tls.clone();
         let valve = self.valve.as_ref().map(Arc::downgrade);
+
         let amqp = lapin::Connection::connector(
             server.uri.clone(),
             lapin::runtime::default_runtime()?,
@@ -95,6 +98,7 @@ impl Endpoint {
                         valve.install(plain.get_mut())?;
                     }
                 }
+
                 match &tls {
                     Some(tls) => Ok(stream.into_rustls(tls, host).await?),
                     None => Ok(stream),
@@ -103,8 +107,10 @@ impl Endpoint {
             ConnectionProperties::default().with_connection_name("postbox".into()),
         )
         .await?;
+
         // A channel that is still closing counts towards the server's limit.
-        let permits = Semaphore::new(usize::from(amqp.configuration().channel_max() / 2).clamp(1, CHANNELS_MAX));
+        let channels = usize::from(amqp.configuration().channel_max() / 2).clamp(1, CHANNELS_MAX);
+        let permits = Semaphore::new(channels);
         Ok(Connection { socket, amqp, permits, idle: Mutex::default(), delivered: AtomicBool::new(false) })
     }
 }
@@ -148,6 +154,7 @@ impl Connection {
         if let Some(problem) = self.problem() {
             return Err(SendError::new(SendErrorKind::Unavailable, problem));
         }
+
         let working = async {
             let channel = self.channel().await.map_err(|error| {
                 // lapin cannot reuse the number of a channel that the server closed, so only a new connection helps.
@@ -155,10 +162,12 @@ impl Connection {
                 let text = format!("cannot open a channel: {error}; hint: if this repeats, check RabbitMQ's log");
                 SendError::new(SendErrorKind::Unavailable, text)
             })?;
+
             let output = work(channel.clone()).await;
             self.idle.lock().unwrap_or_else(PoisonError::into_inner).push(channel);
             Ok(output)
         };
+
         let cancelled = CloseOnDrop(&self.socket);
         let result = tokio::select! {
             biased;
@@ -180,11 +189,13 @@ impl Connection {
         if let Some(channel) = std::iter::from_fn(pop).find(|channel| channel.status().connected()) {
             return Ok(channel);
         }
+
         let channel = self.amqp.create_channel().await?;
         channel.confirm_select(ConfirmSelectOptions::default()).await?;
         Ok(channel)
     }
 
+    /// Returns the reason why the connection cannot publish, if it is lost or blocked.
     fn problem(&self) -> Option<&'static str> {
         if !self.is_open() {
             return Some("the connection to RabbitMQ was lost; hint: check the network and the server's log");

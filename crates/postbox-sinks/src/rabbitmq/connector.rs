@@ -70,13 +70,14 @@ impl Connector for RabbitMqSink {
             Ok(note) => Vec::from_iter([Diagnosis::connection(Ok(()))].into_iter().chain(note)),
             Err(error) => return vec![Diagnosis::failed(error)],
         };
+
         if self.exchange.as_str().is_empty() {
             results.extend(destinations.unchecked());
             let mut exchanges = Vec::new();
             for destination in &destinations.fixed {
                 let checked = match Address::new(&self.exchange, destination) {
                     Ok(address) if exchanges.contains(&address.exchange) => continue,
-                    Ok(address) if address.is_own => {
+                    Ok(address) if address.names_exchange => {
                         exchanges.push(address.exchange.clone());
                         self.check_exchange(&address).await
                     }
@@ -86,6 +87,7 @@ impl Connector for RabbitMqSink {
                 results.extend(checked.unwrap_or_else(|error| Some(Diagnosis::failed(error))));
             }
         }
+
         results.push(Diagnosis::passed(
             "bindings, write permissions and queue settings are not visible over AMQP; hint: use quorum queues, with \
              overflow = reject-publish if they have a length limit",
@@ -95,11 +97,12 @@ impl Connector for RabbitMqSink {
 }
 
 impl RabbitMqSink {
+    /// The address of the configured exchange, without a routing key.
     pub(super) fn configured(&self) -> Address<'static> {
-        Address { exchange: self.exchange.clone(), key: "", is_own: false }
+        Address { exchange: self.exchange.clone(), key: "", names_exchange: false }
     }
 
-    /// Returns a note if the user may not look.
+    /// Checks that the exchange exists. Returns a note if the user lacks the permission to look it up.
     pub(super) async fn check_exchange(&self, address: &Address<'_>) -> Result<Option<Diagnosis>, SendError> {
         let exchange = &address.exchange;
         let declare = |channel: Channel| async move {
@@ -110,7 +113,8 @@ impl RabbitMqSink {
             let passive = ExchangeDeclareOptions { passive: true, ..ExchangeDeclareOptions::default() };
             channel.exchange_declare(exchange.clone(), ExchangeKind::Direct, passive, FieldTable::default()).await
         };
-        let Err(error) = self.look_up(declare).await? else { return Ok(None) };
+
+        let Err(error) = self.request_with_timeout(declare).await? else { return Ok(None) };
         match reply_code(&error) {
             Some((AMQPSoftError::NOTFOUND, _)) => Err(missing_exchange(address)),
             Some((AMQPSoftError::ACCESSREFUSED, _)) => Ok(Some(not_checked("exchange", exchange.as_str()))),
@@ -123,7 +127,8 @@ impl RabbitMqSink {
             let passive = QueueDeclareOptions { passive: true, ..QueueDeclareOptions::default() };
             channel.queue_declare(name.into(), passive, FieldTable::default()).await.map(drop)
         };
-        let Err(error) = self.look_up(declare).await? else { return Ok(None) };
+
+        let Err(error) = self.request_with_timeout(declare).await? else { return Ok(None) };
         Err(match reply_code(&error) {
             Some((AMQPSoftError::ACCESSREFUSED, _)) => return Ok(Some(not_checked("queue", name))),
             Some((AMQPSoftError::NOTFOUND, _)) => missing_queue(name),
@@ -135,7 +140,10 @@ impl RabbitMqSink {
         })
     }
 
-    pub(super) async fn look_up<F: Future>(&self, request: impl FnOnce(Channel) -> F) -> Result<F::Output, SendError> {
+    pub(super) async fn request_with_timeout<F: Future>(
+        &self,
+        request: impl FnOnce(Channel) -> F,
+    ) -> Result<F::Output, SendError> {
         let connection = self.endpoint.connection().await?;
         tokio::time::timeout(LOOKUP_TIMEOUT, connection.with_channel(request)).await.map_err(lookup_failed)?
     }

@@ -30,6 +30,7 @@ impl<'a> Publish<'a> {
         frame_max: usize,
     ) -> Result<Publish<'a>, SendError> {
         let address = Address::new(exchange, &message.destination).map_err(invalid_topic)?;
+
         let bytes = message.body().unwrap_or_default().len();
         if bytes > body_max {
             return Err(rejected(format!(
@@ -37,6 +38,7 @@ impl<'a> Publish<'a> {
                  server's max_message_size, then retry the event"
             )));
         }
+
         let headers = portable::pack(portable::headers(message)?, usize::MAX, |name, _| is_plain_header(name));
         let bytes: usize = headers.iter().map(|(name, value)| HEADER_OVERHEAD + name.len() + value.len()).sum();
         let headers_max = frame_max.saturating_sub(FRAME_RESERVE);
@@ -46,6 +48,7 @@ impl<'a> Publish<'a> {
                  server's frame_max, then retry the event"
             )));
         }
+
         Ok(Publish { message, address, headers })
     }
 
@@ -56,15 +59,18 @@ impl<'a> Publish<'a> {
             let integer = integer_header::parse(self.message, value.as_bytes()).map(AMQPValue::LongLongInt);
             table.insert((&**name).into(), integer.unwrap_or_else(|| AMQPValue::LongString(value.as_bytes().into())));
         }
+
         let mut properties = BasicProperties::default()
             .with_delivery_mode(PERSISTENT)
             .with_message_id(self.message.id_text().into())
             .with_headers(table);
+
         // The headers carry these values too, so a value that does not fit its property is not lost.
         let short = |text: &str| (!text.is_empty() && is_short_string(text)).then(|| ShortString::from(text));
         if let Some(event_type) = short(event.event_type()) {
             properties = properties.with_type(event_type);
         }
+
         let of_envelope = self.headers.iter().find(|(name, _)| *name == "content-type");
         let content_type = short(of_envelope.map_or(event.content_type(), |(_, value)| value));
         // Frameworks would try to parse a tombstone's empty body as JSON.

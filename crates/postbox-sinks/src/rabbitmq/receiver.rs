@@ -1,6 +1,8 @@
 //! Reads a queue for `postbox receive`. RabbitMQ puts a lost consumer's messages back at the head of the queue, so order
 //! holds as long as the queue has one consumer at a time. Quorum queues have no exclusive consumers, so the reader counts
 //! them instead.
+//!
+//! The prefetch count does not limit bytes, so a [`Valve`] stops reading from the socket when the client has buffered enough.
 
 use super::RabbitMqConfig;
 use super::connection::{Connection, reply_code};
@@ -19,7 +21,8 @@ use postbox_engine::Headers;
 use std::sync::Arc;
 use std::time::Duration;
 
-const WAIT: Duration = Duration::from_secs(1);
+/// How long a fetch waits for its first message.
+const FETCH_WAIT: Duration = Duration::from_secs(1);
 /// The server sends this many messages ahead. It must never shrink: a quorum queue redelivers in the order of the returns, so
 /// a consumer that takes only some of the returned messages, and then crashes, would reorder them.
 const PREFETCH: u16 = 1_000;
@@ -37,17 +40,17 @@ struct Session {
 struct RabbitMqReader {
     session: Session,
     valve: Arc<Valve>,
-    /// For requests, whose replies would wait behind the deliveries.
+    /// A second connection for requests, whose replies would otherwise wait behind the deliveries.
     control: Session,
     deliveries: Consumer,
     batch_max: usize,
-    /// Tags count the channel's deliveries.
+    /// The tag of the latest delivery. RabbitMQ numbers a channel's deliveries from 1.
     last_tag: u64,
     acknowledged_tag: u64,
     /// The next fetch fails with this, so that the messages before it are stored first.
     error: Option<String>,
     /// Whether RabbitMQ has confirmed that the queue has no other consumer.
-    is_alone: bool,
+    is_sole_consumer: bool,
     has_unreadable_message: bool,
     /// Unknown until the queue looks like a stream.
     is_stream: Option<bool>,
@@ -57,7 +60,7 @@ struct RabbitMqReader {
 impl Receiver for RabbitMqConfig {
     fn validate_topic(&self, queue: &str) -> Result<(), String> {
         let is_name = !queue.is_empty() && is_short_string(queue);
-        is_name.then_some(()).ok_or_else(|| "a queue's name has 1 to 255 bytes and no NUL".into())
+        if is_name { Ok(()) } else { Err("a queue's name has 1 to 255 bytes and no NUL".into()) }
     }
 
     async fn open(&self, subscription: &Subscription) -> Result<Box<dyn Reader>, String> {
@@ -70,6 +73,7 @@ impl Receiver for RabbitMqConfig {
         let session = Session::open(self, subscription, Some(valve.clone())).await?;
         let channel = &session.channel;
         channel.basic_qos(PREFETCH, BasicQosOptions::default()).await.map_err(explain)?;
+
         let consume = channel.basic_consume(
             session.queue.clone(),
             "postbox".into(),
@@ -87,7 +91,7 @@ impl Receiver for RabbitMqConfig {
             last_tag: 0,
             acknowledged_tag: 0,
             error: None,
-            is_alone: false,
+            is_sole_consumer: false,
             has_unreadable_message: false,
             is_stream: None,
         }))
@@ -98,6 +102,7 @@ impl Receiver for RabbitMqConfig {
         if queue.consumer_count() > 1 {
             return Err(shared_queue());
         }
+
         Ok(vec![Diagnosis::passed(format!(
             "the queue has {} messages; its bindings and limits are not visible over AMQP; hint: give a quorum queue a \
              dead-letter exchange, or delivery-limit = -1",
@@ -121,6 +126,7 @@ impl Session {
         Ok(Session { connection, channel, queue: subscription.topic.as_str().into() })
     }
 
+    /// Reads the queue's message and consumer counts with a passive declaration, which creates nothing.
     async fn declared(&self) -> lapin::Result<Queue> {
         let passive = QueueDeclareOptions { passive: true, ..QueueDeclareOptions::default() };
         self.channel.queue_declare(self.queue.clone(), passive, FieldTable::default()).await
@@ -189,14 +195,14 @@ impl Reader for RabbitMqReader {
             return Err(error);
         }
 
-        while !self.is_alone && self.inspect().await?.is_none() {
+        while !self.is_sole_consumer && self.inspect().await?.is_none() {
             self.refuse_stream().await?; // a stream does not count its consumers
-            tokio::time::sleep(WAIT / 10).await;
+            tokio::time::sleep(FETCH_WAIT / 10).await;
         }
 
         let mut batch = Vec::new();
         let mut bytes = 0;
-        let mut next = tokio::time::timeout(WAIT, self.valve.next(self.deliveries.next())).await.ok();
+        let mut next = tokio::time::timeout(FETCH_WAIT, self.valve.next(self.deliveries.next())).await.ok();
         while let Some(delivery) = next {
             let ended = "RabbitMQ has ended the subscription; hint: check that the queue exists, and the server's log";
             let delivery = match delivery.ok_or(ended)? {
@@ -206,6 +212,7 @@ impl Reader for RabbitMqReader {
                     break;
                 }
             };
+
             if delivery.properties.headers().as_ref().is_some_and(|all| all.contains_key(STREAM_OFFSET)) {
                 self.refuse_stream().await?;
             }
@@ -216,7 +223,7 @@ impl Reader for RabbitMqReader {
             batch.push(Fetched::Message(message));
 
             let has_room = bytes < BATCH_BYTES && batch.len() < self.batch_max;
-            next = has_room.then(|| self.valve.try_next(self.deliveries.next())).flatten();
+            next = if has_room { self.valve.try_next(self.deliveries.next()) } else { None };
         }
         Ok(batch)
     }
@@ -240,7 +247,7 @@ impl Reader for RabbitMqReader {
             }
             0 => Ok(None), // the reply of a quorum queue that is busy or has no leader
             1 => {
-                self.is_alone = true;
+                self.is_sole_consumer = true;
                 Ok(Some(queue.message_count().into()))
             }
             _ => Err(shared_queue()),
@@ -280,7 +287,9 @@ fn incoming(Delivery { properties, data, .. }: Delivery) -> Incoming {
     ];
     let mut properties = Headers::with_capacity(160);
     for (name, value) in named {
-        value.iter().for_each(|value| properties.push(name, value.as_str().as_bytes()));
+        if let Some(value) = value {
+            properties.push(name, value.as_str().as_bytes());
+        }
     }
 
     Incoming { headers, properties, body: Some(data), ..Incoming::default() }

@@ -20,7 +20,8 @@ impl ScratchQueue {
         &self,
         work: impl FnOnce(Channel) -> F,
     ) -> Result<T, String> {
-        self.sink.look_up(work).await.map_err(|error| error.message)?.map_err(|error| error.to_string())
+        let reply = self.sink.request_with_timeout(work).await.map_err(|error| error.message)?;
+        reply.map_err(|error| error.to_string())
     }
 }
 
@@ -35,9 +36,11 @@ impl Scratch for ScratchQueue {
     }
 
     async fn create(&self) -> Result<(), String> {
-        let (name, mut arguments) = (self.name.as_str().into(), FieldTable::default());
+        let name = self.name.as_str().into();
+        let mut arguments = FieldTable::default();
         arguments.insert("x-queue-type".into(), AMQPValue::LongString("quorum".into()));
         let durable = QueueDeclareOptions { durable: true, ..QueueDeclareOptions::default() };
+
         self.request(|channel| async move { channel.queue_declare(name, durable, arguments).await.map(drop) }).await
     }
 

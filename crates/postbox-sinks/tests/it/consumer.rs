@@ -9,6 +9,7 @@ use rdkafka::topic_partition_list::{Offset, TopicPartitionList};
 use std::collections::{HashMap, HashSet};
 use std::time::{Duration, Instant};
 
+/// A record that was read from a topic.
 pub(crate) struct Seen {
     pub(crate) partition: i32,
     pub(crate) key: Option<Vec<u8>>,
@@ -23,6 +24,7 @@ impl Seen {
     pub(crate) fn header(&self, name: &str) -> Option<&[u8]> {
         self.headers.iter().find(|(n, _)| n == name).map(|(_, value)| value.as_slice())
     }
+
     /// The event's number, from its id.
     pub(crate) fn number(&self) -> u32 {
         let id = std::str::from_utf8(self.header("event_id").expect("an event id")).unwrap();
@@ -30,15 +32,16 @@ impl Seen {
     }
 }
 
-/// Waits until a broker that answers knows the topic, which on a busy machine takes its time.
+/// Waits until every partition of the topic has a leader, which can take a while on a busy machine.
 pub(crate) fn wait_for_topic(client: &ClientConfig, topic: &str) {
     let consumer: BaseConsumer = client.clone().set("group.id", "reader").create().unwrap();
     let deadline = Instant::now() + DEADLINE;
-    let leads = |topic: &MetadataTopic| {
+    let has_leaders = |topic: &MetadataTopic| {
         let partitions = topic.partitions();
         topic.error().is_none() && !partitions.is_empty() && partitions.iter().all(|partition| partition.leader() >= 0)
     };
-    while !consumer.fetch_metadata(Some(topic), DEADLINE).unwrap().topics().iter().any(leads) {
+
+    while !consumer.fetch_metadata(Some(topic), DEADLINE).unwrap().topics().iter().any(has_leaders) {
         assert!(Instant::now() < deadline, "no broker knows {topic}");
         postbox_testkit::blocking_poll_pause();
     }
@@ -49,24 +52,27 @@ pub(crate) fn read_all(client: &ClientConfig, topic: &str, partitions: i32) -> V
     let consumer: BaseConsumer =
         client.clone().set("group.id", "reader").set("enable.auto.commit", "false").create().unwrap();
     let deadline = Instant::now() + DEADLINE;
+
     let mut list = TopicPartitionList::new();
-    let mut left: HashMap<i32, i64> = HashMap::new();
+    let mut end_offsets: HashMap<i32, i64> = HashMap::new();
     for partition in 0..partitions {
         let (low, high) = consumer.fetch_watermarks(topic, partition, DEADLINE).unwrap();
         list.add_partition_offset(topic, partition, Offset::Beginning).unwrap();
         if high > low {
-            left.insert(partition, high);
+            end_offsets.insert(partition, high);
         }
     }
     consumer.assign(&list).unwrap();
+
     let mut seen = Vec::new();
-    while !left.is_empty() {
-        assert!(Instant::now() < deadline, "the end of the topic is not reached: {left:?}");
+    while !end_offsets.is_empty() {
+        assert!(Instant::now() < deadline, "the end of the topic is not reached: {end_offsets:?}");
         let Some(message) = consumer.poll(Duration::from_millis(100)) else { continue };
         let message = message.unwrap();
-        if left.get(&message.partition()).is_some_and(|high| message.offset() + 1 >= *high) {
-            left.remove(&message.partition());
+        if end_offsets.get(&message.partition()).is_some_and(|high| message.offset() + 1 >= *high) {
+            end_offsets.remove(&message.partition());
         }
+
         let headers = || message.headers().into_iter().flat_map(|headers| headers.iter());
         seen.push(Seen {
             partition: message.partition(),
@@ -86,7 +92,7 @@ pub(crate) fn plaintext(bootstrap: &str) -> ClientConfig {
     client
 }
 
-/// How often a message came again, after checking that the first deliveries of each key came in order.
+/// Asserts that each key's first deliveries are in order, and returns the number of duplicates.
 pub(crate) fn check_order(seen: &[Seen]) -> usize {
     let mut last: HashMap<&[u8], u32> = HashMap::new();
     let mut known = HashSet::new();

@@ -50,9 +50,9 @@ async fn send(sink: &KafkaSink, topic: &str, number: u32) -> Result<(), SendErro
     within(sink.send(&[message(topic, number, "k", b"1")])).await.remove(0)
 }
 
-async fn until(fact: impl AsyncFn() -> bool) {
+async fn until(condition: impl AsyncFn() -> bool) {
     within(async {
-        while !fact().await {
+        while !condition().await {
             postbox_testkit::poll_pause().await;
         }
     })
@@ -64,11 +64,13 @@ async fn all_clients_of_a_sink_share_one_token() {
     topic("shared", &[("max.message.bytes", "2000")]);
     let endpoint = TokenEndpoint::start("admin", SECRET, 3_600).unwrap();
     let sink = over_tls(oidc(&endpoint, "admin"));
+
     // Refusals replace the producer twice, and then move large messages to the side producer.
     let large = async |number| kinds(&within(sink.send(&[message("shared", number, "k", &[0; 5_000])])).await)[0];
     assert_eq!(large(1).await, Some(SendErrorKind::Unavailable));
     assert_eq!([large(1).await, large(2).await], [Some(SendErrorKind::Rejected); 2]);
     send(&sink, "shared", 3).await.unwrap();
+
     // The admin client is authenticated too, or the check would add that it cannot read the configuration.
     let found = within(sink.diagnose(&Destinations::new(vec!["shared"], false))).await;
     assert!(found.len() == 1 && found[0].ok, "{found:?}");
@@ -78,15 +80,18 @@ async fn all_clients_of_a_sink_share_one_token() {
 #[tokio::test(flavor = "multi_thread")]
 async fn refreshed_tokens_and_extensions_reach_the_broker() {
     topic("refreshed", &[]);
-    let (broker, endpoint) = (OauthKafka::shared(), TokenEndpoint::start("admin", SECRET, 10).unwrap());
+    let broker = OauthKafka::shared();
+    let endpoint = TokenEndpoint::start("admin", SECRET, 10).unwrap();
     let mut oidc = oidc(&endpoint, "admin");
     oidc["client_auth"] = "post".into();
     oidc["extensions"] = json!({"logicalCluster": "lkc-1", "identityPoolId": "pool-2"});
     let sink = sink_of(json!({"brokers": broker.gateway_bootstrap(), "security": "sasl_plaintext", "oidc": oidc}));
+
     send(&sink, "refreshed", 1).await.unwrap();
     let logins = || broker.logins(&endpoint.token_marker());
     let first = logins().pop().unwrap().token;
     until(async || logins().pop().unwrap().token != first).await;
+
     send(&sink, "refreshed", 2).await.unwrap();
     assert_eq!(messages_in("refreshed"), 2);
     assert!(logins().iter().all(|login| login.extensions == ["identityPoolId=pool-2", "logicalCluster=lkc-1"]));
@@ -95,14 +100,16 @@ async fn refreshed_tokens_and_extensions_reach_the_broker() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_wrong_secret_is_an_outage_until_its_file_is_corrected() {
     topic("rotated", &[]);
-    let (endpoint, file) =
-        (TokenEndpoint::start("admin", SECRET, 3_600).unwrap(), tempfile::NamedTempFile::new().unwrap());
+    let endpoint = TokenEndpoint::start("admin", SECRET, 3_600).unwrap();
+    let file = tempfile::NamedTempFile::new().unwrap();
     std::fs::write(&file, "hunter2/old\n").unwrap();
     let sink = over_tls(json!({"token_url": endpoint.url(), "client_id": "admin", "client_secret_file": file.path()}));
+
     let error = send(&sink, "rotated", 1).await.unwrap_err();
     assert_eq!(error.kind, SendErrorKind::Unavailable);
     assert!(error.message.contains("HTTP 401: invalid_client; hint: check `client_id`"), "{error}");
     assert!(!error.message.contains("hunter2"), "{error}");
+
     std::fs::write(&file, format!("{SECRET}\n")).unwrap();
     until(async || sink.check().await.is_ok()).await;
     send(&sink, "rotated", 1).await.unwrap();
@@ -113,6 +120,7 @@ async fn a_wrong_secret_is_an_outage_until_its_file_is_corrected() {
 async fn an_unreachable_token_endpoint_is_an_outage() {
     let url = format!("http://127.0.0.1:{}/token", free_port().unwrap());
     let sink = over_tls(json!({"token_url": format!("{url}?key=hunter2"), "client_id": "a", "client_secret": SECRET}));
+
     let error = send(&sink, "unused", 1).await.unwrap_err();
     assert_eq!(error.kind, SendErrorKind::Unavailable);
     assert!(error.message.contains(&format!("token endpoint {url} cannot be reached")), "{error}");
@@ -132,8 +140,10 @@ async fn a_token_that_the_broker_refuses_is_an_outage() {
 async fn the_subject_of_the_token_needs_permissions() {
     topic("denied", &[]);
     let sink = over_tls(oidc(&TokenEndpoint::start("app", SECRET, 3_600).unwrap(), "app"));
+
     let error = send(&sink, "denied", 1).await.unwrap_err();
     assert!(error.message.contains("--allow-principal 'User:<subject of the token>'"), "{error}");
+
     let found = within(sink.diagnose(&Destinations::new(vec![], false))).await;
     assert!(found[1].ok && found[1].message.starts_with("cannot tell whether the brokers auto-create"), "{found:?}");
 }

@@ -34,7 +34,7 @@ fn ca() -> PathBuf {
     broker().certificate("ca.pem")
 }
 
-/// As the administrator, whom ACLs do not bind.
+/// The settings of a client that logs in as the administrator, who is exempt from ACLs.
 fn client() -> ClientConfig {
     let broker = Kafka::shared_with_sasl();
     let mut client = postbox_auth::internal::kafka_client_config();
@@ -56,7 +56,7 @@ fn sink(bootstrap: &str, ca: &Path, user: &str, password: &str) -> KafkaSink {
     sink_of(json!({"brokers": bootstrap, "security": "sasl_ssl", "ca_file": ca, "user": user, "password": password}))
 }
 
-fn our_sink(user: &str, password: &str) -> KafkaSink {
+fn sink_as(user: &str, password: &str) -> KafkaSink {
     sink(&broker().bootstrap(), &ca(), user, password)
 }
 
@@ -65,10 +65,12 @@ async fn outcome(sink: &KafkaSink, topic: &str, number: u32) -> Result<(), SendE
     within(sink.send(&batch)).await.remove(0)
 }
 
-/// A certificate and its key that nobody else has signed.
-fn stranger() -> (tempfile::TempDir, PathBuf, PathBuf) {
+/// Creates a self-signed certificate. Returns its folder, its path and the path of its key.
+fn self_signed_certificate() -> (tempfile::TempDir, PathBuf, PathBuf) {
     let folder = tempfile::tempdir().unwrap();
-    let (certificate, key) = (folder.path().join("certificate.pem"), folder.path().join("key.pem"));
+    let certificate = folder.path().join("certificate.pem");
+    let key = folder.path().join("key.pem");
+
     let mut make = std::process::Command::new("openssl");
     make.args("req -x509 -newkey rsa:2048 -nodes -days 3 -subj /CN=relay".split(' '));
     let made = make.arg("-keyout").arg(&key).arg("-out").arg(&certificate).output().unwrap();
@@ -76,26 +78,28 @@ fn stranger() -> (tempfile::TempDir, PathBuf, PathBuf) {
     (folder, certificate, key)
 }
 
-/// Each mechanism has passwords of its own at the broker, so that no other can be taken for it.
+/// The broker has a different password for each mechanism, so a login proves which mechanism was used.
 #[tokio::test(flavor = "multi_thread")]
 async fn every_mechanism_with_and_without_tls() {
     topic("ways");
     let plaintext = broker().sasl_plaintext_bootstrap().unwrap();
-    let ways = [("sasl_ssl", broker().bootstrap()), ("sasl_plaintext", plaintext)].into_iter().flat_map(|way| {
+    let logins = [("sasl_ssl", broker().bootstrap()), ("sasl_plaintext", plaintext)].into_iter().flat_map(|listener| {
         let mechanisms = [("SCRAM-SHA-512", ""), ("SCRAM-SHA-256", "-256"), ("PLAIN", "-plain")];
-        mechanisms.map(|(mechanism, password)| (way.clone(), mechanism, format!("admin-secret{password}")))
+        mechanisms.map(|(mechanism, password)| (listener.clone(), mechanism, format!("admin-secret{password}")))
     });
     let login = |security: &str, bootstrap: &str, mechanism: &str, password: &str| {
         let ca = (security == "sasl_ssl").then(ca);
         sink_of(json!({"brokers": bootstrap, "security": security, "ca_file": ca, "mechanism": mechanism,
             "user": "admin", "password": password}))
     };
+
     let mut refusals = Vec::new();
-    for (((security, bootstrap), mechanism, password), number) in ways.zip(1..) {
+    for (((security, bootstrap), mechanism, password), number) in logins.zip(1..) {
         // One at a time: a new JVM is slow at its first handshakes, and the sink allows each five seconds.
         outcome(&login(security, &bootstrap, mechanism, &password), "ways", number).await.unwrap();
         refusals.push((mechanism, security, bootstrap));
     }
+
     // Each wrong password takes those five seconds, so they run together.
     let tried = refusals.into_iter().map(async |(mechanism, security, bootstrap)| {
         let error = outcome(&login(security, &bootstrap, mechanism, "hunter2"), "ways", 100).await.unwrap_err();
@@ -106,9 +110,9 @@ async fn every_mechanism_with_and_without_tls() {
     assert_eq!(crate::consumer::read_all(&client(), "ways", 1).len(), 6);
 }
 
-/// Without a certificate of ours the broker lets all do all, and with one only what its subject may.
+/// The broker allows an anonymous client everything. A client with a certificate has only the permissions of its subject.
 #[tokio::test(flavor = "multi_thread")]
-async fn tls_alone_with_and_without_a_certificate_of_ours() {
+async fn tls_with_and_without_a_client_certificate() {
     topic("certified");
     let with = |certificate: Option<[PathBuf; 2]>| {
         let ssl = broker().ssl_bootstrap().unwrap();
@@ -119,6 +123,7 @@ async fn tls_alone_with_and_without_a_certificate_of_ours() {
         }
         sink_of(config)
     };
+
     outcome(&with(None), "certified", 1).await.unwrap();
     assert_eq!(crate::consumer::read_all(&client(), "certified", 1).len(), 1);
 
@@ -128,7 +133,7 @@ async fn tls_alone_with_and_without_a_certificate_of_ours() {
     let grant = format!("'User:<subject of {}, such as", broker().certificate("relay.pem").display());
     assert!(error.message.contains("kafka-acls") && error.message.contains(&grant), "{error}");
 
-    let (_folder, _, another_key) = stranger();
+    let (_folder, _, another_key) = self_signed_certificate();
     let error =
         outcome(&with(Some([broker().certificate("relay.pem"), another_key])), "certified", 3).await.unwrap_err();
     assert_eq!(error.kind, SendErrorKind::Unavailable, "{error}");
@@ -138,7 +143,7 @@ async fn tls_alone_with_and_without_a_certificate_of_ours() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn another_ca_is_refused() {
-    let (_folder, other, _) = stranger();
+    let (_folder, other, _) = self_signed_certificate();
     let error = within(sink(&broker().bootstrap(), &other, "admin", "admin-secret").check()).await.unwrap_err();
     assert_eq!(error.kind, SendErrorKind::Unavailable);
     assert!(error.message.contains("certificate verify failed"), "{error}");
@@ -150,13 +155,17 @@ async fn another_host_name_is_refused() {
     let listener = TcpListener::bind((Ipv4Addr::new(127, 0, 0, 2), 0)).unwrap();
     let elsewhere = listener.local_addr().unwrap().to_string();
     std::thread::spawn(move || {
-        for theirs in listener.incoming() {
-            let (mut theirs, mut ours) = (theirs.unwrap(), TcpStream::connect(broker().bootstrap()).unwrap());
-            let (mut back, mut forth) = (ours.try_clone().unwrap(), theirs.try_clone().unwrap());
-            std::thread::spawn(move || io::copy(&mut back, &mut forth));
-            std::thread::spawn(move || io::copy(&mut theirs, &mut ours));
+        for accepted in listener.incoming() {
+            let mut from_client = accepted.unwrap();
+            let mut to_broker = TcpStream::connect(broker().bootstrap()).unwrap();
+            let mut from_broker = to_broker.try_clone().unwrap();
+            let mut to_client = from_client.try_clone().unwrap();
+
+            std::thread::spawn(move || io::copy(&mut from_broker, &mut to_client));
+            std::thread::spawn(move || io::copy(&mut from_client, &mut to_broker));
         }
     });
+
     let error = within(sink(&elsewhere, &ca(), "admin", "admin-secret").check()).await.unwrap_err();
     assert_eq!(error.kind, SendErrorKind::Unavailable);
     assert!(error.message.contains("certificate verify failed"), "{error}");
@@ -182,13 +191,14 @@ async fn openssl_stays_usable_while_the_process_exits() {
     let error = within(first.check()).await.unwrap_err();
     assert!(error.message.contains("cannot be reached"), "{error}");
 
-    within(our_sink("admin", "admin-secret").check()).await.unwrap();
+    within(sink_as("admin", "admin-secret").check()).await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_missing_right_names_the_command_that_grants_it() {
+async fn a_missing_acl_names_the_command_that_grants_it() {
     topic("forbidden");
-    let sink = our_sink("app", "app-secret");
+    let sink = sink_as("app", "app-secret");
+
     let outcomes = within(sink.send(&[message("forbidden", 1, "k", b"1")])).await;
     let error = outcomes[0].clone().unwrap_err();
     assert_eq!(error.kind, SendErrorKind::Doubtful);
@@ -199,21 +209,25 @@ async fn a_missing_right_names_the_command_that_grants_it() {
     );
 }
 
-/// Brokers tell of such a topic as of any other, so that only a message finds out: each would end the producer, and its neighbours went twice.
+/// Metadata does not show a missing write permission, so only a send detects it. If each such send restarted the
+/// producer, the messages to other topics would be duplicated.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_topic_that_may_be_seen_and_not_written_to_costs_its_neighbours_nothing() {
+async fn a_describe_only_topic_causes_no_duplicates_in_others() {
     for (name, write) in [("visible", false), ("writable", true)] {
         topic(name);
         broker().allow("app", name, write).unwrap();
     }
-    let sink = our_sink("app", "app-secret");
+    let sink = sink_as("app", "app-secret");
+
     let mut number = 0;
-    // The first answer is news. Then it is asked for again as often as its refusal is old: every five seconds.
+    // The sink caches the first refusal, and tries the topic again every five seconds.
     while outcome(&sink, "visible", number).await.unwrap_err().kind != SendErrorKind::Doubtful {
-        number += 1; // rights take a moment to reach the broker
+        number += 1; // ACLs take a moment to reach the broker
     }
     outcome(&sink, "writable", number + 1).await.unwrap();
-    let (begun, mut sent) = (Instant::now(), 1);
+
+    let begun = Instant::now();
+    let mut sent = 1;
     while begun.elapsed() < Duration::from_secs(11) {
         number += 2;
         let batch = [message("writable", number, "a", b"1"), message("visible", number + 1, "b", b"1")];
@@ -223,6 +237,7 @@ async fn a_topic_that_may_be_seen_and_not_written_to_costs_its_neighbours_nothin
         postbox_testkit::poll_pause().await;
     }
     assert_eq!(crate::consumer::read_all(&client(), "writable", 1).len(), sent);
+
     broker().allow("app", "visible", true).unwrap();
     let granted = async {
         while outcome(&sink, "visible", number).await.is_err() {

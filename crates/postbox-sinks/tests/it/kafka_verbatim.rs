@@ -12,6 +12,7 @@ fn verbatim(topic: &str, number: u8, aggregate: &str, record: Verbatim<'_>) -> M
     let mut encoder = record.encoder(0);
     encoder.header("empty", Some(b""));
     encoder.header("null", None);
+
     let mut page = PageBuilder::default();
     page.push(&EventParts { destination: Some(topic), ..parts(number.into(), aggregate, Some(&[number])) });
     page.set_last_verbatim(&encoder.finish());
@@ -22,7 +23,9 @@ fn verbatim(topic: &str, number: u8, aggregate: &str, record: Verbatim<'_>) -> M
 async fn records_arrive_as_described_and_impossible_ones_are_rejected() {
     const YEAR_2200_MS: i64 = 7_258_118_400_000;
     // The broker would delete the record with the old timestamp at its next retention check.
-    let (topic, bootstrap) = (topic(2, &[("retention.ms", "-1")]), Kafka::shared().bootstrap());
+    let topic = topic(2, &[("retention.ms", "-1")]);
+    let bootstrap = Kafka::shared().bootstrap();
+
     // "21" hashes to partition 0, and "abc" to partition 1.
     let records = [
         ("21", Verbatim::new(Some(b"abc"))),
@@ -33,6 +36,7 @@ async fn records_arrive_as_described_and_impossible_ones_are_rejected() {
         ("d", Verbatim::new(Some(b"k")).with_partition(Some(2))),
         ("e", Verbatim::new(Some(b"k")).with_timestamp_ms(Some(YEAR_2200_MS))),
     ];
+
     let messages = records.iter().zip(0..).map(|((aggregate, record), n)| verbatim(&topic, n, aggregate, *record));
     let rejected = pump(&sink(&bootstrap), messages.collect(), 100, |_| {}).await;
     assert_eq!(rejected, BTreeSet::from([5, 6]));

@@ -19,18 +19,23 @@ impl Counted {
         counted.kafka.create_topic(&counted.topic, 1, &[]).unwrap();
         counted
     }
+
     fn proxy(&self) -> &TcpProxy {
         self.kafka.proxy().unwrap()
     }
+
     fn asked(&self, api: Api) -> usize {
         self.proxy().asked(api)
     }
+
     fn sink(&self) -> KafkaSink {
         sink(&self.kafka.bootstrap())
     }
+
     async fn send_one(&self, sink: &KafkaSink, number: u32) {
         assert_eq!(kinds(&within(sink.send(&[message(&self.topic, number, "k", b"1")])).await), [None]);
     }
+
     async fn wait_for_requests(&self, api: Api, count: usize) {
         within(async {
             while self.asked(api) < count {
@@ -44,11 +49,14 @@ impl Counted {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_prepared_sink_has_its_producer_id_and_uses_it() {
     let counted = Counted::broker();
-    // A new broker has no ids to give yet.
+    // A new broker cannot allocate producer ids at once, so wait for a first send.
     counted.send_one(&counted.sink(), 0).await;
-    let (sink, ids) = (counted.sink(), counted.asked(Api::InitProducerId));
+    let sink = counted.sink();
+    let ids = counted.asked(Api::InitProducerId);
+
     sink.prepare();
     counted.wait_for_requests(Api::InitProducerId, ids + 1).await;
+
     counted.send_one(&sink, 1).await;
     assert_eq!(counted.asked(Api::InitProducerId), ids + 1);
 }
@@ -58,7 +66,9 @@ async fn a_prepared_sink_has_its_producer_id_and_uses_it() {
 async fn a_prepared_sink_requests_metadata_without_waiting_for_a_timer() {
     let counted = Counted::broker();
     counted.send_one(&counted.sink(), 0).await;
-    let (sink, before) = (counted.sink(), counted.asked(Api::Metadata));
+    let sink = counted.sink();
+    let before = counted.asked(Api::Metadata);
+
     sink.prepare();
     // librdkafka makes two requests by itself, and the sink adds two.
     counted.wait_for_requests(Api::Metadata, before + 4).await;
@@ -70,9 +80,11 @@ async fn the_topics_of_a_batch_are_looked_up_together() {
     let sink = counted.sink();
     counted.send_one(&sink, 0).await;
     let before = counted.asked(Api::Metadata);
+
     let batch: Vec<_> =
         (1..=400).map(|n| message(&format!("{}-missing-{n}", counted.topic), n, &format!("k{n}"), b"1")).collect();
     assert!(within(sink.send(&batch)).await.iter().all(Result::is_err));
+
     let asked = counted.asked(Api::Metadata) - before;
     println!("{asked} requests for 400 missing topics");
     assert!((1..=100).contains(&asked), "{asked} requests");

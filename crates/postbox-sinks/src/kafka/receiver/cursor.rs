@@ -1,4 +1,7 @@
-//! Reads all partitions of a topic from a position, and lets the group follow. Every call blocks.
+//! Reads all partitions of a topic from a stored position, and commits that position to the consumer group. Every call blocks.
+//!
+//! A truncated log reuses offsets, for example after an unclean leader election. So a new cursor first fetches the last
+//! record that was read from each partition, and verifies that it is unchanged.
 
 use super::growth::Barrier;
 use super::position::{Offsets, Partition, Position, Record};
@@ -13,8 +16,9 @@ use rdkafka::message::Message;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-const WAIT: Duration = Duration::from_secs(1);
-/// A log that was cut back is read again from this long before the newest record that was read.
+/// How long a poll waits for its first record.
+const FETCH_WAIT: Duration = Duration::from_secs(1);
+/// A truncated log is read again from one day before the newest record that was read.
 const REREAD_MILLIS: i64 = 86_400_000;
 const DIVERGED: &str =
     "a partition no longer has the last record that was read; hint: the receiver goes back by itself";
@@ -28,7 +32,7 @@ pub(super) struct Cursor {
     /// The earlier readers' last records, by partition, until this reader reaches them.
     unverified: BTreeMap<i32, Record>,
     barrier: Option<Barrier>,
-    /// What this reader has last committed.
+    /// The offsets of this reader's last commit.
     committed: Offsets,
     /// The next poll fails with this, so that the records before it are stored first.
     error: Option<Error>,
@@ -49,7 +53,9 @@ impl Cursor {
         }
 
         let mut opening = position.resume(description.id, &partitions);
-        opening.gaps.extend(is_unrecorded.then(|| positions::unrecorded_gap(&subscription)));
+        if is_unrecorded {
+            opening.gaps.push(positions::unrecorded_gap(&subscription));
+        }
 
         Ok(Cursor {
             topic,
@@ -81,7 +87,7 @@ impl Cursor {
         self.topic.bounds(self.position.next.len(), Offset::End)
     }
 
-    /// `ends` are the partitions' current ones.
+    /// Creates a barrier for the held partitions, or updates the existing one. `ends` are the current end offsets.
     fn update_barrier(&mut self, ends: &Offsets) -> Result<(), Error> {
         let Subscription { topic, group, .. } = &self.subscription;
 
@@ -107,6 +113,7 @@ impl Cursor {
         Ok(())
     }
 
+    /// Starts reading the barrier's partitions once the older partitions have been read far enough.
     fn release_partitions(&mut self) -> Result<(), Error> {
         let Some(barrier) = self.barrier.take_if(|barrier| barrier.is_passed(&self.position.next)) else {
             return Ok(());
@@ -128,7 +135,9 @@ impl Cursor {
 
     pub(super) fn commit(&mut self) -> Result<(), Error> {
         let list = self.topic.list(&self.position.next)?;
-        list.elements().iter_mut().for_each(|element| element.set_metadata(positions::mark(&self.subscription)));
+        for mut element in list.elements() {
+            element.set_metadata(positions::mark(&self.subscription));
+        }
 
         self.topic.consumer().commit(&list, CommitMode::Sync)?;
         self.committed.clone_from(&self.position.next);
@@ -158,7 +167,8 @@ impl Cursor {
     fn collect(&mut self, batch: &mut Vec<Fetched>) -> Result<(), KafkaError> {
         let mut bytes = 0;
         while batch.len() < self.subscription.batch_max && bytes < BATCH_BYTES {
-            let record = match self.topic.consumer().poll(if batch.is_empty() { WAIT } else { Duration::ZERO }) {
+            let wait = if batch.is_empty() { FETCH_WAIT } else { Duration::ZERO };
+            let record = match self.topic.consumer().poll(wait) {
                 None => break,
                 // The client reconnects by itself, and `inspect` notices if it cannot.
                 Some(Err(error)) if error.rdkafka_error_code().is_some_and(is_disconnect) => break,
@@ -178,12 +188,13 @@ impl Cursor {
                 }
 
                 self.unverified.remove(&partition);
-                if found.offset == last.offset && found.offset < self.position.next[&partition] {
+                let is_already_read = found.offset == last.offset && found.offset < self.position.next[&partition];
+                if is_already_read {
                     continue;
                 }
             }
 
-            let is_repeat = self.position.pass(partition, found);
+            let is_repeat = self.position.advance(partition, found);
             if record.payload_len() > self.subscription.message_bytes_max {
                 self.position.last.remove(&partition); // the next reader must not fetch this record again
                 let name = format!("the record at offset {} of partition {partition}", record.offset());
@@ -197,14 +208,14 @@ impl Cursor {
             batch.push(Fetched::Message(message));
         }
 
-        // The client's position also passes the markers of transactions.
+        // The client's position also advances past transaction markers, which it does not deliver.
         for (partition, position) in offsets(&self.topic.consumer().position()?)? {
             self.position.next.entry(partition).and_modify(|next| *next = position.max(*next));
         }
         Ok(())
     }
 
-    /// The client keeps its offsets when a topic is created again. Returns the number of partitions.
+    /// Fails if the topic was recreated, because the client would keep its old offsets. Returns the number of partitions.
     fn require_same_topic(&self) -> Result<usize, Error> {
         let description = self.topic.describe()?;
         if self.position.is_of_other_topic(description.id.as_deref()) {
@@ -213,9 +224,12 @@ impl Cursor {
         Ok(description.partitions)
     }
 
-    /// The next reader notices what retention has deleted. It may miss a log that was cut and has grown again.
+    /// Returns a gap if `error` shows that a log was truncated. The next reader detects deletion by retention, but it may
+    /// miss a truncated log that has grown again.
     fn truncation(&self, error: &KafkaError) -> Option<Fetched> {
-        error.rdkafka_error_code().filter(|code| *code == RDKafkaErrorCode::AutoOffsetReset)?;
+        if error.rdkafka_error_code() != Some(RDKafkaErrorCode::AutoOffsetReset) {
+            return None;
+        }
 
         let next = self.fetch_offsets();
         let firsts = self.topic.bounds(next.len(), Offset::Beginning).unwrap_or_default();
@@ -239,7 +253,7 @@ impl Cursor {
         ))
     }
 
-    /// Also commits, because Kafka deletes offsets that are not renewed.
+    /// Checks the topic and the group for changes, and returns the lag. Also commits, because Kafka expires old offsets.
     pub(super) fn inspect(&mut self) -> Result<u64, Error> {
         let partitions = self.require_same_topic()?;
         let found = offsets(&self.topic.committed(self.committed.len())?)?;
@@ -259,7 +273,7 @@ impl Cursor {
     }
 }
 
-/// Warns of a growth after which no order of reading keeps each key's order.
+/// Adds new partitions to the position. Warns if the new count moves keys between old partitions, which can reorder them.
 fn grow(position: &mut Position, partitions: usize, subscription: &Subscription) {
     let before = position.next.len();
     if partitions > before && !partitions.is_multiple_of(before) {
@@ -273,12 +287,12 @@ fn grow(position: &mut Position, partitions: usize, subscription: &Subscription)
     position.grow(partitions);
 }
 
-/// Finds out by the records' times how far to go back in each partition that was cut.
+/// Uses the records' timestamps to decide how far to go back in each truncated partition.
 fn limit_rereading(topic: &Topic, position: &mut Position, partitions: &[Partition]) -> Result<(), Error> {
     let now = jiff::Timestamp::now().as_millisecond();
 
     for partition in partitions {
-        if position.is_cut(partition) {
+        if position.is_truncated(partition) {
             let newest = position.last.get(&partition.number).map_or(now, |last| last.time.clamp(0, now));
             let recent = topic.offset_at(partition.number, newest - REREAD_MILLIS)?;
             let first_new = topic.offset_at(partition.number, newest + 1)?;

@@ -1,8 +1,9 @@
 //! Decides when the partitions that a topic has gained may be read.
 //!
-//! A key that moves to a new partition has its earlier records in an old one. So a new partition is held until it has a
-//! record, and the others are read to where they ended then. Their ends at the time of the growth would not do, because
-//! a producer keeps using the old partitions until it refreshes its metadata, every five minutes by default.
+//! A key that moves to a new partition has its earlier records in an old one. So the receiver holds a new partition until
+//! it has a record, notes the other partitions' end offsets at that moment, and reads up to those first. The end offsets
+//! at the time of the growth would be too early, because a producer keeps using the old partitions until it refreshes its
+//! metadata, every five minutes by default.
 
 use super::position::Offsets;
 use std::collections::BTreeSet;
@@ -10,7 +11,8 @@ use std::collections::BTreeSet;
 /// A barrier is inspected every few seconds, so this is about a minute.
 const INSPECTIONS_PER_WARNING: u32 = 12;
 
-/// What must be read before some of the held partitions. It is not stored: the next reader takes later ends.
+/// The offsets (`ends`) that the reader must reach before it may read `partitions`. A barrier is not stored, because the
+/// next reader can safely use later end offsets.
 pub(super) struct Barrier {
     pub(super) partitions: BTreeSet<i32>,
     pub(super) ends: Offsets,
@@ -42,9 +44,11 @@ impl Barrier {
         self.inspections.is_multiple_of(INSPECTIONS_PER_WARNING).then(|| unread.collect())
     }
 
-    /// A log that was cut back may never reach its earlier end.
+    /// Lowers the barrier to the current end offsets, because a truncated log may never reach its earlier end.
     pub(super) fn limit_to(&mut self, ends: &Offsets) {
-        self.ends.iter_mut().for_each(|(partition, end)| *end = ends[partition].min(*end));
+        for (partition, end) in &mut self.ends {
+            *end = ends[partition].min(*end);
+        }
     }
 }
 
@@ -75,7 +79,7 @@ mod tests {
     }
 
     #[test]
-    fn a_barrier_follows_a_cut_but_no_new_records() {
+    fn a_barrier_follows_truncation_but_not_new_records() {
         let ends = offsets(&[5, 5, 1]);
         let mut barrier = Barrier::new(&[2].into(), &ends, ends.clone()).unwrap();
 

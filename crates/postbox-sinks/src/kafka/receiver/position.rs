@@ -1,26 +1,30 @@
 //! Decides where each partition continues, from the stored position, the group's offsets and the log.
+//!
+//! A gap is a range of records that Kafka no longer has. A repeat is a record that the consumer has read before.
 
 use crate::receive::{Opening, Start};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
-/// By partition.
+/// An offset for each partition number.
 pub(super) type Offsets = BTreeMap<i32, i64>;
 
+/// A consumer's progress in a topic. Its database stores this as JSON, so the field names must not change.
 #[derive(Clone, Debug, Default, Deserialize, Serialize)]
 pub(super) struct Position {
     /// Kafka has topic ids from 2.8.
     pub(super) topic_id: Option<String>,
+    /// The next offset to read.
     pub(super) next: Offsets,
-    /// The consumer has skipped what lies before these offsets, so its inbox would not drop that.
+    /// Where the consumer began. Earlier records are not in its inbox, so rereading must not go back to them.
     pub(super) begun: Offsets,
-    /// The group has not followed yet, so its offsets mean nothing.
+    /// The position was set anew and is not committed to the group yet, so the group's offsets are ignored.
     pub(super) is_moved: bool,
-    /// A record before these offsets is a repeat. `next` stands in for a missing one.
+    /// A record before these offsets is a repeat. A partition without an entry uses `next`.
     #[serde(default)]
     pub(super) furthest: Offsets,
-    /// By partition. A log that loses its end gives the offsets again, so each reader looks for this record.
+    /// The last record read from each partition. A truncated log reuses offsets, so each reader verifies this record.
     #[serde(default)]
     pub(super) last: BTreeMap<i32, Record>,
     /// The partitions in which a reader did not find that record. The next reader goes back in them.
@@ -47,13 +51,13 @@ impl Record {
         Record { offset, digest: xxh3_64_with_seed(value, seed), time }
     }
 
-    /// `found` is the log's first record at or after this one's offset.
+    /// Whether the log has lost this record. `found` is the log's first record at or after this one's offset.
     pub(super) fn is_contradicted_by(&self, found: Record, may_be_compacted: bool) -> bool {
         if found.offset == self.offset { found.digest != self.digest } else { !may_be_compacted }
     }
 }
 
-/// A partition in the broker.
+/// A partition's offsets, as the broker reports them.
 pub(super) struct Partition {
     pub(super) number: i32,
     pub(super) first: i64,
@@ -84,7 +88,7 @@ impl Position {
     }
 
     /// Whether the partition has lost records that were read.
-    pub(super) fn is_cut(&self, partition: &Partition) -> bool {
+    pub(super) fn is_truncated(&self, partition: &Partition) -> bool {
         let Partition { number, end, .. } = partition;
 
         self.diverged.contains(number)
@@ -92,7 +96,7 @@ impl Position {
             || self.last.get(number).is_some_and(|last| last.offset >= *end)
     }
 
-    /// A log that was cut back at an unknown offset is read again from `recent`, or else from its end. `first_new` is
+    /// A log that was truncated at an unknown offset is read again from `recent`, or else from its end. `first_new` is
     /// the first record that is newer than all that were read.
     pub(super) fn limit_rereading(&mut self, partition: &Partition, recent: Option<i64>, first_new: Option<i64>) {
         let number = partition.number;
@@ -108,8 +112,8 @@ impl Position {
         }
     }
 
-    /// Returns whether the record is a repeat.
-    pub(super) fn pass(&mut self, partition: i32, record: Record) -> bool {
+    /// Moves past a record, and returns whether it is a repeat.
+    pub(super) fn advance(&mut self, partition: i32, record: Record) -> bool {
         self.next.insert(partition, record.offset + 1);
 
         let last = self.last.entry(partition).or_insert(record);
@@ -131,11 +135,13 @@ impl Position {
         }
     }
 
+    /// Reconciles the stored position with the brokers' state, and returns the gaps that this reveals.
     pub(super) fn resume(&mut self, topic_id: Option<String>, partitions: &[Partition]) -> Opening {
         let mut opening = Opening::default();
 
-        // Without topic ids, only a lost partition shows that.
-        if self.is_of_other_topic(topic_id.as_deref()) || topic_id.is_none() && partitions.len() < self.next.len() {
+        // Without topic ids, only a lower partition count shows that the topic was recreated.
+        let has_lost_partitions = topic_id.is_none() && partitions.len() < self.next.len();
+        if self.is_of_other_topic(topic_id.as_deref()) || has_lost_partitions {
             opening.gaps.push(format!(
                 "the topic was created again, and the old one had been read up to the offsets {:?}",
                 self.next
@@ -144,7 +150,9 @@ impl Position {
         }
 
         self.topic_id = topic_id.or(self.topic_id.take());
-        partitions.iter().for_each(|partition| self.resume_partition(partition, &mut opening));
+        for partition in partitions {
+            self.resume_partition(partition, &mut opening);
+        }
         opening
     }
 
@@ -153,23 +161,24 @@ impl Position {
         let stored = self.next.get(&number).copied().unwrap_or(0);
         let begun = self.begun.get(&number).copied().filter(|begun| *begun <= end).unwrap_or(0);
         let committed = partition.committed.filter(|_| !self.is_moved).unwrap_or(stored);
-        let is_cut = self.is_cut(partition);
+        let is_truncated = self.is_truncated(partition);
 
         if stored < first {
             opening.gaps.push(format!("partition {number}: Kafka has deleted the offsets {stored} to {}", first - 1));
         } else if stored > end {
             opening.gaps.push(format!("partition {number}: the log ends at offset {end}, but {stored} had been read"));
-        } else if is_cut {
+        } else if is_truncated {
             opening.gaps.push(format!("partition {number}: the log was cut back, and has lost records that were read"));
         }
 
         self.furthest.entry(number).or_insert(stored);
         self.diverged.remove(&number);
-        if is_cut || self.last.get(&number).is_some_and(|last| last.offset < first) {
+        if is_truncated || self.last.get(&number).is_some_and(|last| last.offset < first) {
             self.last.remove(&number);
         }
 
-        let next = stored.min(if is_cut { begun } else { committed }).max(first);
+        let rewind_to = if is_truncated { begun } else { committed };
+        let next = stored.min(rewind_to).max(first);
         opening.is_group_ahead |= committed > stored;
         self.next.insert(number, next);
         self.begun.insert(number, begun.min(next));
@@ -219,7 +228,7 @@ mod tests {
         let mut position = stored(14);
         position.resume(Some("a".into()), &log(Some(0)));
 
-        assert_eq!([13, 14].map(|offset| position.pass(0, Record::new(offset, 0, b"", b""))), [true, false]);
+        assert_eq!([13, 14].map(|offset| position.advance(0, Record::new(offset, 0, b"", b""))), [true, false]);
     }
 
     #[test]

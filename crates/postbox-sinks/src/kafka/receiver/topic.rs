@@ -1,4 +1,4 @@
-//! Blocking queries about one topic and its group.
+//! The receiver's two Kafka clients, and its blocking queries for a topic's metadata and offsets.
 
 use super::position::{Offsets, Partition};
 use crate::kafka::KafkaSink;
@@ -32,7 +32,7 @@ const FETCH_BYTES: &str = "131072";
 pub(super) struct Topic {
     name: String,
     consumer: SideClient<BaseConsumer>,
-    /// Sees past open transactions, and its requests wait behind no fetch.
+    /// A second client for queries. It sees offsets beyond open transactions, and its requests never wait behind a fetch.
     observer: SideClient<BaseConsumer>,
 }
 
@@ -42,7 +42,7 @@ pub(super) struct Description {
 }
 
 impl Topic {
-    /// Does not block.
+    /// Creates the clients without blocking.
     pub(super) fn new(sink: &KafkaSink, subscription: &Subscription) -> KafkaResult<Topic> {
         // This also limits the buffer for zstd, which grows in large steps.
         let response_bytes = (2 * subscription.message_bytes_max).to_string();
@@ -78,7 +78,9 @@ impl Topic {
 
     fn list_all(&self, partitions: usize, offset: Offset) -> KafkaResult<TopicPartitionList> {
         let mut list = TopicPartitionList::new();
-        (0..).take(partitions).try_for_each(|partition| list.add_partition_offset(&self.name, partition, offset))?;
+        for partition in (0..).take(partitions) {
+            list.add_partition_offset(&self.name, partition, offset)?;
+        }
         Ok(list)
     }
 
@@ -86,13 +88,15 @@ impl Topic {
         committed_offsets(self.consumer(), &self.list_all(partitions, Offset::Invalid)?)
     }
 
+    /// Whether the group's offsets are marked as the copy of a position in a consumer's database.
     pub(super) fn is_follower(&self, partitions: usize) -> KafkaResult<bool> {
         Ok(self.committed(partitions)?.elements().iter().any(|element| element.metadata() == FOLLOWER_MARK))
     }
 
-    /// Leaves out the partitions that have no record at or after this time.
+    /// Each partition's first offset at or after this time. Partitions without such a record are left out.
     pub(super) fn offsets_at(&self, partitions: usize, millis: i64) -> KafkaResult<Offsets> {
-        offsets(&self.consumer().offsets_for_times(self.list_all(partitions, Offset::Offset(millis.max(0)))?, TIMEOUT)?)
+        let times = self.list_all(partitions, Offset::Offset(millis.max(0)))?;
+        offsets(&self.consumer().offsets_for_times(times, TIMEOUT)?)
     }
 
     /// The partition's first record at or after this time.
@@ -114,7 +118,7 @@ impl Topic {
         Ok(found)
     }
 
-    /// A client would look for a new partition in its cached metadata.
+    /// Refreshes both clients, which would otherwise look for a new partition in their cached metadata.
     pub(super) fn refresh_metadata(&self) -> KafkaResult<()> {
         for client in [&self.consumer, &self.observer] {
             client.client.fetch_metadata(Some(&self.name), TIMEOUT)?;

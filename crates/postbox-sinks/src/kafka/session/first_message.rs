@@ -108,14 +108,20 @@ mod tests {
 
     #[test]
     fn others_wait_for_the_first_of_their_partition() {
-        let (gate, topic) = (FirstMessageGate::default(), Arc::from("t"));
-        let (even, odd) = (Placement::Key(b"21"), Placement::Key(b"abc")); // Named after their hashes.
+        let gate = FirstMessageGate::default();
+        let topic = Arc::from("t");
+        // The keys are named after their hashes.
+        let even = Placement::Key(b"21");
+        let odd = Placement::Key(b"abc");
         let admit = |partitions, key| gate.admit(&mut None, &topic, partitions, key);
         assert_eq!([admit(2, even), admit(2, even), admit(2, odd)], [true, false, true]);
+
         gate.record_outcome("t", even, false);
         assert_eq!([admit(2, even), admit(2, even)], [true, false]);
+
         gate.record_outcome("t", even, true);
         assert_eq!([admit(2, even), admit(2, even), admit(2, odd)], [true, true, false]);
+
         gate.record_outcome("t", odd, true);
         let mut accepted = None;
         assert!(gate.admit(&mut accepted, &topic, 2, odd));
@@ -124,18 +130,22 @@ mod tests {
 
     #[test]
     fn a_named_partition_shares_its_gate_with_the_keys_that_hash_to_it() {
-        let (gate, topic) = (FirstMessageGate::default(), Arc::from("t"));
+        let gate = FirstMessageGate::default();
+        let topic = Arc::from("t");
         let admit = |placement| gate.admit(&mut None, &topic, 2, placement);
         assert_eq!([admit(Placement::Partition(1)), admit(Placement::Key(b"abc"))], [true, false]);
+
         gate.record_outcome("t", Placement::Partition(1), true);
         assert!(admit(Placement::Key(b"abc")));
     }
 
     #[test]
-    fn partitions_that_were_not_known_have_firsts_of_their_own() {
-        let (gate, topic) = (FirstMessageGate::default(), Arc::from("t"));
+    fn new_partitions_wait_for_their_own_first_message() {
+        let gate = FirstMessageGate::default();
+        let topic = Arc::from("t");
         let admit = |partitions, key| gate.admit(&mut None, &topic, partitions, Placement::Key(key));
         assert!(admit(0, b"21"));
+
         gate.record_outcome("t", Placement::Key(b"21"), true);
         assert!(admit(0, b"abc"), "an unknown partition count is treated as one partition");
         assert_eq!([admit(2, b"21"), admit(2, b"21"), admit(2, b"abc")], [true, false, true]);

@@ -223,6 +223,7 @@ impl Session {
                 continue;
             }
             last = Some((topic, partition));
+
             match self.shared.topics.status(topic) {
                 // The partition may have been added since the last lookup.
                 TopicStatus::Available { partitions, .. } if partition >= Some(partitions) => {
@@ -232,7 +233,7 @@ impl Session {
                 | TopicStatus::Refused { stale: false, .. }
                 | TopicStatus::Degraded { stale: false, .. } => {}
                 TopicStatus::Refused { .. } | TopicStatus::Degraded { .. } | TopicStatus::Available { .. } => {
-                    _ = pending.insert(topic.clone(), false);
+                    pending.insert(topic.clone(), false);
                 }
                 TopicStatus::Unknown => {
                     if message.event.dead_id().is_some() {
@@ -312,15 +313,17 @@ mod tests {
 
     /// Returns the total lookup time for a topic that stays missing, given the duration of each request.
     fn lookup_time(response: Duration) -> Duration {
-        let (mut requests, mut elapsed) = (1, response);
+        let mut requests = 1;
+        let mut elapsed = response;
         while may_retry_lookup(requests, elapsed) {
-            (requests, elapsed) = (requests + 1, elapsed + LOOKUP_DELAY + response);
+            requests += 1;
+            elapsed += LOOKUP_DELAY + response;
         }
         elapsed
     }
 
     #[test]
-    fn answers_are_waited_for_twice_as_long_after_each_that_did_not_come() {
+    fn the_timeout_doubles_each_time_it_expires() {
         let metadata_timeout = MetadataTimeout::default();
         let mut given = [Duration::ZERO; 6];
         for given in &mut given {
@@ -329,16 +332,19 @@ mod tests {
             metadata_timeout.timed_out(*given); // A concurrent request.
             metadata_timeout.record_response(OUTAGE_TIMEOUT); // Slow, but within the timeout.
         }
+
         assert_eq!(given.map(|given| given.as_secs()), [5, 10, 20, 40, 80, 80]);
+
         metadata_timeout.record_response(Duration::from_secs(1));
         assert_eq!(metadata_timeout.timeout(), OUTAGE_TIMEOUT);
     }
 
     #[test]
-    fn a_slow_broker_is_not_asked_until_the_call_is_given_up() {
+    fn slow_lookups_are_not_repeated() {
         assert_eq!(lookup_time(Duration::from_millis(1)), 5 * Duration::from_millis(1) + 4 * LOOKUP_DELAY);
         for millis in 1..5_000 {
-            let (response, lookup_time) = (Duration::from_millis(millis), lookup_time(Duration::from_millis(millis)));
+            let response = Duration::from_millis(millis);
+            let lookup_time = lookup_time(response);
             assert!(
                 lookup_time < response + LOOKUP_WINDOW + LOOKUP_DELAY + response.min(LOOKUP_WINDOW),
                 "{lookup_time:?} with a response time of {response:?}"

@@ -18,13 +18,13 @@ fn sink(url: &str, options: &str) -> AmqpSink {
     AmqpSink::new(&config(url, options)).unwrap()
 }
 
-/// How many messages a receiver gets at first.
 async fn reader(url: &str, address: &str) -> Result<Box<dyn Reader>, String> {
     let reservation = Duration::from_secs(10);
     let subscription = Subscription { topic: address.into(), batch_max: 10, reservation, ..Subscription::default() };
     config(url, "").receiver().unwrap().open(&subscription).await
 }
 
+/// Opens a reader, and returns the size of its first batch that is not empty.
 async fn receive(url: &str, address: &str) -> Result<usize, String> {
     next_batch(&mut *reader(url, address).await?).await
 }
@@ -95,6 +95,7 @@ mod artemis {
             let queue = Queue::shared().await.unwrap();
             let sink = sink(&url(queue.port), "");
             let batch = [&queue.topic(), "no-queue", "no-subscription", "forbidden"].map(|to| message(to, 1));
+
             let outcomes = sink.send(&batch).await;
             assert_eq!(
                 kinds(&outcomes),
@@ -109,6 +110,7 @@ mod artemis {
         run_rule(async {
             let url = url(Queue::shared().await.unwrap().port);
             send_one(&sink(&url, "address_type = 'topic'"), "news").await.unwrap();
+
             assert!(receive(&url, "news").await.unwrap_err().contains("hint"));
             assert_eq!(receive(&url, "news::billing").await, Ok(1));
         });
@@ -119,6 +121,7 @@ mod artemis {
         run_rule(async {
             let queue = Queue::shared().await.unwrap();
             let sink = sink(&url(queue.port), "");
+
             for address in ["full.fail", "full.block"] {
                 let mut refused = Ok(());
                 while refused.is_ok() {
@@ -139,8 +142,10 @@ mod artemis {
         run_rule(async {
             let sink = sink(&url(broker.port), "");
             let batch = Vec::from_iter((0..200).map(|_| message("events.kept", 10)));
+
             let outcomes = sink.send(&batch).await;
             broker.crash_and_restart().unwrap();
+
             assert_eq!(
                 arrived(&Box::pin(Queue::open(broker.port, "events.kept")).await.unwrap()).await,
                 accepted(&batch, &outcomes)
@@ -224,6 +229,7 @@ mod rabbitmq_4_full_tier {
             arguments.insert("x-max-length".into(), AMQPValue::LongInt(1));
             arguments.insert("x-overflow".into(), AMQPValue::LongString("reject-publish".into()));
             let (server, full) = queue("classic", arguments).await;
+
             let sink = sink(&url(server.port), "");
             let batch = [&full.topic(), &full.topic(), "/exchanges/amq.direct/nobody", "", "/management"]
                 .map(|to| message(to, 1));
@@ -244,9 +250,11 @@ mod rabbitmq_4_full_tier {
                 Default::default(),
             );
             bind.await.unwrap();
+
             let batch = Vec::from_iter((0..300).map(|n| message(&format!("/exchanges/amq.topic/many.{n}"), 1)));
             let sink = sink(&url(server.port), "");
             let outcomes = futures_util::future::join_all(batch.chunks(75).map(|part| sink.send(part))).await.concat();
+
             assert_eq!(outcomes, vec![Ok(()); 300]);
             assert_eq!(arrived(&queue).await.len(), 300);
         });
@@ -268,6 +276,7 @@ mod rabbitmq_4_full_tier {
             let (server, quorum) = queue("quorum", FieldTable::default()).await;
             send_one(&sink(&url(server.port), ""), &quorum.topic()).await.unwrap();
             assert_eq!(receive(&url(server.port), &quorum.topic()).await, Ok(1));
+
             let stream = queue("stream", FieldTable::default()).await.1;
             let mut reader = reader(&url(server.port), &stream.topic()).await.unwrap();
             send_one(&sink(&url(server.port), ""), &stream.topic()).await.unwrap();
@@ -280,12 +289,16 @@ mod rabbitmq_4_full_tier {
     fn a_paused_reader_gets_no_message_and_a_backlog_arrives_once() {
         run_rule(async {
             let (server, queue) = queue("quorum", FieldTable::default()).await;
-            let (url, address) = (url(server.port), queue.topic());
+            let url = url(server.port);
+            let address = queue.topic();
             let mut paused = reader(&url, &address).await.unwrap();
             assert!(paused.fetch().await.unwrap().is_empty());
+
             let backlog = Vec::from_iter((0..95).map(|_| message(&address, 1)));
             assert_eq!(sink(&url, "").send(&backlog).await, vec![Ok(()); 95]);
-            let (mut active, mut count) = (reader(&url, &address).await.unwrap(), 0);
+
+            let mut active = reader(&url, &address).await.unwrap();
+            let mut count = 0;
             while count < 95 {
                 count += next_batch(&mut *active).await.unwrap();
                 active.acknowledge().await.unwrap();
@@ -297,9 +310,11 @@ mod rabbitmq_4_full_tier {
     #[test]
     fn tls_verifies_both_sides() {
         run_rule(async {
-            let ((server, queue), (ca, client)) = (queue("quorum", FieldTable::default()).await, tls_options());
+            let (server, queue) = queue("quorum", FieldTable::default()).await;
+            let (ca, client) = tls_options();
             let with =
                 |options: &str| sink(&format!("amqps://relay:{PASSWORD}@127.0.0.1:{}", server.tls_port), options);
+
             send_one(&with(&format!("{ca}{client}")), &queue.topic()).await.unwrap();
             assert_error(&send_one(&with(&client), &queue.topic()).await, Unavailable, "certificate");
             assert_error(&send_one(&with(&ca), &queue.topic()).await, Unavailable, "is unavailable");

@@ -22,15 +22,20 @@ const KEY: &str = "a+b/c=";
 /// The messages of each session that no link has locked.
 type Sessions = Arc<Mutex<BTreeMap<String, Vec<Message<Body<Value>>>>>>;
 
-/// Every address is one queue with sessions, except that an address with a colon is the error of each message.
+/// Starts the server. All addresses lead to one queue with sessions. As an exception, an address with a colon rejects each
+/// message, with that address as the error condition.
 async fn namespace() -> (AmqpConfig, Sessions) {
-    let (listener, sessions) = (TcpListener::bind("127.0.0.1:0").await.unwrap(), Sessions::default());
-    let (address, shared) = (listener.local_addr().unwrap(), sessions.clone());
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let address = listener.local_addr().unwrap();
+    let sessions = Sessions::default();
+
+    let shared = sessions.clone();
     tokio::spawn(async move {
         while let Ok((stream, _)) = listener.accept().await {
             tokio::spawn(Box::pin(serve(stream, shared.clone())));
         }
     });
+
     let text =
         format!("Endpoint=sb://{address}/;SharedAccessKeyName=relay;SharedAccessKey={KEY};UseDevelopmentEmulator=true");
     (toml::from_str(&format!("connection_string = {text:?}\nsessions = true")).unwrap(), sessions)
@@ -40,6 +45,7 @@ async fn serve(stream: TcpStream, sessions: Sessions) {
     let acceptor =
         ConnectionAcceptor::builder().container_id("bus").sasl_acceptor(SaslPlainMechanism::new("relay", KEY));
     let Ok(mut connection) = Box::pin(acceptor.build().accept(stream)).await else { return };
+
     while let Ok(mut session) = Box::pin(SessionAcceptor::new().accept(&mut connection)).await {
         let sessions = sessions.clone();
         tokio::spawn(async move {
@@ -62,30 +68,36 @@ async fn store(mut receiver: Receiver, sessions: &Sessions) {
     let target = receiver.target().clone().unwrap();
     assert!(target.capabilities.is_none());
     let address = target.address.unwrap();
+
     while let Ok(delivery) = receiver.recv::<Body<Value>>().await {
         if address.contains(':') {
             _ = receiver.reject(&delivery, error(&address)).await;
             continue;
         }
+
         let session = delivery.message().properties.clone().unwrap().group_id.unwrap();
         sessions.lock().unwrap().entry(session).or_default().push(delivery.message().clone());
         _ = receiver.accept(&delivery).await;
     }
 }
 
-/// Gives the link one session, and takes back what the link does not accept.
+/// Delivers one session's messages on the link, and requeues those that the receiver does not accept.
 async fn deliver(mut sender: Sender, sessions: &Sessions) {
     let filters = sender.source().clone().unwrap().filter.unwrap();
     assert_eq!(filters.get(&Symbol::from("com.microsoft:session-filter")), Some(&Value::Null));
+
     let next = sessions.lock().unwrap().pop_first();
     let Some((session, messages)) = next else {
-        return drop(sender.close_with_error(error("com.microsoft:timeout")).await);
+        _ = sender.close_with_error(error("com.microsoft:timeout")).await;
+        return;
     };
+
     let mut settlements = Vec::new();
     for message in &messages {
         let Ok(settlement) = sender.send_batchable(message.clone()).await else { break };
         settlements.push(settlement);
     }
+
     let outcomes = futures_util::future::join_all(settlements).await;
     let accepted =
         outcomes.iter().take_while(|outcome| outcome.as_ref().is_ok_and(|outcome| outcome.is_accepted())).count();
@@ -108,6 +120,7 @@ fn the_errors_of_service_bus_have_their_effects() {
         ] {
             assert_error(&send_one(&sink, condition).await, kind, condition);
         }
+
         assert_eq!(kinds(&sink.send(&[message("orders", 1_000), message("orders", 1)]).await), [Some(Rejected), None]);
     });
 }
@@ -122,10 +135,12 @@ fn each_aggregate_is_a_session_and_is_received_in_order() {
             assert_eq!(kinds(&sink.send(&batch).await), [None; 3]);
         }
         assert_eq!(Vec::from_iter(sessions.lock().unwrap().keys()), ["order/a", "order/b", "order/c"]);
+
         let reservation = std::time::Duration::from_secs(10);
         let subscription =
             Subscription { topic: "orders".into(), batch_max: 4, reservation, ..Subscription::default() };
         let mut reader = config.receiver().unwrap().open(&subscription).await.unwrap();
+
         let mut received = BTreeMap::<Vec<u8>, Vec<u8>>::new();
         while received.values().flatten().count() < 15 {
             for fetched in reader.fetch().await.unwrap() {
@@ -137,6 +152,7 @@ fn each_aggregate_is_a_session_and_is_received_in_order() {
             }
             reader.acknowledge().await.unwrap();
         }
+
         assert_eq!(Vec::from_iter(received.into_values()), [b"12345"; 3]);
         assert!(reader.fetch().await.unwrap().is_empty(), "an idle queue is no error");
     });

@@ -42,7 +42,7 @@ async fn bind(queue: &Queue, exchange: &str, key: &str) {
     queue.channel.queue_bind(name, exchange.into(), key.into(), Default::default(), Default::default()).await.unwrap();
 }
 
-/// K6. The two queue types and the missing queue confirm at different speeds, so confirms are unordered and multiple.
+/// The two queue types and the missing queue confirm at different speeds, so confirms are unordered and multiple.
 #[test]
 fn returns_are_matched_in_large_mixed_batches() {
     run_rule(async {
@@ -51,9 +51,11 @@ fn returns_are_matched_in_large_mixed_batches() {
         let sink = sink(&url(server().port), "");
         let keys = [quorum.name.as_str(), "missing", "mixed", "missing", "missing", "mixed", "other"];
         let batch: Vec<_> = keys.iter().cycle().take(3500).map(|key| message(key, 10)).collect();
+
         // There are more calls than channels.
         let calls = batch[..3000].chunks(1000).chain(batch[3000..].chunks(10)).map(|chunk| sink.send(chunk));
         let outcomes = join_all(calls).await.concat();
+
         assert_eq!(
             kinds(&outcomes),
             [
@@ -71,7 +73,6 @@ fn returns_are_matched_in_large_mixed_batches() {
     });
 }
 
-/// K6.
 #[test]
 fn a_cut_among_returns_acknowledges_no_unroutable_message() {
     run_rule(async {
@@ -79,9 +80,11 @@ fn a_cut_among_returns_acknowledges_no_unroutable_message() {
         for bytes in [0, 500, 3000, 10_000] {
             let sink = sink(&url(proxy.port()), "");
             sink.check().await.unwrap();
+
             proxy.set(Mode::CutAfter { bytes, of: Side::Server });
             let batch: Vec<_> = [&queue.name, "missing"].repeat(100).iter().map(|key| message(key, 1)).collect();
             let outcomes = sink.send(&batch).await;
+
             assert!(kinds(&outcomes).contains(&Some(Unknown)));
             assert!(kinds(&outcomes).iter().step_by(2).all(|kind| matches!(kind, None | Some(Unknown))));
             assert!(accepted(&batch, &outcomes).is_subset(&arrived(&queue).await));
@@ -89,7 +92,6 @@ fn a_cut_among_returns_acknowledges_no_unroutable_message() {
     });
 }
 
-/// K6.
 #[test]
 fn a_deleted_exchange_is_an_outage() {
     run_rule(async {
@@ -97,6 +99,7 @@ fn a_deleted_exchange_is_an_outage() {
         let sink = sink(&url(server().port), "exchange = 'shop'");
         for round in 1..=2 {
             assert!(diagnostics(&sink, "order.placed").await[0].contains("\"shop\" does not exist"));
+
             let channel = &queue.channel;
             channel
                 .exchange_declare("shop".into(), ExchangeKind::Topic, Default::default(), Default::default())
@@ -104,8 +107,10 @@ fn a_deleted_exchange_is_an_outage() {
                 .unwrap();
             sink.check().await.unwrap();
             assert_error(&send_one(&sink, "order.placed").await, PlaceUnavailable, "\"order.placed\" to no queue");
+
             bind(&queue, "shop", "order.*").await;
             send_one(&sink, "order.placed").await.unwrap();
+
             channel.exchange_delete("shop".into(), Default::default()).await.unwrap();
             assert_error(&send_one(&sink, "order.placed").await, Unavailable, "\"shop\" does not exist");
             assert_eq!(arrived(&queue).await.len(), round);
@@ -121,6 +126,7 @@ fn a_missing_exchange_of_a_destination_holds_only_its_events() {
         let bound = format!("/exchanges/amq.direct/{}", queue.name);
         let destinations = [&*bound, "/exchanges/missing", &queue.name, "/exchanges/amq.direct/unbound", "/exchanges/"];
         let batch: Vec<_> = destinations.repeat(20).iter().map(|destination| message(destination, 1)).collect();
+
         let outcomes = sink(&url(server().port), "").send(&batch).await;
         assert_eq!(
             kinds(&outcomes),
@@ -131,7 +137,7 @@ fn a_missing_exchange_of_a_destination_holds_only_its_events() {
     });
 }
 
-/// K6, K10. The server closes the channel in the middle of the batch.
+/// The server closes the channel in the middle of the batch.
 #[test]
 fn a_lower_limit_on_the_server_rejects_only_oversized_messages() {
     run_rule(async {
@@ -140,8 +146,10 @@ fn a_lower_limit_on_the_server_rejects_only_oversized_messages() {
         let mut expected = [None, Some(PlaceUnavailable)].repeat(30);
         batch[10] = message(&queue.name, MESSAGE_BYTES_MAX);
         for n in [20, 59] {
-            (batch[n], expected[n]) = (message(&queue.name, MESSAGE_BYTES_MAX + 1), Some(Rejected));
+            batch[n] = message(&queue.name, MESSAGE_BYTES_MAX + 1);
+            expected[n] = Some(Rejected);
         }
+
         let outcomes = sink(&url(server().port), "").send(&batch).await;
         assert_eq!(kinds(&outcomes), expected, "{outcomes:?}");
         assert_error(&outcomes[20], Rejected, &MESSAGE_BYTES_MAX.to_string());
@@ -163,7 +171,6 @@ fn an_old_channel_error_is_not_blamed_on_a_new_message() {
     });
 }
 
-/// K10.
 #[test]
 fn limits_of_body_frame_and_routing_key_spare_the_connection() {
     run_rule(async {
@@ -173,25 +180,30 @@ fn limits_of_body_frame_and_routing_key_spare_the_connection() {
         batch[3].headers.push("large", &vec![b'v'; 129_800]);
         batch[4].headers.push("large", &vec![b'v'; 128 << 10]);
         batch.extend([&"k".repeat(255), &"k".repeat(256), "a\0", "amq.rabbitmq.reply-to.a"].map(|key| message(key, 1)));
+
         let outcomes = sink(&url(server().port), "message_bytes_max = '100KB'").send(&batch).await;
         let dead = Some(Rejected);
         assert_eq!(kinds(&outcomes), [None, None, dead, None, dead, Some(PlaceUnavailable), dead, dead, dead]);
         assert_error(&outcomes[4], Rejected, "frame_max");
         assert_eq!(arrived(&queue).await, accepted(&batch, &outcomes));
+
         let small_frames = sink(&format!("{}?frame_max=8192", url(server().port)), "");
         assert_eq!(kinds(&small_frames.send(&batch[2..4]).await), [None, dead]);
     });
 }
 
-/// K10.
 #[test]
-fn messages_are_persistent_and_headers_cannot_steer_the_broker() {
+fn messages_are_persistent_and_broker_headers_are_packed() {
     run_rule(async {
         let queue = Queue::shared().await.unwrap();
         let mut batch = [message(&queue.name, 1)];
         let names = ["tenant", "CC", "BCC", "x-death", &"n".repeat(256)];
-        names.iter().for_each(|name| batch[0].headers.push(name, b"other"));
+        for name in names {
+            batch[0].headers.push(name, b"other");
+        }
+
         assert_eq!(sink(&url(server().port), "").send(&batch).await, [Ok(())]);
+
         let delivery = queue.channel.basic_get(queue.topic().into(), Default::default()).await.unwrap().unwrap();
         let properties = &delivery.properties;
         assert_eq!(*properties.delivery_mode(), Some(2));
@@ -205,7 +217,6 @@ fn messages_are_persistent_and_headers_cannot_steer_the_broker() {
     });
 }
 
-/// K6.
 #[test]
 fn a_full_queue_holds_only_its_own_events() {
     run_rule(async {
@@ -215,9 +226,11 @@ fn a_full_queue_holds_only_its_own_events() {
         let full = server().queue("full", "classic", limit).await.unwrap();
         let other = Queue::shared().await.unwrap();
         let sink = sink(&url(server().port), "");
+
         send_one(&sink, "full").await.unwrap();
         let outcomes = sink.send(&["full", "missing", &other.name].map(|key| message(key, 1))).await;
         assert_eq!(kinds(&outcomes), [Some(PlaceUnavailable), Some(PlaceUnavailable), None]);
+
         assert_eq!(full.channel.queue_purge("full".into(), Default::default()).await.unwrap(), 1);
         send_one(&sink, "full").await.unwrap();
     });
@@ -226,14 +239,18 @@ fn a_full_queue_holds_only_its_own_events() {
 #[test]
 fn wrong_credentials_and_permissions_cost_no_attempt() {
     run_rule(async {
-        let (queue, url) = (Queue::shared().await.unwrap(), url(server().port));
+        let queue = Queue::shared().await.unwrap();
+        let url = url(server().port);
         assert_error(&send_one(&sink(&url, "password = 'wrong'"), "a").await, Unavailable, "ACCESS_REFUSED");
         assert_error(&send_one(&sink(&format!("{url}/nowhere"), ""), "a").await, Unavailable, "virtual host");
+
         let limited = url.replace("relay", "limited");
         assert_error(&send_one(&sink(&limited, ""), &queue.name).await, Doubtful, "ACCESS_REFUSED");
+
         bind(&queue, "amq.topic", "#").await;
         let sink = sink(&limited, "exchange = 'amq.topic'");
         sink.check().await.unwrap();
+
         let batch = ["allowed.a", "forbidden", "allowed.b"].map(|key| message(key, 1));
         let outcomes = sink.send(&batch).await;
         assert_eq!(kinds(&outcomes), [None, Some(PlaceUnavailable), None]);
@@ -250,6 +267,7 @@ fn tls_verifies_both_sides() {
         let url = format!("amqps://relay@127.0.0.1:{}/", server().tls_port);
         let with = |options: &str| sink(&url, &format!("password_file = {:?}\n{options}", file.path()));
         let (ca, client) = tls_options();
+
         assert_eq!(with(&format!("{ca}\n{client}")).send(&[message(&queue.name, 1 << 20)]).await, [Ok(())]);
         assert_error(&send_one(&with(&client), &queue.name).await, Unavailable, "certificate");
         assert_error(&send_one(&with(&ca), &queue.name).await, Unavailable, "TLS");
@@ -271,6 +289,7 @@ fn an_abandoned_handshake_closes_its_socket() {
     run_rule(async {
         let silent = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
         let sink = sink(&url(silent.local_addr().unwrap().port()), "");
+
         let (mut socket, _) = tokio::select! {
             biased;
             accepted = silent.accept() => accepted.unwrap(),
@@ -286,6 +305,7 @@ fn an_exclusive_queue_fails_the_check() {
         let owner = server().channel().await.unwrap();
         let exclusive = QueueDeclareOptions { exclusive: true, ..Default::default() };
         owner.queue_declare("private".into(), exclusive, Default::default()).await.unwrap();
+
         assert!(diagnostics(&sink(&url(server().port), ""), "private").await[0].contains("is exclusive"));
     });
 }
@@ -315,7 +335,7 @@ fn invalid_options_are_explained_without_the_password() {
     }
 }
 
-/// K6. Both faults affect every client, so they share a separate node.
+/// Both faults affect every client, so they share a separate node.
 #[test]
 fn full_tier_a_memory_alarm_and_a_crash_lose_nothing() {
     run_rule(async {
@@ -324,10 +344,12 @@ fn full_tier_a_memory_alarm_and_a_crash_lose_nothing() {
         let proxy = TcpProxy::start(server.port).unwrap();
         let sink = sink(&url(proxy.port()), "");
         let batch: Vec<_> = (0..100).map(|_| message("orders", 5000)).collect();
+
         server.control(&["set_vm_memory_high_watermark", "absolute", "1MB"]).unwrap();
         assert_error(&sink.send(&batch).await[99], Unknown, "blocked");
         assert_error(&send_one(&sink, "orders").await, Unavailable, "blocked");
         assert_error(&sink.check().await, Unavailable, "blocked");
+
         server.control(&["set_vm_memory_high_watermark", "absolute", "2GB"]).unwrap();
         while sink.check().await.is_err() {
             postbox_testkit::poll_pause().await;
