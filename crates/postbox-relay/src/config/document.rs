@@ -38,7 +38,7 @@ impl Document {
         Document { text, path, variables, spellings: BTreeMap::new(), retyped: BTreeMap::new() }
     }
 
-    /// Corrections also apply to later calls.
+    /// Deserializes the document, and corrects values as needed. The corrections also apply to later calls.
     pub(super) fn parse<T: DeserializeOwned>(&mut self) -> Result<T, ConfigError> {
         loop {
             match self.read() {
@@ -52,6 +52,7 @@ impl Document {
     fn read<T: DeserializeOwned>(&self) -> Result<T, Error> {
         let mut table = DeTable::parse(&self.text)?;
         self.variables.apply(table.get_mut(), self.text.len());
+
         for_each_string(table.get_mut(), &[], &mut |_, value| {
             if let Some(spelling) = self.spellings.get(&value.span().start) {
                 *value.get_mut() = DeValue::String(spelling.clone().into());
@@ -60,6 +61,7 @@ impl Document {
                 self.retype(value, *wanted);
             }
         });
+
         T::deserialize(Deserializer::from(table))
     }
 
@@ -68,8 +70,8 @@ impl Document {
             Wanted::List => *value.get_mut() = DeValue::Array([value.clone()].into_iter().collect()),
             Wanted::Scalar => {
                 let text = self.text[value.span()].trim_matches(['"', '\'']).trim();
-                let parsed =
-                    DeValue::parse(choice::find(text, &["true", "false"]).unwrap_or(text)).map(Spanned::into_inner);
+                let text = choice::find(text, &["true", "false"]).unwrap_or(text);
+                let parsed = DeValue::parse(text).map(Spanned::into_inner);
                 if let Ok(scalar @ (DeValue::Integer(_) | DeValue::Float(_) | DeValue::Boolean(_))) = parsed {
                     *value.get_mut() = scalar;
                 }
@@ -77,28 +79,33 @@ impl Document {
         }
     }
 
-    /// Returns false if no further correction applies to the value.
+    /// Records a correction for the value that caused the error. Returns false if no further correction applies.
     fn correct(&mut self, error: &Error) -> bool {
         let Some(span) = error.span() else { return false };
-        match unknown("variant", error.message()) {
-            Some((value, known)) => choice::find(value, &known)
-                .is_some_and(|spelling| self.spellings.insert(span.start, spelling.into()).is_none()),
-            None if !error.message().starts_with("invalid type: string") => false,
-            None if span.start < self.text.len() => {
-                let is_list = error.message().ends_with("expected a sequence");
-                self.retyped.insert(span.start, if is_list { Wanted::List } else { Wanted::Scalar }).is_none()
+
+        match classify(error.message()) {
+            Problem::UnknownValue { value, known } => {
+                let Some(spelling) = choice::find(value, &known) else { return false };
+                self.spellings.insert(span.start, spelling.into()).is_none()
+            }
+            Problem::UnexpectedString(wanted) if span.start < self.text.len() => {
+                self.retyped.insert(span.start, wanted).is_none()
             }
             // A variable is first read as a string. If its key needs another type, it is read again as a TOML value.
-            None => self.variables.retype(&span, self.text.len()),
+            Problem::UnexpectedString(_) => self.variables.retype(&span, self.text.len()),
+            Problem::UnknownKey { .. } | Problem::Other => false,
         }
     }
 
     /// A warning for each value in the file that looks like a reference to an environment variable.
     pub(super) fn unexpanded_variables(&self) -> Vec<String> {
-        let (Ok(mut table), mut warnings) = (DeTable::parse(&self.text), Vec::new()) else { return Vec::new() };
+        let Ok(mut table) = DeTable::parse(&self.text) else { return Vec::new() };
         self.variables.apply(table.get_mut(), self.text.len());
+
+        let mut warnings = Vec::new();
         for_each_string(table.get_mut(), &[], &mut |key, value| {
-            if value.span().start < self.text.len() && value.get_ref().as_str().is_some_and(refers_to_variable) {
+            let is_from_file = value.span().start < self.text.len();
+            if is_from_file && value.get_ref().as_str().is_some_and(refers_to_variable) {
                 // The name in the reference is not shown, because it could be part of a real password.
                 warnings.push(format!(
                     "{}: {} seems to refer to an environment variable, but postbox uses the text as it is; hint: remove \
@@ -112,24 +119,21 @@ impl Document {
         warnings
     }
 
-    /// Adds the location and a hint. Serde has no error codes, so its standard phrases identify the kind of error.
+    /// Adds the location and a hint.
     fn explain(&self, error: &Error) -> ConfigError {
-        let (location, message) = (self.locate(&error.span().unwrap_or(0..0)), error.message());
-        if let Some((key, known)) = unknown("field", message) {
-            return invalid(format!("{location}: unknown key `{key}`"), suggest(key, &known));
+        let location = self.locate(&error.span().unwrap_or(0..0));
+
+        match classify(error.message()) {
+            Problem::UnknownKey { key, known } => {
+                invalid(format!("{location}: unknown key `{key}`"), suggest(key, &known))
+            }
+            Problem::UnknownValue { value, known } => {
+                invalid(format!("{location}: unknown value \"{value}\""), suggest(value, &known))
+            }
+            Problem::UnexpectedString(_) | Problem::Other => {
+                invalid(format!("{location}: {}", without_value(error.message())), SEE_DEFAULTS)
+            }
         }
-        if let Some((value, known)) = unknown("variant", message) {
-            return invalid(format!("{location}: unknown value \"{value}\""), suggest(value, &known));
-        }
-        // serde shows the value that it did not expect, and that may be a secret.
-        let message = match message.split_once("invalid type: string \"") {
-            Some((_, rest)) => match rest.rsplit(", expected ").next().unwrap_or(rest) {
-                expected if expected.starts_with("struct ") => "a string, but expected a table".into(),
-                expected => format!("a string, but expected {expected}"),
-            },
-            None => message.lines().next().unwrap_or_default().to_owned(),
-        };
-        invalid(format!("{location}: {message}"), SEE_DEFAULTS)
     }
 
     fn locate(&self, span: &Range<usize>) -> String {
@@ -141,6 +145,39 @@ impl Document {
             }
         }
     }
+}
+
+/// The kind of a deserialization error.
+enum Problem<'a> {
+    UnknownKey { key: &'a str, known: Vec<&'a str> },
+    UnknownValue { value: &'a str, known: Vec<&'a str> },
+    UnexpectedString(Wanted),
+    Other,
+}
+
+/// Finds the kind of an error in its text. Serde and `toml` have no error codes, only standard phrases.
+fn classify(message: &str) -> Problem<'_> {
+    if let Some((key, known)) = unknown("field", message) {
+        Problem::UnknownKey { key, known }
+    } else if let Some((value, known)) = unknown("variant", message) {
+        Problem::UnknownValue { value, known }
+    } else if message.starts_with("invalid type: string") {
+        let is_list = message.ends_with("expected a sequence");
+        Problem::UnexpectedString(if is_list { Wanted::List } else { Wanted::Scalar })
+    } else {
+        Problem::Other
+    }
+}
+
+/// Shortens serde's message, which quotes a string that it did not expect. That string may be a secret.
+fn without_value(message: &str) -> String {
+    let Some((_, rest)) = message.split_once("invalid type: string \"") else {
+        return message.lines().next().unwrap_or_default().to_owned();
+    };
+
+    let expected = rest.rsplit(", expected ").next().unwrap_or(rest);
+    let expected = if expected.starts_with("struct ") { "a table" } else { expected };
+    format!("a string, but expected {expected}")
 }
 
 /// Splits serde's "unknown field" or "unknown variant" message into the given name and the known names.
@@ -167,11 +204,16 @@ fn for_each_string<'a>(table: &mut DeTable<'a>, path: &[&str], visit: Visit<'_, 
     fn descend<'a>(value: &mut Spanned<DeValue<'a>>, path: &[&str], visit: Visit<'_, 'a>) {
         match value.get_mut() {
             DeValue::Table(table) => for_each_string(table, path, visit),
-            DeValue::Array(items) => items.iter_mut().for_each(|item| descend(item, path, visit)),
+            DeValue::Array(items) => {
+                for item in items.iter_mut() {
+                    descend(item, path, visit);
+                }
+            }
             DeValue::String(_) => visit(path, value),
             _ => {}
         }
     }
+
     for (key, value) in table.iter_mut() {
         descend(value, &[path, &[&**key.get_ref()]].concat(), visit);
     }
