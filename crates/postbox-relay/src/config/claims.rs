@@ -1,4 +1,7 @@
 //! What a configuration claims in the default schema of a MySQL server, which all of that server's databases share.
+//!
+//! A claim records which database uses the schema's outbox or a consumer's name, so that two services do not share
+//! either by accident.
 
 use super::database::Database;
 use super::receive::ReceiveSettings;

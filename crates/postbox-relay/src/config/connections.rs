@@ -4,11 +4,14 @@ use super::database::Database;
 use super::sections::DeadName;
 use super::settings::Settings;
 
+/// For a source whose streams share no connection, such as an existing table.
+const CONNECTIONS_PER_STREAM: usize = 3;
+
 /// The connections that one tenant's streams need.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct TenantConnections {
     pub(crate) running: usize,
-    /// Further ones, which close once the streams have started.
+    /// Additional connections, which close once the streams have started.
     pub(crate) starting: usize,
 }
 
@@ -20,20 +23,21 @@ impl Settings {
             return 2 * shards + 1 + usize::from(database.section.listen_url.is_some());
         }
 
-        3 * self.stream.keys().filter_map(|name| database.stream(name)).count()
+        let streams = self.stream.keys().filter_map(|name| database.stream(name)).count();
+        CONNECTIONS_PER_STREAM * streams
     }
 
     /// The connections through which streams fill the queues in this database: one for each stream.
     pub(crate) fn inlet_connections(&self, database: Database<'_>) -> usize {
         let fills_database = |stream: &&String| {
             let mut sources = self.consumers_fed_by(stream).map(|(_, consumer)| consumer.source.as_deref());
-            self.fills_queues(stream)
-                && (database.stream(stream).is_some() || sources.any(|name| name == database.name))
+            let uses_database = database.stream(stream).is_some() || sources.any(|name| name == database.name);
+            self.fills_queues(stream) && uses_database
         };
         self.stream.keys().filter(fills_database).count()
     }
 
-    /// For the settings of one tenant, whose streams have one shard each.
+    /// Counts the connections of one tenant, whose streams have one shard each. `self` must be that tenant's settings.
     pub(crate) fn tenant_connections(&self) -> TenantConnections {
         let database = self.source_database();
         let streams = self.stream.len();

@@ -50,11 +50,12 @@ impl DashboardSection {
     pub(crate) fn validate(&self) -> Result<(), ConfigError> {
         let range = Duration::from_secs(1)..=Duration::from_secs(60);
         check_range("dashboard.query_timeout", self.query_timeout, range, units::show_duration)?;
+
         let generate = "generate one with `openssl rand -hex 24`";
         let tokens = [&self.token, &self.read_token].map(|token| token.as_ref().map(Secret::expose_secret));
+        let is_valid = |token: &str| token.len() >= TOKEN_CHARS_MIN && token.bytes().all(|b| b.is_ascii_graphic());
         for (key, token) in ["token", "read_token"].into_iter().zip(tokens) {
-            if token.is_some_and(|token| token.len() < TOKEN_CHARS_MIN || !token.bytes().all(|b| b.is_ascii_graphic()))
-            {
+            if token.is_some_and(|token| !is_valid(token)) {
                 let problem =
                     format!("dashboard.{key} must have at least {TOKEN_CHARS_MIN} ASCII characters and no space");
                 return Err(invalid(problem, generate));
@@ -63,10 +64,12 @@ impl DashboardSection {
         if tokens[0].is_some() && tokens[0] == tokens[1] {
             return Err(invalid("dashboard.token and dashboard.read_token are the same", generate));
         }
+
         if let Some(host) = self.hosts.iter().find(|host| host.is_empty() || host.contains([':', '/', '*', ' '])) {
             let hint = "write a host name without a scheme, port or wildcard, as in \"postbox.example.com\"";
             return Err(invalid(format!("dashboard.hosts has the entry {host:?}"), hint));
         }
+
         let exposure = match self.listen {
             _ if self.has_token() => return Ok(()),
             Some(Listen::At(address)) if !address.ip().is_loopback() => format!("listens on {address}"),

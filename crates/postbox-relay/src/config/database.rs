@@ -1,4 +1,7 @@
 //! The databases that a configuration names, and which streams and consumers use them.
+//!
+//! Each `[source]` or `[sources.NAME]` table can have an outbox, which streams read, and a queue, which holds the
+//! consumers' events. A store is either of the two. The relay and the commands open both through [`Database`].
 
 use super::error::{ConfigError, invalid};
 use super::receive::ReceiveSettings;
@@ -31,7 +34,10 @@ impl Settings {
 
     /// The outboxes: `[source]` if a stream reads it, followed by the named sources that are not only for consumers.
     pub(crate) fn databases(&self) -> Vec<Database<'_>> {
-        let is_outbox = |name: &Option<&str>| self.is_read(*name) || name.is_some() && !self.is_used(*name);
+        let is_outbox = |name: &Option<&str>| {
+            let is_named_but_unused = name.is_some() && !self.is_used(*name);
+            self.is_read(*name) || is_named_but_unused
+        };
         self.source_names().filter(is_outbox).map(|name| self.database(name)).collect()
     }
 
@@ -46,7 +52,7 @@ impl Settings {
         [self.databases(), self.queues()].concat()
     }
 
-    /// The outboxes, followed by the queues of the other sources.
+    /// One store per source: the outboxes, followed by the queues of the sources that no stream reads.
     pub(crate) fn schemas(&self) -> Vec<Database<'_>> {
         self.stores().into_iter().filter(|store| !store.is_queue || !self.is_read(store.name)).collect()
     }
@@ -54,11 +60,12 @@ impl Settings {
     /// A MongoDB URL selects that source without `type`, and with the default collection.
     pub(super) fn select_mongodb_by_url(&mut self) {
         let is_mongodb = Vec::from_iter(self.source_names().map(|name| self.database(name).location().is_mongodb()));
-        for (section, is_mongodb) in std::iter::once(&mut self.source).chain(self.sources.values_mut()).zip(is_mongodb)
-        {
-            if section.kind == SourceType::Mongodb
-                || section.kind == SourceType::Log && (is_mongodb || section.mongodb.is_some())
-            {
+        let sections = std::iter::once(&mut self.source).chain(self.sources.values_mut());
+
+        for (section, has_mongodb_url) in sections.zip(is_mongodb) {
+            let has_default_type = section.kind == SourceType::Log;
+            let implies_mongodb = has_default_type && (has_mongodb_url || section.mongodb.is_some());
+            if section.kind == SourceType::Mongodb || implies_mongodb {
                 section.kind = SourceType::Mongodb;
                 section.mongodb.get_or_insert_default();
             }
@@ -77,18 +84,23 @@ impl Settings {
     pub(crate) fn only_receivers(&self, names: &[String]) -> Result<Settings, ConfigError> {
         let mut only = Settings { stream: Default::default(), heartbeat: Default::default(), ..self.clone() };
         only.receive.retain(|_, consumer| !consumer.is_fed_by_streams());
+
         let known = Vec::from_iter(only.receive.keys().cloned()).join(", ");
         if known.is_empty() {
             let hint = "add a table such as [receive.billing], which `postbox config default` explains; `postbox relay` \
                         fills the queues that have from = \"queue\"";
             return Err(invalid("no consumer reads a broker", hint));
-        } else if let Some(unknown) = names.iter().find(|name| !only.receive.contains_key(*name)) {
+        }
+        if let Some(unknown) = names.iter().find(|name| !only.receive.contains_key(*name)) {
             return Err(invalid(format!("no consumer {unknown} reads a broker"), format!("name one of: {known}")));
         }
+
         only.receive.retain(|name, _| names.is_empty() || names.contains(name));
         let used = Vec::from_iter(only.receive.values().map(|consumer| consumer.source.clone()));
         only.sources.retain(|name, _| used.contains(&Some(name.clone())));
-        only.source.url.take_if(|_| !used.contains(&None));
+        if !used.contains(&None) {
+            only.source.url = None;
+        }
         Ok(only)
     }
 
@@ -142,7 +154,9 @@ impl Settings {
 
     /// Like [`Settings::select_database`], among these databases.
     pub(crate) fn select<'a>(all: Vec<Database<'a>>, name: Option<&str>) -> Result<Database<'a>, ConfigError> {
-        match (all.iter().find(|database| database.name == name || Some(database.shown_name()) == name), &all[..]) {
+        let named = all.iter().find(|database| database.name == name || Some(database.shown_name()) == name);
+
+        match (named, &all[..]) {
             (Some(database), _) => Ok(*database),
             (None, [only]) if name.is_none() => Ok(*only),
             (None, []) => {
@@ -203,6 +217,7 @@ impl<'a> Database<'a> {
             SourceType::Table => self.section.table.as_ref()?.options(),
             SourceType::EventStore => self.section.event_store.as_ref()?.options(),
         };
+
         let sink = |name: &String| {
             let stream = self.stream(name)?;
             let has_exchange = stream.sink_options(name).is_ok_and(|options| options.has_exchange());
@@ -217,6 +232,7 @@ impl<'a> Database<'a> {
         if let Some(wal) = &self.section.wal {
             return Table::wal(&self.location(), wal.wal_options(), self.section.retention).map(Some);
         }
+
         let kind = if self.section.kind == SourceType::EventStore { TableKind::EventStore } else { TableKind::Outbox };
         self.table_options().map(|options| Table::new(&self.location(), kind, options)).transpose()
     }
@@ -257,7 +273,7 @@ impl<'a> Database<'a> {
         }
     }
 
-    /// Does not connect.
+    /// Creates the source's interface for admin operations. Does not connect.
     pub(crate) fn open_admin(self) -> Result<Arc<dyn Admin>, SourceError> {
         self.source()?.admin()
     }
@@ -289,7 +305,7 @@ impl<'a> Database<'a> {
             .map(|(name, _)| &**name)
     }
 
-    /// Does not connect.
+    /// Creates the handle of the queue in this database. Does not connect.
     pub(crate) fn open_queue(self) -> Result<Arc<Queue>, SourceError> {
         Queue::new(&self.location(), self.consumers().map(Into::into).collect()).map(Arc::new)
     }
@@ -317,7 +333,9 @@ impl<'a> Database<'a> {
         if let Some(hint) = error.hint().filter(|_| self.is_queue || !self.is_own_outbox()) {
             return invalid(self.label(error.problem()), hint);
         }
-        let (key, variable) = (self.key(), self.key().replace('.', "__").to_uppercase());
+
+        let key = self.key();
+        let variable = key.replace('.', "__").to_uppercase();
         let fallback = if self.name.is_none() { " or DATABASE_URL" } else { "" };
         let hint = format!(
             "the database is set by {key}.url in postbox.toml, POSTBOX__{variable}__URL{fallback}; \

@@ -18,12 +18,12 @@ impl Settings {
         database.stream(MAIN_STREAM).is_some() && database.is_own_outbox() && can_have_queue
     }
 
-    /// Whether that stream has no sink, so that consumers may rely on it.
+    /// Whether `main` reads such an outbox and has no `sink` key, so that subscribers may rely on it.
     pub(crate) fn may_have_subscribers(&self) -> bool {
         self.stream.get(MAIN_STREAM).is_some_and(|main| main.sink_is_implicit) && self.has_outbox_beside_queue()
     }
 
-    /// Whether it delivers to them. The configuration must not suggest another destination for it.
+    /// Whether `main` delivers to subscribers. It does so unless the configuration suggests another destination.
     pub(crate) fn feeds_subscribers(&self) -> bool {
         let Some(main) = self.stream.get(MAIN_STREAM) else { return false };
 
@@ -65,14 +65,16 @@ impl Settings {
     }
 
     /// The settings with further consumers. A stream without a sink then never prints. Its sink stays implicit, so the
-    /// source still refuses it after a broker.
+    /// source still refuses the stream if it has delivered to a broker before.
     pub(crate) fn with_consumers(&self, consumers: impl IntoIterator<Item = (String, ReceiveSettings)>) -> Settings {
         let mut settings = self.clone();
         for (name, consumer) in consumers {
             settings.receive.entry(name).or_insert(consumer);
         }
 
-        if let Some(main) = settings.stream.get_mut(MAIN_STREAM).filter(|_| self.feeds_subscribers()) {
+        if self.feeds_subscribers()
+            && let Some(main) = settings.stream.get_mut(MAIN_STREAM)
+        {
             main.sink = SinkType::QUEUE;
         }
         settings
@@ -80,9 +82,12 @@ impl Settings {
 
     /// The streams whose events reach a consumer, directly or through its broker.
     pub(crate) fn streams_reaching(&self, consumer: &ReceiveSettings) -> Vec<&str> {
-        let reaches = |name: &&str| match consumer.is_fed_by_streams() {
-            true => self.fills_queues(name) && consumer.takes_from(name),
-            false => self.stream[*name].sink.name() == consumer.origin(),
+        let reaches = |name: &&str| {
+            if consumer.is_fed_by_streams() {
+                self.fills_queues(name) && consumer.takes_from(name)
+            } else {
+                self.stream[*name].sink.name() == consumer.origin()
+            }
         };
         self.stream.keys().map(String::as_str).filter(reaches).collect()
     }
@@ -113,7 +118,8 @@ impl Settings {
         let reaching = self.streams_reaching(consumer);
         let mut routes = reaching.iter().flat_map(|stream| &self.stream[*stream].routes);
         let has_plain_ids = routes.all(|rule| matches!(rule.envelope, Envelope::Plain | Envelope::Debezium));
-        let keeps_ids = consumer.is_fed_by_streams() || has_plain_ids && !reaching.is_empty();
+        let broker_keeps_ids = has_plain_ids && !reaching.is_empty();
+        let keeps_ids = consumer.is_fed_by_streams() || broker_keeps_ids;
 
         let local = reaching.iter().filter(|stream| self.stream[**stream].source == consumer.source);
         let options = Options {

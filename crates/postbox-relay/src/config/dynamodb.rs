@@ -31,6 +31,7 @@ impl DynamodbSection {
         if !cfg!(feature = "dynamodb") {
             return Err(invalid(format!("{key}.type: {NOT_BUILT}"), "rebuild with `--features dynamodb`"));
         }
+
         let unused = [
             ("url", source.url.is_some() || source.url_file.is_some()),
             ("listen_url", source.listen_url.is_some()),
@@ -40,6 +41,7 @@ impl DynamodbSection {
         if let Some((name, _)) = unused.into_iter().find(|(_, is_set)| *is_set) {
             return Err(invalid(format!("{key}.{name} does not apply to a DynamoDB source"), "remove the key"));
         }
+
         let state_table = self.state_table.as_deref().unwrap_or("postbox_state");
         for (name, table) in [("table", &*self.table), ("state_table", state_table)] {
             if !(3..=255).contains(&table.len()) || !is_name(table, "_-.") {
@@ -51,6 +53,7 @@ impl DynamodbSection {
             let problem = format!("{key}.dynamodb.state_table is the outbox table {state_table}");
             return Err(invalid(problem, "give the relay's state a table of its own"));
         }
+
         if let Some(region) = self.region.as_deref().filter(|region| region.is_empty() || !is_name(region, "-")) {
             return Err(invalid(format!("{key}.dynamodb.region is {region:?}"), "write it like \"eu-central-1\""));
         }
@@ -60,7 +63,9 @@ impl DynamodbSection {
                 return Err(invalid(format!("{key}.dynamodb.{name} is not an HTTP URL without credentials"), hint));
             }
         }
-        let (shortest, longest) = (Duration::from_millis(10), Duration::from_secs(60));
+
+        let shortest = Duration::from_millis(10);
+        let longest = Duration::from_secs(60);
         let interval = self.poll_interval.unwrap_or(shortest);
         Ok(check_range(&format!("{key}.dynamodb.poll_interval"), interval, shortest..=longest, show_duration)?)
     }
@@ -80,8 +85,10 @@ impl DynamodbSection {
         let mut options = postbox_sources::dynamodb::DynamodbOptions::new(&self.table);
         options.state_table = self.state_table.clone().unwrap_or(options.state_table);
         options.poll_interval = self.poll_interval.unwrap_or(options.poll_interval);
-        (options.region, options.profile) = (self.region.clone(), self.profile.clone());
-        (options.endpoint, options.streams_endpoint) = (self.endpoint.clone(), self.streams_endpoint.clone());
+        options.region.clone_from(&self.region);
+        options.profile.clone_from(&self.profile);
+        options.endpoint.clone_from(&self.endpoint);
+        options.streams_endpoint.clone_from(&self.streams_endpoint);
         Ok(Box::new(options))
     }
 
@@ -91,8 +98,8 @@ impl DynamodbSection {
     }
 }
 
-fn is_name(text: &str, others: &str) -> bool {
-    text.chars().all(|c| c.is_ascii_alphanumeric() || others.contains(c))
+fn is_name(text: &str, punctuation: &str) -> bool {
+    text.chars().all(|c| c.is_ascii_alphanumeric() || punctuation.contains(c))
 }
 
 fn is_http_url(url: &str) -> bool {

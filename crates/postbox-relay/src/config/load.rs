@@ -33,20 +33,29 @@ impl Settings {
         environment: &BTreeMap<String, String>,
         warn: impl Fn(String),
     ) -> Result<Settings, ConfigError> {
-        unknown_variables::check(environment)?.into_iter().for_each(&warn);
+        for warning in unknown_variables::check(environment)? {
+            warn(warning);
+        }
         let mut document = find(file, environment)?;
-        document.unexpanded_variables().into_iter().for_each(&warn);
+        for warning in document.unexpanded_variables() {
+            warn(warning);
+        }
+
         let mut settings: Settings = document.parse()?;
         let given: toml::Table = document.parse()?;
         require_sinks(&given)?;
+
         let sink = given.get("stream").and_then(|streams| streams.get("main")?.get("sink"));
         if let Some(main) = settings.stream.get_mut("main") {
             main.sink_is_implicit = sink.is_none();
         }
+
         let needs_url = settings.is_used(None) && settings.source.dynamodb.is_none();
-        if settings.source.url.is_none() && settings.source.url_file.is_none() && needs_url {
+        let has_url = settings.source.url.is_some() || settings.source.url_file.is_some();
+        if needs_url && !has_url {
             settings.source.url = environment.get("DATABASE_URL").map(|url| DatabaseUrl::from(url.as_str()));
         }
+
         read_secrets(&mut settings)?;
         settings.select_mongodb_by_url();
         settings.validate()?;
@@ -60,6 +69,7 @@ pub(crate) fn log_format(file: Option<&Path>, environment: &BTreeMap<String, Str
     struct OnlyLog {
         log: LogSection,
     }
+
     let only_variables = || Document::new(String::new(), FILE.into(), environment).parse();
     let found =
         find(file, environment).and_then(|mut document| document.parse::<OnlyLog>()).or_else(|_| only_variables());
@@ -70,15 +80,13 @@ pub(crate) fn log_format(file: Option<&Path>, environment: &BTreeMap<String, Str
 /// that prints every payload.
 fn require_sinks(given: &toml::Table) -> Result<(), ConfigError> {
     let Some(streams) = given.get("stream").and_then(toml::Value::as_table) else { return Ok(()) };
-    match streams.iter().find(|(name, stream)| *name != "main" && stream.get("sink").is_none()) {
-        None => Ok(()),
-        Some((name, _)) => {
-            let others = streams.keys().filter(|other| *other != name && *other != "main").map(String::as_str);
-            let known = ["main"].into_iter().chain(others).collect::<Vec<_>>().join(", ");
-            let hint = format!("set one, as in sink = \"stdout\", or correct the stream's name to one of: {known}");
-            Err(invalid(format!("stream.{name} has no sink"), hint))
-        }
-    }
+    let without_sink = streams.iter().find(|(name, stream)| *name != "main" && stream.get("sink").is_none());
+    let Some((name, _)) = without_sink else { return Ok(()) };
+
+    let others = streams.keys().filter(|other| *other != name && *other != "main").map(String::as_str);
+    let known = ["main"].into_iter().chain(others).collect::<Vec<_>>().join(", ");
+    let hint = format!("set one, as in sink = \"stdout\", or correct the stream's name to one of: {known}");
+    Err(invalid(format!("stream.{name} has no sink"), hint))
 }
 
 /// The values from the file and the environment, without the defaults.
@@ -95,12 +103,14 @@ pub(super) fn overlaid(
 fn find(file: Option<&Path>, environment: &BTreeMap<String, String>) -> Result<Document, ConfigError> {
     let variable = environment.get(unknown_variables::CONFIG).map(PathBuf::from);
     if file.is_none() && variable.as_deref() == Some(Path::new("")) {
-        let what = format!("environment variable {} is empty", unknown_variables::CONFIG);
-        return Err(invalid(what, "unset it, or set it to the path of the configuration file"));
+        let problem = format!("environment variable {} is empty", unknown_variables::CONFIG);
+        return Err(invalid(problem, "unset it, or set it to the path of the configuration file"));
     }
+
     let named = file.map(Path::to_path_buf).or(variable);
     let default = || Path::new(FILE).exists().then(|| FILE.into());
     let Some(path) = named.or_else(default) else { return Ok(Document::new(String::new(), FILE.into(), environment)) };
+
     let hint = "name another file with --config, or create one with `postbox config default > postbox.toml`";
     let text = text::read(&path).map_err(|error| unreadable(&path, &error, hint))?;
     Ok(Document::new(text, path, environment))
@@ -110,19 +120,23 @@ fn unreadable(path: &Path, error: &std::io::Error, hint: &str) -> ConfigError {
     invalid(format!("cannot read {}: {error}", path.display()), hint)
 }
 
+/// Copies the content of each secret file, such as `source.url_file`, into the key that it stands for.
 fn read_secrets(settings: &mut Settings) -> Result<(), ConfigError> {
     let named = settings.sources.iter_mut().map(|(name, source)| (format!("sources.{name}"), source));
     for (table, source) in std::iter::once(("source".to_owned(), &mut settings.source)).chain(named) {
-        let (url, password) = (format!("{table}.url"), format!("{table}.password"));
-        if let Some(url) = secret(&url, source.url.is_some(), source.url_file.as_deref())? {
+        let url_key = format!("{table}.url");
+        if let Some(url) = secret(&url_key, source.url.is_some(), source.url_file.as_deref())? {
             source.url = Some(url.into());
         }
+
         // A variable cannot remove a key, so it overrides this one with an empty path.
         source.password_file.take_if(|path| path.as_os_str().is_empty());
-        if let Some(password) = secret(&password, source.password.is_some(), source.password_file.as_deref())? {
+        let password_key = format!("{table}.password");
+        if let Some(password) = secret(&password_key, source.password.is_some(), source.password_file.as_deref())? {
             source.password = Some(Secret::from(password));
         }
     }
+
     let mut secrets = Vec::new();
     if let Some(DashboardSection { token, token_file, read_token, read_token_file, .. }) = &mut settings.dashboard {
         secrets.extend([("dashboard.token", token, token_file), ("dashboard.read_token", read_token, read_token_file)]);

@@ -12,8 +12,10 @@ use std::path::Path;
 use std::time::Duration;
 
 const SECOND: Duration = Duration::from_secs(1);
+
 /// The cloud providers' tools need a few seconds on a small machine.
 const TIMEOUT_DEFAULT: Duration = Duration::from_secs(30);
+
 /// Far below the hour that a new Azure or Google token lasts, because their tools may print an older token.
 const LIFETIME_DEFAULT: Duration = Duration::from_secs(300);
 
@@ -105,7 +107,8 @@ fn unsupported_product(database: Database<'_>) -> Option<&'static str> {
 fn check_command(table: &str, command: &PasswordCommand) -> Result<(), ConfigError> {
     // The message omits the value, because a whole command line may contain a secret.
     let program = &command.program;
-    if program.is_empty() || program.contains(char::is_whitespace) && !Path::new(program).exists() {
+    let is_command_line = program.contains(char::is_whitespace) && !Path::new(program).exists();
+    if program.is_empty() || is_command_line {
         let hint =
             "no shell splits the command, so write a list, as in [\"gcloud\", \"sql\", \"generate-login-token\"]";
         return Err(invalid(format!("{table}.password_command does not start with a program"), hint));

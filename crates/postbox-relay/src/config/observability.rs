@@ -42,6 +42,7 @@ impl OtlpSection {
                 "rebuild with `cargo build --release --features otlp`",
             ));
         }
+
         let url = self.url.expose_secret().to_ascii_lowercase();
         if !(url.starts_with("http://") || url.starts_with("https://")) {
             return Err(invalid(
@@ -80,9 +81,11 @@ impl NotifySection {
     pub(super) fn validate(&self) -> Result<(), ConfigError> {
         let range = Duration::from_secs(1)..=Duration::from_secs(30 * 86_400);
         check_range("notify.lag_max", self.lag_max, range, units::show_duration)?;
+
         if self.slack_webhook.is_none() && self.pagerduty_key.is_none() {
             return Err(invalid("[notify] has no recipient", "set notify.slack_webhook or notify.pagerduty_key"));
         }
+
         if let Some(url) = &self.slack_webhook {
             notify::validate("notify.slack_webhook", url.expose_secret())?;
         }

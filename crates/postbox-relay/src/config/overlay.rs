@@ -33,38 +33,40 @@ pub(super) enum Origin {
 
 impl Variables {
     pub(super) fn new(environment: &BTreeMap<String, String>) -> Variables {
-        let ours = environment.iter().filter(|(name, _)| name.starts_with(PREFIX));
+        let overrides = environment.iter().filter(|(name, _)| name.starts_with(PREFIX));
         let variable =
             |(name, value): (&String, &String)| Variable { name: name.clone(), value: value.clone(), typed: false };
-        Variables(ours.map(variable).collect())
+        Variables(overrides.map(variable).collect())
     }
 
-    /// Where the value with this span came from, in a file of `length` bytes.
-    pub(super) fn origin(&self, span: &Range<usize>, length: usize) -> Origin {
-        match span.start.checked_sub(length + 1).and_then(|n| self.0.get(n)) {
+    /// Where the value with this span came from, in a file of `file_bytes` bytes.
+    pub(super) fn origin(&self, span: &Range<usize>, file_bytes: usize) -> Origin {
+        match span.start.checked_sub(file_bytes + 1).and_then(|n| self.0.get(n)) {
             Some(variable) => Origin::Variable(variable.name.clone()),
             None => Origin::File(span.start),
         }
     }
 
     /// Marks the variable at this span as typed. Returns false if it already was, or if the span is in the file.
-    pub(super) fn retype(&mut self, span: &Range<usize>, length: usize) -> bool {
-        let variable = span.start.checked_sub(length + 1).and_then(|n| self.0.get_mut(n));
+    pub(super) fn retype(&mut self, span: &Range<usize>, file_bytes: usize) -> bool {
+        let variable = span.start.checked_sub(file_bytes + 1).and_then(|n| self.0.get_mut(n));
         variable.is_some_and(|variable| !std::mem::replace(&mut variable.typed, true))
     }
 
-    /// Applies the variables to the table of a file of `length` bytes.
-    pub(super) fn apply<'a>(&'a self, table: &mut DeTable<'a>, length: usize) {
+    /// Applies the variables to the table of a file of `file_bytes` bytes.
+    pub(super) fn apply<'a>(&'a self, table: &mut DeTable<'a>, file_bytes: usize) {
         for (n, variable) in self.0.iter().enumerate() {
-            let span = length + 1 + n..length + 2 + n;
+            let span = file_bytes + 1 + n..file_bytes + 2 + n;
             let path: Vec<String> = variable.name[PREFIX.len()..].split("__").map(str::to_lowercase).collect();
             let (key, sections) = path.split_last().expect("split yields at least one part");
-            let mut at = &mut *table;
+
+            let mut current = &mut *table;
             for section in sections {
-                at = sub_table(at, section, &span);
+                current = sub_table(current, section, &span);
             }
-            at.remove(key.as_str());
-            at.insert(name(key, &span), Spanned::new(span.clone(), variable.value(&span)));
+
+            current.remove(key.as_str());
+            current.insert(name(key, &span), Spanned::new(span.clone(), variable.value(&span)));
         }
     }
 }
@@ -90,6 +92,7 @@ fn sub_table<'t, 'a>(table: &'t mut DeTable<'a>, section: &str, span: &Range<usi
         table.remove(section);
         table.insert(name(section, span), Spanned::new(span.clone(), DeValue::Table(DeTable::new())));
     }
+
     match table.get_mut(section).map(Spanned::get_mut) {
         Some(DeValue::Table(inner)) => inner,
         _ => unreachable!("the table was found or inserted above"),

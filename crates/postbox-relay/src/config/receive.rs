@@ -1,4 +1,7 @@
 //! The `[receive.NAME]` table: one consumer, its broker and its policy.
+//!
+//! A consumer gets its events from a broker, through a receiver, or directly from streams (`from = "queue"`). Its policy
+//! holds the rules that the queue applies to workers, such as retries and the lease.
 
 use super::error::{ConfigError, invalid};
 use super::settings::Settings;
@@ -59,7 +62,7 @@ pub(crate) enum Provenance {
     File,
     /// `postbox run --consumer`.
     Option,
-    /// Something else has declared it.
+    /// Another process or a migration has declared it.
     Database,
 }
 
@@ -136,7 +139,7 @@ struct Retry {
     attempts_max: Option<u32>,
 }
 
-/// The keys that the leading relay needs from the file of the one that has declared a consumer. Databases store them.
+/// The keys that a declaration stores for the relay that holds the lease, which may not have the declaring file.
 #[derive(Deserialize, Serialize)]
 struct RelayKeys {
     order: Order,
@@ -145,7 +148,7 @@ struct RelayKeys {
     fields: Fields,
 }
 
-/// `[receive.NAME.fields]`. `None` means the usual places.
+/// `[receive.NAME.fields]`: where a message has each attribute. With `None`, the decoder looks for the usual fields.
 #[derive(Clone, Debug, Default, Deserialize, Serialize)]
 #[serde(deny_unknown_fields, default)]
 pub(crate) struct Fields {
@@ -207,7 +210,9 @@ fn names<'de, D: Deserializer<'de>>(from: D) -> Result<Vec<String>, D::Error> {
     let all = postbox_input::de::comma_separated(from)?;
     let mut names = Vec::new();
     for name in all.split(',').map(|name| name.trim().to_owned()).filter(|name| !name.is_empty()) {
-        names.extend((!names.contains(&name)).then_some(name));
+        if !names.contains(&name) {
+            names.push(name);
+        }
     }
     Ok(names)
 }
@@ -237,13 +242,14 @@ fn event_types<'de, D: Deserializer<'de>>(from: D) -> Result<Option<Vec<String>>
         TypeNames::Text(text) => vec![text],
     };
 
-    if types.is_empty() || types.iter().any(|name| name.is_empty() || name.trim() != name || looks_like_pattern(name)) {
+    let is_invalid = |name: &String| name.is_empty() || name.trim() != name || looks_like_pattern(name);
+    if types.is_empty() || types.iter().any(is_invalid) {
         return Err(D::Error::custom("list each event type by its full name, or remove the key to get all types"));
     }
     Ok(Some(types))
 }
 
-/// A consumer cannot list such an event type.
+/// Whether the name has a broker's wildcard. A consumer cannot list such an event type.
 pub(crate) fn looks_like_pattern(name: &str) -> bool {
     name.contains('*') || name.ends_with(".>") || name.ends_with('#') || name == ">"
 }
@@ -396,6 +402,7 @@ impl ReceiveSettings {
             let hint = format!("rebuild with `cargo build --release --features {name}`");
             return Err(invalid(format!("this build cannot receive from {name}"), hint));
         }
+
         self.from.and_then(|from| self.tables.get(&from)).and_then(SinkTable::options).ok_or_else(|| {
             invalid(
                 format!("receive.{consumer}.from is \"{name}\", but there is no table [receive.{consumer}.{name}]"),
@@ -406,16 +413,21 @@ impl ReceiveSettings {
 
     pub(super) fn validate(&self, settings: &Settings, name: &str) -> Result<(), ConfigError> {
         let key = |key: &str| format!("receive.{name}.{key}");
+
         check_name("the name of a consumer", name)?;
         if name.len() > NAME_BYTES_MAX || settings.stream.contains_key(name) {
             let hint = format!("use a name of at most {NAME_BYTES_MAX} bytes that no stream has");
             return Err(invalid(format!("{name} cannot be the name of a consumer"), hint));
         }
-        self.group.iter().try_for_each(|group| check_name(&key("group"), group))?;
+        if let Some(group) = &self.group {
+            check_name(&key("group"), group)?;
+        }
+
         check_source_name(settings, &key("source"), self.source.as_deref())?;
         self.validate_origin(settings, name)?;
         self.validate_streams(settings, &key("streams"))?;
         self.require_own_messages(settings, name)?;
+
         if let Some(Err(error)) = self.registry.as_ref().map(RegistryOptions::validate_for_consumer) {
             return Err(invalid(format!("{}.{error}", key("registry")), error.hint));
         }
@@ -423,8 +435,16 @@ impl ReceiveSettings {
             let problem = format!("{} is \"topic\", so every message would be a duplicate", key("fields.event_id"));
             return Err(invalid(problem, "name a field that differs for each event, or use \"position\""));
         }
-        let (second, day) = (Duration::from_secs(1), Duration::from_secs(86_400));
+
+        self.validate_ranges(name)
+    }
+
+    fn validate_ranges(&self, name: &str) -> Result<(), ConfigError> {
+        let key = |key: &str| format!("receive.{name}.{key}");
+        let second = Duration::from_secs(1);
+        let day = Duration::from_secs(86_400);
         let policy = self.policy();
+
         check_range(&key("lease"), policy.lease, second / 10..=3600 * second, show_duration)?;
         check_range(&key("events_max"), self.events_max, 1..=1_000_000_000, |n| n.to_string())?;
         check_range(&key("event_bytes_max"), self.event_bytes_max, 1 << 10..=512 << 20, show_size)?;
@@ -454,13 +474,18 @@ impl ReceiveSettings {
 
     /// Two consumers that read one queue, or one topic in one group, would each get a part of its messages.
     fn require_own_messages(&self, settings: &Settings, name: &str) -> Result<(), ConfigError> {
-        let position = |consumer: &ReceiveSettings, name: &str| {
+        if self.is_fed_by_streams() {
+            return Ok(());
+        }
+
+        let group_and_broker = |consumer: &ReceiveSettings, name: &str| {
             let group = consumer.reads_groups().then(|| consumer.group.as_deref().unwrap_or(name).to_owned());
             (group, format!("{:?}", consumer.tables))
         };
-        let others = settings.receive.iter().filter(|(other, _)| *other != name && !self.is_fed_by_streams());
-        for (other, consumer) in others.filter(|(other, consumer)| position(consumer, other) == position(self, name)) {
-            if let Some(topic) = self.topics.iter().find(|topic| consumer.topics.contains(topic)) {
+
+        for (other, consumer) in &settings.receive {
+            let competes = other != name && group_and_broker(consumer, other) == group_and_broker(self, name);
+            if competes && let Some(topic) = self.topics.iter().find(|topic| consumer.topics.contains(topic)) {
                 let problem = format!("the consumers {name} and {other} would each get only a part of {topic}");
                 let own = if self.reads_groups() { "`group`" } else { "queue" };
                 return Err(invalid(problem, format!("give each consumer its own {own}")));
@@ -469,7 +494,7 @@ impl ReceiveSettings {
         Ok(())
     }
 
-    /// Otherwise a topic is a queue or a subscription.
+    /// Whether each consumer group gets all messages of a topic. Otherwise `topics` names queues or subscriptions.
     pub(crate) fn reads_groups(&self) -> bool {
         ["kafka", "nats", "queue", "redis"].contains(&self.origin())
     }
@@ -483,6 +508,7 @@ impl ReceiveSettings {
             let hint = format!("set it to one of: {known}; SNS and EventBridge deliver through an SQS queue");
             return Err(invalid(format!("receive.{name}.from {problem}"), hint));
         };
+
         let relay = RelayContext::new(settings.relay.send_timeout);
         for (broker, table) in &self.tables {
             if *broker != from {
@@ -492,6 +518,7 @@ impl ReceiveSettings {
                 return Err(invalid(format!("receive.{name}.{}.{error}", from.name()), error.hint));
             }
         }
+
         match from {
             SinkType::QUEUE if settings.stream.values().all(|stream| stream.sink != from) => Err(invalid(
                 format!("receive.{name}.from is \"queue\", but no stream has that sink"),

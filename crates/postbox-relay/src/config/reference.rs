@@ -28,12 +28,16 @@ pub(crate) struct Entry {
 
 /// All described tables and keys, in the order of the file.
 pub(crate) fn entries() -> Vec<Entry> {
-    let (mut entries, mut table, mut description) = (Vec::new(), "", Vec::new());
+    let mut entries = Vec::new();
+    let mut table = "";
+    let mut description = Vec::new();
+
     for line in DEFAULT_TOML.lines() {
         if let Some(text) = line.strip_prefix("## ") {
             description.push(text);
             continue;
         }
+
         let line = line.strip_prefix("# ").unwrap_or(line);
         let description = std::mem::take(&mut description).join(" ");
         if let Some(name) = line.strip_prefix('[') {

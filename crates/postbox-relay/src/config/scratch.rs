@@ -9,6 +9,7 @@ use std::time::Duration;
 
 /// The name of the only stream.
 pub(crate) const SCRATCH_STREAM: &str = "verify";
+
 /// Short, because a check waits for a killed relay's lease to expire.
 const LEASE: Duration = Duration::from_secs(3);
 
@@ -33,6 +34,7 @@ impl Settings {
             schema: schema.into(),
             ..SourceSettings::default()
         };
+
         let mut scratch = StreamSettings::default();
         if let Some(topic) = topic {
             scratch.routes = vec![Rule { topic: topic.into(), ..Rule::default() }];
@@ -40,9 +42,11 @@ impl Settings {
             scratch.sink_tables = stream.sink_tables.clone();
             scratch.sink_tables.retain(|sink, _| *sink == stream.sink);
         }
+
         let mut settings =
             Settings { source, stream: BTreeMap::from([(SCRATCH_STREAM.into(), scratch)]), ..Settings::default() };
-        (settings.relay.lease, settings.relay.send_timeout) = (LEASE, self.relay.send_timeout);
+        settings.relay.lease = LEASE;
+        settings.relay.send_timeout = self.relay.send_timeout;
         settings
     }
 }

@@ -72,31 +72,34 @@ impl std::fmt::Debug for DatabaseUrl {
 /// Masks the password of a URL or keyword string, even a malformed one. It masks the text between the user's colon and
 /// the last `@`, and all text from `password=` on, because a quoted value may contain anything.
 pub(super) fn mask_url(url: &str) -> String {
-    let (shown, cut) = match password_key(url) {
+    let (shown, masked_tail) = match password_key(url) {
         Some(at) => (&url[..at], "password=***"),
         None => (url, ""),
     };
-    let Some((scheme, rest)) = shown.split_once("://") else { return format!("{shown}{cut}") };
+
+    let Some((scheme, rest)) = shown.split_once("://") else { return format!("{shown}{masked_tail}") };
     match rest.rsplit_once('@') {
         Some((user, host)) => match user.split_once(':') {
-            Some((name, _)) => format!("{scheme}://{name}:***@{host}{cut}"),
-            None => format!("{scheme}://{user}@{host}{cut}"),
+            Some((name, _)) => format!("{scheme}://{name}:***@{host}{masked_tail}"),
+            None => format!("{scheme}://{user}@{host}{masked_tail}"),
         },
         // The removed part may contain an `@`, which would make the text after the colon a password.
-        None if !cut.is_empty() && rest.contains(':') => {
-            format!("{scheme}://{}:***{cut}", rest.split(':').next().unwrap_or_default())
+        None if !masked_tail.is_empty() && rest.contains(':') => {
+            format!("{scheme}://{}:***{masked_tail}", rest.split(':').next().unwrap_or_default())
         }
-        None => format!("{scheme}://{rest}{cut}"),
+        None => format!("{scheme}://{rest}{masked_tail}"),
     }
 }
 
 /// Where a `password=` parameter begins.
 fn password_key(text: &str) -> Option<usize> {
     let lower = text.to_ascii_lowercase();
-    let begins = |at: &usize| *at == 0 || lower[..*at].ends_with(['?', '&', ' ']);
-    let usual = lower.match_indices("password").map(|(at, _)| at).find(begins);
+    let starts_parameter = |at: &usize| *at == 0 || lower[..*at].ends_with(['?', '&', ' ']);
+    let usual = lower.match_indices("password").map(|(at, _)| at).find(starts_parameter);
+
     // MongoDB's options, such as `tlsCertificateKeyFilePassword`.
-    usual.into_iter().chain(lower.find("filepassword=").map(|at| at + "file".len())).min()
+    let of_key_file = lower.find("filepassword=").map(|at| at + "file".len());
+    usual.into_iter().chain(of_key_file).min()
 }
 
 #[cfg(test)]
@@ -104,7 +107,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn no_password_is_shown_however_odd() {
+    fn unusual_passwords_are_masked() {
         for (url, shown) in [
             ("postgres://u:p%40ss@h:5432/db", "postgres://u:***@h:5432/db"),
             ("postgres://u:p@ss:/%word@h/db", "postgres://u:***@h/db"),
@@ -123,6 +126,7 @@ mod tests {
             assert_eq!(url.to_string(), shown);
             assert_eq!(format!("{url:?}"), shown);
         }
+
         assert_eq!(format!("{:?}", Secret::from("p@ss:/%word")), "***");
     }
 }

@@ -132,7 +132,10 @@ impl TryFrom<String> for Listen {
             return Ok(Listen::Off);
         }
         text.parse().map(Listen::At).map_err(|_| {
-            format!("{text:?} is not an address with a port; write \"127.0.0.1:7678\", \"0.0.0.0:7678\" for all interfaces, or \"off\"")
+            format!(
+                "{text:?} is not an address with a port; write \"127.0.0.1:7678\", \"0.0.0.0:7678\" for all interfaces, \
+                 or \"off\""
+            )
         })
     }
 }
@@ -142,10 +145,12 @@ mod tests {
     use super::Listen;
 
     #[test]
-    fn an_address_or_off() {
+    fn listen_is_an_address_or_off() {
         let read = |text: &str| Listen::try_from(text.to_owned());
+
         assert_eq!((read("off"), read("OFF")), (Ok(Listen::Off), Ok(Listen::Off)));
         assert_eq!(read("[::1]:80"), Ok(Listen::At(([0, 0, 0, 0, 0, 0, 0, 1], 80).into())));
+
         for wrong in ["", ":7678", "7678", "localhost", "127.0.0.1"] {
             assert!(read(wrong).unwrap_err().contains("127.0.0.1:7678"), "{wrong}");
         }

@@ -37,7 +37,7 @@ pub(super) const DEFAULT_SCHEMA: &str = "postbox";
 pub struct Settings {
     pub(crate) source: SourceSettings,
     pub(crate) sources: BTreeMap<String, SourceSettings>,
-    /// If set, `source` is only a pattern, and its URL leads to the listing.
+    /// If set, `source` is the template for each tenant's source, and its URL names the database that lists the tenants.
     pub(crate) tenants: Option<TenantsSection>,
     /// Set in the settings of one tenant, which have no `tenants`.
     pub(crate) tenant: Option<TenantMark>,
@@ -90,8 +90,10 @@ impl From<Tables> for Settings {
             stream,
             receive,
         } = tables;
+
         let main = receive.is_empty().then(|| ("main".into(), StreamSettings::default()));
         let stream = stream.unwrap_or_else(|| main.into_iter().collect());
+
         Settings {
             source: source.resolved(),
             sources: sources.into_iter().map(|(name, source)| (name, source.resolved())).collect(),
@@ -133,12 +135,12 @@ pub(crate) struct SourceSettings {
     pub(crate) password_lifetime: Option<Duration>,
     pub(crate) iam: Option<Iam>,
     pub(crate) iam_region: Option<String>,
-    /// The keys `schema` and `retention`, if they are set. An unset one yields to what another service has stored.
+    /// The keys `schema` and `retention`, if they are set. For an unset key, what another service has stored applies.
     #[serde(rename = "schema")]
     pub(crate) chosen_schema: Option<String>,
     #[serde(rename = "retention", deserialize_with = "units::some_duration")]
     pub(crate) chosen_retention: Option<Duration>,
-    /// Their values, or else their defaults.
+    /// The effective values of those two keys: the chosen ones, or else the defaults.
     #[serde(skip)]
     pub(crate) schema: String,
     #[serde(skip)]

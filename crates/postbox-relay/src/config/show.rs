@@ -12,7 +12,7 @@ use std::path::Path;
 use toml::{Table, Value};
 
 /// Suffixes of secret keys. A test checks that they cover every value whose type hides it from `Debug`.
-const SECRET: [&str; 10] = [
+const SECRET_SUFFIXES: [&str; 10] = [
     "password",
     "password_command",
     "secret",
@@ -24,8 +24,10 @@ const SECRET: [&str; 10] = [
     "_webhook",
     "connection_string",
 ];
+
 /// A sink's tables with free-form keys, any of which may have a secret value.
 const FREE_FORM: [&str; 2] = ["options", "headers"];
+
 /// The default file leaves these keys unset, because setting one overrides what the database stores.
 const IMPLIED_BY_SOURCE: [(&str, &str); 2] = [("schema", "postbox"), ("retention", "7d")];
 
@@ -34,33 +36,16 @@ pub(crate) fn effective_toml(
     file: Option<&Path>,
     environment: &BTreeMap<String, String>,
 ) -> Result<String, ConfigError> {
-    let mut given = overlaid(file, environment)?;
-    let mut defaults: Table = DEFAULT_TOML.parse().expect("a test reads the default file");
-    if let Some(Value::Table(source)) = defaults.get_mut("source") {
-        source.extend(IMPLIED_BY_SOURCE.map(|(key, value)| (key.to_owned(), Value::from(value))));
-    }
+    let given = overlaid(file, environment)?;
+    let mut config = defaults_for(&given);
+    merge(&mut config, given);
 
-    if let (Some(Value::Table(streams)), Some(Value::Table(known))) =
-        (given.get_mut("stream"), defaults.get_mut("stream"))
-    {
-        let main = known.remove("main").expect("the default stream is `main`");
-        known.extend(streams.keys().map(|name| (name.clone(), main.clone())));
-    }
-    if let Some(Value::Table(sources)) = given.get("sources") {
-        let known = defaults["source"].clone();
-        let sources = sources.keys().map(|name| (name.clone(), known.clone()));
-        defaults.insert("sources".into(), Value::Table(sources.collect()));
-    }
-    if given.contains_key("receive") && !given.contains_key("stream") {
-        defaults.remove("stream");
-    }
-    merge(&mut defaults, given);
-    let mut config = defaults;
     // `[source]` has no effect if no stream or consumer uses it.
     let users = ["stream", "receive"].into_iter().filter_map(|name| config.get(name)?.as_table());
     if users.flat_map(Table::values).all(|user| user.get("source").is_some()) {
         config.remove("source");
     }
+
     // The tenants may need no `source.url`, and never use the default one.
     let uses_url = !config.contains_key("tenants") || environment.contains_key("DATABASE_URL");
     if let Some(Value::Table(source)) = config.get_mut("source")
@@ -71,11 +56,41 @@ pub(crate) fn effective_toml(
         let url = environment.get("DATABASE_URL").map_or(DEFAULT_URL, String::as_str);
         source.entry("url").or_insert_with(|| url.into());
     }
+
     if let Some(Value::Table(streams)) = config.get_mut("stream") {
-        streams.iter_mut().for_each(|(_, stream)| leave_out_unused(stream));
+        for (_, stream) in streams.iter_mut() {
+            remove_unused_sink_tables(stream);
+        }
     }
+
     mask(&[], &mut config);
     Ok(toml::to_string_pretty(&config).expect("a TOML table serializes"))
+}
+
+/// The default configuration, with a copy of the defaults for each stream and source that `given` names.
+fn defaults_for(given: &Table) -> Table {
+    let mut defaults: Table = DEFAULT_TOML.parse().expect("a test reads the default file");
+    if let Some(Value::Table(source)) = defaults.get_mut("source") {
+        source.extend(IMPLIED_BY_SOURCE.map(|(key, value)| (key.to_owned(), Value::from(value))));
+    }
+
+    if let Some(Value::Table(streams)) = given.get("stream")
+        && let Some(Value::Table(default_streams)) = defaults.get_mut("stream")
+    {
+        let main = default_streams.remove("main").expect("the default stream is `main`");
+        default_streams.extend(streams.keys().map(|name| (name.clone(), main.clone())));
+    }
+
+    if let Some(Value::Table(sources)) = given.get("sources") {
+        let default_source = defaults["source"].clone();
+        let sources = sources.keys().map(|name| (name.clone(), default_source.clone()));
+        defaults.insert("sources".into(), Value::Table(sources.collect()));
+    }
+
+    if given.contains_key("receive") && !given.contains_key("stream") {
+        defaults.remove("stream");
+    }
+    defaults
 }
 
 /// Merges `over` into `under`. Lists are replaced, not merged.
@@ -83,12 +98,14 @@ fn merge(under: &mut Table, over: Table) {
     for (key, value) in over {
         match (under.get_mut(&key), value) {
             (Some(Value::Table(under)), Value::Table(over)) => merge(under, over),
-            (_, value) => drop(under.insert(key, value)),
+            (_, value) => {
+                under.insert(key, value);
+            }
         }
     }
 }
 
-fn leave_out_unused(stream: &mut Value) {
+fn remove_unused_sink_tables(stream: &mut Value) {
     let Value::Table(stream) = stream else { return };
     let sink = stream.entry("sink").or_insert_with(|| "stdout".into()).as_str().unwrap_or_default().to_owned();
     stream.retain(|key, _| SinkType::named(key).is_none() || *key == sink);
@@ -103,9 +120,13 @@ fn mask(path: &[&str], table: &mut Table) {
 fn mask_value(path: &[&str], value: &mut Value) {
     match value {
         Value::Table(table) => mask(path, table),
-        Value::Array(items) => items.iter_mut().for_each(|item| mask_value(path, item)),
+        Value::Array(items) => {
+            for item in items {
+                mask_value(path, item);
+            }
+        }
         Value::String(text) => *text = masked(path, text),
-        // A free-form table also takes numbers, which may be secrets.
+        // A free-form table, whose keys are below `stream.NAME.SINK.TABLE`, also takes numbers, which may be secrets.
         _ if path.len() > 4 && masked(path, "") == "***" => *value = "***".into(),
         _ => {}
     }
@@ -119,7 +140,7 @@ fn masked(path: &[&str], text: &str) -> String {
         ["stream" | "receive", _, _, .., table, _] if FREE_FORM.contains(table) => "***".into(),
         ["stream" | "receive", _, _, table, ..] if FREE_FORM.contains(table) => "***".into(),
         ["otlp", "url"] | ["otlp", "headers", _] => "***".into(),
-        [.., key] if SECRET.iter().any(|suffix| key.ends_with(suffix)) => "***".into(),
+        [.., key] if SECRET_SUFFIXES.iter().any(|suffix| key.ends_with(suffix)) => "***".into(),
         // A database's user name is not a secret. A broker's may be a token.
         ["source" | "sources", .., key] if is_url(key) => mask_url(text),
         [.., key] if is_url(key) => without_http_path(SecretUrl::from(text.to_owned()).to_string()),
@@ -129,13 +150,13 @@ fn masked(path: &[&str], text: &str) -> String {
 
 /// Masks the path of an HTTP URL, which often contains a token.
 fn without_http_path(url: String) -> String {
-    let host = url.find("://").map_or(0, |at| at + 3);
-    match url[host..].find(['/', '?', '#']).map(|at| &url[..host + at]) {
-        Some(origin) if url.to_lowercase().starts_with("http") && url.len() > origin.len() + 1 => {
-            format!("{origin}/***")
-        }
-        _ => url,
-    }
+    let host_start = url.find("://").map_or(0, |at| at + "://".len());
+    let Some(host_bytes) = url[host_start..].find(['/', '?', '#']) else { return url };
+    let origin = &url[..host_start + host_bytes];
+
+    let is_http = url.to_lowercase().starts_with("http");
+    let has_path = url.len() > origin.len() + 1;
+    if is_http && has_path { format!("{origin}/***") } else { url }
 }
 
 #[cfg(test)]

@@ -73,6 +73,7 @@ impl<'de> DeserializeSeed<'de> for KnownKey {
     fn deserialize<D: Deserializer<'de>>(self, from: D) -> Result<&'static str, D::Error> {
         let key = String::deserialize(from)?;
         let known: Vec<&str> = self.0.iter().copied().chain(SinkType::all().map(SinkType::name)).collect();
+
         // The same form as serde's `unknown_field`, which only takes a static list.
         let unknown = || D::Error::custom(format!("unknown field `{key}`, expected one of `{}`", known.join("`, `")));
         known.iter().copied().find(|name| *name == key).ok_or_else(unknown)

@@ -103,7 +103,9 @@ impl StreamSettings {
     /// Routes an event with these attributes. `None` if the routes themselves are invalid.
     pub(crate) fn routing(&self, aggregate_type: &str, event_type: &str, destination: Option<&str>) -> Option<Routing> {
         let event = Event::new(&EventParts { aggregate_type, event_type, destination, ..EventParts::default() });
-        Some(match Route::new(self.routes.clone()).ok()?.message(&event, false) {
+        let route = Route::new(self.routes.clone()).ok()?;
+
+        Some(match route.message(&event, false) {
             Ok(Some(_)) => Routing::Delivered,
             Ok(None) => Routing::Ignored,
             Err(_) => Routing::Unroutable,
@@ -127,7 +129,9 @@ impl StreamSettings {
 
     /// Reports a sink table that is filled in but not selected by `sink`.
     pub(crate) fn unused_sink_table(&self, stream: &str) -> Option<ConfigError> {
-        let (unused, used) = (self.sink_tables.keys().find(|sink| **sink != self.sink)?.name(), self.sink.name());
+        let unused = self.sink_tables.keys().find(|sink| **sink != self.sink)?.name();
+        let used = self.sink.name();
+
         Some(invalid(
             format!("[stream.{stream}.{unused}] is not used: the stream's sink is {used}"),
             format!("set sink = \"{unused}\" under [stream.{stream}], or remove the table"),
@@ -141,6 +145,7 @@ impl StreamSettings {
             let hint = format!("rebuild with `cargo build --release --features {name}`");
             return Err(invalid(format!("this build has no {name} sink"), hint));
         }
+
         let options = self.sink_tables.get(&self.sink).and_then(SinkTable::options);
         options.or(self.sink.default_options()).ok_or_else(|| {
             invalid(

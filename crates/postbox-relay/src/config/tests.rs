@@ -23,11 +23,13 @@ fn table_with(table: &str, choose: impl Fn(&str, &str) -> bool) -> String {
         let (key, value) = setting?;
         (name == table && choose(key, &description)).then(|| format!("{key} = {value}\n"))
     });
+
     let sink = sink_of(table).map(|sink| format!("[stream.main]\nsink = {:?}\n", sink.name()));
     let kind = table
         .strip_prefix("source.")
         .and_then(|rest| rest.split('.').next())
         .map(|kind| format!("[source]\ntype = {kind:?}\n"));
+
     format!("{}[{table}]\n{}", sink.or(kind).unwrap_or_default(), lines.collect::<String>())
 }
 
@@ -35,15 +37,16 @@ fn table_with(table: &str, choose: impl Fn(&str, &str) -> bool) -> String {
 #[cfg(all(feature = "kafka", feature = "webhook"))]
 #[cfg(feature = "full")]
 #[test]
-fn what_a_type_hides_is_not_printed_either() {
+fn values_hidden_from_debug_are_not_printed() {
     let mut hidden = 0;
     for table in tables() {
         for key in known_keys(table) {
-            let required = table_with(table, |other, about| about.starts_with("Required.") && other != key);
+            let required = table_with(table, |other, description| description.starts_with("Required.") && other != key);
             let text = format!("{required}{key} = \"canary\"\n");
             let Ok(config) = read(&text, &[]) else { continue };
             let file = tempfile::NamedTempFile::new().unwrap();
             std::fs::write(file.path(), &text).unwrap();
+
             if !format!("{config:?}").contains("canary") {
                 hidden += 1;
                 assert!(
@@ -53,6 +56,7 @@ fn what_a_type_hides_is_not_printed_either() {
             }
         }
     }
+
     assert!(hidden >= 5, "{hidden}");
 }
 
@@ -80,6 +84,7 @@ fn the_default_file_names_every_key() {
         let shared =
             ["source.event_store", "source.wal"].contains(&table).then(|| table_with("source.table", |_, _| true));
         let text = table_with(table, |_, _| true) + &shared.unwrap_or_default();
+
         for key in known_keys(table) {
             // A consumer has the sinks' tables, and two sinks have no keys.
             let is_sink =
@@ -90,6 +95,7 @@ fn the_default_file_names_every_key() {
             if table == "stream.main.registry" && key == "encoded_keys" {
                 continue; // only a consumer uses it
             }
+
             let is_table = is_sink || DEFAULT_TOML.contains(&format!("[{table}.{key}]\n"));
             assert!(is_table || text.contains(&format!("\n{key} = ")), "{table}.{key} is not in the default file");
         }
@@ -104,14 +110,16 @@ fn known_keys(section: &str) -> Vec<String> {
 }
 
 #[test]
-fn what_is_printed_is_in_force_and_holds_no_secret() {
+fn the_effective_config_is_printed_without_secrets() {
     let environment: BTreeMap<_, _> = [("POSTBOX__RELAY__LEASE", "20s"), ("POSTBOX__SOURCE__PASSWORD", "p@ss:/%word")]
         .map(|(k, v)| (k.to_owned(), v.to_owned()))
         .into();
     let file = tempfile::NamedTempFile::new().unwrap();
     std::fs::write(file.path(), "[stream.orders]\nsink = \"stdout\"\ndead = \"block\"\n").unwrap();
+
     let printed = effective_toml(Some(file.path()), &environment).unwrap();
     assert!(printed.contains("lease = \"20s\"") && printed.contains("password = \"***\""), "{printed}");
+
     let again = format!("{:?}", read(&printed, &[]).unwrap());
     assert_eq!(again, format!("{:?}", Settings::load(Some(file.path()), &environment).map(as_printed).unwrap()));
     assert!(printed.contains("[stream.orders]") && !printed.contains("[stream.main"), "{printed}");
@@ -120,11 +128,11 @@ fn what_is_printed_is_in_force_and_holds_no_secret() {
 
 fn as_printed(mut config: Settings) -> Settings {
     config.source.url = Some(config.source.url());
-    state_defaults(&mut config.source);
+    make_defaults_explicit(&mut config.source);
     config
 }
 
-fn state_defaults(source: &mut super::settings::SourceSettings) {
+fn make_defaults_explicit(source: &mut super::settings::SourceSettings) {
     source.chosen_schema = Some(source.schema.clone());
     source.chosen_retention = Some(source.retention);
 }
@@ -133,23 +141,30 @@ fn state_defaults(source: &mut super::settings::SourceSettings) {
 fn the_sinks_tables_equal_the_codes_defaults() {
     for table in tables() {
         let parsed = |text: String| format!("{:#?}", read(&text, &[]).unwrap());
-        let documented = table_with(table, |_, about| !about.contains("Default: "));
-        assert_eq!(parsed(documented), parsed(table_with(table, |_, about| about.starts_with("Required."))));
+        let documented = table_with(table, |_, description| !description.contains("Default: "));
+        assert_eq!(
+            parsed(documented),
+            parsed(table_with(table, |_, description| description.starts_with("Required.")))
+        );
     }
 }
 
 #[test]
 fn the_released_config_converts_without_loss() {
-    for table in tables().filter(|table| sink_of(table).is_none_or(|sink| ["kafka", "webhook"].contains(&sink.name())))
-    {
+    let has_released_sink =
+        |table: &&str| sink_of(table).is_none_or(|sink| ["kafka", "webhook"].contains(&sink.name()));
+
+    for table in tables().filter(has_released_sink) {
         let only_in_settings = ["poll_interval", "commit_order", "password_command", "password_lifetime", "iam"];
         let is_released = |key: &str| table != "source" || !only_in_settings.iter().any(|new| key.starts_with(new));
         let text = table_with(table, |key, _| is_released(key));
+
         let is_new = ["source.", "receive."].iter().any(|prefix| table.starts_with(prefix));
         if is_new || ["dashboard", "log", "otlp", "notify", "tenants"].contains(&table) {
             assert!(Config::try_from(read(&text, &[]).unwrap()).unwrap_err().remedy.contains("Settings"));
             continue;
         }
+
         // Through JSON, because programs may deserialize `Config` from any format.
         let json = serde_json::to_value(text.parse::<toml::Table>().unwrap()).unwrap();
         let released: Config = serde_json::from_value(json).unwrap();
@@ -169,18 +184,21 @@ fn the_released_config_converts_without_loss() {
 fn sink_tables_keep_positions_and_typed_variables() {
     let error = refused("[stream.main]\n\n[stream.main.kafak]\n", &[]);
     assert!(error.starts_with("postbox.toml:3: unknown key `kafak` | did you mean `kafka`?"), "{error}");
+
     let text = "[stream.main.kafka]\nbrokers = \"localhost:9092\"\n";
     let error = refused(&format!("{text}usr = \"a\"\n"), &[]);
     assert!(error.starts_with("postbox.toml:3: unknown key `usr` | did you mean `user`?"), "{error}");
+
     let settings = read(text, &[("POSTBOX__STREAM__MAIN__KAFKA__MESSAGE_BYTES_MAX", "50000000")]).unwrap();
     assert_eq!(settings.stream["main"].event_bytes_limit(), 50_000_000);
 }
 
 #[test]
-fn what_the_default_file_has_commented_out_is_known_too() {
+fn commented_keys_of_the_default_file_parse() {
     for table in tables() {
         read(&table_with(table, |_, _| true), &[]).unwrap_or_else(|error| panic!("{table}: {error}"));
     }
+
     let example: Vec<&str> = DEFAULT_TOML.lines().skip_while(|line| *line != "# routes = [").collect();
     let example: Vec<&str> = example.iter().take_while(|l| l.starts_with("# ")).map(|l| &l[2..]).collect();
     let config = read(&format!("[stream.main]\n{}", example.join("\n")), &[]).unwrap();
@@ -188,14 +206,17 @@ fn what_the_default_file_has_commented_out_is_known_too() {
 }
 
 #[test]
-fn an_unknown_key_is_named_with_its_line_and_the_nearest_known_one() {
+fn unknown_keys_get_a_location_and_a_suggestion() {
     let text = "[source]\nschema = \"postbox\"\n\n[relay]\nlese = \"10s\"\n";
     let error = refused(text, &[]);
     assert!(error.starts_with("postbox.toml:5: unknown key `lese` | did you mean `lease`?"), "{error}");
+
     let error = refused("[streams.main]\nsink = \"stdout\"\n", &[]);
     assert!(error.starts_with("postbox.toml:1: unknown key `streams` | did you mean `stream`?"), "{error}");
+
     let error = refused("[stream.main]\nsink = \"kafak\"\n", &[]);
     assert!(error.starts_with("postbox.toml:2: unknown value \"kafak\" | did you mean `kafka`?"), "{error}");
+
     let error = refused("", &[("POSTBOX__RELAY__LESE", "10s")]);
     assert!(
         error.starts_with("environment variable POSTBOX__RELAY__LESE: unknown key `lese` | did you mean"),
@@ -204,21 +225,25 @@ fn an_unknown_key_is_named_with_its_line_and_the_nearest_known_one() {
 }
 
 #[test]
-fn wrong_values_are_named_with_their_place() {
+fn invalid_values_get_a_location() {
     let error = refused("[relay]\nlease = \"soon\"\n", &[]);
     assert!(error.contains("postbox.toml:2: \"soon\" is not a duration"), "{error}");
+
     let error = refused("[relay]\nlease = 30\n", &[]);
     assert!(error.contains("postbox.toml:2:") && error.contains("\"30\" is not a duration"), "{error}");
+
     let error = refused("[relay\n", &[]);
     assert!(error.contains("postbox.toml:1:"), "{error}");
+
     let error = refused("", &[("POSTBOX__RELAY__EVENTS_MAX", "many")]);
     assert!(error.starts_with("environment variable POSTBOX__RELAY__EVENTS_MAX: "), "{error}");
+
     let error = refused("", &[("POSTBOX__RELAY", "x")]);
     assert!(error.starts_with("environment variable POSTBOX__RELAY: a string, but expected a table"), "{error}");
 }
 
 #[test]
-fn names_can_be_seen() {
+fn invisible_names_are_refused() {
     for text in [
         "[relay]\nname = \"\"",
         "[relay]\nname = \" \"",
@@ -226,8 +251,11 @@ fn names_can_be_seen() {
         "[stream.\"a\\u0000\"]",
         "[stream.\"\\u200B\"]",
     ] {
-        let said = Settings::validate(&read(text, &[]).unwrap()).unwrap_err().what;
-        assert!(said.starts_with("relay.name is \"") || said.starts_with("the name of a stream is \""), "{said}");
+        let message = Settings::validate(&read(text, &[]).unwrap()).unwrap_err().what;
+        assert!(
+            message.starts_with("relay.name is \"") || message.starts_with("the name of a stream is \""),
+            "{message}"
+        );
     }
 }
 
@@ -245,6 +273,7 @@ fn every_kind_of_key_is_set_by_the_environment() {
         ],
     )
     .unwrap();
+
     assert_eq!(config.source.password.unwrap().expose_secret(), "123");
     assert_eq!((config.relay.events_max, config.relay.bytes_max), (99, 1 << 20));
     assert_eq!(config.relay.lease, Duration::from_secs(20));
@@ -256,13 +285,14 @@ fn every_kind_of_key_is_set_by_the_environment() {
 #[test]
 fn a_webhook_must_time_out_before_its_send() {
     let text = "[relay]\nsend_timeout = \"5s\"\n[stream.main.webhook]\nurl = \"https://example.com\"\n";
-    let said = Settings::validate(&read(text, &[]).unwrap()).unwrap_err().what;
-    assert!(said.contains("webhook.timeout") && said.contains("relay.send_timeout"), "{said}");
+    let message = Settings::validate(&read(text, &[]).unwrap()).unwrap_err().what;
+    assert!(message.contains("webhook.timeout") && message.contains("relay.send_timeout"), "{message}");
 }
 
 #[test]
-fn absurd_numbers_are_refused_with_key_and_range() {
-    let wrong = |text: &str| Settings::validate(&read(text, &[]).unwrap()).err().map(|error| error.what);
+fn values_out_of_range_are_refused() {
+    let problem = |text: &str| Settings::validate(&read(text, &[]).unwrap()).err().map(|error| error.what);
+
     for (section, key, bad, range) in [
         ("source", "retention", &["\"0s\"", "\"3651d\""][..], "1s to 3650d"),
         ("source", "dead_retention", &["\"0s\"", "\"3651d\""], "1s to 3650d"),
@@ -282,31 +312,34 @@ fn absurd_numbers_are_refused_with_key_and_range() {
     ] {
         let with = |value: &str| format!("[{section}]\n{key} = {value}\n");
         for value in bad {
-            let said = wrong(&with(value)).unwrap_or_else(|| panic!("{section}.{key} = {value} is taken"));
-            assert!(said.starts_with(&format!("{section}.{key} is ")) && said.ends_with(range), "{said}");
+            let message = problem(&with(value)).unwrap_or_else(|| panic!("{section}.{key} = {value} is accepted"));
+            assert!(message.starts_with(&format!("{section}.{key} is ")) && message.ends_with(range), "{message}");
         }
+
         let (least, most) = range.split_once(" to ").unwrap();
         for end in [least, most] {
             let quoted =
                 if end.ends_with(|c: char| c.is_ascii_digit()) { end.to_owned() } else { format!("\"{end}\"") };
-            // The webhook's limit is set further by its neighbour.
-            let said = wrong(&with(&quoted)).filter(|said| !said.contains("is not below relay.send_timeout"));
-            assert_eq!(said, None, "{section}.{key}");
+            // `relay.send_timeout` limits the webhook's timeout further.
+            let message =
+                problem(&with(&quoted)).filter(|message| !message.contains("is not below relay.send_timeout"));
+            assert_eq!(message, None, "{section}.{key}");
         }
     }
 }
 
 #[test]
-fn a_configuration_made_by_a_program_is_checked_too() {
+fn a_config_built_in_code_is_validated() {
     let mut config = Config::default();
     config.relay.events_max = 1_000_000_000_000;
+
     let failure = crate::Runner::new(&config).err().expect("it is refused");
     assert_eq!(failure.code, crate::failure::Code::Usage);
     assert!(failure.what.contains("relay.events_max is 1000000000000; the allowed range is 1 to 1000000"), "{failure}");
 }
 
 #[test]
-fn the_database_is_named_by_the_key_then_by_database_url() {
+fn the_url_key_overrides_database_url() {
     let file = tempfile::NamedTempFile::new().unwrap();
     let url = |text: &str, environment: &[(&str, &str)]| {
         std::fs::write(file.path(), text).unwrap();
@@ -314,6 +347,7 @@ fn the_database_is_named_by_the_key_then_by_database_url() {
         Settings::load(Some(file.path()), &environment).unwrap().source.url().to_string()
     };
     let set = "[source]\nurl = \"sqlite:a.db\"\n";
+
     assert_eq!(url("", &[]), DEFAULT_URL);
     assert_eq!(url("", &[("DATABASE_URL", "sqlite:b.db")]), "sqlite:b.db");
     assert_eq!(url(set, &[("DATABASE_URL", "sqlite:b.db")]), "sqlite:a.db");
@@ -321,7 +355,7 @@ fn the_database_is_named_by_the_key_then_by_database_url() {
 }
 
 #[test]
-fn each_source_is_read_has_a_url_and_is_an_outbox_of_its_own() {
+fn named_sources_are_validated() {
     let file = tempfile::NamedTempFile::new().unwrap();
     let load = |text: &str, environment: &[(&str, &str)]| {
         std::fs::write(file.path(), text).unwrap();
@@ -329,9 +363,12 @@ fn each_source_is_read_has_a_url_and_is_an_outbox_of_its_own() {
         Settings::load(Some(file.path()), &environment)
     };
     let stream = "[stream.b]\nsink = \"stdout\"\nsource = \"billing\"\n";
-    let (both, url) = (format!("[stream.main]\n{stream}"), [("POSTBOX__SOURCES__BILLING__URL", "sqlite:b.db")]);
+    let both = format!("[stream.main]\n{stream}");
+    let url = [("POSTBOX__SOURCES__BILLING__URL", "sqlite:b.db")];
+
     let config = load(&both, &url).unwrap();
     assert_eq!(config.sources["billing"].url().to_string(), "sqlite:b.db");
+
     for (text, words) in [
         (both.clone(), &["stream.b.source is \"billing\"", "no table [sources.billing]"][..]),
         (format!("{both}[sources.biling]\nurl = \"sqlite:b.db\"\n"), &["stream.b.source", "did you mean `biling`?"]),
@@ -350,9 +387,10 @@ fn each_source_is_read_has_a_url_and_is_an_outbox_of_its_own() {
         ),
     ] {
         let error = load(&text, &[]).err().unwrap_or_else(|| panic!("{text}"));
-        let said = format!("{} | {}", error.what, error.remedy);
-        assert!(words.iter().all(|word| said.contains(word)), "{said}");
+        let message = format!("{} | {}", error.what, error.remedy);
+        assert!(words.iter().all(|word| message.contains(word)), "{message}");
     }
+
     // A source without streams loads, but the relay refuses it.
     let unread =
         Settings::refuse_unread_sources(&load("[sources.billing]\nurl = \"sqlite:b.db\"\n", &[]).unwrap()).unwrap_err();
@@ -360,32 +398,42 @@ fn each_source_is_read_has_a_url_and_is_an_outbox_of_its_own() {
         unread.what == "no stream reads [sources.billing]" && unread.remedy.contains("postbox retire"),
         "{unread:?}"
     );
-    // DATABASE_URL is for [source], where a stream reads it; and what is printed can be used again.
+
+    // DATABASE_URL applies only if a stream reads [source].
     let mut alone = load(stream, &[url[0], ("DATABASE_URL", "sqlite:a.db")]).unwrap();
     assert!(alone.source.url.is_none());
+
+    // The printed configuration loads to the same settings.
     let printed = effective_toml(Some(file.path()), &[(url[0].0.to_owned(), url[0].1.to_owned())].into()).unwrap();
     assert!(printed.contains("[sources.billing]") && printed.contains("retention = \"7d\""), "{printed}");
-    alone.sources.values_mut().for_each(state_defaults);
+    for source in alone.sources.values_mut() {
+        make_defaults_explicit(source);
+    }
     assert_eq!(format!("{:?}", load(&printed, &[]).unwrap()), format!("{alone:?}"));
 }
 
 #[test]
 fn secrets_come_from_files_and_are_not_shown() {
     let folder = tempfile::tempdir().unwrap();
-    let (config, secret) = (folder.path().join("c.toml"), folder.path().join("secret"));
+    let config = folder.path().join("c.toml");
+    let secret = folder.path().join("secret");
     std::fs::write(&secret, "p@ss:/%word\n").unwrap();
     let text = format!("[source]\nurl = \"postgres://u@h/d\"\npassword_file = {secret:?}\n");
     std::fs::write(&config, &text).unwrap();
+
     let loaded = Settings::load(Some(&config), &Default::default()).unwrap();
     assert_eq!(loaded.source.password.as_ref().unwrap().expose_secret(), "p@ss:/%word");
     let debug = format!("{loaded:?}");
     assert!(debug.contains("***") && !debug.contains("%word"), "{debug}");
+
     std::fs::write(&config, format!("{text}password = \"other\"\n")).unwrap();
     let error = Settings::load(Some(&config), &Default::default()).unwrap_err();
     assert_eq!(error.what, "source.password and source.password_file are both set");
+
     std::fs::write(&config, "[source]\npassword_file = \"/nowhere/pw\"\n").unwrap();
     assert!(Settings::load(Some(&config), &Default::default()).unwrap_err().what.contains("/nowhere/pw"));
-    // A secret where something else is expected is not shown by the error either.
+
+    // The error for a value of the wrong type omits that value, which may be a secret.
     let error = refused("[source.password]\na = 1\n", &[("POSTBOX__RELAY", "p@ss:/%word")]);
     assert!(!error.contains("word"), "{error}");
 }

@@ -40,12 +40,14 @@ pub(crate) fn parse_rate(text: &str) -> Option<f64> {
 /// An optional rate. See [`parse_rate`].
 pub(crate) fn some_rate<'de, D: Deserializer<'de>>(from: D) -> Result<Option<f64>, D::Error> {
     const EXPECTED: &str = "expected events per second, as in 200 or \"200/s\"";
+
     #[derive(Deserialize)]
     #[serde(untagged)]
     enum Rate {
         Number(f64),
         Text(String),
     }
+
     let rate = Rate::deserialize(from).ok().and_then(|rate| match rate {
         Rate::Number(number) => Some(number),
         Rate::Text(text) => parse_rate(&text),

@@ -7,6 +7,7 @@ use std::collections::BTreeMap;
 
 /// Names the configuration file.
 pub(super) const CONFIG: &str = "POSTBOX_CONFIG";
+
 /// The project's tests may set these around a relay.
 const TEST_VARIABLES: [&str; 2] = ["POSTBOX_CACHE", "POSTBOX_ADVERSARIAL_TRANSACTIONS"];
 
@@ -17,16 +18,22 @@ const TEST_VARIABLES: [&str; 2] = ["POSTBOX_CACHE", "POSTBOX_ADVERSARIAL_TRANSAC
 /// A variable differs from a known one only in its underscores and at most one letter, so it was certainly meant for postbox.
 pub(super) fn check(environment: &BTreeMap<String, String>) -> Result<Vec<String>, ConfigError> {
     let is_known = |name: &str| name.starts_with("POSTBOX__") || name == CONFIG || TEST_VARIABLES.contains(&name);
-    let ours = environment.keys().filter(|name| name.starts_with("POSTBOX_"));
-    let warn = |name: &String| {
-        let (problem, nearest) = (format!("unknown environment variable {name}"), nearest(name));
+    let prefixed = environment.keys().filter(|name| name.starts_with("POSTBOX_"));
+    let unknown = prefixed.filter(|name| !is_known(name) && !is_set_by_kubernetes(name));
+
+    let mut warnings = Vec::new();
+    for name in unknown {
+        let problem = format!("unknown environment variable {name}");
         let hint = "keys are set as POSTBOX__SECTION__KEY; see `postbox config default`";
-        match strsim::levenshtein(&choice::normalize(&nearest), &choice::normalize(name)) <= 1 {
-            true => Err(invalid(problem, format!("did you mean {nearest}? All {hint}"))),
-            false => Ok(format!("ignoring the {problem}; hint: {hint}. The most similar is {nearest}")),
+        let nearest = nearest(name);
+
+        let is_typo = strsim::levenshtein(&choice::normalize(&nearest), &choice::normalize(name)) <= 1;
+        if is_typo {
+            return Err(invalid(problem, format!("did you mean {nearest}? All {hint}")));
         }
-    };
-    ours.filter(|name| !is_known(name) && !is_set_by_kubernetes(name)).map(warn).collect()
+        warnings.push(format!("ignoring the {problem}; hint: {hint}. The most similar is {nearest}"));
+    }
+    Ok(warnings)
 }
 
 /// Kubernetes sets these in every pod if a Service is called postbox or postbox-relay. No key has such a name.

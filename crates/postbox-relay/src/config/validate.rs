@@ -28,19 +28,36 @@ impl Settings {
         if self.stream.is_empty() && self.receive.is_empty() {
             return Err(invalid("no stream is configured", "add a table [stream.main]"));
         }
+
         check_ranges(self)?;
         if self.schemas.dir.is_some() && !cfg!(feature = "schemas") {
             let hint = "rebuild with `cargo build --release --features schemas`";
             return Err(invalid("schemas.dir: this build lacks schema validation", hint));
         }
-        self.dashboard.as_ref().map_or(Ok(()), |dashboard| dashboard.validate())?;
-        self.otlp.as_ref().map_or(Ok(()), |otlp| otlp.validate())?;
-        self.notify.as_ref().map_or(Ok(()), |notify| notify.validate())?;
-        self.receive.iter().try_for_each(|(name, consumer)| consumer.validate(self, name))?;
+
+        if let Some(dashboard) = &self.dashboard {
+            dashboard.validate()?;
+        }
+        if let Some(otlp) = &self.otlp {
+            otlp.validate()?;
+        }
+        if let Some(notify) = &self.notify {
+            notify.validate()?;
+        }
+        for (name, consumer) in &self.receive {
+            consumer.validate(self, name)?;
+        }
+
         check_sources(self)?;
-        self.stores().into_iter().try_for_each(super::login::validate)?;
-        self.databases().into_iter().try_for_each(|database| check_source_type(self, database))?;
+        for store in self.stores() {
+            super::login::validate(store)?;
+        }
+        for database in self.databases() {
+            check_type_matches_table(database)?;
+            check_source_options(self, database)?;
+        }
         check_distinct_outboxes(self)?;
+
         if let Some(name) = &self.relay.name {
             check_name("relay.name", name)?;
         }
@@ -65,6 +82,7 @@ fn check_stream(settings: &Settings, name: &str, stream: &StreamSettings) -> Res
         let hint = "add a rule, as in: routes = [{ topic = \"{aggregate_type}\" }]";
         return Err(invalid(format!("stream.{name}.routes is empty, so no event has a destination"), hint));
     }
+
     let problem = match settings.heartbeat.every.and_then(|_| stream.routing("postbox", "postbox.heartbeat", None)) {
         Some(Routing::Ignored) => Some("ignore the heartbeat, which must reach the sink"),
         Some(Routing::Unroutable) if stream.dead == DeadName::Halt => {
@@ -76,9 +94,11 @@ fn check_stream(settings: &Settings, name: &str, stream: &StreamSettings) -> Res
         let hint = "add a first rule such as { event_type = \"postbox.heartbeat\", topic = \"heartbeats\" }";
         return Err(invalid(format!("stream.{name}.routes {problem}"), hint));
     }
+
     if let Some(url) = &stream.dead_webhook {
         notify::validate(&format!("stream.{name}.dead_webhook"), url.expose_secret())?;
     }
+
     for group in &stream.consumer_groups {
         check_name(&format!("an entry of stream.{name}.consumer_groups"), group)?;
         if stream.sink.name() != "kafka" {
@@ -87,6 +107,7 @@ fn check_stream(settings: &Settings, name: &str, stream: &StreamSettings) -> Res
             return Err(invalid(problem, "remove the key; only Kafka has consumer groups"));
         }
     }
+
     check_registry(name, stream)?;
     let relay = RelayContext::new(settings.relay.send_timeout);
     for (sink, table) in &stream.sink_tables {
@@ -108,6 +129,7 @@ fn check_registry(name: &str, stream: &StreamSettings) -> Result<(), ConfigError
         let problem = format!("stream.{name}.registry is set, but the sink queue has no broker to encode for");
         return Err(invalid(problem, "remove the table"));
     }
+
     registry.validate_for_stream().map_err(|error| invalid(format!("stream.{name}.registry.{error}"), error.hint))
 }
 
@@ -126,9 +148,11 @@ fn check_sources(settings: &Settings) -> Result<(), ConfigError> {
     for (name, stream) in &settings.stream {
         check_source_name(settings, &format!("stream.{name}.source"), stream.source.as_deref())?;
     }
+
     if settings.source.url.is_some() && !settings.is_used(None) {
         return Err(invalid("no stream reads [source]", "remove its url, or add a stream without the key `source`"));
     }
+
     for (name, section) in &settings.sources {
         check_name("the name of a source", name)?;
         if section.url.is_none() && section.kind != SourceType::Dynamodb {
@@ -138,8 +162,12 @@ fn check_sources(settings: &Settings) -> Result<(), ConfigError> {
     Ok(())
 }
 
-fn check_source_type(settings: &Settings, database: Database<'_>) -> Result<(), ConfigError> {
-    let (section, key, kind) = (database.section, database.key(), database.section.kind.name());
+/// A source must have the table that its `type` names, such as `[source.wal]`, and no table of another type.
+fn check_type_matches_table(database: Database<'_>) -> Result<(), ConfigError> {
+    let section = database.section;
+    let key = database.key();
+    let kind = section.kind.name();
+
     let tables = [
         (SourceType::Table, section.table.is_some()),
         (SourceType::EventStore, section.event_store.is_some()),
@@ -158,6 +186,15 @@ fn check_source_type(settings: &Settings, database: Database<'_>) -> Result<(), 
             return Err(invalid(problem, "add it; `postbox config default` lists its keys"));
         }
     }
+    Ok(())
+}
+
+/// Checks the settings whose rules depend on the source's type.
+fn check_source_options(settings: &Settings, database: Database<'_>) -> Result<(), ConfigError> {
+    let section = database.section;
+    let key = database.key();
+    let kind = section.kind.name();
+
     if !database.is_own_outbox() && settings.heartbeat.every.is_some() {
         let problem = "heartbeat.every: a heartbeat is an event, and postbox never inserts into a table of yours";
         return Err(invalid(problem, "remove the key, and alert on the age of the oldest pending event"));
@@ -172,36 +209,44 @@ fn check_source_type(settings: &Settings, database: Database<'_>) -> Result<(), 
             ));
         }
     }
+
     if let Some(dynamodb) = &section.dynamodb {
         return dynamodb.validate(&key, section);
     }
     if let Some(mongodb) = &section.mongodb {
         return mongodb.validate(&database.location()).map_err(|error| database.misconfigured(error));
     }
+
     if let Some(options) = database.table_options() {
         if options.name.trim().is_empty() && options.preset.is_none() {
             return Err(invalid(format!("[{key}.{kind}] has no name"), "set name to the name of your table"));
         }
-        let (interval, age) = (options.poll_interval.unwrap_or(MS), options.delete_after.unwrap_or(DAY));
+        let interval = options.poll_interval.unwrap_or(MS);
+        let age = options.delete_after.unwrap_or(DAY);
         check_range(&format!("{key}.{kind}.poll_interval"), interval, MS..=SECOND * 60, show_duration)?;
         check_range(&format!("{key}.{kind}.delete_after"), age, SECOND..=3650 * DAY, show_duration)?;
     }
-    let has_marker = section.kind == SourceType::Table || database.location().is_mysql();
+
     let readers: Vec<&String> = settings.stream.keys().filter(|name| database.stream(name).is_some()).collect();
     if let Some(wal) = section.wal.as_ref().map(WalSection::wal_options) {
         for (name, bytes) in [("wal_bytes_max", wal.wal_bytes_max), ("spool_bytes_max", wal.spool_bytes_max)] {
             check_range(&format!("{key}.wal.{name}"), bytes as usize, 1 << 20..=1 << 40, show_size)?;
         }
-        if let (Some(slot), [first, second, ..]) = (&wal.slot, &readers[..]) {
+        if let Some(slot) = &wal.slot
+            && let [first, second, ..] = &readers[..]
+        {
             let problem =
                 format!("streams {first} and {second} both read [{key}], but the slot {slot} serves one stream");
             return Err(invalid(problem, "remove the key slot; a stream that has run keeps its slot"));
         }
     }
-    if let (true, [first, second, ..]) = (has_marker, &readers[..]) {
+
+    let has_done_marker = section.kind == SourceType::Table || database.location().is_mysql();
+    if has_done_marker && let [first, second, ..] = &readers[..] {
         return Err(invalid(
             format!(
-                "streams {first} and {second} both read [{key}], but a row that one marks as published would never reach the other"
+                "streams {first} and {second} both read [{key}], but a row that one marks as published would never reach \
+                 the other"
             ),
             "keep one stream, or add a done column to the table and a [sources.NAME] with type = \"table\" for the second",
         ));
@@ -212,44 +257,53 @@ fn check_source_type(settings: &Settings, database: Database<'_>) -> Result<(), 
 /// Two names for one outbox would give it two retention periods, and commands would find its streams twice.
 fn check_distinct_outboxes(settings: &Settings) -> Result<(), ConfigError> {
     let all = settings.databases();
-    for (n, one) in all.iter().enumerate() {
-        let reads = |database: &Database<'_>| {
-            let wal = database.section.wal.as_ref().map(WalSection::wal_options);
-            let table = database.table_options();
-            (
-                // Sources that differ only in their messages would claim each other's streams.
-                wal.map(|wal| Some(wal.mapping.name).filter(|name| !name.is_empty()).or(wal.message_prefix)),
-                table.map(|options| {
-                    let TableOptions { name, preset, filter, done, pending, pending_values, .. } = options;
-                    // Streams for different brokers need sources of their own, if a preset maps the table.
-                    let sinks = preset.map(|preset| (preset, options.sinks));
-                    (name, sinks, filter, done, pending, pending_values)
-                }),
-            )
-        };
-        let is_same = |other: &&Database<'_>| match (&one.section.dynamodb, &other.section.dynamodb) {
-            (None, None) if one.section.mongodb.is_some() => {
-                let identities =
-                    [one, *other].map(|database| database.section.mongodb.as_ref().map(|options| options.identity()));
-                other.location().url == one.location().url
-                    && other.section.schema == one.section.schema
-                    && identities[0] == identities[1]
-            }
-            (None, None) => other.location().is_same(&one.location()) && reads(other) == reads(one),
-            (Some(one), Some(other)) => one.identity() == other.identity(),
-            _ => false,
-        };
-        if let Some(other) = all[..n].iter().find(is_same) {
+    for (index, one) in all.iter().enumerate() {
+        let earlier = &all[..index];
+        if let Some(other) = earlier.iter().find(|other| is_same_outbox(*one, **other)) {
             let hint = "let the streams read one source, or give the second outbox a different schema";
             return Err(invalid(format!("{} and {} are the same outbox", other.key(), one.key()), hint));
         }
+
         let archive = &one.section.archive;
-        if let Some(other) = all[..n].iter().find(|other| archive.is_some() && other.section.archive == *archive) {
+        if let Some(other) = earlier.iter().find(|other| archive.is_some() && other.section.archive == *archive) {
             let problem = format!("{}.archive and {}.archive are the same folder", other.key(), one.key());
             return Err(invalid(problem, "give each outbox its own folder, because a replay reads every file there"));
         }
     }
     Ok(())
+}
+
+fn is_same_outbox(one: Database<'_>, other: Database<'_>) -> bool {
+    match (&one.section.dynamodb, &other.section.dynamodb) {
+        (None, None) if one.section.mongodb.is_some() => {
+            let identity = one.section.mongodb.as_ref().map(|options| options.identity());
+            let other_identity = other.section.mongodb.as_ref().map(|options| options.identity());
+            other.location().url == one.location().url
+                && other.section.schema == one.section.schema
+                && identity == other_identity
+        }
+        (None, None) => other.location().is_same(&one.location()) && select_same_events(one, other),
+        (Some(one), Some(other)) => one.identity() == other.identity(),
+        _ => false,
+    }
+}
+
+/// Whether two sources in one SQL database and schema read the same rows or WAL messages.
+fn select_same_events(one: Database<'_>, other: Database<'_>) -> bool {
+    // The prefix counts only without a table. Sources that differ only in their messages would claim each other's streams.
+    let wal_selection = |database: Database<'_>| {
+        let wal = database.section.wal.as_ref().map(WalSection::wal_options);
+        wal.map(|wal| Some(wal.mapping.name).filter(|name| !name.is_empty()).or(wal.message_prefix))
+    };
+    let table_selection = |database: Database<'_>| {
+        let TableOptions { name, preset, sinks, filter, done, pending, pending_values, .. } =
+            database.table_options()?;
+        // Streams for different brokers need sources of their own, if a preset maps the table.
+        let preset_with_sinks = preset.map(|preset| (preset, sinks));
+        Some((name, preset_with_sinks, filter, done, pending, pending_values))
+    };
+
+    wal_selection(one) == wal_selection(other) && table_selection(one) == table_selection(other)
 }
 
 /// Names are database keys and appear in logs, so they must be visible.
@@ -259,6 +313,7 @@ pub(super) fn check_name(subject: &str, name: &str) -> Result<(), ConfigError> {
         c.is_control()
             || matches!(c, '\u{ad}' | '\u{200b}'..='\u{200f}' | '\u{2028}'..='\u{202e}' | '\u{2060}'..='\u{206f}' | '\u{feff}')
     };
+
     if name.trim().is_empty() || name.contains(hidden) {
         return Err(invalid(format!("{subject} is {name:?}"), "use a non-empty name of visible characters"));
     }
@@ -275,6 +330,7 @@ fn check_ranges(settings: &Settings) -> Result<(), ConfigError> {
             check_range(&format!("{}.dead_retention", database.key()), kept, SECOND..=3650 * DAY, show_duration)?;
         }
     }
+
     check_range("relay.lease", lease, SECOND..=HOUR, show_duration)?;
     check_range("relay.events_max", events_max, 1..=1_000_000, |n| n.to_string())?;
     check_range("relay.bytes_max", bytes_max, 1..=1 << 30, show_size)?;
@@ -283,6 +339,7 @@ fn check_ranges(settings: &Settings) -> Result<(), ConfigError> {
     if let Some(every) = settings.heartbeat.every {
         check_range("heartbeat.every", every, SECOND..=DAY, show_duration)?;
     }
+
     for (name, stream) in &settings.stream {
         let key = |key: &str| format!("stream.{name}.{key}");
         // Keys hash into 256 slots, and each shard needs at least one.
@@ -293,6 +350,7 @@ fn check_ranges(settings: &Settings) -> Result<(), ConfigError> {
         if let Some(max) = stream.event_bytes_max {
             check_range(&key("event_bytes_max"), max, 1 << 10..=1 << 30, show_size)?;
         }
+
         let RetrySection { base, pause_max, attempts_max, failing_max } = stream.retry;
         check_range(&key("retry.base"), base, MS..=DAY, show_duration)?;
         check_range(&key("retry.pause_max"), pause_max, MS..=30 * DAY, show_duration)?;

@@ -2,7 +2,7 @@
 //! then reaches only the destination of the relay that holds the lease.
 //!
 //! `description` turns a stream's configuration into one line. Each relay's `reporter` adds that line to the stream's
-//! `record` in the source, which also has the rule. Nothing here stops a relay, or affects its readiness.
+//! `record` in the source, from which conflicts are detected. Nothing here stops a relay, or affects its readiness.
 
 mod description;
 mod record;

@@ -11,11 +11,14 @@ use serde::{Deserialize, Serialize};
 use std::time::Duration;
 
 const SECOND: i64 = 1_000_000;
+
 /// A destination counts as in use for this long after a report. Status polls are at most 20 seconds apart.
 const IN_USE: i64 = 45 * SECOND;
-/// The same for `relay --once`, at most. It is enough for a daily schedule.
+
+/// The upper limit of that period for `relay --once`. It is enough for a daily schedule.
 const IN_USE_MAX: i64 = 48 * 3600 * SECOND;
-/// A conflict that lasts this long is no deploy. The alert `PostboxDestinationsConflict` repeats the number.
+
+/// A deploy does not explain a conflict that lasts this long. The alert `PostboxDestinationsConflict` repeats the number.
 const DEPLOY_MAX: Duration = Duration::from_secs(15 * 60);
 
 /// These limits keep the record within a few kilobytes. The oldest entries go first.
@@ -85,10 +88,10 @@ impl Record {
         self.reports.last()
     }
 
-    /// Whether another destination has the last word, or is still in use.
+    /// Whether the relay must report: the latest report is not of its destination, or another destination is still in use.
     pub(super) fn awaits_answer(&self, relay: Relay<'_>, now: i64) -> bool {
-        let has_last_word = self.last_report().is_some_and(|last| last.destination == relay.destination);
-        !has_last_word || self.others(relay).any(|other| now < other.expires)
+        let was_reported_last = self.last_report().is_some_and(|last| last.destination == relay.destination);
+        !was_reported_last || self.others(relay).any(|other| now < other.expires)
     }
 
     /// Whether another destination was reported after this time, while the relay was running.
@@ -168,15 +171,15 @@ impl Record {
         let earlier = &self.changes[..self.changes.partition_point(|change| change.at <= published)];
         let Some(relay) = relay.map(storable) else { return earlier.last() };
 
-        let may_have_forgotten = earlier.last().filter(|change| change.relays.len() == RELAYS_MAX);
-        earlier.iter().rfind(|change| change.relays.contains(&relay)).or(may_have_forgotten)
+        let maybe_truncated = earlier.last().filter(|change| change.relays.len() == RELAYS_MAX);
+        earlier.iter().rfind(|change| change.relays.contains(&relay)).or(maybe_truncated)
     }
 
-    /// Where a replay must begin to give a destination all that has gone elsewhere from the time `from` on. `None` if
-    /// nothing has.
+    /// Where a replay must begin to give a destination every event that was sent elsewhere since the time `from`.
+    /// `None` if there is no such event.
     pub(crate) fn missed_since(&self, destination: &str, from: i64) -> Option<i64> {
-        let in_force = self.changes.partition_point(|change| change.at <= from).saturating_sub(1);
-        let elsewhere = self.changes[in_force..].iter().filter(|change| change.destination != destination);
+        let first_relevant = self.changes.partition_point(|change| change.at <= from).saturating_sub(1);
+        let elsewhere = self.changes[first_relevant..].iter().filter(|change| change.destination != destination);
 
         elsewhere.map(|change| if change.at < from { from } else { change.oldest_event }).min()
     }
@@ -187,8 +190,8 @@ impl Record {
         let from = first.map_or(report.since, |first| first.at.min(report.since));
         let missed = self.missed_since(&report.destination, from)?;
 
-        let may_have_forgotten = self.changes.len() == CHANGES_MAX;
-        Some(if may_have_forgotten { missed.min(from) } else { missed })
+        let maybe_truncated = self.changes.len() == CHANGES_MAX;
+        Some(if maybe_truncated { missed.min(from) } else { missed })
     }
 }
 
@@ -197,7 +200,8 @@ impl Report {
         let begin = self.since.max(other.since);
         let end = self.seen.min(other.seen);
 
-        (self.destination != other.destination && begin <= end).then(|| Duration::from_micros(end.abs_diff(begin)))
+        let overlaps = self.destination != other.destination && begin <= end;
+        overlaps.then(|| Duration::from_micros(end.abs_diff(begin)))
     }
 }
 
@@ -254,9 +258,13 @@ mod tests {
                 }
             }
 
-            if let Some(conflict) = record.conflict(now).filter(|_| now % MINUTE == 0) {
+            if now % MINUTE == 0
+                && let Some(conflict) = record.conflict(now)
+            {
                 any.push(now / MINUTE);
-                lasting.extend(conflict.is_lasting().then_some(now / MINUTE));
+                if conflict.is_lasting() {
+                    lasting.push(now / MINUTE);
+                }
             }
         }
         (any, lasting)

@@ -15,13 +15,17 @@ use tokio::time::{Instant, sleep, timeout};
 
 /// The limit for one comparison, which delays a status poll or a shutdown.
 const TIMEOUT: Duration = Duration::from_secs(5);
-/// The pause after a write has met another one.
+
+/// The backoff after a write has lost to a concurrent one.
 const RETRY_PAUSE: Duration = Duration::from_millis(50);
+
 /// A running relay answers a new destination at its next status poll, which is usually within this time.
 const ANSWER_TIME: Duration = Duration::from_secs(12);
+
 /// How long a stream counts as contested after another destination's report, in microseconds. Longer than the interval
 /// at which idle tenants are compared.
 const CONTESTED_FOR: i64 = 600_000_000;
+
 /// SQLite rounds the time of a publication to this many microseconds.
 const CLOCK_STEP: i64 = 1_000;
 
@@ -92,7 +96,9 @@ impl Reporter {
         let state = locked(&self.state);
         let awaits_answer = state.awaits_answer_since.is_some_and(|since| since.elapsed() < ANSWER_TIME);
 
-        state.terms() != state.attempted || awaits_answer && state.conflict.is_none()
+        let has_new_terms = state.terms() != state.attempted;
+        let may_find_conflict = awaits_answer && state.conflict.is_none();
+        has_new_terms || may_find_conflict
     }
 
     /// Records what is left to record after the stream has stopped.
@@ -126,8 +132,9 @@ impl Reporter {
         let Some(destination) = self.description.text() else { return Ok(true) };
         let state = locked(&self.state).begin_attempt(&destination);
 
-        // Measured before the query, the start errs late, so that it never overlaps with a predecessor. The terms are
-        // measured afterwards and err early, so that they cover their first events.
+        // Both times below are the database's time minus an age. The uptime is measured before the query, so the start
+        // comes out late, and never overlaps with a predecessor. A term's age is measured afterwards, so the term comes out
+        // early, and covers its first events.
         let uptime = micros_since(state.started);
         let (text, now) = match admin.destinations(&self.stream).await? {
             StoredDestinations::Found { text, now } => (text, now),
@@ -212,7 +219,8 @@ impl State {
 
         for term in self.attempted.iter().filter(|term| !self.recorded.contains(term)) {
             if self.recorded.iter().all(|known| known.began != term.began) {
-                record.begin_term(relay, now - micros_since(term.began.max(self.started)) - CLOCK_STEP);
+                let term_age = micros_since(term.began.max(self.started));
+                record.begin_term(relay, now - term_age - CLOCK_STEP);
             }
             if let Some(written) = term.oldest_event {
                 record.note_event(relay, written);

@@ -5,6 +5,7 @@ use postbox_sources::internal::queue::{DeclarerKind, SET_ASIDE, StoredConsumer};
 use std::fmt;
 use std::time::Duration;
 
+/// A problem, with a hint that says how to fix it.
 pub(crate) struct Advice {
     pub(crate) problem: String,
     pub(crate) hint: String,
@@ -26,7 +27,7 @@ impl fmt::Display for Advice {
     }
 }
 
-/// A name as one word of a shell command.
+/// Quotes a name if necessary, so that it is one word of a shell command.
 pub(crate) fn word(name: &str) -> String {
     let is_plain = name.chars().all(|c| c.is_alphanumeric() || "._-:/".contains(c));
     if is_plain { name.into() } else { format!("'{}'", name.replace('\'', r"'\''")) }
@@ -60,7 +61,7 @@ pub(crate) fn renamed(name: &str, new_name: &str) -> Advice {
     }
 }
 
-/// `counts` has the number of events of each type.
+/// Reports the events that a consumer ignored before it listed their types. `counts` has their number for each type.
 pub(crate) fn passed_over(consumer: &StoredConsumer, counts: &[(String, u64)]) -> Option<Advice> {
     let name = &consumer.name;
     let counts = Vec::from_iter(counts.iter().map(|(event_type, count)| format!("{count} of {event_type:?}")));
@@ -76,6 +77,7 @@ pub(crate) fn passed_over(consumer: &StoredConsumer, counts: &[(String, u64)]) -
     (!counts.is_empty()).then_some(Advice { problem, hint })
 }
 
+/// Reports repeated events that were stored as discarded, because the inbox cannot tell whether they are duplicates.
 pub(crate) fn set_aside(name: &str, count: u64) -> Option<Advice> {
     (count > 0).then(|| Advice {
         problem: format!(

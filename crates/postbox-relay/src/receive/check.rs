@@ -12,6 +12,7 @@ use tokio::time::timeout;
 const TIMEOUT: Duration = Duration::from_secs(30);
 const SAMPLES: usize = 3;
 const NAME_CHARS_MAX: usize = 80;
+
 /// Periods are compared in whole hours, because the database's clock differs from ours.
 const HOUR_SECONDS: u64 = 3_600;
 
@@ -29,9 +30,8 @@ impl Receiver {
         }
 
         if let Some(registry) = &self.registry {
-            results.push(
-                registry.check().await.map_or_else(Diagnosis::failed, |()| Diagnosis::passed("registry: connected")),
-            );
+            let connected = registry.check().await;
+            results.push(connected.map_or_else(Diagnosis::failed, |()| Diagnosis::passed("registry: connected")));
         }
         results
     }
@@ -49,9 +49,12 @@ impl Receiver {
             // A running receiver moves its group after it has raised the revision.
             let opening = self.broker.open(&subscription).await?.opening();
             if progress().await.is_some_and(|now| now.revision == stored.revision) {
-                warnings.extend(opening.is_group_ahead.then(|| self.group_ahead_warning()));
-                warnings
-                    .extend(opening.gaps.iter().map(|gap| format!("the receiver will report lost messages: {gap}")));
+                if opening.is_group_ahead {
+                    warnings.push(self.group_ahead_warning());
+                }
+                for gap in &opening.gaps {
+                    warnings.push(format!("the receiver will report lost messages: {gap}"));
+                }
             }
         }
 
@@ -69,7 +72,8 @@ impl Receiver {
         Ok(results)
     }
 
-    /// A note if the topic keeps messages for longer than the inbox keeps their ids. Many users may not read that.
+    /// A note if the topic keeps messages for longer than the inbox keeps their ids. Errors are ignored, because many
+    /// broker accounts lack the permission to read a topic's retention.
     async fn compare_retention(&self, log: &dyn Log, subscription: &Subscription) -> Option<Diagnosis> {
         let in_topic = log.retention(subscription).await.ok()??;
         let link = Link::open(&self.store.queues.queue).await.ok()?;
@@ -124,7 +128,8 @@ impl Receiver {
         )
     }
 
-    /// For a legacy consumer that has not chosen to stay one, if that matters to one of these messages.
+    /// Warns if the consumer has legacy recognition without having configured it, and that changes the id or the order of
+    /// one of these messages.
     pub(super) fn recognition_warning(
         &self,
         batch: &[Fetched],
@@ -157,7 +162,11 @@ fn describe(Reading { event, format, id_origin, .. }: &Reading) -> String {
         Some(id) => format!("aggregate {} {}", quoted(&event.aggregate_type), quoted(id)),
         None => "UNORDERED without fields.aggregate_id".into(),
     };
-    let fate = if event.fate == Fate::Ignore { ", ignored" } else { "" };
+    let ignored_note = if event.fate == Fate::Ignore { ", ignored" } else { "" };
 
-    format!("is {format}: id {} from {id_origin}, type {}, {order}{fate}", event.event_id, quoted(&event.event_type))
+    format!(
+        "is {format}: id {} from {id_origin}, type {}, {order}{ignored_note}",
+        event.event_id,
+        quoted(&event.event_type)
+    )
 }

@@ -1,7 +1,9 @@
-//! Takes the stream `main` over from a relay that did not serve the roster: one with a broker, or of an earlier release.
+//! Takes the stream `main` over from a relay that did not deliver to the roster, which is the database's list of consumers.
+//! That relay sent to a broker, or was of an earlier release.
 //!
-//! Such a relay leaves a mark on the stream. Before the first batch of a lease term, each consumer gets the events that it
-//! is owed from the outbox, and the mark is cleared. So no event overtakes one that still waits in a broker.
+//! Such a relay leaves a mark, a flag on the stream's leases. Before the first batch of a lease term, each consumer gets
+//! the events that it has missed from the outbox, and the mark is cleared. So no event overtakes one that still waits in a
+//! broker.
 
 use super::advice;
 use super::history::{History, keeps_ids};
@@ -17,7 +19,7 @@ use tokio::sync::Mutex;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, timeout};
 
-/// Looking for the events that another relay withholds may take only this fraction of the time.
+/// Searches for missed events are this many times as far apart as one takes, which limits their load on the database.
 const SEARCH_COST_FACTOR: u32 = 20;
 const SEARCH_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -92,10 +94,12 @@ impl Handover {
             }
 
             let mark = self.mark().await?;
-            match mark.is_set {
-                true if self.is_holder(&mark) => self.take_back(mark).await.map(drop),
-                true => self.warn_of_missed(&roster).await,
-                false => Ok(()),
+            if !mark.is_set {
+                Ok(())
+            } else if self.is_holder(&mark) {
+                self.take_back(mark).await.map(drop)
+            } else {
+                self.warn_of_missed(&roster).await
             }
         };
         if let Err(error) = maintained.await {
@@ -135,8 +139,8 @@ impl Handover {
             });
         }
 
-        let patience = (self.settings.relay.send_timeout / 2).min(SEARCH_TIMEOUT);
-        match timeout(patience, running.join_next()).await {
+        let wait_max = (self.settings.relay.send_timeout / 2).min(SEARCH_TIMEOUT);
+        match timeout(wait_max, running.join_next()).await {
             Ok(Some(ended)) => ended.unwrap_or_else(|panic| std::panic::resume_unwind(panic.into_panic())),
             Ok(None) | Err(_) => Ok(false),
         }
@@ -174,7 +178,7 @@ impl Handover {
     }
 }
 
-/// Delivers what each consumer is owed, and clears the mark. Returns false if a relay has acquired a lease meanwhile.
+/// Delivers what each consumer has missed, and clears the mark. Returns false if a relay has acquired a lease meanwhile.
 pub(crate) async fn take_back(history: &History, mark: &Mark, report: impl Fn(&str)) -> Result<bool, SourceError> {
     let roster = history.link.roster().await?;
 
@@ -201,10 +205,11 @@ fn inherited(roster: &Roster) -> impl Iterator<Item = &str> {
     subscribers.filter(|consumer| consumer.is_inherited()).map(|consumer| &*consumer.name)
 }
 
-/// Their subscriptions stay if they were in use. If the stream was marked, a file had left them out.
-async fn decide_inherited(link: &Link, roster: &Roster, stay: bool) -> Result<(), SourceError> {
+/// Keeps or ends the inherited subscriptions. They were in use unless the stream was marked, which means that a
+/// configuration file had left them out.
+async fn decide_inherited(link: &Link, roster: &Roster, keeps_subscriptions: bool) -> Result<(), SourceError> {
     for name in Vec::from_iter(inherited(roster)) {
-        link.decide_inherited(name, stay).await?;
+        link.decide_inherited(name, keeps_subscriptions).await?;
     }
     Ok(())
 }

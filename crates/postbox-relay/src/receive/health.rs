@@ -18,6 +18,7 @@ pub(super) struct Health {
     pub(super) has_started: bool,
     /// By the task that failed, because a renewal can succeed while every batch fails.
     pub(super) database_errors: BTreeMap<String, String>,
+    /// The message to report while the queue is full.
     pub(super) full: Option<String>,
     /// Empty on a standby.
     pub(super) topics: BTreeMap<String, TopicHealth>,
@@ -32,14 +33,15 @@ pub(super) struct TopicHealth {
 
 impl Health {
     pub(super) fn trouble(&self) -> Option<Trouble> {
-        self.trouble_without(None)
+        self.problem_without(None)
     }
 
-    fn trouble_without(&self, task: Option<&str>) -> Option<Trouble> {
+    fn problem_without(&self, task: Option<&str>) -> Option<Trouble> {
         let of_broker = || self.topics.values().find_map(|topic| topic.error.clone()).map(Trouble::Broker);
         let is_starting = !self.has_started || self.topics.values().any(|topic| !topic.is_open);
         let of_database = self.database_errors.iter().find(|(other, _)| Some(other.as_str()) != task);
         let of_database = of_database.map(|(_, error)| Trouble::Database(error.clone()));
+
         of_database
             .or_else(of_broker)
             .or(self.full.clone().map(Trouble::Full))
@@ -48,10 +50,11 @@ impl Health {
 
     /// Leaves out the error of the task that stores the report, because that error has ended if it succeeds.
     pub(super) fn report_without(&self, task: &str) -> Report {
-        let error = self.trouble_without(Some(task)).and_then(|trouble| match trouble {
+        let error = self.problem_without(Some(task)).and_then(|problem| match problem {
             Trouble::Starting => None,
             Trouble::Database(error) | Trouble::Broker(error) | Trouble::Full(error) => Some(error),
         });
+
         Report { error, backlog: self.topics.values().map(|topic| topic.backlog).sum() }
     }
 }

@@ -10,11 +10,15 @@ use postbox_sources::internal::queue::{Declaration, Inlet, Link, Names, Policy, 
 use std::sync::Arc;
 use uuid::Uuid;
 
-/// The events of one transaction, for which the stream may have to wait.
+/// The most events that one transaction stores. The stream may have to wait for that transaction.
 const PAGE_EVENTS: usize = 500;
-/// The outbox has the time of an event's write, but its commit decides whether it is owed. A wider margin would deliver
-/// more events from before the declaration.
+
+/// A consumer must get the events that commit after its declaration, but the outbox has only the time of the write. This
+/// margin covers the difference. A wider one would deliver more events from before the declaration.
 const COMMIT_MARGIN_US: i64 = 1_000_000;
+
+/// A page whose payloads are too large together is divided by this, so that few queries find a size that fits.
+const PAGE_SHRINK_FACTOR: usize = 8;
 
 /// A published event, without its content.
 #[derive(Clone, Copy)]
@@ -25,8 +29,9 @@ pub(crate) struct Entry {
     pub(crate) key: u64,
     /// In microseconds since the Unix epoch.
     pub(crate) written_at: i64,
-    /// Its row's id and its own, which differs from `id` for some tenants.
-    place: (i64, Uuid),
+    row_id: i64,
+    /// The event's id in the outbox, which differs from `id` for some tenants.
+    outbox_event_id: Uuid,
 }
 
 pub(crate) struct History {
@@ -34,7 +39,7 @@ pub(crate) struct History {
     stream: String,
     route: Route,
     admin: Arc<dyn Admin>,
-    /// Leads to the outbox's database.
+    /// The connection to the outbox's database.
     pub(crate) link: Arc<Link>,
 }
 
@@ -70,11 +75,11 @@ impl History {
 
             let has_type = types.is_none_or(|types| types.iter().any(|name| name == event.event_type()));
             let is_wanted =
-                has_type && target.wants(&message) && target.has_topic(&message, |it| selects(it, written_at));
+                has_type && target.wants(&message) && target.has_topic(&message, |topic| selects(topic, written_at));
             if is_wanted && !is_heartbeat(event.aggregate_type(), event.event_type()) {
                 let id = message.id_text().parse().expect("a message's id is a UUID");
-                let place = (event.id(), Uuid::from_bytes(event.event_id()));
-                entries.push(Entry { id, key: event.key(), written_at, place });
+                let outbox_event_id = Uuid::from_bytes(event.event_id());
+                entries.push(Entry { id, key: event.key(), written_at, row_id: event.id(), outbox_event_id });
             }
         };
 
@@ -84,7 +89,7 @@ impl History {
         }
 
         // MySQL's scan is in order, and gives every row the id 0.
-        entries.sort_by_key(|entry| entry.place.0);
+        entries.sort_by_key(|entry| entry.row_id);
         Ok(entries)
     }
 
@@ -94,14 +99,15 @@ impl History {
         entries: &mut &[Entry],
         target: &Target,
     ) -> Result<Vec<QueueEvent>, SourceError> {
-        let mut places = Vec::from_iter(entries.iter().take(PAGE_EVENTS).map(|entry| entry.place));
+        let mut ids =
+            Vec::from_iter(entries.iter().take(PAGE_EVENTS).map(|entry| (entry.row_id, entry.outbox_event_id)));
         let events = loop {
-            match self.link.outbox_events(&places).await? {
+            match self.link.outbox_events(&ids).await? {
                 Some(events) => break events,
-                None => places.truncate(places.len().div_ceil(8)),
+                None => ids.truncate(ids.len().div_ceil(PAGE_SHRINK_FACTOR)),
             }
         };
-        *entries = &entries[places.len()..];
+        *entries = &entries[ids.len()..];
 
         let mut decoded = Vec::new();
         for event in &events {
@@ -131,8 +137,8 @@ impl History {
         let mut entries =
             self.list(&target, &selection, |topic, time| was_declared(consumer, topic, time.max(declared_at))).await?;
 
-        let receipts =
-            self.link.receipts(&consumer.name, &Vec::from_iter(entries.iter().map(|entry| entry.id))).await?;
+        let event_ids = Vec::from_iter(entries.iter().map(|entry| entry.id));
+        let receipts = self.link.receipts(&consumer.name, &event_ids).await?;
 
         // A consumer that has received anything was served from its start, so the margin has nothing for it.
         let owed_from = if receipts.is_empty() { since } else { declared_at };
@@ -147,7 +153,8 @@ impl History {
 
         let mut rest = &owed[..];
         while !rest.is_empty() {
-            store(&self.link, &target, &self.next_page(&mut rest, &target).await?).await?;
+            let page = self.next_page(&mut rest, &target).await?;
+            store(&self.link, &target, &page).await?;
         }
         Ok(owed.len())
     }

@@ -1,7 +1,9 @@
 //! Moves one topic's messages into the queue: fetch, store, acknowledge. While the database or the schema registry is
 //! unavailable, the pump keeps its batch and fetches no other, so the broker counts no further delivery.
 //!
-//! Each reader starts from the stored position. If that changes behind its back, the pump opens a new reader.
+//! A reader is one subscription to the broker, and starts from the position that the database stores. Each stored batch
+//! raises the topic's revision. An unexpected revision means that something else has changed the position, so the pump
+//! opens a new reader.
 
 use super::decode;
 use super::receiver::{Commit, LeaseLost, RETRY_INTERVAL, Receiver, Term};
@@ -17,6 +19,7 @@ const BROKER_TIMEOUT: Duration = Duration::from_secs(45);
 const INSPECTION_INTERVAL: Duration = Duration::from_secs(5);
 const BACKOFF_MIN: Duration = Duration::from_millis(100);
 const BACKOFF_MAX: Duration = Duration::from_secs(5);
+
 /// The messages of each batch that a legacy consumer also reads by the new rules, until it has warned.
 const COMPARED_MESSAGES: usize = 32;
 
@@ -31,7 +34,7 @@ pub(super) struct Pump<'a> {
     has_warned_of_recognition: bool,
     /// `None` if the queue stores no positions yet.
     revision: Option<i64>,
-    /// After the last stored batch.
+    /// The broker's position after the last stored batch.
     position: Option<String>,
     /// A warning to store with the next batch.
     notice: Option<String>,
@@ -93,6 +96,7 @@ impl<'a> Pump<'a> {
                 }
                 End::Broker(error) => self.report(&error),
             }
+
             let pause = if self.must_not_reopen { Duration::MAX } else { self.backoff };
             if self.unless_stopped(sleep(pause)).await.is_err() {
                 return Ok(());
@@ -104,8 +108,9 @@ impl<'a> Pump<'a> {
     /// Keeps the error for the health reports, and logs it once.
     fn report(&self, error: &str) {
         let error = format!("topic {}: {error}", self.topic);
-        if self.receiver.topic_health(self.topic, |health| health.error.replace(error.clone())).as_ref() != Some(&error)
-        {
+        let previous = self.receiver.topic_health(self.topic, |health| health.error.replace(error.clone()));
+
+        if previous.as_ref() != Some(&error) {
             tracing::warn!(consumer = %self.receiver.name, %error, "cannot receive");
         }
     }
@@ -126,7 +131,7 @@ impl<'a> Pump<'a> {
         self.position.clone_from(&subscription.position);
         self.revision = progress.as_ref().map(|progress| progress.revision);
 
-        let mut reader = self.unless_stopped(limited(receiver.broker.open(&subscription))).await??;
+        let mut reader = self.unless_stopped(with_broker_timeout(receiver.broker.open(&subscription))).await??;
         self.start(&mut *reader, progress.as_ref()).await?;
         receiver.note_opened(term, topic).await?;
 
@@ -141,7 +146,8 @@ impl<'a> Pump<'a> {
         self.query(|| receiver.store.call(|inlet| async move { inlet.progress(topic, broker).await })).await
     }
 
-    /// Stores what the reader has found, before moving the group erases the evidence.
+    /// Stores the gaps and warnings that the reader found when it opened, and then starts it. Starting moves the broker's
+    /// group, after which they could not be detected again.
     async fn start(&mut self, reader: &mut dyn Reader, progress: Option<&TopicProgress>) -> Result<(), End> {
         let mut opening = reader.opening();
         if !reader.can_rewind() {
@@ -152,7 +158,7 @@ impl<'a> Pump<'a> {
         }
         self.store(opening.gaps.into_iter().map(Fetched::Gap).collect(), reader.position()).await?;
 
-        limited(reader.start()).await?;
+        with_broker_timeout(reader.start()).await?;
         if reader.position() != self.position {
             self.store(Vec::new(), reader.position()).await?;
         }
@@ -183,15 +189,16 @@ impl<'a> Pump<'a> {
             // A full queue still takes what the broker has already sent. Without an acknowledgement, it sends no more.
             let has_room = self.has_room().await?;
             if has_room || reader.is_congested() {
-                let batch = self.unless_stopped(limited(reader.fetch())).await??;
+                let batch = self.unless_stopped(with_broker_timeout(reader.fetch())).await??;
                 let position = reader.position();
                 if !batch.is_empty() || position != self.position {
                     self.store(batch, position).await?;
                     is_acknowledged = false;
                 }
             }
-            if has_room && !std::mem::replace(&mut is_acknowledged, true) {
-                limited(reader.acknowledge()).await?;
+            if has_room && !is_acknowledged {
+                is_acknowledged = true;
+                with_broker_timeout(reader.acknowledge()).await?;
             }
 
             if Instant::now() >= next_inspection {
@@ -229,9 +236,11 @@ impl<'a> Pump<'a> {
 
     async fn has_room(&mut self) -> Result<bool, End> {
         let receiver = self.receiver;
-        let Some(has_room) = receiver.note(self.topic, self.unless_stopped(receiver.store.has_room()).await?) else {
+        let counted = self.unless_stopped(receiver.store.has_room()).await?;
+        let Some(has_room) = receiver.note(self.topic, counted) else {
             return self.unless_stopped(sleep(RETRY_INTERVAL)).await.map(|()| false);
         };
+
         receiver.health().full = (!has_room).then(|| receiver.store.full_message());
         Ok(has_room)
     }
@@ -254,11 +263,9 @@ impl<'a> Pump<'a> {
             self.has_warned_of_recognition = true;
             self.warn(warning);
         }
-        Ok(batch
-            .into_iter()
-            .zip(translations)
-            .map(|(fetched, translation)| decode::event(fetched, translation, rules))
-            .collect())
+
+        let translated = batch.into_iter().zip(translations);
+        Ok(translated.map(|(fetched, translation)| decode::event(fetched, translation, rules)).collect())
     }
 
     async fn store(&mut self, batch: Vec<Fetched>, position: Option<String>) -> Result<(), End> {
@@ -287,7 +294,7 @@ impl<'a> Pump<'a> {
             receiver.commits().insert(topic.into(), Commit { term: term.id, revision: *revision });
         }
 
-        let mut reasons = events.iter().filter_map(reason_of_death);
+        let mut reasons = events.iter().filter_map(dead_reason);
         if let Some(error) = reasons.next() {
             tracing::warn!(consumer = %receiver.name, topic, events = 1 + reasons.count(), error, "stored messages as dead");
         }
@@ -296,8 +303,9 @@ impl<'a> Pump<'a> {
 
     /// A reader has recovered once it has fetched, acknowledged and passed this inspection.
     async fn inspect(&mut self, reader: &mut dyn Reader) -> Result<(), End> {
-        let backlog = self.unless_stopped(limited(reader.inspect())).await??;
+        let backlog = self.unless_stopped(with_broker_timeout(reader.inspect())).await??;
         self.backoff = BACKOFF_MIN;
+
         let error = self.receiver.topic_health(self.topic, |health| {
             health.backlog = backlog;
             health.error.take()
@@ -317,12 +325,12 @@ impl<'a> Pump<'a> {
     }
 }
 
-pub(super) async fn limited<T>(call: impl Future<Output = Result<T, String>>) -> Result<T, String> {
-    let silent = |_| Err("the broker does not respond; hint: check the network and the broker's log".into());
-    timeout(BROKER_TIMEOUT, call).await.unwrap_or_else(silent)
+pub(super) async fn with_broker_timeout<T>(call: impl Future<Output = Result<T, String>>) -> Result<T, String> {
+    let timed_out = |_| Err("the broker does not respond; hint: check the network and the broker's log".into());
+    timeout(BROKER_TIMEOUT, call).await.unwrap_or_else(timed_out)
 }
 
-fn reason_of_death(event: &QueueEvent) -> Option<&str> {
+fn dead_reason(event: &QueueEvent) -> Option<&str> {
     match &event.fate {
         Fate::Dead(reason) | Fate::Undecodable(reason) | Fate::Skipped(reason) => Some(reason),
         Fate::Apply | Fate::Ignore | Fate::SetAside(_) => None,

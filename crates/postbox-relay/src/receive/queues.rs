@@ -1,4 +1,7 @@
 //! The queues in one database: the connection that they share, the roster, and this process's declarations in it.
+//!
+//! The roster is the database's list of consumers. Its guard is an SQL condition that holds until the list changes. A
+//! [`Link`] is the connection, and an [`Inlet`] writes one consumer's events through it.
 
 use super::advice;
 use super::targets::Target;
@@ -15,12 +18,18 @@ use tokio::time::{Instant, timeout};
 
 const TIMEOUT: Duration = Duration::from_secs(60);
 pub(super) const RENEWAL_INTERVAL: Duration = Duration::from_secs(10);
+
 /// How long a declaration counts as live without a renewal.
 pub(crate) const LIFETIME: Duration = Duration::from_secs(30);
+
 /// An idle tenant has no connection, so its declarations are renewed rarely.
 pub(crate) const TENANT_LIFETIME: Duration = Duration::from_secs(600);
+
 /// A declaration that is not withdrawn expires, so this must not hold up a shutdown.
 const WITHDRAWAL_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// A consumer that nothing has declared for this many lifetimes is reported as abandoned. A restart takes less.
+const ABANDONED_LIFETIMES: u32 = 4;
 
 const OLD_QUEUE: &str = "the queue is too old to store declarations, so a deploy that adds a consumer or a type can lose \
     events; hint: run `postbox migrate queue`, on which older relays keep running";
@@ -94,8 +103,12 @@ impl Queues {
             let message = "the consumer's database does not respond; hint: check the network and the server's load";
             Err(SourceError::new(SourceErrorKind::Unavailable, message))
         });
-        // The next connection may reach a restored database.
-        result.inspect_err(|_| self.state().renewed_at = None)
+
+        if result.is_err() {
+            // The next connection may reach a restored database.
+            self.state().renewed_at = None;
+        }
+        result
     }
 
     pub(super) fn allow_borrowing(&self) {
@@ -208,7 +221,7 @@ impl Queues {
             if let Some(new_name) = consumer.renamed_to.as_ref().filter(|_| is_own || consumer.has_live_worker) {
                 self.warn_once(advice::renamed(name, new_name).to_string());
             }
-            if advice::undeclared_for(consumer, roster.now).is_some_and(|time| time > 4 * LIFETIME) {
+            if advice::undeclared_for(consumer, roster.now).is_some_and(|time| time > ABANDONED_LIFETIMES * LIFETIME) {
                 self.warn_once(advice::abandoned(name).to_string());
             }
 
@@ -216,8 +229,10 @@ impl Queues {
             if has_new_types && !consumer.is_retired() {
                 let count =
                     |session: Arc<Session>| async move { session.link.passed_over(consumer, self.retention).await };
-                let advice = advice::passed_over(consumer, &self.call(count).await?);
-                advice.inspect(|advice| tracing::warn!("{advice}"));
+                let counts = self.call(count).await?;
+                if let Some(advice) = advice::passed_over(consumer, &counts) {
+                    tracing::warn!("{advice}");
+                }
             }
         }
         Ok(())
@@ -235,7 +250,7 @@ impl Queues {
 
         if !self.own.is_empty() && self.last_roster().is_some_and(|roster| roster.has_declarations()) {
             let withdraw = self.call_briefly(|session| async move { session.link.withdraw(&self.own).await });
-            drop(timeout(WITHDRAWAL_TIMEOUT, withdraw).await);
+            let _ = timeout(WITHDRAWAL_TIMEOUT, withdraw).await;
         }
     }
 

@@ -7,13 +7,14 @@ use super::queues::RENEWAL_INTERVAL;
 use super::store::Store;
 use crate::config::{Begin, ReceiveSettings, Settings};
 use crate::failure::{Failure, with_causes};
+use crate::sync::locked;
 use futures_util::future::try_join_all;
 use postbox_engine::SourceError;
 use postbox_sinks::internal::receive::{self as broker, EXCESS_BYTES_MAX, Fetched, Start, Subscription};
 use postbox_sinks::internal::schemas::{Decoder, RegistryOptions};
 use postbox_sources::internal::queue::{Recognition, TopicProgress};
 use std::collections::HashMap;
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::{Mutex, MutexGuard};
 use std::time::Duration;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
@@ -22,6 +23,7 @@ use uuid::Uuid;
 /// The longest wait before a standby asks for the lease again, and before a failed call is repeated.
 pub(super) const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 const RENEWAL_INTERVAL_MAX: Duration = Duration::from_secs(3);
+
 /// The name under which the lease's errors are kept, beside those of the topics.
 const LEASE_TASK: &str = "";
 
@@ -35,7 +37,7 @@ pub(crate) struct Receiver {
     pub(super) lease: Duration,
     drain_timeout: Duration,
     health: Mutex<Health>,
-    /// By topic. They outlive a term, because a restore can end that.
+    /// By topic. They outlive a lease term, because a restore of the database can end the term.
     commits: Mutex<HashMap<String, Commit>>,
 }
 
@@ -66,17 +68,17 @@ impl Receiver {
     pub(crate) fn new(settings: &Settings, name: &str) -> Result<Receiver, Failure> {
         let section = &settings.receive[name];
         let invalid = |key: &str, problem: &str| Failure::usage(format!("receive.{name}{key}: {problem}"));
+
         let broker = section.broker_options(name)?.receiver().map_err(|error| invalid("", &with_causes(&error)))?;
-        section
-            .topics
-            .iter()
-            .try_for_each(|topic| broker.validate_topic(topic))
-            .map_err(|why| invalid(".topics", &why))?;
+        for topic in &section.topics {
+            broker.validate_topic(topic).map_err(|problem| invalid(".topics", &problem))?;
+        }
         if broker.log().is_none() && (section.group.is_some() || section.begin == Begin::Now) {
             let problem =
                 format!("{} delivers whatever the queue holds, so `group` and `begin` do not apply", section.origin());
             return Err(invalid("", &problem).remedy("remove the keys, and give each consumer a queue of its own"));
         }
+
         let registry = section.registry.as_ref().map(RegistryOptions::decoder).transpose();
         Ok(Receiver {
             name: name.into(),
@@ -97,7 +99,7 @@ impl Receiver {
         self.health().trouble()
     }
 
-    /// What the schema registry makes of each message. The error says why the registry is unavailable.
+    /// Decodes each message with the schema registry, if there is one. The error says why the registry is unavailable.
     pub(super) async fn translate(&self, batch: &[Fetched], rules: Rules<'_>) -> Result<Vec<Translation>, String> {
         let Some(registry) = &self.registry else { return Ok(vec![Translation::default(); batch.len()]) };
 
@@ -128,9 +130,10 @@ impl Receiver {
 
     async fn stand_by_and_lead(&self, mut stopped: watch::Receiver<bool>) {
         // After an outage, the lease's holder gets time to return, so that the broker need not deliver its batch again.
-        let mut patient_until = Instant::now();
+        let mut grace_until = Instant::now();
         while !*stopped.borrow() {
-            let (id, only_released) = (Uuid::now_v7(), Instant::now() < patient_until);
+            let id = Uuid::now_v7();
+            let only_released = Instant::now() < grace_until;
             let acquire = self
                 .store
                 .call(|inlet| async move { inlet.acquire((&self.owner, id), self.lease, only_released).await });
@@ -139,50 +142,58 @@ impl Receiver {
                 _ = stopped.wait_for(|stop| *stop) => return,
                 acquired = acquire => self.note(LEASE_TASK, acquired),
             };
+
             match acquired {
                 Some(Some(topics)) => Box::pin(self.lead(&Term { id, topics: Mutex::new(topics) }, &stopped)).await,
-                Some(None) if !std::mem::replace(&mut self.health().has_started, true) => {
-                    tracing::info!(consumer = %self.name, "standing by: another receiver holds the lease");
+                Some(None) => {
+                    let had_started = std::mem::replace(&mut self.health().has_started, true);
+                    if !had_started {
+                        tracing::info!(consumer = %self.name, "standing by: another receiver holds the lease");
+                    }
                 }
-                Some(None) => {}
-                None if self.health().has_started => patient_until = Instant::now() + self.lease,
+                None if self.health().has_started => grace_until = Instant::now() + self.lease,
                 None => {}
             }
-            drop(timeout(RETRY_INTERVAL.min(self.lease / 10), stopped.wait_for(|stop| *stop)).await);
+
+            let pause = RETRY_INTERVAL.min(self.lease / 10);
+            let _ = timeout(pause, stopped.wait_for(|stop| *stop)).await;
         }
     }
 
     async fn lead(&self, term: &Term, stopped: &watch::Receiver<bool>) {
         let topics = &self.settings.topics;
         tracing::info!(consumer = %self.name, from = self.settings.origin(), topics = %topics.join(","), "receiving");
+
         let opening = topics.iter().map(|topic| (topic.clone(), TopicHealth::default()));
         *self.health() = Health { has_started: true, topics: opening.collect(), ..Health::default() };
+
         let pumps = topics.iter().map(|topic| Pump::new(self, term, topic, stopped.clone()).run());
-        let overdue = async {
+        let drain_deadline = async {
             drop(stopped.clone().wait_for(|stop| *stop).await);
             sleep(self.drain_timeout).await;
         };
         let outcome = tokio::select! {
             biased; // renewals first, so that busy pumps cannot cost the lease
-            lost = self.keep(term) => Err(lost),
+            lost = self.keep_lease(term) => Err(lost),
             ended = try_join_all(pumps) => ended.map(drop),
-            () = overdue => Ok(()),
+            () = drain_deadline => Ok(()),
         };
+
         *self.health() = Health { has_started: true, ..Health::default() };
         match outcome {
             Err(LeaseLost) => {
                 tracing::warn!(consumer = %self.name, "another receiver has taken over, or the database was restored")
             }
             // If the release fails, the lease expires.
-            Ok(()) => drop(
-                timeout(RENEWAL_INTERVAL_MAX, self.store.call(|inlet| async move { inlet.release(term.id).await }))
-                    .await,
-            ),
+            Ok(()) => {
+                let release = self.store.call(|inlet| async move { inlet.release(term.id).await });
+                let _ = timeout(RENEWAL_INTERVAL_MAX, release).await;
+            }
         }
     }
 
-    /// Only this task decodes retried messages, so that no two tasks store the same ones.
-    async fn keep(&self, term: &Term) -> LeaseLost {
+    /// Renews the lease until it is lost. Only this task decodes retried messages, so that no two tasks store the same ones.
+    async fn keep_lease(&self, term: &Term) -> LeaseLost {
         loop {
             sleep(RENEWAL_INTERVAL_MAX.min(self.lease / 3)).await;
 
@@ -194,12 +205,13 @@ impl Receiver {
     }
 
     pub(super) async fn renew(&self, term: &Term) -> Result<(), LeaseLost> {
-        if self.note(LEASE_TASK, self.extend_lease(term).await) == Some(false) { Err(LeaseLost) } else { Ok(()) }
+        let is_held = self.note(LEASE_TASK, self.extend_lease(term).await);
+        if is_held == Some(false) { Err(LeaseLost) } else { Ok(()) }
     }
 
     /// Returns whether the lease is still held.
     async fn extend_lease(&self, term: &Term) -> Result<bool, SourceError> {
-        let topics = &term.topics.lock().unwrap_or_else(PoisonError::into_inner).clone();
+        let topics = &locked(&term.topics).clone();
         let report = &self.health().report_without(LEASE_TASK);
         self.store.call(|inlet| async move { inlet.renew(term.id, self.lease, topics, report).await }).await
     }
@@ -210,7 +222,8 @@ impl Receiver {
         if term.has_read(topic) {
             return Ok(());
         }
-        term.topics.lock().unwrap_or_else(PoisonError::into_inner).push(topic.into());
+
+        locked(&term.topics).push(topic.into());
         self.renew(term).await
     }
 
@@ -238,18 +251,23 @@ impl Receiver {
     }
 
     pub(super) fn commits(&self) -> MutexGuard<'_, HashMap<String, Commit>> {
-        self.commits.lock().unwrap_or_else(PoisonError::into_inner)
+        locked(&self.commits)
     }
 
     /// Keeps a task's database error for the health reports, and logs it once.
     pub(super) fn note<T>(&self, task: &str, result: Result<T, SourceError>) -> Option<T> {
         let errors = &mut self.health().database_errors;
         match &result {
-            Ok(_) => drop(errors.remove(task)),
+            Ok(_) => {
+                errors.remove(task);
+            }
             Err(error) => {
                 let error = with_causes(error);
                 if errors.values().all(|known| *known != error) {
-                    tracing::warn!(consumer = %self.name, %error, "the consumer's database is unavailable; messages wait in the broker");
+                    tracing::warn!(
+                        consumer = %self.name, %error,
+                        "the consumer's database is unavailable; messages wait in the broker"
+                    );
                 }
                 errors.insert(task.into(), error);
             }
@@ -262,12 +280,12 @@ impl Receiver {
     }
 
     pub(super) fn health(&self) -> MutexGuard<'_, Health> {
-        self.health.lock().unwrap_or_else(PoisonError::into_inner)
+        locked(&self.health)
     }
 }
 
 impl Term {
     pub(super) fn has_read(&self, topic: &str) -> bool {
-        self.topics.lock().unwrap_or_else(PoisonError::into_inner).iter().any(|known| known == topic)
+        locked(&self.topics).iter().any(|known| known == topic)
     }
 }

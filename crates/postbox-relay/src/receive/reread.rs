@@ -1,4 +1,4 @@
-//! Decodes the undecodable messages that an operator has retried, with today's configuration.
+//! Decodes the undecodable messages that an operator has retried, with the current configuration.
 
 use super::decode;
 use super::receiver::{Receiver, Term};
@@ -7,12 +7,13 @@ use postbox_sources::internal::queue::{Fate, QueueEvent, Recognition, Reread};
 use tokio::time::{Instant, timeout};
 
 impl Receiver {
-    /// Takes a part of the lease's time. Returns whether the lease is still held.
+    /// Runs between two renewals, so it may take only a part of the lease's time. Returns whether the lease is still held.
     pub(super) async fn decode_again(&self, term: &Term) -> Result<bool, SourceError> {
         let bytes_max = decode::decodable_bytes_max(&self.settings);
+        let time_limit = self.lease / 6;
         let started = Instant::now();
 
-        while started.elapsed() < self.lease / 6 {
+        while started.elapsed() < time_limit {
             let messages = self.store.call(|inlet| async move { inlet.rereads(bytes_max).await }).await?;
             if messages.is_empty() {
                 break;
@@ -20,7 +21,7 @@ impl Receiver {
 
             // While the registry is unavailable, the messages wait for a later renewal.
             let recognition = self.store.call(|inlet| async move { inlet.recognition().await }).await?;
-            let Ok(Ok(events)) = timeout(self.lease / 6, self.decode_stored(&messages, recognition)).await else {
+            let Ok(Ok(events)) = timeout(time_limit, self.decode_stored(&messages, recognition)).await else {
                 break;
             };
 

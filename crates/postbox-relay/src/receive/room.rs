@@ -1,4 +1,5 @@
-//! The limit on the size of one consumer's queue.
+//! Enforces `events_max`, the limit on the size of one consumer's queue. A receiver or a stream asks before each batch,
+//! and pauses while the queue is full.
 
 use super::queues::Queues;
 use super::targets::Target;
@@ -10,7 +11,13 @@ use tokio::time::Instant;
 
 /// Counting a large queue is slow, so it may take only a tenth of the time.
 const COUNT_COST_FACTOR: u32 = 10;
+
+/// The shortest time between two counts of a full queue.
 const COUNT_INTERVAL_FULL: Duration = Duration::from_millis(250);
+
+/// After a slow count, delivery waits at most this long for the next one.
+const COUNT_INTERVAL_MAX: Duration = Duration::from_secs(5);
+
 /// Above every limit that can be configured.
 const NOT_COUNTED: u64 = u64::MAX / 2;
 
@@ -42,11 +49,13 @@ impl Room {
         tokio::time::sleep_until(*next_count).await;
         let started = Instant::now();
         let size = queues.with_inlet(target, |inlet| async move { inlet.size(limit).await }).await?;
-        self.size_bound.store(if size < limit { size } else { NOT_COUNTED }, Relaxed);
+        let has_room = size < limit;
+        self.size_bound.store(if has_room { size } else { NOT_COUNTED }, Relaxed);
 
-        let pause_min = if size < limit { Duration::ZERO } else { COUNT_INTERVAL_FULL };
-        *next_count = Instant::now() + (started.elapsed() * COUNT_COST_FACTOR).clamp(pause_min, Duration::from_secs(5));
-        Ok(size < limit)
+        let pause_min = if has_room { Duration::ZERO } else { COUNT_INTERVAL_FULL };
+        let pause = (started.elapsed() * COUNT_COST_FACTOR).clamp(pause_min, COUNT_INTERVAL_MAX);
+        *next_count = Instant::now() + pause;
+        Ok(has_room)
     }
 }
 

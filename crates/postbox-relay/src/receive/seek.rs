@@ -1,6 +1,6 @@
 //! Finds the positions for `postbox seek`. The active receiver notices them, and moves the broker's group.
 
-use super::pump::limited;
+use super::pump::with_broker_timeout;
 use super::receiver::Receiver;
 use crate::failure::Failure;
 use postbox_sinks::internal::receive::{Move, Target};
@@ -19,7 +19,7 @@ impl Receiver {
         };
 
         let subscription = self.subscription(topic, false, Some(&progress));
-        let found = limited(log.locate(&subscription, target, allows_repeats)).await;
+        let found = with_broker_timeout(log.locate(&subscription, target, allows_repeats)).await;
         found.map_err(|error| Failure::failed(format!("topic {topic}: {error}")))
     }
 }

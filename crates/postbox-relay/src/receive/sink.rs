@@ -44,7 +44,7 @@ pub(crate) struct QueueSink(Arc<Shared>);
 struct Shared {
     settings: Arc<Settings>,
     stream: String,
-    /// If false, the sink only keeps the consumers' events from the fallback.
+    /// If false, the sink stores nothing. It only makes events wait once there are consumers, instead of using the fallback.
     fills_queues: bool,
     databases: Vec<Arc<Queues>>,
     handover: Option<Handover>,
@@ -83,7 +83,8 @@ impl QueueSink {
         let mut databases: Vec<Arc<Queues>> = Vec::new();
         for database in beside.into_iter().chain(configured.iter().map(|(_, consumer)| settings.queue_of(consumer))) {
             if databases.iter().all(|known| known.source.as_deref() != database.name) {
-                databases.push(Queues::new(settings, database, |name| configured.iter().any(|(own, _)| *own == name))?);
+                let is_configured = |name: &str| configured.iter().any(|(own, _)| *own == name);
+                databases.push(Queues::new(settings, database, is_configured)?);
             }
         }
 
@@ -103,7 +104,8 @@ impl QueueSink {
     /// The names of the consumers in this source's database that the sink has last seen.
     pub(crate) fn consumers_in(&self, source: Option<&str>) -> Vec<String> {
         let Shared { settings, stream, databases, .. } = &*self.0;
-        let roster = databases.iter().find(|queues| queues.source.as_deref() == source).and_then(|it| it.last_roster());
+        let queues = databases.iter().find(|queues| queues.source.as_deref() == source);
+        let roster = queues.and_then(|queues| queues.last_roster());
 
         let targets = roster.and_then(|roster| targets(settings, stream, source, &roster).ok());
         targets.into_iter().flatten().map(|target| target.name).collect()
@@ -113,7 +115,9 @@ impl QueueSink {
     /// keeps no connection for that.
     pub(crate) async fn maintain(&self, counters: &StreamCounters, stop: impl Future<Output = ()>) {
         let Shared { databases, handover, .. } = &*self.0;
-        databases.iter().for_each(|queues| queues.allow_borrowing());
+        for queues in databases {
+            queues.allow_borrowing();
+        }
 
         let renew = async {
             loop {
@@ -139,7 +143,7 @@ impl QueueSink {
 }
 
 impl Shared {
-    /// `None` if a list of consumers has changed. Each queue drops what it has already, so all can be sent again.
+    /// `None` if a list of consumers has changed. Each queue drops duplicates, so the whole batch can be sent again.
     async fn try_send(&self, batch: &[Message]) -> Result<Option<Outcomes>, SendError> {
         if let Some(handover) = &self.handover {
             handover.finish().await.map_err(unavailable)?;
@@ -155,8 +159,10 @@ impl Shared {
             }
         }
 
+        if has_consumers {
+            return Ok(Some(outcomes));
+        }
         match self.fallback.as_ref().filter(|_| !self.has_seen_consumers.load(Relaxed)) {
-            _ if has_consumers => Ok(Some(outcomes)),
             Some(fallback) => Ok(Some(fallback.dyn_send(batch).await)),
             None if self.fills_queues => Err(SendError::new(SendErrorKind::Unavailable, NO_SUBSCRIBER)),
             None => Err(SendError::new(SendErrorKind::Unavailable, NEEDS_SINK)),
@@ -207,7 +213,9 @@ impl Shared {
             is_confirmed = roster.guard.is_some();
         }
 
-        let is_current = is_confirmed && problem.is_none() || queues.confirm(roster).await.map_err(unavailable)?;
+        // A stored batch has tested the roster's guard, which saves a query.
+        let has_passed_guard = is_confirmed && problem.is_none();
+        let is_current = has_passed_guard || queues.confirm(roster).await.map_err(unavailable)?;
         match problem {
             Some(problem) if is_current => Err(SendError::new(SendErrorKind::Unavailable, problem)),
             _ => Ok(is_current),
@@ -226,7 +234,9 @@ fn distribute(batch: &[Message], deliveries: &mut [Delivery<'_>]) -> Outcomes {
         }
 
         let outcome = add(message, deliveries);
-        failed_keys.extend(outcome.is_err().then_some(key));
+        if outcome.is_err() {
+            failed_keys.insert(key);
+        }
         outcome
     };
     batch.iter().map(admit).collect()
@@ -252,7 +262,9 @@ fn add(message: &Message, deliveries: &mut [Delivery<'_>]) -> Result<(), SendErr
     if decoded.is_empty() {
         return Err(unread_topic(&message.destination));
     }
-    decoded.into_iter().for_each(|(events, event)| events.push(event));
+    for (events, event) in decoded {
+        events.push(event);
+    }
     Ok(())
 }
 
@@ -275,7 +287,9 @@ impl Sink for QueueSink {
 
     /// The relay calls this before each lease term.
     fn prepare(&self) {
-        self.0.handover.iter().for_each(Handover::begin);
+        if let Some(handover) = &self.0.handover {
+            handover.begin();
+        }
     }
 
     async fn send(&self, batch: &[Message]) -> Outcomes {

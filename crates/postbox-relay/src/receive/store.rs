@@ -1,4 +1,4 @@
-//! A receiver's access to its consumer's queue.
+//! A receiver's access to its consumer's queue. Each call uses the consumer's policy as the current roster has it.
 
 use super::advice;
 use super::queues::Queues;

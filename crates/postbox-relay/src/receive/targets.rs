@@ -10,7 +10,10 @@ use postbox_sources::internal::queue::{Policy, QueueEvent, Recognition, Roster, 
 use std::time::Duration;
 
 /// For this long after its last declaration, a consumer's queue has no limit, and so cannot pause the others.
-const UNDECLARED_PATIENCE: Duration = Duration::from_secs(7 * 86_400);
+const UNDECLARED_GRACE_PERIOD: Duration = Duration::from_secs(7 * 86_400);
+
+/// Usually enough for the three headers that `fetched` adds, so that the buffer need not grow.
+const IDENTITY_HEADERS_BYTES: usize = 128;
 
 /// A consumer, as one roster describes it.
 pub(crate) struct Target {
@@ -42,7 +45,7 @@ impl Target {
         roster: &Roster,
     ) -> Result<Target, SourceError> {
         let mut settings = ReceiveSettings::stored(consumer, stream)?;
-        if undeclared_for(consumer, roster.now).is_some_and(|time| time < UNDECLARED_PATIENCE) {
+        if undeclared_for(consumer, roster.now).is_some_and(|time| time < UNDECLARED_GRACE_PERIOD) {
             settings.events_max = u64::MAX;
         }
 
@@ -94,13 +97,13 @@ pub(crate) fn targets(
     source: Option<&str>,
     roster: &Roster,
 ) -> Result<Vec<Target>, SourceError> {
-    let is_beside = settings.stream[stream].source.as_deref() == source;
+    let is_own_database = settings.stream[stream].source.as_deref() == source;
     let mut targets = Vec::new();
 
-    for consumer in
-        roster.consumers.iter().filter(|consumer| is_beside && is_served(settings, stream, consumer, roster))
-    {
-        targets.push(Target::stored(settings, consumer, stream, roster)?);
+    for consumer in &roster.consumers {
+        if is_own_database && is_served(settings, stream, consumer, roster) {
+            targets.push(Target::stored(settings, consumer, stream, roster)?);
+        }
     }
 
     for (name, section) in settings.consumers_fed_by(stream) {
@@ -132,11 +135,13 @@ fn is_served(settings: &Settings, stream: &str, consumer: &StoredConsumer, roste
 fn fetched(message: &Message) -> Fetched {
     let event = &message.event;
 
-    let mut headers = Headers::with_capacity(message.headers.bytes() + 128);
+    let mut headers = Headers::with_capacity(message.headers.bytes() + IDENTITY_HEADERS_BYTES);
     headers.push("event_id", message.id_text().as_bytes());
     headers.push("event_type", event.event_type().as_bytes());
     headers.push("aggregate_type", event.aggregate_type().as_bytes());
-    message.headers.iter().for_each(|(name, value)| headers.push(name, value));
+    for (name, value) in message.headers.iter() {
+        headers.push(name, value);
+    }
 
     Fetched::Message(Incoming {
         key: Some(event.aggregate_id().into()),

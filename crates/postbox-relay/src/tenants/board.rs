@@ -1,4 +1,5 @@
-//! What this relay knows about its tenants. The visitors write it, and monitoring reads it without touching a database.
+//! The in-memory status of this relay's tenants. Each tenant's task (`visitor`) writes it, and monitoring reads it without
+//! touching a database.
 
 use crate::config::Settings;
 use crate::destinations::Reporter;
@@ -25,7 +26,7 @@ pub(crate) struct ListingHealth {
     pub(crate) error: Option<String>,
 }
 
-/// One tenant's place on the board.
+/// One tenant's status.
 pub(super) struct Entry {
     pub(super) name: String,
     health: Mutex<Health>,
@@ -55,7 +56,7 @@ pub(crate) enum Activity {
     /// It needs a turn, but the budget is used up.
     Waiting,
     Running,
-    /// Another relay looks after it.
+    /// Another relay serves it.
     Elsewhere,
 }
 
@@ -111,7 +112,9 @@ impl Board {
         if error.is_none() {
             listing.read_at = Some(Instant::now());
         }
-        std::mem::replace(&mut listing.error, error.map(Into::into)).as_deref() != error
+
+        let previous = std::mem::replace(&mut listing.error, error.map(Into::into));
+        previous.as_deref() != error
     }
 
     pub(super) fn add(&self, name: &str) -> Arc<Entry> {
@@ -151,7 +154,9 @@ impl Entry {
     pub(super) fn set_retention_error(&self, error: Option<String>) {
         let before = std::mem::replace(&mut self.health().retention_error, error.clone());
 
-        if let Some(error) = error.filter(|_| before.is_none()) {
+        if before.is_none()
+            && let Some(error) = error
+        {
             tracing::warn!(tenant = %self.name, %error, "a tenant's retention has failed; delivery continues");
         }
     }
@@ -160,9 +165,11 @@ impl Entry {
     pub(super) fn set_error(&self, error: Option<String>) {
         let tenant = &self.name;
         let before = std::mem::replace(&mut self.health().error, error.clone());
+        if error == before {
+            return;
+        }
 
         match error {
-            _ if error == before => {}
             Some(error) => tracing::warn!(%tenant, %error, "a tenant is failing; its events wait, and others continue"),
             None => tracing::info!(%tenant, "a tenant has recovered"),
         }

@@ -1,5 +1,5 @@
-//! A number of connections that tenants take in the order in which they ask. A holder finds out whether it should make
-//! room, and only as many holders do so as are needed.
+//! A fair semaphore for database connections: tenants get them in the order in which they ask. Each holder polls whether
+//! it must give its connections back, and only as many holders do so as the waiting tenants need.
 
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use tokio::sync::Notify;
@@ -87,8 +87,10 @@ impl Grant<'_> {
     pub(super) fn must_make_room(&mut self) -> bool {
         let mut counts = self.budget.counts();
         let demand = counts.used - counts.leaving + counts.wanted;
+        let is_oversubscribed = demand > counts.capacity;
+        let has_competitors = demand > self.connections;
 
-        if self.state == State::Used && demand > counts.capacity && demand > self.connections {
+        if self.state == State::Used && is_oversubscribed && has_competitors {
             counts.leaving += self.connections;
             self.state = State::Leaving;
         }

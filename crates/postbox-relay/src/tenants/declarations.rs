@@ -8,16 +8,17 @@ use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 
 const QUERY_TIMEOUT: Duration = Duration::from_secs(10);
+
 /// A tenant may be listed before it is migrated.
 const RETRY_INTERVAL: Duration = Duration::from_secs(10);
+
 /// With many tenants, some declarations expire instead, so that the relay stops soon.
 const WITHDRAWAL_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Runs until `stopped` closes. It connects within the budget of the probes.
 pub(super) async fn run(server: &Server, settings: &Settings, mut stopped: watch::Receiver<()>) {
-    let Some(Ok(queues)) = settings.queues().pop().map(|database| Queues::new(settings, database, |_| true)) else {
-        return;
-    };
+    let Some(database) = settings.queues().pop() else { return };
+    let Ok(queues) = Queues::new(settings, database, |_| true) else { return };
 
     let renew = async {
         loop {
@@ -32,7 +33,7 @@ pub(super) async fn run(server: &Server, settings: &Settings, mut stopped: watch
         () = renew => {}
     }
 
-    drop(timeout(WITHDRAWAL_TIMEOUT, within_budget(server, &queues, queues.withdraw())).await);
+    let _ = timeout(WITHDRAWAL_TIMEOUT, within_budget(server, &queues, queues.withdraw())).await;
 }
 
 async fn within_budget<T>(server: &Server, queues: &Queues, work: impl Future<Output = T>) -> T {

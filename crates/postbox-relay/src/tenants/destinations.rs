@@ -3,7 +3,7 @@
 
 use super::Context;
 use super::board::Entry;
-use super::relays::Duty;
+use super::relays::Assignment;
 use super::server::Server;
 use crate::config::TenantSettings;
 use std::sync::Arc;
@@ -12,12 +12,13 @@ use tokio::time::sleep;
 
 /// The interval for the first tenant, which reveals a conflict for all, and for a tenant that has a conflict.
 const INTERVAL: Duration = Duration::from_secs(10);
+
 /// Each comparison takes a connection, so the other tenants have only one in this many intervals.
 const IDLE_INTERVALS: u64 = 30;
 
 /// Runs until the future is dropped.
-pub(super) async fn run(context: Arc<Context>, server: Arc<Server>, place: Arc<TenantSettings>, entry: Arc<Entry>) {
-    let settings = &place.settings;
+pub(super) async fn run(context: Arc<Context>, server: Arc<Server>, tenant: Arc<TenantSettings>, entry: Arc<Entry>) {
+    let settings = &tenant.settings;
     let reporters = entry.reporters(settings);
 
     // The name spreads the comparisons over time.
@@ -25,12 +26,12 @@ pub(super) async fn run(context: Arc<Context>, server: Arc<Server>, place: Arc<T
     sleep(INTERVAL.mul_f64(hash as f64 / u64::MAX as f64)).await;
 
     for tick in hash % IDLE_INTERVALS.. {
-        let is_alone = context.relays.count() == 1 && context.relays.duty(&entry.name) == Duty::Own;
+        let is_alone = context.relays.count() == 1 && context.relays.assignment(&entry.name) == Assignment::Own;
         let is_due = !is_alone && (tick % IDLE_INTERVALS == 0 || context.board.is_first_tenant(&entry.name));
-        let has_news = reporters.values().any(|reporter| reporter.is_urgent() || reporter.is_contested());
+        let is_urgent = reporters.values().any(|reporter| reporter.is_urgent() || reporter.is_contested());
         let is_working = entry.health().error.is_none();
 
-        if is_working && (is_due || has_news) {
+        if is_working && (is_due || is_urgent) {
             let _connection = server.reserve_connection().await;
 
             if let Ok(admin) = settings.source_database().open_admin() {

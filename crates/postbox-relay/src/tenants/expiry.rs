@@ -2,7 +2,7 @@
 
 use super::Context;
 use super::board::Entry;
-use super::relays::Duty;
+use super::relays::Assignment;
 use super::server::Server;
 use crate::config::Settings;
 use crate::expiry::{Expiry, PAUSE};
@@ -15,7 +15,7 @@ pub(super) async fn run(context: &Context, server: &Server, settings: &Settings,
     let mut pause = PAUSE;
     loop {
         sleep(pause).await;
-        if context.relays.duty(&entry.name) == Duty::Foreign {
+        if context.relays.assignment(&entry.name) == Assignment::Foreign {
             pause = context.section.probe_interval;
             continue;
         }

@@ -1,9 +1,9 @@
 //! Runs the configured streams for many tenants, within a budget of connections per server.
 //!
-//! This file follows the listing, and starts a `visitor` for each tenant. The visitor probes its tenant now and then. If
-//! there is work, it takes connections from the `server`'s `budget`, and gives the tenant a `turn`: the ordinary streams
-//! run, with their ordinary leases, until the `policy` ends the turn. `relays` divides the tenants among the relays, and
-//! the `board` has what monitoring shows.
+//! This file polls the listing, which is the query or file that names the tenants, and starts one task for each tenant:
+//! its `visitor`. The visitor probes its tenant at an interval. If there is work, it takes connections from the `server`'s
+//! `budget`, and gives the tenant a `turn`: the ordinary streams run, with their ordinary leases, until the `policy` ends
+//! the turn. `relays` divides the tenants among the live relays, and the `board` has the status that monitoring shows.
 //!
 //! Nothing here affects order or delivery guarantees, because a turn starts and stops like any relay.
 
@@ -36,9 +36,11 @@ use tokio::time::{Instant, sleep, timeout};
 use visitor::Visitor;
 
 /// How soon a relay notices that another has joined or left.
-const ROLL_INTERVAL: Duration = Duration::from_secs(1);
+const MEMBERSHIP_INTERVAL: Duration = Duration::from_secs(1);
+
 /// A listing's database that does not answer must not delay the tenants of a file for long.
-const ROLL_TIMEOUT: Duration = Duration::from_secs(3);
+const MEMBERSHIP_TIMEOUT: Duration = Duration::from_secs(3);
+
 /// The longest wait before a failed listing is repeated.
 const RETRY_INTERVAL: Duration = Duration::from_secs(2);
 
@@ -105,7 +107,7 @@ impl Tenants {
             () = self.follow_listing() => {}
         }
 
-        // Leaving the roll first lets the other relays stand by while this one drains.
+        // Closing the listing's connection first ends this relay's membership, so the others stand by while it drains.
         let Tenants { listing, served, visitors, .. } = self;
         drop(listing);
         drop(served);
@@ -118,34 +120,40 @@ impl Tenants {
         let mut refresh_at = Instant::now();
 
         // The first visitors need their share of the budget.
-        self.call_roll().await;
+        self.refresh_membership().await;
 
         loop {
             if refresh_at <= Instant::now() {
                 let pause = if self.refresh().await { refresh_interval } else { RETRY_INTERVAL.min(refresh_interval) };
                 refresh_at = Instant::now() + pause;
             }
-            self.call_roll().await;
+            self.refresh_membership().await;
 
             while let Some(ended) = self.visitors.try_join_next() {
                 ended.unwrap_or_else(|panic| std::panic::resume_unwind(panic.into_panic()));
             }
-            sleep(ROLL_INTERVAL.min(refresh_interval)).await;
+            sleep(MEMBERSHIP_INTERVAL.min(refresh_interval)).await;
         }
     }
 
-    /// Without a roll, this relay looks after every tenant that no other relay holds.
-    async fn call_roll(&mut self) {
-        let called = timeout(ROLL_TIMEOUT, self.listing.call_roll(self.digest)).await;
-        if let Ok(Err(error)) = &called {
+    /// Finds the live relays, and adjusts this one's share. If that fails, it serves every tenant that no other relay holds.
+    async fn refresh_membership(&mut self) {
+        let membership = timeout(MEMBERSHIP_TIMEOUT, self.listing.call_roll(self.digest)).await;
+        if let Ok(Err(error)) = &membership {
             tracing::debug!(%error, "could not find the other relays");
         }
 
         let relays = &self.context.relays;
-        if relays.update(called.ok().and_then(Result::ok).flatten()) {
-            self.servers.values().for_each(|server| server.share_among(relays.count()));
+        let has_changed = relays.update(membership.ok().and_then(Result::ok).flatten());
+        if has_changed {
+            for server in self.servers.values() {
+                server.share_among(relays.count());
+            }
         }
-        self.context.board.set_first_relay(relays.is_first(2 * self.context.section.refresh_interval + ROLL_TIMEOUT));
+
+        // After a change, the relays' listings differ until each has read its own again.
+        let grace_period = 2 * self.context.section.refresh_interval + MEMBERSHIP_TIMEOUT;
+        self.context.board.set_first_relay(relays.is_first(grace_period));
     }
 
     /// Reads the listing, and starts and stops visitors to match it. Returns false, and stops none, if that fails.
@@ -187,7 +195,9 @@ impl Tenants {
                 "listed the tenants"
             );
         }
-        added.into_iter().for_each(|tenant| self.start(tenant));
+        for tenant in added {
+            self.start(tenant);
+        }
 
         let visited = self.served.iter().filter(|(_, (tenant, _))| tenant.place.is_ok());
         self.digest = visited.fold(0, |digest, (name, _)| digest ^ postbox_engine::key_of("tenant", name));
@@ -202,10 +212,11 @@ impl Tenants {
         let (stop, stopped) = watch::channel(());
 
         match &tenant.place {
-            Ok(place) => {
-                let server = self.servers.entry(place.server.clone()).or_insert_with(|| Server::new(context));
-                let comparisons = destinations::run(context.clone(), server.clone(), place.clone(), entry.clone());
-                let visitor = Visitor::new(context.clone(), server.clone(), place.clone(), entry, stopped);
+            Ok(settings) => {
+                let server = self.servers.entry(settings.server.clone()).or_insert_with(|| Server::new(context));
+                let comparisons = destinations::run(context.clone(), server.clone(), settings.clone(), entry.clone());
+                let visitor = Visitor::new(context.clone(), server.clone(), settings.clone(), entry, stopped);
+
                 self.visitors.spawn(async {
                     tokio::select! {
                         biased; // only the visitor ends

@@ -1,16 +1,20 @@
-//! Decides when a turn ends. A turn ends once its tenant is idle. If others wait for its connections, it ends after a
-//! short slice, or as soon as it has nothing to send.
+//! Decides when a turn ends, which is the time in which a tenant's streams run. A turn ends once its tenant is idle. If
+//! other tenants wait for its connections, it ends after a short time slice, or as soon as it has nothing to send.
 
 use std::time::Duration;
 
 /// How long a busy tenant keeps its connections while others wait.
 pub(super) const SLICE: Duration = Duration::from_secs(2);
+
 /// On a slow server, a slice is this many times as long as the start of its turn, so that starting stays a small part.
 const SLICE_PER_START: u32 = 4;
+
 /// After this time without an event in flight, a stream has nothing to send.
 const QUIET: Duration = Duration::from_millis(200);
+
 /// The longest that a slow turn keeps others waiting.
 const SLICE_MAX: Duration = Duration::from_secs(16);
+
 /// How long retention may keep others waiting, and how long it may run at all. It continues in a later turn.
 const MAINTENANCE_SLICE: Duration = Duration::from_secs(60);
 const MAINTENANCE_MAX: Duration = Duration::from_secs(600);
@@ -25,7 +29,7 @@ pub(super) struct Plan {
     /// Retention is due.
     pub(super) is_maintenance: bool,
     /// How long the start may take, and then the first result. A slow server, a large backlog or a slow send needs more.
-    pub(super) patience: Duration,
+    pub(super) progress_timeout: Duration,
     /// A tenant that has had no event for this long is idle.
     pub(super) idle_after: Duration,
     /// How long the turn waits for its leases.
@@ -64,7 +68,8 @@ impl Progress {
     /// The permit lets retention keep others waiting. A busy tenant's turn may never end, so it returns the permit as
     /// soon as that time is over.
     pub(super) fn needs_maintenance_permit(&self) -> bool {
-        !self.has_started || !self.is_retention_done && self.age < MAINTENANCE_SLICE
+        let is_within_maintenance_slice = !self.is_retention_done && self.age < MAINTENANCE_SLICE;
+        !self.has_started || is_within_maintenance_slice
     }
 }
 
@@ -75,15 +80,14 @@ impl Plan {
         progress.has_result && !is_lone_event
     }
 
-    pub(super) fn judge(&self, progress: Progress) -> Verdict {
+    pub(super) fn decide(&self, progress: Progress) -> Verdict {
         let Progress { start_took, age, quiet_for, has_result, .. } = progress;
         let by_age = |yield_after: Duration, end_after: Duration| verdict(age >= yield_after, age >= end_after);
 
         if !progress.has_started {
-            return verdict(
-                start_took >= self.patience.min(SLICE_MAX),
-                start_took >= self.standby_max.max(self.patience),
-            );
+            let may_yield = start_took >= self.progress_timeout.min(SLICE_MAX);
+            let must_end = start_took >= self.standby_max.max(self.progress_timeout);
+            return verdict(may_yield, must_end);
         }
 
         let slice = (start_took * SLICE_PER_START).clamp(SLICE, SLICE_MAX);
@@ -93,20 +97,24 @@ impl Plan {
         if self.is_maintenance && !progress.is_retention_done {
             return by_age(MAINTENANCE_SLICE, MAINTENANCE_MAX);
         }
-        if self.has_work && !has_result && age < self.patience {
-            return by_age(SLICE_MAX, self.patience);
+        if self.has_work && !has_result && age < self.progress_timeout {
+            return by_age(SLICE_MAX, self.progress_timeout);
         }
 
         let idle_after = if self.expects_more(progress) { self.idle_after.max(QUIET) } else { QUIET };
-        verdict(age >= slice || quiet_for >= QUIET, quiet_for >= idle_after)
+        let may_yield = age >= slice || quiet_for >= QUIET;
+        let must_end = quiet_for >= idle_after;
+        verdict(may_yield, must_end)
     }
 }
 
 fn verdict(may_yield: bool, must_end: bool) -> Verdict {
-    match (must_end, may_yield) {
-        (true, _) => Verdict::End,
-        (false, true) => Verdict::Yield,
-        (false, false) => Verdict::Continue,
+    if must_end {
+        Verdict::End
+    } else if may_yield {
+        Verdict::Yield
+    } else {
+        Verdict::Continue
     }
 }
 
@@ -119,7 +127,7 @@ mod tests {
         has_work: true,
         was_idle: true,
         is_maintenance: false,
-        patience: SLICE,
+        progress_timeout: SLICE,
         idle_after: Duration::from_secs(4),
         standby_max: Duration::from_secs(15),
     };
@@ -132,50 +140,50 @@ mod tests {
 
     #[test]
     fn a_busy_tenant_yields_after_its_slice_and_a_quiet_one_at_once() {
-        assert_eq!(WORK.judge(started(1_900, 0, true)), Continue);
-        assert_eq!(WORK.judge(started(2_000, 0, true)), Yield);
-        assert_eq!(WORK.judge(started(500, 200, true)), Yield);
-        assert_eq!(WORK.judge(started(5_000, 4_000, true)), End);
+        assert_eq!(WORK.decide(started(1_900, 0, true)), Continue);
+        assert_eq!(WORK.decide(started(2_000, 0, true)), Yield);
+        assert_eq!(WORK.decide(started(500, 200, true)), Yield);
+        assert_eq!(WORK.decide(started(5_000, 4_000, true)), End);
     }
 
     #[test]
     fn a_turn_does_not_linger_after_a_lone_event() {
         let one_event = |quiet_ms| Progress { has_one_event_at_most: true, ..started(500, quiet_ms, true) };
 
-        assert_eq!([0, 200].map(|quiet_ms| WORK.judge(one_event(quiet_ms))), [Continue, End]);
-        assert_eq!(Plan { was_idle: false, ..WORK }.judge(one_event(200)), Yield);
+        assert_eq!([0, 200].map(|quiet_ms| WORK.decide(one_event(quiet_ms))), [Continue, End]);
+        assert_eq!(Plan { was_idle: false, ..WORK }.decide(one_event(200)), Yield);
     }
 
     #[test]
     fn a_slow_start_earns_a_longer_slice() {
         let slow = |age_ms| Progress { start_took: Duration::from_secs(1), ..started(age_ms, 0, true) };
 
-        assert_eq!([3_900, 4_000].map(|age_ms| WORK.judge(slow(age_ms))), [Continue, Yield]);
+        assert_eq!([3_900, 4_000].map(|age_ms| WORK.decide(slow(age_ms))), [Continue, Yield]);
     }
 
     #[test]
-    fn a_first_result_may_take_as_long_as_the_patience() {
-        let patient = Plan { patience: Duration::from_secs(64), ..WORK };
+    fn a_turn_waits_for_its_first_result_until_the_timeout() {
+        let extended = Plan { progress_timeout: Duration::from_secs(64), ..WORK };
 
-        assert_eq!(WORK.judge(started(1_900, 1_900, false)), Continue);
-        assert_eq!(WORK.judge(started(2_000, 2_000, false)), End);
-        assert_eq!(patient.judge(started(15_000, 15_000, false)), Continue);
-        assert_eq!(patient.judge(started(60_000, 60_000, false)), Yield);
+        assert_eq!(WORK.decide(started(1_900, 1_900, false)), Continue);
+        assert_eq!(WORK.decide(started(2_000, 2_000, false)), End);
+        assert_eq!(extended.decide(started(15_000, 15_000, false)), Continue);
+        assert_eq!(extended.decide(started(60_000, 60_000, false)), Yield);
     }
 
     #[test]
     fn maintenance_lasts_until_retention_is_done() {
         let plan = Plan { has_work: false, is_maintenance: true, ..WORK };
 
-        assert_eq!(plan.judge(started(30_000, 30_000, false)), Continue);
-        assert_eq!(plan.judge(Progress { is_retention_done: true, ..started(300, 200, false) }), End);
+        assert_eq!(plan.decide(started(30_000, 30_000, false)), Continue);
+        assert_eq!(plan.decide(Progress { is_retention_done: true, ..started(300, 200, false) }), End);
     }
 
     #[test]
     fn a_standby_or_a_foreign_turn_does_not_stay() {
         let standby = |ms| Progress { start_took: Duration::from_millis(ms), ..Progress::default() };
 
-        assert_eq!([1_000, 2_000, 15_000].map(|ms| WORK.judge(standby(ms))), [Continue, Yield, End]);
-        assert_eq!(WORK.judge(Progress { is_foreign: true, ..started(2_000, 0, true) }), End);
+        assert_eq!([1_000, 2_000, 15_000].map(|ms| WORK.decide(standby(ms))), [Continue, Yield, End]);
+        assert_eq!(WORK.decide(Progress { is_foreign: true, ..started(2_000, 0, true) }), End);
     }
 }

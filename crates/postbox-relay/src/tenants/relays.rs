@@ -1,19 +1,19 @@
-//! Divides the tenants among the live relays. Each relay computes the same division from the same roll, and a relay that
-//! joins or leaves moves only its own share. A relay leaves a tenant only to a peer, which is a relay with the same
-//! listing.
+//! Divides the tenants among the live relays by rendezvous hashing. Each relay computes the same division from the same
+//! membership list ([`Roll`]), and a relay that joins or leaves moves only its own share. A relay leaves a tenant only to
+//! a peer, which is a relay that lists the same tenants.
 
 use postbox_sources::internal::tenants::Roll;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
-/// Whose job a tenant is.
+/// Which relay should serve a tenant.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Duty {
+pub(super) enum Assignment {
     Own,
-    /// A peer's. This relay checks now and then that the tenant is not left waiting.
+    /// A peer should. This relay checks now and then that the tenant is not left waiting.
     Foreign,
-    /// The relays cannot find each other, or the one whose share it is may not know it. So the tenant goes to whichever
-    /// finds its events first.
+    /// The relays cannot find each other, or the assigned relay has another listing, which may lack the tenant. So the
+    /// tenant goes to whichever relay finds its events first.
     Open,
 }
 
@@ -49,29 +49,29 @@ impl Relays {
         self.state().roll.as_ref().map_or(1, |roll| roll.all.len().max(1))
     }
 
-    /// Whether no other relay is known to come before this one. Once the listings have differed for `patience`, only
+    /// Whether no other relay is known to come before this one. Once the listings have differed for `grace_period`, only
     /// peers count, because the others cannot report on all of this relay's tenants.
-    pub(super) fn is_first(&self, patience: Duration) -> bool {
+    pub(super) fn is_first(&self, grace_period: Duration) -> bool {
         let state = self.state();
         let Some(Roll { me, all, peers }) = &state.roll else { return true };
 
-        let is_lasting = state.differs_since.is_some_and(|since| since.elapsed() >= patience);
+        let is_lasting = state.differs_since.is_some_and(|since| since.elapsed() >= grace_period);
         let relays = if is_lasting { peers } else { all };
         relays.first() == Some(me)
     }
 
-    pub(super) fn duty(&self, tenant: &str) -> Duty {
+    pub(super) fn assignment(&self, tenant: &str) -> Assignment {
         let state = self.state();
-        let Some(Roll { me, all, peers }) = &state.roll else { return Duty::Open };
+        let Some(Roll { me, all, peers }) = &state.roll else { return Assignment::Open };
 
         let weight = |relay: &&u16| postbox_engine::key_of(&relay.to_string(), tenant);
         let is_owner_among = |relays: &[u16]| relays.iter().max_by_key(weight) == Some(me);
         if is_owner_among(all) {
-            Duty::Own
+            Assignment::Own
         } else if is_owner_among(peers) {
-            Duty::Open
+            Assignment::Open
         } else {
-            Duty::Foreign
+            Assignment::Foreign
         }
     }
 
@@ -88,7 +88,7 @@ mod tests {
     fn share(me: u16, all: &[u16]) -> BTreeSet<u32> {
         let relays = Relays::default();
         relays.update(Some(Roll { me, all: all.into(), peers: all.into() }));
-        (0..300).filter(|tenant| relays.duty(&format!("tenant-{tenant}")) == Duty::Own).collect()
+        (0..300).filter(|tenant| relays.assignment(&format!("tenant-{tenant}")) == Assignment::Own).collect()
     }
 
     #[test]
@@ -100,7 +100,7 @@ mod tests {
         });
 
         for tenant in (0..300).map(|tenant| format!("tenant-{tenant}")) {
-            assert_eq!(peers.iter().filter(|relays| relays.duty(&tenant) != Duty::Foreign).count(), 1);
+            assert_eq!(peers.iter().filter(|relays| relays.assignment(&tenant) != Assignment::Foreign).count(), 1);
         }
         assert_eq!(peers.each_ref().map(|relays| relays.is_first(Duration::MAX)), [false, false]);
         assert_eq!(peers.each_ref().map(|relays| relays.is_first(Duration::ZERO)), [true, false]);

@@ -4,7 +4,7 @@ use super::Context;
 use super::board::Entry;
 use super::budget::Grant;
 use super::policy::{Plan, Progress, SLICE, Verdict};
-use super::relays::Duty;
+use super::relays::Assignment;
 use crate::config::Settings;
 use crate::failure::{Failure, with_causes};
 use crate::streams::NamedStream;
@@ -122,7 +122,7 @@ impl<'a> Turn<'a> {
                 drop(maintenance.take());
             }
 
-            match plan.judge(progress) {
+            match plan.decide(progress) {
                 Verdict::End => break,
                 Verdict::Yield if grant.must_make_room() => break,
                 Verdict::Yield | Verdict::Continue => {}
@@ -149,9 +149,9 @@ impl<'a> Turn<'a> {
         }
 
         for stream in &self.streams {
-            let moved = move_to_totals(&stream.counters, &self.context.outlets.get(&stream.name).totals);
-            self.outcome.progress.has_result |= moved.published + moved.retried + moved.dead > 0;
-            self.outcome.has_failed_events |= moved.retried + moved.dead > 0;
+            let delta = move_to_totals(&stream.counters, &self.context.outlets.get(&stream.name).totals);
+            self.outcome.progress.has_result |= delta.published + delta.retried + delta.dead > 0;
+            self.outcome.has_failed_events |= delta.retried + delta.dead > 0;
         }
         self.entry.health().outages.clear();
 
@@ -187,32 +187,37 @@ impl<'a> Turn<'a> {
         progress.is_retention_done = true;
 
         for stream in self.streams.iter_mut().filter(|stream| stream.stop.is_some()) {
-            let moved = move_to_totals(&stream.counters, &self.context.outlets.get(&stream.name).totals);
+            let delta = move_to_totals(&stream.counters, &self.context.outlets.get(&stream.name).totals);
 
             // A stream would keep trying through an outage, with connections that other tenants could use.
-            if moved.failures > 0 && !moved.leading {
-                *error = moved.last_error.or(error.take());
+            if delta.failures > 0 && !delta.leading {
+                *error = delta.last_error.or(error.take());
                 stream.stop = None;
                 continue;
             }
 
-            let failed = moved.retried + moved.dead;
-            is_active |= moved.claimed + moved.in_hand > 0 || moved.paused;
-            stream.claimed += moved.claimed;
+            let failed = delta.retried + delta.dead;
+            is_active |= delta.claimed + delta.in_hand > 0 || delta.paused;
+            stream.claimed += delta.claimed;
             *has_failed_events |= failed > 0;
-            progress.has_result |= moved.published + failed > 0 || moved.paused;
+            progress.has_result |= delta.published + failed > 0 || delta.paused;
 
             // No relay can run a halted stream.
             if stream.counters.closed().is_none() {
                 let shards = stream.counters.shards();
-                has_started &= moved.leading;
-                progress.is_retention_done &= shards.first().is_some_and(|(_, it)| is_retention_done(&it.source()));
+                has_started &= delta.leading;
+                progress.is_retention_done &=
+                    shards.first().is_some_and(|(_, shard)| is_retention_done(&shard.source()));
             }
 
             let outages = &mut self.entry.health().outages;
-            match moved.last_error.filter(|_| moved.paused) {
-                Some(error) => drop(outages.insert(stream.name.to_string(), error)),
-                None => drop(outages.remove(&*stream.name)),
+            match delta.last_error.filter(|_| delta.paused) {
+                Some(error) => {
+                    outages.insert(stream.name.to_string(), error);
+                }
+                None => {
+                    outages.remove(&*stream.name);
+                }
             }
         }
 
@@ -223,10 +228,11 @@ impl<'a> Turn<'a> {
             progress.start_took = self.began.elapsed();
             progress.has_started = has_started;
         }
+
         progress.age = self.began.elapsed().saturating_sub(progress.start_took);
         progress.quiet_for = self.active_at.elapsed();
         progress.has_one_event_at_most = !*has_failed_events && self.streams.iter().all(|stream| stream.claimed <= 1);
-        progress.is_foreign = self.context.relays.duty(&self.entry.name) == Duty::Foreign;
+        progress.is_foreign = self.context.relays.assignment(&self.entry.name) == Assignment::Foreign;
         *progress
     }
 }

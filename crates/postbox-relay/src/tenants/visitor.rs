@@ -1,12 +1,12 @@
-//! Looks after one tenant: probes it at each interval, gives it a turn when it has work or its retention is due, and
-//! keeps its status on the board.
+//! The task that serves one tenant. At each interval it visits the tenant: it probes for events with a read-only query,
+//! runs the streams for a turn if there is work or retention is due, and updates the status that monitoring shows.
 
 use super::Context;
 use super::board::{Activity, Entry};
 use super::declarations;
 use super::expiry;
 use super::policy::{Plan, Progress, SLICE};
-use super::relays::Duty;
+use super::relays::Assignment;
 use super::server::Server;
 use super::turn::{Outcome, Turn};
 use crate::config::{Settings, TenantSettings};
@@ -22,17 +22,23 @@ use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 /// Another relay's tenant is probed once in this many intervals.
 const FOREIGN_INTERVALS: u32 = 8;
+
 /// A failing tenant is probed at most this many intervals apart.
 const FAILING_INTERVALS_MAX: u32 = 4;
+
 /// The limit for a probe or a status query, with its connection.
 const QUERY_TIMEOUT: Duration = Duration::from_secs(10);
+
 /// How often the status of a tenant is read while it has work, and while it only has events that are not due or dead.
 const BUSY_STATUS_INTERVAL: Duration = Duration::from_secs(10);
 const IDLE_STATUS_INTERVAL: Duration = Duration::from_secs(60);
+
 /// The longest time between two rounds of a tenant's retention.
 const MAINTENANCE_INTERVAL_MAX: Duration = Duration::from_secs(3600);
+
 /// Longer than any query that precedes a stream's first event.
-const PATIENCE_MAX: Duration = Duration::from_secs(1800);
+const PROGRESS_TIMEOUT_MAX: Duration = Duration::from_secs(1800);
+
 /// How long a turn waits for a lease, beyond the time that a crashed relay's lease can last.
 const STANDBY_MARGIN: Duration = Duration::from_secs(5);
 
@@ -42,7 +48,7 @@ const SLOW_PROBE: &str = "the query for new events is too slow for a probe, so t
 pub(super) struct Visitor {
     context: Arc<Context>,
     server: Arc<Server>,
-    place: Arc<TenantSettings>,
+    tenant: Arc<TenantSettings>,
     entry: Arc<Entry>,
     /// Closes when the tenant is removed or the relay stops.
     stopped: watch::Receiver<()>,
@@ -56,7 +62,7 @@ pub(super) struct Visitor {
     /// Why the last turn failed. A probe that succeeds does not disprove it.
     turn_error: Option<String>,
     /// It doubles with each turn that finds work, but has no result.
-    patience: Duration,
+    progress_timeout: Duration,
     /// A turn has waited in vain for the lease that another relay still holds.
     has_stood_by: bool,
     /// The previous probe found no work.
@@ -69,14 +75,14 @@ impl Visitor {
     pub(super) fn new(
         context: Arc<Context>,
         server: Arc<Server>,
-        place: Arc<TenantSettings>,
+        tenant: Arc<TenantSettings>,
         entry: Arc<Entry>,
         stopped: watch::Receiver<()>,
     ) -> Visitor {
         Visitor {
             context,
             server,
-            place,
+            tenant,
             entry,
             stopped,
             probe: None,
@@ -84,7 +90,7 @@ impl Visitor {
             status_at: Instant::now(),
             failures: 0,
             turn_error: None,
-            patience: SLICE,
+            progress_timeout: SLICE,
             has_stood_by: false,
             was_idle: false,
             outcome: Stopped::Clean,
@@ -94,14 +100,15 @@ impl Visitor {
     /// Runs until it is stopped. Returns how the turn ended that was running then, if any.
     pub(super) async fn run(self) -> Stopped {
         let server = self.server.clone();
-        let place = self.place.clone();
+        let tenant = self.tenant.clone();
         let context = self.context.clone();
         let entry = self.entry.clone();
 
-        let expire = unless_closed(self.stopped.clone(), expiry::run(&context, &server, &place.settings, &entry));
-        let declare = declarations::run(&server, &place.settings, self.stopped.clone());
+        let expire = unless_closed(self.stopped.clone(), expiry::run(&context, &server, &tenant.settings, &entry));
+        let declare = declarations::run(&server, &tenant.settings, self.stopped.clone());
 
-        tokio::join!(Box::pin(self.visit_until_stopped()), Box::pin(declare), Box::pin(expire)).0
+        let (stopped, ..) = tokio::join!(Box::pin(self.visit_until_stopped()), Box::pin(declare), Box::pin(expire));
+        stopped
     }
 
     async fn visit_until_stopped(mut self) -> Stopped {
@@ -113,7 +120,7 @@ impl Visitor {
 
         while self.unless_stopped(sleep_until(tick)).await.is_some() {
             self.outcome = Stopped::Clean;
-            let is_foreign = self.duty() == Duty::Foreign;
+            let is_foreign = self.assignment() == Assignment::Foreign;
             self.entry.health().activity = if is_foreign { Activity::Elsewhere } else { Activity::Idle };
 
             skipped += 1;
@@ -151,31 +158,31 @@ impl Visitor {
             self.update_status(probed).await;
         }
 
-        let duty = self.duty();
-        // Standing by for the holder's lease is worth connections only to the relay that should replace it, and only once.
+        let assignment = self.assignment();
+        // Waiting for another relay's lease takes connections. So only the assigned relay does it, and only once.
         self.has_stood_by &= probed.is_served;
-        let stands_by = duty == Duty::Own && !self.has_stood_by;
+        let stands_by = assignment == Assignment::Own && !self.has_stood_by;
         let has_work = if stands_by { probed.has_work } else { probed.needs_relay };
-        if duty == Duty::Foreign {
+        if assignment == Assignment::Foreign {
             self.turn_error = None;
             self.entry.set_retention_error(None);
         }
 
         let server = self.server.clone();
-        let is_due = duty != Duty::Foreign && self.maintenance_at <= Instant::now() && !probed.is_served;
-        let maintenance = is_due.then(|| server.maintenance.try_acquire().ok()).flatten();
+        let is_due = assignment != Assignment::Foreign && self.maintenance_at <= Instant::now() && !probed.is_served;
+        let maintenance = if is_due { server.maintenance.try_acquire().ok() } else { None };
 
         if !has_work && !is_due {
-            self.patience = SLICE;
+            self.progress_timeout = SLICE;
         }
 
         let plan = Plan {
             has_work,
             was_idle: self.was_idle,
             is_maintenance: maintenance.is_some(),
-            patience: self.patience,
+            progress_timeout: self.progress_timeout,
             idle_after: self.context.section.probe_interval,
-            standby_max: self.place.settings.relay.lease + STANDBY_MARGIN,
+            standby_max: self.tenant.settings.relay.lease + STANDBY_MARGIN,
         };
         self.was_idle = !has_work;
 
@@ -195,7 +202,7 @@ impl Visitor {
     async fn probe(&mut self) -> Result<Probed, SourceError> {
         let probe = match &mut self.probe {
             Some(probe) => probe,
-            none => none.insert(streams::probe(&self.place.settings)?),
+            none => none.insert(streams::probe(&self.tenant.settings)?),
         };
 
         let server = &self.server;
@@ -206,7 +213,7 @@ impl Visitor {
 
     /// Waits for connections, and runs the streams. Returns the turn's progress at its end.
     async fn take_turn(&mut self, plan: Plan, maintenance: Option<SemaphorePermit<'_>>) -> Progress {
-        let settings = &self.place.settings;
+        let settings = &self.tenant.settings;
 
         let keep_status = async {
             loop {
@@ -235,8 +242,9 @@ impl Visitor {
             self.status_at = now;
         }
 
-        let is_slow = (plan.has_work || !progress.has_started) && !progress.has_result && error.is_none();
-        self.patience = if is_slow { PATIENCE_MAX.min(2 * self.patience) } else { SLICE };
+        let expected_progress = plan.has_work || !progress.has_started;
+        let is_slow = expected_progress && !progress.has_result && error.is_none();
+        self.progress_timeout = if is_slow { PROGRESS_TIMEOUT_MAX.min(2 * self.progress_timeout) } else { SLICE };
         self.has_stood_by = !progress.has_started;
         self.outcome = stopped;
         self.turn_error = error;
@@ -251,8 +259,8 @@ impl Visitor {
         self.entry.health().activity = Activity::Running;
 
         // Retention reports a folder that is still missing.
-        if let Some(folder) = &self.place.settings.source.archive {
-            drop(std::fs::create_dir(folder));
+        if let Some(folder) = &self.tenant.settings.source.archive {
+            let _ = std::fs::create_dir(folder);
         }
 
         // A turn without retention would erase retention's error from the lease.
@@ -260,7 +268,7 @@ impl Visitor {
         let defers_retention = is_retention_healthy && Instant::now() < self.maintenance_at;
         let options = TurnOptions { shutdown: self.stopped.clone(), defers_retention };
 
-        Some(match Turn::start(&self.context, &self.entry, &self.place.settings, &options) {
+        Some(match Turn::start(&self.context, &self.entry, &self.tenant.settings, &options) {
             Ok(turn) => turn.run(plan, grant, maintenance, self.stopped.clone()).await,
             Err(failure) => Outcome::refused(failure),
         })
@@ -286,7 +294,7 @@ impl Visitor {
 
     /// Keeps the last status if the query fails. A probe reports a database that is unavailable.
     async fn read_status(&self) {
-        let settings = &self.place.settings;
+        let settings = &self.tenant.settings;
         let _connection = self.server.reserve_connection().await;
 
         let read = async {
@@ -306,8 +314,8 @@ impl Visitor {
         self.entry.set_error(error);
     }
 
-    fn duty(&self) -> Duty {
-        self.context.relays.duty(&self.entry.name)
+    fn assignment(&self) -> Assignment {
+        self.context.relays.assignment(&self.entry.name)
     }
 
     async fn unless_stopped<T>(&self, work: impl Future<Output = T>) -> Option<T> {

@@ -1,5 +1,7 @@
-//! The `[tenants]` table. It turns the configuration into a pattern, from which each tenant gets plain settings of its
-//! own. Everything else then works on those as it would on a single database.
+//! The `[tenants]` table. It turns the configuration into a template, from which each tenant gets plain settings of its
+//! own. The rest of the relay treats those settings as it would a single database.
+//!
+//! The listing is the query or file that names the tenants.
 
 mod template;
 #[cfg(test)]
@@ -69,12 +71,12 @@ pub(crate) struct TenantMark {
     streams_with_own_topics: BTreeSet<String>,
 }
 
-/// One tenant's settings, and where they lead.
+/// One tenant's settings, and the resources that they use.
 pub(crate) struct TenantSettings {
     pub(crate) settings: Settings,
     /// The hosts and ports of its database.
     pub(crate) server: String,
-    /// What no other tenant may have: a kind of thing, and a text that identifies it.
+    /// The resources that no other tenant may use. Each has a kind, such as `outbox`, and a text that identifies it.
     pub(crate) claims: Vec<(&'static str, String)>,
 }
 
@@ -160,8 +162,10 @@ impl Settings {
 
         let database = settings.source_database();
         let kind = if self.source.kind == SourceType::EventStore { TableKind::EventStore } else { TableKind::Outbox };
-        let address = Address::of(&database.location(), database.table_options().map(|options| (kind, options)))
+        let table = database.table_options().map(|options| (kind, options));
+        let address = Address::of(&database.location(), table)
             .map_err(|error| invalid(error.problem(), error.hint().unwrap_or("correct the tenant or [tenants]")))?;
+
         let mut claims = vec![("outbox", address.schema)];
         if self.has_tenant_topics() || self.source.archive.is_some() {
             claims.push(("name in topics and folders", topic_name));

@@ -1,3 +1,5 @@
+//! Checks how a tenant's values fill the templates, and which `[tenants]` tables are refused. Nothing here connects.
+
 use crate::config::Settings;
 
 const FILE: &str = "tenants.file = 'tenants.txt'\n";
@@ -12,7 +14,7 @@ fn problem(parts: &[&str]) -> String {
 }
 
 #[test]
-fn a_name_stays_text() {
+fn special_characters_in_a_name_are_escaped() {
     let routes = "stream.main.routes = [{ topic = '{tenant}.{event_type}' }]\nstream.main.dead_topic = 'dead.{tenant}'";
     let all = settings(&[FILE, DATABASES, "tenants.schema = 'of {tenant}'\n", routes]);
 
@@ -81,7 +83,7 @@ fn an_existing_table_can_be_in_the_tenants_schema() {
 }
 
 #[test]
-fn what_cannot_work_is_refused() {
+fn unsupported_settings_are_refused() {
     for (parts, expected) in [
         (&[DATABASES][..], "exactly one of query and file"),
         (&[DATABASES, "tenants.query = 'SELECT 1'"], "no database to run in"),

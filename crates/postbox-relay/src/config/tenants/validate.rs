@@ -16,7 +16,7 @@ const CONNECTIONS_MAX: usize = 100_000;
 impl TenantsSection {
     /// A relay's connection for the listing. It counts on every server, because any of them may have the listing.
     pub(crate) const LISTING_CONNECTIONS: usize = 1;
-    /// One tenant whose probe hangs must leave a connection for the others.
+    /// With two, a probe that hangs leaves a connection for the other tenants.
     pub(crate) const PROBE_CONNECTIONS_MIN: usize = 2;
 
     pub(in crate::config) fn validate(&self, settings: &Settings) -> Result<(), ConfigError> {
@@ -42,10 +42,15 @@ impl TenantsSection {
         }
         first.settings.validate()?;
 
-        let TenantConnections { running, starting } = first.settings.tenant_connections();
+        self.check_connections_max(&first.settings)
+    }
+
+    /// The budget must cover one running tenant, the listing and the probes.
+    fn check_connections_max(&self, tenant: &Settings) -> Result<(), ConfigError> {
+        let TenantConnections { running, starting } = tenant.tenant_connections();
         // A relay that only prints may exceed the smallest budget while it looks for consumers.
-        let tenant = &first.settings;
         let optional = if tenant.receive.is_empty() { tenant.inlet_connections(tenant.source_database()) } else { 0 };
+
         let least = running - optional + starting + Self::LISTING_CONNECTIONS + Self::PROBE_CONNECTIONS_MIN;
         Ok(check_range("tenants.connections_max", self.connections_max, least..=CONNECTIONS_MAX, |n| n.to_string())?)
     }
@@ -76,7 +81,9 @@ impl TenantsSection {
                 "tenants.url, tenants.schema or the table's name has a brace that is not part of a placeholder";
             return Err(invalid(problem, "write placeholders in lower case, as in {tenant}; in a URL, a brace is %7B"));
         }
-        if let (Some(_), Some(column)) = (&self.file, settings.tenant_columns().first()) {
+        if self.file.is_some()
+            && let Some(column) = settings.tenant_columns().first()
+        {
             let problem = format!("tenants.file lists only names, so {{{column}}} has no value");
             return Err(invalid(problem, "use {tenant}, or list the tenants with tenants.query"));
         }

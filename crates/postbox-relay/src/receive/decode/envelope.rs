@@ -1,4 +1,4 @@
-//! Takes a message out of its wrapping: postbox's format for brokers without arbitrary headers and bodies, a structured
+//! Unwraps a message's envelope: postbox's format for brokers without arbitrary headers and bodies, a structured
 //! CloudEvent, or Kafka Connect's JSON. Afterwards, every CloudEvents attribute is a header `ce_NAME`.
 
 use super::{Rules, TOO_LARGE, decodable_bytes_max};
@@ -13,6 +13,7 @@ use std::collections::BTreeMap;
 /// The prefixes of CloudEvents attributes on NATS and on AMQP.
 const ATTRIBUTE_PREFIXES: [&str; 4] = ["ce-", "Ce-", "cloudEvents_", "cloudEvents:"];
 
+/// A message without its envelope.
 pub(super) struct Opened<'a> {
     pub(super) key: Option<Cow<'a, str>>,
     /// The first value of each name.
@@ -46,13 +47,10 @@ pub(super) fn open<'a>(message: &'a Incoming, rules: Rules<'_>) -> Result<Opened
         };
     let properties = message.properties.iter().take_while(|_| !is_redundant);
 
-    // A binary key may well contain a NUL, which no text column can store.
-    let key = |key| {
-        Some(text(key)).filter(|key| !key.contains('\0')).unwrap_or_else(|| key.escape_ascii().to_string().into())
-    };
+    let key = message.key.as_deref().filter(|_| !is_redundant).map(key_text);
     let body = message.body.as_deref().map(Cow::Borrowed).or_else(|| entry_as_json(message, rules).map(Cow::Owned));
-    let mut opened =
-        Opened { key: message.key.as_deref().filter(|_| !is_redundant).map(key), headers: BTreeMap::new(), body };
+    let mut opened = Opened { key, headers: BTreeMap::new(), body };
+
     for (name, value) in message.headers.iter().chain(properties) {
         let attribute = ATTRIBUTE_PREFIXES.iter().find_map(|prefix| name.strip_prefix(prefix));
         let name = match attribute {
@@ -62,16 +60,24 @@ pub(super) fn open<'a>(message: &'a Incoming, rules: Rules<'_>) -> Result<Opened
         };
         opened.headers.entry(name).or_insert(value.into());
     }
+
     // Where messages have keys, postbox packs nothing, and these names would be the application's.
     if opened.key.is_none() {
         opened.unpack()?;
     }
+
     if opened.is_structured() {
         opened.open_cloudevent()?;
     } else if opened.header("id").is_some() && opened.header("event_id").is_none() {
         opened.open_connect_json();
     }
     Ok(opened)
+}
+
+/// Like [`text`], but also escapes a key that contains a NUL, which no text column can store.
+fn key_text(key: &[u8]) -> Cow<'_, str> {
+    let as_text = text(key);
+    if as_text.contains('\0') { key.escape_ascii().to_string().into() } else { as_text }
 }
 
 /// The body of a Redis entry without the field `payload`.
@@ -86,12 +92,14 @@ impl Opened<'_> {
         self.headers.get(name).map(|value| text(value))
     }
 
+    /// Restores the headers, the body or the tombstone that a sink had to encode for its broker.
     fn unpack(&mut self) -> Result<(), String> {
         if let Some(packed) = self.headers.remove("postbox_headers") {
             let packed: BTreeMap<String, String> = serde_json::from_slice(&packed)
                 .map_err(|_| "its header postbox_headers is not an object of strings")?;
             self.headers.extend(packed.into_iter().map(|(name, value)| (name.into(), value.into_bytes().into())));
         }
+
         self.body = match (self.headers.remove("postbox_encoding").as_deref(), self.body.take()) {
             (None, body) => body,
             (Some(b"empty"), _) => Some(Vec::new().into()),
@@ -100,6 +108,7 @@ impl Opened<'_> {
             }
             (Some(_), _) => return Err("its header postbox_encoding is unknown to this release".into()),
         };
+
         if self.header("tombstone").as_deref() == Some("true") && self.body.as_deref().is_none_or(<[u8]>::is_empty) {
             self.headers.remove("tombstone");
             self.body = None;
@@ -107,15 +116,17 @@ impl Opened<'_> {
         Ok(())
     }
 
-    /// Where a broker has no content type, only the document itself tells.
+    /// Whether the body is a structured CloudEvent. Some brokers have no content type, so the body may have to be parsed.
     fn is_structured(&self) -> bool {
         #[derive(Deserialize)]
         struct Version {
             #[serde(rename = "specversion")]
             _version: String,
         }
+
         let is_document =
             |body: &[u8]| body.trim_ascii_start().starts_with(b"{") && serde_json::from_slice::<Version>(body).is_ok();
+
         match self.header("content-type") {
             _ if self.header("ce_id").is_some() => false,
             Some(media) if media.starts_with("application/cloudevents+json") => true,
@@ -130,18 +141,20 @@ impl Opened<'_> {
         let mut document: BTreeMap<String, &RawValue> =
             serde_json::from_slice(&body).map_err(|_| "it is declared as a CloudEvent, but is not a JSON object")?;
         let string = |value: &RawValue| serde_json::from_str::<String>(value.get()).ok();
-        let (data, binary) = (document.remove("data"), document.remove("data_base64"));
+        let data = document.remove("data");
+        let binary = document.remove("data_base64");
+
         self.headers.remove("content-type");
         for (name, value) in document.into_iter().filter(|(_, value)| value.get() != "null") {
-            self.headers.insert(
-                format!("ce_{name}").into(),
-                string(value).unwrap_or_else(|| value.get().into()).into_bytes().into(),
-            );
+            let value = string(value).unwrap_or_else(|| value.get().into());
+            self.headers.insert(format!("ce_{name}").into(), value.into_bytes().into());
         }
+
         let is_json = self.header("ce_datacontenttype").is_none_or(|media| media.to_lowercase().contains("json"));
         self.body = match (data, binary) {
             (Some(data), _) => {
-                Some(string(data).filter(|_| !is_json).unwrap_or_else(|| data.get().into()).into_bytes().into())
+                let payload = string(data).filter(|_| !is_json).unwrap_or_else(|| data.get().into());
+                Some(payload.into_bytes().into())
             }
             (None, Some(binary)) => {
                 let bytes = string(binary).and_then(|binary| BASE64_STANDARD.decode(binary).ok());
@@ -159,9 +172,12 @@ impl Opened<'_> {
             let bare = without_schema(key.as_bytes()).unwrap_or(key.as_bytes());
             self.key = Some(string(bare).unwrap_or_else(|| text(bare).into()).into());
         }
+
         let Some(body) = &self.body else { return };
         let bare = without_schema(body);
-        match string(bare.unwrap_or(body)).filter(|text| serde_json::from_str::<&RawValue>(text).is_ok()) {
+        let quoted_document =
+            string(bare.unwrap_or(body)).filter(|text| serde_json::from_str::<&RawValue>(text).is_ok());
+        match quoted_document {
             Some(document) => self.body = Some(document.into_bytes().into()),
             None if bare == Some(b"null") => self.body = None,
             None => self.body = bare.map(|bare| bare.to_vec().into()).or(self.body.take()),
@@ -176,6 +192,7 @@ fn without_schema(json: &[u8]) -> Option<&[u8]> {
         #[serde(rename = "optional")]
         _is_optional: bool,
     }
+
     #[derive(Deserialize)]
     #[serde(deny_unknown_fields)]
     struct Described<'a> {
@@ -184,6 +201,7 @@ fn without_schema(json: &[u8]) -> Option<&[u8]> {
         #[serde(borrow)]
         payload: &'a RawValue,
     }
+
     Some(serde_json::from_slice::<Described<'_>>(json).ok()?.payload.get().as_bytes())
 }
 

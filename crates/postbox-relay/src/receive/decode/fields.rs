@@ -1,4 +1,4 @@
-//! Finds single fields of an opened message.
+//! Looks up single fields, such as the event type, in a message whose envelope has been unwrapped.
 
 use super::envelope::{Opened, text};
 use crate::config::Field;
@@ -6,6 +6,7 @@ use serde_json::value::RawValue;
 use std::borrow::Cow;
 use std::collections::BTreeMap;
 
+/// The parts of a message that a [`Field`] can name. In each method, `key` is the field's key in `[receive.NAME.fields]`.
 pub(super) struct Parts<'a> {
     pub(super) topic: &'a str,
     pub(super) position: Option<&'a str>,
@@ -26,7 +27,7 @@ impl<'a> Parts<'a> {
         }
     }
 
-    /// A JSON field is returned as JSON.
+    /// The value of a field that must exist. A JSON field is returned as JSON, so a string keeps its quotes.
     pub(super) fn require(&self, key: &str, field: &Field) -> Result<&'a [u8], String> {
         let found = match field {
             Field::Header(name) => self.opened.headers.get(&**name).map(|value| &**value),
@@ -42,6 +43,7 @@ impl<'a> Parts<'a> {
                 json.filter(|json| *json != "null").map(str::as_bytes)
             }
         };
+
         found.ok_or_else(|| format!("it lacks the field {field}; hint: correct fields.{key}"))
     }
 

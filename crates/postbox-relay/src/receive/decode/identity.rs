@@ -1,4 +1,7 @@
 //! Recognises a message's format, and finds what inboxes and queues store: the event's id, and the scope of its order.
+//!
+//! With `Recognition::Whole`, the format of the whole message decides which header is the id. With
+//! `Recognition::Legacy`, the id is the first of the usual headers that the message has.
 
 use super::Rules;
 use super::envelope::{self, Opened};
@@ -22,7 +25,7 @@ pub(super) struct Id<'a> {
     /// As the producer wrote it.
     pub(super) text: Cow<'a, str>,
     pub(super) uuid: Uuid,
-    /// The name of a header, or another place.
+    /// Where the id was found: a header's name, `position` or `fields.event_id`.
     pub(super) origin: &'static str,
 }
 
@@ -38,6 +41,9 @@ impl Format {
     pub(super) fn of(opened: &Opened<'_>, rules: Rules<'_>) -> Format {
         let has = |name| opened.headers.contains_key(name);
         let is_uuid = |name| opened.headers.get(name).is_some_and(|id| Uuid::try_parse_ascii(id).is_ok());
+        // An `id` that equals the key identifies the aggregate, and not the event.
+        let has_debezium_id =
+            || has("id") && opened.header("id") != opened.key && (opened.key.is_some() || is_uuid("id"));
 
         if is_uuid("event_id") && has("event_type") && has("aggregate_type") {
             Format::Postbox
@@ -45,7 +51,7 @@ impl Format {
             Format::CloudEvent
         } else if rules.settings.origin() == "redis" {
             Format::Other // an entry's fields are data
-        } else if has("id") && opened.header("id") != opened.key && (opened.key.is_some() || is_uuid("id")) {
+        } else if has_debezium_id() {
             Format::Debezium
         } else {
             Format::Other
@@ -113,6 +119,7 @@ fn agreed_id<'a>(opened: &'a Opened<'_>, format: Format) -> Result<Option<(&'sta
              \"header:{name}\" or \"header:{other}\""
         ));
     }
+
     if candidates.len() == 1 && *name == "id" && format != Format::Debezium {
         return Err("its `id` may identify the event, or only what the event is about; hint: set fields.event_id to \
                     \"header:id\" if no two events share it, and otherwise to \"position\" or another field"
@@ -121,7 +128,8 @@ fn agreed_id<'a>(opened: &'a Opened<'_>, format: Format) -> Result<Option<(&'sta
     Ok(Some((name, text.clone())))
 }
 
-/// When a replayed event was written, in microseconds since the Unix epoch. `None` unless the message says both.
+/// When a replayed event was written, in microseconds since the Unix epoch. `None` if the message is not marked as a
+/// replay, or if neither a header nor a version 7 id gives the time.
 pub(super) fn replay_of(opened: &Opened<'_>, id: Uuid) -> Option<i64> {
     opened.header("replay").or_else(|| opened.header("ce_replay")).filter(|value| value == "true")?;
 
@@ -145,8 +153,8 @@ pub(super) fn aggregate(parts: &Parts<'_>, format: Format, rules: Rules<'_>) -> 
     let key = opened.key.clone().filter(|_| fields.aggregate_id.is_none());
     let id = parts.find("aggregate_id", fields.aggregate_id.as_ref(), &["aggregate_id", "ce_subject"])?;
 
-    // What the broker or the user has ordered by one key stays together, whatever types and subjects it has. Sequence numbers
-    // belong to the aggregate that the producer has declared.
+    // Messages with the same broker key or configured aggregate id are ordered together, whatever their types and subjects.
+    // Sequence order is the exception, because its numbers belong to the aggregate that the producer has declared.
     let is_keyed = (key.is_some() || fields.aggregate_id.is_some()) && !rules.settings.requires_sequence();
     let is_type_inferred =
         format != Format::Postbox && fields.aggregate_type.is_none() && (is_keyed || declared.is_none());

@@ -1,5 +1,7 @@
-//! Turns a broker's message into an event for the queue, without any I/O. `envelope` takes the message out of its wrapping,
-//! `identity` recognises it, and this module adds the other `fields`. A message that fails a step is `stored` as it arrived.
+//! Turns a broker's message into an event for the queue. `envelope` unwraps the message, `identity` finds its id and its
+//! aggregate, and this module adds the other `fields`. A message that fails a step is `stored` as it arrived.
+//!
+//! Only `registry` does I/O: it asks the schema registry beforehand, and its result is passed in as a [`Translation`].
 
 mod envelope;
 mod fields;
@@ -25,8 +27,10 @@ use uuid::Uuid;
 const FIELDS_HINT: &str = "name its fields in [receive.NAME.fields]";
 pub(super) const TOO_LARGE: &str = "it is too large to be decoded; hint: raise event_bytes_max";
 const JSON: &str = "application/json";
-/// Of an event's topic, types and aggregate id together.
+
+/// The limit for an event's topic, types and aggregate id together.
 const NAMES_BYTES_MAX: usize = 256 << 10;
+
 /// These headers have become columns, or only served the transport.
 const CONSUMED_HEADERS: [&str; 7] = [
     "event_type",
@@ -56,11 +60,12 @@ pub(super) struct Reading {
     is_body: bool,
 }
 
-/// Larger headers are not decoded, nor is a larger message after its retry, because that takes several times their size.
+/// The limit for a message's headers, and for a whole message that is retried. Decoding takes several times their size.
 pub(super) fn decodable_bytes_max(settings: &ReceiveSettings) -> usize {
     settings.event_bytes_max.max(16 << 20) / 2 * 3
 }
 
+/// Never fails: a message that cannot be decoded becomes a dead event.
 pub(super) fn event(fetched: Fetched, translation: Translation, rules: Rules<'_>) -> QueueEvent {
     let mut message = match fetched {
         Fetched::Message(message) => message,
@@ -102,7 +107,7 @@ pub(super) fn is_heartbeat(aggregate_type: &str, event_type: &str) -> bool {
     (aggregate_type, event_type) == ("postbox", "postbox.heartbeat")
 }
 
-/// The error is a problem with a hint.
+/// Decodes a message. The error is a problem with a hint.
 pub(super) fn read(message: &Incoming, translation: Translation, rules: Rules<'_>) -> Result<Reading, String> {
     let with_hint = |problem: String| match problem.contains("; hint: ") {
         true => problem,
@@ -184,7 +189,8 @@ fn require_storable_names(event: &QueueEvent) -> Result<(), String> {
     Ok(())
 }
 
-/// A stream's dead letter has the id of its event, which would be dropped as a duplicate when it is retried.
+/// Applies the key `dead_letters`. A stream's dead letter has the id of its event. If it kept that id, the inbox would
+/// drop the event itself as a duplicate when the stream retries it.
 fn separate_dead_letter(event: &mut QueueEvent, opened: &Opened<'_>, rules: Rules<'_>) -> Result<(), String> {
     let settings = rules.settings;
     let is_letter = ["dead-reason", "dead-attempts"].iter().all(|name| opened.headers.contains_key(*name));
@@ -198,7 +204,8 @@ fn separate_dead_letter(event: &mut QueueEvent, opened: &Opened<'_>, rules: Rule
             None => settings.topics != [&*event.topic],
         };
         // A queue's bindings are not known.
-        if is_subscribed || !settings.reads_groups() && rules.recognition == Recognition::Whole {
+        let may_be_bound = !settings.reads_groups() && rules.recognition == Recognition::Whole;
+        if is_subscribed || may_be_bound {
             return Err(format!(
                 "it is the dead letter of event {}, which may still arrive; hint: set dead_letters to \"ignore\" or \"apply\"",
                 event.event_id
@@ -226,5 +233,6 @@ fn remaining_headers(opened: &Opened<'_>, id: &str, event: &QueueEvent, payload:
         _ if matches!(payload, Some(Field::Header(header)) if header == name) => stored::as_text(value).is_some(),
         _ => !CONSUMED_HEADERS.contains(&name),
     };
+
     stored::headers_json(opened.headers.iter().map(|(name, value)| (&**name, &**value)).filter(remains))
 }

@@ -1,4 +1,4 @@
-//! Replaces a message's body and key with what a schema registry makes of them.
+//! Decodes a message's body and key to JSON, with their schemas from a schema registry.
 
 use super::Rules;
 use super::envelope::{self, Opened};
@@ -9,12 +9,16 @@ use postbox_sources::internal::queue::Recognition;
 const KEY_ID_HEADER: &str = "__key_schema_id";
 const REGISTRY_HINT: &str = "check that [receive.NAME.registry] names the producer's registry";
 
+/// In Confluent's wire format, a zero byte and a schema id of four bytes precede the data.
+const WIRE_PREFIX_BYTES: usize = 5;
+
+/// The decoded body and key of one message. The default leaves both unchanged.
 #[derive(Clone, Default)]
 pub(in crate::receive) struct Translation {
     body: Decoded,
     key: Decoded,
     /// The key looks encoded, and `encoded_keys` is not set. A binary number can look the same.
-    is_key_doubtful: bool,
+    is_key_ambiguous: bool,
 }
 
 impl Translation {
@@ -38,14 +42,17 @@ impl Translation {
         match rules.settings.registry.as_ref().and_then(|options| options.encoded_keys) {
             Some(true) => translation.key = registry.decode(key, header).await?,
             Some(false) => {}
-            None => translation.is_key_doubtful = header.is_some() || key.len() > 5 && key[0] == 0,
+            None => {
+                let has_wire_prefix = key.len() > WIRE_PREFIX_BYTES && key[0] == 0;
+                translation.is_key_ambiguous = header.is_some() || has_wire_prefix;
+            }
         }
         Ok(translation)
     }
 
     /// The error is a problem with a hint.
     pub(super) fn apply(self, opened: &mut Opened<'_>, rules: Rules<'_>) -> Result<(), String> {
-        if self.is_key_doubtful && rules.recognition == Recognition::Whole {
+        if self.is_key_ambiguous && rules.recognition == Recognition::Whole {
             return Err("its key may be encoded with a schema; hint: set registry.encoded_keys to true or false".into());
         }
 

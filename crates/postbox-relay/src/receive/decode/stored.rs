@@ -1,4 +1,7 @@
 //! The stored form of headers, of undecodable messages and of gaps. Each can be turned back into what arrived.
+//!
+//! A gap is a range of messages that the broker can no longer deliver. It is stored as a dead event, so that an
+//! operator sees it.
 
 use super::envelope::is_portable;
 use super::identity::derived_id;
@@ -12,14 +15,18 @@ use uuid::Uuid;
 
 /// The type of the dead event that stands for missing messages.
 const GAP: &str = "postbox.gap";
+
 /// The headers in which an undecodable message keeps its key, its position, and why the broker's client could not read it.
 const KEY: &str = "postbox_key";
 const POSITION: &str = "postbox_position";
 const UNREADABLE: &str = "postbox_unreadable";
+
 /// The name of a header that was too large, and is stored as the payload of a message without a body.
 const MOVED: &str = "postbox_payload_header";
+
 /// With this prefix, a header that is not text is repeated in base64.
 const BINARY_PREFIX: &str = "postbox_base64:";
+
 /// The escaped text of a longer binary header is cut.
 const ESCAPED_BYTES_MAX: usize = 64 << 10;
 
@@ -46,11 +53,12 @@ pub(super) fn headers_json<'a>(headers: impl Iterator<Item = (&'a str, &'a [u8])
     serde_json::to_string(&named).expect("a map of strings is valid JSON")
 }
 
-/// The id is not the event's, which must stay free for the decoded event. Without a position, a redelivery is stored again.
+/// Keeps a message as a dead event. Its id derives from its position, because the event's own id must stay free for the
+/// decoded event. Without a position, a redelivery is stored again.
 pub(super) fn undecodable(topic: &str, message: Incoming, reason: String) -> QueueEvent {
     let Incoming { key, headers, properties, position, .. } = &message;
     let key = key.as_deref().map(|key| (KEY, key));
-    let place = position.as_deref().map(|position| (POSITION, position.as_bytes()));
+    let position_header = position.as_deref().map(|position| (POSITION, position.as_bytes()));
     let properties = properties.iter().filter(|_| !is_portable(&message));
 
     let scope = format!("postbox.undecodable/{topic}");
@@ -59,7 +67,7 @@ pub(super) fn undecodable(topic: &str, message: Incoming, reason: String) -> Que
         topic: topic.replace('\0', "\\0"),
         schema_version: 1,
         content_type: "application/octet-stream".into(),
-        headers: headers_json(key.into_iter().chain(place).chain(headers.iter()).chain(properties)),
+        headers: headers_json(key.into_iter().chain(position_header).chain(headers.iter()).chain(properties)),
         fate: Fate::Undecodable(reason.replace('\0', "\\0")),
         payload: message.body,
         ..QueueEvent::default()
@@ -72,18 +80,20 @@ pub(super) fn unreadable(topic: &str, mut message: Incoming, problem: &str) -> Q
     undecodable(topic, message, format!("cannot decode the message: {problem}; hint: {hint}"))
 }
 
-/// Only a payload is stored without several copies in memory.
+/// Moves the largest header into an absent body, because only a payload is stored without several copies in memory.
 pub(super) fn with_largest_header_as_body(message: Incoming) -> Incoming {
     let largest = message.headers.iter().max_by_key(|(_, value)| value.len());
     let Some((moved, value)) = largest.filter(|_| message.body.is_none()) else { return message };
 
     let mut headers = Headers::default();
     headers.push(MOVED, moved.as_bytes());
-    message.headers.iter().filter(|(name, _)| *name != moved).for_each(|(name, value)| headers.push(name, value));
+    for (name, value) in message.headers.iter().filter(|(name, _)| *name != moved) {
+        headers.push(name, value);
+    }
     Incoming { body: Some(value.into()), headers, ..message }
 }
 
-/// A gap is stored together with the position behind it, so equal texts are different gaps.
+/// Each gap gets a new id. It commits together with the position after it, so equal texts are different gaps.
 pub(super) fn gap(topic: &str, text: &str) -> QueueEvent {
     let mut reason = format!("messages of topic {topic} may be lost: {text}");
     if !text.contains("; hint: ") {

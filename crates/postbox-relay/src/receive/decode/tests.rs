@@ -14,7 +14,10 @@ fn settings(text: &str) -> ReceiveSettings {
 
 fn message(key: Option<&str>, headers: &[(&str, &str)], body: &str) -> Incoming {
     let mut all = Headers::default();
-    headers.iter().for_each(|(name, value)| all.push(name, value.as_bytes()));
+    for (name, value) in headers {
+        all.push(name, value.as_bytes());
+    }
+
     Incoming {
         key: key.map(Into::into),
         headers: all,
@@ -50,6 +53,7 @@ fn payload(event: &QueueEvent) -> &str {
 fn every_envelope_gives_the_same_event() {
     let payloads =
         [("application/json", Some(&br#"{"total": 1.10}"#[..])), ("image/png", Some(&[0, 255])), (JSON, None)];
+
     for envelope in ["plain", "cloudevents-binary", "cloudevents-structured", "debezium"] {
         for (content_type, payload) in payloads {
             let written = Event::new(&EventParts {
@@ -66,11 +70,15 @@ fn every_envelope_gives_the_same_event() {
             });
             let rule: Rule = serde_json::from_value(json!({ "topic": "t", "envelope": envelope })).unwrap();
             let sent = Route::new(vec![rule]).unwrap().message(&written, false).unwrap().unwrap();
-            let (key, body) = (sent.key().map(Into::into), sent.body().map(Into::into));
+            let key = sent.key().map(Into::into);
+            let body = sent.body().map(Into::into);
+
             let event = decoded(Incoming { key, body, headers: sent.headers, ..Incoming::default() }, "");
+
             let mut headers: BTreeMap<String, String> = serde_json::from_str(&event.headers).unwrap();
             headers.retain(|name, _| !name.starts_with("ce_"));
             assert_eq!(json!(headers), json!({ "tenant": "acme" }), "{envelope}");
+
             let expected = QueueEvent {
                 event_id: ID.parse().unwrap(),
                 topic: "outbox.event.order".into(),
@@ -96,9 +104,11 @@ fn every_envelope_gives_the_same_event() {
 #[test]
 fn debezium_is_read_with_either_converter() {
     let described = |payload: &str| format!(r#"{{"schema":{{"type":"string","optional":false}},"payload":{payload}}}"#);
-    let (document, quoted) = (r#"{"total": 1}"#, r#""{\"total\": 1}""#);
+    let document = r#"{"total": 1}"#;
+    let quoted = r#""{\"total\": 1}""#;
     let forms =
         [("42".into(), document.into()), (r#""42""#.into(), quoted.into()), (described(r#""42""#), described(quoted))];
+
     for (key, value) in forms.into_iter().chain([(described("42"), described(document))]) {
         let event = decoded(message(Some(&key), &[("id", ID), ("eventType", "placed")], &value), "");
         assert_eq!(
@@ -112,6 +122,7 @@ fn debezium_is_read_with_either_converter() {
 #[test]
 fn an_id_that_is_no_uuid_is_unique_only_within_its_source() {
     let of = |source| decoded(message(None, &[("ce-id", "1"), ("ce-source", source), ("ce-sequence", "a")], ""), "");
+
     assert_ne!(of("urn:shop").event_id, of("urn:billing").event_id);
     assert_eq!(of("urn:shop").event_id.to_string(), "f2713d54-5e3f-8da7-abef-f76dd87ee2f9");
     assert_eq!((of("urn:shop").aggregate_id, of("urn:shop").aggregate_seq), (None, None));
@@ -119,8 +130,12 @@ fn an_id_that_is_no_uuid_is_unique_only_within_its_source() {
 
 #[test]
 fn a_cloudevent_without_a_content_type_is_recognized() {
-    let document = r#"{"specversion":"1.0","id":"1","source":"s","type":"t","subject":"9","datacontenttype":"text/plain","data":"a\nb"}"#;
+    let document = concat!(
+        r#"{"specversion":"1.0","id":"1","source":"s","type":"t","subject":"9","#,
+        r#""datacontenttype":"text/plain","data":"a\nb"}"#
+    );
     let event = decoded(message(None, &[], document), "");
+
     assert_eq!(
         [payload(&event), &event.content_type, event.aggregate_id.as_ref().unwrap()],
         ["a\nb", "text/plain", "9"]
@@ -133,7 +148,9 @@ fn an_undecodable_message_is_kept_and_decoded_after_a_fix() {
     let dead = decoded(Incoming { position: None, ..message(Some("42"), &[("v", "3")], body) }, "");
     assert!(matches!(&dead.fate, Fate::Undecodable(error) if error.contains("no event id")), "{dead:?}");
     assert_eq!(payload(&dead), body);
-    let fields = "fields = { event_id = 'json:meta.id', event_type = 'json:$.meta.kind', schema_version = 'header:v', payload = 'json:data' }";
+
+    let fields = "fields = { event_id = 'json:meta.id', event_type = 'json:$.meta.kind', schema_version = 'header:v', \
+                  payload = 'json:data' }";
     let event = event_of(original(&dead), fields);
     assert_eq!(event, decoded(message(Some("42"), &[("v", "3")], body), fields));
     assert_eq!((&*event.event_type, event.schema_version, payload(&event)), ("paid", 3, r#"{"sum": 1.10}"#));
@@ -158,7 +175,7 @@ fn a_gap_and_an_unreadable_body_stay_dead() {
 }
 
 #[test]
-fn an_id_with_two_readings_names_the_key_that_decides() {
+fn an_ambiguous_id_needs_a_configured_field() {
     let cases = [
         ("redis", None, &[("id", "42"), ("message_id", "m1")][..]),
         ("redis", None, &[("id", ID)]),
