@@ -1,7 +1,7 @@
 //! Unwraps a message's envelope: postbox's format for brokers without arbitrary headers and bodies, a structured
 //! CloudEvent, or Kafka Connect's JSON. Afterwards, every CloudEvents attribute is a header `ce_NAME`.
 
-use super::{Rules, TOO_LARGE, decodable_bytes_max};
+use super::{Rules, TOO_LARGE, decodable_bytes_max, with_fields_hint};
 use base64::prelude::{BASE64_STANDARD, Engine};
 use postbox_sinks::internal::receive::Incoming;
 use postbox_sources::internal::queue::Recognition;
@@ -96,7 +96,7 @@ impl Opened<'_> {
     fn unpack(&mut self) -> Result<(), String> {
         if let Some(packed) = self.headers.remove("postbox_headers") {
             let packed: BTreeMap<String, String> = serde_json::from_slice(&packed)
-                .map_err(|_| "its header postbox_headers is not an object of strings")?;
+                .map_err(|_| with_fields_hint("its header postbox_headers is not an object of strings"))?;
             self.headers.extend(packed.into_iter().map(|(name, value)| (name.into(), value.into_bytes().into())));
         }
 
@@ -104,9 +104,9 @@ impl Opened<'_> {
             (None, body) => body,
             (Some(b"empty"), _) => Some(Vec::new().into()),
             (Some(b"base64"), Some(body)) => {
-                Some(BASE64_STANDARD.decode(body).map_err(|_| "its body is not base64")?.into())
+                Some(BASE64_STANDARD.decode(body).map_err(|_| with_fields_hint("its body is not base64"))?.into())
             }
-            (Some(_), _) => return Err("its header postbox_encoding is unknown to this release".into()),
+            (Some(_), _) => return Err(with_fields_hint("its header postbox_encoding is unknown to this release")),
         };
 
         if self.header("tombstone").as_deref() == Some("true") && self.body.as_deref().is_none_or(<[u8]>::is_empty) {
@@ -138,8 +138,8 @@ impl Opened<'_> {
 
     fn open_cloudevent(&mut self) -> Result<(), String> {
         let body = self.body.take().unwrap_or_default();
-        let mut document: BTreeMap<String, &RawValue> =
-            serde_json::from_slice(&body).map_err(|_| "it is declared as a CloudEvent, but is not a JSON object")?;
+        let mut document: BTreeMap<String, &RawValue> = serde_json::from_slice(&body)
+            .map_err(|_| with_fields_hint("it is declared as a CloudEvent, but is not a JSON object"))?;
         let string = |value: &RawValue| serde_json::from_str::<String>(value.get()).ok();
         let data = document.remove("data");
         let binary = document.remove("data_base64");
@@ -158,7 +158,7 @@ impl Opened<'_> {
             }
             (None, Some(binary)) => {
                 let bytes = string(binary).and_then(|binary| BASE64_STANDARD.decode(binary).ok());
-                Some(bytes.ok_or("its data_base64 is not base64")?.into())
+                Some(bytes.ok_or_else(|| with_fields_hint("its data_base64 is not base64"))?.into())
             }
             (None, None) => None,
         };

@@ -1,6 +1,7 @@
 //! Looks up single fields, such as the event type, in a message whose envelope has been unwrapped.
 
 use super::envelope::{Opened, text};
+use super::with_fields_hint;
 use crate::config::Field;
 use serde_json::value::RawValue;
 use std::borrow::Cow;
@@ -55,7 +56,9 @@ impl<'a> Parts<'a> {
         extension: &str,
     ) -> Result<Option<T>, String> {
         match self.find(key, field, &[key])? {
-            Some(text) => text.trim().parse().map(Some).map_err(|_| format!("its {key} is not a whole number")),
+            Some(text) => {
+                text.trim().parse().map(Some).map_err(|_| with_fields_hint(&format!("its {key} is not a whole number")))
+            }
             None => Ok(self.opened.header(extension).and_then(|text| text.parse().ok())),
         }
     }

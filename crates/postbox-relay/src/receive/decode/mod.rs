@@ -109,14 +109,14 @@ pub(super) fn is_heartbeat(aggregate_type: &str, event_type: &str) -> bool {
 
 /// Decodes a message. The error is a problem with a hint.
 pub(super) fn read(message: &Incoming, translation: Translation, rules: Rules<'_>) -> Result<Reading, String> {
-    let with_hint = |problem: String| match problem.contains("; hint: ") {
-        true => problem,
-        false => format!("{problem}; hint: {FIELDS_HINT}"),
-    };
-
-    let mut opened = envelope::open(message, rules).map_err(with_hint)?;
+    let mut opened = envelope::open(message, rules)?;
     translation.apply(&mut opened, rules)?;
-    read_fields(message, opened, rules).map_err(with_hint)
+    read_fields(message, opened, rules)
+}
+
+/// Completes a problem that has no more specific hint.
+fn with_fields_hint(problem: &str) -> String {
+    format!("{problem}; hint: {FIELDS_HINT}")
 }
 
 fn read_fields(message: &Incoming, opened: Opened<'_>, rules: Rules<'_>) -> Result<Reading, String> {
@@ -181,10 +181,10 @@ fn require_storable_names(event: &QueueEvent) -> Result<(), String> {
     let mut names = names.into_iter().chain(&event.aggregate_id);
 
     if names.clone().map(String::len).sum::<usize>() > NAMES_BYTES_MAX {
-        return Err(format!("its type and aggregate have more than {NAMES_BYTES_MAX} bytes"));
+        return Err(with_fields_hint(&format!("its type and aggregate have more than {NAMES_BYTES_MAX} bytes")));
     }
     if names.any(|name| name.contains('\0')) {
-        return Err("its type or aggregate contains a NUL character".into());
+        return Err(with_fields_hint("its type or aggregate contains a NUL character"));
     }
     Ok(())
 }
