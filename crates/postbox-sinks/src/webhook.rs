@@ -56,6 +56,9 @@ pub struct WebhookSink {
 /// The request slots of a shard by default. One URL gets at most half of them.
 const SLOTS: usize = 32;
 
+/// The limit for the bytes of one batch, which is a single event here.
+const BATCH_BYTES_MAX: usize = 16 << 20;
+
 impl WebhookSink {
     /// Creates the sink from its basic options, without connecting.
     ///
@@ -73,6 +76,7 @@ impl WebhookSink {
         let error = |message: String| BuildError::new("webhook", message);
         let url = options.url.as_ref().map(|text| address::check_url(text, options.allow_private)).transpose();
         let url = url.map_err(|e| error(format!("`url`: {e}")))?;
+
         Ok(WebhookSink {
             endpoints: Endpoints::new(options, url.as_ref()).map_err(error)?,
             client: Client::new(options)?,
@@ -104,13 +108,14 @@ impl WebhookSink {
         if destination.contains("://") {
             return address::check_url(destination, self.allow_private);
         }
-        let none = || {
+
+        let no_url = || {
             format!(
                 "destination {destination:?} is not a URL, and the sink has no `url`; \
                  hint: set `url`, or route to a URL"
             )
         };
-        self.url.clone().ok_or_else(none)
+        self.url.clone().ok_or_else(no_url)
     }
 
     /// Returns the URL for dead letters. Rejects `url`, whose receiver would mistake a dead letter for the event.
@@ -127,12 +132,14 @@ impl WebhookSink {
     /// Validates and probes each distinct destination, and returns one message per problem. Skips the sink's own `url`,
     /// which [`Sink::check`] probes.
     pub async fn check_urls(&self, destinations: &[&str]) -> Vec<String> {
-        let (mut problems, distinct) = (Vec::new(), BTreeSet::from_iter(destinations));
-        for destination in distinct {
-            match self.target(destination).and_then(|url| self.endpoints.credentials(&url).map(|_| url.clone())) {
+        let mut problems = Vec::new();
+        for destination in BTreeSet::from_iter(destinations) {
+            let validated =
+                self.target(destination).and_then(|url| self.endpoints.credentials(&url).map(|_| url.clone()));
+            match validated {
                 Ok(url) if Some(&url) == self.url.as_ref() => {} // `check` probes this URL.
                 Ok(url) => problems.extend(self.client.probe(&url).await.err().map(|error| error.message)),
-                Err(why) => problems.push(why),
+                Err(reason) => problems.push(reason),
             }
         }
         problems
@@ -146,9 +153,11 @@ impl WebhookSink {
         } else {
             self.target(&message.destination)
         };
-        let url = url.map_err(|why| SendError::new(SendErrorKind::Failed, why))?;
-        let secrets = self.endpoints.credentials(&url).map_err(|why| SendError::new(SendErrorKind::Failed, why))?;
-        let mut headers = headers::headers(message).map_err(|why| SendError::new(SendErrorKind::Rejected, why))?;
+        let url = url.map_err(|reason| SendError::new(SendErrorKind::Failed, reason))?;
+        let secrets =
+            self.endpoints.credentials(&url).map_err(|reason| SendError::new(SendErrorKind::Failed, reason))?;
+        let mut headers =
+            headers::headers(message).map_err(|reason| SendError::new(SendErrorKind::Rejected, reason))?;
 
         let call = gate::Call {
             event: message.event.event_id(),
@@ -157,13 +166,13 @@ impl WebhookSink {
             may_take_all: self.concurrency.is_some(),
             timeout: self.timeout,
         };
-        let at_url = self.url_gates.enter(&url[..Position::AfterQuery], &call).await?;
+        let url_permit = self.url_gates.enter(&url[..Position::AfterQuery], &call).await?;
         // The origin's gate does not see the events that wait for their URL, so it cannot count the shards itself.
-        let call = gate::Call { slots: at_url.slots(), ..call };
-        let at_origin = self.origin_gates.enter(&url[..Position::BeforePath], &call).await?;
+        let call = gate::Call { slots: url_permit.slots(), ..call };
+        let origin_permit = self.origin_gates.enter(&url[..Position::BeforePath], &call).await?;
 
         // An unreadable secret file is not the event's fault.
-        let outage = |why| if at_url.is_primary() { unavailable(why) } else { held(why) };
+        let outage = |reason| if url_permit.is_primary() { unavailable(reason) } else { held(reason) };
         let credentials = secrets.recent().map_err(outage)?;
 
         let body = message.body().unwrap_or_default().to_vec();
@@ -171,9 +180,9 @@ impl WebhookSink {
         let began = Instant::now();
         match self.client.post(&url, headers, body).await {
             Ok(()) => {
-                lock(&self.failed_events).forget(at_url.id(), call.event);
-                at_url.report(began, &Signal::Accepted);
-                at_origin.report(began, &Signal::Accepted);
+                lock(&self.failed_events).forget(url_permit.id(), call.event);
+                url_permit.report(began, &Signal::Accepted);
+                origin_permit.report(began, &Signal::Accepted);
                 Ok(())
             }
             Err(mut failure) => {
@@ -182,24 +191,28 @@ impl WebhookSink {
                     secrets.expire();
                 }
                 failure.body = credentials.redact(&failure.body);
-                Err(self.judge(&failure, call.event, began, [&at_url, &at_origin]))
+                Err(self.judge(&failure, call.event, began, [&url_permit, &origin_permit]))
             }
         }
     }
 
     /// Records a failure at both gates, and returns the error for the relay.
     fn judge(&self, failure: &Failure, event: [u8; 16], began: Instant, gates: [&Permit<'_>; 2]) -> SendError {
-        let [at_url, at_origin] = gates;
+        let [url_permit, origin_permit] = gates;
         // A failure to connect concerns every URL of the origin.
-        let concerned = if failure.cause == Cause::Unreachable { at_origin } else { at_url };
-        let (health, now) = (at_url.health(began), Instant::now());
-        let history = lock(&self.failed_events).record(at_url.id(), event, health.accepted, now);
+        let concerned = if failure.cause == Cause::Unreachable { origin_permit } else { url_permit };
+        let health = url_permit.health(began);
+        let now = Instant::now();
+        let history = lock(&self.failed_events).record(url_permit.id(), event, health.accepted, now);
         let context = Context { history, health, is_primary: concerned.is_primary() };
         let (mut error, signal) = verdict::judge(failure, &context);
+
         // Where every event has its own URL, only the origin can adapt to overload.
         if failure.cause != Cause::Unreachable {
-            at_origin.report(began, &if health.is_new { signal.load_only() } else { Signal::Answered });
+            let origin_signal = if health.is_new { signal.load_only() } else { Signal::Answered };
+            origin_permit.report(began, &origin_signal);
         }
+
         if let Some(suspended_for) = concerned.report(began, &signal)
             && error.kind == SendErrorKind::PlaceUnavailable
         {
@@ -213,7 +226,7 @@ impl Sink for WebhookSink {
     fn limits(&self) -> Limits {
         // One event per request, so that each response applies to exactly one event.
         let in_flight_max = self.concurrency.unwrap_or(SLOTS);
-        Limits { batch_max: 1, bytes_max: 16 << 20, in_flight_max, keeps_key_order: false }
+        Limits { batch_max: 1, bytes_max: BATCH_BYTES_MAX, in_flight_max, keeps_key_order: false }
     }
 
     async fn send(&self, batch: &[Message]) -> Vec<Result<(), SendError>> {

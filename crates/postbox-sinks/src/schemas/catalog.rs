@@ -1,4 +1,7 @@
-//! The entries of a stream's `schemas`: which one an event has, what its subject is, and what the registry knows of it.
+//! Finds an event's schema for `encoder`, and checks and registers a stream's schemas for the commands.
+//!
+//! An *entry* is an item of the option `schemas`, and gives one event type and version its schema. A *subject* is the
+//! name under which the registry keeps the versions of a schema. By default, the subject is derived from the topic.
 
 use super::Topics;
 use super::client::{Client, Definition, Fault};
@@ -15,12 +18,12 @@ pub(super) struct Catalog {
     client: Client,
     strategy: Strategy,
     counting: Option<MessageIndexes>,
-    listed: Vec<Listed>,
-    /// The positions in `listed`.
+    loaded: Vec<LoadedEntry>,
+    /// The positions in `loaded`.
     by_type: HashMap<String, Vec<usize>>,
 }
 
-struct Listed {
+struct LoadedEntry {
     entry: Entry,
     file: Option<Definition>,
     /// The compiled file. One with references can be compiled only with the registry's help.
@@ -35,10 +38,11 @@ pub(super) struct Resolved {
     pub(super) as_text: bool,
 }
 
-impl Listed {
-    fn read(entry: &Entry, counting: Option<MessageIndexes>) -> Result<Listed, String> {
-        let mut listed = Listed { entry: entry.clone(), file: None, codec: OnceCell::new() };
-        let Some(path) = &entry.file else { return Ok(listed) };
+impl LoadedEntry {
+    fn read(entry: &Entry, counting: Option<MessageIndexes>) -> Result<LoadedEntry, String> {
+        let mut loaded = LoadedEntry { entry: entry.clone(), file: None, codec: OnceCell::new() };
+        let Some(path) = &entry.file else { return Ok(loaded) };
+
         let schema = postbox_input::text::read(path).map_err(|error| {
             format!(
                 "cannot read the schema {}: {error}; hint: a relative path starts at the working directory",
@@ -46,12 +50,13 @@ impl Listed {
             )
         })?;
         let definition = Definition { schema, format: entry.file_format(), references: Some(entry.references.clone()) };
+
         if entry.references.is_empty() {
             let codec = Codec::compile(&definition, &[], entry.record.as_deref(), counting);
             let invalid = |problem| format!("{} is not a valid schema: {problem}", path.display());
-            listed.codec = OnceCell::from(Arc::new(codec.map_err(invalid)?));
+            loaded.codec = OnceCell::from(Arc::new(codec.map_err(invalid)?));
         }
-        Ok(Listed { file: Some(definition), ..listed })
+        Ok(LoadedEntry { file: Some(definition), ..loaded })
     }
 
     /// Such as "order.placed version 2".
@@ -59,7 +64,7 @@ impl Listed {
         format!("{} version {}", self.entry.event_type, self.entry.schema_version())
     }
 
-    fn explain(&self, subject: &str, fault: Fault) -> SendError {
+    fn send_error(&self, subject: &str, fault: Fault) -> SendError {
         let name = self.name();
         match (fault, self.entry.version) {
             (Fault::Unavailable(error), _) => unavailable(error),
@@ -85,61 +90,68 @@ impl Catalog {
         }
 
         let counting = options.message_indexes;
-        let listed = options.schemas.iter().map(|entry| Listed::read(entry, counting)).collect::<Result<_, _>>()?;
-        Ok(Catalog { client: Client::new(options)?, strategy: options.subjects, counting, listed, by_type })
+        let loaded =
+            options.schemas.iter().map(|entry| LoadedEntry::read(entry, counting)).collect::<Result<_, _>>()?;
+        Ok(Catalog { client: Client::new(options)?, strategy: options.subjects, counting, loaded, by_type })
     }
 
     /// The position of an event's entry.
     pub(super) fn find(&self, event_type: &str, schema_version: i32) -> Option<usize> {
         let positions = self.by_type.get(event_type).or_else(|| self.by_type.get(ANY_TYPE))?;
-        positions.iter().copied().find(|position| self.listed[*position].entry.schema_version() == schema_version)
+        positions.iter().copied().find(|position| self.loaded[*position].entry.schema_version() == schema_version)
     }
 
     pub(super) fn depends_on_topic(&self, position: usize) -> bool {
-        self.strategy != Strategy::Record && self.listed[position].entry.subject.is_none()
+        self.strategy != Strategy::Record && self.loaded[position].entry.subject.is_none()
     }
 
     pub(super) async fn resolve(&self, position: usize, topic: &str) -> Result<Resolved, SendError> {
-        let listed = &self.listed[position];
-        let subject = self.subject(listed, topic).await.map_err(|fault| listed.explain("", fault))?;
+        let loaded = &self.loaded[position];
+        let subject = self.subject(loaded, topic).await.map_err(|fault| loaded.send_error("", fault))?;
+
         let found = async {
-            let (id, codec) = match &listed.file {
-                Some(file) => (self.client.look_up(&subject, file).await?, self.compiled(listed, file).await?),
+            let (id, codec) = match &loaded.file {
+                Some(file) => {
+                    let id = self.client.look_up(&subject, file).await?;
+                    (id, self.compiled(loaded, file).await?)
+                }
                 None => {
-                    let registered = self.client.version(&subject, listed.entry.version.unwrap_or(1).into()).await?;
-                    (registered.id, self.compile(listed, &registered.definition).await?)
+                    let registered = self.client.version(&subject, loaded.entry.version.unwrap_or(1).into()).await?;
+                    (registered.id, self.compile(loaded, &registered.definition).await?)
                 }
             };
-            if listed.entry.as_text && !codec.is_text() {
+            if loaded.entry.as_text && !codec.is_text() {
                 return Err(Fault::Refused("`as_text` needs an Avro schema that is a string".into()));
             }
             Ok((id, codec))
         };
-        let (id, codec) = found.await.map_err(|fault| listed.explain(&subject, fault))?;
-        Ok(Resolved { subject, id, codec, as_text: listed.entry.as_text })
+
+        let (id, codec) = found.await.map_err(|fault| loaded.send_error(&subject, fault))?;
+        Ok(Resolved { subject, id, codec, as_text: loaded.entry.as_text })
     }
 
-    async fn compile(&self, listed: &Listed, definition: &Definition) -> Result<Arc<Codec>, Fault> {
+    async fn compile(&self, loaded: &LoadedEntry, definition: &Definition) -> Result<Arc<Codec>, Fault> {
         let imports = self.client.imports(definition).await?;
-        Codec::compile(definition, &imports, listed.entry.record.as_deref(), self.counting)
+        Codec::compile(definition, &imports, loaded.entry.record.as_deref(), self.counting)
             .map(Arc::new)
             .map_err(Fault::Refused)
     }
 
-    async fn compiled(&self, listed: &Listed, file: &Definition) -> Result<Arc<Codec>, Fault> {
-        listed.codec.get_or_try_init(|| self.compile(listed, file)).await.cloned()
+    async fn compiled(&self, loaded: &LoadedEntry, file: &Definition) -> Result<Arc<Codec>, Fault> {
+        loaded.codec.get_or_try_init(|| self.compile(loaded, file)).await.cloned()
     }
 
-    async fn subject(&self, listed: &Listed, topic: &str) -> Result<String, Fault> {
-        let own_name = match (&listed.entry.subject, &listed.file) {
+    async fn subject(&self, loaded: &LoadedEntry, topic: &str) -> Result<String, Fault> {
+        let own_name = match (&loaded.entry.subject, &loaded.file) {
             (Some(subject), _) => return Ok(subject.clone()),
             _ if self.strategy == Strategy::Topic => return Ok(format!("{topic}-value")),
-            (None, Some(file)) => self.compiled(listed, file).await?.record().map(String::from),
+            (None, Some(file)) => self.compiled(loaded, file).await?.record().map(String::from),
             (None, None) => None,
         };
+
         let nameless =
             || Fault::Refused("it has no name or title for its subject, and the entry has no `record`".into());
-        let record = own_name.or(listed.entry.record.clone()).ok_or_else(nameless)?;
+        let record = own_name.or(loaded.entry.record.clone()).ok_or_else(nameless)?;
         Ok(if self.strategy == Strategy::Record { record } else { format!("{topic}-{record}") })
     }
 
@@ -148,7 +160,8 @@ impl Catalog {
         if !self.depends_on_topic(position) {
             return BTreeSet::from([""]);
         }
-        let own = &self.listed[position].entry.event_type;
+
+        let own = &self.loaded[position].entry.event_type;
         let applies =
             |event_type: &String| event_type == own || (own == ANY_TYPE && !self.by_type.contains_key(event_type));
         topics.iter().filter(|(event_type, _)| applies(event_type)).map(|(_, topic)| &**topic).collect()
@@ -158,19 +171,27 @@ impl Catalog {
         if let Err(error) = self.client.check().await {
             return vec![Diagnosis::failed(error)];
         }
+
         let mut results = vec![Diagnosis::connection(Ok(()))];
-        for (position, listed) in self.listed.iter().enumerate() {
-            let (name, topics) = (listed.name(), self.topics_of(position, topics));
+        for (position, loaded) in self.loaded.iter().enumerate() {
+            let name = loaded.name();
+            let topics = self.topics_of(position, topics);
             if topics.is_empty() {
                 results.push(Diagnosis::passed(format!(
                     "warning: the schema of {name} is not checked until an event shows its topic; hint: publish one, and \
                      run `postbox check` again"
                 )));
             }
+
             for topic in topics {
-                results.push(self.resolve(position, topic).await.map_or_else(Diagnosis::failed, |found| {
-                    Diagnosis::passed(format!("{name} has the schema {} of the subject {}", found.id, found.subject))
-                }));
+                let diagnosis = match self.resolve(position, topic).await {
+                    Ok(found) => Diagnosis::passed(format!(
+                        "{name} has the schema {} of the subject {}",
+                        found.id, found.subject
+                    )),
+                    Err(error) => Diagnosis::failed(error),
+                };
+                results.push(diagnosis);
             }
         }
         results
@@ -179,20 +200,23 @@ impl Catalog {
     /// Registers in the order of the entries, which is the order of their versions in a shared subject.
     pub(super) async fn register(&self, topics: &Topics, event_type: Option<&str>, is_dry_run: bool) -> Vec<Diagnosis> {
         let mut results = Vec::new();
-        for (position, listed) in self.listed.iter().enumerate() {
-            let Some(file) =
-                listed.file.as_ref().filter(|_| event_type.is_none_or(|only| only == listed.entry.event_type))
-            else {
+        for (position, loaded) in self.loaded.iter().enumerate() {
+            let Some(file) = &loaded.file else { continue };
+            let is_selected = event_type.is_none_or(|only| only == loaded.entry.event_type);
+            if !is_selected {
                 continue;
-            };
-            let (name, topics) = (listed.name(), self.topics_of(position, topics));
+            }
+
+            let name = loaded.name();
+            let topics = self.topics_of(position, topics);
             if topics.is_empty() {
                 results.push(Diagnosis::failed(format!(
                     "{name}: its subject depends on a topic that no event has shown yet; hint: name it with --topic"
                 )));
             }
+
             for topic in topics {
-                results.push(match self.register_file(listed, file, topic, is_dry_run).await {
+                results.push(match self.register_file(loaded, file, topic, is_dry_run).await {
                     Ok(outcome) => Diagnosis::passed(format!("{name}: {outcome}")),
                     Err(Fault::Unavailable(error)) => return [results, vec![Diagnosis::failed(error)]].concat(),
                     Err(Fault::Forbidden(error)) => Diagnosis::failed(error),
@@ -209,21 +233,20 @@ impl Catalog {
 
     async fn register_file(
         &self,
-        listed: &Listed,
+        loaded: &LoadedEntry,
         file: &Definition,
         topic: &str,
         is_dry_run: bool,
     ) -> Result<String, Fault> {
-        self.compiled(listed, file).await?;
-        let subject = self.subject(listed, topic).await?;
+        self.compiled(loaded, file).await?;
+        let subject = self.subject(loaded, topic).await?;
+
         Ok(match self.client.look_up(&subject, file).await {
             Ok(id) => format!("the subject {subject} already has it, as schema {id}"),
             Err(Fault::Missing) if is_dry_run => format!("would be registered under the subject {subject}"),
             Err(Fault::Missing) => {
-                format!(
-                    "registered as schema {} under the subject {subject}",
-                    self.client.register(&subject, file).await?
-                )
+                let id = self.client.register(&subject, file).await?;
+                format!("registered as schema {id} under the subject {subject}")
             }
             Err(fault) => return Err(fault),
         })

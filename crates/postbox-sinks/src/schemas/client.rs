@@ -15,11 +15,23 @@ use url::Url;
 
 const TIMEOUT: Duration = Duration::from_secs(10);
 const MEDIA_TYPE: &str = "application/vnd.schemaregistry.v1+json";
+
 /// Confluent Cloud allows a schema 1 MB.
 const REPLY_BYTES_MAX: usize = 16 << 20;
+
 /// Ends a cycle of references.
 const REFERENCES_MAX: usize = 200;
+
 const URL_HINT: &str = "write https://HOST:PORT, with /apis/ccompat/v7 for Apicurio, or v6 for its old releases";
+
+/// The registry's explanation is cut to this length, because it can quote a whole schema.
+const MESSAGE_CHARS_MAX: usize = 500;
+
+/// Values of `error_code` in the registry's replies.
+const ACCESS_DENIED: u64 = 40301;
+const SUBJECT_NOT_FOUND: u64 = 40401;
+const VERSION_NOT_FOUND: u64 = 40402;
+const SCHEMA_NOT_FOUND: u64 = 40403;
 
 /// A schema as the registry stores it.
 #[derive(Clone, Debug, Deserialize, Serialize)]
@@ -54,15 +66,16 @@ fn has_rules(reply: &serde_json::Value) -> bool {
     rules.into_iter().flatten().flatten().any(|rule| rule["disabled"] != true)
 }
 
+/// Why the registry could not supply or store a schema.
 #[derive(Clone, Debug)]
 pub(super) enum Fault {
     /// The subject, the version or the schema does not exist.
     Missing,
     /// The registry has refused this schema, with this explanation.
     Refused(String),
-    /// The credentials are valid, but not for this subject or schema. A cause with a hint.
+    /// The credentials are valid, but not for this subject or schema. The text includes a hint.
     Forbidden(String),
-    /// A cause with a hint.
+    /// The registry cannot be used at all. The text includes a hint.
     Unavailable(String),
 }
 
@@ -87,7 +100,10 @@ impl Client {
             url.filter(|url| matches!(url.scheme(), "http" | "https") && url.query().or(url.fragment()).is_none());
         let mut base = url.ok_or_else(|| format!("`url` is invalid; hint: {URL_HINT}"))?;
         let login = Reloading::new(&(options.clone(), base.clone()), |(options, url)| login(options, url))?;
-        _ = (base.set_username(""), base.set_password(None));
+        // These calls cannot fail for an HTTP URL.
+        let _ = base.set_username("");
+        let _ = base.set_password(None);
+
         let files = TlsFiles {
             ca: options.ca_file.as_deref(),
             certificate: options.certificate_file.as_deref(),
@@ -97,16 +113,14 @@ impl Client {
             "https" => files.client_config()?,
             _ => files.refuse("https").and_then(|()| crate::tls::trusting_nobody())?,
         };
+
         let http = reqwest::Client::builder()
             .tls_backend_preconfigured(tls)
             .redirect(reqwest::redirect::Policy::none())
             .timeout(TIMEOUT)
             .user_agent(concat!("postbox/", env!("CARGO_PKG_VERSION")));
-        Ok(Client {
-            http: http.build().map_err(|error| format!("cannot create the HTTP client: {error}"))?,
-            base,
-            login,
-        })
+        let http = http.build().map_err(|error| format!("cannot create the HTTP client: {error}"))?;
+        Ok(Client { http, base, login })
     }
 
     /// Shows that the URL leads to a registry that accepts the credentials.
@@ -143,7 +157,8 @@ impl Client {
             if imports.iter().any(|(known, _)| *known == name) {
                 continue;
             }
-            // Old messages can need a version that has been deleted softly.
+
+            // Old messages can need a soft-deleted version.
             let url = self.url(&["subjects", &subject, "versions", &version.to_string()]);
             let request = self.http.get(format!("{url}?deleted=true"));
             let found = match self.send::<Registered>(request).await {
@@ -151,6 +166,7 @@ impl Client {
                 Err(Fault::Missing) => Err(Fault::Refused(format!("its reference {subject} has no version {version}"))),
                 found => found,
             }?;
+
             wanted.extend(found.definition.references.unwrap_or_default());
             imports.push((name, found.definition.schema));
         }
@@ -180,39 +196,43 @@ impl Client {
         let unreachable = |error: reqwest::Error| {
             unavailable(&format!("is unavailable: {}", crate::error::root_cause(&error)), "check `url` and the network")
         };
+
         let request = self.authorized(request).map_err(Fault::Unavailable)?;
         let mut response =
             request.header(ACCEPT, format!("{MEDIA_TYPE}, application/json")).send().await.map_err(unreachable)?;
+
         let mut body = Vec::new();
         while let Some(chunk) = response.chunk().await.map_err(unreachable)?.filter(|_| body.len() < REPLY_BYTES_MAX) {
             body.extend(chunk);
         }
+
         let status = response.status();
-        let foreign = || unavailable(&format!("answered {status}, but not as a registry does"), URL_HINT);
+        let not_a_registry = || unavailable(&format!("answered {status}, but not as a registry does"), URL_HINT);
         if status.is_success() {
-            let reply = serde_json::from_slice(&body).map_err(|_| foreign())?;
+            let reply = serde_json::from_slice(&body).map_err(|_| not_a_registry())?;
             if has_rules(&reply) {
                 return Err(Fault::Refused(
                     "it has rules, such as field encryption, which postbox cannot apply".into(),
                 ));
             }
-            return serde_json::from_value(reply).map_err(|_| foreign());
+            return serde_json::from_value(reply).map_err(|_| not_a_registry());
         }
+
         let error: serde_json::Value = serde_json::from_slice(&body).unwrap_or_default();
         let message = error["message"].as_str().unwrap_or_default().replace(char::is_control, " ");
-        let message = String::from_iter(message.chars().take(500));
+        let message = String::from_iter(message.chars().take(MESSAGE_CHARS_MAX));
         Err(match (status, error["error_code"].as_u64()) {
             // Any server answers 404 for a wrong path.
-            (StatusCode::NOT_FOUND, Some(40401..=40403)) => Fault::Missing,
+            (StatusCode::NOT_FOUND, Some(SUBJECT_NOT_FOUND | VERSION_NOT_FOUND | SCHEMA_NOT_FOUND)) => Fault::Missing,
             (StatusCode::CONFLICT | StatusCode::UNPROCESSABLE_ENTITY, Some(_)) => Fault::Refused(message),
-            (StatusCode::FORBIDDEN, Some(40301)) => Fault::Forbidden(format!(
+            (StatusCode::FORBIDDEN, Some(ACCESS_DENIED)) => Fault::Forbidden(format!(
                 "the schema registry at {} has denied access: {message}; hint: grant these credentials access to the subject",
                 self.base.authority()
             )),
             (StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN, _) => {
                 unavailable(&format!("answered {status}"), "check the credentials and their permissions")
             }
-            (StatusCode::NOT_FOUND, _) => foreign(),
+            (StatusCode::NOT_FOUND, _) => not_a_registry(),
             _ => unavailable(&format!("answered {status} {message}"), "see the registry's log"),
         })
     }
@@ -232,6 +252,7 @@ fn login(options: &RegistryOptions, url: &Url) -> Result<Login, String> {
     let password = read_secret("password", options.password.as_ref(), options.password_file.as_deref())?;
     let password = password.or(url.password().map(|text| decode(text).into()));
     let token = read_secret("token", options.token.as_ref(), options.token_file.as_deref())?;
+
     match (user, password, token) {
         (None, None, None) => Ok(Login::Anonymous),
         (Some(user), Some(password), None) => Ok(Login::Password(user, password)),

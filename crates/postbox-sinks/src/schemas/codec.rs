@@ -1,14 +1,19 @@
-//! One compiled schema of any format, and the bytes that precede its data in a message.
+//! Converts between JSON and one compiled schema of any format, for `encoder` and `decoder`.
+//!
+//! In Confluent's wire format, a message consists of a zero byte, the schema's id and the data.
 
 use super::avro::Avro;
 use super::client::Definition;
-use super::json::{Fit, Json, Misfit};
+use super::json::{Fit, Json, Mismatch};
 use super::json_schema::JsonSchema;
 use super::options::{Format, MessageIndexes};
 use super::protobuf::Protobuf;
 
 /// Precedes the schema's id, which has four bytes.
 pub(super) const MAGIC: u8 = 0;
+
+/// Room for the magic byte, the id and a short Protobuf message position.
+const PREFIX_CAPACITY: usize = 8;
 
 pub(super) enum Codec {
     Avro(Avro),
@@ -25,7 +30,7 @@ impl Codec {
         counting: Option<MessageIndexes>,
     ) -> Result<Codec, String> {
         let text = &definition.schema;
-        Ok(match definition.format.unwrap_or_else(|| unstated_format(text)) {
+        Ok(match definition.format.unwrap_or_else(|| guess_format(text)) {
             Format::Avro => Codec::Avro(Avro::compile(text, imports)?.with_record(record)),
             Format::Protobuf => Codec::Protobuf(Protobuf::compile(text, imports, record, counting)?),
             Format::Json => Codec::Json(JsonSchema::compile(text, imports)?),
@@ -47,17 +52,24 @@ impl Codec {
 
     /// With `as_text`, the whole payload is one string.
     pub(super) fn encode(&self, id: u32, payload: &[u8], as_text: bool) -> Fit<Vec<u8>> {
-        let document = match as_text {
-            true => Json::String(std::str::from_utf8(payload).map_err(|_| Misfit::new("is not UTF-8"))?.into()),
-            false => Json::parse(payload)?,
+        let document = if as_text {
+            let text = std::str::from_utf8(payload).map_err(|_| Mismatch::new("is not UTF-8"))?;
+            Json::String(text.into())
+        } else {
+            Json::parse(payload)?
         };
-        let mut out = Vec::with_capacity(payload.len() + 8);
+
+        let mut out = Vec::with_capacity(payload.len() + PREFIX_CAPACITY);
         out.push(MAGIC);
         out.extend(id.to_be_bytes());
+
         match self {
             Codec::Avro(avro) => avro.encode(&document, payload.len(), &mut out)?,
             Codec::Protobuf(protobuf) => protobuf.encode(&document, &mut out)?,
-            Codec::Json(schema) => schema.validate(payload).map(|()| out.extend(payload))?,
+            Codec::Json(schema) => {
+                schema.validate(payload)?;
+                out.extend(payload);
+            }
         }
         Ok(out)
     }
@@ -69,14 +81,20 @@ impl Codec {
             Codec::Protobuf(protobuf) => protobuf.decode(data)?,
             Codec::Json(_) => data.into(),
         };
+
         // Debezium writes a JSON column as one string.
-        let text = self.is_text().then(|| serde_json::from_slice::<String>(&json).ok()).flatten();
-        Ok(text.map(String::into_bytes).filter(|text| Json::parse(text).is_ok()).unwrap_or(json))
+        if self.is_text()
+            && let Ok(text) = serde_json::from_slice::<String>(&json)
+            && Json::parse(text.as_bytes()).is_ok()
+        {
+            return Ok(text.into_bytes());
+        }
+        Ok(json)
     }
 }
 
 /// Confluent states every format but Avro. Old releases of Apicurio state none.
-fn unstated_format(text: &str) -> Format {
+fn guess_format(text: &str) -> Format {
     match serde_json::from_str::<serde_json::Value>(text) {
         Err(_) => Format::Protobuf,
         Ok(schema) if schema.get("$schema").is_some() || schema["type"] == "object" => Format::Json,

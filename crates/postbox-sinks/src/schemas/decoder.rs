@@ -10,6 +10,8 @@ use std::sync::{Arc, Mutex, PoisonError};
 
 /// In the header, this byte precedes a GUID.
 const GUID_MAGIC: u8 = 1;
+
+/// Bounds the memory of the cache, which is cleared at this size.
 const SCHEMAS_MAX: usize = 1_000;
 
 #[derive(Clone, Copy, PartialEq, Eq, Hash)]
@@ -22,7 +24,7 @@ pub(super) struct SchemaDecoder {
     client: Client,
     counting: Option<MessageIndexes>,
     /// A registered schema never changes.
-    known: Mutex<HashMap<SchemaId, Arc<Codec>>>,
+    cache: Mutex<HashMap<SchemaId, Arc<Codec>>>,
 }
 
 /// The schema's id, and the bytes after it.
@@ -48,23 +50,25 @@ impl SchemaId {
 
 impl SchemaDecoder {
     pub(super) fn new(client: Client, counting: Option<MessageIndexes>) -> SchemaDecoder {
-        SchemaDecoder { client, counting, known: Mutex::default() }
+        SchemaDecoder { client, counting, cache: Mutex::default() }
     }
 
     async fn codec(&self, id: SchemaId) -> Result<Arc<Codec>, Fault> {
-        let known = || self.known.lock().unwrap_or_else(PoisonError::into_inner);
-        if let Some(codec) = known().get(&id) {
+        let cache = || self.cache.lock().unwrap_or_else(PoisonError::into_inner);
+        if let Some(codec) = cache().get(&id) {
             return Ok(codec.clone());
         }
+
         let (kind, name) = id.path();
         let definition = self.client.schema(kind, &name).await?;
         let imports = self.client.imports(&definition).await?;
         let codec = Arc::new(Codec::compile(&definition, &imports, None, self.counting).map_err(Fault::Refused)?);
-        let mut known = known();
-        if known.len() >= SCHEMAS_MAX {
-            known.clear();
+
+        let mut cache = cache();
+        if cache.len() >= SCHEMAS_MAX {
+            cache.clear();
         }
-        known.insert(id, codec.clone());
+        cache.insert(id, codec.clone());
         Ok(codec)
     }
 }
@@ -78,6 +82,7 @@ impl Decoder for SchemaDecoder {
         let Some((id, after)) = split(header.unwrap_or(body)) else {
             return Ok(Decoded::Invalid("its schema id is incomplete".into()));
         };
+
         let decoded = match self.codec(id).await {
             // The header also has the position of a Protobuf message.
             Ok(codec) if header.is_some() => codec.decode(&[after, body].concat()),

@@ -13,10 +13,14 @@ use std::collections::HashMap;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
-/// How long a failed lookup answers for all events that need it.
-const FAILURE_MEMORY: Duration = Duration::from_secs(1);
+/// How long a failed lookup is cached, so that not every event sends a request to the registry.
+const FAILURE_TTL: Duration = Duration::from_secs(1);
+
 /// Bounds the memory if events choose their own topics.
 const LOOKUPS_MAX: usize = 10_000;
+
+/// How often `try_message` checks whether its lookup has finished.
+const POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 enum Lookup {
     Running,
@@ -44,14 +48,18 @@ impl SchemaEncoder {
         match lookups.get(&key) {
             Some(Lookup::Running) => return None,
             Some(Lookup::Found(schema)) => return Some(Ok(schema.clone())),
-            Some(Lookup::Failed(error, at)) if at.elapsed() < FAILURE_MEMORY => return Some(Err(error.clone())),
+            Some(Lookup::Failed(error, at)) if at.elapsed() < FAILURE_TTL => return Some(Err(error.clone())),
             Some(Lookup::Failed(..)) | None => {}
         }
+
         if lookups.len() >= LOOKUPS_MAX {
             lookups.clear();
         }
         lookups.insert(key.clone(), Lookup::Running);
-        let (catalog, lookups, topic) = (self.catalog.clone(), self.lookups.clone(), topic.clone());
+
+        let catalog = self.catalog.clone();
+        let lookups = self.lookups.clone();
+        let topic = topic.clone();
         tokio::spawn(async move {
             let lookup = match Box::pin(catalog.resolve(position, &topic)).await {
                 Ok(schema) => Lookup::Found(schema.into()),
@@ -65,9 +73,11 @@ impl SchemaEncoder {
 
 impl Encoder for SchemaEncoder {
     fn encode(&self, message: &Message) -> Encoding {
-        let (event_type, version) = (message.event.event_type(), message.event.schema_version());
-        let is_heartbeat = (message.event.aggregate_type(), event_type) == ("postbox", "postbox.heartbeat");
+        let event_type = message.event.event_type();
+        let version = message.event.schema_version();
+        let is_heartbeat = message.event.aggregate_type() == "postbox" && event_type == "postbox.heartbeat";
         let Some(payload) = message.body().filter(|_| !is_heartbeat) else { return Encoding::Unchanged };
+
         let Some(position) = self.catalog.find(event_type, version) else {
             return Encoding::Failed(rejected(format!(
                 "the event type {event_type:?} has no schema for version {version}; hint: add it to the registry's \
@@ -79,10 +89,11 @@ impl Encoder for SchemaEncoder {
             Some(Err(error)) => return Encoding::Failed(error),
             Some(Ok(schema)) => schema,
         };
+
         match schema.codec.encode(schema.id, payload, schema.as_text) {
             Ok(body) => Encoding::Body(body.into()),
-            Err(misfit) => Encoding::Failed(rejected(format!(
-                "the payload does not fit the schema {} of {}: {misfit}; hint: correct the writer, and discard the event or \
+            Err(mismatch) => Encoding::Failed(rejected(format!(
+                "the payload does not fit the schema {} of {}: {mismatch}; hint: correct the writer, and discard the event or \
                  give it a schema that fits",
                 schema.id, schema.subject
             ))),
@@ -103,7 +114,7 @@ impl StreamSchemas for SchemaEncoder {
     async fn try_message(&self, message: &Message) -> Result<(), SendError> {
         loop {
             match self.encode(message) {
-                Encoding::Loading => tokio::time::sleep(Duration::from_millis(5)).await, // each request has a timeout
+                Encoding::Loading => tokio::time::sleep(POLL_INTERVAL).await, // each request has a timeout
                 Encoding::Failed(error) => return Err(error),
                 Encoding::Unchanged | Encoding::Body(_) => return Ok(()),
             }

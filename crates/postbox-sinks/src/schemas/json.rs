@@ -1,4 +1,6 @@
-//! A JSON document that keeps each number's digits and each object's order, and the error of a value that does not fit.
+//! Parses a payload for the encoders, and defines the error for a value that does not fit its schema.
+//!
+//! The parsed document keeps each number's digits and the order of each object's members.
 
 use serde::de::{MapAccess, Visitor};
 use serde::{Deserialize, Deserializer};
@@ -8,6 +10,7 @@ use std::fmt;
 
 /// Bounds the stack, for encoding and for decoding.
 pub(super) const DEPTH_MAX: usize = 64;
+
 /// A name in a path is cut to this length.
 const NAME_CHARS_MAX: usize = 60;
 
@@ -24,37 +27,40 @@ pub(super) enum Json<'a> {
 
 /// Why a payload does not fit its schema. It names fields, and never quotes a value.
 #[derive(Clone, Debug, PartialEq)]
-pub(super) struct Misfit {
+pub(super) struct Mismatch {
     /// The steps from the value up to the root.
     path: Vec<String>,
     problem: String,
 }
 
-pub(super) type Fit<T = ()> = Result<T, Misfit>;
+/// The result of fitting a value to its schema.
+pub(super) type Fit<T = ()> = Result<T, Mismatch>;
 
-impl Misfit {
-    pub(super) fn new(problem: impl Into<String>) -> Misfit {
-        Misfit { path: Vec::new(), problem: problem.into() }
+impl Mismatch {
+    pub(super) fn new(problem: impl Into<String>) -> Mismatch {
+        Mismatch { path: Vec::new(), problem: problem.into() }
     }
 
-    pub(super) fn expected(kind: &str, found: &Json<'_>) -> Misfit {
-        Misfit::new(format!("is {}, but must be {kind}", found.kind()))
+    pub(super) fn expected(kind: &str, found: &Json<'_>) -> Mismatch {
+        Mismatch::new(format!("is {}, but must be {kind}", found.kind()))
     }
 
-    pub(super) fn in_field(mut self, name: &str) -> Misfit {
-        self.path.push(format!(".{}", String::from_iter(name.chars().take(NAME_CHARS_MAX)).escape_debug()));
+    pub(super) fn in_field(mut self, name: &str) -> Mismatch {
+        let shortened = String::from_iter(name.chars().take(NAME_CHARS_MAX));
+        self.path.push(format!(".{}", shortened.escape_debug()));
         self
     }
 
-    pub(super) fn in_item(mut self, index: usize) -> Misfit {
+    pub(super) fn in_item(mut self, index: usize) -> Mismatch {
         self.path.push(format!("[{index}]"));
         self
     }
 }
 
-impl fmt::Display for Misfit {
+impl fmt::Display for Mismatch {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "${} {}", String::from_iter(self.path.iter().rev().map(String::as_str)), self.problem)
+        let path = String::from_iter(self.path.iter().rev().map(String::as_str));
+        write!(f, "${path} {}", self.problem)
     }
 }
 
@@ -87,14 +93,15 @@ impl<'de> Visitor<'de> for Members<'de> {
 
 impl<'a> Json<'a> {
     pub(super) fn parse(bytes: &'a [u8]) -> Fit<Json<'a>> {
-        Json::from_text(std::str::from_utf8(bytes).map_err(|_| Misfit::new("is not JSON"))?.trim_ascii(), 0)
+        let text = std::str::from_utf8(bytes).map_err(|_| Mismatch::new("is not JSON"))?;
+        Json::from_text(text.trim_ascii(), 0)
     }
 
     /// Only a raw value has the digits of a number, so each level is parsed on its own.
     fn from_text(text: &'a str, depth: usize) -> Fit<Json<'a>> {
-        let invalid = |_| Misfit::new("is not valid JSON");
+        let invalid = |_| Mismatch::new("is not valid JSON");
         Ok(match text.as_bytes().first() {
-            _ if depth > DEPTH_MAX => return Err(Misfit::new(format!("is nested deeper than {DEPTH_MAX} levels"))),
+            _ if depth > DEPTH_MAX => return Err(Mismatch::new(format!("is nested deeper than {DEPTH_MAX} levels"))),
             Some(b'{') => Json::object(serde_json::from_str(text).map_err(invalid)?, depth)?,
             Some(b'[') => {
                 let items: Vec<&RawValue> = serde_json::from_str(text).map_err(invalid)?;
@@ -116,11 +123,12 @@ impl<'a> Json<'a> {
         let mut names = Vec::from_iter(members.iter().map(|(name, _)| &*name.0));
         names.sort_unstable();
         if let Some(pair) = names.windows(2).find(|pair| pair[0] == pair[1]) {
-            return Err(Misfit::new("occurs twice").in_field(pair[0]));
+            return Err(Mismatch::new("occurs twice").in_field(pair[0]));
         }
+
         let member = |(Text(name), value): (Text<'a>, &'a RawValue)| match Json::from_text(value.get(), depth + 1) {
             Ok(value) => Ok((name, value)),
-            Err(misfit) => Err(misfit.in_field(&name)),
+            Err(mismatch) => Err(mismatch.in_field(&name)),
         };
         members.into_iter().map(member).collect::<Fit<_>>().map(Json::Object)
     }
@@ -132,9 +140,10 @@ impl<'a> Json<'a> {
     /// The value of a string, in either base64 alphabet.
     pub(super) fn base64(&self) -> Fit<Vec<u8>> {
         use base64::prelude::{BASE64_STANDARD_NO_PAD, BASE64_URL_SAFE_NO_PAD, Engine};
-        let text = self.as_str().ok_or_else(|| Misfit::expected("a base64 string", self))?.trim_end_matches('=');
+
+        let text = self.as_str().ok_or_else(|| Mismatch::expected("a base64 string", self))?.trim_end_matches('=');
         let bytes = BASE64_STANDARD_NO_PAD.decode(text).or_else(|_| BASE64_URL_SAFE_NO_PAD.decode(text));
-        bytes.map_err(|_| Misfit::new("is not base64"))
+        bytes.map_err(|_| Mismatch::new("is not base64"))
     }
 
     pub(super) fn kind(&self) -> &'static str {
@@ -156,6 +165,7 @@ mod tests {
     #[test]
     fn numbers_keep_their_digits_and_errors_have_a_path() {
         assert_eq!(Json::parse(b" [1.10e400] ").unwrap(), Json::Array(vec![Json::Number("1.10e400")]));
+
         let error = |text: &str| Json::parse(text.as_bytes()).unwrap_err().to_string();
         assert_eq!(error(r#"{"a": [0, {"b": 1, "b": 2}]}"#), "$.a[1].b occurs twice");
         assert_eq!(error(r#"{"a": "\ud800"}"#), "$.a is not valid JSON");

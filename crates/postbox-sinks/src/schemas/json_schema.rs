@@ -1,6 +1,6 @@
 //! Validates a payload against a JSON Schema. The payload's bytes stay as they are.
 
-use super::json::{Fit, Misfit};
+use super::json::{Fit, Mismatch};
 use jsonschema::error::ValidationErrorKind;
 use jsonschema::paths::LocationSegment;
 use jsonschema::{Draft, ValidationError, Validator};
@@ -44,27 +44,27 @@ impl JsonSchema {
 
     pub(super) fn validate(&self, payload: &[u8]) -> Fit {
         let value: Value =
-            serde_json::from_slice(payload).map_err(|_| Misfit::new("has a number that is out of range"))?;
-        self.validator.validate(&value).map_err(|error| misfit(&error))
+            serde_json::from_slice(payload).map_err(|_| Mismatch::new("has a number that is out of range"))?;
+        self.validator.validate(&value).map_err(|error| mismatch(&error))
     }
 }
 
-/// The library's own messages quote values.
-fn misfit(error: &ValidationError<'_>) -> Misfit {
+/// Describes a violation without the library's message, which quotes values.
+fn mismatch(error: &ValidationError<'_>) -> Mismatch {
     let innermost = match error.kind() {
         ValidationErrorKind::Required { property } => {
-            Misfit::new("is missing").in_field(property.as_str().unwrap_or_default())
+            Mismatch::new("is missing").in_field(property.as_str().unwrap_or_default())
         }
         ValidationErrorKind::AdditionalProperties { unexpected } => {
-            Misfit::new("is not in the schema").in_field(unexpected.first().map_or("", |name| name))
+            Mismatch::new("is not in the schema").in_field(unexpected.first().map_or("", |name| name))
         }
-        ValidationErrorKind::FalseSchema => Misfit::new("is not allowed by the schema"),
-        kind => Misfit::new(format!("violates the schema's rule `{}`", kind.keyword())),
+        ValidationErrorKind::FalseSchema => Mismatch::new("is not allowed by the schema"),
+        kind => Mismatch::new(format!("violates the schema's rule `{}`", kind.keyword())),
     };
 
-    error.instance_path().iter().rev().fold(innermost, |misfit, step| match step {
-        LocationSegment::Property(name) => misfit.in_field(&name),
-        LocationSegment::Index(index) => misfit.in_item(index),
+    error.instance_path().iter().rev().fold(innermost, |mismatch, step| match step {
+        LocationSegment::Property(name) => mismatch.in_field(&name),
+        LocationSegment::Index(index) => mismatch.in_item(index),
     })
 }
 
@@ -89,10 +89,12 @@ mod tests {
         let line = r#"{"properties": {"state": {"enum": ["open"]}}}"#;
         let schema = JsonSchema::compile(text, &[("line.json".into(), line.into())]).unwrap();
         let error = |payload: &str| schema.validate(payload.as_bytes()).unwrap_err().to_string();
+
         assert_eq!(schema.validate(br#"{"lines": [{"state": "open"}]}"#), Ok(()));
         assert_eq!(error(r#"{"lines": [{"state": "secret"}]}"#), "$.lines[0].state violates the schema's rule `enum`");
         assert_eq!(error(r#"{"lines": [], "note": "secret"}"#), "$.note is not in the schema");
         assert_eq!(error("{}"), "$.lines is missing");
+
         assert!(JsonSchema::compile(r#"{"$ref": "file:///etc/schema.json"}"#, &[]).is_err());
     }
 }

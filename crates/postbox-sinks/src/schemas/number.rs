@@ -1,11 +1,14 @@
 //! Exact conversions of a decimal number's text, and the variable-length integers that Avro and Protobuf share.
 
-use super::json::{Fit, Misfit};
+use super::json::{Fit, Mismatch};
 use std::fmt::LowerExp;
 use std::str::FromStr;
 
 /// More than the exact form of any double has.
 const DIGITS_MAX: usize = 1_000;
+
+/// More than any integer type has, so that the type's own range usually decides.
+const INTEGER_DIGITS_MAX: u32 = 100;
 
 /// How JSON writes the floats for which it has no number.
 pub(super) const NON_FINITE: [&str; 3] = ["NaN", "Infinity", "-Infinity"];
@@ -20,21 +23,23 @@ struct Decimal {
 
 impl Decimal {
     fn parse(text: &str) -> Fit<Decimal> {
-        let invalid = || Misfit::new("is not a decimal number");
+        let invalid = || Mismatch::new("is not a decimal number");
         let (mantissa, exponent) = text.split_once(['e', 'E']).unwrap_or((text, "0"));
         let unsigned = mantissa.strip_prefix('-');
         let unsigned_text = unsigned.unwrap_or(mantissa);
         let (whole, fraction) = unsigned_text.split_once('.').unwrap_or((unsigned_text, ""));
+
         let all = [whole, fraction].concat();
         if whole.is_empty() || !all.bytes().all(|byte| byte.is_ascii_digit()) {
             return Err(invalid());
         }
+
         let significant = all.trim_end_matches('0');
         let shift = (all.len() - significant.len()) as i64 - fraction.len() as i64;
         let exponent = i64::from(exponent.parse::<i32>().map_err(|_| invalid())?) + shift;
         Ok(match significant.trim_start_matches('0') {
             "" => Decimal { is_negative: false, digits: String::new(), exponent: 0 },
-            digits if digits.len() > DIGITS_MAX => return Err(Misfit::new("has too many digits")),
+            digits if digits.len() > DIGITS_MAX => return Err(Mismatch::new("has too many digits")),
             digits => Decimal { is_negative: unsigned.is_some(), digits: digits.into(), exponent },
         })
     }
@@ -46,34 +51,43 @@ pub(super) fn unscaled(text: &str, scale: u32, precision: u32) -> Fit<String> {
     let zeros = exponent + i64::from(scale);
     match zeros {
         _ if digits.is_empty() => Ok("0".into()),
-        ..0 if scale == 0 => Err(Misfit::new("has a fraction, but must be a whole number")),
-        ..0 => Err(Misfit::new(format!("has more than {scale} decimal places"))),
-        _ if digits.len() as i64 + zeros > i64::from(precision) => Err(Misfit::new("is out of range")),
-        _ => Ok(format!("{}{digits}{}", if is_negative { "-" } else { "" }, "0".repeat(zeros as usize))),
+        ..0 if scale == 0 => Err(Mismatch::new("has a fraction, but must be a whole number")),
+        ..0 => Err(Mismatch::new(format!("has more than {scale} decimal places"))),
+        _ if digits.len() as i64 + zeros > i64::from(precision) => Err(Mismatch::new("is out of range")),
+        _ => {
+            let sign = if is_negative { "-" } else { "" };
+            Ok(format!("{sign}{digits}{}", "0".repeat(zeros as usize)))
+        }
     }
 }
 
 /// Also accepts a whole number that is written as `1.0` or `1e3`.
 pub(super) fn integer<T: FromStr>(text: &str) -> Fit<T> {
-    let out_of_range = |_| Misfit::new(format!("is out of range for {}", std::any::type_name::<T>()));
-    text.parse().or_else(|_| unscaled(text, 0, 100)?.parse().map_err(out_of_range))
+    let out_of_range = |_| Mismatch::new(format!("is out of range for {}", std::any::type_name::<T>()));
+    text.parse().or_else(|_| unscaled(text, 0, INTEGER_DIGITS_MAX)?.parse().map_err(out_of_range))
 }
 
 /// A number fits if its nearest float, written with as many digits, is the same number.
 pub(super) fn float<T: FromStr + LowerExp>(text: &str) -> Fit<T> {
     let given = Decimal::parse(text)?;
-    let value: T = text.parse().map_err(|_| Misfit::new("is not a decimal number"))?;
+    let value: T = text.parse().map_err(|_| Mismatch::new("is not a decimal number"))?;
+
     let is_same = |written: String| Decimal::parse(&written).is_ok_and(|written| written == given);
-    if is_same(format!("{value:e}")) || is_same(format!("{value:.*e}", given.digits.len().saturating_sub(1))) {
+    let decimals = given.digits.len().saturating_sub(1);
+    if is_same(format!("{value:e}")) || is_same(format!("{value:.decimals$e}")) {
         return Ok(value);
     }
-    Err(Misfit::new(format!("would lose a digit as a {}-bit float", size_of::<T>() * 8)))
+    Err(Mismatch::new(format!("would lose a digit as a {}-bit float", size_of::<T>() * 8)))
 }
 
 /// A float, or one of [`NON_FINITE`].
 pub(super) fn real<T: FromStr + LowerExp>(text: &str) -> Fit<T> {
-    let special = NON_FINITE.contains(&text).then(|| text.parse().ok()).flatten();
-    special.map_or_else(|| float(text), Ok)
+    if NON_FINITE.contains(&text)
+        && let Ok(value) = text.parse::<T>()
+    {
+        return Ok(value);
+    }
+    float(text)
 }
 
 /// The number of decimal places, with trailing zeros.
@@ -83,6 +97,7 @@ pub(super) fn written_scale(text: &str) -> u32 {
     places.saturating_sub(exponent.parse().unwrap_or(0)).try_into().unwrap_or(0)
 }
 
+/// Writes seven bits per byte, lowest first. The top bit of a byte means that another byte follows.
 pub(super) fn put_varint(out: &mut Vec<u8>, mut value: u64) {
     while value >= 0x80 {
         out.push(value as u8 | 0x80);
@@ -91,10 +106,12 @@ pub(super) fn put_varint(out: &mut Vec<u8>, mut value: u64) {
     out.push(value as u8);
 }
 
+/// Writes a varint with the sign in its lowest bit, so that small negative numbers are short too.
 pub(super) fn put_zigzag(out: &mut Vec<u8>, value: i64) {
     put_varint(out, ((value << 1) ^ (value >> 63)) as u64);
 }
 
+/// Reads what [`put_zigzag`] writes. Returns `None` if the input ends early, or the number exceeds 64 bits.
 pub(super) fn take_zigzag(input: &mut &[u8]) -> Option<i64> {
     let mut value = 0u64;
     for shift in (0..64).step_by(7) {
@@ -123,6 +140,7 @@ mod tests {
         for text in ["1.5", "9223372036854775808", "1e2000000000", "1e99999999999", "0x10", ""] {
             assert!(integer::<i64>(text).is_err(), "{text}");
         }
+
         for text in ["0.1", "0.10000000000000001", "1152921504606846976", "-0.0", "1e308", "19.990"] {
             assert_eq!(float::<f64>(text).unwrap(), text.parse::<f64>().unwrap());
         }
@@ -130,6 +148,7 @@ mod tests {
             assert!(float::<f64>(text).is_err(), "{text}");
         }
         assert!(float::<f32>("19.99").is_ok() && float::<f32>("16777217").is_err());
+
         assert_eq!(["12.5", "-0.01", "0"].map(|text| unscaled(text, 2, 4).unwrap()), ["1250", "-1", "0"]);
         assert!(unscaled("0.001", 2, 4).is_err() && unscaled("100", 2, 4).is_err());
     }

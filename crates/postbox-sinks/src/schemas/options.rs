@@ -1,4 +1,4 @@
-//! The table `registry` of a stream or a consumer.
+//! The options in the table `registry` of a stream or a consumer, and their validation.
 
 use crate::connector::InvalidOption;
 use crate::secret::SecretUrl;
@@ -107,6 +107,9 @@ impl Entry {
     /// The problem and its hint.
     fn problem(&self, strategy: Strategy) -> Option<(&'static str, &'static str)> {
         let has_name = self.file.is_some() || self.record.is_some() || self.subject.is_some();
+        let has_empty_name =
+            [&self.subject, &self.record].iter().any(|name| matches!(name.as_deref(), Some("" | "." | "..")));
+
         Some(match (&self.file, self.version) {
             (Some(_), Some(_)) => {
                 ("has both `file` and `version`", "keep one; the event's version is `schema_version`")
@@ -123,9 +126,7 @@ impl Entry {
             _ if strategy != Strategy::Topic && !has_name => {
                 ("does not say which record names its subject", "set `record` to the full name, or set `subject`")
             }
-            _ if [&self.subject, &self.record].iter().any(|name| matches!(name.as_deref(), Some("" | "." | ".."))) => {
-                ("has an empty `subject` or `record`", "name it, or remove the key")
-            }
+            _ if has_empty_name => ("has an empty `subject` or `record`", "name it, or remove the key"),
             _ => return None,
         })
     }
@@ -168,9 +169,10 @@ impl RegistryOptions {
     /// Checks a consumer's table.
     #[doc(hidden)]
     pub fn validate_for_consumer(&self) -> Result<(), InvalidOption> {
-        match self.schemas.is_empty() {
-            true => Ok(()),
-            false => Err(InvalidOption::new("schemas", "is not used", "remove it; each message names its own schema")),
+        if self.schemas.is_empty() {
+            Ok(())
+        } else {
+            Err(InvalidOption::new("schemas", "is not used", "remove it; each message names its own schema"))
         }
     }
 }

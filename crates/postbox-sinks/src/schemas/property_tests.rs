@@ -12,6 +12,9 @@ use std::process::{Command, Stdio};
 
 const SEEDS: usize = 300;
 
+/// The magic byte and the schema's id, which the Python programs do not expect.
+const PREFIX_BYTES: usize = 5;
+
 #[derive(Deserialize)]
 struct Case {
     schema: String,
@@ -34,8 +37,8 @@ fn agrees_with(program: &str, format: Format) {
         let definition = Definition { schema, format: Some(format), references: None };
         let codec = Codec::compile(&definition, &[], None, None).unwrap();
 
-        let encoded = codec.encode(1, payload.as_bytes(), false).map_err(|misfit| misfit.to_string());
-        let encoded = encoded.map(|message| BASE64_STANDARD.encode(&message[5..]));
+        let encoded = codec.encode(1, payload.as_bytes(), false).map_err(|mismatch| mismatch.to_string());
+        let encoded = encoded.map(|message| BASE64_STANDARD.encode(&message[PREFIX_BYTES..]));
         let decoded = codec.decode(&BASE64_STANDARD.decode(data).unwrap()).map(|json| String::from_utf8(json).unwrap());
         writeln!(replies, "{}", json!({ "encoded": encoded, "decoded": decoded })).unwrap();
         cases += 1;

@@ -57,6 +57,7 @@ pub(super) fn check_url(text: &str, allow_private: bool) -> Result<Url, String> 
                     hint: remove them, and set an Authorization header in `headers`"
             .into());
     }
+
     let address = match url.host() {
         None => return Err("the URL has no host".into()),
         Some(Host::Domain(_)) => None,
@@ -82,31 +83,39 @@ fn is_private_v4(ip: Ipv4Addr) -> bool {
     let [a, b, c, _] = ip.octets();
     matches!(
         (a, b, c),
-        (0 | 10 | 127 | 224.., ..)
-            | (100, 64..=127, _)
-            | (169, 254, _)
-            | (172, 16..=31, _)
-            | (192, 168, _)
-            | (192, 0, 0 | 2)
-            | (192, 88, 99)
-            | (198, 18 | 19, _)
-            | (198, 51, 100)
-            | (203, 0, 113)
+        (0 | 10 | 127 | 224.., ..) // this network, private, loopback, multicast and reserved
+            | (100, 64..=127, _) // carrier-grade NAT
+            | (169, 254, _) // link-local
+            | (172, 16..=31, _) // private
+            | (192, 168, _) // private
+            | (192, 0, 0 | 2) // protocol assignments and documentation
+            | (192, 88, 99) // 6to4 relays
+            | (198, 18 | 19, _) // benchmarking
+            | (198, 51, 100) // documentation
+            | (203, 0, 113) // documentation
     )
 }
 
 fn is_private_v6(ip: Ipv6Addr) -> bool {
-    let s = ip.segments();
-    let tail = |high: u16, low: u16| {
-        let ([a, b], [c, d]) = (high.to_be_bytes(), low.to_be_bytes());
+    let embeds_private = |high: u16, low: u16| {
+        let [a, b] = high.to_be_bytes();
+        let [c, d] = low.to_be_bytes();
         is_private_v4(Ipv4Addr::new(a, b, c, d))
     };
-    match s {
-        [0, 0, 0, 0, 0, 0xffff | 0, high, low] => tail(high, low), // mapped and compatible; :: and ::1 are in 0.0.0.0/8
-        [0x64, 0xff9b, 0, 0, 0, 0, high, low] => tail(high, low),  // NAT64
-        [0x2002, high, low, ..] => tail(high, low),                // 6to4
-        // Public hosts are in 2000::/3, excluding the documentation and Teredo ranges.
-        [first, second, ..] => first >> 13 != 1 || (first == 0x2001 && (second == 0xdb8 || second == 0)),
+
+    match ip.segments() {
+        // IPv4-mapped and IPv4-compatible addresses. :: and ::1 embed addresses in 0.0.0.0/8.
+        [0, 0, 0, 0, 0, 0xffff | 0, high, low] => embeds_private(high, low),
+        // NAT64
+        [0x64, 0xff9b, 0, 0, 0, 0, high, low] => embeds_private(high, low),
+        // 6to4
+        [0x2002, high, low, ..] => embeds_private(high, low),
+        [first, second, ..] => {
+            let is_global_unicast = first >> 13 == 1; // 2000::/3
+            let is_documentation = first == 0x2001 && second == 0xdb8;
+            let is_teredo = first == 0x2001 && second == 0;
+            !is_global_unicast || is_documentation || is_teredo
+        }
     }
 }
 
@@ -115,7 +124,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_private() {
+    fn classifies_private_and_public_addresses() {
         for ip in [
             "127.0.0.1",
             "127.255.0.9",
@@ -144,6 +153,7 @@ mod tests {
         ] {
             assert!(is_private(ip.parse().unwrap()), "{ip}");
         }
+
         for ip in
             ["1.1.1.1", "172.15.0.1", "172.32.0.1", "100.63.0.1", "192.167.1.1", "2606:4700::1111", "::ffff:8.8.8.8"]
         {
@@ -166,6 +176,7 @@ mod tests {
             assert!(check_url(text, false).unwrap_err().contains("allow_private = true"), "{text}");
             check_url(text, true).unwrap();
         }
+
         for text in ["ftp://a/", "file:///etc/passwd", "https://", "nonsense", "https://u:p@example.org/"] {
             let error = check_url(text, true).unwrap_err();
             assert!(!error.contains("u:p"), "{error}");
@@ -173,9 +184,10 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn names_are_judged_by_their_addresses() {
+    async fn the_resolver_blocks_private_hosts() {
         let error = resolve("localhost", false).await.unwrap_err();
         assert!(error.downcast_ref::<PrivateAddress>().is_some(), "{error}");
+
         assert!(!resolve("localhost", true).await.unwrap().is_empty());
     }
 }

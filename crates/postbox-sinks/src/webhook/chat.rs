@@ -26,7 +26,9 @@ pub async fn post(url: &str, body: &serde_json::Value) -> Result<(), String> {
     let origin = Origin::of(&url);
     let client = reqwest::Client::builder().redirect(reqwest::redirect::Policy::none()).timeout(TIMEOUT).build();
     let client = client.map_err(|error| origin.classify_transport_error(&error).message)?;
-    match client.post(url).header(CONTENT_TYPE, "application/json").body(body.to_string()).send().await {
+
+    let request = client.post(url).header(CONTENT_TYPE, "application/json").body(body.to_string());
+    match request.send().await {
         Ok(response) if response.status().is_success() => Ok(()),
         Ok(response) => Err(format!("{origin} answered {}", response.status())),
         Err(error) => Err(origin.classify_transport_error(&error).message),

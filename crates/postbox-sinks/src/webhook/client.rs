@@ -7,13 +7,13 @@ use crate::BuildError;
 use crate::secret::SecretUrl;
 use postbox_engine::{SendError, SendErrorKind};
 use reqwest::header::HeaderMap;
-use reqwest::{Certificate, Method, Proxy, RequestBuilder, Response};
+use reqwest::{Certificate, Method, Proxy, RequestBuilder, Response, StatusCode};
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 use url::Url;
 
-/// Someone is waiting for the result of a probe.
+/// Caps the timeout of a probe, because an operator may be waiting for its result.
 const PROBE_TIMEOUT_MAX: Duration = Duration::from_secs(30);
 
 pub(super) struct Client {
@@ -34,6 +34,7 @@ impl Client {
                     .into(),
             ));
         }
+
         let WebhookOptions { allow_private, connect_timeout, .. } = *options;
         let has_proxy = options.proxy.is_some();
         let mut http = reqwest::Client::builder()
@@ -51,6 +52,7 @@ impl Client {
         if let Some(file) = &options.ca_file {
             http = http.tls_certs_only(certificates(file).map_err(error)?);
         }
+
         let http = http
             .build()
             .map_err(|e| BuildError { source: Some(e.into()), ..error("cannot create the HTTP client".into()) })?;
@@ -72,11 +74,14 @@ impl Client {
     /// Sends an `OPTIONS` request, which HTTP defines as free of side effects, to exercise DNS, the address filter, the
     /// proxy and TLS. Any response counts as success, except a proxy's demand for credentials.
     pub(super) async fn probe(&self, url: &Url) -> Result<(), SendError> {
-        let result =
-            match self.send(url, self.http.request(Method::OPTIONS, url.clone()).timeout(self.probe_timeout)).await {
-                Ok(response) if response.status() == 407 => Origin::of(url).classify_response(response, 0).await,
-                other => other.map(drop),
-            };
+        let request = self.http.request(Method::OPTIONS, url.clone()).timeout(self.probe_timeout);
+        let result = match self.send(url, request).await {
+            Ok(response) if response.status() == StatusCode::PROXY_AUTHENTICATION_REQUIRED => {
+                Origin::of(url).classify_response(response, 0).await
+            }
+            other => other.map(drop),
+        };
+
         result.map_err(|Failure { cause, message, .. }| match cause {
             Cause::Unreachable => SendError::new(SendErrorKind::Unavailable, message),
             _ => SendError::new(SendErrorKind::Failed, message),
@@ -84,9 +89,11 @@ impl Client {
     }
 
     async fn send(&self, url: &Url, request: RequestBuilder) -> Result<Response, Failure> {
-        if let Some(name) = url.domain().filter(|_| self.has_proxy && !self.allow_private) {
+        let needs_name_check = self.has_proxy && !self.allow_private;
+        if needs_name_check && let Some(name) = url.domain() {
             self.check_proxied_name(&Origin::of(url), name).await?;
         }
+
         request.send().await.map_err(|error| {
             let mut failure = Origin::of(url).classify_transport_error(&error);
             if self.has_proxy && failure.cause == Cause::Unreachable {
@@ -106,6 +113,7 @@ impl Client {
             Ok(Err(error)) => error.to_string(),
             Err(_) => "the name lookup timed out".into(),
         };
+
         let hint = "if only the proxy can resolve names, set allow_private = true and filter addresses in the proxy";
         Err(Failure::new(Cause::Unreachable, format!("{origin} cannot be resolved: {cause}; hint: {hint}")))
     }
@@ -114,8 +122,11 @@ impl Client {
 /// The error omits the URL, because an invalid URL may have its password anywhere.
 fn proxy(url: &SecretUrl) -> Result<Proxy, String> {
     let is_proxy = |url: &Url| {
-        matches!(url.scheme(), "http" | "https") && url.path() == "/" && url.query().or(url.fragment()).is_none()
+        let is_http = matches!(url.scheme(), "http" | "https");
+        let ends_after_port = url.path() == "/" && url.query().is_none() && url.fragment().is_none();
+        is_http && ends_after_port
     };
+
     let proxy = Url::parse(url.expose_secret()).ok().filter(is_proxy).and_then(|url| Proxy::all(url).ok());
     proxy.ok_or_else(|| {
         "`proxy` is not the URL of an HTTP proxy; \

@@ -24,6 +24,7 @@ impl SinkOptions for WebhookOptions {
         for (key, timeout) in [("timeout", self.timeout), ("connect_timeout", self.connect_timeout)] {
             check_range(key, timeout, Duration::from_millis(1)..=Duration::from_secs(3600), show_duration)?;
         }
+
         // If the relay gave up first, an event that hangs the receiver would count as an outage and be retried forever.
         if self.timeout >= relay.send_timeout {
             let hint = "raise relay.send_timeout, or lower the webhook's timeout";
@@ -64,6 +65,7 @@ impl Connector for WebhookSink {
         if self.url.is_some() {
             results.push(Diagnosis::connection(self.check().await));
         }
+
         // Routes may name other servers, so they are checked even if `url` is unavailable.
         results.extend(self.check_urls(&destinations.fixed).await.into_iter().map(Diagnosis::failed));
         results

@@ -68,7 +68,10 @@ impl Endpoints {
         configured.sort_by_key(|(url, _)| std::cmp::Reverse((base_path(url).len(), url.query().is_some())));
 
         let endpoints = Endpoints { configured, fallback };
-        primary.map(|url| endpoints.credentials(url)).transpose()?;
+        if let Some(url) = primary {
+            // A `url` without a signing key fails at startup, instead of with the first event.
+            endpoints.credentials(url)?;
+        }
         Ok(endpoints)
     }
 
@@ -87,6 +90,7 @@ impl Credentials {
         for (name, value) in &self.headers {
             into.insert(name, value.clone());
         }
+
         let seconds = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_secs();
         self.signer.sign(id, seconds, body, into);
     }
@@ -150,19 +154,24 @@ fn header_map(inline: &BTreeMap<String, SecretString>, files: &BTreeMap<String, 
         })?;
         values.push((name, text.into()));
     }
+
     let mut map = HeaderMap::new();
     for (name, value) in values {
         // The name is not quoted here, because it may be a whole header line with its secret.
         let invalid = "a header has an invalid name; hint: write headers = { Authorization = \"Bearer ..\" }";
         let parsed = HeaderName::try_from(name).map_err(|_| invalid)?;
-        if Headers::is_own(name) || headers::is_reserved(parsed.as_str()) && parsed != USER_AGENT {
+        let is_reserved = headers::is_reserved(parsed.as_str()) && parsed != USER_AGENT;
+        if Headers::is_own(name) || is_reserved {
             return Err(format!("header {name:?} is reserved in webhook requests; hint: rename or remove it"));
         }
+
+        // Some editors start a file with a byte order mark.
         let text = value.expose_secret().trim_start_matches('\u{feff}').trim();
         let mut value = HeaderValue::from_str(text).ok().filter(|value| !value.is_empty()).ok_or_else(|| {
             format!("header {name:?} is empty or has an invalid HTTP value; hint: use one line of printable text")
         })?;
         value.set_sensitive(true);
+
         if map.insert(parsed, value).is_some() {
             return Err(format!("header {name:?} is set twice; hint: keep one entry in `headers` or `header_files`"));
         }
@@ -173,9 +182,9 @@ fn header_map(inline: &BTreeMap<String, SecretString>, files: &BTreeMap<String, 
 /// Whether `url` is the endpoint's URL or a path below it. An endpoint with a query covers only that query.
 fn covers(endpoint: &Url, url: &Url) -> bool {
     let below = url.path().strip_prefix(base_path(endpoint));
-    endpoint.origin() == url.origin()
-        && below.is_some_and(|rest| rest.is_empty() || rest.starts_with('/'))
-        && endpoint.query().is_none_or(|query| url.query() == Some(query))
+    let covers_path = below.is_some_and(|rest| rest.is_empty() || rest.starts_with('/'));
+    let covers_query = endpoint.query().is_none_or(|query| url.query() == Some(query));
+    endpoint.origin() == url.origin() && covers_path && covers_query
 }
 
 fn base_path(url: &Url) -> &str {

@@ -5,6 +5,9 @@
 //! - **Congestion.** The relay offers events in order, so a slow destination's backlog hides all events behind it. If
 //!   the stream has other destinations, the backlog is held. Otherwise a *scan* hands each event back to the relay's
 //!   in-memory queue once, which reveals events for other destinations without a write to the database.
+//!
+//! A *slot* is the right to have one request in flight. A *probe* is an event that is sent to find out whether a
+//! suspended destination has recovered. A *held* event waits in the database, without using an attempt.
 
 use postbox_engine::{SendError, SendErrorKind};
 use std::time::Duration;
@@ -12,22 +15,37 @@ use tokio::time::Instant;
 
 /// The shortest time that an event is held. The relay's jitter can double each backoff.
 pub(super) const BACKOFF_MIN: Duration = Duration::from_secs(1);
+
 /// The longest time that an event is held, unless `Retry-After` is longer.
 pub(super) const BACKOFF_MAX: Duration = Duration::from_secs(60);
+
 /// How long an event waits for a slot, and how long a destination must be full to count as congested. The wait fits
 /// between the default `timeout` and the default `relay.send_timeout`.
 pub(super) const WAIT_MAX: Duration = Duration::from_secs(2);
+
 /// How long other events are held while a probe is in flight.
 const PROBE_WAIT: Duration = Duration::from_secs(5);
+
 /// A destination that has accepted an event within this time is not considered down.
 const RECENT: Duration = Duration::from_secs(10);
+
 /// The first and the longest gap between the requests to an overloaded destination.
 const GAP_MIN: Duration = Duration::from_millis(10);
 const GAP_MAX: Duration = Duration::from_secs(1);
+
 /// A destination that takes more than 200 events a second clears a backlog about as fast as holding would.
 const SLOW_INTERVAL: Duration = Duration::from_millis(5);
+
 /// Ends a scan whose first event does not return, as after a lost lease.
 const SCAN_MAX: Duration = Duration::from_secs(1);
+
+/// The factors by which a refusal lengthens the gap, and a success shortens it. They balance where a third of the
+/// requests fail. A receiver that fails less often at any rate is therefore not paced.
+const GAP_GROWTH: f64 = 1.5;
+const GAP_DECAY: f64 = 0.8;
+
+/// Keeps the backoff from overflowing. This many doublings of [`BACKOFF_MIN`] already exceed [`BACKOFF_MAX`].
+const DOUBLINGS_MAX: u32 = 6;
 
 /// What a finished request shows about its destination.
 #[derive(Debug)]
@@ -110,18 +128,24 @@ pub(super) struct Flow {
     latency: Option<Duration>,
     accepted: u64,
     /// When the latest accepted request began and ended.
-    success: Option<(Instant, Instant)>,
+    success: Option<Period>,
     streak: u32,
     failing_since: Option<Instant>,
     suspension: Option<Suspension>,
     /// The start and the latest moment of the current period without a free slot.
-    full: Option<(Instant, Instant)>,
-    /// When the destination is expected to have worked off its held events.
-    booked_until: Option<Instant>,
+    full: Option<Period>,
+    /// When the destination is expected to have received all of its held events.
+    backlog_ends_at: Option<Instant>,
     /// The first event of the running scan.
     scan: Option<[u8; 16]>,
     /// When the latest scan began or ended.
     scanned_at: Option<Instant>,
+}
+
+#[derive(Clone, Copy)]
+struct Period {
+    start: Instant,
+    end: Instant,
 }
 
 struct Suspension {
@@ -139,24 +163,34 @@ impl Flow {
         if let Some(error) = self.suspended(now) {
             return Decision::Refuse(error);
         }
-        let is_free = self.waiting == 0 && self.has_slot(share) && self.gap_ends().is_none_or(|at| at <= now);
+
+        let is_free = self.waiting == 0 && self.can_start(share, now);
         let takes_last_slot = self.in_flight + 1 >= share.slots && share.slots > 1;
-        let was_full = !self.has_slot(share) || self.full.is_some_and(|(_, last)| now - last < WAIT_MAX);
-        self.full = self.full.filter(|_| was_full);
-        if !is_free || takes_last_slot {
-            self.full = Some((self.full.map_or(now, |(since, _)| since), now));
+        let is_full = !is_free || takes_last_slot;
+        let was_full = !self.has_slot(share) || self.full.is_some_and(|full| now - full.end < WAIT_MAX);
+        if !was_full {
+            self.full = None;
         }
+        if is_full {
+            let start = self.full.map_or(now, |full| full.start);
+            self.full = Some(Period { start, end: now });
+        }
+
         let since_scan = self.scanned_at.map_or(Duration::MAX, |at| now - at);
-        if self.scan.is_some_and(|first| first == event || since_scan >= SCAN_MAX) {
-            (self.scan, self.scanned_at) = (None, Some(now));
+        let ends_scan = self.scan.is_some_and(|first| first == event || since_scan >= SCAN_MAX);
+        if ends_scan {
+            self.scan = None;
+            self.scanned_at = Some(now);
         } else if self.is_congested(share, now) {
             if share.is_shared && self.waiting > 0 {
                 return self.hold(share, now);
             }
-            if !share.is_shared && (!is_free || takes_last_slot) && (self.scan.is_some() || since_scan >= WAIT_MAX) {
+            let may_scan = self.scan.is_some() || since_scan >= WAIT_MAX;
+            if !share.is_shared && is_full && may_scan {
                 return self.requeue(event, now);
             }
         }
+
         if is_free { self.start(timeout, now) } else { Decision::Wait }
     }
 
@@ -164,14 +198,14 @@ impl Flow {
     pub(super) fn resume(&mut self, share: Share, timeout: Duration, now: Instant) -> Decision {
         match self.suspended(now) {
             Some(error) => Decision::Refuse(error),
-            None if self.has_slot(share) && self.gap_ends().is_none_or(|at| at <= now) => self.start(timeout, now),
+            None if self.can_start(share, now) => self.start(timeout, now),
             None => Decision::Wait,
         }
     }
 
     /// Decides about an event that has waited for [`WAIT_MAX`].
     pub(super) fn give_up(&mut self, event: [u8; 16], share: Share, now: Instant) -> Decision {
-        self.full = self.full.map(|(since, _)| (since, now));
+        self.extend_full_period(now);
         if share.is_shared { self.hold(share, now) } else { self.requeue(event, now) }
     }
 
@@ -183,14 +217,16 @@ impl Flow {
     /// Frees the slot of a request that has finished or was cancelled.
     pub(super) fn release(&mut self, share: Share, now: Instant) {
         if !self.has_slot(share) {
-            self.full = self.full.map(|(since, _)| (since, now));
+            self.extend_full_period(now);
         }
         self.in_flight -= 1;
     }
 
     /// Records the result of a request. Returns the remaining time if the destination is now suspended.
     pub(super) fn report(&mut self, began: Instant, signal: &Signal, share: Share, now: Instant) -> Option<Duration> {
-        self.latency = Some(self.latency.map_or(now - began, |average| (average * 3 + (now - began)) / 4));
+        let elapsed = now - began;
+        self.latency = Some(self.latency.map_or(elapsed, |average| (average * 3 + elapsed) / 4));
+
         let mut suspension = None;
         match signal {
             Signal::Accepted => self.accept(began, share, now),
@@ -202,14 +238,17 @@ impl Flow {
                 suspension = error.as_ref();
             }
         }
-        if self.suspension.as_ref().is_none_or(|known| known.recorded_at < began) {
+
+        let is_up_to_date = self.suspension.as_ref().is_none_or(|known| known.recorded_at < began);
+        if is_up_to_date {
             let failures = self.suspension.as_ref().map_or(0, |known| known.failures).saturating_add(1);
             self.suspension = suspension.map(|error| {
-                let backoff = (BACKOFF_MIN * (1 << failures.min(6))).min(BACKOFF_MAX);
+                let backoff = (BACKOFF_MIN * (1 << failures.min(DOUBLINGS_MAX))).min(BACKOFF_MAX);
                 let until = now + error.retry_after.filter(|wait| !wait.is_zero()).unwrap_or(backoff);
                 Suspension { recorded_at: now, failures, until, is_probing: false, error: error.clone() }
             });
         }
+
         self.suspension.as_ref().map(|known| known.until.saturating_duration_since(now))
     }
 
@@ -218,7 +257,7 @@ impl Flow {
         Health {
             is_new: self.latency.is_none(),
             accepted: self.accepted,
-            accepted_recently: self.success.is_some_and(|(_, ended)| ended + RECENT > began),
+            accepted_recently: self.success.is_some_and(|success| success.end + RECENT > began),
             streak: self.streak,
             failing_for: self.failing_since.map_or(Duration::ZERO, |since| now - since),
         }
@@ -232,27 +271,32 @@ impl Flow {
     fn accept(&mut self, began: Instant, share: Share, now: Instant) {
         // Pacing during an outage says nothing about the rate that the recovered destination takes.
         let keeps_pace = self.health(began, now).accepted_recently && self.gap > GAP_MIN / 4;
-        self.gap = if keeps_pace { self.gap.mul_f64(0.8) } else { Duration::ZERO };
+        self.gap = if keeps_pace { self.gap.mul_f64(GAP_DECAY) } else { Duration::ZERO };
         if self.gap.is_zero() {
+            // As in TCP, the window grows by about one for each full window of successes.
             self.window = self.window.map(|n| n + 1.0 / n).filter(|n| *n < share.slots as f64);
         }
-        self.success = Some((self.success.map_or(began, |(newest, _)| newest.max(began)), now));
-        (self.accepted, self.streak, self.failing_since) = (self.accepted + 1, 0, None);
+
+        let start = self.success.map_or(began, |success| success.start.max(began));
+        self.success = Some(Period { start, end: now });
+        self.accepted += 1;
+        self.streak = 0;
+        self.failing_since = None;
     }
 
-    /// The factors of the gap, 1.5 and 0.8, balance where a third of the requests fail. A receiver that fails less often
-    /// at any rate is therefore not paced.
     fn throttle(&mut self, load: Load, began: Instant, share: Share, now: Instant) {
         // If a later request has succeeded meanwhile, only this event is slow.
-        let was_overtaken = self.success.is_some_and(|(newest, _)| newest > began);
-        let is_overload = load == Load::Refusing || load == Load::Unresponsive && !was_overtaken;
-        if !is_overload || self.throttled_at.is_some_and(|at| at > began) {
+        let was_overtaken = self.success.is_some_and(|success| success.start > began);
+        let is_overload = load == Load::Refusing || (load == Load::Unresponsive && !was_overtaken);
+        let is_already_throttled = self.throttled_at.is_some_and(|at| at > began);
+        if !is_overload || is_already_throttled {
             return;
         }
+
         self.throttled_at = Some(now);
         let limit = self.limit(share);
         if limit == 1 && load == Load::Refusing {
-            self.gap = self.gap.mul_f64(1.5).clamp(GAP_MIN, GAP_MAX);
+            self.gap = self.gap.mul_f64(GAP_GROWTH).clamp(GAP_MIN, GAP_MAX);
         }
         self.window = Some((limit / 2).max(1) as f64);
     }
@@ -265,13 +309,26 @@ impl Flow {
         self.in_flight < self.limit(share)
     }
 
+    fn can_start(&self, share: Share, now: Instant) -> bool {
+        self.has_slot(share) && self.gap_ends().is_none_or(|at| at <= now)
+    }
+
+    fn extend_full_period(&mut self, now: Instant) {
+        if let Some(full) = &mut self.full {
+            full.end = now;
+        }
+    }
+
     fn start(&mut self, timeout: Duration, now: Instant) -> Decision {
         // This request is the probe. While the stream is paused, the relay probes by itself.
         self.suspension.take_if(|known| known.error.kind == SendErrorKind::Unavailable);
         if let Some(known) = &mut self.suspension {
-            (known.until, known.is_probing) = (now + timeout, true);
+            known.until = now + timeout;
+            known.is_probing = true;
         }
-        (self.in_flight, self.started_at) = (self.in_flight + 1, Some(now));
+
+        self.in_flight += 1;
+        self.started_at = Some(now);
         Decision::Send
     }
 
@@ -290,14 +347,16 @@ impl Flow {
     }
 
     fn is_congested(&self, share: Share, now: Instant) -> bool {
-        self.full.is_some_and(|(since, _)| now - since >= WAIT_MAX) && self.interval(share, now) >= SLOW_INTERVAL
+        let has_stayed_full = self.full.is_some_and(|full| now - full.start >= WAIT_MAX);
+        has_stayed_full && self.interval(share, now) >= SLOW_INTERVAL
     }
 
     /// Holds an event until its expected turn, so that the backlog returns at the rate that the destination takes.
     fn hold(&mut self, share: Share, now: Instant) -> Decision {
-        let turn = self.booked_until.map_or(now, |at| at.max(now)) + self.interval(share, now);
+        let turn = self.backlog_ends_at.map_or(now, |at| at.max(now)) + self.interval(share, now);
         let turn = turn.min(now + BACKOFF_MAX * 2);
-        self.booked_until = Some(turn);
+        self.backlog_ends_at = Some(turn);
+
         let message = "the receiver is slow and has no free request slot; the event waits without using an attempt";
         // Half of the time, because the relay's jitter adds up to the same again.
         let retry_after = Some(((turn - now) / 2).max(BACKOFF_MIN));
@@ -307,7 +366,8 @@ impl Flow {
     /// Starts or continues a scan. The scan ends when its first event returns, which restores the order of the queue.
     fn requeue(&mut self, event: [u8; 16], now: Instant) -> Decision {
         if self.scan.is_none() {
-            (self.scan, self.scanned_at) = (Some(event), Some(now));
+            self.scan = Some(event);
+            self.scanned_at = Some(now);
         }
         Decision::Requeue
     }

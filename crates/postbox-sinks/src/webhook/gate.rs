@@ -1,5 +1,8 @@
 //! Divides the sink's request slots among destinations, and makes events wait in order for a slot.
 //!
+//! A slot is the right to have one request in flight. Each URL and each origin (scheme, host and port) has a *gate*:
+//! a queue of waiting events, and the `flow` state that decides when they may be sent.
+//!
 //! A URL may use as many slots as it leaves free, and an origin three times as many. Slow destinations therefore leave
 //! slots for the others.
 
@@ -15,7 +18,8 @@ use tokio::time::{Instant, timeout_at};
 use xxhash_rust::xxh3::xxh3_64;
 
 /// How long a stream counts as having several destinations. Longer than the pauses of most regular traffic.
-const MEMORY: Duration = Duration::from_secs(600);
+const SHARED_FOR: Duration = Duration::from_secs(600);
+
 /// Bounds memory, because events can name arbitrary URLs. At this size, the less recently needed half is forgotten.
 const GATES_MAX: usize = 10_000;
 
@@ -58,7 +62,7 @@ pub(super) struct Call {
     pub(super) timeout: Duration,
 }
 
-/// An event's place at a gate. Dropping the permit frees its slot, or its place in the queue.
+/// An event's slot, or its position in the queue for one. Dropping the permit frees either.
 pub(super) struct Permit<'a> {
     gates: &'a Gates,
     gate: Arc<Gate>,
@@ -80,8 +84,13 @@ impl Gates {
     }
 
     fn new(weight: usize, primary: Option<&str>) -> Gates {
-        let (table, calls, permits) = Default::default();
-        Gates { weight, primary: primary.map(|name| xxh3_64(name.as_bytes())), table, calls, permits }
+        Gates {
+            weight,
+            primary: primary.map(|name| xxh3_64(name.as_bytes())),
+            table: Mutex::default(),
+            calls: AtomicUsize::new(0),
+            permits: AtomicUsize::new(0),
+        }
     }
 
     /// Takes a slot for `destination`, waiting for at most [`WAIT_MAX`].
@@ -99,6 +108,7 @@ impl Gates {
                 Err(_) => permit.decide(|flow, share, now| flow.give_up(call.event, share, now)),
             };
         }
+
         match decision {
             Decision::Send => Ok(permit),
             Decision::Refuse(error) => Err(error),
@@ -112,13 +122,21 @@ impl Gates {
     }
 
     fn permit<'a>(&'a self, id: u64, call: &'a Call) -> Permit<'a> {
-        let (mut table, now) = (lock(&self.table), Instant::now());
+        let mut table = lock(&self.table);
+        let now = Instant::now();
+
         // An occasional dead letter is no reason to hold the live receiver's backlog.
-        if !call.is_dead_letter && table.latest.replace(id).is_some_and(|latest| latest != id) {
-            table.switched_at = Some(now);
+        if !call.is_dead_letter {
+            let previous = table.latest.replace(id);
+            if previous.is_some_and(|previous| previous != id) {
+                table.switched_at = Some(now);
+            }
         }
-        let is_shared =
-            self.primary.is_some_and(|primary| primary != id) || table.switched_at.is_some_and(|at| now - at < MEMORY);
+
+        let is_secondary = self.primary.is_some_and(|primary| primary != id);
+        let switched_recently = table.switched_at.is_some_and(|at| now - at < SHARED_FOR);
+        let is_shared = is_secondary || switched_recently;
+
         if table.gates.len() >= GATES_MAX {
             table.evict();
         }
@@ -169,7 +187,9 @@ impl Permit<'_> {
     fn share(&self, flow: &Flow) -> Share {
         let Gates { weight, permits, .. } = self.gates;
         let slots = self.slots();
-        let available = slots.saturating_sub(permits.load(Relaxed).saturating_sub(flow.in_flight));
+        let used_by_others = permits.load(Relaxed).saturating_sub(flow.in_flight);
+        let available = slots.saturating_sub(used_by_others);
+
         let takes_all = self.call.may_take_all && !self.is_shared;
         let allowed = if takes_all { slots } else { available * weight / (weight + 1) };
         Share { slots, allowed: allowed.max(1), is_shared: self.is_shared }
@@ -180,25 +200,34 @@ impl Permit<'_> {
         let mut flow = lock(&self.gate.flow);
         let share = self.share(&flow);
         let decision = decide(&mut flow, share, Instant::now());
+
         let is_waiting = decision == Decision::Wait;
         flow.waiting = flow.waiting + usize::from(is_waiting) - usize::from(self.is_waiting);
-        (self.is_waiting, self.has_slot) = (is_waiting, decision == Decision::Send);
+        self.is_waiting = is_waiting;
+        self.has_slot = decision == Decision::Send;
         self.gates.permits.fetch_add(self.has_slot.into(), Relaxed);
         decision
     }
 
     async fn wait(&mut self) -> Decision {
-        let (gate, timeout) = (self.gate.clone(), self.call.timeout);
+        let gate = self.gate.clone();
+        let timeout = self.call.timeout;
         let _turn = gate.turn.lock().await;
+
         loop {
-            let (released, before) = (gate.released.notified(), Instant::now());
+            // Subscribing before the decision ensures that no release is missed.
+            let released = gate.released.notified();
+            let before = Instant::now();
             let decision = self.decide(|flow, share, now| flow.resume(share, timeout, now));
             if decision != Decision::Wait {
                 return decision;
             }
+
             let gap_ends = lock(&gate.flow).gap_ends().filter(|at| *at > before);
             match gap_ends {
-                Some(at) => _ = timeout_at(at, released).await,
+                Some(at) => {
+                    let _ = timeout_at(at, released).await;
+                }
                 None => released.await,
             }
         }

@@ -19,8 +19,8 @@ const RESERVED_HEADERS: [&str; 12] = [
     "user-agent",
 ];
 
-/// What precedes the name of a header that HTTP cannot carry as it is. Many servers drop names with underscores.
-const RENAMED: &str = "row-";
+/// The prefix for a header that HTTP cannot carry as it is. It has a dash, because many servers drop names with underscores.
+const RENAMED_PREFIX: &str = "row-";
 
 /// A longer `aggregate-id` is omitted, because common servers refuse a request with more than 8 KB of headers.
 const AGGREGATE_ID_BYTES_MAX: usize = 4096;
@@ -40,26 +40,29 @@ pub(super) fn headers(message: &Message) -> Result<HeaderMap, String> {
     let mut headers = HeaderMap::new();
     for (name, value) in message.headers.iter() {
         let built_in = Headers::is_own(name) || name.starts_with("ce_");
-        let http = if built_in { name.replace('_', "-") } else { name.to_ascii_lowercase() };
-        let encoded = http.starts_with("ce-").then(|| percent_encoded(value));
-        let (http, value) = match HeaderValue::from_bytes(encoded.as_deref().unwrap_or(value)) {
-            Ok(value) if is_reserved(&http) => (format!("{RENAMED}{http}"), value),
-            Ok(value) => (http, value),
-            Err(_) => (format!("{RENAMED}{http}"), percent_encoded_value(value)),
+        let http_name = if built_in { name.replace('_', "-") } else { name.to_ascii_lowercase() };
+        let encoded = http_name.starts_with("ce-").then(|| percent_encoded(value));
+        let (http_name, value) = match HeaderValue::from_bytes(encoded.as_deref().unwrap_or(value)) {
+            Ok(value) if is_reserved(&http_name) => (format!("{RENAMED_PREFIX}{http_name}"), value),
+            Ok(value) => (http_name, value),
+            Err(_) => (format!("{RENAMED_PREFIX}{http_name}"), percent_encoded_value(value)),
         };
+
         let name =
-            HeaderName::try_from(http).map_err(|_| format!("header {name:?} is not a valid HTTP header name"))?;
+            HeaderName::try_from(http_name).map_err(|_| format!("header {name:?} is not a valid HTTP header name"))?;
         headers.append(name, value);
     }
+
     add_aggregate_id(message, &mut headers);
     if message.body().is_none_or(<[u8]>::is_empty) {
         // The HTTP client omits the length of an empty body, and some servers answer such a POST with 411.
         headers.insert(CONTENT_LENGTH, HeaderValue::from_static("0"));
     }
-    match message.body() {
+    if message.body().is_some() {
+        headers.entry(CONTENT_TYPE).or_insert(HeaderValue::from_static("application/json"));
+    } else {
         // HTTP does not distinguish a missing body from an empty one.
-        None => _ = headers.insert("tombstone", HeaderValue::from_static("true")),
-        Some(_) => _ = headers.entry(CONTENT_TYPE).or_insert(HeaderValue::from_static("application/json")),
+        headers.insert("tombstone", HeaderValue::from_static("true"));
     }
     Ok(headers)
 }
@@ -71,6 +74,7 @@ fn add_aggregate_id(message: &Message, headers: &mut HeaderMap) {
     if has_own || !headers.contains_key("aggregate-type") {
         return;
     }
+
     let id = percent_encoded_value(message.event.aggregate_id().as_bytes());
     if id.len() <= AGGREGATE_ID_BYTES_MAX {
         headers.insert("aggregate-id", id);
@@ -129,12 +133,13 @@ mod tests {
         assert_eq!(get(&binary, "ce-type"), ["placed"]);
         assert_eq!(get(&binary, "ce-subject"), ["a%20b%22%25%C3%BC"]);
         assert_eq!(get(&binary, "content-type"), ["application/json"]);
+
         let structured = headers(&message(Envelope::CloudEventsStructured, "{}")).unwrap();
         assert_eq!(get(&structured, "content-type"), ["application/cloudevents+json"]);
     }
 
     #[test]
-    fn a_row_cannot_set_what_is_the_connections() {
+    fn an_event_cannot_set_transport_headers() {
         for (name, value) in [
             ("Transfer-Encoding", "chunked"),
             ("content-length", "0"),
@@ -145,6 +150,7 @@ mod tests {
             ("x", "a\\r\\nhost: evil"),
         ] {
             let all = headers(&message(Envelope::Plain, &format!("{{\"{name}\":\"{value}\"}}"))).unwrap();
+
             assert!(name == "content-length" || get(&all, name).is_empty(), "{all:?}");
             assert_eq!(get(&all, &format!("row-{name}")), [value.replace("\\r\\nhost: ", "%0D%0Ahost:%20")]);
         }
@@ -153,6 +159,7 @@ mod tests {
     #[test]
     fn the_aggregate_id_is_sent_unless_the_event_has_its_own_header() {
         let id = |envelope, own| get(&headers(&message(envelope, own)).unwrap(), "aggregate-id");
+
         for envelope in [Envelope::Plain, Envelope::Debezium] {
             assert_eq!(id(envelope, "{}"), ["a%20b%22%25%C3%BC"]);
         }

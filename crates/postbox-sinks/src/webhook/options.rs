@@ -77,6 +77,7 @@ pub struct EndpointOptions {
 fn secret_values<'de, D: serde::Deserializer<'de>>(from: D) -> Result<BTreeMap<String, SecretString>, D::Error> {
     #[derive(Deserialize)]
     struct Value(#[serde(deserialize_with = "secret")] Option<SecretString>);
+
     let values = BTreeMap::<String, Value>::deserialize(from)?;
     Ok(values.into_iter().filter_map(|(name, value)| Some((name, value.0?))).collect())
 }
@@ -142,6 +143,7 @@ pub struct WebhookConfig {
 fn default_timeout() -> Duration {
     Duration::from_secs(20)
 }
+
 fn default_connect_timeout() -> Duration {
     Duration::from_secs(5)
 }

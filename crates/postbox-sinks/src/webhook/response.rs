@@ -64,8 +64,10 @@ impl Failure {
 
 /// Caps `Retry-After`, so that a receiver cannot pause a stream indefinitely.
 const RETRY_AFTER_MAX: Duration = Duration::from_secs(3600);
+
 /// The response body is read up to this size, so that the connection can be reused.
 const BODY_MAX: usize = 64 << 10;
+
 /// Enough for an API's error document, and short enough to fit into a dead letter's `dead-reason` header.
 const EXCERPT_CHARS_MAX: usize = 500;
 
@@ -78,12 +80,14 @@ impl Origin {
     pub(super) async fn classify_response(&self, mut response: Response, bytes: usize) -> Result<(), Failure> {
         let status = response.status();
         let retry_after = retry_after(response.headers());
+
         let mut body = Vec::new();
         while body.len() <= BODY_MAX
             && let Ok(Some(chunk)) = response.chunk().await
         {
             body.extend_from_slice(&chunk);
         }
+
         let too_large;
         let (cause, detail) = match status.as_u16() {
             200..=299 => return Ok(()),
@@ -112,8 +116,9 @@ impl Origin {
             500..=599 => (Cause::ServerError, ""),
             _ => (Cause::Refused, ""),
         };
-        let (message, body) =
-            (format!("{self} answered {status}{detail}"), String::from_utf8_lossy(&body).into_owned());
+
+        let message = format!("{self} answered {status}{detail}");
+        let body = String::from_utf8_lossy(&body).into_owned();
         Err(Failure { cause, message, body, retry_after })
     }
 
@@ -126,12 +131,13 @@ impl Origin {
         if error.is_connect() {
             return Failure::new(Cause::Unreachable, format!("{self} cannot be reached: {cause}"));
         }
-        let what = if error.is_timeout() {
+
+        let problem = if error.is_timeout() {
             "did not answer in time; hint: check the receiver, or raise the sink's `timeout`".into()
         } else {
             format!("broke the connection: {cause}")
         };
-        Failure::new(Cause::Unresponsive, format!("{self} {what}"))
+        Failure::new(Cause::Unresponsive, format!("{self} {problem}"))
     }
 }
 
@@ -144,14 +150,14 @@ impl fmt::Display for Origin {
 /// Parses `Retry-After` as seconds or a date. Ignores invalid values and past dates.
 fn retry_after(headers: &HeaderMap) -> Option<Duration> {
     let text = headers.get(RETRY_AFTER)?.to_str().ok()?.trim();
-    let pause = match text.parse::<u64>() {
+    let delay = match text.parse::<u64>() {
         Ok(seconds) => Duration::from_secs(seconds),
         Err(_) => {
             let at = jiff::fmt::rfc2822::parse(text).ok()?.timestamp();
             Duration::try_from(at.duration_since(jiff::Timestamp::now())).ok()?
         }
     };
-    Some(pause.min(RETRY_AFTER_MAX))
+    Some(delay.min(RETRY_AFTER_MAX))
 }
 
 #[cfg(test)]
@@ -161,6 +167,7 @@ mod tests {
     #[test]
     fn retry_after_is_seconds_or_a_date() {
         let parse = |text: &str| retry_after(&HeaderMap::from_iter([(RETRY_AFTER, text.parse().unwrap())]));
+
         assert_eq!(parse("7"), Some(Duration::from_secs(7)));
         assert_eq!(parse("99999999999"), Some(RETRY_AFTER_MAX));
         assert_eq!(parse("Tue, 31 Dec 2999 23:59:59 GMT"), Some(RETRY_AFTER_MAX));

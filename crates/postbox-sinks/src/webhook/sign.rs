@@ -19,6 +19,7 @@ impl Signer {
     pub(super) fn new(secrets: Option<&SecretString>) -> Result<Signer, String> {
         let missing = || format!("neither `secret` nor `secret_file` is set; {HINT}, or set sign = false");
         let secrets = secrets.ok_or_else(missing)?;
+
         let key = |text: &str| {
             let bytes = text.strip_prefix("whsec_").and_then(|text| STANDARD.decode(text).ok());
             let bytes = bytes.filter(|bytes| (16..=64).contains(&bytes.len()));
@@ -26,6 +27,7 @@ impl Signer {
                 bytes.ok_or_else(|| format!("`secret` must be whsec_ followed by 16 to 64 bytes in base64; {HINT}"))?;
             Ok(Hmac::new_from_slice(&bytes).expect("HMAC takes keys of any length"))
         };
+
         let keys: Vec<_> = secrets.expose_secret().split_whitespace().map(key).collect::<Result<_, String>>()?;
         if keys.is_empty() {
             return Err(format!("`secret` is empty; {HINT}"));
@@ -46,6 +48,7 @@ impl Signer {
             signatures.push_str("v1,");
             STANDARD.encode_string(mac.finalize().into_bytes(), &mut signatures);
         }
+
         let text = |text: &str| HeaderValue::from_str(text).expect("hex, digits and base64 are valid header values");
         into.insert("webhook-id", text(id));
         into.insert("webhook-timestamp", text(&seconds.to_string()));
@@ -64,7 +67,7 @@ mod tests {
     }
 
     #[test]
-    fn the_example_of_the_standard() {
+    fn matches_the_example_of_the_specification() {
         let mut headers = HeaderMap::new();
         let key = "whsec_MfKQ9r8GKYqrTwjUPD8ILPZIo2LaLaSw";
         signer(key).unwrap().sign(
@@ -98,6 +101,7 @@ mod tests {
                 "{error}"
             );
         }
+
         assert!(Signer::new(None).err().unwrap().contains("secret_file"));
     }
 }

@@ -2,6 +2,9 @@
 //!
 //! An event uses an attempt only if it fails again after its URL has accepted another event. An outage or a wrong
 //! secret therefore makes no event dead. If the failure may be overload, this must happen ten times first.
+//!
+//! Such a repeated failure is a *strike* against the event. A *streak* counts the different events that have failed at a
+//! URL since its last success.
 
 use super::flow::{BACKOFF_MAX, BACKOFF_MIN, Health, Load, Signal};
 use super::response::{Cause, Failure};
@@ -13,10 +16,13 @@ use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 /// A throttled receiver refuses about a third of the requests, so a valid event rarely fails this often by chance.
 const OVERLOAD_STRIKES: u32 = 10;
+
 /// This many different events that fail in a row indicate an outage. Fewer may be a run of invalid events.
 const OUTAGE_STREAK: u32 = 16;
+
 /// The longest pause of the stream without `Retry-After`, so that delivery resumes within seconds of recovery.
 const PAUSE_MAX: Duration = Duration::from_secs(5);
+
 /// Bounds the memory of [`FailedEvents`] to a few megabytes. A forgotten event only gets one more free retry.
 const EVENTS_MAX: usize = 50_000;
 
@@ -51,8 +57,10 @@ impl FailedEvents {
             let neighbour = self.0.range(key..).chain(&self.0).map(|(key, _)| *key).next();
             self.0.remove(&neighbour.unwrap_or_default());
         }
+
         let known = self.0.entry(key).or_insert(FailedEvent { since: now, accepted, strikes: 0 });
-        let is_strike = std::mem::replace(&mut known.accepted, accepted) < accepted;
+        let is_strike = known.accepted < accepted;
+        known.accepted = accepted;
         known.strikes = known.strikes.saturating_add(is_strike.into());
         History { is_first, is_strike, strikes: known.strikes, failing_for: now - known.since }
     }
@@ -74,15 +82,17 @@ pub(super) struct Context {
 pub(super) fn judge(failure: &Failure, context: &Context) -> (SendError, Signal) {
     use SendErrorKind::{Doubtful, Failed, PlaceUnavailable, Rejected, Unavailable};
     let Context { history, health, is_primary } = *context;
+
     let error = |kind, wait: Option<Duration>| {
         let retry_after = wait.filter(|wait| !wait.is_zero()).max(failure.retry_after);
         SendError { kind, message: failure.text(), retry_after }
     };
     // Other events get this error without a request, so it omits the response body.
     let suspend = |kind| Some(SendError { kind, message: failure.message.clone(), retry_after: failure.retry_after });
-    // Strikes are collected quickly. Without strikes, the backoff grows with the time that the event has been failing.
-    let collects = history.is_strike && history.strikes < OVERLOAD_STRIKES;
-    let backoff = if collects { BACKOFF_MIN } else { history.failing_for.clamp(BACKOFF_MIN, BACKOFF_MAX) };
+
+    // An event with a new strike is retried soon. Otherwise, the backoff grows with the time that it has been failing.
+    let is_collecting_strikes = history.is_strike && history.strikes < OVERLOAD_STRIKES;
+    let backoff = if is_collecting_strikes { BACKOFF_MIN } else { history.failing_for.clamp(BACKOFF_MIN, BACKOFF_MAX) };
     let held = || error(PlaceUnavailable, Some(backoff));
     // The relay's own backoff is not enough, because a success at any other destination resets it.
     let paused = |kind| error(kind, Some(health.failing_for.min(PAUSE_MAX)));
@@ -96,6 +106,7 @@ pub(super) fn judge(failure: &Failure, context: &Context) -> (SendError, Signal)
     let extends_streak = history.is_first && (load != Load::Refusing || !health.accepted_recently);
     let failed = |suspension| Signal::Failed { load, extends_streak, suspension };
     let has_streak = health.streak + u32::from(extends_streak) >= OUTAGE_STREAK;
+    let seems_down = has_streak || !health.accepted_recently;
     let is_event_at_fault = history.is_strike && load == Load::Normal;
 
     match failure.cause {
@@ -114,7 +125,7 @@ pub(super) fn judge(failure: &Failure, context: &Context) -> (SendError, Signal)
         // A run of invalid events must not delay a valid event.
         Cause::Refused => (held(), Signal::Answered),
         Cause::Misconfigured if !is_primary => (held(), Signal::Answered),
-        cause if is_primary && (has_streak || !health.accepted_recently) => {
+        cause if is_primary && seems_down => {
             let kind = if matches!(cause, Cause::RateLimited | Cause::Busy) { Unavailable } else { Doubtful };
             (paused(kind), failed(None))
         }
@@ -159,11 +170,13 @@ mod tests {
 
     #[test]
     fn memory_is_bounded_and_a_long_cycle_of_events_still_gets_strikes() {
-        let (mut events, now) = (FailedEvents::default(), Instant::now());
+        let mut events = FailedEvents::default();
+        let now = Instant::now();
         let mut strikes = |accepted| {
             let ids = (0..EVENTS_MAX as u128 * 3 / 2).map(u128::to_be_bytes);
             ids.filter(|id| events.record(1, *id, accepted, now).is_strike).count()
         };
+
         assert_eq!(strikes(0), 0);
         assert!(strikes(1) > EVENTS_MAX / 4);
         assert_eq!(events.0.len(), EVENTS_MAX);

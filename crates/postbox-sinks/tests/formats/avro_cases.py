@@ -29,7 +29,7 @@ def name_of(schema):
 
 
 def new_record(depth):
-    """Few names of fields, so that the records of a union often look alike."""
+    """Uses only three field names, so that the records of a union often look alike."""
     fields = [{"name": name, "type": new_schema(depth - 1)} for name in random.sample("abc", random.randint(1, 3))]
     return {"type": "record", "name": next(NAMES), "fields": fields}
 
@@ -74,9 +74,9 @@ def new_time(kind):
     unit = timedelta(microseconds=1000 if kind.endswith("millis") else 1)
     epoch = datetime(1970, 1, 1)
     moment = epoch + unit * between((datetime.min - epoch) // unit, (datetime.max - epoch) // unit)
-    return {"date": moment.date(), "time": moment.time(), "timestamp": moment.replace(tzinfo=UTC), "local": moment}[
-        kind.split("-")[0]
-    ]
+
+    forms = {"date": moment.date(), "time": moment.time(), "timestamp": moment.replace(tzinfo=UTC), "local": moment}
+    return forms[kind.split("-")[0]]
 
 
 def new_value(schema):
@@ -129,18 +129,18 @@ def to_json(value, names_branches):
     return value
 
 
-def says(found, value):
+def matches(found, value):
     """Whether JSON has this value, and names no other branch."""
     match value:
         case tuple((name, dict() as inner)):
             found = dict(found)
-            return found.pop("-type", name) == name and says(found, inner)
+            return found.pop("-type", name) == name and matches(found, inner)
         case tuple((_, inner)):
-            return says(found, inner)
+            return matches(found, inner)
         case dict():
-            return all(says(found.get(name), value.get(name)) for name in {*found, *value})
+            return all(matches(found.get(name), value.get(name)) for name in {*found, *value})
         case list():
-            return len(found) == len(value) and all(map(says, found, value))
+            return len(found) == len(value) and all(map(matches, found, value))
         case date() | time():
             return type(value).fromisoformat(found) == value
         case Decimal():
@@ -153,7 +153,9 @@ def says(found, value):
 def records_in_unions(value):
     match value:
         case tuple((name, inner)):
-            return [name] * (isinstance(inner, dict) and name != "map") + records_in_unions(inner)
+            is_record = isinstance(inner, dict) and name != "map"
+            nested = records_in_unions(inner)
+            return [name, *nested] if is_record else nested
         case dict():
             return records_in_unions(list(value.values()))
         case list():
@@ -171,7 +173,7 @@ def check():
         payload = to_json(value, names_branches)
         encoded, decoded = convert(json.dumps(schema), json.dumps(payload), written.getvalue())
         context = (schema, payload, encoded, decoded)
-        assert says(json.loads(decoded["Ok"], parse_float=Decimal), value), context
+        assert matches(json.loads(decoded["Ok"], parse_float=Decimal), value), context
 
         if "Err" in encoded:
             assert not names_branches and "fits both" in encoded["Err"], context
@@ -179,7 +181,7 @@ def check():
 
         data = base64.b64decode(encoded["Ok"])
         read = fastavro.schemaless_reader(io.BytesIO(data), schema, return_record_name=True)
-        assert says(to_json(value, False), read), (read, context)
+        assert matches(to_json(value, False), read), (read, context)
         assert records_in_unions(read) == records_in_unions(value), (read, context)
 
 

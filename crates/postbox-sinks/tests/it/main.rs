@@ -27,13 +27,14 @@ mod kafka_wire;
 use postbox_engine::{Envelope, Event, EventParts, Message, Route, Rule, SendError, SendErrorKind};
 use std::time::Duration;
 
-/// Every wait for a fact ends here.
+/// The longest time that a test waits for a condition.
 const DEADLINE: Duration = Duration::from_secs(180);
 
-/// An event's usual fields; its number is in its id.
+/// The fields of a typical event. The event id ends with `number`.
 fn parts<'a>(number: u32, key: &'a str, payload: Option<&'a [u8]>) -> EventParts<'a> {
     let mut event_id = [0; 16];
     event_id[12..].copy_from_slice(&number.to_be_bytes());
+
     EventParts {
         id: i64::from(number),
         event_id,
@@ -62,7 +63,7 @@ fn kinds(outcomes: &[Result<(), SendError>]) -> Vec<Option<SendErrorKind>> {
     outcomes.iter().map(|outcome| outcome.as_ref().err().map(|error| error.kind)).collect()
 }
 
-/// The future's outcome, or the test fails.
+/// Awaits the future, and fails the test after [`DEADLINE`].
 async fn within<T>(future: impl Future<Output = T>) -> T {
     tokio::time::timeout(DEADLINE, future).await.expect("the deadline of the test")
 }

@@ -7,7 +7,7 @@ use postbox_sinks::internal::schemas::RegistryOptions;
 #[tokio::test]
 async fn each_request_reads_a_rotated_file() {
     for (login, sent) in [("username = 'u'\npassword_file", "Basic dTpuZXc="), ("token_file", "Bearer new")] {
-        let server = Receiver::start(&[Reply::Say("HTTP/1.1 200 OK\r\ncontent-length: 2\r\n\r\n[]")]);
+        let server = Receiver::start(&[Reply::Raw("HTTP/1.1 200 OK\r\ncontent-length: 2\r\n\r\n[]")]);
         let folder = tempfile::tempdir().unwrap();
         let file = folder.path().join("secret");
         let options = format!("url = 'http://127.0.0.1:{}'\n{login} = {file:?}", server.port);

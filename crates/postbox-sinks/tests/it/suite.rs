@@ -1,12 +1,8 @@
 //! Runs the sink conformance suite against each built-in sink.
 
+use postbox_testkit::poll_pause;
 use postbox_testkit::sink_suite::{Capabilities, Destination, Harness, Received};
 use std::sync::Mutex;
-
-/// One step of a wait; the suite has the deadline.
-async fn step() {
-    postbox_testkit::poll_pause().await;
-}
 
 fn id_of(text: &[u8]) -> [u8; 16] {
     let digits: String = std::str::from_utf8(text).unwrap().replace('-', "");
@@ -24,16 +20,18 @@ mod kafka {
 
     const PARTITIONS: i32 = 3;
 
-    /// The suite's messages are not routed, so the event id, which a Kafka consumer finds in the headers, is put there.
+    /// Adds the header `event_id`. A route normally adds it, but the suite's messages are not routed.
     struct WithId<S>(S);
 
     impl<S: Sink> Sink for WithId<S> {
         fn limits(&self) -> Limits {
             self.0.limits()
         }
+
         fn prepare(&self) {
             self.0.prepare();
         }
+
         async fn send(&self, batch: &[Message]) -> Vec<Result<(), SendError>> {
             let mut batch = batch.to_vec();
             for message in &mut batch {
@@ -42,23 +40,28 @@ mod kafka {
             }
             self.0.send(&batch).await
         }
+
         async fn check(&self) -> Result<(), SendError> {
             self.0.check().await
         }
     }
 
     struct Shared;
+
     impl Harness for Shared {
         type Destination = Topic;
+
         async fn destination(&self) -> Topic {
             Topic { name: crate::kafka::topic(PARTITIONS as u32, &[]), own: None }
         }
     }
 
-    /// A broker of its own, that can be taken down.
+    /// Starts a dedicated broker, which the test can stop.
     struct Own;
+
     impl Harness for Own {
         type Destination = Topic;
+
         async fn destination(&self) -> Topic {
             let kafka = Kafka::start().unwrap();
             kafka.create_topic("t", PARTITIONS as u32, &[]).unwrap();
@@ -75,14 +78,16 @@ mod kafka {
         fn bootstrap(&self) -> String {
             self.own.as_ref().map_or_else(|| Kafka::shared().bootstrap(), |own| own.lock().unwrap().bootstrap())
         }
-        fn with_own(&self, act: impl FnOnce(&mut Kafka)) {
+
+        fn with_own(&self, action: impl FnOnce(&mut Kafka)) {
             let own = self.own.as_ref().expect("a broker of its own");
-            tokio::task::block_in_place(|| act(&mut own.lock().unwrap()));
+            tokio::task::block_in_place(|| action(&mut own.lock().unwrap()));
         }
     }
 
     impl Destination for Topic {
         type Sink = WithId<KafkaSink>;
+
         fn capabilities(&self) -> Capabilities {
             Capabilities {
                 body_bytes_max: Some(1_000_000),
@@ -93,15 +98,19 @@ mod kafka {
                 missing: Some(format!("{}-missing", self.name)),
             }
         }
+
         fn name(&self) -> String {
             self.name.clone()
         }
+
         async fn sink(&self) -> WithId<KafkaSink> {
             WithId(crate::kafka::sink(&self.bootstrap()))
         }
+
         async fn received(&self, at_least: usize) -> Vec<Received> {
             loop {
-                let (client, name) = (plaintext(&self.bootstrap()), self.name.clone());
+                let client = plaintext(&self.bootstrap());
+                let name = self.name.clone();
                 let seen = tokio::task::spawn_blocking(move || read_all(&client, &name, PARTITIONS)).await.unwrap();
                 if seen.len() >= at_least {
                     let received = |m: crate::consumer::Seen| Received {
@@ -112,15 +121,18 @@ mod kafka {
                     };
                     return seen.into_iter().map(received).collect();
                 }
-                step().await;
+                poll_pause().await;
             }
         }
+
         async fn down(&self) {
             self.with_own(|kafka| kafka.crash().unwrap());
         }
+
         async fn up(&self) {
             self.with_own(|kafka| kafka.restart().unwrap());
         }
+
         async fn diagnostics(&self, sink: &WithId<KafkaSink>, name: &str) -> Option<Vec<String>> {
             Some(sink.0.check_topics(&[name]).await.unwrap())
         }
@@ -140,8 +152,10 @@ mod webhook {
     use postbox_sinks::webhook::WebhookSink;
 
     struct Harnessed;
+
     impl Harness for Harnessed {
         type Destination = Endpoint;
+
         async fn destination(&self) -> Endpoint {
             Endpoint(Mutex::new(Receiver::start(&[OK])))
         }
@@ -151,6 +165,7 @@ mod webhook {
 
     impl Destination for Endpoint {
         type Sink = WebhookSink;
+
         fn capabilities(&self) -> Capabilities {
             Capabilities {
                 body_bytes_max: None,
@@ -161,12 +176,15 @@ mod webhook {
                 missing: None,
             }
         }
+
         fn name(&self) -> String {
             self.0.lock().unwrap().url()
         }
+
         async fn sink(&self) -> WebhookSink {
             crate::webhook::sink(&self.name())
         }
+
         async fn received(&self, at_least: usize) -> Vec<Received> {
             loop {
                 let received = self.0.lock().unwrap().received();
@@ -179,18 +197,21 @@ mod webhook {
                         })
                         .collect();
                 }
-                step().await;
+                poll_pause().await;
             }
         }
+
         async fn down(&self) {
             self.0.lock().unwrap().down();
-            // What goes out on a connection in the moment of its end has no answer and costs an attempt, as `broken` ones
-            // do: the sink's idle connections learn of their end first.
-            step().await;
+            // The sink must notice that its idle connections are closed. Otherwise its next request fails with a broken
+            // connection instead of a refused one.
+            poll_pause().await;
         }
+
         async fn up(&self) {
             self.0.lock().unwrap().up();
         }
+
         async fn diagnostics(&self, sink: &WebhookSink, name: &str) -> Option<Vec<String>> {
             Some(sink.unusable(name).into_iter().collect())
         }
@@ -208,8 +229,10 @@ mod stdout {
     use std::collections::BTreeMap;
 
     struct Harnessed;
+
     impl Harness for Harnessed {
         type Destination = Lines;
+
         async fn destination(&self) -> Lines {
             Lines(tempfile::NamedTempFile::new().unwrap())
         }
@@ -236,6 +259,7 @@ mod stdout {
 
     impl Destination for Lines {
         type Sink = StdoutSink;
+
         fn capabilities(&self) -> Capabilities {
             Capabilities {
                 body_bytes_max: None,
@@ -246,12 +270,15 @@ mod stdout {
                 missing: None,
             }
         }
+
         fn name(&self) -> String {
             "anywhere".into()
         }
+
         async fn sink(&self) -> StdoutSink {
             StdoutSink::to(std::fs::File::options().append(true).open(self.0.path()).unwrap())
         }
+
         async fn received(&self, at_least: usize) -> Vec<Received> {
             loop {
                 let text = std::fs::read_to_string(self.0.path()).unwrap();
@@ -259,11 +286,14 @@ mod stdout {
                 if lines.len() >= at_least {
                     return lines.into_iter().map(received).collect();
                 }
-                step().await;
+                poll_pause().await;
             }
         }
+
         async fn down(&self) {}
+
         async fn up(&self) {}
+
         async fn diagnostics(&self, _: &StdoutSink, _: &str) -> Option<Vec<String>> {
             None
         }

@@ -31,14 +31,19 @@ async fn send(sink: &WebhookSink, destination: &str) -> Result<(), SendError> {
 
 #[tokio::test]
 async fn configured_headers_reach_only_their_own_url() {
-    let (own, other, file) = (Receiver::start(&[OK]), Receiver::start(&[OK]), tempfile::NamedTempFile::new().unwrap());
+    let own = Receiver::start(&[OK]);
+    let other = Receiver::start(&[OK]);
+    let file = tempfile::NamedTempFile::new().unwrap();
     std::fs::write(&file, "\u{feff}Bearer hunter2\r\n").unwrap();
-    let (base, path) = (origin(&own), file.path());
+
+    let base = origin(&own);
+    let path = file.path();
     let sink = build(&format!(
         "url = '{base}/hook'\nallow_private = true\nsign = false\n\
          headers = {{ X-Tenant = 'sink' }}\nheader_files = {{ Authorization = {path:?} }}"
     ))
     .unwrap();
+
     for (receiver, destination, is_covered) in [
         (&own, "orders".to_owned(), true),
         (&own, format!("{base}/hook/42?a=b"), true),
@@ -47,6 +52,7 @@ async fn configured_headers_reach_only_their_own_url() {
         (&other, format!("{}/hook", origin(&other)), false),
     ] {
         send(&sink, &destination).await.unwrap();
+
         let request = receiver.requests().pop().unwrap();
         let seen = [request.values("authorization"), request.values("x-tenant")].concat();
         assert_eq!(seen, if is_covered { vec!["Bearer hunter2", "sink"] } else { vec!["event"] }, "{destination}");
@@ -57,7 +63,7 @@ async fn configured_headers_reach_only_their_own_url() {
 /// The receiver refuses the first request, as it would after it has changed its secrets.
 #[tokio::test]
 async fn rotated_files_are_read_after_a_refusal() {
-    let receiver = Receiver::start(&[Reply::Say("HTTP/1.1 401 No\r\ncontent-length: 0\r\n\r\n"), OK]);
+    let receiver = Receiver::start(&[Reply::Raw("HTTP/1.1 401 No\r\ncontent-length: 0\r\n\r\n"), OK]);
     let folder = tempfile::tempdir().unwrap();
     let key = folder.path().join("key");
     let token = folder.path().join("token");
@@ -84,7 +90,7 @@ async fn rotated_files_are_read_after_a_refusal() {
 
 #[tokio::test]
 async fn an_unreadable_file_holds_only_its_own_endpoint() {
-    let receiver = Receiver::start(&[Reply::Say("HTTP/1.1 400 No\r\ncontent-length: 0\r\n\r\n"), OK]);
+    let receiver = Receiver::start(&[Reply::Raw("HTTP/1.1 400 No\r\ncontent-length: 0\r\n\r\n"), OK]);
     let base = origin(&receiver);
     let key = tempfile::NamedTempFile::new().unwrap();
     std::fs::write(&key, secret(1)).unwrap();
@@ -101,9 +107,10 @@ async fn an_unreadable_file_holds_only_its_own_endpoint() {
 
 #[tokio::test]
 async fn a_token_that_the_receiver_quotes_is_not_stored() {
-    let receiver = Receiver::start(&[Reply::Say("HTTP/1.1 401 No\r\ncontent-length: 14\r\n\r\nbad key-123456")]);
+    let receiver = Receiver::start(&[Reply::Raw("HTTP/1.1 401 No\r\ncontent-length: 14\r\n\r\nbad key-123456")]);
     let options = "allow_private = true\nsign = false\nheaders = { Authorization = 'Bearer key-123456' }";
     let sink = build(&format!("url = '{}'\n{options}", origin(&receiver))).unwrap();
+
     let error = send(&sink, "orders").await.unwrap_err();
     assert!(error.message.ends_with("\nbad ***"), "{error}");
 }
@@ -111,16 +118,19 @@ async fn a_token_that_the_receiver_quotes_is_not_stored() {
 #[tokio::test]
 async fn each_endpoint_has_its_own_secret() {
     let receiver = Receiver::start(&[OK]);
-    let (base, [default, a, b]) = (origin(&receiver), [1, 2, 3].map(secret));
+    let base = origin(&receiver);
+    let [default, a, b] = [1, 2, 3].map(secret);
     let endpoints = format!(
         "allow_private = true\n[endpoints]\na = {{ url = '{base}/a', secret = '{a}' }}\n\
          b = {{ url = '{base}/a/b', secret = '{b}' }}\nc = {{ url = '{base}/a?tenant=c', secret = '{b}' }}\n"
     );
+
     let sink = build(&format!("secret = '{default}'\n{endpoints}d = {{ url = '{base}/d' }}")).unwrap();
     for (path, key) in [("a", 2), ("a/x", 2), ("a/b", 3), ("a?tenant=c", 3), ("a?tenant=x", 2), ("ab", 1), ("d", 1)] {
         send(&sink, &format!("{base}/{path}")).await.unwrap();
         signed_with(&[key; 24], &receiver.requests().pop().unwrap());
     }
+
     let without_default = build(&endpoints).unwrap();
     let error = send(&without_default, &format!("{base}/ab")).await.unwrap_err();
     assert!(error.message.contains("no signing key") && receiver.count() == 0, "{error}");
@@ -129,9 +139,11 @@ async fn each_endpoint_has_its_own_secret() {
 
 #[tokio::test]
 async fn requests_go_through_the_proxy_and_private_receivers_stay_blocked() {
-    let (proxy, receiver) = (Receiver::start(&[OK]), Receiver::start(&[OK]));
+    let proxy = Receiver::start(&[OK]);
+    let receiver = Receiver::start(&[OK]);
     let url = format!("http://localhost:{}/hook", receiver.port);
     let options = format!("sign = false\nproxy = 'http://user:p%40ss@localhost:{}'\n", proxy.port);
+
     let error = send(&build(&options).unwrap(), &url).await.unwrap_err();
     assert!(error.message.contains("private address") && proxy.count() == 0, "{error}");
 
@@ -144,26 +156,28 @@ async fn requests_go_through_the_proxy_and_private_receivers_stay_blocked() {
 
 #[tokio::test]
 async fn a_proxy_that_refuses_the_password_uses_no_attempt_and_fails_the_check() {
-    let proxy = Receiver::start(&[Reply::Say("HTTP/1.1 407 No\r\ncontent-length: 0\r\n\r\n")]);
+    let proxy = Receiver::start(&[Reply::Raw("HTTP/1.1 407 No\r\ncontent-length: 0\r\n\r\n")]);
     let receiver = Receiver::start(&[OK]);
+
     for (scheme, kind) in [("http", SendErrorKind::Doubtful), ("https", SendErrorKind::Unavailable)] {
         let sink = build(&format!(
             "url = '{scheme}://localhost:{}/'\nallow_private = true\nsign = false\nproxy = 'http://u:hunter2@127.0.0.1:{}'",
             receiver.port, proxy.port
         ))
         .unwrap();
+
         let error = send(&sink, "orders").await.unwrap_err();
-        assert!(
-            error.kind == kind && error.message.contains("`proxy`") && !error.message.contains("hunter2"),
-            "{error:?}"
-        );
+        assert_eq!(error.kind, kind, "{error:?}");
+        assert!(error.message.contains("`proxy`") && !error.message.contains("hunter2"), "{error:?}");
         assert!(within(sink.check()).await.is_err(), "{scheme}");
     }
 }
 
 #[test]
 fn invalid_options_get_a_hint_and_quote_no_secret() {
-    let (url, key) = ("url = 'https://example.org/'\nsign = false\n", secret(1));
+    let url = "url = 'https://example.org/'\nsign = false\n";
+    let key = secret(1);
+
     for (options, problem) in [
         ("sign = false\nheaders = { A = 'hunter2' }".to_owned(), "`url`, which is not set"),
         (format!("{url}headers = {{ Host = 'hunter2' }}"), "reserved"),
@@ -201,8 +215,10 @@ async fn concurrency_raises_the_number_of_requests() {
     let receiver = Receiver::start(&[Reply::Silence]);
     let mut sink =
         build(&format!("url = '{}'\nallow_private = true\nsign = false\ntimeout = '1h'", origin(&receiver))).unwrap();
+
     sink.set_concurrency(50);
     assert_eq!(sink.limits().in_flight_max, 50);
+
     let sends = futures_util::future::join_all((0..50).map(|_| send(&sink, "orders")));
     let all_arrive = async {
         while receiver.count() < 50 {

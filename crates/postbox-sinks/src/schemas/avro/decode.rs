@@ -7,10 +7,12 @@ use base64::prelude::{BASE64_STANDARD, Engine};
 use num_bigint::{BigInt, Sign};
 use serde::Serialize;
 
-/// A few bytes can describe billions of nulls.
+/// Bounds the JSON, because a few bytes of Avro can describe billions of nulls.
 const OUTPUT_BYTES_MAX: usize = 64 << 20;
+
 /// Enough for the largest precision. Formatting takes quadratic time.
 const DECIMAL_BYTES_MAX: usize = 512;
+
 const MISMATCH: &str = "does not match the schema";
 
 type Read<T = ()> = Result<T, &'static str>;
@@ -24,7 +26,11 @@ struct Reader<'a> {
 pub(super) fn read(avro: &Avro, data: &[u8]) -> Read<Vec<u8>> {
     let mut reader = Reader { avro, input: data, out: Vec::with_capacity(data.len() * 2) };
     match &avro.root {
-        Type::Bytes(content) => reader.take(data.len()).and_then(|bytes| reader.bytes(bytes, *content))?,
+        // Confluent's clients write no length for such a schema.
+        Type::Bytes(content) => {
+            let bytes = reader.take(data.len())?;
+            reader.bytes(bytes, *content)?;
+        }
         root => reader.value(root, 0)?,
     }
 
@@ -44,20 +50,36 @@ impl<'a> Reader<'a> {
         if depth > DEPTH_MAX || self.out.len() > OUTPUT_BYTES_MAX {
             return Err("is nested too deeply, or too large as JSON");
         }
+
         match kind {
-            Type::Null => self.put(&()),
+            Type::Null => self.write_json(&()),
             Type::Boolean => match self.take(1)? {
-                [flag @ (0 | 1)] => self.put(&(*flag == 1)),
+                [flag @ (0 | 1)] => self.write_json(&(*flag == 1)),
                 _ => return Err(MISMATCH),
             },
-            Type::Int | Type::Long => self.long().map(|number| self.put(&number))?,
-            Type::Time(time) => match self.long().map(|number| (time.format(number), number))? {
-                (Some(text), _) => self.put(&text),
-                (None, number) => self.put(&number),
-            },
-            Type::Float => self.array().map(f32::from_le_bytes).map(|number| self.float(number))?,
-            Type::Double => self.array().map(f64::from_le_bytes).map(|number| self.float(number))?,
-            Type::Bytes(content) => self.sized().and_then(|bytes| self.bytes(bytes, *content))?,
+            Type::Int | Type::Long => {
+                let number = self.long()?;
+                self.write_json(&number);
+            }
+            Type::Time(time) => {
+                let number = self.long()?;
+                match time.format(number) {
+                    Some(text) => self.write_json(&text),
+                    None => self.write_json(&number),
+                }
+            }
+            Type::Float => {
+                let number = f32::from_le_bytes(self.array()?);
+                self.float(number);
+            }
+            Type::Double => {
+                let number = f64::from_le_bytes(self.array()?);
+                self.float(number);
+            }
+            Type::Bytes(content) => {
+                let bytes = self.length_prefixed()?;
+                self.bytes(bytes, *content)?;
+            }
             Type::String | Type::Uuid => self.string()?,
             Type::Array(item) => self.blocks(*b"[]", |reader| reader.value(item, depth + 1))?,
             Type::Map(item) => self.blocks(*b"{}", |reader| {
@@ -73,13 +95,20 @@ impl<'a> Reader<'a> {
 
     fn named(&mut self, shape: &Shape, depth: usize) -> Read {
         match shape {
-            Shape::Enum(symbols) => self.one_of(symbols).map(|symbol| self.put(symbol)),
-            Shape::Fixed(size, content) => self.take(*size).and_then(|bytes| self.bytes(bytes, *content)),
+            Shape::Enum(symbols) => {
+                let symbol = self.one_of(symbols)?;
+                self.write_json(symbol);
+                Ok(())
+            }
+            Shape::Fixed(size, content) => {
+                let bytes = self.take(*size)?;
+                self.bytes(bytes, *content)
+            }
             Shape::Record(fields) => self.record(fields, None, depth),
         }
     }
 
-    /// A record says its name if another branch could give the same JSON.
+    /// Adds a record's name to its JSON if another branch could give the same JSON.
     fn union(&mut self, branches: &[Type], depth: usize) -> Read {
         let avro = self.avro;
         let branch = self.one_of(branches)?;
@@ -92,20 +121,25 @@ impl<'a> Reader<'a> {
             }
             _ => matches!(other, Type::Map(_)),
         };
-        self.record(fields, branches.iter().any(looks_alike).then(|| avro.name_of(branch)), depth)
+        let is_ambiguous = branches.iter().any(looks_alike);
+
+        let name = is_ambiguous.then(|| avro.name_of(branch));
+        self.record(fields, name, depth)
     }
 
     fn record(&mut self, fields: &[Field], name: Option<&str>, depth: usize) -> Read {
         self.out.push(b'{');
         if let Some(name) = name {
-            self.put(BRANCH_MEMBER);
+            self.write_json(BRANCH_MEMBER);
             self.out.push(b':');
-            self.put(name);
+            self.write_json(name);
         }
 
         for (n, field) in fields.iter().enumerate() {
-            self.out.extend((n > 0 || name.is_some()).then_some(b','));
-            self.put(&field.name);
+            if n > 0 || name.is_some() {
+                self.out.push(b',');
+            }
+            self.write_json(&field.name);
             self.out.push(b':');
             self.value(&field.kind, depth + 1)?;
         }
@@ -113,18 +147,24 @@ impl<'a> Reader<'a> {
         Ok(())
     }
 
+    /// Reads an array or a map. Avro stores their items in blocks, and each block starts with its count.
     fn blocks(&mut self, [open, close]: [u8; 2], item: impl Fn(&mut Self) -> Read) -> Read {
         self.out.push(open);
         let start = self.out.len();
         loop {
             let count = self.long()?;
-            match count {
-                0 => break,
-                ..0 => _ = self.long()?, // the block's size in bytes
-                _ => {}
+            if count == 0 {
+                break;
             }
+            if count < 0 {
+                // The block's size in bytes follows a negative count.
+                self.long()?;
+            }
+
             for _ in 0..count.unsigned_abs() {
-                self.out.extend((self.out.len() > start).then_some(b','));
+                if self.out.len() > start {
+                    self.out.push(b',');
+                }
                 item(self)?;
             }
         }
@@ -134,8 +174,8 @@ impl<'a> Reader<'a> {
 
     fn bytes(&mut self, bytes: &[u8], content: Content) -> Read {
         match content {
-            Content::Raw => self.put(&BASE64_STANDARD.encode(bytes)),
-            Content::Uuid => self.put(&uuid::Uuid::from_slice(bytes).map_err(|_| MISMATCH)?.to_string()),
+            Content::Raw => self.write_json(&BASE64_STANDARD.encode(bytes)),
+            Content::Uuid => self.write_json(&uuid::Uuid::from_slice(bytes).map_err(|_| MISMATCH)?.to_string()),
             Content::Decimal { scale, .. } => self.decimal(bytes, scale as usize)?,
             Content::BigDecimal => {
                 let (number, scale) = split_big_decimal(bytes).ok_or(MISMATCH)?;
@@ -159,28 +199,31 @@ impl<'a> Reader<'a> {
         if scale > 0 {
             digits.insert(digits.len() - scale, '.');
         }
-        self.out.extend((number.sign() == Sign::Minus).then_some(b'-'));
+
+        if number.sign() == Sign::Minus {
+            self.out.push(b'-');
+        }
         self.out.extend(digits.bytes());
         Ok(())
     }
 
-    /// JSON has no numbers that are not finite.
+    /// Writes NaN and the infinities as strings, because JSON has no such numbers.
     fn float<T: Copy + Into<f64> + Serialize>(&mut self, number: T) {
         match number.into() {
-            f64::INFINITY => self.put("Infinity"),
-            f64::NEG_INFINITY => self.put("-Infinity"),
-            wide if wide.is_nan() => self.put("NaN"),
-            _ => self.put(&number),
+            f64::INFINITY => self.write_json("Infinity"),
+            f64::NEG_INFINITY => self.write_json("-Infinity"),
+            wide if wide.is_nan() => self.write_json("NaN"),
+            _ => self.write_json(&number),
         }
     }
 
     fn string(&mut self) -> Read {
-        let text = std::str::from_utf8(self.sized()?).map_err(|_| "has a string that is not UTF-8")?;
-        self.put(text);
+        let text = std::str::from_utf8(self.length_prefixed()?).map_err(|_| "has a string that is not UTF-8")?;
+        self.write_json(text);
         Ok(())
     }
 
-    fn put(&mut self, value: &(impl Serialize + ?Sized)) {
+    fn write_json(&mut self, value: &(impl Serialize + ?Sized)) {
         serde_json::to_writer(&mut self.out, value).expect("writing to memory cannot fail");
     }
 
@@ -192,7 +235,7 @@ impl<'a> Reader<'a> {
         take_zigzag(&mut self.input).ok_or(MISMATCH)
     }
 
-    fn sized(&mut self) -> Read<&'a [u8]> {
+    fn length_prefixed(&mut self) -> Read<&'a [u8]> {
         let size = usize::try_from(self.long()?).map_err(|_| MISMATCH)?;
         self.take(size)
     }

@@ -12,10 +12,12 @@ mod time;
 use super::json::{Fit, Json};
 use time::Time;
 
-/// Names the record that an object in a union is. No field can have this name.
+/// The JSON member that names a value's branch of a union. No Avro field can have this name.
 const BRANCH_MEMBER: &str = "-type";
-/// Beside that member, holds the value of a branch that is no record.
+
+/// The JSON member next to [`BRANCH_MEMBER`] that holds the value, if the branch is not a record.
 const VALUE_MEMBER: &str = "-value";
+
 /// Bounds the size of a number. Databases allow 38 to 1,000 digits.
 const PRECISION_MAX: u32 = 1_000;
 
@@ -78,7 +80,7 @@ struct Field {
 }
 
 impl Avro {
-    /// Chooses a branch of the root. Any other `record` only names the subject.
+    /// If the root is a union, fixes its branch to `record`. A `record` that is not a branch only names the subject.
     pub(super) fn with_record(self, record: Option<&str>) -> Avro {
         let Type::Union(branches) = &self.root else { return self };
         Avro { branch: record.and_then(|record| self.branch_named(branches, record)), ..self }
@@ -136,7 +138,11 @@ impl Avro {
         match &self.root {
             Type::Union(branches) => writer.union(branches, document, self.branch),
             // Confluent's clients write no length for such a schema.
-            Type::Bytes(content) => writer.bytes(*content, document).map(|bytes| out.extend(bytes)),
+            Type::Bytes(content) => {
+                let data = writer.bytes(*content, document)?;
+                out.extend(data);
+                Ok(())
+            }
             root => writer.write(root, document),
         }
     }

@@ -48,7 +48,8 @@ fn decimal(schema: &Value) -> Option<Content> {
 
 impl Parser<'_> {
     fn document(&mut self, text: &str) -> Result<Type, String> {
-        self.parse(&serde_json::from_str(text).map_err(|error| format!("it is not JSON: {error}"))?, "")
+        let schema: Value = serde_json::from_str(text).map_err(|error| format!("it is not JSON: {error}"))?;
+        self.parse(&schema, "")
     }
 
     fn parse(&mut self, schema: &Value, namespace: &str) -> Result<Type, String> {
@@ -66,6 +67,7 @@ impl Parser<'_> {
             }
             _ => text_of(schema, "type")?,
         };
+
         let logical = schema["logicalType"].as_str().unwrap_or_default();
         Ok(match kind {
             "null" => Type::Null,
@@ -88,7 +90,8 @@ impl Parser<'_> {
         let name = full_name(text_of(schema, "name")?, schema["namespace"].as_str().unwrap_or(outer));
         let namespace = name.rsplit_once('.').map_or("", |(namespace, _)| namespace).to_owned();
         let index = self.named.len();
-        // A record's fields may refer to the record.
+
+        // A placeholder registers the name first, because a record's fields may refer to the record.
         self.named.push(Named { name, shape: Shape::Enum(Vec::new()) });
         self.named[index].shape = match kind {
             "enum" => {
@@ -97,7 +100,8 @@ impl Parser<'_> {
             }
             "fixed" => {
                 let size = schema["size"].as_u64().and_then(|size| u16::try_from(size).ok());
-                Shape::Fixed(size.ok_or("a fixed type needs a `size` below 65,536")?.into(), content(kind, schema))
+                let size = size.ok_or("a fixed type needs a `size` below 65,536")?;
+                Shape::Fixed(size.into(), content(kind, schema))
             }
             _ => {
                 let fields = list_of(schema, "fields")?.iter().map(|field| self.field(field, &namespace));
@@ -115,7 +119,7 @@ impl Parser<'_> {
         })
     }
 
-    /// An import may define further names inside it, so any of them can be the one.
+    /// Resolves a type's name, and parses imports until one defines it. Any import may define it as a nested type.
     fn find(&mut self, name: &str, namespace: &str) -> Result<Type, String> {
         let full = full_name(name, namespace);
         loop {
@@ -123,6 +127,7 @@ impl Parser<'_> {
             if let Some(index) = position(&full).or_else(|| position(name)) {
                 return Ok(Type::Named(index));
             }
+
             let likely = self.imports.iter().position(|(import, _)| *import == full);
             let next = likely.or(self.imports.len().checked_sub(1));
             let next =

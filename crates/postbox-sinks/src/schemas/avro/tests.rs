@@ -4,9 +4,11 @@ use super::Avro;
 use crate::schemas::json::Json;
 
 fn encode(schema: &str, json: &str) -> Result<Vec<u8>, String> {
-    let (avro, mut out) = (Avro::compile(schema, &[])?, Vec::new());
+    let avro = Avro::compile(schema, &[])?;
+
+    let mut out = Vec::new();
     let written = Json::parse(json.as_bytes()).and_then(|document| avro.encode(&document, json.len(), &mut out));
-    written.map(|()| out).map_err(|misfit| misfit.to_string())
+    written.map(|()| out).map_err(|mismatch| mismatch.to_string())
 }
 
 fn decode(schema: &str, data: &[u8]) -> Result<String, String> {
@@ -19,7 +21,9 @@ fn logical(base: &str, name: &str) -> String {
 
 #[test]
 fn the_bytes_are_those_of_the_specification() {
-    let record = r#"{"type": "record", "name": "test", "fields": [{"name": "a", "type": "long"}, {"name": "b", "type": "string"}]}"#;
+    let record = r#"{"type": "record", "name": "test",
+        "fields": [{"name": "a", "type": "long"}, {"name": "b", "type": "string"}]}"#;
+
     assert_eq!(encode(record, r#"{"b": "foo", "a": 27}"#).unwrap(), b"\x36\x06foo");
     assert_eq!(encode(r#"{"type": "array", "items": "long"}"#, "[3, 27]").unwrap(), [4, 6, 0x36, 0]);
     assert_eq!(encode(r#"["null", "string"]"#, r#""a""#).unwrap(), b"\x02\x02a");
@@ -76,7 +80,7 @@ fn a_missing_field_takes_its_default_or_null() {
 }
 
 #[test]
-fn a_misfit_names_the_field_and_not_its_value() {
+fn a_mismatch_names_the_field_and_not_its_value() {
     for (json, error) in [
         (r#"{"id": 1, "note": "secret"}"#, "$.note is not in the schema"),
         (r#"{"id": "1"}"#, "$.id is a string, but must be a whole number"),
@@ -101,12 +105,9 @@ const DECISION: &str = r#"[
     {"type": "record", "name": "bank.Closed", "fields": [{"name": "account", "type": "int"}]}]"#;
 
 #[test]
-fn records_that_look_alike_are_told_apart_by_name() {
-    assert!(
-        encode(DECISION, r#"{"loan": 7}"#)
-            .unwrap_err()
-            .contains(r#"as in {"-type": "bank.Rejected", "-value": VALUE}"#)
-    );
+fn similar_records_need_a_name() {
+    let error = encode(DECISION, r#"{"loan": 7}"#).unwrap_err();
+    assert!(error.contains(r#"as in {"-type": "bank.Rejected", "-value": VALUE}"#));
 
     let received = decode(DECISION, &[2, 14]).unwrap();
     assert_eq!(received, r#"{"-type":"bank.Rejected","loan":7}"#);
@@ -176,6 +177,7 @@ fn no_part_of_a_time_is_dropped() {
 fn a_referenced_schema_supplies_its_names() {
     let imports = [("shop.Order".into(), ORDER.into())];
     let avro = Avro::compile(r#"{"type": "array", "items": "shop.State"}"#, &imports).unwrap();
+
     assert_eq!(avro.decode(&[2, 0, 0]).unwrap(), br#"["open"]"#);
     assert!(Avro::compile(r#""shop.State""#, &[]).err().unwrap().contains("unknown type shop.State"));
 }
@@ -188,7 +190,9 @@ fn hostile_input_ends_with_an_error() {
         "n".repeat(10_000)
     );
     assert!(decode(&format!(r#"{{"type": "array", "items": {wide}}}"#), &billions_of_nulls).is_err());
+
     assert!(decode(ORDER, &[2; 1_000]).is_err() && decode(r#""int""#, &[2, 2]).is_err());
+
     let twins = r#"{"type": "record", "name": "A", "fields": [{"name": "x", "type": ["A",
         {"type": "record", "name": "B", "fields": [{"name": "x", "type": ["A", "B"]}]}]}]}"#;
     assert!(encode(twins, &format!("{}1{}", r#"{"x":"#.repeat(60), "}".repeat(60))).is_err());

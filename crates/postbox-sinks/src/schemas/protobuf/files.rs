@@ -7,7 +7,7 @@ use protox::file::{File, FileResolver, GoogleFileResolver};
 
 const COMMON_TYPES: &str = include_str!("common_types.txt");
 
-/// Names and texts.
+/// The name and the text of the schema itself, and of each of its references.
 pub(super) struct Files(pub(super) Vec<(String, String)>);
 
 impl FileResolver for Files {
@@ -15,7 +15,8 @@ impl FileResolver for Files {
         let Some((_, text)) = self.0.iter().find(|(known, _)| known == name) else { return open_common(name) };
 
         // Some clients register a compiled file in base64.
-        match BASE64_STANDARD.decode(text).ok().and_then(|bytes| FileDescriptorProto::decode(&*bytes).ok()) {
+        let compiled = BASE64_STANDARD.decode(text).ok().and_then(|bytes| FileDescriptorProto::decode(&*bytes).ok());
+        match compiled {
             Some(file) => Ok(File::from_file_descriptor_proto(FileDescriptorProto { name: Some(name.into()), ..file })),
             None => File::from_source(name, text),
         }

@@ -14,6 +14,7 @@ use prost_reflect::prost_types::FileDescriptorProto;
 use prost_reflect::{DynamicMessage, MessageDescriptor, ReflectMessage, SerializeOptions, Value};
 use protox::file::File;
 
+/// The compiler needs a file name, and a registered schema has none.
 const ROOT: &str = "postbox-root.proto";
 
 pub(super) struct Protobuf {
@@ -43,6 +44,7 @@ impl Protobuf {
         compiler.open_file(ROOT).map_err(|error| format!("{error:?}").replace(ROOT, "line"))?;
         let pool = compiler.descriptor_pool();
         let file = pool.get_file_by_name(ROOT).ok_or("it has no file")?;
+
         let message = match record {
             None => file.messages().next().ok_or("it defines no message")?,
             Some(name) => {
@@ -69,6 +71,7 @@ impl Protobuf {
     }
 
     pub(super) fn decode(&self, data: &[u8]) -> Result<Vec<u8>, String> {
+        // Without the option, both ways of counting are tried, and they must not name different messages.
         let named = |counting| self.positions.split(data, self.counting.unwrap_or(counting));
 
         match (named(MessageIndexes::Text), named(MessageIndexes::Descriptor)) {
@@ -104,15 +107,26 @@ fn spell_out_infinities(message: &mut DynamicMessage) {
     fn in_value(value: &mut Value) {
         match value {
             Value::Message(message) => spell_out_infinities(message),
-            Value::List(items) => items.iter_mut().for_each(in_value),
-            Value::Map(entries) => entries.values_mut().for_each(in_value),
+            Value::List(items) => {
+                for item in items {
+                    in_value(item);
+                }
+            }
+            Value::Map(entries) => {
+                for entry in entries.values_mut() {
+                    in_value(entry);
+                }
+            }
             _ => {}
         }
     }
 
     let descriptor = message.descriptor();
     if !["google.protobuf.FloatValue", "google.protobuf.DoubleValue"].contains(&descriptor.full_name()) {
-        return message.fields_mut().for_each(|(_, value)| in_value(value));
+        for (_, value) in message.fields_mut() {
+            in_value(value);
+        }
+        return;
     }
 
     let number = message.get_field_by_number(1).and_then(|value| value.as_f64().or(value.as_f32().map(f64::from)));
@@ -125,12 +139,13 @@ fn spell_out_infinities(message: &mut DynamicMessage) {
     *message = text.to_owned().transcode_to_dynamic();
 }
 
-/// JSON would drop them without a trace.
+/// Whether the data has fields that the schema lacks, which the conversion to JSON would silently drop.
 fn has_unknown_fields(message: &DynamicMessage) -> bool {
     fn in_value(value: &Value) -> bool {
         value.as_message().is_some_and(has_unknown_fields)
             || value.as_list().is_some_and(|items| items.iter().any(in_value))
             || value.as_map().is_some_and(|entries| entries.values().any(in_value))
     }
+
     message.unknown_fields().next().is_some() || message.fields().any(|(_, value)| in_value(value))
 }

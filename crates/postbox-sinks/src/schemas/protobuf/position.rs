@@ -22,13 +22,17 @@ impl Positions {
         };
         let outwards = std::iter::successors(Some(message.clone()), MessageDescriptor::parent_message);
         let indexes = Vec::from_iter(outwards.map(index_of));
+
+        // The wire format shortens the most common position, that of the file's first message.
         if indexes == [0] {
             return vec![0];
         }
 
         let mut out = Vec::new();
         put_zigzag(&mut out, indexes.len() as i64);
-        indexes.iter().rev().for_each(|index| put_zigzag(&mut out, *index as i64));
+        for index in indexes.iter().rev() {
+            put_zigzag(&mut out, *index as i64);
+        }
         out
     }
 
@@ -41,7 +45,8 @@ impl Positions {
         let mut next = || usize::try_from(take_zigzag(&mut data)?).ok();
         let count = next()?;
 
-        let outer = self.file.messages().nth(if count == 0 { 0 } else { next()? })?;
+        let outer_index = if count == 0 { 0 } else { next()? };
+        let outer = self.file.messages().nth(outer_index)?;
         let message =
             (1..count).try_fold(outer, |outer, _| self.children(Some(outer), counting).into_iter().nth(next()?))?;
         (!message.is_map_entry()).then_some((message, data))
@@ -58,6 +63,7 @@ impl Positions {
         // A descriptor's path alternates between the number of a field and an index.
         let mut indexes = message.path().iter().skip(1).step_by(2).map(|index| *index as usize);
         let outer = self.parsed.as_ref()?.message_type.get(indexes.next()?)?;
-        indexes.try_fold(outer, |outer, index| outer.nested_type.get(index))?.options.as_ref()?.map_entry
+        let parsed = indexes.try_fold(outer, |outer, index| outer.nested_type.get(index))?;
+        parsed.options.as_ref()?.map_entry
     }
 }

@@ -25,7 +25,7 @@ fn schema(record: Option<&str>) -> Protobuf {
 fn encode(record: &str, json: &str) -> Result<Vec<u8>, String> {
     let mut out = Vec::new();
     let written = schema(Some(record)).encode(&Json::parse(json.as_bytes()).unwrap(), &mut out);
-    written.map(|()| out).map_err(|misfit| misfit.to_string())
+    written.map(|()| out).map_err(|mismatch| mismatch.to_string())
 }
 
 #[test]
@@ -36,6 +36,7 @@ fn the_position_of_the_message_precedes_its_data() {
         [2, 2, 8, 0x96, 1]
     );
     assert_eq!(encode("Order.Line", "{}").unwrap(), [4, 2, 0]);
+
     assert_eq!(schema(None).decode(&[4, 2, 0]).unwrap(), br#"{"price":0.0}"#);
     assert!(schema(None).decode(&[2, 4]).is_err(), "no third message");
     assert!(schema(None).decode(&[0, 8, 1]).is_err(), "an unknown field");
@@ -83,13 +84,15 @@ fn every_type_survives_a_round_trip() {
     let json = r#"{"order_id": -9007199254740993, "sizes": [-1, 0, 300], "lines": [{"price": 19.5}, {"price": 0.0}],
         "state": "PAID", "mark": "AP8=", "notes": {"-1": "a", "0": ""}, "firm": "", "at": "2026-01-31T09:30:00.500Z",
         "extra": {"a": [null, true, 1.5, "", {}]}, "gift": false, "total": {"cents": 18446744073709551615}, "count": 0}"#;
+
     let decoded = schema(None).decode(&encode("Order", json).unwrap()).unwrap();
+
     let value = |json: &[u8]| serde_json::from_slice::<serde_json::Value>(json).unwrap();
     assert_eq!(value(&decoded), value(json.as_bytes()));
 }
 
 #[test]
-fn a_misfit_names_the_field_and_not_its_value() {
+fn a_mismatch_names_the_field_and_not_its_value() {
     for (json, error) in [
         (r#"{"note": "secret"}"#, "$.note is not in the schema"),
         (r#"{"lines": [{"price": 16777217}]}"#, "$.lines[0].price would lose a digit as a 32-bit float"),

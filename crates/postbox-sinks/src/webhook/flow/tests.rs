@@ -24,7 +24,9 @@ fn backoff(flow: &mut Flow, now: Instant) -> Option<u64> {
 
 #[test]
 fn a_suspended_destination_gets_one_probe_after_each_backoff() {
-    let (mut flow, mut now) = (Flow::default(), Instant::now());
+    let mut flow = Flow::default();
+    let mut now = Instant::now();
+
     for expected in [2, 4, 8, 16, 32, 60, 60] {
         let began = now;
         now += SECOND;
@@ -32,10 +34,13 @@ fn a_suspended_destination_gets_one_probe_after_each_backoff() {
             flow.report(began, &signal, SHARE, now);
             assert_eq!(backoff(&mut flow, now), Some(expected), "concurrent requests count once");
         }
+
         now += Duration::from_secs(expected);
         assert_eq!([backoff(&mut flow, now), backoff(&mut flow, now)], [None, Some(5)]);
     }
+
     assert_eq!(flow.report(now, &outage(Some(600 * SECOND)), SHARE, now), Some(600 * SECOND));
+
     now += 600 * SECOND;
     assert_eq!(flow.report(now, &Signal::Accepted, SHARE, now), None);
     assert_eq!(flow.report(now, &outage(None), SHARE, now), Some(2 * SECOND), "a success resets the backoff");

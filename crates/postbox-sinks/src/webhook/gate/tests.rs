@@ -27,32 +27,48 @@ async fn run(
     events: &[(&'static str, usize)],
     receiver: impl AsyncFn(&str, usize) -> Signal,
 ) -> Run {
-    let (gates, run, concurrent) = (Gates::for_urls(None), RefCell::new(Run::default()), Cell::new(0));
+    let gates = Gates::for_urls(None);
+    let run = RefCell::new(Run::default());
+    let concurrent = Cell::new(0);
+
+    // Returns the destination of an accepted event, or else the event and its backoff.
     let send = async |(n, destination): (usize, &'static str)| {
-        let (event, slots) = ((n as u128).to_be_bytes(), concurrency.unwrap_or(32));
+        let event = (n as u128).to_be_bytes();
+        let slots = concurrency.unwrap_or(32);
         let call = Call { event, is_dead_letter: false, slots, may_take_all: concurrency.is_some(), timeout: SECOND };
         let permit = gates.enter(destination, &call).await.map_err(|error| ((n, destination), error.retry_after))?;
-        let (began, others) = (Instant::now(), concurrent.replace(concurrent.get() + 1));
+
+        let began = Instant::now();
+        let others = concurrent.get();
+        concurrent.set(others + 1);
         let signal = receiver(destination, others).await;
         concurrent.set(concurrent.get() - 1);
         permit.report(began, &signal);
+
         let mut run = run.borrow_mut();
-        (run.requests, run.concurrent_max) = (run.requests + 1, run.concurrent_max.max(others + 1));
-        matches!(signal, Signal::Accepted)
-            .then_some(destination)
-            .inspect(|to| run.delivered.push(to))
-            .ok_or(((n, destination), Some(SECOND)))
+        run.requests += 1;
+        run.concurrent_max = run.concurrent_max.max(others + 1);
+        if matches!(signal, Signal::Accepted) {
+            run.delivered.push(destination);
+            Ok(destination)
+        } else {
+            Err(((n, destination), Some(SECOND)))
+        }
     };
+
     let mut queue: VecDeque<_> = events.iter().flat_map(|(to, count)| vec![*to; *count]).enumerate().collect();
-    let (mut sends, mut held) = (FuturesUnordered::new(), FuturesUnordered::new());
+    let mut sends = FuturesUnordered::new();
+    let mut held = FuturesUnordered::new();
     let last = events[events.len() - 1].0;
     let mut remaining = queue.iter().filter(|(_, to)| *to == last).count();
+
     while remaining > 0 {
         while sends.len() < calls
             && let Some(event) = queue.pop_front()
         {
             sends.push(send(event));
         }
+
         tokio::select! {
             biased; // the order only has to be repeatable
             Some(result) = sends.next() => match result {
@@ -82,6 +98,7 @@ async fn slow_or_fast(destination: &str, _others: usize) -> Signal {
 async fn a_slow_backlog_does_not_delay_another_destination() {
     for (concurrency, slow_before_max) in [(None, 0), (Some(8), 8)] {
         let run = run(concurrency, concurrency.unwrap_or(32), &[("slow", 2_000), ("fast", 50)], slow_or_fast).await;
+
         let last_fast = run.delivered.iter().rposition(|to| *to == "fast").unwrap();
         assert!(last_fast < 50 + slow_before_max, "{concurrency:?}: {last_fast}");
     }
@@ -101,6 +118,7 @@ async fn a_single_slow_destination_keeps_its_throughput_and_no_event_is_held() {
     {
         let began = Instant::now();
         let run = run(concurrency, calls, &[("slow", 192)], slow_or_fast).await;
+
         assert_eq!((run.concurrent_max, run.held), (expected, 0));
         assert_eq!(began.elapsed().as_secs() / 10, rounds, "in virtual time");
     }
@@ -110,6 +128,7 @@ async fn a_single_slow_destination_keeps_its_throughput_and_no_event_is_held() {
 async fn a_held_backlog_returns_at_about_the_rate_of_its_destination() {
     let began = Instant::now();
     let run = run(None, 32, &[("fast", 1), ("slow", 320)], slow_or_fast).await;
+
     let rounds = began.elapsed().as_secs() / 10;
     assert!((200..4 * 320).contains(&run.held) && rounds <= 2 * 20, "{} held, {rounds} rounds", run.held);
 }
@@ -121,20 +140,30 @@ async fn fast_destinations_are_not_held() {
 
 #[tokio::test(start_paused = true)]
 async fn requests_adapt_to_a_rate_limit() {
-    let (began, accepted) = (Instant::now(), Cell::new((0, 0)));
+    let began = Instant::now();
+    let current_second = Cell::new(0);
+    let requests_this_second = Cell::new(0);
     let ten_a_second = async |_: &str, _| {
         sleep(SECOND / 500).await;
-        let (second, now) = (accepted.get(), began.elapsed().as_secs());
-        accepted.set((now, if second.0 == now { second.1 + 1 } else { 1 }));
-        if accepted.get().1 <= 10 { Signal::Accepted } else { OVERLOADED }
+
+        let second = began.elapsed().as_secs();
+        if current_second.get() != second {
+            current_second.set(second);
+            requests_this_second.set(0);
+        }
+        requests_this_second.set(requests_this_second.get() + 1);
+        if requests_this_second.get() <= 10 { Signal::Accepted } else { OVERLOADED }
     };
+
     let run = run(None, 32, &[("a", 600)], ten_a_second).await;
+
     assert!(run.requests < 1_100 && began.elapsed() < 90 * SECOND, "{} in {:?}", run.requests, began.elapsed());
 }
 
 #[tokio::test(start_paused = true)]
 async fn concurrency_adapts_to_a_worker_pool_and_recovers() {
-    let (began, concurrent_later) = (Instant::now(), Cell::new(0));
+    let began = Instant::now();
+    let concurrent_later = Cell::new(0);
     let four_workers_at_first = async |_: &str, others| {
         if began.elapsed() > 20 * SECOND {
             concurrent_later.set(concurrent_later.get().max(others + 1));
@@ -144,7 +173,9 @@ async fn concurrency_adapts_to_a_worker_pool_and_recovers() {
         sleep(SECOND / 10).await;
         Signal::Accepted
     };
+
     let run = run(None, 32, &[("a", 2_000)], four_workers_at_first).await;
+
     assert!(run.requests < 2_200, "{}", run.requests);
     assert_eq!(concurrent_later.get(), 16);
 }
@@ -153,10 +184,13 @@ async fn concurrency_adapts_to_a_worker_pool_and_recovers() {
 async fn cancelled_calls_free_their_slots_and_idle_gates_are_forgotten() {
     let gates = Gates::for_urls(None);
     let call = Call { event: [0; 16], is_dead_letter: false, slots: 2, may_take_all: false, timeout: SECOND };
+
     let first = gates.enter("a", &call).await.unwrap();
     assert!(tokio::time::timeout(SECOND, gates.enter("a", &call)).await.is_err());
+
     drop(first);
     assert!(futures_util::poll!(Box::pin(gates.enter("a", &call))).is_ready());
+
     for n in 0..GATES_MAX * 2 {
         gates.enter(&n.to_string(), &call).await.unwrap();
     }

@@ -56,7 +56,9 @@ suite!(eventbridge_suite, bus(json!({ "source": ["postbox"] })), 1_000_000, even
 #[test]
 fn fifo_drops_a_duplicate_but_not_a_replay() {
     run_rule(async {
-        let (queue, topic) = (queue(true).await, topic(true).await);
+        let queue = queue(true).await;
+        let topic = topic(true).await;
+
         assert_deduplicates(&sqs(queue.port), &queue).await;
         assert_deduplicates(&sns(topic.port), &topic).await;
     });
@@ -67,55 +69,66 @@ fn the_fifo_group_is_the_aggregate() {
     run_rule(async {
         let queue = queue(true).await;
         let sink = sqs(queue.port);
+
         let mut groups = Vec::new();
         for aggregate in ["42", "Zoë", "Zoë", "Chloë"] {
             assert_eq!(sink.send(&[event_of(aggregate, &queue.topic(), b"{}")]).await, [Ok(())]);
             groups.push(queue.take().await.unwrap()[0].attributes().unwrap()[&MessageGroupId].clone());
         }
+
         assert!(groups[0] == "order/42" && groups[1] == groups[2] && groups[2] != groups[3], "{groups:?}");
     });
 }
 
-/// K10. Sends to a standard destination by each of its names, with surplus and illegal headers.
+/// Sends to a standard destination by each of its names, with surplus and illegal headers.
 async fn assert_standard(sink: &impl Sink, target: &AwsTarget, names: &[&str]) {
     let mut headers = Vec::from_iter((0..12).map(|n| (format!("h{n}"), n.to_string())));
     headers
         .extend([("AWS.x", "1"), ("a..b", "1"), ("control", "\u{1}")].map(|(name, value)| (name.into(), value.into())));
     let mut batch = Vec::from_iter(names.iter().map(|name| event_of(name, name, "\u{1}".as_bytes())));
-    batch.iter_mut().for_each(|m| headers.iter().for_each(|(name, value)| m.headers.push(name, value.as_bytes())));
+    for message in &mut batch {
+        for (name, value) in &headers {
+            message.headers.push(name, value.as_bytes());
+        }
+    }
+
     assert_eq!(sink.send(&batch).await, vec![Ok(()); names.len()]);
+
     let received = target.received().await.unwrap();
     assert_eq!(received.len(), names.len());
     for message in received {
         assert_eq!(message.body, Some(vec![1]));
         assert!(headers.iter().all(|(name, value)| message.headers.contains(&(name.clone(), value.clone().into()))));
     }
+
     assert_error(&send_one(sink, "no spaces").await, Rejected, "is not a");
 }
 
 #[test]
 fn standard_destinations_take_any_headers_under_each_name() {
     run_rule(async {
-        let (queue, topic, bus) = (queue(false).await, topic(false).await, bus(json!({ "source": ["postbox"] })).await);
+        let queue = queue(false).await;
+        let topic = topic(false).await;
+        let bus = bus(json!({ "source": ["postbox"] })).await;
         let arn = format!("arn:aws:sqs:{REGION}:000000000000:{}", queue.topic());
+
         assert_standard(&sqs(queue.port), &queue, &[&queue.topic(), &queue.queue_url, &arn]).await;
         assert_standard(&sns(topic.port), &topic, &[&topic.topic(), &topic.arn]).await;
         assert_standard(&eventbridge(bus.port), &bus, &[&bus.topic(), &bus.arn]).await;
-        assert_error(
-            &send_one(&sns(topic.port), &topic.arn.replace(REGION, "us-west-2")).await,
-            PlaceUnavailable,
-            "region",
-        );
+
+        let other_region = topic.arn.replace(REGION, "us-west-2");
+        assert_error(&send_one(&sns(topic.port), &other_region).await, PlaceUnavailable, "region");
     });
 }
 
-/// K10. The emulator refuses a request above 1 MiB, so the sink must split the batch.
+/// The emulator refuses a request above 1 MiB, so the sink must split the batch.
 #[test]
 fn messages_at_the_size_limit_go_in_separate_requests() {
     run_rule(async {
         let queue = queue(false).await;
         // The four attributes of the event's identity take 157 bytes.
         let batch = [0, 0, 1].map(|excess| message(&queue.topic(), (1 << 20) - 157 + excess));
+
         assert_eq!(kinds(&sqs(queue.port).send(&batch).await), [None, None, Some(Rejected)]);
     });
 }
@@ -126,7 +139,9 @@ fn a_rule_can_match_the_payload() {
         let bus = bus(json!({ "detail-type": ["order.placed"], "detail": { "data": { "currency": ["EUR"] } } })).await;
         let batch = [r#"{"currency":  "EUR"}"#, r#"{"currency":"USD"}"#]
             .map(|body| event_of(body, &bus.topic(), body.as_bytes()));
+
         assert_eq!(eventbridge(bus.port).send(&batch).await, [Ok(()), Ok(())]);
+
         let received = bus.received().await.unwrap();
         assert_eq!(Vec::from_iter(received.iter().map(|message| message.body.as_deref())), [batch[0].body()]);
     });
@@ -137,7 +152,9 @@ fn a_message_above_the_queues_own_limit_is_rejected_alone() {
     run_rule(async {
         let queue = Box::pin(AwsTarget::small_queue(1024)).await.unwrap();
         let batch = [1, 2_000, 1].map(|bytes| message(&queue.topic(), bytes));
+
         let outcomes = sqs(queue.port).send(&batch).await;
+
         assert_eq!(kinds(&outcomes), [None, Some(Rejected), None]);
         assert_error(&outcomes[1], Rejected, "MaximumMessageSize");
         assert_eq!(arrived(&queue).await, accepted(&batch, &outcomes));

@@ -18,6 +18,7 @@ const TOPIC: &str = "arn:aws:sns:eu-central-1:123456789012:orders";
 async fn serve(script: impl Fn(&str, &str) -> (u16, String) + Clone + Send + Sync + 'static) -> u16 {
     let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
     let port = listener.local_addr().unwrap().port();
+
     let handler = move |headers: HeaderMap, body: String| {
         assert!(headers["authorization"].to_str().unwrap().starts_with("AWS4-HMAC-SHA256 Credential=dummy/"));
         let operation = match headers.get("x-amz-target") {
@@ -27,6 +28,7 @@ async fn serve(script: impl Fn(&str, &str) -> (u16, String) + Clone + Send + Syn
         let (status, response) = script(operation.unwrap(), &body);
         std::future::ready((StatusCode::from_u16(status).unwrap(), response))
     };
+
     let router = axum::Router::new().fallback(handler);
     tokio::spawn(async move { axum::serve(listener, router).await });
     port
@@ -38,6 +40,11 @@ fn json_error(status: u16, code: &str) -> (u16, String) {
 
 fn xml_error(status: u16, code: &str) -> (u16, String) {
     (status, format!("<ErrorResponse><Error><Code>{code}</Code><Message>scripted</Message></Error></ErrorResponse>"))
+}
+
+/// The response of SQS to a batch of one message that it accepts.
+fn sqs_success() -> (u16, String) {
+    (200, json!({ "Successful": [{ "Id": "0", "MessageId": "m", "MD5OfMessageBody": "x" }] }).to_string())
 }
 
 fn batch(to: &str, count: usize) -> Vec<Message> {
@@ -60,7 +67,11 @@ async fn a_refused_request_blames_no_event_and_is_not_repeated() {
         let puts = Arc::new(AtomicUsize::new(0));
         let counter = puts.clone();
         let port = serve(move |operation, _| {
-            counter.fetch_add(usize::from(!["DescribeEventBus", "GetQueueAttributes"].contains(&operation)), SeqCst);
+            let is_lookup = ["DescribeEventBus", "GetQueueAttributes"].contains(&operation);
+            if !is_lookup {
+                counter.fetch_add(1, SeqCst);
+            }
+
             match operation {
                 "DescribeEventBus" => (200, "{}".into()),
                 "PublishBatch" => xml_error(status, code),
@@ -68,6 +79,7 @@ async fn a_refused_request_blames_no_event_and_is_not_repeated() {
             }
         })
         .await;
+
         assert_error(&send_one(&sqs(port), QUEUE).await, kind, code);
         assert_error(&send_one(&sns(port), TOPIC).await, kind, code);
         assert_error(&send_one(&eventbridge(port), "shop").await, kind, code);
@@ -76,7 +88,7 @@ async fn a_refused_request_blames_no_event_and_is_not_repeated() {
     }
 }
 
-/// K5. The last entry is missing from the response, or has neither an id nor an error.
+/// The last entry is missing from the response, or has neither an id nor an error.
 #[tokio::test]
 async fn each_entry_of_a_partial_failure_has_its_own_outcome() {
     let port = serve(|operation, _| {
@@ -96,35 +108,33 @@ async fn each_entry_of_a_partial_failure_has_its_own_outcome() {
                 });
                 let result =
                     format!("<Successful><member><Id>1</Id></member></Successful><Failed>{}</Failed>", failed.concat());
-                return (
-                    200,
-                    format!(
-                        "<PublishBatchResponse><PublishBatchResult>{result}</PublishBatchResult></PublishBatchResponse>"
-                    ),
-                );
+                let result = format!("<PublishBatchResult>{result}</PublishBatchResult>");
+                return (200, format!("<PublishBatchResponse>{result}</PublishBatchResponse>"));
             }
             _ => json!({}),
         };
         (200, response.to_string())
     })
     .await;
+
     let expected = [Some(Rejected), None, Some(Unavailable), Some(Unknown), Some(Unknown)];
     assert_eq!(kinds(&sqs(port).send(&batch(QUEUE, 5)).await), expected);
     assert_eq!(kinds(&sns(port).send(&batch(TOPIC, 5)).await), expected);
     assert_eq!(kinds(&eventbridge(port).send(&batch("shop", 5)).await), expected);
+
     // Results that cannot be matched to their entries acknowledge nothing.
     assert_eq!(kinds(&eventbridge(port).send(&batch("shop", 2)).await), [Some(Unknown); 2]);
 }
 
-/// K5.
 #[tokio::test]
 async fn a_request_refused_for_one_entry_is_sent_singly() {
-    let port = serve(|_, body| match body.contains("spoiled") {
-        true => json_error(400, "InvalidMessageContents"),
-        false => (200, json!({ "Successful": [{ "Id": "0", "MessageId": "m", "MD5OfMessageBody": "x" }] }).to_string()),
+    let port = serve(|_, body| {
+        let is_invalid = body.contains("spoiled");
+        if is_invalid { json_error(400, "InvalidMessageContents") } else { sqs_success() }
     })
     .await;
     let batch = ["good", "spoiled", "fine"].map(|body| event_of(body, QUEUE, body.as_bytes()));
+
     assert_eq!(kinds(&sqs(port).send(&batch).await), [None, Some(Rejected), None]);
 }
 
@@ -142,10 +152,12 @@ async fn a_missing_bus_is_detected_before_its_first_use_and_later() {
     })
     .await;
     let sink = eventbridge(port);
+
     assert_error(&send_one(&sink, "typo").await, PlaceUnavailable, "\"typo\"");
     assert!(diagnostics(&sink, "typo").await[0].contains("ResourceNotFound"));
     assert!(diagnostics(&sink, "shop").await[0].contains("has no rule"));
     send_one(&sink, "shop").await.unwrap();
+
     deleted.store(true, SeqCst);
     tokio::time::pause();
     tokio::time::advance(Duration::from_secs(5)).await;
@@ -161,6 +173,7 @@ async fn a_topic_without_a_confirmed_subscription_fails_the_check() {
         (200, format!("<{operation}Response><{operation}Result>{pending}</{operation}Result></{operation}Response>"))
     })
     .await;
+
     assert!(diagnostics(&sns(port), TOPIC).await[0].contains("no confirmed subscription"));
 }
 
@@ -168,21 +181,25 @@ async fn a_topic_without_a_confirmed_subscription_fails_the_check() {
 #[tokio::test]
 async fn a_queue_that_cannot_be_looked_up_costs_no_attempt() {
     let sink = sqs(serve(|_, _| json_error(400, "AWS.SimpleQueueService.NonExistentQueue")).await);
+
     assert_error(&send_one(&sink, "orders").await, PlaceUnavailable, "sqs:GetQueueUrl");
     assert!(diagnostics(&sink, "orders").await[0].contains("sqs:GetQueueUrl"));
 }
 
 #[tokio::test]
 async fn an_unexplained_refusal_stops_pausing_the_stream_once_others_are_accepted() {
-    let port = serve(|_, body| match body.contains("spoiled") || !body.contains("Entries") {
-        true => json_error(400, "InvalidParameterValue"),
-        false => (200, json!({ "Successful": [{ "Id": "0", "MessageId": "m", "MD5OfMessageBody": "x" }] }).to_string()),
+    let port = serve(|_, body| {
+        let is_refused = body.contains("spoiled") || !body.contains("Entries");
+        if is_refused { json_error(400, "InvalidParameterValue") } else { sqs_success() }
     })
     .await;
-    let (sink, spoiled) = (sqs(port), [event_of("1", QUEUE, b"spoiled")]);
+    let sink = sqs(port);
+    let invalid = [event_of("1", QUEUE, b"spoiled")];
+
     for _ in 0..2 {
-        assert_eq!(kinds(&sink.send(&spoiled).await), [Some(Doubtful)]);
+        assert_eq!(kinds(&sink.send(&invalid).await), [Some(Doubtful)]);
     }
+
     send_one(&sink, QUEUE).await.unwrap();
-    assert_eq!(kinds(&sink.send(&spoiled).await), [Some(Failed)]);
+    assert_eq!(kinds(&sink.send(&invalid).await), [Some(Failed)]);
 }

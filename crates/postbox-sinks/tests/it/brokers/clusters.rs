@@ -14,7 +14,9 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 const EVENTS: usize = 50;
-const ROOM: usize = 10;
+
+/// How many messages a limited destination can store.
+const CAPACITY: usize = 10;
 
 fn run(test: impl Future<Output = ()>) {
     let runtime = tokio::runtime::Runtime::new().unwrap();
@@ -34,6 +36,7 @@ async fn send(sink: &impl Sink, unsent: &mut Vec<Message>) {
     let Ok(outcomes) = tokio::time::timeout(Duration::from_secs(20), sink.send(unsent)).await else { return };
     let is_blamed = |kind: &_| matches!(kind, Some(SendErrorKind::Rejected | SendErrorKind::Failed));
     assert!(!kinds(&outcomes).iter().any(is_blamed), "{outcomes:?}");
+
     let mut outcomes = outcomes.into_iter();
     unsent.retain(|_| outcomes.next().unwrap().is_err());
 }
@@ -47,8 +50,9 @@ async fn send_all(sink: &impl Sink, mut unsent: Vec<Message>) {
 
 /// Returns the messages that a full destination has not acknowledged, after several retries.
 async fn overfill(sink: &impl Sink, all: &[Message]) -> Vec<Message> {
-    send_all(sink, all[..ROOM].to_vec()).await;
-    let mut unsent = all[ROOM..].to_vec();
+    send_all(sink, all[..CAPACITY].to_vec()).await;
+
+    let mut unsent = all[CAPACITY..].to_vec();
     for _ in 0..5 {
         send(sink, &mut unsent).await;
     }
@@ -56,7 +60,7 @@ async fn overfill(sink: &impl Sink, all: &[Message]) -> Vec<Message> {
 }
 
 /// Calls `kill` while messages are in flight, and sends all of them.
-async fn send_through(sink: &impl Sink, all: &[Message], kill: impl FnOnce()) {
+async fn send_during_crash(sink: &impl Sink, all: &[Message], kill: impl FnOnce()) {
     let (before, after) = all.split_at(all.len() / 2);
     let sending = async {
         for batch in before.chunks(20) {
@@ -67,6 +71,7 @@ async fn send_through(sink: &impl Sink, all: &[Message], kill: impl FnOnce()) {
         tokio::task::yield_now().await;
         tokio::task::block_in_place(kill);
     };
+
     tokio::join!(sending, killing);
     send_all(sink, after.to_vec()).await;
 }
@@ -76,28 +81,32 @@ fn nats_loses_nothing(version: &str) {
     run(async {
         let urls = nodes.each_ref().map(|node| format!("nats://127.0.0.1:{}", node.port)).join(",");
         let sink = NatsSink::new(&toml::from_str(&format!("url = {urls:?}")).unwrap()).unwrap();
-        // An id that outlasts the test must not keep a refused event out.
+
+        // The duplicate window outlasts the test, so a refused event must not count as a duplicate of itself.
         let config = Config {
             num_replicas: 3,
-            max_messages: ROOM as i64,
+            max_messages: CAPACITY as i64,
             discard: DiscardPolicy::New,
             duplicate_window: Duration::from_secs(3_600),
             ..Config::default()
         };
         let stream = Box::pin(Stream::create(nodes[0].port, ConnectOptions::new(), config)).await.unwrap();
+
         let all = events(&stream, EVENTS);
         let unsent = overfill(&sink, &all).await;
         assert_eq!(arrived(&stream).await, &ids(&all) - &ids(&unsent), "only what is stored may be acknowledged");
-        assert_eq!(unsent.len(), EVENTS - ROOM);
-        let roomy = Config { max_messages: -1, ..stream.stream.cached_info().config.clone() };
-        async_nats::jetstream::new(stream.client.clone()).update_stream(roomy).await.unwrap();
+        assert_eq!(unsent.len(), EVENTS - CAPACITY);
+
+        let unlimited = Config { max_messages: -1, ..stream.stream.cached_info().config.clone() };
+        async_nats::jetstream::new(stream.client.clone()).update_stream(unlimited).await.unwrap();
         send_all(&sink, unsent).await;
         assert_eq!(arrived(&stream).await, ids(&all));
 
         let leader = stream.stream.get_info().await.unwrap().cluster.unwrap().leader.unwrap();
         let leader = nodes.iter_mut().find(|node| format!("n{}", node.port) == leader).unwrap();
         let more = events(&stream, 400);
-        send_through(&sink, &more, || leader.crash().unwrap()).await;
+        send_during_crash(&sink, &more, || leader.crash().unwrap()).await;
+
         // The reader's own connection, and the cluster's leader, may have gone too.
         let received = loop {
             if let Ok(Ok(received)) = tokio::time::timeout(Duration::from_secs(20), stream.received()).await {
@@ -131,24 +140,30 @@ fn full_tier_rabbitmq_4_loses_nothing() {
         let sink = |url: &str, options: &str| {
             RabbitMqSink::new(&toml::from_str(&format!("url = {url:?}\n{options}")).unwrap()).unwrap()
         };
-        let (url, mut limit) = (rabbitmq::url(second.port), FieldTable::default());
-        limit.insert("x-max-length".into(), AMQPValue::LongInt(ROOM as i32));
+        let url = rabbitmq::url(second.port);
+        let mut limit = FieldTable::default();
+        limit.insert("x-max-length".into(), AMQPValue::LongInt(CAPACITY as i32));
         limit.insert("x-overflow".into(), AMQPValue::LongString("reject-publish".into()));
-        let (full, relay) = (third.queue("full", "quorum", limit).await.unwrap(), sink(&url, ""));
+        let full = third.queue("full", "quorum", limit).await.unwrap();
+        let relay = sink(&url, "");
+
         // A quorum queue tells its publishers late that it is full, so it takes more than its limit.
-        let (mut all, mut unsent) = (Vec::new(), Vec::new());
+        let mut all = Vec::new();
+        let mut unsent = Vec::new();
         while unsent.is_empty() {
             unsent = events(&full, EVENTS);
             all.extend(unsent.clone());
             send(&relay, &mut unsent).await;
         }
+
         let mut stored = BTreeSet::new();
         while stored != ids(&all) {
             while let Some(got) = full.channel.basic_get("full".into(), Default::default()).await.unwrap() {
                 stored.insert(rabbitmq::decode_delivery(&got.delivery).unwrap().event_id);
                 got.delivery.ack(Default::default()).await.unwrap();
             }
-            assert!(stored.is_superset(&(&ids(&all) - &ids(&unsent))), "only what is stored may be acknowledged");
+            let acknowledged = &ids(&all) - &ids(&unsent);
+            assert!(stored.is_superset(&acknowledged), "only what is stored may be acknowledged");
             send(&relay, &mut unsent).await;
         }
 
@@ -160,7 +175,7 @@ fn full_tier_rabbitmq_4_loses_nothing() {
         first.queue("orders", "quorum", FieldTable::default()).await.unwrap();
         let orders = third.queue("orders", "quorum", FieldTable::default()).await.unwrap();
         let more = events(&orders, 400);
-        send_through(&relay, &more, || first.crash().unwrap()).await;
+        send_during_crash(&relay, &more, || first.crash().unwrap()).await;
         assert_eq!(arrived(&orders).await, ids(&more));
     });
 }

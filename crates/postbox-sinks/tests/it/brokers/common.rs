@@ -41,13 +41,12 @@ pub(crate) async fn send_one(sink: &impl Sink, to: &str) -> Outcome {
 #[track_caller]
 pub(crate) fn assert_error(outcome: &Outcome, kind: SendErrorKind, text: &str) {
     use postbox_testkit::brokers::{artemis, nats, rabbitmq, redis};
+
     let error = outcome.as_ref().unwrap_err();
     assert!(error.kind == kind && error.message.contains(text) && error.message.contains("; hint: "), "{error:?}");
-    assert!(
-        [artemis::PASSWORD, nats::PASSWORD, rabbitmq::PASSWORD, redis::PASSWORD]
-            .iter()
-            .all(|secret| !error.message.contains(secret))
-    );
+
+    let passwords = [artemis::PASSWORD, nats::PASSWORD, rabbitmq::PASSWORD, redis::PASSWORD];
+    assert!(passwords.iter().all(|secret| !error.message.contains(secret)));
 }
 
 /// The failed lines of `postbox check` for a stream with this topic.
@@ -56,10 +55,12 @@ pub(crate) async fn diagnostics(sink: &dyn Connector, name: &str) -> Vec<String>
     lines.into_iter().filter(|line| !line.ok).map(|line| line.message).collect()
 }
 
+/// The ids of the events that the destination has stored.
 pub(crate) async fn arrived(target: &impl Target) -> BTreeSet<[u8; 16]> {
     target.received().await.unwrap().iter().map(|received| received.event_id).collect()
 }
 
+/// The ids of the events that the sink has acknowledged.
 pub(crate) fn accepted(batch: &[Message], outcomes: &[Outcome]) -> BTreeSet<[u8; 16]> {
     batch.iter().zip(outcomes).filter(|(_, outcome)| outcome.is_ok()).map(|(m, _)| m.event.event_id()).collect()
 }
@@ -74,9 +75,11 @@ pub(crate) fn tls_options() -> (String, String) {
 pub(crate) async fn assert_deduplicates(sink: &impl Sink, target: &impl Target) {
     let first = message(&target.topic(), 1);
     let replay = Message { event: first.event.letter(), body: Some("again".into()), ..first.clone() };
+
     for message in [first.clone(), first, replay] {
         assert_eq!(sink.send(&[message]).await, [Ok(())]);
     }
+
     let bodies = target.received().await.unwrap().into_iter().map(|received| received.body.unwrap());
     assert_eq!(Vec::from_iter(bodies), [&b"x"[..], b"again"]);
 }
@@ -84,8 +87,10 @@ pub(crate) async fn assert_deduplicates(sink: &impl Sink, target: &impl Target) 
 /// The sink must use a new connection after a send on a half-open one was abandoned.
 pub(crate) async fn assert_replaces_half_open(sink: &impl Sink, proxy: &TcpProxy, to: &str) {
     send_one(sink, to).await.unwrap();
+
     proxy.hang();
     tokio::time::timeout(Duration::from_millis(50), send_one(sink, to)).await.unwrap_err();
+
     send_one(sink, to).await.unwrap();
     assert_eq!(proxy.accepted(), 2);
 }

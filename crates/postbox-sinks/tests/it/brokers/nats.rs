@@ -32,13 +32,11 @@ fn sink(url: &str, options: &str) -> NatsSink {
     NatsSink::new(&config(url, options)).unwrap()
 }
 
-/// K7.
 #[test]
 fn jetstream_drops_a_duplicate_but_not_a_replay() {
     run_rule(async { assert_deduplicates(&sink(&url(port()), ""), &stream(Config::default()).await).await });
 }
 
-/// K5, K7.
 #[test]
 fn a_full_stream_holds_only_its_own_events() {
     run_rule(async {
@@ -47,9 +45,11 @@ fn a_full_stream_holds_only_its_own_events() {
         let sink = sink(&url(port()), "");
         let batch =
             [(&full, 1), (&full, 1), (&small, 1001), (&small, 1)].map(|(to, bytes)| message(&to.topic(), bytes));
+
         let outcomes = sink.send(&batch).await;
         assert_eq!(kinds(&outcomes), [None, Some(PlaceUnavailable), Some(Rejected), None]);
         assert_eq!(&arrived(&full).await | &arrived(&small).await, accepted(&batch, &outcomes));
+
         // The refused message must not count as a duplicate of itself.
         full.stream.purge().await.unwrap();
         assert_eq!(sink.send(&batch[1..2]).await, [Ok(())]);
@@ -57,15 +57,17 @@ fn a_full_stream_holds_only_its_own_events() {
     });
 }
 
-/// K7.
 #[test]
 fn a_plain_subscriber_is_not_a_stream() {
     run_rule(async {
-        let (stream, sink) = (stream(Config::default()).await, sink(&url(port()), ""));
+        let stream = stream(Config::default()).await;
+        let sink = sink(&url(port()), "");
         let _silent = stream.client.subscribe("silent").await.unwrap();
         let mut service = stream.client.subscribe("service").await.unwrap();
         stream.received().await.unwrap(); // a round trip, after which the server knows the subscriptions
+
         assert_error(&send_one(&sink, "silent").await, PlaceUnavailable, "no stream stores");
+
         let reply = async {
             let request = service.next().await.unwrap();
             stream.client.publish(request.reply.unwrap(), "{}".into()).await.unwrap();
@@ -75,17 +77,22 @@ fn a_plain_subscriber_is_not_a_stream() {
     });
 }
 
-/// K10.
 #[test]
-fn headers_and_subjects_cannot_steer_the_server() {
+fn headers_and_subjects_cannot_inject_commands() {
     run_rule(async {
         let stream = stream(Config { allow_rollup: true, ..Config::default() }).await;
         let headers = [("Nats-Rollup", "all"), ("Nats-Msg-Id", "same"), ("note", "Nats-Rollup: all"), ("pad", " x ")];
         let mut batch = vec![message(&stream.topic(), 1), message(&stream.topic(), 1)];
-        batch.iter_mut().for_each(|m| headers.iter().for_each(|(name, value)| m.headers.push(name, value.as_bytes())));
+        for message in &mut batch {
+            for (name, value) in headers {
+                message.headers.push(name, value.as_bytes());
+            }
+        }
         let purge = format!("$JS.API.STREAM.PURGE.{}", stream.stream.cached_info().config.name);
         batch.extend([&purge, "a b", "a.*", "a..b", "", "a\r\nPING", &"a".repeat(5000)].map(|to| message(to, 1)));
+
         let outcomes = sink(&url(port()), "").send(&batch).await;
+
         assert_eq!(kinds(&outcomes), [[None; 2].as_slice(), &[Some(Rejected); 7]].concat());
         let received = stream.received().await.unwrap();
         assert_eq!(received.len(), 2);
@@ -96,9 +103,12 @@ fn headers_and_subjects_cannot_steer_the_server() {
 #[test]
 fn wrong_credentials_and_permissions_cost_no_attempt() {
     run_rule(async {
-        let (stream, url) = (stream(Config::default()).await, url(port()));
+        let stream = stream(Config::default()).await;
+        let url = url(port());
+
         assert_error(&send_one(&sink(&url, "password = 'wrong'"), "a").await, Unavailable, "credentials");
         assert_error(&send_one(&sink(&url.replace("relay", "deaf"), ""), "a").await, Unavailable, "_INBOX");
+
         let limited = sink(&url.replace("relay", "limited"), "");
         assert_eq!(diagnostics(&limited, &stream.topic()).await, [""; 0]);
         let outcomes = limited.send(&["forbidden", &stream.topic(), "allowed.missing"].map(|to| message(to, 1))).await;
@@ -111,13 +121,17 @@ fn wrong_credentials_and_permissions_cost_no_attempt() {
 fn a_token_and_a_list_of_servers_work() {
     run_rule(async {
         let server = Nats::start("authorization { token: s3cret }").unwrap();
-        let (down, up) = (free_port().unwrap(), server.port);
+        let down = free_port().unwrap();
+        let up = server.port;
+
         // The client shuffles the list, so each of these sinks may start with either server.
         for _ in 0..20 {
             sink(&format!("nats://s3cret@127.0.0.1:{down}, 127.0.0.1:{up}"), "").check().await.unwrap();
         }
+
         sink(&format!("127.0.0.1:{up}"), "token = 's3cret'").check().await.unwrap();
         assert_error(&sink(&format!("127.0.0.1:{up}"), "").check().await, Unavailable, "credentials");
+
         // A server without TLS must not be used when the URL asks for it.
         let downgraded = sink(&format!("tls://s3cret@127.0.0.1:{up}"), &tls_options().0).check().await;
         assert_error(&downgraded, Unavailable, "TLS");
@@ -132,10 +146,13 @@ fn a_credentials_file_works_over_mutual_tls() {
         let options = ConnectOptions::with_credentials(&credentials).unwrap();
         let options = options.add_root_certificates(ca).add_client_certificate(certificate, key);
         let stream = Box::pin(Stream::create(server.port, options, Config::default())).await.unwrap();
+
         let file = tempfile::NamedTempFile::new().unwrap();
         std::fs::write(&file, credentials).unwrap();
-        let ((ca, client), login) = (tls_options(), format!("credentials_file = {:?}\n", file.path()));
+        let (ca, client) = tls_options();
+        let login = format!("credentials_file = {:?}\n", file.path());
         let with = |options: [&str; 3]| sink(&format!("tls://127.0.0.1:{}", server.port), &options.concat());
+
         send_one(&with([&ca, &client, &login]), &stream.topic()).await.unwrap();
         for lacking in [["", &client, &login], [&ca, "", &login], [&ca, &client, ""]] {
             assert_error(&send_one(&with(lacking), &stream.topic()).await, Unavailable, "is unavailable");
@@ -144,15 +161,19 @@ fn a_credentials_file_works_over_mutual_tls() {
     });
 }
 
-/// K3.
 #[test]
 fn a_broken_connection_is_replaced() {
     run_rule(async {
-        let (stream, proxy) = (stream(Config::default()).await, TcpProxy::start(port()).unwrap());
-        let (sink, batch) = (sink(&url(proxy.port()), ""), [message(&stream.topic(), 1)]);
+        let stream = stream(Config::default()).await;
+        let proxy = TcpProxy::start(port()).unwrap();
+        let sink = sink(&url(proxy.port()), "");
+        let batch = [message(&stream.topic(), 1)];
+
         assert_replaces_half_open(&sink, &proxy, &stream.topic()).await;
+
         proxy.set(Mode::CutAfter { bytes: 0, of: Side::Server });
         assert_error(&sink.send(&batch).await[0], Unknown, "lost");
+
         assert_eq!(sink.send(&batch).await, [Ok(())]);
         assert_eq!(stream.received().await.unwrap().len(), 3);
     });
@@ -189,21 +210,27 @@ fn a_leaf_node_with_its_own_domain_works_and_an_absent_hub_costs_no_attempt() {
         let leaf = format!("leafnodes {{ remotes: [{{ url: \"nats://127.0.0.1:{port}\" }}] }}");
         let leaf = Nats::start_in_domain("leaf", &leaf).unwrap();
         let stream = Box::pin(Stream::create(hub.port, ConnectOptions::new(), Config::default())).await.unwrap();
-        let (url, subject) = (format!("127.0.0.1:{}", leaf.port), stream.topic());
-        let (plain, informed) = (sink(&url, ""), sink(&url, "domain = 'hub'"));
+
+        let url = format!("127.0.0.1:{}", leaf.port);
+        let subject = stream.topic();
+        let plain = sink(&url, "");
+        let with_domain = sink(&url, "domain = 'hub'");
         let deliver = async || {
             while let Err(error) = send_one(&plain, &subject).await {
                 assert_eq!(error.kind, PlaceUnavailable, "{error}");
                 postbox_testkit::poll_pause().await;
             }
         };
+
         deliver().await;
-        for sink in [&plain, &informed] {
+        for sink in [&plain, &with_domain] {
             assert_eq!(diagnostics(sink, &subject).await, [""; 0]);
         }
-        assert!(diagnostics(&informed, "missing").await[0].contains("no stream stores"));
+        assert!(diagnostics(&with_domain, "missing").await[0].contains("no stream stores"));
+
         hub.crash().unwrap();
         assert_error(&send_one(&plain, &subject).await, PlaceUnavailable, "hub");
+
         hub.restart().unwrap();
         deliver().await;
     });

@@ -1,4 +1,4 @@
-//! The PostgreSQL sink against a real server: the sink suite, refused rows, and tables that are not fit for it.
+//! The PostgreSQL sink against a real server: the sink suite, refused rows, and tables that the sink cannot use.
 
 use super::common::*;
 use postbox_engine::SendErrorKind::{Behind, Doubtful, Failed, PlaceUnavailable, Rejected, Unavailable, Unknown};
@@ -13,7 +13,7 @@ use std::os::unix::fs::PermissionsExt;
 postbox_testkit::sink_suite!(Suite(|| async {
     let table = Table::shared().await.unwrap();
     let url = table.url.clone();
-    let mut proxied = Proxied::new(table, port(), None, move |port| sink(&through(&url, port), ""));
+    let mut proxied = Proxied::new(table, port(), None, move |port| sink(&proxied_url(&url, port), ""));
     proxied.capabilities.missing = None;
     proxied
 }));
@@ -22,7 +22,7 @@ fn port() -> u16 {
     server().unwrap().port()
 }
 
-fn through(url: &str, proxy: u16) -> String {
+fn proxied_url(url: &str, proxy: u16) -> String {
     url.replace(&format!(":{}/", port()), &format!(":{proxy}/"))
 }
 
@@ -36,25 +36,29 @@ async fn table_with(sql: &str) -> Table {
     table
 }
 
-/// K3.
 #[test]
 fn a_row_is_stored_once_even_if_its_reply_is_lost() {
     run_rule(async {
-        let (table, proxy) = (table_with("").await, TcpProxy::start(port()).unwrap());
-        let (sink, batch) = (sink(&through(&table.url, proxy.port()), ""), [event_of("42", "orders", b"\0")]);
+        let table = table_with("").await;
+        let proxy = TcpProxy::start(port()).unwrap();
+        let sink = sink(&proxied_url(&table.url, proxy.port()), "");
+        let batch = [event_of("42", "orders", b"\0")];
+
         assert_deduplicates(&sink, &table).await;
         assert_replaces_half_open(&sink, &proxy, "order").await;
+
         proxy.set(Mode::CutAfter { bytes: 0, of: Side::Server });
         assert_error(&sink.send(&batch).await[0], Unknown, "did not reply");
         assert_eq!(sink.send(&batch).await, [Ok(())]);
-        let sql = "SELECT concat_ws(' ', event_id, replay, aggregate_type, aggregate_id, event_type, payload) \
-                   FROM received_events WHERE topic = 'orders'";
+
+        let sql = "SELECT concat_ws(' ', event_id, replay, aggregate_type, aggregate_id, event_type, payload)
+                   FROM received_events
+                   WHERE topic = 'orders'";
         let row: String = table.client.query_one(sql, &[]).await.unwrap().get(0);
         assert_eq!(row, format!("{} 0 order 42 order.placed \\x00", batch[0].id_text()));
     });
 }
 
-/// K5, O4.
 #[test]
 fn a_refused_row_holds_only_the_rest_of_its_aggregate() {
     run_rule(async {
@@ -66,8 +70,12 @@ fn a_refused_row_holds_only_the_rest_of_its_aggregate() {
             event_of("e", "order", b"8"),
             event_of("b", "order", b"9"),
         ]);
+
         let outcomes = sink(&table.url, "").send(&batch).await;
-        let (failed, dead, behind) = (Some(Failed), Some(Rejected), Some(Behind));
+
+        let failed = Some(Failed);
+        let dead = Some(Rejected);
+        let behind = Some(Behind);
         assert_eq!(kinds(&outcomes), [None, None, failed, dead, None, behind, failed, None, dead, behind, None]);
         assert_error(&outcomes[2], Failed, "received_events_payload_check");
         let bodies = table.received().await.unwrap().into_iter().flat_map(|received| received.body.unwrap());
@@ -84,13 +92,14 @@ fn a_triggers_own_error_code_does_not_stop_the_stream() {
              EXECUTE FUNCTION refuse()",
         )
         .await;
+
         let outcomes = sink(&table.url, "").send(&["bad", "good"].map(|topic| message(topic, 1))).await;
         assert_eq!(kinds(&outcomes), [Some(Failed), None]);
     });
 }
 
 #[test]
-fn an_unfit_table_is_an_outage_and_fails_the_check() {
+fn an_unusable_table_is_an_outage_and_fails_the_check() {
     run_rule(async {
         for (change, problem) in [
             ("DROP TABLE received_events", "does not exist"),
@@ -106,18 +115,24 @@ fn an_unfit_table_is_an_outage_and_fails_the_check() {
 }
 
 #[test]
-fn the_documented_privileges_suffice_and_names_stay_names() {
+fn the_documented_privileges_suffice_and_names_are_quoted() {
     run_rule(async {
         let table = table_with(
-            "CREATE ROLE inserter LOGIN; CREATE SCHEMA \"My-App\"; GRANT USAGE ON SCHEMA \"My-App\" TO inserter;
-             ALTER TABLE received_events RENAME TO \"it's; --\"; ALTER TABLE \"it's; --\" SET SCHEMA \"My-App\"",
+            "CREATE ROLE inserter LOGIN;
+             CREATE SCHEMA \"My-App\";
+             GRANT USAGE ON SCHEMA \"My-App\" TO inserter;
+             ALTER TABLE received_events RENAME TO \"it's; --\";
+             ALTER TABLE \"it's; --\" SET SCHEMA \"My-App\"",
         )
         .await;
+
         let sink = sink(&table.url.replace("postgres@", "inserter@"), "table = \"My-App.it's; --\"");
         assert_error(&send_one(&sink, "order").await, Unavailable, "grant INSERT");
+
         table.client.batch_execute("GRANT INSERT, SELECT ON \"My-App\".\"it's; --\" TO inserter").await.unwrap();
         send_one(&sink, "order").await.unwrap();
     });
+
     for name in ["", "a.b.c", "a\"b", &"n".repeat(64)] {
         let config: PostgresConfig =
             toml::from_str(&format!("url = 'postgres://localhost/'\ntable = '{name}'")).unwrap();
@@ -133,9 +148,11 @@ fn commits_are_synchronous_through_a_pooler_without_affecting_others() {
              ALTER TABLE received_events ADD setting text DEFAULT current_setting('synchronous_commit')",
         )
         .await;
-        let (pooler, database) =
-            (PgBouncer::start(port(), "transaction").unwrap(), table.url.rsplit('/').next().unwrap());
+        let pooler = PgBouncer::start(port(), "transaction").unwrap();
+        let database = table.url.rsplit('/').next().unwrap();
+
         send_one(&sink(&pooler.url(database), ""), "order").await.unwrap();
+
         let sql = "SELECT setting || ' ' || current_setting('synchronous_commit') FROM received_events";
         assert_eq!(pooler.execute(database, sql).unwrap(), [[Some("on off".to_owned())]]);
     });
@@ -148,8 +165,9 @@ fn tls_and_the_password_are_verified() {
         let table = Table::create(server.admin_url()).await.unwrap();
         table.client.batch_execute("ALTER ROLE postgres PASSWORD 'p@ss'").await.unwrap();
         table.client.batch_execute("ALTER SYSTEM SET ssl = on").await.unwrap();
-        let (Certificates { ca, certificate, key }, data) =
-            (Certificates::shared().unwrap(), server.folder().join("data"));
+
+        let Certificates { ca, certificate, key } = Certificates::shared().unwrap();
+        let data = server.folder().join("data");
         let owner = std::fs::metadata(&data).unwrap();
         for (from, to) in [(certificate, data.join("server.crt")), (key, data.join("server.key"))] {
             use std::os::unix::fs::MetadataExt;
@@ -157,9 +175,11 @@ fn tls_and_the_password_are_verified() {
             std::fs::set_permissions(&to, PermissionsExt::from_mode(0o600)).unwrap();
             std::os::unix::fs::chown(&to, Some(owner.uid()), Some(owner.gid())).unwrap();
         }
+
         let rules = "hostssl all all 127.0.0.1/32 scram-sha-256\nhostnossl all all 127.0.0.1/32 trust\n";
         std::fs::write(data.join("pg_hba.conf"), rules).unwrap();
         server.restart().unwrap();
+
         let untrusted = format!("{}?sslmode=verify-full", table.url);
         let trusted = format!("{untrusted}&sslrootcert={}", ca.display());
         send_one(&sink(&trusted, "password = 'p@ss'"), "order").await.unwrap();
@@ -172,11 +192,14 @@ fn tls_and_the_password_are_verified() {
 fn no_row_is_blamed_while_the_table_accepts_none() {
     run_rule(async {
         let table = table_with("ALTER TABLE received_events ALTER topic TYPE varchar(2)").await;
-        let (sink, batch) = (sink(&table.url, ""), Vec::from_iter((0..100).map(|_| message("order", 1))));
+        let sink = sink(&table.url, "");
+        let batch = Vec::from_iter((0..100).map(|_| message("order", 1)));
+
         for _ in 0..2 {
             let expected = [vec![Some(PlaceUnavailable); 16], vec![Some(Doubtful); 84]].concat();
             assert_eq!(kinds(&sink.send(&batch).await), expected);
         }
+
         send_one(&sink, "ok").await.unwrap();
         assert_eq!(kinds(&sink.send(&batch[..1]).await), [Some(Rejected)]);
     });
@@ -189,6 +212,7 @@ fn a_server_that_refuses_writes_to_avoid_wraparound_is_an_outage() {
         let table = Table::create(server.admin_url()).await.unwrap();
         let sink = sink(&table.url, "");
         send_one(&sink, "order").await.unwrap();
+
         // One database looks two billion transactions old, and a lock keeps autovacuum from correcting that.
         for (database, sql) in [
             ("postgres", "CREATE DATABASE old"),
@@ -198,6 +222,7 @@ fn a_server_that_refuses_writes_to_avoid_wraparound_is_an_outage() {
         ] {
             server.execute(database, sql).unwrap();
         }
+
         for outcome in sink.send(&Vec::from_iter((0..100).map(|_| message("order", 1)))).await {
             assert_error(&outcome, Unavailable, "wraparound");
         }

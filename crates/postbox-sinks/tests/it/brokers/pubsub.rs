@@ -16,8 +16,16 @@ postbox_testkit::sink_suite!(Suite(|| async {
     Proxied::new(topic, port, Some(10_000_000), |port| sink(&options(port)))
 }));
 
+/// The status codes of gRPC.
 const INVALID_ARGUMENT: u32 = 3;
+const DEADLINE_EXCEEDED: u32 = 4;
+const NOT_FOUND: u32 = 5;
 const PERMISSION_DENIED: u32 = 7;
+const RESOURCE_EXHAUSTED: u32 = 8;
+const FAILED_PRECONDITION: u32 = 9;
+const INTERNAL: u32 = 13;
+const UNAVAILABLE: u32 = 14;
+const UNAUTHENTICATED: u32 = 16;
 
 fn sink(options: &str) -> PubSubSink {
     PubSubSink::new(&toml::from_str(options).unwrap()).unwrap()
@@ -49,7 +57,9 @@ fn a_publisher_that_may_not_look_up_its_topic_is_warned() {
         let topic = Topic::shared().await.unwrap();
         topic.fail("Topic", PERMISSION_DENIED, None).await.unwrap();
         let sink = sink(&topic.options());
+
         send_one(&sink, &topic.topic()).await.unwrap();
+
         let lines = sink.diagnose(&Destinations::new(vec![&topic.topic()], false)).await;
         assert!(lines[1].ok && lines[1].message.contains("roles/pubsub.viewer"), "{lines:?}");
     });
@@ -60,9 +70,18 @@ fn no_status_makes_an_event_dead() {
     run_rule(async {
         let topic = Topic::shared().await.unwrap();
         let sink = sink(&topic.options());
-        let expected =
-            [(5, PlaceUnavailable), (7, PlaceUnavailable), (9, PlaceUnavailable), (8, Unavailable), (16, Unavailable)];
-        for (code, kind) in expected.into_iter().chain([(3, Doubtful), (4, Unknown), (13, Unknown), (14, Unknown)]) {
+
+        for (code, kind) in [
+            (NOT_FOUND, PlaceUnavailable),
+            (PERMISSION_DENIED, PlaceUnavailable),
+            (FAILED_PRECONDITION, PlaceUnavailable),
+            (RESOURCE_EXHAUSTED, Unavailable),
+            (UNAUTHENTICATED, Unavailable),
+            (INVALID_ARGUMENT, Doubtful),
+            (DEADLINE_EXCEEDED, Unknown),
+            (INTERNAL, Unknown),
+            (UNAVAILABLE, Unknown),
+        ] {
             topic.fail("Publish", code, None).await.unwrap();
             assert_error(&send_one(&sink, &topic.topic()).await, kind, "injected");
         }
@@ -77,8 +96,10 @@ fn an_invalid_message_is_found_within_its_request_and_never_overtaken() {
         topic.fail("Publish", INVALID_ARGUMENT, Some("4")).await.unwrap();
         let sink = sink(&topic.options());
         let batch = ["1", "2", "3", "4", "5"].map(|body| event_of("a", &topic.topic(), body.as_bytes()));
+
         assert_eq!(kinds(&sink.send(&batch).await), [None, None, None, Some(Doubtful), Some(Behind)]);
         assert_eq!(bodies(&topic).await, "123");
+
         send_one(&sink, &topic.topic()).await.unwrap();
         assert_eq!(kinds(&sink.send(&batch[3..]).await), [Some(Failed), Some(Behind)]);
     });
@@ -89,6 +110,7 @@ fn an_aggregate_waits_for_its_event_on_another_topic() {
     run_rule(async {
         let topic = Topic::shared().await.unwrap();
         let batch = [&topic.topic(), "missing", &topic.topic()].map(|to| event_of("a", to, b"x"));
+
         assert_eq!(kinds(&sink(&topic.options()).send(&batch).await), [None, Some(PlaceUnavailable), Some(Behind)]);
     });
 }
@@ -98,11 +120,12 @@ fn an_abandoned_send_replaces_a_half_open_connection() {
     run_rule(async {
         let topic = Topic::shared().await.unwrap();
         let proxy = TcpProxy::start(topic.port).unwrap();
+
         assert_replaces_half_open(&sink(&options(proxy.port())), &proxy, &topic.topic()).await;
     });
 }
 
-/// A service account signs its own token, so no server of Google is asked.
+/// A service account signs its own token, so the test contacts none of Google's servers.
 #[test]
 fn a_service_account_logs_in_over_tls_only() {
     _ = rustls::crypto::ring::default_provider().install_default();
@@ -111,6 +134,7 @@ fn a_service_account_logs_in_over_tls_only() {
         "client_email": "relay@test.invalid", "private_key": String::from_utf8(key).unwrap() });
     let file = tempfile::NamedTempFile::new().unwrap();
     std::fs::write(&file, account.to_string()).unwrap();
+
     run_rule(async {
         let topic = Topic::shared().await.unwrap();
         let keys = format!(
@@ -119,11 +143,14 @@ fn a_service_account_logs_in_over_tls_only() {
             file.path()
         );
         assert_error(&send_one(&sink(&keys), &topic.topic()).await, Unavailable, "certificate");
+
         let trusting = format!("{keys}{}", tls_options().0);
         send_one(&sink(&trusting), &topic.topic()).await.unwrap();
         assert!(topic.authorization().await.unwrap().unwrap().starts_with("Bearer ey"));
+
         send_one(&sink(&topic.options()), &topic.topic()).await.unwrap();
         assert_eq!(topic.authorization().await.unwrap(), None);
+
         std::fs::write(&file, "{}").unwrap();
         assert_error(&send_one(&sink(&trusting), &topic.topic()).await, Unavailable, "credentials_file");
     });

@@ -22,7 +22,6 @@ fn sink(url: &str, options: &str) -> RedisSink {
     RedisSink::new(&toml::from_str(&format!("url = {url:?}\n{options}")).unwrap()).unwrap()
 }
 
-/// K5, K10.
 #[test]
 fn a_refused_entry_fails_alone() {
     run_rule(async {
@@ -30,14 +29,16 @@ fn a_refused_entry_fails_alone() {
         server().run::<()>("SET allowed:text x").await.unwrap();
         let limited = sink(&url(server().port).replace("//:", "//limited:"), "");
         assert_eq!(diagnostics(&limited, &stream.topic()).await, [""; 0]);
+
         let mut batch = [&stream.topic(), "allowed:text", "forbidden", "allowed:missing"].map(|key| message(key, 1));
         batch[0].headers.push("payload", b"a header");
         let outcomes = limited.send(&batch).await;
         assert_eq!(kinds(&outcomes), [None, Some(PlaceUnavailable), Some(PlaceUnavailable), Some(PlaceUnavailable)]);
+
         let received = &stream.received().await.unwrap()[0];
-        assert!(
-            received.body == Some(b"x".into()) && received.headers.contains(&("payload".into(), "a header".into()))
-        );
+        assert_eq!(received.body, Some(b"x".to_vec()));
+        assert!(received.headers.contains(&("payload".into(), "a header".into())));
+
         assert!(diagnostics(&sink(&url(server().port), ""), "allowed:text").await[0].contains("holds a string"));
     });
 }
@@ -47,31 +48,36 @@ fn streams_are_created_and_trimmed_on_request() {
     run_rule(async {
         let sink = sink(&url(server().port), "create_streams = true\nlength_max = 100");
         assert_eq!(diagnostics(&sink, "new").await, [""; 0]);
-        assert_eq!(kinds(&sink.send(&Vec::from_iter((0..500).map(|_| message("new", 1)))).await), [None; 500]);
+
+        let batch = Vec::from_iter((0..500).map(|_| message("new", 1)));
+        assert_eq!(kinds(&sink.send(&batch).await), [None; 500]);
         assert!((100..=200).contains(&server().run::<usize>("XLEN new").await.unwrap()));
     });
 }
 
-/// K8.
 #[test]
 fn a_full_or_demoted_server_is_an_outage() {
     run_rule(async {
         let server = Redis::start().unwrap();
-        let (stream, sink) = (server.stream().await.unwrap(), sink(&url(server.port), ""));
+        let stream = server.stream().await.unwrap();
+        let sink = sink(&url(server.port), "");
         let demote = format!("REPLICAOF 127.0.0.1 {}", free_port().unwrap());
-        for (fault, code, complaint, repair) in [
+
+        for (fault, code, diagnosis, repair) in [
             ("CONFIG SET maxmemory 1 maxmemory-policy volatile-lru", "OOM", None, "CONFIG SET maxmemory 0"),
             (&demote, "READONLY", Some("replica"), "REPLICAOF NO ONE"),
         ] {
             server.run::<()>(fault).await.unwrap();
             assert_error(&send_one(&sink, &stream.topic()).await, Unavailable, code);
-            if let Some(complaint) = complaint {
-                assert!(diagnostics(&sink, &stream.topic()).await[0].contains(complaint));
+            if let Some(diagnosis) = diagnosis {
+                assert!(diagnostics(&sink, &stream.topic()).await[0].contains(diagnosis));
             }
+
             server.run::<()>(repair).await.unwrap();
             send_one(&sink, &stream.topic()).await.unwrap();
         }
         assert_eq!(arrived(&stream).await.len(), 2);
+
         server.run::<()>("CONFIG SET maxmemory 1gb maxmemory-policy allkeys-lru").await.unwrap();
         assert!(diagnostics(&sink, &stream.topic()).await[0].contains("noeviction"));
     });
@@ -90,9 +96,11 @@ fn wrong_credentials_cost_no_attempt() {
 #[test]
 fn tls_verifies_both_sides() {
     run_rule(async {
-        let (stream, (ca, client)) = (Stream::shared().await.unwrap(), tls_options());
+        let stream = Stream::shared().await.unwrap();
+        let (ca, client) = tls_options();
         let url = format!("rediss://127.0.0.1:{}", server().tls_port);
         let with = |options: &str| sink(&url, &format!("password = {PASSWORD:?}\n{options}"));
+
         send_one(&with(&format!("{ca}{client}")), &stream.topic()).await.unwrap();
         assert_error(&send_one(&with(&client), &stream.topic()).await, Unavailable, "certificate");
         assert_error(&send_one(&with(&ca), &stream.topic()).await, Unavailable, "is unavailable");
@@ -103,7 +111,9 @@ fn tls_verifies_both_sides() {
 #[test]
 fn an_abandoned_send_replaces_a_half_open_connection() {
     run_rule(async {
-        let (stream, proxy) = (Stream::shared().await.unwrap(), TcpProxy::start(server().port).unwrap());
+        let stream = Stream::shared().await.unwrap();
+        let proxy = TcpProxy::start(server().port).unwrap();
+
         assert_replaces_half_open(&sink(&url(proxy.port()), ""), &proxy, &stream.topic()).await;
     });
 }
@@ -114,27 +124,29 @@ fn a_server_that_cannot_confirm_a_sync_gets_no_entry() {
         let server = Redis::start().unwrap();
         server.run::<()>("CONFIG SET appendonly no").await.unwrap();
         let stream = server.stream().await.unwrap();
-        assert_error(
-            &send_one(&sink(&url(server.port), "wait_aof = true"), &stream.topic()).await,
-            Unavailable,
-            "WAITAOF",
-        );
+
+        let outcome = send_one(&sink(&url(server.port), "wait_aof = true"), &stream.topic()).await;
+
+        assert_error(&outcome, Unavailable, "WAITAOF");
         assert_eq!(arrived(&stream).await.len(), 0);
     });
 }
 
-/// K8. An entry that the replica lacks would be lost in a failover, so it must not be acknowledged.
+/// An entry that the replica lacks would be lost in a failover, so it must not be acknowledged.
 #[test]
 fn full_tier_waitaof_acknowledges_only_what_survives_a_failover() {
     run_rule(async {
-        let (primary, mut replica) = (Redis::start_recent().unwrap(), Redis::start_recent().unwrap());
+        let primary = Redis::start_recent().unwrap();
+        let mut replica = Redis::start_recent().unwrap();
         replica.run::<()>(&format!("REPLICAOF 127.0.0.1 {}", primary.port)).await.unwrap();
         let key = primary.stream().await.unwrap().topic();
         let sink = sink(&url(primary.port), "wait_aof = true\nwait_aof_replicas = 1");
         while sink.check().await.is_err() {
             postbox_testkit::poll_pause().await;
         }
+
         assert_eq!(kinds(&sink.send(&[message(&key, 1), message("missing", 1)]).await), [None, Some(PlaceUnavailable)]);
+
         replica.crash_and_restart().unwrap(); // it restarts as a primary
         assert_error(&send_one(&sink, &key).await, Unknown, "0 replicas");
         assert_eq!(replica.run::<usize>(&format!("XLEN {key}")).await.unwrap(), 1);

@@ -50,7 +50,7 @@ impl SecretFile {
     }
 
     /// Makes the file unreadable as text.
-    fn spoil(&self) {
+    fn corrupt(&self) {
         std::fs::write(self.path(), b"\xff").unwrap();
     }
 
@@ -63,7 +63,7 @@ impl SecretFile {
 async fn assert_sink_rotates(sink: &impl Sink, topic: &str, file: &SecretFile, rotate: impl AsyncFnOnce()) {
     within(send_one(sink, topic)).await.unwrap();
 
-    file.spoil();
+    file.corrupt();
     rotate().await;
 
     // The client may notice only now that its connection is gone.
@@ -90,7 +90,7 @@ async fn assert_receiver_rotates(receiver: &dyn Receiver, topic: &str, file: &Se
         ..Subscription::default()
     };
 
-    file.spoil();
+    file.corrupt();
     let error = within(receiver.open(&subscription)).await.err().unwrap();
     assert!(error.contains(&format!("cannot read `{}`", file.key)), "{error}");
 
@@ -131,7 +131,7 @@ async fn redis_password_and_url() {
         assert_sink_rotates(&RedisSink::new(&config).unwrap(), &topic, &file, async || set_password(NEW).await).await;
         assert_receiver_rotates(&*receiver, &topic, &file, 2).await;
 
-        file.spoil();
+        file.corrupt();
         assert!(config.build().is_err() && config.receiver().is_err());
     }
 }
@@ -239,7 +239,7 @@ async fn full_tier_kafka_password() {
     wait_for_topic(observer.set("sasl.password", OLD), "rotated");
     within(send_one(&running, "rotated")).await.unwrap();
 
-    file.spoil();
+    file.corrupt();
     assert_error(&within(send_one(&unconnected, "rotated")).await, Unavailable, "cannot read `password_file`");
 
     file.write(NEW);

@@ -1,8 +1,10 @@
 //! Chooses a union's branch: the one that the value names, or else the only one that it can mean.
+//!
+//! A value names its branch with the member `-type`, or with a wrapper as in Avro's JSON encoding: `{"string": "a"}`.
 
 use super::Writer;
 use crate::schemas::avro::{BRANCH_MEMBER, Shape, Type, VALUE_MEMBER};
-use crate::schemas::json::{Fit, Json, Misfit};
+use crate::schemas::json::{Fit, Json, Mismatch};
 use crate::schemas::number::put_zigzag;
 
 impl Writer<'_> {
@@ -19,7 +21,7 @@ impl Writer<'_> {
         let tag = members.iter().find(|(name, _)| name == BRANCH_MEMBER).and_then(|(_, tag)| tag.as_str());
         if let Some(index) = tag.and_then(|tag| avro.branch_named(branches, tag)) {
             if configured.is_some_and(|configured| configured != index) {
-                return Err(Misfit::new("is not the entry's `record`").in_field(BRANCH_MEMBER));
+                return Err(Mismatch::new("is not the entry's `record`").in_field(BRANCH_MEMBER));
             }
 
             let rest = Vec::from_iter(members.iter().filter(|(name, _)| name != BRANCH_MEMBER).cloned());
@@ -29,27 +31,28 @@ impl Writer<'_> {
                 _ => {}
             }
         }
+
         if let Some(index) = configured {
             return self.branch(branches, index, value);
         }
 
         // Avro's own JSON wraps a value in its branch's name. That could also be a map with one entry.
         if let [(name, _)] = members
-            && self.defaults == 0
+            && self.default_depth == 0
             && let Some(index) =
                 avro.branch_named(branches, name).filter(|index| avro.shape(&branches[*index]).is_some())
             && let Some(map) = branches.iter().find(|branch| matches!(branch, Type::Map(_)))
         {
-            return Err(self.undecided(map, &branches[index]));
+            return Err(self.report_ambiguity(map, &branches[index]));
         }
 
-        let Err(misfit) = self.unnamed_branch(branches, value) else { return Ok(()) };
+        let Err(mismatch) = self.unnamed_branch(branches, value) else { return Ok(()) };
         match members {
-            [(name, wrapped)] if !self.is_undecided => {
-                let index = avro.branch_named(branches, name).ok_or(misfit)?;
-                self.branch(branches, index, wrapped).map_err(|misfit| misfit.in_field(name))
+            [(name, wrapped)] if !self.is_ambiguous => {
+                let index = avro.branch_named(branches, name).ok_or(mismatch)?;
+                self.branch(branches, index, wrapped).map_err(|mismatch| mismatch.in_field(name))
             }
-            _ => Err(misfit),
+            _ => Err(mismatch),
         }
     }
 
@@ -58,29 +61,30 @@ impl Writer<'_> {
         self.write(&branches[index], value)
     }
 
-    /// Writes nothing if no branch fits.
+    /// Tries each branch for a value that names none. Writes nothing if no branch fits.
     fn unnamed_branch(&mut self, branches: &[Type], value: &Json<'_>) -> Fit {
         let start = self.out.len();
         let mut chosen: Option<&Type> = None;
-        let mut misfits = Vec::new();
+        let mut mismatches = Vec::new();
 
-        // "NaN" is a text before it is a number.
+        // A string such as "NaN" becomes a float only if no other branch accepts it.
         let is_last_resort = |branch: &Type| value.as_str().is_some() && matches!(branch, Type::Float | Type::Double);
         let usual = branches.iter().enumerate().filter(|(_, branch)| !is_last_resort(branch));
         for (index, branch) in usual {
-            if !self.may_fit(branch, value) || chosen.is_some_and(|chosen| self.prevails(chosen, branch, value)) {
+            if !self.may_fit(branch, value) || chosen.is_some_and(|chosen| self.takes_precedence(chosen, branch, value))
+            {
                 continue;
             }
 
             let end = self.out.len();
             match (self.branch(branches, index, value), chosen) {
-                (Err(misfit), _) if self.is_undecided || self.steps_left == 0 => return Err(misfit),
-                (Err(misfit), _) => {
+                (Err(mismatch), _) if self.is_ambiguous || self.steps_left == 0 => return Err(mismatch),
+                (Err(mismatch), _) => {
                     self.out.truncate(end);
-                    misfits.push(misfit);
+                    mismatches.push(mismatch);
                 }
                 (Ok(()), Some(first)) if *first != Type::Float || matches!(branch, Type::Time(_)) => {
-                    return Err(self.undecided(first, branch));
+                    return Err(self.report_ambiguity(first, branch));
                 }
                 // A wider number replaces a float that would round the value.
                 (Ok(()), _) => {
@@ -98,22 +102,23 @@ impl Writer<'_> {
         }
 
         let kinds = Vec::from_iter(branches.iter().map(|branch| self.describe(branch)));
-        Err(match <[Misfit; 1]>::try_from(misfits) {
+        Err(match <[Mismatch; 1]>::try_from(mismatches) {
             Ok([only]) => only,
-            Err(misfits) if misfits.is_empty() => Misfit::expected(&kinds.join(" or "), value),
-            Err(_) => Misfit::new("fits no branch of the union"),
+            Err(mismatches) if mismatches.is_empty() => Mismatch::expected(&kinds.join(" or "), value),
+            Err(_) => Mismatch::new("fits no branch of the union"),
         })
     }
 
-    /// Whether the first branch that fits keeps a number or a text as it is, so that a later one has no other meaning.
-    fn prevails(&self, first: &Type, later: &Type, value: &Json<'_>) -> bool {
+    /// Whether `first`, which fits, is chosen without trying `later`. That is safe if `first` preserves the value exactly.
+    fn takes_precedence(&self, first: &Type, later: &Type, value: &Json<'_>) -> bool {
         let is_enum = |kind| matches!(self.avro.shape(kind), Some(Shape::Enum(_)));
 
         match (first, value) {
-            _ if self.defaults > 0 => true, // the specification gives a default the first branch
+            _ if self.default_depth > 0 => true, // the specification gives a default the first branch
             (Type::Float, Json::Number(text)) => text.parse::<f32>().map(f64::from) == text.parse(),
             (Type::Time(time), Json::String(text)) => {
-                time.parse(text).ok().and_then(|number| time.format(number)).is_some_and(|same| same == *text)
+                let round_trip = time.parse(text).ok().and_then(|number| time.format(number));
+                round_trip.is_some_and(|same| same == *text)
             }
             (Type::Time(_), _) => false,
             (Type::String | Type::Uuid, _) | (_, Json::Number(_)) => true,
@@ -121,12 +126,12 @@ impl Writer<'_> {
         }
     }
 
-    fn undecided(&mut self, first: &Type, second: &Type) -> Misfit {
-        self.is_undecided = true;
+    fn report_ambiguity(&mut self, first: &Type, second: &Type) -> Mismatch {
+        self.is_ambiguous = true;
 
         let first = self.avro.name_of(first);
         let second = self.avro.name_of(second);
-        Misfit::new(format!(
+        Mismatch::new(format!(
             "fits both {first} and {second}, so it must name its branch, as in \
              {{\"{BRANCH_MEMBER}\": \"{second}\", \"{VALUE_MEMBER}\": VALUE}}"
         ))
