@@ -3,6 +3,8 @@
 //! rustls applies the rules of the public web, and refuses the certificates that PostgreSQL's manual tells people to
 //! create: self-signed ones, X.509 version 1, and a host name that is only the common name. psql accepts them, and so
 //! does this verifier. The system's certificates never vouch for such a certificate.
+//!
+//! It also accepts a DNS name that ends in a dot, as on Cloud SQL, from any trusted issuer.
 
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use rustls::client::{verify_server_cert_signed_by_trust_anchor, verify_server_name};
@@ -14,6 +16,8 @@ use rustls::server::ParsedCertificate;
 use rustls::{CertificateError, DigitallySignedStruct, Error, RootCertStore, SignatureScheme};
 use x509_cert::der::oid::db::{rfc4519::COMMON_NAME, rfc5280::ID_CE_SUBJECT_ALT_NAME};
 use x509_cert::der::{Decode, Encode};
+use x509_cert::ext::pkix::SubjectAltName;
+use x509_cert::ext::pkix::name::GeneralName;
 use x509_cert::{Certificate, Version};
 
 type Algorithms<'a> = &'a [&'static dyn SignatureVerificationAlgorithm];
@@ -68,7 +72,10 @@ impl ServerCertVerifier for Verifier {
             verify_server_cert_signed_by_trust_anchor(parsed()?, &trust.roots, intermediates, now, all)?;
         }
         if trust.checks_name && !vouched.is_some_and(|certificate| has_only_common_name(&certificate, name)) {
-            verify_server_name(parsed().map_err(|_| CertificateError::NotValidForName)?, name)?;
+            let certificate = parsed().map_err(|_| CertificateError::NotValidForName)?;
+            if !has_absolute_name(server, name) {
+                verify_server_name(certificate, name)?;
+            }
         }
         Ok(ServerCertVerified::assertion())
     }
@@ -123,3 +130,23 @@ fn has_only_common_name(certificate: &Certificate, host: &ServerName<'_>) -> boo
     !has_alternatives
         && common_name.is_some_and(|name| name.value.value().eq_ignore_ascii_case(host.to_str().as_bytes()))
 }
+
+/// Whether one of the certificate's DNS names is the host with a trailing dot. Wildcards are not expanded.
+///
+/// rustls skips such a name as malformed. For the same reason it refuses the chain if an issuer has constraints on DNS
+/// names, so the dot cannot evade them.
+fn has_absolute_name(der: &CertificateDer<'_>, host: &ServerName<'_>) -> bool {
+    let ServerName::DnsName(host) = host else { return false };
+    let host: &str = host.as_ref();
+    let absolute_host = format!("{}.", host.strip_suffix('.').unwrap_or(host));
+
+    let Ok(certificate) = Certificate::from_der(der) else { return false };
+    let Ok(Some((_is_critical, names))) = certificate.tbs_certificate.get::<SubjectAltName>() else { return false };
+    names.0.iter().any(|name| match name {
+        GeneralName::DnsName(name) => name.as_str().eq_ignore_ascii_case(&absolute_host),
+        _ => false,
+    })
+}
+
+#[cfg(test)]
+mod tests;
