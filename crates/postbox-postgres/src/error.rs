@@ -18,12 +18,9 @@ pub const STATEMENT_TIMEOUT: Duration = Duration::from_secs(60);
 pub const LAYOUT_CHANGED: &str = "postbox_outbox_layout_changed";
 
 /// The hint for a pooler that assigns a different server session to each transaction.
-pub const POOLER_HINT: &str = "the URL leads to a pooler in transaction mode (PgBouncer: pool_mode = transaction). Set source.url \
- (the variable POSTBOX__SOURCE__URL), which overrides DATABASE_URL, to a URL that leads directly to the server or to a \
- pool in session mode. The same applies to source.listen_url, if set";
-
-/// PgBouncer reports every refusal as a protocol violation, so only its message shows that retrying is pointless.
-const POOLER_LOGIN_ERRORS: [&str; 3] = ["authentication failed", "no such user", "no such database"];
+pub const POOLER_HINT: &str = "the URL leads to a pooler in transaction mode (PgBouncer: pool_mode = transaction). \
+    Set source.url (the variable POSTBOX__SOURCE__URL), which overrides DATABASE_URL, to a URL that leads directly \
+    to the server or to a pool in session mode. The same applies to source.listen_url, if set";
 
 pub fn refused(message: impl Into<String>) -> SourceError {
     SourceError::new(SourceErrorKind::Refused, message)
@@ -46,8 +43,7 @@ pub fn failed(action: &str, error: tokio_postgres::Error) -> SourceError {
                 chain(&error)
             ),
         ),
-        // The driver exposes this kind of error only through `Display`.
-        None if chain(&error).ends_with("password missing") => (
+        None if is_password_missing(&error) => (
             SourceErrorKind::Refused,
             format!(
                 "PostgreSQL: could not {action}: the server requires a password; hint: put it in the URL, \
@@ -87,8 +83,26 @@ fn is_certificate_error(error: &tokio_postgres::Error) -> bool {
     })
 }
 
+/// Whether the server asked for a password and none is set. The driver exposes this error only as text.
+fn is_password_missing(error: &tokio_postgres::Error) -> bool {
+    chain(error).ends_with("password missing")
+}
+
+/// PgBouncer reports every refusal as a protocol violation, so only its message shows that retrying is pointless.
+fn is_pooler_login_error(code: &SqlState, message: &str) -> bool {
+    const MESSAGES: [&str; 3] = ["authentication failed", "no such user", "no such database"];
+    *code == SqlState::PROTOCOL_VIOLATION && MESSAGES.iter().any(|text| message.contains(text))
+}
+
+/// Whether a read has raised [`LAYOUT_CHANGED`], which the server reports only in the message.
+fn is_layout_change(code: &SqlState, message: &str) -> bool {
+    *code == SqlState::INVALID_TEXT_REPRESENTATION && message.contains(LAYOUT_CHANGED)
+}
+
+/// Returns the kind and the full message for an error that the server sent.
 fn classify(action: &str, code: &SqlState, message: &str) -> (SourceErrorKind, String) {
     let problem = format!("PostgreSQL: could not {action}: {message} (SQLSTATE {})", code.code());
+
     let hint = match code {
         c if *c == SqlState::UNDEFINED_TABLE
             || *c == SqlState::UNDEFINED_COLUMN
@@ -104,13 +118,13 @@ fn classify(action: &str, code: &SqlState, message: &str) -> (SourceErrorKind, S
         c if *c == SqlState::INVALID_PASSWORD || *c == SqlState::INVALID_AUTHORIZATION_SPECIFICATION => {
             "check the user, the password and pg_hba.conf, and that the role has LOGIN"
         }
-        c if *c == SqlState::PROTOCOL_VIOLATION && POOLER_LOGIN_ERRORS.iter().any(|text| message.contains(text)) => {
+        c if is_pooler_login_error(c, message) => {
             "check the user, the password and the database name, and that the pooler knows them"
         }
         c if *c == SqlState::INVALID_SQL_STATEMENT_NAME || *c == SqlState::DUPLICATE_PSTATEMENT => {
             return (SourceErrorKind::Refused, format!("{problem}; hint: {POOLER_HINT}"));
         }
-        c if *c == SqlState::INVALID_TEXT_REPRESENTATION && message.contains(LAYOUT_CHANGED) => {
+        c if is_layout_change(c, message) => {
             return (
                 SourceErrorKind::Unavailable,
                 "PostgreSQL: the outbox table may have been altered; the relay will verify it again".into(),
@@ -122,6 +136,7 @@ fn classify(action: &str, code: &SqlState, message: &str) -> (SourceErrorKind, S
             return (SourceErrorKind::Unavailable, problem + &hint.unwrap_or_default());
         }
     };
+
     (SourceErrorKind::Refused, format!("{problem}; hint: {hint}"))
 }
 

@@ -26,19 +26,26 @@ impl ConnectFailure {
         if error.kind != SourceErrorKind::Unavailable || sqlstate(error).is_some() {
             return ConnectFailure::Rejected;
         }
+
         let Some(driver) = &error.source else { return ConnectFailure::Unreachable };
         if driver.is::<LoginError>() {
             return ConnectFailure::Rejected;
         }
+
         // The driver reports mismatched session attributes as `PermissionDenied`. A firewall's denial has an OS code.
         let cause = driver.source().and_then(|cause| cause.downcast_ref::<io::Error>());
         let mismatch = cause.is_some_and(|e| e.kind() == io::ErrorKind::PermissionDenied && e.raw_os_error().is_none());
         if mismatch && target.config.get_target_session_attrs() == TargetSessionAttrs::ReadWrite {
             return ConnectFailure::ReadOnly;
         }
-        // The driver exposes this kind of error only through `Display`. It selects a hint and nothing else.
-        if driver.to_string().contains("TLS") { ConnectFailure::Tls } else { ConnectFailure::Unreachable }
+
+        if is_tls_error(&driver.to_string()) { ConnectFailure::Tls } else { ConnectFailure::Unreachable }
     }
+}
+
+/// The driver exposes this kind of error only as text. The result selects a hint and nothing else.
+fn is_tls_error(driver_message: &str) -> bool {
+    driver_message.contains("TLS")
 }
 
 /// Appends the likely cause to the error of a connection attempt.

@@ -39,7 +39,7 @@ const IDLE: u8 = b'I';
 
 const BEGIN: &str = "BEGIN ISOLATION LEVEL READ COMMITTED";
 
-/// A reply that the server still owes.
+/// A reply that is still expected from the server.
 struct Reply {
     last_tags: &'static [u8],
     /// Whether it answers a message that the driver did not send.
@@ -274,7 +274,7 @@ impl Rewriter {
         }
 
         match (tag, body) {
-            (backend::ERROR_RESPONSE_TAG, _) if is_hidden && code_and_message(body).1.contains(SERVER_CHANGED) => {
+            (backend::ERROR_RESPONSE_TAG, _) if is_hidden && is_server_change(body) => {
                 Err(io::Error::other("the server behind the pooler has restarted or was replaced"))
             }
             (backend::ERROR_RESPONSE_TAG, _) => {
@@ -301,6 +301,12 @@ impl Rewriter {
         self.status = status;
         true
     }
+}
+
+/// Whether an error response comes from the guard. The server reports [`SERVER_CHANGED`] only in the message.
+fn is_server_change(error_body: &[u8]) -> bool {
+    let (_, message) = code_and_message(error_body);
+    message.contains(SERVER_CHANGED)
 }
 
 /// The length of the first message including its header, or `None` if the header is incomplete.
