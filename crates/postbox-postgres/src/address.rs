@@ -36,7 +36,9 @@ impl Address {
         if let Some(password) = &self.password {
             target.config.password(password);
         }
-        Ok(Connection(connect_target(target, Role::Sink).await?.0))
+
+        let session = connect_target(target, Role::Sink).await?;
+        Ok(Connection(session))
     }
 }
 

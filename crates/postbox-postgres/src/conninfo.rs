@@ -17,17 +17,21 @@ impl ConnInfo {
         let Some(url) = scheme::split(text).filter(|url| url.product == Product::Postgres) else {
             return ConnInfo::from_keywords(text);
         };
+
         let mut info = match url.rest.strip_prefix("//") {
             Some(rest) => ConnInfo::from_url(rest, url.is_jdbc)?,
             None if url.is_jdbc => ConnInfo::from_url(&format!("/{}", url.rest), true)?, // jdbc:postgresql:DATABASE
             None => return None,
         };
+
         foreign::translate(&mut info, url.is_jdbc);
         Some(info)
     }
 
     fn from_url(url: &str, is_jdbc: bool) -> Option<ConnInfo> {
         let mut info = ConnInfo::default();
+
+        // An @ in the query, as in `/shop?user=a@b`, does not end the credentials.
         let in_query = |before: &str| {
             before.split_once('?').is_some_and(|(base, query)| base.contains('/') && query.contains('='))
         };
@@ -37,6 +41,7 @@ impl ConnInfo {
         if base.contains('@') {
             return None; // an unencoded @ in the password: its rest would be taken for the host
         }
+
         let (servers, database) = base.split_once('/').unwrap_or((base, ""));
         let (hosts, ports): (Vec<_>, Vec<_>) = servers.split(',').map(host_and_port).collect::<Option<_>>()?;
         let hosts = hosts.join(",");
@@ -46,6 +51,7 @@ impl ConnInfo {
         {
             info.set(name, percent_decode_str(value).collect());
         }
+
         let query = if is_jdbc { &query.replace('+', " ") } else { query };
         for pair in query.split_terminator('&') {
             let (name, value) = pair.split_once('=')?;
@@ -58,12 +64,15 @@ impl ConnInfo {
         let mut info = ConnInfo::default();
         while !text.trim().is_empty() {
             let (name, rest) = text.split_once('=')?;
-            let (name, (value, rest)) = (name.trim(), keyword_value(rest.trim_start())?);
+            let name = name.trim();
+            let (value, rest) = keyword_value(rest.trim_start())?;
+
             // File names are percent-encoded in both forms.
             let is_file = matches!(name, "sslrootcert" | "password_file");
             info.set(name, if is_file { percent_decode_str(&value).collect() } else { value.into() });
             text = rest;
         }
+
         foreign::translate(&mut info, false);
         Some(info)
     }
@@ -85,7 +94,9 @@ impl ConnInfo {
     }
 
     pub(crate) fn set_defaults(&mut self, defaults: ConnInfo) {
-        defaults.0.into_iter().for_each(|(name, value)| self.set_default(&name, value));
+        for (name, value) in defaults.0 {
+            self.set_default(&name, value);
+        }
     }
 
     pub(crate) fn names(&self) -> Vec<String> {
@@ -159,6 +170,7 @@ mod tests {
         ] {
             assert_eq!(ConnInfo::parse(text).unwrap().keywords().trim_end(), options, "{text}");
         }
+
         for text in ["postgres://[::1/d", "postgres://h?x", "host='a", "host=a b"] {
             assert!(ConnInfo::parse(text).is_none(), "{text}");
         }

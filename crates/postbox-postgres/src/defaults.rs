@@ -37,6 +37,7 @@ pub(crate) fn apply(info: &mut ConnInfo) -> Result<(), SourceError> {
         super::foreign::translate(&mut options, false);
         info.set_defaults(options);
     }
+
     for (name, option) in VARIABLES {
         info.set_default(option, std::env::var_os(name).unwrap_or_default().into_encoded_bytes());
     }
@@ -55,6 +56,7 @@ fn variable(name: &str) -> Option<String> {
 fn service_options(service: &str) -> Result<ConnInfo, SourceError> {
     let own = variable("PGSERVICEFILE").map(PathBuf::from).or_else(|| home_file(".pg_service.conf"));
     let system = variable("PGSYSCONFDIR").map(|folder| PathBuf::from(folder).join("pg_service.conf"));
+
     for path in own.into_iter().chain(system) {
         let text = postbox_input::text::read(&path).map_err(|error| {
             refused(format!("cannot read the service file {}: {error}; hint: check the path", path.display()))
@@ -63,6 +65,7 @@ fn service_options(service: &str) -> Result<ConnInfo, SourceError> {
             return Ok(options);
         }
     }
+
     Err(refused(format!(
         "the PostgreSQL service {service:?} is not defined; hint: add it to ~/.pg_service.conf, or set PGSERVICEFILE"
     )))
@@ -72,8 +75,10 @@ fn service_options(service: &str) -> Result<ConnInfo, SourceError> {
 fn section(text: &str, name: &str) -> Option<ConnInfo> {
     let mut lines = text.lines().map(str::trim).filter(|line| !line.starts_with('#'));
     lines.find(|line| line.strip_prefix('[').and_then(|rest| rest.strip_suffix(']')) == Some(name))?;
+
     let mut options = ConnInfo::default();
-    for (name, value) in lines.take_while(|line| !line.starts_with('[')).filter_map(|line| line.split_once('=')) {
+    let section_lines = lines.take_while(|line| !line.starts_with('['));
+    for (name, value) in section_lines.filter_map(|line| line.split_once('=')) {
         options.set_default(name.trim(), value.into());
     }
     Some(options)

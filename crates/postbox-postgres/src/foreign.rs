@@ -33,14 +33,26 @@ const ALIASES: [(&str, &str); 7] = [
 
 /// Rewrites the options of the URL. This precedes the defaults, so that `ssl=true` wins over `PGSSLMODE`.
 pub(crate) fn translate(info: &mut ConnInfo, is_jdbc: bool) {
+    rename_or_drop_options(info);
+    translate_tls_switches(info, is_jdbc);
+}
+
+fn rename_or_drop_options(info: &mut ConnInfo) {
     for name in info.names().into_iter().filter(|name| name != "application_name") {
         let normalized = normalize(&name);
-        let alias = ALIASES.iter().find(|(alias, _)| *alias == normalized);
-        if alias.is_some() || IGNORED.split(' ').any(|ignored| ignored == normalized) {
-            let value = info.take_bytes(&name);
-            alias.zip(value).into_iter().for_each(|((_, known), value)| info.set_default(known, value));
+
+        if let Some((_, libpq_name)) = ALIASES.iter().find(|(alias, _)| *alias == normalized) {
+            if let Some(value) = info.take_bytes(&name) {
+                info.set_default(libpq_name, value);
+            }
+        } else if IGNORED.split(' ').any(|ignored| ignored == normalized) {
+            info.take_bytes(&name);
         }
     }
+}
+
+/// Turns `sslaccept` and `ssl` into `sslmode`.
+fn translate_tls_switches(info: &mut ConnInfo, is_jdbc: bool) {
     let accept = info.take("sslaccept").map(|accept| match &*normalize(&accept) {
         "strict" => "verify-full".to_owned(),
         "acceptinvalidcerts" => "require".to_owned(),
@@ -52,11 +64,17 @@ pub(crate) fn translate(info: &mut ConnInfo, is_jdbc: bool) {
         "false" | "0" => "disable".to_owned(),
         _ => ssl, // asyncpg's name for sslmode
     });
+
     // Prisma's `sslmode=require&sslaccept=strict` verifies the server.
-    if accept.as_deref() == Some("verify-full") && info.get("sslmode").as_deref() != Some("disable") {
+    let is_strict = accept.as_deref() == Some("verify-full");
+    let is_disabled = info.get("sslmode").as_deref() == Some("disable");
+    if is_strict && !is_disabled {
         info.take("sslmode");
     }
-    accept.or(ssl).into_iter().for_each(|mode| info.set_default("sslmode", mode.into()));
+
+    if let Some(mode) = accept.or(ssl) {
+        info.set_default("sslmode", mode.into());
+    }
 }
 
 /// Reduces libpq's values to those of the driver. This follows the defaults, which may contain such values too.
@@ -67,6 +85,7 @@ pub(crate) fn reduce(info: &mut ConnInfo) -> Result<(), SourceError> {
     if info.take("gssencmode").is_some_and(|mode| !matches!(&*mode, "disable" | "prefer")) {
         return Err(refused("GSSAPI encryption is not supported; hint: use gssencmode=disable, and TLS"));
     }
+
     if let Some(wanted) = info.take("target_session_attrs") {
         let known = match &*normalize(&wanted) {
             "primary" | "master" => "read-write",

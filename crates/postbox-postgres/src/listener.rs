@@ -21,10 +21,12 @@ pub struct Subscription {
 impl Subscription {
     pub fn new(listener: Arc<Listener>) -> Arc<Subscription> {
         let notified = Arc::new(Notify::new());
+
         let mut readers = listener.readers();
         readers.retain(|reader| reader.strong_count() > 0);
         readers.push(Arc::downgrade(&notified));
         drop(readers);
+
         Arc::new(Subscription { notified, listener })
     }
 
@@ -64,8 +66,13 @@ impl Listener {
         self.readers.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
+    /// Wakes the readers, and forgets those whose subscription was dropped.
     fn wake_all(&self) {
-        self.readers().retain(|reader| reader.upgrade().map(|reader| reader.notify_one()).is_some());
+        self.readers().retain(|reader| {
+            let Some(reader) = reader.upgrade() else { return false };
+            reader.notify_one();
+            true
+        });
     }
 
     fn set_listening(&self, listening: bool) {
@@ -76,18 +83,27 @@ impl Listener {
 
 impl Drop for Listener {
     fn drop(&mut self) {
-        self.task.get().inspect(|task| task.abort());
+        if let Some(task) = self.task.get() {
+            task.abort();
+        }
     }
 }
 
 async fn listen_loop(listener: Weak<Listener>, shared: Arc<SharedSession>, url: String, channel: String) {
-    let set_listening = |listening| listener.upgrade().inspect(|listener| listener.set_listening(listening));
+    let set_listening = |listening: bool| {
+        if let Some(listener) = listener.upgrade() {
+            listener.set_listening(listening);
+        }
+    };
+
     loop {
         match start_listening(&shared, &url, &channel).await {
             Ok(Some(mut notifications)) => {
                 set_listening(true);
                 while notifications.changed().await.is_ok() {
-                    listener.upgrade().inspect(|listener| listener.wake_all());
+                    if let Some(listener) = listener.upgrade() {
+                        listener.wake_all();
+                    }
                 }
                 set_listening(false);
             }
@@ -112,6 +128,7 @@ async fn start_listening(
     if session.is_pooled() || !writers_notify(&session).await? {
         return Ok(None);
     }
+
     listen(&session, channel).await?;
     Ok(Some(session.notifications.clone()))
 }
@@ -120,7 +137,8 @@ async fn start_listening(
 pub async fn writers_notify(session: &Session) -> Result<bool, SourceError> {
     let sql = "SELECT coalesce(nullif(current_setting('postbox.wake', true), '') = 'on', \
         current_setting('max_prepared_transactions') = '0')";
-    Ok(with_timeout(RECONNECT_DELAY, "check whether writers send notifications", session.query_one(sql, &[]))
-        .await?
-        .get(0))
+    let action = "check whether writers send notifications";
+
+    let row = with_timeout(RECONNECT_DELAY, action, session.query_one(sql, &[])).await?;
+    Ok(row.get(0))
 }

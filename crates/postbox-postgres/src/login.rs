@@ -1,7 +1,7 @@
 //! Supplies the password of a connection attempt, if it comes from a command or is an RDS IAM token.
 
 use super::error::{sqlstate, unavailable};
-use super::target::Target;
+use super::target::{DEFAULT_PORT, Target};
 use postbox_auth::internal::login::{Endpoint, Failure};
 use postbox_engine::{SourceError, SourceErrorKind};
 use tokio_postgres::Config;
@@ -38,7 +38,7 @@ fn endpoint(config: &Config) -> Endpoint {
         Host::Tcp(name) => name.clone(),
         Host::Unix(directory) => directory.display().to_string(),
     };
-    let port = config.get_ports().first().copied().unwrap_or(5432);
+    let port = config.get_ports().first().copied().unwrap_or(DEFAULT_PORT);
     let user = config.get_user().map(str::to_owned).or_else(|| whoami::username().ok());
 
     Endpoint { host, port, user: user.unwrap_or_default() }

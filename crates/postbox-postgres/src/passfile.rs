@@ -3,15 +3,20 @@
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 
+/// The permission bits of a file's group and of all other users.
+const GROUP_AND_OTHERS: u32 = 0o077;
+
 /// The values of a connection, in the order of the file's fields.
 pub(crate) type Key<'a> = [&'a str; 4];
 
 /// As in libpq, a file that is unreadable or that other users can access is ignored.
 pub(crate) fn password(path: &Path, key: Key<'_>) -> Option<String> {
-    if path.metadata().ok()?.permissions().mode() & 0o077 != 0 {
+    let mode = path.metadata().ok()?.permissions().mode();
+    if mode & GROUP_AND_OTHERS != 0 {
         tracing::warn!("ignoring {}, which other users can access; hint: run chmod 600 on it", path.display());
         return None;
     }
+
     find(&postbox_input::text::read(path).ok()?, key)
 }
 
@@ -24,6 +29,7 @@ fn find(text: &str, key: Key<'_>) -> Option<String> {
         }
         Some(field(line).0)
     };
+
     text.lines().filter(|line| !line.starts_with('#')).find_map(matching)
 }
 
@@ -54,6 +60,7 @@ mod tests {
             let [host, port, database, user, password] = &fields;
             let escaped = fields.clone().map(|field| field.replace('\\', r"\\").replace(':', r"\:").replace('*', r"\*"));
             let text = format!("#*:*:*:*:comment\nother:*:*:*:no\n*:*:*\n{}\r\n*:*:*:*:last", escaped.join(":"));
+
             prop_assert_eq!(find(&text, [host, port, database, user]), Some(password.clone()));
             prop_assert_eq!(find(&text, [host, port, database, "nobody"]), Some("last".into()));
         }

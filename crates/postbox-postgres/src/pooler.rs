@@ -56,7 +56,7 @@ pub(crate) async fn is_transaction_mode(session: &Session, url: &str, backend: &
     if unsupported.is_none() && pooled_urls().contains(url) {
         return Ok(true);
     }
-    if keeps_backend(session, url, backend).await? && !is_lent_to_others(session, url, backend).await? {
+    if keeps_backend(session, url, backend).await? && !is_shared_with_new_logins(session, url, backend).await? {
         return Ok(false);
     }
 
@@ -66,7 +66,7 @@ pub(crate) async fn is_transaction_mode(session: &Session, url: &str, backend: &
 
 /// Whether two connections that take turns each keep a server session of their own. This probe sets nothing.
 async fn keeps_backend(session: &Session, url: &str, own: &str) -> Result<bool, SourceError> {
-    let (second, _) = connect_target(Target::parse(url)?, session.role).await?;
+    let second = connect_target(Target::parse(url)?, session.role).await?;
     let other = first_cell(&second, BACKEND_SQL).await?;
 
     // The turns are uneven, because strict alternation would keep in step with a round-robin pool of two.
@@ -82,7 +82,7 @@ async fn keeps_backend(session: &Session, url: &str, own: &str) -> Result<bool, 
 
 /// Whether a new connection gets the server session `own`. Several pooler processes may share an address, and two
 /// connections to different quiet processes each keep their session. Commands skip this slow probe.
-async fn is_lent_to_others(session: &Session, url: &str, own: &str) -> Result<bool, SourceError> {
+async fn is_shared_with_new_logins(session: &Session, url: &str, own: &str) -> Result<bool, SourceError> {
     if session.role == Role::Admin {
         return Ok(false);
     }
@@ -92,7 +92,7 @@ async fn is_lent_to_others(session: &Session, url: &str, own: &str) -> Result<bo
     let is_complete = || clean_logins().get(&address).is_some_and(|count| *count >= PROBE_LOGINS);
 
     while !is_complete() {
-        let (other, _) = connect_target(Target::parse(url)?, session.role).await?;
+        let other = connect_target(Target::parse(url)?, session.role).await?;
         let backend = first_cell(&other, BACKEND_SQL).await?;
         other.close().await;
 

@@ -22,9 +22,15 @@ const READ_BYTES: usize = 1 << 20;
 const STATUS_INTERVAL: Duration = Duration::from_secs(1);
 const QUERY_TAG: u8 = b'Q';
 const COPY_BOTH_RESPONSE_TAG: u8 = b'W';
+const STATUS_UPDATE_TAG: u8 = b'r';
+/// The length field of a status update counts itself, the tag, three positions, the clock and a flag.
+const STATUS_UPDATE_BYTES: u32 = 4 + 1 + 3 * 8 + 8 + 1;
+/// The SQLSTATE with which the server reports a missing publication.
+const UNDEFINED_OBJECT: &str = "42704";
 /// 2000-01-01, from which the protocol counts, in microseconds since the Unix epoch.
 const EPOCH: i64 = 946_684_800_000_000;
 
+/// A message of the replication stream.
 pub enum Received {
     /// A message of the output plugin. `sent_at` is the server's time, in microseconds since the Unix epoch.
     Data { sent_at: i64, body: Bytes },
@@ -37,6 +43,7 @@ pub enum Received {
     Warning(String),
 }
 
+/// A connection that streams the WAL. Call `buffered` until it returns `None`, and then `fill`.
 pub struct Replication {
     reader: ReadHalf<Stream>,
     buffer: BytesMut,
@@ -55,10 +62,12 @@ impl Replication {
         with_timeout(STATEMENT_TIMEOUT, ACTION, session.set(&["client_encoding = SQL_ASCII"])).await?;
         let (reader, mut writer) = tokio::io::split(session.into_stream().await?);
         let mut replication = Replication { reader, buffer: BytesMut::new(), reporter: JoinSet::new() };
+
         let starting = async {
             let length = (HEADER_BYTES + command.len()) as u32; // counts the final NUL, but not the tag
             let query = [&[QUERY_TAG][..], &length.to_be_bytes(), command, b"\0"].concat();
             send(&mut writer, &query).await.map_err(lost)?;
+
             loop {
                 match replication.frame()? {
                     Some((COPY_BOTH_RESPONSE_TAG, _)) => return Ok(()),
@@ -72,6 +81,7 @@ impl Replication {
             }
         };
         timeout(STATEMENT_TIMEOUT, starting).await.map_err(lost)??;
+
         replication.reporter.spawn(report(writer, confirmed));
         Ok(replication)
     }
@@ -87,9 +97,12 @@ impl Replication {
         if self.buffer.is_empty() && self.buffer.try_reclaim(4 * READ_BYTES) {
             self.buffer = BytesMut::new(); // frees the space of a large message
         }
-        if self.buffer.capacity() - self.buffer.len() < missing.max(READ_BYTES / 2) {
+
+        let spare = self.buffer.capacity() - self.buffer.len();
+        if spare < missing.max(READ_BYTES / 2) {
             self.buffer.reserve(missing.max(READ_BYTES));
         }
+
         match self.reader.read_buf(&mut self.buffer).await.map_err(lost)? {
             0 => Err(lost("the server closed the connection")),
             _ => Ok(()),
@@ -104,7 +117,7 @@ impl Replication {
                 backend::ERROR_RESPONSE_TAG | backend::NOTICE_RESPONSE_TAG => {
                     let (code, message) = code_and_message(&body);
                     return match (tag, &*code) {
-                        (backend::ERROR_RESPONSE_TAG, "42704") => Ok(Some(Received::PublicationMissing)),
+                        (backend::ERROR_RESPONSE_TAG, UNDEFINED_OBJECT) => Ok(Some(Received::PublicationMissing)),
                         (backend::ERROR_RESPONSE_TAG, _) => Err(server_error(ACTION, &code, &message)),
                         _ => Ok(Some(Received::Warning(format!("{message} (SQLSTATE {code})")))),
                     };
@@ -122,6 +135,7 @@ impl Replication {
         Some(HEADER_BYTES.max(1 + length.get_u32() as usize))
     }
 
+    /// Consumes the next message if it is fully buffered, and returns its tag and its body.
     fn frame(&mut self) -> Result<Option<(u8, Bytes)>, SourceError> {
         match self.length() {
             Some(length) if length > MESSAGE_BYTES_MAX => Err(lost(format!("invalid message length {length}"))),
@@ -136,6 +150,7 @@ impl Replication {
     }
 }
 
+/// Parses the body of `CopyData`, which is a keepalive (`k`) or WAL data (`w`).
 fn copy_data(mut body: Bytes) -> Option<Received> {
     match body.try_get_u8().ok()? {
         b'k' => body.try_get_u64().ok().map(Received::Keepalive),
@@ -151,17 +166,29 @@ fn copy_data(mut body: Bytes) -> Option<Received> {
 async fn report(mut writer: WriteHalf<Stream>, mut confirmed: watch::Receiver<u64>) {
     loop {
         let position = *confirmed.borrow_and_update();
-        let mut message = BytesMut::new();
-        message.put_slice(&[backend::COPY_DATA_TAG, 0, 0, 0, 38, b'r']);
-        (0..3).for_each(|_| message.put_u64(position)); // written, flushed and applied
-        message.put_bytes(0, 9); // no clock, and no reply requested
+        let message = status_update(position);
         if send(&mut writer, &message).await.is_err() {
             return;
         }
+
         if let Ok(Err(_)) = timeout(STATUS_INTERVAL, confirmed.changed()).await {
             return;
         }
     }
+}
+
+fn status_update(position: u64) -> BytesMut {
+    let mut message = BytesMut::new();
+    message.put_u8(backend::COPY_DATA_TAG);
+    message.put_u32(STATUS_UPDATE_BYTES);
+    message.put_u8(STATUS_UPDATE_TAG);
+
+    message.put_u64(position); // written
+    message.put_u64(position); // flushed
+    message.put_u64(position); // applied
+    message.put_i64(0); // no clock
+    message.put_u8(0); // no reply requested
+    message
 }
 
 async fn send(writer: &mut WriteHalf<Stream>, bytes: &[u8]) -> std::io::Result<()> {

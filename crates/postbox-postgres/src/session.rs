@@ -93,6 +93,8 @@ pub struct Session {
     pub backend_pid: i32,
     /// Whether the database's encoding cannot represent all of Unicode.
     limited_encoding: bool,
+    /// Whether the database's encoding is SQL_ASCII, which stores arbitrary bytes.
+    is_sql_ascii: bool,
     pub role: Role,
     /// Present behind a pooler in any mode.
     pooled: Option<Arc<Scope>>,
@@ -140,8 +142,10 @@ impl Session {
     pub(crate) async fn into_stream(mut self) -> Result<Stream, SourceError> {
         // The driver closes dropped statements in the background. An empty query waits until those requests finish.
         with_timeout(STATEMENT_TIMEOUT, "finish pending requests", self.batch_execute("")).await?;
+
         self.driver.abort();
         let _ = (&mut self.driver).await; // the task drops its handle to the stream
+
         let stream = self.stream.clone();
         drop(self);
         stream.into_stream().ok_or_else(|| unavailable("PostgreSQL: the connection is in use"))
@@ -149,7 +153,7 @@ impl Session {
 
     /// Tells the server that the session ends. Dropping it only closes the socket, which a server with TLS logs.
     pub async fn close(mut self) {
-        // The driver says goodbye once the client is gone, so `drop` must find another task to abort.
+        // The driver sends `Terminate` once the client is dropped, so `drop` must abort a placeholder task instead.
         let driver = std::mem::replace(&mut self.driver, tokio::spawn(async {}));
         let abort = driver.abort_handle();
         drop(self);
@@ -177,6 +181,7 @@ impl Drop for Session {
 
 impl std::ops::Deref for Session {
     type Target = Client;
+
     fn deref(&self) -> &Client {
         &self.client
     }
@@ -187,7 +192,7 @@ impl std::ops::Deref for Session {
 /// # Errors
 /// `Refused` if an operator must fix the problem, otherwise `Unavailable`.
 pub async fn connect(url: &str, role: Role) -> Result<Session, SourceError> {
-    let (mut session, sql_ascii) = connect_target(Target::parse(url)?, role).await?;
+    let mut session = connect_target(Target::parse(url)?, role).await?;
     let backend = require_supported(&session).await?;
     let backend_pid = backend.split(' ').next().and_then(|pid| pid.parse::<i32>().ok());
     let backend_pid = backend_pid.ok_or_else(|| unavailable("PostgreSQL: pg_backend_pid() did not return a number"))?;
@@ -207,7 +212,7 @@ pub async fn connect(url: &str, role: Role) -> Result<Session, SourceError> {
     }
 
     session.backend_pid = backend_pid;
-    configure(session, sql_ascii).await
+    configure(session).await
 }
 
 /// [`connect`] for [`Role::Admin`].
@@ -218,12 +223,11 @@ pub async fn connect_admin(url: &str) -> Result<Session, SourceError> {
 /// Only connects, for a caller that connects often and sends one request. The request must leave nothing in the server's
 /// session, and must not rely on the server being a supported primary.
 pub async fn connect_bare(url: &str) -> Result<Session, SourceError> {
-    let (session, _) = connect_target(Target::parse(url)?, Role::Probe).await?;
-    Ok(session)
+    connect_target(Target::parse(url)?, Role::Probe).await
 }
 
-/// Opens a connection without verifying or configuring it. Also returns whether the database's encoding is SQL_ASCII.
-pub(crate) async fn connect_target(mut target: Target, role: Role) -> Result<(Session, bool), SourceError> {
+/// Opens a connection without verifying or configuring it.
+pub(crate) async fn connect_target(mut target: Target, role: Role) -> Result<Session, SourceError> {
     let config = &mut target.config;
     if config.get_application_name().is_none() {
         config.application_name(role.application_name());
@@ -233,10 +237,12 @@ pub(crate) async fn connect_target(mut target: Target, role: Role) -> Result<(Se
     }
     config.tcp_user_timeout(TCP_USER_TIMEOUT).keepalives(true);
     config.keepalives_idle(TCP_USER_TIMEOUT / 2).keepalives_interval(Duration::from_secs(2)).keepalives_retries(2);
+
     let tls = target.tls()?.map(MakeRustlsConnect::new);
     let connector = Connector::new(tls, &mut target.config, role == Role::Replication);
+
     let action = format!("connect to {}", target.endpoints());
-    let unreachable = |error| with_hint(error, &target);
+    let add_hint = |error| with_hint(error, &target);
     match target.socket() {
         None => {
             let connected = match connect_to_any_host(&target, &connector, &action).await {
@@ -247,12 +253,12 @@ pub(crate) async fn connect_target(mut target: Target, role: Role) -> Result<(Se
                 }
                 connected => connected,
             };
-            let (client, connection) = connected.map_err(unreachable)?;
+            let (client, connection) = connected.map_err(add_hint)?;
             Ok(spawn_driver(client, connection, &connector, role))
         }
         Some(path) => {
             let connected = connect_to_socket(&target, &path, &connector, &action).await;
-            let (client, connection) = connected.map_err(unreachable)?;
+            let (client, connection) = connected.map_err(add_hint)?;
             Ok(spawn_driver(client, connection, &connector, role))
         }
     }
@@ -298,22 +304,25 @@ async fn connect_to_any_host(
     if hosts.len() == 1 {
         return connect_to_host(target, &hosts[0], connector, action).await;
     }
+
     let primary = || LAST_PRIMARY.lock().unwrap_or_else(PoisonError::into_inner);
     let wants_primary = target.config.get_target_session_attrs() == TargetSessionAttrs::ReadWrite;
-    let known = primary().get(action).copied().filter(|_| wants_primary);
-    let standby = |error: &SourceError| ConnectFailure::of(error, target) == ConnectFailure::ReadOnly;
-    let mut failed: Option<SourceError> = None;
-    for n in known.into_iter().chain((0..hosts.len()).filter(|n| Some(*n) != known)) {
-        match connect_to_host(target, &hosts[n], connector, action).await {
+    let last_primary = primary().get(action).copied().filter(|_| wants_primary);
+    let others = (0..hosts.len()).filter(|index| Some(*index) != last_primary);
+
+    let is_read_only = |error: &SourceError| ConnectFailure::of(error, target) == ConnectFailure::ReadOnly;
+    let mut failure: Option<SourceError> = None;
+    for index in last_primary.into_iter().chain(others) {
+        match connect_to_host(target, &hosts[index], connector, action).await {
             Ok(connected) => {
-                primary().insert(action.into(), n);
+                primary().insert(action.into(), index);
                 return Ok(connected);
             }
             // Keep the first error, unless it only says that a host is read-only: any other error is more informative.
-            Err(error) => failed = failed.filter(|before| !standby(before)).or(Some(error)),
+            Err(error) => failure = failure.filter(|earlier| !is_read_only(earlier)).or(Some(error)),
         }
     }
-    Err(failed.expect("there is a host"))
+    Err(failure.expect("there is a host"))
 }
 
 /// The fallback for admin queries when no server accepts writes. Connects to the first host that is not a standby, or
@@ -336,16 +345,17 @@ async fn connect_read_only(
     connect_to_host(target, &hosts[0], connector, action).await
 }
 
-/// Spawns the task that drives the connection. Also returns whether the database's encoding is SQL_ASCII.
+/// Spawns the task that drives the connection.
 fn spawn_driver<S: AsyncRead + AsyncWrite + Send + Unpin + 'static>(
     client: Client,
     mut connection: Connection<S, SharedStream>,
     connector: &Connector,
     role: Role,
-) -> (Session, bool) {
+) -> Session {
     let encoding = connection.parameter("server_encoding").unwrap_or("UTF8");
-    let sql_ascii = encoding == "SQL_ASCII";
+    let is_sql_ascii = encoding == "SQL_ASCII";
     let limited_encoding = !matches!(encoding, "SQL_ASCII" | "UTF8");
+
     let (notify, notifications) = watch::channel(());
     let driver = tokio::spawn(async move {
         while let Some(Ok(message)) = poll_fn(|context| connection.poll_message(context)).await {
@@ -354,13 +364,15 @@ fn spawn_driver<S: AsyncRead + AsyncWrite + Send + Unpin + 'static>(
             }
         }
     });
+
     let stream = connector.take_stream().expect("a connection has a stream");
     let backend_pid = stream.finish_startup().unwrap_or_default();
-    (Session { client, driver, stream, backend_pid, limited_encoding, role, pooled: None, notifications }, sql_ascii)
+    Session { client, driver, stream, backend_pid, limited_encoding, is_sql_ascii, role, pooled: None, notifications }
 }
 
 /// Selects the session's read-only state: `standby`, `on` or `off`.
-pub const READ_ONLY_SQL: &str = "SELECT CASE WHEN pg_catalog.pg_is_in_recovery() THEN 'standby' ELSE pg_catalog.current_setting('transaction_read_only') END";
+pub const READ_ONLY_SQL: &str = "SELECT CASE WHEN pg_catalog.pg_is_in_recovery() THEN 'standby' \
+    ELSE pg_catalog.current_setting('transaction_read_only') END";
 
 /// Rejects a server that is read-only, or whose transaction snapshots the cursor cannot rely on. Returns the result of
 /// [`BACKEND_SQL`].
@@ -374,7 +386,9 @@ async fn require_supported(session: &Session) -> Result<String, SourceError> {
         row => row?,
     };
     let cell = |column: usize| row.try_get(column).ok().flatten().unwrap_or_default();
-    let [version, read_only, backend] = [0, 1, 2].map(cell);
+    let version = cell(0);
+    let read_only = cell(1);
+    let backend = cell(2);
 
     if let Some(why) = unsupported_reason(version) {
         return Err(refused(why));
@@ -382,6 +396,7 @@ async fn require_supported(session: &Session) -> Result<String, SourceError> {
     if session.role == Role::Admin {
         return Ok(backend.into()); // admin queries also work on a read-only server
     }
+
     match read_only {
         "standby" => Err(refused(
             "this server is a standby, whose snapshots omit running transactions, so events would be skipped; \
@@ -397,14 +412,19 @@ async fn require_supported(session: &Session) -> Result<String, SourceError> {
 }
 
 /// Applies the role's settings.
-async fn configure(session: Session, sql_ascii: bool) -> Result<Session, SourceError> {
+async fn configure(session: Session) -> Result<Session, SourceError> {
     let mut settings = Vec::from_iter(settings(session.role).split(';').map(str::trim));
     // With row_security off, a query fails where a policy would have hidden rows from the cursor.
     settings.push("row_security = off");
     // A SQL_ASCII database stores arbitrary bytes. With a UTF-8 client, one invalid byte would fail a whole page.
-    settings.extend(sql_ascii.then_some("client_encoding = SQL_ASCII"));
-    settings.extend((session.role == Role::Loader).then_some("statement_timeout = '30min'"));
+    if session.is_sql_ascii {
+        settings.push("client_encoding = SQL_ASCII");
+    }
+    if session.role == Role::Loader {
+        settings.push("statement_timeout = '30min'");
+    }
     with_timeout(CONNECT_TIMEOUT, "configure the connection", session.set(&settings)).await?;
+
     if matches!(session.role, Role::Admin | Role::Loader) {
         // Makes the server cancel a killed client's statement, which releases its locks and its snapshot. Errors are
         // ignored, because not every platform supports this setting.
@@ -422,21 +442,24 @@ fn settings(role: Role) -> &'static str {
         // A stalled command (on a suspended laptop, for example) must release its locks, because relays and writers
         // wait for them. A hung relay must release its snapshot, and only tcp_user_timeout aborts an unread response.
         Role::Reader | Role::Admin | Role::Table => {
-            "standard_conforming_strings = on; jit = off; plan_cache_mode = force_generic_plan; enable_seqscan = off; enable_bitmapscan = off; \
-             idle_in_transaction_session_timeout = '10s'; tcp_user_timeout = '20s'; \
-             statement_timeout = '60s'; lock_timeout = '10s'; bytea_output = hex; default_transaction_isolation = 'read committed'"
+            "standard_conforming_strings = on; jit = off; plan_cache_mode = force_generic_plan; \
+             enable_seqscan = off; enable_bitmapscan = off; idle_in_transaction_session_timeout = '10s'; \
+             tcp_user_timeout = '20s'; statement_timeout = '60s'; lock_timeout = '10s'; \
+             bytea_output = hex; default_transaction_isolation = 'read committed'"
         }
         // Heartbeats and retention's deletes can safely be lost in a crash, and must not wait for an unavailable
         // standby.
         Role::State | Role::Loader | Role::Retention => {
-            "standard_conforming_strings = on; jit = off; plan_cache_mode = force_generic_plan; enable_seqscan = off; enable_bitmapscan = off; \
-             statement_timeout = '60s'; lock_timeout = '10s'; bytea_output = hex; default_transaction_isolation = 'read committed'; synchronous_commit = off; \
-             tcp_user_timeout = '20s'"
+            "standard_conforming_strings = on; jit = off; plan_cache_mode = force_generic_plan; \
+             enable_seqscan = off; enable_bitmapscan = off; statement_timeout = '60s'; \
+             lock_timeout = '10s'; bytea_output = hex; default_transaction_isolation = 'read committed'; \
+             synchronous_commit = off; tcp_user_timeout = '20s'"
         }
         // A settle that is lost in a server crash causes duplicates, but never loses an event.
         Role::Settler => {
-            "standard_conforming_strings = on; jit = off; plan_cache_mode = force_generic_plan; enable_seqscan = off; enable_bitmapscan = off; \
-             statement_timeout = '10s'; synchronous_commit = off; default_transaction_isolation = 'read committed'"
+            "standard_conforming_strings = on; jit = off; plan_cache_mode = force_generic_plan; \
+             enable_seqscan = off; enable_bitmapscan = off; statement_timeout = '10s'; \
+             synchronous_commit = off; default_transaction_isolation = 'read committed'"
         }
         // The output settings fix the text form of values. The relay stops reading during a sink outage, which must not
         // count as a TCP timeout, and an exported snapshot keeps the session in a transaction.
@@ -467,18 +490,20 @@ async fn first_row(session: &Session, sql: &str) -> Result<SimpleQueryRow, Sourc
 fn unsupported_reason(version: &str) -> Option<String> {
     const PROTOCOL_ONLY: [&str; 7] =
         ["CockroachDB", "-YB-", "Redshift", "Materialize", "Greenplum", "Spanner", "CrateDB"];
-    let number = version.strip_prefix("PostgreSQL ").and_then(|rest| {
+    let major_version = version.strip_prefix("PostgreSQL ").and_then(|rest| {
         let digits: String = rest.chars().take_while(char::is_ascii_digit).collect();
         digits.parse::<u32>().ok()
     });
+
     let name = version.split(" (").next().unwrap_or(version);
-    if PROTOCOL_ONLY.iter().any(|other| version.contains(other)) || number.is_none() {
+    let is_other_product = PROTOCOL_ONLY.iter().any(|other| version.contains(other));
+    if is_other_product || major_version.is_none() {
         return Some(format!(
             "unsupported server {name}: it lacks PostgreSQL's transaction snapshots, which postbox requires; \
              hint: use PostgreSQL 14 or later"
         ));
     }
-    number.filter(|n| *n < 14).map(|_| format!("unsupported server {name}; hint: use PostgreSQL 14 or later"))
+    major_version.filter(|n| *n < 14).map(|_| format!("unsupported server {name}; hint: use PostgreSQL 14 or later"))
 }
 
 /// Runs `LISTEN channel`.
@@ -495,7 +520,7 @@ mod tests {
     use super::unsupported_reason;
 
     #[test]
-    fn only_postgresql_14_and_later_will_do() {
+    fn old_versions_and_other_products_are_refused() {
         for good in
             ["PostgreSQL 14.23 on x86_64", "PostgreSQL 18.6 (Debian 18.6-1) on x86_64", "PostgreSQL 19beta1 on arm"]
         {

@@ -36,12 +36,15 @@ impl SharedSession {
         if let Some(session) = shared.upgrade().filter(|session| !session.is_closed()) {
             return Ok(session);
         }
+
         let session = Arc::new(connect(url, self.role).await?);
         *shared = Arc::downgrade(&session);
         if self.role == Role::State {
             state_sessions().insert(url.into(), shared.clone());
         }
-        self.pin((self.role != Role::Retention).then(|| session.clone()));
+
+        let stays_open = self.role != Role::Retention;
+        self.pin(stays_open.then(|| session.clone()));
         Ok(session)
     }
 

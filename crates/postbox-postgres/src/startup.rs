@@ -35,9 +35,12 @@ impl ReplicationStartup {
     }
 }
 
+/// Appends the parameter and corrects the packet's length. Returns `None` if the packet is incomplete.
 fn extend(packet: &[u8]) -> Option<Bytes> {
     let (length, rest) = packet.split_first_chunk()?;
-    let parameters = rest.strip_suffix(b"\0").filter(|_| u32::from_be_bytes(*length) as usize == packet.len())?;
+    let is_complete = u32::from_be_bytes(*length) as usize == packet.len();
+    let parameters = rest.strip_suffix(b"\0").filter(|_| is_complete)?;
+
     let length = u32::try_from(length.len() + parameters.len() + ENDING.len()).ok()?;
     Some([&length.to_be_bytes(), parameters, ENDING].concat().into())
 }
@@ -48,13 +51,16 @@ impl AsyncWrite for ReplicationStartup {
             self.unsent = Some(extend(bytes).ok_or_else(|| io::Error::other("the startup packet is incomplete"))?);
             return Poll::Ready(Ok(bytes.len()));
         }
+
         ready!(self.poll_unsent(context))?;
         Pin::new(&mut self.stream).poll_write(context, bytes)
     }
+
     fn poll_flush(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
         ready!(self.poll_unsent(context))?;
         Pin::new(&mut self.stream).poll_flush(context)
     }
+
     fn poll_shutdown(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
         Pin::new(&mut self.stream).poll_shutdown(context)
     }

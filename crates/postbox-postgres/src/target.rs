@@ -19,6 +19,7 @@ use tokio_postgres::config::{Host, SslMode};
 
 /// Unlike libpq's default socket, this works wherever the server keeps its sockets.
 const DEFAULT_HOST: &str = "127.0.0.1";
+pub(crate) const DEFAULT_PORT: u16 = 5432;
 
 /// The connection settings, parsed from a URL or a key/value string.
 pub struct Target {
@@ -35,60 +36,45 @@ impl Target {
     /// # Errors
     /// `Refused` if the URL is invalid or its password file cannot be read. The message never contains the password.
     pub fn parse(url: &str) -> Result<Target, SourceError> {
-        let unreadable = || {
-            refused(
-                "invalid database URL; hint: use postgres://USER:PASSWORD@HOST:PORT/DATABASE, with characters \
-                 such as @ : / % in the password percent-encoded",
-            )
-        };
-        let mut info = ConnInfo::parse(url).ok_or_else(unreadable)?;
+        let mut info = ConnInfo::parse(url).ok_or_else(invalid_url)?;
         defaults::apply(&mut info)?;
         foreign::reduce(&mut info)?;
+
+        // The driver gets only the options that remain after these.
         let tls = TlsOptions::take_from(&mut info);
         let password_file = info.take("password_file");
         let passfile = info.take("passfile").map(PathBuf::from).or_else(|| defaults::home_file(".pgpass"));
         let password = info.take_bytes("password");
-        let mut config = Config::from_str(&info.keywords()).map_err(|error| match error.source() {
-            // The driver's error quotes an option name, which could be part of a password that has an unencoded @.
-            Some(option) if url.contains("://") && url.matches('@').count() <= 1 => refused(format!(
-                "invalid database URL: {option}; hint: use postgres://USER:PASSWORD@HOST:PORT/DATABASE"
-            )),
-            _ => unreadable(),
-        })?;
+        let mut config = driver_config(&info, url)?;
+
         let login = password.as_deref().and_then(Login::find);
-        password.map(|password| config.password(password));
+        if let Some(password) = password {
+            config.password(password);
+        }
         if let Some(file) = password_file {
             let password = postbox_input::text::read_value(&file);
             let password =
                 password.map_err(|e| refused(format!("cannot read the database password file {file}: {e}")))?;
             config.password(password);
         }
+
         let addresses = config.get_hostaddrs().to_vec();
         if config.get_hosts().is_empty() {
-            addresses.iter().for_each(|address| _ = config.host(address.to_string()));
+            for address in &addresses {
+                config.host(address.to_string());
+            }
         }
         let has_default_host = config.get_hosts().is_empty();
         if has_default_host {
             config.host(DEFAULT_HOST);
         }
-        let hosts = config.get_hosts().len();
-        let ports = config.get_ports().len();
-        if !addresses.is_empty() && addresses.len() != hosts {
-            return Err(refused(format!(
-                "the database URL has {hosts} hosts and {} addresses; hint: give one hostaddr per host",
-                addresses.len()
-            )));
-        }
-        if ports > 1 && ports != hosts {
-            return Err(refused(format!(
-                "the database URL has {hosts} hosts and {ports} ports; hint: give one port per host, or one for \
-                 all"
-            )));
-        }
+        check_host_counts(&config)?;
+
         let has_socket = config.get_hosts().iter().any(|host| matches!(host, Host::Unix(_)));
         if has_socket && login.as_deref().is_some_and(Login::is_iam) {
             return Err(refused("an RDS IAM token is not valid for a Unix socket; hint: use the endpoint's host name"));
         }
+
         let tls_mode = tls.mode(reach(&config))?;
         config.ssl_mode(if tls_mode == TlsMode::Plain { SslMode::Disable } else { SslMode::Require });
         Ok(Target { config, login, tls_mode, tls, passfile, has_default_host })
@@ -109,7 +95,8 @@ impl Target {
     fn stored_password(&self, one: &Config) -> Option<String> {
         let path = self.passfile.as_deref()?;
         let user = one.get_user().map(str::to_owned).or_else(|| whoami::username().ok())?;
-        let port = one.get_ports().first().unwrap_or(&5432).to_string();
+        let port = one.get_ports().first().unwrap_or(&DEFAULT_PORT).to_string();
+
         let find = |host: &str| passfile::password(path, [host, &port, one.get_dbname().unwrap_or(&user), &user]);
         match one.get_hosts().first()? {
             Host::Tcp(_) if self.has_default_host => find("localhost"),
@@ -121,40 +108,55 @@ impl Target {
 
     /// Returns a separate configuration for each host.
     pub fn hosts(&self) -> Vec<Config> {
+        (0..self.config.get_hosts().len()).map(|index| self.host_config(index)).collect()
+    }
+
+    /// Copies each setting, because the driver cannot remove hosts from a configuration.
+    fn host_config(&self, index: usize) -> Config {
         let all = &self.config;
-        let one = |n: usize| {
-            let mut one = Config::new();
-            all.get_user().map(|user| one.user(user));
-            all.get_password().map(|password| one.password(password));
-            all.get_dbname().map(|name| one.dbname(name));
-            all.get_options().map(|options| one.options(options));
-            all.get_application_name().map(|name| one.application_name(name));
-            match &all.get_hosts()[n] {
-                Host::Tcp(name) => one.host(name),
-                #[cfg(unix)]
-                Host::Unix(directory) => one.host_path(directory),
-            };
-            all.get_hostaddrs().get(n).map(|address| one.hostaddr(*address));
-            all.get_ports().get(n).or(all.get_ports().first()).map(|port| one.port(*port));
-            all.get_connect_timeout().map(|time| one.connect_timeout(*time));
-            all.get_tcp_user_timeout().map(|time| one.tcp_user_timeout(*time));
-            all.get_keepalives_interval().map(|time| one.keepalives_interval(time));
-            all.get_keepalives_retries().map(|retries| one.keepalives_retries(retries));
-            one.keepalives(all.get_keepalives()).keepalives_idle(all.get_keepalives_idle());
-            one.ssl_mode(all.get_ssl_mode()).ssl_negotiation(all.get_ssl_negotiation());
-            one.load_balance_hosts(all.get_load_balance_hosts());
-            one.channel_binding(all.get_channel_binding()).target_session_attrs(all.get_target_session_attrs());
-            if one.get_password().is_none() {
-                self.stored_password(&one).map(|password| one.password(password));
-            }
-            one
+        let mut one = Config::new();
+
+        if let Some(user) = all.get_user() {
+            one.user(user);
+        }
+        if let Some(name) = all.get_dbname() {
+            one.dbname(name);
+        }
+        if let Some(options) = all.get_options() {
+            one.options(options);
+        }
+        if let Some(name) = all.get_application_name() {
+            one.application_name(name);
+        }
+
+        match &all.get_hosts()[index] {
+            Host::Tcp(name) => one.host(name),
+            #[cfg(unix)]
+            Host::Unix(directory) => one.host_path(directory),
         };
-        (0..all.get_hosts().len()).map(one).collect()
+        if let Some(address) = all.get_hostaddrs().get(index) {
+            one.hostaddr(*address);
+        }
+        if let Some(port) = all.get_ports().get(index).or(all.get_ports().first()) {
+            one.port(*port);
+        }
+
+        copy_tcp_settings(all, &mut one);
+        one.ssl_mode(all.get_ssl_mode()).ssl_negotiation(all.get_ssl_negotiation());
+        one.load_balance_hosts(all.get_load_balance_hosts());
+        one.channel_binding(all.get_channel_binding()).target_session_attrs(all.get_target_session_attrs());
+
+        if let Some(password) = all.get_password() {
+            one.password(password);
+        } else if let Some(stored) = self.stored_password(&one) {
+            one.password(stored);
+        }
+        one
     }
 
     /// The path of the Unix socket, if the only host is a socket directory.
     pub fn socket(&self) -> Option<PathBuf> {
-        let port = self.config.get_ports().first().unwrap_or(&5432);
+        let port = self.config.get_ports().first().unwrap_or(&DEFAULT_PORT);
         match self.config.get_hosts() {
             [Host::Unix(directory)] => Some(directory.join(format!(".s.PGSQL.{port}"))),
             _ => None,
@@ -165,13 +167,68 @@ impl Target {
     pub fn endpoints(&self) -> String {
         let ports = self.config.get_ports();
         let endpoint = |(n, host): (usize, &Host)| {
-            let port = ports.get(n).or(ports.first()).unwrap_or(&5432);
+            let port = ports.get(n).or(ports.first()).unwrap_or(&DEFAULT_PORT);
             match host {
                 Host::Tcp(name) => format!("{name}:{port}"),
                 Host::Unix(directory) => format!("{} (port {port})", directory.display()),
             }
         };
         self.config.get_hosts().iter().enumerate().map(endpoint).collect::<Vec<_>>().join(", ")
+    }
+}
+
+fn invalid_url() -> SourceError {
+    refused(
+        "invalid database URL; hint: use postgres://USER:PASSWORD@HOST:PORT/DATABASE, with characters \
+         such as @ : / % in the password percent-encoded",
+    )
+}
+
+fn driver_config(info: &ConnInfo, url: &str) -> Result<Config, SourceError> {
+    // The driver's error quotes an option name, which could be part of a password that has an unencoded @.
+    let is_safe_to_quote = url.contains("://") && url.matches('@').count() <= 1;
+
+    Config::from_str(&info.keywords()).map_err(|error| match error.source() {
+        Some(option) if is_safe_to_quote => {
+            refused(format!("invalid database URL: {option}; hint: use postgres://USER:PASSWORD@HOST:PORT/DATABASE"))
+        }
+        _ => invalid_url(),
+    })
+}
+
+/// Refuses lists of addresses or ports that cannot be paired with the hosts.
+fn check_host_counts(config: &Config) -> Result<(), SourceError> {
+    let hosts = config.get_hosts().len();
+    let addresses = config.get_hostaddrs().len();
+    let ports = config.get_ports().len();
+
+    if addresses > 0 && addresses != hosts {
+        return Err(refused(format!(
+            "the database URL has {hosts} hosts and {addresses} addresses; hint: give one hostaddr per host"
+        )));
+    }
+    if ports > 1 && ports != hosts {
+        return Err(refused(format!(
+            "the database URL has {hosts} hosts and {ports} ports; hint: give one port per host, or one for all"
+        )));
+    }
+    Ok(())
+}
+
+fn copy_tcp_settings(from: &Config, to: &mut Config) {
+    if let Some(timeout) = from.get_connect_timeout() {
+        to.connect_timeout(*timeout);
+    }
+    if let Some(timeout) = from.get_tcp_user_timeout() {
+        to.tcp_user_timeout(*timeout);
+    }
+
+    to.keepalives(from.get_keepalives()).keepalives_idle(from.get_keepalives_idle());
+    if let Some(interval) = from.get_keepalives_interval() {
+        to.keepalives_interval(interval);
+    }
+    if let Some(retries) = from.get_keepalives_retries() {
+        to.keepalives_retries(retries);
     }
 }
 
@@ -240,6 +297,7 @@ mod tests {
             assert!(!error.message.contains("hunter2") && !error.message.contains("word@"), "{error}");
             assert!(error.message.contains(expected), "{error}");
         }
+
         assert_eq!(
             Target::parse("postgres://u:p%40ss%3A%2F%25word@h/d").unwrap().config.get_password(),
             Some(&b"p@ss:/%word"[..])

@@ -69,6 +69,7 @@ impl TlsOptions {
             Some("verifyca") => TlsMode::VerifyCa,
             Some(_) => return Err(refused("invalid sslmode; hint: use verify-full, verify-ca, require or disable")),
         };
+
         Ok(if reach == Reach::UnixSocket { TlsMode::Plain } else { mode }) // the server offers no TLS on a socket
     }
 
@@ -85,12 +86,14 @@ impl TlsOptions {
         let provider = Arc::new(rustls::crypto::ring::default_provider());
         let trust = if mode == TlsMode::Require { None } else { Some(self.trust(mode == TlsMode::VerifyFull)?) };
         let verifier = Verifier { algorithms: provider.signature_verification_algorithms, trust };
+
         let versions = if self.is_tls13_only { &[&rustls::version::TLS13][..] } else { rustls::DEFAULT_VERSIONS };
         let builder = ClientConfig::builder_with_provider(provider.clone())
             .with_protocol_versions(versions)
             .expect("ring supports TLS 1.2 and 1.3")
             .dangerous()
             .with_custom_certificate_verifier(Arc::new(verifier));
+
         Ok(match self.identity(&provider)? {
             // `with_client_auth_cert` would refuse an X.509 v1 certificate.
             Some(identity) => builder.with_client_cert_resolver(Arc::new(SingleCertAndKey::from(identity))),
@@ -105,15 +108,19 @@ impl TlsOptions {
             Some("system") => (None, true),
             Some(path) => (Some(path.into()), false),
         };
+
         let mut roots = RootCertStore::empty();
         let mut own = Vec::new();
         if let Some(file) = file {
             own = certificates("sslrootcert", &file)?;
-            own.iter().try_for_each(|root| roots.add(root.clone())).map_err(|e| unusable("sslrootcert", &file, e))?;
+            for root in &own {
+                roots.add(root.clone()).map_err(|error| unusable("sslrootcert", &file, error))?;
+            }
         }
         if uses_system {
             roots.extend(system_roots().roots);
         }
+
         if roots.is_empty() {
             return Err(refused("no CA certificates found to verify the database server; hint: set sslrootcert=FILE"));
         }
@@ -131,11 +138,13 @@ impl TlsOptions {
                 certificate.display()
             )));
         };
+
         let bytes = text::read_bytes(&key).map_err(|error| unusable("sslkey", &key, error))?;
         // JDBC's keys are DER.
         let parsed = PrivateKeyDer::from_pem_slice(&bytes).ok().or_else(|| PrivateKeyDer::try_from(bytes).ok());
         let signer = parsed.and_then(|key| provider.key_provider.load_private_key(key).ok());
         let signer = signer.ok_or_else(|| unusable("sslkey", &key, "the file has no unencrypted private key"))?;
+
         Ok(Some(CertifiedKey::new(certificates("sslcert", &certificate)?, signer)))
     }
 }

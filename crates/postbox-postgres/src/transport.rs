@@ -80,21 +80,29 @@ impl<S: AsyncRead + AsyncWrite + Send + Sync + Unpin + 'static> TlsConnect<S> fo
                 }
             };
             let stream = if self.is_replication { Box::new(ReplicationStartup::new(stream)) } else { stream };
-            let shared = SharedStream(Arc::new(Mutex::new(stream)), Arc::new(Mutex::new(Some(Vec::new()))));
+
+            let shared = SharedStream {
+                stream: Arc::new(Mutex::new(stream)),
+                startup_messages: Arc::new(Mutex::new(Some(Vec::new()))),
+            };
             *lock(&self.last_stream) = Some(shared.clone());
             Ok(shared)
         })
     }
 }
 
-/// The stream that tokio-postgres uses, and a copy of the server's startup messages.
+/// The handle through which tokio-postgres uses the stream.
 #[derive(Clone)]
-pub(crate) struct SharedStream(Arc<Mutex<Stream>>, Arc<Mutex<Option<Vec<u8>>>>);
+pub(crate) struct SharedStream {
+    stream: Arc<Mutex<Stream>>,
+    /// A copy of what the server has sent so far. `None` after `finish_startup`.
+    startup_messages: Arc<Mutex<Option<Vec<u8>>>>,
+}
 
 impl SharedStream {
     /// Stops copying, and returns the process id announced at startup, which tokio-postgres does not expose.
     pub(crate) fn finish_startup(&self) -> Option<i32> {
-        let mut messages = BytesMut::from(&lock(&self.1).take()?[..]);
+        let mut messages = BytesMut::from(&lock(&self.startup_messages).take()?[..]);
         loop {
             if let Message::BackendKeyData(key) = Message::parse(&mut messages).ok()?? {
                 return Some(key.process_id());
@@ -104,28 +112,29 @@ impl SharedStream {
 
     /// Puts a layer between the driver and the stream.
     pub(crate) fn add_layer(&self, layer: impl FnOnce(Stream) -> Stream) {
-        let mut stream = lock(&self.0);
+        let mut stream = lock(&self.stream);
         let inner = std::mem::replace(&mut *stream, closed_stream());
         *stream = layer(inner);
     }
 
     /// Returns the inner stream if this is the last handle to it.
     pub(crate) fn into_stream(self) -> Option<Stream> {
-        Arc::into_inner(self.0).map(|stream| stream.into_inner().unwrap_or_else(PoisonError::into_inner))
+        Arc::into_inner(self.stream).map(|stream| stream.into_inner().unwrap_or_else(PoisonError::into_inner))
     }
 }
 
 impl TlsStream for SharedStream {
     fn channel_binding(&self) -> ChannelBinding {
-        lock(&self.0).channel_binding()
+        lock(&self.stream).channel_binding()
     }
 }
 
 impl AsyncRead for SharedStream {
     fn poll_read(self: Pin<&mut Self>, context: &mut Context<'_>, into: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
         let before = into.filled().len();
-        let read = Pin::new(&mut *lock(&self.0)).poll_read(context, into);
-        if let Some(startup) = &mut *lock(&self.1) {
+        let read = Pin::new(&mut *lock(&self.stream)).poll_read(context, into);
+
+        if let Some(startup) = &mut *lock(&self.startup_messages) {
             startup.extend_from_slice(&into.filled()[before..]);
         }
         read
@@ -134,13 +143,15 @@ impl AsyncRead for SharedStream {
 
 impl AsyncWrite for SharedStream {
     fn poll_write(self: Pin<&mut Self>, context: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
-        Pin::new(&mut *lock(&self.0)).poll_write(context, bytes)
+        Pin::new(&mut *lock(&self.stream)).poll_write(context, bytes)
     }
+
     fn poll_flush(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Pin::new(&mut *lock(&self.0)).poll_flush(context)
+        Pin::new(&mut *lock(&self.stream)).poll_flush(context)
     }
+
     fn poll_shutdown(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Pin::new(&mut *lock(&self.0)).poll_shutdown(context)
+        Pin::new(&mut *lock(&self.stream)).poll_shutdown(context)
     }
 }
 
@@ -163,9 +174,11 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for Plain<S> {
     fn poll_write(mut self: Pin<&mut Self>, context: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
         Pin::new(&mut self.0).poll_write(context, bytes)
     }
+
     fn poll_flush(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
         Pin::new(&mut self.0).poll_flush(context)
     }
+
     fn poll_shutdown(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
         Pin::new(&mut self.0).poll_shutdown(context)
     }

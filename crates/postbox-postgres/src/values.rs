@@ -16,6 +16,7 @@ impl<'a> FromSql<'a> for Raw<'a> {
     fn from_sql(_: &Type, raw: &'a [u8]) -> Result<Raw<'a>, Box<dyn Error + Sync + Send>> {
         Ok(Raw(raw))
     }
+
     fn accepts(_: &Type) -> bool {
         true
     }
@@ -44,12 +45,15 @@ impl ToSql for SnapshotText<'_> {
         out.extend_from_slice(self.0.as_bytes());
         Ok(IsNull::No)
     }
+
     fn accepts(kind: &Type) -> bool {
         *kind == Type::PG_SNAPSHOT
     }
+
     fn encode_format(&self, _: &Type) -> Format {
         Format::Text
     }
+
     fn to_sql_checked(&self, kind: &Type, out: &mut BytesMut) -> Result<IsNull, Box<dyn Error + Sync + Send>> {
         self.to_sql(kind, out)
     }

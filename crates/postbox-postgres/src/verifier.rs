@@ -38,17 +38,26 @@ pub(crate) struct Trust {
 }
 
 impl Trust {
-    /// Whether the certificate is currently valid, and is either in the user's file or issued directly by a certificate
-    /// in that file. rustls cannot check the first case, and cannot parse version 1.
-    fn vouches_for(&self, der: &CertificateDer<'_>, now: UnixTime, algorithms: Algorithms<'_>) -> Option<Certificate> {
+    /// Returns the parsed certificate if it is currently valid, and is either in the user's file or issued directly by a
+    /// certificate in that file. rustls cannot check the first case, and cannot parse version 1.
+    fn directly_trusted(
+        &self,
+        der: &CertificateDer<'_>,
+        now: UnixTime,
+        algorithms: Algorithms<'_>,
+    ) -> Option<Certificate> {
         let certificate = Certificate::from_der(der).ok()?;
         let signed = certificate.tbs_certificate.to_der().ok()?;
         let signature = certificate.signature.as_bytes()?;
         let has_signed = |root| public_key(root).is_ok_and(|key| is_signed(&key, algorithms, &signed, signature));
-        let validity = certificate.tbs_certificate.validity;
-        let period = validity.not_before.to_unix_duration().as_secs()..=validity.not_after.to_unix_duration().as_secs();
         let is_trusted = self.own.iter().any(|root| root == der || has_signed(root));
-        (is_trusted && period.contains(&now.as_secs())).then_some(certificate)
+
+        let validity = certificate.tbs_certificate.validity;
+        let not_before = validity.not_before.to_unix_duration().as_secs();
+        let not_after = validity.not_after.to_unix_duration().as_secs();
+        let is_current = (not_before..=not_after).contains(&now.as_secs());
+
+        (is_trusted && is_current).then_some(certificate)
     }
 }
 
@@ -62,17 +71,23 @@ impl ServerCertVerifier for Verifier {
         now: UnixTime,
     ) -> Result<ServerCertVerified, Error> {
         let Some(trust) = &self.trust else { return Ok(ServerCertVerified::assertion()) };
+
+        // A parse error counts only in the checks that rustls makes.
         let parsed = ParsedCertificate::try_from(server);
-        let all = self.algorithms.all;
-        let parsed = || parsed.as_ref().map_err(Error::clone);
-        let vouched = trust.vouches_for(server, now, all);
-        let is_version_1 = vouched.as_ref().is_some_and(|c| c.tbs_certificate.version == Version::V1);
-        // Any other certificate has extensions that limit its use, and rustls must check them.
-        if !(is_version_1 || vouched.is_some() && trust.own.iter().any(|root| root == server)) {
-            verify_server_cert_signed_by_trust_anchor(parsed()?, &trust.roots, intermediates, now, all)?;
+        let algorithms = self.algorithms.all;
+        let trusted = trust.directly_trusted(server, now, algorithms);
+
+        let is_trusted_version_1 = trusted.as_ref().is_some_and(|c| c.tbs_certificate.version == Version::V1);
+        let is_pinned = trusted.is_some() && trust.own.iter().any(|root| root == server);
+        // Any other certificate may have extensions that limit its use, and rustls must check them.
+        if !is_trusted_version_1 && !is_pinned {
+            let certificate = parsed.as_ref().map_err(Error::clone)?;
+            verify_server_cert_signed_by_trust_anchor(certificate, &trust.roots, intermediates, now, algorithms)?;
         }
-        if trust.checks_name && !vouched.is_some_and(|certificate| has_only_common_name(&certificate, name)) {
-            let certificate = parsed().map_err(|_| CertificateError::NotValidForName)?;
+
+        let matches_common_name = trusted.is_some_and(|certificate| has_only_common_name(&certificate, name));
+        if trust.checks_name && !matches_common_name {
+            let certificate = parsed.as_ref().map_err(|_| CertificateError::NotValidForName)?;
             if !has_absolute_name(server, name) {
                 verify_server_name(certificate, name)?;
             }
@@ -88,9 +103,11 @@ impl ServerCertVerifier for Verifier {
     ) -> Result<HandshakeSignatureValid, Error> {
         let mut mapping = self.algorithms.mapping.iter();
         let algorithms = mapping.find(|(scheme, _)| *scheme == signed.scheme).map_or(&[][..], |(_, all)| all);
-        match is_signed(&public_key(certificate)?, algorithms, message, signed.signature()) {
-            true => Ok(HandshakeSignatureValid::assertion()),
-            false => Err(CertificateError::BadSignature.into()),
+
+        if is_signed(&public_key(certificate)?, algorithms, message, signed.signature()) {
+            Ok(HandshakeSignatureValid::assertion())
+        } else {
+            Err(CertificateError::BadSignature.into())
         }
     }
 
@@ -108,6 +125,7 @@ impl ServerCertVerifier for Verifier {
     }
 }
 
+/// Falls back to a second parser, because rustls cannot parse X.509 version 1.
 fn public_key(certificate: &CertificateDer<'_>) -> Result<SubjectPublicKeyInfoDer<'static>, Error> {
     ParsedCertificate::try_from(certificate).map(|parsed| parsed.subject_public_key_info()).or_else(|error| {
         let key = Certificate::from_der(certificate).and_then(|c| c.tbs_certificate.subject_public_key_info.to_der());
@@ -125,10 +143,12 @@ fn is_signed(key: &SubjectPublicKeyInfoDer<'_>, algorithms: Algorithms<'_>, mess
 fn has_only_common_name(certificate: &Certificate, host: &ServerName<'_>) -> bool {
     let certificate = &certificate.tbs_certificate;
     let has_alternatives = certificate.extensions.iter().flatten().any(|e| e.extn_id == ID_CE_SUBJECT_ALT_NAME);
+
     let mut attributes = certificate.subject.0.iter().flat_map(|names| names.0.iter());
     let common_name = attributes.find(|attribute| attribute.oid == COMMON_NAME);
-    !has_alternatives
-        && common_name.is_some_and(|name| name.value.value().eq_ignore_ascii_case(host.to_str().as_bytes()))
+    let is_host = common_name.is_some_and(|name| name.value.value().eq_ignore_ascii_case(host.to_str().as_bytes()));
+
+    is_host && !has_alternatives
 }
 
 /// Whether one of the certificate's DNS names is the host with a trailing dot. Wildcards are not expanded.

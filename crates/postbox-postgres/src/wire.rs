@@ -22,6 +22,11 @@ const BUFFER_BYTES: usize = 128 << 10;
 pub(crate) const MESSAGE_BYTES_MAX: usize = 1 << 30;
 /// The size of a message's header: its tag and its length.
 pub(crate) const HEADER_BYTES: usize = 5;
+
+/// A row starts with the number of its columns.
+const COLUMN_COUNT_BYTES: usize = 2;
+
+// The format codes of parameters and results.
 const TEXT: i16 = 0;
 const BINARY: i16 = 1;
 
@@ -45,6 +50,7 @@ impl Wire {
             frontend::parse(name, sql, [], &mut self.out).map_err(encode_error)?;
         }
         frontend::sync(&mut self.out);
+
         self.send().await?;
         self.finish().await
     }
@@ -61,6 +67,7 @@ impl Wire {
         })?;
         frontend::execute("", 0, &mut self.out).map_err(encode_error)?;
         frontend::sync(&mut self.out);
+
         self.send().await
     }
 
@@ -71,9 +78,10 @@ impl Wire {
                 self.fill().await?;
                 continue;
             };
+
             match tag {
-                backend::DATA_ROW_TAG if body.len() >= 2 => {
-                    return Ok(Some(Columns { rest: &self.buffer[body.start + 2..body.end] }));
+                backend::DATA_ROW_TAG if body.len() >= COLUMN_COUNT_BYTES => {
+                    return Ok(Some(Columns { rest: &self.buffer[body.start + COLUMN_COUNT_BYTES..body.end] }));
                 }
                 backend::READY_FOR_QUERY_TAG => return Ok(None),
                 backend::ERROR_RESPONSE_TAG => return Err(parse_error_response(&self.buffer[body])),
@@ -105,6 +113,7 @@ impl Wire {
         let row =
             self.row().await?.ok_or_else(|| unavailable(format!("PostgreSQL: statement {name} returned no row")))?;
         let read = read(row);
+
         self.finish().await?;
         Ok(read)
     }
@@ -115,6 +124,7 @@ impl Wire {
         if self.unread.len() < length {
             return None;
         }
+
         let start = self.unread.start;
         self.unread.start += length;
         Some((self.buffer[start], start + HEADER_BYTES..start + length))
@@ -133,6 +143,7 @@ impl Wire {
         if needed > MESSAGE_BYTES_MAX {
             return Err(unavailable(format!("PostgreSQL: invalid message length {needed}")));
         }
+
         if self.unread.is_empty() {
             self.unread = 0..0;
             if self.buffer.len() > BUFFER_BYTES && needed <= BUFFER_BYTES {
@@ -145,6 +156,7 @@ impl Wire {
         if needed > self.buffer.len() {
             self.buffer.resize(needed, 0);
         }
+
         let read = self.stream.read(&mut self.buffer[self.unread.end..]);
         match with_io_timeout("read events", read).await? {
             0 => Err(unavailable("PostgreSQL: could not read events: the server closed the connection")),
@@ -204,6 +216,7 @@ impl<'a> Columns<'a> {
     pub fn i64(&mut self) -> Option<i64> {
         self.next().expect("a column").map(|b| i64::from_be_bytes(b.try_into().expect("a bigint has eight bytes")))
     }
+
     /// # Panics
     /// If no column is left, or the column is not UTF-8.
     pub fn text(&mut self) -> Option<&'a str> {
@@ -221,6 +234,7 @@ impl<'a> Iterator for Columns<'a> {
             self.rest = rest;
             return Some(None);
         };
+
         let (column, rest) = rest.split_at_checked(length)?;
         self.rest = rest;
         Some(Some(column))
@@ -240,6 +254,7 @@ mod tests {
         let length = u32::try_from(body.len() + 4).unwrap();
         [&[tag], &length.to_be_bytes()[..], body].concat()
     }
+
     fn row(columns: &[Option<&[u8]>]) -> Vec<u8> {
         let mut body = u16::try_from(columns.len()).unwrap().to_be_bytes().to_vec();
         for column in columns {
@@ -248,10 +263,12 @@ mod tests {
         }
         message(backend::DATA_ROW_TAG, &body)
     }
+
     fn wire() -> (Wire, DuplexStream) {
         let (client, server) = tokio::io::duplex(1 << 20);
         (Wire::new(Box::new(Plain(client))), server)
     }
+
     /// Sends a response in chunks of `chunk_size` bytes.
     async fn respond(mut server: DuplexStream, response: Vec<u8>, chunk_size: usize) {
         for chunk in response.chunks(chunk_size) {
@@ -261,7 +278,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn rows_of_any_size_arrive_whole_however_they_are_cut() {
+    async fn fragmented_rows_are_reassembled() {
         let large = vec![7; 3 * BUFFER_BYTES];
         for (chunk_size, filler) in [(1, 10), (5, 10), (1000, 5_000), (usize::MAX, 5_000)] {
             let mut all = message(backend::BIND_COMPLETE_TAG, &[]);
@@ -276,8 +293,10 @@ mod tests {
             }
             all.extend(message(backend::COMMAND_COMPLETE_TAG, b"SELECT 1\0"));
             all.extend(message(backend::READY_FOR_QUERY_TAG, b"I"));
+
             let (mut wire, server) = wire();
             tokio::spawn(respond(server, all, chunk_size));
+
             for cell in &cells {
                 let row = wire.row().await.unwrap().unwrap();
                 assert_eq!(row.collect::<Vec<_>>(), [Some(&cell[..]), None, Some(&[])]);
@@ -286,7 +305,7 @@ mod tests {
                 assert_eq!(wire.row().await.unwrap().unwrap().next(), Some(Some(&large[..])));
                 assert_eq!(wire.row().await.unwrap().unwrap().next(), Some(Some(&b"after it"[..])));
             }
-            assert!(wire.row().await.unwrap().is_none(), "the answer ends");
+            assert!(wire.row().await.unwrap().is_none(), "the response ends");
             assert_eq!(wire.buffer.len().max(BUFFER_BYTES), wire.buffer.len());
         }
     }
@@ -294,8 +313,10 @@ mod tests {
     /// Reads a response to its end, and returns its rows and whether it ended normally.
     fn read_all(response: Vec<u8>, chunk_size: usize) -> (Vec<Vec<Option<Vec<u8>>>>, bool) {
         tokio::runtime::Builder::new_current_thread().enable_time().build().unwrap().block_on(async {
-            let ((mut wire, server), mut rows) = (wire(), Vec::new());
+            let (mut wire, server) = wire();
             tokio::spawn(respond(server, response, chunk_size));
+
+            let mut rows = Vec::new();
             loop {
                 match wire.row().await {
                     Ok(Some(row)) => rows.push(row.map(|column| column.map(<[u8]>::to_vec)).collect()),
@@ -331,28 +352,31 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_server_that_says_nothing_more_is_given_up() {
+    async fn a_silent_server_times_out() {
         let (mut wire, mut server) = wire();
         server.write_all(&row(&[Some(b"one")])).await.unwrap();
         assert!(wire.row().await.unwrap().is_some());
+
         let error = wire.finish().await.unwrap_err();
         assert!(error.message.contains("timed out after 60s"), "{error}");
     }
 
     #[tokio::test]
-    async fn after_a_large_row_the_buffer_is_as_it_was() {
+    async fn the_buffer_shrinks_after_a_large_row() {
         let (mut wire, server) = wire();
         let large = vec![7; 3 * BUFFER_BYTES];
         let small = row(&[Some(b"small")]);
         tokio::spawn(respond(server, [row(&[Some(&large)]), small.clone(), small].concat(), 3 * BUFFER_BYTES + 11));
+
         for _ in 0..3 {
             wire.row().await.unwrap().unwrap();
         }
+
         assert_eq!(wire.buffer.len(), BUFFER_BYTES);
     }
 
     #[tokio::test]
-    async fn what_is_no_answer_is_an_error() {
+    async fn bad_responses_are_classified() {
         let refused = message(backend::ERROR_RESPONSE_TAG, b"SERROR\0C42P01\0Mrelation \"x\" does not exist\0\0");
         let refused_message = "relation \"x\" does not exist (SQLSTATE 42P01); hint: postbox's tables are missing";
         for (response, kind, expected) in [
@@ -364,6 +388,7 @@ mod tests {
         ] {
             let (mut wire, server) = wire();
             respond(server, response, usize::MAX).await;
+
             let error = wire.finish().await.unwrap_err();
             assert!(error.kind == kind && error.message.contains(expected), "{expected}: {error}");
         }
