@@ -31,6 +31,7 @@ fn client(proxy: ProxyConfig) -> SharedHttpClient {
     })
 }
 
+/// Sends each request either through the proxy or directly.
 #[derive(Debug)]
 struct Routes<T> {
     proxied: T,
@@ -39,10 +40,9 @@ struct Routes<T> {
 
 impl HttpClient for Routes<SharedHttpClient> {
     fn http_connector(&self, settings: &HttpConnectorSettings, components: &RuntimeComponents) -> SharedHttpConnector {
-        let (proxied, direct) = (&self.proxied, &self.direct);
         SharedHttpConnector::new(Routes {
-            proxied: proxied.http_connector(settings, components),
-            direct: direct.http_connector(settings, components),
+            proxied: self.proxied.http_connector(settings, components),
+            direct: self.direct.http_connector(settings, components),
         })
     }
 }

@@ -54,6 +54,7 @@ pub fn comma_separated<'de, D: Deserializer<'de>>(from: D) -> Result<String, D::
         Joined(String),
         List(Vec<String>),
     }
+
     Ok(match Items::deserialize(from)? {
         Items::Joined(text) => text,
         Items::List(items) => items.join(","),
@@ -73,14 +74,18 @@ enum Property {
 /// # Errors
 /// A value is a list, or a property is set twice.
 pub fn properties<'de, D: Deserializer<'de>>(from: D) -> Result<BTreeMap<String, String>, D::Error> {
-    let (mut pending, mut flat) = (Vec::from_iter(BTreeMap::<String, Property>::deserialize(from)?), BTreeMap::new());
+    let mut pending = Vec::from_iter(BTreeMap::<String, Property>::deserialize(from)?);
+    let mut flat = BTreeMap::new();
+
     while let Some((name, property)) = pending.pop() {
         match property {
             Property::Group(group) => pending.extend(group.into_iter().map(|(key, p)| (format!("{name}.{key}"), p))),
             Property::Value(_) if flat.contains_key(&name) => {
                 return Err(D::Error::custom(format!("{name} is set twice; hint: keep one of the values")));
             }
-            Property::Value(value) => drop(flat.insert(name, value.into())),
+            Property::Value(value) => {
+                flat.insert(name, value.into());
+            }
         }
     }
     Ok(flat)

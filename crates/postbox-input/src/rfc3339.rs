@@ -1,4 +1,6 @@
-//! Instants as data. jiff's `Timestamp` ends a day before `9999-12-31`, which many applications write for "never".
+//! Converts RFC 3339 times to and from the time since the Unix epoch.
+//!
+//! This avoids jiff's `Timestamp`, which ends a day before `9999-12-31`. Many applications write that date for "never".
 
 use jiff::SignedDuration;
 use jiff::civil::DateTime;
@@ -10,7 +12,8 @@ const EPOCH: DateTime = DateTime::constant(1970, 1, 1, 0, 0, 0, 0);
 pub fn parse(text: &str) -> Option<SignedDuration> {
     let pieces = Pieces::parse(text).ok()?;
     let offset = SignedDuration::from_secs(pieces.to_numeric_offset()?.seconds().into());
-    Some(pieces.date().to_datetime(pieces.time()?).duration_since(EPOCH) - offset)
+    let local = pieces.date().to_datetime(pieces.time()?);
+    Some(local.duration_since(EPOCH) - offset)
 }
 
 /// The date and time in UTC, up to the year 9999.

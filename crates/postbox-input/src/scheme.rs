@@ -26,6 +26,7 @@ pub fn split(url: &str) -> Option<SplitUrl<'_>> {
     let is_jdbc = first.eq_ignore_ascii_case("jdbc");
     let has_prefix = is_jdbc || first.eq_ignore_ascii_case("r2dbc");
     let (scheme, rest) = if has_prefix { after_first.split_once(':')? } else { (first, after_first) };
+
     let product = match &*scheme.split('+').next()?.to_ascii_lowercase() {
         "postgres" | "postgresql" | "postgis" | "pgsql" | "psql" => Product::Postgres,
         "mysql" | "mysql2" | "mariadb" => Product::MySql,

@@ -28,6 +28,7 @@ pub struct Time {
 pub fn parse(text: &str, zone: &TimeZone) -> Result<Time, InputError> {
     let error = |problem: &str, hint| InputError { problem: format!("{text:?} {problem}"), hint };
     let trimmed = text.trim();
+
     // ISO 8601 has no space before the offset, but git and many logs print one.
     let joined = trimmed.replace(" +", "+").replace(" -", "-");
     let exact = joined.parse().ok().or_else(|| Some(joined.parse::<ZonedDateTime>().ok()?.timestamp()));
@@ -35,12 +36,14 @@ pub fn parse(text: &str, zone: &TimeZone) -> Result<Time, InputError> {
     if let Some(at) = exact.or_else(in_utc) {
         return Ok(Time { at, assumed_zone: None });
     }
+
     // The parser of local times would drop a zone that the parsers above did not understand.
     let local = trimmed.parse::<DateTime>().ok().filter(|_| !trimmed.contains('['));
     let local = local.ok_or_else(|| error("is not a time", "write it as 2026-12-17 or 2026-12-17T09:00:00Z"))?;
     let at = zone.to_ambiguous_timestamp(local).unambiguous().map_err(|_| {
         error("is ambiguous: a change of the clocks skips or repeats it", "add the offset, as in +01:00 or Z")
     })?;
+
     let name = zone.iana_name().map_or_else(|| format!("UTC{}", zone.to_offset(at)), str::to_owned);
     Ok(Time { at, assumed_zone: Some(name) })
 }

@@ -40,11 +40,14 @@ const SIZES: &Units = &[
 pub fn duration(text: &str) -> Result<Duration, InputError> {
     let error = |problem: &str, hint| Err(InputError { problem: format!("{text:?} {problem}"), hint });
     let plain = from_iso_8601(text.trim()).unwrap_or_else(|| text.to_owned());
-    if let Some(millis) = sum(&plain, DURATIONS).filter(|_| !words(&plain).any(|unit| unit == "M")) {
-        Ok(Duration::from_millis(millis))
-    } else if words(&plain).any(|unit| unit == "M") {
+    let has_capital_m = words(&plain).any(|unit| unit == "M");
+    let is_calendar_unit = |unit: &str| CALENDAR.contains(&&*unit.to_ascii_lowercase());
+
+    if has_capital_m {
         error("is ambiguous: M could mean months or minutes", "write minutes as \"3m\" and months in days, as \"90d\"")
-    } else if words(&plain).any(|unit| CALENDAR.contains(&&*unit.to_ascii_lowercase())) {
+    } else if let Some(millis) = sum(&plain, DURATIONS) {
+        Ok(Duration::from_millis(millis))
+    } else if words(&plain).any(is_calendar_unit) {
         error("is ambiguous: months and years vary in length", "write the duration in days, as \"90d\"")
     } else {
         error("is not a duration", "use a number and a unit (ms, s, m, h, d, w), as in \"30s\" or \"7 days\"")
@@ -82,13 +85,19 @@ pub fn size(text: &str) -> Result<usize, InputError> {
 
 /// Adds up pairs of a number and a unit. Returns `None` on invalid syntax or overflow.
 fn sum(text: &str, units: &Units) -> Option<u64> {
-    let (mut rest, mut sum) = (text.trim(), None);
+    let mut rest = text.trim();
+    let mut sum = None;
+
     while !rest.is_empty() {
-        let (number, tail) = rest.split_at(rest.find(|c: char| !c.is_ascii_digit() && c != '.')?);
+        let number_end = rest.find(|c: char| !c.is_ascii_digit() && c != '.')?;
+        let (number, tail) = rest.split_at(number_end);
         let tail = tail.trim_start();
-        let (unit, tail) = tail.split_at(tail.find(|c: char| !c.is_ascii_alphabetic()).unwrap_or(tail.len()));
+        let unit_end = tail.find(|c: char| !c.is_ascii_alphabetic()).unwrap_or(tail.len());
+        let (unit, tail) = tail.split_at(unit_end);
+
         let (factor, _) = units.iter().find(|(_, names)| names.iter().any(|name| name.eq_ignore_ascii_case(unit)))?;
-        sum = Some(sum.unwrap_or(0_u64).checked_add(multiply(number, *factor)?)?);
+        let amount = multiply(number, *factor)?;
+        sum = Some(sum.unwrap_or(0_u64).checked_add(amount)?);
         rest = tail.trim_start();
     }
     sum

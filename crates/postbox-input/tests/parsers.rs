@@ -29,12 +29,15 @@ fn durations() {
     ] {
         assert_eq!(duration(text), Ok(Duration::from_millis(ms)), "{text}");
     }
+
     for text in ["", "30", "s", ".s", "-5s", "1,5s", "1.2.3s", "5 parsecs", "P", "18446744073709551615d"] {
         assert!(duration(text).unwrap_err().problem.ends_with("is not a duration"), "{text}");
     }
+
     for text in ["3M", "1h 3M", "P1M", "3 months", "1y", "P1Y"] {
         assert!(duration(text).unwrap_err().problem.contains("is ambiguous"), "{text}");
     }
+
     let shown = [0, 90_500, 300_000, 604_800_000].map(|ms| show_duration(Duration::from_millis(ms)));
     assert_eq!(shown, ["0ms", "90500ms", "5m", "7d"]);
 }
@@ -45,9 +48,11 @@ fn sizes() {
     for text in ["16MB", "16MiB", "16 mb", "16Mi", "16m", "15MB1024KB", "0.015625GB", "16777216", "16_777_216"] {
         assert_eq!(size(text), Ok(16 << 20), "{text}");
     }
+
     for text in ["", "MB", "-1", "1.5", "16 Mbit", "1,000KB", "99999999999TB"] {
         assert!(size(text).is_err(), "{text}");
     }
+
     assert_eq!([show_size(8 << 20), show_size(1_500)], ["8MB", "1500B"]);
 }
 
@@ -65,6 +70,7 @@ fn times() {
         let time = time::parse(text, &berlin()).unwrap();
         assert_eq!((&*time.at.to_string(), time.assumed_zone.as_deref()), (at, zone), "{text}");
     }
+
     for (text, problem) in [
         ("2026-10-25 02:30", "is ambiguous"),
         ("2026-03-29 02:30", "is ambiguous"),

@@ -177,6 +177,7 @@ mod tests {
             let text = format!("{:?}", OidcConfig::new(url, "relay").client_secret("hunter2"));
             assert!(text.contains("relay") && !text.contains("hunter2"), "{text}");
         }
+
         let error = serde_json::from_str::<OidcConfig>(r#"{"client_secret": 123456}"#).unwrap_err().to_string();
         assert!(error.contains("must be a string") && !error.contains("123456"), "{error}");
     }

@@ -31,12 +31,14 @@ pub(super) struct MskIam {
 impl MskIam {
     pub(super) fn new(config: &MskIamConfig) -> Result<MskIam, AuthError> {
         let region = &config.region;
-        if region.is_empty() || !region.bytes().all(|byte| matches!(byte, b'a'..=b'z' | b'0'..=b'9' | b'-')) {
+        let has_valid_characters = region.bytes().all(|byte| matches!(byte, b'a'..=b'z' | b'0'..=b'9' | b'-'));
+        if region.is_empty() || !has_valid_characters {
             return Err(AuthError::new(
                 format!("`region` {region:?} is not an AWS region"),
                 "use the form \"eu-west-1\"",
             ));
         }
+
         match &config.role_arn {
             Some(role) if !role.starts_with("arn:") || !role.contains(":role/") => {
                 let hint = "use the form \"arn:aws:iam::123456789012:role/NAME\"";
@@ -54,6 +56,7 @@ impl MskIam {
         let Some(role) = &self.config.role_arn else {
             return sdk.credentials_provider().expect("the loader always sets a credentials provider");
         };
+
         let session_name = self.config.role_session_name.as_deref().unwrap_or(SESSION_NAME);
         let assumed = AssumeRoleProvider::builder(role).session_name(session_name).configure(sdk);
         SharedCredentialsProvider::new(Box::pin(assumed.build()).await)
@@ -64,7 +67,9 @@ impl MskIam {
             let sdk = Box::pin(crate::aws::loader(Some(&self.config.region)).load()).await;
             self.credentials_provider(&sdk).await
         };
-        let credentials = self.provider.get_or_init(load).await.provide_credentials().await.map_err(|error| {
+        let provider = self.provider.get_or_init(load).await;
+
+        let credentials = provider.provide_credentials().await.map_err(|error| {
             let failed = match &self.config.role_arn {
                 Some(role) => AuthError::new(
                     format!("cannot assume the AWS role {role}"),
@@ -77,6 +82,7 @@ impl MskIam {
             };
             failed.caused_by(error)
         })?;
+
         signed_token(&self.config.region, credentials, SystemTime::now())
     }
 }
@@ -91,19 +97,26 @@ fn signed_token(region: &str, credentials: Credentials, now: SystemTime) -> Resu
     let failed = || AuthError::new("cannot sign the MSK token", "check `region` and the AWS credentials");
     // A signature is valid only as long as the credentials that made it.
     let expires_at = credentials.expiry().map_or(now + LIFETIME, |expiry| expiry.min(now + LIFETIME));
+
     let mut settings = SigningSettings::default();
-    (settings.signature_location, settings.expires_in) = (SignatureLocation::QueryParams, Some(LIFETIME));
+    settings.signature_location = SignatureLocation::QueryParams;
+    settings.expires_in = Some(LIFETIME);
+
     let identity = credentials.into();
     let params = SigningParams::builder().identity(&identity).region(region).name("kafka-cluster").time(now);
     let params = params.settings(settings).build().map_err(|error| failed().caused_by(error))?.into();
+
     let url = format!("https://kafka.{region}.amazonaws.com/?Action=kafka-cluster%3AConnect");
     let request = SignableRequest::new("GET", url.as_str(), std::iter::empty(), SignableBody::Bytes(&[]));
     let signed = request.and_then(|request| sign(request, &params)).map_err(|error| failed().caused_by(error))?;
+
     let mut query = form_urlencoded::Serializer::new(String::new());
     query.extend_pairs(signed.output().params().iter().map(|(name, value)| (*name, &**value)));
     // Like AWS's signers, add the user agent after signing.
     query.append_pair("User-Agent", concat!("postbox/", env!("CARGO_PKG_VERSION")));
-    Ok(Token::new(URL_SAFE_NO_PAD.encode(format!("{url}&{}", query.finish())), "msk-iam", expires_at))
+    let signed_url = format!("{url}&{}", query.finish());
+
+    Ok(Token::new(URL_SAFE_NO_PAD.encode(signed_url), "msk-iam", expires_at))
 }
 
 #[cfg(test)]

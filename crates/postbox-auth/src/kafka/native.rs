@@ -14,11 +14,13 @@ use std::time::UNIX_EPOCH;
 #[allow(unsafe_code)]
 pub(super) fn set_token<C: ClientContext>(client: &Client<C>, token: &Token) -> Result<(), String> {
     let c_string = |text: &str| CString::new(text).map_err(|_| "the token contains a NUL character".to_owned());
-    let (value, principal) = (c_string(token.value.expose_secret())?, c_string(&token.principal)?);
+    let value = c_string(token.value.expose_secret())?;
+    let principal = c_string(&token.principal)?;
     let extensions = token.extensions.iter().flat_map(|(name, value)| [c_string(name), c_string(value)]);
     let extensions = extensions.collect::<Result<Vec<_>, _>>()?;
     let mut pointers: Vec<*const c_char> = extensions.iter().map(|text| text.as_ptr()).collect();
     let expires_at = token.expires_at.duration_since(UNIX_EPOCH).unwrap_or_default().as_millis();
+
     let mut reason = [0_u8; 256];
     // SAFETY: the borrow keeps the client alive, and the function is thread-safe. All strings are NUL-terminated and
     // outlive the call, which copies them. Both lengths are those of the arrays that they follow.
@@ -34,6 +36,7 @@ pub(super) fn set_token<C: ClientContext>(client: &Client<C>, token: &Token) -> 
             reason.len(),
         )
     };
+
     if code.is_error() {
         return Err(CStr::from_bytes_until_nul(&reason).unwrap_or_default().to_string_lossy().into_owned());
     }

@@ -28,21 +28,29 @@ impl Oidc {
         if config.client_id.is_empty() {
             return Err(AuthError::new("`client_id` is empty", "set it to the client's id at the identity provider"));
         }
-        config.extensions.iter().try_for_each(|(name, value)| check_extension(name, value))?;
+        for (name, value) in &config.extensions {
+            check_extension(name, value)?;
+        }
         read_secret(config)?;
+
         let client = http_client(config, &url)?;
         Ok(Oidc { config: config.clone(), url, client })
     }
 
     async fn request_token(&self) -> Result<Token, AuthError> {
-        let (config, secret) = (&self.config, read_secret(&self.config)?);
-        let (secret, endpoint) = (secret.expose_secret(), redacted_url(&config.token_url));
+        let config = &self.config;
+        let secret = read_secret(config)?;
+        let secret = secret.expose_secret();
+        let endpoint = redacted_url(&config.token_url);
+
         let mut request = self.client.post(self.url.clone()).body(form(config, secret));
         request = request.header(CONTENT_TYPE, "application/x-www-form-urlencoded").header(ACCEPT, "application/json");
-        let (encoded_id, encoded_secret) = (form_encode(&config.client_id), form_encode(secret));
+        let encoded_id = form_encode(&config.client_id);
+        let encoded_secret = form_encode(secret);
         if config.client_auth == ClientAuth::Basic {
             request = request.basic_auth(&encoded_id, Some(&encoded_secret));
         }
+
         let unreachable = |error: reqwest::Error| {
             let hint = "check `token_url`, the network, and `ca_file` if the endpoint has a private CA";
             AuthError::new(format!("token endpoint {endpoint} cannot be reached"), hint).caused_by(error.without_url())
@@ -50,16 +58,19 @@ impl Oidc {
         // The lifetime counts from before the request, so that a slow response cannot extend it.
         let requested_at = SystemTime::now();
         let mut reply = request.send().await.map_err(unreachable)?;
+
         let mut body = Vec::new();
         while body.len() < RESPONSE_BYTES_MAX
             && let Some(chunk) = reply.chunk().await.map_err(unreachable)?
         {
             body.extend_from_slice(&chunk);
         }
+
         if !reply.status().is_success() {
             let basic = STANDARD.encode(format!("{encoded_id}:{encoded_secret}"));
             return Err(response::refusal(&endpoint, reply.status(), &body, &[secret, &encoded_secret, &basic]));
         }
+
         let token = response::token(&endpoint, &body, &config.client_id, requested_at)?;
         Ok(Token { extensions: config.extensions.clone(), ..token })
     }
@@ -103,10 +114,13 @@ fn parse_url(config: &OidcConfig) -> Result<Url, AuthError> {
         let hint = "use the form \"https://login.example.com/oauth2/token\"";
         return Err(AuthError::new("`token_url` is not an HTTP or HTTPS URL", hint));
     };
+
     if !url.username().is_empty() || url.password().is_some() {
         return Err(AuthError::new("`token_url` contains credentials", "set `client_id` and `client_secret` instead"));
     }
-    if url.scheme() == "http" && !is_loopback(&url) && !config.allow_http {
+
+    let exposes_secret = url.scheme() == "http" && !is_loopback(&url);
+    if exposes_secret && !config.allow_http {
         let problem = format!("`token_url` {} would receive the secret in plain text", redacted_url(&config.token_url));
         return Err(AuthError::new(problem, "use https, or set allow_http = true if you accept unencrypted traffic"));
     }
@@ -115,11 +129,14 @@ fn parse_url(config: &OidcConfig) -> Result<Url, AuthError> {
 
 /// Applies the syntax of RFC 7628, section 3.1, which librdkafka would otherwise enforce only when a token arrives.
 fn check_extension(name: &str, value: &str) -> Result<(), AuthError> {
-    if name.is_empty() || name == "auth" || !name.bytes().all(|byte| byte.is_ascii_alphabetic()) {
+    let is_alphabetic = name.bytes().all(|byte| byte.is_ascii_alphabetic());
+    if name.is_empty() || name == "auth" || !is_alphabetic {
         let hint = "use only ASCII letters, as in `logicalCluster`; `auth` is reserved";
         return Err(AuthError::new(format!("`extensions`: {name:?} is not a valid name"), hint));
     }
-    if value.is_empty() || !value.bytes().all(|byte| byte.is_ascii_graphic() || byte == b' ') {
+
+    let is_printable = value.bytes().all(|byte| byte.is_ascii_graphic() || byte == b' ');
+    if value.is_empty() || !is_printable {
         return Err(AuthError::new(format!("`extensions`: {name} has an invalid value"), "use printable ASCII text"));
     }
     Ok(())
@@ -139,6 +156,7 @@ fn read_secret(config: &OidcConfig) -> Result<SecretString, AuthError> {
             text.into()
         }
     };
+
     if secret.expose_secret().is_empty() {
         return Err(AuthError::new("the client secret is empty", "check `client_secret` or `client_secret_file`"));
     }
@@ -148,6 +166,7 @@ fn read_secret(config: &OidcConfig) -> Result<SecretString, AuthError> {
 fn http_client(config: &OidcConfig, url: &Url) -> Result<reqwest::Client, AuthError> {
     // reqwest panics without a crypto provider. This call fails harmlessly if the application has installed one.
     let _ = rustls::crypto::ring::default_provider().install_default();
+
     let mut client = reqwest::Client::builder()
         .redirect(reqwest::redirect::Policy::none()) // A redirect could send the secret to another host.
         .pool_max_idle_per_host(0) // Requests are minutes apart, so an idle connection would be stale.
@@ -156,6 +175,7 @@ fn http_client(config: &OidcConfig, url: &Url) -> Result<reqwest::Client, AuthEr
     if is_loopback(url) {
         client = client.no_proxy();
     }
+
     if let Some(file) = &config.ca_file {
         let unusable =
             || AuthError::new(format!("cannot use `ca_file` {}", file.display()), "provide a PEM certificate");
@@ -166,6 +186,7 @@ fn http_client(config: &OidcConfig, url: &Url) -> Result<reqwest::Client, AuthEr
         }
         client = client.tls_certs_only(certificates);
     }
+
     client.build().map_err(|error| {
         AuthError::new("cannot create the HTTP client", "install CA certificates, or set `ca_file`").caused_by(error)
     })
@@ -200,6 +221,7 @@ mod tests {
             let text = Oidc::new(&config).err().expect(expected).to_string();
             assert!(text.contains(expected) && text.contains("; hint: ") && !text.contains("hunter2"), "{text}");
         }
+
         for allowed in [at("http://[::1]:1/"), OidcConfig { allow_http: true, ..at("http://login.invalid") }] {
             parse_url(&allowed).unwrap();
         }
@@ -210,6 +232,7 @@ mod tests {
         let config = OidcConfig { audience: Some("a&b".into()), ..at("https://login.invalid").scope("read write") };
         let common = "grant_type=client_credentials&scope=read+write&audience=a%26b";
         assert_eq!(form(&config, "s="), common);
+
         let config = OidcConfig { client_auth: ClientAuth::Post, ..config };
         assert_eq!(form(&config, "s="), format!("{common}&client_id=relay&client_secret=s%3D"));
     }

@@ -66,10 +66,12 @@ impl TokenSource {
                 tracing::warn!(reason, "librdkafka rejected the Kafka token");
             }
         };
+
         let mut state = self.start();
         if let Some(token) = state.valid_token() {
             set_token(token);
         }
+
         state.next_client += 1;
         let id = state.next_client;
         state.clients.insert(id, Box::new(set_token));
@@ -92,6 +94,7 @@ impl TokenSource {
             }
             state.waiters.push(waiter);
         }
+
         let _ = request_ended.await;
         self.failure().map_or(Ok(()), Err)
     }
@@ -137,7 +140,9 @@ impl State {
                 if self.error.take().is_some() {
                     tracing::info!("Kafka tokens are available again");
                 }
-                self.clients.values().for_each(|set_token| set_token(&token));
+                for set_token in self.clients.values() {
+                    set_token(&token);
+                }
                 self.token = Some(token);
             }
             Err(error) => {
@@ -168,6 +173,7 @@ async fn refresh(provider: Arc<dyn TokenProvider>, state: &Mutex<State>) {
                 std::mem::replace(&mut backoff, doubled)
             }
         };
+
         lock(state).record(result);
         tokio::time::sleep(delay).await;
     }
@@ -183,6 +189,7 @@ async fn fetch(provider: Arc<dyn TokenProvider>) -> Result<Token, AuthError> {
         let problem = format!("no token arrived within {} seconds", FETCH_TIMEOUT.as_secs());
         AuthError::new(problem, "check the network path to the identity provider")
     })??;
+
     match token.remaining() {
         Some(_) => Ok(token),
         None => Err(AuthError::new("the new token has already expired", "check this machine's clock and credentials")),
@@ -241,8 +248,11 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn refreshes_at_half_the_lifetime_and_backs_off_after_failures() {
         let provider = scripted(&[Some(3_600), None, None, None, None, None, Some(3_600), None]);
-        let (requests, state) = (provider.requests.clone(), Mutex::default());
+        let requests = provider.requests.clone();
+        let state = Mutex::default();
+
         let _ = tokio::time::timeout(Duration::from_secs(3_700), refresh(Arc::new(provider), &state)).await;
+
         let requests = requests.lock().unwrap();
         let delays: Vec<u64> = requests.windows(2).map(|pair| (pair[1] - pair[0]).as_secs()).collect();
         assert!((1_700..=1_800).contains(&delays[0]), "{delays:?}");
@@ -255,8 +265,10 @@ mod tests {
     async fn a_failed_refresh_matters_only_after_the_token_expires() {
         let source = TokenSource::new(scripted(&[Some(3_600)]));
         source.ready().await.unwrap();
+
         lock(&source.state).record(Err(AuthError::new("refused", "retry")));
         assert!(source.failure().is_none() && source.ready().await.is_ok());
+
         lock(&source.state).token.as_mut().unwrap().expires_at = SystemTime::UNIX_EPOCH;
         assert_eq!(source.ready().await.unwrap_err().to_string(), "refused; hint: retry");
         assert!(!format!("{:?}", token(1)).contains("hunter2"));

@@ -8,9 +8,9 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 /// The least time between two fetches. It doubles with each consecutive failure or rejection.
-const PAUSE_MIN: Duration = Duration::from_secs(1);
+const BACKOFF_MIN: Duration = Duration::from_secs(1);
 /// Bounds both the delay after a repair, and the fetches that one misconfigured database causes.
-const PAUSE_MAX: Duration = Duration::from_secs(30);
+const BACKOFF_MAX: Duration = Duration::from_secs(30);
 
 /// A new secret, and how long it may be used.
 pub(super) struct Fetched<V> {
@@ -27,7 +27,7 @@ pub(super) struct Cached<V> {
 impl<V> Cached<V> {
     /// Whether the secret has just been fetched, so that fetching it again would not help.
     pub(super) fn is_new(&self) -> bool {
-        self.fetched_at.elapsed() < PAUSE_MIN
+        self.fetched_at.elapsed() < BACKOFF_MIN
     }
 
     pub(super) fn is_same_fetch(&self, other: &Cached<V>) -> bool {
@@ -42,20 +42,20 @@ struct Entry<V> {
     lifetime: Duration,
     is_rejected: bool,
     /// How long this entry stays if it is a failure, or is rejected.
-    pause: Duration,
+    backoff: Duration,
 }
 
 impl<V: Clone> Entry<V> {
     fn new(fetched: Result<Fetched<V>, LoginError>, previous: Option<&Entry<V>>, now: Instant) -> Entry<V> {
-        let setback = previous.filter(|previous| previous.is_rejected || previous.result.is_err());
-        let pause = setback.map_or(PAUSE_MIN, |previous| PAUSE_MAX.min(previous.pause * 2));
-        let lifetime = fetched.as_ref().map_or(pause, |fetched| fetched.lifetime.max(PAUSE_MIN));
+        let unsuccessful = previous.filter(|previous| previous.is_rejected || previous.result.is_err());
+        let backoff = unsuccessful.map_or(BACKOFF_MIN, |previous| BACKOFF_MAX.min(previous.backoff * 2));
+        let lifetime = fetched.as_ref().map_or(backoff, |fetched| fetched.lifetime.max(BACKOFF_MIN));
 
-        Entry { result: fetched.map(|fetched| fetched.value), fetched_at: now, lifetime, is_rejected: false, pause }
+        Entry { result: fetched.map(|fetched| fetched.value), fetched_at: now, lifetime, is_rejected: false, backoff }
     }
 
     fn is_current(&self, now: Instant) -> bool {
-        let lifetime = if self.is_rejected { self.lifetime.min(self.pause) } else { self.lifetime };
+        let lifetime = if self.is_rejected { self.lifetime.min(self.backoff) } else { self.lifetime };
         now < self.fetched_at + lifetime
     }
 
@@ -64,7 +64,7 @@ impl<V: Clone> Entry<V> {
     }
 }
 
-/// It is locked during a fetch, so the other callers wait for that fetch.
+/// One key's entry. It is locked during a fetch, so the other callers wait for that fetch.
 type Slot<V> = Arc<tokio::sync::Mutex<Option<Entry<V>>>>;
 
 pub(super) struct Cache<K, V>(Mutex<BTreeMap<K, Slot<V>>>);

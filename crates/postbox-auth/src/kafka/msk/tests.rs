@@ -23,6 +23,7 @@ fn the_token_matches_the_aws_python_signer() {
         &X-Amz-Credential=AKIDEXAMPLE%2F20260102%2Feu-west-1%2Fkafka-cluster%2Faws4_request\
         &X-Amz-Date=20260102T030405Z&X-Amz-Expires=900&X-Amz-SignedHeaders=host";
     let now = UNIX_EPOCH + Duration::from_secs(1_767_323_045);
+
     for (session_token, rest) in [
         (None, "X-Amz-Signature=88e896a2273b95c59fad04691a3626c63c079951dc710ca9b83cba93d80c6fa6"),
         (
@@ -32,6 +33,7 @@ fn the_token_matches_the_aws_python_signer() {
         ),
     ] {
         let token = signed_token("eu-west-1", dummy(session_token, None), now).unwrap();
+
         let url = decoded(&token);
         let query = url.strip_prefix("https://kafka.eu-west-1.amazonaws.com/?").unwrap();
         let expected = format!("{COMMON}&{rest}&User-Agent=postbox%2F{}", env!("CARGO_PKG_VERSION"));
@@ -70,6 +72,7 @@ async fn answer_sts(listener: &TcpListener, status: u16, body: &str) -> String {
     while !String::from_utf8_lossy(&request).contains("RoleSessionName=") {
         assert_ne!(stream.read_buf(&mut request).await.unwrap(), 0);
     }
+
     let reply = format!("HTTP/1.1 {status} X\r\ncontent-length: {}\r\nconnection: close\r\n\r\n{body}", body.len());
     stream.write_all(reply.as_bytes()).await.unwrap();
     stream.read_to_end(&mut request).await.unwrap();
@@ -82,11 +85,13 @@ async fn a_role_is_assumed_with_a_fixed_session_name() {
         <SecretAccessKey>dummy</SecretAccessKey><SessionToken>dummy</SessionToken>\
         <Expiration>2099-01-01T00:00:00Z</Expiration></Credentials></AssumeRoleResult></AssumeRoleResponse>";
     const DENIED: &str = "<ErrorResponse><Error><Code>AccessDenied</Code><Message>no</Message></Error></ErrorResponse>";
+
     let sts = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let loader = crate::aws::loader(Some("eu-west-1")).credentials_provider(dummy(None, None));
     let sdk = Box::pin(loader.endpoint_url(format!("http://{}", sts.local_addr().unwrap())).load()).await;
     let iam = MskIam::new(&MskIamConfig::new("eu-west-1").role_arn("arn:aws:iam::123456789012:role/relay")).unwrap();
     iam.provider.set(iam.credentials_provider(&sdk).await).unwrap();
+
     let fetch = async |status, body| {
         let both = async { tokio::join!(iam.fetch(), answer_sts(&sts, status, body)) };
         tokio::time::timeout(Duration::from_secs(180), both).await.unwrap()

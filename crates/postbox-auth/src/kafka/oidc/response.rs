@@ -22,8 +22,13 @@ pub(super) fn token(endpoint: &str, body: &[u8], client_id: &str, now: SystemTim
         let hint = "set `token_url` to the `token_endpoint` in the provider's /.well-known/openid-configuration";
         return Err(AuthError::new(format!("token endpoint {endpoint} returned no usable `access_token`"), hint));
     };
+
     // `expires_in` takes precedence over the `exp` claim, because it does not depend on this machine's clock.
-    let until_exp = || Some(seconds(&jwt_claims(value)?["exp"])?.saturating_sub(now.duration_since(UNIX_EPOCH).ok()?));
+    let until_exp = || {
+        let expires_at = seconds(&jwt_claims(value)?["exp"])?;
+        let since_epoch = now.duration_since(UNIX_EPOCH).ok()?;
+        Some(expires_at.saturating_sub(since_epoch))
+    };
     let lifetime = seconds(&json["expires_in"]).or_else(until_exp).unwrap_or(LIFETIME_DEFAULT);
     Ok(Token::new(value.into(), client_id, now + lifetime.min(LIFETIME_MAX)))
 }
@@ -35,7 +40,9 @@ fn seconds(value: &Value) -> Option<Duration> {
 
 /// Decodes the claims without verifying them. Verification is the brokers' job.
 fn jwt_claims(token: &str) -> Option<Value> {
-    serde_json::from_slice(&URL_SAFE_NO_PAD.decode(token.split('.').nth(1)?).ok()?).ok()
+    let encoded = token.split('.').nth(1)?;
+    let claims = URL_SAFE_NO_PAD.decode(encoded).ok()?;
+    serde_json::from_slice(&claims).ok()
 }
 
 /// Describes an unsuccessful response. A field that echoes one of `secrets` is left out.
@@ -48,6 +55,7 @@ pub(super) fn refusal(endpoint: &str, status: StatusCode, body: &[u8], secrets: 
             problem.extend(detail.chars().map(|c| if c.is_control() { ' ' } else { c }).take(DETAIL_CHARS_MAX));
         }
     }
+
     let hint = match (json["error"].as_str(), status.as_u16()) {
         (Some("invalid_scope" | "invalid_target"), _) => "check `scope` and `audience`",
         (Some("unauthorized_client" | "unsupported_grant_type"), 400) => {
@@ -88,13 +96,16 @@ mod tests {
             let text = token("E", body.as_bytes(), "relay", UNIX_EPOCH).unwrap_err().to_string();
             assert!(text.contains("no usable `access_token`; hint: ") && !text.contains("hunter2"), "{text}");
         }
+
         let refused = |status, body: Value| {
             refusal("E", StatusCode::from_u16(status).unwrap(), body.to_string().as_bytes(), &["hunter2"]).to_string()
         };
         let text = refused(401, json!({"error": "invalid_client", "error_description": "hunter2 is wrong"}));
         assert!(text.contains("HTTP 401: invalid_client; hint: check `client_id`"), "{text}");
+
         let text = refused(400, json!({"error": "invalid_scope", "error_description": "no\nsuch scope"}));
         assert!(text.ends_with("invalid_scope: no such scope; hint: check `scope` and `audience`"), "{text}");
+
         assert!(refused(503, json!("hunter2")).contains("HTTP 503; hint: check the identity provider"));
     }
 }

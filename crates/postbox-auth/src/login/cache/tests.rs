@@ -40,10 +40,10 @@ async fn callers_share_one_fetch_per_key_and_lifetime() {
     }
     assert_eq!(callers.join_all().await, [1; 200]);
 
-    advance(LIFETIME - PAUSE_MIN).await;
+    advance(LIFETIME - BACKOFF_MIN).await;
     assert_eq!(counter.get("a").await.value, 1);
 
-    advance(PAUSE_MIN).await;
+    advance(BACKOFF_MIN).await;
     assert_eq!(counter.get("a").await.value, 2);
     assert_eq!(counter.get("b").await.value, 3);
 }
@@ -58,11 +58,11 @@ async fn a_fetch_outlives_a_caller_that_gives_up() {
 #[tokio::test(start_paused = true)]
 async fn rejections_cause_fetches_at_growing_intervals() {
     let counter = Counter::new();
-    for pause in [1, 2, 4, 8, 16, 30, 30] {
+    for backoff in [1, 2, 4, 8, 16, 30, 30] {
         let rejected = counter.get("a").await;
         counter.cache.reject(&"a", &rejected).await;
 
-        advance(Duration::from_secs(pause - 1)).await;
+        advance(Duration::from_secs(backoff - 1)).await;
         assert_eq!(counter.get("a").await.value, rejected.value);
 
         advance(Duration::from_secs(1)).await;
@@ -78,17 +78,17 @@ async fn a_late_rejection_keeps_the_newer_secret() {
     assert_eq!(counter.get("a").await.value, 2);
 
     counter.cache.reject(&"a", &old).await;
-    advance(PAUSE_MAX).await;
+    advance(BACKOFF_MAX).await;
     assert_eq!(counter.get("a").await.value, 2);
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_failure_is_kept_for_a_pause() {
+async fn a_failure_is_cached_during_the_backoff() {
     let counter = Counter::new();
     let succeed = || async { Ok(Fetched { value: 7, lifetime: LIFETIME }) };
     assert!(counter.cache.get(&"a", || async { Err(LoginError::new("down", "wait")) }).await.is_err());
     assert!(counter.cache.get(&"a", succeed).await.is_err());
 
-    advance(PAUSE_MIN).await;
+    advance(BACKOFF_MIN).await;
     assert_eq!(counter.cache.get(&"a", succeed).await.unwrap().value, 7);
 }
