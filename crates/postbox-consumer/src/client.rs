@@ -31,6 +31,7 @@ impl ClientOptions {
     pub(crate) fn config(&self, group: &str) -> ClientConfig {
         let mut config = postbox_auth::internal::kafka_client_config();
         config.set("auto.offset.reset", "earliest").set("statistics.interval.ms", "5000").set("client.id", group);
+
         // With the consumer protocol (KIP-848) the broker assigns partitions, and librdkafka rejects a strategy.
         if self.choice("group.protocol").as_deref() != Some("consumer") {
             config.set("partition.assignment.strategy", "cooperative-sticky");
@@ -42,9 +43,11 @@ impl ClientOptions {
         if self.tokens.is_some() {
             config.set("security.protocol", "sasl_ssl").set("sasl.mechanism", "OAUTHBEARER");
         }
+
         for (name, value) in &self.properties {
             config.set(name, value);
         }
+
         // Set last, because the delivery guarantee depends on these properties.
         config.set("group.id", group).set("enable.auto.commit", "false");
         config
@@ -57,12 +60,15 @@ impl ClientOptions {
             let problem = format!("security.protocol={protocol} cannot send a token");
             return Err(AuthError::new(problem, "remove the option, or set it to sasl_ssl"));
         }
+
         let conflicts = |(name, value): &&(String, String)| {
-            name.contains("oauthbearer") || name.starts_with("sasl.mechanism") && value != "OAUTHBEARER"
+            let is_other_mechanism = name.starts_with("sasl.mechanism") && value != "OAUTHBEARER";
+            name.contains("oauthbearer") || is_other_mechanism
         };
         if let Some((name, _)) = self.properties.iter().find(conflicts) {
             return Err(AuthError::new(format!("option {name} conflicts with `oidc` and `msk_iam`"), "remove it"));
         }
+
         match tokens {
             Tokens::Oidc(config) => TokenSource::oidc(config).map(Some),
             Tokens::MskIam(config) => TokenSource::msk_iam(config).map(Some),

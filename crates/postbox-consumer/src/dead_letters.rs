@@ -20,14 +20,20 @@ pub(crate) const POLLS_PER_CLEANUP: u32 = 30;
 /// Deletes obsolete dead letters and expired inbox rows, in separate transactions that block no worker. A dead letter
 /// is obsolete if Kafka redelivered its event, for example after a lost offset commit, and the event then succeeded.
 pub(crate) async fn clean_up<H>(worker: &Worker<H>) {
-    let (schema, consumer) = (worker.consumer.inbox.quoted_schema(), worker.consumer.inbox.consumer());
+    let schema = worker.consumer.inbox.quoted_schema();
+    let consumer = worker.consumer.inbox.consumer();
+
     let applied = format!(
-        "DELETE FROM {schema}.inbox_dead d WHERE consumer = $1
-         AND (EXISTS (SELECT FROM {schema}.inbox i WHERE i.event_id = d.event_id AND i.consumer = $1)
-           OR EXISTS (SELECT FROM {schema}.inbox_position p WHERE p.consumer = $1 AND p.event_id = d.event_id
-             AND p.aggregate_type = d.delivery->>'aggregate_type' AND p.aggregate_id = d.delivery->>'aggregate_id'))"
+        "DELETE FROM {schema}.inbox_dead d
+         WHERE consumer = $1
+           AND (EXISTS (SELECT FROM {schema}.inbox i WHERE i.event_id = d.event_id AND i.consumer = $1)
+             OR EXISTS (SELECT FROM {schema}.inbox_position p
+                        WHERE p.consumer = $1 AND p.event_id = d.event_id
+                          AND p.aggregate_type = d.delivery->>'aggregate_type'
+                          AND p.aggregate_id = d.delivery->>'aggregate_id'))"
     );
     let expire = format!("SELECT {schema}.inbox_expire() WHERE $1 <> ''");
+
     for sql in [applied, expire] {
         if let Err(error) = sqlx::query(AssertSqlSafe(sql)).bind(consumer).execute(&worker.pool).await {
             tracing::debug!(%error, "inbox cleanup failed");
@@ -47,11 +53,20 @@ pub(crate) async fn store<H>(worker: &Worker<H>, event: &Delivery, error: &Error
     let inbox = &worker.consumer.inbox;
     let mut delivery = serde_json::to_value(event)?;
     delivery["in_order"] = worker.consumer.numbered.is_some().into();
-    let sql = format!("SELECT {}.inbox_bury($1, $2::text::uuid, $3::text::json, $4, $5, $6)", inbox.quoted_schema());
-    let query = sqlx::query(AssertSqlSafe(sql)).bind(inbox.consumer()).bind(event.id.to_string());
     // PostgreSQL text cannot contain NUL.
-    let query = query.bind(queryable_json(delivery)).bind(&event.payload).bind(error.to_string().replace('\0', ""));
-    query.bind(i32::try_from(event.attempts).unwrap_or(i32::MAX)).execute(&worker.pool).await?;
+    let reason = error.to_string().replace('\0', "");
+    let attempts = i32::try_from(event.attempts).unwrap_or(i32::MAX);
+
+    let sql = format!("SELECT {}.inbox_bury($1, $2::text::uuid, $3::text::json, $4, $5, $6)", inbox.quoted_schema());
+    sqlx::query(AssertSqlSafe(sql))
+        .bind(inbox.consumer())
+        .bind(event.id.to_string())
+        .bind(queryable_json(delivery))
+        .bind(&event.payload)
+        .bind(reason)
+        .bind(attempts)
+        .execute(&worker.pool)
+        .await?;
     Ok(())
 }
 
@@ -62,6 +77,7 @@ fn queryable_json(mut delivery: serde_json::Value) -> String {
         let between_backslashes = json.split(r"\\").map(|piece| piece.replace(r"\u0000", r"\ufffd"));
         between_backslashes.collect::<Vec<_>>().join(r"\\")
     };
+
     let exact = delivery.to_string();
     if without_nul(&exact) != exact {
         delivery["exact"] = exact.into();
@@ -71,12 +87,14 @@ fn queryable_json(mut delivery: serde_json::Value) -> String {
 
 /// Applies each marked dead letter in its own transaction. A failure clears the mark and stores the new error.
 pub(crate) async fn retry_marked<H: Handler>(worker: &Worker<H>) -> Result<(), Error> {
-    let (pool, inbox) = (&worker.pool, &worker.consumer.inbox);
+    let pool = &worker.pool;
+    let inbox = &worker.consumer.inbox;
     let sql = format!(
         "SELECT event_id::text FROM {}.inbox_dead WHERE consumer = $1 AND again ORDER BY at, event_id",
         inbox.quoted_schema()
     );
     let ids: Vec<String> = sqlx::query_scalar(AssertSqlSafe(sql)).bind(inbox.consumer()).fetch_all(pool).await?;
+
     for id in ids {
         let timeout = worker.consumer.effect_timeout.saturating_add(TIMEOUT_MARGIN);
         let applied = tokio::time::timeout(timeout, AssertUnwindSafe(apply(worker, &id)).catch_unwind()).await;
@@ -84,6 +102,7 @@ pub(crate) async fn retry_marked<H: Handler>(worker: &Worker<H>) -> Result<(), E
             Ok(applied) => applied.unwrap_or_else(|panic| Err(panic_message(&*panic).into())),
             Err(_) => Err("the handler exceeded effect_timeout".into()),
         };
+
         let error = match applied {
             Ok(applied) => {
                 worker.consumer.counts.applied.fetch_add(applied, Relaxed);
@@ -95,9 +114,11 @@ pub(crate) async fn retry_marked<H: Handler>(worker: &Worker<H>) -> Result<(), E
         if ErrorKind::of(&error) == ErrorKind::Conflict || worker.is_outage(&error).await {
             return Err(error);
         }
+
         // Updates no row if another group member has applied the event in the meantime.
         let sql = format!(
-            "UPDATE {}.inbox_dead SET again = false, attempts = attempts + 1, error = $3 \
+            "UPDATE {}.inbox_dead \
+             SET again = false, attempts = attempts + 1, error = $3 \
              WHERE consumer = $1 AND event_id = $2::text::uuid AND again",
             inbox.quoted_schema()
         );
@@ -109,19 +130,26 @@ pub(crate) async fn retry_marked<H: Handler>(worker: &Worker<H>) -> Result<(), E
 
 /// Applies the event unless it is a duplicate, and deletes the dead letter. Returns the number of events applied.
 async fn apply<H: Handler>(worker: &Worker<H>, id: &str) -> Result<u64, Error> {
-    let (inbox, schema) = (&worker.consumer.inbox, worker.consumer.inbox.quoted_schema());
+    let inbox = &worker.consumer.inbox;
+    let schema = inbox.quoted_schema();
     let mut tx = worker.pool.begin_with(AssertSqlSafe(session::begin(worker.consumer.effect_timeout))).await?;
+
     // No SKIP LOCKED: group members must wait for each other to keep the dead letters in order.
     let sql = format!(
-        "SELECT coalesce(delivery->>'exact', delivery::text), payload, attempts FROM {schema}.inbox_dead \
-         WHERE consumer = $1 AND event_id = $2::text::uuid AND again FOR UPDATE"
+        "SELECT coalesce(delivery->>'exact', delivery::text), payload, attempts \
+         FROM {schema}.inbox_dead \
+         WHERE consumer = $1 AND event_id = $2::text::uuid AND again \
+         FOR UPDATE"
     );
     let row = sqlx::query(AssertSqlSafe(sql)).bind(inbox.consumer()).bind(id).fetch_optional(&mut *tx).await?;
     let Some(row) = row else { return Ok(0) }; // another member has handled it
+
     let mut event: Delivery = serde_json::from_str(row.try_get(0)?)?;
-    (event.id, event.payload) = (id.parse()?, row.try_get(1)?);
+    event.id = id.parse()?;
+    event.payload = row.try_get(1)?;
     event.attempts = row.try_get::<i32, _>(2)?.unsigned_abs();
     let outcome = worker.apply_in(&mut tx, &[&event]).await?;
+
     let sql = format!("DELETE FROM {schema}.inbox_dead WHERE consumer = $1 AND event_id = $2::text::uuid");
     sqlx::query(AssertSqlSafe(sql)).bind(inbox.consumer()).bind(id).execute(&mut *tx).await?;
     tx.commit().await?;

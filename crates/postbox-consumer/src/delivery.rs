@@ -57,49 +57,47 @@ const ID_HEADERS: [&str; 3] = ["event_id", "ce_id", "id"];
 
 impl Delivery {
     pub(crate) fn from_message(message: &BorrowedMessage<'_>, topic: Arc<str>, hasher: &RandomState) -> Delivery {
-        let text = |bytes: &[u8]| std::str::from_utf8(bytes).ok().map(str::to_owned);
-        // rdkafka panics on a header name that is not UTF-8, and has no fallible accessor.
-        let all = message.headers().into_iter().flat_map(|headers| {
-            (0..headers.count()).filter_map(move |index| std::panic::catch_unwind(|| headers.get(index)).ok())
-        });
-        let mut headers: Vec<(String, String)> =
-            all.filter_map(|header| Some((header.key.to_owned(), text(header.value?)?))).collect();
+        let mut headers = text_headers(message);
         let payload = unwrap_cloudevent(&mut headers, message.payload());
         let find = |name: &str| headers.iter().find(|(known, _)| known == name).map(|(_, value)| &**value);
         let find_or_ce = |name: &str| find(name).or_else(|| find(&format!("ce_{}", name.trim_start_matches("event_"))));
-        let (partition, offset) = (message.partition(), message.offset());
+        let partition = message.partition();
+        let offset = message.offset();
+
         let header_id = ID_HEADERS.iter().find_map(|name| find(name)?.parse().ok());
         let id = header_id.unwrap_or_else(|| match (find("ce_source"), find("ce_id")) {
             // A CloudEvents id is any string that is unique within its source.
             (Some(source), Some(id)) => derive_id(&[source, id]),
             // The position and timestamp of a message stay the same across redeliveries.
             _ => {
-                let [partition, offset] = [i64::from(partition), offset].map(|number| number.to_string());
                 let at = message.timestamp().to_millis().unwrap_or_default().to_string();
+                let partition = partition.to_string();
+                let offset = offset.to_string();
                 derive_id(&[&topic, &partition, &offset, &at])
             }
         });
+
         // Messages without a key are unordered, so each gets its own ordering key.
         let key = match message.key() {
             Some(key) => hasher.hash_one((&*topic, key)),
             None => hasher.hash_one((&*topic, partition, offset)),
         };
+
+        let aggregate_type = match find("aggregate_type") {
+            Some(value) => value.to_owned(),
+            None => find("ce_source").and_then(aggregate_type_of).unwrap_or_default(),
+        };
+        let aggregate_id = message.key().map(|key| utf8(key).unwrap_or_else(|| key.escape_ascii().to_string()));
+        let aggregate_seq = find("aggregate_seq").or_else(|| find("ce_sequence"));
+        let schema_version = find("schema_version").or_else(|| find("ce_schemaversion"));
+
         Delivery {
             id,
             event_type: find_or_ce("event_type").unwrap_or_default().to_owned(),
-            aggregate_type: match find("aggregate_type") {
-                Some(value) => value.to_owned(),
-                None => find("ce_source").and_then(aggregate_type_of).unwrap_or_default(),
-            },
-            aggregate_id: message
-                .key()
-                .map(|key| text(key).unwrap_or_else(|| key.escape_ascii().to_string()))
-                .unwrap_or_default(),
-            aggregate_seq: find("aggregate_seq").or_else(|| find("ce_sequence")).and_then(|seq| seq.parse().ok()),
-            schema_version: find("schema_version")
-                .or_else(|| find("ce_schemaversion"))
-                .and_then(|version| version.parse().ok())
-                .unwrap_or(1),
+            aggregate_type,
+            aggregate_id: aggregate_id.unwrap_or_default(),
+            aggregate_seq: aggregate_seq.and_then(|seq| seq.parse().ok()),
+            schema_version: schema_version.and_then(|version| version.parse().ok()).unwrap_or(1),
             payload,
             headers,
             topic,
@@ -139,17 +137,30 @@ impl Delivery {
     }
 }
 
+fn utf8(bytes: &[u8]) -> Option<String> {
+    std::str::from_utf8(bytes).ok().map(str::to_owned)
+}
+
+/// The headers whose name and value are valid UTF-8.
+fn text_headers(message: &BorrowedMessage<'_>) -> Vec<(String, String)> {
+    // rdkafka panics on a header name that is not UTF-8, and has no fallible accessor.
+    let all = message.headers().into_iter().flat_map(|headers| {
+        (0..headers.count()).filter_map(move |index| std::panic::catch_unwind(|| headers.get(index)).ok())
+    });
+    all.filter_map(|header| Some((header.key.to_owned(), utf8(header.value?)?))).collect()
+}
+
 /// Converts a structured-mode CloudEvent to binary mode: adds its attributes as `ce_*` headers and returns its data.
 /// Any other payload, including a malformed CloudEvent, is returned unchanged.
 fn unwrap_cloudevent(headers: &mut Vec<(String, String)>, payload: Option<&[u8]>) -> Option<Vec<u8>> {
     let is_structured =
         |(name, value): &(String, String)| name == "content-type" && value.starts_with("application/cloudevents+json");
-    let whole = payload.filter(|_| headers.iter().any(is_structured));
-    let Some(mut document) =
-        whole.and_then(|text| serde_json::from_slice::<BTreeMap<String, Box<RawValue>>>(text).ok())
-    else {
+    let structured = payload.filter(|_| headers.iter().any(is_structured));
+    let document = structured.and_then(|text| serde_json::from_slice::<BTreeMap<String, Box<RawValue>>>(text).ok());
+    let Some(mut document) = document else {
         return payload.map(<[u8]>::to_vec);
     };
+
     // Other producers may encode attributes as JSON numbers instead of strings.
     let text = |value: &RawValue| serde_json::from_str(value.get()).unwrap_or_else(|_| value.get().to_owned());
     let data = document.remove("data").map(|data| data.get().into());
@@ -160,7 +171,9 @@ fn unwrap_cloudevent(headers: &mut Vec<(String, String)>, payload: Option<&[u8]>
 
 /// Extracts the aggregate type from a CloudEvents source. postbox writes it as a percent-encoded path: `/order`.
 fn aggregate_type_of(source: &str) -> Option<String> {
-    let (mut bytes, mut rest) = (Vec::new(), source.strip_prefix('/')?.as_bytes());
+    let mut rest = source.strip_prefix('/')?.as_bytes();
+    let mut bytes = Vec::new();
+
     while let [first, tail @ ..] = rest {
         let digits = tail.first_chunk::<2>().filter(|_| *first == b'%').and_then(|two| std::str::from_utf8(two).ok());
         let byte = digits.and_then(|digits| u8::from_str_radix(digits, 16).ok());
@@ -173,9 +186,13 @@ fn aggregate_type_of(source: &str) -> Option<String> {
 /// Derives an event id from strings. Inboxes store the result, so it must be the same in every process and release.
 fn derive_id(texts: &[&str]) -> EventId {
     // FNV-1a over 128 bits.
-    let mut hash = 0x6c62_272e_07bb_0142_62b8_2175_6295_c58d_u128;
-    for byte in texts.iter().flat_map(|text| text.bytes().chain([0xff])) {
-        hash = (hash ^ u128::from(byte)).wrapping_mul(0x0000_0000_0100_0000_0000_0000_0000_013b);
+    const OFFSET_BASIS: u128 = 0x6c62_272e_07bb_0142_62b8_2175_6295_c58d;
+    const PRIME: u128 = 0x0000_0000_0100_0000_0000_0000_0000_013b;
+    const SEPARATOR: u8 = 0xff; // never occurs in UTF-8
+
+    let mut hash = OFFSET_BASIS;
+    for byte in texts.iter().flat_map(|text| text.bytes().chain([SEPARATOR])) {
+        hash = (hash ^ u128::from(byte)).wrapping_mul(PRIME);
     }
     uuid::Builder::from_custom_bytes(hash.to_be_bytes()).into_uuid()
 }
@@ -185,7 +202,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_has_no_id_is_told_apart() {
+    fn derived_ids_are_distinct() {
         let texts = [
             &["orders", "0", "1"][..],
             &["orders", "0", "2"],
@@ -208,7 +225,7 @@ mod tests {
     }
 
     #[test]
-    fn an_event_without_a_type_is_not_taken_for_one_of_another_type() {
+    fn typed_fails_without_an_event_type() {
         #[derive(serde::Serialize, serde::Deserialize)]
         struct Placed;
         impl TypedEvent for Placed {
@@ -218,22 +235,26 @@ mod tests {
                 "42".into()
             }
         }
+
         let is_placed = |event_type| {
             let event = serde_json::json!({"event_type": event_type, "aggregate_type": "order", "aggregate_id": "42",
                 "schema_version": 1, "headers": [], "topic": "order", "partition": 0, "offset": 0});
             serde_json::from_value::<Delivery>(event).unwrap().typed::<Placed>().ok().map(|placed| placed.is_some())
         };
+
         assert_eq!(["order.placed", "order.paid", ""].map(is_placed), [Some(true), Some(false), None]);
     }
 
     #[test]
-    fn a_structured_cloudevent_is_taken_out_of_its_document() {
-        let document = r#"{"specversion":"1.0","id":"7","source":"/b%C3%BCro","type":"order.placed","sequence":8,"replay":true,"data":{"total": 10}}"#;
+    fn a_structured_cloudevent_is_unwrapped() {
+        let document = r#"{"specversion":"1.0","id":"7","source":"/b%C3%BCro","type":"order.placed",
+            "sequence":8,"replay":true,"data":{"total": 10}}"#;
         let open = |document: &str| {
             let mut headers = vec![("content-type".to_owned(), "application/cloudevents+json".to_owned())];
             let payload = unwrap_cloudevent(&mut headers, Some(document.as_bytes())).unwrap();
             (headers.into_iter().collect::<BTreeMap<_, _>>(), payload)
         };
+
         let (headers, payload) = open(document);
         assert_eq!(payload, br#"{"total": 10}"#);
         let of = |name: &str| &*headers[name];
@@ -242,6 +263,7 @@ mod tests {
             ["7", "order.placed", "8", "true"]
         );
         assert_eq!(aggregate_type_of(of("ce_source")).unwrap(), "büro");
+
         assert_eq!(open(&document.replace(r#""data":{"total": 10}"#, r#""data_base64":"AP8=""#)).1, [0, 255]);
         assert_eq!(open("no document").1, b"no document");
     }

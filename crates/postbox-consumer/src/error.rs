@@ -2,6 +2,14 @@
 
 use postbox::DatabaseError;
 
+// The SQLSTATEs that decide an error's kind.
+const READ_ONLY_TRANSACTION: &str = "25006";
+const SERIALIZATION_FAILURE: &str = "40001";
+const DEADLOCK_DETECTED: &str = "40P01";
+const CONFIGURATION_LIMIT_EXCEEDED: &str = "53400";
+const LOCK_NOT_AVAILABLE: &str = "55P03";
+const QUERY_CANCELED: &str = "57014";
+
 /// The error type of a [`Handler`](crate::Handler).
 pub type Error = Box<dyn std::error::Error + Send + Sync>;
 
@@ -32,10 +40,12 @@ pub(crate) enum ErrorKind {
 }
 
 /// Whether the SQLSTATE indicates an outage: classes 08 (connection), 53 (resources) and 57 (shutdown or startup), or
-/// 25006 (read-only standby). Excludes 57014 and 53400, which one statement can cause on every attempt.
+/// a read-only standby. Excludes the errors that one statement can cause on every attempt.
 fn is_outage(state: &str) -> bool {
-    let class = ["08", "53", "57"].iter().any(|class| state.starts_with(class));
-    class && !matches!(state, "57014" | "53400") || state == "25006"
+    let has_outage_class = ["08", "53", "57"].iter().any(|class| state.starts_with(class));
+    let is_caused_by_statement = matches!(state, QUERY_CANCELED | CONFIGURATION_LIMIT_EXCEEDED);
+
+    (has_outage_class && !is_caused_by_statement) || state == READ_ONLY_TRANSACTION
 }
 
 impl ErrorKind {
@@ -71,8 +81,8 @@ impl ErrorKind {
 
     fn of_state(state: &str) -> ErrorKind {
         match state {
-            "40001" | "40P01" => ErrorKind::Conflict,
-            "55P03" => ErrorKind::Locked,
+            SERIALIZATION_FAILURE | DEADLOCK_DETECTED => ErrorKind::Conflict,
+            LOCK_NOT_AVAILABLE => ErrorKind::Locked,
             state if is_outage(state) => ErrorKind::Outage,
             _ => ErrorKind::Event,
         }
@@ -88,12 +98,13 @@ mod tests {
     struct Wrapped(#[source] sqlx::Error);
 
     #[test]
-    fn an_outage_is_no_events_fault() {
+    fn outages_differ_from_event_failures() {
         assert_eq!(ErrorKind::of(&sqlx::Error::PoolTimedOut.into()), ErrorKind::Outage);
         assert_eq!(ErrorKind::of(&sqlx::Error::RowNotFound.into()), ErrorKind::Event);
         assert_eq!(ErrorKind::of(&Reject("never".into()).into()), ErrorKind::Rejected);
         assert_eq!(ErrorKind::of(&"anything".into()), ErrorKind::Event);
-        assert_eq!(ErrorKind::of(&Wrapped(sqlx::Error::PoolTimedOut).into()), ErrorKind::Outage, "whoever wrapped it");
+        assert_eq!(ErrorKind::of(&Wrapped(sqlx::Error::PoolTimedOut).into()), ErrorKind::Outage, "a wrapped error");
+
         assert!(is_outage("57P01") && is_outage("53300") && is_outage("25006"));
         assert!(!is_outage("57014") && !is_outage("23505"), "a statement that took too long may always do so");
     }

@@ -46,8 +46,10 @@ struct State {
     offsets: Offsets,
     /// The number of events that workers hold, per partition.
     in_flight: HashMap<TopicPartition, usize>,
+    /// The workers take no more events.
     stopping: bool,
-    left: bool,
+    /// The reader must stop and leave the group.
+    leaving: bool,
     /// During a database outage, the time of the next attempt.
     outage_until: Option<Instant>,
     /// When an event last finished.
@@ -86,18 +88,21 @@ impl Shared {
     }
 
     pub(crate) fn next(&self, limit: usize) -> Next {
-        let (now, mut state) = (Instant::now(), self.lock());
+        let now = Instant::now();
+        let mut state = self.lock();
         if state.stopping {
             return Next::Stop;
         }
         if let Some(until) = state.outage_until.filter(|until| *until > now) {
             return Next::Wait(Some(until));
         }
+
         let due = state.keys.wake(now);
         let events = state.keys.take(limit);
         if events.is_empty() {
             return Next::Wait(due);
         }
+
         if due.is_some() || state.keys.has_ready() {
             self.work.notify_one(); // another worker takes the remaining events or the retry timer
         }
@@ -118,30 +123,34 @@ impl Shared {
     pub(crate) fn all_done(&self, events: &[Delivery]) {
         let mut state = self.lock();
         for run in events.chunk_by(|a, b| a.key == b.key) {
-            run.iter().for_each(|event| state.done(event));
+            for event in run {
+                state.done(event);
+            }
             state.keys.release(run[0].key, Vec::new(), None);
         }
         self.wake_reader(&state);
     }
 
-    /// Releases a key and requeues the events in `left`, unless their partition was revoked. `until` delays the next
+    /// Releases a key and requeues the `remaining` events, unless their partition was revoked. `until` delays the next
     /// attempt. `sort` reorders the queue by sequence number.
-    pub(crate) fn release(&self, key: u64, mut left: Vec<Delivery>, until: Option<Instant>, sort: bool) {
+    pub(crate) fn release(&self, key: u64, mut remaining: Vec<Delivery>, until: Option<Instant>, sort: bool) {
         let mut state = self.lock();
-        for event in &left {
+        for event in &remaining {
             state.decrement_in_flight(&partition_of(event));
         }
-        left.retain(|event| {
-            let ours = state.offsets.is_pending(&partition_of(event), event);
-            if !ours {
+
+        remaining.retain(|event| {
+            let is_assigned = state.offsets.is_pending(&partition_of(event), event);
+            if !is_assigned {
                 state.keys.free(event);
             }
-            ours
+            is_assigned
         });
-        state.keys.release(key, left, until);
+        state.keys.release(key, remaining, until);
         if sort {
             state.keys.sort(key);
         }
+
         self.wake_reader(&state);
         self.work.notify_one();
     }
@@ -176,7 +185,7 @@ impl Shared {
             state.wake_below = self.bytes_max / 4 * 3;
             state = self.wait(state, timeout, |state| state.keys.bytes() >= state.wake_below);
         }
-        state.keys.bytes() < self.bytes_max || state.left
+        state.keys.bytes() < self.bytes_max || state.leaving
     }
 
     /// Blocks the reader while `condition` holds, for at most `timeout`.
@@ -186,7 +195,7 @@ impl Shared {
         timeout: Duration,
         condition: impl Fn(&State) -> bool,
     ) -> MutexGuard<'s, State> {
-        let waited = self.done.wait_timeout_while(state, timeout, |state| condition(state) && !state.left);
+        let waited = self.done.wait_timeout_while(state, timeout, |state| condition(state) && !state.leaving);
         let mut state = waited.unwrap_or_else(PoisonError::into_inner).0;
         state.wake_below = 0;
         state
@@ -213,16 +222,20 @@ impl Shared {
     fn revoke(&self, revoked: &HashSet<TopicPartition>) -> Vec<(TopicPartition, i64)> {
         let mut state = self.lock();
         state.keys.forget(|event| revoked.contains(&partition_of(event)));
+
         state.wake_below = usize::MAX;
         let busy = |state: &State| revoked.iter().any(|partition| state.in_flight.contains_key(partition));
         let mut state = self.wait(state, self.drain_timeout, busy);
-        if state.left {
+        if state.leaving {
             return Vec::new(); // `read` makes the final commit
         }
+
         state.keys.forget(|event| revoked.contains(&partition_of(event))); // events requeued during the wait
         state.offsets.resend_all();
         let changed = state.offsets.take_changed();
-        revoked.iter().for_each(|partition| state.offsets.forget(partition));
+        for partition in revoked {
+            state.offsets.forget(partition);
+        }
         changed
     }
 }
@@ -253,9 +266,11 @@ impl ClientContext for Context {
     fn log(&self, _: RDKafkaLogLevel, facility: &str, message: &str) {
         tracing::debug!(target: "librdkafka", facility, "{message}");
     }
+
     fn error(&self, error: KafkaError, reason: &str) {
         tracing::warn!(%error, reason, "Kafka client error");
     }
+
     fn stats(&self, statistics: Statistics) {
         let partitions = statistics.topics.values().flat_map(|topic| topic.partitions.values());
         let lag = partitions.map(|partition| partition.consumer_lag.max(0).unsigned_abs()).sum();
@@ -304,12 +319,16 @@ impl Group {
         let tokens = consumer.client.token_source()?;
         let config = consumer.client.config(&consumer.group);
         let reader: Arc<BaseConsumer<Context>> = Arc::new(config.create_with_context(Context(shared.clone()))?);
+
         let subscription = tokens.map(|tokens| tokens.subscribe(reader.clone(), |reader| reader.client()));
         reader.subscribe(&consumer.topics.iter().map(|topic| &**topic).collect::<Vec<&str>>())?;
-        let ((end, ended), reader_shared) = (oneshot::channel(), shared.clone());
+
+        let (end, ended) = oneshot::channel();
+        let reader_shared = shared.clone();
         std::thread::spawn(move || {
             let failure = read(&reader, &reader_shared).err();
-            drop((subscription, reader)); // leaves the consumer group
+            drop(subscription);
+            drop(reader); // leaves the consumer group
             let _ = end.send(failure);
         });
         Ok(Group { shared, ended })
@@ -327,7 +346,7 @@ impl Group {
     }
 
     fn end(&self) {
-        self.shared.lock().left = true;
+        self.shared.lock().leaving = true;
         self.shared.done.notify_all();
     }
 }
@@ -339,25 +358,32 @@ impl Drop for Group {
     }
 }
 
+/// The reader thread's loop. It ends when the member leaves the group, or on a fatal Kafka error.
 fn read(reader: &BaseConsumer<Context>, shared: &Shared) -> KafkaResult<()> {
-    let (mut paused, mut committed, mut recommitted, hasher) =
-        (false, Instant::now(), Instant::now(), RandomState::new());
+    let mut paused = false;
+    let mut committed_at = Instant::now();
+    let mut recommitted_at = Instant::now();
+    let hasher = RandomState::new();
     let mut topics: HashMap<String, Arc<str>> = HashMap::new();
-    while !shared.lock().left {
+
+    while !shared.lock().leaving {
         // Kafka evicts a member that stops polling, so a longer wait pauses the partitions and keeps polling.
         let has_room = shared.has_room(if paused { Duration::ZERO } else { COMMIT_INTERVAL });
         // A rebalance can leave a mix of paused and active partitions.
-        if shared.reassigned.swap(false, SeqCst) || paused == has_room {
+        let was_reassigned = shared.reassigned.swap(false, SeqCst);
+        let should_pause = !has_room;
+        if was_reassigned || paused != should_pause {
             let change =
                 reader.assignment().and_then(|all| if has_room { reader.resume(&all) } else { reader.pause(&all) });
             match change {
-                Ok(()) => paused = !has_room,
+                Ok(()) => paused = should_pause,
                 Err(error) => {
                     tracing::debug!(%error, "cannot pause or resume partitions");
                     shared.reassigned.store(true, SeqCst);
                 }
             }
         }
+
         match reader.poll(POLL_TIMEOUT) {
             Some(Ok(message)) => {
                 let topic = match topics.get(message.topic()) {
@@ -370,10 +396,11 @@ fn read(reader: &BaseConsumer<Context>, shared: &Shared) -> KafkaResult<()> {
             Some(Err(error)) => tracing::warn!(%error, "Kafka poll failed"),
             None => {}
         }
-        if committed.elapsed() >= COMMIT_INTERVAL {
-            committed = Instant::now();
-            if recommitted.elapsed() >= RECOMMIT_INTERVAL {
-                recommitted = committed;
+
+        if committed_at.elapsed() >= COMMIT_INTERVAL {
+            committed_at = Instant::now();
+            if recommitted_at.elapsed() >= RECOMMIT_INTERVAL {
+                recommitted_at = committed_at;
                 shared.lock().offsets.resend_all();
             }
             let changed = shared.lock().offsets.take_changed();
@@ -383,6 +410,7 @@ fn read(reader: &BaseConsumer<Context>, shared: &Shared) -> KafkaResult<()> {
             }
         }
     }
+
     let changed = shared.lock().offsets.take_changed();
     if let Err(error) = commit(reader, changed, CommitMode::Sync) {
         tracing::warn!(%error, "final offset commit failed; redelivered events will be deduplicated");

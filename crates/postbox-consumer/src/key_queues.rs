@@ -34,10 +34,12 @@ struct Queue {
 
 impl KeyQueues {
     pub(crate) fn enqueue(&mut self, event: Delivery) {
-        let (key, queue) = (event.key, self.queues.entry(event.key).or_default());
+        let key = event.key;
+        let queue = self.queues.entry(key).or_default();
         if queue.events.is_empty() && !queue.busy {
             self.ready.push_back(key);
         }
+
         self.bytes += bytes(&event);
         queue.events.push_back(event);
     }
@@ -53,6 +55,7 @@ impl KeyQueues {
                 self.ready.push_front(key);
                 break;
             }
+
             let run = if queue.failed { 1 } else { queue.events.len().min(limit - taken.len()) };
             taken.extend(queue.events.drain(..run));
             queue.busy = true;
@@ -66,11 +69,19 @@ impl KeyQueues {
     /// Releases a key and puts the `remaining` events back at the front of its queue. `until` delays the next attempt.
     pub(crate) fn release(&mut self, key: u64, remaining: Vec<Delivery>, until: Option<Instant>) {
         let Some(queue) = self.queues.get_mut(&key) else { return };
-        remaining.into_iter().rev().for_each(|event| queue.events.push_front(event));
-        (queue.busy, queue.failed) = (until.is_some(), until.is_some());
+        for event in remaining.into_iter().rev() {
+            queue.events.push_front(event);
+        }
+        queue.busy = until.is_some();
+        queue.failed = until.is_some();
+
         match until {
-            Some(until) => _ = self.waiting.insert((until, key)),
-            None if queue.events.is_empty() => _ = self.queues.remove(&key),
+            Some(until) => {
+                self.waiting.insert((until, key));
+            }
+            None if queue.events.is_empty() => {
+                self.queues.remove(&key);
+            }
             None => self.ready.push_back(key),
         }
     }
@@ -85,11 +96,14 @@ impl KeyQueues {
     pub(crate) fn sort(&mut self, key: u64) {
         let Some(queue) = self.queues.get_mut(&key) else { return };
         let Some(aggregate_type) = queue.events.front().map(|first| first.aggregate_type.clone()) else { return };
+
         let is_sortable = |event: &Delivery| event.aggregate_seq.is_some() && event.aggregate_type == aggregate_type;
         let sortable: Vec<bool> = queue.events.iter().map(is_sortable).collect();
         let (mut numbered, others): (Vec<_>, Vec<_>) = queue.events.drain(..).partition(is_sortable);
         numbered.sort_by_key(|event| event.aggregate_seq);
-        let (mut numbered, mut others) = (numbered.into_iter(), others.into_iter());
+
+        let mut numbered = numbered.into_iter();
+        let mut others = others.into_iter();
         let next = |is_sortable| if is_sortable { numbered.next() } else { others.next() };
         queue.events = sortable.into_iter().filter_map(next).collect();
     }
@@ -100,6 +114,7 @@ impl KeyQueues {
             if at > now {
                 return Some(at);
             }
+
             self.waiting.pop_first();
             self.release(key, Vec::new(), None);
             if let Some(queue) = self.queues.get_mut(&key) {
@@ -110,14 +125,17 @@ impl KeyQueues {
     }
 
     /// Removes the matching queued events, such as those of revoked partitions.
-    pub(crate) fn forget(&mut self, gone: impl Fn(&Delivery) -> bool) {
+    pub(crate) fn forget(&mut self, should_remove: impl Fn(&Delivery) -> bool) {
         for queue in self.queues.values_mut() {
             queue.events.retain(|event| {
-                let gone = gone(event);
-                self.bytes -= if gone { bytes(event) } else { 0 };
-                !gone
+                let is_removed = should_remove(event);
+                if is_removed {
+                    self.bytes -= bytes(event);
+                }
+                !is_removed
             });
         }
+
         self.queues.retain(|_, queue| queue.busy || !queue.events.is_empty());
         self.ready.retain(|key| self.queues.contains_key(key));
     }
@@ -126,6 +144,7 @@ impl KeyQueues {
     pub(crate) fn has_ready(&self) -> bool {
         !self.ready.is_empty()
     }
+
     /// Returns the approximate size of all queued and in-flight events.
     pub(crate) fn bytes(&self) -> usize {
         self.bytes
@@ -138,12 +157,11 @@ pub(crate) mod tests {
     use std::time::Duration;
 
     pub(crate) fn event(key: u64, offset: i64) -> Delivery {
-        let (event_type, aggregate_type, aggregate_id) = Default::default();
         Delivery {
             id: postbox::EventId::nil(),
-            event_type,
-            aggregate_type,
-            aggregate_id,
+            event_type: String::new(),
+            aggregate_type: String::new(),
+            aggregate_id: String::new(),
             aggregate_seq: Some(offset),
             schema_version: 1,
             headers: Vec::new(),
@@ -157,73 +175,94 @@ pub(crate) mod tests {
             key,
         }
     }
+
     fn offsets(events: &[Delivery]) -> Vec<i64> {
         events.iter().map(|event| event.offset).collect()
     }
+
     fn keys(events: &[(u64, i64)]) -> KeyQueues {
         let mut keys = KeyQueues::default();
-        events.iter().for_each(|&(key, offset)| keys.enqueue(event(key, offset)));
+        for &(key, offset) in events {
+            keys.enqueue(event(key, offset));
+        }
         keys
     }
 
     #[test]
-    fn a_key_is_in_one_hand_and_in_its_order() {
+    fn one_worker_takes_a_key_in_order() {
         let mut keys = keys(&[(1, 0), (2, 1), (1, 2), (1, 3)]);
         let first = keys.take(2);
         assert_eq!(offsets(&first), [0, 2]);
         assert_eq!(offsets(&keys.take(9)), [1], "the first key is busy");
+
         keys.enqueue(event(1, 4));
         assert!(keys.take(9).is_empty());
+
         keys.release(1, first[1..].to_vec(), None);
         assert_eq!(offsets(&keys.take(9)), [2, 3, 4]);
-        (0..5).for_each(|offset| keys.free(&event(1, offset)));
+
+        for offset in 0..5 {
+            keys.free(&event(1, offset));
+        }
         keys.release(1, Vec::new(), None);
         keys.release(2, Vec::new(), None);
         assert!(keys.queues.is_empty() && keys.bytes() == 0);
     }
 
     #[test]
-    fn what_failed_waits_for_its_time_and_holds_up_its_own_key_only() {
+    fn a_retry_delays_only_its_own_key() {
         let mut keys = keys(&[(1, 0), (1, 1), (2, 2)]);
-        let (now, second) = (Instant::now(), Duration::from_secs(1));
+        let now = Instant::now();
+        let second = Duration::from_secs(1);
+
         let taken = keys.take(1);
         keys.release(1, taken, Some(now + second));
         assert_eq!(offsets(&keys.take(9)), [2]);
+
         keys.enqueue(event(1, 3));
         assert_eq!((keys.wake(now), keys.take(9).len()), (Some(now + second), 0));
+
         assert_eq!(keys.wake(now + second), None);
         keys.enqueue(event(3, 4));
-        assert_eq!(offsets(&keys.take(9)), [0], "alone");
+        assert_eq!(offsets(&keys.take(9)), [0], "a failed event is retried outside a batch");
         assert_eq!(offsets(&keys.take(9)), [4]);
+
         keys.release(1, Vec::new(), None);
         assert_eq!(offsets(&keys.take(9)), [1, 3]);
     }
 
     #[test]
-    fn what_waits_for_another_lets_it_pass_when_it_comes() {
+    fn sorting_puts_the_missing_event_first() {
         let mut keys = keys(&[(1, 3)]);
         let without_number = Delivery { aggregate_seq: None, ..event(1, 7) };
         let other_aggregate = Delivery { aggregate_type: "invoice".into(), ..event(1, 1) };
-        [without_number, event(1, 2), other_aggregate].into_iter().for_each(|event| keys.enqueue(event));
+        for event in [without_number, event(1, 2), other_aggregate] {
+            keys.enqueue(event);
+        }
+
         let taken = keys.take(1);
         keys.release(1, taken, Some(Instant::now()));
         keys.sort(1);
+
         keys.wake(Instant::now());
         assert_eq!(offsets(&keys.take(9)), [2]);
+
         keys.release(1, Vec::new(), None);
         assert_eq!(offsets(&keys.take(9)), [7, 3, 1]);
     }
 
     #[test]
-    fn what_is_anothers_now_is_forgotten() {
+    fn revoked_events_are_dropped() {
         let mut keys = keys(&[(1, 0), (1, 1), (2, 2), (3, 3)]);
         let taken = keys.take(1);
         keys.forget(|event| event.offset != 3);
         assert_eq!(keys.bytes(), 2 * OVERHEAD_BYTES, "one event is in flight");
+
         // The partition is assigned again while a worker still holds key 1.
         keys.enqueue(event(2, 2));
         keys.enqueue(event(1, 1));
         assert_eq!(offsets(&keys.take(9)), [3, 2]);
+
         keys.release(1, taken, None);
         assert_eq!(offsets(&keys.take(9)), [0, 1], "filtering revoked events on release is the job of group.rs");
     }

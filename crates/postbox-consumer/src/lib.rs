@@ -33,6 +33,9 @@ use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::time::Duration;
 use worker::Worker;
 
+/// The size of the pool for storing, retrying and cleaning up dead letters. Each worker has its own connection besides.
+const DEAD_LETTER_CONNECTIONS: u32 = 2;
+
 /// The transaction that a handler writes in. The consumer begins and commits it.
 pub type Tx<'c> = sqlx::Transaction<'c, Postgres>;
 
@@ -298,23 +301,29 @@ impl Consumer {
         handler: impl Handler,
         stop: impl Future<Output = ()>,
     ) -> Result<(), RunError> {
-        let pool = session::dedicated_pool(&pool, 2);
+        let pool = session::dedicated_pool(&pool, DEAD_LETTER_CONNECTIONS);
         dead_letters::check_inbox(&pool, &self.inbox).await?;
+
         let shared = Arc::new(Shared::new(&self));
         let mut group = Group::join(&self, shared.clone())?;
+
         let worker = Arc::new(Worker { consumer: self, pool, handler, shared: shared.clone() });
         let mut workers = tokio::task::JoinSet::new();
         for _ in 0..worker.consumer.workers {
             let worker = worker.clone();
             workers.spawn(async move { worker.run().await });
         }
-        let (mut poller, poll_worker) = (tokio::task::JoinSet::new(), worker.clone());
+
+        let mut poller = tokio::task::JoinSet::new();
+        let poll_worker = worker.clone();
         poller.spawn(async move { poll_worker.poll_dead_letters().await });
+
         let failure = tokio::select! {
             biased; // a requested stop takes precedence over a failure
             () = stop => None,
             failure = group.failure() => Some(failure),
         };
+
         poller.shutdown().await; // rolls back a dead letter retry that is in flight
         shared.stop();
         let drained = async { while workers.join_next().await.is_some() {} };
@@ -324,6 +333,7 @@ impl Consumer {
             );
             workers.shutdown().await;
         }
+
         match failure {
             Some(failure) => Err(failure.into()),
             None => {

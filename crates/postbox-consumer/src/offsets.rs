@@ -5,6 +5,9 @@ use postbox::EventId;
 use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
 
+/// Differs from every real offset.
+const NOT_REPORTED: i64 = -1;
+
 pub(crate) type TopicPartition = (Arc<str>, i32);
 
 #[derive(Default)]
@@ -28,6 +31,7 @@ impl Offsets {
         if !self.partitions.contains_key(partition) {
             self.partitions.insert(partition.clone(), Progress::default());
         }
+
         let progress = self.partitions.get_mut(partition).expect("the entry was just inserted");
         progress.next = event.offset + 1; // may move backwards
         progress.pending.insert((event.offset, event.id))
@@ -49,7 +53,8 @@ impl Offsets {
         let mut changed = Vec::new();
         for (partition, progress) in &mut self.partitions {
             let next = progress.pending.first().map_or(progress.next, |(offset, _)| *offset);
-            if std::mem::replace(&mut progress.reported, next) != next {
+            if progress.reported != next {
+                progress.reported = next;
                 changed.push((partition.clone(), next));
             }
         }
@@ -58,7 +63,9 @@ impl Offsets {
 
     /// Makes the next `take_changed` return every partition, because an earlier commit may have been lost.
     pub(crate) fn resend_all(&mut self) {
-        self.partitions.values_mut().for_each(|progress| progress.reported = -1);
+        for progress in self.partitions.values_mut() {
+            progress.reported = NOT_REPORTED;
+        }
     }
 
     /// Stops tracking a revoked partition.
@@ -72,34 +79,44 @@ mod tests {
     use super::*;
 
     #[test]
-    fn nothing_is_acknowledged_before_what_is_not_done() {
-        let (mut offsets, partition) = (Offsets::default(), (Arc::from("t"), 0));
+    fn the_commit_stops_at_the_first_unfinished_event() {
+        let mut offsets = Offsets::default();
+        let partition: TopicPartition = (Arc::from("t"), 0);
         let at = |offset| crate::key_queues::tests::event(1, offset);
+
         assert!((5..9).all(|offset| offsets.begin(&partition, &at(offset))));
         assert!(!offsets.begin(&partition, &at(8)));
         assert_eq!(offsets.take_changed(), [(partition.clone(), 5)]);
+
         offsets.done(&partition, &at(6));
         offsets.done(&partition, &at(8));
         assert_eq!(offsets.take_changed(), []);
+
         offsets.done(&partition, &at(5));
         assert_eq!(offsets.take_changed(), [(partition.clone(), 7)]);
+
         offsets.done(&partition, &at(7));
         assert_eq!(offsets.take_changed(), [(partition.clone(), 9)]);
+
         offsets.resend_all();
         assert_eq!(offsets.take_changed(), [(partition.clone(), 9)]);
+
         offsets.forget(&partition);
         offsets.done(&partition, &at(7));
         assert!(offsets.take_changed().is_empty() && !offsets.is_pending(&partition, &at(7)));
     }
 
     #[test]
-    fn an_event_that_took_anothers_place_is_not_taken_for_it() {
-        let (mut offsets, partition) = (Offsets::default(), (Arc::from("t"), 0));
+    fn a_reused_offset_is_tracked_separately() {
+        let mut offsets = Offsets::default();
+        let partition: TopicPartition = (Arc::from("t"), 0);
         let lost = crate::key_queues::tests::event(1, 5);
         let new = Delivery { id: EventId::from_u128(1), ..lost.clone() };
         assert!(offsets.begin(&partition, &lost) && offsets.begin(&partition, &new));
+
         offsets.done(&partition, &lost);
         assert_eq!(offsets.take_changed(), [(partition.clone(), 5)], "the new one is not done");
+
         offsets.done(&partition, &new);
         assert_eq!(offsets.take_changed(), [(partition, 6)]);
     }

@@ -29,6 +29,11 @@ const SLOW_PATH_EVENTS: u32 = 1_000;
 const IDLE_MAX: Duration = Duration::from_secs(30);
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
 
+// The SQLSTATEs that a session handles itself.
+const UNIQUE_VIOLATION: &str = "23505";
+const UNKNOWN_PREPARED_STATEMENT: &str = "26000";
+const DUPLICATE_PREPARED_STATEMENT: &str = "42P05";
+
 /// Returns the SQL that begins a transaction. It uses `SET LOCAL`, because a pooler may share the session.
 pub(crate) fn begin(effect_timeout: Duration) -> String {
     format!("BEGIN; SET LOCAL statement_timeout = {}", effect_timeout.as_millis().clamp(1, 1_000_000_000))
@@ -50,13 +55,16 @@ impl Session {
     pub async fn open(pool: &PgPool, inbox: &Inbox, effect_timeout: Duration) -> Result<Session, sqlx::Error> {
         let mut tx = dedicated_pool(pool, 1).begin().await?;
         tx.execute("COMMIT").await?;
+
         let (name, prepare) = inbox.prepare_statement();
         match tx.execute(AssertSqlSafe(&*prepare)).await {
-            // 42P05 is harmless: a pooler's server session already has the prepared statement.
-            Err(error) if !has_sqlstate(&error, "42P05") => return Err(error),
+            // A pooler's server session may already have the prepared statement.
+            Err(error) if !has_sqlstate(&error, DUPLICATE_PREPARED_STATEMENT) => return Err(error),
             _ => {}
         }
-        let (begin, execute) = (begin(effect_timeout), format!("EXECUTE {name}"));
+
+        let begin = begin(effect_timeout);
+        let execute = format!("EXECUTE {name}");
         Ok(Session {
             tx,
             begin,
@@ -92,6 +100,7 @@ impl Session {
         } else {
             self.begin_and_accept(event_id).await?
         };
+
         if is_new {
             self.inbox.expire(&mut self.tx, event_id).await?;
         } else {
@@ -105,13 +114,14 @@ impl Session {
     async fn begin_and_accept(&mut self, event_id: EventId) -> Result<bool, sqlx::Error> {
         let begin = format!("{}; {} ('{event_id}')", self.begin, self.execute);
         let mut accepted = self.tx.execute(AssertSqlSafe(&*begin)).await;
-        if accepted.as_ref().is_err_and(|error| has_sqlstate(error, "26000")) {
+        if accepted.as_ref().is_err_and(|error| has_sqlstate(error, UNKNOWN_PREPARED_STATEMENT)) {
             // A pooler has switched to a server session that lacks the prepared statement.
             let prepare = format!("ROLLBACK; {}; {begin}", self.prepare);
             accepted = self.tx.execute(AssertSqlSafe(prepare)).await;
         }
+
         match accepted {
-            Err(error) if has_sqlstate(&error, "23505") => {
+            Err(error) if has_sqlstate(&error, UNIQUE_VIOLATION) => {
                 self.inbox.count(InOrder::Duplicate, 1);
                 Ok(false)
             }

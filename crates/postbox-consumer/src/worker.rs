@@ -59,8 +59,9 @@ pub(crate) struct Outcome {
 
 /// Returns a uniformly random duration up to `ceiling` ("full jitter").
 fn jitter(ceiling: Duration) -> Duration {
-    let random = RandomState::new().build_hasher().finish() >> 11;
-    ceiling.mul_f64(random as f64 / (1u64 << 53) as f64)
+    // Keep only as many random bits as an f64 represents exactly.
+    let random = RandomState::new().build_hasher().finish() >> (u64::BITS - f64::MANTISSA_DIGITS);
+    ceiling.mul_f64(random as f64 / (1u64 << f64::MANTISSA_DIGITS) as f64)
 }
 
 /// What happens next to an event that failed.
@@ -95,10 +96,13 @@ fn add(count: &AtomicU64, more: u64) {
 
 impl<H: Handler> Worker<H> {
     pub(crate) async fn run(&self) {
+        let mut cached = None;
         // The batch size adapts: fast events share a transaction, and slow events spread over the workers.
-        let (mut cached, mut limit, mut unbatched_until) = (None, 1, Instant::now());
+        let mut limit = 1;
+        let mut unbatched_until = Instant::now();
+
         while let Some(events) = self.next(limit).await {
-            let begun = Instant::now();
+            let started_at = Instant::now();
             let all: Vec<&Delivery> = events.iter().collect();
             match self.apply_with_retries(&mut cached, &all).await {
                 Ok(()) => self.shared.all_done(&events),
@@ -110,14 +114,16 @@ impl<H: Handler> Worker<H> {
                     self.split_batch(&mut cached, events, error).await;
                 }
             }
-            limit = if begun < unbatched_until {
+
+            limit = if started_at < unbatched_until {
                 1
-            } else if begun.elapsed() < SLOW_TRANSACTION {
+            } else if started_at.elapsed() < SLOW_TRANSACTION {
                 (limit * 2).min(self.consumer.batch_max)
             } else {
                 limit.div_ceil(2)
             };
         }
+
         if let Some(session) = cached {
             session.close().await;
         }
@@ -149,9 +155,12 @@ impl<H: Handler> Worker<H> {
         } else if !is_single {
             tracing::debug!(%error, events = events.len(), "batch failed, retrying its events one at a time");
         }
-        let (mut first_error, mut events) = (Some(error).filter(|_| is_single), events.into_iter().peekable());
+
+        let mut first_error = is_single.then_some(error);
+        let mut events = events.into_iter().peekable();
         while let Some(first) = events.next() {
-            let (key, mut run) = (first.key, VecDeque::from([first]));
+            let key = first.key;
+            let mut run = VecDeque::from([first]);
             run.extend(std::iter::from_fn(|| events.next_if(|event| event.key == key)));
             skip |= self.apply_individually(cached, run, first_error.take(), skip).await;
         }
@@ -167,13 +176,16 @@ impl<H: Handler> Worker<H> {
         mut first_error: Option<Error>,
         skip: bool,
     ) -> bool {
-        let (key, mut until, mut is_outage) = (run[0].key, None, skip);
+        let key = run[0].key;
+        let mut until = None;
+        let mut is_outage = skip;
+
         while !is_outage && let Some(event) = run.front_mut() {
-            let tried = match first_error.take() {
+            let result = match first_error.take() {
                 Some(error) => Err(error),
                 None => self.apply_with_retries(cached, &[event]).await,
             };
-            if let Err(error) = tried {
+            if let Err(error) = result {
                 match self.handle_failure(event, error).await {
                     Disposition::Dead => {}
                     Disposition::RetryAt(at) => {
@@ -186,9 +198,11 @@ impl<H: Handler> Worker<H> {
                     }
                 }
             }
+
             let event = run.pop_front().expect("the loop condition found an event");
             self.shared.done(&event);
         }
+
         let awaits_gap = run.front().is_some_and(|event| event.awaits_gap);
         self.shared.release(key, run.into(), until, awaits_gap);
         is_outage
@@ -200,26 +214,37 @@ impl<H: Handler> Worker<H> {
             self.report_outage(&error);
             return Disposition::Outage;
         }
+
         if kind == ErrorKind::Outage && event.disconnects < DISCONNECTS_MAX {
             event.disconnects += 1; // the cause may have been a brief outage
             return Disposition::RetryAt(Instant::now() + jitter(OUTAGE_BACKOFF));
         }
+
         // If waiting events fill the buffer, the missing event can never be read, so they must fail instead.
         if error.is::<SequenceGap>() && !self.shared.is_stuck() {
-            if !std::mem::replace(&mut event.awaits_gap, true) {
-                let (aggregate_type, aggregate_id, seq) =
-                    (&event.aggregate_type, &event.aggregate_id, event.aggregate_seq);
-                tracing::warn!(event_id = %event.id, aggregate_type, aggregate_id, seq, "sequence gap, waiting for earlier events");
+            if !event.awaits_gap {
+                event.awaits_gap = true;
+                let aggregate_type = &event.aggregate_type;
+                let aggregate_id = &event.aggregate_id;
+                let seq = event.aggregate_seq;
+                tracing::warn!(
+                    event_id = %event.id, aggregate_type, aggregate_id, seq,
+                    "sequence gap, waiting for earlier events"
+                );
             }
             return Disposition::RetryAt(Instant::now() + GAP_POLL_INTERVAL);
         }
+
         event.attempts += 1;
         add(&self.consumer.counts.retries, 1);
-        if kind != ErrorKind::Rejected && event.attempts < self.consumer.attempts_max {
+        let may_retry = kind != ErrorKind::Rejected && event.attempts < self.consumer.attempts_max;
+        if may_retry {
             tracing::warn!(event_id = %event.id, attempts = event.attempts, %error, "event failed, will retry");
-            let ceiling = self.consumer.backoff.saturating_mul(1 << (event.attempts - 1).min(20));
+            let doublings = (event.attempts - 1).min(20); // the limit keeps the shift from overflowing
+            let ceiling = self.consumer.backoff.saturating_mul(1 << doublings);
             return Disposition::RetryAt(Instant::now() + jitter(ceiling.min(BACKOFF_MAX)));
         }
+
         if let Err(error) = dead_letters::store(self, event, &error).await {
             if ErrorKind::of(&error) == ErrorKind::Outage {
                 self.report_outage(&error);
@@ -228,6 +253,7 @@ impl<H: Handler> Worker<H> {
             tracing::warn!(event_id = %event.id, %error, "cannot store the dead letter, will retry");
             return Disposition::RetryAt(Instant::now() + BACKOFF_MAX);
         }
+
         add(&self.consumer.counts.dead, 1);
         tracing::warn!(event_id = %event.id, attempts = event.attempts, %error, "event stored as a dead letter");
         Disposition::Dead
@@ -236,6 +262,10 @@ impl<H: Handler> Worker<H> {
     /// Confirms an outage with a test write on a new connection. A handler that breaks its own session, or calls
     /// another database, can return the same errors while this database is healthy.
     pub(crate) async fn is_outage(&self, error: &Error) -> bool {
+        if ErrorKind::of(error) != ErrorKind::Outage {
+            return false;
+        }
+
         let writes = async {
             let mut session = self.connect().await?;
             session.accept(postbox::Event::new("probe", "", "probe").id()).await?;
@@ -243,8 +273,8 @@ impl<H: Handler> Worker<H> {
             session.close().await;
             Ok::<_, Error>(())
         };
-        ErrorKind::of(error) == ErrorKind::Outage
-            && !tokio::time::timeout(PROBE_TIMEOUT, writes).await.is_ok_and(|written| written.is_ok())
+        let is_writable = tokio::time::timeout(PROBE_TIMEOUT, writes).await.is_ok_and(|written| written.is_ok());
+        !is_writable
     }
 
     fn report_outage(&self, error: &Error) {
@@ -256,8 +286,11 @@ impl<H: Handler> Worker<H> {
     /// Applies the events in one transaction. Retries a conflict only for a single event, because a batch would
     /// probably conflict again.
     async fn apply_with_retries(&self, cached: &mut CachedSession, events: &[&Delivery]) -> Result<(), Error> {
-        let (mut conflicts, mut is_reused) = (0, cached.is_some());
+        let mut conflicts: u32 = 0;
+        let mut is_reused = cached.is_some();
+
         loop {
+            let may_retry_conflict = events.len() == 1 && conflicts < CONFLICTS_MAX;
             match self.attempt(cached, events).await {
                 Ok(outcome) => {
                     add(&self.consumer.counts.applied, outcome.applied);
@@ -269,11 +302,7 @@ impl<H: Handler> Worker<H> {
                 }
                 // The server may have closed the cached session while it was idle. Retry once on a new session.
                 Err(error) if ErrorKind::of(&error) == ErrorKind::Outage && is_reused => is_reused = false,
-                Err(error)
-                    if ErrorKind::of(&error) == ErrorKind::Conflict
-                        && events.len() == 1
-                        && conflicts < CONFLICTS_MAX =>
-                {
+                Err(error) if ErrorKind::of(&error) == ErrorKind::Conflict && may_retry_conflict => {
                     conflicts += 1;
                     tokio::time::sleep(jitter(Duration::from_millis(1 << conflicts.min(7)))).await;
                 }
@@ -287,10 +316,13 @@ impl<H: Handler> Worker<H> {
         let mut session = match cached.take() {
             Some(session) if session.is_fresh() => session,
             stale => {
-                stale.map(|session| tokio::spawn(session.close()));
+                if let Some(session) = stale {
+                    tokio::spawn(session.close());
+                }
                 self.connect().await?
             }
         };
+
         let timeout = self.consumer.effect_timeout;
         let attempt = AssertUnwindSafe(self.apply(&mut session, events)).catch_unwind();
         // The margin lets the server cancel the statement first, so that no abandoned statement keeps its locks.
@@ -303,6 +335,7 @@ impl<H: Handler> Worker<H> {
                 return Err(format!("the handler exceeded effect_timeout ({timeout:?})").into());
             }
         };
+
         if outcome.as_ref().err().is_none_or(keeps_session) {
             *cached = Some(session);
         }
@@ -339,12 +372,16 @@ impl<H: Handler> Worker<H> {
                 self.apply_in(session.tx(), events).await?
             }
         };
+
         session.commit().await?;
         Ok(outcome)
     }
 
+    /// Records the events in the inbox, and runs the handler for those that are not duplicates. Does not commit.
     pub(crate) async fn apply_in(&self, tx: &mut Tx<'_>, events: &[&Delivery]) -> Result<Outcome, Error> {
-        let (inbox, mut outcome) = (&self.consumer.inbox, Outcome::default());
+        let inbox = &self.consumer.inbox;
+        let mut outcome = Outcome::default();
+
         let fresh: Vec<&Delivery> = match self.consumer.numbered {
             Some(gap) => self.in_order(tx, gap, events, &mut outcome).await?,
             None => {
@@ -353,6 +390,7 @@ impl<H: Handler> Worker<H> {
                 events.iter().copied().filter(|event| fresh.remove(&event.id)).collect()
             }
         };
+
         if !fresh.is_empty() {
             self.handler.apply_all(tx, &fresh).await?;
             outcome.applied += fresh.len() as u64;
@@ -369,7 +407,9 @@ impl<H: Handler> Worker<H> {
         events: &[&'e Delivery],
         outcome: &mut Outcome,
     ) -> Result<Vec<&'e Delivery>, Error> {
-        let (inbox, mut fresh) = (&self.consumer.inbox, Vec::new());
+        let inbox = &self.consumer.inbox;
+        let mut fresh = Vec::new();
+
         for event in events {
             let aggregate = (&*event.aggregate_type, &*event.aggregate_id);
             let accept = async |tx: &mut Tx<'_>| match event.aggregate_seq {
@@ -378,6 +418,7 @@ impl<H: Handler> Worker<H> {
                     inbox.accept(tx, event.id).await.map(|new| if new { InOrder::Apply } else { InOrder::Duplicate })
                 }
             };
+
             let mut verdict = accept(tx).await?;
             if verdict == InOrder::Gap {
                 add(&self.consumer.counts.gaps, 1);
@@ -391,6 +432,7 @@ impl<H: Handler> Worker<H> {
                             self.handler.apply_all(tx, &before).await?;
                             outcome.applied += before.len() as u64;
                         }
+
                         let seq = self.handler.fetch(tx, event).await?;
                         let is_newer = inbox.accept_newer(&mut *tx, aggregate, seq).await?;
                         verdict = accept(tx).await?;
@@ -400,6 +442,7 @@ impl<H: Handler> Worker<H> {
                     }
                 }
             }
+
             match verdict {
                 InOrder::Apply => fresh.push(*event),
                 InOrder::Duplicate => {}

@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 use tokio::sync::oneshot;
 use tokio::task::JoinHandle;
 
-/// An event to send: its number, its key, and its number within that.
+/// An event to send. `n` determines its id and is its payload, `key` is its aggregate, and `seq` its `aggregate_seq`.
 pub(crate) struct Sent {
     pub(crate) n: i64,
     pub(crate) key: i64,
@@ -32,7 +32,7 @@ impl Sent {
     }
 }
 
-pub(crate) struct Scene {
+pub(crate) struct Fixture {
     pub(crate) pool: PgPool,
     pub(crate) url: String,
     topic: String,
@@ -47,19 +47,20 @@ fn header<'a>(key: &'a str, value: &'a str) -> Header<'a, &'a str> {
     Header { key, value: Some(value) }
 }
 
-impl Scene {
-    pub(crate) async fn set() -> Scene {
-        Scene::with_topic_settings(&[]).await
+impl Fixture {
+    pub(crate) async fn new() -> Fixture {
+        Fixture::with_topic_settings(&[]).await
     }
 
-    pub(crate) async fn with_topic_settings(settings: &[(&str, &str)]) -> Scene {
-        Scene::on(Kafka::shared(), Kafka::shared().bootstrap(), settings).await
+    pub(crate) async fn with_topic_settings(settings: &[(&str, &str)]) -> Fixture {
+        Fixture::on(Kafka::shared(), Kafka::shared().bootstrap(), settings).await
     }
 
-    /// A scene on another broker. `bootstrap` is a listener that needs no authentication.
-    pub(crate) async fn on(kafka: &Kafka, bootstrap: String, settings: &[(&str, &str)]) -> Scene {
+    /// A fixture on another broker. `bootstrap` is a listener that needs no authentication.
+    pub(crate) async fn on(kafka: &Kafka, bootstrap: String, settings: &[(&str, &str)]) -> Fixture {
         let name = postbox_testkit::unique_name("consumer");
         kafka.create_topic(&name, 6, settings).unwrap();
+
         let url = Postgres::shared(PgVersion::V18).create_database();
         let pool = PgPool::connect(&url).await.unwrap();
         sqlx::raw_sql("CREATE SCHEMA postbox").execute(&pool).await.unwrap();
@@ -67,11 +68,13 @@ impl Scene {
             sqlx::raw_sql(sqlx::AssertSqlSafe(step.sql("postbox"))).execute(&pool).await.unwrap();
         }
         sqlx::raw_sql(TABLES).execute(&pool).await.unwrap();
+
         let mut producer = postbox_auth::internal::kafka_client_config();
         producer.set("bootstrap.servers", bootstrap).set("linger.ms", "0");
-        // Else what a new topic refuses at first comes behind what followed it.
+        // Without idempotence, retries against a new topic could reorder the events.
         let producer = producer.set("enable.idempotence", "true").create().unwrap();
-        Scene { pool, url, topic: name.clone(), group: name, producer }
+
+        Fixture { pool, url, topic: name.clone(), group: name, producer }
     }
 
     pub(crate) fn consumer(&self) -> Consumer {
@@ -80,12 +83,15 @@ impl Scene {
     }
 
     pub(crate) async fn send(&self, event: &Sent) {
-        let (id, seq) = (event.id(), event.seq.to_string());
+        let id = event.id();
+        let seq = event.seq.to_string();
         let headers = OwnedHeaders::new().insert(header("event_id", &id)).insert(header("aggregate_type", "order"));
         let headers = headers.insert(header("event_type", "order.moved")).insert(header("aggregate_seq", &seq));
-        let (key, payload) = (event.key.to_string(), event.n.to_string());
+
+        let key = event.key.to_string();
+        let payload = event.n.to_string();
         let record = FutureRecord::to(&self.topic).key(&key).payload(&payload).headers(headers);
-        self.producer.send_result(record).map_err(|(error, _)| error).unwrap(); // in order, and nobody waits
+        self.producer.send_result(record).map_err(|(error, _)| error).unwrap(); // does not wait for the broker
     }
 
     pub(crate) fn topic(&self) -> &str {
@@ -114,27 +120,30 @@ impl Scene {
         sqlx::query_scalar("SELECT count(*) FROM applied").fetch_one(&self.pool).await.unwrap()
     }
 
-    pub(crate) async fn until(&self, what: &str, fact: impl AsyncFn() -> bool) {
+    pub(crate) async fn until(&self, what: &str, condition: impl AsyncFn() -> bool) {
         let deadline = Instant::now() + Duration::from_secs(60);
-        while !fact().await {
+        while !condition().await {
             assert!(Instant::now() < deadline, "not within a minute: {what}");
             postbox_testkit::poll_pause().await;
         }
     }
 
     pub(crate) async fn until_applied(&self, events: i64) {
-        self.until(&format!("{events} effects"), async || self.applied().await >= events).await;
+        self.until(&format!("{events} events are applied"), async || self.applied().await >= events).await;
     }
 
-    /// Each event had one effect, and those of a key came in their order.
+    /// Asserts that each event was applied once, and in order within its key.
     pub(crate) async fn check_order(&self) {
         let wrong: Vec<(String, i64)> = sqlx::query_as(
-            "SELECT key, seq FROM (SELECT key, seq, row_number() OVER (PARTITION BY key ORDER BY id) AS place FROM applied) a WHERE seq <> place",
+            "SELECT key, seq
+             FROM (SELECT key, seq, row_number() OVER (PARTITION BY key ORDER BY id) AS expected FROM applied) a
+             WHERE seq <> expected",
         )
         .fetch_all(&self.pool)
         .await
         .unwrap();
         assert_eq!(wrong, []);
+
         let totals =
             "SELECT count(*) FROM total t WHERE events <> (SELECT count(*) FROM applied a WHERE a.key = t.key)";
         assert_eq!(sqlx::query_scalar::<_, i64>(totals).fetch_one(&self.pool).await.unwrap(), 0);
@@ -153,21 +162,21 @@ impl Running {
     }
 }
 
-/// Counts the events of each key, and writes down which came.
+/// Counts the events of each key in `total`, and records each event in `applied`. The lists select events by their `n`.
 #[derive(Clone, Default)]
 pub(crate) struct Totals {
     pub(crate) pause: Duration,
     pub(crate) begun: Arc<AtomicBool>,
-    /// Numbers of events that fail as long as `mended` is false.
+    /// Events that fail as long as `fixed` is false.
     pub(crate) failing: Vec<i64>,
-    pub(crate) mended: Arc<AtomicBool>,
-    /// Of events that can never be applied.
+    pub(crate) fixed: Arc<AtomicBool>,
+    /// Events that the handler rejects.
     pub(crate) rejected: Vec<i64>,
-    /// Of events at which the handler goes on after an error of the database, once.
-    pub(crate) careless: Vec<i64>,
-    /// Of events that end their session each time.
-    pub(crate) deadly: Vec<i64>,
-    /// Of events at which it panics, once.
+    /// Events at whose first attempt the handler ignores a database error.
+    pub(crate) ignoring_errors: Vec<i64>,
+    /// Events that terminate their database session at every attempt.
+    pub(crate) disconnecting: Vec<i64>,
+    /// Events at whose first attempt the handler panics.
     pub(crate) panicking: Vec<i64>,
 }
 
@@ -178,15 +187,17 @@ impl Handler for Totals {
         sqlx::query(upsert).bind(&event.aggregate_id).execute(&mut **tx).await?;
         let insert = "INSERT INTO applied (key, seq, n) VALUES ($1, $2, $3)";
         sqlx::query(insert).bind(&event.aggregate_id).bind(event.aggregate_seq).bind(n).execute(&mut **tx).await?;
+
         self.begun.store(true, SeqCst);
-        tokio::time::sleep(self.pause).await; // the schedule: an effect that takes its time
-        if self.failing.contains(&n) && !self.mended.load(SeqCst) {
+        tokio::time::sleep(self.pause).await; // the schedule: a slow handler
+
+        if self.failing.contains(&n) && !self.fixed.load(SeqCst) {
             return Err(format!("{n} fails").into());
         }
-        if self.careless.contains(&n) && event.attempts == 0 {
+        if self.ignoring_errors.contains(&n) && event.attempts == 0 {
             let _ = sqlx::query("SELECT 1 / 0").execute(&mut **tx).await;
         }
-        if self.deadly.contains(&n) {
+        if self.disconnecting.contains(&n) {
             sqlx::query("SELECT pg_terminate_backend(pg_backend_pid())").execute(&mut **tx).await?;
         }
         assert!(!self.panicking.contains(&n) || event.attempts > 0, "{n} is too much");
