@@ -158,7 +158,7 @@ impl<M: Clone> Backlog<M> {
         self.being_written = Size::default();
     }
 
-    /// Number of events that are claimed and not yet settled.
+    /// Number of events in flight: claimed and not yet settled.
     pub fn in_hand(&self) -> usize {
         self.claimed_in_pages + self.claimed_held.len()
     }
@@ -231,8 +231,9 @@ impl<M: Clone> Backlog<M> {
     /// Prepares for releasing the lease. All undecided events up to the last page with a sent event become waiting
     /// rows. The cursor can then pass the sent events, so the next relay does not send them again.
     pub fn hand_over(&mut self) {
-        let Some(last) = self.pages.iter().rposition(|p| p.sent.is_some()) else { return };
+        let Some(last) = self.pages.iter().rposition(|page| page.sent.is_some()) else { return };
         let end = self.pages[last].first + self.pages[last].entries.len() as u64;
+
         for ticket in self.pages[0].first..end {
             self.hold_as_waiting(ticket);
         }

@@ -20,10 +20,13 @@ type BoxFuture<'a, T> = Pin<Box<dyn Future<Output = T> + Send + 'a>>;
 pub trait DynSink: Send + Sync + 'static {
     /// See [`Sink::limits`].
     fn dyn_limits(&self) -> Limits;
+
     /// See [`Sink::prepare`].
     fn dyn_prepare(&self);
+
     /// See [`Sink::send`].
     fn dyn_send<'a>(&'a self, batch: &'a [Message]) -> BoxFuture<'a, Vec<Result<(), SendError>>>;
+
     /// See [`Sink::check`].
     fn dyn_check(&self) -> BoxFuture<'_, Result<(), SendError>>;
 }
@@ -32,12 +35,15 @@ impl<S: Sink> DynSink for S {
     fn dyn_limits(&self) -> Limits {
         self.limits()
     }
+
     fn dyn_prepare(&self) {
         self.prepare();
     }
+
     fn dyn_send<'a>(&'a self, batch: &'a [Message]) -> BoxFuture<'a, Vec<Result<(), SendError>>> {
         Box::pin(self.send(batch))
     }
+
     fn dyn_check(&self) -> BoxFuture<'_, Result<(), SendError>> {
         Box::pin(self.check())
     }
@@ -58,10 +64,14 @@ impl Sink for Box<dyn DynSink> {
     fn send(&self, batch: &[Message]) -> impl Future<Output = Vec<Result<(), SendError>>> + Send {
         let mut sending = Box::pin(async move {
             let outcomes = (**self).dyn_send(batch);
+
+            // Yield exactly once, which ends the first poll below.
             let mut step = Poll::Pending;
             poll_fn(|_| std::mem::replace(&mut step, Poll::Ready(()))).await;
+
             outcomes.await
         });
+
         let started = sending.as_mut().poll(&mut Context::from_waker(Waker::noop()));
         debug_assert!(started.is_pending());
         sending
@@ -83,6 +93,7 @@ mod tests {
         fn limits(&self) -> Limits {
             Limits { batch_max: 1, bytes_max: 1, in_flight_max: 2, keeps_key_order: true }
         }
+
         fn send(&self, _: &[Message]) -> impl Future<Output = Vec<Result<(), SendError>>> + Send {
             self.0.send("called").unwrap();
             async {
@@ -90,6 +101,7 @@ mod tests {
                 vec![Ok(())]
             }
         }
+
         async fn check(&self) -> Result<(), SendError> {
             Ok(())
         }
@@ -99,8 +111,11 @@ mod tests {
     async fn the_call_is_immediate_and_the_send_is_lazy() {
         let (recorder, steps) = channel();
         let sink: Box<dyn DynSink> = Box::new(Recorder(recorder));
-        let (abandoned, kept) = (sink.send(&[]), sink.send(&[]));
+
+        let abandoned = sink.send(&[]);
+        let kept = sink.send(&[]);
         assert_eq!(Vec::from_iter(steps.try_iter()), ["called", "called"]);
+
         drop(abandoned);
         assert_eq!(kept.await, [Ok(())]);
         assert_eq!(Vec::from_iter(steps.try_iter()), ["sent"]);

@@ -123,7 +123,7 @@ const UNREADABLE: u8 = 8;
 const HAS_ORIGIN: u8 = 16;
 /// A length and the encoded [`crate::Verbatim`] follow the payload, so that other events pay nothing for it.
 const HAS_VERBATIM: u8 = 32;
-/// Together with `UNREADABLE`: the event is not dead for that reason, but waits until it no longer holds.
+/// Set together with `UNREADABLE` if the problem is temporary, so that the event waits instead of becoming dead.
 const BLOCKED: u8 = 64;
 
 impl Event {
@@ -414,6 +414,7 @@ impl PageBuilder {
         if let Some(event) = self.0.events.last_mut() {
             self.0.texts.truncate(event.texts + event.ends[ORIGIN - 1] as usize);
             self.0.texts.push_str(row_key);
+
             let end = self.0.texts.len() - event.texts;
             event.ends[ORIGIN] = u32::try_from(end).expect("an event is smaller than 4 GiB");
             event.flags |= HAS_ORIGIN;
@@ -475,7 +476,7 @@ mod tests {
 
     #[test]
     fn a_key_never_changes() {
-        assert_eq!(key_of("order", "42"), 9230421106384216511, "stored beside held events");
-        assert_eq!(replay_key_of("order", "42", 7), 1063305533454274925, "so is this");
+        assert_eq!(key_of("order", "42"), 9230421106384216511, "held rows store the key");
+        assert_eq!(replay_key_of("order", "42", 7), 1063305533454274925, "held rows store the key of a replay");
     }
 }

@@ -90,42 +90,54 @@ mod on {
         Hang(Duration),
     }
 
-    /// The action, the failpoint, and the hit count that triggers it.
-    type Plan = (Action, Failpoint, u64);
+    /// The parsed value of `FAILPOINT`.
+    #[derive(Debug, PartialEq)]
+    struct Plan {
+        action: Action,
+        point: Failpoint,
+        /// Which hit of `point` triggers the action, counted from 1.
+        hit: u64,
+    }
 
-    fn plan(text: &str) -> Option<Plan> {
-        let ((name, at), action) =
-            text.split_once('=').and_then(|(place, action)| Some((place.split_once(':')?, action)))?;
+    fn parse(text: &str) -> Option<Plan> {
+        let (trigger, action) = text.split_once('=')?;
+        let (name, hit) = trigger.split_once(':')?;
+
         let action = match action.split_once(' ') {
             None if action == "abort" => Action::Abort,
             None if action == "error" => Action::Error,
             Some(("hang", ms)) => Action::Hang(Duration::from_millis(ms.parse().ok()?)),
             _ => return None,
         };
-        Some((action, *Failpoint::ALL.iter().find(|point| point.name() == name)?, at.parse().ok()?))
+        let point = *Failpoint::ALL.iter().find(|point| point.name() == name)?;
+        Some(Plan { action, point, hit: hit.parse().ok()? })
+    }
+
+    /// Returns the plan, and the label to print when it triggers. Panics if `FAILPOINT` is invalid.
+    fn plan_from_environment() -> Option<(Plan, String)> {
+        let text = std::env::var("FAILPOINT").ok()?;
+
+        let Some(plan) = parse(&text) else {
+            let names = Failpoint::ALL.iter().map(|point| point.name()).collect::<Vec<_>>().join(", ");
+            panic!("invalid FAILPOINT={text}; hint: use NAME:N=abort, =error or =hang MILLISECONDS; names: {names}")
+        };
+        Some((plan, format!("failpoint {text}")))
     }
 
     pub(super) fn pass(point: Failpoint) -> Result<(), SourceError> {
-        static PLAN: LazyLock<Option<(Plan, String)>> = LazyLock::new(|| {
-            let text = std::env::var("FAILPOINT").ok()?;
-            let names = || Failpoint::ALL.iter().map(|point| point.name()).collect::<Vec<_>>().join(", ");
-            let plan = plan(&text).unwrap_or_else(|| {
-                panic!(
-                    "invalid FAILPOINT={text}; hint: use NAME:N=abort, =error or =hang MILLISECONDS; names: {}",
-                    names()
-                )
-            });
-            Some((plan, format!("failpoint {text}")))
-        });
-        static PASSED: AtomicU64 = AtomicU64::new(0);
-        let Some(((action, _, at), label)) = PLAN.as_ref().filter(|((_, place, _), _)| *place == point) else {
+        static PLAN: LazyLock<Option<(Plan, String)>> = LazyLock::new(plan_from_environment);
+        static HITS: AtomicU64 = AtomicU64::new(0);
+
+        let Some((plan, label)) = PLAN.as_ref().filter(|(plan, _)| plan.point == point) else {
             return Ok(());
         };
-        if PASSED.fetch_add(1, Relaxed) + 1 != *at {
+        let hit = HITS.fetch_add(1, Relaxed) + 1;
+        if hit != plan.hit {
             return Ok(());
         }
+
         eprintln!("{label}"); // the log may be filtered, and an abort would lose what is buffered
-        match action {
+        match &plan.action {
             Action::Abort => std::process::abort(),
             Action::Error => Err(SourceError::new(SourceErrorKind::Unavailable, label.as_str())),
             Action::Hang(time) => {
@@ -140,12 +152,14 @@ mod on {
         use super::*;
 
         #[test]
-        fn a_failpoint_is_told_by_name_pass_and_what_to_do() {
-            assert_eq!(plan("sent:3=abort"), Some((Action::Abort, Failpoint::Sent, 3)));
-            assert_eq!(plan("leased:1=error"), Some((Action::Error, Failpoint::Leased, 1)));
-            assert_eq!(plan("read:2=hang 50"), Some((Action::Hang(Duration::from_millis(50)), Failpoint::Read, 2)));
+        fn parses_name_hit_count_and_action() {
+            let hang = Action::Hang(Duration::from_millis(50));
+            assert_eq!(parse("sent:3=abort"), Some(Plan { action: Action::Abort, point: Failpoint::Sent, hit: 3 }));
+            assert_eq!(parse("leased:1=error"), Some(Plan { action: Action::Error, point: Failpoint::Leased, hit: 1 }));
+            assert_eq!(parse("read:2=hang 50"), Some(Plan { action: hang, point: Failpoint::Read, hit: 2 }));
+
             for wrong in ["", "sent", "sent=abort", "sent:3", "nowhere:1=abort", "sent:x=abort", "sent:1=hang"] {
-                assert_eq!(plan(wrong), None, "{wrong}");
+                assert_eq!(parse(wrong), None, "{wrong}");
             }
         }
     }

@@ -57,17 +57,17 @@ impl HeldState {
 /// the state could deliver the event out of order or never.
 impl std::str::FromStr for HeldState {
     type Err = SourceError;
+
     fn from_str(name: &str) -> Result<HeldState, SourceError> {
         use HeldState::{Dead, Delayed, Discarded, Done, Replay, Retry, Waiting};
-        [Retry, Waiting, Delayed, Dead, Replay, Discarded, Done]
-            .into_iter()
-            .find(|state| state.name() == name)
-            .ok_or_else(|| {
-                let message = format!(
-                    "a held event has the unknown state {name:?}; hint: use the newer postbox version that wrote it"
-                );
-                SourceError::new(SourceErrorKind::Refused, message)
-            })
+
+        let states = [Retry, Waiting, Delayed, Dead, Replay, Discarded, Done];
+        states.into_iter().find(|state| state.name() == name).ok_or_else(|| {
+            let message = format!(
+                "a held event has the unknown state {name:?}; hint: use the newer postbox version that wrote it"
+            );
+            SourceError::new(SourceErrorKind::Refused, message)
+        })
     }
 }
 

@@ -35,13 +35,15 @@ const BUCKETS: usize = 19;
 impl Histogram {
     /// Records durations in microseconds. They are summed locally first, so each shared bucket is updated at most once.
     pub fn observe(&self, durations_us: impl IntoIterator<Item = u64>) {
-        let (mut buckets, mut sum) = ([0; BUCKETS], 0u64);
+        let mut buckets = [0; BUCKETS];
+        let mut sum = 0u64;
         for us in durations_us {
             buckets[BOUNDS_US.partition_point(|bound| *bound < us)] += 1;
             sum = sum.saturating_add(us);
         }
-        for (bucket, n) in self.buckets.iter().zip(buckets).filter(|(_, n)| *n > 0) {
-            bucket.fetch_add(n, Relaxed);
+
+        for (bucket, count) in self.buckets.iter().zip(buckets).filter(|(_, count)| *count > 0) {
+            bucket.fetch_add(count, Relaxed);
         }
         self.micros.fetch_add(sum, Relaxed);
     }
@@ -71,10 +73,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_duration_is_in_the_first_bucket_that_is_long_enough() {
+    fn a_duration_lands_in_the_first_bucket_that_fits() {
         let histogram = Histogram::default();
+
         histogram.observe([0, 500, 501, 1_000_000, u64::MAX / 2]);
         histogram.observe([1_000_001]);
+
         let filled: Vec<_> = histogram.buckets().into_iter().filter(|(_, n)| *n > 0).collect();
         assert_eq!(filled, [(0.0005, 2), (0.001, 1), (1.0, 1), (2.5, 1), (f64::INFINITY, 1)]);
         assert!(histogram.sum() > 9e12);

@@ -189,6 +189,7 @@ impl Lanes {
             Entry::Occupied(lane) => return *lane.get(),
             Entry::Vacant(entry) => entry,
         };
+
         let new = Lane { key, head: NONE, tail: NONE, in_flight: 0, stuck: false };
         *entry.insert(allocate(&mut self.lanes, &mut self.free_lanes, new))
     }
@@ -223,7 +224,9 @@ impl Lanes {
             }
 
             bytes += claimed.event.bytes();
-            if batch.slots.len() == events_max || (bytes > bytes_max && !batch.slots.is_empty()) {
+            let is_full = batch.slots.len() == events_max;
+            let is_too_large = bytes > bytes_max && !batch.slots.is_empty();
+            if is_full || is_too_large {
                 break;
             }
 
@@ -390,6 +393,7 @@ fn allocate<T>(all: &mut Vec<T>, free: &mut Vec<u32>, new: T) -> u32 {
         all[index as usize] = new;
         return index;
     }
+
     all.push(new);
     u32::try_from(all.len() - 1).expect("fewer than 2^32 claimed events")
 }
@@ -404,6 +408,7 @@ pub(crate) struct IdentityHasher(u64);
 
 impl std::hash::BuildHasher for KeyIsHash {
     type Hasher = IdentityHasher;
+
     fn build_hasher(&self) -> IdentityHasher {
         IdentityHasher::default()
     }

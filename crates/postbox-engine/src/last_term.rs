@@ -1,4 +1,4 @@
-//! What a relay has done in its latest lease term, for the record of a stream's destinations.
+//! Tracks when each shard's latest lease term began, and its oldest event. The record of a stream's destinations uses both.
 
 use crate::{Claimed, StreamCounters};
 use tokio::time::Instant;
@@ -8,7 +8,7 @@ use tokio::time::Instant;
 pub struct LastTerm {
     /// When the relay acquired the lease.
     pub began: Instant,
-    /// When the oldest event that it has claimed was written, in microseconds since the Unix epoch.
+    /// The creation time of the oldest event claimed in this term, in microseconds since the Unix epoch.
     pub oldest_event: Option<i64>,
 }
 
@@ -17,7 +17,7 @@ impl LastTerm {
         LastTerm { began: Instant::now(), oldest_event: None }
     }
 
-    /// Leaves out the events of a table that has no times.
+    /// Updates `oldest_event`. Skips the events of a table that stores no creation time.
     pub(crate) fn note(&mut self, events: &[Claimed]) {
         let times = events.iter().map(|claimed| claimed.event.created_at()).filter(|time| *time > 0);
         self.oldest_event = times.chain(self.oldest_event).min();

@@ -24,13 +24,16 @@ pub trait Log: Send + Sync + 'static {
     ///
     /// The inner result is `Ok(duration)` of the acquired lease, or `Err(remaining)` if another relay holds it.
     fn acquire(&self) -> impl Future<Output = Result<Result<Duration, Duration>, SourceError>> + Send;
+
     /// Renews the lease like [`Source::renew`](crate::Source::renew). Also returns the number of the stream's newest
     /// admin operation; see [`Loaded::acts`].
     fn renew(&self) -> impl Future<Output = Result<(Duration, i64), SourceError>> + Send;
+
     /// See [`Source::allows_early_takeover`](crate::Source::allows_early_takeover).
     fn allows_early_takeover(&self) -> bool {
         false
     }
+
     /// Like `renew`, but also stores a send window; see [`Source::renew_with_window`](crate::Source::renew_with_window).
     fn renew_with_window(
         &self,
@@ -38,37 +41,47 @@ pub trait Log: Send + Sync + 'static {
     ) -> impl Future<Output = Result<(Duration, i64), SourceError>> + Send {
         self.renew()
     }
+
     /// Reads whether an operator has paused the stream. Pausing and resuming are admin operations, so this is called
     /// only after `acquire`, and when `renew` returns a new operation number.
     fn is_paused(&self) -> impl Future<Output = Result<bool, SourceError>> + Send {
         std::future::ready(Ok(false))
     }
+
     /// Sets or clears the error shown on the lease; see [`Source::trouble`](crate::Source::trouble).
     fn trouble(&self, _: Option<&str>) {}
+
     /// See [`Source::meter`](crate::Source::meter).
     fn meter(&self) -> Arc<SourceMeter> {
         Arc::default()
     }
+
     /// The crash history found when the lease was acquired. To support this, `acquire` must count a crash if the
     /// previous holder did not release the lease, and attribute it to the last suspect unless the sink was unavailable.
     fn crashes(&self) -> Crashes {
         Crashes::default()
     }
+
     /// Persists that this event is about to be the only one in flight. `None` clears the crash history.
     fn suspect(&self, _: Option<HeldId>) -> impl Future<Output = Result<(), SourceError>> + Send {
         std::future::ready(Ok(()))
     }
+
     /// See [`Source::release`](crate::Source::release).
     fn release(&self) -> impl Future<Output = Result<(), SourceError>> + Send;
+
     /// Summarises the held rows by key, skipping the rows in `known`. Called after `acquire` and after an admin
     /// operation.
     fn load(&self, known: &[HeldId]) -> impl Future<Output = Result<Loaded, SourceError>> + Send;
+
     /// Waits for the next page, for example by polling or for a notification. An empty page only advances the
     /// checkpoint. Must be cancel-safe: the next call returns whatever a dropped call had read.
     fn read(&self, limit: ClaimLimit) -> impl Future<Output = Result<LogPage<Self::Mark>, SourceError>> + Send;
+
     /// Fetches the held events that may be sent: those that are due by the database's clock, and the waiting events of
     /// open keys. See [`HeldPage::events`] for their order.
     fn held(&self, query: &HeldQuery) -> impl Future<Output = Result<HeldPage, SourceError>> + Send;
+
     /// Persists the changes in one statement or transaction, fenced by the lease's epoch. Calls that do not fail must
     /// take effect in call order, even if their future is dropped.
     fn record(&self, changes: &Changes<Self::Mark>) -> impl Future<Output = Result<(), SourceError>> + Send;

@@ -95,8 +95,8 @@ struct Inner<M> {
     is_paused: bool,
     /// The newest admin operation that `is_paused` reflects.
     pause_read_at: i64,
-    /// When the writes so far are paid off, at one `write_pause` each.
-    writes_paid_at: Option<Instant>,
+    /// The state of the write rate limit, a leaky bucket: each write adds one `write_pause`, and it is empty at this time.
+    write_bucket_empty_at: Option<Instant>,
     /// How often the pending changes were collected for a write.
     collections: u64,
 }
@@ -114,7 +114,7 @@ impl<M: Clone> Inner<M> {
             sink_unavailable: false,
             is_paused: false,
             pause_read_at: 0,
-            writes_paid_at: None,
+            write_bucket_empty_at: None,
             collections: 0,
         }
     }
@@ -211,6 +211,7 @@ impl<L: Log> LogSource<L> {
         if !planted::is(Bug::ActsIgnored) {
             self.note_admin_operation(newest_operation);
         }
+
         if self.inner().pause_read_at != newest_operation {
             let is_paused = self.classify(self.log.is_paused().await)?;
             let mut inner = self.inner();
@@ -298,10 +299,8 @@ impl<L: Log> LogSource<L> {
         inner.backlog.settle(settlements, sent);
 
         let any_released = settlements.iter().any(|settlement| settlement.verdict == Verdict::Release);
-        if inner.backlog.has_open()
-            || inner.backlog.must_load()
-            || (any_released && !planted::is(Bug::ReleasedHeldForgotten))
-        {
+        let has_released = any_released && !planted::is(Bug::ReleasedHeldForgotten);
+        if inner.backlog.has_open() || inner.backlog.must_load() || has_released {
             inner.query_held_by(Instant::now());
         }
 
@@ -346,16 +345,16 @@ impl<L: Log> Source for LogSource<L> {
         self.inner().is_paused
     }
 
-    fn trouble(&self, what: Option<&str>) {
+    fn trouble(&self, error: Option<&str>) {
         {
             let mut inner = self.inner();
-            inner.sink_unavailable = what.is_some();
+            inner.sink_unavailable = error.is_some();
             if let Some(isolation) = &mut inner.isolation {
-                isolation.set_outage(what.is_some());
+                isolation.set_outage(error.is_some());
             }
             inner.outage_reported |= inner.sink_unavailable;
         }
-        self.log.trouble(what);
+        self.log.trouble(error);
     }
 
     fn park(&self, slow: &[u64]) -> Vec<u64> {

@@ -4,6 +4,9 @@ use crate::{Event, Verbatim};
 use bytes::Bytes;
 use std::sync::Arc;
 
+/// An estimate of the bytes that a protocol adds to each message.
+const FRAMING_BYTES: usize = 64;
+
 /// A message for a sink to send. Its id is `event.event_id()` and its ordering key is `event.aggregate_id()`.
 #[derive(Clone, Debug)]
 pub struct Message {
@@ -61,13 +64,16 @@ impl Message {
 
     /// The approximate size on the wire, in bytes.
     pub fn bytes(&self) -> usize {
-        self.body().map_or(0, <[u8]>::len) + self.headers.bytes() + self.key().map_or(0, <[u8]>::len) + 64
+        let body_bytes = self.body().map_or(0, <[u8]>::len);
+        let key_bytes = self.key().map_or(0, <[u8]>::len);
+        body_bytes + self.headers.bytes() + key_bytes + FRAMING_BYTES
     }
 }
 
 /// The text form of a UUID.
 pub(crate) fn uuid_text(id: [u8; 16]) -> [u8; 36] {
     const HEX: &[u8; 16] = b"0123456789abcdef";
+
     let mut out = [b'-'; 36];
     let mut at = 0;
     for (index, byte) in id.into_iter().enumerate() {
@@ -164,6 +170,7 @@ impl Headers {
             }
             *self = rest;
         }
+
         self.push(name, value);
     }
 
@@ -224,6 +231,7 @@ pub(crate) fn take_part<'a>(rest: &mut &'a [u8]) -> Option<Option<&'a [u8]>> {
         NULL_LENGTH => (None, tail),
         length => tail.split_at_checked(length as usize).map(|(part, tail)| (Some(part), tail))?,
     };
+
     *rest = tail;
     Some(part)
 }

@@ -19,7 +19,7 @@ pub struct SourceMeter {
     pub polls: Histogram,
     /// The error that currently blocks retention.
     retention: Mutex<Option<String>>,
-    /// A round of retention has left nothing that it could do next.
+    /// Retention has caught up or has failed; see [`note_retention_done`].
     is_retention_done: AtomicBool,
     /// Set by the relay before it acquires the lease.
     pub(crate) is_retention_deferred: AtomicBool,
@@ -72,8 +72,8 @@ pub fn is_retention_deferred(meter: &SourceMeter) -> bool {
 
 impl SourceMeter {
     /// Sets or clears the error that blocks retention, and returns the previous one.
-    pub fn retention_is(&self, trouble: Option<String>) -> Option<String> {
-        std::mem::replace(&mut *self.retention.lock().unwrap_or_else(PoisonError::into_inner), trouble)
+    pub fn retention_is(&self, error: Option<String>) -> Option<String> {
+        std::mem::replace(&mut *self.retention.lock().unwrap_or_else(PoisonError::into_inner), error)
     }
 
     /// The error that currently blocks retention, if any.
@@ -86,6 +86,7 @@ impl SourceMeter {
         if self.accepted.load(Relaxed) {
             return;
         }
+
         let mut refused = self.refused.lock().unwrap_or_else(PoisonError::into_inner);
         for key in keys {
             if refused.len() < REFUSED_MAX && !refused.contains(key) {
@@ -103,6 +104,7 @@ impl SourceMeter {
     pub(crate) fn record_anomaly(&self, anomaly: Anomaly, event: &Event, seq: i64) {
         let count = if anomaly == Anomaly::Gap { &self.gaps } else { &self.regressions };
         count.fetch_add(1, Relaxed);
+
         let mut warned_at = self.warned_at.lock().unwrap_or_else(PoisonError::into_inner);
         if anomaly == Anomaly::Regression && warned_at.is_none_or(|at| at.elapsed() > WARN_INTERVAL) {
             *warned_at = Some(Instant::now());
@@ -122,10 +124,11 @@ impl SourceMeter {
     }
 
     /// Records that the database's clock read `database_us` (microseconds since 1970-01-01 UTC) at some point between
-    /// `asked` and this call.
-    pub fn clock_was(&self, asked: Instant, database_us: i64) {
-        let error = asked.elapsed() / 2;
-        let new = Reading { at: asked + error, database_us, error };
+    /// `requested` and this call.
+    pub fn clock_was(&self, requested: Instant, database_us: i64) {
+        let error = requested.elapsed() / 2;
+        let new = Reading { at: requested + error, database_us, error };
+
         let mut clock = self.clock.lock().unwrap_or_else(PoisonError::into_inner);
         *clock = Some(clock.map_or(new, |old| more_precise(old, new)));
     }
@@ -147,6 +150,7 @@ impl Reading {
 fn more_precise(old: Reading, new: Reading) -> Reading {
     let error = old.error + new.at.saturating_duration_since(old.at) / DRIFT;
     let apart = old.database_us_at(new.at).abs_diff(new.database_us);
+
     let agree = apart <= micros(error + new.error).unsigned_abs();
     if agree && error < new.error { old } else { new }
 }
@@ -164,23 +168,27 @@ mod tests {
     const MS: Duration = Duration::from_millis(1);
 
     #[tokio::test(start_paused = true)]
-    async fn the_quick_answer_is_kept_until_it_is_old_or_the_clock_was_set() {
+    async fn keeps_the_most_precise_clock_reading() {
         let meter = SourceMeter::default();
         assert_eq!(meter.database_us(), None);
+
         // The database is `ahead_s` seconds ahead. Each query takes `rtt` and reads the clock at its start.
         let begun = Instant::now();
         let read = async |rtt: Duration, ahead_s: i64| {
-            let asked = Instant::now();
-            let database_us = micros(asked - begun) + ahead_s * 1_000_000;
+            let requested = Instant::now();
+            let database_us = micros(requested - begun) + ahead_s * 1_000_000;
             advance(rtt).await;
-            meter.clock_was(asked, database_us);
+            meter.clock_was(requested, database_us);
             meter.database_us().unwrap() - micros(begun.elapsed()) - ahead_s * 1_000_000
         };
-        assert_eq!(read(2 * MS, 1_000).await, -1_000, "half of the way");
-        assert_eq!(read(40 * MS, 1_000).await, -1_000, "the quick one is better");
+
+        assert_eq!(read(2 * MS, 1_000).await, -1_000, "the error is half the round trip");
+        assert_eq!(read(40 * MS, 1_000).await, -1_000, "the faster reading is kept");
+
         advance(200_000 * MS).await;
-        assert_eq!(read(40 * MS, 1_000).await, -20_000, "the quick one is too old");
+        assert_eq!(read(40 * MS, 1_000).await, -20_000, "the faster reading has expired");
         assert_eq!(read(2 * MS, 1_000).await, -1_000);
+
         assert_eq!(read(40 * MS, 900).await, -20_000, "the clock was put back");
     }
 }

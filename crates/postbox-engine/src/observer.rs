@@ -58,8 +58,10 @@ impl Deliveries<'_> {
     /// The events that got a result. Dead letters, and events that an outage left without a result, are omitted.
     pub fn iter(&self) -> impl Iterator<Item = Delivery<'_>> {
         let all = self.events.iter().zip(self.outcomes).enumerate();
-        all.filter(|(_, (claimed, _))| claimed.letter.is_none()).filter_map(|(n, (claimed, outcome))| {
-            let destination = self.messages.get(n).map(|message| &*message.destination);
+        let without_letters = all.filter(|(_, (claimed, _))| claimed.letter.is_none());
+
+        without_letters.filter_map(|(index, (claimed, outcome))| {
+            let destination = self.messages.get(index).map(|message| &*message.destination);
             let (result, error) = match outcome {
                 Outcome::Published if destination.is_none() => (DeliveryResult::Ignored, None),
                 Outcome::Published => (DeliveryResult::Published, None),
@@ -67,6 +69,7 @@ impl Deliveries<'_> {
                 Outcome::Verdict(Verdict::Dead { error, .. }) => (DeliveryResult::Dead, Some(summary(error))),
                 _ => return None,
             };
+
             let attempt = claimed.attempts.saturating_add(1);
             Some(Delivery { event: &claimed.event, destination, attempt, result, error })
         })

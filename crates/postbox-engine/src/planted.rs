@@ -28,19 +28,19 @@ pub enum Bug {
     ReleaseIsPublished,
     /// The cursor passes a page while events in it are undecided.
     CursorPassesUndecided,
-    /// Fresh events go before released ones.
+    /// New events are claimed before released ones.
     FreshBeforeAgain,
     /// Events that wait behind a key are forgotten when the key unblocks.
     WaitingForgotten,
-    /// A failed event is tried again before its time.
+    /// A failed event is retried before it is due.
     RetryBeforeDue,
-    /// An event goes out before it is available.
+    /// A delayed event is sent before it is due.
     DelayIgnored,
     /// Held rows are claimed as they stand in the database while newer verdicts on them are unwritten.
     HeldRowsStale,
     /// A released held event is never claimed again.
     ReleasedHeldForgotten,
-    /// After a failed write, which may take effect late, the next one of the same epoch follows.
+    /// Writes continue in the same epoch after a failed write, which may still take effect later.
     WritesAfterFailure,
     /// A relay that is stopped while the source is unavailable keeps its lease.
     StopKeepsLease,
@@ -81,11 +81,13 @@ mod on {
     pub fn is(bug: Bug) -> bool {
         PLANTED.get() == Some(bug)
     }
+
     /// Enables a bug on the current thread. `None` disables it.
     pub fn plant(bug: Option<Bug>) {
         PLANTED.set(bug);
     }
 }
+
 #[cfg(feature = "planted")]
 pub use on::{is, plant};
 

@@ -139,10 +139,10 @@ pub struct Hands {
     pub(crate) has_short_terms: bool,
 }
 
-/// For sources that release their leases after seconds, which is too soon for a crash history to expire.
+/// Creates the permits for sources that release their leases after seconds, before a crash history can expire.
 ///
-/// Such a source clears the history when it releases its lease after publishing an event. Each of those terms comes
-/// closer to a poison event, and the term that starts with it publishes nothing, so its crashes still add up.
+/// Such a source clears the history when it releases its lease after publishing an event. A poison event is still found:
+/// eventually it is the first event of a lease term. That term publishes nothing, so its crashes add up.
 #[doc(hidden)]
 pub fn for_short_terms() -> Arc<Hands> {
     Arc::new(Hands { has_short_terms: true, ..Hands::default() })
@@ -157,7 +157,7 @@ struct State {
 /// Allows a source to have events in flight until it is dropped.
 #[derive(Debug)]
 pub(crate) struct Permit {
-    hands: Arc<Hands>,
+    permits: Arc<Hands>,
     exclusive: bool,
 }
 
@@ -169,8 +169,12 @@ impl Hands {
     /// Returns a shared permit, or `None` while a source holds or awaits the exclusive permit.
     pub(crate) fn try_enter(self: &Arc<Self>) -> Option<Permit> {
         let mut state = self.state();
-        state.shared += usize::from(!state.exclusive);
-        (!state.exclusive).then(|| Permit { hands: self.clone(), exclusive: false })
+        if state.exclusive {
+            return None;
+        }
+
+        state.shared += 1;
+        Some(Permit { permits: self.clone(), exclusive: false })
     }
 
     pub(crate) async fn enter(self: &Arc<Self>) -> Permit {
@@ -187,12 +191,14 @@ impl Hands {
     pub(crate) async fn exclusive(self: &Arc<Self>) -> Option<Permit> {
         let exclusive = loop {
             let changed = self.changed.notified();
-            if !std::mem::replace(&mut self.state().exclusive, true) {
-                break Permit { hands: self.clone(), exclusive: true };
+            let was_taken = std::mem::replace(&mut self.state().exclusive, true);
+            if !was_taken {
+                break Permit { permits: self.clone(), exclusive: true };
             }
             changed.await;
         };
-        let free = async {
+
+        let shared_released = async {
             loop {
                 let changed = self.changed.notified();
                 if self.state().shared == 0 {
@@ -201,7 +207,7 @@ impl Hands {
                 changed.await;
             }
         };
-        timeout(EXCLUSIVE_TIMEOUT, free).await.ok().map(|()| exclusive)
+        timeout(EXCLUSIVE_TIMEOUT, shared_released).await.ok().map(|()| exclusive)
     }
 }
 
@@ -213,14 +219,15 @@ impl Permit {
 
 impl Drop for Permit {
     fn drop(&mut self) {
-        let mut state = self.hands.state();
+        let mut state = self.permits.state();
         if self.exclusive {
             state.exclusive = false;
         } else {
             state.shared -= 1;
         }
+
         drop(state);
-        self.hands.changed.notify_waiters();
+        self.permits.changed.notify_waiters();
     }
 }
 
@@ -229,21 +236,25 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn an_event_is_alone_in_the_process_when_all_others_have_let_go_and_they_wait_for_it() {
-        let hands = Arc::<Hands>::default();
-        let shared = hands.enter().await;
-        assert!(hands.exclusive().await.is_none(), "a shared permit is still held");
-        let (wanted, other) = (hands.clone(), hands.clone());
-        let exclusive = tokio::spawn(async move { wanted.exclusive().await.expect("the shared permit is dropped") });
+    async fn exclusive_and_shared_permits_wait_for_each_other() {
+        let permits = Arc::<Hands>::default();
+        let shared = permits.enter().await;
+        assert!(permits.exclusive().await.is_none(), "a shared permit is still held");
+
+        let isolating = permits.clone();
+        let other = permits.clone();
+        let exclusive = tokio::spawn(async move { isolating.exclusive().await.expect("the shared permit is dropped") });
         tokio::task::yield_now().await;
-        assert!(hands.try_enter().is_none(), "no shared permits while an exclusive one is awaited");
+        assert!(permits.try_enter().is_none(), "no shared permits while an exclusive one is awaited");
+
         drop(shared);
         let exclusive = exclusive.await.expect("no panic");
-        let waits = tokio::spawn(async move { drop(other.enter().await) });
+        let waiter = tokio::spawn(async move { drop(other.enter().await) });
         tokio::task::yield_now().await;
-        assert!(!waits.is_finished());
+        assert!(!waiter.is_finished());
+
         drop(exclusive);
-        waits.await.expect("the waiting source continues");
-        assert!(hands.try_enter().is_some());
+        waiter.await.expect("the waiting source continues");
+        assert!(permits.try_enter().is_some());
     }
 }

@@ -153,7 +153,8 @@ impl<S: Source, K: Sink> Relay<S, K> {
         let mut errors = TermErrors::default();
 
         let meter = self.source.meter();
-        meter.is_retention_deferred.store(self.turn.as_ref().is_some_and(|turn| turn.defers_retention), Relaxed);
+        let defers_retention = self.turn.as_ref().is_some_and(|turn| turn.defers_retention);
+        meter.is_retention_deferred.store(defers_retention, Relaxed);
         self.counters.set_meter(meter);
 
         loop {
@@ -201,7 +202,8 @@ impl<S: Source, K: Sink> Relay<S, K> {
                 }
             }
 
-            failures = if began.elapsed() > Retry::OUTAGE_PAUSE_MAX { 1 } else { failures + 1 };
+            let is_new_outage = began.elapsed() > Retry::OUTAGE_PAUSE_MAX;
+            failures = if is_new_outage { 1 } else { failures + 1 };
             let pause = self.options.retry.outage_pause(failures, &mut rng);
             tokio::select! {
                 biased; // stop first, as above

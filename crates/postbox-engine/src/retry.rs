@@ -6,6 +6,9 @@ use crate::{SendError, SendErrorKind, Verdict};
 use std::sync::Arc;
 use std::time::Duration;
 
+/// Keeps the backoff's factor from overflowing. Even a base of 1 ms has grown to over four hours by then.
+const DOUBLINGS_MAX: u32 = 24;
+
 /// The retry policy of a stream.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Retry {
@@ -46,26 +49,32 @@ impl Retry {
     /// `min(pause_max, base * 2^(failures - 1))`. This is "full jitter" from Marc Brooker, Exponential Backoff And
     /// Jitter, 2015.
     pub fn pause(&self, failures: u32, rng: &mut Rng) -> Duration {
-        let ceiling = self.base.saturating_mul(1 << failures.saturating_sub(1).min(24)).min(self.pause_max);
+        let doublings = failures.saturating_sub(1).min(DOUBLINGS_MAX);
+        let ceiling = self.base.saturating_mul(1 << doublings).min(self.pause_max);
         ceiling.mul_f64(rng.unit())
     }
 
     /// The verdict for an event that failed with `error`, after `before` earlier attempts and `failing` total backoff.
     pub fn verdict(&self, before: u32, failing: Duration, error: &SendError, rng: &mut Rng) -> Verdict {
         let text: Arc<str> = error.message.as_str().into();
-        let blameless = matches!(error.kind, SendErrorKind::PlaceUnavailable | SendErrorKind::Doubtful);
-        let attempts = before + u32::from(!blameless);
-        if error.kind == SendErrorKind::Rejected || (attempts >= self.attempts_max && !blameless) {
+        let costs_attempt = !matches!(error.kind, SendErrorKind::PlaceUnavailable | SendErrorKind::Doubtful);
+        let attempts = before + u32::from(costs_attempt);
+
+        let is_out_of_attempts = costs_attempt && attempts >= self.attempts_max;
+        if error.kind == SendErrorKind::Rejected || is_out_of_attempts {
             return Verdict::Dead { attempts, error: text };
         }
-        if let Some(max) = self.failing_max.filter(|max| failing >= *max && !blameless) {
+        if let Some(max) = self.failing_max.filter(|max| costs_attempt && failing >= *max) {
             let (first_line, rest) = text.split_at(summary(&text).len());
             let error = format!("{first_line} (retries exhausted: reached retry.failing_max of {max:?}){rest}").into();
             return Verdict::Dead { attempts, error };
         }
+
         // Events waiting for one destination would all be due at once, so spread them over up to twice the delay.
-        let spread = if blameless { 1.0 + rng.unit() } else { 1.0 };
-        let after = self.pause(attempts, rng).max(error.retry_after.unwrap_or_default().mul_f64(spread));
+        let spread = if costs_attempt { 1.0 } else { 1.0 + rng.unit() };
+        let backoff = self.pause(attempts, rng);
+        let requested = error.retry_after.unwrap_or_default().mul_f64(spread);
+        let after = backoff.max(requested);
         Verdict::Retry { after, attempts, error: text }
     }
 }
@@ -89,6 +98,7 @@ impl Retry {
     ) -> Verdict {
         let bare = self.bare_after();
         let retry = Retry { attempts_max: bare + self.attempts_max, ..self.clone() };
+
         match retry.verdict(before, failing, error, rng) {
             Verdict::Dead { .. } if before < bare => {
                 Verdict::Retry { after: self.pause(1, rng), attempts: bare, error: error.message.as_str().into() }
@@ -107,6 +117,7 @@ impl Rng {
     pub fn new(seed: u64) -> Rng {
         Rng(seed)
     }
+
     /// The next number: all 64 bits are random.
     #[expect(clippy::should_implement_trait, reason = "it never ends and is not iterated over")]
     pub fn next(&mut self) -> u64 {
@@ -116,10 +127,12 @@ impl Rng {
         z = (z ^ (z >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
         z ^ (z >> 31)
     }
+
     /// Uniform in 0 (inclusive) to 1 (exclusive).
     pub fn unit(&mut self) -> f64 {
         (self.next() >> 11) as f64 / (1u64 << 53) as f64
     }
+
     /// Uniform in 0 to `below` (exclusive); zero for zero.
     pub fn below(&mut self, below: u64) -> u64 {
         ((u128::from(self.next()) * u128::from(below)) >> 64) as u64
@@ -131,8 +144,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_letter_is_not_given_up_before_it_went_without_its_payload() {
-        let (mut rng, hour) = (Rng::new(7), Duration::from_secs(3_600));
+    fn a_dead_letter_is_finally_tried_without_its_payload() {
+        let mut rng = Rng::new(7);
+        let hour = Duration::from_secs(3_600);
+
         for (attempts_max, kind, failing, expected) in [
             (3, SendErrorKind::Failed, Duration::ZERO, &[Some(1), Some(2), Some(3), Some(4), None][..]),
             (5, SendErrorKind::Rejected, Duration::ZERO, &[Some(4), None]),
@@ -142,11 +157,13 @@ mod tests {
         ] {
             let retry = Retry { attempts_max, failing_max: Some(hour), ..Retry::default() };
             let mut before = 0;
+
             for expected in expected {
                 let attempts = match retry.dead_letter_verdict(before, failing, &SendError::new(kind, "no"), &mut rng) {
                     Verdict::Retry { attempts, .. } => Some(attempts),
                     _ => None,
                 };
+
                 assert_eq!(attempts, *expected, "{attempts_max} {kind:?} {failing:?}");
                 assert!(attempts.is_some() || before >= retry.bare_after());
                 before = attempts.unwrap_or_default();
@@ -156,12 +173,15 @@ mod tests {
 
     /// Relays that lose their sink at the same time must not all retry at the same time.
     #[test]
-    fn pauses_are_jittered_up_to_the_ceiling_also_in_a_long_outage() {
-        let (retry, mut rng) = (Retry::default(), Rng::new(7));
+    fn backoff_stays_jittered_in_a_long_outage() {
+        let retry = Retry::default();
+        let mut rng = Rng::new(7);
+
         for failures in [10, 100, u32::MAX] {
             let mut pauses: Vec<Duration> = (0..1_000).map(|_| retry.outage_pause(failures, &mut rng)).collect();
             pauses.sort();
             pauses.dedup();
+
             assert_eq!(pauses.len(), 1_000, "no two are the same");
             assert!(pauses[999] <= Retry::OUTAGE_PAUSE_MAX && pauses[999] > Retry::OUTAGE_PAUSE_MAX.mul_f64(0.99));
             assert!(
@@ -172,9 +192,11 @@ mod tests {
     }
 
     #[test]
-    fn what_the_destination_asks_for_is_the_least_pause_and_an_outage_of_its_place_costs_no_attempt() {
-        let (retry, mut rng) = (Retry { attempts_max: 3, ..Retry::default() }, Rng::new(7));
+    fn honours_retry_after_and_charges_no_attempt_for_an_outage() {
+        let retry = Retry { attempts_max: 3, ..Retry::default() };
+        let mut rng = Rng::new(7);
         let error = |kind| SendError { retry_after: Some(Duration::from_secs(600)), ..SendError::new(kind, "no") };
+
         for (kind, before, attempts) in [
             (SendErrorKind::Failed, 0, Some(1)),
             (SendErrorKind::Failed, 2, None),
@@ -182,12 +204,12 @@ mod tests {
             (SendErrorKind::PlaceUnavailable, 0, Some(0)),
             (SendErrorKind::PlaceUnavailable, 7, Some(7)), // more than the limit, which was lowered
         ] {
-            let most = if kind == SendErrorKind::PlaceUnavailable { 1_200 } else { 600 };
+            let seconds_max = if kind == SendErrorKind::PlaceUnavailable { 1_200 } else { 600 };
             match retry.verdict(before, Duration::ZERO, &error(kind), &mut rng) {
                 Verdict::Dead { attempts: spent, .. } => assert_eq!((spent, attempts), (before + 1, None), "{kind:?}"),
                 Verdict::Retry { after, attempts: spent, .. } => {
                     assert_eq!(Some(spent), attempts, "{kind:?} after {before}");
-                    assert!((600..=most).contains(&after.as_secs()), "{kind:?}: {after:?}");
+                    assert!((600..=seconds_max).contains(&after.as_secs()), "{kind:?}: {after:?}");
                 }
                 other => panic!("{other:?}"),
             }
@@ -195,20 +217,24 @@ mod tests {
     }
 
     #[test]
-    fn attempts_spent_beyond_a_lowered_limit_end_with_the_next_answer() {
-        let (lowered, error) =
-            (Retry { attempts_max: 3, ..Retry::default() }, SendError::new(SendErrorKind::Failed, "no"));
+    fn an_event_beyond_a_lowered_limit_dies_at_its_next_failure() {
+        let lowered = Retry { attempts_max: 3, ..Retry::default() };
+        let error = SendError::new(SendErrorKind::Failed, "no");
+
         let dead = Verdict::Dead { attempts: 8, error: "no".into() };
         assert_eq!(lowered.verdict(7, Duration::ZERO, &error, &mut Rng::new(7)), dead);
     }
 
     #[test]
-    fn an_event_is_dead_after_so_long_a_time_of_failing_and_the_reason_says_so() {
-        let (hour, mut rng) = (Duration::from_secs(3_600), Rng::new(7));
+    fn an_event_is_dead_after_failing_max() {
+        let hour = Duration::from_secs(3_600);
+        let mut rng = Rng::new(7);
         let retry = Retry { attempts_max: 1_000, failing_max: Some(hour), ..Retry::default() };
         let mut verdict = |failing, kind| retry.verdict(3, failing, &SendError::new(kind, "no"), &mut rng);
+
         assert!(matches!(verdict(hour - Duration::from_millis(1), SendErrorKind::Failed), Verdict::Retry { .. }));
         assert!(matches!(verdict(2 * hour, SendErrorKind::PlaceUnavailable), Verdict::Retry { attempts: 3, .. }));
+
         let Verdict::Dead { attempts: 4, error } = verdict(hour, SendErrorKind::Failed) else {
             panic!("expected a dead verdict")
         };
@@ -216,10 +242,14 @@ mod tests {
     }
 
     #[test]
-    fn the_default_gives_up_after_a_quarter_of_an_hour_on_average() {
-        let (retry, mut rng, runs) = (Retry::default(), Rng::new(1), 2_000);
-        let life = |rng: &mut Rng| (1..retry.attempts_max).map(|n| retry.pause(n, rng)).sum::<Duration>();
-        let mean = (0..runs).map(|_| life(&mut rng)).sum::<Duration>() / runs;
+    fn the_default_gives_up_after_about_15_minutes() {
+        let retry = Retry::default();
+        let mut rng = Rng::new(1);
+        let runs = 2_000;
+
+        let total_backoff = |rng: &mut Rng| (1..retry.attempts_max).map(|n| retry.pause(n, rng)).sum::<Duration>();
+        let mean = (0..runs).map(|_| total_backoff(&mut rng)).sum::<Duration>() / runs;
+
         assert!((840..1_020).contains(&mean.as_secs()), "{mean:?}");
     }
 }

@@ -240,6 +240,7 @@ impl Route {
         let is_poison = DeadCode::from_stored(&letter.reason) == DeadCode::Poison;
         let routed = if is_poison { None } else { self.unchecked(event, false).ok().flatten() };
         let original_topic = routed.as_ref().map(|message| message.destination.clone());
+
         let mut message = routed.unwrap_or_else(|| Message {
             event: event.clone(),
             destination: topic.clone(),
@@ -333,6 +334,7 @@ impl CompiledRule {
     fn new(rule: Rule) -> Result<CompiledRule, RouteError> {
         let topic = if rule.ignore { Topic::ignored(rule.topic)? } else { Topic::new(rule.topic)? };
         let uses_destination = matches!(&topic, Topic::Template { parts } if parts.contains(&Part::Destination));
+
         Ok(CompiledRule {
             maps_destinations: rule.destination.is_some() || uses_destination,
             aggregate_type: Pattern::new(rule.aggregate_type),

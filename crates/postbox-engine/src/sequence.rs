@@ -15,21 +15,30 @@ pub(crate) enum Anomaly {
 
 /// A fixed-size cache of each key's highest sequence number, allocated on first use.
 #[derive(Debug, Default)]
-pub(crate) struct Sequences(Vec<(u64, i64)>);
+pub(crate) struct Sequences(Vec<Slot>);
+
+#[derive(Clone, Copy, Debug, Default)]
+struct Slot {
+    key: u64,
+    highest: i64,
+}
 
 impl Sequences {
     /// Records the key's next sequence number and returns its anomaly, if any.
     pub(crate) fn next(&mut self, key: u64, seq: i64) -> Option<Anomaly> {
         if self.0.is_empty() {
-            self.0.resize(SLOTS, (0, 0));
+            self.0.resize(SLOTS, Slot::default());
         }
+
         let slot = &mut self.0[key as usize % SLOTS];
-        let (known, last) = std::mem::replace(slot, (key, seq));
-        if known != key {
+        if slot.key != key {
+            *slot = Slot { key, highest: seq };
             return None;
         }
-        slot.1 = seq.max(last);
-        match seq.checked_sub(last) {
+
+        let previous = slot.highest;
+        slot.highest = seq.max(previous);
+        match seq.checked_sub(previous) {
             Some(1) => None,
             Some(2..) => Some(Anomaly::Gap),
             _ => Some(Anomaly::Regression),
@@ -42,16 +51,19 @@ mod tests {
     use super::*;
 
     #[test]
-    fn gaps_and_numbers_that_go_back_are_odd_and_a_first_one_never_is() {
-        let (mut sequences, other) = (Sequences::default(), 7 + SLOTS as u64);
-        let mut next = |key, seqs: &[i64]| seqs.iter().map(|seq| sequences.next(key, *seq)).collect::<Vec<_>>();
+    fn detects_gaps_and_regressions() {
         use Anomaly::{Gap, Regression};
+
+        let mut sequences = Sequences::default();
+        let colliding_key = 7 + SLOTS as u64;
+        let mut next = |key, seqs: &[i64]| seqs.iter().map(|seq| sequences.next(key, *seq)).collect::<Vec<_>>();
+
         assert_eq!(
             next(7, &[5, 6, 9, 9, 8, 10, 11]),
             [None, None, Some(Gap), Some(Regression), Some(Regression), None, None]
         );
         assert_eq!(next(8, &[1, 2]), [None, None]);
-        assert_eq!(next(other, &[1, 1]), [None, Some(Regression)], "evicts key 7");
+        assert_eq!(next(colliding_key, &[1, 1]), [None, Some(Regression)], "evicts key 7");
         assert_eq!(next(7, &[1]), [None], "key 7 was evicted");
     }
 }

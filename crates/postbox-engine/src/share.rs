@@ -54,15 +54,20 @@ impl View {
                 None => free.push_back(shard),
             }
         }
+
         let mut order: Vec<usize> = (0..self.relays).collect();
         order.sort_by_key(|&relay| (Reverse(shares[relay].len()), relay)); // largest first, to minimise moves
-        let (fair, rest) = (self.owners.len() / self.relays.max(1), self.owners.len() % self.relays.max(1));
-        for (place, relay) in order.into_iter().enumerate() {
-            let fair = fair + usize::from(place < rest);
-            shares[relay].truncate(fair);
-            let lacks = fair - shares[relay].len();
-            shares[relay].extend(free.drain(..lacks.min(free.len())));
+
+        let quota_min = self.owners.len() / self.relays.max(1);
+        let remainder = self.owners.len() % self.relays.max(1);
+        for (rank, relay) in order.into_iter().enumerate() {
+            let quota = quota_min + usize::from(rank < remainder);
+            shares[relay].truncate(quota);
+
+            let missing = quota - shares[relay].len();
+            shares[relay].extend(free.drain(..missing.min(free.len())));
         }
+
         shares.into_iter().nth(self.me).unwrap_or_default()
     }
 }
@@ -73,14 +78,16 @@ mod tests {
     use proptest::prelude::*;
 
     /// Applies one simultaneous poll by all relays. Returns how many shards moved.
-    fn look(owners: &mut Vec<Option<usize>>, relays: usize) -> usize {
+    fn poll(owners: &mut Vec<Option<usize>>, relays: usize) -> usize {
         let views = (0..relays).map(|me| View { owners: owners.clone(), relays, me, ..View::default() });
         let mut after = vec![None; owners.len()];
         for (relay, share) in views.map(|view| view.share()).enumerate() {
             for shard in share {
-                assert_eq!(after[usize::from(shard)].replace(relay), None, "two want shard {shard}: {owners:?}");
+                let other_owner = after[usize::from(shard)].replace(relay);
+                assert_eq!(other_owner, None, "two relays want shard {shard}: {owners:?}");
             }
         }
+
         let moved = owners.iter().zip(&after).filter(|(before, after)| before.is_some() && before != after).count();
         *owners = after;
         moved
@@ -89,7 +96,7 @@ mod tests {
     proptest! {
         /// Starts from any assignment, including relays that have just joined or left.
         #[test]
-        fn two_looks_give_each_relay_its_fair_share_and_nothing_moves_needlessly(
+        fn two_polls_balance_the_shards_with_few_moves(
             relays in 1..7usize,
             before in prop::collection::vec(prop::option::of(0..9usize), 0..20),
         ) {
@@ -98,22 +105,25 @@ mod tests {
             let fair = before.len().div_ceil(relays);
             let surplus: usize = (0..relays).map(|relay| had(relay).saturating_sub(fair)).sum();
             let gone = before.iter().flatten().filter(|owner| **owner >= relays).count();
-            let moved = look(&mut owners, relays);
+
+            let moved = poll(&mut owners, relays);
             prop_assert!(moved <= surplus + gone + relays, "{before:?}: {moved}");
-            look(&mut owners, relays);
+
+            poll(&mut owners, relays);
             let counts = (0..relays).map(|relay| owners.iter().filter(|owner| **owner == Some(relay)).count());
             let (least, most) = counts.fold((usize::MAX, 0), |(least, most), n| (least.min(n), most.max(n)));
             prop_assert!(owners.iter().all(Option::is_some) && most - least <= 1, "{before:?}: {owners:?}");
-            prop_assert_eq!(look(&mut owners, relays), 0, "it is settled");
+            prop_assert_eq!(poll(&mut owners, relays), 0, "the assignment is stable");
         }
     }
 
     #[test]
-    fn a_standby_of_an_undivided_stream_has_nothing_until_the_other_is_gone() {
+    fn a_standby_gets_the_only_shard_once_it_is_free() {
         let view = |owner, relays, me| View { owners: vec![owner], relays, me, ..View::default() }.share();
+
         assert_eq!([view(Some(0), 2, 0), view(Some(0), 2, 1)], [vec![0], vec![]]);
-        assert_eq!([view(Some(1), 2, 0), view(Some(1), 2, 1)], [vec![], vec![0]], "it does not matter who is first");
-        assert_eq!(view(None, 1, 0), [0], "the other's lease has ended, or will");
-        assert_eq!(View { relays: 2, ..View::default() }.share(), [] as [u16; 0], "nobody may serve it now");
+        assert_eq!([view(Some(1), 2, 0), view(Some(1), 2, 1)], [vec![], vec![0]], "the owner's index does not matter");
+        assert_eq!(view(None, 1, 0), [0], "the previous owner has left");
+        assert_eq!(View { relays: 2, ..View::default() }.share(), [] as [u16; 0], "a closed stream has no shards");
     }
 }

@@ -199,19 +199,23 @@ impl SourceError {
     pub fn new(kind: SourceErrorKind, message: impl Into<String>) -> SourceError {
         SourceError { kind, message: message.into(), source: None }
     }
+
     /// Attaches the underlying cause.
     pub fn caused_by(mut self, source: impl Into<Box<dyn std::error::Error + Send + Sync>>) -> SourceError {
         self.source = Some(source.into());
         self
     }
+
     /// The message without its hint.
     pub fn problem(&self) -> &str {
         split_hint(&self.message).0
     }
+
     /// The part of the message that says how to fix the problem, if it has one.
     pub fn hint(&self) -> Option<&str> {
         split_hint(&self.message).1
     }
+
     /// Creates a `LeaseLost` error.
     pub fn lease_lost() -> SourceError {
         SourceError::new(SourceErrorKind::LeaseLost, "another relay owns the lease")
@@ -220,5 +224,8 @@ impl SourceError {
 
 /// Splits an error's text into the problem and its hint. The released error types, and stored errors, have one text for both.
 pub fn split_hint(message: &str) -> (&str, Option<&str>) {
-    message.split_once("; hint: ").map_or((message, None), |(problem, hint)| (problem, Some(hint)))
+    match message.split_once("; hint: ") {
+        Some((problem, hint)) => (problem, Some(hint)),
+        None => (message, None),
+    }
 }

@@ -24,10 +24,13 @@ use tokio::time::{Instant, sleep_until};
 pub trait Group: Send + Sync + 'static {
     /// The source type for a shard.
     type Source: Source;
+
     /// Sends this relay's heartbeat, and returns the live relays and the shards that they own.
     fn look(&self) -> impl Future<Output = Result<View, SourceError>> + Send;
+
     /// Creates the source for `shard` out of `shards`. `hand` is the most that its relay claims at a time.
     fn source(&self, shard: u16, shards: u16, hand: ClaimLimit) -> Self::Source;
+
     /// Wraps the future of a shard's relay. The simulator uses this to suspend all relays of a process together.
     fn run<F: Future + Send + 'static>(&self, relay: F) -> impl Future<Output = F::Output> + Send + 'static {
         relay
@@ -178,7 +181,8 @@ impl<G: Group, K: Sink> Stream<G, K> {
 
         // Leave while draining, so that other relays take over each shard without waiting for the slowest.
         let leaving = tokio::time::timeout(SHUTDOWN_TIMEOUT, self.group.leave()); // on failure, the heartbeat expires
-        tokio::join!(drained, leaving).0
+        let (outcome, _) = tokio::join!(drained, leaving);
+        outcome
     }
 
     /// Starts and stops relays to match this process's share of the shards.
@@ -189,13 +193,15 @@ impl<G: Group, K: Sink> Stream<G, K> {
         running: &mut BTreeMap<u16, RunningShard>,
         relays: &mut JoinSet<Ended>,
     ) {
-        if self.counters.set_closed(view.closed) && view.closed == Some(Closed::Halted) {
+        let has_changed = self.counters.set_closed(view.closed);
+        let is_halted = view.closed == Some(Closed::Halted);
+        if has_changed && is_halted {
             tracing::warn!(
                 stream = %self.options.stream,
                 "stream halted: an event is dead; hint: resume with `postbox events retry` or `postbox events discard`"
             );
         }
-        if view.closed == Some(Closed::Halted) && planted::is(Bug::HaltIgnored) {
+        if is_halted && planted::is(Bug::HaltIgnored) {
             return;
         }
 
@@ -256,8 +262,9 @@ const SINGLE_RELAY_POLL: Duration = Duration::from_secs(5);
 /// Time until the next membership poll. A single relay only needs a heartbeat, while several must watch for free
 /// shards.
 fn poll_interval(view: &View) -> Duration {
-    match view.relays {
-        0 | 1 if !view.owners.is_empty() => SINGLE_RELAY_POLL.min(view.lives / 2),
-        _ => STAND_BY_POLL.min(view.lives / 2),
-    }
+    let is_only_relay = view.relays <= 1;
+    let is_open = !view.owners.is_empty();
+
+    let interval = if is_only_relay && is_open { SINGLE_RELAY_POLL } else { STAND_BY_POLL };
+    interval.min(view.lives / 2)
 }

@@ -55,12 +55,18 @@ pub struct Counters {
     /// events.
     pub publishing: Histogram,
     source: Mutex<Arc<SourceMeter>>,
-    /// A bounded sample of the keys that failed since the last acknowledgement. The flag is set if the failure cost no
-    /// attempt.
-    refused: Mutex<Vec<(u64, bool)>>,
+    /// A bounded sample of the keys that failed since the last acknowledgement.
+    refused: Mutex<Vec<RefusedKey>>,
     /// An operator had paused the stream when the last lease term began.
     paused_by_operator: AtomicBool,
     last_term: Mutex<Option<LastTerm>>,
+}
+
+#[derive(Debug)]
+struct RefusedKey {
+    key: u64,
+    /// The key's last failure cost no attempt, because the event was not at fault.
+    is_waiting: bool,
 }
 
 /// The counters at one moment.
@@ -133,7 +139,7 @@ impl Counters {
 
     /// Reads all counters. The snapshot is not atomic.
     pub fn snapshot(&self) -> Snapshot {
-        let get = |c: &AtomicU64| c.load(Relaxed);
+        let get = |counter: &AtomicU64| counter.load(Relaxed);
         Snapshot {
             claimed: get(&self.claimed),
             published: get(&self.published),
@@ -156,7 +162,7 @@ impl Counters {
             sequence_gaps: get(&self.source().gaps),
             sequence_returns: get(&self.source().regressions),
             refused_keys: self.refused_keys(),
-            waiting_keys: locked(&self.refused).iter().filter(|(_, waits)| *waits).count(),
+            waiting_keys: locked(&self.refused).iter().filter(|entry| entry.is_waiting).count(),
         }
     }
 
@@ -170,39 +176,45 @@ impl Counters {
 
     pub(crate) fn refused_keys(&self) -> usize {
         let refused = locked(&self.refused);
-        let known = |key: &u64| refused.iter().any(|(known, _)| known == key);
-        let before = self.source().refused().into_iter().filter(|key| !known(key)).count();
-        (refused.len() + before).min(REFUSED_MAX)
+        let is_known = |key: &u64| refused.iter().any(|entry| entry.key == *key);
+        let only_in_source = self.source().refused().into_iter().filter(|key| !is_known(key)).count();
+        (refused.len() + only_in_source).min(REFUSED_MAX)
     }
 
-    /// Records a temporary or permanent failure of this key. `waits` means that the event was not at fault.
-    pub(crate) fn refused(&self, key: u64, waits: bool) {
+    /// Records a temporary or permanent failure of this key. `is_waiting` means that the event was not at fault.
+    pub(crate) fn refused(&self, key: u64, is_waiting: bool) {
         let mut refused = locked(&self.refused);
-        match refused.iter().position(|(known, _)| *known == key) {
-            Some(known) => refused[known].1 = waits,
-            None if refused.len() < REFUSED_MAX => refused.push((key, waits)),
+
+        if let Some(index) = refused.iter().position(|entry| entry.key == key) {
+            refused[index].is_waiting = is_waiting;
+        } else if refused.len() < REFUSED_MAX {
+            refused.push(RefusedKey { key, is_waiting });
+        } else if !is_waiting && let Some(index) = refused.iter().position(|entry| entry.is_waiting) {
             // The sample is full. Evict a key that is only waiting, so that it cannot hide a real failure.
-            None => _ = refused.iter_mut().find(|(_, known)| *known && !waits).map(|known| *known = (key, false)),
+            refused[index] = RefusedKey { key, is_waiting };
         }
     }
 
     /// Records a send that finished after `took`. Reads the clock once for the whole batch.
     pub(crate) fn sent(&self, took: Duration, events: &[Claimed], outcomes: &[Outcome]) {
         self.sending.observe([u64::try_from(took.as_micros()).unwrap_or(u64::MAX)]);
+
         let published = || events.iter().zip(outcomes).filter(|(_, outcome)| **outcome == Outcome::Published);
         if published().next().is_some() {
             Counters::add(&self.accepted, 1);
         }
+
         // A delivered dead letter does not show that normal delivery has recovered.
         if published().any(|(claimed, _)| claimed.letter.is_none()) {
             Counters::add(&self.arrived, 1);
             locked(&self.refused).clear();
             self.source().accepted();
         }
+
         let Some(now) = self.source().database_us() else { return };
-        let timely = published().filter(|(claimed, _)| !claimed.delayed && !claimed.replay);
-        self.publishing
-            .observe(timely.map(|(claimed, _)| now.saturating_sub(claimed.event.committed_at()).max(0) as u64));
+        let immediate = published().filter(|(claimed, _)| !claimed.delayed && !claimed.replay);
+        let latencies_us = immediate.map(|(claimed, _)| now.saturating_sub(claimed.event.committed_at()).max(0) as u64);
+        self.publishing.observe(latencies_us);
     }
 }
 
@@ -322,37 +334,48 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn an_events_latency_is_told_by_the_databases_clock_and_leaves_out_who_waited_for_a_time() {
+    async fn latency_uses_the_database_clock_and_skips_replays_and_delays() {
         let counters = Counters::default();
         let events =
             [claimed(2, false, false), claimed(3, false, false), claimed(50, true, false), claimed(60, false, true)];
         let outcomes = [Outcome::Published, Outcome::Again, Outcome::Published, Outcome::Published];
         let publishing = || counters.publishing.buckets().iter().map(|(_, n)| n).sum::<u64>();
+
         counters.sent(Duration::from_millis(1_500), &events, &outcomes);
-        assert_eq!((publishing(), counters.sending.sum()), (0, 1.5), "nobody knows the clock yet");
+        assert_eq!((publishing(), counters.sending.sum()), (0, 1.5), "the database's clock is still unknown");
+
         counters.source().clock_was(Instant::now(), 1_000 * SECOND);
         tokio::time::advance(Duration::from_secs(4)).await;
         counters.sent(Duration::ZERO, &events, &outcomes);
         assert_eq!((publishing(), counters.publishing.sum()), (1, 6.0));
+
         let mut page = crate::PageBuilder::default();
         page.push(&EventParts { created_at: 0, ..EventParts::default() });
         page.invisible_at(1_001 * SECOND);
         let event = page.finish().remove(0);
         counters.sent(Duration::ZERO, &[Claimed { event, ..claimed(0, false, false) }], &[Outcome::Published]);
-        assert_eq!((publishing(), counters.publishing.sum()), (2, 9.0), "its transaction was long");
+        assert_eq!((publishing(), counters.publishing.sum()), (2, 9.0), "latency counts from the commit");
     }
 
     #[test]
     fn refused_keys_are_counted_once_until_something_is_accepted() {
         let counters = Counters::default();
-        [(1, true), (1, true), (2, true), (1, false)].into_iter().for_each(|(key, waits)| counters.refused(key, waits));
+
+        for (key, is_waiting) in [(1, true), (1, true), (2, true), (1, false)] {
+            counters.refused(key, is_waiting);
+        }
         assert_eq!((counters.snapshot().refused_keys, counters.snapshot().waiting_keys), (2, 1));
+
         let events = [claimed(0, false, false)];
         counters.sent(Duration::ZERO, &events, &[Outcome::Again]);
         assert_eq!(counters.snapshot().refused_keys, 2);
+
         counters.sent(Duration::ZERO, &events, &[Outcome::Published]);
         assert_eq!(counters.snapshot().refused_keys, 0);
-        (0..100).for_each(|key| counters.refused(key, key < 99));
+
+        for key in 0..100 {
+            counters.refused(key, key < 99);
+        }
         assert_eq!(counters.snapshot().waiting_keys, REFUSED_MAX - 1);
         assert_eq!(counters.snapshot().refused_keys, REFUSED_MAX);
     }

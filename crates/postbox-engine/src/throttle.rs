@@ -4,15 +4,16 @@ use crate::Limits;
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// A rate-limited batch holds the events of at most this time, and an idle stream saves up no more. It is long enough to
-/// make up for late timers.
+/// The burst size of the rate limit, as a time. It caps both a batch and the credit that an idle stream builds up, and is
+/// long enough to make up for late timers.
 const BURST: Duration = Duration::from_millis(20);
 
 /// A stream's limits on sending. The default has none beyond the sink's own [`Limits`].
 ///
 /// ```
 /// let mut throttle = postbox_engine::Throttle::default();
-/// (throttle.concurrency, throttle.rate_max) = (Some(4), Some(100.0));
+/// throttle.concurrency = Some(4);
+/// throttle.rate_max = Some(100.0);
 /// ```
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
 #[non_exhaustive]
@@ -45,8 +46,11 @@ impl Throttle {
     /// The earliest time of the next send, after `events` were sent whose earliest time was `due`.
     pub(crate) fn next_send(self, due: Option<Instant>, events: usize) -> Option<Instant> {
         let cost = self.cost(events)?;
+
         let now = Instant::now();
-        Some(due.map_or(now, |due| due.max(now.checked_sub(BURST).unwrap_or(now))) + cost)
+        let burst_start = now.checked_sub(BURST).unwrap_or(now);
+        let start = due.map_or(now, |due| due.max(burst_start));
+        Some(start + cost)
     }
 
     /// The earliest time of the next send, after the sink has returned one event unsent.
@@ -54,6 +58,7 @@ impl Throttle {
         due?.checked_sub(self.cost(1)?)
     }
 
+    /// The time that `events` take at the maximum rate. `None` without a rate limit.
     fn cost(self, events: usize) -> Option<Duration> {
         Duration::try_from_secs_f64(events as f64 / self.rate_max?).ok()
     }

@@ -1,4 +1,5 @@
-//! What differs for a stream that runs for one turn of a tenant, and stops while its process continues.
+//! Options for a stream that runs for one *turn*: the time in which a tenant's streams hold connections and leases.
+//! Unlike other streams, it stops while its process continues.
 
 use crate::Stream;
 use tokio::sync::watch;

@@ -17,6 +17,9 @@ use crate::message::{put_part, take_part};
 /// | Each header | Name and value, encoded like the key |
 const VERSION: u8 = 1;
 
+/// The size of the version, the partition, the timestamp, the key's length and the number of headers.
+const FIXED_BYTES: usize = 1 + 4 + 8 + 4 + 4;
+
 /// The parts of a record that postbox would otherwise choose itself. See [`crate::PageBuilder::set_last_verbatim`].
 ///
 /// ```
@@ -59,11 +62,12 @@ impl<'a> Verbatim<'a> {
 
     /// Starts the encoded form, with capacity for `header_bytes`. Each header needs 8 bytes plus its name and value.
     pub fn encoder(&self, header_bytes: usize) -> VerbatimEncoder {
-        let mut encoded = Vec::with_capacity(21 + self.key.map_or(0, <[u8]>::len) + header_bytes);
+        let mut encoded = Vec::with_capacity(FIXED_BYTES + self.key.map_or(0, <[u8]>::len) + header_bytes);
         encoded.push(VERSION);
         encoded.extend_from_slice(&self.partition.unwrap_or(-1).to_le_bytes());
         encoded.extend_from_slice(&self.timestamp_ms.unwrap_or(-1).to_le_bytes());
         put_part(&mut encoded, self.key);
+
         let count_at = encoded.len();
         encoded.extend_from_slice(&0_u32.to_le_bytes());
         VerbatimEncoder { encoded, count_at, count: 0 }
@@ -73,18 +77,23 @@ impl<'a> Verbatim<'a> {
     pub(crate) fn decode(encoded: &'a [u8]) -> Option<(Verbatim<'a>, &'a [u8])> {
         let (partition, rest) = encoded.strip_prefix(&[VERSION])?.split_first_chunk()?;
         let (timestamp, mut rest) = rest.split_first_chunk()?;
-        let (partition, timestamp) = (i32::from_le_bytes(*partition), i64::from_le_bytes(*timestamp));
+        let partition = i32::from_le_bytes(*partition);
+        let timestamp = i64::from_le_bytes(*timestamp);
+
         let record = Verbatim {
             key: take_part(&mut rest)?,
             partition: (partition >= 0).then_some(partition),
             timestamp_ms: (timestamp >= 0).then_some(timestamp),
         };
-        (partition >= -1 && timestamp >= -1).then_some((record, rest))
+        let is_valid = partition >= -1 && timestamp >= -1;
+        is_valid.then_some((record, rest))
     }
 
     /// Validates the whole description and returns its headers. `None` if the bytes are damaged.
     pub(crate) fn decode_headers(encoded: &[u8]) -> Option<Headers> {
-        let (count, mut rest) = Verbatim::decode(encoded)?.1.split_first_chunk()?;
+        let (_, after_key) = Verbatim::decode(encoded)?;
+        let (count, mut rest) = after_key.split_first_chunk()?;
+
         let mut headers = Headers::with_capacity(rest.len());
         for _ in 0..u32::from_le_bytes(*count) {
             let name = std::str::from_utf8(take_part(&mut rest)??).ok()?;
@@ -135,6 +144,7 @@ mod tests {
         page.set_last_verbatim(encoded);
         page.push(&parts);
         let events = page.finish();
+
         assert_eq!((events[1].verbatim_bytes(), events[1].payload()), (None, parts.payload));
         assert_eq!(events[0].bytes(), events[1].bytes() + "row".len() + encoded.len());
         events[0].clone()
@@ -149,6 +159,7 @@ mod tests {
         let mut encoder = Verbatim::new(Some(b"k")).with_partition(Some(3)).with_timestamp_ms(Some(1000)).encoder(0);
         encoder.header("id", Some(b"7"));
         encoder.header("n", None);
+
         assert_eq!(encoder.finish(), STORED);
         assert_eq!(Verbatim::new(None).encoder(0).finish(), [&[1][..], &[0xff; 16], &[0; 4]].concat());
     }
@@ -163,8 +174,10 @@ mod tests {
         assert_eq!(message.body(), Some(&b"p"[..]));
         let headers: Vec<_> = message.headers.raw_nullable().collect();
         assert_eq!(headers, [(&b"id"[..], Some(&b"7"[..])), (b"n", None)]);
+
         let replay = route(&event(STORED), true).unwrap();
         assert_eq!(replay.headers.iter().collect::<Vec<_>>(), [("id", &b"7"[..]), ("replay", b"true")]);
+
         let bare = route(&event(&Verbatim::new(None).encoder(0).finish()), false).unwrap();
         assert_eq!((bare.key(), bare.partition(), bare.timestamp_ms(), bare.headers.bytes()), (None, None, None, 0));
     }
@@ -173,6 +186,7 @@ mod tests {
     fn a_dead_letter_keeps_the_key_but_not_the_partition_or_timestamp() {
         let event = event(STORED).letter();
         assert_eq!(event.verbatim_bytes(), Some(STORED));
+
         let letter = Letter { reason: "too large".into(), attempts: 1 };
         for bare in [false, true] {
             let message = Route::new(vec![]).unwrap().dead_letter(&event, &letter, "dead".into(), bare);
@@ -185,6 +199,7 @@ mod tests {
     fn damaged_bytes_fail_the_event() {
         let changed = |at: usize, byte: u8| [&STORED[..at], &[byte], &STORED[at + 1..]].concat();
         let truncated = (0..STORED.len()).map(|length| STORED[..length].to_vec());
+
         for damaged in truncated.chain([[STORED, b"x"].concat(), changed(0, 2), changed(4, 0x80), changed(26, 0xff)]) {
             assert!(matches!(route(&event(&damaged), false), Err(RouteError::Unreadable(_))), "{damaged:?}");
         }

@@ -1,6 +1,7 @@
 //! Claims delayed events that become due before the cursor passes their page.
 //!
-//! Such an event has no held row yet. It is sent as if it had one, without waiting for the rest of its page.
+//! Such an event has no held row yet. It is sent as if it had one, without waiting for the rest of its page. To *wake*
+//! the event is to move it from the page's delayed events back to its undecided entries.
 
 use super::page::{DelayedEvent, find_page};
 use super::{Backlog, first_claim};
@@ -14,7 +15,7 @@ impl<M: Clone> Backlog<M> {
     /// All held rows due by `now` must already be claimed. An event overtakes an earlier event of its key only if that
     /// event is due later.
     pub(super) fn claim_due(&mut self, claimed: &mut Vec<Claimed>, now: i64, limit: ClaimLimit) -> Option<Duration> {
-        // Leading pages that wait only for woken events wake no more; their other delayed events become held rows.
+        // If a leading page waits only for woken events, its other delayed events are not woken, but become held rows.
         // Otherwise one event after another could keep the cursor from passing.
         let first_open_page = self.pages.iter().position(|page| page.undecided > page.woken)?;
 
@@ -41,6 +42,7 @@ impl<M: Clone> Backlog<M> {
                 let fits = claimed.is_empty() || (claimed.len() < limit.events_max && bytes + size <= limit.bytes_max);
                 // A released or unseen event may precede this one in its key.
                 let may_overtake = !self.released_tickets.is_empty() || ticket >= self.next_unseen;
+
                 self.delayed_starved |= !fits;
                 has_more |= !fits || may_overtake;
                 if has_more {
@@ -68,6 +70,7 @@ impl<M: Clone> Backlog<M> {
         if has_more {
             return Some(Duration::ZERO);
         }
+
         let next_due = self.pages.range(first_open_page..).filter_map(|page| page.next_due_after(now)).min()?;
         Some(Duration::from_micros(next_due.abs_diff(now)))
     }

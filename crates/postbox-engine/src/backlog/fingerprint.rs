@@ -54,13 +54,17 @@ impl<M: Hash> Hash for Backlog<M> {
             .hash(hasher);
 
         // Tickets count from the start of the lease term. Only their distance from the newest one matters.
-        released_tickets.iter().for_each(|ticket| (next_ticket - ticket).hash(hasher));
+        for ticket in released_tickets {
+            (next_ticket - ticket).hash(hasher);
+        }
 
         let mut keys: Vec<_> = keys.iter().map(|(key, HeldKey { rows, blocked })| (key, rows, blocked)).collect();
         keys.sort_unstable();
+
         let mut held: Vec<_> =
             claimed_held.iter().map(|(ticket, held)| (held.event.held_id(), ticket < reload_ticket, held)).collect();
         held.sort_unstable_by_key(|(id, ..)| *id);
+
         (keys, held).hash(hasher);
     }
 }
@@ -69,7 +73,10 @@ impl<M: Hash> Hash for Page<M> {
     fn hash<H: Hasher>(&self, hasher: &mut H) {
         let Page { first: _, entries, undecided: _, woken: _, bytes: _, sent, mark, held, delayed, max_id: _ } = self;
         (entries, sent.is_some(), mark, held).hash(hasher);
-        delayed.iter().for_each(|delayed| delayed.event.id().hash(hasher));
+
+        for delayed in delayed {
+            delayed.event.id().hash(hasher);
+        }
     }
 }
 

@@ -101,12 +101,15 @@ impl<M: Clone> Backlog<M> {
         let HeldPage { events, next_due, due_until } = page;
         let fetched = events.len();
         let mut claimed = self.claim_rows(events);
-        if claimed.len() < fetched || !self.released_held.is_empty() || self.must_load() {
+
+        let has_skipped_rows = claimed.len() < fetched;
+        if has_skipped_rows || !self.released_held.is_empty() || self.must_load() {
             return (claimed, Some(Duration::ZERO));
         }
 
         // A parked key's share may have left no room for the other open keys.
-        let cut_short = claimed.iter().any(|claimed| self.parked.contains(claimed.event.key())) && self.has_open();
+        let has_parked_key = claimed.iter().any(|claimed| self.parked.contains(claimed.event.key()));
+        let cut_short = has_parked_key && self.has_open();
         let next_due_in_memory = self.claim_due(&mut claimed, due_until, limit);
         if cut_short {
             return (claimed, Some(Duration::ZERO));
@@ -119,7 +122,7 @@ impl<M: Clone> Backlog<M> {
     /// Claims the rows that are still valid, or none if one of them reveals a new admin operation.
     fn claim_rows(&mut self, events: Vec<HeldEvent>) -> Vec<Claimed> {
         let newest = events.iter().filter(|held| held.state != HeldState::Replay).map(|held| held.act).max();
-        if newest.is_some_and(|act| act > self.newest_operation) {
+        if newest.is_some_and(|operation| operation > self.newest_operation) {
             self.acted(i64::MAX);
             self.newest_operation = newest.unwrap_or_default();
             return Vec::new();

@@ -1,4 +1,6 @@
 //! A page of the log with the state of each event, kept in the backlog until the cursor passes it.
+//!
+//! [`Backlog`](super::Backlog) defines *ticket* and *decided*.
 
 use crate::Event;
 use crate::held::{HeldChange, HeldState};
@@ -62,7 +64,7 @@ impl DelayedEvent {
 
 /// The page that `ticket` belongs to, unless the cursor has passed it.
 pub(super) fn find_page<M>(pages: &mut VecDeque<Page<M>>, ticket: u64) -> Option<&mut Page<M>> {
-    let index = pages.partition_point(|p| p.first <= ticket).checked_sub(1)?;
+    let index = pages.partition_point(|page| page.first <= ticket).checked_sub(1)?;
     pages.get_mut(index)
 }
 
@@ -114,6 +116,7 @@ impl<M> Page<M> {
             let event = self.entries[index as usize].event.take().expect("a new page has all its events");
             DelayedEvent { until, ticket: self.first + u64::from(index), event }
         };
+
         self.delayed = delays.into_iter().map(defer).collect();
         self.delayed.sort_unstable_by_key(DelayedEvent::order);
         self.undecided -= self.delayed.len();

@@ -108,7 +108,8 @@ impl<M: Clone> Backlog<M> {
     /// The dead letter's row for `failed`, if one is needed. It is written together with the dead row so that no letter
     /// is lost.
     fn dead_letter_row(&mut self, failed: &HeldChange) -> Option<HeldChange> {
-        if !self.letters || failed.state != HeldState::Dead || failed.event.dead_id().is_some() {
+        let is_letter = failed.event.dead_id().is_some();
+        if !self.letters || failed.state != HeldState::Dead || is_letter {
             return None;
         }
 
@@ -127,6 +128,7 @@ impl<M: Clone> Backlog<M> {
     pub(super) fn dedup_letters(&mut self, held: &mut Vec<HeldChange>) {
         let count_before = held.len();
         let mut seen = BTreeSet::new();
+
         held.reverse();
         held.retain(|change| change.event.dead_id().is_none() || seen.insert(change.event.held_id()));
         held.reverse();

@@ -31,6 +31,7 @@ impl Hash for Lanes {
         for (key, &lane) in in_use {
             let Lane { key: _, head, tail: _, in_flight: _, stuck } = &lanes[lane as usize];
             (key, stuck).hash(hasher);
+
             let mut at = *head;
             while at != NONE {
                 let Slot { claimed, state, lane: _, next, generation: _, round: _ } = &slots[at as usize];
@@ -44,7 +45,9 @@ impl Hash for Lanes {
             let slot = &slots[*slot as usize];
             slot.generation == *generation && slot.state == State::Queued && !lanes[slot.lane as usize].stuck
         });
-        current.for_each(|(slot, _)| slots[*slot as usize].claimed.hash(hasher));
+        for (slot, _) in current {
+            slots[*slot as usize].claimed.hash(hasher);
+        }
     }
 }
 

@@ -1,9 +1,11 @@
 //! Finds slow keys, whose events wait behind each other while the sink could serve other keys.
+//!
+//! The relay checks once per *round*, and asks the source to park these keys; see [`crate::Source::park`].
 
 use super::{Lane, Lanes, NONE};
 use crate::{Settlement, Verdict};
 
-/// With more keys than this in the way, the sink is working through an ordinary backlog, and no key counts as slow.
+/// If more keys than this are slow or ready, the sink is working through an ordinary backlog, and no key counts as slow.
 pub(crate) const SLOW_KEYS_MAX: usize = 32;
 
 impl Lanes {

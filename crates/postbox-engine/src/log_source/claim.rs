@@ -41,6 +41,7 @@ impl<L: Log> LogSource<L> {
                 self.inner().last_claim_was_held = false;
                 return Ok((events, permit));
             }
+
             if log_first && (page_read || is_full) {
                 log_first = false;
                 continue;
@@ -143,6 +144,7 @@ impl<L: Log> LogSource<L> {
         if let Some(next) = next {
             inner.query_held_by(Instant::now() + next);
         }
+
         drop(inner);
         drop(written);
         Ok(claimed)

@@ -14,14 +14,18 @@ impl<L: Log> LogSource<L> {
     pub(super) async fn next_isolation_step(&self) -> Result<Option<Isolation>, SourceError> {
         let isolation = loop {
             let changed = self.changed.notified();
-            let (isolation, in_hand) = {
+            let isolation;
+            let in_flight;
+            {
                 let inner = self.inner();
-                (inner.isolation, inner.backlog.in_hand())
-            };
+                isolation = inner.isolation;
+                in_flight = inner.backlog.in_hand();
+            }
+
             match isolation {
                 None => return Ok(None),
                 Some(isolation) if isolation.crashes.hand_max() == usize::MAX => break isolation,
-                Some(isolation) if in_hand == 0 => {
+                Some(isolation) if in_flight == 0 => {
                     drop(self.write().await?);
                     break isolation;
                 }
@@ -33,6 +37,7 @@ impl<L: Log> LogSource<L> {
         if !isolation.is_over(unrecorded_events) {
             return Ok(Some(isolation));
         }
+
         self.end_isolation().await?;
         Ok(None)
     }
@@ -111,6 +116,7 @@ impl<L: Log> LogSource<L> {
                 isolation.crashes.suspect = None; // the event becomes dead, and an operator may retry it
             }
         }
+
         inner.permit = Some(permit);
         Claim { events }
     }

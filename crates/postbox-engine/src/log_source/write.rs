@@ -1,4 +1,6 @@
-//! Persists the backlog's changes, one write at a time. A trickle of published events shares a write.
+//! The write path of a log source: persists the backlog's changes, one write at a time.
+//!
+//! A write that would record only a few published events is rate-limited. It is *deferred*, so that later events share it.
 
 use super::{LogSource, WriteGuard, Writing};
 use crate::failpoint::{self, Failpoint};
@@ -8,7 +10,7 @@ use tokio::time::Instant;
 
 /// Progress is written at once when this many events are unrecorded, which keeps the duplicates after a crash few.
 const DEFERRED_EVENTS_MAX: usize = 100;
-/// After a quiet time, this many writes need not wait. A script that has seen its few events then also finds them recorded.
+/// After an idle period, this many writes are not deferred. A script that sends a few events then finds them recorded at once.
 const BURST_WRITES: u32 = 30;
 
 impl<L: Log> LogSource<L> {
@@ -19,7 +21,8 @@ impl<L: Log> LogSource<L> {
         Ok(writing)
     }
 
-    /// Persists the changes that were pending at this count of `collections`, or returns the time until which they can wait.
+    /// Persists the pending changes, or returns the time until which they are deferred. `collections` is the value that
+    /// the counter of that name had when the caller made its changes.
     pub(super) async fn write_or_defer(
         &self,
         collections: u64,
@@ -65,13 +68,13 @@ impl<L: Log> LogSource<L> {
         Ok(true)
     }
 
-    /// Charges a successful write to the write budget, and schedules the held query for the rows that it stored.
+    /// Counts a successful write against the rate limit, and schedules the held query for the rows that it stored.
     fn note_written(&self, held: &[HeldChange]) {
         let now = Instant::now();
         let mut inner = self.inner();
 
-        let debt = inner.writes_paid_at.unwrap_or(now).saturating_duration_since(now) + self.write_pause;
-        inner.writes_paid_at = Some(now + debt.min(self.write_pause * BURST_WRITES));
+        let bucket_level = inner.write_bucket_empty_at.unwrap_or(now).saturating_duration_since(now) + self.write_pause;
+        inner.write_bucket_empty_at = Some(now + bucket_level.min(self.write_pause * BURST_WRITES));
         inner.backlog.written();
 
         let due_at = |change: &HeldChange| match change.state {
@@ -88,17 +91,17 @@ impl<L: Log> LogSource<L> {
         }
     }
 
-    /// The time until which the write of these verdicts can wait for more, if nothing else waits for it.
+    /// The time until which the write of these verdicts is deferred, or `None` if it must happen now.
     fn deferred_until(&self, settlements: &[Settlement]) -> Option<Instant> {
         let inner = self.inner();
-        let due = inner.writes_paid_at?.checked_sub(self.write_pause * (BURST_WRITES - 1))?;
+        let due = inner.write_bucket_empty_at?.checked_sub(self.write_pause * (BURST_WRITES - 1))?;
 
         let (events, bytes) = inner.backlog.unrecorded();
-        let is_little =
+        let is_small =
             events < DEFERRED_EVENTS_MAX.min(self.window.events_max / 4) && bytes < self.window.bytes_max / 4;
         let is_routine = inner.isolation.is_none()
             && !inner.backlog.has_open()
             && settlements.iter().all(|settlement| settlement.verdict == Verdict::Published);
-        (is_little && is_routine && due > Instant::now()).then_some(due)
+        (is_small && is_routine && due > Instant::now()).then_some(due)
     }
 }

@@ -107,13 +107,13 @@ pub(super) struct LeaseTerm<'a, S, K> {
     /// The term drains because an operator has paused or resumed the stream.
     switching: bool,
 
-    // What operators are told.
+    // Reporting to operators.
     retry_log: RetryLog,
     stall: Stall,
-    /// The cause of a stall that the source was last told.
+    /// The cause of a stall that was last reported to the source.
     reported_cause: Option<String>,
-    /// No renewal has started since that changed.
-    has_news: bool,
+    /// A stall has begun or ended, and no renewal has started since to persist that.
+    is_report_due: bool,
     /// The source has recorded a verdict in this term.
     progressed: bool,
 }
@@ -164,7 +164,7 @@ impl<'a, S: Source, K: Sink> LeaseTerm<'a, S, K> {
             retry_log: RetryLog::default(),
             stall: Stall::after(errors, now),
             reported_cause: errors.repeated().map(Into::into),
-            has_news: false,
+            is_report_due: false,
             progressed: false,
         };
 
@@ -188,13 +188,15 @@ impl<'a, S: Source, K: Sink> LeaseTerm<'a, S, K> {
     /// Runs until the term ends. Afterwards no send is in flight.
     pub(super) async fn run(&mut self, stop: &mut Pin<&mut (dyn Future<Output = ()> + Send)>) -> End {
         let mut end = loop {
-            self.switching |= self.draining.is_none() && self.relay.source.is_paused() != self.is_idle;
+            let is_pause_toggled = self.draining.is_none() && self.relay.source.is_paused() != self.is_idle;
+            self.switching |= is_pause_toggled;
             if self.interruption().is_some() && self.draining.is_none() {
                 self.drain();
             }
 
             self.start().await;
-            if self.draining.is_some() && self.lanes.events() == 0 && self.settling.is_empty() {
+            let is_drained = self.draining.is_some() && self.lanes.events() == 0 && self.settling.is_empty();
+            if is_drained {
                 break self.interruption().unwrap_or(End::Stopped(Stopped::Clean));
             }
 
@@ -230,7 +232,7 @@ impl<'a, S: Source, K: Sink> LeaseTerm<'a, S, K> {
         end
     }
 
-    /// Why the term ends although the relay has not been told to stop.
+    /// Why the term ends without a stop signal.
     fn interruption(&self) -> Option<End> {
         if self.halted { Some(End::Halted) } else { self.switching.then_some(End::Switched) }
     }
@@ -260,7 +262,8 @@ impl<'a, S: Source, K: Sink> LeaseTerm<'a, S, K> {
     /// Brings the next renewal forward while there is something to send. An idle or paused relay lets its window
     /// close, so it needs no extra statements.
     fn keep_window_open(&mut self) {
-        let is_busy = !self.sends.is_empty() || (self.lanes.events() > 0 && self.paused_until.is_none());
+        let has_sendable_events = self.lanes.events() > 0 && self.paused_until.is_none();
+        let is_busy = !self.sends.is_empty() || has_sendable_events;
         if is_busy && let Some(window) = &self.window {
             self.renew_at = self.renew_at.min(window.renew_at());
         }
@@ -285,7 +288,7 @@ impl<'a, S: Source, K: Sink> LeaseTerm<'a, S, K> {
         self.claiming = Some(Box::pin(async move { source.claim(limit).await }));
     }
 
-    /// Stores a changed cause at once. The source also blames no event for a crash while there is one.
+    /// Reports a changed stall cause to the source. While a cause is stored, the source blames no event for a crash.
     fn report_stall(&mut self) {
         let now = Instant::now();
         self.stall.set_refused_keys(self.relay.counters.refused_keys(), now);
@@ -293,18 +296,18 @@ impl<'a, S: Source, K: Sink> LeaseTerm<'a, S, K> {
         let cause = self.stall.cause(now);
         if cause != self.reported_cause.as_deref() {
             self.relay.source.trouble(cause);
-            // Only the first of several causes is urgent, and each refusal may bring another.
-            self.has_news |= cause.is_none() || self.reported_cause.is_none();
+            // Only the start and the end of a stall trigger a renewal, because every rejected event may change the cause.
+            self.is_report_due |= cause.is_none() || self.reported_cause.is_none();
             self.reported_cause = cause.map(Into::into);
         }
 
-        if self.has_news && self.renewing.is_none() {
+        if self.is_report_due && self.renewing.is_none() {
             self.renew_at = now;
         }
     }
 
     fn start_renewal(&mut self) {
-        self.has_news = false;
+        self.is_report_due = false;
 
         let source = self.relay.source.clone();
         let window_length = self.window.as_mut().map(|window| window.request(Instant::now()));
@@ -343,6 +346,7 @@ impl<'a, S: Source, K: Sink> LeaseTerm<'a, S, K> {
     /// Returns the queues of slow keys to the source, if it parks them. During an outage every key is slow.
     fn park_slow_keys(&mut self) {
         self.round_ends = None;
+
         let slow = self.lanes.slow_keys();
         if !slow.is_empty() && self.outages == 0 {
             for key in self.relay.source.park(&slow) {

@@ -52,7 +52,7 @@ impl SendWindow {
         }
     }
 
-    /// Whether a send may start. That is so only early in the window, which leaves the send time to finish.
+    /// Whether a send may start. Sends start only in the first 30% of the window, which leaves them time to finish.
     pub(super) fn is_open(&self, now: Instant) -> bool {
         now < self.open_until
     }
@@ -83,6 +83,8 @@ impl SendWindow {
         self.open_until = self.open_until.max(self.requested + self.length * 3 / 10);
         let mut cutoff = self.cutoff.lock();
         *cutoff = (*cutoff).max(self.requested + self.length * 9 / 10);
+
+        // Renew well before `open_until`, so that a busy relay does not have to stop sending.
         self.renew_at = self.requested + self.length / 6;
         self.round_trip = now - self.requested;
     }
@@ -103,6 +105,7 @@ impl Cutoff {
     pub(super) async fn limit<T>(&self, send: impl Future<Output = T>) -> Option<T> {
         let mut send = pin!(send);
         let mut timer = pin!(sleep_until(Instant::now()));
+
         poll_fn(|cx| {
             let cutoff = *self.lock();
             if Instant::now() >= cutoff {
@@ -134,8 +137,10 @@ mod tests {
     fn the_window_counts_from_the_request() {
         let start = Instant::now();
         let mut window = SendWindow::new(start);
+
         assert_eq!(window.request(start), ms(1_500));
         assert!(!window.is_open(start), "a request alone opens nothing");
+
         window.granted(start + ms(100));
         assert!(window.is_open(start + ms(449)) && !window.is_open(start + ms(450)));
         assert_eq!(window.renew_at(), start + ms(250));
@@ -145,14 +150,18 @@ mod tests {
     fn the_length_follows_the_round_trip_and_the_sink() {
         let start = Instant::now();
         let mut window = SendWindow::new(start);
+
         window.request(start);
         window.granted(start + ms(600));
         assert!(!window.is_open(start + ms(600)));
         assert_eq!(window.request(start + ms(600)), ms(7_200));
+
         window.granted(start + ms(601));
         assert_eq!(window.request(start + ms(700)), ms(1_500));
+
         window.granted(start + ms(701));
         assert!(window.is_open(start + ms(2_700)), "a shorter window does not cut a longer one short");
+
         window.sent(ms(2_000));
         assert_eq!(window.request(start + ms(800)), ms(4_000));
     }
@@ -163,6 +172,7 @@ mod tests {
         let mut window = SendWindow::new(start);
         let cutoff = window.cutoff();
         assert_eq!(cutoff.limit(async { unreachable!("polled before the first window") }).await, None::<()>);
+
         window.request(start);
         window.granted(start);
         let renew = async {
@@ -171,6 +181,7 @@ mod tests {
             window.granted(Instant::now());
         };
         let (short, long, ()) = tokio::join!(cutoff.limit(sleep(ms(2_000))), cutoff.limit(sleep(ms(3_000))), renew);
+
         assert_eq!((short, long, start.elapsed()), (Some(()), None, ms(2_350)));
     }
 }

@@ -4,8 +4,8 @@
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// How long silence or refusals must last. The readiness check waits as long.
-const PATIENCE: Duration = Duration::from_secs(30);
+/// How long the sink must be silent or reject events before that counts as a stall. The readiness check waits as long.
+const STALL_THRESHOLD: Duration = Duration::from_secs(30);
 const SILENCE: &str = "the sink has not responded for 30 seconds";
 const EARLIER_REFUSALS: &str = "the sink rejects events, and later events of their keys wait; \
     hint: `postbox events list --state dead,retry` shows the error of each event";
@@ -21,7 +21,7 @@ pub(super) struct Stall {
     outage: Option<String>,
     /// The error that ended the last terms, and until when it is shown.
     source: Option<(String, Instant)>,
-    /// Since when the events of several keys fail, and none is published.
+    /// Since when events of several keys have failed without any event being published.
     refusing_since: Option<Instant>,
     /// The last error of such an event.
     refusal: Option<String>,
@@ -33,7 +33,8 @@ impl Stall {
     /// The symptoms with which a term begins: only an error that kept ending the earlier terms.
     pub(super) fn after(errors: &TermErrors, now: Instant) -> Stall {
         let shown_until = now + SOURCE_ERROR_SHOWN.max(2 * errors.lasted);
-        Stall { source: errors.repeated().map(|error| (error.into(), shown_until)), ..Stall::default() }
+        let source = errors.repeated().map(|error| (error.to_owned(), shown_until));
+        Stall { source, ..Stall::default() }
     }
 
     /// The most important symptom: a sink outage, a repeated source error, silence, and then refusals.
@@ -47,7 +48,7 @@ impl Stall {
             return Some(error);
         }
 
-        let has_lasted = |since: Instant| now >= since + PATIENCE;
+        let has_lasted = |since: Instant| now >= since + STALL_THRESHOLD;
         if self.waiting_since.is_some_and(has_lasted) {
             return Some(SILENCE);
         }
@@ -57,12 +58,12 @@ impl Stall {
         None
     }
 
-    /// When time alone changes the cause.
+    /// The next time at which a symptom reaches its threshold or expires.
     pub(super) fn changes_at(&self, now: Instant) -> Option<Instant> {
         let times = [
             self.source.as_ref().map(|(_, until)| *until),
-            self.waiting_since.map(|since| since + PATIENCE),
-            self.refusing_since.map(|since| since + PATIENCE),
+            self.waiting_since.map(|since| since + STALL_THRESHOLD),
+            self.refusing_since.map(|since| since + STALL_THRESHOLD),
         ];
         times.into_iter().flatten().filter(|time| *time > now).min()
     }
@@ -86,7 +87,7 @@ impl Stall {
         self.refusal = Some(error.into());
     }
 
-    /// `keys` have failed since an event was last published. One failing key is no stall.
+    /// `keys` is the number of keys that have failed since an event was last published. One failing key is not a stall.
     pub(super) fn set_refused_keys(&mut self, keys: usize, now: Instant) {
         self.refusing_since = (keys > 1).then(|| self.refusing_since.unwrap_or(now));
     }
@@ -125,35 +126,41 @@ mod tests {
     use super::*;
 
     #[test]
-    fn refusals_stall_only_if_several_keys_fail_and_nothing_is_published() {
+    fn refusals_of_several_keys_are_a_stall() {
         let mut stall = Stall::default();
         let now = Instant::now();
+
         stall.refused("first");
         stall.set_refused_keys(1, now);
-        assert_eq!((stall.cause(now + PATIENCE), stall.changes_at(now)), (None, None));
+        assert_eq!((stall.cause(now + STALL_THRESHOLD), stall.changes_at(now)), (None, None));
+
         stall.refused("second");
         stall.set_refused_keys(2, now);
-        assert_eq!((stall.cause(now), stall.changes_at(now)), (None, Some(now + PATIENCE)));
-        assert_eq!(stall.cause(now + PATIENCE), Some("second"));
+        assert_eq!((stall.cause(now), stall.changes_at(now)), (None, Some(now + STALL_THRESHOLD)));
+        assert_eq!(stall.cause(now + STALL_THRESHOLD), Some("second"));
+
         stall.set_refused_keys(0, now);
-        assert_eq!(stall.cause(now + PATIENCE), None);
+        assert_eq!(stall.cause(now + STALL_THRESHOLD), None);
     }
 
     #[test]
     fn any_response_ends_a_silence() {
         let mut stall = Stall::default();
         let now = Instant::now();
+
         stall.sending(now);
-        stall.sending(now + PATIENCE);
-        assert_eq!(stall.cause(now + PATIENCE), Some(SILENCE));
-        stall.sent(now + PATIENCE, true);
-        assert_eq!([1, 2].map(|n| stall.cause(now + n * PATIENCE)), [None, Some(SILENCE)]);
+        stall.sending(now + STALL_THRESHOLD);
+        assert_eq!(stall.cause(now + STALL_THRESHOLD), Some(SILENCE));
+
+        stall.sent(now + STALL_THRESHOLD, true);
+        assert_eq!([1, 2].map(|n| stall.cause(now + n * STALL_THRESHOLD)), [None, Some(SILENCE)]);
     }
 
     #[test]
     fn a_source_error_stalls_when_it_repeats_without_progress() {
         let mut errors = TermErrors::default();
         let now = Instant::now();
+
         for (error, progressed, expected) in [
             (Some("locked"), false, None),
             (Some("locked"), true, None),

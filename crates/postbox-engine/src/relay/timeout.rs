@@ -53,13 +53,15 @@ mod tests {
     const SECOND: Duration = Duration::from_secs(1);
 
     #[tokio::test(start_paused = true)]
-    async fn what_was_in_flight_together_doubles_it_once_and_it_never_passes_sixteen_times() {
+    async fn doubles_once_for_concurrent_sends_up_to_the_cap() {
         let mut adaptive = AdaptiveTimeout::new(30 * SECOND);
+
         for _ in 0..4 {
             adaptive.timed_out(30 * SECOND);
             sleep(SECOND).await;
         }
         assert_eq!(adaptive.timeout(), 60 * SECOND);
+
         for _ in 0..10 {
             adaptive.timed_out(adaptive.timeout());
         }
@@ -67,18 +69,21 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn it_falls_back_when_nothing_was_slow_for_as_long_as_the_longest_send() {
+    async fn resets_after_a_period_without_slow_sends() {
         let mut adaptive = AdaptiveTimeout::new(30 * SECOND);
         adaptive.timed_out(30 * SECOND);
+
         for _ in 0..100 {
             sleep(10 * SECOND).await;
             adaptive.answered(15 * SECOND);
         }
         adaptive.answered(SECOND);
-        assert_eq!(adaptive.timeout(), 60 * SECOND, "one is slow, others are quick");
+        assert_eq!(adaptive.timeout(), 60 * SECOND, "one fast send does not reset the timeout");
+
         sleep(480 * SECOND).await;
         adaptive.answered(SECOND);
         assert_eq!(adaptive.timeout(), 60 * SECOND);
+
         sleep(SECOND).await;
         adaptive.answered(SECOND);
         assert_eq!(adaptive.timeout(), 30 * SECOND);

@@ -51,6 +51,7 @@ impl Route {
     /// Applies the encoder, if there is one. The error is `None` while the encoder is loading.
     pub(crate) fn encode(&self, mut message: Message) -> Result<Message, Option<SendError>> {
         let Some(Installed(encoder)) = &self.encoder else { return Ok(message) };
+
         match encoder.encode(&message) {
             Encoding::Unchanged => {}
             Encoding::Body(body) => {

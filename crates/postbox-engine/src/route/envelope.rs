@@ -11,6 +11,14 @@ use std::fmt::Write as _;
 
 pub(super) const JSON: &str = "application/json";
 
+// Capacity estimates for the parts that postbox writes itself. One that is too low only costs a reallocation.
+const REQUIRED_METADATA_BYTES: usize = 128;
+const ALL_METADATA_BYTES: usize = 256;
+const DEBEZIUM_ID_BYTES: usize = 48;
+const BINARY_ATTRIBUTES_BYTES: usize = 384;
+const STRUCTURED_HEADER_BYTES: usize = 64;
+const STRUCTURED_ATTRIBUTES_BYTES: usize = 256;
+
 type Built<T> = Result<T, RouteError>;
 
 /// An event's string fields, fetched once because each access checks UTF-8 boundaries.
@@ -37,8 +45,9 @@ impl<'a> Texts<'a> {
 
     /// A buffer sized for the row's headers plus `more` bytes, to avoid reallocation.
     fn buffer(&self, more: usize) -> Headers {
-        let own = if self.headers.len() > 2 { self.headers.len() * 2 } else { 0 };
-        Headers::with_capacity(self.aggregate_type.len() + self.event_type.len() + own + more)
+        let has_row_headers = self.headers.len() > "{}".len();
+        let row_bytes = if has_row_headers { self.headers.len() * 2 } else { 0 };
+        Headers::with_capacity(self.aggregate_type.len() + self.event_type.len() + row_bytes + more)
     }
 }
 
@@ -53,7 +62,9 @@ pub(super) fn plain(event: &Event, texts: &Texts<'_>, replay: bool) -> Built<Hea
 fn metadata(event: &Event, texts: &Texts<'_>, replay: bool, more: usize) -> Headers {
     let seq = event.aggregate_seq();
     let has_optional = texts.media_type != JSON || event.schema_version() != 1 || seq.is_some() || replay;
-    let metadata_bytes = if has_optional { 256 + texts.media_type.len() } else { 128 };
+    let metadata_bytes =
+        if has_optional { ALL_METADATA_BYTES + texts.media_type.len() } else { REQUIRED_METADATA_BYTES };
+
     let mut headers = texts.buffer(more + metadata_bytes);
     headers.push("event_id", &uuid_text(event.event_id()));
     headers.push("event_type", texts.event_type.as_bytes());
@@ -78,8 +89,8 @@ fn metadata(event: &Event, texts: &Texts<'_>, replay: bool, more: usize) -> Head
 #[doc(hidden)]
 pub const CREATED_AT_HEADER: &str = "postbox-created-at";
 
-/// Lets a consumer tell whether its inbox may have forgotten a replayed event. A CloudEvent, which has no header
-/// `replay`, and a version 7 UUID already have the time.
+/// Adds the creation time to a replay, so that a consumer can tell whether its inbox may have forgotten the event.
+/// A CloudEvent, which has no header `replay`, and a version 7 UUID already contain that time.
 pub(crate) fn date_replay(message: &mut crate::Message) {
     let version = message.event.event_id()[6] >> 4;
 
@@ -93,6 +104,7 @@ pub(super) fn verbatim(encoded: &[u8], replay: bool) -> Built<Headers> {
     let problem = "the stored key and headers are damaged, or a newer postbox wrote them; \
                    hint: upgrade this relay and retry the event, or discard it";
     let mut headers = Verbatim::decode_headers(encoded).ok_or_else(|| RouteError::Unreadable(problem.into()))?;
+
     if replay {
         headers.push("replay", b"true");
     }
@@ -101,7 +113,7 @@ pub(super) fn verbatim(encoded: &[u8], replay: bool) -> Built<Headers> {
 
 /// The `plain` headers plus the event id in `id`, where Debezium's outbox event router puts it.
 pub(super) fn debezium(event: &Event, texts: &Texts<'_>, replay: bool) -> Built<Headers> {
-    let mut headers = metadata(event, texts, replay, 48);
+    let mut headers = metadata(event, texts, replay, DEBEZIUM_ID_BYTES);
     if event.origin().is_some() {
         // The id comes first, so that a foreign row's own `id` header is renamed instead of refused.
         headers.push("id", &uuid_text(event.event_id()));
@@ -119,7 +131,7 @@ pub(super) fn debezium(event: &Event, texts: &Texts<'_>, replay: bool) -> Built<
 
 /// CloudEvents 1.0, binary content mode.
 pub(super) fn binary(event: &Event, texts: &Texts<'_>, replay: bool) -> Built<Headers> {
-    let mut headers = texts.buffer(384 + texts.media_type.len() + event.aggregate_id().len());
+    let mut headers = texts.buffer(BINARY_ATTRIBUTES_BYTES + texts.media_type.len() + event.aggregate_id().len());
 
     headers.push("ce_specversion", b"1.0");
     headers.push("ce_id", &uuid_text(event.event_id()));
@@ -129,6 +141,7 @@ pub(super) fn binary(event: &Event, texts: &Texts<'_>, replay: bool) -> Built<He
         headers.push("ce_subject", event.aggregate_id().as_bytes()); // the attribute must be absent or non-empty
     }
     headers.push("ce_time", rfc3339(event.created_at()).as_bytes());
+
     if event.schema_version() != 1 {
         headers.push("ce_schemaversion", Number::new(event.schema_version().into()).bytes());
     }
@@ -153,7 +166,7 @@ pub(super) fn binary(event: &Event, texts: &Texts<'_>, replay: bool) -> Built<He
 
 /// CloudEvents 1.0, structured content mode, JSON format.
 pub(super) fn structured(event: &Event, texts: &Texts<'_>, replay: bool) -> Built<(Headers, Option<Bytes>)> {
-    let mut headers = texts.buffer(64);
+    let mut headers = texts.buffer(STRUCTURED_HEADER_BYTES);
     headers.push("content-type", b"application/cloudevents+json");
     row_headers::push(event, &mut headers)?;
 
@@ -164,7 +177,8 @@ pub(super) fn structured(event: &Event, texts: &Texts<'_>, replay: bool) -> Buil
 /// The JSON document of a structured CloudEvent: the attributes, then the payload.
 fn cloudevents_document(event: &Event, texts: &Texts<'_>, replay: bool) -> Built<String> {
     let payload = event.payload().unwrap_or_default();
-    let mut out = String::with_capacity(payload.len() * 4 / 3 + 256 + event.aggregate_id().len());
+    let base64_bytes = payload.len() * 4 / 3;
+    let mut out = String::with_capacity(base64_bytes + STRUCTURED_ATTRIBUTES_BYTES + event.aggregate_id().len());
 
     let id = uuid_text(event.event_id());
     let id = std::str::from_utf8(&id).expect("hex digits and dashes");
@@ -182,6 +196,7 @@ fn cloudevents_document(event: &Event, texts: &Texts<'_>, replay: bool) -> Built
         let value = serde_json::to_string(value).expect("a string always serialises");
         let _ = write!(out, r#","{name}":{value}"#);
     }
+
     if event.schema_version() != 1 {
         let _ = write!(out, r#","schemaversion":{}"#, event.schema_version());
     }
@@ -262,6 +277,7 @@ impl Number {
         let mut digits = [b'-'; 20];
         let mut from = 20;
         let mut rest = value.unsigned_abs();
+
         loop {
             from -= 1;
             digits[from] = b'0' + u8::try_from(rest % 10).expect("below ten");
@@ -305,11 +321,14 @@ fn rfc3339(micros: i64) -> String {
 /// Base64 with padding (RFC 4648, 4).
 fn base64(bytes: &[u8], out: &mut String) {
     const ALPHABET: &[u8; 64] = b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789+/";
+
     for chunk in bytes.chunks(3) {
-        let word = chunk.iter().fold(0, |word: u32, &byte| word << 8 | u32::from(byte)) << (8 * (3 - chunk.len()));
-        for place in 0..4 {
-            let sextet = (word >> (18 - 6 * place)) as usize & 63;
-            out.push(if place <= chunk.len() { ALPHABET[sextet].into() } else { '=' });
+        let bits = chunk.iter().fold(0, |word: u32, &byte| word << 8 | u32::from(byte));
+        let word = bits << (8 * (3 - chunk.len())); // pads a short chunk to 24 bits
+
+        for position in 0..4 {
+            let sextet = (word >> (18 - 6 * position)) as usize & 63;
+            out.push(if position <= chunk.len() { ALPHABET[sextet].into() } else { '=' });
         }
     }
 }
@@ -319,7 +338,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn times_are_those_of_the_calendar() {
+    fn formats_rfc3339_times() {
         assert_eq!(rfc3339(0), "1970-01-01T00:00:00.000000Z");
         assert_eq!(rfc3339(951_782_400_000_001), "2000-02-29T00:00:00.000001Z");
         assert_eq!(rfc3339(1_709_251_199_999_999), "2024-02-29T23:59:59.999999Z");
@@ -328,9 +347,10 @@ mod tests {
     }
 
     #[test]
-    fn base64_is_that_of_the_standard() {
+    fn base64_matches_the_rfc_vectors() {
         let vectors =
             [("", ""), ("f", "Zg=="), ("fo", "Zm8="), ("foo", "Zm9v"), ("foob", "Zm9vYg=="), ("fooba", "Zm9vYmE=")];
+
         for (plain, encoded) in vectors {
             let mut out = String::new();
             base64(plain.as_bytes(), &mut out);
@@ -344,6 +364,7 @@ mod tests {
             &uuid_text(*b"\x01\x93\xab\xcd\xef\x00\x70\x01\x80\x02\x10\x20\x30\x40\x50\x6f"),
             b"0193abcd-ef00-7001-8002-10203040506f"
         );
+
         assert_eq!(Number::new(i64::MIN).bytes(), b"-9223372036854775808");
         assert_eq!(Number::new(i64::MAX).bytes(), b"9223372036854775807");
         assert_eq!(Number::new(0).bytes(), b"0");

@@ -1,4 +1,6 @@
 //! Parses the headers that an event's row holds as a JSON object, and appends them to the envelope's headers.
+//!
+//! A *foreign* row comes from a table that postbox did not define. Its writers do not know the reserved header names.
 
 use super::RouteError;
 use super::envelope::JSON;
@@ -10,10 +12,10 @@ use serde_json::value::RawValue;
 use std::borrow::Cow;
 use std::fmt;
 
-/// What precedes the name of a row's header, if postbox or the sink needs that name.
+/// The prefix that a row's header gets if postbox or the sink uses its name.
 pub const ROW_HEADER_PREFIX: &str = "row_";
 
-/// Precedes the headers of a row of another table if their first member is not the row's, but carries its original id.
+/// Precedes a foreign row's headers if the source has added their first member, which carries the row's original id.
 /// It is white space, so the headers stay valid JSON, also in a stored copy.
 pub const ID_HEADER_MARK: char = ' ';
 
@@ -40,7 +42,8 @@ pub(super) fn push(event: &Event, into: &mut Headers) -> Result<(), RouteError> 
     for_each(text, is_foreign, |name, value| {
         match value {
             None => {}
-            Some(value) if std::mem::take(&mut is_original_id) => {
+            Some(value) if is_original_id => {
+                is_original_id = false;
                 into.replace(name, value.as_bytes()); // the operator has chosen this name
                 ours = into.raw().count();
             }
@@ -56,7 +59,7 @@ pub(super) fn push(event: &Event, into: &mut Headers) -> Result<(), RouteError> 
 const NEVER_FROM_A_ROW: [&str; 5] = ["event_id", "event_type", "aggregate_type", "replay", "tombstone"];
 
 /// Appends a row's header without changing the meaning of the first `count` headers. If its name is taken, it is
-/// renamed, or omitted if it says the same.
+/// renamed, or omitted if the values are equal.
 fn push_foreign(into: &mut Headers, count: usize, name: &str, value: &str) {
     let our_value = into.iter().take(count).find(|(ours, _)| is_same_name(ours, name)).map(|(_, value)| value);
     if our_value == Some(value.as_bytes()) {
@@ -143,6 +146,7 @@ struct Pairs<F> {
 
 impl<'de, F: FnMut(&str, Option<&str>) -> Result<(), String>> Visitor<'de> for Pairs<F> {
     type Value = ();
+
     fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("a JSON object")
     }
@@ -150,6 +154,7 @@ impl<'de, F: FnMut(&str, Option<&str>) -> Result<(), String>> Visitor<'de> for P
     fn visit_map<A: MapAccess<'de>>(mut self, mut map: A) -> Result<(), A::Error> {
         while let Some(name) = map.next_key_seed(Text)? {
             check_name(&name, self.is_foreign).map_err(A::Error::custom)?;
+
             let value = match map.next_value::<&RawValue>()?.get() {
                 "null" => None,
                 json if json.starts_with('"') => {
@@ -168,6 +173,7 @@ struct Text;
 
 impl<'de> DeserializeSeed<'de> for Text {
     type Value = Cow<'de, str>;
+
     fn deserialize<D: Deserializer<'de>>(self, deserializer: D) -> Result<Self::Value, D::Error> {
         deserializer.deserialize_str(self)
     }
@@ -175,6 +181,7 @@ impl<'de> DeserializeSeed<'de> for Text {
 
 impl<'de> Visitor<'de> for Text {
     type Value = Cow<'de, str>;
+
     fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("a string")
     }
@@ -188,12 +195,14 @@ impl<'de> Visitor<'de> for Text {
     }
 }
 
-/// Requires an RFC 9110 token, which HTTP and every broker accept. The tables of other libraries also have class names
-/// and prefixes there, which only a webhook refuses.
+/// Requires an RFC 9110 token, which HTTP and every broker accept. A foreign row may also use `\` and `:`, because other
+/// libraries put class names and prefixes into header names. Only a webhook refuses those.
 fn check_name(name: &str, is_foreign: bool) -> Result<(), String> {
     let is_allowed = |byte: u8| {
-        byte.is_ascii_alphanumeric() || b"!#$%&'*+-.^_`|~".contains(&byte) || (is_foreign && b"\\:".contains(&byte))
+        let is_token = byte.is_ascii_alphanumeric() || b"!#$%&'*+-.^_`|~".contains(&byte);
+        is_token || (is_foreign && b"\\:".contains(&byte))
     };
+
     if name.is_empty() || !name.bytes().all(is_allowed) {
         return Err(format!("{name:?} is not a valid name (allowed: ASCII letters, digits, and !#$%&'*+-.^_`|~)"));
     }

@@ -15,11 +15,11 @@ pub const HEADER: &str = "postbox-tenant";
 pub struct Tenant {
     /// The value of the header.
     pub name: String,
-    /// Whether other tenants' events go to the same place, so that the next two fields apply.
+    /// Whether other tenants' events go to the same sink. The next two fields apply only then.
     pub shares_sink: bool,
     /// Whether event ids pass through [`swap_event_id`].
     pub swaps_event_ids: bool,
-    /// Whether the aggregate id `42` becomes `NAME/42`, so that nobody takes two tenants' aggregates for one.
+    /// Whether the aggregate id `42` becomes `NAME/42`, so that consumers can tell two tenants' aggregates apart.
     pub prefixes_aggregate_ids: bool,
     /// Whether the topics contain the name, which an event's own destination must then not bypass.
     pub has_own_topics: bool,
@@ -41,7 +41,8 @@ pub fn swap_event_id(tenant: &str, id: [u8; 16]) -> [u8; 16] {
     /// The first 48 bits, which are the time of a version 7 UUID, and then the version and the variant.
     const KEPT: u128 = !0 << 76 | 0b11 << 62;
 
-    (u128::from_be_bytes(id) ^ (xxh3_128(tenant.as_bytes()) & !KEPT)).to_be_bytes()
+    let mask = xxh3_128(tenant.as_bytes()) & !KEPT;
+    (u128::from_be_bytes(id) ^ mask).to_be_bytes()
 }
 
 impl Route {
@@ -52,10 +53,12 @@ impl Route {
         };
         let name = &tenant.name;
 
-        // The first slash of a prefixed id ends the name.
-        let aggregate_id = match tenant.prefixes_aggregate_ids {
-            true => format!("{}/{}", name.replace('%', "%25").replace('/', "%2F"), event.aggregate_id()),
-            false => event.aggregate_id().into(),
+        let aggregate_id = if tenant.prefixes_aggregate_ids {
+            // The first slash of a prefixed id ends the name.
+            let escaped_name = name.replace('%', "%25").replace('/', "%2F");
+            format!("{escaped_name}/{}", event.aggregate_id())
+        } else {
+            event.aggregate_id().to_owned()
         };
         let event_id = if tenant.swaps_event_ids { swap_event_id(name, event.event_id()) } else { event.event_id() };
         // A shared sink holds back the messages whose ordering key has just failed, so that key must differ too.

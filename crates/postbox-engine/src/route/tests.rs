@@ -1,3 +1,5 @@
+//! Tests of routing: rule matching, topics, row headers, envelopes and dead letters.
+
 use super::*;
 use crate::EventParts;
 use proptest::prelude::*;
@@ -21,8 +23,12 @@ fn parts() -> EventParts<'static> {
 
 fn rule(aggregate_type: Option<&str>, event_type: Option<&str>, topic: &str) -> Rule {
     let owned = |text: Option<&str>| text.map(str::to_owned);
-    let (aggregate_type, event_type) = (owned(aggregate_type), owned(event_type));
-    Rule { aggregate_type, event_type, topic: topic.into(), ..Rule::default() }
+    Rule {
+        aggregate_type: owned(aggregate_type),
+        event_type: owned(event_type),
+        topic: topic.into(),
+        ..Rule::default()
+    }
 }
 
 fn message_in(envelope: Envelope, parts: &EventParts<'_>) -> Message {
@@ -31,11 +37,12 @@ fn message_in(envelope: Envelope, parts: &EventParts<'_>) -> Message {
 }
 
 fn topic(rules: Vec<Rule>, parts: &EventParts<'_>) -> Result<String, RouteError> {
-    Route::new(rules)?.message(&Event::new(parts), false).map(|m| m.unwrap().destination.to_string())
+    let message = Route::new(rules)?.message(&Event::new(parts), false)?;
+    Ok(message.unwrap().destination.to_string())
 }
 
 fn pairs(message: &Message) -> Vec<(&str, &str)> {
-    message.headers.iter().map(|(n, v)| (n, std::str::from_utf8(v).unwrap())).collect()
+    message.headers.iter().map(|(name, value)| (name, std::str::from_utf8(value).unwrap())).collect()
 }
 
 #[test]
@@ -47,24 +54,28 @@ fn the_first_rule_that_matches_wins() {
             rule(Some("order"), None, "orders"),
         ]
     };
+
     assert_eq!(topic(rules(), &parts()).unwrap(), "past");
     assert_eq!(topic(rules(), &EventParts { event_type: "order.pay", ..parts() }).unwrap(), "orders");
     assert_eq!(topic(rules(), &EventParts { aggregate_type: "invoice", ..parts() }).unwrap(), "invoices");
-    let lost = topic(rules(), &EventParts { aggregate_type: "user", event_type: "user.born", ..parts() }).unwrap_err();
+
+    let error = topic(rules(), &EventParts { aggregate_type: "user", event_type: "user.born", ..parts() }).unwrap_err();
     assert_eq!(
-        lost.to_string(),
+        error.to_string(),
         "no route for aggregate type \"user\", event type \"user.born\"; hint: add a rule to the stream's routes"
     );
 }
 
 #[test]
-fn what_a_rule_ignores_goes_nowhere_whatever_its_own_destination() {
+fn an_ignore_rule_overrides_an_own_destination() {
     let ignore = |event_type: &str| Rule { ignore: true, ..rule(None, Some(event_type), "") };
     let route = Route::new(vec![ignore("audit.*"), rule(None, None, "t")]).unwrap();
-    let goes = |parts: EventParts<'_>| route.message(&Event::new(&parts), false).unwrap().is_some();
-    assert!(goes(parts()));
-    assert!(!goes(EventParts { event_type: "audit.read", destination: Some("mine"), ..parts() }));
-    assert!(!goes(EventParts { event_type: "audit.read", ..parts() }));
+    let is_routed = |parts: EventParts<'_>| route.message(&Event::new(&parts), false).unwrap().is_some();
+
+    assert!(is_routed(parts()));
+    assert!(!is_routed(EventParts { event_type: "audit.read", destination: Some("mine"), ..parts() }));
+    assert!(!is_routed(EventParts { event_type: "audit.read", ..parts() }));
+
     assert!(matches!(Route::new(vec![Rule { topic: "t".into(), ..ignore("*") }]), Err(RouteError::BadTopic { .. })));
 }
 
@@ -72,16 +83,18 @@ fn what_a_rule_ignores_goes_nowhere_whatever_its_own_destination() {
 fn topics_are_filled_in_and_an_own_destination_wins() {
     let all = |t: &str| vec![rule(None, None, t)];
     assert_eq!(topic(all("shop.{aggregate_type}-{event_type}"), &parts()).unwrap(), "shop.order-order.placed");
+
     let own = EventParts { destination: Some("mine"), ..parts() };
     assert_eq!(topic(all("shop.{aggregate_type}"), &own).unwrap(), "mine");
     assert_eq!(topic(all("eu.{destination}.v1"), &own).unwrap(), "eu.mine.v1");
     assert_eq!(topic(vec![], &own).unwrap(), "mine");
+
     let missing = RouteError::NoDestination { topic: "eu.{destination}".into() };
     assert_eq!(topic(all("eu.{destination}"), &parts()).unwrap_err(), missing);
 }
 
 #[test]
-fn a_rule_that_matches_a_destination_says_what_becomes_of_it() {
+fn a_rule_can_map_a_destination() {
     let maps =
         |destination: &str, topic: &str| Rule { destination: Some(destination.into()), ..rule(None, None, topic) };
     let rules = || {
@@ -93,16 +106,17 @@ fn a_rule_that_matches_a_destination_says_what_becomes_of_it() {
         ]
     };
     let to = |destination, event_type| topic(rules(), &EventParts { destination, event_type, ..parts() }).unwrap();
+
     assert_eq!(to(Some("billing"), "order.placed"), "billing-events.v2");
     assert_eq!(to(Some("billing"), "order.paid"), "paid", "all patterns of a rule must match");
     assert_eq!(to(Some("eu-west"), "order.placed"), "eu.order.eu-west");
-    assert_eq!(to(Some("mine"), "order.placed"), "mine", "the last rule does not ask for it");
+    assert_eq!(to(Some("mine"), "order.placed"), "mine", "the last rule has no destination pattern");
     assert_eq!(to(None, "order.placed"), "shop.order");
-    assert!(topic(vec![maps("*", "t")], &parts()).is_err(), "`*` matches any destination, and not none");
+    assert!(topic(vec![maps("*", "t")], &parts()).is_err(), "`*` does not match a missing destination");
 }
 
 #[test]
-fn a_rule_that_cannot_be_used_is_refused_at_once() {
+fn an_invalid_topic_is_refused() {
     for (bad, reason) in
         [("a.{typo}", "unknown placeholder {typo}"), ("a.{event_type", "unclosed `{`"), ("", "is empty")]
     {
@@ -117,7 +131,9 @@ fn events_of_one_destination_share_its_string() {
     let send = |aggregate_type: &str| {
         route.message(&Event::new(&EventParts { aggregate_type, ..parts() }), false).unwrap().unwrap().destination
     };
+
     assert!(Arc::ptr_eq(&send("a"), &send("a")));
+
     for n in 0..3 * NAMES_MAX {
         send(&n.to_string());
     }
@@ -125,27 +141,29 @@ fn events_of_one_destination_share_its_string() {
 }
 
 #[test]
-fn plain_headers_say_only_what_is_not_usual() {
+fn plain_headers_omit_default_values() {
     let message = message_in(Envelope::Plain, &parts());
     let id = "01010101-0101-0101-0101-010101010101";
     assert_eq!(pairs(&message), [("event_id", id), ("event_type", "order.placed"), ("aggregate_type", "order")]);
     assert_eq!(message.body(), Some(&br#"{"total": 10}"#[..]));
 
-    let odd = EventParts { content_type: "image/png", schema_version: 2, aggregate_seq: Some(7), ..parts() };
+    let non_default = EventParts { content_type: "image/png", schema_version: 2, aggregate_seq: Some(7), ..parts() };
     let route = Route::new(vec![rule(None, None, "t")]).unwrap();
-    let message = route.message(&Event::new(&odd), true).unwrap().unwrap();
+    let message = route.message(&Event::new(&non_default), true).unwrap().unwrap();
     let rest = [("content_type", "image/png"), ("schema_version", "2"), ("aggregate_seq", "7"), ("replay", "true")];
     assert_eq!(pairs(&message)[3..], rest);
 }
 
 #[test]
-fn no_name_that_is_written_here_may_come_from_a_row() {
-    let all = EventParts { content_type: "image/png", schema_version: 2, aggregate_seq: Some(7), ..parts() };
+fn a_row_cannot_forge_an_envelope_header() {
     use Envelope::{CloudEventsBinary, CloudEventsStructured, Debezium, Plain};
+
+    let all = EventParts { content_type: "image/png", schema_version: 2, aggregate_seq: Some(7), ..parts() };
     for envelope in [Plain, Debezium, CloudEventsBinary, CloudEventsStructured] {
         let route = Route::new(vec![Rule { envelope, ..rule(None, None, "t") }]).unwrap();
         let message = route.message(&Event::new(&all), true).unwrap().unwrap();
         assert!(message.headers.iter().count() > 0);
+
         let sets_field = |name: &str| matches!(name, "content_type" | "content-type" | "schema_version");
         for (name, _) in message.headers.iter().filter(|(name, _)| !sets_field(name)) {
             let headers = format!(r#"{{"{name}":"forged"}}"#);
@@ -159,6 +177,7 @@ fn no_name_that_is_written_here_may_come_from_a_row() {
 fn own_headers_pass_in_order_and_may_repeat() {
     let headers = r#"{"traceparent":"00-ab-cd-01","x":"1","x":"","tenant":"zürich \"q\"\n"}"#;
     let message = message_in(Envelope::Plain, &EventParts { headers, ..parts() });
+
     let own = [("traceparent", "00-ab-cd-01"), ("x", "1"), ("x", ""), ("tenant", "zürich \"q\"\n")];
     assert_eq!(pairs(&message)[3..], own);
 }
@@ -174,10 +193,11 @@ fn ordinary_headers_are_accepted() {
     let filled = EventParts { schema_version: 2, content_type: "text/plain", headers: r#"{"n":"1"}"#, ..parts() };
     for envelope in [Envelope::Plain, Envelope::Debezium, Envelope::CloudEventsBinary, Envelope::CloudEventsStructured]
     {
-        let (given, expected) =
-            (message_in(envelope, &EventParts { headers, ..parts() }), message_in(envelope, &filled));
+        let given = message_in(envelope, &EventParts { headers, ..parts() });
+        let expected = message_in(envelope, &filled);
         assert_eq!((pairs(&given), given.body()), (pairs(&expected), expected.body()));
     }
+
     let route =
         Route::new(vec![rule(None, None, "t")]).unwrap().checked(|event| Err(event.schema_version().to_string()));
     let error = route.message(&Event::new(&EventParts { headers, ..parts() }), false).unwrap_err();
@@ -185,8 +205,8 @@ fn ordinary_headers_are_accepted() {
 }
 
 #[test]
-fn bad_headers_are_that_events_error_and_quote_no_value() {
-    for (headers, says) in [
+fn bad_headers_fail_the_event_without_quoting_values() {
+    for (headers, expected) in [
         (r#"{"schema_version":"v5551234"}"#, "the value of \"schema_version\" is not a positive integer"),
         (r#"{"schema_version":2,"Schema-Version":5551234}"#, "\"Schema-Version\" contradicts"),
         (r#"{"content_type":"a/b","Content-Type":"5551234"}"#, "\"Content-Type\" contradicts"),
@@ -203,14 +223,15 @@ fn bad_headers_are_that_events_error_and_quote_no_value() {
     ] {
         let route = Route::new(vec![rule(None, None, "t")]).unwrap();
         let error = route.message(&Event::new(&EventParts { headers, ..parts() }), false).unwrap_err();
+
         let text = error.to_string();
-        assert!(matches!(error, RouteError::BadHeaders(_)) && text.contains(says), "{headers}: {text}");
+        assert!(matches!(error, RouteError::BadHeaders(_)) && text.contains(expected), "{headers}: {text}");
         assert!(!text.contains("5551234"), "{text}");
     }
 }
 
 #[test]
-fn an_unreadable_row_is_that_events_error_whatever_its_rule() {
+fn an_unreadable_row_fails_with_or_without_a_rule() {
     for rules in [vec![rule(None, None, "t")], vec![]] {
         let event = Event::new(&EventParts { unreadable: Some("the column x is odd"), ..parts() });
         let error = Route::new(rules).unwrap().message(&event, false).unwrap_err();
@@ -219,8 +240,9 @@ fn an_unreadable_row_is_that_events_error_whatever_its_rule() {
 }
 
 #[test]
-fn debeziums_form_has_the_id_where_its_consumers_look() {
+fn debezium_adds_the_id_header() {
     let message = message_in(Envelope::Debezium, &EventParts { headers: r#"{"tenant":"t"}"#, ..parts() });
+
     let [plain @ .., last] = &pairs(&message)[..] else { panic!("no headers") };
     assert_eq!(plain, pairs(&message_in(Envelope::Plain, &EventParts { headers: r#"{"tenant":"t"}"#, ..parts() })));
     assert_eq!(*last, ("id", "01010101-0101-0101-0101-010101010101"));
@@ -228,21 +250,23 @@ fn debeziums_form_has_the_id_where_its_consumers_look() {
 }
 
 #[test]
-fn a_second_id_is_refused_in_debeziums_form_however_it_is_written() {
+fn debezium_refuses_an_id_header_from_the_row() {
     for name in ["id", "ID", "Id"] {
         let headers = format!(r#"{{"{name}":"mine"}}"#);
         let event = Event::new(&EventParts { headers: &headers, ..parts() });
         let route = Route::new(vec![Rule { envelope: Envelope::Debezium, ..rule(None, None, "t") }]).unwrap();
+
         let error = route.message(&event, false).unwrap_err().to_string();
         assert!(error.contains(&format!("{name:?} is reserved with envelope")), "{error}");
     }
 }
 
 #[test]
-fn what_topics_have_in_any_case() {
-    let route =
-        Route::new(["t", "shop.{aggregate_type}-{event_type}.v1", "{destination}"].map(|t| rule(None, None, t)).into());
-    assert_eq!(route.unwrap().topic_texts().collect::<Vec<_>>(), ["shop.-.v1", ""]);
+fn topic_texts_omit_placeholders() {
+    let rules = ["t", "shop.{aggregate_type}-{event_type}.v1", "{destination}"].map(|topic| rule(None, None, topic));
+    let route = Route::new(rules.into()).unwrap();
+
+    assert_eq!(route.topic_texts().collect::<Vec<_>>(), ["shop.-.v1", ""]);
 }
 
 #[test]
@@ -253,7 +277,9 @@ fn cloudevents_binary_has_its_attributes_as_headers() {
         headers: r#"{"tracestate":"a=b"}"#,
         ..parts()
     };
+
     let message = message_in(Envelope::CloudEventsBinary, &event);
+
     let expected = [
         ("ce_specversion", "1.0"),
         ("ce_id", "01010101-0101-0101-0101-010101010101"),
@@ -271,8 +297,9 @@ fn cloudevents_binary_has_its_attributes_as_headers() {
 
 /// A CloudEvents attribute in binary mode, after checking that structured mode has the same value.
 fn attribute(name: &str, parts: &EventParts<'_>) -> Option<String> {
-    let (binary, structured) =
-        (message_in(Envelope::CloudEventsBinary, parts), message_in(Envelope::CloudEventsStructured, parts));
+    let binary = message_in(Envelope::CloudEventsBinary, parts);
+    let structured = message_in(Envelope::CloudEventsStructured, parts);
+
     let value = binary.headers.get(&format!("ce_{name}")).map(|value| std::str::from_utf8(value).unwrap());
     let document: serde_json::Value = serde_json::from_slice(structured.body().unwrap()).unwrap();
     assert_eq!(document.get(name).map(|value| value.as_str().unwrap()), value);
@@ -283,6 +310,7 @@ fn attribute(name: &str, parts: &EventParts<'_>) -> Option<String> {
 fn cloudevents_sequences_sort_as_text() {
     let numbers = [0, 9, 10, 999_999_999_999_999_999, i64::MAX];
     let texts = numbers.map(|seq| attribute("sequence", &EventParts { aggregate_seq: Some(seq), ..parts() }).unwrap());
+
     assert!(texts.is_sorted(), "{texts:?}");
     assert_eq!(texts.map(|text| text.parse::<i64>().unwrap()), numbers);
 }
@@ -291,6 +319,7 @@ fn cloudevents_sequences_sort_as_text() {
 fn cloudevents_have_no_empty_attribute() {
     assert_eq!(attribute("subject", &EventParts { aggregate_id: "", ..parts() }), None);
     assert_eq!(attribute("source", &EventParts { aggregate_type: "", ..parts() }).unwrap(), "/");
+
     for envelope in [Envelope::CloudEventsBinary, Envelope::CloudEventsStructured] {
         let route = Route::new(vec![Rule { envelope, ..rule(None, None, "t") }]).unwrap();
         let error = route.message(&Event::new(&EventParts { event_type: "", ..parts() }), false).unwrap_err();
@@ -301,6 +330,7 @@ fn cloudevents_have_no_empty_attribute() {
 #[test]
 fn cloudevents_structured_is_one_document() {
     let message = message_in(Envelope::CloudEventsStructured, &EventParts { aggregate_id: "4\"2", ..parts() });
+
     assert_eq!(pairs(&message), [("content-type", "application/cloudevents+json")]);
     let expected = concat!(
         r#"{"specversion":"1.0","id":"01010101-0101-0101-0101-010101010101","source":"/order","type":"order.placed","#,
@@ -326,78 +356,89 @@ fn json_is_embedded_byte_for_byte() {
     ] {
         let message =
             message_in(Envelope::CloudEventsStructured, &EventParts { payload: Some(payload.as_bytes()), ..parts() });
+
         let body = std::str::from_utf8(message.body().unwrap()).unwrap();
         assert!(body.ends_with(&format!(r#","data":{payload}}}"#)), "{}", &body[..body.len().min(300)]);
     }
 }
 
 #[test]
-fn what_is_no_json_goes_as_base64() {
+fn a_payload_that_is_not_json_is_sent_as_base64() {
     let body = |parts: EventParts<'_>| {
         String::from_utf8(message_in(Envelope::CloudEventsStructured, &parts).body.unwrap().to_vec()).unwrap()
     };
-    assert!(
-        body(EventParts { payload: Some(b"\0\xff"), content_type: "image/png", ..parts() })
-            .ends_with(r#""data_base64":"AP8="}"#)
-    );
-    assert!(
-        body(EventParts { payload: Some(b"{\"a\":"), ..parts() }).ends_with(r#""data_base64":"eyJhIjo="}"#),
-        "it only claims to be JSON"
-    );
-    assert!(body(EventParts { payload: Some(b""), ..parts() }).ends_with(r#""data_base64":""}"#));
-    assert!(
-        body(EventParts { payload: None, ..parts() }).ends_with(r#""datacontenttype":"application/json"}"#),
-        "a tombstone has no data"
-    );
+
+    let image = body(EventParts { payload: Some(b"\0\xff"), content_type: "image/png", ..parts() });
+    let malformed = body(EventParts { payload: Some(b"{\"a\":"), ..parts() });
+    let empty = body(EventParts { payload: Some(b""), ..parts() });
+    let tombstone = body(EventParts { payload: None, ..parts() });
+
+    assert!(image.ends_with(r#""data_base64":"AP8="}"#));
+    assert!(malformed.ends_with(r#""data_base64":"eyJhIjo="}"#), "the payload is only declared as JSON");
+    assert!(empty.ends_with(r#""data_base64":""}"#));
+    assert!(tombstone.ends_with(r#""datacontenttype":"application/json"}"#), "a tombstone has no data");
 }
 
 proptest! {
-    /// The matcher agrees with one that is too simple to be wrong.
     #[test]
-    fn patterns_match_as_the_textbook_says(pattern in "[ab*]{0,8}", text in "[ab]{0,10}") {
-        fn textbook(pattern: &[u8], text: &[u8]) -> bool {
+    fn patterns_agree_with_a_naive_matcher(pattern in "[ab*]{0,8}", text in "[ab]{0,10}") {
+        fn naive_match(pattern: &[u8], text: &[u8]) -> bool {
             match (pattern.first(), text.first()) {
                 (None, None) => true,
-                (Some(b'*'), _) => textbook(&pattern[1..], text) || (!text.is_empty() && textbook(pattern, &text[1..])),
-                (Some(p), Some(t)) if p == t => textbook(&pattern[1..], &text[1..]),
+                (Some(b'*'), _) => {
+                    naive_match(&pattern[1..], text) || (!text.is_empty() && naive_match(pattern, &text[1..]))
+                }
+                (Some(p), Some(t)) if p == t => naive_match(&pattern[1..], &text[1..]),
                 _ => false,
             }
         }
-        prop_assert_eq!(Pattern::new(Some(pattern.clone())).matches(&text), textbook(pattern.as_bytes(), text.as_bytes()));
+
+        let expected = naive_match(pattern.as_bytes(), text.as_bytes());
+        prop_assert_eq!(Pattern::new(Some(pattern.clone())).matches(&text), expected);
     }
 }
 
 #[test]
-fn a_dead_letter_goes_whatever_is_wrong_with_its_event() {
+fn any_dead_event_gets_a_dead_letter() {
     let rule = Rule { event_type: Some("order.*".into()), topic: "orders".into(), ..Rule::default() };
     let route = Route::new(vec![rule]).unwrap();
-    let tried = |event_type: &str, reason: &str, again: bool| {
+
+    // Returns the letter's original topic, reason and body.
+    let letter_parts = |event_type: &str, reason: &str, bare: bool| {
         let parts =
             EventParts { event_type, payload: Some(b"1"), headers: r#"{"host": "x"}"#, ..EventParts::default() };
         let letter = Letter { reason: reason.into(), attempts: 2 };
-        let message = route.dead_letter(&Event::new(&parts), &letter, "dead".into(), again);
+        let message = route.dead_letter(&Event::new(&parts), &letter, "dead".into(), bare);
+
         assert_eq!((&*message.destination, message.headers.get("dead-attempts")), ("dead", Some(&b"2"[..])));
         assert!(message.headers.get("event_id").is_some());
-        assert!(!again || message.headers.get("host").is_none(), "an HTTP sink would reject this header");
+        assert!(!bare || message.headers.get("host").is_none(), "an HTTP sink would reject this header");
+
         let text = |name| message.headers.get(name).map(|value| String::from_utf8_lossy(value).into_owned());
         (text("dead-topic"), text("dead-reason").unwrap(), message.body().unwrap_or_default().to_vec())
     };
-    let said = |event_type: &str, reason: &str| tried(event_type, reason, false);
-    assert_eq!(said("order.placed", "too\nlarge"), (Some("orders".into()), "too large".into(), b"1".to_vec()));
-    assert_eq!(said("invoice.sent", "no route"), (None, "no route".into(), b"1".to_vec()));
-    assert_eq!(tried("order.placed", "too large", true), (Some("orders".into()), "too large".into(), b"".to_vec()));
-    let (_, _, body) = said("order.placed", "the relay ended 3 times");
+    let full_letter = |event_type: &str, reason: &str| letter_parts(event_type, reason, false);
+
+    assert_eq!(full_letter("order.placed", "too\nlarge"), (Some("orders".into()), "too large".into(), b"1".to_vec()));
+    assert_eq!(full_letter("invoice.sent", "no route"), (None, "no route".into(), b"1".to_vec()));
+    assert_eq!(
+        letter_parts("order.placed", "too large", true),
+        (Some("orders".into()), "too large".into(), b"".to_vec())
+    );
+
+    let (_, _, body) = full_letter("order.placed", "the relay ended 3 times");
     assert_eq!(body, b"", "a poison payload would crash the relay in a dead letter too");
 }
 
 proptest::proptest! {
-    #![proptest_config(proptest::test_runner::Config { rng_seed: proptest::test_runner::RngSeed::Fixed(1), ..Default::default() })]
+    #![proptest_config(ProptestConfig { rng_seed: proptest::test_runner::RngSeed::Fixed(1), ..Default::default() })]
 
     #[test]
     fn any_header_value_arrives_as_text(text in "\\PC*|[\n\"\\\\]*", number: i64, moves_version: bool) {
         let version = moves_version.then_some(2);
         let headers = &serde_json::json!({ "a": text, "b": number, "schema_version": version }).to_string();
         let message = message_in(Envelope::Plain, &EventParts { headers, ..parts() });
+
         let number = number.to_string();
         proptest::prop_assert!(pairs(&message).ends_with(&[("a", &text), ("b", &number)]));
         proptest::prop_assert_eq!(message.event.schema_version(), version.unwrap_or(1));

@@ -1,4 +1,7 @@
 //! Compares the backlog with a naive model: a list of all events with their outcomes, and a table of held rows.
+//!
+//! Proptest generates sequences of `Step`. `Test` plays the database, the relay and the operator, and checks each claim and
+//! each cursor move. The tests at the end cover single cases.
 
 use postbox_engine::{
     Backlog, Changes, ClaimLimit, Claimed, DeadPolicy, Event, EventParts, HeldEvent, HeldPage, HeldState, Loaded,
@@ -15,40 +18,56 @@ enum Step {
     /// Reads a page: keys, and whether each event is delayed.
     Read(Vec<(u8, bool)>),
     Claim(usize),
-    /// Verdicts on a key come between question and answer.
+    /// Claims held events. Verdicts arrive between the query and its result.
     ClaimHeld {
         events_max: usize,
-        meanwhile: (u8, usize, u8),
+        meanwhile: Verdicts,
     },
-    /// Decides what is in hand of one key: so many published, then perhaps a failure, the rest released.
-    Settle {
-        key: u8,
-        published: usize,
-        failure: u8,
-    },
+    Settle(Verdicts),
+    /// Persists the backlog's changes.
     Record,
-    /// Time passes: everything that waits for its time is due.
+    /// Time passes, so that all held rows are due.
     Due,
-    /// An operator has the dead and the failed events of a key sent again, or gives up the first that is held.
-    Operate {
+    /// An operator retries a key's dead and failed events, or discards its first held event.
+    AdminOperation {
         key: u8,
         discard: bool,
     },
-    /// The relay learns that an operator did something, if so.
+    /// A lease renewal reports the newest admin operation.
     Renew,
-    /// The held rows are read anew, with or without a reason; verdicts on a key come before the question, unwritten, and
-    /// between question and answer.
-    Load([(u8, usize, u8); 2]),
-    /// A new tenure, from what is recorded.
+    /// Forces a reload of the held keys. The first verdicts arrive before the query and stay unwritten. The second arrive
+    /// between the query and its result.
+    Load([Verdicts; 2]),
+    /// A new lease term starts from the persisted state.
     Restart,
 }
 
-/// Few, so that each gets into trouble.
+/// With few keys, every key sees failures.
 const KEYS: u8 = 2;
+
+/// The verdicts on one key's events in flight: some are published, the next may fail, and the rest are released.
+#[derive(Clone, Copy, Debug)]
+struct Verdicts {
+    key: u8,
+    published: usize,
+    /// A die roll for the next event: dead below `RETRY`, retried below `NO_FAILURE`, and otherwise released.
+    failure: u8,
+}
+
+const RETRY: u8 = 2;
+const NO_FAILURE: u8 = 4;
+
+/// Settles nothing, because no event has this key.
+const NO_VERDICTS: Verdicts = Verdicts { key: KEYS, published: 0, failure: NO_FAILURE };
+
+fn any_verdicts() -> BoxedStrategy<Verdicts> {
+    (0..KEYS, 0..4usize, 0..6u8).prop_map(|(key, published, failure)| Verdicts { key, published, failure }).boxed()
+}
 
 struct Steps;
 
 impl ReferenceStateMachine for Steps {
+    /// Whether a dead event blocks its key.
     type State = bool;
     type Transition = Step;
 
@@ -61,15 +80,14 @@ impl ReferenceStateMachine for Steps {
         prop_oneof![
             4 => prop::collection::vec(event, 0..6).prop_map(Step::Read),
             6 => (1..9usize).prop_map(Step::Claim),
-            4 => (1..6usize, (0..KEYS, 0..4usize, 0..6u8))
+            4 => (1..6usize, any_verdicts())
                 .prop_map(|(events_max, meanwhile)| Step::ClaimHeld { events_max, meanwhile }),
-            9 => (0..KEYS, 0..4usize, 0..6u8)
-                .prop_map(|(key, published, failure)| Step::Settle { key, published, failure }),
+            9 => any_verdicts().prop_map(Step::Settle),
             5 => Just(Step::Record),
             2 => Just(Step::Due),
-            2 => (0..KEYS, prop::bool::weighted(0.3)).prop_map(|(key, discard)| Step::Operate { key, discard }),
+            2 => (0..KEYS, prop::bool::weighted(0.3)).prop_map(|(key, discard)| Step::AdminOperation { key, discard }),
             2 => Just(Step::Renew),
-            3 => prop::array::uniform2((0..KEYS, 0..4usize, 0..6u8)).prop_map(Step::Load),
+            3 => prop::array::uniform2(any_verdicts()).prop_map(Step::Load),
             1 => Just(Step::Restart),
         ]
         .boxed()
@@ -80,42 +98,45 @@ impl ReferenceStateMachine for Steps {
     }
 }
 
-/// The fate of one event, as whoever holds the lease knows it.
+/// The state of one event, as the lease holder knows it.
 #[derive(Clone, Copy, Debug, PartialEq)]
-enum Fate {
+enum Status {
     Open,
-    InHand(u64),
+    /// Claimed with this ticket.
+    InFlight(u64),
     Retry,
     Dead,
     Discarded,
     Published,
 }
 
-impl Fate {
-    /// What a held row says of an event that is in nobody's hand.
-    fn of(row: Row) -> Fate {
+impl Status {
+    /// The status of an unclaimed event with this held row.
+    fn of(row: Row) -> Status {
         match row.state {
-            HeldState::Done => Fate::Published,
-            HeldState::Dead => Fate::Dead,
-            HeldState::Discarded => Fate::Discarded,
-            HeldState::Retry => Fate::Retry,
-            _ => Fate::Open,
+            HeldState::Done => Status::Published,
+            HeldState::Dead => Status::Dead,
+            HeldState::Discarded => Status::Discarded,
+            HeldState::Retry => Status::Retry,
+            _ => Status::Open,
         }
     }
 }
 
+/// A held row in the model's database.
 #[derive(Clone, Copy, Debug)]
 struct Row {
     state: HeldState,
     attempts: u32,
     due: bool,
-    act: i64,
+    /// The last admin operation that changed the row.
+    operation: i64,
 }
 
-struct Info {
+struct ModelEvent {
     key: u8,
     delayed: bool,
-    fate: Fate,
+    status: Status,
     attempts: u32,
     row: Option<Row>,
     /// An operator has changed the row, and the relay has not read it since.
@@ -125,13 +146,14 @@ struct Info {
 struct Test {
     policy: DeadPolicy,
     backlog: Backlog<usize>,
-    events: Vec<Info>,
-    /// How many the backlog has read, and how many the recorded cursor has passed.
+    events: Vec<ModelEvent>,
+    /// The number of events that the backlog has read.
     read: usize,
+    /// The number of events that the persisted cursor has passed.
     passed: usize,
-    /// Where pages end.
+    /// The end of each page, as an index into `events`.
     pages: Vec<usize>,
-    acts: i64,
+    newest_operation: i64,
 }
 
 fn key(n: u8) -> u64 {
@@ -143,6 +165,14 @@ fn event(i: usize, n: u8) -> Event {
     Event::new(&EventParts { id, aggregate_type: "k", aggregate_id: &n.to_string(), ..Default::default() })
 }
 
+fn held_id(i: usize) -> (i64, i64) {
+    (i64::try_from(i).unwrap() + 1, 0)
+}
+
+fn held_event(event: Event, state: HeldState, attempts: u32, operation: i64) -> HeldEvent {
+    HeldEvent { event, attempts, failing: Duration::ZERO, letter: None, state, act: operation }
+}
+
 fn index(event: &Event) -> usize {
     usize::try_from(event.id() - 1).unwrap()
 }
@@ -152,59 +182,69 @@ fn limit(events_max: usize) -> ClaimLimit {
 }
 
 impl Test {
-    fn in_hand(&self, key: u8) -> Vec<(u64, usize)> {
-        let mut hand: Vec<_> = (0..self.events.len())
+    /// The ticket and index of each of the key's events in flight, in log order.
+    fn in_flight(&self, key: u8) -> Vec<(u64, usize)> {
+        (0..self.events.len())
             .filter(|&i| self.events[i].key == key)
-            .filter_map(|i| if let Fate::InHand(ticket) = self.events[i].fate { Some((ticket, i)) } else { None })
-            .collect();
-        // Those without a time of their own in their order; the lanes hold them as they were claimed.
-        hand.sort_by_key(|&(_, i)| i);
-        hand
+            .filter_map(|i| if let Status::InFlight(ticket) = self.events[i].status { Some((ticket, i)) } else { None })
+            .collect()
     }
 
-    /// An event does not hold up those behind it.
-    fn settled(&self, i: usize) -> bool {
-        match self.events[i].fate {
-            Fate::Published | Fate::Discarded => true,
+    fn lets_key_continue(&self, i: usize) -> bool {
+        match self.events[i].status {
+            Status::Published | Status::Discarded => true,
             _ if self.events[i].row.is_some_and(|row| row.state == HeldState::Discarded) => true,
-            Fate::Dead => self.policy == DeadPolicy::Skip,
+            Status::Dead => self.policy == DeadPolicy::Skip,
             _ => false,
         }
     }
 
-    fn claimed(&mut self, claimed: &[Claimed]) {
-        for c in claimed {
-            let i = index(&c.event);
-            assert!(matches!(self.events[i].fate, Fate::Open | Fate::Retry), "event {i} is claimed again");
-            assert_eq!(c.attempts, self.events[i].row.map_or(0, |row| row.attempts), "event {i}");
-            // One that was tried while an operator asked for a dead one in front of it goes on as it was.
-            let tried = self.events[i].fate == Fate::Retry;
-            let ahead = |&j: &usize| {
-                let e = &self.events[j];
-                if tried && e.row.is_some_and(|row| row.act > 0) {
+    /// Checks that each event may be claimed now, and marks it as in flight.
+    fn check_claims(&mut self, claims: &[Claimed]) {
+        for claimed in claims {
+            let i = index(&claimed.event);
+            assert!(matches!(self.events[i].status, Status::Open | Status::Retry), "event {i} is claimed again");
+            assert_eq!(claimed.attempts, self.events[i].row.map_or(0, |row| row.attempts), "event {i}");
+
+            let is_retry = self.events[i].status == Status::Retry;
+            let must_go_first = |&j: &usize| {
+                let earlier = &self.events[j];
+                // A retry continues even if an operator has since revived an earlier event of its key.
+                if is_retry && earlier.row.is_some_and(|row| row.operation > 0) {
                     return false;
                 }
-                e.key == self.events[i].key && !e.delayed && !self.settled(j) && !matches!(e.fate, Fate::InHand(_))
+
+                let is_in_flight = matches!(earlier.status, Status::InFlight(_));
+                earlier.key == self.events[i].key && !earlier.delayed && !self.lets_key_continue(j) && !is_in_flight
             };
             if self.events[i].delayed {
                 assert!(self.events[i].row.is_some_and(|row| row.due), "event {i} is claimed before its time");
             } else {
-                let left = (0..i).find(ahead);
-                assert_eq!(left, None, "left out in front of event {i}");
+                let overtaken = (0..i).find(must_go_first);
+                assert_eq!(overtaken, None, "event {i} overtakes an earlier event");
             }
-            self.events[i].fate = Fate::InHand(c.ticket);
+
+            self.events[i].status = Status::InFlight(claimed.ticket);
         }
     }
 
     fn read(&mut self, page: &[(u8, bool)]) {
-        // What a new tenure must read again comes first, as it was.
-        let again = self.events.len() > self.read;
-        if !again {
+        // After a restart, the same pages are read again before any new one.
+        let is_rereading = self.events.len() > self.read;
+        if !is_rereading {
             for &(key, delayed) in page {
-                self.events.push(Info { key, delayed, fate: Fate::Open, attempts: 0, row: None, unseen: false });
+                self.events.push(ModelEvent {
+                    key,
+                    delayed,
+                    status: Status::Open,
+                    attempts: 0,
+                    row: None,
+                    unseen: false,
+                });
             }
             self.pages.push(self.events.len());
         }
+
         let end = *self.pages.iter().find(|&&end| end > self.read).unwrap_or(&self.events.len());
         let events: Vec<_> = (self.read..end).map(|i| event(i, self.events[i].key)).collect();
         let delays = (self.read..end)
@@ -212,47 +252,50 @@ impl Test {
             .filter(|&(_, i)| self.events[i].delayed)
             .map(|(n, _)| (u32::try_from(n).unwrap(), i64::MAX))
             .collect();
+
         self.read = end;
         self.backlog.push(LogPage { events, delays, mark: end });
     }
 
-    fn settle(&mut self, key: u8, published: usize, failure: u8) {
-        let hand = self.in_hand(key);
+    fn settle(&mut self, Verdicts { key, published, failure }: Verdicts) {
+        let in_flight = self.in_flight(key);
+
         let mut settlements = Vec::new();
-        for (n, &(ticket, i)) in hand.iter().enumerate() {
-            let info = &mut self.events[i];
+        for (n, &(ticket, i)) in in_flight.iter().enumerate() {
+            let entry = &mut self.events[i];
             let verdict = if n < published {
-                info.fate = Fate::Published;
+                entry.status = Status::Published;
                 Verdict::Published
-            } else if n == published && failure < 4 {
-                info.attempts = info.row.map_or(0, |row| row.attempts) + 1;
-                let (attempts, error) = (info.attempts, "failed".into());
-                if failure < 2 {
-                    info.fate = Fate::Dead;
+            } else if n == published && failure < NO_FAILURE {
+                entry.attempts = entry.row.map_or(0, |row| row.attempts) + 1;
+                let attempts = entry.attempts;
+                let error = "failed".into();
+                if failure < RETRY {
+                    entry.status = Status::Dead;
                     Verdict::Dead { attempts, error }
                 } else {
-                    info.fate = Fate::Retry;
+                    entry.status = Status::Retry;
                     Verdict::Retry { after: Duration::from_secs(1), attempts, error }
                 }
             } else {
-                info.fate =
-                    if info.row.is_some_and(|row| row.state == HeldState::Retry) { Fate::Retry } else { Fate::Open };
+                let has_retry_row = entry.row.is_some_and(|row| row.state == HeldState::Retry);
+                entry.status = if has_retry_row { Status::Retry } else { Status::Open };
                 Verdict::Release
             };
             settlements.push(Settlement { ticket, verdict });
         }
         self.backlog.settle(&settlements, Instant::now());
-        // A repetition changes nothing.
-        self.backlog.settle(
-            &settlements.iter().filter(|s| s.verdict != Verdict::Release).cloned().collect::<Vec<_>>(),
-            Instant::now(),
-        );
+
+        // Settling is idempotent.
+        settlements.retain(|settlement| settlement.verdict != Verdict::Release);
+        self.backlog.settle(&settlements, Instant::now());
     }
 
     fn record(&mut self) {
         let Some(changes) = self.backlog.changes() else { return };
         let unrecorded = self.backlog.unrecorded();
-        assert_eq!(unrecorded.0, self.read - self.passed, "what is being written is not recorded yet");
+        assert_eq!(unrecorded.0, self.read - self.passed, "events count as unrecorded during their write");
+
         self.write(&changes);
         assert_eq!(self.backlog.events(), self.read - self.passed);
         assert!(self.backlog.unrecorded() <= unrecorded);
@@ -261,14 +304,18 @@ impl Test {
     fn write(&mut self, changes: &Changes<usize>) {
         for change in &changes.held {
             let i = index(&change.event);
-            let timed = matches!(change.state, HeldState::Retry | HeldState::Delayed);
-            // What an operator has done since the event was taken stands, unless it was published.
-            if self.events[i].row.is_some_and(|row| row.act != change.act) && change.state != HeldState::Done {
+
+            // An admin operation since the claim overrides the verdict, unless the event was published.
+            let is_overridden = self.events[i].row.is_some_and(|row| row.operation != change.act);
+            if is_overridden && change.state != HeldState::Done {
                 continue;
             }
-            let (state, attempts, act) = (change.state, change.attempts, change.act);
-            self.events[i].row = Some(Row { state, attempts, due: !timed, act });
+
+            let due = !matches!(change.state, HeldState::Retry | HeldState::Delayed);
+            self.events[i].row =
+                Some(Row { state: change.state, attempts: change.attempts, due, operation: change.act });
         }
+
         let Some(mark) = changes.mark else {
             assert_eq!((changes.events, changes.max_id), (0, 0));
             return;
@@ -278,32 +325,35 @@ impl Test {
         if mark > self.passed {
             assert_eq!(changes.max_id, i64::try_from(mark).unwrap());
         }
+
         for i in self.passed..mark {
-            let info = &self.events[i];
-            let state = info.row.map(|row| row.state);
-            let right = match info.fate {
-                Fate::Published => state.is_none() || state == Some(HeldState::Done),
-                Fate::Dead => state == Some(HeldState::Dead),
-                Fate::Retry => state == Some(HeldState::Retry),
-                Fate::Open => matches!(state, Some(HeldState::Waiting | HeldState::Delayed)),
-                Fate::InHand(_) | Fate::Discarded => false,
+            let entry = &self.events[i];
+            let state = entry.row.map(|row| row.state);
+            let is_consistent = match entry.status {
+                Status::Published => state.is_none() || state == Some(HeldState::Done),
+                Status::Dead => state == Some(HeldState::Dead),
+                Status::Retry => state == Some(HeldState::Retry),
+                Status::Open => matches!(state, Some(HeldState::Waiting | HeldState::Delayed)),
+                Status::InFlight(_) | Status::Discarded => false,
             };
-            assert!(right, "the cursor passes event {i}: {:?}, held as {state:?}", info.fate);
+            assert!(is_consistent, "the cursor passes event {i}: {:?}, held as {state:?}", entry.status);
         }
         self.passed = mark;
     }
 
-    fn operate(&mut self, key: u8, discard: bool) {
-        self.acts += 1;
+    fn admin_operation(&mut self, key: u8, discard: bool) {
+        self.newest_operation += 1;
+
         let failed = |state| matches!(state, HeldState::Dead | HeldState::Retry);
-        for info in self.events.iter_mut().filter(|info| info.key == key) {
-            let Some(row) = info.row.as_mut().filter(|row| failed(row.state) || discard) else { continue };
+        for entry in self.events.iter_mut().filter(|entry| entry.key == key) {
+            let Some(row) = entry.row.as_mut().filter(|row| failed(row.state) || discard) else { continue };
             if matches!(row.state, HeldState::Done | HeldState::Discarded) {
                 continue;
             }
+
             let state = if discard { HeldState::Discarded } else { HeldState::Waiting };
-            *row = Row { state, attempts: 0, due: true, act: self.acts };
-            info.unseen = true;
+            *row = Row { state, attempts: 0, due: true, operation: self.newest_operation };
+            entry.unseen = true;
             if discard {
                 return;
             }
@@ -311,87 +361,88 @@ impl Test {
     }
 
     fn renew(&mut self) {
-        self.backlog.acted(self.acts);
+        self.backlog.acted(self.newest_operation);
     }
 
-    /// As the log source does it. Without an operator's act nothing may change.
-    fn load(&mut self, meanwhile: (u8, usize, u8)) {
+    /// Reloads the held keys as `LogSource` does. Without an admin operation, a reload must change nothing.
+    fn load(&mut self, meanwhile: Verdicts) {
         let Some(known) = self.backlog.load_query() else { return };
         let loaded = self.loaded(&known);
-        self.settle(meanwhile.0, meanwhile.1, meanwhile.2);
-        let (before, unseen) = (self.backlog.trouble(), self.events.iter().any(|info| info.unseen));
+        self.settle(meanwhile);
+
+        let before = self.backlog.trouble();
+        let unseen = self.events.iter().any(|entry| entry.unseen);
         self.backlog.load(&loaded);
         assert!(unseen || before == self.backlog.trouble(), "{before:?} became {:?}", self.backlog.trouble());
-        for (i, info) in self.events.iter_mut().enumerate().filter(|(_, info)| info.unseen) {
-            if !known.contains(&(i64::try_from(i).unwrap() + 1, 0)) {
-                info.unseen = false;
-                info.fate = info.row.map_or(info.fate, Fate::of);
+
+        for (i, entry) in self.events.iter_mut().enumerate().filter(|(_, entry)| entry.unseen) {
+            if !known.contains(&held_id(i)) {
+                entry.unseen = false;
+                entry.status = entry.row.map_or(entry.status, Status::of);
             }
         }
     }
 
-    /// What the held rows say, those of `known` left out.
+    /// The model of `Log::load`: summarises the held rows, except those in `known`.
     fn loaded(&self, known: &[(i64, i64)]) -> Loaded {
         let mut keys: BTreeMap<u8, (u32, bool)> = BTreeMap::new();
-        for (i, info) in self.events.iter().enumerate() {
-            let Some(state) = info.row.map(|row| row.state) else { continue };
+        for (i, entry) in self.events.iter().enumerate() {
+            let Some(state) = entry.row.map(|row| row.state) else { continue };
             let blocks = state == HeldState::Retry || (state == HeldState::Dead && self.policy == DeadPolicy::Block);
-            let known = known.contains(&(i64::try_from(i).unwrap() + 1, 0));
-            if !known && (blocks || state == HeldState::Waiting) {
-                let entry = keys.entry(info.key).or_default();
-                (entry.0, entry.1) = (entry.0 + 1, entry.1 | blocks);
+            let is_known = known.contains(&held_id(i));
+            if !is_known && (blocks || state == HeldState::Waiting) {
+                let (rows, blocked) = keys.entry(entry.key).or_default();
+                *rows += 1;
+                *blocked |= blocks;
             }
         }
+
         let keys = keys.into_iter().map(|(n, (rows, blocked))| (key(n), rows, blocked)).collect();
-        Loaded { keys, next_due: None, acts: self.acts }
+        Loaded { keys, next_due: None, acts: self.newest_operation }
     }
 
-    fn claim_held(&mut self, events_max: usize, meanwhile: (u8, usize, u8)) {
+    fn claim_held(&mut self, events_max: usize, meanwhile: Verdicts) {
         self.record();
-        self.load((KEYS, 0, 0));
+        self.load(NO_VERDICTS);
         let query = self.backlog.held_query(limit(events_max));
+
         let mut rows = Vec::new();
-        for (i, info) in self.events.iter().enumerate() {
-            let Some(row) = info.row else { continue };
-            let id = (i64::try_from(i).unwrap() + 1, 0);
-            let timed = matches!(row.state, HeldState::Retry | HeldState::Delayed) && row.due;
-            let open = row.state == HeldState::Waiting && query.open.contains(&key(info.key));
-            if (timed || open) && !query.skip.contains(&id) && rows.len() < events_max {
-                let Row { state, attempts, act, .. } = row;
-                rows.push(HeldEvent {
-                    event: event(i, info.key),
-                    attempts,
-                    failing: Duration::ZERO,
-                    letter: None,
-                    state,
-                    act,
-                });
+        for (i, entry) in self.events.iter().enumerate() {
+            let Some(row) = entry.row else { continue };
+            let is_due = matches!(row.state, HeldState::Retry | HeldState::Delayed) && row.due;
+            let is_open = row.state == HeldState::Waiting && query.open.contains(&key(entry.key));
+            let is_skipped = query.skip.contains(&held_id(i));
+            if (is_due || is_open) && !is_skipped && rows.len() < events_max {
+                rows.push(held_event(event(i, entry.key), row.state, row.attempts, row.operation));
             }
         }
-        let (key, published, failure) = meanwhile;
-        self.settle(key, published, failure);
+
+        self.settle(meanwhile);
         let claimed = claim_held(&mut self.backlog, rows);
-        self.claimed(&claimed);
+        self.check_claims(&claimed);
     }
 
     fn restart(&mut self) {
-        for info in &mut self.events {
-            // What is not recorded is forgotten.
-            info.fate = info.row.map_or(Fate::Open, Fate::of);
-            info.unseen = false;
+        for entry in &mut self.events {
+            // Verdicts that were not persisted are lost.
+            entry.status = entry.row.map_or(Status::Open, Status::of);
+            entry.unseen = false;
         }
         for i in 0..self.passed {
             if self.events[i].row.is_none() {
-                self.events[i].fate = Fate::Published;
+                self.events[i].status = Status::Published;
             }
         }
+
         self.backlog = Backlog::new(self.policy);
         self.backlog.load(&self.loaded(&[]));
         self.read = self.passed;
     }
 
     fn due(&mut self) {
-        self.events.iter_mut().filter_map(|info| info.row.as_mut()).for_each(|row| row.due = true);
+        for row in self.events.iter_mut().filter_map(|entry| entry.row.as_mut()) {
+            row.due = true;
+        }
     }
 
     fn step(&mut self, step: &Step) {
@@ -400,17 +451,17 @@ impl Test {
             Step::Claim(events_max) => {
                 let claimed = self.backlog.claim(limit(*events_max));
                 assert!(claimed.len() <= *events_max);
-                self.claimed(&claimed);
+                self.check_claims(&claimed);
             }
             Step::ClaimHeld { events_max, meanwhile } => self.claim_held(*events_max, *meanwhile),
-            Step::Settle { key, published, failure } => self.settle(*key, *published, *failure),
+            Step::Settle(verdicts) => self.settle(*verdicts),
             Step::Record => self.record(),
             Step::Due => self.due(),
-            Step::Operate { key, discard } => self.operate(*key, *discard),
+            Step::AdminOperation { key, discard } => self.admin_operation(*key, *discard),
             Step::Renew => self.renew(),
             Step::Load([before, meanwhile]) => {
                 self.record();
-                self.settle(before.0, before.1, before.2);
+                self.settle(*before);
                 self.backlog.load_again();
                 self.load(*meanwhile);
             }
@@ -419,7 +470,7 @@ impl Test {
     }
 }
 
-const CLAIM_HELD: Step = Step::ClaimHeld { events_max: 100, meanwhile: (9, 0, 9) };
+const CLAIM_HELD: Step = Step::ClaimHeld { events_max: 100, meanwhile: NO_VERDICTS };
 
 impl StateMachineTest for Test {
     type SystemUnderTest = Test;
@@ -427,8 +478,8 @@ impl StateMachineTest for Test {
 
     fn init_test(&block: &bool) -> Test {
         let policy = if block { DeadPolicy::Block } else { DeadPolicy::Skip };
-        let (backlog, events, pages) = (Backlog::new(policy), Vec::new(), Vec::new());
-        Test { policy, backlog, events, read: 0, passed: 0, pages, acts: 0 }
+        let backlog = Backlog::new(policy);
+        Test { policy, backlog, events: Vec::new(), read: 0, passed: 0, pages: Vec::new(), newest_operation: 0 }
     }
 
     fn apply(mut test: Test, _: &bool, step: Step) -> Test {
@@ -436,22 +487,27 @@ impl StateMachineTest for Test {
         test
     }
 
-    /// Whatever happened: when nothing fails any more, everything is published, dead, or blocked by a dead event.
+    /// Checks liveness: once failures stop, every event ends up published, dead, discarded or blocked by a dead event.
     fn teardown(mut test: Test, _: bool) {
         for _ in 0..200 {
             let mut steps = vec![Step::Renew, Step::Due, CLAIM_HELD, Step::Claim(100), Step::Record];
             if test.read < test.events.len() {
                 steps.push(Step::Read(Vec::new()));
             }
-            steps.extend((0..KEYS).map(|key| Step::Settle { key, published: 100, failure: 9 }));
-            steps.iter().for_each(|step| test.step(step));
+            steps.extend((0..KEYS).map(|key| Step::Settle(Verdicts { key, published: 100, failure: NO_FAILURE })));
+
+            for step in &steps {
+                test.step(step);
+            }
         }
-        assert_eq!(test.passed, test.events.len(), "the cursor stands still");
-        for (i, info) in test.events.iter().enumerate() {
+
+        assert_eq!(test.passed, test.events.len(), "the cursor has stalled");
+        for (i, entry) in test.events.iter().enumerate() {
             let blocked = test.policy == DeadPolicy::Block
-                && test.events.iter().any(|other| other.key == info.key && other.fate == Fate::Dead);
-            let fine = matches!(info.fate, Fate::Published | Fate::Dead | Fate::Discarded) || blocked;
-            assert!(fine, "event {i} is forgotten: {:?}, held as {:?}", info.fate, info.row);
+                && test.events.iter().any(|other| other.key == entry.key && other.status == Status::Dead);
+            let is_accounted_for =
+                matches!(entry.status, Status::Published | Status::Dead | Status::Discarded) || blocked;
+            assert!(is_accounted_for, "event {i} is forgotten: {:?}, held as {:?}", entry.status, entry.row);
         }
     }
 }
@@ -459,42 +515,49 @@ impl StateMachineTest for Test {
 prop_state_machine! {
     #![proptest_config(ProptestConfig { cases: 512, ..ProptestConfig::default() })]
     #[test]
-    fn the_backlog_does_what_the_model_does(sequential 1..120 => Test);
+    fn the_backlog_matches_the_model(sequential 1..120 => Test);
 }
 
 #[test]
-fn a_held_state_is_read_as_it_was_written_and_no_other_word_is_one() {
+fn held_states_round_trip_and_unknown_ones_are_refused() {
     use HeldState::{Dead, Delayed, Discarded, Done, Replay, Retry, Waiting};
+
     for state in [Retry, Waiting, Delayed, Dead, Replay, Discarded, Done] {
         assert_eq!(state.name().parse::<HeldState>().unwrap(), state);
     }
+
     let error = "parked".parse::<HeldState>().unwrap_err();
     assert!(error.kind == SourceErrorKind::Refused && error.message.contains("\"parked\""), "{error}");
 }
 
 #[test]
-fn a_move_says_by_when_all_it_passes_had_been_sent() {
+fn a_cursor_move_carries_the_latest_send_time() {
     let mut backlog = Backlog::new(DeadPolicy::Skip);
     let page = |ids: std::ops::Range<usize>, mark, delayed: bool| LogPage {
         delays: if delayed { vec![(0, i64::MAX)] } else { Vec::new() },
         events: ids.map(|id| event(id, id as u8)).collect(),
         mark,
     };
-    let (began, all) = (Instant::now(), ClaimLimit { events_max: 100, bytes_max: usize::MAX });
+    let began = Instant::now();
+    let all = limit(100);
     let at = |seconds| began + Duration::from_secs(seconds);
     let published = |ticket| [Settlement { ticket, verdict: Verdict::Published }];
+
     backlog.push(page(0..1, 1, true));
     assert_eq!(backlog.changes().unwrap().sent, None, "nothing was sent");
+
     backlog.push(page(1..3, 2, false));
     backlog.push(page(3..4, 3, false));
     let tickets: Vec<u64> = backlog.claim(all).iter().map(|claimed| claimed.ticket).collect();
     backlog.settle(&published(tickets[2]), at(30));
     backlog.settle(&published(tickets[0]), at(10));
     assert!(backlog.changes().is_none());
+
     let failed = Verdict::Retry { after: Duration::ZERO, attempts: 1, error: "no".into() };
     backlog.settle(&[Settlement { ticket: tickets[1], verdict: failed }], at(20));
     let changes = backlog.changes().unwrap();
     assert_eq!((changes.mark, changes.sent, changes.held[0].sent), (Some(3), Some(at(30)), Some(at(20))));
+
     backlog.push(page(4..5, 4, false));
     let ticket = backlog.claim(all)[0].ticket;
     let unroutable = Verdict::Dead { attempts: 0, error: "no route".into() };
@@ -503,119 +566,102 @@ fn a_move_says_by_when_all_it_passes_had_been_sent() {
     assert_eq!(
         (changes.sent, changes.held[0].sent),
         (Some(at(30)), None),
-        "it never falls; what has no route never went"
+        "the send time never decreases, and an unroutable event has none"
     );
 }
 
-/// What the log's held rows say at a time that is as good as any.
+/// Claims these held rows, for tests in which the database's time does not matter.
 fn claim_held<M: Clone>(backlog: &mut Backlog<M>, events: Vec<HeldEvent>) -> Vec<Claimed> {
     backlog.claim_held(HeldPage { events, ..HeldPage::default() }, limit(9)).0
 }
 
-/// What an operator does with an event that a relay has in hand is learnt when it comes back, unless it was published.
+/// A reload skips the rows of events in flight, so another one must follow unless the event is published.
 #[test]
-fn an_act_on_what_is_in_hand_is_learnt_of_again_when_it_comes_back() {
+fn an_admin_operation_on_an_event_in_flight_needs_a_second_reload() {
     for verdict in [Verdict::Published, Verdict::Release] {
         let mut backlog = Backlog::<usize>::new(DeadPolicy::Skip);
-        let one = |state, act| HeldEvent {
-            event: event(0, 0),
-            attempts: 1,
-            failing: Duration::ZERO,
-            letter: None,
-            state,
-            act,
-        };
         backlog.load(&Loaded { keys: vec![(key(0), 1, true)], ..Loaded::default() });
         backlog.held_query(limit(1));
-        let ticket = claim_held(&mut backlog, vec![one(HeldState::Retry, 0)])[0].ticket;
+        let held = held_event(event(0, 0), HeldState::Retry, 1, 0);
+        let ticket = claim_held(&mut backlog, vec![held])[0].ticket;
+
         backlog.acted(1);
         assert_eq!(backlog.load_query(), Some(vec![(1, 0)]));
         backlog.load(&Loaded { acts: 1, ..Loaded::default() });
         backlog.acted(1);
-        assert!(!backlog.must_load(), "it is no news");
+        assert!(!backlog.must_load(), "the operation is already known");
+
         backlog.settle(&[Settlement { ticket, verdict: verdict.clone() }], Instant::now());
         assert_eq!(backlog.must_load(), verdict == Verdict::Release);
     }
-    // It came back just before, and that is not written yet: the row will not take it.
+
+    // The verdict arrives just before the reload and is still unwritten, so the admin operation will override it.
     let mut backlog = Backlog::<usize>::new(DeadPolicy::Skip);
     backlog.load(&Loaded { keys: vec![(key(0), 1, true)], ..Loaded::default() });
     backlog.held_query(limit(1));
-    let held = HeldEvent {
-        event: event(0, 0),
-        attempts: 1,
-        failing: Duration::ZERO,
-        letter: None,
-        state: HeldState::Retry,
-        act: 0,
-    };
+    let held = held_event(event(0, 0), HeldState::Retry, 1, 0);
     let ticket = claim_held(&mut backlog, vec![held])[0].ticket;
+
     backlog.acted(1);
     let verdict = Verdict::Retry { after: Duration::ZERO, attempts: 2, error: "no".into() };
     backlog.settle(&[Settlement { ticket, verdict }], Instant::now());
+
     assert_eq!(backlog.load_query(), Some(vec![(1, 0)]));
     backlog.load(&Loaded { acts: 1, ..Loaded::default() });
     assert!(backlog.must_load());
 }
 
-/// Rows that an operator has put among those of an open key are counted before any of them goes.
+/// If an operator adds waiting rows to an open key, the backlog must count them before it claims any.
 #[test]
-fn rows_that_no_key_counts_yet_are_learnt_of_before_they_go() {
+fn a_row_from_an_unknown_admin_operation_forces_a_reload() {
     let mut backlog = Backlog::<usize>::new(DeadPolicy::Skip);
-    let row = |i, act| HeldEvent {
-        event: event(i, 0),
-        attempts: 0,
-        failing: Duration::ZERO,
-        letter: None,
-        state: HeldState::Waiting,
-        act,
-    };
+    let row = |i, operation| held_event(event(i, 0), HeldState::Waiting, 0, operation);
+
     backlog.load(&Loaded { keys: vec![(key(0), 1, false)], ..Loaded::default() });
     backlog.held_query(limit(1));
     assert!(claim_held(&mut backlog, vec![row(0, 1)]).is_empty() && backlog.must_load());
+
     backlog.load_query();
     backlog.load(&Loaded { keys: vec![(key(0), 2, false)], ..Loaded::default() });
     backlog.held_query(limit(1));
     assert_eq!(claim_held(&mut backlog, vec![row(0, 1)]).len(), 1);
-    assert_eq!(backlog.trouble(), [(key(0), 1, false)], "the other one still waits");
+    assert_eq!(backlog.trouble(), [(key(0), 1, false)], "the second row still waits");
 }
 
-/// An event and its dead letter, both sent again by an operator, come back together: one row for each, and the letter of the new death
-/// is told whatever became of the old one.
+/// An operator has retried an event and its dead letter, and both are settled together. The event dies again, so a dead
+/// letter must be pending afterwards, whatever the verdict on the old one.
 #[test]
-fn an_event_that_dies_again_while_its_letter_is_in_hand_is_told_of_again() {
+fn an_event_that_dies_again_gets_another_dead_letter() {
     let dead = Verdict::Dead { attempts: 1, error: "no".into() };
     let retry = Verdict::Retry { after: Duration::ZERO, attempts: 1, error: "no".into() };
+
     for policy in [DeadPolicy::Skip, DeadPolicy::Block] {
-        for (told, event_first) in
-            [&Verdict::Published, &dead, &retry].into_iter().flat_map(|told| [(told, true), (told, false)])
-        {
+        let cases =
+            [&Verdict::Published, &dead, &retry].into_iter().flat_map(|verdict| [(verdict, true), (verdict, false)]);
+        for (letter_verdict, event_first) in cases {
             let mut backlog = Backlog::<usize>::new(policy).with_letters(true);
             let letter = event(0, 0).letter();
-            let trouble = [key(0), letter.key()].map(|key| (key, 1, false)).to_vec();
-            backlog.load(&Loaded { keys: trouble, ..Loaded::default() });
+            let keys = [key(0), letter.key()].map(|key| (key, 1, false)).to_vec();
+            backlog.load(&Loaded { keys, ..Loaded::default() });
             backlog.held_query(limit(2));
-            let row = |event| HeldEvent {
-                event,
-                attempts: 0,
-                failing: Duration::ZERO,
-                letter: None,
-                state: HeldState::Waiting,
-                act: 0,
-            };
+            let row = |event| held_event(event, HeldState::Waiting, 0, 0);
             let claimed = claim_held(&mut backlog, vec![row(event(0, 0)), row(letter.clone())]);
+
             let mut verdicts = vec![
                 Settlement { ticket: claimed[0].ticket, verdict: dead.clone() },
-                Settlement { ticket: claimed[1].ticket, verdict: told.clone() },
+                Settlement { ticket: claimed[1].ticket, verdict: letter_verdict.clone() },
             ];
             if !event_first {
                 verdicts.reverse();
             }
             backlog.settle(&verdicts, Instant::now());
+
             let rows: BTreeMap<_, _> =
                 backlog.changes().unwrap().held.iter().map(|change| (change.event.held_id(), change.state)).collect();
-            let again = if event_first && *told == retry { HeldState::Retry } else { HeldState::Replay };
-            let expected = BTreeMap::from([((1, 0), HeldState::Dead), (letter.held_id(), again)]);
-            assert_eq!(rows, expected, "{policy:?} {told:?} {event_first}");
+            let letter_state =
+                if event_first && *letter_verdict == retry { HeldState::Retry } else { HeldState::Replay };
+            let expected = BTreeMap::from([((1, 0), HeldState::Dead), (letter.held_id(), letter_state)]);
+            assert_eq!(rows, expected, "{policy:?} {letter_verdict:?} {event_first}");
         }
     }
 }

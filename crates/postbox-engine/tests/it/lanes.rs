@@ -6,6 +6,13 @@ use proptest_state_machine::{ReferenceStateMachine, StateMachineTest, prop_state
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+const KEYS: u8 = 5;
+
+// Codes for `outcome`. Most of the generated codes mean success.
+const DEAD: u8 = 0;
+const RETRY: u8 = 1;
+const PUBLISHED: u8 = 9;
+
 #[derive(Clone, Debug)]
 enum Step {
     Admit(Vec<u8>),
@@ -13,7 +20,7 @@ enum Step {
         events_max: usize,
         bytes_max: usize,
     },
-    /// Which of the batches in flight, and what becomes of its events in turn.
+    /// Completes one of the batches in flight, with a code for `outcome` per event.
     Complete {
         batch: usize,
         outcomes: Vec<u8>,
@@ -21,7 +28,7 @@ enum Step {
     Drain,
 }
 
-/// The steps need no model to be chosen: whatever comes is possible.
+/// Generates the steps. Every step is valid in every state, so the generator needs no model.
 struct Steps;
 
 impl ReferenceStateMachine for Steps {
@@ -36,7 +43,7 @@ impl ReferenceStateMachine for Steps {
     fn transitions(_: &bool) -> BoxedStrategy<Step> {
         let bytes_max = prop_oneof![Just(1), Just(400), Just(usize::MAX)];
         prop_oneof![
-            4 => prop::collection::vec(0..5u8, 1..8).prop_map(Step::Admit),
+            4 => prop::collection::vec(0..KEYS, 1..8).prop_map(Step::Admit),
             6 => (1..6usize, bytes_max).prop_map(|(events_max, bytes_max)| Step::NextBatch { events_max, bytes_max }),
             6 => (0..6usize, prop::collection::vec(0..12u8, 6))
                 .prop_map(|(batch, outcomes)| Step::Complete { batch, outcomes }),
@@ -54,7 +61,7 @@ impl ReferenceStateMachine for Steps {
 enum State {
     Queued,
     Sent,
-    Back(Outcome),
+    Completed(Outcome),
 }
 
 /// One list per key.
@@ -63,7 +70,7 @@ struct Model {
     pipelined: bool,
     draining: bool,
     lanes: BTreeMap<u8, Vec<(u64, State)>>,
-    /// What must have been settled so far in each key, in order.
+    /// The expected settlements of each key so far, in order.
     settled: BTreeMap<u8, Vec<Settlement>>,
 }
 
@@ -71,9 +78,12 @@ impl Model {
     /// Position of the event of this key that may be sent next.
     fn sendable(&self, key: u8) -> Option<usize> {
         let lane = self.lanes.get(&key)?;
-        let stuck = lane.iter().any(|(_, s)| matches!(s, State::Back(o) if *o != Outcome::Published));
-        let next = lane.iter().position(|(_, s)| *s == State::Queued)?;
-        (!stuck && !self.draining && (self.pipelined || next == 0)).then_some(next)
+        let stuck =
+            lane.iter().any(|(_, state)| matches!(state, State::Completed(outcome) if *outcome != Outcome::Published));
+        let next = lane.iter().position(|(_, state)| *state == State::Queued)?;
+
+        let is_next_allowed = self.pipelined || next == 0;
+        (!stuck && !self.draining && is_next_allowed).then_some(next)
     }
 
     fn settle(&mut self, key: u8, ticket: u64, verdict: Verdict) {
@@ -82,36 +92,42 @@ impl Model {
 
     fn resolve(&mut self, key: u8) {
         let mut lane = self.lanes.remove(&key).unwrap_or_default();
-        while matches!(lane.first(), Some((_, State::Back(Outcome::Published)))) {
+        while matches!(lane.first(), Some((_, State::Completed(Outcome::Published)))) {
             let (ticket, _) = lane.remove(0);
             self.settle(key, ticket, Verdict::Published);
         }
         if lane.is_empty() {
             return;
         }
-        let idle = lane.iter().all(|(_, s)| *s != State::Sent);
+
+        let idle = lane.iter().all(|(_, state)| *state != State::Sent);
         match lane[0].1.clone() {
-            State::Back(Outcome::Verdict(verdict)) if idle => {
+            State::Completed(Outcome::Verdict(verdict)) if idle => {
                 let mut decided = matches!(verdict, Verdict::Dead { .. });
                 self.settle(key, lane[0].0, verdict);
                 for (ticket, state) in lane.drain(..).skip(1) {
                     let verdict = match state {
-                        State::Back(Outcome::Published) if decided => Verdict::Published,
-                        State::Back(Outcome::Verdict(dead @ Verdict::Dead { .. })) if decided => dead,
+                        State::Completed(Outcome::Published) if decided => Verdict::Published,
+                        State::Completed(Outcome::Verdict(dead @ Verdict::Dead { .. })) if decided => dead,
                         _ => Verdict::Release,
                     };
                     decided &= verdict != Verdict::Release;
                     self.settle(key, ticket, verdict);
                 }
             }
-            State::Back(Outcome::Again) | State::Queued if idle && self.draining => {
+            State::Completed(Outcome::Again) | State::Queued if idle && self.draining => {
                 for (ticket, _) in lane.drain(..) {
                     self.settle(key, ticket, Verdict::Release);
                 }
             }
-            State::Back(Outcome::Again) if idle => lane.iter_mut().for_each(|(_, s)| *s = State::Queued),
+            State::Completed(Outcome::Again) if idle => {
+                for (_, state) in &mut lane {
+                    *state = State::Queued;
+                }
+            }
             _ => {}
         }
+
         if !lane.is_empty() {
             self.lanes.insert(key, lane);
         }
@@ -122,6 +138,7 @@ struct Test {
     lanes: Lanes,
     model: Model,
     batches: Vec<Batch>,
+    /// The key of each ticket.
     keys: BTreeMap<u64, u8>,
     settled: BTreeMap<u8, Vec<Settlement>>,
 }
@@ -140,10 +157,10 @@ fn claimed(ticket: u64, key: u8) -> Claimed {
     }
 }
 
-fn outcome(n: u8) -> Outcome {
-    match n {
-        0 => Outcome::Verdict(Verdict::Dead { attempts: 1, error: "dead".into() }),
-        1 => Outcome::Verdict(Verdict::Retry { after: Duration::ZERO, attempts: 1, error: "retry".into() }),
+fn outcome(code: u8) -> Outcome {
+    match code {
+        DEAD => Outcome::Verdict(Verdict::Dead { attempts: 1, error: "dead".into() }),
+        RETRY => Outcome::Verdict(Verdict::Retry { after: Duration::ZERO, attempts: 1, error: "retry".into() }),
         2 | 3 => Outcome::Again,
         _ => Outcome::Published,
     }
@@ -157,30 +174,36 @@ impl Test {
             self.keys.insert(ticket, key);
             self.model.lanes.entry(key).or_default().push((ticket, State::Queued));
         }
+
         self.lanes.admit(events);
         if self.model.draining {
-            keys.iter().for_each(|&key| self.model.resolve(key));
+            for &key in keys {
+                self.model.resolve(key);
+            }
         }
     }
 
     fn next_batch(&mut self, events_max: usize, bytes_max: usize) {
         let Some(batch) = self.lanes.next_batch(events_max, bytes_max) else {
-            let left: Vec<_> = (0..5).filter(|&key| self.model.sendable(key).is_some()).collect();
+            let left: Vec<_> = (0..KEYS).filter(|&key| self.model.sendable(key).is_some()).collect();
             assert!(left.is_empty(), "keys {left:?} could be sent and were not");
             return;
         };
-        let bytes: usize = batch.events.iter().map(|c| c.event.bytes()).sum();
+
+        let bytes: usize = batch.events.iter().map(|claimed| claimed.event.bytes()).sum();
         assert!(batch.events.len() <= events_max && !batch.events.is_empty());
         assert!(bytes <= bytes_max || batch.events.len() == 1, "{bytes} bytes of {bytes_max}");
+
         for event in &batch.events {
             let key = self.keys[&event.ticket];
             let next = self.model.sendable(key).unwrap_or_else(|| panic!("key {key} must not be sent now"));
-            let entry = &mut self.model.lanes.get_mut(&key).unwrap()[next];
-            assert_eq!(entry.0, event.ticket, "out of order in key {key}");
-            entry.1 = State::Sent;
+            let (ticket, state) = &mut self.model.lanes.get_mut(&key).unwrap()[next];
+            assert_eq!(*ticket, event.ticket, "out of order in key {key}");
+            *state = State::Sent;
         }
+
         let full = batch.events.len() == events_max || bytes_max != usize::MAX;
-        assert!(full || (0..5).all(|key| self.model.sendable(key).is_none()), "the batch could have held more");
+        assert!(full || (0..KEYS).all(|key| self.model.sendable(key).is_none()), "the batch could have held more");
         self.batches.push(batch);
     }
 
@@ -188,13 +211,15 @@ impl Test {
         if self.batches.is_empty() {
             return;
         }
+
         let batch = self.batches.remove(batch % self.batches.len());
-        let outcomes: Vec<_> = outcomes.iter().cycle().take(batch.events.len()).map(|&n| outcome(n)).collect();
+        let outcomes: Vec<_> = outcomes.iter().cycle().take(batch.events.len()).map(|&code| outcome(code)).collect();
         for (event, outcome) in batch.events.iter().zip(&outcomes) {
             let lane = self.model.lanes.get_mut(&self.keys[&event.ticket]).unwrap();
-            let entry = lane.iter_mut().find(|(ticket, _)| *ticket == event.ticket).unwrap();
-            entry.1 = State::Back(outcome.clone());
+            let (_, state) = lane.iter_mut().find(|(ticket, _)| *ticket == event.ticket).unwrap();
+            *state = State::Completed(outcome.clone());
         }
+
         for event in &batch.events {
             self.model.resolve(self.keys[&event.ticket]);
         }
@@ -204,20 +229,23 @@ impl Test {
     fn drain(&mut self) {
         self.lanes.drain();
         self.model.draining = true;
-        (0..5).for_each(|key| self.model.resolve(key));
+        for key in 0..KEYS {
+            self.model.resolve(key);
+        }
     }
 
-    /// After every step, so that verdicts which belong together come together.
+    /// Runs after every step, which checks that a failure and the releases it causes are returned together.
     fn compare(&mut self) {
         for settlement in self.lanes.settled() {
             self.settled.entry(self.keys[&settlement.ticket]).or_default().push(settlement);
         }
         assert_eq!(self.settled, self.model.settled);
-        let in_hand: Vec<_> = self.model.lanes.values().flatten().collect();
-        assert_eq!(self.lanes.events(), in_hand.len());
-        let sent = in_hand.iter().filter(|(_, s)| *s == State::Sent).count();
+
+        let unsettled: Vec<_> = self.model.lanes.values().flatten().collect();
+        assert_eq!(self.lanes.events(), unsettled.len());
+        let sent = unsettled.iter().filter(|(_, state)| *state == State::Sent).count();
         assert_eq!(self.lanes.in_flight(), sent);
-        let bytes: usize = in_hand.iter().map(|(ticket, _)| claimed(*ticket, self.keys[ticket]).event.bytes()).sum();
+        let bytes: usize = unsettled.iter().map(|(ticket, _)| claimed(*ticket, self.keys[ticket]).event.bytes()).sum();
         assert_eq!(self.lanes.bytes(), bytes);
     }
 }
@@ -243,19 +271,22 @@ impl StateMachineTest for Test {
             Step::Complete { batch, outcomes } => test.complete(batch, &outcomes),
             Step::Drain => test.drain(),
         }
+
         test.compare();
         test
     }
 
-    /// Whatever happened: once all that is in flight is back and the rest drained, each event has one verdict.
+    /// After a drain, once all batches have completed, each event must have exactly one verdict.
     fn teardown(mut test: Test, _: bool) {
         test.drain();
         while !test.batches.is_empty() {
-            test.complete(0, &[9]);
+            test.complete(0, &[PUBLISHED]);
         }
+
         test.compare();
         assert_eq!((test.lanes.events(), test.lanes.bytes(), test.lanes.in_flight()), (0, 0, 0));
-        let mut tickets: Vec<_> = test.settled.values().flatten().map(|s| s.ticket).collect();
+
+        let mut tickets: Vec<_> = test.settled.values().flatten().map(|settlement| settlement.ticket).collect();
         tickets.sort_unstable();
         assert_eq!(tickets, (0..test.keys.len() as u64).collect::<Vec<_>>());
     }
@@ -264,7 +295,7 @@ impl StateMachineTest for Test {
 prop_state_machine! {
     #![proptest_config(ProptestConfig { cases: 512, ..ProptestConfig::default() })]
     #[test]
-    fn lanes_do_what_the_model_does(sequential 1..60 => Test);
+    fn lanes_match_the_model(sequential 1..60 => Test);
 }
 
 fn lanes_with(pipelined: bool, keys: &[u8]) -> Lanes {
@@ -274,35 +305,41 @@ fn lanes_with(pipelined: bool, keys: &[u8]) -> Lanes {
 }
 
 fn tickets(batch: &Batch) -> Vec<u64> {
-    batch.events.iter().map(|c| c.ticket).collect()
+    batch.events.iter().map(|claimed| claimed.ticket).collect()
 }
 
 #[test]
-fn one_event_of_a_key_at_a_time_where_the_sink_keeps_no_order() {
+fn an_unordered_sink_gets_one_event_per_key() {
     let mut lanes = lanes_with(false, &[1, 1, 2]);
+
     let batch = lanes.next_batch(10, usize::MAX).unwrap();
     assert_eq!(tickets(&batch), [0, 2]);
     assert!(lanes.next_batch(10, usize::MAX).is_none());
+
     lanes.complete(&batch, vec![Outcome::Published, Outcome::Published]);
     assert_eq!(tickets(&lanes.next_batch(10, usize::MAX).unwrap()), [1]);
 }
 
 #[test]
-fn what_is_behind_a_failed_event_is_released_with_it() {
+fn events_behind_a_failure_are_released() {
     let mut lanes = lanes_with(true, &[1, 1, 1]);
     let batch = lanes.next_batch(10, usize::MAX).unwrap();
-    lanes.complete(&batch, vec![Outcome::Published, outcome(1), Outcome::Published]);
-    let verdicts: Vec<_> = lanes.settled().into_iter().map(|s| s.verdict).collect();
-    let Outcome::Verdict(retry) = outcome(1) else { unreachable!() };
+
+    lanes.complete(&batch, vec![Outcome::Published, outcome(RETRY), Outcome::Published]);
+
+    let verdicts: Vec<_> = lanes.settled().into_iter().map(|settlement| settlement.verdict).collect();
+    let Outcome::Verdict(retry) = outcome(RETRY) else { unreachable!() };
     assert_eq!(verdicts, [Verdict::Published, retry, Verdict::Release]);
 }
 
 #[test]
-fn what_overtook_a_released_event_behind_a_dead_one_is_released_too() {
+fn outcomes_behind_a_dead_event_count_until_the_first_release() {
     let mut lanes = lanes_with(true, &[1, 1, 1, 1, 1]);
     let batch = lanes.next_batch(10, usize::MAX).unwrap();
-    lanes.complete(&batch, vec![outcome(0), outcome(0), Outcome::Published, outcome(1), Outcome::Published]);
-    let verdicts: Vec<_> = lanes.settled().into_iter().map(|s| s.verdict).skip(2).collect();
+
+    lanes.complete(&batch, vec![outcome(DEAD), outcome(DEAD), Outcome::Published, outcome(RETRY), Outcome::Published]);
+
+    let verdicts: Vec<_> = lanes.settled().into_iter().map(|settlement| settlement.verdict).skip(2).collect();
     assert_eq!(verdicts, [Verdict::Published, Verdict::Release, Verdict::Release]);
 }
 
@@ -311,8 +348,10 @@ fn an_unknown_outcome_sends_the_lane_again_in_order() {
     let mut lanes = lanes_with(true, &[1, 1]);
     let first = lanes.next_batch(1, usize::MAX).unwrap();
     let second = lanes.next_batch(1, usize::MAX).unwrap();
+
     lanes.complete(&first, vec![Outcome::Again]);
     assert!(lanes.next_batch(10, usize::MAX).is_none(), "the second is still in flight");
+
     lanes.complete(&second, vec![Outcome::Published]);
     assert_eq!(tickets(&lanes.next_batch(10, usize::MAX).unwrap()), [0, 1]);
     assert!(lanes.settled().is_empty());

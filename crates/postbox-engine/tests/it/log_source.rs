@@ -14,44 +14,49 @@ use std::time::Duration;
 use tokio::time::{Instant, sleep, timeout};
 
 const SECOND: Duration = Duration::from_secs(1);
+const HOUR: Duration = Duration::from_secs(3_600);
 const LIMIT: ClaimLimit = ClaimLimit { events_max: 10, bytes_max: 1 << 20 };
 
-/// A log that takes three seconds for each word about its lease, and has one held event that is due.
+/// A log that takes three seconds to acquire or renew its lease, and has one held event that is due.
 #[derive(Default)]
-struct Slow {
-    asked: AtomicU32,
-    /// How much longer than a second it takes to read the held rows.
-    loads: Duration,
-    /// What became of its lease.
-    lease: Mutex<Vec<&'static str>>,
+struct SlowLog {
+    held_queries: AtomicU32,
+    /// Loading the held rows takes one second plus this time.
+    extra_load_time: Duration,
+    lease_history: Mutex<Vec<&'static str>>,
 }
 
-impl Log for Slow {
+impl Log for SlowLog {
     type Mark = ();
 
     async fn acquire(&self) -> Result<Result<Duration, Duration>, SourceError> {
         let (ttl, _) = self.renew().await?;
-        self.lease.lock().unwrap().push("taken");
+        self.lease_history.lock().unwrap().push("taken");
         Ok(Ok(ttl))
     }
+
     async fn renew(&self) -> Result<(Duration, i64), SourceError> {
         sleep(3 * SECOND).await;
         Ok((30 * SECOND, 0))
     }
+
     async fn release(&self) -> Result<(), SourceError> {
-        self.lease.lock().unwrap().push("given back");
+        self.lease_history.lock().unwrap().push("given back");
         Ok(())
     }
+
     async fn load(&self, _: &[HeldId]) -> Result<Loaded, SourceError> {
-        sleep(SECOND + self.loads).await;
+        sleep(SECOND + self.extra_load_time).await;
         Ok(Loaded { keys: Vec::new(), next_due: Some(Duration::ZERO), acts: 0 })
     }
+
     async fn read(&self, _: ClaimLimit) -> Result<LogPage<()>, SourceError> {
         pending().await
     }
-    /// Answers the third time it is asked: first it takes too long, then it fails.
+
+    /// The first query hangs, the second fails, and later ones succeed.
     async fn held(&self, _: &HeldQuery) -> Result<HeldPage, SourceError> {
-        match self.asked.fetch_add(1, Relaxed) {
+        match self.held_queries.fetch_add(1, Relaxed) {
             0 => pending().await,
             1 => Err(SourceError::lease_lost()),
             _ => {
@@ -68,45 +73,51 @@ impl Log for Slow {
             }
         }
     }
+
     async fn record(&self, _: &Changes<()>) -> Result<(), SourceError> {
         Ok(())
     }
 }
 
 #[tokio::test(start_paused = true)]
-async fn the_time_that_an_answer_took_is_no_part_of_the_lease() {
-    let source = LogSource::new(Slow::default(), DeadPolicy::Skip);
-    assert_eq!(source.acquire().await.unwrap(), 26 * SECOND, "the log's answer, and what it said of held events");
+async fn request_time_is_subtracted_from_the_lease() {
+    let source = LogSource::new(SlowLog::default(), DeadPolicy::Skip);
+
+    assert_eq!(source.acquire().await.unwrap(), 26 * SECOND, "acquiring takes 3 s, and loading 1 s");
     assert_eq!(source.renew().await.unwrap(), 27 * SECOND);
 }
 
 #[tokio::test(start_paused = true)]
-async fn the_lease_is_kept_while_millions_of_held_rows_are_read() {
-    let source = LogSource::new(Slow { loads: 300 * SECOND, ..Slow::default() }, DeadPolicy::Skip);
+async fn the_lease_is_renewed_during_a_long_load() {
+    let source = LogSource::new(SlowLog { extra_load_time: 300 * SECOND, ..SlowLog::default() }, DeadPolicy::Skip);
     assert!(source.acquire().await.unwrap() >= 15 * SECOND);
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_lease_that_comes_while_its_relay_stops_is_given_back() {
-    let source = LogSource::new(Slow::default(), DeadPolicy::Skip);
-    assert!(timeout(SECOND, source.acquire()).await.is_err(), "it is on its way");
+async fn a_lease_acquired_during_a_stop_is_released() {
+    let source = LogSource::new(SlowLog::default(), DeadPolicy::Skip);
+    assert!(timeout(SECOND, source.acquire()).await.is_err(), "the request is still running");
+
     source.release().await.unwrap();
-    assert_eq!(*source.log().lease.lock().unwrap(), ["taken", "given back"]);
+
+    assert_eq!(*source.log().lease_history.lock().unwrap(), ["taken", "given back"]);
 }
 
 #[tokio::test(start_paused = true)]
-async fn held_events_are_asked_for_again_when_a_claim_was_dropped_or_had_an_error() {
-    let source = LogSource::new(Slow::default(), DeadPolicy::Skip);
+async fn a_cancelled_or_failed_held_query_is_repeated() {
+    let source = LogSource::new(SlowLog::default(), DeadPolicy::Skip);
     source.acquire().await.unwrap();
-    assert!(timeout(SECOND, source.claim(LIMIT)).await.is_err(), "no answer");
-    timeout(SECOND, source.claim(LIMIT)).await.expect("it asks again").unwrap_err();
-    let claim = timeout(SECOND, source.claim(LIMIT)).await.expect("and again").unwrap();
+
+    assert!(timeout(SECOND, source.claim(LIMIT)).await.is_err(), "the first query hangs");
+    timeout(SECOND, source.claim(LIMIT)).await.expect("a second query runs").unwrap_err();
+
+    let claim = timeout(SECOND, source.claim(LIMIT)).await.expect("a third query runs").unwrap();
     assert_eq!((claim.events.len(), claim.events[0].attempts), (1, 1));
 }
 
-/// A log with held events to send again without end, and one new event.
+/// A log with an endless supply of replays, and one new event.
 #[derive(Default)]
-struct Flood {
+struct ReplayFloodLog {
     held: AtomicU32,
     read: AtomicU32,
 }
@@ -116,21 +127,25 @@ fn event(id: u32, replay: i64) -> Event {
     Event::new(&EventParts { id, aggregate_type: "k", headers: "{}", replay, ..Default::default() })
 }
 
-impl Log for Flood {
+impl Log for ReplayFloodLog {
     type Mark = ();
 
     async fn acquire(&self) -> Result<Result<Duration, Duration>, SourceError> {
         Ok(Ok(SECOND))
     }
+
     async fn renew(&self) -> Result<(Duration, i64), SourceError> {
         Ok((SECOND, 0))
     }
+
     async fn release(&self) -> Result<(), SourceError> {
         Ok(())
     }
+
     async fn load(&self, _: &[HeldId]) -> Result<Loaded, SourceError> {
         Ok(Loaded { next_due: Some(Duration::ZERO), ..Loaded::default() })
     }
+
     async fn read(&self, _: ClaimLimit) -> Result<LogPage<()>, SourceError> {
         sleep(SECOND / 1_000).await;
         match self.read.fetch_add(1, Relaxed) {
@@ -138,6 +153,7 @@ impl Log for Flood {
             _ => pending().await,
         }
     }
+
     async fn held(&self, _: &HeldQuery) -> Result<HeldPage, SourceError> {
         let event = event(self.held.fetch_add(1, Relaxed), 1);
         let events = vec![HeldEvent {
@@ -150,6 +166,7 @@ impl Log for Flood {
         }];
         Ok(HeldPage { events, next_due: Some(Duration::ZERO), due_until: 0 })
     }
+
     async fn record(&self, _: &Changes<()>) -> Result<(), SourceError> {
         sleep(SECOND / 1_000).await;
         Ok(())
@@ -157,24 +174,28 @@ impl Log for Flood {
 }
 
 #[tokio::test(start_paused = true)]
-async fn new_events_have_their_turn_however_many_are_sent_again() {
-    let source = LogSource::new(Flood::default(), DeadPolicy::Skip);
+async fn replays_do_not_starve_new_events() {
+    let source = LogSource::new(ReplayFloodLog::default(), DeadPolicy::Skip);
     source.acquire().await.unwrap();
-    let (mut replays, mut claimed) = (Vec::new(), source.claim(LIMIT).await.unwrap().events);
+
+    let mut replays = Vec::new();
+    let mut claimed = source.claim(LIMIT).await.unwrap().events;
     for _ in 0..6 {
         replays.extend(claimed.iter().map(|claimed| claimed.replay));
         let published = |claimed: &Claimed| Settlement { ticket: claimed.ticket, verdict: Verdict::Published };
         let published: Vec<_> = claimed.iter().map(published).collect();
-        // As a relay does whose hand is full.
+
+        // A relay at its in-flight limit also claims as soon as it starts to settle.
         let (settled, next) = tokio::join!(source.settle(&published, Instant::now()), source.claim(LIMIT));
         settled.unwrap();
         claimed = next.unwrap().events;
     }
+
     assert_eq!(replays.iter().filter(|replay| !**replay).count(), 1, "{replays:?}");
 }
 
 /// A log with an event after each `gap`. It remembers the number of events in each write.
-struct Trickle {
+struct TrickleLog {
     began: Instant,
     gap: Duration,
     read: AtomicU32,
@@ -183,28 +204,35 @@ struct Trickle {
     refusals: AtomicU32,
 }
 
-impl Log for Trickle {
+impl Log for TrickleLog {
     type Mark = ();
 
     async fn acquire(&self) -> Result<Result<Duration, Duration>, SourceError> {
         Ok(if self.refusals.fetch_sub(1, Relaxed) > 0 { Err(HOUR) } else { Ok(HOUR) })
     }
+
     async fn renew(&self) -> Result<(Duration, i64), SourceError> {
         Ok((HOUR, 0))
     }
+
     async fn release(&self) -> Result<(), SourceError> {
         Ok(())
     }
+
     async fn load(&self, _: &[HeldId]) -> Result<Loaded, SourceError> {
         Ok(Loaded::default())
     }
+
     async fn read(&self, _: ClaimLimit) -> Result<LogPage<()>, SourceError> {
         tokio::time::sleep_until(self.began + self.gap * self.read.load(Relaxed)).await;
-        Ok(LogPage { events: vec![event(self.read.fetch_add(1, Relaxed), 0)], delays: Vec::new(), mark: () })
+        let id = self.read.fetch_add(1, Relaxed);
+        Ok(LogPage { events: vec![event(id, 0)], delays: Vec::new(), mark: () })
     }
+
     async fn held(&self, _: &HeldQuery) -> Result<HeldPage, SourceError> {
         pending().await
     }
+
     async fn record(&self, changes: &Changes<()>) -> Result<(), SourceError> {
         sleep(Duration::from_millis(6)).await; // further events arrive meanwhile
         self.writes.lock().unwrap().push(changes.events);
@@ -215,7 +243,7 @@ impl Log for Trickle {
 #[tokio::test(start_paused = true)]
 async fn a_trickle_is_recorded_once_per_pause_or_per_hundred_events() {
     for (gap_ms, writes_max, largest_max) in [(500, 1_000, 1), (50, 240, 6), (5, 55, 53), (1, 45, 107)] {
-        let log = Trickle {
+        let log = TrickleLog {
             gap: Duration::from_millis(gap_ms),
             began: Instant::now(),
             read: AtomicU32::new(0),
@@ -249,7 +277,7 @@ async fn a_trickle_is_recorded_once_per_pause_or_per_hundred_events() {
 #[tokio::test(start_paused = true)]
 async fn a_standby_asks_four_times_a_second() {
     let began = Instant::now();
-    let log = Trickle {
+    let log = TrickleLog {
         gap: SECOND,
         began,
         read: AtomicU32::new(0),
@@ -261,38 +289,40 @@ async fn a_standby_asks_four_times_a_second() {
     assert_eq!(began.elapsed().as_secs(), 60);
 }
 
-/// A log with an event for now and one for in an hour; its clock began with it.
-struct Later {
+/// A log with one immediate event and one that is delayed by an hour. The database's clock starts at `began`.
+struct DelayedLog {
     began: Instant,
     read: AtomicU32,
-    /// The second event has its row.
-    holds: AtomicBool,
+    /// The delayed event's held row has been written.
+    has_held_row: AtomicBool,
 }
 
-const HOUR: Duration = Duration::from_secs(3_600);
-
-impl Later {
-    fn source() -> LogSource<Later> {
-        let log = Later { began: Instant::now(), read: AtomicU32::new(0), holds: AtomicBool::new(false) };
+impl DelayedLog {
+    fn source() -> LogSource<DelayedLog> {
+        let log = DelayedLog { began: Instant::now(), read: AtomicU32::new(0), has_held_row: AtomicBool::new(false) };
         LogSource::new(log, DeadPolicy::Skip)
     }
 }
 
-impl Log for Later {
+impl Log for DelayedLog {
     type Mark = ();
 
     async fn acquire(&self) -> Result<Result<Duration, Duration>, SourceError> {
         Ok(Ok(SECOND))
     }
+
     async fn renew(&self) -> Result<(Duration, i64), SourceError> {
         Ok((SECOND, 0))
     }
+
     async fn release(&self) -> Result<(), SourceError> {
         Ok(())
     }
+
     async fn load(&self, _: &[HeldId]) -> Result<Loaded, SourceError> {
         Ok(Loaded::default())
     }
+
     async fn read(&self, _: ClaimLimit) -> Result<LogPage<()>, SourceError> {
         match self.read.fetch_add(1, Relaxed) {
             0 => Ok(LogPage {
@@ -303,126 +333,153 @@ impl Log for Later {
             _ => pending().await,
         }
     }
+
     async fn held(&self, _: &HeldQuery) -> Result<HeldPage, SourceError> {
-        let (age, holds) = (self.began.elapsed(), self.holds.load(Relaxed));
-        let (failing, state) = (Duration::ZERO, HeldState::Delayed);
+        let age = self.began.elapsed();
+        let has_held_row = self.has_held_row.load(Relaxed);
+
+        let failing = Duration::ZERO;
+        let state = HeldState::Delayed;
         let row = HeldEvent { event: event(1, 0), attempts: 0, failing, letter: None, state, act: 0 };
-        let events = if holds && age >= HOUR { vec![row] } else { Vec::new() };
-        let next_due = (holds && age < HOUR).then(|| HOUR - age);
+        let events = if has_held_row && age >= HOUR { vec![row] } else { Vec::new() };
+        let next_due = (has_held_row && age < HOUR).then(|| HOUR - age);
         Ok(HeldPage { events, next_due, due_until: age.as_micros() as i64 })
     }
+
     async fn record(&self, changes: &Changes<()>) -> Result<(), SourceError> {
-        self.holds.fetch_or(!changes.held.is_empty(), Relaxed);
+        self.has_held_row.fetch_or(!changes.held.is_empty(), Relaxed);
         Ok(())
     }
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_delayed_event_waits_for_no_other_of_its_page() {
-    let (began, source) = (Instant::now(), Later::source());
+async fn a_delayed_event_does_not_wait_for_its_page() {
+    let began = Instant::now();
+    let source = DelayedLog::source();
     source.acquire().await.unwrap();
-    assert_eq!(source.claim(LIMIT).await.unwrap().events[0].event.id(), 0); // and its receiver is slow
+    assert_eq!(source.claim(LIMIT).await.unwrap().events[0].event.id(), 0); // stays in flight
+
     let late = source.claim(LIMIT).await.unwrap().events;
+
     assert!(late.len() == 1 && late[0].event.id() == 1 && late[0].delayed);
     assert!(began.elapsed() >= HOUR && began.elapsed() < HOUR + SECOND, "{:?}", began.elapsed());
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_delayed_event_comes_at_its_time_however_long_its_page_was_in_hand() {
-    let source = Later::source();
+async fn time_in_memory_counts_towards_a_delay() {
+    let source = DelayedLog::source();
     source.acquire().await.unwrap();
     let first = source.claim(LIMIT).await.unwrap().events;
     assert_eq!((first.len(), first[0].event.id()), (1, 0));
-    sleep(2 * HOUR).await; // the destination is out
+
+    sleep(2 * HOUR).await; // the destination is unavailable
     let published = Settlement { ticket: first[0].ticket, verdict: Verdict::Published };
     source.settle(&[published], Instant::now()).await.unwrap();
+
     let late = timeout(SECOND, source.claim(LIMIT)).await.expect("it is due").unwrap().events;
     assert_eq!((late.len(), late[0].event.id()), (1, 1));
 }
 
-/// A log with an event in each page, whose relays may have ended in silence.
+/// A log with one event per page, whose last `relays` lease holders crashed.
 #[derive(Default)]
-struct Fallen {
+struct CrashedLog {
     relays: u32,
     read: AtomicU32,
     suspect: Mutex<Option<HeldId>>,
 }
 
-impl Log for Fallen {
+impl Log for CrashedLog {
     type Mark = ();
 
     async fn acquire(&self) -> Result<Result<Duration, Duration>, SourceError> {
         Ok(Ok(HOUR))
     }
+
     fn crashes(&self) -> Crashes {
         Crashes { relays: self.relays, ..Crashes::default() }
     }
+
     async fn suspect(&self, event: Option<HeldId>) -> Result<(), SourceError> {
         *self.suspect.lock().unwrap() = event;
         Ok(())
     }
+
     async fn renew(&self) -> Result<(Duration, i64), SourceError> {
         Ok((HOUR, 0))
     }
+
     async fn release(&self) -> Result<(), SourceError> {
         Ok(())
     }
+
     async fn load(&self, _: &[HeldId]) -> Result<Loaded, SourceError> {
         Ok(Loaded::default())
     }
+
     async fn read(&self, _: ClaimLimit) -> Result<LogPage<()>, SourceError> {
         let id = 1 + self.read.fetch_add(1, Relaxed);
         let event = EventParts { id: id.into(), aggregate_id: &id.to_string(), headers: "{}", ..Default::default() };
         Ok(LogPage { events: vec![Event::new(&event)], delays: Vec::new(), mark: () })
     }
+
     async fn held(&self, _: &HeldQuery) -> Result<HeldPage, SourceError> {
         Ok(HeldPage::default())
     }
+
     async fn record(&self, _: &Changes<()>) -> Result<(), SourceError> {
         Ok(())
     }
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_stream_whose_destination_is_out_holds_up_no_other_after_crashes() {
-    let hands = Arc::<Hands>::default();
+async fn isolation_blocks_no_other_stream_during_an_outage() {
+    let permits = Arc::<Hands>::default();
     let source = |relays| {
-        let log = Fallen { relays, ..Fallen::default() };
-        LogSource::new(log, DeadPolicy::Skip).beside(hands.clone())
+        let log = CrashedLog { relays, ..CrashedLog::default() };
+        LogSource::new(log, DeadPolicy::Skip).beside(permits.clone())
     };
-    let (fallen, other) = (source(3), source(0));
-    fallen.acquire().await.unwrap();
+    let crashed = source(3);
+    let other = source(0);
+    crashed.acquire().await.unwrap();
     other.acquire().await.unwrap();
-    let alone = fallen.claim(LIMIT).await.unwrap().events;
-    assert_eq!((alone.len(), *fallen.log().suspect.lock().unwrap()), (1, Some((1, 0))));
-    assert!(timeout(HOUR, other.claim(LIMIT)).await.is_err(), "it may end all of them");
-    fallen.trouble(Some("no answer"));
+
+    let isolated = crashed.claim(LIMIT).await.unwrap().events;
+    assert_eq!((isolated.len(), *crashed.log().suspect.lock().unwrap()), (1, Some((1, 0))));
+    assert!(timeout(HOUR, other.claim(LIMIT)).await.is_err(), "other sources wait while an event is isolated");
+
+    crashed.trouble(Some("no answer"));
     let failed = Verdict::Retry { after: HOUR, attempts: 0, error: "no answer".into() };
-    fallen.settle(&[Settlement { ticket: alone[0].ticket, verdict: failed }], Instant::now()).await.unwrap();
-    assert_eq!(fallen.claim(LIMIT).await.unwrap().events.len(), 1);
-    assert_eq!(*fallen.log().suspect.lock().unwrap(), Some((0, 0)), "what ends the relay now is no event's fault");
-    assert_eq!(timeout(SECOND, other.claim(LIMIT)).await.expect("nobody is alone").unwrap().events.len(), 1);
+    crashed.settle(&[Settlement { ticket: isolated[0].ticket, verdict: failed }], Instant::now()).await.unwrap();
+
+    assert_eq!(crashed.claim(LIMIT).await.unwrap().events.len(), 1);
+    assert_eq!(*crashed.log().suspect.lock().unwrap(), Some((0, 0)), "no event is blamed for a crash now");
+    assert_eq!(timeout(SECOND, other.claim(LIMIT)).await.expect("no event is isolated").unwrap().events.len(), 1);
 }
 
-/// Claims one event a second, and publishes it unless it is the one to keep. Returns the second in which the crash history
-/// was cleared, if it was within ten minutes.
-async fn trickle(kept_until: u32) -> Option<u32> {
-    let log = Fallen { relays: 1, suspect: Mutex::new(Some((0, 0))), ..Fallen::default() };
+/// Claims and publishes one event per second, but keeps the first in flight until second `kept_until`. Returns the second
+/// in which the crash history was cleared, if that happened within ten minutes.
+async fn seconds_until_crash_expires(kept_until: u32) -> Option<u32> {
+    let log = CrashedLog { relays: 1, suspect: Mutex::new(Some((0, 0))), ..CrashedLog::default() };
     let source = LogSource::new(log, DeadPolicy::Skip);
     source.acquire().await.unwrap();
     let publish = async |ticket| {
         source.settle(&[Settlement { ticket, verdict: Verdict::Published }], Instant::now()).await.unwrap();
     };
+
     let kept = source.claim(LIMIT).await.unwrap().events[0].ticket;
     // One event is always in flight, so the source is never idle.
     let mut previous = source.claim(LIMIT).await.unwrap().events[0].ticket;
+
     for second in 1..600 {
         sleep(SECOND).await;
         if second == kept_until {
             publish(kept).await;
         }
+
         let next = source.claim(LIMIT).await.unwrap().events[0].ticket;
-        publish(std::mem::replace(&mut previous, next)).await;
+        publish(previous).await;
+        previous = next;
+
         if source.log().suspect.lock().unwrap().is_none() {
             return Some(second);
         }
@@ -432,10 +489,11 @@ async fn trickle(kept_until: u32) -> Option<u32> {
 
 #[tokio::test(start_paused = true)]
 async fn a_crash_expires_on_a_stream_with_few_events() {
-    assert_eq!(trickle(1).await, Some(91));
+    assert_eq!(seconds_until_crash_expires(1).await, Some(91));
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_crash_does_not_expire_before_its_events_are_delivered() {
-    assert_eq!((trickle(300).await, trickle(u32::MAX).await), (Some(300), None));
+    assert_eq!(seconds_until_crash_expires(300).await, Some(300));
+    assert_eq!(seconds_until_crash_expires(u32::MAX).await, None);
 }

@@ -13,7 +13,7 @@ use tokio::time::Instant;
 const LIMIT: ClaimLimit = ClaimLimit { events_max: 10, bytes_max: 1_000 };
 const LEASE: Duration = Duration::from_secs(10);
 
-/// A log of one event without end, which refuses the calls of one name.
+/// A log that returns the same event forever, and refuses calls of the named method.
 #[derive(Default)]
 struct Refusing(Mutex<&'static str>);
 
@@ -32,22 +32,28 @@ impl Log for Refusing {
     async fn acquire(&self) -> Result<Result<Duration, Duration>, SourceError> {
         self.answer("acquire", Ok(LEASE))
     }
+
     async fn renew(&self) -> Result<(Duration, i64), SourceError> {
         self.answer("renew", (LEASE, 0))
     }
+
     async fn release(&self) -> Result<(), SourceError> {
         Ok(())
     }
+
     async fn load(&self, _: &[HeldId]) -> Result<Loaded, SourceError> {
         self.answer("load", Loaded { keys: Vec::new(), next_due: Some(Duration::ZERO), acts: 0 })
     }
+
     async fn read(&self, _: ClaimLimit) -> Result<LogPage<()>, SourceError> {
         let event = EventParts { id: 1, aggregate_type: "a", aggregate_id: "1", headers: "{}", ..Default::default() };
         self.answer("read", LogPage { events: vec![Event::new(&event)], delays: Vec::new(), mark: () })
     }
+
     async fn held(&self, _: &HeldQuery) -> Result<HeldPage, SourceError> {
         self.answer("held", HeldPage::default())
     }
+
     async fn record(&self, _: &Changes<()>) -> Result<(), SourceError> {
         self.answer("record", ())
     }
@@ -69,31 +75,37 @@ fn kind<T: Debug>(result: Result<T, SourceError>) -> SourceErrorKind {
 async fn a_log_that_never_worked_refuses() {
     let source = source();
     refuse(&source, "acquire");
+
     assert_eq!(kind(source.acquire().await), Refused);
-    assert_eq!(kind(source.acquire().await), Refused, "its refusals are no work");
+    assert_eq!(kind(source.acquire().await), Refused, "a refusal does not count as having worked");
 }
 
 #[tokio::test]
-async fn what_a_log_that_has_worked_refuses_is_an_outage() {
+async fn a_later_refusal_is_an_outage() {
     let source = source();
     source.acquire().await.unwrap();
+
     for call in ["acquire", "load"] {
         refuse(&source, call);
         assert_eq!(kind(source.acquire().await), Unavailable, "{call}");
     }
+
     for call in ["held", "read"] {
         refuse(&source, "");
-        source.acquire().await.unwrap(); // and held events are to be asked for
+        source.acquire().await.unwrap(); // schedules a held query
         refuse(&source, call);
         assert_eq!(kind(source.claim(LIMIT).await), Unavailable, "{call}");
     }
+
     refuse(&source, "renew");
     assert_eq!(kind(source.renew().await), Unavailable);
+
     refuse(&source, "");
     source.acquire().await.unwrap();
     let claim = source.claim(LIMIT).await.unwrap();
     let settlements = [Settlement { ticket: claim.events[0].ticket, verdict: Verdict::Published }];
+
     refuse(&source, "record");
     assert_eq!(kind(source.settle(&settlements, Instant::now()).await), Unavailable);
-    assert_eq!(kind(source.settle(&[], Instant::now()).await), Unavailable, "the tenure is over");
+    assert_eq!(kind(source.settle(&[], Instant::now()).await), Unavailable, "a failed write ends the lease term");
 }

@@ -15,16 +15,17 @@ use tokio::time::{Instant, sleep};
 
 const LEASE: Duration = Duration::from_secs(10);
 
-/// What a database knows of one stream.
+/// The fake database's rows for one stream.
 #[derive(Default)]
 struct Table {
-    /// Who has each shard, and until when.
+    /// The process that holds each shard's lease, and when the lease expires.
     leases: Vec<Option<(usize, Instant)>>,
+    /// When each process's heartbeat expires.
     relays: BTreeMap<usize, Instant>,
-    /// Every taking of a lease: which process, which shard.
-    taken: Vec<(usize, u16)>,
+    /// The process and the shard of every lease acquisition.
+    acquisitions: Vec<(usize, u16)>,
     refuses: bool,
-    /// The shard whose last answers take long.
+    /// The shard whose lease takes two seconds to release.
     slow: Option<u16>,
 }
 
@@ -32,17 +33,21 @@ struct Table {
 struct Shared(Arc<Mutex<Table>>);
 
 impl Shared {
-    fn divided(shards: usize) -> Shared {
+    fn with_shards(shards: usize) -> Shared {
         let shared = Shared::default();
         shared.table().leases = vec![None; shards];
         shared
     }
+
     fn table(&self) -> MutexGuard<'_, Table> {
         self.0.lock().unwrap()
     }
+
     /// The shards that each process has now.
     fn served(&self) -> BTreeMap<usize, BTreeSet<u16>> {
-        let (table, mut served) = (self.table(), BTreeMap::<_, BTreeSet<u16>>::new());
+        let table = self.table();
+
+        let mut served = BTreeMap::<_, BTreeSet<u16>>::new();
         for (shard, lease) in (0..).zip(&table.leases) {
             if let Some((process, _)) = lease.filter(|(_, until)| *until > Instant::now()) {
                 served.entry(process).or_default().insert(shard);
@@ -50,32 +55,45 @@ impl Shared {
         }
         served
     }
+
     fn counts(&self) -> Vec<usize> {
         self.served().values().map(BTreeSet::len).collect()
     }
 }
 
-struct Member(Shared, usize);
+struct Member {
+    shared: Shared,
+    process: usize,
+}
 
 impl Group for Member {
     type Source = Shard;
+
     async fn look(&self) -> Result<View, SourceError> {
-        let (mut table, now) = (self.0.table(), Instant::now());
+        let mut table = self.shared.table();
+        let now = Instant::now();
         if table.refuses {
             return Err(SourceError::new(SourceErrorKind::Refused, "an operator must act"));
         }
-        table.relays.insert(self.1, now + LEASE);
+
+        table.relays.insert(self.process, now + LEASE);
         table.relays.retain(|_, until| *until > now);
-        let place = |process| table.relays.keys().position(|relay| *relay == process);
-        let owner = |lease: &Option<(usize, Instant)>| lease.filter(|l| l.1 > now).and_then(|l| place(l.0));
+
+        let index_of = |process| table.relays.keys().position(|relay| *relay == process);
+        let owner = |lease: &Option<(usize, Instant)>| match *lease {
+            Some((process, until)) if until > now => index_of(process),
+            _ => None,
+        };
         let owners = table.leases.iter().map(owner).collect();
-        Ok(View { owners, relays: table.relays.len(), me: place(self.1).unwrap(), lives: LEASE, closed: None })
+        Ok(View { owners, relays: table.relays.len(), me: index_of(self.process).unwrap(), lives: LEASE, closed: None })
     }
+
     fn source(&self, shard: u16, _: u16, _: ClaimLimit) -> Shard {
-        Shard { shared: self.0.clone(), process: self.1, shard, worked: AtomicBool::new(false) }
+        Shard { shared: self.shared.clone(), process: self.process, shard, has_worked: AtomicBool::new(false) }
     }
+
     async fn leave(&self) {
-        self.0.table().relays.remove(&self.1);
+        self.shared.table().relays.remove(&self.process);
     }
 }
 
@@ -84,8 +102,8 @@ struct Shard {
     shared: Shared,
     process: usize,
     shard: u16,
-    /// From then on a refusal may pass by itself, as with every source.
-    worked: AtomicBool,
+    /// Once the source has worked, it reports a refusal as an outage, as `LogSource` does.
+    has_worked: AtomicBool,
 }
 
 impl Source for Shard {
@@ -94,21 +112,23 @@ impl Source for Shard {
             {
                 let mut table = self.shared.table();
                 if table.refuses {
-                    let worked = self.worked.load(SeqCst);
-                    let kind = if worked { SourceErrorKind::Unavailable } else { SourceErrorKind::Refused };
+                    let has_worked = self.has_worked.load(SeqCst);
+                    let kind = if has_worked { SourceErrorKind::Unavailable } else { SourceErrorKind::Refused };
                     return Err(SourceError::new(kind, "an operator must act"));
                 }
+
                 let lease = &mut table.leases[usize::from(self.shard)];
                 if lease.is_none_or(|(_, until)| until <= Instant::now()) {
                     *lease = Some((self.process, Instant::now() + LEASE));
-                    table.taken.push((self.process, self.shard));
-                    self.worked.store(true, SeqCst);
+                    table.acquisitions.push((self.process, self.shard));
+                    self.has_worked.store(true, SeqCst);
                     return Ok(LEASE);
                 }
             }
             sleep(Duration::from_millis(100)).await;
         }
     }
+
     async fn renew(&self) -> Result<Duration, SourceError> {
         let mut table = self.shared.table();
         match table.leases.get_mut(usize::from(self.shard)) {
@@ -117,16 +137,20 @@ impl Source for Shard {
         }
         Ok(LEASE)
     }
+
     async fn claim(&self, _: ClaimLimit) -> Result<Claim, SourceError> {
         pending().await
     }
+
     async fn settle(&self, _: &[Settlement], _: Instant) -> Result<(), SourceError> {
         Ok(())
     }
+
     async fn release(&self) -> Result<(), SourceError> {
         if self.shared.table().slow == Some(self.shard) {
             sleep(Duration::from_secs(2)).await;
         }
+
         let mut table = self.shared.table();
         if let Some(lease) = table.leases.get_mut(usize::from(self.shard)) {
             lease.take_if(|(process, _)| *process == self.process);
@@ -135,15 +159,17 @@ impl Source for Shard {
     }
 }
 
-struct Nowhere;
+struct NullSink;
 
-impl Sink for Nowhere {
+impl Sink for NullSink {
     fn limits(&self) -> Limits {
         Limits { batch_max: 1, bytes_max: 1, in_flight_max: 1, keeps_key_order: true }
     }
+
     async fn send(&self, batch: &[Message]) -> Vec<Result<(), SendError>> {
         batch.iter().map(|_| Ok(())).collect()
     }
+
     async fn check(&self) -> Result<(), SendError> {
         Ok(())
     }
@@ -157,52 +183,60 @@ struct Process {
 fn start(shared: &Shared, process: usize) -> Process {
     let (stop, stopped) = oneshot::channel::<()>();
     let route = Route::new(vec![Rule { topic: "t".into(), ..Rule::default() }]).unwrap();
-    let stream = Stream::new(Member(shared.clone(), process), Arc::new(Nowhere), route, RelayOptions::default());
-    Process { stop, running: tokio::spawn(async move { stream.run(async { drop(stopped.await) }).await }) }
+    let member = Member { shared: shared.clone(), process };
+    let stream = Stream::new(member, Arc::new(NullSink), route, RelayOptions::default());
+
+    let running = tokio::spawn(async move { stream.run(async { drop(stopped.await) }).await });
+    Process { stop, running }
 }
 
 #[tokio::test(start_paused = true)]
-async fn relays_share_the_shards_and_only_those_that_move_pause() {
-    let shared = Shared::divided(5);
+async fn rebalancing_interrupts_only_the_shards_that_move() {
+    let shared = Shared::with_shards(5);
     let first = start(&shared, 0);
     sleep(Duration::from_secs(1)).await;
-    assert_eq!(shared.counts(), [5], "alone it serves all");
+    assert_eq!(shared.counts(), [5], "a single process serves all shards");
+
     let second = start(&shared, 1);
     sleep(LEASE).await;
     assert_eq!(shared.counts(), [3, 2]);
-    assert_eq!(shared.table().taken.len(), 5 + 2, "three went on without a pause");
+    assert_eq!(shared.table().acquisitions.len(), 5 + 2, "three shards kept their leases");
 
     let Process { stop, running } = first;
     drop(stop);
     assert_eq!(running.await.unwrap().unwrap(), Stopped::Clean);
     sleep(Duration::from_millis(600)).await;
     assert_eq!(shared.counts(), [5], "a clean stop hands over at once");
-    assert_eq!(shared.table().taken.len(), 5 + 2 + 3);
+    assert_eq!(shared.table().acquisitions.len(), 5 + 2 + 3);
 
     let third = start(&shared, 2);
     sleep(LEASE).await;
-    second.running.abort(); // killed, as its relays are with it
+    second.running.abort(); // also kills the process's relays
     let killed = Instant::now();
     while shared.counts() != [5] {
         sleep(Duration::from_millis(50)).await;
     }
     assert!(killed.elapsed() <= LEASE + Duration::from_millis(500), "{:?}", killed.elapsed());
+
     drop(third.stop);
     third.running.await.unwrap().unwrap();
     assert_eq!(shared.served(), BTreeMap::new());
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_shard_is_taken_as_it_comes_free_and_not_when_the_slowest_does() {
-    let shared = Shared::divided(4);
-    let (first, second) = (start(&shared, 0), start(&shared, 1));
+async fn a_takeover_does_not_wait_for_the_slowest_shard() {
+    let shared = Shared::with_shards(4);
+    let first = start(&shared, 0);
+    let second = start(&shared, 1);
     sleep(LEASE).await;
     assert_eq!(shared.counts(), [2, 2]);
+
     let slow = shared.served()[&0].last().copied();
     shared.table().slow = slow;
     drop(first.stop);
     sleep(Duration::from_secs(1)).await;
-    assert_eq!(shared.counts(), [1, 3], "one is still being drained");
+    assert_eq!(shared.counts(), [1, 3], "the slow shard is still draining");
+
     assert_eq!(first.running.await.unwrap().unwrap(), Stopped::Clean);
     sleep(Duration::from_secs(1)).await;
     assert_eq!(shared.counts(), [4]);
@@ -210,17 +244,20 @@ async fn a_shard_is_taken_as_it_comes_free_and_not_when_the_slowest_does() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_stream_divided_anew_is_served_in_its_new_shards() {
-    let shared = Shared::divided(1);
+async fn a_resharded_stream_is_served_again() {
+    let shared = Shared::with_shards(1);
     let processes = [start(&shared, 0), start(&shared, 1)];
     sleep(LEASE).await;
     assert_eq!(shared.counts(), [1], "the other stands by");
+
     shared.table().leases.clear();
     sleep(LEASE).await;
-    assert!(shared.served().is_empty(), "nobody may serve it now");
+    assert!(shared.served().is_empty(), "the stream is closed during the reshard");
+
     shared.table().leases = vec![None; 4];
     sleep(LEASE).await;
     assert_eq!(shared.counts(), [2, 2]);
+
     for process in processes {
         drop(process.stop);
         process.running.await.unwrap().unwrap();
@@ -228,11 +265,12 @@ async fn a_stream_divided_anew_is_served_in_its_new_shards() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn what_is_refused_at_the_start_ends_it_and_later_is_an_outage() {
-    let shared = Shared::divided(2);
+async fn a_refusal_ends_the_stream_only_at_startup() {
+    let shared = Shared::with_shards(2);
     shared.table().refuses = true;
     let error = start(&shared, 0).running.await.unwrap().unwrap_err();
     assert_eq!(error.kind, SourceErrorKind::Refused);
+
     shared.table().refuses = false;
     let process = start(&shared, 0);
     sleep(LEASE).await;
@@ -242,10 +280,12 @@ async fn what_is_refused_at_the_start_ends_it_and_later_is_an_outage() {
         table.leases = vec![None, None];
     }
     sleep(LEASE * 6).await;
-    assert!(!process.running.is_finished(), "a promotion looks like this");
+    assert!(!process.running.is_finished(), "a later refusal may be transient, as during a standby promotion");
+
     shared.table().refuses = false;
     sleep(LEASE).await;
     assert_eq!(shared.counts(), [2]);
+
     drop(process.stop);
     assert_eq!(process.running.await.unwrap().unwrap(), Stopped::Clean);
 }

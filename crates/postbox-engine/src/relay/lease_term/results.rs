@@ -162,8 +162,12 @@ impl<S: Source, K: Sink> LeaseTerm<'_, S, K> {
                 let is_original_delivery = claimed.letter.is_none() && !claimed.replay;
                 let is_stopping = self.draining.is_some() && !self.switching;
                 self.halted |= self.relay.options.halts && is_original_delivery && !is_stopping;
+
                 let (aggregate, correlation_id) = log_fields(&claimed.event);
-                tracing::warn!(%stream, event_id, aggregate, correlation_id, attempts, error = %summary(error), "an event is dead");
+                tracing::warn!(
+                    %stream, event_id, aggregate, correlation_id, attempts, error = %summary(error),
+                    "an event is dead"
+                );
             }
             Verdict::Retry { error, .. } => {
                 self.retry_log.retries += 1;

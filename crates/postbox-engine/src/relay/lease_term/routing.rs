@@ -58,8 +58,12 @@ impl<S: Source, K: Sink> LeaseTerm<'_, S, K> {
                 Err(reason) => {
                     match reason {
                         Unsent::Ignored => {}
-                        Unsent::Dead(_) => _ = dead_keys.insert(key),
-                        Unsent::Held(_) | Unsent::Later(_) => _ = waiting_keys.insert(key),
+                        Unsent::Dead(_) => {
+                            dead_keys.insert(key);
+                        }
+                        Unsent::Held(_) | Unsent::Later(_) => {
+                            waiting_keys.insert(key);
+                        }
                     }
                     self.outcome_of(claimed, reason)
                 }
@@ -80,6 +84,7 @@ impl<S: Source, K: Sink> LeaseTerm<'_, S, K> {
     fn message(&self, claimed: &Claimed) -> Result<Message, Unsent> {
         let route = &self.relay.route;
         let options = &self.relay.options;
+
         if let Some(reason) = claimed.event.blocked() {
             let error = SendError::new(SendErrorKind::PlaceUnavailable, reason);
             return Err(Unsent::Held(SendError { retry_after: Some(BLOCKED_BACKOFF), ..error }));

@@ -76,14 +76,17 @@ impl<S: Source, K: Sink> LeaseTerm<'_, S, K> {
         let now = Instant::now();
         let lease_valid = now < self.send_until || planted::is(Bug::LeaseDeadlineIgnored);
         let window_open = self.window.as_ref().is_none_or(|window| window.is_open(now));
-        lease_valid && window_open && self.paused_until.is_none() && self.draining.is_none() && !self.halted
+        let is_ending = self.draining.is_some() || self.halted;
+
+        lease_valid && window_open && self.paused_until.is_none() && !is_ending
     }
 
     /// While all claimed events would fit into one batch, new ones wait for the send in flight. A sink that keeps order
     /// works through its batches in turn, so a busy broker would otherwise get a queue of tiny requests.
     fn combine_until(&self, limits: Limits) -> Option<Instant> {
         let is_small = self.lanes.events() < limits.batch_max && self.lanes.bytes() < limits.bytes_max;
-        (limits.keeps_key_order && is_small && !self.sends.is_empty()).then(|| self.pacing.last_start + COMBINE_MAX)
+        let should_wait = limits.keeps_key_order && is_small && !self.sends.is_empty();
+        should_wait.then(|| self.pacing.last_start + COMBINE_MAX)
     }
 
     /// Routes and sends one batch.
