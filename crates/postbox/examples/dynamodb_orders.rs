@@ -19,10 +19,12 @@ async fn main() -> Result<(), Box<dyn Error>> {
     let [orders, outbox, order] = &Vec::from_iter(std::env::args().skip(1))[..] else {
         return Err("usage: dynamodb_orders ORDERS_TABLE OUTBOX_TABLE ORDER_ID".into());
     };
+
     // With the SDK's default features, `aws_config::load_from_env()` is enough.
     let http = aws_smithy_http_client::Builder::new().tls_provider(Provider::Rustls(CryptoMode::Ring)).build_https();
     let config = Box::pin(aws_config::defaults(aws_config::BehaviorVersion::latest()).http_client(http).load()).await;
-    let (client, outbox) = (Client::new(&config), Outbox::item_per_aggregate(outbox));
+    let client = Client::new(&config);
+    let outbox = Outbox::item_per_aggregate(outbox);
 
     for (version, status) in [(1, "placed"), (2, "paid")] {
         let save = Put::builder()
@@ -34,6 +36,7 @@ async fn main() -> Result<(), Box<dyn Error>> {
         let event = Event::new("order", order, format!("order.{status}"))
             .aggregate_seq(version)
             .json(&serde_json::json!({ "status": status }))?;
+
         let transaction = client
             .transact_write_items()
             .transact_items(TransactWriteItem::builder().put(save).build())

@@ -55,6 +55,7 @@ pub struct Receipts {
     patience: Duration,
     schema: Option<Arc<str>>,
     is_strict: bool,
+    /// Limits the warnings about a misconfigured tenant to one.
     warning: Arc<Once>,
 }
 
@@ -62,15 +63,23 @@ type Tenant = dyn Fn(&Parts) -> String + Send + Sync;
 
 /// The limit of the SQL function `begin_request`.
 const KEY_BYTES_MAX: usize = 1_000;
+
 /// Matches the default body limit of axum's extractors. Only the hash of the request is stored.
 const REQUEST_BYTES_MAX: usize = 2 << 20;
+
 /// How often to retry after a serialization conflict with a concurrent request for the same key.
 const CONFLICT_RETRIES_MAX: u32 = 10;
-/// A retry looks for the original request's response after a wait that doubles between these.
+
+/// A retry polls for the original request's response, with a backoff that doubles between these limits.
 const WAIT_MIN: Duration = Duration::from_millis(20);
 const WAIT_MAX: Duration = Duration::from_millis(250);
+
+/// The shortest possible wait in the database, so that a waiting retry occupies no connection.
+const LOCK_TIMEOUT: Duration = Duration::from_millis(1);
+
 /// The largest response body that is stored.
 const RESPONSE_BYTES_MAX: usize = 2 << 20;
+
 const PROBLEM_TYPE: &str = "application/problem+json";
 
 impl Receipts {
@@ -149,24 +158,22 @@ impl Receipts {
                           Use a new key for each request and the same key for its retries.";
             return Err(Problem(StatusCode::BAD_REQUEST, detail.into()));
         }
+
         let body = to_bytes(body, REQUEST_BYTES_MAX).await;
         let body = body.map_err(|error| Problem(StatusCode::PAYLOAD_TOO_LARGE, error.to_string()))?;
-        // A nested router strips the path prefix, which may be the only difference between two requests.
-        let uri = parts.extensions.get::<OriginalUri>().map_or(&parts.uri, |whole| &whole.0);
-        let mut hash = Sha256::new();
-        hash.update(format!("{} {}\n", parts.method, uri.path_and_query().map_or("", |path| path.as_str())));
-        hash.update(&body);
-        let receipt = Receipt::new(&*self.operation, key.as_str(), BASE64_STANDARD.encode(hash.finalize()));
+        let receipt = Receipt::new(&*self.operation, key.as_str(), request_hash(&parts, &body));
+
         let scope = Arc::new(KeyScope::new(self.clone(), key, parts.clone()));
-        let mut receipt = receipt.tenant(&scope.tenant).patience(Duration::from_millis(1));
+        let mut receipt = receipt.tenant(&scope.tenant).patience(LOCK_TIMEOUT);
         if let Some(schema) = &self.schema {
             receipt = receipt.schema(schema);
         }
 
         let tx = match self.begin(&receipt).await? {
             ControlFlow::Continue(tx) => tx,
-            ControlFlow::Break(answer) => return StoredResponse::decode(&answer)?.for_caller(&scope)?.replay(),
+            ControlFlow::Break(stored) => return StoredResponse::decode(&stored)?.for_caller(&scope)?.replay(),
         };
+
         let slot = TransactionSlot::default();
         *slot.0.lock().unwrap_or_else(PoisonError::into_inner) = Some(tx);
         parts.extensions.insert(scope.clone());
@@ -176,6 +183,7 @@ impl Receipts {
         if !head.status.is_success() && !head.status.is_redirection() {
             return Ok(Response::from_parts(head, body)); // dropping the slot rolls the transaction back
         }
+
         let internal = |error: String| Problem(StatusCode::INTERNAL_SERVER_ERROR, error);
         let body = to_bytes(body, RESPONSE_BYTES_MAX).await.map_err(|error| internal(error.to_string()))?;
         let mut tx = slot
@@ -183,7 +191,7 @@ impl Receipts {
             .ok_or_else(|| internal("the handler still holds its Tx; hint: drop it before returning".into()))?;
 
         let mut stored = StoredResponse::of(&head, &body);
-        if scope.ends_in_doubt() {
+        if scope.must_bind_response() {
             stored = stored.bind(scope.caller());
         }
         receipt.finish(&mut tx, &stored.encode()).await?;
@@ -202,20 +210,33 @@ impl Receipts {
             let mut tx = begun.map_err(|error| Problem(StatusCode::SERVICE_UNAVAILABLE, error.to_string()))?;
             match receipt.begin(&mut tx).await {
                 Ok(None) => return Ok(ControlFlow::Continue(tx)),
-                Ok(Some(answer)) => return Ok(ControlFlow::Break(answer)),
+                Ok(Some(stored)) => return Ok(ControlFlow::Break(stored)),
                 // Concurrent requests with one key conflict under SERIALIZABLE. The retry sees the stored response.
                 Err(ReceiptError::Database(error)) if error.is_conflict() && conflicts < CONFLICT_RETRIES_MAX => {
                     conflicts += 1;
                 }
                 Err(ReceiptError::Running) if started.elapsed() < self.patience => {
                     drop(tx);
-                    tokio::time::sleep(wait.min(self.patience.saturating_sub(started.elapsed()))).await;
+                    let remaining = self.patience.saturating_sub(started.elapsed());
+                    tokio::time::sleep(wait.min(remaining)).await;
                     wait = (wait * 2).min(WAIT_MAX);
                 }
                 Err(error) => return Err(error.into()),
             }
         }
     }
+}
+
+/// Hashes the method, path, query and body, to detect a key that is reused for a different request.
+fn request_hash(parts: &Parts, body: &[u8]) -> String {
+    // A nested router strips the path prefix, which may be the only difference between two requests.
+    let uri = parts.extensions.get::<OriginalUri>().map_or(&parts.uri, |original| &original.0);
+    let path_and_query = uri.path_and_query().map_or("", |path| path.as_str());
+
+    let mut hash = Sha256::new();
+    hash.update(format!("{} {path_and_query}\n", parts.method));
+    hash.update(body);
+    BASE64_STANDARD.encode(hash.finalize())
 }
 
 /// An error response of the middleware, sent as problem details (RFC 9457).
@@ -243,6 +264,7 @@ impl IntoResponse for Problem {
         if status.is_server_error() {
             tracing::error!(status = status.as_u16(), "idempotent request failed: {detail}");
         }
+
         let detail = match status {
             StatusCode::SERVICE_UNAVAILABLE => "Try again with the same Idempotency-Key.",
             _ if status.is_server_error() => "Internal error. See the service log for details.",
@@ -299,6 +321,7 @@ impl Drop for Tx {
 
 impl Deref for Tx {
     type Target = PgTransaction;
+
     fn deref(&self) -> &PgTransaction {
         self.open.as_ref().expect("the transaction is present until drop")
     }

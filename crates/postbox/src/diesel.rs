@@ -93,7 +93,7 @@ fn query<'v>(sql: &str, values: &[Value<'v>]) -> BoxedSqlQuery<'v, Pg, SqlQuery>
         Value::Bytes(bytes) => query.bind::<Nullable<Binary>, _>(bytes),
         Value::BigInt(number) => query.bind::<Nullable<BigInt>, _>(number),
         Value::Int(number) => query.bind::<Integer, _>(number),
-        Value::Bool(yes) => query.bind::<Bool, _>(yes),
+        Value::Bool(flag) => query.bind::<Bool, _>(flag),
     })
 }
 
@@ -102,22 +102,24 @@ fn single_value(rows: Result<Vec<TextColumn>, ::diesel::result::Error>) -> Resul
 }
 
 fn database_error(error: ::diesel::result::Error) -> DatabaseError {
-    let (state, message) = match &error {
+    let (sqlstate, message) = match &error {
         ::diesel::result::Error::DatabaseError(_, info) => {
-            (info.sqlstate().map(|state| state.to_string()), info.message().to_owned())
+            (info.sqlstate().map(|sqlstate| sqlstate.to_string()), info.message().to_owned())
         }
         _ => (None, error.to_string()),
     };
-    DatabaseError::new(state, message, error)
+    DatabaseError::new(sqlstate, message, error)
 }
 
 /// Gives access to the connection for your own statements.
 impl<C> Deref for Tx<'_, C> {
     type Target = C;
+
     fn deref(&self) -> &C {
         self.0
     }
 }
+
 impl<C> DerefMut for Tx<'_, C> {
     fn deref_mut(&mut self) -> &mut C {
         self.0
@@ -163,10 +165,12 @@ mod with_async {
     /// Gives access to the connection for your own statements.
     impl Deref for AsyncTx<'_> {
         type Target = AsyncPgConnection;
+
         fn deref(&self) -> &AsyncPgConnection {
             self.0
         }
     }
+
     impl DerefMut for AsyncTx<'_> {
         fn deref_mut(&mut self) -> &mut AsyncPgConnection {
             self.0
@@ -188,5 +192,6 @@ mod with_async {
         }
     }
 }
+
 #[cfg(feature = "diesel-async")]
 pub use with_async::AsyncTx;

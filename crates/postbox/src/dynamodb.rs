@@ -4,6 +4,7 @@
 //! DynamoDB Streams orders only the writes to one item. The two constructors of [`Outbox`] are the two ways to deal with
 //! that.
 
+use crate::event::Availability;
 use crate::{Event, EventError};
 use aws_sdk_dynamodb::primitives::Blob;
 use aws_sdk_dynamodb::types::{AttributeValue, Put, TransactWriteItem};
@@ -12,8 +13,12 @@ use std::time::{Duration, SystemTime};
 
 /// DynamoDB's limit for an item, including the names of its attributes.
 const ITEM_BYTES_MAX: usize = 400 << 10;
+
 /// DynamoDB's limit for a partition key.
 const KEY_BYTES_MAX: usize = 2_048;
+
+/// The most that DynamoDB needs to store a number.
+const NUMBER_BYTES_MAX: usize = 21;
 
 /// An outbox table whose only key is the string `pk`, as `postbox migrate` creates it.
 ///
@@ -64,33 +69,44 @@ impl Outbox {
     /// event.
     pub fn put(&self, event: &Event) -> Result<TransactWriteItem, PutError> {
         event.check(ITEM_BYTES_MAX)?;
-        let key = match self.per_aggregate {
-            true => format!("{}#{}", event.aggregate_type, event.aggregate_id),
-            false if event.ordered => return Err(PutError::Unordered),
-            false => event.id.to_string(),
+        if event.ordered && !self.per_aggregate {
+            return Err(PutError::Unordered);
+        }
+
+        let key = if self.per_aggregate {
+            format!("{}#{}", event.aggregate_type, event.aggregate_id)
+        } else {
+            event.id.to_string()
         };
         if key.len() > KEY_BYTES_MAX {
             return Err(PutError::KeyTooLong { bytes: key.len() });
         }
+
         let item = self.item(key, event)?;
         let bytes = item.iter().map(|(name, value)| name.len() + size(value)).sum();
         if bytes > ITEM_BYTES_MAX {
             return Err(PutError::ItemTooLarge { bytes });
         }
+
         let mut put = Put::builder().table_name(&self.table).set_item(Some(item));
-        if let Some(seq) = event.aggregate_seq.filter(|_| self.per_aggregate) {
+        if self.per_aggregate
+            && let Some(seq) = event.aggregate_seq
+        {
             put = put
                 .condition_expression("attribute_not_exists(aggregate_seq) OR aggregate_seq < :seq")
                 .expression_attribute_values(":seq", number(seq));
         }
-        Ok(TransactWriteItem::builder().put(put.build().expect("the table and item are set")).build())
+
+        let put = put.build().expect("the table and item are set");
+        Ok(TransactWriteItem::builder().put(put).build())
     }
 
     fn item(&self, key: String, event: &Event) -> Result<HashMap<String, AttributeValue>, EventError> {
         let now = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default();
-        let (micros, is_relative) = event.available_micros()?;
+        let Availability { micros, is_relative } = event.availability()?;
         let start = if is_relative { now } else { Duration::ZERO };
         let available = micros.map(|micros| start + Duration::from_micros(micros.unsigned_abs()));
+
         let text = |text: &String| AttributeValue::S(text.clone());
         let binary = event.payload_binary.as_deref().map(|bytes| AttributeValue::B(Blob::new(bytes)));
         let attributes = [
@@ -122,7 +138,7 @@ fn size(value: &AttributeValue) -> usize {
     match value {
         AttributeValue::S(text) => text.len(),
         AttributeValue::B(bytes) => bytes.as_ref().len(),
-        _ => 21, // the largest number
+        _ => NUMBER_BYTES_MAX,
     }
 }
 
@@ -161,12 +177,16 @@ mod tests {
 
     #[test]
     fn refuses_what_dynamodb_cannot_store_or_order() {
-        let (outbox, event) = (Outbox::item_per_aggregate("outbox"), Event::new("order", "42", "order.placed"));
+        let outbox = Outbox::item_per_aggregate("outbox");
+        let event = Event::new("order", "42", "order.placed");
         assert!(outbox.put(&event.clone().ordered().binary(vec![0; ITEM_BYTES_MAX - 1_000])).is_ok());
+
         let large = outbox.put(&event.clone().binary(vec![0; ITEM_BYTES_MAX - 10]));
         assert!(matches!(large, Err(PutError::ItemTooLarge { .. })));
+
         let long = outbox.put(&Event::new("order", "4".repeat(KEY_BYTES_MAX), "order.placed"));
         assert!(matches!(long, Err(PutError::KeyTooLong { .. })));
+
         assert!(matches!(outbox.put(&event.clone().json_text("{")), Err(PutError::Event(_))));
         assert!(matches!(Outbox::item_per_event("outbox").put(&event.ordered()), Err(PutError::Unordered)));
     }

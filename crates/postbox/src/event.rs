@@ -93,10 +93,13 @@ pub struct Event {
 pub trait TypedEvent: serde::Serialize {
     /// The event type, such as `order.placed`.
     const TYPE: &str;
+
     /// The aggregate type, such as `order`.
     const AGGREGATE: &str;
+
     /// The version of the payload's schema.
     const VERSION: i32 = 1;
+
     /// Returns the id of the aggregate that this event belongs to.
     fn aggregate_id(&self) -> String;
 }
@@ -107,6 +110,14 @@ pub(crate) enum Available {
     At(SystemTime),
     /// Relative to the database clock at the time of publishing.
     After(Duration),
+}
+
+/// [`Available`] in the form that the database modules write.
+pub(crate) struct Availability {
+    /// The earliest delivery time in microseconds, or `None` for an event without a delay.
+    pub(crate) micros: Option<i64>,
+    /// Whether `micros` counts from the time of publishing rather than from the Unix epoch.
+    pub(crate) is_relative: bool,
 }
 
 impl Event {
@@ -148,66 +159,79 @@ impl Event {
     pub fn id(&self) -> EventId {
         self.id
     }
+
     /// Replaces the generated UUIDv7 with your own id. It must be unique, because consumers deduplicate by it.
     pub fn with_id(mut self, id: EventId) -> Event {
         self.id = id;
         self
     }
+
     /// Sets the payload to `value`, serialized as JSON.
     ///
     /// # Errors
     /// [`EventError::Json`] if serialization fails, for example for NaN, or for a map whose keys cannot be written as
     /// strings.
     pub fn json(self, value: &(impl serde::Serialize + ?Sized)) -> Result<Event, EventError> {
-        Ok(self.json_text(serde_json::to_string(&Finite(value)).map_err(EventError::Json)?))
+        let text = serde_json::to_string(&Finite(value)).map_err(EventError::Json)?;
+        Ok(self.json_text(text))
     }
+
     /// Sets the payload to JSON text, which is stored byte for byte.
     pub fn json_text(mut self, text: impl Into<String>) -> Event {
         self.payload = Some(text.into());
         self
     }
+
     /// Sets a binary payload. The content type defaults to `application/octet-stream`.
     pub fn binary(mut self, bytes: impl Into<Vec<u8>>) -> Event {
         self.payload_binary = Some(bytes.into());
         self
     }
+
     /// Sets the media type of the payload.
     pub fn content_type(mut self, content_type: impl Into<String>) -> Event {
         self.content_type = Some(content_type.into());
         self
     }
+
     /// Sets the sequence number: the aggregate's version after this event. It must be greater than every number already
     /// published for the aggregate. See [`crate::Outbox::next_seq`].
     pub fn aggregate_seq(mut self, seq: i64) -> Event {
         self.aggregate_seq = Some(seq);
         self
     }
+
     /// Sets the version of the payload's schema. The default is 1.
     pub fn schema_version(mut self, version: i32) -> Event {
         self.schema_version = version;
         self
     }
+
     /// Sets a header, such as a correlation id, `traceparent` or tenant. Setting a name again replaces its value.
     /// Publishing fails if the name is in [`HEADERS_RESERVED`].
     pub fn header(mut self, name: impl Into<String>, value: impl Into<String>) -> Event {
         self.headers.insert(name.into(), value.into());
         self
     }
+
     /// Sets the destination, such as a Kafka topic, which overrides the relay's configured route.
     pub fn destination(mut self, destination: impl Into<String>) -> Event {
         self.destination = Some(destination.into());
         self
     }
+
     /// Delays delivery until `at`.
     pub fn available_at(mut self, at: SystemTime) -> Event {
         self.available = Some(Available::At(at));
         self
     }
+
     /// Delays delivery by `delay`, measured on the database clock from the time of publishing.
     pub fn available_after(mut self, delay: Duration) -> Event {
         self.available = Some(Available::After(delay));
         self
     }
+
     /// Takes an advisory lock on the aggregate before writing the event, and holds it until the transaction ends. Use
     /// it to get commit order when your transaction does not already lock the aggregate's row.
     pub fn ordered(mut self) -> Event {
@@ -228,7 +252,17 @@ impl Event {
         if self.destination.as_ref().is_some_and(String::is_empty) {
             return Err(EventError::EmptyDestination);
         }
+
         self.check_text()?;
+        self.check_payload(payload_bytes_max)?;
+        for (name, value) in &self.headers {
+            check_header(name, value)?;
+        }
+        self.availability()?;
+        Ok(())
+    }
+
+    fn check_payload(&self, payload_bytes_max: usize) -> Result<(), EventError> {
         let bytes = match (&self.payload, &self.payload_binary) {
             (Some(_), Some(_)) => return Err(EventError::TwoPayloads),
             (Some(text), None) => text.len(),
@@ -238,14 +272,12 @@ impl Event {
         if bytes > payload_bytes_max {
             return Err(EventError::PayloadTooLarge { bytes, bytes_max: payload_bytes_max });
         }
+
         if let Some(text) = &self.payload {
             // `RawValue` checks only the syntax, so out-of-range numbers and lone surrogates are accepted.
             serde_json::from_str::<&serde_json::value::RawValue>(text).map_err(EventError::Json)?;
         }
-        for (name, value) in &self.headers {
-            check_header(name, value)?;
-        }
-        self.available_micros().map(drop)
+        Ok(())
     }
 
     fn check_text(&self) -> Result<(), EventError> {
@@ -260,6 +292,7 @@ impl Event {
                 return Err(EventError::ZeroByte { field });
             }
         }
+
         if self.content_type.as_ref().is_some_and(|text| text.is_empty() || text.contains(char::is_control)) {
             return Err(EventError::ContentType);
         }
@@ -276,20 +309,21 @@ impl Event {
             headers.insert("traceparent".into(), trace);
             return serde_json::to_string(&headers).expect("a map of strings is JSON");
         }
+
         serde_json::to_string(&self.headers).expect("a map of strings is JSON")
     }
 
-    /// Returns the earliest delivery time in microseconds, and whether it is relative to the database clock rather than
-    /// to the Unix epoch.
-    pub(crate) fn available_micros(&self) -> Result<(Option<i64>, bool), EventError> {
-        let (after, relative) = match self.available {
-            None => return Ok((None, false)),
+    /// Returns the earliest delivery time. Fails if it is outside the range that databases support.
+    pub(crate) fn availability(&self) -> Result<Availability, EventError> {
+        let (after, is_relative) = match self.available {
+            None => return Ok(Availability { micros: None, is_relative: false }),
             Some(Available::After(delay)) => (delay, true),
             // A time before 1970 means "immediately".
             Some(Available::At(at)) => (at.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default(), false),
         };
+
         match i64::try_from(after.as_micros()) {
-            Ok(micros) if after <= AVAILABLE_MAX => Ok((Some(micros), relative)),
+            Ok(micros) if after <= AVAILABLE_MAX => Ok(Availability { micros: Some(micros), is_relative }),
             _ => Err(EventError::AvailableTooLate),
         }
     }
@@ -307,8 +341,10 @@ const AVAILABLE_MAX: Duration = Duration::from_secs(8_000 * 365 * 86_400);
 
 /// Requires the name to be an HTTP token, which every sink accepts, and the value to be a single line.
 fn check_header(name: &str, value: &str) -> Result<(), EventError> {
-    let token = |b: u8| b.is_ascii_alphanumeric() || b"!#$%&'*+-.^_`|~".contains(&b);
-    let reason = if name.is_empty() || !name.bytes().all(token) {
+    let is_token_byte = |byte: u8| byte.is_ascii_alphanumeric() || b"!#$%&'*+-.^_`|~".contains(&byte);
+    let is_token = !name.is_empty() && name.bytes().all(is_token_byte);
+
+    let reason = if !is_token {
         "the name is not an HTTP token; hint: use ASCII letters, digits, `-`, `_` and `.`"
     } else if is_reserved(name) {
         "the name is reserved by postbox; hint: choose another name"
@@ -395,24 +431,28 @@ mod tests {
     fn event() -> Event {
         Event::new("order", "42", "order.placed")
     }
+
     fn error_of(event: &Event) -> EventError {
         event.check(100).expect_err("a bad event")
     }
 
     #[test]
-    fn what_can_be_known_is_known_at_the_write() {
+    fn invalid_events_are_rejected() {
         assert!(matches!(error_of(&Event::new("", "42", "x")), EventError::MissingName { field: "aggregate type" }));
         assert!(matches!(error_of(&Event::new("order", "42", "")), EventError::MissingName { field: "event type" }));
         assert!(matches!(error_of(&event().destination("")), EventError::EmptyDestination));
         assert!(matches!(error_of(&Event::new("a", "\0", "x")), EventError::ZeroByte { field: "aggregate id" }));
+
         assert!(matches!(error_of(&event().json_text("1").binary([1])), EventError::TwoPayloads));
         assert!(matches!(
             error_of(&event().binary([0; 101])),
             EventError::PayloadTooLarge { bytes: 101, bytes_max: 100 }
         ));
         event().binary([0; 100]).check(100).expect("exactly the limit");
+
         assert!(matches!(error_of(&event().content_type("a\r\nb: c")), EventError::ContentType));
         assert!(matches!(error_of(&event().available_after(Duration::MAX)), EventError::AvailableTooLate));
+
         for name in ["", "naïve", "a b", "a:b", "a\n"] {
             assert!(matches!(error_of(&event().header(name, "v")), EventError::Header { .. }), "{name:?}");
         }
@@ -424,11 +464,12 @@ mod tests {
             let error = error_of(&event().header(name, "v"));
             assert!(matches!(&error, EventError::Header { reason, .. } if reason.contains("reserved")), "{error}");
         }
+
         event().header("traceparent", "ünïcode values are fine").check(100).expect("a good event");
     }
 
     #[test]
-    fn json_is_scanned_and_not_changed() {
+    fn json_is_checked_for_syntax_only() {
         for text in [
             "9007199254740993",
             "1e400",
@@ -441,16 +482,19 @@ mod tests {
         ] {
             event().json_text(text).check(100).expect(text);
         }
+
         let deep = "[".repeat(5_000) + &"]".repeat(5_000);
         event().json_text(deep).check(10_000).expect("deep nesting");
+
         for text in ["", "{", "{} {}", "'a'", "NaN", "\"\n\""] {
             assert!(matches!(error_of(&event().json_text(text)), EventError::Json(_)), "{text:?}");
         }
     }
 
     #[test]
-    fn an_event_keeps_its_id_and_tells_no_payload() {
+    fn a_clone_keeps_the_id_and_debug_omits_secrets() {
         let event = event().json_text("\"secret\"").header("token", "secret");
+
         assert_eq!(event.clone().id(), event.id());
         assert!(!format!("{event:?}").contains("secret"));
         assert_eq!(event.with_id(Uuid::nil()).id(), Uuid::nil());

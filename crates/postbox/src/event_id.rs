@@ -17,14 +17,20 @@ pub fn to_event_id(id: &str) -> Option<EventId> {
     if id.is_empty() {
         return None;
     }
+
     // Inboxes store the result, so this rule must never change.
-    parse_uuid(id).or_else(|| Some(uuid::Builder::from_custom_bytes(*Sha256::digest(id).first_chunk()?).into_uuid()))
+    if let Some(uuid) = parse_uuid(id) {
+        return Some(uuid);
+    }
+    let hash = Sha256::digest(id);
+    Some(uuid::Builder::from_custom_bytes(*hash.first_chunk()?).into_uuid())
 }
 
 /// Reads PostgreSQL's notation: 32 hexadecimal digits, optionally in braces and with a hyphen after any group of four.
 fn parse_uuid(text: &str) -> Option<EventId> {
     let bare = text.strip_prefix('{').and_then(|rest| rest.strip_suffix('}')).unwrap_or(text);
-    let grouped = bare.split('-').all(|group| !group.is_empty() && group.len().is_multiple_of(4));
+    let is_grouped = bare.split('-').all(|group| !group.is_empty() && group.len().is_multiple_of(4));
     let digits = bare.replace('-', "");
-    EventId::try_parse(&digits).ok().filter(|_| grouped && digits.len() == 32)
+
+    if is_grouped && digits.len() == 32 { EventId::try_parse(&digits).ok() } else { None }
 }

@@ -6,6 +6,9 @@ use std::hash::{DefaultHasher, Hash, Hasher};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 
+/// [`Inbox::expire`] cleans up for one in this many events, so that most events cost no further statement.
+const EVENTS_PER_EXPIRY: u128 = 1_000;
+
 /// Records which events a consumer has applied, so that redeliveries can be skipped.
 ///
 /// The inbox lives in the database that the consumer writes to. Create its tables with `postbox migrate inbox`. Event
@@ -84,12 +87,18 @@ impl Inbox {
     pub async fn accept(&self, tx: impl Transaction, event_id: EventId) -> Result<bool, DatabaseError> {
         // Inlines the SQL function `accept`, because calling it costs about 50% more.
         let sql = format!(
-            "INSERT INTO {}.inbox (consumer, event_id) VALUES ($1, $2::text::uuid) ON CONFLICT DO NOTHING RETURNING 'new'",
+            "INSERT INTO {}.inbox (consumer, event_id) \
+             VALUES ($1, $2::text::uuid) \
+             ON CONFLICT DO NOTHING \
+             RETURNING 'new'",
             self.schema
         );
-        let first = self.query(tx, &sql, &[(&*self.consumer).into(), (&*event_id.to_string()).into()]).await? == "new";
-        self.count(if first { InOrder::Apply } else { InOrder::Duplicate }, 1);
-        Ok(first)
+        let id = event_id.to_string();
+        let values = [(&*self.consumer).into(), (&*id).into()];
+
+        let is_new = self.query(tx, &sql, &values).await? == "new";
+        self.count(if is_new { InOrder::Apply } else { InOrder::Duplicate }, 1);
+        Ok(is_new)
     }
 
     /// Returns the name and the `PREPARE` command of a statement that accepts an event id, or fails with
@@ -102,6 +111,7 @@ impl Inbox {
             "INSERT INTO {}.inbox (consumer, event_id, accepted_at) VALUES (E'{consumer}', $1, now())",
             self.schema
         );
+
         let mut hasher = DefaultHasher::new();
         statement.hash(&mut hasher);
         // The hash keeps the name unique in a pooled session that other consumers also use.
@@ -113,7 +123,7 @@ impl Inbox {
     /// Deletes some expired inbox rows, for one event in a thousand. For callers of [`Inbox::prepare_statement`].
     #[doc(hidden)]
     pub async fn expire(&self, tx: impl Transaction, event_id: EventId) -> Result<(), DatabaseError> {
-        if event_id.as_u128().is_multiple_of(1_000) {
+        if event_id.as_u128().is_multiple_of(EVENTS_PER_EXPIRY) {
             self.query(tx, &format!("SELECT {}.inbox_expire(false)::text", self.schema), &[]).await?;
         }
         Ok(())
@@ -127,12 +137,14 @@ impl Inbox {
         let sql =
             format!("SELECT array_to_string({}.accept_all($1, string_to_array($2, ',')::uuid[]), ',')", self.schema);
         let ids: Vec<String> = event_ids.iter().map(EventId::to_string).collect();
-        let fresh = self.query(tx, &sql, &[(&*self.consumer).into(), (&*ids.join(",")).into()]).await?;
-        let fresh = fresh.split(',').filter(|id| !id.is_empty());
-        let fresh: Vec<EventId> = fresh.map(|id| id.parse().expect("accept_all returns UUIDs")).collect();
-        self.count(InOrder::Apply, fresh.len());
-        self.count(InOrder::Duplicate, event_ids.len() - fresh.len());
-        Ok(fresh)
+        let new_ids = self.query(tx, &sql, &[(&*self.consumer).into(), (&*ids.join(",")).into()]).await?;
+
+        let new_ids = new_ids.split(',').filter(|id| !id.is_empty());
+        let new_ids: Vec<EventId> = new_ids.map(|id| id.parse().expect("accept_all returns UUIDs")).collect();
+
+        self.count(InOrder::Apply, new_ids.len());
+        self.count(InOrder::Duplicate, event_ids.len() - new_ids.len());
+        Ok(new_ids)
     }
 
     /// Runs `effect` if the event is new and returns its result. Returns `None` for a duplicate. If `effect` fails,
@@ -187,8 +199,10 @@ impl Inbox {
         event_id: EventId,
     ) -> Result<InOrder, DatabaseError> {
         let sql = format!("SELECT {}.accept_in_order($1, $2, $3, $4, $5::text::uuid)", self.schema);
-        let (seq, id) = (crate::Value::BigInt(Some(seq)), event_id.to_string());
+        let seq = crate::Value::BigInt(Some(seq));
+        let id = event_id.to_string();
         let values = [(&*self.consumer).into(), aggregate_type.into(), aggregate_id.into(), seq, (&*id).into()];
+
         let outcome = match &*self.query(tx, &sql, &values).await? {
             "apply" => InOrder::Apply,
             "duplicate" => InOrder::Duplicate,
@@ -215,9 +229,10 @@ impl Inbox {
         let sql = format!("SELECT {}.accept_newer($1, $2, $3, $4)::text", self.schema);
         let seq = crate::Value::BigInt(Some(seq));
         let values = [(&*self.consumer).into(), aggregate_type.into(), aggregate_id.into(), seq];
-        let newer = self.query(tx, &sql, &values).await? == "true";
-        self.count(if newer { InOrder::Apply } else { InOrder::Duplicate }, 1);
-        Ok(newer)
+
+        let is_newer = self.query(tx, &sql, &values).await? == "true";
+        self.count(if is_newer { InOrder::Apply } else { InOrder::Duplicate }, 1);
+        Ok(is_newer)
     }
 
     /// Returns how often this inbox and its clones produced the given outcome, including in rolled-back transactions.
@@ -237,7 +252,8 @@ impl Inbox {
         sql: &str,
         values: &[crate::Value<'_>],
     ) -> Result<String, DatabaseError> {
-        Ok(tx.ask(sql, values).await.map_err(|error| self.add_context(error))?.unwrap_or_default())
+        let text = tx.ask(sql, values).await.map_err(|error| self.add_context(error))?;
+        Ok(text.unwrap_or_default())
     }
 
     pub(crate) fn add_context(&self, error: DatabaseError) -> DatabaseError {

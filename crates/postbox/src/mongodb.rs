@@ -3,6 +3,7 @@
 //! MongoDB does not make a transaction wait for a concurrent one. It fails it with a transient error instead, which
 //! [`Error::into_driver_error`] passes to the driver's retry loop.
 
+use crate::event::Availability;
 use crate::{Event, EventError, EventId, PAYLOAD_BYTES_MAX};
 use mongodb::bson::spec::BinarySubtype;
 use mongodb::bson::{Binary, Bson, DateTime, Document, doc};
@@ -65,6 +66,7 @@ impl Outbox {
     pub async fn publish_all(&self, session: &mut ClientSession, events: &[Event]) -> Result<(), Error> {
         let documents: Vec<Document> = events.iter().map(|event| self.document(event)).collect::<Result<_, _>>()?;
         require_transaction(session).await?;
+
         if !documents.is_empty() {
             self.database.collection::<Document>(&self.collection).insert_many(documents).session(session).await?;
         }
@@ -73,11 +75,13 @@ impl Outbox {
 
     fn document(&self, event: &Event) -> Result<Document, EventError> {
         event.check(self.payload_bytes_max)?;
+
         let now = DateTime::now();
-        let (micros, is_relative) = event.available_micros()?;
+        let Availability { micros, is_relative } = event.availability()?;
         let start = if is_relative { now.timestamp_millis() } else { 0 };
         let available =
             micros.map(|micros| DateTime::from_millis(start + micros.unsigned_abs().div_ceil(1_000) as i64));
+
         let binary = event.payload_binary.clone().map(|bytes| Binary { subtype: BinarySubtype::Generic, bytes }.into());
         let fields = [
             ("_id", Some(Bson::from(event.id.to_string()))),
@@ -124,26 +128,31 @@ impl Inbox {
     /// event.
     pub async fn accept(&self, session: &mut ClientSession, event_id: EventId) -> Result<bool, Error> {
         require_transaction(session).await?;
+
         let inbox = self.database.collection::<Document>(&self.collection);
         // The duplicate key of an insert would abort the transaction.
         let id = doc! { "_id": { "consumer": &self.consumer, "event_id": event_id.to_string() } };
         let upsert = inbox.update_one(id, doc! { "$setOnInsert": { "received_at": DateTime::now() } }).upsert(true);
-        Ok(upsert.session(session).await?.upserted_id.is_some())
+        let result = upsert.session(session).await?;
+        Ok(result.upserted_id.is_some())
     }
 }
 
 /// The driver hides a session's state, but it refuses to start a second transaction. Neither call reaches the server.
 async fn require_transaction(session: &mut ClientSession) -> Result<(), Error> {
     match session.start_transaction().await {
-        Err(error) if matches!(&*error.kind, ErrorKind::Transaction { message, .. } if message.contains("in progress")) => {
-            Ok(())
-        }
+        Err(error) if is_transaction_in_progress(&error) => Ok(()),
         Err(error) => Err(error.into()),
         Ok(()) => {
             session.abort_transaction().await?;
             Err(Error::NoTransaction)
         }
     }
+}
+
+/// The driver has one error kind for all invalid transaction states, so only the text identifies this one.
+fn is_transaction_in_progress(error: &mongodb::error::Error) -> bool {
+    matches!(&*error.kind, ErrorKind::Transaction { message, .. } if message.contains("in progress"))
 }
 
 /// An event was not published or accepted.

@@ -1,8 +1,9 @@
 //! The producer API on PostgreSQL: publishes events, allocates sequence numbers and writes audit entries. Each call
 //! runs one statement in the caller's transaction.
 
-use crate::event::PAYLOAD_BYTES_MAX;
+use crate::event::{Availability, PAYLOAD_BYTES_MAX};
 use crate::schema::quote;
+use crate::transaction::INSUFFICIENT_PRIVILEGE;
 use crate::{DatabaseError, Event, EventError, EventId, Transaction, Value};
 use std::collections::BTreeMap;
 use std::sync::LazyLock;
@@ -101,8 +102,10 @@ impl Outbox {
     /// - [`PublishError::Database`] if the statement fails. Roll the transaction back.
     pub async fn publish(&self, tx: impl Transaction, event: &Event) -> Result<EventId, PublishError> {
         event.check(self.payload_bytes_max)?;
-        let (available, relative) = event.available_micros()?;
-        let (headers, id) = (event.headers_json(), event.id.to_string());
+
+        let Availability { micros, is_relative } = event.availability()?;
+        let headers = event.headers_json();
+        let id = event.id.to_string();
         let values = [
             (&*event.aggregate_type).into(),
             (&*event.aggregate_id).into(),
@@ -115,10 +118,11 @@ impl Outbox {
             Value::Int(event.schema_version),
             Value::Text(event.content_type.as_deref()),
             Value::Text(event.destination.as_deref()),
-            Value::BigInt(available),
-            Value::Bool(relative),
+            Value::BigInt(micros),
+            Value::Bool(is_relative),
             Value::Bool(event.ordered),
         ];
+
         let published = tx.ask(&self.sql, &values).await;
         published
             .map_err(|e| e.context(format_args!("cannot publish the event in schema {}", self.schema), "outbox"))?;
@@ -167,16 +171,19 @@ impl Outbox {
     /// fails if [`serde_json::Value`] cannot represent a payload, such as the number 1e400.
     pub async fn published(&self, tx: impl Transaction) -> Result<Vec<Published>, DatabaseError> {
         let sql = format!(
-            "SELECT coalesce(json_agg(o ORDER BY id), '[]')::text FROM {}.outbox o WHERE txid = pg_current_xact_id()",
+            "SELECT coalesce(json_agg(o ORDER BY id), '[]')::text \
+             FROM {}.outbox o \
+             WHERE txid = pg_current_xact_id()",
             self.schema
         );
         let rows = tx.ask(&sql, &[]).await.map_err(|error| match error.sqlstate() {
-            Some("42501") => {
+            Some(INSUFFICIENT_PRIVILEGE) => {
                 let text = format!("{error}; hint: the test role needs `GRANT SELECT ON {}.outbox`", self.schema);
-                DatabaseError::new(Some("42501".into()), text, error)
+                DatabaseError::new(Some(INSUFFICIENT_PRIVILEGE.into()), text, error)
             }
             _ => error.context(format_args!("cannot read the outbox in schema {}", self.schema), "outbox"),
         })?;
+
         serde_json::from_str(&rows.unwrap_or_default())
             .map_err(|error| DatabaseError::new(None, format!("cannot decode a published event: {error}"), error))
     }
@@ -204,6 +211,7 @@ impl Outbox {
     ) -> Result<(), DatabaseError> {
         let sql = format!("SELECT {}.audit($1, $2, $3, $4::text::json)::text", self.schema);
         let data = data.to_string();
+
         let written = tx.ask(&sql, &[entity.into(), id.into(), action.into(), (&*data).into()]).await;
         written
             .map(drop)

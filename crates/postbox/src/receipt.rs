@@ -4,6 +4,12 @@ use crate::schema::quote;
 use crate::{DatabaseError, Transaction, Value};
 use std::time::Duration;
 
+/// The SQLSTATE of `begin_request` for a key that is stored with a different request hash.
+const KEY_REUSED: &str = "PB006";
+
+/// The SQLSTATE of a lock timeout.
+const LOCK_NOT_AVAILABLE: &str = "55P03";
+
 /// The idempotency record of one request: the work runs once, and a retry gets the stored response.
 ///
 /// The record commits together with your changes, so a rollback frees the key. Responses are kept for 7 days by
@@ -79,17 +85,22 @@ impl Receipt {
     /// - [`ReceiptError::Reused`] if the key was used with a different `request_hash`.
     /// - [`ReceiptError::Database`] otherwise. SQLSTATE PB007 means that the key is empty or over 1,000 bytes.
     pub async fn begin(&self, tx: impl Transaction) -> Result<Option<String>, ReceiptError> {
+        // Without this argument, the function's default applies.
+        let timeout_argument = if self.lock_timeout.is_some() { ", $5 * interval '1 millisecond'" } else { "" };
         let sql = format!(
             "SELECT CASE WHEN replayed THEN coalesce(response::text, 'null') END \
-             FROM {}.begin_request($1, $2, $3, $4{})",
-            self.schema,
-            self.lock_timeout.map_or("", |_| ", $5 * interval '1 millisecond'") // otherwise the SQL default applies
+             FROM {}.begin_request($1, $2, $3, $4{timeout_argument})",
+            self.schema
         );
-        let [operation, key, hash, tenant] = [&self.operation, &self.key, &self.request_hash, &self.tenant];
-        let mut values: Vec<Value<'_>> = [operation, key, hash, tenant].map(|text| text.as_str().into()).into();
-        if let Some(patience) = self.lock_timeout {
-            values.push(Value::BigInt(Some(i32::try_from(patience.as_millis()).unwrap_or(i32::MAX).into())));
+
+        let texts = [&self.operation, &self.key, &self.request_hash, &self.tenant];
+        let mut values: Vec<Value<'_>> = texts.map(|text| text.as_str().into()).into();
+        if let Some(timeout) = self.lock_timeout {
+            // PostgreSQL's `lock_timeout` is a 32-bit number of milliseconds.
+            let timeout_ms = i32::try_from(timeout.as_millis()).unwrap_or(i32::MAX);
+            values.push(Value::BigInt(Some(timeout_ms.into())));
         }
+
         tx.ask(&sql, &values).await.map_err(|e| self.map_error(e))
     }
 
@@ -105,8 +116,8 @@ impl Receipt {
 
     fn map_error(&self, error: DatabaseError) -> ReceiptError {
         match error.sqlstate() {
-            Some("PB006") => ReceiptError::Reused,
-            Some("55P03") => ReceiptError::Running,
+            Some(KEY_REUSED) => ReceiptError::Reused,
+            Some(LOCK_NOT_AVAILABLE) => ReceiptError::Running,
             _ => ReceiptError::Database(error.context(
                 format_args!("cannot record request {} in schema {}", self.operation, self.schema),
                 "requests",

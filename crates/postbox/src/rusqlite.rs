@@ -7,6 +7,7 @@ mod receipt;
 pub use inbox::Inbox;
 pub use receipt::Receipt;
 
+use crate::event::Availability;
 use crate::transaction::sealed::Sealed;
 use crate::{DatabaseError, Event, EventId, PAYLOAD_BYTES_MAX, PublishError};
 use ::rusqlite::{Connection, Savepoint, Transaction, params};
@@ -65,7 +66,8 @@ impl Outbox {
     /// Creates a handle to the outbox whose table prefix is `schema`: `shop` selects `shop_outbox`. Pass the prefix
     /// unquoted.
     pub fn new(schema: &str) -> Outbox {
-        let table = crate::schema::quote(&format!("{schema}_outbox"));
+        let table = table(schema, "outbox");
+        // 2440587.5 is the Julian day of the Unix epoch, so the CAST is the current time in milliseconds.
         let sql = format!(
             "INSERT INTO {table} (event_id, aggregate_type, aggregate_id, aggregate_seq, event_type, schema_version,
                payload, payload_binary, content_type, headers, destination, available_at)
@@ -87,10 +89,13 @@ impl Outbox {
     /// See [`publish`].
     pub fn publish(&self, tx: &impl InTransaction, event: &Event) -> Result<EventId, PublishError> {
         event.check(self.payload_bytes_max)?;
-        let (micros, relative) = event.available_micros()?;
+
+        let Availability { micros, is_relative } = event.availability()?;
+        // Round up, so that the event is never delivered early.
         let ms = micros.map(|micros| (micros + 999) / 1000);
         // A time before 2001 means "immediately".
-        let available = ms.filter(|ms| relative || *ms >= MS_MIN).map(|ms| ms.min(MS_MAX));
+        let available = ms.filter(|ms| is_relative || *ms >= MS_MIN).map(|ms| ms.min(MS_MAX));
+
         let binary = event.payload_binary.is_some();
         let content_type = if binary { "application/octet-stream" } else { "application/json" };
         let values = params![
@@ -106,8 +111,9 @@ impl Outbox {
             event.headers_json(),
             event.destination,
             available,
-            relative,
+            is_relative,
         ];
+
         tx.execute(&self.sql, values).map_err(|e| database_error("cannot publish the event", "outbox", e))?;
         Ok(event.id)
     }
@@ -123,8 +129,10 @@ impl Outbox {
         aggregate_id: &str,
     ) -> Result<i64, DatabaseError> {
         let sql = format!(
-            "INSERT INTO {} (aggregate_type, aggregate_id, drawn) VALUES (?1, ?2, 1)
-             ON CONFLICT DO UPDATE SET drawn = max(drawn, published) + 1 RETURNING drawn",
+            "INSERT INTO {} (aggregate_type, aggregate_id, drawn)
+             VALUES (?1, ?2, 1)
+             ON CONFLICT DO UPDATE SET drawn = max(drawn, published) + 1
+             RETURNING drawn",
             table(&self.schema, "sequence")
         );
         tx.query_row(&sql, [aggregate_type, aggregate_id], |row| row.get(0))
@@ -149,6 +157,7 @@ impl Outbox {
         );
         let ids: Vec<String> = event_ids.iter().map(EventId::to_string).collect();
         let ids = serde_json::to_string(&ids).expect("a list of strings is JSON");
+
         let written = tx.execute(&sql, params![entity, id, action, data.to_string(), ids]);
         written.map(drop).map_err(|e| database_error("cannot write the audit entry", "audit", e))
     }
@@ -159,12 +168,18 @@ fn table(schema: &str, name: &str) -> String {
 }
 
 /// Wraps a SQLite error, with a hint to install the schema `part` if a table is missing.
-fn database_error(what: &str, part: &str, e: ::rusqlite::Error) -> DatabaseError {
-    let text = e.to_string();
-    let remedy = if text.contains("no such table") { crate::transaction::migrate_hint(part) } else { String::new() };
+fn database_error(action: &str, part: &str, error: ::rusqlite::Error) -> DatabaseError {
+    let text = error.to_string();
+    let hint = if is_missing_table(&text) { crate::transaction::migrate_hint(part) } else { String::new() };
+
     // Strip the SQL statement that the driver appends to the message.
     let text = text.split(" in INSERT INTO").next().unwrap_or_default();
-    DatabaseError::new(None, format!("{what}: {text}{remedy}"), e)
+    DatabaseError::new(None, format!("{action}: {text}{hint}"), error)
+}
+
+/// SQLite reports a missing table with the generic code `SQLITE_ERROR`, so only the text identifies it.
+fn is_missing_table(message: &str) -> bool {
+    message.contains("no such table")
 }
 
 /// A rusqlite transaction or savepoint. This trait is sealed.
@@ -190,20 +205,23 @@ mod tests {
         db.execute_batch(crate::schema::SQLITE[0].steps[0].template).expect("the schema");
         db
     }
+
     fn event() -> Event {
         Event::new("order", "42", "order.placed")
     }
+
     fn count(db: &Connection) -> i64 {
-        db.query_row("SELECT count(*) FROM postbox_outbox", [], |r| r.get(0)).expect("a count")
+        db.query_row("SELECT count(*) FROM postbox_outbox", [], |row| row.get(0)).expect("a count")
     }
 
     #[test]
-    fn the_event_lives_and_dies_with_its_transaction_and_savepoint() {
+    fn an_event_rolls_back_with_its_transaction_or_savepoint() {
         let mut db = shop();
         let tx = db.transaction().expect("begin");
         publish(&tx, &event()).expect("published");
         tx.rollback().expect("rollback");
         assert_eq!(count(&db), 0);
+
         let mut tx = db.transaction().expect("begin");
         let kept = publish(&tx, &event()).expect("published");
         let mut undone = tx.savepoint().expect("savepoint");
@@ -211,7 +229,8 @@ mod tests {
         undone.rollback().expect("rollback to");
         drop(undone);
         tx.commit().expect("commit");
-        let id: String = db.query_row("SELECT event_id FROM postbox_outbox", [], |r| r.get(0)).expect("one");
+
+        let id: String = db.query_row("SELECT event_id FROM postbox_outbox", [], |row| row.get(0)).expect("one");
         assert_eq!(id, kept.to_string());
     }
 
@@ -226,19 +245,18 @@ mod tests {
             .destination("orders")
             .aggregate_seq(7)
             .schema_version(2);
+
         publish(&tx, &full).expect("published");
         publish(&tx, &event().json_text(" {\"a\":1} ")).expect("published");
         publish(&tx, &event().binary([])).expect("published");
         publish(&tx, &event()).expect("published");
         tx.commit().expect("commit");
-        let rows: String = db
-            .query_row(
-                "SELECT group_concat(concat_ws('|', aggregate_type, aggregate_id, aggregate_seq, event_type, schema_version, payload,
-                   hex(payload_binary), content_type, headers, destination, available_at), ';') FROM postbox_outbox",
-                [],
-                |r| r.get(0),
-            )
-            .expect("the rows");
+
+        let sql = "
+            SELECT group_concat(concat_ws('|', aggregate_type, aggregate_id, aggregate_seq, event_type, schema_version,
+              payload, hex(payload_binary), content_type, headers, destination, available_at), ';')
+            FROM postbox_outbox";
+        let rows: String = db.query_row(sql, [], |row| row.get(0)).expect("the rows");
         let expected = [
             "order|42|7|order.placed|2|00FF|application/avro|{\"tenant_id\":\"é\"}|orders",
             "order|42|order.placed|1| {\"a\":1} ||application/json|{}",
@@ -246,16 +264,18 @@ mod tests {
             "order|42|order.placed|1||application/json|{}",
         ];
         assert_eq!(rows, expected.join(";"));
+
         let kinds = "SELECT group_concat(typeof(payload) || typeof(payload_binary)) FROM postbox_outbox";
-        let kinds: String = db.query_row(kinds, [], |r| r.get(0)).expect("the kinds");
+        let kinds: String = db.query_row(kinds, [], |row| row.get(0)).expect("the kinds");
         assert_eq!(kinds, "nullblob,textnull,nullblob,nullnull");
     }
 
     #[test]
-    fn a_delay_counts_from_the_databases_now() {
+    fn a_delay_uses_the_database_clock() {
         let mut db = shop();
         let tx = db.transaction().expect("begin");
         let at = SystemTime::UNIX_EPOCH + Duration::from_micros(1_796_000_000_000_001);
+
         for event in [
             event().available_after(Duration::from_secs(60)),
             event().available_at(at),
@@ -264,29 +284,36 @@ mod tests {
         ] {
             publish(&tx, &event).expect("published");
         }
-        let sql = "SELECT group_concat(coalesce(iif(id = 1, available_at - created_at BETWEEN 60000 AND 60100, available_at), '-'))
+
+        let sql = "
+            SELECT group_concat(coalesce(iif(id = 1, available_at - created_at BETWEEN 60000 AND 60100, available_at), '-'))
             FROM postbox_outbox";
-        let times: String = tx.query_row(sql, [], |r| r.get(0)).expect("the times");
-        assert_eq!(times, "1,1796000000001,-,99999999999999", "never before its time");
+        let times: String = tx.query_row(sql, [], |row| row.get(0)).expect("the times");
+        assert_eq!(times, "1,1796000000001,-,99999999999999", "no event becomes available early");
     }
 
     #[test]
-    fn errors_are_typed_and_name_the_remedy() {
+    fn errors_are_typed_and_have_hints() {
         let mut db = shop();
         let tx = db.transaction().expect("begin");
+
         let large = publish(&tx, &event().binary(vec![0; PAYLOAD_BYTES_MAX + 1])).expect_err("too large");
         assert!(matches!(large, PublishError::Event(EventError::PayloadTooLarge { .. })), "{large}");
         let bad = Outbox::default().payload_bytes_max(1).publish(&tx, &event().json_text("12")).expect_err("too large");
         assert!(matches!(bad, PublishError::Event(EventError::PayloadTooLarge { bytes: 2, bytes_max: 1 })), "{bad}");
-        let behind = publish(&tx, &event().json_text("{}\0")).expect_err("SQLite's own parser would stop there");
-        assert!(matches!(behind, PublishError::Event(EventError::Json(_))), "{behind}");
+
+        let trailing_nul = publish(&tx, &event().json_text("{}\0")).expect_err("SQLite's own parser would stop there");
+        assert!(matches!(trailing_nul, PublishError::Event(EventError::Json(_))), "{trailing_nul}");
+
         let twice = event();
         publish(&tx, &twice).expect("once");
         let error = publish(&tx, &twice).expect_err("an id is written once").to_string();
         assert!(error.contains("UNIQUE"), "{error}");
+
         let error = Outbox::new("my\"x").publish(&tx, &event()).expect_err("no such outbox").to_string();
         assert!(error.contains("my\"x_outbox") && error.ends_with("run `postbox migrate`"), "{error}");
         assert!(!error.contains("VALUES"), "{error}");
+
         tx.commit().expect("the transaction is still good");
         assert_eq!(count(&db), 1);
     }

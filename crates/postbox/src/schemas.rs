@@ -33,7 +33,7 @@ pub struct Schemas {
 pub struct SchemasError {
     /// A description of the problem.
     pub what: String,
-    /// How to fix the problem.
+    /// The hint: how to fix the problem.
     pub remedy: &'static str,
 }
 
@@ -43,32 +43,31 @@ impl Schemas {
     /// # Errors
     /// Fails if the directory is unreadable or has no schemas, or if a `.json` file is misnamed or not a valid schema.
     pub fn read(folder: &Path) -> Result<Schemas, SchemasError> {
-        let invalid = |what: String, remedy| SchemasError { what, remedy };
+        let invalid = |what: String, hint| SchemasError { what, remedy: hint };
         let listed = std::fs::read_dir(folder).and_then(Iterator::collect::<Result<Vec<_>, _>>);
         let listed = listed
             .map_err(|error| invalid(format!("{}: {error}", folder.display()), "specify a readable directory"))?;
+        let paths = listed.into_iter().map(|entry| entry.path());
+        let json_files = paths.filter(|path| path.extension().is_some_and(|extension| extension == "json"));
 
         let mut by_type = HashMap::new();
-        for path in
-            listed.into_iter().map(|entry| entry.path()).filter(|path| path.extension().is_some_and(|e| e == "json"))
-        {
+        for path in json_files {
             let shown = path.display();
-            let name = path.file_stem().and_then(|stem| stem.to_str()?.rsplit_once('.'));
-            let Some((event_type, version)) =
-                name.and_then(|(name, version)| Some((name, version.parse::<i32>().ok()?)))
-            else {
-                let remedy = "use a name like order.placed.1.json, or move a shared schema into a subdirectory";
-                return Err(invalid(format!("{shown} has no event type and version in its name"), remedy));
+            let Some((event_type, version)) = type_and_version(&path) else {
+                let hint = "use a name like order.placed.1.json, or move a shared schema into a subdirectory";
+                return Err(invalid(format!("{shown} has no event type and version in its name"), hint));
             };
+
             let schema = compile(&path).map_err(|error| {
                 let what = format!("{shown} is not a valid JSON Schema: {error}");
                 invalid(what, "fix or remove the file")
             })?;
             by_type.entry(event_type.to_owned()).or_insert_with(HashMap::new).insert(version, schema);
         }
+
         if by_type.is_empty() {
-            let remedy = "add one file per event type and version, such as order.placed.1.json";
-            return Err(invalid(format!("{} has no schema files", folder.display()), remedy));
+            let hint = "add one file per event type and version, such as order.placed.1.json";
+            return Err(invalid(format!("{} has no schema files", folder.display()), hint));
         }
         Ok(Schemas { by_type: AssertUnwindSafe(by_type) })
     }
@@ -91,10 +90,18 @@ impl Schemas {
             return Ok(());
         };
         let Some(payload) = payload else { return Ok(()) }; // a tombstone has no content
+
         let mismatch = |what: String| format!("the payload does not match {event_type}.{version}.json: {what}");
         let value = serde_json::from_slice(payload).map_err(|error| mismatch(format!("invalid JSON: {error}")))?;
         schema.validate(&value).map_err(|error| mismatch(violated_rule(&error)))
     }
+}
+
+/// Parses a file name of the form `TYPE.VERSION.json`.
+fn type_and_version(path: &Path) -> Option<(&str, i32)> {
+    let stem = path.file_stem()?.to_str()?;
+    let (event_type, version) = stem.rsplit_once('.')?;
+    Some((event_type, version.parse().ok()?))
 }
 
 /// Returns the location of the violated rule in the schema, such as `/properties/total/type`. The location in the
@@ -111,18 +118,25 @@ fn violated_rule(error: &ValidationError<'_>) -> String {
 
 fn compile(path: &Path) -> Result<Validator, LoadError> {
     let url = url::Url::from_file_path(std::path::absolute(path)?).map_err(|()| "its path has no URL")?;
+
     // A URI may not have these characters, although a URL may.
-    let uri = ['[', ']', '^', '|'].iter().fold(url.to_string(), |uri, c| uri.replace(*c, &format!("%{:X}", *c as u32)));
+    let mut uri = url.to_string();
+    for character in ['[', ']', '^', '|'] {
+        uri = uri.replace(character, &format!("%{:X}", character as u32));
+    }
 
     json_schema::compile(&uri, Draft::Draft202012, load)
 }
 
 /// Loads a schema's file, with or without a byte order mark.
 fn load(uri: &str) -> Result<serde_json::Value, LoadError> {
-    let path = Some(url::Url::parse(uri)?).filter(|url| url.scheme() == "file").and_then(|url| url.to_file_path().ok());
+    let url = url::Url::parse(uri)?;
+    let path = if url.scheme() == "file" { url.to_file_path().ok() } else { None };
     let path =
         path.ok_or("only files can be referenced, so a schema with a relative `$ref` may not have a URL as its `$id`")?;
-    Ok(serde_json::from_str(&postbox_input::text::read(path)?)?)
+
+    let text = postbox_input::text::read(path)?;
+    Ok(serde_json::from_str(&text)?)
 }
 
 #[cfg(test)]
@@ -132,29 +146,35 @@ mod tests {
     fn schemas(files: &[(&str, &str)]) -> Result<Schemas, SchemasError> {
         let folder = tempfile::tempdir().unwrap();
         std::fs::create_dir(folder.path().join("shared")).unwrap();
-        files.iter().for_each(|(name, text)| std::fs::write(folder.path().join(name), text).unwrap());
+        for (name, text) in files {
+            std::fs::write(folder.path().join(name), text).unwrap();
+        }
         Schemas::read(folder.path())
     }
 
     #[test]
-    fn an_event_must_fit_the_schema_of_its_type_and_version_and_no_word_of_it_is_told() {
-        let order = r#"{"properties": {"total": {"$ref": "shared/money.json"}, "by": {"additionalProperties": {"type": "integer"}}},
-            "required": ["total"]}"#;
+    fn a_violation_names_the_rule_and_no_payload_data() {
+        let order = r#"{
+            "properties": {"total": {"$ref": "shared/money.json"}, "by": {"additionalProperties": {"type": "integer"}}},
+            "required": ["total"]
+        }"#;
         let files = [("order.placed.2.json", order), ("shared/money.json", r#"{"type": "integer"}"#), ("README", "x")];
         let schemas = schemas(&files).unwrap();
         let check = |version, payload: &str| schemas.check_payload("order.placed", version, Some(payload.as_bytes()));
+
         assert_eq!(check(2, r#"{"total": 10}"#), Ok(()));
         assert_eq!(check(1, r#"{"total": "secret"}"#), Ok(()), "this version has no schema");
         assert_eq!(schemas.check_payload("order.placed", 2, None), Ok(()), "a tombstone");
+
         for (payload, rule) in [
             (r#"{"total": "secret"}"#, "/properties/total/$ref/type"),
             (r#"{"secret": 1}"#, "/required total"),
             (r#"{"total": 1, "by": {"secret": "secret"}}"#, "/properties/by/additionalProperties/type"),
             ("secret", "invalid JSON"),
         ] {
-            let said = check(2, payload).unwrap_err();
-            let whole = format!("the payload does not match order.placed.2.json: {rule}");
-            assert!(said.starts_with(&whole) && !said.contains("secret"), "{said}");
+            let message = check(2, payload).unwrap_err();
+            let expected = format!("the payload does not match order.placed.2.json: {rule}");
+            assert!(message.starts_with(&expected) && !message.contains("secret"), "{message}");
         }
     }
 
@@ -175,7 +195,7 @@ mod tests {
     }
 
     #[test]
-    fn a_file_that_is_no_schema_or_says_no_version_is_refused_by_name() {
+    fn invalid_or_misnamed_files_are_rejected() {
         for (name, text, why) in [
             ("a.1.json", r#"{"type": "strnig"}"#, "not a valid JSON Schema"),
             ("a.1.json", "{", "not a valid JSON Schema"),

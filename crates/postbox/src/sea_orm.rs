@@ -19,9 +19,10 @@ impl Transaction for &DatabaseTransaction {
             Value::Bytes(bytes) => bytes.map(ToOwned::to_owned).into(),
             Value::BigInt(number) => number.into(),
             Value::Int(number) => number.into(),
-            Value::Bool(yes) => yes.into(),
+            Value::Bool(flag) => flag.into(),
         });
         let statement = Statement::from_sql_and_values(DbBackend::Postgres, sql, values);
+
         let row = self.query_one_raw(statement).await.map_err(database_error)?;
         row.map_or(Ok(None), |row| row.try_get_by_index(0)).map_err(database_error)
     }
@@ -34,7 +35,8 @@ fn database_error(error: DbErr) -> DatabaseError {
         }
         _ => None,
     };
-    let state = server_error.and_then(|error| error.code()).map(|code| code.into_owned());
+
+    let sqlstate = server_error.and_then(|error| error.code()).map(|code| code.into_owned());
     let message = server_error.map_or_else(|| error.to_string(), |error| error.message().to_owned());
-    DatabaseError::new(state, message, error)
+    DatabaseError::new(sqlstate, message, error)
 }

@@ -4,16 +4,24 @@
 use crate::InOrder;
 use crate::transaction::{DatabaseError, Transaction, Value, sealed::Sealed};
 
+/// The SQLSTATE for a prepared statement that the connection does not have.
+#[cfg(feature = "sqlx")]
+const INVALID_STATEMENT_NAME: &str = "26000";
+
+#[cfg(feature = "sqlx")]
+const UNIQUE_VIOLATION: &str = "23505";
+
 /// The two versions differ only in how they accept a dynamic SQL string.
 macro_rules! sqlx {
     ($sqlx:ident, $statement:expr, $error:ident) => {
         pub(crate) fn $error(error: ::$sqlx::Error) -> DatabaseError {
             match error {
-                ::$sqlx::Error::Database(e) => {
-                    let (state, message) = (e.code().map(|c| c.into_owned()), e.message().to_owned());
-                    DatabaseError::new(state, message, ::$sqlx::Error::Database(e))
+                ::$sqlx::Error::Database(server) => {
+                    let sqlstate = server.code().map(|code| code.into_owned());
+                    let message = server.message().to_owned();
+                    DatabaseError::new(sqlstate, message, ::$sqlx::Error::Database(server))
                 }
-                e => DatabaseError::new(None, e.to_string(), e),
+                other => DatabaseError::new(None, other.to_string(), other),
             }
         }
 
@@ -22,6 +30,7 @@ macro_rules! sqlx {
         impl Transaction for &mut ::$sqlx::Transaction<'_, ::$sqlx::Postgres> {
             async fn ask(self, sql: &str, values: &[Value<'_>]) -> Result<Option<String>, DatabaseError> {
                 use ::$sqlx::Connection;
+
                 let mut query = ::$sqlx::query_scalar::<_, Option<String>>($statement(sql));
                 for value in values {
                     query = match *value {
@@ -29,9 +38,10 @@ macro_rules! sqlx {
                         Value::Bytes(bytes) => query.bind(bytes),
                         Value::BigInt(number) => query.bind(number),
                         Value::Int(number) => query.bind(number),
-                        Value::Bool(yes) => query.bind(yes),
+                        Value::Bool(flag) => query.bind(flag),
                     };
                 }
+
                 // Cache the statement only if the application caches its own. Named statements can fail behind a pooler
                 // in transaction mode.
                 let query = query.persistent(self.cached_statements_size() > 0);
@@ -60,8 +70,9 @@ pub(crate) async fn begin_transaction(
     // The application may have leaked a transaction on this connection in the same way. Commit it first, because later
     // users of the connection believe that their writes were committed.
     let statement = format!("BEGIN; COMMIT; {statement}");
-    let mut unfinished =
-        FinishOnDrop(Some(Box::pin(async move { pool.begin_with(::sqlx::AssertSqlSafe(statement)).await })));
+
+    let begin = async move { pool.begin_with(::sqlx::AssertSqlSafe(statement)).await };
+    let mut unfinished = FinishOnDrop(Some(Box::pin(begin)));
     let begun = unfinished.0.as_mut().expect("the future was just stored").await;
     unfinished.0 = None;
     begun
@@ -112,36 +123,49 @@ impl crate::Inbox {
         let (name, prepare) = self.prepare_statement();
         // BEGIN adopts the earlier statements of the same query. If EXECUTE fails, no transaction is left open.
         let begin = format!("EXECUTE {name} ('{event_id}'); BEGIN");
+
         let mut begun = begin_transaction(pool, begin.clone()).await;
-        let table_if_sqlstate = |error: &::sqlx::Error, state| {
-            error
-                .as_database_error()
-                .filter(|error| error.code().as_deref() == Some(state))
-                .map(|error| error.table().map(str::to_owned))
-        };
-        if begun.as_ref().is_err_and(|error| table_if_sqlstate(error, "26000").is_some()) {
+        if begun.as_ref().is_err_and(is_statement_missing) {
             // This connection lacks the prepared statement. The retry may get a connection that has it.
             let prepare = prepare.replace('\\', r"\\").replace('\'', "''");
             let prepare = format!(
-                "DO ${name}$ BEGIN IF NOT EXISTS (SELECT FROM pg_catalog.pg_prepared_statements WHERE name = '{name}') THEN \
-                 EXECUTE E'{prepare}'; END IF; END ${name}$; {begin}"
+                "DO ${name}$ BEGIN \
+                   IF NOT EXISTS (SELECT FROM pg_catalog.pg_prepared_statements WHERE name = '{name}') THEN \
+                     EXECUTE E'{prepare}'; \
+                   END IF; \
+                 END ${name}$; \
+                 {begin}"
             );
             begun = begin_transaction(pool, prepare).await;
         }
+
         match begun {
             Ok(mut tx) => {
                 self.count(InOrder::Apply, 1);
                 self.expire(&mut tx, event_id).await?;
                 Ok(Some(tx))
             }
-            // Check the table, because committing a leaked transaction can also raise a unique violation.
-            Err(error)
-                if table_if_sqlstate(&error, "23505").flatten().is_some_and(|table| table.starts_with("inbox")) =>
-            {
+            Err(error) if is_duplicate_event(&error) => {
                 self.count(InOrder::Duplicate, 1);
                 Ok(None)
             }
             Err(error) => Err(self.add_context(error_of(error))),
         }
     }
+}
+
+#[cfg(feature = "sqlx")]
+fn is_statement_missing(error: &::sqlx::Error) -> bool {
+    let Some(server) = error.as_database_error() else { return false };
+    server.code().as_deref() == Some(INVALID_STATEMENT_NAME)
+}
+
+#[cfg(feature = "sqlx")]
+fn is_duplicate_event(error: &::sqlx::Error) -> bool {
+    let Some(server) = error.as_database_error() else { return false };
+
+    let is_unique_violation = server.code().as_deref() == Some(UNIQUE_VIOLATION);
+    // Check the table, because committing a leaked transaction can also raise a unique violation.
+    let is_in_inbox = server.table().is_some_and(|table| table.starts_with("inbox"));
+    is_unique_violation && is_in_inbox
 }

@@ -12,7 +12,7 @@ fn typed<'v>(value: &'v Value<'v>) -> (&'v (dyn ToSql + Sync), Type) {
         Value::Bytes(bytes) => (bytes, Type::BYTEA),
         Value::BigInt(number) => (number, Type::INT8),
         Value::Int(number) => (number, Type::INT4),
-        Value::Bool(yes) => (yes, Type::BOOL),
+        Value::Bool(flag) => (flag, Type::BOOL),
     }
 }
 
@@ -25,13 +25,14 @@ impl Transaction for &mut ::tokio_postgres::Transaction<'_> {
 impl Transaction for &::tokio_postgres::Transaction<'_> {
     async fn ask(self, sql: &str, values: &[Value<'_>]) -> Result<Option<String>, DatabaseError> {
         let values: Vec<_> = values.iter().map(typed).collect();
+
         // Explicit types need one round trip and no named statement, so this works behind a transaction pooler.
         match self.query_typed(sql, &values).await {
             Ok(rows) => Ok(rows.first().and_then(|row| row.get(0))),
-            Err(e) => {
-                let state = e.code().map(|c| c.code().to_owned());
-                let message = e.as_db_error().map_or_else(|| e.to_string(), |db| db.message().to_owned());
-                Err(DatabaseError::new(state, message, e))
+            Err(error) => {
+                let sqlstate = error.code().map(|code| code.code().to_owned());
+                let message = error.as_db_error().map_or_else(|| error.to_string(), |db| db.message().to_owned());
+                Err(DatabaseError::new(sqlstate, message, error))
             }
         }
     }

@@ -14,13 +14,18 @@ pub(crate) fn current() -> Option<String> {
 #[cfg(feature = "worker")]
 pub(crate) fn set_parent(span: &tracing::Span, traceparent: &str) {
     use opentelemetry::trace::{SpanContext, SpanId, TraceFlags, TraceId, TraceState};
+
     let parse = || {
         let [_version, trace, span, flags, ..] = Vec::from_iter(traceparent.split('-'))[..] else { return None };
-        let (trace, span) = TraceId::from_hex(trace).ok().zip(SpanId::from_hex(span).ok())?;
+        let trace = TraceId::from_hex(trace).ok()?;
+        let span = SpanId::from_hex(span).ok()?;
         let flags = TraceFlags::new(u8::from_str_radix(flags, 16).ok()?);
         Some(SpanContext::new(trace, span, flags, true, TraceState::default())).filter(SpanContext::is_valid)
     };
+
     if let Some(parent) = parse() {
-        _ = span.set_parent(opentelemetry::Context::new().with_remote_span_context(parent)); // fails without a layer
+        let context = opentelemetry::Context::new().with_remote_span_context(parent);
+        // This fails in an application without an OpenTelemetry layer, which has no trace to continue.
+        let _ = span.set_parent(context);
     }
 }

@@ -3,6 +3,9 @@
 
 use std::future::Future;
 
+/// The SQLSTATE for a missing grant.
+pub(crate) const INSUFFICIENT_PRIVILEGE: &str = "42501";
+
 /// An open PostgreSQL transaction of a supported driver.
 ///
 /// | Cargo feature | What to pass |
@@ -98,24 +101,24 @@ impl DatabaseError {
     }
 
     /// Prefixes the message with the failed operation. Adds a hint if the schema `part` or a privilege is missing.
-    pub(crate) fn context(mut self, what: impl std::fmt::Display, part: &str) -> DatabaseError {
-        let remedy = match self.sqlstate() {
+    pub(crate) fn context(mut self, action: impl std::fmt::Display, part: &str) -> DatabaseError {
+        let hint = match self.sqlstate() {
             // No such schema, table or function.
             Some("3F000" | "42P01" | "42883") => migrate_hint(part),
-            Some("42501") => {
+            Some(INSUFFICIENT_PRIVILEGE) => {
                 format!("; hint: grant the privileges printed by `postbox migrate {part} --print --roles WRITER,RELAY`")
             }
             _ => String::new(),
         };
-        self.message = format!("{what}: {}{remedy}", self.message);
+        self.message = format!("{action}: {}{hint}", self.message);
         self
     }
 
     /// Like `context`, for a routine that does not exist. MySQL's SQLSTATE does not show that.
     #[cfg(feature = "worker")]
-    pub(crate) fn outdated(mut self, what: impl std::fmt::Display, part: &str) -> DatabaseError {
+    pub(crate) fn outdated(mut self, action: impl std::fmt::Display, part: &str) -> DatabaseError {
         let hint = format!("the {part} is missing or outdated, run `postbox migrate {part}`");
-        self.message = format!("{what}: {}; hint: {hint}", self.message);
+        self.message = format!("{action}: {}; hint: {hint}", self.message);
         self
     }
 

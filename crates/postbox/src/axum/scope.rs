@@ -1,4 +1,7 @@
 //! Decides whether the tenant under which a key was looked up identifies the request's caller.
+//!
+//! If it may not, the stored response is bound to its caller: only a retry with the same headers gets it. Outer layers
+//! run before the middleware. Inner layers run between the middleware and the handler, and a replay skips them.
 
 use super::Receipts;
 use ::axum::http::header::{AUTHORIZATION, COOKIE};
@@ -11,6 +14,7 @@ const NO_TENANT: &str = "a request has credentials, but all callers share their 
 const WRONG_ORDER: &str = "the tenant was not known when the key was looked up, so a replay would skip authentication; \
                            hint: add the authentication layer after postbox::axum::once";
 
+/// One request's idempotency key, and the tenant under which the middleware looks it up.
 pub(super) struct KeyScope {
     receipts: Receipts,
     key: String,
@@ -18,20 +22,22 @@ pub(super) struct KeyScope {
     request: Parts,
     pub(super) tenant: String,
     /// The request has credentials that no outer layer has turned into a tenant.
-    pub(super) begins_in_doubt: bool,
-    /// Whether the tenant was another after the inner layers. Only the extraction of `Tx` shows that.
+    pub(super) has_unresolved_credentials: bool,
+    /// Whether the inner layers have changed the tenant. It stays unset unless the handler extracts `Tx`.
     differs_inside: OnceLock<bool>,
 }
 
 impl KeyScope {
     pub(super) fn new(receipts: Receipts, key: String, request: Parts) -> KeyScope {
         let tenant = receipts.tenant.as_ref().map_or(String::new(), |tenant_of| tenant_of(&request));
-        let has_option = receipts.tenant.is_some();
+        let has_tenant_option = receipts.tenant.is_some();
         let has_credentials = request.headers.contains_key(AUTHORIZATION) || request.headers.contains_key(COOKIE);
-        let begins_in_doubt = tenant.is_empty() && has_credentials && (has_option || receipts.is_strict);
+        let expects_tenant = has_tenant_option || receipts.is_strict;
+        let has_unresolved_credentials = tenant.is_empty() && has_credentials && expects_tenant;
 
-        let scope = KeyScope { receipts, key, request, tenant, begins_in_doubt, differs_inside: OnceLock::new() };
-        if has_credentials && !has_option {
+        let scope =
+            KeyScope { receipts, key, request, tenant, has_unresolved_credentials, differs_inside: OnceLock::new() };
+        if has_credentials && !has_tenant_option {
             scope.warn(NO_TENANT);
         }
         scope
@@ -41,8 +47,9 @@ impl KeyScope {
         super::caller::hash(&self.key, &self.request)
     }
 
-    /// Only what the inner layers have set counts. They may also have removed a header or a path's prefix.
+    /// Detects an inner layer that sets the tenant, which is an error in strict mode and a warning otherwise.
     pub(super) fn check(&self, inner: &Parts) -> Result<(), &'static str> {
+        // Only additions count, because the inner layers may also have removed a header or a path's prefix.
         let mut request = self.request.clone();
         request.headers.extend(inner.headers.clone());
         request.extensions.extend(inner.extensions.clone());
@@ -61,11 +68,12 @@ impl KeyScope {
         Ok(())
     }
 
-    pub(super) fn ends_in_doubt(&self) -> bool {
+    /// Whether different callers may share this tenant's keys. The middleware asks after the handler has returned.
+    pub(super) fn must_bind_response(&self) -> bool {
         let is_guest = self.receipts.tenant.is_some() && self.tenant.is_empty();
         let may_differ_inside = self.differs_inside.get().copied().unwrap_or(is_guest);
 
-        self.begins_in_doubt || may_differ_inside || self.differs_in(&self.request)
+        self.has_unresolved_credentials || may_differ_inside || self.differs_in(&self.request)
     }
 
     /// After a logout, a closure that expects a user panics. The request must still be served.

@@ -21,8 +21,10 @@ pub(super) struct StoredResponse {
     bound: Option<Box<Bound>>,
 }
 
+/// A response that is replayed only to the original caller.
 #[derive(serde::Serialize, serde::Deserialize)]
 struct Bound {
+    /// The hash of the caller's headers.
     caller: String,
     response: StoredResponse,
 }
@@ -37,7 +39,7 @@ impl StoredResponse {
         StoredResponse { status: head.status.as_u16(), headers, body: BASE64_STANDARD.encode(body), bound: None }
     }
 
-    /// Wraps the response in a refusal, which is all that an older library replays.
+    /// Binds the response to its caller. It is nested in a 422 response, which an older library replays instead.
     pub(super) fn bind(self, caller: String) -> StoredResponse {
         let status = StatusCode::UNPROCESSABLE_ENTITY;
         StoredResponse {
@@ -51,7 +53,7 @@ impl StoredResponse {
     pub(super) fn for_caller(self, scope: &KeyScope) -> Result<StoredResponse, Problem> {
         match self.bound {
             Some(bound) if bound.caller == scope.caller() => Ok(bound.response),
-            None if !scope.begins_in_doubt => Ok(self),
+            None if !scope.has_unresolved_credentials => Ok(self),
             _ => Err(Problem(StatusCode::UNPROCESSABLE_ENTITY, ANOTHER_CALLER.into())),
         }
     }
@@ -68,6 +70,7 @@ impl StoredResponse {
         let body = BASE64_STANDARD.decode(&self.body).map_err(undecodable)?;
         let mut response = Response::new(Body::from(body));
         *response.status_mut() = StatusCode::from_u16(self.status).map_err(undecodable)?;
+
         for (name, value) in self.headers {
             let value: Vec<u8> = value.chars().filter_map(|byte| u8::try_from(byte).ok()).collect();
             if let (Ok(name), Ok(value)) = (name.parse::<HeaderName>(), HeaderValue::from_bytes(&value)) {
@@ -88,11 +91,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_answer_comes_again_byte_by_byte() {
+    fn a_response_is_replayed_byte_for_byte() {
         let name = HeaderValue::from_bytes(b"attachment; filename=\"caf\xe9.pdf\"").unwrap();
-        let answer = Response::builder().status(201).header("content-disposition", &name).body(()).unwrap();
-        let json = StoredResponse::of(&answer.into_parts().0, b"\xff").encode();
+        let response = Response::builder().status(201).header("content-disposition", &name).body(()).unwrap();
+
+        let json = StoredResponse::of(&response.into_parts().0, b"\xff").encode();
         let replayed = StoredResponse::decode(&json).unwrap().replay().unwrap();
+
         assert_eq!((replayed.status(), &replayed.headers()["content-disposition"]), (StatusCode::CREATED, &name));
     }
 }

@@ -7,6 +7,15 @@ use crate::{DatabaseError, Event, EventId, PublishError};
 use ::sqlx::mysql::{MySqlDatabaseError, MySqlQueryResult};
 use ::sqlx::{AssertSqlSafe, Connection, MySql, Transaction};
 
+// The server's error numbers for which there is a hint.
+const DATABASE_ACCESS_DENIED: u16 = 1044;
+const UNKNOWN_DATABASE: u16 = 1049;
+const UNKNOWN_COLUMN: u16 = 1054;
+const TABLE_ACCESS_DENIED: u16 = 1142;
+const COLUMN_ACCESS_DENIED: u16 = 1143;
+const UNKNOWN_TABLE: u16 = 1146;
+const PACKET_TOO_LARGE: u16 = 1153;
+
 /// Publishes an event to the outbox in the default database, `postbox`, and returns the event id. The event is
 /// delivered if and only if the transaction commits.
 ///
@@ -58,9 +67,12 @@ impl Outbox {
     ///   40001 means a deadlock.
     pub async fn publish(&self, tx: &mut Transaction<'_, MySql>, event: &Event) -> Result<EventId, PublishError> {
         const ACTION: &str = "cannot publish the event";
+
         for statement in self.statements(event)? {
             let result = execute(tx, statement.sql, &statement.parameters).await.map_err(|e| self.error(ACTION, e))?;
-            if let Some(problem) = statement.unchanged_error.filter(|_| result.rows_affected() == 0) {
+            if let Some(problem) = statement.unchanged_error
+                && result.rows_affected() == 0
+            {
                 let message = format!("{ACTION} in database {}: {problem}", self.database);
                 return Err(DatabaseError::new(Some("23000".into()), message, problem).into());
             }
@@ -83,12 +95,15 @@ impl Outbox {
     ) -> Result<i64, DatabaseError> {
         let failed = |error| self.error("cannot allocate a sequence number", error);
         let table = format!("{}.outbox_sequence", self.database);
-        let draw = format!(
-            "INSERT INTO {table} (aggregate_key, drawn) VALUES ({KEY}, 1) \
+
+        let allocate = format!(
+            "INSERT INTO {table} (aggregate_key, drawn) \
+             VALUES ({KEY}, 1) \
              ON DUPLICATE KEY UPDATE drawn = greatest(drawn, coalesce(published, 0)) + 1"
         );
         let key = [aggregate(aggregate_type, aggregate_id)];
-        execute(tx, draw, &key).await.map_err(failed)?;
+        execute(tx, allocate, &key).await.map_err(failed)?;
+
         let read = format!("SELECT drawn FROM {table} WHERE aggregate_key = {KEY} FOR UPDATE");
         let row = query(tx, read, &key).fetch_one(&mut **tx).await.map_err(failed)?;
         ::sqlx::Row::try_get(&row, 0).map_err(failed)
@@ -99,18 +114,19 @@ impl Outbox {
         let Some(server) = error.as_database_error().and_then(|e| e.try_downcast_ref::<MySqlDatabaseError>()) else {
             return DatabaseError::new(None, format!("{context}: {error}"), error);
         };
+
         let hint = match server.number() {
-            // No such database, column or table.
-            1049 | 1054 | 1146 => migrate_hint("outbox"),
-            // A missing privilege. The server reports a missing table in the same way to a user without privileges.
-            1044 | 1142 | 1143 => format!(
+            UNKNOWN_DATABASE | UNKNOWN_COLUMN | UNKNOWN_TABLE => migrate_hint("outbox"),
+            // To a user without privileges, the server also reports a missing table in this way.
+            DATABASE_ACCESS_DENIED | TABLE_ACCESS_DENIED | COLUMN_ACCESS_DENIED => format!(
                 "; hint: run `postbox migrate`, then grant INSERT ON {0}.outbox and SELECT, INSERT, UPDATE ON \
                  {0}.outbox_sequence",
                 self.database
             ),
-            1153 => "; hint: raise the server's max_allowed_packet".into(),
+            PACKET_TOO_LARGE => "; hint: raise the server's max_allowed_packet".into(),
             _ => String::new(),
         };
+
         let message = format!("{context}: {} (error {}){hint}", server.message(), server.number());
         DatabaseError::new(server.code().map(str::to_owned), message, error)
     }
@@ -137,6 +153,7 @@ fn query(
             Parameter::Integer(number) => query.bind(*number),
         };
     }
+
     // Cache the statement only if the application caches its own, as on PostgreSQL.
     query.persistent(tx.cached_statements_size() > 0)
 }

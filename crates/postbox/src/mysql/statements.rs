@@ -2,6 +2,7 @@
 //! driver, both run these statements. This module is not part of the stable API.
 
 use super::{Outbox, TEXT_CHARS_MAX};
+use crate::event::Availability;
 use crate::{Event, EventError};
 use std::borrow::Cow;
 
@@ -41,24 +42,29 @@ impl Outbox {
     pub fn statements<'a>(&self, event: &'a Event) -> Result<Vec<Statement<'a>>, EventError> {
         event.check(self.payload_bytes_max)?;
         check_lengths(event)?;
+
         let database = &self.database;
         let key = || aggregate(&event.aggregate_type, &event.aggregate_id);
         let mut statements = Vec::new();
+
         // The lock comes before the INSERT, so that the aggregate's ids are allocated in commit order.
         if event.ordered || event.aggregate_seq.is_some() {
             statements.push(Statement {
                 sql: format!(
-                    "INSERT INTO {database}.outbox_sequence (aggregate_key) VALUES ({KEY}) \
+                    "INSERT INTO {database}.outbox_sequence (aggregate_key) \
+                     VALUES ({KEY}) \
                      ON DUPLICATE KEY UPDATE drawn = drawn"
                 ),
                 parameters: vec![key()],
                 unchanged_error: None,
             });
         }
+
         if let seq @ Some(_) = event.aggregate_seq {
             statements.push(Statement {
                 sql: format!(
-                    "UPDATE {database}.outbox_sequence SET published = ? \
+                    "UPDATE {database}.outbox_sequence \
+                     SET published = ? \
                      WHERE aggregate_key = {KEY} AND (published IS NULL OR published < ?)"
                 ),
                 parameters: vec![Parameter::Integer(seq), key(), Parameter::Integer(seq)],
@@ -68,13 +74,14 @@ impl Outbox {
                 ),
             });
         }
+
         statements.push(self.insert(event)?);
         Ok(statements)
     }
 
     fn insert<'a>(&self, event: &'a Event) -> Result<Statement<'a>, EventError> {
-        let (micros, relative) = event.available_micros()?;
-        let start = if relative { "utc_timestamp(6)" } else { "TIMESTAMP '1970-01-01 00:00:00.000000'" };
+        let Availability { micros, is_relative } = event.availability()?;
+        let start = if is_relative { "utc_timestamp(6)" } else { "TIMESTAMP '1970-01-01 00:00:00.000000'" };
         // A time after the year 9999 would become NULL in a lax sql_mode, and the event would be delivered at once.
         let sql = format!(
             "INSERT INTO {}.outbox (event_id, aggregate_type, aggregate_id, aggregate_seq, event_type, schema_version, \
@@ -83,6 +90,7 @@ impl Outbox {
              least(CAST(? AS SIGNED), timestampdiff(MICROSECOND, {start}, '9999-12-31 00:00:00')) MICROSECOND)",
             self.database
         );
+
         let content_type = if event.payload_binary.is_some() { "application/octet-stream" } else { "application/json" };
         let parameters = vec![
             owned(event.id.to_string()),

@@ -35,6 +35,15 @@ pub struct Inbox {
     counts: Arc<Counts>,
 }
 
+/// How far a consumer has got in one aggregate's sequence.
+#[derive(Default)]
+struct Position {
+    /// The last accepted sequence number, or 0 before the first event.
+    seq: i64,
+    /// The event with that number. [`Inbox::accept_newer`] records none.
+    event_id: Option<String>,
+}
+
 impl Inbox {
     /// Creates the inbox of the named consumer, in the tables `postbox_*`.
     pub fn new(consumer: impl Into<String>) -> Inbox {
@@ -49,7 +58,8 @@ impl Inbox {
 
     /// Sets the table prefix, `postbox` by default.
     pub fn schema(mut self, schema: &str) -> Inbox {
-        (self.inbox_table, self.position_table) = (table(schema, "inbox"), table(schema, "inbox_position"));
+        self.inbox_table = table(schema, "inbox");
+        self.position_table = table(schema, "inbox_position");
         self
     }
 
@@ -61,9 +71,11 @@ impl Inbox {
     pub fn accept(&self, tx: &impl InTransaction, event_id: EventId) -> Result<bool, DatabaseError> {
         let sql =
             format!("INSERT INTO {} (consumer, event_id) VALUES (?1, ?2) ON CONFLICT DO NOTHING", self.inbox_table);
-        let new = tx.execute(&sql, params![self.consumer, event_id.to_string()]).map_err(|e| self.map_error(e))? == 1;
-        self.counts.add(if new { InOrder::Apply } else { InOrder::Duplicate }, 1);
-        Ok(new)
+        let inserted = tx.execute(&sql, params![self.consumer, event_id.to_string()]).map_err(|e| self.map_error(e))?;
+
+        let is_new = inserted == 1;
+        self.counts.add(if is_new { InOrder::Apply } else { InOrder::Duplicate }, 1);
+        Ok(is_new)
     }
 
     /// Runs `effect` if the event is new and returns its result. Returns `None` for a duplicate. If `effect` fails,
@@ -92,33 +104,35 @@ impl Inbox {
         seq: i64,
         event_id: EventId,
     ) -> Result<InOrder, DatabaseError> {
-        let (table, id) = (&self.position_table, event_id.to_string());
+        let id = event_id.to_string();
         if seq < 1 {
             let text = format!(
                 "event {id} of {aggregate_type}/{aggregate_id} has sequence number {seq}; hint: number events from 1"
             );
             return Err(DatabaseError::new(Some("PB005".into()), text.clone(), text));
         }
-        let sql =
-            format!("SELECT seq, event_id FROM {table} WHERE (consumer, aggregate_type, aggregate_id) = (?1, ?2, ?3)");
-        let key = params![self.consumer, aggregate_type, aggregate_id];
-        let row = |row: &::rusqlite::Row<'_>| Ok((row.get(0)?, row.get(1)?));
-        let last: Option<(i64, Option<String>)> =
-            tx.query_row(&sql, key, row).optional().map_err(|e| self.map_error(e))?;
-        let outcome = match last {
-            Some((last, Some(other))) if last == seq && !other.eq_ignore_ascii_case(&id) => {
-                let text =
-                    format!("{aggregate_type}/{aggregate_id} has two events with the number {seq}: {other} and {id}");
-                return Err(DatabaseError::new(Some("23505".into()), text.clone(), text));
-            }
-            _ if last.as_ref().map_or(0, |(last, _)| *last).max(0) == seq - 1 => {
-                let sql = format!("INSERT OR REPLACE INTO {table} VALUES (?1, ?2, ?3, ?4, ?5)");
-                let written = tx.execute(&sql, params![self.consumer, aggregate_type, aggregate_id, seq, id]);
-                written.map_err(|e| self.map_error(e))?;
-                InOrder::Apply
-            }
-            Some((last, _)) if last >= seq => InOrder::Duplicate,
-            _ => InOrder::Gap,
+
+        let last = self.position(tx, aggregate_type, aggregate_id)?;
+        if last.seq == seq
+            && let Some(other) = &last.event_id
+            && !other.eq_ignore_ascii_case(&id)
+        {
+            let text =
+                format!("{aggregate_type}/{aggregate_id} has two events with the number {seq}: {other} and {id}");
+            return Err(DatabaseError::new(Some("23505".into()), text.clone(), text));
+        }
+
+        // `accept_newer` may have recorded a negative version, but the sequence still starts at 1.
+        let is_next = last.seq.max(0) == seq - 1;
+        let outcome = if is_next {
+            let sql = format!("INSERT OR REPLACE INTO {} VALUES (?1, ?2, ?3, ?4, ?5)", self.position_table);
+            let written = tx.execute(&sql, params![self.consumer, aggregate_type, aggregate_id, seq, id]);
+            written.map_err(|e| self.map_error(e))?;
+            InOrder::Apply
+        } else if last.seq >= seq {
+            InOrder::Duplicate
+        } else {
+            InOrder::Gap
         };
         self.counts.add(outcome, 1);
         Ok(outcome)
@@ -135,19 +149,41 @@ impl Inbox {
         seq: i64,
     ) -> Result<bool, DatabaseError> {
         let sql = format!(
-            "INSERT INTO {} AS p VALUES (?1, ?2, ?3, ?4, NULL)
-             ON CONFLICT DO UPDATE SET seq = excluded.seq, event_id = NULL WHERE p.seq < excluded.seq",
+            "INSERT INTO {} AS p
+             VALUES (?1, ?2, ?3, ?4, NULL)
+             ON CONFLICT DO UPDATE SET seq = excluded.seq, event_id = NULL
+             WHERE p.seq < excluded.seq",
             self.position_table
         );
-        let newer = tx.execute(&sql, params![self.consumer, aggregate_type, aggregate_id, seq]);
-        let newer = newer.map_err(|e| self.map_error(e))? == 1;
-        self.counts.add(if newer { InOrder::Apply } else { InOrder::Duplicate }, 1);
-        Ok(newer)
+        let changed = tx.execute(&sql, params![self.consumer, aggregate_type, aggregate_id, seq]);
+
+        let is_newer = changed.map_err(|e| self.map_error(e))? == 1;
+        self.counts.add(if is_newer { InOrder::Apply } else { InOrder::Duplicate }, 1);
+        Ok(is_newer)
     }
 
     /// Returns how often this inbox and its clones produced the given outcome, including in rolled-back transactions.
     pub fn count_of(&self, outcome: InOrder) -> u64 {
         self.counts.get(outcome)
+    }
+
+    fn position(
+        &self,
+        tx: &impl InTransaction,
+        aggregate_type: &str,
+        aggregate_id: &str,
+    ) -> Result<Position, DatabaseError> {
+        let sql = format!(
+            "SELECT seq, event_id \
+             FROM {} \
+             WHERE (consumer, aggregate_type, aggregate_id) = (?1, ?2, ?3)",
+            self.position_table
+        );
+        let key = params![self.consumer, aggregate_type, aggregate_id];
+
+        let found = tx.query_row(&sql, key, |row| Ok(Position { seq: row.get(0)?, event_id: row.get(1)? }));
+        let position = found.optional().map_err(|e| self.map_error(e))?;
+        Ok(position.unwrap_or_default())
     }
 
     fn map_error(&self, e: ::rusqlite::Error) -> DatabaseError {

@@ -68,28 +68,33 @@ impl Receipt {
     /// - [`ReceiptError::Database`] if a statement fails, or the original request committed without a response.
     pub fn begin(&self, tx: &impl InTransaction) -> Result<Option<String>, ReceiptError> {
         let sql = format!(
-            "INSERT INTO {} (operation, tenant, key, request_hash) VALUES (?1, ?2, ?3, ?4) ON CONFLICT DO NOTHING",
+            "INSERT INTO {} (operation, tenant, key, request_hash) \
+             VALUES (?1, ?2, ?3, ?4) \
+             ON CONFLICT DO NOTHING",
             self.table
         );
-        let new = tx.execute(&sql, params![self.operation, self.tenant, self.key, self.request_hash]);
-        if new.map_err(|e| self.map_error(e))? == 1 {
+        let inserted = tx.execute(&sql, params![self.operation, self.tenant, self.key, self.request_hash]);
+        if inserted.map_err(|e| self.map_error(e))? == 1 {
             return Ok(None);
         }
+
         let sql =
             format!("SELECT request_hash, response FROM {} WHERE (operation, tenant, key) = (?1, ?2, ?3)", self.table);
         let row = |row: &::rusqlite::Row<'_>| Ok((row.get(0)?, row.get(1)?));
         let found = tx.query_row(&sql, params![self.operation, self.tenant, self.key], row);
-        let (hash, answer): (String, Option<String>) = found.map_err(|e| self.map_error(e))?;
+        let (hash, response): (String, Option<String>) = found.map_err(|e| self.map_error(e))?;
+
         if hash != self.request_hash {
             return Err(ReceiptError::Reused);
         }
-        answer.map(Some).ok_or_else(|| {
+        if response.is_none() {
             let text = format!(
                 "request {} was committed without a response; hint: call `finish` before committing",
                 self.operation
             );
-            DatabaseError::new(None, text.clone(), text).into()
-        })
+            return Err(DatabaseError::new(None, text.clone(), text).into());
+        }
+        Ok(response)
     }
 
     /// Stores `response`, which must be JSON, for retries of the request.
@@ -98,22 +103,21 @@ impl Receipt {
     /// [`ReceiptError::Database`] if the request was not begun, already has a response, or `response` is not JSON.
     pub fn finish(&self, tx: &impl InTransaction, response: &str) -> Result<(), ReceiptError> {
         let sql = format!(
-            "UPDATE {} SET response = ?4 WHERE (operation, tenant, key) = (?1, ?2, ?3) AND response IS NULL",
+            "UPDATE {} \
+             SET response = ?4 \
+             WHERE (operation, tenant, key) = (?1, ?2, ?3) AND response IS NULL",
             self.table
         );
-        match tx
-            .execute(&sql, params![self.operation, self.tenant, self.key, response])
-            .map_err(|e| self.map_error(e))?
-        {
-            1 => Ok(()),
-            _ => {
-                let text = format!(
-                    "request {} was not begun or already has a response; hint: call `begin`, then `finish` once",
-                    self.operation
-                );
-                Err(DatabaseError::new(None, text.clone(), text).into())
-            }
+        let updated = tx.execute(&sql, params![self.operation, self.tenant, self.key, response]);
+        if updated.map_err(|e| self.map_error(e))? == 1 {
+            return Ok(());
         }
+
+        let text = format!(
+            "request {} was not begun or already has a response; hint: call `begin`, then `finish` once",
+            self.operation
+        );
+        Err(DatabaseError::new(None, text.clone(), text).into())
     }
 
     fn map_error(&self, e: ::rusqlite::Error) -> ReceiptError {

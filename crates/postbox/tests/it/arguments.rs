@@ -8,8 +8,10 @@ use tokio_postgres::Client;
 use tokio_postgres::types::Type;
 
 const UUID: &str = "019a2b3c-4d5e-7f60-8a9b-0c1d2e3f4a5b";
+
 /// jsonb would reorder the keys and remove the spaces.
 const JSON: &str = r#"{"b":  1, "a": 2}"#;
+
 /// 4,000 characters that do not compress.
 const LONG_ID: &str = "(SELECT string_agg(md5(n::text), '') FROM generate_series(1, 125) n)";
 
@@ -29,15 +31,19 @@ async fn ids_of_any_type_need_no_cast() {
                  SELECT postbox.audit('order', {id}, 'placed', '{JSON}'), postbox.accept_newer('search', 'order', {id}, 1)"
             );
             client.batch_execute(&sql).await.expect(id);
+
             let found = format!(
                 "SELECT unnest(ARRAY[
-                   (SELECT string_agg(coalesce(payload::text, event_type), ' ' ORDER BY id) FROM postbox.outbox WHERE aggregate_id = '{text}'),
+                   (SELECT string_agg(coalesce(payload::text, event_type), ' ' ORDER BY id)
+                    FROM postbox.outbox
+                    WHERE aggregate_id = '{text}'),
                    (SELECT data::text FROM postbox.audit WHERE entity_id = '{text}'),
                    postbox.next_seq('order', '{text}')::text, postbox.accept_newer('search', 'order', '{text}', 1)::text,
                    postbox.accept_in_order('search', 'order', {id}, 2, {uuid})])"
             );
             assert_eq!(column(&client, &found).await, [&format!("{JSON} deleted"), JSON, "2", "false", "apply"]);
         }
+
         let error = client.batch_execute("SELECT postbox.publish('order', NULL::bigint, 'placed')").await.unwrap_err();
         assert_eq!(error.code().unwrap().code(), "PB004");
     }
@@ -50,11 +56,15 @@ async fn jsonb_needs_no_cast() {
         let data = "jsonb_build_object('total', 10)";
         let sql = format!(
             "SELECT postbox.publish('order', '1', 'placed', {data}), postbox.audit('order', '1', 'placed', {data});
-             SELECT postbox.publish('order', 2, 'placed', payload => {data}, destination => 'x'), postbox.audit('order', 2, 'placed', {data});
-             SELECT postbox.begin_request('place', 'key', 'hash'); SELECT postbox.finish_request('place', 'key', {data})"
+             SELECT postbox.publish('order', 2, 'placed', payload => {data}, destination => 'x'),
+               postbox.audit('order', 2, 'placed', {data});
+             SELECT postbox.begin_request('place', 'key', 'hash');
+             SELECT postbox.finish_request('place', 'key', {data})"
         );
         client.batch_execute(&sql).await.unwrap();
-        let stored = "SELECT payload::text FROM postbox.outbox UNION ALL SELECT data::text FROM postbox.audit
+
+        let stored = "SELECT payload::text FROM postbox.outbox
+                      UNION ALL SELECT data::text FROM postbox.audit
                       UNION ALL SELECT response::text FROM postbox.request";
         assert_eq!(column(&client, stored).await, [r#"{"total": 10}"#; 5]);
     }
@@ -94,14 +104,25 @@ const FUNCTIONS: &[(&str, &[(&str, Type)])] = &[
 /// Every way in which drivers declare these parameters: without a type (like literals), exactly, or as JDBC's varchar.
 /// `integer` stands for a type that someone has made implicitly convertible to text.
 fn declarations(parameters: &[(&str, Type)]) -> Vec<Vec<Type>> {
-    parameters.iter().fold(vec![vec![]], |all, (_, exact)| {
-        let others = if *exact == Type::TEXT { vec![Type::VARCHAR] } else { vec![] };
-        let mut choices = [vec![Type::UNKNOWN, exact.clone()], others].concat();
-        choices.extend((*exact == Type::TEXT && all[0].len() == 1).then_some(Type::INT4));
-        all.iter()
-            .flat_map(|head| choices.iter().map(|last| [&head[..], std::slice::from_ref(last)].concat()))
-            .collect()
-    })
+    let mut combinations: Vec<Vec<Type>> = vec![vec![]];
+    for (index, (_, exact)) in parameters.iter().enumerate() {
+        let mut choices = vec![Type::UNKNOWN, exact.clone()];
+        if *exact == Type::TEXT {
+            choices.push(Type::VARCHAR);
+            if index == 1 {
+                choices.push(Type::INT4);
+            }
+        }
+
+        let mut extended = Vec::new();
+        for head in &combinations {
+            for last in &choices {
+                extended.push([&head[..], std::slice::from_ref(last)].concat());
+            }
+        }
+        combinations = extended;
+    }
+    combinations
 }
 
 /// A view records the function that a call resolves to, and a prepared statement the inferred types.
@@ -110,6 +131,7 @@ async fn calls_of_version_1_resolve_as_before() {
     for version in PgVersion::tested() {
         let client = Db::fresh(version).await.client().await;
         client.batch_execute("CREATE CAST (integer AS text) WITH INOUT AS IMPLICIT").await.unwrap();
+
         let mut views = 0;
         for (function, parameters) in FUNCTIONS {
             for (declared, named) in declarations(parameters).iter().flat_map(|types| [(types, false), (types, true)]) {
@@ -118,19 +140,25 @@ async fn calls_of_version_1_resolve_as_before() {
                     let arguments = Vec::from_iter((0..parameters.len()).map(|n| name(n) + &value(n)));
                     format!("SELECT postbox.{function}({})::text", arguments.join(", "))
                 };
+
                 let sql = call(&|n| format!("${}", n + 1));
                 let statement = client.prepare_typed(&sql, declared).await.expect(&sql);
                 for ((inferred, declared), (_, exact)) in statement.params().iter().zip(declared).zip(*parameters) {
                     assert_eq!(inferred, if *declared == Type::UNKNOWN { exact } else { declared }, "{sql}");
                 }
+
                 let sql = call(&|n| format!("NULL::{}", declared[n]).replace("::unknown", ""));
                 views += 1;
                 client.batch_execute(&format!("CREATE VIEW call_{views} AS {sql}")).await.expect(&sql);
             }
         }
-        let overloads = "SELECT count(*) FILTER (WHERE t.typtype = 'd'), count(*) FROM pg_depend d
+
+        let overloads = "
+            SELECT count(*) FILTER (WHERE t.typtype = 'd'), count(*)
+            FROM pg_depend d
             JOIN pg_rewrite r ON d.classid = 'pg_rewrite'::regclass AND r.oid = d.objid AND r.ev_class::regclass::text ~ '^call_'
-            JOIN pg_proc p ON d.refclassid = 'pg_proc'::regclass AND p.oid = d.refobjid JOIN pg_type t ON t.oid = p.proargtypes[0]";
+            JOIN pg_proc p ON d.refclassid = 'pg_proc'::regclass AND p.oid = d.refobjid
+            JOIN pg_type t ON t.oid = p.proargtypes[0]";
         let row = client.query_one(overloads, &[]).await.unwrap();
         assert_eq!((row.get::<_, i64>(0), row.get::<_, i64>(1)), (0, views));
     }
@@ -145,6 +173,7 @@ async fn an_overlong_id_is_reported_with_the_limit() {
         "accept_in_order('d', '', ID, 1, gen_random_uuid())",
         "audit('o', ID, 'placed')",
     ];
+
     for version in PgVersion::tested() {
         let mut client = Db::fresh(version).await.client().await;
         for call in calls {
@@ -153,6 +182,7 @@ async fn an_overlong_id_is_reported_with_the_limit() {
             let error = error.as_db_error().unwrap();
             assert_eq!(error.code().code(), "PB008", "{call}");
             assert!(error.message().contains("4001 bytes together, over the limit of 2600"), "{error}");
+
             client.batch_execute(&with(&format!("left({LONG_ID}, 2599)"))).await.expect(call);
         }
         client.batch_execute(&format!("SELECT postbox.publish('order', {LONG_ID}, 'not numbered')")).await.unwrap();
@@ -160,6 +190,7 @@ async fn an_overlong_id_is_reported_with_the_limit() {
         let id = column(&client, LONG_ID).await.remove(0);
         let error = postbox::next_seq(&client.transaction().await.unwrap(), "order", &id).await.unwrap_err();
         assert!(error.sqlstate() == Some("PB008") && error.to_string().contains("2600"), "{error}");
+
         let tx = client.transaction().await.unwrap();
         let error = Inbox::new("search").accept_newer(&tx, ("order", &id), 1).await.unwrap_err();
         assert!(error.sqlstate() == Some("PB008") && error.to_string().contains("2600"), "{error}");
@@ -170,22 +201,35 @@ async fn an_overlong_id_is_reported_with_the_limit() {
 #[tokio::test]
 async fn an_existing_role_loses_nothing_in_the_upgrade() {
     let db = Db { url: Postgres::shared(PgVersion::installed()).create_database() };
-    let (client, role) = (db.client().await, db.url.rsplit('/').next().unwrap());
+    let client = db.client().await;
+    let role = db.url.rsplit('/').next().unwrap();
     let steps = |first: bool| -> String {
         let all = POSTGRES.iter().flat_map(|part| part.steps);
         all.filter(|step| (step.version == 1) == first).map(|step| step.sql("postbox")).collect()
     };
+
     let setup = format!(
-        "ALTER DEFAULT PRIVILEGES REVOKE EXECUTE ON FUNCTIONS FROM PUBLIC; CREATE SCHEMA postbox; {}
-         CREATE ROLE {role}; GRANT USAGE ON SCHEMA postbox TO {role}; GRANT EXECUTE ON ALL FUNCTIONS IN SCHEMA postbox TO {role};
-         GRANT SELECT, INSERT, UPDATE ON postbox.outbox, postbox.inbox_position, postbox.audit TO {role}; {} SET ROLE {role}",
-        steps(true),
-        steps(false)
+        "ALTER DEFAULT PRIVILEGES REVOKE EXECUTE ON FUNCTIONS FROM PUBLIC;
+         CREATE SCHEMA postbox;
+         {install}
+         CREATE ROLE {role};
+         GRANT USAGE ON SCHEMA postbox TO {role};
+         GRANT EXECUTE ON ALL FUNCTIONS IN SCHEMA postbox TO {role};
+         GRANT SELECT, INSERT, UPDATE ON postbox.outbox, postbox.inbox_position, postbox.audit TO {role};
+         {upgrade}
+         SET ROLE {role}",
+        install = steps(true),
+        upgrade = steps(false)
     );
     client.batch_execute(&setup).await.unwrap();
+
     let calls = format!(
-        "SELECT unnest(ARRAY[postbox.next_seq('a', id)::text, postbox.publish('b', id, 't', event_id => '{UUID}', aggregate_seq => 0)::text,
-           postbox.accept_newer('c', 'a', id, 0)::text, postbox.accept_in_order('d', 'a', id, 1, '{UUID}'), postbox.audit('a', id, 'b')::text])
+        "SELECT unnest(ARRAY[
+           postbox.next_seq('a', id)::text,
+           postbox.publish('b', id, 't', event_id => '{UUID}', aggregate_seq => 0)::text,
+           postbox.accept_newer('c', 'a', id, 0)::text,
+           postbox.accept_in_order('d', 'a', id, 1, '{UUID}'),
+           postbox.audit('a', id, 'b')::text])
          FROM unnest(ARRAY['42', repeat('x', 4000)]) id"
     );
     assert_eq!(column(&client, &calls).await, ["1", UUID, "true", "apply", ""].repeat(2));
@@ -198,6 +242,7 @@ async fn published_reads_headers_that_are_not_strings() {
     let insert = r#"INSERT INTO postbox.outbox (aggregate_type, aggregate_id, event_type, headers)
         VALUES ('order', '1', 'placed', '{"a": "text", "b": 7, "c": null}')"#;
     tx.batch_execute(insert).await.unwrap();
+
     let headers = Outbox::default().published(&tx).await.unwrap().remove(0).headers;
     assert_eq!(headers, [("a".to_owned(), "text".to_owned()), ("b".to_owned(), "7".to_owned())].into());
 }

@@ -6,13 +6,15 @@ use postbox_testkit::services::PgVersion;
 use serde_json::json;
 
 #[tokio::test]
-async fn one_transaction_carries_four_things_or_none() {
+async fn data_audit_entry_receipt_and_events_commit_together() {
     for version in PgVersion::tested() {
         let db = Db::fresh(version).await;
-        let (pool, client) = (db.pool().await, db.client().await);
+        let pool = db.pool().await;
+        let client = db.client().await;
         client.batch_execute("CREATE TABLE orders (id integer)").await.unwrap();
         let counts = "SELECT concat_ws(' ', (SELECT count(*) FROM orders), (SELECT count(*) FROM postbox.audit),
             (SELECT count(*) FROM postbox.request), (SELECT count(*) FROM postbox.outbox))";
+
         for (commits, expected) in [(false, "0 0 0 0"), (true, "1 1 1 2")] {
             let mut tx = pool.begin().await.unwrap();
             let receipt = Receipt::new("order.place", "key", "hash");
@@ -27,13 +29,12 @@ async fn one_transaction_carries_four_things_or_none() {
             } else {
                 tx.rollback().await.unwrap()
             }
+
             let found: String = client.query_one(counts, &[]).await.unwrap().get(0);
             assert_eq!(found, expected);
             if commits {
-                let row = client
-                    .query_one("SELECT event_ids::text, data::text, action FROM postbox.audit", &[])
-                    .await
-                    .unwrap();
+                let sql = "SELECT event_ids::text, data::text, action FROM postbox.audit";
+                let row = client.query_one(sql, &[]).await.unwrap();
                 let texts = [0, 1, 2].map(|column| row.get::<_, String>(column));
                 assert_eq!(texts, [format!("{{{before},{after}}}"), r#"{"by":"ann"}"#.into(), "placed".into()]);
             }
@@ -41,35 +42,42 @@ async fn one_transaction_carries_four_things_or_none() {
     }
 }
 
-/// A test of an application asks what its transaction said.
 #[tokio::test]
-async fn what_a_transaction_published_can_be_asked_in_it() {
+async fn published_returns_the_transactions_own_events() {
     let db = Db::fresh(PgVersion::V14).await;
-    let (pool, outbox) = (db.pool().await, postbox::Outbox::default());
+    let pool = db.pool().await;
+    let outbox = postbox::Outbox::default();
     let mut tx = pool.begin().await.unwrap();
     assert!(outbox.published(&mut tx).await.unwrap().is_empty());
+
     let event = Event::new("order", "42", "order.placed").json_text(r#"{"total": 10}"#).header("tenant_id", "acme");
     publish(&mut tx, &event.clone().aggregate_seq(7)).await.unwrap();
     publish(&mut tx, &Event::new("stock", "1", "stock.reserved").binary([1])).await.unwrap();
+
     let other = db.pool().await;
     let mut elsewhere = other.begin().await.unwrap();
     publish(&mut elsewhere, &Event::new("order", "43", "order.placed")).await.unwrap();
+
     let published = outbox.published(&mut tx).await.unwrap();
     let [order, stock] = &published[..] else { panic!("{published:?}") };
     assert_eq!((order.event_id, order.aggregate_seq, &*order.headers["tenant_id"]), (event.id(), Some(7), "acme"));
     assert_eq!(order.payload, Some(json!({"total": 10})));
     assert_eq!((&*stock.event_type, &stock.payload), ("stock.reserved", &None));
+
     publish(&mut tx, &Event::new("stock", "1", "stock.counted").json_text("1e400")).await.unwrap();
     let error = outbox.published(&mut tx).await.unwrap_err();
     assert!(error.to_string().contains("cannot decode"), "{error}");
-    let nobody =
-        "CREATE ROLE reads_no_outbox; GRANT USAGE ON SCHEMA postbox TO reads_no_outbox; SET LOCAL ROLE reads_no_outbox";
-    sqlx::raw_sql(nobody).execute(&mut *tx).await.unwrap();
+
+    let drop_privileges = "
+        CREATE ROLE reads_no_outbox;
+        GRANT USAGE ON SCHEMA postbox TO reads_no_outbox;
+        SET LOCAL ROLE reads_no_outbox";
+    sqlx::raw_sql(drop_privileges).execute(&mut *tx).await.unwrap();
     let error = outbox.published(&mut tx).await.unwrap_err();
     assert!(error.to_string().contains("GRANT SELECT ON \"postbox\".outbox"), "{error}");
 }
 
-/// Each tells its own events.
+/// Each trail lists only the events of its own schema.
 #[tokio::test]
 async fn two_schemas_have_a_trail_each() {
     let db = Db::fresh(PgVersion::V18).await;
@@ -80,41 +88,50 @@ async fn two_schemas_have_a_trail_each() {
             client.batch_execute(&step.sql("billing")).await.unwrap();
         }
     }
+
     let both = ["postbox", "billing"].map(|schema| {
-        format!("SELECT {schema}.publish('order', '42', 'order.placed', '1'); SELECT {schema}.audit('order', '42', n::text) FROM generate_series(1, 2) n;")
+        format!(
+            "SELECT {schema}.publish('order', '42', 'order.placed', '1');
+             SELECT {schema}.audit('order', '42', n::text) FROM generate_series(1, 2) n;"
+        )
     });
     client.batch_execute(&format!("BEGIN; {} COMMIT", both.concat())).await.unwrap();
+
     for schema in ["postbox", "billing"] {
-        let told = format!(
+        let sql = format!(
             "SELECT event_ids = (SELECT array_agg(event_id) FROM {schema}.outbox) FROM {schema}.audit ORDER BY id"
         );
-        let told: Vec<Option<bool>> = client.query(&told, &[]).await.unwrap().iter().map(|row| row.get(0)).collect();
-        assert_eq!(told, [Some(true), None], "{schema}");
+        let lists_events: Vec<Option<bool>> =
+            client.query(&sql, &[]).await.unwrap().iter().map(|row| row.get(0)).collect();
+        assert_eq!(lists_events, [Some(true), None], "{schema}");
     }
 }
 
-/// A migration with another retention changes where new events go, also while a transaction runs.
+/// A migration that changes the retention also changes the partition for new events, even during a transaction.
 #[tokio::test]
-async fn an_audited_event_is_known_wherever_it_was_put() {
+async fn an_entry_lists_events_of_any_partition() {
     let db = Db::fresh(PgVersion::installed()).await;
-    let (client, migration) = (db.client().await, db.client().await);
-    client
-        .batch_execute(
-            "BEGIN; SELECT postbox.publish('order', '1', 'placed', '{}'); SELECT postbox.audit('order', '1', 'placed')",
-        )
-        .await
-        .unwrap();
+    let client = db.client().await;
+    let migration = db.client().await;
+
+    let write = "
+        BEGIN;
+        SELECT postbox.publish('order', '1', 'placed', '{}');
+        SELECT postbox.audit('order', '1', 'placed')";
+    client.batch_execute(write).await.unwrap();
+
     let elsewhere: i16 = migration.query_one("SELECT ((postbox.bin() + 1) % 6)::smallint", &[]).await.unwrap().get(0);
     let change = format!(
-        "CREATE OR REPLACE FUNCTION postbox.bin() RETURNS smallint LANGUAGE sql STABLE PARALLEL SAFE RETURN {elsewhere}::smallint"
+        "CREATE OR REPLACE FUNCTION postbox.bin() RETURNS smallint LANGUAGE sql STABLE PARALLEL SAFE
+         RETURN {elsewhere}::smallint"
     );
     migration.batch_execute(&change).await.unwrap();
     client.batch_execute("COMMIT").await.unwrap();
+
     let known = "SELECT event_ids = (SELECT array_agg(event_id) FROM postbox.outbox) FROM postbox.audit";
     assert_eq!(client.query_one(known, &[]).await.unwrap().get::<_, Option<bool>>(0), Some(true));
 }
 
-/// The SQL of the guide, as it stands there.
 #[tokio::test]
 async fn the_guides_sql_runs() {
     let pages = ["docs/consume/inbox.md", "docs/consume/requests.md"].map(postbox_testkit::page);
@@ -124,18 +141,22 @@ async fn the_guides_sql_runs() {
     let tables = "CREATE TABLE orders (id integer, state text, version bigint);
         CREATE TABLE spent (customer text PRIMARY KEY, total integer)";
     client.batch_execute(tables).await.unwrap();
+
     let listings: Vec<&str> = guide.split("```sql\n").skip(1).map(|rest| rest.split("```").next().unwrap()).collect();
     assert_eq!(listings.len(), 6);
     for listing in &listings {
         client.batch_execute(listing).await.unwrap_or_else(|e| panic!("{listing}: {e:?}"));
     }
-    // The second does as the first, with the same event. Again: it is a duplicate, and a request that goes on although it was answered changes nothing.
+
+    // The first two listings apply the same event, so all runs but the first are duplicates. A request that
+    // continues although it has a stored response fails, and changes nothing.
     client.batch_execute(listings[0]).await.unwrap();
     client.batch_execute(listings[5]).await.unwrap_err();
     client.batch_execute("ROLLBACK").await.unwrap();
     let found = "SELECT concat_ws(' ', (SELECT total FROM spent), (SELECT count(*) FROM orders))";
     assert_eq!(client.query_one(found, &[]).await.unwrap().get::<_, String>(0), "10 1");
-    // And what it has in its text.
+
+    // The guide also has statements in inline code.
     let calls = guide.split('`').filter(|code| code.starts_with("CREATE OR REPLACE"));
     for call in calls {
         client.batch_execute(call).await.unwrap_or_else(|e| panic!("{call}: {e:?}"));
@@ -144,13 +165,14 @@ async fn the_guides_sql_runs() {
 }
 
 #[tokio::test]
-async fn what_is_in_the_audit_trail_stays_also_for_the_tables_owner() {
+async fn the_tables_owner_cannot_change_the_trail() {
     let db = Db::fresh(PgVersion::V18).await;
     let client = db.client().await;
-    // Without an event, and two entries of one transaction.
+    // The transaction has two entries and no event.
     let write =
         "BEGIN; SELECT postbox.audit('order', '1', 'viewed'); SELECT postbox.audit('order', '1', 'printed'); COMMIT";
     client.batch_execute(write).await.unwrap();
+
     for change in [
         "UPDATE postbox.audit SET action = 'x'",
         "UPDATE postbox.audit SET event_ids = '{}'",
@@ -161,6 +183,7 @@ async fn what_is_in_the_audit_trail_stays_also_for_the_tables_owner() {
         let error = client.batch_execute(change).await.unwrap_err();
         assert!(error.as_db_error().unwrap().message().contains("only added to"), "{change}: {error:?}");
     }
+
     let kept: i64 = client.query_one("SELECT count(*) FROM postbox.audit", &[]).await.unwrap().get(0);
     assert_eq!(kept, 2);
 }

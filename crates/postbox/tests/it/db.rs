@@ -15,7 +15,7 @@ impl Db {
         Db::fresh_with(version, "").await
     }
 
-    /// With what follows the name in CREATE DATABASE.
+    /// `clauses` follows the name in CREATE DATABASE.
     pub(crate) async fn fresh_with(version: PgVersion, clauses: &str) -> Db {
         let db = Db { url: Postgres::shared(version).create_database_with(clauses) };
         db.install().await;
@@ -37,15 +37,16 @@ impl Db {
     /// A connection, and the notifications that it gets.
     pub(crate) async fn listener(&self) -> (Client, UnboundedReceiver<Notification>) {
         let (client, mut connection) = tokio_postgres::connect(&self.url, NoTls).await.expect("connects");
-        let (send, receive) = unbounded_channel();
+
+        let (sender, receiver) = unbounded_channel();
         tokio::spawn(async move {
             while let Some(Ok(message)) = std::future::poll_fn(|cx| connection.poll_message(cx)).await {
-                if let AsyncMessage::Notification(n) = message {
-                    let _ = send.send(n);
+                if let AsyncMessage::Notification(notification) = message {
+                    let _ = sender.send(notification);
                 }
             }
         });
-        (client, receive)
+        (client, receiver)
     }
 
     pub(crate) async fn pool(&self) -> sqlx::PgPool {
@@ -72,15 +73,15 @@ pub(crate) fn on_mariadb() -> (String, String) {
     (database, url)
 }
 
-/// Asks until the answer is true, for at most a minute.
-pub(crate) async fn wait_for(client: &Client, question: &str) {
+/// Polls a query until it returns true, for at most a minute.
+pub(crate) async fn wait_for(client: &Client, condition: &str) {
     let deadline = Instant::now() + Duration::from_secs(60);
     loop {
-        let row = client.query_one(question, &[]).await.expect("the question is answered");
+        let row = client.query_one(condition, &[]).await.expect("the query succeeds");
         if row.get::<_, bool>(0) {
             return;
         }
-        assert!(Instant::now() < deadline, "never true: {question}");
+        assert!(Instant::now() < deadline, "never true: {condition}");
         postbox_testkit::poll_pause().await;
     }
 }

@@ -23,11 +23,14 @@ const PLACE_AND_PAY: &str = "
 
     UPDATE @queue_consumer
     SET backoff_ms = 300000, lease_ms = 3600000";
+
 const REMOVE: &str = "BEGIN; DELETE FROM @queue_receiver; DELETE FROM @queue_consumer; COMMIT";
+
 const OWN_DECLARATION: &str = "
     SELECT d.options
     FROM @queue_declaration d
     JOIN @queue_worker w ON w.id = d.declarer";
+
 const THREE_FAILURES: &str = "
     CREATE SEQUENCE calls;
 

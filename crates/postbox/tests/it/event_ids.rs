@@ -32,6 +32,7 @@ fn expected(id: &str) -> String {
 fn the_mapping_never_changes() {
     assert_eq!(expected("42"), "73475cb4-0a56-8e8d-a8a0-45ced110137e"); // printf 42 | sha256sum
     assert_eq!(NOTATIONS.map(expected), [UUID; 4]);
+
     let distinct = BTreeSet::from_iter(other_ids().iter().map(|id| expected(id)).chain([UUID.into()]));
     assert_eq!(distinct.len(), other_ids().len() + 1);
     assert_eq!(to_event_id(""), None);
@@ -47,17 +48,21 @@ async fn postgres_accepts_any_id_once() {
             assert_eq!(row.get::<_, String>(1), expected(id), "{id:?}");
             row.get::<_, bool>(0)
         };
+
         client.batch_execute(&format!("SELECT postbox.accept('billing', '{UUID}')")).await.unwrap();
         for id in NOTATIONS {
             assert!(!accept(id).await, "{id}");
         }
+
         for id in other_ids() {
             assert_eq!([accept(&id).await, accept(&id).await], [true, false], "{id:?}");
         }
+
         for id in ["42", "42::bigint", "'evt_1Nabc'", "'evt_1Nabc'::varchar", &format!("'{UUID}'::uuid")] {
             let row = client.query_one(&format!("SELECT postbox.accept_any('billing', {id})"), &[]).await.expect(id);
             assert!(!row.get::<_, bool>(0), "{id}");
         }
+
         for id in ["''", "NULL"] {
             let error = client.batch_execute(&format!("SELECT postbox.accept_any('billing', {id})")).await.unwrap_err();
             assert_eq!(error.code().unwrap().code(), "PB005");
@@ -67,22 +72,28 @@ async fn postgres_accepts_any_id_once() {
 
 #[test]
 fn mysql_accepts_any_id_once() {
-    let (server, database) = (MariaDb::shared(), MariaDb::shared().create_database());
+    let server = MariaDb::shared();
+    let database = MariaDb::shared().create_database();
     server.run("root", &String::from_iter(MYSQL[0].steps.iter().map(|step| step.mysql(&database)))).unwrap();
+
     let run = |sql: &str| server.run("root", &format!("SET NAMES utf8mb4, sql_mode = ''; USE {database}; {sql}"));
     let accept = |id: &str| {
         let id = id.replace('\n', r"\n");
-        run(&format!("SELECT to_event_id('{id}'), accept_any('billing', '{id}'), accept_any('billing', '{id}')"))
-            .unwrap()
+        let sql = format!("SELECT to_event_id('{id}'), accept_any('billing', '{id}'), accept_any('billing', '{id}')");
+        run(&sql).unwrap()
     };
+
     assert_eq!(run(&format!("SELECT accept('billing', '{UUID}')")).unwrap(), "1");
     for id in NOTATIONS {
         assert_eq!(accept(id), format!("{UUID}\t0\t0"));
     }
+
     for id in other_ids() {
         assert_eq!(accept(&id), format!("{}\t1\t0", expected(&id)), "{id:?}");
     }
+
     assert_eq!(run("SELECT accept_any('billing', 42)").unwrap(), "0");
+
     for id in ["''", "NULL"] {
         let error = run(&format!("SELECT accept_any('billing', {id})")).unwrap_err().to_string();
         assert!(error.starts_with("ERROR 30005"), "{error}");
@@ -93,8 +104,11 @@ fn mysql_accepts_any_id_once() {
 fn sqlite_accepts_any_id_once() {
     let mut db = rusqlite::Connection::open_in_memory().unwrap();
     db.execute_batch(SQLITE[1].steps[0].template).unwrap();
-    let (tx, inbox) = (db.transaction().unwrap(), postbox::rusqlite::Inbox::new("billing"));
+    let tx = db.transaction().unwrap();
+    let inbox = postbox::rusqlite::Inbox::new("billing");
+
     for id in other_ids() {
-        assert_eq!([(); 2].map(|()| inbox.accept(&tx, to_event_id(&id).unwrap()).unwrap()), [true, false], "{id:?}");
+        let accept = || inbox.accept(&tx, to_event_id(&id).unwrap()).unwrap();
+        assert_eq!([accept(), accept()], [true, false], "{id:?}");
     }
 }

@@ -13,11 +13,12 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 use tower::ServiceExt;
 
-/// Places an order; says so in JSON. "sold out" is refused, and "wait" takes its time.
+/// Places an order. The body "sold out" gets a 410, and "wait" blocks until the test releases advisory lock 7.
 async fn place(mut tx: Tx, body: String) -> axum::response::Response {
     let id: i64 =
         sqlx::query_scalar("INSERT INTO orders DEFAULT VALUES RETURNING id").fetch_one(&mut **tx).await.unwrap();
     postbox::publish(&mut tx, &Event::new("order", id.to_string(), "order.placed")).await.unwrap();
+
     if body == "wait" {
         sqlx::query("SELECT pg_advisory_xact_lock(7)").execute(&mut **tx).await.unwrap();
     }
@@ -31,89 +32,115 @@ async fn shop() -> (Db, Router) {
     let db = Db::fresh(PgVersion::V18).await;
     let tables = "CREATE TABLE orders (id bigint GENERATED ALWAYS AS IDENTITY PRIMARY KEY)";
     db.client().await.batch_execute(tables).await.unwrap();
+
     let tenant = |parts: &axum::http::request::Parts| {
         parts.headers.get("tenant").map_or(String::new(), |tenant| tenant.to_str().unwrap().into())
     };
     let receipts = Receipts::new(db.pool().await, "order.place").tenant(tenant).patience(Duration::from_secs(60));
-    let hasty = receipts.clone().patience(Duration::from_millis(50));
+    let short_wait = receipts.clone().patience(Duration::from_millis(50));
     let routes = Router::new()
         .route("/orders", post(place).layer(from_fn_with_state(receipts, once)))
-        .route("/hasty", post(place).layer(from_fn_with_state(hasty, once)))
+        .route("/hasty", post(place).layer(from_fn_with_state(short_wait, once)))
         .route("/bare", post(place));
     (db, routes)
 }
 
 fn request(path: &str, headers: &[(&str, &str)], body: &str) -> Request<Body> {
-    let request = Request::post(path);
-    headers
-        .iter()
-        .fold(request, |request, (name, value)| request.header(*name, *value))
-        .body(Body::from(body.to_owned()))
-        .unwrap()
+    let mut builder = Request::post(path);
+    for (name, value) in headers {
+        builder = builder.header(*name, *value);
+    }
+    builder.body(Body::from(body.to_owned())).unwrap()
 }
 
-/// Status, location, body, and whether it is a repetition.
-async fn told(app: &Router, request: Request<Body>) -> (u16, String, String, bool) {
+#[derive(Debug, PartialEq)]
+struct Reply {
+    status: u16,
+    /// Empty without a `Location` header.
+    location: String,
+    body: String,
+    is_replay: bool,
+}
+
+async fn send(app: &Router, request: Request<Body>) -> Reply {
     let (head, body) = app.clone().oneshot(request).await.unwrap().into_parts();
-    let header = |name| head.headers.get(name).map_or(String::new(), |value| value.to_str().unwrap().to_owned());
-    let (status, location, again) =
-        (head.status.as_u16(), header("location"), header("idempotency-replayed") == "true");
     let body = to_bytes(body, usize::MAX).await.unwrap();
-    (status, location, String::from_utf8(body.to_vec()).unwrap(), again)
+
+    let header = |name| head.headers.get(name).map_or(String::new(), |value| value.to_str().unwrap().to_owned());
+    Reply {
+        status: head.status.as_u16(),
+        location: header("location"),
+        body: String::from_utf8(body.to_vec()).unwrap(),
+        is_replay: header("idempotency-replayed") == "true",
+    }
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn five_equal_requests_at_once_have_five_equal_answers_over_http() {
+async fn concurrent_requests_get_the_same_response() {
     let (db, app) = shop().await;
+
     let mut requests = tokio::task::JoinSet::new();
     for _ in 0..5 {
         let app = app.clone();
-        requests.spawn(async move { told(&app, request("/orders", &[("idempotency-key", "k")], "tea")).await });
+        requests.spawn(async move { send(&app, request("/orders", &[("idempotency-key", "k")], "tea")).await });
     }
-    let mut answers = requests.join_all().await;
-    assert_eq!(answers.iter().filter(|answer| answer.3).count(), 4);
-    answers.iter_mut().for_each(|answer| answer.3 = false);
-    answers.dedup();
-    assert_eq!(answers, [(201, "/orders/1".into(), "1\0".into(), false)]);
+    let replies = requests.join_all().await;
+
+    assert_eq!(replies.iter().filter(|reply| reply.is_replay).count(), 4);
+    for reply in replies {
+        assert_eq!((reply.status, &*reply.location, &*reply.body), (201, "/orders/1", "1\0"));
+    }
     assert_eq!(db.event_types().await.len(), 1);
 }
 
 #[tokio::test]
-async fn what_is_no_repetition_is_told() {
+async fn only_a_retry_of_a_successful_request_is_replayed() {
     let (db, app) = shop().await;
     let with_key = |body: &str| request("/orders", &[("idempotency-key", "k")], body);
-    let (status, _, problem, _) = told(&app, request("/orders", &[], "tea")).await;
-    assert!(status == 400 && problem.contains("Idempotency-Key"), "{problem}");
-    // A refusal is no answer to keep: nothing was done, and the key is free.
-    assert_eq!(told(&app, with_key("sold out")).await, (410, String::new(), "sold out".into(), false));
+
+    let Reply { status, body, .. } = send(&app, request("/orders", &[], "tea")).await;
+    assert!(status == 400 && body.contains("Idempotency-Key"), "{body}");
+
+    // An error response is not stored. The transaction rolls back, which frees the key.
+    let reply = send(&app, with_key("sold out")).await;
+    assert_eq!(reply, Reply { status: 410, location: String::new(), body: "sold out".into(), is_replay: false });
     assert_eq!(db.event_types().await.len(), 0);
-    assert_eq!(told(&app, with_key("tea")).await.0, 201);
-    let (status, _, problem, _) = told(&app, with_key("coffee")).await;
-    assert!(status == 422 && problem.contains("used for another request"), "{problem}");
-    assert_eq!(told(&app, request("/orders", &[("idempotency-key", "k"), ("tenant", "acme")], "coffee")).await.0, 201);
+    assert_eq!(send(&app, with_key("tea")).await.status, 201);
+
+    let Reply { status, body, .. } = send(&app, with_key("coffee")).await;
+    assert!(status == 422 && body.contains("used for another request"), "{body}");
+
+    let other_tenant = request("/orders", &[("idempotency-key", "k"), ("tenant", "acme")], "coffee");
+    assert_eq!(send(&app, other_tenant).await.status, 201);
     assert_eq!(db.event_types().await.len(), 2);
-    let (status, _, why, _) = told(&app, request("/bare", &[], "tea")).await;
-    assert!(status == 500 && why.contains("postbox::axum::once"), "{why}");
+
+    let Reply { status, body, .. } = send(&app, request("/bare", &[], "tea")).await;
+    assert!(status == 500 && body.contains("postbox::axum::once"), "{body}");
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn while_the_first_request_is_worked_on_others_are_told() {
+async fn a_retry_gets_409_while_the_original_is_in_progress() {
     let (db, app) = shop().await;
     let client = db.client().await;
     client.batch_execute("SELECT pg_advisory_lock(7)").await.unwrap();
     let wait = || request("/hasty", &[("idempotency-key", "k")], "wait");
+
     let first = tokio::spawn({
-        let (app, request) = (app.clone(), wait());
-        async move { told(&app, request).await }
+        let app = app.clone();
+        let request = wait();
+        async move { send(&app, request).await }
     });
-    crate::db::wait_for(&client, "SELECT EXISTS (SELECT FROM pg_locks WHERE locktype = 'advisory' AND NOT granted)")
-        .await;
-    let (status, _, problem, _) = told(&app, wait()).await;
-    assert!(status == 409 && problem.contains("in progress"), "{problem}");
+    let is_blocked = "SELECT EXISTS (SELECT FROM pg_locks WHERE locktype = 'advisory' AND NOT granted)";
+    crate::db::wait_for(&client, is_blocked).await;
+
+    let Reply { status, body, .. } = send(&app, wait()).await;
+    assert!(status == 409 && body.contains("in progress"), "{body}");
+
     client.batch_execute("SELECT pg_advisory_unlock(7)").await.unwrap();
-    assert_eq!(first.await.unwrap().0, 201);
-    let (status, location, _, again) = told(&app, wait()).await;
-    assert_eq!((status, &*location, again), (201, "/orders/1", true));
+    assert_eq!(first.await.unwrap().status, 201);
+
+    let reply = send(&app, wait()).await;
+    assert_eq!((reply.status, &*reply.location, reply.is_replay), (201, "/orders/1", true));
 }
 
 #[tokio::test]
@@ -122,22 +149,26 @@ async fn receipts_may_be_in_another_schema() {
     let client = db.client().await;
     let requests = postbox::schema::POSTGRES.iter().find(|part| part.name == "requests").unwrap();
     client.batch_execute(&format!("CREATE SCHEMA ledger; {}", requests.steps[0].sql("ledger"))).await.unwrap();
+
     let receipts = Receipts::new(db.pool().await, "order.place").schema("ledger");
     let app = Router::new().route("/", post(async || "placed").layer(from_fn_with_state(receipts, once)));
-    for again in [false, true] {
-        let told = told(&app, request("/", &[("idempotency-key", "1")], "")).await;
-        assert_eq!(told, (200, String::new(), "placed".into(), again));
+
+    for is_replay in [false, true] {
+        let reply = send(&app, request("/", &[("idempotency-key", "1")], "")).await;
+        assert_eq!(reply, Reply { status: 200, location: String::new(), body: "placed".into(), is_replay });
     }
+
     let kept = client.query_one("SELECT count(*) FROM ledger.request", &[]).await.unwrap();
     assert_eq!(kept.get::<_, i64>(0), 1);
 }
 
 #[tokio::test]
-async fn the_whole_path_tells_requests_apart_in_a_nested_router() {
+async fn the_request_hash_covers_a_nested_routers_prefix() {
     let (_db, routes) = shop().await;
     let app = Router::new().nest("/shops/{shop}", routes);
+
     for (path, status) in [("/shops/1/orders", 201), ("/shops/2/orders", 422), ("/shops/1/orders", 201)] {
-        assert_eq!(told(&app, request(path, &[("idempotency-key", "k")], "tea")).await.0, status, "{path}");
+        assert_eq!(send(&app, request(path, &[("idempotency-key", "k")], "tea")).await.status, status, "{path}");
     }
 }
 
@@ -149,7 +180,7 @@ async fn authenticate(mut request: Request<Body>) -> Result<Request<Body>, Statu
 }
 
 #[tokio::test]
-async fn authentication_works_outside_the_middleware_and_strict_mode_refuses_it_inside() {
+async fn strict_mode_needs_authentication_in_an_outer_layer() {
     let (db, _) = shop().await;
     let receipts = Receipts::new(db.pool().await, "order.place").strict(true);
     let once = from_fn_with_state(receipts.tenant(|parts| parts.extensions.get().cloned().unwrap_or_default()), once);
@@ -158,13 +189,13 @@ async fn authentication_works_outside_the_middleware_and_strict_mode_refuses_it_
     let outside = route.layer(once).layer(map_request(authenticate));
 
     let from = |user| request("/", &[("idempotency-key", "k"), ("authorization", user)], "tea");
-    assert_eq!(told(&inside, from("ann")).await.0, 500);
+    assert_eq!(send(&inside, from("ann")).await.status, 500);
     for (user, location) in [("ann", "/orders/1"), ("bob", "/orders/2"), ("ann", "/orders/1")] {
-        assert_eq!(told(&outside, from(user)).await.1, location);
+        assert_eq!(send(&outside, from(user)).await.location, location);
     }
 
     for app in [inside, outside] {
-        assert_eq!(told(&app, request("/", &[("idempotency-key", "k")], "tea")).await.0, 401);
+        assert_eq!(send(&app, request("/", &[("idempotency-key", "k")], "tea")).await.status, 401);
     }
 }
 
@@ -175,17 +206,20 @@ async fn with_header<const N: usize>(app: &Router, key: &str, name: &str, values
         let id = index.to_string();
         let headers = [("idempotency-key", key), ("x-request-id", &id), (name, value)];
 
-        let (status, _, _, is_replay) = told(app, request("/", &headers, "")).await;
+        let Reply { status, is_replay, .. } = send(app, request("/", &headers, "")).await;
         results[index] = (status, is_replay);
     }
     results
 }
 
+/// The results for the callers ann, bob and ann, if only ann may get her stored response.
 const BOUND: [(u16, bool); 3] = [(201, false), (422, false), (201, true)];
+
+/// The results for the same callers, if they share their keys.
 const SHARED: [(u16, bool); 3] = [(201, false), (201, true), (201, true)];
 
 #[tokio::test]
-async fn a_response_in_a_doubtful_scope_reaches_only_its_caller() {
+async fn a_response_to_an_unidentified_caller_is_bound() {
     async fn by_api_key(mut request: Request<Body>) -> Request<Body> {
         let user = request.headers()["x-api-key"].to_str().unwrap().to_owned();
         request.extensions_mut().insert(user);
@@ -250,7 +284,7 @@ async fn a_caller_has_the_same_hash_as_in_the_other_libraries() {
         for (name, value) in example["headers"].as_object().unwrap() {
             headers.push((name, value.as_str().unwrap()));
         }
-        told(&app, request("/", &headers, "")).await;
+        send(&app, request("/", &headers, "")).await;
 
         let take = "DELETE FROM postbox.request RETURNING response::json -> 'bound' ->> 'caller'";
         assert_eq!(example["caller"], client.query_one(take, &[]).await.unwrap().get::<_, &str>(0));

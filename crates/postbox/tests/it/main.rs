@@ -1,7 +1,7 @@
 //! Integration tests of the application library and the SQL schema. They run against real servers: the oldest and
 //! newest supported PostgreSQL versions, and one in between.
 
-#![allow(clippy::unwrap_used)] // in a test it is the report
+#![allow(clippy::unwrap_used)] // a panic is how a test reports a failure
 #![cfg_attr(
     not(feature = "server-tests"),
     allow(dead_code, unused_imports, unused_macros, reason = "the server tests use them")

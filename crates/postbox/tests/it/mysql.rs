@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 const LEVELS: [&str; 3] = ["READ COMMITTED", "REPEATABLE READ", "SERIALIZABLE"];
 
-/// Goes on when so many transactions wait for a lock.
+/// A procedure that returns once `count` transactions wait for a lock, or after 30 seconds.
 const OTHERS_WAIT: &str = "DELIMITER ;;
 CREATE PROCEDURE shop.others_wait(count int)
 BEGIN
@@ -16,7 +16,7 @@ BEGIN
   END WHILE;
 END;;";
 
-/// With the service's own database, and a user who may do no more than a service needs.
+/// Starts a server with the service's own database, and a user who has only the privileges that a service needs.
 fn shop() -> MariaDb {
     let db = MariaDb::start().unwrap();
     db.run("root", "DROP DATABASE IF EXISTS shop; DROP DATABASE IF EXISTS `post``box`; DROP USER IF EXISTS app;")
@@ -24,53 +24,61 @@ fn shop() -> MariaDb {
     for part in postbox::schema::MYSQL {
         db.run("root", &part.steps[0].mysql("post`box")).unwrap();
     }
-    let own = "CREATE DATABASE shop; CREATE TABLE shop.account (id int PRIMARY KEY, balance int NOT NULL); \
-               CREATE USER app; GRANT ALL ON shop.* TO app; GRANT EXECUTE ON `post``box`.* TO app;";
-    db.run("root", own).unwrap();
+
+    let setup = "CREATE DATABASE shop; \
+                 CREATE TABLE shop.account (id int PRIMARY KEY, balance int NOT NULL); \
+                 CREATE USER app; \
+                 GRANT ALL ON shop.* TO app; \
+                 GRANT EXECUTE ON `post``box`.* TO app;";
+    db.run("root", setup).unwrap();
     db.run("root", OTHERS_WAIT).unwrap();
     db
 }
 
-/// One transaction of the service, begun again where the database ended it for a deadlock; what it selects.
+/// Runs one transaction as the service and returns what it selects. Retries after a deadlock, which is error 1213.
 fn transaction(db: &MariaDb, level: &str, sql: &str) -> String {
     let script = format!("USE shop; SET TRANSACTION ISOLATION LEVEL {level}; BEGIN; {sql} COMMIT;");
     loop {
         match db.run("app", &script) {
-            Ok(said) => return said,
+            Ok(output) => return output,
             Err(error) => assert!(error.to_string().starts_with("ERROR 1213"), "{error}"),
         }
     }
 }
 
-fn one(db: &MariaDb, sql: &str) -> String {
+fn read_committed(db: &MariaDb, sql: &str) -> String {
     transaction(db, "READ COMMITTED", sql)
 }
 
-fn at_once(count: usize, what: impl Fn() -> String + Sync) -> Vec<String> {
+/// Runs `task` on `count` threads and returns the sorted results.
+fn concurrently(count: usize, task: impl Fn() -> String + Sync) -> Vec<String> {
     thread::scope(|scope| {
-        let all: Vec<_> = (0..count).map(|_| scope.spawn(&what)).collect();
-        let mut said: Vec<String> = all.into_iter().map(|one| one.join().unwrap()).collect();
-        said.sort();
-        said
+        let threads: Vec<_> = (0..count).map(|_| scope.spawn(&task)).collect();
+        let mut outputs: Vec<String> = threads.into_iter().map(|handle| handle.join().unwrap()).collect();
+        outputs.sort();
+        outputs
     })
 }
 
 #[test]
-fn mysql_deliveries_at_once_have_one_effect_and_one_that_fails_leaves_the_event_new() {
+fn mysql_concurrent_and_failed_deliveries_apply_an_event_once() {
     let db = shop();
     for (account, level) in LEVELS.iter().enumerate() {
-        one(&db, &format!("INSERT INTO account VALUES ({account}, 0);"));
+        read_committed(&db, &format!("INSERT INTO account VALUES ({account}, 0);"));
         let accept =
             format!("SET @new = `post``box`.accept('billing', '019a2b3c-4d5e-7f60-8a9b-0c1d2e3f4a5{account}');");
         assert!(db.run("app", &format!("USE shop; BEGIN; {accept} SIGNAL SQLSTATE '45000'; COMMIT;")).is_err());
+
         let effect = format!(
             "{accept} UPDATE account SET balance = balance + 10 WHERE id = {account} AND @new;
              CALL others_wait(5 * @new); SELECT @new;"
         );
-        let said = at_once(6, || transaction(&db, level, &effect));
-        assert_eq!(said, ["0", "0", "0", "0", "0", "1"], "{level}");
-        assert_eq!(one(&db, &format!("SELECT balance FROM account WHERE id = {account};")), "10", "{level}");
+        let outputs = concurrently(6, || transaction(&db, level, &effect));
+
+        assert_eq!(outputs, ["0", "0", "0", "0", "0", "1"], "{level}");
+        assert_eq!(read_committed(&db, &format!("SELECT balance FROM account WHERE id = {account};")), "10", "{level}");
     }
+
     for id in ["'nonsense'", "'ab'", "NULL"] {
         let error = db.run("app", &format!("SELECT `post``box`.accept('billing', {id})")).unwrap_err().to_string();
         assert!(error.starts_with("ERROR 30005 (PB005)"), "{error}");
@@ -78,78 +86,96 @@ fn mysql_deliveries_at_once_have_one_effect_and_one_that_fails_leaves_the_event_
 }
 
 #[test]
-fn mysql_asks_by_number_and_by_version() {
+fn mysql_accepts_by_sequence_number_and_by_version() {
     let db = shop();
     let id = |n| format!("019a2b3c-4d5e-7f60-8a9b-0c1d2e3f4a5{n}");
-    let ask =
-        |seq, n| one(&db, &format!("SELECT `post``box`.accept_in_order('ledger', 'order', 'ä', {seq}, '{}');", id(n)));
-    let said = [(2, 2), (1, 1), (1, 1), (2, 2), (4, 4), (1, 1)].map(|(seq, n)| ask(seq, n));
-    assert_eq!(said, ["gap", "apply", "duplicate", "apply", "gap", "duplicate"]);
+    let accept = |seq, n| {
+        read_committed(&db, &format!("SELECT `post``box`.accept_in_order('ledger', 'order', 'ä', {seq}, '{}');", id(n)))
+    };
+
+    let outputs = [(2, 2), (1, 1), (1, 1), (2, 2), (4, 4), (1, 1)].map(|(seq, n)| accept(seq, n));
+    assert_eq!(outputs, ["gap", "apply", "duplicate", "apply", "gap", "duplicate"]);
+
     let twice = format!("SELECT `post``box`.accept_in_order('ledger', 'order', 'ä', 2, '{}')", id(9));
     assert!(db.run("app", &twice).unwrap_err().to_string().starts_with("ERROR 1062 (23000)"));
-    let newer = |id, seq| one(&db, &format!("SELECT `post``box`.accept_newer('ledger', 'order', '{id}', {seq});"));
+
+    let newer =
+        |id, seq| read_committed(&db, &format!("SELECT `post``box`.accept_newer('ledger', 'order', '{id}', {seq});"));
     assert_eq!(
         [newer("ä", 57), newer("ä", 57), newer("ä", 3), newer("Ä", 3), newer("ä ", 3)],
         ["1", "0", "0", "1", "1"]
     );
-    assert_eq!(ask(58, 8), "apply", "a state that was fetched ends the gap");
+    assert_eq!(accept(58, 8), "apply", "a state that was fetched ends the gap");
     assert_eq!([newer("new", 0), newer("new", 0), newer("new", 1)], ["1", "0", "1"], "versions may count from 0");
 }
 
 #[test]
-fn mysql_equal_requests_at_once_have_one_effect_and_equal_answers() {
+fn mysql_concurrent_requests_run_once_and_get_the_same_response() {
     let db = shop();
     let begin = "SET @answer = `post``box`.begin_request('order.place', 'key', 'hash', '');";
     for (account, level) in LEVELS.iter().enumerate() {
-        one(&db, &format!("INSERT INTO account VALUES ({account}, 0);"));
+        read_committed(&db, &format!("INSERT INTO account VALUES ({account}, 0);"));
         let begin = begin.replace("key", &format!("key {account}"));
         let failing =
             format!("USE shop; BEGIN; {begin} CALL others_wait(IF(@answer IS NULL, 5, 0)); SIGNAL SQLSTATE '45000';");
-        // What does nothing where there is an answer; finish_request is then not called.
+        // If a response is stored, this script changes nothing and does not call finish_request.
         let place = format!(
             "{begin} UPDATE account SET balance = balance + 1 WHERE id = {account} AND @answer IS NULL;
-             SELECT CASE WHEN @answer IS NULL THEN `post``box`.finish_request('order.place', 'key {account}', '{{\"id\":  7}}', '') END IS NULL;
+             SELECT CASE WHEN @answer IS NULL
+               THEN `post``box`.finish_request('order.place', 'key {account}', '{{\"id\":  7}}', '')
+             END IS NULL;
              SELECT coalesce(@answer, '{{\"id\":  7}}');"
         );
-        let said = thread::scope(|scope| {
+
+        let outputs = thread::scope(|scope| {
             scope.spawn(|| assert!(db.run("app", &failing).is_err()));
-            at_once(5, || transaction(&db, level, &place))
+            concurrently(5, || transaction(&db, level, &place))
         });
-        assert!(said.iter().all(|said| said.ends_with("{\"id\":  7}")), "{level}: {said:?}");
-        assert_eq!(one(&db, &format!("SELECT balance FROM account WHERE id = {account};")), "1", "{level}");
+
+        assert!(outputs.iter().all(|output| output.ends_with("{\"id\":  7}")), "{level}: {outputs:?}");
+        assert_eq!(read_committed(&db, &format!("SELECT balance FROM account WHERE id = {account};")), "1", "{level}");
     }
+
     let refused = |sql: &str, code| {
         let error = db.run("app", sql).unwrap_err().to_string();
         assert!(error.contains(code), "{error}");
     };
     refused("SELECT `post``box`.begin_request('order.place', 'key 0', 'other', '')", "ERROR 30006 (PB006)");
     refused("SELECT `post``box`.begin_request('order.place', '', 'hash', '')", "ERROR 30007 (PB007)");
-    one(&db, begin);
+
+    read_committed(&db, begin);
     refused(begin, "ERROR 30007 (PB007)");
-    assert_eq!(one(&db, "SELECT `post``box`.begin_request('order.place', 'key 0', 'other', 'acme') IS NULL;"), "1");
+    assert_eq!(
+        read_committed(&db, "SELECT `post``box`.begin_request('order.place', 'key 0', 'other', 'acme') IS NULL;"),
+        "1"
+    );
 }
 
 #[test]
-fn mysql_lets_go_what_is_older_than_its_retention_and_nothing_else() {
+fn mysql_only_rows_older_than_the_retention_expire() {
     let db = shop();
     let fill = "INSERT INTO `post``box`.inbox SELECT unhex(left(sha2(number, 256), 32)), 'billing', utc_timestamp(), 0
                   FROM `post``box`.request_gate LIMIT 1500;
                 INSERT INTO `post``box`.request SELECT number, 'order.place', '', '', '{}', utc_timestamp()
                   FROM `post``box`.request_gate LIMIT 1500;";
     db.run("root", fill).unwrap();
+
     let count = "SELECT (SELECT count(*) FROM `post``box`.inbox), (SELECT count(*) FROM `post``box`.request);";
     let expire = "CALL `post``box`.inbox_expire(); CALL `post``box`.request_expire();";
     assert_eq!(db.run("root", &format!("{expire} {count}")).unwrap(), "1500\t1500");
+
     let age = "UPDATE `post``box`.inbox SET accepted_at = accepted_at - INTERVAL 31 DAY LIMIT 1400;
                UPDATE `post``box`.request SET created_at = created_at - INTERVAL 8 DAY LIMIT 1300;";
     assert_eq!(db.run("root", &format!("{age} {expire} {count}")).unwrap(), "100\t200");
-    // And by itself, where the server has it so.
-    let by_itself = "UPDATE `post``box`.inbox SET accepted_at = accepted_at - INTERVAL 31 DAY LIMIT 60;
-                     UPDATE `post``box`.request SET created_at = created_at - INTERVAL 8 DAY LIMIT 70;
-                     SET GLOBAL event_scheduler = ON;
-                     ALTER EVENT `post``box`.inbox_expire ON SCHEDULE EVERY 1 SECOND;
-                     ALTER EVENT `post``box`.request_expire ON SCHEDULE EVERY 1 SECOND;";
-    db.run("root", by_itself).unwrap();
+
+    // With the event scheduler on, rows expire without a call.
+    let schedule_expiry = "UPDATE `post``box`.inbox SET accepted_at = accepted_at - INTERVAL 31 DAY LIMIT 60;
+                           UPDATE `post``box`.request SET created_at = created_at - INTERVAL 8 DAY LIMIT 70;
+                           SET GLOBAL event_scheduler = ON;
+                           ALTER EVENT `post``box`.inbox_expire ON SCHEDULE EVERY 1 SECOND;
+                           ALTER EVENT `post``box`.request_expire ON SCHEDULE EVERY 1 SECOND;";
+    db.run("root", schedule_expiry).unwrap();
+
     let deadline = Instant::now() + Duration::from_secs(60);
     while db.run("root", count).unwrap() != "40\t130" {
         assert!(Instant::now() < deadline, "{}", db.run("root", count).unwrap());
@@ -157,23 +183,24 @@ fn mysql_lets_go_what_is_older_than_its_retention_and_nothing_else() {
     }
 }
 
-/// The SQL of the guide for them, as it stands there.
 #[test]
 fn mysql_the_guides_sql_runs() {
     let guide = postbox_testkit::page("docs/consume/inbox.md").split("## On MySQL").nth(1).unwrap();
     let listing = guide.split("```sql\n").nth(1).unwrap().split("```").next().unwrap();
+
     let db = MariaDb::start().unwrap();
     db.run("root", "DROP DATABASE IF EXISTS postbox; DROP USER IF EXISTS billing; CREATE USER billing;").unwrap();
     for part in postbox::schema::MYSQL {
         db.run("root", &part.steps[0].mysql("postbox")).unwrap();
     }
+
     assert_eq!(db.run("root", listing).unwrap(), "1\nNULL\n1");
     assert_eq!(db.run("billing", &listing.replace("GRANT", "-- ")).unwrap_err().to_string().lines().count(), 1);
 }
 
-/// Cut off, two keys would be one.
+/// Truncation would make two different keys equal.
 #[test]
-fn mysql_refuses_what_is_too_long_whatever_the_callers_sql_mode() {
+fn mysql_refuses_overlong_arguments_in_a_lax_sql_mode() {
     let db = shop();
     for call in [
         "accept(@long, uuid())",

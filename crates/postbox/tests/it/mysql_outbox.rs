@@ -20,10 +20,12 @@ impl Shop {
         let database = server.create_database();
         let user = format!("{database}@'127.0.0.1'");
         let grants = format!(
-            "CREATE USER {user}; GRANT INSERT ON {database}.outbox TO {user};
+            "CREATE USER {user};
+             GRANT INSERT ON {database}.outbox TO {user};
              GRANT SELECT, INSERT, UPDATE ON {database}.outbox_sequence TO {user};"
         );
         server.run("root", &(postbox::schema::MYSQL[2].steps[0].mysql(&database) + &grants)).unwrap();
+
         let options = MySqlConnectOptions::new().host("127.0.0.1").port(server.port()).username(&database);
         Shop { outbox: Outbox::new(&database), pool: MySqlPool::connect_with(options).await.unwrap(), database }
     }
@@ -74,6 +76,7 @@ async fn an_event_exists_only_if_its_transaction_commits() {
     shop.outbox.publish(&mut savepoint, &event()).await.unwrap();
     savepoint.rollback().await.unwrap();
     assert_eq!(shop.select("event_id"), "");
+
     tx.commit().await.unwrap();
     assert_eq!(shop.select("event_id"), kept.to_string());
 }
@@ -82,8 +85,10 @@ async fn an_event_exists_only_if_its_transaction_commits() {
 async fn all_fields_are_written() {
     let shop = Shop::new().await;
     let full = event().binary([0, 255]).content_type("application/avro").header("tenant", "é").destination("orders");
-    shop.commit(&[full.aggregate_seq(7).schema_version(2), event().json_text(" {} "), event().binary([]), event()])
-        .await;
+    let full = full.aggregate_seq(7).schema_version(2);
+
+    shop.commit(&[full, event().json_text(" {} "), event().binary([]), event()]).await;
+
     let rows = shop.select(
         "aggregate_type, aggregate_id, aggregate_seq, event_type, schema_version, payload, hex(payload_binary),
          content_type, headers, destination, available_at, published_at, attempts",
@@ -100,9 +105,12 @@ async fn all_fields_are_written() {
 #[tokio::test]
 async fn payloads_and_names_are_stored_byte_for_byte() {
     let shop = Shop::new().await;
-    let (name, deep) = ("🦀".repeat(TEXT_CHARS_MAX), "[".repeat(500) + &"]".repeat(500));
+    let name = "🦀".repeat(TEXT_CHARS_MAX);
+    let deep = "[".repeat(500) + &"]".repeat(500);
     let payloads = [&deep, "1e400", r#""\ud800\u0000""#, r#" {"b":1,"a":2,"b":3} "#, "\"🦀\""];
+
     shop.commit(&payloads.map(|payload| Event::new(&name, &name, &name).json_text(payload).ordered())).await;
+
     assert_eq!(shop.select("hex(payload)"), payloads.map(hex).join("\n"));
     assert!(shop.select("aggregate_type, aggregate_id, event_type").lines().all(|row| row == [&*name; 3].join("|")));
 }
@@ -111,8 +119,12 @@ async fn payloads_and_names_are_stored_byte_for_byte() {
 async fn delays_are_in_utc_and_never_overflow() {
     let shop = Shop::new().await;
     let at = SystemTime::UNIX_EPOCH + Duration::from_micros(4_102_444_800_000_001);
-    let (minute, ages) = (Duration::from_secs(60), Duration::from_secs(8_000 * 365 * 86_400));
-    shop.commit(&[event().available_after(minute), event().available_at(at), event().available_after(ages)]).await;
+    let minute = Duration::from_secs(60);
+    let longest_delay = Duration::from_secs(8_000 * 365 * 86_400);
+
+    shop.commit(&[event().available_after(minute), event().available_at(at), event().available_after(longest_delay)])
+        .await;
+
     let times = shop.select("if(id = 1, timestampdiff(MICROSECOND, created_at, available_at), available_at)");
     assert_eq!(times, "60000000\n2100-01-01 00:00:00.000001\n9999-12-31 00:00:00.000000");
 }
@@ -121,11 +133,13 @@ async fn delays_are_in_utc_and_never_overflow() {
 async fn errors_are_typed_and_have_hints() {
     let shop = Shop::new().await;
     let mut tx = shop.begin().await;
+
     let long = "x".repeat(TEXT_CHARS_MAX + 1);
     for event in [Event::new("order", &long, "placed"), event().destination(&long), event().content_type(&long)] {
         let error = shop.outbox.publish(&mut tx, &event).await.unwrap_err();
         assert!(matches!(error, PublishError::Event(EventError::TextTooLong { chars: 1001, .. })), "{error}");
     }
+
     let error = shop.outbox.publish(&mut tx, &event().json_text("{")).await.unwrap_err();
     assert!(matches!(error, PublishError::Event(EventError::Json(_))), "{error}");
     let error = shop.outbox.clone().payload_bytes_max(1).publish(&mut tx, &event().binary([1, 2])).await.unwrap_err();
@@ -135,6 +149,7 @@ async fn errors_are_typed_and_have_hints() {
     shop.outbox.publish(&mut tx, &twice).await.unwrap();
     let error = shop.outbox.publish(&mut tx, &twice).await.unwrap_err();
     assert!(error.sqlstate() == Some("23000") && !error.to_string().contains("secret"), "{error}");
+
     let error = Outbox::new("no`such").publish(&mut tx, &event()).await.unwrap_err();
     assert!(error.to_string().contains("hint: run `postbox migrate`"), "{error}");
 }
@@ -143,13 +158,15 @@ async fn errors_are_typed_and_have_hints() {
 async fn sequence_numbers_increase_and_follow_commit_order() {
     let shop = Shop::new().await;
     shop.commit(&[event().aggregate_seq(0), event().aggregate_seq(2)]).await;
+
     let mut tx = shop.begin().await;
     for seq in [1, 2] {
         let error = shop.outbox.publish(&mut tx, &event().aggregate_seq(seq)).await.unwrap_err();
         assert_eq!(error.sqlstate(), Some("23000"), "{error}");
     }
-    for other in [("Order", "42"), ("order", "42 "), ("order4", "2")] {
-        assert_eq!(shop.outbox.next_seq(&mut tx, other.0, other.1).await.unwrap(), 1);
+
+    for (aggregate_type, aggregate_id) in [("Order", "42"), ("order", "42 "), ("order4", "2")] {
+        assert_eq!(shop.outbox.next_seq(&mut tx, aggregate_type, aggregate_id).await.unwrap(), 1);
     }
     tx.rollback().await.unwrap();
 
@@ -164,6 +181,7 @@ async fn sequence_numbers_increase_and_follow_commit_order() {
         });
     }
     writers.join_all().await;
+
     assert_eq!(shop.select("aggregate_seq").replace('\n', " "), "0 2 3 4 5 6 7 8");
 }
 
@@ -174,9 +192,12 @@ async fn an_ordered_event_waits_for_the_aggregates_other_writer() {
     let mut tx = shop.begin().await;
     shop.outbox.publish(&mut tx, &ordered("first")).await.unwrap();
     shop.commit(&[Event::new("order", "43", "unrelated").ordered()]).await;
+
     let first_writer = async {
         let waiting = format!(
-            "SELECT count(*) FROM information_schema.processlist WHERE user = '{}' AND info LIKE 'INSERT%sequence%'",
+            "SELECT count(*)
+             FROM information_schema.processlist
+             WHERE user = '{}' AND info LIKE 'INSERT%sequence%'",
             shop.database
         );
         let deadline = Instant::now() + Duration::from_secs(30);
@@ -184,11 +205,13 @@ async fn an_ordered_event_waits_for_the_aggregates_other_writer() {
             assert!(Instant::now() < deadline, "the second writer did not wait");
             postbox_testkit::poll_pause().await;
         }
+
         shop.outbox.publish(&mut tx, &ordered("second")).await.unwrap();
         tx.commit().await.unwrap();
     };
     let third = [ordered("third")];
     tokio::join!(first_writer, shop.commit(&third));
+
     assert_eq!(shop.select("event_type"), "first\nunrelated\nsecond\nthird");
 }
 
@@ -196,6 +219,7 @@ async fn an_ordered_event_waits_for_the_aggregates_other_writer() {
 async fn a_plain_insert_is_checked_even_in_a_lax_sql_mode() {
     let shop = Shop::new().await;
     let names = "aggregate_type = 'order', aggregate_id = '42', event_type = 'placed'";
+
     for (assignments, constraint) in [
         ("aggregate_id = '42', event_type = 'placed'".to_owned(), "aggregate_type_has"),
         (names.replace("'placed'", "''"), "event_type_has"),
@@ -211,6 +235,7 @@ async fn a_plain_insert_is_checked_even_in_a_lax_sql_mode() {
         let error = shop.run(&format!("INSERT INTO outbox SET {assignments}")).unwrap_err();
         assert!(error.contains(&format!("outbox_{constraint}")), "{error}");
     }
+
     shop.run("INSERT INTO outbox (aggregate_type, aggregate_id, event_type) VALUES ('a', '', 'e'), ('A', '', 'e')")
         .unwrap();
     let summary = "SELECT count(DISTINCT event_id), count(DISTINCT aggregate_type),

@@ -35,6 +35,11 @@ fn cells(text: &str, columns: &[usize]) -> Set {
     text.lines().filter(|line| line.starts_with("| `")).filter_map(row).collect()
 }
 
+/// Returns the [`cells`] of a section of the page on tables.
+fn table_cells(heading: &str, columns: &[usize]) -> Set {
+    cells(section(postbox_testkit::page(TABLES), heading), columns)
+}
+
 /// Returns the signatures in a section's `text` blocks, without the schema name.
 fn signatures(heading: &str) -> Set {
     let blocks = between(section(postbox_testkit::page(SQL), heading), "```text\n", "```");
@@ -52,7 +57,7 @@ fn migrations(parts: &[Part]) -> String {
 /// Returns the tables and views documented for a database. `postbox migrate` creates `migration` and
 /// `migration_progress` outside the migrations, so they are left out.
 fn documented_tables(database: &str) -> Set {
-    let rows = cells(section(postbox_testkit::page(TABLES), "All tables and views"), &[0, 2]);
+    let rows = table_cells("All tables and views", &[0, 2]);
     let names = rows.iter().filter(|row| row.contains(database)).map(|row| row.split(' ').next().unwrap());
     names.filter(|name| !["migration", "migration_progress", "ownership"].contains(name)).map(String::from).collect()
 }
@@ -60,6 +65,7 @@ fn documented_tables(database: &str) -> Set {
 #[track_caller]
 fn assert_same(documented: &Set, actual: &Set) {
     assert!(!actual.is_empty(), "found nothing in the schema to compare");
+
     let missing: Vec<_> = actual.difference(documented).collect();
     let stale: Vec<_> = documented.difference(actual).collect();
     assert!(documented == actual, "not documented: {missing:#?}\nnot in the schema: {stale:#?}");
@@ -86,15 +92,18 @@ async fn postgres_functions_match_the_catalog() {
     let sql = r"SELECT regexp_replace(replace(
             format('%s(%s)%s', proname, pg_get_function_arguments(oid), ' RETURNS ' || pg_get_function_result(oid)),
             'timestamp with time zone', 'timestamptz'), '::\w+|\mIN ', '', 'g')
-        FROM pg_proc WHERE pronamespace = 'postbox'::regnamespace
+        FROM pg_proc
+        WHERE pronamespace = 'postbox'::regnamespace
           AND NOT EXISTS (SELECT FROM pg_type WHERE oid = ANY (proargtypes) AND typtype = 'd')";
     let internal = cells(section(postbox_testkit::page(SQL), "Internal functions"), &[0]);
     let as_documented = |signature: String| {
         let name = signature.split('(').next().unwrap();
         internal.get(name).unwrap_or(&signature).clone()
     };
+
     let actual = query(&db, sql).await.into_iter().map(as_documented).collect();
-    assert_same(&(&signatures("PostgreSQL functions") | &internal), &actual);
+    let documented = &signatures("PostgreSQL functions") | &internal;
+    assert_same(&documented, &actual);
 }
 
 #[tokio::test]
@@ -109,24 +118,16 @@ async fn postgres_tables_match_the_catalog() {
             r"SELECT concat_ws(' ', column_name, replace(data_type, 'timestamp with time zone', 'timestamptz'),
                 CASE WHEN is_nullable = 'NO' THEN 'NOT NULL' END, CASE WHEN is_identity = 'YES' THEN 'identity' END,
                 regexp_replace(column_default, '::\w+', ''))
-            FROM information_schema.columns WHERE table_schema = 'postbox' AND table_name = '{table}'"
+            FROM information_schema.columns
+            WHERE table_schema = 'postbox' AND table_name = '{table}'"
         )
     };
-    assert_same(
-        &cells(section(postbox_testkit::page(TABLES), "Outbox on PostgreSQL"), &[0, 1, 2]),
-        &query(&db, &columns("outbox")).await,
-    );
-    assert_same(
-        &cells(section(postbox_testkit::page(TABLES), "Stream lag"), &[0, 1]),
-        &query(&db, &columns("lag")).await,
-    );
+    assert_same(&table_cells("Outbox on PostgreSQL", &[0, 1, 2]), &query(&db, &columns("outbox")).await);
+    assert_same(&table_cells("Stream lag", &[0, 1]), &query(&db, &columns("lag")).await);
 
     let view = "CREATE VIEW postbox.traced AS SELECT * FROM postbox.trace(NULL)";
     db.client().await.batch_execute(view).await.unwrap();
-    assert_same(
-        &cells(section(postbox_testkit::page(TABLES), "Event trace"), &[0, 1]),
-        &query(&db, &columns("traced")).await,
-    );
+    assert_same(&table_cells("Event trace", &[0, 1]), &query(&db, &columns("traced")).await);
 }
 
 #[test]
@@ -138,14 +139,11 @@ fn sqlite_tables_match_the_catalog() {
     let outbox = "SELECT name || ' ' || type || iif([notnull], ' NOT NULL', '')
             || coalesce(' ' || iif(pk OR dflt_value LIKE '%(%', 'generated', dflt_value), '')
         FROM pragma_table_info('postbox_outbox')";
-    assert_same(
-        &cells(section(postbox_testkit::page(TABLES), "Outbox on SQLite"), &[0, 1, 2]),
-        &query_sqlite(&db, outbox),
-    );
+    assert_same(&table_cells("Outbox on SQLite", &[0, 1, 2]), &query_sqlite(&db, outbox));
 
     // The computed columns of a SQLite view have no declared type, so only their names are compared.
     for (heading, view) in [("Stream lag", "postbox_lag"), ("Event trace", "postbox_trace")] {
-        let rows = cells(section(postbox_testkit::page(TABLES), heading), &[0, 2]);
+        let rows = table_cells(heading, &[0, 2]);
         let names = rows.iter().map(|row| row.split(' ').next().unwrap().to_owned()).collect();
         assert_same(&names, &query_sqlite(&db, &format!("SELECT name FROM pragma_table_info('{view}')")));
     }
@@ -208,7 +206,9 @@ async fn the_examples_publish_an_event_with_headers() {
     let db = Db::fresh(PgVersion::installed()).await;
     db.client().await.batch_execute(&format!("{orders}; {}", first_example("Publish an event"))).await.unwrap();
     assert_eq!(query(&db, &format!("{published} postbox.outbox")).await, expected);
-    assert_eq!(query(&db, &first_example("PostgreSQL functions").replace(")) FROM", "))::text FROM")).await.len(), 1);
+
+    let example = first_example("PostgreSQL functions").replace(")) FROM", "))::text FROM");
+    assert_eq!(query(&db, &example).await.len(), 1);
 
     let db = sqlite();
     db.execute_batch(&format!("{orders}; {}", first_example("SQLite"))).unwrap();

@@ -28,6 +28,7 @@ async fn publish_refuses_with_codes_of_its_own() {
         ("postbox.publish('a', '1', '')", "PB004"),
         ("postbox.publish('a', '1', 'x', destination => '')", "PB004"),
     ];
+
     for version in PgVersion::tested() {
         let db = Db::fresh(version).await;
         let client = db.client().await;
@@ -35,16 +36,22 @@ async fn publish_refuses_with_codes_of_its_own() {
             let error = client.batch_execute(&format!("SELECT {call}")).await.expect_err(call);
             assert_eq!(error.code().map(|c| c.code()), Some(code), "{call}");
         }
+
         let fits = format!(
             "SELECT postbox.publish('a', repeat('i', 300), 'x', to_json(repeat('x', {PAYLOAD_BYTES_MAX} - 2)))"
         );
         client.batch_execute(&fits).await.unwrap();
+
         for name in HEADERS_RESERVED.into_iter().chain(["Event_ID", "event-id", "Content-Type", "CE-Id"]) {
             let call = format!(r#"SELECT postbox.publish('a', '1', 'x', headers => '{{"{name}": "v"}}')"#);
             let error = client.batch_execute(&call).await.expect_err(name);
             assert_eq!(error.code().map(|c| c.code()), Some("PB003"), "{name}");
         }
-        let headers = r#"SELECT postbox.publish('a', '1', 'y', headers => '{"traceparent": "00-0a-0b-01", "X_y.z": "ünïcode", "my_event_id": "1", "replayed": "1", "empty": "", "n": 7, "test": true, "none": null, "o": {"b": "c"}}')"#;
+
+        let headers = r#"SELECT postbox.publish('a', '1', 'y', headers => '{
+            "traceparent": "00-0a-0b-01", "X_y.z": "ünïcode", "my_event_id": "1", "replayed": "1", "empty": "",
+            "n": 7, "test": true, "none": null, "o": {"b": "c"}
+        }')"#;
         client.batch_execute(headers).await.unwrap();
         client.batch_execute("SELECT postbox.publish('a', '1', 'z', headers => NULL)").await.unwrap();
         assert_eq!(db.event_types().await, ["x", "y", "z"]);
@@ -62,12 +69,15 @@ async fn a_plain_insert_is_refused_by_constraints() {
         ("'a', '1', 'x', NULL, NULL, '{}', NULL, 'infinity'", "outbox_created_at_finite"),
         ("'a', '1', 'x', NULL, NULL, '{}', NULL, '-infinity'", "outbox_created_at_finite"),
     ];
+
     for version in PgVersion::tested() {
         let db = Db::fresh(version).await;
         let client = db.client().await;
         for (values, constraint) in refused {
             let sql = format!(
-                "INSERT INTO postbox.outbox (aggregate_type, aggregate_id, event_type, payload, payload_binary, headers, destination, created_at) VALUES ({values})"
+                "INSERT INTO postbox.outbox
+                   (aggregate_type, aggregate_id, event_type, payload, payload_binary, headers, destination, created_at)
+                 VALUES ({values})"
             );
             let error = client.batch_execute(&sql).await.expect_err(values);
             assert_eq!(error.as_db_error().and_then(|e| e.constraint()), Some(constraint), "{values}");
@@ -77,36 +87,43 @@ async fn a_plain_insert_is_refused_by_constraints() {
 }
 
 #[tokio::test]
-async fn what_the_library_refuses_leaves_the_transaction_usable() {
+async fn an_invalid_event_leaves_the_transaction_usable() {
     for version in PgVersion::tested() {
-        let (db, outbox) = (Db::fresh(version).await, Outbox::default().payload_bytes_max(10));
+        let db = Db::fresh(version).await;
+        let outbox = Outbox::default().payload_bytes_max(10);
         let mut client = db.client().await;
         let tx = client.transaction().await.unwrap();
+
         let bad = Event::new("a", "1", "bad").header("a\nb", "v");
         let error = outbox.publish(&tx, &bad).await.expect_err("a bad header");
         assert!(matches!(error, PublishError::Event(EventError::Header { .. })), "{error}");
+
         let error = outbox.publish(&tx, &Event::new("a", "1", "big").binary([0; 11])).await.expect_err("too large");
         assert!(
             matches!(error, PublishError::Event(EventError::PayloadTooLarge { bytes: 11, bytes_max: 10 })),
             "{error}"
         );
+
         outbox.publish(&tx, &Event::new("a", "1", "good").binary([0; 10])).await.unwrap();
         tx.commit().await.unwrap();
         assert_eq!(db.event_types().await, ["good"]);
     }
 }
 
-/// The database's limit counts even if the application allows more; it is replaced without a lock.
+/// The limit applies even if the application allows more. Changing it does not wait for open transactions.
 #[tokio::test]
-async fn the_databases_own_limit() {
+async fn the_database_limits_the_payload_size() {
     for version in PgVersion::tested() {
-        let (db, outbox) = (Db::fresh(version).await, Outbox::default());
+        let db = Db::fresh(version).await;
+        let outbox = Outbox::default();
         let pool = db.pool().await;
         let limit = "CREATE OR REPLACE FUNCTION postbox.payload_max() RETURNS integer LANGUAGE sql IMMUTABLE RETURN 10";
+
         let mut open = pool.begin().await.unwrap();
         outbox.publish(&mut open, &Event::new("a", "1", "before").binary([0; 11])).await.unwrap();
         db.client().await.batch_execute(limit).await.unwrap();
         open.commit().await.unwrap();
+
         let mut tx = pool.begin().await.unwrap();
         let error =
             outbox.publish(&mut tx, &Event::new("a", "1", "after").binary([0; 11])).await.expect_err("too large");
@@ -116,10 +133,11 @@ async fn the_databases_own_limit() {
 }
 
 #[tokio::test]
-async fn a_missing_outbox_names_the_command_that_makes_it() {
+async fn a_missing_outbox_gives_a_migration_hint() {
     let db = Db::fresh(PgVersion::V18).await;
     let mut client = db.client().await;
     client.batch_execute("CREATE SCHEMA empty").await.unwrap();
+
     for schema in ["nowhere", "empty"] {
         let tx = client.transaction().await.unwrap();
         let error = Outbox::new(schema).publish(&tx, &Event::new("a", "1", "x")).await.expect_err("no outbox");

@@ -1,4 +1,6 @@
 //! Writers notify an idle relay, skip the notification while it is busy, and never fail because of it.
+//!
+//! The sequence `postbox.wake` holds the wake lease: the time, in Unix milliseconds, until which writers do not notify.
 
 use crate::db::Db;
 use postbox::schema::POSTGRES;
@@ -10,8 +12,11 @@ use tokio_postgres::Notification;
 const PUBLISH: &str = "SELECT postbox.publish('a', '1', 'x')";
 
 /// Waits for the next notification.
-async fn next(heard: &mut UnboundedReceiver<Notification>) -> Notification {
-    tokio::time::timeout(Duration::from_secs(180), heard.recv()).await.expect("no notification arrived").unwrap()
+async fn next(notifications: &mut UnboundedReceiver<Notification>) -> Notification {
+    tokio::time::timeout(Duration::from_secs(180), notifications.recv())
+        .await
+        .expect("no notification arrived")
+        .unwrap()
 }
 
 /// Notifications arrive in the order of commits, so a marker shows that none came before it.
@@ -19,10 +24,11 @@ async fn next(heard: &mut UnboundedReceiver<Notification>) -> Notification {
 async fn a_writer_notifies_once_and_only_when_the_wake_lease_has_passed() {
     for version in PgVersion::tested() {
         let db = Db::fresh(version).await;
-        let (client, mut heard) = db.listener().await;
+        let (client, mut notifications) = db.listener().await;
         client.batch_execute("LISTEN postbox; SET postbox.wake = on").await.unwrap();
+
         client.batch_execute(PUBLISH).await.unwrap();
-        assert_eq!(next(&mut heard).await.channel(), "postbox");
+        assert_eq!(next(&mut notifications).await.channel(), "postbox");
         let ahead =
             "SELECT last_value > extract(epoch FROM clock_timestamp() - interval '1 h') * 1000 FROM postbox.wake";
         assert!(client.query_one(ahead, &[]).await.unwrap().get::<_, bool>(0), "the lease moved on");
@@ -31,77 +37,91 @@ async fn a_writer_notifies_once_and_only_when_the_wake_lease_has_passed() {
         for sql in [PUBLISH, "NOTIFY postbox, 'the relay is awake'", "SELECT setval('postbox.wake', 1)", PUBLISH] {
             client.batch_execute(sql).await.unwrap();
         }
-        assert_eq!(next(&mut heard).await.payload(), "the relay is awake");
-        assert_eq!(next(&mut heard).await.payload(), "");
+        assert_eq!(next(&mut notifications).await.payload(), "the relay is awake");
+        assert_eq!(next(&mut notifications).await.payload(), "");
 
-        // One statement, one notification; COPY and INSERT .. SELECT are statements.
-        let many =
-            "SELECT setval('postbox.wake', 1); INSERT INTO postbox.outbox (aggregate_type, aggregate_id, event_type)
-            SELECT 'a', g::text, 'x' FROM generate_series(1, 1000) g; NOTIFY postbox, 'end'";
+        // A statement notifies once, however many rows it inserts.
+        let many = "
+            SELECT setval('postbox.wake', 1);
+            INSERT INTO postbox.outbox (aggregate_type, aggregate_id, event_type)
+            SELECT 'a', g::text, 'x'
+            FROM generate_series(1, 1000) g;
+            NOTIFY postbox, 'end'";
         client.batch_execute(many).await.unwrap();
-        assert_eq!(next(&mut heard).await.payload(), "");
-        assert_eq!(next(&mut heard).await.payload(), "end");
+        assert_eq!(next(&mut notifications).await.payload(), "");
+        assert_eq!(next(&mut notifications).await.payload(), "end");
     }
 }
 
-/// A commit with a notification takes a lock that all such commits of the server share. What is to notify cannot be
-/// prepared, so a prepared transaction shows that its commit takes none.
+/// A commit with a notification takes a server-wide lock. A transaction that notifies cannot be prepared, so a
+/// successful PREPARE TRANSACTION shows that the commit does not take that lock.
 #[tokio::test]
-async fn while_the_relay_is_awake_commits_do_not_queue_for_the_lock_of_notify() {
+async fn commits_skip_the_notify_lock_while_the_relay_is_awake() {
     for version in PgVersion::tested() {
         let client = Db::fresh(version).await.client().await;
         let prepare = format!("BEGIN; {PUBLISH}; PREPARE TRANSACTION 'silent'");
+
         client.batch_execute("SET postbox.wake = on; SELECT setval('postbox.wake', 1)").await.unwrap();
         let notifies = client.batch_execute(&prepare).await.unwrap_err();
         assert!(notifies.as_db_error().unwrap().message().contains("NOTIFY"), "{notifies:?}");
+
         client.batch_execute("SELECT setval('postbox.wake', 99999999999999)").await.unwrap();
         client.batch_execute(&prepare).await.unwrap();
         client.batch_execute("COMMIT PREPARED 'silent'").await.unwrap();
         let queue = client.query_one("SELECT pg_notification_queue_usage()", &[]).await.unwrap();
-        assert_eq!(queue.get::<_, f64>(0), 0.0, "nobody keeps the queue from being emptied");
+        assert_eq!(queue.get::<_, f64>(0), 0.0, "the notification queue is empty");
     }
 }
 
-/// Where transactions cannot be prepared, nothing has to be switched on.
 #[tokio::test]
-async fn without_prepared_transactions_waking_is_on_by_itself() {
+async fn waking_is_the_default_without_prepared_transactions() {
     let options = PgOptions { extra: vec![("max_prepared_transactions".into(), "0".into())], ..PgOptions::default() };
     let server = Postgres::start_with(PgVersion::V18, &options).unwrap();
     let db = Db { url: server.create_database() };
     db.install().await;
-    let (client, mut heard) = db.listener().await;
+    let (client, mut notifications) = db.listener().await;
     client.batch_execute("LISTEN postbox").await.unwrap();
+
     client.batch_execute(PUBLISH).await.unwrap();
-    assert_eq!(next(&mut heard).await.payload(), "");
+    assert_eq!(next(&mut notifications).await.payload(), "");
+
     let off = format!("SET postbox.wake = off; SELECT setval('postbox.wake', 1); {PUBLISH}; NOTIFY postbox, 'off'");
     client.batch_execute(&off).await.unwrap();
-    assert_eq!(next(&mut heard).await.payload(), "off");
+    assert_eq!(next(&mut notifications).await.payload(), "off");
 }
 
-/// The writer has no right on the sequence, nor even on the schema: it writes through a view. And the channel is named
-/// as the schema is, however that is spelled.
+/// The writer inserts through a view, and has no privilege on the sequence or the schema. The channel has the schema's
+/// exact name.
 #[tokio::test]
-async fn a_writer_without_rights_wakes_the_relay_of_any_schema() {
+async fn an_unprivileged_writer_wakes_the_relay_of_any_schema() {
     for version in PgVersion::tested() {
         let db = Db::fresh(version).await;
-        let (client, mut heard) = db.listener().await;
+        let (client, mut notifications) = db.listener().await;
         let name = "My \"own\" schema";
-        let s = postbox::schema::quote(name);
-        client.batch_execute(&format!("CREATE SCHEMA {s}")).await.unwrap();
+        let schema = postbox::schema::quote(name);
+        client.batch_execute(&format!("CREATE SCHEMA {schema}")).await.unwrap();
         for step in POSTGRES[0].steps {
             client.batch_execute(&step.sql(name)).await.unwrap();
         }
+
         let role = format!("waker_{}", std::process::id());
         let write = "INSERT INTO app.events VALUES ('a', '1', 'x')";
         let setup = format!(
-            "CREATE ROLE {role}; CREATE SCHEMA app; GRANT USAGE ON SCHEMA app TO {role};
-             CREATE VIEW app.events AS SELECT aggregate_type, aggregate_id, event_type FROM {s}.outbox;
+            "CREATE ROLE {role};
+             CREATE SCHEMA app;
+             GRANT USAGE ON SCHEMA app TO {role};
+             CREATE VIEW app.events AS SELECT aggregate_type, aggregate_id, event_type FROM {schema}.outbox;
              GRANT INSERT ON app.events TO {role};
-             LISTEN {s}; SET postbox.wake = on; SET ROLE {role}; {write}"
+             LISTEN {schema};
+             SET postbox.wake = on;
+             SET ROLE {role};
+             {write}"
         );
         client.batch_execute(&setup).await.unwrap();
-        assert_eq!(next(&mut heard).await.channel(), name);
-        let tidy = format!("RESET ROLE; DROP VIEW app.events; DROP OWNED BY {role}; DROP ROLE {role}");
-        client.batch_execute(&tidy).await.unwrap();
+
+        assert_eq!(next(&mut notifications).await.channel(), name);
+
+        let cleanup = format!("RESET ROLE; DROP VIEW app.events; DROP OWNED BY {role}; DROP ROLE {role}");
+        client.batch_execute(&cleanup).await.unwrap();
     }
 }
