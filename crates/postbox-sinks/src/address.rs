@@ -9,6 +9,9 @@ use std::collections::BTreeSet;
 use std::path::Path;
 use url::{Position, Url};
 
+/// Only this much of the hash of a webhook's path is shown, because the path may be a secret.
+const DIGEST_BITS: u32 = 24;
+
 /// The hosts, ports and paths in the option `url` or `url_file`.
 pub(crate) fn of_url_option(direct: Option<&SecretUrl>, file: Option<&Path>) -> Option<String> {
     Some(of_url(read_url(direct, file, "").ok()?.expose_secret()))
@@ -23,20 +26,25 @@ pub(crate) fn of_url(url: &str) -> String {
     if query.contains('@') {
         return "***".into();
     }
-    before_query.rsplit('@').next().unwrap_or_default().trim().trim_end_matches('/').into()
+
+    let after_credentials = before_query.rsplit('@').next().unwrap_or_default();
+    after_credentials.trim().trim_end_matches('/').into()
 }
 
-/// The order of a cluster's servers does not matter.
+/// A comma-separated list of URLs, sorted because the order of a cluster's servers does not matter.
 pub(crate) fn of_servers(list: &str) -> String {
-    Vec::from_iter(BTreeSet::from_iter(list.split(',').map(of_url))).join(",")
+    let servers = BTreeSet::from_iter(list.split(',').map(of_url));
+    Vec::from_iter(servers).join(",")
 }
 
 /// A webhook's path or query can be its credential, so only a short digest of them is kept.
 pub(crate) fn of_webhook(url: &str) -> Option<String> {
     let url = Url::parse(url).ok()?;
-    let digest = postbox_engine::key_of("path", &url[Position::BeforePath..Position::AfterQuery]) >> 40;
+    let host_and_port = &url[Position::BeforeHost..Position::AfterPort];
+    let path_and_query = &url[Position::BeforePath..Position::AfterQuery];
 
-    Some(format!("{} (path {digest:06x})", &url[Position::BeforeHost..Position::AfterPort]))
+    let digest = postbox_engine::key_of("path", path_and_query) >> (u64::BITS - DIGEST_BITS);
+    Some(format!("{host_and_port} (path {digest:06x})"))
 }
 
 /// The options that select an AWS service. What the environment selects is unknown until the sink connects.

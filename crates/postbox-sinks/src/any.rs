@@ -141,13 +141,14 @@ impl Sink for AnySink {
             AnySink::Webhook(sink) => Sending::Webhook(sink.send(batch)),
             AnySink::Stdout(sink) => Sending::Stdout(sink.send(batch)),
         };
+
         async move {
             match sending {
                 #[cfg(feature = "kafka")]
-                Sending::Kafka(f) => f.await,
+                Sending::Kafka(future) => future.await,
                 #[cfg(feature = "webhook")]
-                Sending::Webhook(f) => f.await,
-                Sending::Stdout(f) => f.await,
+                Sending::Webhook(future) => future.await,
+                Sending::Stdout(future) => future.await,
             }
         }
     }

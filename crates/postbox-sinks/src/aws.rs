@@ -34,6 +34,26 @@ const LOOKUP_TIMEOUT: Duration = Duration::from_secs(15);
 /// The address that requests use for a destination, or why there is none.
 type Lookup = Result<String, Fault>;
 
+struct CachedLookup {
+    result: Lookup,
+    expires_at: Instant,
+}
+
+/// Entries of one destination that fit into one request.
+struct Request<'a> {
+    destination: &'a str,
+    entries: Vec<&'a Entry>,
+    /// The index of each entry's message in the batch.
+    indices: Vec<usize>,
+}
+
+impl Request<'_> {
+    fn has_room_for(&self, entry: &Entry, bytes_max: usize) -> bool {
+        let bytes_used: usize = self.entries.iter().map(|other| other.bytes).sum();
+        self.entries.len() < ENTRIES_MAX && bytes_used + entry.bytes <= bytes_max
+    }
+}
+
 /// Sends events to one AWS service. The modules of the services name its instances.
 pub struct AwsSink<S: Service> {
     service: S,
@@ -41,15 +61,21 @@ pub struct AwsSink<S: Service> {
     credentials: Option<SharedCredentialsProvider>,
     /// The client and its region. Loading the SDK's configuration can read files and the network.
     client: OnceCell<(S::Client, String)>,
-    /// The results of recent lookups, with the times at which they expire.
-    addresses: Mutex<BTreeMap<String, (Instant, Lookup)>>,
+    /// The recent lookups, by destination.
+    addresses: Mutex<BTreeMap<String, CachedLookup>>,
     blame: Blame,
 }
 
 impl<S: Service> AwsSink<S> {
     pub(crate) fn of(service: S, account: Account) -> AwsSink<S> {
-        let (client, addresses) = (OnceCell::new(), Mutex::default());
-        AwsSink { service, account, credentials: None, client, addresses, blame: Blame::default() }
+        AwsSink {
+            service,
+            account,
+            credentials: None,
+            client: OnceCell::new(),
+            addresses: Mutex::default(),
+            blame: Blame::default(),
+        }
     }
 
     /// Replaces the SDK's credential chain.
@@ -71,11 +97,13 @@ impl<S: Service> AwsSink<S> {
             if let Some(credentials) = &self.credentials {
                 loader = loader.credentials_provider(credentials.clone());
             }
+
             let config = Box::pin(loader.load()).await;
             let region =
                 config.region().ok_or_else(|| unavailable("no AWS region; hint: set `region` or AWS_REGION"))?;
             Ok((S::client(&config), region.to_string()))
         };
+
         self.client.get_or_try_init(load).await
     }
 
@@ -83,19 +111,22 @@ impl<S: Service> AwsSink<S> {
         if let Some(other) = service::arn_region(destination).filter(|other| other != region) {
             return Err(Fault::new(Class::Missing, format!("it is in {other}, but the sink's region is {region}")));
         }
+
         let mut addresses = self.addresses.lock().await;
         let now = Instant::now();
-        if let Some((_, known)) = addresses.get(destination).filter(|(expires, _)| *expires > now) {
-            return known.clone();
+        if let Some(cached) = addresses.get(destination).filter(|cached| cached.expires_at > now) {
+            return cached.result.clone();
         }
+
         let found = limited(self.service.look_up(client, destination)).await;
         let ttl = match &found {
             Ok(_) => S::ADDRESS_TTL,
             Err(fault) if matches!(fault.class, Class::Missing | Class::Forbidden) => MISSING_TTL,
             Err(_) => return found,
         };
-        addresses.retain(|_, (expires, _)| *expires > now);
-        addresses.insert(destination.into(), (now + ttl, found.clone()));
+
+        addresses.retain(|_, cached| cached.expires_at > now);
+        addresses.insert(destination.into(), CachedLookup { result: found.clone(), expires_at: now + ttl });
         found
     }
 
@@ -106,22 +137,26 @@ impl<S: Service> AwsSink<S> {
             Ok(address) => address,
             Err(fault) => return vec![error(fault.of_lookup()); entries.len()],
         };
+
         let put = async |entries: &[&Entry]| self.service.put(&client.0, &address, entries).await;
         let results = match put(entries).await {
             Ok(results) => results,
-            // One entry may have spoiled the request, so each goes alone before any is blamed.
+            // One invalid entry can fail the whole request, so each entry is sent alone to find it.
             Err(fault) if entries.len() > 1 && matches!(fault.class, Class::Content | Class::Other) => {
                 join_all(entries.chunks(1).map(async |entry| put(entry).await?.remove(0))).await
             }
             Err(fault) => vec![Err(fault); entries.len()],
         };
+
         // AWS has no error code for a message above the destination's own limit.
         let is_unexplained =
             |result: &Result<(), Fault>| result.as_ref().is_err_and(|fault| fault.class == Class::Other);
-        let bytes_max = match results.iter().any(is_unexplained) {
-            true => self.service.destination_bytes_max(&client.0, &address).await,
-            false => None,
+        let bytes_max = if results.iter().any(is_unexplained) {
+            self.service.destination_bytes_max(&client.0, &address).await
+        } else {
+            None
         };
+
         let outcome = |(result, entry): (Result<(), Fault>, &&Entry)| match bytes_max {
             Some(max) if is_unexplained(&result) && entry.bytes > max => Err(rejected(format!(
                 "the encoded message has {} bytes, but {destination:?} takes {max}; hint: raise its MaximumMessageSize, \
@@ -155,29 +190,23 @@ impl<S: Service> Sink for AwsSink<S> {
             Ok(client) => client,
             Err(error) => return vec![Err(error); batch.len()],
         };
+
         let entries: Vec<_> = batch.iter().map(|message| self.entry(message)).collect();
-        let mut requests: Vec<(&str, Vec<usize>, Vec<&Entry>)> = Vec::new();
-        for (n, entry) in entries.iter().enumerate() {
-            let (destination, Ok(entry)) = (&*batch[n].destination, entry) else { continue };
-            let has_room = |others: &[&Entry]| {
-                let bytes = entry.bytes + others.iter().map(|other| other.bytes).sum::<usize>();
-                others.len() < ENTRIES_MAX && bytes <= self.service.bytes_max()
-            };
-            match requests.iter_mut().find(|(to, _, others)| *to == destination && has_room(others)) {
-                Some((_, indices, others)) => _ = (indices.push(n), others.push(entry)),
-                None => requests.push((destination, vec![n], vec![entry])),
-            }
+        let requests = split_into_requests(batch, &entries, self.service.bytes_max());
+
+        let mut sends = Vec::new();
+        for request in &requests {
+            sends.push(self.request(client, request.destination, &request.entries));
         }
-        let mut results = Vec::new();
-        for (destination, _, entries) in &requests {
-            results.push(self.request(client, destination, entries));
-        }
+        let responses = join_all(sends).await;
+
         let mut sent: BTreeMap<usize, Outcome> = BTreeMap::new();
-        for (outcomes, (_, indices, _)) in join_all(results).await.into_iter().zip(&requests) {
-            sent.extend(indices.iter().copied().zip(outcomes));
+        for (outcomes, request) in responses.into_iter().zip(&requests) {
+            sent.extend(request.indices.iter().copied().zip(outcomes));
         }
-        let outcome = |(n, entry): (usize, &Result<Entry, SendError>)| match entry {
-            Ok(_) => sent.remove(&n).expect("each valid entry is in one request"),
+
+        let outcome = |(index, entry): (usize, &Result<Entry, SendError>)| match entry {
+            Ok(_) => sent.remove(&index).expect("each valid entry is in one request"),
             Err(error) => Err(error.clone()),
         };
         self.blame.assign(batch, entries.iter().enumerate().map(outcome).collect())
@@ -206,6 +235,7 @@ impl<S: Service> Connector for AwsSink<S> {
     async fn diagnose(&self, destinations: &Destinations<'_>) -> Vec<Diagnosis> {
         let mut results = vec![Diagnosis::connection(self.check().await)];
         let Some(client) = self.client.get().filter(|_| results[0].ok) else { return results };
+
         results.extend(destinations.unchecked());
         for destination in &destinations.fixed {
             let failure = |fault: Fault| Diagnosis::failed(fault.into_error::<S>(destination));
@@ -213,6 +243,7 @@ impl<S: Service> Connector for AwsSink<S> {
                 results.push(Diagnosis::failed(invalid_topic(problem)));
                 continue;
             }
+
             results.extend(match self.address(client, destination).await {
                 Err(fault) => Some(failure(fault)),
                 Ok(address) => match limited(self.service.inspect(&client.0, &address)).await {
@@ -228,6 +259,31 @@ impl<S: Service> Connector for AwsSink<S> {
     }
 }
 
+/// Puts each valid entry into the first request for its destination that has room. `entries` is parallel to `batch`.
+fn split_into_requests<'a>(
+    batch: &'a [Message],
+    entries: &'a [Result<Entry, SendError>],
+    bytes_max: usize,
+) -> Vec<Request<'a>> {
+    let mut requests: Vec<Request<'a>> = Vec::new();
+    for (index, entry) in entries.iter().enumerate() {
+        let Ok(entry) = entry else { continue };
+        let destination = &*batch[index].destination;
+
+        let with_room = requests
+            .iter_mut()
+            .find(|request| request.destination == destination && request.has_room_for(entry, bytes_max));
+        if let Some(request) = with_room {
+            request.entries.push(entry);
+            request.indices.push(index);
+        } else {
+            requests.push(Request { destination, entries: vec![entry], indices: vec![index] });
+        }
+    }
+    requests
+}
+
+/// Awaits a call to AWS for at most [`LOOKUP_TIMEOUT`].
 pub(crate) async fn limited<T>(lookup: impl Future<Output = Result<T, Fault>>) -> Result<T, Fault> {
     let timed_out = |_| Err(Fault::new(Class::NoAnswer, "a lookup timed out"));
     tokio::time::timeout(LOOKUP_TIMEOUT, lookup).await.unwrap_or_else(timed_out)

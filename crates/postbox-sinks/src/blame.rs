@@ -1,5 +1,7 @@
-//! Decides whether an unexplained refusal is the event's fault. It is, once the destination has accepted another event
-//! since it last refused this one. So no event becomes dead while a destination accepts nothing.
+//! Decides whether an unexplained refusal is the event's fault. Sinks pass their outcomes through it after each send.
+//!
+//! An event is at fault if the destination has accepted another event between two refusals of this one. Only then does
+//! a refusal use one of the event's attempts, so no event becomes dead while a destination accepts nothing.
 
 use crate::outcome::Outcome;
 use postbox_engine::{Message, SendErrorKind};
@@ -15,6 +17,7 @@ pub(crate) struct Blame(Mutex<HashMap<String, Refusals>>);
 
 #[derive(Default)]
 struct Refusals {
+    /// How many messages the destination has accepted since this record was created.
     accepted: u64,
     /// The value of `accepted` at each event's last refusal.
     events: HashMap<[u8; 16], u64>,
@@ -25,6 +28,7 @@ impl Blame {
     pub(crate) fn assign(&self, batch: &[Message], mut outcomes: Vec<Outcome>) -> Vec<Outcome> {
         let accepted = batch.iter().zip(&outcomes).filter(|(_, outcome)| outcome.is_ok());
         self.accepted(accepted.map(|(message, _)| (&*message.destination, message)));
+
         for (message, outcome) in batch.iter().zip(&mut outcomes) {
             if let Err(error) = outcome
                 && error.kind == SendErrorKind::Doubtful
@@ -36,28 +40,34 @@ impl Blame {
         outcomes
     }
 
+    /// Records accepted messages, each with its destination.
     pub(crate) fn accepted<'a>(&self, messages: impl Iterator<Item = (&'a str, &'a Message)>) {
-        let mut all = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        if all.is_empty() {
+        let mut destinations = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        if destinations.is_empty() {
             return;
         }
+
         for (destination, message) in messages {
-            if let Some(refusals) = all.get_mut(destination) {
+            if let Some(refusals) = destinations.get_mut(destination) {
                 refusals.accepted += 1;
                 refusals.events.remove(&message.event.event_id());
             }
         }
-        all.retain(|_, refusals| !refusals.events.is_empty());
+
+        destinations.retain(|_, refusals| !refusals.events.is_empty());
     }
 
     /// Records a refusal, and returns whether the event is to blame.
     pub(crate) fn refused(&self, destination: &str, message: &Message) -> bool {
-        let mut all = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        if all.values().map(|refusals| refusals.events.len()).sum::<usize>() >= EVENTS_MAX {
-            all.clear();
+        let mut destinations = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let events_tracked: usize = destinations.values().map(|refusals| refusals.events.len()).sum();
+        if events_tracked >= EVENTS_MAX {
+            destinations.clear();
         }
-        let Refusals { accepted, events } = all.entry(destination.into()).or_default();
-        events.insert(message.event.event_id(), *accepted).is_some_and(|before| before < *accepted)
+
+        let Refusals { accepted, events } = destinations.entry(destination.into()).or_default();
+        let accepted_at_last_refusal = events.insert(message.event.event_id(), *accepted);
+        accepted_at_last_refusal.is_some_and(|before| before < *accepted)
     }
 }
 
@@ -77,9 +87,12 @@ mod tests {
         };
         let blame = Blame::default();
         let refuse = || blame.assign(&[message(1, "a")], vec![Err(doubtful("no"))]).remove(0).unwrap_err().kind;
+
         assert_eq!([refuse(), refuse()], [SendErrorKind::Doubtful; 2]);
+
         blame.assign(&[message(2, "b")], vec![Ok(())]);
         assert_eq!(refuse(), SendErrorKind::Doubtful);
+
         blame.assign(&[message(3, "a")], vec![Ok(())]);
         assert_eq!([refuse(), refuse()], [SendErrorKind::Failed, SendErrorKind::Doubtful]);
     }

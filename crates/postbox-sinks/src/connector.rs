@@ -118,7 +118,7 @@ pub trait Connector: DynSink {
         false
     }
 
-    /// Ticks off the events that a destination has, without disturbing its consumers.
+    /// Reads a destination and marks its events as found, without affecting its consumers.
     #[doc(hidden)]
     async fn search(&self, _destination: &str, _search: &mut Search) -> Result<Expiry, String> {
         Err("this sink cannot read its destination".into())
@@ -194,6 +194,7 @@ pub fn check_range<T: PartialOrd + Copy>(
     if range.contains(&value) {
         return Ok(());
     }
+
     let problem =
         format!("is {}; the allowed range is {} to {}", show(value), show(*range.start()), show(*range.end()));
     Err(InvalidOption::new(key, problem, "`postbox config default` explains the key and shows its default"))

@@ -9,6 +9,9 @@ use crate::connector::{Connector, InvalidOption, RelayContext, SinkOptions};
 use crate::error::BuildError;
 use serde::Deserialize;
 
+/// The limit of EventBridge for an event's source.
+const SOURCE_BYTES_MAX: usize = 256;
+
 /// Puts events on EventBridge buses.
 pub type EventBridgeSink = AwsSink<service::EventBridge>;
 
@@ -39,10 +42,13 @@ impl EventBridgeConfig {
     }
 
     fn check(&self) -> Result<(), InvalidOption> {
-        if !(1..=256).contains(&self.source.len()) || self.source.starts_with("aws.") {
+        let has_valid_length = (1..=SOURCE_BYTES_MAX).contains(&self.source.len());
+        let is_reserved = self.source.starts_with("aws.");
+        if !has_valid_length || is_reserved {
             let problem = "must have 1 to 256 bytes, and not start with \"aws.\"";
             return Err(InvalidOption::new("source", problem, "name your service, as in \"com.example.shop\""));
         }
+
         self.account().check()
     }
 }
@@ -68,9 +74,8 @@ impl EventBridgeSink {
     /// An option is invalid.
     pub fn new(config: &EventBridgeConfig) -> Result<EventBridgeSink, BuildError> {
         config.check().map_err(|error| error.building("eventbridge"))?;
-        Ok(AwsSink::of(
-            service::EventBridge { source: config.source.clone(), include_data: config.include_data },
-            config.account(),
-        ))
+
+        let service = service::EventBridge { source: config.source.clone(), include_data: config.include_data };
+        Ok(AwsSink::of(service, config.account()))
     }
 }

@@ -16,15 +16,19 @@ pub(crate) async fn send_each<'a, K: Ord, F: Future<Output = Vec<Outcome>>>(
     for (position, message) in batch.iter().enumerate() {
         groups.entry(group_of(message)).or_default().push(position);
     }
+
     let sends = Vec::from_iter(groups.into_iter().map(|(group, positions)| {
-        let sending = send(group, positions.iter().map(|at| &batch[*at]).collect());
+        let messages = positions.iter().map(|position| &batch[*position]).collect();
+        let sending = send(group, messages);
         async move { positions.into_iter().zip(sending.await) }
     }));
+
     let mut outcomes = Vec::with_capacity(batch.len());
     let mut sends = stream::iter(sends).buffer_unordered(concurrent_max);
     while let Some(finished) = sends.next().await {
         outcomes.extend(finished);
     }
+
     outcomes.sort_unstable_by_key(|(position, _)| *position);
     outcomes.into_iter().map(|(_, outcome)| outcome).collect()
 }

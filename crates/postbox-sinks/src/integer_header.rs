@@ -5,7 +5,10 @@ use postbox_engine::Message;
 
 /// The integer that a header value stands for, if it does.
 pub(crate) fn parse(message: &Message, value: &[u8]) -> Option<i64> {
-    let number = value.strip_prefix(br#"{"$int64""#)?.strip_suffix(b"}")?;
+    let after_key = value.strip_prefix(br#"{"$int64""#)?.strip_suffix(b"}")?;
+    // In an event of postbox's own outbox, which has no origin, such a value is plain text.
     message.event.origin()?;
-    std::str::from_utf8(number).ok()?.trim_start().strip_prefix(':')?.trim().parse().ok()
+
+    let number = std::str::from_utf8(after_key).ok()?.trim_start().strip_prefix(':')?;
+    number.trim().parse().ok()
 }

@@ -55,15 +55,18 @@ impl<E: Endpoint> Endpoint for Reloading<E> {
     }
 }
 
+/// A sink's connection to its endpoint, opened on demand.
 pub(crate) struct Link<E: Endpoint> {
     pub(crate) endpoint: E,
     current: Arc<Current<E::Connection>>,
 }
 
+/// The connection that the next call gets. The lock is held while connecting, so concurrent calls connect only once.
 type Current<C> = tokio::sync::Mutex<Option<Arc<Shared<C>>>>;
 
 struct Shared<C> {
     connection: C,
+    /// A call has seen an outage, so no further call may start on this connection.
     discarded: AtomicBool,
 }
 
@@ -91,15 +94,16 @@ impl<E: Endpoint> Link<E> {
     pub(crate) async fn open(&self) -> Result<InUse<E::Connection>, SendError> {
         let connecting = async {
             let mut current = self.current.lock().await;
-            let usable = |shared: &Arc<Shared<E::Connection>>| {
+            let is_usable = |shared: &Arc<Shared<E::Connection>>| {
                 !shared.discarded.load(Ordering::Relaxed) && !E::is_closed(&shared.connection)
             };
-            let shared = match current.take().filter(usable) {
+            let shared = match current.take().filter(is_usable) {
                 Some(shared) => shared,
                 None => Arc::new(Shared { connection: self.endpoint.connect().await?, discarded: false.into() }),
             };
             Ok(InUse { shared: current.insert(shared).clone(), current: self.current.clone(), healthy: false })
         };
+
         let timed_out = |_| Err("no response; hint: check the address and the network".to_owned());
         let connected = tokio::time::timeout(TIMEOUT, connecting).await.unwrap_or_else(timed_out);
         connected.map_err(|cause| unavailable(format!("{} is unavailable: {cause}", self.endpoint.name())))
@@ -115,6 +119,7 @@ impl<E: Endpoint> Link<E> {
             Ok(connection) => connection,
             Err(error) => return vec![Err(error); batch.len()],
         };
+
         let outcomes = transmit(&connection).await;
         connection.finish(&outcomes);
         outcomes
@@ -130,16 +135,16 @@ impl<E: Endpoint> Link<E> {
 
     /// Awaits a query of a check, which must finish even if the server stops responding.
     pub(crate) async fn limited<T>(&self, query: impl Future<Output = T>) -> Result<T, SendError> {
-        let silent = |_| unavailable(format!("{} does not respond; hint: check the network", self.endpoint.name()));
-        tokio::time::timeout(TIMEOUT, query).await.map_err(silent)
+        let timed_out = |_| unavailable(format!("{} does not respond; hint: check the network", self.endpoint.name()));
+        tokio::time::timeout(TIMEOUT, query).await.map_err(timed_out)
     }
 }
 
 impl<C> InUse<C> {
     /// Keeps the connection, unless an outcome shows an outage. A new connection may reach a server that works.
     pub(crate) fn finish(mut self, outcomes: &[Outcome]) {
-        let outage = |error: &SendError| matches!(error.kind, SendErrorKind::Unavailable | SendErrorKind::Unknown);
-        self.healthy = !outcomes.iter().any(|outcome| outcome.as_ref().is_err_and(outage));
+        let is_outage = |error: &SendError| matches!(error.kind, SendErrorKind::Unavailable | SendErrorKind::Unknown);
+        self.healthy = !outcomes.iter().any(|outcome| outcome.as_ref().is_err_and(is_outage));
     }
 }
 
@@ -153,8 +158,10 @@ impl<C> std::ops::Deref for InUse<C> {
 
 impl<C> Drop for InUse<C> {
     fn drop(&mut self) {
-        let is_discarded = self.shared.discarded.fetch_or(!self.healthy, Ordering::Relaxed) || !self.healthy;
-        // A call that holds the lock replaces the connection, or does this when it ends.
+        let was_discarded = self.shared.discarded.fetch_or(!self.healthy, Ordering::Relaxed);
+        let is_discarded = was_discarded || !self.healthy;
+
+        // If another call holds the lock, that call replaces the connection, or removes it in its own `drop`.
         if is_discarded && let Ok(mut current) = self.current.try_lock() {
             current.take_if(|current| Arc::ptr_eq(current, &self.shared));
         }

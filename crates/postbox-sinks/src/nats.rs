@@ -27,7 +27,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 /// A subject with a plain subscriber but no stream gets no reply at all. After this time, the sink looks for that case.
-const SILENCE_MAX: Duration = Duration::from_secs(2);
+const REPLY_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Publishes events to JetStream streams.
 pub struct NatsSink {
@@ -67,36 +67,45 @@ impl Sink for NatsSink {
     }
 }
 
-/// A cluster remembers a message's id before it stores the message, and keeps the id if it then refuses the message. A
-/// retry would count as a duplicate of nothing until the id expires, so it is repeated under a new id.
+/// Publishes a batch, and resends under a new deduplication id what JetStream wrongly takes for a duplicate.
+///
+/// A cluster remembers a message's id before it stores the message, and keeps the id if it then refuses the message.
+/// Until the id expires, each retry would count as a duplicate of a message that was never stored.
 async fn publish(connection: &Connection, batch: &[Message]) -> Vec<Outcome> {
     let mut answers = request(connection, &Vec::from_iter(batch), "").await;
-    let unproven = batch.iter().zip(&answers).filter(|(_, answer)| answer.is_none());
-    let unproven = Vec::from_iter(unproven.map(|(message, _)| message));
-    if !unproven.is_empty() {
+
+    let not_stored = batch.iter().zip(&answers).filter(|(_, answer)| answer.is_none());
+    let not_stored = Vec::from_iter(not_stored.map(|(message, _)| message));
+    if !not_stored.is_empty() {
         let suffix = format!(":{}", jiff::Timestamp::now().as_microsecond());
-        let mut again = request(connection, &unproven, &suffix).await.into_iter();
-        answers.iter_mut().filter(|answer| answer.is_none()).for_each(|answer| *answer = again.next().flatten());
+        let mut second_answers = request(connection, &not_stored, &suffix).await.into_iter();
+        for answer in answers.iter_mut().filter(|answer| answer.is_none()) {
+            *answer = second_answers.next().flatten();
+        }
     }
-    let unproven = || Err(held("JetStream knows the message's id, but has not stored it; hint: see the server's log"));
-    answers.into_iter().map(|answer| answer.unwrap_or_else(unproven)).collect()
+
+    let not_stored =
+        || Err(held("JetStream knows the message's id, but has not stored it; hint: see the server's log"));
+    answers.into_iter().map(|answer| answer.unwrap_or_else(not_stored)).collect()
 }
 
-/// `None` for a message whose id the stream knows without having stored it.
+/// Sends each message once. The outcome is `None` if the stream knows the message's id without having stored the message.
 async fn request(connection: &Connection, batch: &[&Message], id_suffix: &str) -> Vec<Option<Outcome>> {
     let mut requests = connection.request(batch.iter().map(|message| message::request(message, id_suffix))).await;
-    let answered = tokio::time::timeout(SILENCE_MAX, requests.wait()).await.is_ok();
-    let doubted = |reply: &Option<Reply>| matches!(reply, None | Some(Reply::NoResponders));
-    let subjects = batch.iter().zip(requests.replies()).filter(|(_, reply)| doubted(reply));
+    let are_all_answered = tokio::time::timeout(REPLY_TIMEOUT, requests.wait()).await.is_ok();
+
+    let is_unanswered = |reply: &Option<Reply>| matches!(reply, None | Some(Reply::NoResponders));
+    let subjects = batch.iter().zip(requests.replies()).filter(|(_, reply)| is_unanswered(reply));
     for subject in BTreeSet::from_iter(subjects.map(|(message, _)| &*message.destination)) {
-        // A stream that elects a leader is silent too, so only a lookup proves that there is none.
+        // A stream that is electing a leader does not reply either, so only a lookup proves that there is none.
         match streams::name_for(connection, subject).await {
             Ok(None) => requests.refuse(subject, &no_stream(subject)),
             Ok(Some(_)) => {}
             Err(_) => break,
         }
     }
-    if !answered {
+
+    if !are_all_answered {
         requests.wait().await;
     }
     batch.iter().zip(requests.replies()).map(|(message, reply)| outcome(&message.destination, reply.as_ref())).collect()
@@ -112,7 +121,7 @@ struct Acknowledgement {
     error: Option<streams::ApiError>,
 }
 
-/// Since 2.11, the reply to an id whose message is not stored yet.
+/// Since NATS 2.11, the error code for an id whose message is not stored yet.
 const DUPLICATE_IN_PROCESS: u32 = 10158;
 
 fn outcome(subject: &str, reply: Option<&Reply>) -> Option<Outcome> {
@@ -125,6 +134,7 @@ fn outcome(subject: &str, reply: Option<&Reply>) -> Option<Outcome> {
         }
         None => return Some(Err(unknown("NATS did not reply; hint: check the server's log"))),
     };
+
     Some(match serde_json::from_slice(body) {
         Ok(Acknowledgement { error: Some(error), .. }) if error.err_code == DUPLICATE_IN_PROCESS => return None,
         Ok(Acknowledgement { error: Some(error), .. }) => Err(refusal(subject, &error)),

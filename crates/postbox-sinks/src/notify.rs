@@ -11,8 +11,10 @@ pub fn validate(key: &str, url: &str) -> Result<(), InvalidOption> {
         let hint = "rebuild with `cargo build --release --features webhook`";
         return Err(InvalidOption::new(key, "is set, but this build has no webhooks", hint));
     }
+
     let url = url.to_ascii_lowercase();
-    if !(url.starts_with("https://") || url.starts_with("http://")) {
+    let is_http = url.starts_with("https://") || url.starts_with("http://");
+    if !is_http {
         let hint = "write the full URL, as in \"https://hooks.slack.com/services/..\"";
         return Err(InvalidOption::new(key, "is not an HTTP URL", hint));
     }

@@ -1,4 +1,4 @@
-//! Short constructors for the outcomes of a send.
+//! Short constructors for the outcomes of a send. An error's kind tells the engine whether and when to retry.
 
 use postbox_engine::{SendError, SendErrorKind};
 use std::time::Duration;
@@ -29,7 +29,7 @@ pub(crate) fn held(text: impl Into<String>) -> SendError {
     SendError { retry_after: Some(DESTINATION_BACKOFF), ..SendError::new(SendErrorKind::PlaceUnavailable, text) }
 }
 
-/// The error is not known to be the message's fault or the broker's.
+/// The message was refused, and either it or the broker may be at fault. [`crate::blame`] decides which.
 pub(crate) fn doubtful(text: impl Into<String>) -> SendError {
     SendError::new(SendErrorKind::Doubtful, text)
 }

@@ -17,6 +17,8 @@ pub(crate) const PACKED: &str = "postbox_headers";
 /// `base64` or `empty`, if the body is not the payload itself.
 pub(crate) const ENCODING: &str = "postbox_encoding";
 const TOMBSTONE: &str = "tombstone";
+/// The longest group id that both SQS and Service Bus accept.
+const GROUP_ID_BYTES_MAX: usize = 128;
 
 pub(crate) type Header<'a> = (Cow<'a, str>, Cow<'a, str>);
 
@@ -29,16 +31,16 @@ pub(crate) fn deduplication_id(message: &Message) -> String {
 /// The name of the group within which a broker keeps order: `TYPE/ID`, or a hash of both if SQS or Service Bus would refuse
 /// that.
 pub(crate) fn group_id(message: &Message) -> String {
-    let (kind, id) = (message.event.aggregate_type(), message.event.aggregate_id());
-    let plain = format!("{kind}/{id}");
-    if plain.len() <= 128 && plain.bytes().all(|byte| byte.is_ascii_graphic()) {
-        return plain;
-    }
-    format!("{:016x}", key_of(kind, id))
+    let aggregate_type = message.event.aggregate_type();
+    let aggregate_id = message.event.aggregate_id();
+
+    let plain = format!("{aggregate_type}/{aggregate_id}");
+    let is_valid = plain.len() <= GROUP_ID_BYTES_MAX && plain.bytes().all(|byte| byte.is_ascii_graphic());
+    if is_valid { plain } else { format!("{:016x}", key_of(aggregate_type, aggregate_id)) }
 }
 
 /// The event's identity, followed by the message's other headers. Each name occurs once: a header whose name is taken or
-/// reserved gets a prefix, unless it says the same.
+/// reserved gets a prefix. One that repeats both the name and the value of an earlier header is left out.
 ///
 /// # Errors
 /// `Rejected` if a value is not UTF-8.
@@ -57,11 +59,13 @@ pub(crate) fn headers(message: &Message) -> Result<Vec<Header<'_>>, SendError> {
     if let Some(Ok(tenant)) = message.headers.get(TENANT_HEADER).map(std::str::from_utf8) {
         all.push((TENANT_HEADER.into(), tenant.into()));
     }
+
     let mut positions = BTreeMap::from_iter(all.iter().enumerate().map(|(n, (name, _))| (name.clone(), n)));
     for (name, value) in message.headers.iter() {
         let value = std::str::from_utf8(value).map_err(|_| {
             rejected(format!("the header {name:?} is not UTF-8; hint: remove it from the row, then retry the event"))
         })?;
+
         let mut name = Cow::Borrowed(name);
         loop {
             match positions.get(&name) {
@@ -90,16 +94,27 @@ pub(crate) fn pack<'a>(
     if packed.is_empty() && native.len() <= count_max {
         return native;
     }
-    packed.extend(native.drain(native.len().min(count_max - 1)..));
+
+    // The packed header counts towards the limit too.
+    let native_count = native.len().min(count_max - 1);
+    packed.extend(native.drain(native_count..));
+
+    let json = serde_json::json!(BTreeMap::from_iter(packed)).to_string();
+    native.push((PACKED.into(), escape_to_ascii(&json).into()));
+    native
+}
+
+/// Replaces each character outside printable ASCII by its JSON escape.
+fn escape_to_ascii(json: &str) -> String {
     let mut ascii = String::new();
-    for unit in serde_json::json!(BTreeMap::from_iter(packed)).to_string().encode_utf16() {
-        match u8::try_from(unit) {
-            Ok(byte @ b' '..=b'~') => ascii.push(byte.into()),
-            _ => _ = write!(ascii, "\\u{unit:04x}"),
+    for unit in json.encode_utf16() {
+        if let Ok(byte @ b' '..=b'~') = u8::try_from(unit) {
+            ascii.push(byte.into());
+        } else {
+            let _ = write!(ascii, "\\u{unit:04x}"); // writing to a string cannot fail
         }
     }
-    native.push((PACKED.into(), ascii.into()));
-    native
+    ascii
 }
 
 /// The body for a broker that takes only non-empty text, with the [`ENCODING`] header if it needs one.
@@ -120,7 +135,9 @@ mod tests {
     fn message(replay: i64, destination: &str, row_headers: &[(&str, &str)]) -> Message {
         let event = Event::new(&EventParts { aggregate_id: "42", replay, ..EventParts::default() });
         let mut headers = Headers::default();
-        row_headers.iter().for_each(|(name, value)| headers.push(name, value.as_bytes()));
+        for (name, value) in row_headers {
+            headers.push(name, value.as_bytes());
+        }
         Message { event, destination: destination.into(), headers, body: None }
     }
 
@@ -128,6 +145,7 @@ mod tests {
     fn only_a_resend_shares_its_deduplication_id() {
         let ids =
             [(0, "a"), (0, "a"), (7, "a"), (-1, "a"), (0, "b")].map(|(n, to)| deduplication_id(&message(n, to, &[])));
+
         assert_eq!(ids[0], ids[1]);
         assert_eq!(std::collections::BTreeSet::from(ids).len(), 4);
     }
@@ -135,6 +153,7 @@ mod tests {
     #[test]
     fn a_row_cannot_contradict_the_identity() {
         assert_eq!(headers(&message(0, "a", &[("aggregate_id", "42")])).unwrap().len(), 5);
+
         for (name, value) in [("aggregate_id", "43"), (PACKED, "{}"), (ENCODING, "empty"), (TOMBSTONE, "false")] {
             let message = message(0, "a", &[(name, value)]);
             assert_eq!(headers(&message).unwrap()[5..], [(format!("row_{name}").into(), value.into())]);
@@ -145,6 +164,7 @@ mod tests {
     fn illegal_and_surplus_headers_are_packed() {
         let all: Vec<Header<'_>> = [("a", "1"), ("b", "🐘\n"), ("c", "3")].map(|(a, b)| (a.into(), b.into())).into();
         assert_eq!(pack(all.clone(), 3, |_, _| true), all);
+
         let packed = pack(all, 2, |_, value| value.is_ascii());
         assert_eq!(packed, [("a".into(), "1".into()), (PACKED.into(), r#"{"b":"\ud83d\udc18\n","c":"3"}"#.into())]);
     }

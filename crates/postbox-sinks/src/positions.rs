@@ -1,4 +1,6 @@
-//! What the readers of Kafka, NATS and Redis share: the stored form of a position, and the words for what they find.
+//! What the readers of Kafka, NATS and Redis share: the stored form of a position, and the messages for operators.
+//!
+//! [`crate::receive`] defines positions, groups and gaps.
 
 use crate::receive::Subscription;
 use serde::Serialize;
@@ -20,6 +22,7 @@ pub(crate) fn plausible_time(micros: impl TryInto<i64>) -> i64 {
     micros.try_into().ok().filter(|micros| (0..=latest).contains(micros)).unwrap_or(0)
 }
 
+/// The label that a reader puts on its group in the broker.
 pub(crate) fn mark(subscription: &Subscription) -> &'static str {
     if subscription.stores_position { FOLLOWER_MARK } else { "postbox" }
 }
@@ -33,6 +36,7 @@ pub(crate) fn to_text(position: &impl Serialize) -> String {
     serde_json::to_string(position).expect("a position is valid JSON")
 }
 
+/// The gap to report if the group has the [`FOLLOWER_MARK`], but the database has no position.
 pub(crate) fn unrecorded_gap(subscription: &Subscription) -> String {
     format!(
         "postbox has read them in group {} before, but not into this consumer's queue; hint: if the database is new or \
@@ -49,7 +53,7 @@ pub(crate) fn oversize_gap(message: &str, bytes: usize) -> String {
     )
 }
 
-/// A line of a move's preview.
+/// One line of the preview that `postbox seek` prints. `unit` is the text before the new position.
 pub(crate) fn preview<P: Ord + std::fmt::Display>(unit: &str, from: Option<P>, to: P) -> String {
     let Some(from) = from else { return format!("{unit} {to}") };
 

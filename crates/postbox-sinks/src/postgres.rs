@@ -25,6 +25,8 @@ use table::{Row, Table};
 
 /// If this many rows are refused before any is accepted, the search ends, and the stream pauses.
 const REFUSALS_MAX: usize = 16;
+/// All messages go into one table, so [`Blame`] tracks them under one name, whatever their topics.
+const DESTINATION: &str = "";
 
 /// Inserts events into one PostgreSQL table.
 pub struct PostgresSink {
@@ -39,6 +41,7 @@ impl PostgresSink {
     /// An option is invalid, or a file cannot be read.
     pub fn new(config: &PostgresConfig) -> Result<PostgresSink, BuildError> {
         config.check().map_err(|error| error.building("postgres"))?;
+
         let table =
             Reloading::new(config, PostgresConfig::table).map_err(|message| BuildError::new("postgres", message))?;
         Ok(PostgresSink { link: Link::new(table), blame: Blame::default() })
@@ -48,46 +51,64 @@ impl PostgresSink {
         let rows: Vec<_> = batch.iter().map(Row::new).collect();
         let mut outcomes: Vec<Outcome> = vec![Ok(()); batch.len()];
         let mut refused_keys = HashSet::new();
-        // The rows that the server refused.
+        // The indices of the rows that the server refused.
         let mut refused = Vec::new();
         let mut has_accepted = false;
+
         // The parts that are left to insert, last one first.
         let mut parts = vec![Vec::from_iter(0..batch.len())];
         while let Some(mut part) = parts.pop() {
-            part.retain(|&n| {
-                let behind = refused_keys.contains(&batch[n].event.key());
-                if behind {
-                    outcomes[n] =
+            part.retain(|&index| {
+                let is_behind = refused_keys.contains(&batch[index].event.key());
+                if is_behind {
+                    outcomes[index] =
                         Err(SendError::new(SendErrorKind::Behind, "an earlier event of the aggregate failed"));
                 }
-                !behind
+                !is_behind
             });
-            let inserted = match part.iter().map(|&n| rows[n].as_ref()).collect::<Result<Vec<_>, _>>() {
+
+            let inserted = match part.iter().map(|&index| rows[index].as_ref()).collect::<Result<Vec<_>, _>>() {
                 Ok(rows) if rows.is_empty() => continue,
                 Ok(rows) => self.link.endpoint.latest().insert(connection, &rows).await,
                 Err(error) => Err(error.clone()),
             };
+
             match inserted {
                 Ok(()) => has_accepted = true,
+                // An outage is no row's fault, and ends the batch.
                 Err(error) if !matches!(error.kind, SendErrorKind::Rejected | SendErrorKind::Failed) => {
-                    parts.drain(..).flatten().chain(part).for_each(|n| outcomes[n] = Err(error.clone()));
+                    for index in parts.drain(..).flatten().chain(part) {
+                        outcomes[index] = Err(error.clone());
+                    }
                 }
                 Err(error) if refused.len() == REFUSALS_MAX && !has_accepted => {
-                    parts.drain(..).flatten().chain(part).for_each(|n| outcomes[n] = Err(doubtful(&*error.message)));
+                    for index in parts.drain(..).flatten().chain(part) {
+                        outcomes[index] = Err(doubtful(&*error.message));
+                    }
                 }
                 Err(error) if part.len() == 1 => {
-                    refused_keys.insert(batch[part[0]].event.key());
-                    refused.extend(rows[part[0]].is_ok().then_some(part[0]));
-                    outcomes[part[0]] = Err(error);
+                    let index = part[0];
+                    refused_keys.insert(batch[index].event.key());
+                    if rows[index].is_ok() {
+                        refused.push(index);
+                    }
+                    outcomes[index] = Err(error);
                 }
-                Err(_) => parts.extend([part.split_off(part.len() / 2), part]),
+                Err(_) => {
+                    let second_half = part.split_off(part.len() / 2);
+                    parts.extend([second_half, part]);
+                }
             }
         }
+
         let accepted = batch.iter().zip(&outcomes).filter(|(_, outcome)| outcome.is_ok());
-        self.blame.accepted(accepted.map(|(message, _)| ("", message)));
-        for n in refused {
-            if !self.blame.refused("", &batch[n]) && !has_accepted {
-                outcomes[n] = outcomes[n].clone().map_err(|error| held(error.message));
+        self.blame.accepted(accepted.map(|(message, _)| (DESTINATION, message)));
+
+        // While the table accepts no row, a refused event waits without using an attempt.
+        for index in refused {
+            let has_accepted_since_last_refusal = self.blame.refused(DESTINATION, &batch[index]);
+            if !has_accepted_since_last_refusal && !has_accepted {
+                outcomes[index] = outcomes[index].clone().map_err(|error| held(error.message));
             }
         }
         outcomes

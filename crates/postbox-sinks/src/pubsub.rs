@@ -33,6 +33,8 @@ use topics::Topics;
 const REQUESTS_MAX: usize = 100;
 /// The limit of Pub/Sub for one request.
 const MESSAGES_MAX: usize = 1_000;
+/// What protobuf adds to each message of a request, at most: the field's tag and the length.
+const FRAMING_BYTES: usize = 5;
 
 /// Publishes events to Pub/Sub topics.
 pub struct PubSubSink {
@@ -109,26 +111,31 @@ async fn publish_in_order(connection: &Connection, topics: &Resolved<'_>, messag
         if stored == messages.len() {
             return vec![Ok(()); stored];
         }
+
         let request = match request(topics, &messages[stored..], count_max) {
             Ok(request) => request,
             Err(error) => break error,
         };
-        let (topic, count) = (request.topic.clone(), request.messages.len());
+        let topic = request.topic.clone();
+        let count = request.messages.len();
+
         match Box::pin(connection.call::<_, PublishResponse>("Publisher/Publish", ("topic", &topic), request)).await {
             Ok(reply) if reply.message_ids.len() == count => stored += count,
             Ok(_) => break unknown("Pub/Sub did not return an id for each message; hint: check `endpoint`"),
-            // The status does not say which message is at fault.
+            // The status does not say which message is at fault, so smaller requests must find it.
             Err(status) if status.code() == Code::InvalidArgument && count > 1 => count_max = count / 2,
             Err(status) => break refusal(&topic, &status),
         }
     };
-    let later = match error.kind {
+
+    let error_of_rest = match error.kind {
         SendErrorKind::Unavailable | SendErrorKind::Unknown => error.clone(),
         _ => SendError::new(SendErrorKind::Behind, "an earlier event of the aggregate was refused"),
     };
+
     let mut outcomes = vec![Ok(()); stored];
     outcomes.push(Err(error));
-    outcomes.resize(messages.len(), Err(later));
+    outcomes.resize(messages.len(), Err(error_of_rest));
     outcomes
 }
 
@@ -138,9 +145,11 @@ fn request(topics: &Resolved<'_>, messages: &[&Message], count_max: usize) -> Re
     let topic = topics[&*first.destination].clone()?;
     let mut request = PublishRequest { topic, messages: vec![message::encode(first)?] };
     let mut bytes = request.encoded_len();
-    for next in messages.iter().take(count_max).skip(1).take_while(|next| next.destination == first.destination) {
+
+    let candidates = messages.iter().take(count_max).skip(1);
+    for next in candidates.take_while(|next| next.destination == first.destination) {
         let Ok(next) = message::encode(next) else { break };
-        bytes += next.encoded_len() + 5; // the tag and the length
+        bytes += next.encoded_len() + FRAMING_BYTES;
         if bytes > message::BYTES_MAX || next.ordering_key != request.messages[0].ordering_key {
             break;
         }

@@ -12,11 +12,10 @@ pub(crate) struct QueueOptions(pub(crate) BTreeMap<String, IgnoredAny>);
 
 impl SinkOptions for QueueOptions {
     fn validate(&self, _relay: &RelayContext) -> Result<(), InvalidOption> {
+        let Some(key) = self.0.keys().next() else { return Ok(()) };
+
         let hint = "describe each consumer in a table [receive.NAME] with from = \"queue\"; its key `source` names the database";
-        self.0
-            .keys()
-            .next()
-            .map_or(Ok(()), |key| Err(InvalidOption::new(key, "is not an option of the queue sink", hint)))
+        Err(InvalidOption::new(key, "is not an option of the queue sink", hint))
     }
 
     fn build(&self) -> Result<Box<dyn Connector>, BuildError> {

@@ -1,7 +1,8 @@
 //! What a broker's module implements for `postbox receive`. Decoding, storing, retries and the lease are the relay's job.
 //!
 //! A topic is a queue, which a consumer empties, or a log. A log's reader has a position, which the relay stores with each
-//! batch. The broker's group only follows that position.
+//! batch. The consumer's group in the broker only follows that position. A gap reports messages that the consumer may
+//! have missed, for example because the broker removed them before they were read.
 
 use crate::connector::Diagnosis;
 use async_trait::async_trait;
@@ -39,7 +40,7 @@ pub trait Log: Send + Sync {
     /// it count as never read.
     async fn locate(&self, subscription: &Subscription, target: Target, allows_repeats: bool) -> Result<Move, String>;
 
-    /// How old a message in the topic can be, if the broker tells. `Duration::MAX` stands for no limit.
+    /// How old a message in the topic can be, if the broker reports that. `Duration::MAX` stands for no limit.
     async fn retention(&self, subscription: &Subscription) -> Result<Option<Duration>, String>;
 
     /// Up to `count` of the latest messages.
@@ -85,7 +86,7 @@ pub trait Reader: Send {
         false
     }
 
-    /// After an error: whether a new reader would meet it again, and use up the redeliveries of other messages.
+    /// After an error: whether a new reader would get the same error, and use up the redeliveries of other messages.
     fn must_not_reopen(&self) -> bool {
         false
     }
@@ -119,6 +120,7 @@ pub enum Start {
     Resume,
 }
 
+/// The result of comparing the stored position with the broker when a reader opens.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Opening {
     /// As in [`Fetched::Gap`].
@@ -136,6 +138,7 @@ pub enum Target {
     Time(i64),
 }
 
+/// The position that `postbox seek` would store.
 #[derive(Debug)]
 pub struct Move {
     pub position: String,
@@ -143,6 +146,7 @@ pub struct Move {
     pub preview: Vec<String>,
 }
 
+/// One item of a fetched batch.
 #[derive(Debug)]
 pub enum Fetched {
     Message(Incoming),

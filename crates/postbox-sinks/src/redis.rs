@@ -32,6 +32,9 @@ use trim::Trimmer;
 const PAYLOAD: &str = "payload";
 /// Redis allows longer keys, but they are quoted in stored errors.
 const KEY_BYTES_MAX: usize = 1024;
+/// Room in an `XADD` for what is not the message's own: the command's name, its options and the payload's field name.
+const EXTRA_ARGUMENTS: usize = 10;
+const EXTRA_BYTES: usize = 64;
 
 /// Appends events to Redis streams.
 pub struct RedisSink {
@@ -65,16 +68,22 @@ impl RedisSink {
 
     fn command(&self, message: &Message) -> Result<Cmd, SendError> {
         validate_key(&message.destination).map_err(invalid_topic)?;
-        let (body, max) = (message.body().unwrap_or_default(), self.message_bytes_max);
+
+        let body = message.body().unwrap_or_default();
         let headers = portable::pack(portable::headers(message)?, usize::MAX, |name, _| name != PAYLOAD);
-        let bytes = body.len() + headers.iter().map(|(name, value)| name.len() + value.len()).sum::<usize>();
+
+        let header_bytes: usize = headers.iter().map(|(name, value)| name.len() + value.len()).sum();
+        let bytes = body.len() + header_bytes;
+        let max = self.message_bytes_max;
         if bytes > max {
             return Err(rejected(format!(
                 "the message has {bytes} bytes, above the limit of {max}; hint: raise `message_bytes_max`, then retry \
                  the event"
             )));
         }
-        let mut command = Cmd::with_capacity(2 * headers.len() + 10, bytes + message.destination.len() + 64);
+
+        let mut command =
+            Cmd::with_capacity(2 * headers.len() + EXTRA_ARGUMENTS, bytes + message.destination.len() + EXTRA_BYTES);
         command.arg("XADD").arg(&*message.destination);
         if !self.create_streams {
             command.arg("NOMKSTREAM");
@@ -82,7 +91,8 @@ impl RedisSink {
         if let Some(length) = self.length_max {
             command.arg("MAXLEN").arg("~").arg(length.get());
         }
-        command.arg("*");
+        command.arg("*"); // Redis chooses the entry's id
+
         for (name, value) in &headers {
             command.arg(&**name).arg(&**value);
         }
@@ -92,8 +102,18 @@ impl RedisSink {
 
     async fn append(&self, connection: &MultiplexedConnection, batch: &[Message]) -> Vec<Outcome> {
         let mut pipeline = Pipeline::with_capacity(batch.len() + 1);
-        let mut add = |command| _ = pipeline.add_command(command);
-        let queued: Vec<Outcome> = batch.iter().map(|message| self.command(message).map(&mut add)).collect();
+        let mut queued: Vec<Outcome> = Vec::with_capacity(batch.len());
+        for message in batch {
+            match self.command(message) {
+                Ok(command) => {
+                    pipeline.add_command(command);
+                    queued.push(Ok(()));
+                }
+                Err(error) => queued.push(Err(error)),
+            }
+        }
+
+        // Only the queued messages have a reply.
         let mut replies = self.link.endpoint.latest().write(connection, pipeline).await.map(Vec::into_iter);
         let outcomes = batch.iter().zip(queued).map(|(message, queued)| {
             queued?;
@@ -107,7 +127,9 @@ impl RedisSink {
 impl Sink for RedisSink {
     fn limits(&self) -> Limits {
         // `WAITAOF` blocks the connection until the next sync, so one large batch shares each wait.
-        let (batch_max, in_flight_max) = if self.link.endpoint.latest().waits() { (8192, 1) } else { (512, 4) };
+        let waits_for_sync = self.link.endpoint.latest().waits_for_sync();
+        let batch_max = if waits_for_sync { 8192 } else { 512 };
+        let in_flight_max = if waits_for_sync { 1 } else { 4 };
         Limits { batch_max, bytes_max: 4 << 20, in_flight_max, keeps_key_order: false }
     }
 
@@ -136,7 +158,9 @@ fn outcome(key: &str, reply: Option<Value>) -> Outcome {
         Some(Value::ServerError(error)) => error,
         _ => return Err(unknown("Redis did not reply with an entry id; hint: check that `url` leads to Redis")),
     };
-    let (code, details) = (error.code(), error.details().unwrap_or_default());
+
+    let code = error.code();
+    let details = error.details().unwrap_or_default();
     let text = |hint| format!("Redis refused an entry for {key:?}: {code} {details}; hint: {hint}");
     Err(match code {
         "WRONGTYPE" => held(text("use a key that holds a stream")),

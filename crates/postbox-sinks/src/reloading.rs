@@ -8,11 +8,11 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// How often the files are read for a client that has no moment of connecting. Reading them for each message would cost
+/// How often the files are read for a client without an explicit connect step. Reading them for each message would cost
 /// throughput.
 pub(crate) const RELOAD_INTERVAL: Duration = Duration::from_secs(1);
 
-/// The public sinks contain it, and must stay unwind safe.
+/// Builds the value. It is `RefUnwindSafe` because the public sinks contain it, and must stay unwind safe.
 type Load<T> = dyn Fn() -> Result<T, String> + Send + Sync + RefUnwindSafe;
 
 /// A value that follows from a sink's options and the files that they name. Clones share the latest value.

@@ -42,13 +42,16 @@ impl ReadBack {
         ReadBack { event_id: String::from_utf8_lossy(event_id.unwrap_or_default()).into_owned(), body: body.into() }
     }
 
-    /// For a scratch destination that reads with the sink's receiver.
+    /// Converts a fetched batch, for a scratch destination that reads with the sink's receiver.
     #[allow(dead_code, reason = "a build may contain no sink that needs it")]
     pub(crate) fn all(batch: Vec<Fetched>) -> Vec<ReadBack> {
         let messages = batch.into_iter().filter_map(|fetched| match fetched {
             Fetched::Message(message) | Fetched::Unreadable(message, _) => Some(message),
             Fetched::Gap(_) => None,
         });
-        messages.map(|it| ReadBack::new(it.headers.get(ReadBack::ID_HEADER), &it.body.unwrap_or_default())).collect()
+
+        messages
+            .map(|message| ReadBack::new(message.headers.get(ReadBack::ID_HEADER), &message.body.unwrap_or_default()))
+            .collect()
     }
 }

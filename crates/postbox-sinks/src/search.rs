@@ -1,4 +1,7 @@
-//! The events that `postbox reconcile` looks for in one destination. A sink reads the destination, and ticks them off.
+//! The events that `postbox reconcile` looks for in one destination.
+//!
+//! The command fills a [`Search`], and a sink reads the destination and marks the events that it finds. The sink also
+//! returns an [`Expiry`], which tells whether the broker's retention can explain an absent event.
 
 use postbox_engine::Message;
 use std::collections::HashMap;
@@ -16,18 +19,23 @@ pub struct Sought {
     pub id: [u8; 16],
     /// When it was written, in microseconds since the Unix epoch. Zero if that is unknown.
     pub written_at: i64,
-    /// Counts the events as the source has listed them.
+    /// The event's index in the order in which the source has listed the events.
     number: u32,
+    /// Its remainder by the count of partitions is the event's partition.
     placement: u32,
     is_found: bool,
 }
 
-/// Sorts events as they were written. Those of one transaction can have the same time.
-type Order = (i64, u32);
+/// Sorts events as they were written. Those of one transaction can have the same time, so their numbers decide.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+struct Order {
+    written_at: i64,
+    number: u32,
+}
 
 impl Sought {
     fn order(&self) -> Order {
-        (self.written_at, self.number)
+        Order { written_at: self.written_at, number: self.number }
     }
 }
 
@@ -41,7 +49,7 @@ pub struct Search {
     aliases: HashMap<u128, [u8; 16]>,
     earliest: i64,
     remaining: usize,
-    /// The first event that the destination has shown, apart from replays.
+    /// The first event that was found in the destination, apart from replays.
     first_original: Option<Order>,
     found: Arc<AtomicU64>,
 }
@@ -53,12 +61,12 @@ pub struct Expiry {
     horizons: Vec<Option<i64>>,
     /// This event is still there, so the later ones have not expired.
     kept: Option<Order>,
-    /// Why, as a clause for the operator.
+    /// Why messages may be gone, as a clause for the operator.
     pub reason: String,
 }
 
 impl Search {
-    /// `found` counts the events that are ticked off, for a display of progress.
+    /// `found` counts the events that were found, for a display of progress.
     pub fn new(found: Arc<AtomicU64>) -> Search {
         Search {
             events: Vec::new(),
@@ -78,11 +86,14 @@ impl Search {
         if let Some(alias) = alias.filter(|alias| parse_id(alias) != Some(id)) {
             self.aliases.insert(xxhash_rust::xxh3::xxh3_128(alias), id);
         }
+
         let stamped_at = message.timestamp_ms().map_or(written_at, |millis| millis.saturating_mul(1_000));
         self.earliest = self.earliest.min(written_at).min(stamped_at);
+
         let number = self.events.len() as u32;
         self.events.push(Sought { id, written_at, number, placement, is_found: false });
-        (self.is_sorted, self.remaining) = (false, self.remaining + 1);
+        self.is_sorted = false;
+        self.remaining += 1;
     }
 
     /// The time from which to read, in microseconds since the Unix epoch.
@@ -90,15 +101,17 @@ impl Search {
         self.earliest.saturating_sub(CLOCK_MARGIN).max(0)
     }
 
-    /// Whether every event is ticked off, so that reading can stop.
+    /// Whether every event was found, so that reading can stop.
     pub fn is_complete(&self) -> bool {
         self.remaining == 0
     }
 
-    /// Ticks off the event that a header's value names, if any.
+    /// Marks the event that a header's value names as found, if there is one.
     pub fn saw(&mut self, value: &[u8]) {
-        let alias = || self.aliases.get(&xxhash_rust::xxh3::xxh3_128(value)).copied();
-        if let Some(id) = (!self.aliases.is_empty()).then(alias).flatten().or_else(|| parse_id(value)) {
+        let aliased_id =
+            if self.aliases.is_empty() { None } else { self.aliases.get(&xxhash_rust::xxh3::xxh3_128(value)).copied() };
+
+        if let Some(id) = aliased_id.or_else(|| parse_id(value)) {
             self.tick(id);
         }
     }
@@ -113,12 +126,14 @@ impl Search {
         }
     }
 
-    /// Ticks off the event with this id, if there is one.
+    /// Marks the event with this id as found, if there is one.
     pub fn tick(&mut self, id: [u8; 16]) {
         self.sort();
+
         let first = self.events.partition_point(|event| event.id < id);
         for event in self.events[first..].iter_mut().take_while(|event| event.id == id) {
-            if !std::mem::replace(&mut event.is_found, true) {
+            if !event.is_found {
+                event.is_found = true;
                 self.remaining -= 1;
                 self.found.fetch_add(1, Relaxed);
             }
@@ -128,16 +143,12 @@ impl Search {
     /// The ids of one part of the events, for a destination that looks them up. Empty after the last part.
     pub fn part(&mut self, number: usize, size: usize) -> Vec<Uuid> {
         self.sort();
-        self.events
-            .chunks(size)
-            .nth(number)
-            .unwrap_or_default()
-            .iter()
-            .map(|event| Uuid::from_bytes(event.id))
-            .collect()
+
+        let events = self.events.chunks(size).nth(number).unwrap_or_default();
+        events.iter().map(|event| Uuid::from_bytes(event.id)).collect()
     }
 
-    /// The events that were not ticked off.
+    /// The events that were not found.
     pub fn into_absent(mut self) -> Vec<Sought> {
         self.events.retain(|event| !event.is_found);
         self.events.shrink_to_fit();
@@ -145,8 +156,9 @@ impl Search {
     }
 
     fn sort(&mut self) {
-        if !std::mem::replace(&mut self.is_sorted, true) {
+        if !self.is_sorted {
             self.events.sort_unstable_by_key(|event| event.id);
+            self.is_sorted = true;
         }
     }
 }
@@ -170,21 +182,23 @@ impl Expiry {
         Expiry { horizons, kept: None, reason: reason.into() }
     }
 
-    /// For a log that reports a deletion after its first message. A backlog is written before any of it is sent, so
-    /// only the order tells a deleted event from an expired one. Without such a report, the order proves too little,
-    /// because the events of different aggregates overtake each other.
+    /// Limits the expiry to the events before the first one found, for a log with deletions after its first message.
+    ///
+    /// All events of a backlog are written before any is sent, so only their order tells a deleted event from an expired
+    /// one. For other logs the order proves too little, because the events of different aggregates overtake each other.
     pub fn with_holes(self, search: &Search) -> Expiry {
         Expiry { kept: search.first_original, ..self }
     }
 
-    /// Whether the event's absence proves nothing. An event is sent after it is written, and expires after that.
+    /// Whether the event may have expired. One that was written after the horizon was also sent after it, so it has not.
     pub fn covers(&self, event: &Sought) -> bool {
         if self.kept.is_some_and(|kept| kept < event.order()) {
             return false;
         }
 
         let partition = (event.placement as usize).checked_rem(self.horizons.len());
-        partition.and_then(|partition| self.horizons[partition]).is_some_and(|horizon| event.written_at <= horizon)
+        let horizon = partition.and_then(|partition| self.horizons[partition]);
+        horizon.is_some_and(|horizon| event.written_at <= horizon)
     }
 }
 
@@ -200,6 +214,7 @@ mod tests {
             let event = Event::new(&EventParts { event_id: [id; 16], ..EventParts::default() });
             search.add(&Message { event, destination: "t".into(), headers: Headers::default(), body: None }, 10, 0);
         }
+
         for (id, is_replay) in [(4, true), (2, false)] {
             search.saw_in_order(Uuid::from_bytes([id; 16]).to_string().as_bytes(), is_replay);
         }
@@ -217,12 +232,15 @@ mod tests {
             let message = Message { event, destination: "t".into(), headers: Headers::default(), body: None };
             search.add(&message, written_at, placement);
         }
+
         for value in [Uuid::from_bytes([1; 16]).to_string(), Uuid::from_bytes([9; 16]).to_string(), "1".into()] {
             search.saw(value.as_bytes());
             search.saw(value.as_bytes());
         }
         assert_eq!((search.remaining, search.found.load(Relaxed)), (3, 1));
-        let (absent, expiry) = (search.into_absent(), Expiry::by_partition(vec![Some(10), None], ""));
+
+        let absent = search.into_absent();
+        let expiry = Expiry::by_partition(vec![Some(10), None], "");
         let covered = absent.iter().map(|event| (event.id[0], expiry.covers(event), Expiry::default().covers(event)));
         assert_eq!(Vec::from_iter(covered), [(2, false, false), (3, false, false), (4, true, false)]);
     }

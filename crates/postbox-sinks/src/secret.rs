@@ -28,13 +28,16 @@ impl fmt::Display for SecretUrl {
         let Some((scheme, rest)) = parts.filter(|(scheme, _)| scheme.chars().all(char::is_alphanumeric)) else {
             return f.write_str("***");
         };
+
         let (before, query) = rest.split_once('?').unwrap_or((rest, ""));
         // With an `@` after a `?`, either side could be the password.
         if query.contains('@') {
             return write!(f, "{scheme}://***");
         }
+
         let (user, host) = before.rsplit_once('@').map_or(("", before), |(_, host)| ("***@", host));
-        write!(f, "{scheme}://{user}{host}{}", if query.is_empty() { "" } else { "?***" })
+        let masked_query = if query.is_empty() { "" } else { "?***" };
+        write!(f, "{scheme}://{user}{host}{masked_query}")
     }
 }
 

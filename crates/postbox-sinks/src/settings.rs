@@ -6,8 +6,8 @@ use serde::{Deserialize, Deserializer, de::Error as _};
 use std::path::Path;
 
 /// Deserializes an inline secret. Replaces serde's error, which could quote the value.
-pub(crate) fn secret<'de, D: Deserializer<'de>>(d: D) -> Result<Option<SecretString>, D::Error> {
-    let text = Option::<String>::deserialize(d).map_err(|_| D::Error::custom("a secret must be a string"))?;
+pub(crate) fn secret<'de, D: Deserializer<'de>>(from: D) -> Result<Option<SecretString>, D::Error> {
+    let text = Option::<String>::deserialize(from).map_err(|_| D::Error::custom("a secret must be a string"))?;
     Ok(text.map(SecretString::from))
 }
 
@@ -24,7 +24,7 @@ pub(crate) fn read_secret(
         (None, Some(file)) => {
             let hint = "check that the file exists and is readable";
             let text = crate::credential_files::read_value(file)
-                .map_err(|e| format!("cannot read `{name}_file` {}: {e}; hint: {hint}", file.display()))?;
+                .map_err(|error| format!("cannot read `{name}_file` {}: {error}; hint: {hint}", file.display()))?;
             Ok(Some(SecretString::from(text)))
         }
     }

@@ -12,6 +12,9 @@ use std::io::{self, Write};
 use std::sync::mpsc;
 use tokio::sync::oneshot;
 
+/// An estimate of what the JSON keys and punctuation add to a message, for sizing the buffer.
+const LINE_OVERHEAD_BYTES: usize = 128;
+
 /// Configuration of the stdout sink, which has no options.
 #[derive(Clone, Debug, Default, Deserialize)]
 #[serde(deny_unknown_fields)]
@@ -22,6 +25,7 @@ pub struct StdoutSink {
     writer: mpsc::Sender<Job>,
 }
 
+/// One batch for the writer thread.
 struct Job {
     lines: Vec<u8>,
     done: oneshot::Sender<io::Result<()>>,
@@ -46,24 +50,28 @@ impl StdoutSink {
                 if done.is_closed() {
                     continue; // The send was cancelled while queued.
                 }
+
                 let terminated = if partial_line { out.write_all(b"\n") } else { Ok(()) };
                 let written = terminated.and_then(|()| out.write_all(&lines)).and_then(|()| out.flush());
                 partial_line = written.is_err();
                 let _ = done.send(written); // The caller may have cancelled.
             }
         });
+
         StdoutSink { writer }
     }
 
     async fn write(&self, batch: &[Message]) -> io::Result<()> {
-        let mut lines = Vec::with_capacity(batch.iter().map(Message::bytes).sum::<usize>() + 128 * batch.len());
+        let message_bytes: usize = batch.iter().map(Message::bytes).sum();
+        let mut lines = Vec::with_capacity(message_bytes + LINE_OVERHEAD_BYTES * batch.len());
         for message in batch {
             write_line(message, &mut lines)?;
         }
+
         let (done, written) = oneshot::channel();
-        let gone = |_| io::Error::other("the writer thread has exited");
-        self.writer.send(Job { lines, done }).map_err(|_| io::Error::other("the writer thread has exited"))?;
-        written.await.map_err(gone)?
+        let thread_exited = || io::Error::other("the writer thread has exited");
+        self.writer.send(Job { lines, done }).map_err(|_| thread_exited())?;
+        written.await.map_err(|_| thread_exited())?
     }
 }
 
@@ -109,6 +117,7 @@ fn write_line(message: &Message, out: &mut Vec<u8>) -> io::Result<()> {
         write!(out, ",\"{name}\":")?;
         serde_json::to_writer(&mut *out, value)?;
     }
+
     out.extend_from_slice(b",\"headers\":{");
     for (n, (name, value)) in message.headers.iter().enumerate() {
         if n > 0 {
@@ -119,6 +128,7 @@ fn write_line(message: &Message, out: &mut Vec<u8>) -> io::Result<()> {
         serde_json::to_writer(&mut *out, &String::from_utf8_lossy(value))?;
     }
     out.push(b'}');
+
     match message.body() {
         None => out.extend_from_slice(b",\"payload\":null,\"tombstone\":true"),
         Some(body) => write_payload(body, out),
@@ -129,8 +139,10 @@ fn write_line(message: &Message, out: &mut Vec<u8>) -> io::Result<()> {
 
 /// Embeds a JSON payload verbatim, except for line breaks. Encodes any other payload as base64.
 fn write_payload(body: &[u8], out: &mut Vec<u8>) {
-    let json = std::str::from_utf8(body).ok();
-    if json.is_some_and(|text| serde_json::from_str::<serde::de::IgnoredAny>(text).is_ok()) {
+    let is_json =
+        std::str::from_utf8(body).is_ok_and(|text| serde_json::from_str::<serde::de::IgnoredAny>(text).is_ok());
+
+    if is_json {
         out.extend_from_slice(b",\"payload\":");
         // Valid JSON has raw line breaks only between tokens, where a space is equivalent. Replacing bytes instead of
         // reserializing preserves every token, including the exact digits of numbers.

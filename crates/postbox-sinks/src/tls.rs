@@ -22,10 +22,10 @@ impl TlsFiles<'_> {
 
     /// Refuses TLS files for a URL without TLS, which would look encrypted in the configuration.
     pub(crate) fn refuse(self, tls_scheme: &str) -> Result<(), String> {
-        match self.any() {
-            true => Err(format!("a TLS file is set, but `url` is not encrypted; hint: start it with {tls_scheme}://")),
-            false => Ok(()),
+        if self.any() {
+            return Err(format!("a TLS file is set, but `url` is not encrypted; hint: start it with {tls_scheme}://"));
         }
+        Ok(())
     }
 
     /// Reads the files. Without `ca_file`, the system's certificates verify the server.
@@ -38,15 +38,14 @@ impl TlsFiles<'_> {
         if roots.is_empty() {
             return Err("found no CA certificate; hint: set `ca_file` to a PEM file of certificates".into());
         }
-        let builder = trusting(roots)?;
+
+        let builder = builder_with_roots(roots)?;
         match (self.certificate, self.key) {
             (None, None) => Ok(builder.with_no_client_auth()),
             (Some(certificate), Some(key)) => {
-                let key =
-                    read_bytes(key).ok().and_then(|pem| PrivateKeyDer::from_pem_slice(&pem).ok()).ok_or_else(|| {
-                        format!("cannot read `key_file` {}; hint: give a readable, unencrypted PEM key", key.display())
-                    })?;
-                builder.with_client_auth_cert(certificates("certificate_file", certificate)?, key).map_err(|error| {
+                let key = private_key(key)?;
+                let chain = certificates("certificate_file", certificate)?;
+                builder.with_client_auth_cert(chain, key).map_err(|error| {
                     format!("cannot use `certificate_file`: {error}; hint: check that `key_file` belongs to it")
                 })
             }
@@ -55,24 +54,29 @@ impl TlsFiles<'_> {
     }
 }
 
-fn trusting(roots: RootCertStore) -> Result<ConfigBuilder<ClientConfig, WantsClientCert>, String> {
+fn builder_with_roots(roots: RootCertStore) -> Result<ConfigBuilder<ClientConfig, WantsClientCert>, String> {
     let builder = ClientConfig::builder_with_provider(Arc::new(rustls::crypto::ring::default_provider()));
     let builder =
         builder.with_safe_default_protocol_versions().map_err(|error| format!("cannot set up TLS: {error}"))?;
     Ok(builder.with_root_certificates(roots))
 }
 
-/// For an HTTP client that uses no TLS, and would otherwise need the system's certificates.
+/// A configuration without roots, for an HTTP client that uses no TLS and would otherwise need the system's certificates.
 pub(crate) fn trusting_nobody() -> Result<ClientConfig, String> {
-    Ok(trusting(RootCertStore::empty())?.with_no_client_auth())
+    Ok(builder_with_roots(RootCertStore::empty())?.with_no_client_auth())
 }
 
-/// For a library that uses the process's provider, and panics without one.
+/// Checks that the process has a default crypto provider, for a library that panics without one.
 pub(crate) fn require_provider() -> Result<(), String> {
     let hint = "call `rustls::crypto::ring::default_provider().install_default()` in main";
     rustls::crypto::CryptoProvider::get_default()
         .map(drop)
         .ok_or_else(|| format!("no TLS provider is installed; hint: {hint}"))
+}
+
+fn private_key(file: &Path) -> Result<PrivateKeyDer<'static>, String> {
+    let key = read_bytes(file).ok().and_then(|pem| PrivateKeyDer::from_pem_slice(&pem).ok());
+    key.ok_or_else(|| format!("cannot read `key_file` {}; hint: give a readable, unencrypted PEM key", file.display()))
 }
 
 fn certificates(key: &str, file: &Path) -> Result<Vec<CertificateDer<'static>>, String> {

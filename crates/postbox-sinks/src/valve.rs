@@ -1,5 +1,8 @@
-//! Bounds what an AMQP client reads ahead. Prefetch counts messages of any size, and both clients buffer whatever arrives.
-//! So the socket is read for a limited number of bytes, and again only when the client has no whole message left.
+//! Backpressure for the RabbitMQ and AMQP 1.0 receivers: bounds the bytes that a client library reads ahead.
+//!
+//! Prefetch counts messages of any size, and both clients buffer whatever arrives. The valve is a proxy between the
+//! broker's socket and the client. It closes, which means that it stops reading, after [`READ_AHEAD_BYTES`]. It opens again
+//! when the client has no whole message left.
 
 use futures_util::FutureExt;
 use std::os::fd::OwnedFd;
@@ -12,7 +15,7 @@ use tokio::task::JoinSet;
 const READ_AHEAD_BYTES: usize = 16 << 20;
 const BUFFER_BYTES: usize = 128 << 10;
 
-/// Dropping it closes the connection.
+/// Controls the proxy. Dropping it closes the connection.
 pub(crate) struct Valve {
     /// The bytes that have passed since the valve last opened.
     passed: watch::Sender<usize>,
@@ -27,11 +30,12 @@ impl Valve {
     /// Replaces the socket with one that leads through the valve. That is a local socket, because lapin accepts no other
     /// type of stream.
     pub(crate) fn install(&self, socket: &mut TcpStream) -> std::io::Result<()> {
-        let (theirs, ours) = UnixStream::pair()?;
-        let theirs = TcpStream::from_std(OwnedFd::from(theirs.into_std()?).into())?;
+        let (client_end, proxy_end) = UnixStream::pair()?;
+        let client_end = TcpStream::from_std(OwnedFd::from(client_end.into_std()?).into())?;
 
-        let broker = std::mem::replace(socket, theirs);
-        self.tasks.lock().unwrap_or_else(PoisonError::into_inner).spawn(forward(broker, ours, self.passed.clone()));
+        let broker = std::mem::replace(socket, client_end);
+        let proxy = forward(broker, proxy_end, self.passed.clone());
+        self.tasks.lock().unwrap_or_else(PoisonError::into_inner).spawn(proxy);
         Ok(())
     }
 
@@ -63,6 +67,7 @@ impl Valve {
     }
 }
 
+/// Copies bytes in both directions until one side ends. Only those from the broker are limited.
 async fn forward(mut broker: TcpStream, mut client: UnixStream, passed: watch::Sender<usize>) -> std::io::Result<()> {
     let (mut from_broker, mut to_broker) = broker.split();
     let (mut from_client, mut to_client) = client.split();

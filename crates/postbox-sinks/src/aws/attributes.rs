@@ -7,7 +7,9 @@ use super::service::{Entry, Results, is_name};
 use crate::portable;
 use postbox_engine::{Message, SendError};
 
+/// The limits of SQS for message attributes.
 const ATTRIBUTES_MAX: usize = 10;
+const NAME_BYTES_MAX: usize = 256;
 /// The data type of every attribute. Its name counts towards the message's size.
 pub(crate) const STRING: &str = "String";
 
@@ -16,28 +18,29 @@ pub(crate) fn entry(message: &Message) -> Result<Entry, SendError> {
     let mut headers = portable::headers(message)?;
     headers.splice(0..0, encoding); // first, so that it is never packed
     let attributes = portable::pack(headers, ATTRIBUTES_MAX, is_plain_attribute);
-    let bytes: usize = attributes.iter().map(|(name, value)| name.len() + STRING.len() + value.len()).sum();
+
+    let attribute_bytes: usize = attributes.iter().map(|(name, value)| name.len() + STRING.len() + value.len()).sum();
+    let is_fifo = message.destination.ends_with(".fifo");
     Ok(Entry {
-        bytes: bytes + body.len(),
+        bytes: attribute_bytes + body.len(),
         body: body.into_owned(),
         attributes: attributes.into_iter().map(|(name, value)| (name.into_owned(), value.into_owned())).collect(),
-        fifo: message
-            .destination
-            .ends_with(".fifo")
-            .then(|| (portable::group_id(message), portable::deduplication_id(message))),
+        fifo: is_fifo.then(|| (portable::group_id(message), portable::deduplication_id(message))),
         ..Entry::default()
     })
 }
 
+/// SQS accepts only the characters of XML 1.0.
 fn is_xml_char(c: char) -> bool {
     matches!(c, '\t' | '\n' | '\r' | ' '..='\u{fffd}' | '\u{10000}'..)
 }
 
+/// Whether a header can be an attribute of its own. The others are packed into one.
 fn is_plain_attribute(name: &str, value: &str) -> bool {
     let first = name.split('.').next().unwrap_or_default();
-    let reserved = ["aws", "amazon"].iter().any(|own| first.eq_ignore_ascii_case(own));
-    let legal_name = is_name(name, 256, "_-.") && !name.split('.').any(str::is_empty);
-    legal_name && !reserved && !value.trim().is_empty() && value.chars().all(is_xml_char)
+    let is_reserved = ["aws", "amazon"].iter().any(|prefix| first.eq_ignore_ascii_case(prefix));
+    let is_valid_name = is_name(name, NAME_BYTES_MAX, "_-.") && !name.split('.').any(str::is_empty);
+    is_valid_name && !is_reserved && !value.trim().is_empty() && value.chars().all(is_xml_char)
 }
 
 /// Whether the text can name a queue or a topic.
@@ -51,8 +54,11 @@ pub(crate) fn results<'a>(
     successful: impl Iterator<Item = &'a str>,
     failed: impl Iterator<Item = (&'a str, Fault)>,
 ) -> Results {
+    let successes = successful.map(|id| (id, Ok(())));
+    let failures = failed.map(|(id, fault)| (id, Err(fault)));
+
     let mut results = vec![Err(Fault::unlisted()); count];
-    for (id, result) in successful.map(|id| (id, Ok(()))).chain(failed.map(|(id, fault)| (id, Err(fault)))) {
+    for (id, result) in successes.chain(failures) {
         if let Some(slot) = id.parse().ok().and_then(|index: usize| results.get_mut(index)) {
             *slot = result;
         }

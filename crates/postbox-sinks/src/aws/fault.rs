@@ -1,4 +1,6 @@
-//! Sorts the error codes of SQS, SNS and EventBridge by who is at fault. No code has two meanings among them.
+//! Classifies the errors of SQS, SNS and EventBridge, and turns them into the outcomes of a send.
+//!
+//! One table serves all three services, because no error code has two meanings among them.
 
 use super::service::Service;
 use crate::outcome::{doubtful, held, rejected, unavailable, unknown};
@@ -23,6 +25,7 @@ pub(crate) enum Class {
     Other,
 }
 
+/// An error from AWS, with the class that decides how the relay handles it.
 #[derive(Clone, Debug)]
 pub struct Fault {
     pub(crate) class: Class,
@@ -50,19 +53,22 @@ impl Fault {
         Fault::new(class, format!("{code}: {}", message.unwrap_or("no details")))
     }
 
-    /// A lookup has no message to blame.
+    /// A lookup sends no message, so its error must not count as invalid content.
     pub(super) fn of_lookup(self) -> Fault {
-        Fault { class: if self.class == Class::Content { Class::Other } else { self.class }, ..self }
+        let class = if self.class == Class::Content { Class::Other } else { self.class };
+        Fault { class, ..self }
     }
 
     pub(super) fn into_error<S: Service>(self, destination: &str) -> SendError {
-        let (service, reason) = (S::NAME, &self.text);
+        let service = S::NAME;
+        let reason = &self.text;
         let text = |hint: &str| format!("{service} cannot deliver to {destination:?}: {reason}; hint: {hint}");
         // An error about content can quote the message, so it stays out of the first line.
-        let quoting = |hint| format!("{service} refused a message for {destination:?}; hint: {hint}\n{reason}");
+        let two_lines = |hint| format!("{service} refused a message for {destination:?}; hint: {hint}\n{reason}");
+
         match self.class {
-            Class::Content => rejected(quoting("`postbox events show` has the reason")),
-            Class::Other => doubtful(quoting("`postbox events show` has the reason")),
+            Class::Content => rejected(two_lines("`postbox events show` has the reason")),
+            Class::Other => doubtful(two_lines("`postbox events show` has the reason")),
             Class::Missing => held(text(&format!(
                 "create it, or correct the topic or `region`; if it exists, allow {} on it",
                 S::PERMISSIONS
@@ -90,7 +96,9 @@ impl<E: ProvideErrorMetadata + Error + 'static> From<SdkError<E, HttpResponse>> 
             let causes = Vec::from_iter(causes.map(ToString::to_string)).join(": ");
             return Fault::new(Class::NoAnswer, causes.split_whitespace().collect::<Vec<_>>().join(" "));
         };
-        let (status, code) = (service.raw().status().as_u16(), error.code().unwrap_or_default());
+
+        let status = service.raw().status().as_u16();
+        let code = error.code().unwrap_or_default();
         let class = match (class_of(code), status) {
             (Class::Other, 429) => Class::Throttled,
             (Class::Other, 401 | 403) => Class::Credentials,

@@ -1,4 +1,4 @@
-//! What distinguishes the AWS sinks from each other.
+//! The trait through which [`AwsSink`] calls SQS, SNS or EventBridge, and the options and name rules that they share.
 
 use super::AwsSink;
 use super::fault::Fault;
@@ -9,6 +9,10 @@ use async_trait::async_trait;
 use aws_config::SdkConfig;
 use postbox_engine::{Message, SendError};
 use std::time::Duration;
+
+/// Far above the length of any region's code.
+const REGION_BYTES_MAX: usize = 64;
+const ACCOUNT_ID_DIGITS: usize = 12;
 
 /// One AWS API that takes batches of messages.
 #[async_trait]
@@ -73,13 +77,15 @@ pub struct Entry {
 }
 
 impl Entry {
+    /// Rejects an entry that has more than `max` bytes.
     pub(super) fn within(self, max: usize, service: &str, hint: &str) -> Result<Entry, SendError> {
-        match self.bytes {
-            bytes if bytes > max => {
-                Err(rejected(format!("the encoded message has {bytes} bytes, but {service} takes {max}; hint: {hint}")))
-            }
-            _ => Ok(self),
+        let bytes = self.bytes;
+        if bytes > max {
+            return Err(rejected(format!(
+                "the encoded message has {bytes} bytes, but {service} takes {max}; hint: {hint}"
+            )));
         }
+        Ok(self)
     }
 }
 
@@ -93,9 +99,10 @@ pub(crate) struct Account {
 
 impl Account {
     pub(crate) fn check(&self) -> Result<(), InvalidOption> {
-        if self.region.as_deref().is_some_and(|region| !is_name(region, 64, "-")) {
+        if self.region.as_deref().is_some_and(|region| !is_region(region)) {
             return Err(InvalidOption::new("region", "is not a region code", "write it like \"eu-central-1\""));
         }
+
         let is_http = |url: url::Url| matches!(url.scheme(), "http" | "https") && url.username().is_empty();
         if self.endpoint.as_deref().is_some_and(|endpoint| !endpoint.parse().is_ok_and(is_http)) {
             let hint = "write it like \"http://localhost:4566\", or remove the key to use AWS";
@@ -110,10 +117,16 @@ pub(crate) fn is_name(text: &str, max: usize, others: &str) -> bool {
     (1..=max).contains(&text.len()) && text.chars().all(|c| c.is_ascii_alphanumeric() || others.contains(c))
 }
 
+fn is_region(text: &str) -> bool {
+    is_name(text, REGION_BYTES_MAX, "-")
+}
+
 /// Splits `arn:PARTITION:SERVICE:REGION:ACCOUNT:RESOURCE` into its last four parts.
 pub(crate) fn arn(text: &str) -> Option<[&str; 4]> {
     let ["arn", _, service, region, account, resource] = Vec::from_iter(text.splitn(6, ':'))[..] else { return None };
-    (is_name(region, 64, "-") && is_name(account, 12, "")).then_some([service, region, account, resource])
+
+    let is_valid = is_region(region) && is_name(account, ACCOUNT_ID_DIGITS, "");
+    is_valid.then_some([service, region, account, resource])
 }
 
 pub(super) fn arn_region(text: &str) -> Option<&str> {

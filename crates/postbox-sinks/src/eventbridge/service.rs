@@ -43,12 +43,14 @@ impl Service for EventBridge {
             Some(["events", _, _, resource]) => resource.strip_prefix("event-bus/").unwrap_or(""),
             _ => destination,
         };
-        is_name(name, NAME_BYTES_MAX, "._-").then_some(()).ok_or_else(|| {
-            format!(
-                "{destination:?} is not a bus's name or ARN: a name has 1 to {NAME_BYTES_MAX} letters, digits, `.`, \
-                 `-` and `_`"
-            )
-        })
+        if is_name(name, NAME_BYTES_MAX, "._-") {
+            return Ok(());
+        }
+
+        Err(format!(
+            "{destination:?} is not a bus's name or ARN: a name has 1 to {NAME_BYTES_MAX} letters, digits, `.`, \
+             `-` and `_`"
+        ))
     }
 
     /// A request must stay below 1 MB.
@@ -65,12 +67,17 @@ impl Service for EventBridge {
                  then retry the event"
             )));
         }
+
         let (body, encoding) = portable::text_body(message, |_| true);
         let headers = BTreeMap::from_iter(portable::headers(message)?.into_iter().chain(encoding));
         let mut detail = json!({ "headers": headers, "body": body });
-        if let Some(Ok(data)) = message.body().filter(|_| self.include_data).map(serde_json::from_slice::<Value>) {
+        if self.include_data
+            && let Some(payload) = message.body()
+            && let Ok(data) = serde_json::from_slice::<Value>(payload)
+        {
             detail["data"] = data;
         }
+
         let body = detail.to_string();
         let bytes = TIME_BYTES + self.source.len() + detail_type.len() + body.len();
         Ok(Entry { body, detail_type: detail_type.into(), bytes, ..Entry::default() })
@@ -87,10 +94,12 @@ impl Service for EventBridge {
             built.detail_type(&entry.detail_type).detail(&entry.body).build()
         });
         let response = client.put_events().set_entries(Some(built.collect())).send().await?;
+
         // Only their positions link the results to the entries.
         if response.entries().len() != entries.len() {
             return Err(Fault::unlisted());
         }
+
         let result = |entry: &PutEventsResultEntry| match (entry.error_code(), entry.event_id()) {
             (Some(code), _) => Err(Fault::of_entry(code, entry.error_message())),
             (None, Some(_)) => Ok(()),
@@ -100,10 +109,8 @@ impl Service for EventBridge {
     }
 
     async fn inspect(&self, client: &Client, bus: &str) -> Result<Option<&'static str>, Fault> {
-        let rules = client.list_rules().event_bus_name(bus).limit(1).send().await?;
-        Ok(rules
-            .rules()
-            .is_empty()
-            .then_some("has no rule, so EventBridge drops its events; hint: add a rule and a target"))
+        let response = client.list_rules().event_bus_name(bus).limit(1).send().await?;
+        let has_no_rule = response.rules().is_empty();
+        Ok(has_no_rule.then_some("has no rule, so EventBridge drops its events; hint: add a rule and a target"))
     }
 }

@@ -37,29 +37,30 @@ impl NatsConfig {
         let urls = read_url(self.url.as_ref(), self.url_file.as_deref(), URL_HINT)?;
         let urls: Option<Vec<_>> = urls.expose_secret().split(',').map(parse_url).collect();
         let urls = urls.ok_or_else(|| format!("`url` is invalid; hint: {URL_HINT}"))?;
+
         let files = TlsFiles {
             ca: self.ca_file.as_deref(),
             certificate: self.certificate_file.as_deref(),
             key: self.key_file.as_deref(),
         };
         // NATS users write nats:// for encrypted servers too, so a TLS file is enough to require TLS.
-        let encrypted = files.any() || urls.iter().any(|url| url.scheme() == "tls");
-        let login = self.login(urls.iter().find(|url| !url.username().is_empty() || url.password().is_some()))?;
+        let is_encrypted = files.any() || urls.iter().any(|url| url.scheme() == "tls");
+
+        let url_with_login = urls.iter().find(|url| !url.username().is_empty() || url.password().is_some());
+        let login = self.login(url_with_login)?;
+        // An unusable credentials file is reported now, instead of at the first connection.
         login.options()?;
-        // The client logs its addresses, so they must not contain credentials.
-        let address = |mut url: url::Url| {
-            _ = (url.set_username(""), url.set_password(None));
-            ServerAddr::from_url(url).map_err(|_| format!("`url` is invalid; hint: {URL_HINT}"))
-        };
+
         let is_name = |name: &str| !name.is_empty() && name.chars().all(|c| c.is_alphanumeric() || "-_".contains(c));
         if self.domain.as_deref().is_some_and(|domain| !is_name(domain)) {
             return Err("`domain` is invalid; hint: write it as in the server's `jetstream { domain: .. }`".into());
         }
+
         Ok(Servers {
             domain: self.domain.clone(),
-            addresses: urls.into_iter().map(address).collect::<Result<_, _>>()?,
+            addresses: urls.into_iter().map(address_without_login).collect::<Result<_, _>>()?,
             login,
-            tls: encrypted.then(|| files.client_config()).transpose()?,
+            tls: is_encrypted.then(|| files.client_config()).transpose()?,
         })
     }
 
@@ -69,6 +70,7 @@ impl NatsConfig {
         let password = password.or(url.and_then(url::Url::password).map(decode));
         let user = url.map(url::Url::username).filter(|user| !user.is_empty()).map(decode);
         let token = read_secret("token", self.token.as_ref(), self.token_file.as_deref())?;
+
         match (user, password, token, &self.credentials_file) {
             (None, None, None, None) => Ok(Login::Anonymous),
             (Some(user), Some(password), None, None) => Ok(Login::Password { user, password }),
@@ -89,9 +91,19 @@ impl NatsConfig {
     }
 }
 
+/// The client logs its addresses, so they must not contain credentials.
+fn address_without_login(mut url: url::Url) -> Result<ServerAddr, String> {
+    // These calls fail only for a URL that cannot have credentials.
+    let _ = url.set_username("");
+    let _ = url.set_password(None);
+    ServerAddr::from_url(url).map_err(|_| format!("`url` is invalid; hint: {URL_HINT}"))
+}
+
 fn parse_url(text: &str) -> Option<url::Url> {
     let url = text.trim().parse::<ServerAddr>().ok()?.into_inner();
+
+    let has_known_scheme = matches!(url.scheme(), "nats" | "tls");
     // A path or a query is the rest of a password with an unencoded special character.
-    let only_address = matches!(url.path(), "" | "/") && url.query().or(url.fragment()).is_none();
-    (matches!(url.scheme(), "nats" | "tls") && url.has_host() && only_address).then_some(url)
+    let is_only_address = matches!(url.path(), "" | "/") && url.query().or(url.fragment()).is_none();
+    (has_known_scheme && url.has_host() && is_only_address).then_some(url)
 }

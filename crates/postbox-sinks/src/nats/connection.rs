@@ -66,16 +66,18 @@ impl Endpoint for Servers {
     async fn connect(&self) -> Result<Connection, String> {
         let (events, _) = broadcast::channel(EVENTS_MAX);
         let sender = events.clone();
+
         // The link reconnects instead of the client, which would buffer messages meanwhile. This limit cannot be zero,
         // and also counts each server that the first connection tries.
         let attempts = self.addresses.len();
         let mut options = self.login.options()?.name("postbox").max_reconnects(attempts).event_callback(move |event| {
-            _ = sender.send(event); // fails only if no request is waiting
+            let _ = sender.send(event); // fails only if no request is waiting
             std::future::ready(())
         });
         if let Some(tls) = &self.tls {
             options = options.require_tls(true).tls_client_config(tls.clone());
         }
+
         let client = options.connect(&self.addresses[..]).await.map_err(|error| {
             let hint = match error.kind() {
                 ConnectErrorKind::Authentication | ConnectErrorKind::AuthorizationViolation => "check the credentials",
@@ -125,7 +127,7 @@ impl Connection {
         self.domain.as_ref().map_or("$JS.API".into(), |domain| format!("$JS.{domain}.API"))
     }
 
-    /// Ends at the first loss of the connection after this call.
+    /// Returns a future that completes when the connection is next lost.
     pub(super) fn interruption(&self) -> impl Future<Output = ()> + use<> {
         let mut events = self.events.subscribe();
         async move { while !matches!(events.recv().await, Ok(Event::Disconnected | Event::Closed) | Err(_)) {} }
@@ -140,8 +142,10 @@ impl Connection {
         &self,
         requests: impl Iterator<Item = Result<Request<'a>, SendError>>,
     ) -> Requests<'a> {
-        let (prefix, events) = (self.client.new_inbox(), self.events.subscribe());
+        let prefix = self.client.new_inbox();
+        let events = self.events.subscribe();
         let inbox = self.client.subscribe(format!("{prefix}.*")).await.ok();
+
         let mut sent = Requests { subjects: Vec::new(), replies: Vec::new(), inbox, events };
         for (index, request) in requests.enumerate() {
             sent.subjects.push(request.as_ref().map_or("", |request| request.subject));
@@ -157,13 +161,14 @@ impl Connection {
     async fn publish(&self, Request { subject, headers, body }: Request<'_>, reply: String) -> Result<(), SendError> {
         let bytes = body.len();
         let published = self.client.publish_with_reply_and_headers(subject.to_owned(), reply, headers, body).await;
+
         published.map_err(|error| match error.kind() {
             PublishErrorKind::MaxPayloadExceeded => rejected(format!(
                 "the body of {bytes} bytes and its headers exceed the server's max_payload of {}; hint: raise that \
                  limit, then retry the event",
                 self.client.max_payload()
             )),
-            _ => lost(),
+            _ => connection_lost(),
         })
     }
 }
@@ -176,10 +181,11 @@ impl Requests<'_> {
 
     /// Waits until every request has a reply. Cancel-safe.
     pub(super) async fn wait(&mut self) {
-        let mut first_open = 0;
-        while let Some(offset) = self.replies[first_open..].iter().position(Option::is_none) {
-            first_open += offset;
-            let Some(inbox) = &mut self.inbox else { return self.refuse_all(&lost()) };
+        let mut first_unanswered = 0;
+        while let Some(offset) = self.replies[first_unanswered..].iter().position(Option::is_none) {
+            first_unanswered += offset;
+            let Some(inbox) = &mut self.inbox else { return self.refuse_all(&connection_lost()) };
+
             tokio::select! {
                 biased; // replies that have arrived count, whatever happened afterwards
                 message = inbox.next() => match message {
@@ -199,12 +205,12 @@ impl Requests<'_> {
     fn record(&mut self, message: async_nats::Message) {
         let index = message.subject.rsplit('.').next().and_then(|index| index.parse::<usize>().ok());
         if let Some(reply @ None) = index.and_then(|index| self.replies.get_mut(index)) {
-            let unheard = message.status == Some(StatusCode::NO_RESPONDERS);
-            *reply = Some(if unheard { Reply::NoResponders } else { Reply::Body(message.payload) });
+            let has_no_responders = message.status == Some(StatusCode::NO_RESPONDERS);
+            *reply = Some(if has_no_responders { Reply::NoResponders } else { Reply::Body(message.payload) });
         }
     }
 
-    /// The protocol has no code for these errors, only their text.
+    /// Fails the requests that a permission error applies to. This parses the error's text, because NATS sends no code.
     fn record_violation(&mut self, text: &str) {
         if let Some(quoted) = text.strip_prefix("Permissions Violation for Publish to ") {
             let subject = quoted.split('"').nth(1).unwrap_or_default();
@@ -225,10 +231,12 @@ impl Requests<'_> {
     }
 
     fn refuse_all(&mut self, error: &SendError) {
-        self.replies.iter_mut().for_each(|reply| _ = reply.get_or_insert_with(|| Reply::Error(error.clone())));
+        for reply in self.replies.iter_mut().filter(|reply| reply.is_none()) {
+            *reply = Some(Reply::Error(error.clone()));
+        }
     }
 }
 
-fn lost() -> SendError {
+fn connection_lost() -> SendError {
     unknown("the connection to NATS was lost; hint: check the network and the server's log")
 }

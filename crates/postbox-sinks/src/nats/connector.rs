@@ -64,6 +64,7 @@ impl Connector for NatsSink {
             Ok(connection) => connection,
             Err(error) => return vec![Diagnosis::failed(error)],
         };
+
         let mut results = vec![Diagnosis::connection(Ok(()))];
         results.extend(destinations.unchecked());
         for subject in &destinations.fixed {
@@ -71,9 +72,11 @@ impl Connector for NatsSink {
                 SendErrorKind::PlaceUnavailable => vec![Diagnosis::passed(format!("streams are not checked: {error}"))],
                 _ => vec![Diagnosis::failed(error)],
             });
+            // Subjects of the same stream produce the same lines.
             let new: Vec<_> = found.into_iter().filter(|line| !results.contains(line)).collect();
             results.extend(new);
         }
+
         connection.finish(&[]);
         results
     }
@@ -81,35 +84,43 @@ impl Connector for NatsSink {
 
 async fn diagnose_subject(connection: &Connection, subject: &str) -> Result<Vec<Diagnosis>, SendError> {
     validate_subject(subject).map_err(invalid_topic)?;
+
     let Some(name) = streams::name_for(connection, subject).await? else {
         return Ok(vec![match streams::foreign_domain_hint(connection).await {
             Some(hint) => Diagnosis::passed(format!("warning: the subject {subject:?} is not checked; hint: {hint}")),
             None => Diagnosis::failed(no_stream(subject)),
         }]);
     };
+
     Ok(diagnose_stream(&name, &streams::info(connection, &name).await?))
 }
 
 /// Reports the settings with which a stream loses acknowledged messages, or never acknowledges any.
 fn diagnose_stream(name: &str, info: &Value) -> Vec<Diagnosis> {
     let config = &info["config"];
-    let limited = ["max_msgs", "max_bytes", "max_msgs_per_subject"].iter().any(|key| config[key].as_i64() > Some(0));
-    let failures = [
-        (config["no_ack"] == true, "sends no acknowledgements; hint: turn no_ack off"),
-        (
-            config["retention"] == "interest" && info["state"]["consumer_count"] == 0,
+    let has_size_limit =
+        ["max_msgs", "max_bytes", "max_msgs_per_subject"].iter().any(|key| config[key].as_i64() > Some(0));
+    let failure = |text: &str| Diagnosis::failed(format!("the stream {name:?} {text}"));
+    let warning = |text: &str| Diagnosis::passed(format!("warning: the stream {name:?} {text}"));
+
+    let mut results = Vec::new();
+    if config["no_ack"] == true {
+        results.push(failure("sends no acknowledgements; hint: turn no_ack off"));
+    }
+    if config["retention"] == "interest" && info["state"]["consumer_count"] == 0 {
+        results.push(failure(
             "has interest retention and no consumer, so it drops every message; hint: create the consumers first",
-        ),
-    ];
-    let warnings = [
-        (config["storage"] == "memory", "is kept in memory, so a restart loses it; hint: use file storage"),
-        (limited && config["discard"] == "old", "drops its oldest messages when full; hint: set discard to new"),
-        (config["num_replicas"] == 1, "has one replica, so a power failure can lose recent messages; hint: use three"),
-    ];
-    let failures = failures.iter().filter(|(found, _)| *found);
-    let warnings = warnings.iter().filter(|(found, _)| *found);
-    let failures = failures.map(|(_, text)| Diagnosis::failed(format!("the stream {name:?} {text}")));
-    failures
-        .chain(warnings.map(|(_, text)| Diagnosis::passed(format!("warning: the stream {name:?} {text}"))))
-        .collect()
+        ));
+    }
+
+    if config["storage"] == "memory" {
+        results.push(warning("is kept in memory, so a restart loses it; hint: use file storage"));
+    }
+    if has_size_limit && config["discard"] == "old" {
+        results.push(warning("drops its oldest messages when full; hint: set discard to new"));
+    }
+    if config["num_replicas"] == 1 {
+        results.push(warning("has one replica, so a power failure can lose recent messages; hint: use three"));
+    }
+    results
 }

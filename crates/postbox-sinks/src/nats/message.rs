@@ -1,4 +1,4 @@
-//! Turns a message into a NATS request, in a way that keeps an event's text from steering the server.
+//! Turns a message into a NATS request, so that the server cannot take an event's headers or subject for a command.
 
 use super::connection::Request;
 use crate::outcome::invalid_topic;
@@ -13,29 +13,35 @@ const SUBJECT_BYTES_MAX: usize = 1024;
 
 pub(super) fn request<'a>(message: &'a Message, id_suffix: &str) -> Result<Request<'a>, SendError> {
     validate_subject(&message.destination).map_err(invalid_topic)?;
+
     let mut headers = HeaderMap::new();
     headers.insert(NATS_MESSAGE_ID, portable::deduplication_id(message) + id_suffix);
     for (name, value) in portable::pack(portable::headers(message)?, usize::MAX, is_plain_header) {
         // This JSON escape keeps the server from finding its header names in the packed ones.
-        headers.insert(&*name, if name == PACKED { value.replace("Nats-", "Nats\\u002d") } else { value.into_owned() });
+        let value = if name == PACKED { value.replace("Nats-", "Nats\\u002d") } else { value.into_owned() };
+        headers.insert(&*name, value);
     }
+
     let body = Bytes::copy_from_slice(message.body().unwrap_or_default());
     Ok(Request { subject: &message.destination, headers, body })
 }
 
+/// Whether a header can be sent as it is. The others are packed.
+///
 /// `Nats-` headers can purge a stream, and older servers find them even inside values. Clients take `Status` for a
 /// control message, and trim values.
 fn is_plain_header(name: &str, value: &str) -> bool {
-    let legal_name = !name.is_empty() && name.bytes().all(|byte| byte.is_ascii_graphic() && byte != b':');
-    let legal_value = !value.is_empty() && value == value.trim() && !value.contains(char::is_control);
-    let steers = name.get(..5).is_some_and(|start| start.eq_ignore_ascii_case("nats-"))
+    let is_valid_name = !name.is_empty() && name.bytes().all(|byte| byte.is_ascii_graphic() && byte != b':');
+    let is_valid_value = !value.is_empty() && value == value.trim() && !value.contains(char::is_control);
+    let is_control_header = name.get(..5).is_some_and(|start| start.eq_ignore_ascii_case("nats-"))
         || [name, value].iter().any(|text| text.contains("Nats-"))
         || matches!(name, "Status" | "Description");
-    legal_name && legal_value && !steers
+    is_valid_name && is_valid_value && !is_control_header
 }
 
 pub(super) fn validate_subject(subject: &str) -> Result<(), String> {
     validate_subject_text(subject)?;
+
     if subject.split('.').any(str::is_empty) {
         return Err(format!("the subject {subject:?} has an empty token"));
     }
@@ -49,9 +55,16 @@ pub(super) fn validate_subject_text(text: &str) -> Result<(), String> {
     if text.len() > SUBJECT_BYTES_MAX {
         return Err(format!("a subject has at most {SUBJECT_BYTES_MAX} bytes, and this one has {}", text.len()));
     }
-    // The server escapes other characters in its permission errors, which then could not be matched.
-    match text.chars().find(|c| c.is_whitespace() || "*>".contains(*c) || (*c != '\'' && c.escape_debug().len() > 1)) {
+
+    match text.chars().find(|c| is_illegal_in_subject(*c)) {
         Some(illegal) => Err(format!("the subject {text:?} contains {illegal:?}")),
         None => Ok(()),
     }
+}
+
+fn is_illegal_in_subject(c: char) -> bool {
+    let is_wildcard = matches!(c, '*' | '>');
+    // The server escapes such characters in its permission errors, which then could not be matched to a request.
+    let needs_escape = c != '\'' && c.escape_debug().len() > 1;
+    c.is_whitespace() || is_wildcard || needs_escape
 }

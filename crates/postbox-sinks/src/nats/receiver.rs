@@ -1,4 +1,7 @@
 //! Reads a subject for `postbox receive`, with a durable pull consumer.
+//!
+//! The [`TrackedReader`] keeps a position in the consumer's database, so it can rewind and report gaps. It must be able to
+//! query the stream. Otherwise the [`UntrackedReader`] relies on the durable consumer alone.
 
 mod durable;
 mod position;
@@ -25,10 +28,11 @@ use untracked::UntrackedReader;
 impl Receiver for Reloading<Servers> {
     fn validate_topic(&self, subject: &str) -> Result<(), String> {
         let tokens = Vec::from_iter(subject.split('.'));
-        let is_wildcard = |n: usize| tokens[n] == "*" || tokens[n] == ">" && n + 1 == tokens.len();
-        validate_subject(
-            &Vec::from_iter((0..tokens.len()).map(|n| if is_wildcard(n) { "any" } else { tokens[n] })).join("."),
-        )
+        let is_wildcard = |n: usize| tokens[n] == "*" || (tokens[n] == ">" && n + 1 == tokens.len());
+
+        // Apart from its wildcards, a filter follows the rules for a subject.
+        let literal_tokens = Vec::from_iter((0..tokens.len()).map(|n| if is_wildcard(n) { "any" } else { tokens[n] }));
+        validate_subject(&literal_tokens.join("."))
     }
 
     fn log(&self) -> Option<&dyn Log> {
@@ -38,7 +42,7 @@ impl Receiver for Reloading<Servers> {
     async fn open(&self, subscription: &Subscription) -> Result<Box<dyn Reader>, String> {
         let mut durable = Box::pin(self.durable(subscription)).await?;
         let stored: Option<Position> = positions::parse(subscription)?;
-        if stored.is_none() && durable.stream.obstacle().await?.is_some() {
+        if stored.is_none() && durable.stream.query_problem().await?.is_some() {
             return Ok(Box::new(UntrackedReader::new(durable)));
         }
 
@@ -61,7 +65,7 @@ impl Receiver for Reloading<Servers> {
         let verb = if durable.info().await?.is_some() { "uses" } else { "will create" };
 
         let mut lines = vec![format!("the receiver {verb} the durable consumer {}", durable.path())];
-        if let Some(hint) = durable.stream.obstacle().await? {
+        if let Some(hint) = durable.stream.query_problem().await? {
             lines.push(format!(
                 "warning: the receiver cannot rewind, report removed messages, or pass a header that is not UTF-8; hint: \
                  {hint}"
@@ -71,11 +75,11 @@ impl Receiver for Reloading<Servers> {
     }
 }
 
-/// The position of a consumer that has stored none. `None` until a durable consumer shows where it began.
+/// The first position of a consumer that has stored none. `None` until its durable consumer reports where it began.
 fn adopt(info: Option<&Info>, state: &State, start: Start) -> Option<Position> {
     let sequence = match (info, start) {
-        (Some(info), _) if state.is_read_whole && info.delivered.consumer_seq > 0 => info.passed()?,
-        (Some(info), _) if state.last > 0 => info.passed()?.max(state.first - 1),
+        (Some(info), _) if state.is_read_whole && info.delivered.consumer_seq > 0 => info.done_through()?,
+        (Some(info), _) if state.last > 0 => info.done_through()?.max(state.first - 1),
         (None, Start::Oldest) => state.first - 1,
         (None, Start::Now) => state.last,
         _ => 0,
@@ -90,7 +94,7 @@ fn adopt(info: Option<&Info>, state: &State, start: Start) -> Option<Position> {
 impl Log for Reloading<Servers> {
     async fn locate(&self, subscription: &Subscription, target: Target, allows_repeats: bool) -> Result<Move, String> {
         let mut durable = Box::pin(self.durable(subscription)).await?;
-        if let Some(hint) = durable.stream.obstacle().await? {
+        if let Some(hint) = durable.stream.query_problem().await? {
             return Err(format!("the receiver cannot keep a position in the stream; hint: {hint}"));
         }
 
@@ -103,19 +107,21 @@ impl Log for Reloading<Servers> {
             Target::Start => state.first - 1,
             Target::End => state.last,
             Target::Time(millis) => {
-                durable.stream.sequence_before((millis.max(0) as u64).saturating_mul(1_000_000), &state).await?
+                let nanos = (millis.max(0) as u64).saturating_mul(1_000_000);
+                durable.stream.sequence_before(nanos, &state).await?
             }
         };
+
         let stored: Option<Position> = positions::parse(subscription).unwrap_or_default();
         let stored = stored.filter(|stored| stored.belongs_to(&state));
         let from = match &stored {
             Some(stored) => Some(stored.sequence),
-            None => durable.info().await?.and_then(|info| info.passed()),
+            None => durable.info().await?.and_then(|info| info.done_through()),
         };
 
-        let read = stored.as_ref().map(Position::furthest).or(from).unwrap_or(0);
+        let furthest_read = stored.as_ref().map(Position::furthest).or(from).unwrap_or(0);
         let mut position = Position::after(to, &state);
-        position.furthest = Some(if allows_repeats { read.min(to) } else { read });
+        position.furthest = Some(if allows_repeats { furthest_read.min(to) } else { furthest_read });
 
         let preview = vec![positions::preview("continues after message", from, to)];
         Ok(Move { position: positions::to_text(&position), preview })
@@ -129,7 +135,7 @@ impl Log for Reloading<Servers> {
 
     async fn recent(&self, subscription: &Subscription, count: usize) -> Result<Vec<Incoming>, String> {
         let stream = Box::pin(self.durable(subscription)).await?.stream;
-        if stream.obstacle().await?.is_some() {
+        if stream.query_problem().await?.is_some() {
             return Ok(Vec::new());
         }
         let Some(last) = stream.last().await? else { return Ok(Vec::new()) };

@@ -43,12 +43,15 @@ impl Scratch for ScratchStream {
     async fn read(&mut self) -> Result<Vec<ReadBack>, String> {
         let info = self.request("INFO", json!({})).await?;
         let number = |name: &str| info["state"][name].as_u64().unwrap_or_default();
+
         let mut messages = Vec::new();
-        for sequence in number("first_seq").max(self.read + 1)..=number("last_seq") {
+        let first_unread = number("first_seq").max(self.read + 1);
+        for sequence in first_unread..=number("last_seq") {
             let reply = self.request("MSG.GET", json!({ "seq": sequence })).await?;
             let field = |name: &str| BASE64_STANDARD.decode(reply["message"][name].as_str().unwrap_or_default());
             let headers = String::from_utf8_lossy(&field("hdrs").unwrap_or_default()).into_owned();
             let id = headers.lines().find_map(|line| line.strip_prefix(ReadBack::ID_HEADER)?.strip_prefix(':'));
+
             messages.push(ReadBack::new(id.map(|id| id.trim().as_bytes()), &field("data").unwrap_or_default()));
             self.read = sequence;
         }

@@ -8,9 +8,9 @@ use futures_util::TryStreamExt;
 use serde_json::{Value, json};
 use std::time::Duration;
 
-const BATCH: usize = 5_000;
+const BATCH_MAX: usize = 5_000;
 /// Reading fails after this time without a message. The server removes an abandoned consumer after twice as long.
-const SILENCE_MAX: Duration = Duration::from_secs(30);
+const READ_TIMEOUT: Duration = Duration::from_secs(30);
 
 type Failure = Box<dyn std::error::Error + Send + Sync>;
 
@@ -21,18 +21,20 @@ pub(super) async fn search(connection: &Connection, subject: &str, search: &mut 
             None => Ok(Expiry::default()),
         };
     };
+
     let info = async || streams::info(connection, &name).await.map_err(|error| error.message);
     if info().await?["config"]["retention"] != "limits" {
         // A consumer would also take messages away from the others.
         return Ok(Expiry::any(format!("the stream {name:?} removes a message once it is consumed")));
     }
+
     let first_read_at = Box::pin(read(connection, &name, subject, search)).await.map_err(|error| {
         format!("cannot read the stream {name:?}: {error}; hint: the user must be allowed to create consumers")
     })?;
     Ok(expiry(&name, &info().await?, first_read_at, search))
 }
 
-/// Returns the time of the first message.
+/// Marks the subject's events as found. Returns the time of the first message read, in microseconds since 1970.
 async fn read(
     connection: &Connection,
     stream: &str,
@@ -49,19 +51,23 @@ async fn read(
         headers_only: true,
         memory_storage: true,
         num_replicas: 1,
-        inactive_threshold: 2 * SILENCE_MAX,
+        inactive_threshold: 2 * READ_TIMEOUT,
         ..pull::Config::default()
     };
+
     let context = connection.jetstream();
     let consumer = context.create_consumer_on_stream(config, stream).await?;
-    let (count, mut first_at) = (consumer.cached_info().num_pending, None);
-    let mut messages = consumer.stream().max_messages_per_batch(BATCH).messages().await?;
+    let count = consumer.cached_info().num_pending;
+
+    let mut first_at = None;
+    let mut messages = consumer.stream().max_messages_per_batch(BATCH_MAX).messages().await?;
     for number in 1..=count {
-        let message = tokio::time::timeout(SILENCE_MAX, messages.try_next()).await??.ok_or("the consumer ended")?;
+        let message = tokio::time::timeout(READ_TIMEOUT, messages.try_next()).await??.ok_or("the consumer ended")?;
         let info = message.info()?;
         if info.consumer_sequence != number {
             return Err("the server dropped a message on its way here".into());
         }
+
         first_at.get_or_insert((info.published.unix_timestamp_nanos() / 1_000) as i64);
         let header = |name: &str| message.headers.as_ref()?.get(name);
         if let (Some(id), None) = (header("event_id"), header("dead-reason")) {
@@ -71,26 +77,33 @@ async fn read(
             break;
         }
     }
-    _ = context.delete_consumer_from_stream(&consumer.cached_info().name, stream).await; // otherwise it expires
+
+    // If this fails, the consumer expires.
+    let _ = context.delete_consumer_from_stream(&consumer.cached_info().name, stream).await;
     Ok(first_at)
 }
 
-/// Without a limit that removes messages, an absent one was lost or deleted.
+/// Which messages the stream's limits may have removed. Without such a limit, an absent message was lost or deleted.
 fn expiry(name: &str, info: &Value, first_read_at: Option<i64>, search: &Search) -> Expiry {
-    let (config, state) = (&info["config"], &info["state"]);
+    let config = &info["config"];
     let is_set = |key: &str| config[key].as_i64() > Some(0);
+    let has_size_limit = is_set("max_msgs") || is_set("max_bytes");
+    let drops_oldest = is_set("max_age") || (config["discard"] == "old" && has_size_limit);
+
+    let state = &info["state"];
     let has_holes = state["num_deleted"].as_u64() > Some(0);
-    let has_removed = state["first_seq"].as_u64() > Some(1) || has_holes;
-    let drops_oldest = is_set("max_age") || config["discard"] == "old" && (is_set("max_msgs") || is_set("max_bytes"));
+    let has_removed_oldest = state["first_seq"].as_u64() > Some(1);
+    let has_removed = has_removed_oldest || has_holes;
     let oldest = state["first_ts"].as_str().and_then(|time| time.parse::<jiff::Timestamp>().ok());
     let oldest = oldest.filter(|_| state["messages"] != 0).map(jiff::Timestamp::as_microsecond);
+
     let reason = format!("the stream {name:?} has removed its older messages");
-    match () {
-        () if has_removed && is_set("max_msgs_per_subject") => Expiry::until(first_read_at.unwrap_or(i64::MAX), reason),
-        () if state["first_seq"].as_u64() > Some(1) && drops_oldest => {
-            let expiry = Expiry::until(oldest.unwrap_or(i64::MAX), reason);
-            if has_holes { expiry.with_holes(search) } else { expiry }
-        }
-        () => Expiry::default(),
+    if has_removed && is_set("max_msgs_per_subject") {
+        Expiry::until(first_read_at.unwrap_or(i64::MAX), reason)
+    } else if has_removed_oldest && drops_oldest {
+        let expiry = Expiry::until(oldest.unwrap_or(i64::MAX), reason);
+        if has_holes { expiry.with_holes(search) } else { expiry }
+    } else {
+        Expiry::default()
     }
 }

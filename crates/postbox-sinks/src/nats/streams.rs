@@ -1,4 +1,4 @@
-//! Read-only queries of the JetStream API. Publishing works without the permission to make them.
+//! Calls to the JetStream API, for the sink's checks and the receiver. Publishing works without the permission to make them.
 
 use super::connection::{Connection, Reply, Request};
 use crate::outcome::{Outcome, unavailable};
@@ -20,7 +20,7 @@ pub(super) struct ApiError {
     description: String,
 }
 
-/// A forbidden query fails with `PlaceUnavailable`.
+/// Calls an operation such as `STREAM.NAMES`. A forbidden one fails with `PlaceUnavailable`.
 pub(super) async fn query(connection: &Connection, operation: &str, body: Value) -> Result<Value, SendError> {
     request(connection, operation, Some(body)).await?.map_err(|error| cannot_query(&error.to_string()))
 }
@@ -34,13 +34,19 @@ pub(super) async fn request(
     let subject = &format!("{}.{operation}", connection.api_prefix());
     let body = body.map(|body| body.to_string()).unwrap_or_default().into();
     let request = Request { subject, headers: HeaderMap::new(), body };
+
     let mut requests = connection.request(std::iter::once(Ok(request))).await;
-    _ = tokio::time::timeout(QUERY_TIMEOUT, requests.wait()).await;
+    // After a timeout, the reply is `None`.
+    let _ = tokio::time::timeout(QUERY_TIMEOUT, requests.wait()).await;
+
     match &requests.replies()[0] {
         Some(Reply::Error(error)) => Err(error.clone()),
         Some(Reply::Body(body)) => {
             let reply: Value = serde_json::from_slice(body).map_err(|_| cannot_query("the reply is not JSON"))?;
-            Ok(ApiError::deserialize(&reply["error"]).map_or(Ok(reply), Err))
+            match ApiError::deserialize(&reply["error"]) {
+                Ok(error) => Ok(Err(error)),
+                Err(_) => Ok(Ok(reply)),
+            }
         }
         Some(Reply::NoResponders) | None => Err(cannot_query("no reply")),
     }
@@ -53,6 +59,7 @@ fn cannot_query(problem: &str) -> SendError {
     ))
 }
 
+/// Checks that JetStream answers. The check passes for a user who may not query it.
 pub(super) async fn require_jetstream(connection: &Connection) -> Outcome {
     match query(connection, "INFO", json!({})).await {
         Err(error) if error.kind != SendErrorKind::PlaceUnavailable => Err(error),

@@ -1,4 +1,4 @@
-//! The PostgreSQL sink's options.
+//! The PostgreSQL sink's options, and the address and the table name that follow from them.
 
 use super::PostgresSink;
 use super::table::Table;
@@ -35,10 +35,11 @@ fn default_table() -> String {
 impl PostgresConfig {
     /// Checks the values without reading files.
     pub(super) fn check(&self) -> Result<(), InvalidOption> {
-        let valid = |name: &str| (1..=NAME_BYTES_MAX).contains(&name.len()) && !name.contains(['\0', '"']);
-        if self.table.split('.').count() <= 2 && self.table.split('.').all(valid) {
+        let is_valid_name = |name: &str| (1..=NAME_BYTES_MAX).contains(&name.len()) && !name.contains(['\0', '"']);
+        if self.table.split('.').count() <= 2 && self.table.split('.').all(is_valid_name) {
             return Ok(());
         }
+
         let hint = format!("write NAME or SCHEMA.NAME without quotes, with at most {NAME_BYTES_MAX} bytes each");
         Err(InvalidOption::new("table", format!("is {:?}, which is not a table name", self.table), hint))
     }
@@ -47,6 +48,7 @@ impl PostgresConfig {
         let url = read_url(self.url.as_ref(), self.url_file.as_deref(), "write postgres://user@host/database")?;
         let password = read_secret("password", self.password.as_ref(), self.password_file.as_deref())?;
         let address = Address::new(url.expose_secret(), password.as_ref().map(ExposeSecret::expose_secret));
+
         let quoted = Vec::from_iter(self.table.split('.').map(|name| format!("\"{name}\""))).join(".");
         Ok(Table::new(address.map_err(|error| error.message)?, quoted))
     }

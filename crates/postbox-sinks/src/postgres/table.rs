@@ -36,12 +36,14 @@ pub(super) struct Row<'a> {
 impl Row<'_> {
     pub(super) fn new(message: &Message) -> Result<Row<'_>, SendError> {
         validate_topic(&message.destination).map_err(invalid_topic)?;
+
         let headers = portable::headers(message)?;
         if let Some((name, _)) = headers.iter().find(|(_, value)| value.contains('\0')) {
             return Err(rejected(format!(
                 "PostgreSQL cannot store the NUL in {name}; hint: remove it, then retry the event"
             )));
         }
+
         let headers = serde_json::to_string(&BTreeMap::from_iter(headers));
         Ok(Row { message, event_id: message.id_text(), headers: headers.expect("a map of strings is valid JSON") })
     }
@@ -78,6 +80,7 @@ impl Table {
         fn column<'a, T>(rows: &[&'a Row<'a>], value: impl Fn(&'a Row<'a>) -> T) -> Vec<T> {
             rows.iter().map(|row| value(row)).collect()
         }
+
         let parameters: [(&(dyn ToSql + Sync), Type); 8] = [
             (&column(rows, |row| &*row.event_id), Type::TEXT_ARRAY),
             (&column(rows, |row| row.message.event.replay()), Type::INT8_ARRAY),
@@ -89,6 +92,7 @@ impl Table {
             (&column(rows, |row| row.message.body()), Type::BYTEA_ARRAY),
         ];
         let Err(error) = connection.query_typed(&self.insert, &parameters).await else { return Ok(()) };
+
         // A server that refuses all writes to avoid wraparound uses the same code as for an oversized value.
         if error.code() == Some(&SqlState::PROGRAM_LIMIT_EXCEEDED)
             && let Err(error) = connection.query_typed("SELECT txid_current()", &[]).await
@@ -99,20 +103,27 @@ impl Table {
         Err(self.classify(&error))
     }
 
-    /// Ticks off the events that have a row with this topic. A dead letter has a negative `replay`.
+    /// Marks the events that have a row with this topic as found. Dead letters, whose `replay` is negative, do not count.
     pub(super) async fn search(&self, connection: &Connection, topic: &str, search: &mut Search) -> Result<(), String> {
         let name = &self.name;
         let sql = format!(
-            "SELECT event_id::text FROM {name} WHERE event_id = ANY ($1::uuid[]) AND topic = $2 AND replay >= 0"
+            "SELECT event_id::text \
+             FROM {name} \
+             WHERE event_id = ANY ($1::uuid[]) AND topic = $2 AND replay >= 0"
         );
+
         for number in 0.. {
             let ids = Vec::from_iter(search.part(number, SEARCH_PART).iter().map(ToString::to_string));
             if ids.is_empty() {
                 break;
             }
+
             let rows = connection.query_typed(&sql, &[(&ids, Type::TEXT_ARRAY), (&topic, Type::TEXT)]).await;
             let rows = rows.map_err(|error| format!("cannot read {name}: {}", self.classify(&error)))?;
-            rows.iter().for_each(|row| search.saw(row.get::<_, &str>(0).as_bytes()));
+            for row in &rows {
+                let event_id: &str = row.get(0);
+                search.saw(event_id.as_bytes());
+            }
         }
         Ok(())
     }
@@ -121,34 +132,51 @@ impl Table {
     /// accept events and then lose or alter them.
     pub(super) async fn verify(&self, connection: &Connection) -> Outcome {
         const SHAPE: &str = "SELECT a.atttypid = 'bytea'::regtype, c.relpersistence = 'p' \
-                             FROM pg_catalog.pg_class c JOIN pg_catalog.pg_attribute a ON a.attrelid = c.oid \
+                             FROM pg_catalog.pg_class c \
+                             JOIN pg_catalog.pg_attribute a ON a.attrelid = c.oid \
                              WHERE c.oid = $1::regclass AND a.attname = 'payload'";
+
         self.insert(connection, &[]).await?;
         let shape = connection.query_typed_one(SHAPE, &[(&self.name, Type::TEXT)]).await;
-        let (shape, name) = (shape.map_err(|error| self.classify(&error))?, &self.name);
-        match (shape.get(0), shape.get(1)) {
-            (false, _) => Err(unavailable(format!("the column payload of {name} is not bytea; hint: {SHAPE_HINT}"))),
-            (_, false) => Err(unavailable(format!(
-                "a crash would empty the unlogged table {name}; hint: run ALTER TABLE {name} SET LOGGED"
-            ))),
-            (true, true) => Ok(()),
+        let shape = shape.map_err(|error| self.classify(&error))?;
+        let is_bytea: bool = shape.get(0);
+        let is_logged: bool = shape.get(1);
+
+        let name = &self.name;
+        if !is_bytea {
+            return Err(unavailable(format!("the column payload of {name} is not bytea; hint: {SHAPE_HINT}")));
         }
+        if !is_logged {
+            return Err(unavailable(format!(
+                "a crash would empty the unlogged table {name}; hint: run ALTER TABLE {name} SET LOGGED"
+            )));
+        }
+        Ok(())
     }
 
+    /// Decides by the SQLSTATE's class, its first two characters, whether a row or the destination is at fault.
     fn classify(&self, error: &tokio_postgres::Error) -> SendError {
         let Some(error) = error.as_db_error() else {
             return unknown(format!("PostgreSQL did not reply: {error}; hint: check the network and the server's log"));
         };
-        let (name, code, reason) = (&self.name, error.code().code(), error.message());
+
+        let name = &self.name;
+        let code = error.code().code();
+        let reason = error.message();
         // An error about a row can quote its values, so the reason stays out of the first line.
         let about_row =
             format!("{name} refused the row with SQLSTATE {code}; hint: see `postbox events show`\n{reason}");
         let outage = |hint| unavailable(format!("cannot insert into {name}: {reason} ({code}); hint: {hint}"));
+
         match code.get(..2).unwrap_or_default() {
             // Invalid data, or a value beyond a limit.
             "22" | "54" => rejected(about_row),
-            "42" if code == "42501" => outage("grant INSERT and SELECT on the table, and USAGE on its schema"),
+            "42" if code == SqlState::INSUFFICIENT_PRIVILEGE.code() => {
+                outage("grant INSERT and SELECT on the table, and USAGE on its schema")
+            }
+            // A missing or mismatched table, column, constraint or schema.
             "42" | "3F" => outage(SHAPE_HINT),
+            // A read-only transaction, as on a standby.
             "25" => outage("point `url` to the primary"),
             // The connection, a deadlock, a lock, a shutdown, or the server's resources.
             "08" | "0A" | "28" | "3D" | "40" | "53" | "55" | "57" | "58" | "XX" => outage("see the server's log"),

@@ -25,7 +25,10 @@ impl PubSubConfig {
         if !is_project(&self.project) {
             return Err(format!("`project` is {:?}; hint: write the project's id, such as shop-prod", self.project));
         }
-        let (url, warning) = self.url(std::env::var(EMULATOR_VARIABLE).ok().filter(|host| !host.is_empty()))?;
+
+        let emulator = std::env::var(EMULATOR_VARIABLE).ok().filter(|host| !host.is_empty());
+        let (url, warning) = self.url(emulator)?;
+
         let invalid =
             || "`endpoint` is invalid; hint: write https://HOST, or http://HOST:PORT for an emulator".to_owned();
         let parsed = url::Url::parse(&url).ok().filter(|url| url.username().is_empty() && url.path() == "/");
@@ -34,9 +37,11 @@ impl PubSubConfig {
             Some("http") => false,
             _ => return Err(invalid()),
         };
-        if !is_encrypted && (self.credentials_file.is_some() || self.ca_file.is_some()) {
+        let has_file = self.credentials_file.is_some() || self.ca_file.is_some();
+        if has_file && !is_encrypted {
             return Err("a file is set, but `endpoint` is not encrypted; hint: start it with https://".into());
         }
+
         Ok(Service {
             project: Project(self.project.clone()),
             endpoint: Endpoint::from_shared(url).map_err(|_| invalid())?,
@@ -46,9 +51,10 @@ impl PubSubConfig {
         })
     }
 
-    /// The endpoint, and what is risky about it.
+    /// The endpoint's URL, and a warning if that endpoint is risky in production.
     fn url(&self, emulator: Option<String>) -> Result<(String, Option<&'static str>), String> {
         let is_region = |name: &str| !name.is_empty() && name.chars().all(|c| c.is_ascii_alphanumeric() || c == '-');
+
         Ok(match (self.endpoint.as_deref().map(str::trim), &self.region, emulator) {
             (Some(_), Some(_), _) => return Err("set `region` or `endpoint`, not both".into()),
             (Some(endpoint), None, _) if endpoint.contains("://") => (endpoint.into(), None),
@@ -72,6 +78,7 @@ impl PubSubConfig {
 
     fn tls(&self) -> Result<ClientTlsConfig, String> {
         let Some(file) = &self.ca_file else { return Ok(ClientTlsConfig::new().with_native_roots()) };
+
         let pem = postbox_input::text::read_bytes(file)
             .map_err(|error| format!("cannot read `ca_file` {}: {error}; hint: give a PEM file", file.display()))?;
         Ok(ClientTlsConfig::new().ca_certificate(Certificate::from_pem(pem)))
@@ -88,6 +95,7 @@ mod tests {
             let config: PubSubConfig = toml::from_str(&format!("project = 'shop'\n{keys}")).unwrap();
             config.url(emulator.map(Into::into)).map(|(url, warning)| (url, warning.is_some()))
         };
+
         assert_eq!(url("", None), Ok((GLOBAL_ENDPOINT.into(), true)));
         assert_eq!(url("region = 'us-east1'", None), Ok(("https://us-east1-pubsub.googleapis.com".into(), false)));
         assert_eq!(url("region = 'us-east1'", Some("localhost:1")), Ok(("http://localhost:1".into(), true)));

@@ -20,6 +20,7 @@ const PING_INTERVAL: Duration = Duration::from_secs(60);
 /// A pull returns up to 10 MB of messages, and their acknowledgement ids.
 const REPLY_BYTES_MAX: usize = 32 << 20;
 
+/// Where and how the sink and the receiver connect.
 #[derive(Clone)]
 pub(super) struct Service {
     pub(super) project: Project,
@@ -32,7 +33,7 @@ pub(super) struct Service {
 
 pub(super) struct Connection {
     channel: Channel,
-    /// They give up after a permanent error, so each connection has new ones.
+    /// Google's credentials stop refreshing their token after a permanent error, so each connection has new ones.
     credentials: Option<Credentials>,
 }
 
@@ -54,6 +55,7 @@ impl link::Endpoint for Service {
             endpoint = endpoint.tls_config(tls.clone()).map_err(unreachable)?;
         }
         let channel = endpoint.connect().await.map_err(unreachable)?;
+
         let credentials = self.tls.as_ref().map(|_| find_credentials(self.credentials_file.as_deref()));
         let no_credentials = |cause| format!("{cause}; hint: {CREDENTIALS_HINT}");
         let connection = Connection { channel, credentials: credentials.transpose().map_err(no_credentials)? };
@@ -67,9 +69,11 @@ fn find_credentials(file: Option<&Path>) -> Result<Credentials, String> {
     let Some(file) = file else {
         return credentials::Builder::default().build().map_err(|error| format!("no Google credentials: {error}"));
     };
+
     let unusable = |cause: &dyn std::fmt::Display| format!("cannot use `credentials_file` {}: {cause}", file.display());
     let text = postbox_input::text::read_value(file).map_err(|error| unusable(&error))?;
     let json: serde_json::Value = serde_json::from_str(&text).map_err(|_| unusable(&"it is not JSON"))?;
+
     let built = match json["type"].as_str().unwrap_or_default() {
         "service_account" => credentials::service_account::Builder::new(json).build(),
         "external_account" => credentials::external_account::Builder::new(json).build(),
@@ -98,9 +102,11 @@ impl Connection {
     {
         let internal = |error: &(dyn Error + 'static)| Status::internal(root_cause(error));
         let mut metadata = self.authorization().await.map_err(Status::unauthenticated)?;
-        let route = format!("{}={}", resource.0, utf8_percent_encode(resource.1, NON_ALPHANUMERIC));
+        let (field, value) = resource;
+        let route = format!("{field}={}", utf8_percent_encode(value, NON_ALPHANUMERIC));
         metadata.insert("x-goog-request-params", route.parse().map_err(|error| internal(&error))?);
         let path = format!("/google.pubsub.v1.{method}").try_into().map_err(|error| internal(&error))?;
+
         let mut client = tonic::client::Grpc::new(self.channel.clone()).max_decoding_message_size(REPLY_BYTES_MAX);
         client.ready().await.map_err(|error| Status::unavailable(root_cause(&error)))?;
         let request = Request::from_parts(metadata, Default::default(), message);
@@ -108,6 +114,7 @@ impl Connection {
     }
 }
 
+/// The status code and its cause, on one line.
 pub(super) fn describe(status: &Status) -> String {
     let cause = status.source().map_or_else(|| status.message().replace('\n', " "), root_cause);
     format!("{:?}: {cause}", status.code())

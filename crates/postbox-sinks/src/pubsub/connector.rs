@@ -61,12 +61,14 @@ impl Connector for PubSubSink {
             Ok(connection) => connection,
             Err(error) => return vec![Diagnosis::failed(error)],
         };
+
         let mut results = vec![Diagnosis::connection(Ok(()))];
         results.extend(destinations.unchecked());
         for topic in &destinations.fixed {
             let found = self.link.limited(self.diagnose_topic(&connection, topic)).await.flatten();
             results.extend(found.unwrap_or_else(|error| vec![Diagnosis::failed(error)]));
         }
+
         connection.finish(&[]);
         results
     }
@@ -81,9 +83,10 @@ impl PubSubSink {
                  hint: grant roles/pubsub.viewer on the topic"
             ))]);
         };
+
         let mut results = vec![Diagnosis::passed(format!("{topic} exists, and keeps its messages"))];
         for name in subscriptions.iter().take(SUBSCRIPTIONS_MAX) {
-            // A subscription belongs to its consumer, who need not show it.
+            // A subscription belongs to its consumer, so the publisher may lack the permission to read it.
             if let Ok(subscription) = receiver::look_up(connection, name).await {
                 results.extend(receiver::warnings(&subscription));
             }

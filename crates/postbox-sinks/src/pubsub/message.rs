@@ -15,11 +15,12 @@ const VALUE_BYTES_MAX: usize = 1_024;
 /// The other attributes are left for the pieces of the packed headers.
 const PLAIN_ATTRIBUTES_MAX: usize = 50;
 
-/// The packed headers rarely fit into one attribute. The second piece is `postbox_headers.1`.
+/// The name of an attribute with a piece of the packed headers, which rarely fit into one. The second is `postbox_headers.1`.
 fn piece_name(number: usize) -> String {
     if number == 0 { PACKED.into() } else { format!("{PACKED}.{number}") }
 }
 
+/// Whether a header can be an attribute of its own. The others are packed.
 fn is_plain_attribute(name: &str, value: &str) -> bool {
     let is_reserved = name.get(..4).is_some_and(|start| start.eq_ignore_ascii_case("goog")) || name.starts_with(PACKED);
     (1..=NAME_BYTES_MAX).contains(&name.len()) && value.len() <= VALUE_BYTES_MAX && !is_reserved
@@ -31,6 +32,7 @@ pub(super) fn encode(message: &Message) -> Result<PubsubMessage, SendError> {
         ordering_key: portable::group_id(message),
         ..PubsubMessage::default()
     };
+
     for (name, value) in portable::pack(portable::headers(message)?, PLAIN_ATTRIBUTES_MAX, is_plain_attribute) {
         if name == PACKED {
             // The packed headers are ASCII, so they can be cut anywhere.
@@ -40,6 +42,7 @@ pub(super) fn encode(message: &Message) -> Result<PubsubMessage, SendError> {
             encoded.attributes.insert(name.into_owned(), value.into_owned());
         }
     }
+
     if encoded.attributes.len() > ATTRIBUTES_MAX {
         return Err(rejected(format!(
             "the headers need {} attributes, and Pub/Sub allows {ATTRIBUTES_MAX}; hint: shorten them, then retry the event",
@@ -56,10 +59,13 @@ pub(super) fn encode(message: &Message) -> Result<PubsubMessage, SendError> {
 
 pub(super) fn decode(PubsubMessage { data, mut attributes, message_id, ordering_key }: PubsubMessage) -> Incoming {
     let packed = String::from_iter((0..).map_while(|number| attributes.remove(&piece_name(number))));
-    let mut headers = Headers::with_capacity(256);
     // Pub/Sub adds attributes that start with `goog`.
     attributes.retain(|name, _| !name.starts_with("goog"));
-    attributes.iter().for_each(|(name, value)| headers.push(name, value.as_bytes()));
+
+    let mut headers = Headers::with_capacity(256);
+    for (name, value) in &attributes {
+        headers.push(name, value.as_bytes());
+    }
     if !packed.is_empty() {
         headers.push(PACKED, packed.as_bytes());
     }
@@ -80,17 +86,19 @@ mod tests {
 
     #[test]
     fn long_and_reserved_headers_travel_in_pieces() {
-        let with = |name: &str, bytes: usize| {
+        let encode_with_header = |name: &str, bytes: usize| {
             let mut headers = Headers::default();
             headers.push(name, &vec![b'v'; bytes]);
             encode(&Message { event: Event::new(&EventParts::default()), destination: "a".into(), headers, body: None })
         };
+
         for (name, bytes) in [("long", 3_000), ("Google", 1), ("postbox_headers.1", 1)] {
-            let encoded = with(name, bytes).unwrap();
+            let encoded = encode_with_header(name, bytes).unwrap();
             assert!(encoded.attributes.values().all(|value| value.len() <= VALUE_BYTES_MAX));
             let packed = format!(r#"{{"{name}":"{}"}}"#, "v".repeat(bytes));
             assert_eq!(decode(encoded).headers.get(PACKED), Some(packed.as_bytes()));
         }
-        assert!(with("long", 100_000).unwrap_err().message.contains("allows 100"));
+
+        assert!(encode_with_header("long", 100_000).unwrap_err().message.contains("allows 100"));
     }
 }

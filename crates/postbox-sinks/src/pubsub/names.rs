@@ -1,5 +1,6 @@
 //! The names of topics and subscriptions, which are either ids in the configured project or full resource names.
 
+/// The characters that an id may have besides letters and digits.
 const ID_CHARS: &str = "-_.~+%";
 
 /// The project of the names that are not full resource names.
@@ -18,6 +19,7 @@ impl Project {
     fn resource(&self, kind: &str, name: &str) -> Result<String, String> {
         let full = name.strip_prefix("projects/").and_then(|rest| rest.split_once(&format!("/{kind}s/")));
         let (project, id) = full.unwrap_or((&self.0, name));
+
         let is_id = (3..=255).contains(&id.len())
             && id.starts_with(|first: char| first.is_ascii_alphabetic())
             && !id.starts_with("goog")
@@ -28,11 +30,12 @@ impl Project {
                  digits or {ID_CHARS}, and starts with a letter but not with goog"
             ));
         }
+
         Ok(format!("projects/{project}/{kind}s/{id}"))
     }
 }
 
-/// An id or a number. Old ids start with a domain, as in `example.com:shop`.
+/// Whether the text can be a project's id or number. Old ids start with a domain, as in `example.com:shop`.
 pub(super) fn is_project(name: &str) -> bool {
     (1..=100).contains(&name.len()) && name.chars().all(|c| c.is_ascii_alphanumeric() || "-_.:".contains(c))
 }
@@ -41,6 +44,7 @@ fn is_id_char(c: char) -> bool {
     c.is_ascii_alphanumeric() || ID_CHARS.contains(c)
 }
 
+/// Checks the literal text of a topic template.
 pub(super) fn validate_text(text: &str) -> Result<(), String> {
     match text.chars().find(|c| !is_id_char(*c) && !"/:".contains(*c)) {
         Some(illegal) => Err(format!("a Pub/Sub topic cannot contain {illegal:?}, as {text:?} does")),
@@ -55,6 +59,7 @@ mod tests {
         let project = super::Project("shop".into());
         assert_eq!(project.topic("orders.v1").unwrap(), "projects/shop/topics/orders.v1");
         assert_eq!(project.topic("projects/other/topics/orders").unwrap(), "projects/other/topics/orders");
+
         for name in ["ab", "1st", "google", "a b c", "projects/other/subscriptions/orders", "projects//topics/orders"] {
             assert!(project.topic(name).is_err(), "{name}");
         }

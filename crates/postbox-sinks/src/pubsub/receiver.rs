@@ -11,7 +11,7 @@ use async_trait::async_trait;
 use std::time::Duration;
 use tonic::{Code, Status};
 
-/// An idle pull is cancelled after this time. A reply that crosses the cancellation is delivered again.
+/// An idle pull is cancelled after this time. If its reply was already on the way, Pub/Sub redelivers the messages.
 const WAIT: Duration = Duration::from_secs(20);
 /// The first pull is short, because the receiver counts as ready only after it.
 const FIRST_WAIT: Duration = Duration::from_secs(2);
@@ -39,11 +39,13 @@ impl Receiver for Service {
     }
 
     async fn diagnose(&self, subscription: &Subscription) -> Result<Vec<Diagnosis>, String> {
-        let Some(settings) = Puller::open(self, &subscription.topic, 1).await?.settings().await? else {
+        let settings = Puller::open(self, &subscription.topic, 1).await?.settings().await?;
+        let Some(settings) = settings else {
             return Ok(vec![Diagnosis::passed(
                 "warning: the subscription is not checked; hint: grant roles/pubsub.viewer on it",
             )]);
         };
+
         let mut results = vec![Diagnosis::passed("the subscription exists")];
         results.extend(warnings(&settings));
         Ok(results)
@@ -56,20 +58,26 @@ pub(super) async fn look_up(connection: &Connection, name: &str) -> Result<api::
 
 /// The settings with which a subscription reorders or loses messages.
 pub(super) fn warnings(subscription: &api::Subscription) -> Vec<Diagnosis> {
-    let all = [
-        (!subscription.enable_message_ordering, "keeps no order; hint: create it with --enable-message-ordering"),
-        (
-            subscription.expiration_policy.as_ref().is_none_or(|policy| policy.ttl.is_some()),
+    let may_expire = subscription.expiration_policy.as_ref().is_none_or(|policy| policy.ttl.is_some());
+
+    let mut problems = Vec::new();
+    if !subscription.enable_message_ordering {
+        problems.push("keeps no order; hint: create it with --enable-message-ordering");
+    }
+    if may_expire {
+        problems.push(
             "is deleted with its messages after a long pause of its consumer; hint: set --expiration-period=never",
-        ),
-        (
-            subscription.dead_letter_policy.is_some(),
-            "moves messages to a dead-letter topic, past which order does not hold; hint: alert on that topic",
-        ),
-        (!subscription.filter.is_empty(), "drops the messages that its filter does not match; hint: check the filter"),
-    ];
-    let found = all.iter().filter(|(applies, _)| *applies);
-    found.map(|(_, text)| Diagnosis::passed(format!("warning: {} {text}", subscription.name))).collect()
+        );
+    }
+    if subscription.dead_letter_policy.is_some() {
+        problems
+            .push("moves messages to a dead-letter topic, past which order does not hold; hint: alert on that topic");
+    }
+    if !subscription.filter.is_empty() {
+        problems.push("drops the messages that its filter does not match; hint: check the filter");
+    }
+
+    problems.iter().map(|problem| Diagnosis::passed(format!("warning: {} {problem}", subscription.name))).collect()
 }
 
 impl Puller {
@@ -79,13 +87,15 @@ impl Puller {
         Ok(Puller { connection, subscription, batch_max, wait: FIRST_WAIT, ack_ids: Vec::new() })
     }
 
-    /// `None` without the permission to see them. Fails if no message can be pulled, which a pull need not report.
+    /// The subscription's settings, or `None` without the permission to read them. Fails if they rule out pulling
+    /// messages, because a pull may then just return nothing.
     async fn settings(&self) -> Result<Option<api::Subscription>, String> {
         let settings = match look_up(&self.connection, &self.subscription).await {
             Ok(settings) => settings,
             Err(status) if status.code() == Code::PermissionDenied => return Ok(None),
             Err(status) => return Err(explain(&status)),
         };
+
         if settings.detached || settings.topic == "_deleted-topic_" {
             return Err("the subscription has lost its topic, and gets no new messages; hint: create it again, and \
                         resend the missing events with `postbox reconcile`"
@@ -105,6 +115,7 @@ impl Reader for Puller {
             subscription: self.subscription.clone(),
             max_messages: self.batch_max.min(MESSAGES_MAX) as i32,
         };
+
         let wait = std::mem::replace(&mut self.wait, WAIT);
         let pull = Box::pin(self.connection.call("Subscriber/Pull", ("subscription", &self.subscription), request));
         let reply: PullResponse = match tokio::time::timeout(wait, pull).await {
@@ -112,6 +123,7 @@ impl Reader for Puller {
             Ok(Err(status)) if status.code() != Code::DeadlineExceeded => return Err(explain(&status)),
             Ok(Err(_)) | Err(_) => return Ok(Vec::new()),
         };
+
         let mut batch = Vec::new();
         for received in reply.received_messages {
             let message = received.message.ok_or("Pub/Sub returned an empty delivery; hint: check `endpoint`")?;

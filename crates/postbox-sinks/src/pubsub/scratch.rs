@@ -45,8 +45,11 @@ impl Scratch for ScratchTopic {
     }
 
     async fn create(&self) -> Result<(), String> {
-        let ((topic, name), connection) = (self.names()?, self.service.connect().await?);
+        let (topic, name) = self.names()?;
+        let connection = self.service.connect().await?;
+
         call(&connection, "Publisher/CreateTopic", ("name", &topic), Named { name: topic.clone() }).await?;
+
         let subscription = Subscription {
             name: name.clone(),
             topic: topic.clone(),
@@ -61,7 +64,9 @@ impl Scratch for ScratchTopic {
     }
 
     async fn read(&mut self) -> Result<Vec<ReadBack>, String> {
-        let mut puller = Puller::open(&self.service, &self.names()?.1, usize::MAX).await?;
+        let (_, subscription) = self.names()?;
+        let mut puller = Puller::open(&self.service, &subscription, usize::MAX).await?;
+
         let messages = ReadBack::all(puller.fetch().await?);
         if !messages.is_empty() {
             puller.acknowledge().await?;
@@ -70,7 +75,9 @@ impl Scratch for ScratchTopic {
     }
 
     async fn remove(&self) -> Result<(), String> {
-        let ((topic, name), connection) = (self.names()?, self.service.connect().await?);
+        let (topic, name) = self.names()?;
+        let connection = self.service.connect().await?;
+
         call(&connection, "Subscriber/DeleteSubscription", ("subscription", &name), Named { name: name.clone() })
             .await?;
         delete_topic(&connection, &topic).await

@@ -1,4 +1,6 @@
-//! Looks up topics. Pub/Sub acknowledges a message that no subscription and no retention keeps, and drops it.
+//! Checks that a topic keeps its messages before the sink publishes to it, and caches the result.
+//!
+//! If a topic has neither a subscription nor a retention of its own, Pub/Sub acknowledges its messages and drops them.
 
 use super::api::{ListTopicSubscriptionsResponse, Named, Topic};
 use super::connection::Connection;
@@ -14,7 +16,7 @@ use tonic::{Code, Status};
 
 /// Lookups count towards a project's quota of 6,000 administrative operations per minute.
 const LOOKUP_INTERVAL: Duration = Duration::from_secs(30);
-/// The same for a topic whose events are held.
+/// The interval between lookups of a topic whose events are held.
 const RETRY_INTERVAL: Duration = Duration::from_secs(5);
 /// Bounds the memory if events choose their own topics.
 const TOPICS_MAX: usize = 10_000;
@@ -40,14 +42,14 @@ impl Topics {
     }
 
     async fn cached(&self, topic: &str, lookup: impl Future<Output = Lookup>) -> Outcome {
-        let known = || self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        let was_kept = match known().get(topic) {
+        let cache = || self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let was_kept = match cache().get(topic) {
             Some((outcome, until)) if Instant::now() < *until => return outcome.clone(),
             earlier => matches!(earlier, Some((Ok(()), _))),
         };
 
         let outcome = match lookup.await {
-            // Publishing has another quota, so the last answer stands.
+            // Publishing has a separate quota, so it continues on the result of the last lookup.
             Err(status) if status.code() == Code::ResourceExhausted && was_kept => Ok(()),
             Err(status) if status.code() == Code::ResourceExhausted => Err(held(refusal(topic, &status).message)),
             found => match interpret(topic, found) {
@@ -56,12 +58,12 @@ impl Topics {
             },
         };
 
-        let mut known = known();
-        if known.len() >= TOPICS_MAX {
-            known.clear();
+        let mut cache = cache();
+        if cache.len() >= TOPICS_MAX {
+            cache.clear();
         }
         let interval = if outcome.is_ok() { LOOKUP_INTERVAL } else { RETRY_INTERVAL };
-        known.insert(topic.into(), (outcome.clone(), Instant::now() + interval));
+        cache.insert(topic.into(), (outcome.clone(), Instant::now() + interval));
         outcome
     }
 }
@@ -74,6 +76,8 @@ async fn look_up<R: prost::Message + Default + 'static>(
     Box::pin(connection.call(method, ("topic", topic), Named { name: topic.into() })).await
 }
 
+/// Looks the topic up without the cache.
+///
 /// # Errors
 /// The topic is missing, would drop its messages, or cannot be reached.
 pub(super) async fn storage(connection: &Connection, topic: &str) -> Result<Storage, SendError> {

@@ -1,6 +1,6 @@
 //! The Redis sink's options, and the client that follows from them.
 
-use super::connection::Server;
+use super::connection::{Server, SyncCounts};
 use crate::address;
 use crate::connector::{InvalidOption, check_range};
 use crate::secret::SecretUrl;
@@ -64,9 +64,10 @@ impl RedisConfig {
             let settings = info.redis_settings().clone().set_password(password.expose_secret());
             info = info.set_redis_settings(settings);
         }
+
         Ok(Server {
             client: self.client(info)?,
-            synced: [self.wait_aof.into(), self.wait_aof_replicas.into()],
+            synced: SyncCounts { local: self.wait_aof.into(), replicas: self.wait_aof_replicas.into() },
             read_retention: self.read_retention,
         })
     }
@@ -82,13 +83,17 @@ impl RedisConfig {
             files.refuse("rediss")?;
             return Client::open(info).map_err(unusable);
         }
-        files.client_config()?; // the client takes the files' contents, but does not say which one is wrong
+
+        // This only checks the files. The client takes their contents, but would not say which one is wrong.
+        files.client_config()?;
         let read = |file: Option<&Path>| {
             file.map(|file| {
-                crate::credential_files::read_bytes(file).map_err(|e| format!("cannot read {}: {e}", file.display()))
+                crate::credential_files::read_bytes(file)
+                    .map_err(|error| format!("cannot read {}: {error}", file.display()))
             })
             .transpose()
         };
+
         let identity = read(files.certificate)?.zip(read(files.key)?);
         let client_tls = identity.map(|(client_cert, client_key)| ClientTlsConfig { client_cert, client_key });
         Client::build_with_tls(info, TlsCertificates { client_tls, root_cert: read(files.ca)? }).map_err(unusable)

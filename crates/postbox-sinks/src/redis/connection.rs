@@ -9,10 +9,17 @@ use std::time::Duration;
 /// Long enough for `appendfsync everysec` on a busy disk, and shorter than the timeout for connecting.
 const SYNC_TIMEOUT_MS: u64 = 10_000;
 
+/// The arguments of `WAITAOF`: how many servers must have synced a write to disk. The default waits for none.
+#[derive(Default)]
+pub(super) struct SyncCounts {
+    /// The primary: 0 or 1.
+    pub(super) local: i64,
+    pub(super) replicas: i64,
+}
+
 pub(super) struct Server {
     pub(super) client: Client,
-    /// The arguments of `WAITAOF`: how many primaries (0 or 1) and replicas must have synced a write.
-    pub(super) synced: [i64; 2],
+    pub(super) synced: SyncCounts,
     pub(super) read_retention: Option<Duration>,
 }
 
@@ -35,21 +42,23 @@ impl Endpoint for Server {
                 };
                 format!("{error}; hint: {hint}")
             })?;
+
         // Before a login, the server answers a long command with a protocol error that hides the cause.
         if let Err(error) = redis::cmd("PING").exec_async(&mut connection).await
             && error.code() != Some("NOPERM")
         {
             return Err(format!("{error}; hint: check `url`, the password and the TLS options"));
         }
-        // If the server cannot confirm a sync, each retry would append its whole batch again. So try without a write.
+
+        // If the server cannot confirm a sync, each retry would append its batch again. An empty write detects that first.
         self.write(&connection, Pipeline::new()).await?;
         Ok(connection)
     }
 }
 
 impl Server {
-    pub(super) fn waits(&self) -> bool {
-        self.synced != [0, 0]
+    pub(super) fn waits_for_sync(&self) -> bool {
+        self.synced.local != 0 || self.synced.replicas != 0
     }
 
     /// Returns one reply per command, or the reason why none of them is known to be durable.
@@ -58,17 +67,18 @@ impl Server {
         connection: &MultiplexedConnection,
         mut pipeline: Pipeline,
     ) -> Result<Vec<Value>, String> {
-        if self.waits() {
-            pipeline.cmd("WAITAOF").arg(&self.synced[..]).arg(SYNC_TIMEOUT_MS);
+        if self.waits_for_sync() {
+            pipeline.cmd("WAITAOF").arg(self.synced.local).arg(self.synced.replicas).arg(SYNC_TIMEOUT_MS);
         }
         if pipeline.is_empty() {
             return Ok(Vec::new());
         }
+
         let mut replies =
             connection.clone().send_packed_commands(&pipeline, 0, pipeline.len()).await.map_err(|error| {
                 format!("Redis did not reply: {error}; hint: check the network and the server's log")
             })?;
-        if self.waits() {
+        if self.waits_for_sync() {
             self.require_synced(replies.pop())?;
         }
         Ok(replies)
@@ -78,10 +88,10 @@ impl Server {
     fn require_synced(&self, reply: Option<Value>) -> Result<(), String> {
         let problem = match reply {
             Some(Value::Array(counts)) => match counts[..] {
-                [Value::Int(local), Value::Int(replicas)] if local >= self.synced[0] && replicas >= self.synced[1] => {
-                    return Ok(());
-                }
                 [Value::Int(local), Value::Int(replicas)] => {
+                    if local >= self.synced.local && replicas >= self.synced.replicas {
+                        return Ok(());
+                    }
                     format!("only {local} primary and {replicas} replicas synced")
                 }
                 _ => "unexpected reply".into(),

@@ -1,6 +1,6 @@
 //! Builds, validates and diagnoses the Redis sink for the relay. A query that the user may not run is skipped.
 
-use super::connection::Server;
+use super::connection::{Server, SyncCounts};
 use super::scratch::ScratchStream;
 use super::{RedisConfig, RedisSink, missing_stream, trim, validate_key};
 use crate::connector::{Connector, Destinations, Diagnosis, InvalidOption, RelayContext, SinkOptions};
@@ -29,7 +29,7 @@ impl SinkOptions for RedisConfig {
 
     fn receiver(&self) -> Result<Box<dyn Receiver>, BuildError> {
         // A reader writes nothing that must be synced.
-        let server = Reloading::new(self, |config| Ok(Server { synced: [0, 0], ..config.server()? }));
+        let server = Reloading::new(self, |config| Ok(Server { synced: SyncCounts::default(), ..config.server()? }));
         Ok(Box::new(server.map_err(|message| BuildError::new("redis", message))?))
     }
 
@@ -75,6 +75,7 @@ impl Connector for RedisSink {
         if !results[0].ok {
             return results;
         }
+
         results.extend(destinations.unchecked());
         for key in &destinations.fixed {
             results.extend(self.check_stream(key).await.err().map(Diagnosis::failed));
@@ -83,6 +84,7 @@ impl Connector for RedisSink {
         if self.length_max.is_none() && self.link.endpoint.latest().read_retention.is_none() {
             results.push(Diagnosis::passed(UNTRIMMED));
         }
+
         match self.query(&["INFO"]).await {
             Ok(Some(info)) => results.extend(diagnose_server(&info)),
             Ok(None) => {
@@ -107,6 +109,7 @@ impl RedisSink {
     pub(super) async fn query(&self, command: &[&str]) -> Result<Option<String>, SendError> {
         let connection = self.link.open().await?;
         let mut handle = connection.clone();
+
         let reply = match self.link.limited(redis::cmd(command[0]).arg(&command[1..]).query_async(&mut handle)).await? {
             Ok(reply) => Some(reply),
             Err(error) if error.code() == Some("NOPERM") => None,
@@ -114,6 +117,7 @@ impl RedisSink {
                 return Err(unavailable(format!("cannot query Redis: {error}; hint: check `url` and the password")));
             }
         };
+
         connection.finish(&[]);
         Ok(reply)
     }
@@ -133,20 +137,23 @@ pub(super) fn diagnose_server(info: &str) -> Vec<Diagnosis> {
     let info: BTreeMap<&str, &str> = info.lines().filter_map(|line| line.split_once(':')).collect();
     let get = |key| info.get(key).copied().unwrap_or_default();
     let evicts = get("maxmemory") != "0" && get("maxmemory_policy").starts_with("allkeys");
-    let findings = [
-        (get("role") == "slave", Diagnosis::failed("the server is a replica; hint: point `url` to the primary")),
-        (
-            get("cluster_enabled") == "1",
-            Diagnosis::failed("Redis Cluster is not supported; hint: use a single primary"),
-        ),
-        (
-            evicts,
-            Diagnosis::failed("the server evicts whole streams when full; hint: set maxmemory-policy to noeviction"),
-        ),
-        (
-            get("aof_enabled") == "0",
-            Diagnosis::passed("warning: a restart of Redis can lose acknowledged events; hint: set `appendonly yes`"),
-        ),
-    ];
-    findings.into_iter().filter_map(|(found, line)| found.then_some(line)).collect()
+
+    let mut results = Vec::new();
+    if get("role") == "slave" {
+        results.push(Diagnosis::failed("the server is a replica; hint: point `url` to the primary"));
+    }
+    if get("cluster_enabled") == "1" {
+        results.push(Diagnosis::failed("Redis Cluster is not supported; hint: use a single primary"));
+    }
+    if evicts {
+        results.push(Diagnosis::failed(
+            "the server evicts whole streams when full; hint: set maxmemory-policy to noeviction",
+        ));
+    }
+    if get("aof_enabled") == "0" {
+        results.push(Diagnosis::passed(
+            "warning: a restart of Redis can lose acknowledged events; hint: set `appendonly yes`",
+        ));
+    }
+    results
 }

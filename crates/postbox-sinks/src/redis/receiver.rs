@@ -1,4 +1,7 @@
-//! Reads a stream for `postbox receive`, by ranges of ids. The consumer group is moved along, for monitoring and trimming.
+//! Reads a stream for `postbox receive`, with `XRANGE` from the position that the consumer's database stores.
+//!
+//! The reader does not read through its consumer group. It only moves the group along, for monitoring and trimming. It
+//! also adds members to the group as markers, by which it later recognises the stream.
 
 mod position;
 mod stream;
@@ -19,15 +22,18 @@ use postbox_engine::Headers;
 use std::time::{Duration, UNIX_EPOCH};
 use stream::{Entry, State, Stream};
 
+/// What [`Headers`] needs for each header besides its name and value, for sizing the buffer.
+const HEADER_OVERHEAD_BYTES: usize = 8;
+
 struct RedisReader {
     stream: Stream,
     trimmer: Trimmer,
     position: Position,
     opening: Opening,
-    /// At the last check.
+    /// The stream's state at the last check.
     state: State,
     /// Where this reader has left the group.
-    followed: Option<Id>,
+    group_position: Option<Id>,
     /// The group's earlier members may have left unacknowledged entries, which come first.
     may_have_pending: bool,
     unacknowledged: Vec<String>,
@@ -68,7 +74,7 @@ impl Receiver for Reloading<Server> {
             trimmer: Trimmer::new(self),
             position,
             opening,
-            followed: state.group.as_ref().map(|group| group.last),
+            group_position: state.group.as_ref().map(|group| group.last),
             state,
             may_have_pending: true,
             unacknowledged: Vec::new(),
@@ -114,19 +120,20 @@ impl Log for Reloading<Server> {
         };
 
         let mut from = state.group.as_ref().map(|group| group.last);
-        let mut read = from.unwrap_or_default();
+        let mut furthest_read = from.unwrap_or_default();
         if let Ok(Some(mut stored)) = positions::parse::<Position>(subscription) {
             resume(&mut stored, &mut stream, &state).await?;
             position.generation = stored.generation;
             from = Some(stored.last);
-            read = stored.furthest();
+            furthest_read = stored.furthest();
 
-            if position.last <= stored.highest && target != Target::End {
+            let is_rewind = position.last <= stored.highest && target != Target::End;
+            if is_rewind {
                 position = Position { last: position.last, is_moved: true, end_when_moved: state.last, ..stored };
             }
         }
 
-        position.furthest = Some(if allows_repeats { read.min(position.last) } else { read });
+        position.furthest = Some(if allows_repeats { furthest_read.min(position.last) } else { furthest_read });
 
         let preview = vec![positions::preview("continues after the entry", from, position.last)];
         Ok(Move { position: positions::to_text(&position), preview })
@@ -173,13 +180,14 @@ impl RedisReader {
         }
     }
 
+    /// Reads the entries that the group's earlier members have left unacknowledged.
     async fn read_pending(&mut self) -> Result<Vec<Fetched>, String> {
         let pending = self.stream.pending(self.count_max()).await?;
         self.may_have_pending = !pending.is_empty();
 
         let (behind, ahead) = pending.split_at(pending.partition_point(|id| *id <= self.position.last));
         let Some(first) = behind.first() else {
-            // These are read in their turn.
+            // These entries are after the position, so a later fetch reads them anyway.
             self.unacknowledged.extend(ahead.iter().map(Id::to_string));
             return self.acknowledge().await.map(|()| Vec::new());
         };
@@ -188,7 +196,7 @@ impl RedisReader {
         let reached = entries.last().map(|entry| entry.id);
         let mut entries = std::collections::BTreeMap::from_iter(entries.into_iter().map(|entry| (entry.id, entry)));
 
-        // An adopted group has passed its unacknowledged entries, but they are no repeats.
+        // An adopted group is already past its unacknowledged entries, but they must not count as repeats.
         let furthest = self.position.furthest.unwrap_or_default();
 
         let mut batch = Vec::new();
@@ -202,15 +210,18 @@ impl RedisReader {
         Ok(batch)
     }
 
-    fn require_undisturbed(&self, state: &State) -> Result<(), String> {
+    /// Fails if someone else has moved the group, or if the stream was replaced or has lost its end.
+    fn require_unchanged(&self, state: &State) -> Result<(), String> {
         let member = self.position.member();
-        let is_undisturbed = state.group.as_ref().map(|group| group.last) == self.followed
-            && state.has_member(&member) == self.state.has_member(&member)
-            && !self.position.is_beyond(state);
-        is_undisturbed.then_some(()).ok_or_else(|| GROUP_CHANGED.into())
+        let is_group_unmoved = state.group.as_ref().map(|group| group.last) == self.group_position;
+        let has_same_marker = state.has_member(&member) == self.state.has_member(&member);
+
+        let is_unchanged = is_group_unmoved && has_same_marker && !self.position.is_beyond(state);
+        if is_unchanged { Ok(()) } else { Err(GROUP_CHANGED.into()) }
     }
 
-    async fn follow(&mut self) -> Result<(), String> {
+    /// Moves the group to the reader's position. With `ENTRIESREAD`, Redis can also report the group's lag.
+    async fn move_group(&mut self) -> Result<(), String> {
         let Position { last, highest, counted, is_count_exact, .. } = self.position;
         let mut command = self.stream.on_group(&["XGROUP", "SETID"]);
         command.arg(last.to_string());
@@ -219,7 +230,7 @@ impl RedisReader {
         }
 
         if self.stream.try_write(&command).await? {
-            self.followed = Some(last);
+            self.group_position = Some(last);
             self.position.is_moved = false;
         }
         Ok(())
@@ -234,14 +245,16 @@ impl Reader for RedisReader {
 
     async fn start(&mut self) -> Result<(), String> {
         let stream = &mut self.stream;
-        if self.followed.is_none() {
+        if self.group_position.is_none() {
             let mut create = stream.on_group(&["XGROUP", "CREATE"]);
             stream.run::<()>(create.arg(self.position.last.to_string()).arg("MKSTREAM")).await?;
         }
 
-        // A stream that has replaced the opened one must not get its mark. Any later one lacks the group, so marking fails.
+        // If the stream was replaced since `open`, the new one must not get the old one's marker. A stream that replaces
+        // it after this check lacks the group, so adding the marker fails.
         let state = stream.state().await?;
-        if !resume(&mut self.position.clone(), stream, &state).await?.gaps.is_empty() {
+        let opening = resume(&mut self.position.clone(), stream, &state).await?;
+        if !opening.gaps.is_empty() {
             return Err(GROUP_CHANGED.into());
         }
 
@@ -250,7 +263,7 @@ impl Reader for RedisReader {
         }
 
         self.state = stream.state().await?;
-        self.follow().await?;
+        self.move_group().await?;
 
         // Only now does the group protect the entries that this reader needs.
         self.trimmer.add([self.stream.subscription.topic.as_str()]);
@@ -265,32 +278,36 @@ impl Reader for RedisReader {
         if self.may_have_pending {
             return self.read_pending().await;
         }
-        if self.is_at_end && !self.is_check_due && !self.stream.wait_after(self.position.last).await? {
+
+        let is_idle = self.is_at_end && !self.is_check_due;
+        if is_idle && !self.stream.wait_after(self.position.last).await? {
             return Ok(Vec::new());
         }
 
         let from = format!("({}", self.position.last);
         let count = self.count_max();
-        let is_routine = !std::mem::take(&mut self.is_check_due);
-        let (state, entries) = self.stream.read(&from, count, is_routine).await?;
+        let may_omit_state = !std::mem::take(&mut self.is_check_due);
+        let (state, entries) = self.stream.read(&from, count, may_omit_state).await?;
         self.is_at_end = entries.len() < count && entries.iter().map(Entry::bytes).sum::<usize>() < BATCH_BYTES;
 
         let furthest = self.position.furthest();
         let mut gap = None;
         if let Some(state) = state {
-            self.require_undisturbed(&state)?;
-            gap = self.position.pass(&state, &entries).map(Fetched::Gap);
+            self.require_unchanged(&state)?;
+            gap = self.position.advance_and_check(&state, &entries).map(Fetched::Gap);
             self.state = state;
         } else {
             self.position.advance(&entries);
         }
-        Ok(gap.into_iter().chain(entries.into_iter().map(|entry| self.fetched(entry, furthest))).collect())
+
+        let messages = entries.into_iter().map(|entry| self.fetched(entry, furthest));
+        Ok(gap.into_iter().chain(messages).collect())
     }
 
     async fn acknowledge(&mut self) -> Result<(), String> {
         let ids = std::mem::take(&mut self.unacknowledged);
         if ids.is_empty() {
-            self.follow().await
+            self.move_group().await
         } else {
             self.stream.run(self.stream.on_group(&["XACK"]).arg(ids)).await
         }
@@ -307,7 +324,8 @@ impl Reader for RedisReader {
 /// An entry without the field `payload` is from another producer, and has no body.
 fn incoming(Entry { id, fields }: Entry, generation: u64) -> Incoming {
     let pairs = fields.as_chunks().0.iter().filter(|[name, _]| name != PAYLOAD.as_bytes());
-    let mut headers = Headers::with_capacity(pairs.map(|[name, value]| 8 + name.len() + value.len()).sum());
+    let header_bytes = pairs.map(|[name, value]| HEADER_OVERHEAD_BYTES + name.len() + value.len()).sum();
+    let mut headers = Headers::with_capacity(header_bytes);
     let mut body = None;
 
     let mut fields = fields.into_iter();

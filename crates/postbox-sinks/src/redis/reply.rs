@@ -9,7 +9,7 @@ pub(super) const UNEXPECTED: &str = "Redis sent an unexpected reply; hint: use R
 /// What `XINFO` says about a stream, a group or a member.
 pub(super) type Info = HashMap<String, Value>;
 
-/// An entry's id: milliseconds, and a number within them.
+/// An entry's id: the time in milliseconds since 1970, and a sequence number within that millisecond.
 #[derive(Clone, Copy, Debug, Default, Deserialize, Eq, Ord, PartialEq, PartialOrd, Serialize)]
 pub(super) struct Id(pub(super) u64, pub(super) u64);
 
@@ -26,6 +26,8 @@ impl std::fmt::Display for Id {
     }
 }
 
+/// Returns `None` if the field is missing, null or of another type.
 pub(super) fn field<T: FromRedisValue>(info: &Info, name: &str) -> Option<T> {
-    T::from_redis_value_ref(info.get(name).filter(|value| **value != Value::Nil)?).ok()
+    let value = info.get(name).filter(|value| **value != Value::Nil)?;
+    T::from_redis_value_ref(value).ok()
 }

@@ -38,6 +38,7 @@ impl Scratch for ScratchStream {
         if let Some((id, _)) = entries.last() {
             self.start = format!("({id}");
         }
+
         let message = |(_, fields): &(_, BTreeMap<String, Vec<u8>>)| {
             let field = |name: &str| fields.get(name).map(Vec::as_slice);
             ReadBack::new(field(ReadBack::ID_HEADER), field(PAYLOAD).unwrap_or_default())

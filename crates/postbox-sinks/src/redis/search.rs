@@ -4,22 +4,29 @@ use super::RedisSink;
 use super::reply::{Id, Info, field};
 use crate::search::{Expiry, Search};
 
-/// Each entry arrives with its payload, so a read aims at this many bytes, and starts small.
-const BYTES: usize = 4 << 20;
+/// Each entry arrives with its payload, so a read aims at this many bytes.
+const READ_BYTES: usize = 4 << 20;
+/// The entries' size is unknown at first, so reads start small, and grow by a limited factor.
+const ENTRIES_FIRST: usize = 16;
+const GROWTH_MAX: usize = 8;
 const ENTRIES_MAX: usize = 4_000;
 
-/// An entry's id, and its fields and values in turn.
+/// An entry's id, and its alternating field names and values.
 type Entry = (String, Vec<Vec<u8>>);
 
 impl RedisSink {
     pub(super) async fn search_stream(&self, key: &str, search: &mut Search) -> Result<Expiry, String> {
         let failed = |error| format!("cannot read the stream {key:?}: {error}; hint: the user needs XRANGE and XINFO");
-        let (mut start, mut count) = ((search.since() / 1_000).to_string(), 16);
         if self.run::<u64>(redis::cmd("EXISTS").arg(key)).await.map_err(failed)? == 0 {
             return Ok(Expiry::default());
         }
+
+        // The end is fixed now, so that new entries cannot prolong the search.
         let end: String =
             field(&self.stream_info(key).await.map_err(failed)?, "last-generated-id").unwrap_or("+".into());
+        let mut start = (search.since() / 1_000).to_string();
+        let mut count = ENTRIES_FIRST;
+
         while !search.is_complete() {
             let range = redis::cmd("XRANGE").arg(key).arg(&start).arg(&end).arg("COUNT").arg(count).clone();
             let entries: Vec<Entry> = self.run(&range).await.map_err(failed)?;
@@ -29,25 +36,34 @@ impl RedisSink {
                     search.saw_in_order(&id[1], field("replay").is_some());
                 }
             }
+
             let Some((last, _)) = entries.last() else { break };
+            start = format!("({last}");
+
             let bytes: usize = entries.iter().flat_map(|(_, fields)| fields).map(Vec::len).sum();
-            (start, count) =
-                (format!("({last}"), (BYTES * entries.len() / bytes.max(1)).clamp(1, ENTRIES_MAX.min(8 * count)));
+            let count_that_fits = READ_BYTES * entries.len() / bytes.max(1);
+            count = count_that_fits.clamp(1, ENTRIES_MAX.min(GROWTH_MAX * count));
         }
-        Ok(Self::expiry(key, &self.stream_info(key).await.map_err(failed)?, search))
+
+        let info = self.stream_info(key).await.map_err(failed)?;
+        Ok(Self::expiry(key, &info, search))
     }
 
     async fn stream_info(&self, key: &str) -> Result<Info, String> {
         self.run(redis::cmd("XINFO").arg("STREAM").arg(key)).await
     }
 
-    /// Trimming is by design, and `XDEL` is not. Redis counts only their sum, and Redis 6 not even that.
+    /// Which entries may have been trimmed. An entry that `XDEL` has removed counts as lost instead, but Redis reports
+    /// only the sum of both kinds, and Redis 6 reports neither.
     fn expiry(key: &str, info: &Info, search: &Search) -> Expiry {
         let number = |name| field::<u64>(info, name);
         let removed = number("entries-added").zip(number("length")).map(|(added, length)| added.saturating_sub(length));
         let deleted = field::<String>(info, "max-deleted-entry-id").and_then(|id| Id::parse(&id)).unwrap_or_default();
         let has_deleted = deleted != Id::default();
-        if removed == Some(has_deleted.into()) {
+
+        // If `XDEL` was used, it accounts for at least one removed entry.
+        let is_untrimmed = removed == Some(u64::from(has_deleted));
+        if is_untrimmed {
             return Expiry::default();
         }
 
@@ -57,6 +73,7 @@ impl RedisSink {
         let verb = if has_deleted { "may have been" } else { "was" };
 
         let expiry = Expiry::until(horizon, format!("the stream {key:?} {verb} trimmed"));
-        if first.is_some_and(|first| first < deleted) { expiry.with_holes(search) } else { expiry }
+        let has_holes = first.is_some_and(|first| first < deleted);
+        if has_holes { expiry.with_holes(search) } else { expiry }
     }
 }

@@ -20,7 +20,7 @@ const INTERVAL_MAX: Duration = Duration::from_secs(60);
 const TIMEOUT: Duration = Duration::from_secs(15);
 /// A topic with a placeholder can name any number of streams. Beyond this many, a pass forgets those that it trims.
 const KEYS_MAX: usize = 10_000;
-const SILENT: &str = "Redis does not respond; hint: check the network";
+const NO_RESPONSE: &str = "Redis does not respond; hint: check the network";
 
 type Keys = Arc<Mutex<BTreeSet<String>>>;
 
@@ -68,7 +68,7 @@ async fn run(server: Reloading<Server>, keys: Keys, retention: Duration) {
         };
 
         let error = trim_all(&server, due, retention).await.err();
-        if let Some(error) = error.as_ref().filter(|_| !has_warned) {
+        if !has_warned && let Some(error) = &error {
             tracing::warn!(%error, "cannot trim the entries that were read");
         }
         has_warned = error.is_some();
@@ -94,12 +94,16 @@ async fn trim_all(server: &Reloading<Server>, keys: BTreeSet<String>, retention:
 /// The warning of `postbox check` if `read_retention` is set, but cannot take effect on this stream.
 pub(super) async fn diagnose(server: &Reloading<Server>, key: &str) -> Option<Diagnosis> {
     let retention = server.latest().read_retention?;
-    let obstacle = async { Session::open(server, retention).await?.obstacle(key).await };
+    let check = async { Session::open(server, retention).await?.find_problem(key).await };
 
-    let obstacle = obstacle.await.unwrap_or_else(Some)?;
-    Some(Diagnosis::passed(format!("warning: `read_retention` cannot trim the stream {key:?}: {obstacle}")))
+    let problem = match check.await {
+        Ok(problem) => problem?,
+        Err(error) => error,
+    };
+    Some(Diagnosis::passed(format!("warning: `read_retention` cannot trim the stream {key:?}: {problem}")))
 }
 
+/// The connection for one pass over the streams, or for one check.
 struct Session {
     connection: MultiplexedConnection,
     /// The entries before this id are old enough.
@@ -121,7 +125,7 @@ impl Group {
 
 impl Session {
     async fn open(server: &Reloading<Server>, retention: Duration) -> Result<Session, String> {
-        let connection = timeout(TIMEOUT, server.open_connection()).await.map_err(|_| SILENT)??;
+        let connection = timeout(TIMEOUT, server.open_connection()).await.map_err(|_| NO_RESPONSE)??;
         let cutoff = UNIX_EPOCH.elapsed().unwrap_or_default().saturating_sub(retention);
         Ok(Session { connection, cutoff: Id(cutoff.as_millis() as u64, 0) })
     }
@@ -130,7 +134,7 @@ impl Session {
         let mut command = redis::cmd(words[0]);
         command.arg(&words[1..]);
 
-        let reply = timeout(TIMEOUT, command.query_async(&mut self.connection)).await.map_err(|_| SILENT)?;
+        let reply = timeout(TIMEOUT, command.query_async(&mut self.connection)).await.map_err(|_| NO_RESPONSE)?;
         reply.map_err(|error| format!("{error}; hint: the user needs TYPE, XINFO, XPENDING, XRANGE and XTRIM"))
     }
 
@@ -172,7 +176,8 @@ impl Session {
         self.run(&["XTRIM", key, "MINID", "~", &id.to_string()]).await
     }
 
-    async fn obstacle(&mut self, key: &str) -> Result<Option<String>, String> {
+    /// Returns what keeps the stream's old entries from being trimmed, with a hint.
+    async fn find_problem(&mut self, key: &str) -> Result<Option<String>, String> {
         self.remove_before(key, Id::default()).await?; // removes nothing, but needs the permission
 
         let Some(groups) = self.groups(key).await? else { return Ok(None) };

@@ -1,4 +1,4 @@
-//! The calls to SNS.
+//! The calls to SNS that the shared AWS sink makes: it finds a topic, publishes a batch and checks for subscriptions.
 
 use crate::aws::attributes::{self, STRING, is_destination_name};
 use crate::aws::fault::{Class, Fault};
@@ -27,12 +27,14 @@ impl Service for Sns {
 
     fn validate(destination: &str) -> Result<(), String> {
         let name = if let Some(["sns", _, _, name]) = arn(destination) { name } else { destination };
-        is_destination_name(name, NAME_BYTES_MAX).then_some(()).ok_or_else(|| {
-            format!(
-                "{destination:?} is not a topic's name or ARN: a name has 1 to {NAME_BYTES_MAX} letters, digits, `-` \
-                 and `_`, and may end in .fifo"
-            )
-        })
+        if is_destination_name(name, NAME_BYTES_MAX) {
+            return Ok(());
+        }
+
+        Err(format!(
+            "{destination:?} is not a topic's name or ARN: a name has 1 to {NAME_BYTES_MAX} letters, digits, `-` \
+             and `_`, and may end in .fifo"
+        ))
     }
 
     fn bytes_max(&self) -> usize {
@@ -48,6 +50,7 @@ impl Service for Sns {
         if arn(destination).is_some() {
             return Ok(destination.into());
         }
+
         let mut topics = client.list_topics().into_paginator().items().send();
         while let Some(topic) = topics.try_next().await? {
             if let Some(found) = topic.topic_arn.filter(|found| found.rsplit(':').next() == Some(destination)) {
@@ -61,24 +64,27 @@ impl Service for Sns {
         let mut request = client.publish_batch().topic_arn(topic);
         for (index, entry) in entries.iter().enumerate() {
             let (group, deduplication) = entry.fifo.clone().unzip();
-            let mut built = PublishBatchRequestEntry::builder()
+            let mut builder = PublishBatchRequestEntry::builder()
                 .id(index.to_string())
                 .message(&entry.body)
                 .set_message_group_id(group)
                 .set_message_deduplication_id(deduplication);
             for (name, value) in &entry.attributes {
                 let value = MessageAttributeValue::builder().data_type(STRING).string_value(value).build();
-                built = built.message_attributes(name, value.expect("the data type is set"));
+                builder = builder.message_attributes(name, value.expect("the data type is set"));
             }
-            request = request.publish_batch_request_entries(built.build().expect("the id and the body are set"));
+            request = request.publish_batch_request_entries(builder.build().expect("the id and the body are set"));
         }
+
         let response = request.send().await?;
         let failed = response.failed().iter().map(|entry| (entry.id(), Fault::of_entry(entry.code(), entry.message())));
-        Ok(attributes::results(entries.len(), response.successful().iter().filter_map(|entry| entry.id()), failed))
+        let successful = response.successful().iter().filter_map(|entry| entry.id());
+        Ok(attributes::results(entries.len(), successful, failed))
     }
 
     async fn inspect(&self, client: &Client, topic: &str) -> Result<Option<&'static str>, Fault> {
         let response = client.list_subscriptions_by_topic().topic_arn(topic).send().await?;
+
         // A subscription has no ARN until it is confirmed.
         let confirmed = response.subscriptions().iter().any(|found| found.subscription_arn().and_then(arn).is_some());
         Ok((!confirmed).then_some("has no confirmed subscription, so SNS drops its messages; hint: subscribe a queue"))

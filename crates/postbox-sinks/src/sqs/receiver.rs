@@ -1,5 +1,7 @@
 //! Reads a queue for `postbox receive`. A FIFO queue withholds a group's later messages until the earlier ones are
 //! deleted, so concurrent requests cannot reorder them. A standard queue keeps no order.
+//!
+//! A request returns at most ten messages, so the reader makes a round of concurrent requests, and adapts their number.
 
 mod reply;
 
@@ -29,10 +31,11 @@ struct SqsReader {
     client: Client,
     url: String,
     subscription: Subscription,
-    /// How many requests the next round makes. None means that the queue was empty.
+    /// How many requests the next round makes. Zero means that the queue was empty, and stands for one long poll.
     requests: usize,
-    /// Of the current round.
+    /// The replies of the current round whose bodies are not read yet.
     unread: Vec<Reply>,
+    /// The receipt handles of the fetched messages, which `acknowledge` deletes.
     receipts: Vec<String>,
 }
 
@@ -49,25 +52,27 @@ impl Receiver for SqsSink {
     async fn diagnose(&self, subscription: &Subscription) -> Result<Vec<Diagnosis>, String> {
         let reader = Box::pin(reader(self, subscription)).await?;
         let attributes = reader.attributes(QueueAttributeName::All).await.map_err(explain)?;
-        let warnings = [
-            (
-                !reader.url.ends_with(".fifo"),
-                "a standard queue keeps no order; hint: use a FIFO queue, or order = \"sequence\"",
-            ),
-            (
-                attributes.contains_key(&QueueAttributeName::RedrivePolicy),
-                "the queue's redrive policy can take messages away after crashes of the receiver; hint: remove it, or \
-                 alert on its dead-letter queue",
-            ),
-        ];
-        let warnings = warnings.iter().filter(|(found, _)| *found).map(|(_, text)| format!("warning: {text}"));
-        Ok(std::iter::once("the queue exists".into()).chain(warnings).map(Diagnosis::passed).collect())
+
+        let mut results = vec![Diagnosis::passed("the queue exists")];
+        if !reader.url.ends_with(".fifo") {
+            results.push(Diagnosis::passed(
+                "warning: a standard queue keeps no order; hint: use a FIFO queue, or order = \"sequence\"",
+            ));
+        }
+        if attributes.contains_key(&QueueAttributeName::RedrivePolicy) {
+            results.push(Diagnosis::passed(
+                "warning: the queue's redrive policy can take messages away after crashes of the receiver; hint: \
+                 remove it, or alert on its dead-letter queue",
+            ));
+        }
+        Ok(results)
     }
 }
 
 async fn reader(sink: &SqsSink, subscription: &Subscription) -> Result<SqsReader, String> {
     let client = sink.client().await.map_err(|error| error.message)?.0.clone();
     let url = limited(Sqs.look_up(&client, &subscription.topic)).await.map_err(explain)?;
+
     Ok(SqsReader {
         client,
         url,
@@ -85,11 +90,33 @@ impl SqsReader {
     }
 
     async fn receive(&self, wait_seconds: i32) -> Reply {
-        let request = self.client.receive_message().queue_url(&self.url).wait_time_seconds(wait_seconds);
-        let request = request.max_number_of_messages(self.subscription.batch_max.min(MESSAGES_MAX) as i32);
-        let request = request.visibility_timeout(self.subscription.reservation.as_secs().max(1) as i32);
-        let request = request.message_system_attribute_names(MessageSystemAttributeName::MessageGroupId);
-        Box::pin(Reply::to(request.message_attribute_names("All"))).await
+        let count = self.subscription.batch_max.min(MESSAGES_MAX) as i32;
+        let visibility_seconds = self.subscription.reservation.as_secs().max(1) as i32;
+
+        let request = self
+            .client
+            .receive_message()
+            .queue_url(&self.url)
+            .wait_time_seconds(wait_seconds)
+            .max_number_of_messages(count)
+            .visibility_timeout(visibility_seconds)
+            .message_system_attribute_names(MessageSystemAttributeName::MessageGroupId)
+            .message_attribute_names("All");
+        Box::pin(Reply::to(request)).await
+    }
+
+    /// The size of the next round, after a batch of `count` messages and `bytes` bytes.
+    fn next_round_size(&self, count: usize, bytes: usize) -> usize {
+        if count == 0 {
+            // The queue counts as empty only after a single request, which waits for messages, has found none.
+            return usize::from(self.requests > 1);
+        }
+        if bytes > BATCH_BYTES {
+            return (count / MESSAGES_MAX / 2).max(1);
+        }
+
+        let limit = REQUESTS_MAX.min(self.subscription.batch_max / MESSAGES_MAX).max(1);
+        (2 * count / MESSAGES_MAX).clamp(1, limit)
     }
 
     async fn delete(&self, receipts: &[String]) -> Result<(), Fault> {
@@ -98,6 +125,7 @@ impl SqsReader {
             entry.build().expect("the id and the handle are set")
         });
         let request = self.client.delete_message_batch().queue_url(&self.url).set_entries(Some(entries.collect()));
+
         match Box::pin(request.send()).await?.failed().first() {
             Some(entry) => Err(Fault::of_entry(entry.code(), entry.message())),
             None => Ok(()),
@@ -109,7 +137,12 @@ impl SqsReader {
 impl Reader for SqsReader {
     async fn fetch(&mut self) -> Result<Vec<Fetched>, String> {
         if self.unread.is_empty() {
-            let wait_seconds = if self.requests == 0 { IDLE_WAIT_SECONDS } else { i32::from(self.requests == 1) };
+            // Concurrent requests do not wait, because the slowest one would hold up the round.
+            let wait_seconds = match self.requests {
+                0 => IDLE_WAIT_SECONDS,
+                1 => 1,
+                _ => 0,
+            };
             let requests = Vec::from_iter((0..self.requests.max(1)).map(|_| self.receive(wait_seconds)));
             self.unread = join_all(requests).await;
         }
@@ -118,7 +151,15 @@ impl Reader for SqsReader {
         let mut bytes = 0;
         let mut failure = None;
         while let Some(reply) = self.unread.pop_if(|_| bytes < BATCH_BYTES) {
-            for mut message in reply.read().await.map_err(|fault| failure = Some(fault)).unwrap_or_default() {
+            let messages = match reply.read().await {
+                Ok(messages) => messages,
+                Err(fault) => {
+                    failure = Some(fault);
+                    continue;
+                }
+            };
+
+            for mut message in messages {
                 self.receipts.extend(message.receipt_handle.take());
                 let message = wrappers::unwrap(incoming(message));
                 bytes += message.bytes();
@@ -126,17 +167,12 @@ impl Reader for SqsReader {
             }
         }
 
-        // A message that is not returned here would use up one of its deliveries.
+        // An error counts only without messages, because dropping those would use up one of their deliveries.
         if let Some(fault) = failure.filter(|_| batch.is_empty()) {
             return Err(explain(fault));
         }
 
-        let limit = REQUESTS_MAX.min(self.subscription.batch_max / MESSAGES_MAX).max(1);
-        self.requests = match batch.len() {
-            0 => usize::from(self.requests > 1),
-            count if bytes > BATCH_BYTES => (count / MESSAGES_MAX / 2).max(1),
-            count => (2 * count / MESSAGES_MAX).clamp(1, limit),
-        };
+        self.requests = self.next_round_size(batch.len(), bytes);
         Ok(batch)
     }
 
@@ -161,6 +197,7 @@ fn incoming(Message { message_id, body, attributes, message_attributes, .. }: Me
         let bytes = value.string_value().map(str::as_bytes).or(value.binary_value().map(AsRef::as_ref));
         headers.push(name, bytes.unwrap_or_default());
     }
+
     let group = attributes.and_then(|mut all| all.remove(&MessageSystemAttributeName::MessageGroupId));
     Incoming {
         key: group.map(String::into_bytes),

@@ -24,19 +24,23 @@ impl ScratchQueue {
         Ok(&self.sink.client().await.map_err(|error| error.message)?.0)
     }
 
-    /// A FIFO queue withholds a group's later messages until the earlier ones are deleted.
+    /// Receives messages and deletes them, because a FIFO queue withholds a group's later messages until then.
     async fn receive(&self, client: &Client) -> Result<Vec<ReadBack>, Fault> {
         let url = Sqs.look_up(client, &self.name).await?;
         let request = client.receive_message().queue_url(&url).max_number_of_messages(10).wait_time_seconds(1);
         let received = request.message_attribute_names(ReadBack::ID_HEADER).send().await?;
-        let (mut messages, mut deletion) = (Vec::new(), client.delete_message_batch().queue_url(&url));
+
+        let mut messages = Vec::new();
+        let mut deletion = client.delete_message_batch().queue_url(&url);
         for (n, message) in received.messages().iter().enumerate() {
             let id = message.message_attributes().and_then(|all| all.get(ReadBack::ID_HEADER)?.string_value());
             messages.push(ReadBack::new(id.map(str::as_bytes), message.body().unwrap_or_default().as_bytes()));
+
             let entry = DeleteMessageBatchRequestEntry::builder().id(n.to_string());
             let entry = entry.receipt_handle(message.receipt_handle().unwrap_or_default()).build();
             deletion = deletion.entries(entry.expect("the id and the handle are set"));
         }
+
         if !messages.is_empty() {
             deletion.send().await?;
         }
@@ -55,12 +59,8 @@ impl Scratch for ScratchQueue {
     }
 
     async fn create(&self) -> Result<(), String> {
-        let request = self
-            .client()
-            .await?
-            .create_queue()
-            .queue_name(&self.name)
-            .attributes(QueueAttributeName::FifoQueue, "true");
+        let client = self.client().await?;
+        let request = client.create_queue().queue_name(&self.name).attributes(QueueAttributeName::FifoQueue, "true");
         limited(async { Ok(request.send().await?) }).await.map(drop).map_err(|fault| fault.text)
     }
 
@@ -70,8 +70,10 @@ impl Scratch for ScratchQueue {
 
     async fn remove(&self) -> Result<(), String> {
         let client = self.client().await?;
-        let delete =
-            async { Ok(client.delete_queue().queue_url(Sqs.look_up(client, &self.name).await?).send().await?) };
+        let delete = async {
+            let url = Sqs.look_up(client, &self.name).await?;
+            Ok(client.delete_queue().queue_url(url).send().await?)
+        };
         limited(delete).await.map(drop).map_err(|fault| fault.text)
     }
 }

@@ -1,4 +1,4 @@
-//! The calls to SQS.
+//! The calls to SQS that the shared AWS sink makes: it finds a queue's URL, sends a batch and reads the queue's limit.
 
 use super::scratch::ScratchQueue;
 use crate::aws::AwsSink;
@@ -40,12 +40,14 @@ impl Service for Sqs {
             }
             _ => destination,
         };
-        is_destination_name(name, NAME_BYTES_MAX).then_some(()).ok_or_else(|| {
-            format!(
-                "{destination:?} is not a queue's name, URL or ARN: a name has 1 to {NAME_BYTES_MAX} letters, digits, \
-                 `-` and `_`, and may end in .fifo"
-            )
-        })
+        if is_destination_name(name, NAME_BYTES_MAX) {
+            return Ok(());
+        }
+
+        Err(format!(
+            "{destination:?} is not a queue's name, URL or ARN: a name has 1 to {NAME_BYTES_MAX} letters, digits, \
+             `-` and `_`, and may end in .fifo"
+        ))
     }
 
     fn bytes_max(&self) -> usize {
@@ -69,20 +71,22 @@ impl Service for Sqs {
         let mut request = client.send_message_batch().queue_url(url);
         for (index, entry) in entries.iter().enumerate() {
             let (group, deduplication) = entry.fifo.clone().unzip();
-            let mut built = SendMessageBatchRequestEntry::builder()
+            let mut builder = SendMessageBatchRequestEntry::builder()
                 .id(index.to_string())
                 .message_body(&entry.body)
                 .set_message_group_id(group)
                 .set_message_deduplication_id(deduplication);
             for (name, value) in &entry.attributes {
                 let value = MessageAttributeValue::builder().data_type(STRING).string_value(value).build();
-                built = built.message_attributes(name, value.expect("the data type is set"));
+                builder = builder.message_attributes(name, value.expect("the data type is set"));
             }
-            request = request.entries(built.build().expect("the id and the body are set"));
+            request = request.entries(builder.build().expect("the id and the body are set"));
         }
+
         let response = request.send().await?;
         let failed = response.failed().iter().map(|entry| (entry.id(), Fault::of_entry(entry.code(), entry.message())));
-        Ok(attributes::results(entries.len(), response.successful().iter().map(|entry| entry.id()), failed))
+        let successful = response.successful().iter().map(|entry| entry.id());
+        Ok(attributes::results(entries.len(), successful, failed))
     }
 
     async fn destination_bytes_max(&self, client: &Client, url: &str) -> Option<usize> {

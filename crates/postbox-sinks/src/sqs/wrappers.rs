@@ -27,6 +27,7 @@ struct Attribute {
     value: String,
 }
 
+/// What EventBridge sends to a target.
 #[derive(Deserialize)]
 struct BusEvent {
     id: String,
@@ -43,27 +44,38 @@ struct OwnDetail {
     body: String,
 }
 
-/// A message that has postbox's headers was delivered as it is. A bus may deliver through a topic.
+/// Removes the wrapper of SNS and then that of EventBridge, because a bus may deliver through a topic.
 pub(super) fn unwrap(message: Incoming) -> Incoming {
-    [from_topic, from_bus].iter().fold(message, |message, open| {
-        let body = message.body.as_deref().filter(|_| message.headers.get("event_id").is_none());
-        // serde would also read a struct from an array.
-        match body.filter(|body| body.trim_ascii_start().starts_with(b"{")).and_then(open) {
-            Some(inner) => Incoming { key: message.key, ..inner },
-            None => message,
-        }
-    })
+    let message = unwrap_with(message, from_topic);
+    unwrap_with(message, from_bus)
+}
+
+fn unwrap_with(message: Incoming, parse: fn(&[u8]) -> Option<Incoming>) -> Incoming {
+    // A message that has postbox's headers was delivered without a wrapper.
+    if message.headers.get("event_id").is_some() {
+        return message;
+    }
+
+    // serde would also read a struct from an array.
+    let object = message.body.as_deref().filter(|body| body.trim_ascii_start().starts_with(b"{"));
+    match object.and_then(parse) {
+        Some(inner) => Incoming { key: message.key, ..inner },
+        None => message,
+    }
 }
 
 fn from_topic(body: &[u8]) -> Option<Incoming> {
     let notification =
         serde_json::from_slice::<Notification>(body).ok().filter(|found| found.r#type == "Notification")?;
+
     let mut headers = Headers::default();
     for (name, Attribute { r#type, value }) in notification.message_attributes {
         let bytes = BASE64_STANDARD.decode(&value).ok().filter(|_| r#type == "Binary");
         headers.push(&name, bytes.as_deref().unwrap_or(value.as_bytes()));
     }
-    let (body, position) = (Some(notification.message.into_bytes()), Some(notification.message_id));
+
+    let body = Some(notification.message.into_bytes());
+    let position = Some(notification.message_id);
     Some(Incoming { headers, body, position, ..Incoming::default() })
 }
 
@@ -71,6 +83,8 @@ fn from_bus(body: &[u8]) -> Option<Incoming> {
     let event: BusEvent = serde_json::from_slice(body).ok()?;
     let own =
         serde_json::from_str::<OwnDetail>(event.detail.get()).ok().filter(|own| own.headers.contains_key("event_id"));
+
+    // Another producer's event has no headers, so the fields of its wrapper serve as such.
     let OwnDetail { headers: named, body } = own.unwrap_or_else(|| {
         let headers = [("message_id", &event.id), ("type", &event.detail_type), ("source", &event.source)];
         OwnDetail {
@@ -78,8 +92,11 @@ fn from_bus(body: &[u8]) -> Option<Incoming> {
             body: event.detail.get().into(),
         }
     });
+
     let mut headers = Headers::default();
-    named.iter().for_each(|(name, value)| headers.push(name, value.as_bytes()));
+    for (name, value) in &named {
+        headers.push(name, value.as_bytes());
+    }
     Some(Incoming { headers, body: Some(body.into_bytes()), position: Some(event.id), ..Incoming::default() })
 }
 
@@ -92,7 +109,9 @@ mod tests {
     fn another_producers_bus_event_is_found_behind_a_topic() {
         let event = r#"{"id":"7","source":"shop","detail-type":"order.placed","detail":{"total": 1.10}}"#;
         let notification = json!({ "Type": "Notification", "TopicArn": "arn", "MessageId": "m", "Message": event });
+
         let message = unwrap(Incoming { body: Some(notification.to_string().into()), ..Incoming::default() });
+
         assert_eq!(message.body.unwrap(), br#"{"total": 1.10}"#);
         assert_eq!(
             [message.headers.get("message_id"), message.headers.get("type")],
@@ -105,6 +124,7 @@ mod tests {
         let body = br#"{"id":"7","source":"shop","detail-type":"order.placed","detail":{}}"#;
         let mut headers = Headers::default();
         headers.push("event_id", b"1");
+
         assert_eq!(unwrap(Incoming { body: Some(body.into()), headers, ..Incoming::default() }).body.unwrap(), body);
     }
 }

@@ -1,4 +1,7 @@
 //! The durable pull consumer: its settings, its deliveries and their acknowledgements.
+//!
+//! Both readers pull through it. JetStream numbers each delivery twice: the sequence number identifies the message in the
+//! stream, and the delivery number counts what this consumer has delivered, including redeliveries.
 
 use super::stream::{Stored, Stream, UNEXPECTED};
 use crate::nats::streams;
@@ -11,34 +14,44 @@ use serde::Deserialize;
 use serde_json::{Value, json};
 use std::time::Duration;
 
-const WAIT: Duration = Duration::from_secs(1);
+/// How long the server holds a pull that waits for a message.
+const PULL_WAIT: Duration = Duration::from_secs(1);
 /// The server ends each pull with a status, unless it has just lost its leader.
-const SILENCE_MAX: Duration = Duration::from_secs(5);
+const REPLY_TIMEOUT: Duration = Duration::from_secs(5);
+// Error codes of the JetStream API.
+
 const CONSUMER_NOT_FOUND: u32 = 10_014;
 const ACK_PENDING_ABOVE_LIMIT: u32 = 10_121;
-const LOST: &str = "the connection to NATS was lost, which a header that is not UTF-8 also causes; hint: if this repeats, \
-                    check the network, and run `postbox check`";
+// The statuses with which the server ends a pull.
+const NO_MESSAGES: u16 = 404;
+const PULL_EXPIRED: u16 = 408;
+const CONFLICT: u16 = 409;
+
+const CONNECTION_LOST: &str = "the connection to NATS was lost, which a header that is not UTF-8 also causes; hint: if \
+                               this repeats, check the network, and run `postbox check`";
 
 pub(super) struct Durable {
     pub(super) stream: Stream,
     pub(super) subscription: Subscription,
     name: String,
     /// The consumer's `max_ack_pending`. The server does not end a pull that reaches it.
-    window: usize,
+    ack_pending_max: usize,
+    /// The reply subjects of the fetched messages. Publishing to one acknowledges its message.
     pub(super) unacknowledged: Vec<Subject>,
 }
 
+/// The reply to `CONSUMER.INFO`.
 #[derive(Deserialize)]
 pub(super) struct Info {
     pub(super) config: Value,
-    pub(super) delivered: Numbers,
-    pub(super) ack_floor: Numbers,
+    pub(super) delivered: SequencePair,
+    pub(super) ack_floor: SequencePair,
     pub(super) num_ack_pending: usize,
     pub(super) num_pending: u64,
 }
 
 #[derive(Deserialize)]
-pub(super) struct Numbers {
+pub(super) struct SequencePair {
     pub(super) stream_seq: u64,
     /// Counts deliveries.
     pub(super) consumer_seq: u64,
@@ -59,12 +72,14 @@ pub(super) enum Begin {
 }
 
 impl Info {
+    /// Whether a receiver has marked the consumer as following a stored position.
     pub(super) fn is_follower(&self) -> bool {
         self.config["description"].as_str().is_some_and(|text| text.contains(FOLLOWER_MARK))
     }
 
-    /// The consumer delivers nothing up to this sequence number. Before its first acknowledgement, a server may not tell.
-    pub(super) fn passed(&self) -> Option<u64> {
+    /// The sequence number up to which the consumer has acknowledged or skipped every message. A server may not report it
+    /// before the first acknowledgement.
+    pub(super) fn done_through(&self) -> Option<u64> {
         let numbers = if self.num_ack_pending == 0 { &self.delivered } else { &self.ack_floor };
         let skipped = self.config["opt_start_seq"].as_u64().map(|start| start.saturating_sub(1));
 
@@ -77,7 +92,13 @@ impl Durable {
     pub(super) fn new(stream: Stream, subscription: &Subscription) -> Durable {
         let name = format!("{}-{}", subscription.group, subscription.topic.replace('*', "any").replace('>', "all"));
         let name = name.replace(|c: char| !c.is_alphanumeric() && c != '-', "_");
-        Durable { stream, subscription: subscription.clone(), name, window: usize::MAX, unacknowledged: Vec::new() }
+        Durable {
+            stream,
+            subscription: subscription.clone(),
+            name,
+            ack_pending_max: usize::MAX,
+            unacknowledged: Vec::new(),
+        }
     }
 
     /// `STREAM.CONSUMER`, as in the subjects of the API.
@@ -90,7 +111,7 @@ impl Durable {
         streams::request(&self.stream.connection, &operation, body).await.map_err(|error| error.message)
     }
 
-    /// Refuses a consumer whose settings could lose messages.
+    /// Returns `None` if the consumer does not exist. Refuses a consumer whose settings could lose messages.
     pub(super) async fn info(&mut self) -> Result<Option<Info>, String> {
         let info: Info = match self.request("INFO", None).await? {
             Ok(info) => serde_json::from_value(info).map_err(|_| UNEXPECTED)?,
@@ -99,8 +120,8 @@ impl Durable {
         };
 
         let config = &info.config;
-        if let Some(window @ 1..) = config["max_ack_pending"].as_u64() {
-            self.window = window as usize;
+        if let Some(ack_pending_max @ 1..) = config["max_ack_pending"].as_u64() {
+            self.ack_pending_max = ack_pending_max as usize;
         }
 
         let requirements = [
@@ -114,7 +135,7 @@ impl Durable {
                 "no inactive_threshold, which it may have from the stream's consumer_limits",
             ),
         ];
-        match requirements.iter().find(|(holds, _)| !holds) {
+        match requirements.iter().find(|(is_met, _)| !is_met) {
             Some((_, missing)) => Err(format!(
                 "the consumer {} needs {missing}; hint: change it, or set `group` to another name",
                 self.path()
@@ -169,14 +190,16 @@ impl Durable {
 
     /// Marks an adopted consumer, unless the user or the server does not allow the change.
     pub(super) async fn mark_as_follower(&self, mut config: Value) {
-        config["description"] =
-            format!("{} {FOLLOWER_MARK}", config["description"].as_str().unwrap_or_default()).trim().into();
-        _ = self.request("DURABLE.CREATE", Some(json!({ "stream_name": self.stream.name, "config": config }))).await;
+        let description = format!("{} {FOLLOWER_MARK}", config["description"].as_str().unwrap_or_default());
+        config["description"] = description.trim().into();
+
+        let body = json!({ "stream_name": self.stream.name, "config": config });
+        let _ = self.request("DURABLE.CREATE", Some(body)).await;
     }
 
-    /// Waits shortly for one message, and adds those that are ready.
+    /// Waits briefly for one message, and adds those that are ready.
     pub(super) async fn pull_batch(&self) -> Result<Vec<Delivery>, String> {
-        let batch_max = self.subscription.batch_max.min(self.window);
+        let batch_max = self.subscription.batch_max.min(self.ack_pending_max);
         let mut batch = self.pull(1).await?;
 
         if batch_max > 1 && batch.first().is_some_and(|first| first.stored.message.bytes() < BATCH_BYTES) {
@@ -185,24 +208,28 @@ impl Durable {
         Ok(batch)
     }
 
-    /// Up to `count` messages. A single one is awaited, and may have any size.
+    /// Pulls up to `count` messages. Only a pull for one message waits, and has no size limit.
     pub(super) async fn pull(&self, count: usize) -> Result<Vec<Delivery>, String> {
         let body = match count {
-            1 => json!({ "batch": 1, "expires": WAIT.as_nanos() as u64 }),
+            1 => json!({ "batch": 1, "expires": PULL_WAIT.as_nanos() as u64 }),
             _ => json!({ "batch": count, "max_bytes": BATCH_BYTES, "no_wait": true }),
         };
         let connection = &self.stream.connection;
         let subject = format!("{}.CONSUMER.MSG.NEXT.{}", connection.api_prefix(), self.path());
         let reply = connection.client.new_inbox();
 
-        let inbox = connection.client.subscribe(reply.clone()).await.map_err(|_| LOST)?;
+        let inbox = connection.client.subscribe(reply.clone()).await.map_err(|_| CONNECTION_LOST)?;
         let mut inbox = std::pin::pin!(inbox.take_until(connection.interruption()));
-        connection.client.publish_with_reply(subject, reply, body.to_string().into()).await.map_err(|_| LOST)?;
+        connection
+            .client
+            .publish_with_reply(subject, reply, body.to_string().into())
+            .await
+            .map_err(|_| CONNECTION_LOST)?;
 
         let mut batch = Vec::new();
         while batch.len() < count {
-            let message = match tokio::time::timeout(SILENCE_MAX, inbox.next()).await {
-                Ok(message) => message.ok_or(LOST)?,
+            let message = match tokio::time::timeout(REPLY_TIMEOUT, inbox.next()).await {
+                Ok(message) => message.ok_or(CONNECTION_LOST)?,
                 Err(_) if !batch.is_empty() => break,
                 Err(_) => {
                     let hint = "check the cluster, and allow the user to publish to $JS.>";
@@ -212,8 +239,8 @@ impl Durable {
 
             match (message.status.map(|status| status.as_u16()), &message.reply) {
                 (_, Some(_)) => batch.push(delivery(message).ok_or(UNEXPECTED)?),
-                (Some(404 | 408), None) => break,
-                (Some(409), None) if count > 1 => break, // a limit was reached
+                (Some(NO_MESSAGES | PULL_EXPIRED), None) => break,
+                (Some(CONFLICT), None) if count > 1 => break, // a limit was reached
                 (status, None) => {
                     let status = status.unwrap_or_default();
                     let text = message.description.unwrap_or_default();
@@ -234,11 +261,13 @@ impl Durable {
         let client = &self.stream.connection.client;
         let mut subjects = std::mem::take(&mut self.unacknowledged);
         let Some(last) = subjects.pop() else { return Ok(()) };
+
         let failed = |error: &dyn std::fmt::Display| {
             format!(
                 "cannot acknowledge to JetStream: {error}; hint: check the network, and allow the user to publish to $JS.ACK.>"
             )
         };
+
         for subject in subjects {
             client.publish(subject, "".into()).await.map_err(|error| failed(&error))?;
         }
@@ -252,7 +281,9 @@ fn delivery(Message { subject, reply, payload, headers: all, .. }: Message) -> O
 
     let mut headers = Headers::with_capacity(256);
     for (name, values) in all.iter().flat_map(|all| all.iter()) {
-        values.iter().for_each(|value| headers.push(name.as_ref(), value.as_str().as_bytes()));
+        for value in values {
+            headers.push(name.as_ref(), value.as_str().as_bytes());
+        }
     }
     Some(Delivery { number, reply, stored: Stored::new(sequence, time, &subject, headers, payload.into()) })
 }
@@ -261,7 +292,10 @@ fn delivery(Message { subject, reply, payload, headers: all, .. }: Message) -> O
 /// form has the domain and the account before the stream's name.
 fn delivery_numbers(reply: &str) -> Option<(u64, u64, u64)> {
     let tokens = Vec::from_iter(reply.strip_prefix("$JS.ACK.")?.split('.'));
-    let first = if tokens.len() == 7 { 3 } else { 5 };
+
+    // The short form is STREAM.CONSUMER.ATTEMPTS.SEQUENCE.DELIVERY.TIME.PENDING.
+    let is_short_form = tokens.len() == 7;
+    let first = if is_short_form { 3 } else { 5 };
     let number = |n: usize| tokens.get(first + n)?.parse().ok();
     Some((number(0)?, number(1)?, number(2)?))
 }

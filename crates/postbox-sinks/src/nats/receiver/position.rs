@@ -1,4 +1,6 @@
-//! A position in a stream, and the messages that were removed before it reached them.
+//! The tracked reader's position in a stream, which the consumer's database stores as JSON.
+//!
+//! Comparing the position with the stream's state reveals gaps: messages that were removed before they were read.
 
 use super::stream::{State, Stored};
 use serde::{Deserialize, Serialize};
@@ -9,15 +11,15 @@ pub(super) struct Position {
     stream: String,
     /// The highest sequence number that was read.
     pub(super) sequence: u64,
-    /// No message up to that one is newer.
+    /// No message up to `sequence` is newer than this time, in nanoseconds since 1970.
     pub(super) time: u64,
-    /// No message up to this number is missing, or it was reported. It also passes other subjects.
+    /// Every gap up to this sequence number has been reported. It also advances over the messages of other subjects.
     pub(super) checked: u64,
     /// The consumer has skipped the messages up to this number, so its inbox would not drop them.
     pub(super) begun: u64,
-    /// The durable consumer has not followed yet, so its position means nothing.
+    /// The position was set anew, as by `postbox seek`, and the durable consumer has not been moved to it yet.
     pub(super) is_moved: bool,
-    /// A message up to this number is a repeat. Without it, `sequence` stands in.
+    /// The highest sequence number ever read, even before a rewind. Messages up to it are repeats. Defaults to `sequence`.
     pub(super) furthest: Option<u64>,
 }
 
@@ -38,10 +40,13 @@ impl Position {
         self.furthest.unwrap_or(self.sequence)
     }
 
+    /// Whether this is the stream that the position was taken in.
+    ///
     /// Some servers change a stream's time of creation in a restart or a restore, but its messages keep theirs.
     pub(super) fn belongs_to(&self, state: &State) -> bool {
         let has_same_name = self.stream.split(' ').next() == state.identity.split(' ').next();
-        self.stream == state.identity || has_same_name && state.first_time.is_some_and(|first| first <= self.time)
+        let has_old_messages = state.first_time.is_some_and(|first| first <= self.time);
+        self.stream == state.identity || (has_same_name && has_old_messages)
     }
 
     /// Returns a gap if the stream is no longer the one that was read.
@@ -56,8 +61,8 @@ impl Position {
         None
     }
 
-    /// Goes back to the last message that is left of those that were read, and returns the gap.
-    pub(super) fn cut_back(&mut self, last_kept: u64, state: &State) -> String {
+    /// After the stream has lost its end, goes back to the last read message that it still has. Returns the gap.
+    pub(super) fn rewind_to(&mut self, last_kept: u64, state: &State) -> String {
         let gap = format!("the stream has lost its end, which had been read up to message {}", self.sequence);
         *self = Position {
             begun: self.begun.min(last_kept),
@@ -67,22 +72,23 @@ impl Position {
         gap
     }
 
-    /// Passes the numbers up to `through`, at which the stream had no message for us. `state` is from after that.
+    /// Skips the sequence numbers up to `through`, at which no message matched the subject. Returns a gap if messages
+    /// were removed there. `state` must have been read after the search for those messages.
     pub(super) fn skip(&mut self, through: u64, state: &State) -> Option<String> {
         let from = self.checked + 1;
         self.checked = self.checked.max(through);
 
         // Messages of other subjects leave holes too, and a compacted stream removes messages by design.
-        let removed = match (state.is_read_whole, state.is_log) {
+        let last_removed = match (state.is_read_whole, state.is_log) {
             (true, true) if !state.is_compacted => through,
             (false, false) => 0,
             _ if state.keeps_only_latest => 0,
             _ => through.min(state.first - 1),
         };
-        (from <= removed).then(|| format!("JetStream has removed the messages {from} to {removed}"))
+        (from <= last_removed).then(|| format!("JetStream has removed the messages {from} to {last_removed}"))
     }
 
-    pub(super) fn pass(&mut self, stored: &Stored) {
+    pub(super) fn advance(&mut self, stored: &Stored) {
         self.furthest = Some(self.furthest().max(stored.sequence));
         self.sequence = self.sequence.max(stored.sequence);
         self.time = self.time.max(stored.time);

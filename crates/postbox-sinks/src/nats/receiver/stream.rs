@@ -1,4 +1,4 @@
-//! Reads a stream's state and single messages, without a consumer.
+//! Reads a stream's state and single messages, without a consumer. The tracked reader and `postbox seek` need both.
 
 use crate::nats::connection::Connection;
 use crate::nats::streams;
@@ -9,7 +9,7 @@ use serde_json::{Value, json};
 use std::time::Duration;
 
 const PERMISSIONS_HINT: &str = "allow the user to publish to $JS.API.STREAM.INFO.* and $JS.API.STREAM.MSG.GET.*";
-/// By default, a server drops a client that it owes more.
+/// By default, a server disconnects a client for which it has buffered more bytes than this (`max_pending`).
 const PENDING_BYTES_MAX: u64 = 64 << 20;
 const NO_MESSAGE_FOUND: u32 = 10_037;
 pub(super) const UNEXPECTED: &str = "JetStream sent an unexpected reply; hint: use NATS 2.9 or later";
@@ -21,11 +21,12 @@ pub(super) struct Stream {
     subject: String,
 }
 
+/// A snapshot of `STREAM.INFO`. Times are in nanoseconds since 1970.
 #[derive(Default)]
 pub(super) struct State {
     /// The name and the time of creation.
     pub(super) identity: String,
-    /// Of an empty stream, the next message's.
+    /// The first sequence number. In an empty stream, it is that of the next message.
     pub(super) first: u64,
     pub(super) first_time: Option<u64>,
     pub(super) last: u64,
@@ -41,6 +42,7 @@ pub(super) struct State {
     pub(super) keeps_only_latest: bool,
 }
 
+/// A message with its sequence number and time in the stream.
 pub(super) struct Stored {
     pub(super) sequence: u64,
     /// Nanoseconds since 1970.
@@ -82,8 +84,8 @@ impl Stream {
         }
     }
 
-    /// What an operator must do before the queries below are safe.
-    pub(super) async fn obstacle(&self) -> Result<Option<String>, String> {
+    /// Returns a hint for the operator if the queries below are forbidden, or if their replies could be too large.
+    pub(super) async fn query_problem(&self) -> Result<Option<String>, String> {
         for (operation, body) in [("INFO", json!({})), ("MSG.GET", json!({ "seq": i64::MAX }))] {
             match streams::request(&self.connection, &format!("STREAM.{operation}.{}", self.name), Some(body)).await {
                 Ok(_) => {}
@@ -94,11 +96,13 @@ impl Stream {
             }
         }
 
-        // A reply has its message in base64. A leaf node drops its hub over a reply that exceeds max_payload.
+        // A leaf node disconnects from its hub if a reply exceeds max_payload.
         let server = self.connection.client.server_info();
-        let is_remote =
-            !server.jetstream || self.connection.domain.is_some() && self.connection.domain != server.domain;
-        let bytes_max = if is_remote { server.max_payload as u64 } else { PENDING_BYTES_MAX } / 10 * 7;
+        let is_other_domain = self.connection.domain.is_some() && self.connection.domain != server.domain;
+        let is_remote = !server.jetstream || is_other_domain;
+        let reply_bytes_max = if is_remote { server.max_payload as u64 } else { PENDING_BYTES_MAX };
+        // A reply has its message in base64, which adds a third. With 70%, room is left for the JSON around it.
+        let bytes_max = reply_bytes_max / 10 * 7;
 
         let info = streams::info(&self.connection, &self.name).await.map_err(|error| error.message)?;
         let limit = info["config"]["max_msg_size"].as_u64().filter(|bytes| *bytes > 0).unwrap_or(u64::MAX);
@@ -108,7 +112,9 @@ impl Stream {
 
     pub(super) async fn state(&self) -> Result<State, String> {
         let info = streams::info(&self.connection, &self.name).await.map_err(|error| error.message)?;
-        if info["cluster"]["replicas"].is_array() && info["cluster"]["leader"].as_str().is_none_or(str::is_empty) {
+        let is_replicated = info["cluster"]["replicas"].is_array();
+        let is_leaderless = info["cluster"]["leader"].as_str().is_none_or(str::is_empty);
+        if is_replicated && is_leaderless {
             return Err("the stream has no leader; hint: check the cluster".into());
         }
 
@@ -199,7 +205,9 @@ fn parse_message(message: &Value) -> Option<Stored> {
     }
 
     let time = nanos(&message["time"])?;
-    Some(Stored::new(message["seq"].as_u64()?, time, message["subject"].as_str()?, headers, bytes("data")?))
+    let sequence = message["seq"].as_u64()?;
+    let subject = message["subject"].as_str()?;
+    Some(Stored::new(sequence, time, subject, headers, bytes("data")?))
 }
 
 #[cfg(test)]

@@ -1,5 +1,8 @@
-//! The reader with a position. What the consumer has delivered to an earlier connection is read straight from the stream,
-//! because JetStream would deliver new messages before it. That also passes a header which the client cannot parse.
+//! The NATS reader that keeps a position in the consumer's database.
+//!
+//! It normally pulls from the durable consumer. Messages that were delivered to an earlier connection are read straight
+//! from the stream, because JetStream would deliver new messages before them. Reading from the stream also gets past a
+//! header that the client cannot parse.
 
 use super::durable::{Begin, Durable, Info};
 use super::position::Position;
@@ -8,7 +11,7 @@ use crate::positions::{self, GROUP_CHANGED};
 use crate::receive::{BATCH_BYTES, Fetched, Opening, Reader};
 use async_trait::async_trait;
 
-/// Each takes a round trip.
+/// The most messages of a batch that is read straight from the stream, where each takes a round trip.
 const SINGLE_READS_MAX: usize = 200;
 
 pub(super) struct TrackedReader {
@@ -18,8 +21,10 @@ pub(super) struct TrackedReader {
     state: State,
     /// The messages after `start`, up to and including `end`, are read from the stream.
     missed: std::ops::Range<u64>,
+    /// The last delivery number. If the next one does not follow it, a message went elsewhere or the consumer was replaced.
     last_delivery: u64,
-    /// Whether the next fetch looks for removed messages, if it finds no new one. Beside other subjects, each does.
+    /// Whether the next fetch looks for removed messages, if it finds no new one. If the stream also has other subjects,
+    /// every such fetch does.
     is_check_due: bool,
 }
 
@@ -33,28 +38,28 @@ impl TrackedReader {
     ) -> Result<TrackedReader, String> {
         opening.gaps.extend(position.resume(&state));
 
-        // A restored stream gives its sequence numbers again.
+        // A stream that was restored from a backup reuses sequence numbers.
         let is_reused =
             position.sequence >= state.first && durable.stream.time_of(position.sequence).await? > Some(position.time);
         if is_reused || state.last < position.sequence {
             let last_kept = durable.stream.sequence_before(position.time + 1, &state).await?;
-            opening.gaps.push(position.cut_back(last_kept, &state));
+            opening.gaps.push(position.rewind_to(last_kept, &state));
         }
         opening.gaps.extend(position.skip(state.first - 1, &state));
 
         let has_lost_consumer = info.is_none() && durable.subscription.position.is_some();
-        if has_lost_consumer && !state.is_log && !state.is_read_whole && position.checked < state.last {
-            opening
-                .gaps
-                .push("the durable consumer was deleted, and the stream may keep no messages without it".into());
+        let may_hide_loss = !state.is_log && !state.is_read_whole;
+        if has_lost_consumer && may_hide_loss && position.checked < state.last {
+            let gap = "the durable consumer was deleted, and the stream may keep no messages without it";
+            opening.gaps.push(gap.into());
             position.checked = state.last;
         }
 
-        // The consumer also passes other subjects, so only one of our messages shows that it is ahead.
-        let passed = info.map_or(0, |info| info.passed().unwrap_or(state.last));
-        if passed > position.sequence && !position.is_moved {
+        // The durable consumer also advances over other subjects, so it is ahead only if it is past one of our messages.
+        let done_through = info.map_or(0, |info| info.done_through().unwrap_or(state.last));
+        if done_through > position.sequence && !position.is_moved {
             let next = durable.stream.next_after(position.sequence).await?;
-            opening.is_group_ahead = next.is_some_and(|next| next.sequence <= passed);
+            opening.is_group_ahead = next.is_some_and(|next| next.sequence <= done_through);
         }
 
         Ok(TrackedReader { durable, position, opening, state, missed: 0..0, last_delivery: 0, is_check_due: true })
@@ -94,7 +99,10 @@ impl TrackedReader {
             batch.push(delivery.stored);
         }
 
-        if !batch.iter().zip(self.position.checked + 1..).all(|(stored, expected)| stored.sequence == expected) {
+        // Only the stream's current state tells whether a hole in the sequence numbers is a gap.
+        let is_consecutive =
+            batch.iter().zip(self.position.checked + 1..).all(|(stored, expected)| stored.sequence == expected);
+        if !is_consecutive {
             self.refresh_state().await?;
         }
         Ok(batch)
@@ -109,7 +117,7 @@ impl TrackedReader {
     }
 
     /// Moves an idle position to the stream's end, so that the expiry of other subjects leaves no gap.
-    async fn check_rest(&mut self) -> Result<Option<String>, String> {
+    async fn skip_to_end(&mut self) -> Result<Option<String>, String> {
         self.refresh_state().await?;
         let last = self.state.last;
         if last <= self.position.checked || self.durable.stream.next_after(self.position.checked).await?.is_some() {
@@ -130,13 +138,16 @@ impl Reader for TrackedReader {
     async fn start(&mut self) -> Result<(), String> {
         let Position { sequence, begun, is_moved, .. } = self.position;
 
-        // Other streams could delete their messages with the consumer, and a work queue allows no later start.
+        // Only a log's consumer is replaced. With interest or work-queue retention, the stream could delete its messages
+        // together with the consumer, and a work queue allows no later start.
         let existing = self.durable.info().await?;
-        if self.state.is_log && (existing.is_none() || is_moved || self.opening.is_group_ahead) {
+        let needs_new_consumer = existing.is_none() || is_moved || self.opening.is_group_ahead;
+        if self.state.is_log && needs_new_consumer {
             self.durable.create(Begin::After(sequence), existing).await?;
         } else if existing.is_none() {
             let has_skipped = self.durable.stream.next_after(0).await?.is_some_and(|first| first.sequence <= begun);
-            self.durable.create(if has_skipped { Begin::After(sequence) } else { Begin::Oldest }, None).await?;
+            let begin = if has_skipped { Begin::After(sequence) } else { Begin::Oldest };
+            self.durable.create(begin, None).await?;
         }
         self.position.is_moved = false;
 
@@ -161,8 +172,12 @@ impl Reader for TrackedReader {
 
     async fn fetch(&mut self) -> Result<Vec<Fetched>, String> {
         let messages = if self.missed.is_empty() { self.pull().await? } else { self.read_missed().await? };
-        if messages.is_empty() && (std::mem::take(&mut self.is_check_due) || !self.state.is_read_whole) {
-            return Ok(Vec::from_iter(self.check_rest().await?.map(Fetched::Gap)));
+        if messages.is_empty() {
+            let is_check_due = std::mem::take(&mut self.is_check_due);
+            if is_check_due || !self.state.is_read_whole {
+                let gap = self.skip_to_end().await?;
+                return Ok(Vec::from_iter(gap.map(Fetched::Gap)));
+            }
         }
 
         let mut gaps = Vec::new();
@@ -172,11 +187,11 @@ impl Reader for TrackedReader {
             stored.message.repeat_of = is_repeat.then(|| positions::plausible_time(stored.time / 1_000));
 
             gaps.extend(self.position.skip(stored.sequence.saturating_sub(1), &self.state));
-            self.position.pass(&stored);
+            self.position.advance(&stored);
             batch.push(Fetched::Message(stored.message));
         }
 
-        // Purging one subject can leave thousands of holes.
+        // Purging one subject can leave thousands of holes, so a batch reports them as one gap.
         match &gaps[..] {
             [] => {}
             [only] => batch.push(Fetched::Gap(only.clone())),

@@ -17,9 +17,9 @@ const PAUSE_FULL: Duration = Duration::from_secs(5);
 
 pub(super) struct UntrackedReader {
     durable: Durable,
-    /// By their sequence number in the stream.
+    /// The deliveries that `fetch` has not returned yet, by their sequence number in the stream.
     collected: BTreeMap<u64, Delivery>,
-    /// The delivery number of the last message. `None` while earlier messages may be elsewhere.
+    /// The delivery number of the last message. `None` while another connection may have been given earlier messages.
     last_delivery: Option<u64>,
     /// The highest delivery number that has arrived.
     delivered: u64,
@@ -32,7 +32,8 @@ impl UntrackedReader {
 
     fn collect(&mut self, deliveries: Vec<Delivery>) {
         for delivery in deliveries {
-            self.last_delivery = self.last_delivery.map(|last| last + 1).filter(|next| *next == delivery.number);
+            let expected = self.last_delivery.map(|last| last + 1);
+            self.last_delivery = expected.filter(|expected| *expected == delivery.number);
             self.delivered = self.delivered.max(delivery.number);
             self.collected.insert(delivery.stored.sequence, delivery);
         }
@@ -53,12 +54,12 @@ impl UntrackedReader {
             return Ok(true);
         }
 
-        // A pull returns new messages if no redelivery is due, so one message at a time tests that.
-        let old = |collected: &BTreeMap<u64, _>| collected.range(..=info.delivered.stream_seq).count();
-        let before = old(&self.collected);
+        // A pull returns new messages if no redelivery is due, so the reader first tries with a single message.
+        let count_old = |collected: &BTreeMap<u64, _>| collected.range(..=info.delivered.stream_seq).count();
+        let before = count_old(&self.collected);
         self.collect(self.durable.pull(1).await?);
 
-        if old(&self.collected) == before {
+        if count_old(&self.collected) == before {
             let bytes: usize = self.collected.values().map(|delivery| delivery.stored.message.bytes()).sum();
             tokio::time::sleep(if bytes < BATCH_BYTES { PAUSE } else { PAUSE_FULL }).await;
         } else if missing > 1 {

@@ -8,26 +8,27 @@ use crate::receive::{Opening, Start};
 use crate::redis::reply::Id;
 use serde::{Deserialize, Serialize};
 
+/// A reader's position, which the consumer's database stores as JSON.
 #[derive(Clone, Debug, Default, Deserialize, Serialize)]
 pub(super) struct Position {
     /// Reading continues after this id.
     pub(super) last: Id,
-    /// It is above `last` while entries are read again.
+    /// The highest id that was reached. It is above `last` while entries are read again.
     pub(super) highest: Id,
-    /// Of the entry `highest`. A stream has no id by which it could be recognised.
+    /// A hash of the entry `highest`. It identifies the stream, which has no id of its own.
     pub(super) digest: Option<u64>,
-    /// The entries up to `highest`, and those that were reported as lost.
+    /// The number of entries up to `highest`, plus those that were reported as lost.
     pub(super) counted: u64,
-    /// Otherwise `counted` may be too low, until the number ahead is next known.
+    /// If false, `counted` may be too low, until the number of entries ahead is next known.
     pub(super) is_count_exact: bool,
     /// How often the stream was created again, which lets a producer repeat its ids.
     pub(super) generation: u64,
-    /// The group has not followed yet, so its position means nothing.
+    /// The position was set anew, as by `postbox seek`, and the group has not been moved to it yet.
     pub(super) is_moved: bool,
     /// The stream's last id at the time of that move.
     #[serde(default)]
     pub(super) end_when_moved: Id,
-    /// An entry up to this id is a repeat. Without it, `highest` stands in.
+    /// An entry up to this id is a repeat. Defaults to `highest`.
     pub(super) furthest: Option<Id>,
 }
 
@@ -74,14 +75,18 @@ impl Position {
 
     /// Whether the stream has had fewer entries than were read, as after a failover.
     pub(super) fn is_beyond(&self, state: &State) -> bool {
-        state.last < self.highest || self.is_count_exact && state.added.is_some_and(|added| added < self.counted)
+        let has_fewer_entries = self.is_count_exact && state.added.is_some_and(|added| added < self.counted);
+        state.last < self.highest || has_fewer_entries
     }
 
     /// Whether the entry `highest` has other content, or is missing although nothing has deleted it.
     fn is_contradicted(&self, state: &State, digest: Option<u64>) -> bool {
+        if self.is_beyond(state) {
+            return true;
+        }
+
         let is_below = |id: Option<Id>| id.is_some_and(|id| id < self.highest);
         match (self.digest, digest) {
-            _ if self.is_beyond(state) => true,
             (Some(stored), Some(found)) => stored != found,
             (Some(_), None) => is_below(state.first) && is_below(state.deleted),
             (None, _) => false,
@@ -93,53 +98,60 @@ impl Position {
         let reaches_back_to = |id: Id| state.first.is_some_and(|first| first <= id);
         let end = self.end_when_moved;
 
-        reaches_back_to(self.highest)
-            || self.is_moved && (reaches_back_to(end) || end == state.last || end == Id::default())
+        let matches_move = reaches_back_to(end) || end == state.last || end == Id::default();
+        reaches_back_to(self.highest) || (self.is_moved && matches_move)
     }
 
-    /// `digest` is that of the stream's entry `highest`.
+    /// Compares the position with the stream, and moves it back if Redis has lost data or the group is behind. `digest` is
+    /// the hash of the entry that the stream now has at `highest`.
     pub(super) fn resume(&mut self, state: &State, digest: Option<u64>) -> Opening {
         // Deleting a stream also deletes the member that marks it.
         let is_contradicted = self.is_contradicted(state, digest);
-        let is_same_stream = state.has_member(&self.member()) || !is_contradicted && self.recognises(state);
+        let has_marker = state.has_member(&self.member());
+        let is_same_stream = has_marker || (!is_contradicted && self.recognises(state));
 
         let mut opening = Opening::default();
         let highest = self.highest;
-        let followed = state.group.as_ref().filter(|_| !self.is_moved).map_or(self.last, |group| group.last);
+        let group_position = state.group.as_ref().filter(|_| !self.is_moved).map_or(self.last, |group| group.last);
 
         if !is_same_stream {
             opening.gaps.push(format!("Redis has lost the group, and perhaps the stream, after entry {highest}"));
             *self = Position { generation: self.generation + 1, ..Position::at_start(state) };
         } else if is_contradicted {
             opening.gaps.push(format!("Redis has lost the end of the stream, which had been read up to {highest}"));
-            let last = self.last.min(followed).min(state.last);
+            let last = self.last.min(group_position).min(state.last);
             let are_ids_reused = digest.is_some() && digest != self.digest;
             let furthest = Some(self.furthest().min(if are_ids_reused { last } else { state.last }));
             *self = Position { generation: self.generation, furthest, ..Position::after(last, None, state) };
         } else {
-            opening.is_group_ahead = followed > highest;
-            self.last = self.last.min(followed);
+            opening.is_group_ahead = group_position > highest;
+            self.last = self.last.min(group_position);
         }
         opening
     }
 
-    /// Passes the entries that follow `last` in this state. Returns a gap if others are missing.
-    pub(super) fn pass(&mut self, state: &State, entries: &[Entry]) -> Option<String> {
+    /// Advances over `entries`, which were read together with `state`. Returns a gap if other entries are missing.
+    pub(super) fn advance_and_check(&mut self, state: &State, entries: &[Entry]) -> Option<String> {
         let highest = self.highest;
         let bound = if self.is_count_exact { "" } else { "at most " };
         let mut lost = 0;
 
-        if state.last > highest && state.first.is_none_or(|first| first > highest) {
+        let is_trimmed_past_position = state.last > highest && state.first.is_none_or(|first| first > highest);
+        if is_trimmed_past_position {
             lost += self.recount(state, state.length);
         }
 
         self.advance(entries);
 
-        if entries.is_empty() || self.last == state.last {
+        let is_at_end = entries.is_empty() || self.last == state.last;
+        if is_at_end {
             let was_exact = self.is_count_exact;
             let missing = self.recount(state, 0);
-            lost += if was_exact { missing } else { 0 };
+            if was_exact {
+                lost += missing;
+            }
         }
+
         (lost > 0).then(|| {
             format!("Redis has trimmed or deleted unread entries: {bound}{lost}, found after reading {highest}")
         })
@@ -148,6 +160,7 @@ impl Position {
     pub(super) fn advance(&mut self, entries: &[Entry]) {
         let highest = self.highest;
         self.counted += entries.iter().filter(|entry| entry.id > highest).count() as u64;
+
         if let Some(entry) = entries.last() {
             self.furthest = Some(self.furthest().max(entry.id));
             self.last = entry.id;
@@ -158,13 +171,15 @@ impl Position {
         }
     }
 
-    /// Returns how many entries are neither counted nor ahead.
+    /// Corrects `counted` from the number of entries ahead. Returns how many entries were neither counted nor ahead.
     fn recount(&mut self, state: &State, ahead: u64) -> u64 {
         self.is_count_exact = state.added.is_some();
         let Some(added) = state.added else { return 0 };
 
         let behind = added.saturating_sub(ahead);
-        behind.saturating_sub(std::mem::replace(&mut self.counted, behind))
+        let missing = behind.saturating_sub(self.counted);
+        self.counted = behind;
+        missing
     }
 }
 
@@ -188,13 +203,14 @@ mod tests {
 
         let read = |_| {
             let next = ids.iter().find(|id| **id > position.last).map(|id| Entry { id: *id, fields: Vec::new() });
-            position.pass(&state, next.as_slice())
+            position.advance_and_check(&state, next.as_slice())
         };
         (0..9).filter_map(read).collect()
     }
 
     #[test]
     fn any_deletion_gives_exactly_the_unread_entries() {
+        // Each bit of `kept` says whether one of the nine entries remains.
         for kept in 0..1 << 9 {
             let remaining = Vec::from_iter((1..=9).filter(|n| kept >> (n - 1) & 1 == 1));
             let lost = (4..=9).filter(|n| !remaining.contains(n)).count();

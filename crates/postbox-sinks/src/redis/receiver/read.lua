@@ -5,7 +5,7 @@ local from = ARGV[2]
 local count_max = tonumber(ARGV[3])
 local batch_bytes = tonumber(ARGV[4])
 local entry_bytes_max = tonumber(ARGV[5])
-local is_routine = ARGV[6] == '1'
+local may_omit_state = ARGV[6] == '1'
 
 -- Whether the group is at the last entry that was read, and trimming has not reached that entry.
 local function is_undisturbed()
@@ -18,9 +18,9 @@ local function is_undisturbed()
   return false
 end
 
--- XINFO STREAM copies the first entry, which may be large, so a routine read leaves it out.
+-- XINFO STREAM copies the first entry, which may be large, so most reads leave it out.
 local info = {}
-if not (is_routine and is_undisturbed()) then
+if not (may_omit_state and is_undisturbed()) then
   info = redis.call('XINFO', 'STREAM', key, 'FULL', 'COUNT', 1)
 end
 

@@ -1,4 +1,7 @@
-//! The commands for one stream and its group.
+//! The Redis commands with which the receiver reads one stream and its group, and the parsing of their replies.
+//!
+//! A read normally runs the script `read.lua`, which bounds the reply in bytes. Without the permission to run scripts, a
+//! transaction reads fewer entries instead.
 
 use crate::link::Endpoint;
 use crate::receive::{BATCH_BYTES, Subscription};
@@ -9,25 +12,26 @@ use redis::aio::MultiplexedConnection;
 use redis::{Cmd, FromRedisValue, RedisError, Value};
 
 const SCRIPT: &str = include_str!("read.lua");
+/// How long an idle reader blocks in `XREAD`.
 const WAIT_MS: u64 = 1_000;
 /// Redis serves no other client during a read.
 const ENTRIES_MAX: usize = 2_000;
-/// Without the script, a reply's size is unknown. It has this many entries after small ones, and otherwise one.
+/// Without the script, a reply's size has no bound. A read then asks for this many entries after small ones, or else for one.
 const UNMEASURED_ENTRIES: usize = 100;
-/// The client keeps a buffer of the size of its largest reply, so a larger one ends the connection.
+/// The client keeps a buffer of the size of its largest reply. After a larger reply, the reader reconnects to free it.
 const BUFFER_BYTES_MAX: usize = 24 << 20;
 
 pub(super) struct Entry {
     pub(super) id: Id,
-    /// Names and values in turn. An entry that is too large has only its size.
+    /// Alternating names and values. For an entry that is too large, the script returns only its size.
     pub(super) fields: Vec<Vec<u8>>,
 }
 
-/// A missing stream looks like a new one.
+/// A snapshot of `XINFO STREAM`. A missing stream looks like a new one.
 #[derive(Default)]
 pub(super) struct State {
     pub(super) first: Option<Id>,
-    /// That entry may be deleted.
+    /// The id of the last entry that was added, even if it has been deleted since.
     pub(super) last: Id,
     pub(super) length: u64,
     /// All entries that the stream has ever had. Redis counts them from version 7.
@@ -38,8 +42,9 @@ pub(super) struct State {
 }
 
 pub(super) struct Group {
+    /// The group's `last-delivered-id`.
     pub(super) last: Id,
-    /// It can be too low after deletions.
+    /// The group's `entries-read`, which can be too low after deletions.
     pub(super) read: Option<u64>,
     pub(super) members: Vec<String>,
 }
@@ -69,7 +74,7 @@ impl Stream {
         command.query_async(&mut self.connection).await.map_err(explain)
     }
 
-    /// `words` is a command, and its subcommand if it has one.
+    /// Builds a command whose first arguments are the key and the group. `words` is its name and any subcommand.
     pub(super) fn on_group(&self, words: &[&str]) -> Cmd {
         Cmd::new().arg(words).arg(&self.subscription.topic).arg(&self.subscription.group).clone()
     }
@@ -94,16 +99,18 @@ impl Stream {
         if !self.exists().await? {
             return Ok(State { added: Some(0), ..State::default() });
         }
-        Ok(self.read("-", 0, false).await?.0.ok_or(UNEXPECTED)?)
+
+        let (state, _) = self.read("-", 0, false).await?;
+        Ok(state.ok_or(UNEXPECTED)?)
     }
 
-    /// One batch of entries, and the stream's state at the same moment. `from` is the start of an `XRANGE`. A routine
-    /// read may lack the state, if the entry before it and the group are in place.
+    /// One batch of entries, and the stream's state at the same moment. `from` is the start of an `XRANGE`. With
+    /// `may_omit_state`, the script omits the state if the last entry read still exists and the group is at that entry.
     pub(super) async fn read(
         &mut self,
         from: &str,
         count: usize,
-        is_routine: bool,
+        may_omit_state: bool,
     ) -> Result<(Option<State>, Vec<Entry>), String> {
         let Subscription { topic, group, message_bytes_max, .. } = &self.subscription;
 
@@ -112,7 +119,7 @@ impl Stream {
             script
                 .arg(&[SCRIPT, "1", topic, group, from])
                 .arg(&[count, BATCH_BYTES, *message_bytes_max])
-                .arg(is_routine);
+                .arg(may_omit_state);
             script.query_async(&mut self.connection).await
         } else {
             let count = count.min(self.entries_max());
@@ -123,7 +130,7 @@ impl Stream {
         };
 
         let (info, entries): (Info, Value) = reply.map_err(explain)?;
-        let state = (!info.is_empty()).then(|| parse_state(info, group).ok_or(UNEXPECTED)).transpose()?;
+        let state = if info.is_empty() { None } else { Some(parse_state(info, group).ok_or(UNEXPECTED)?) };
         Ok((state, self.entries(entries).await?))
     }
 
@@ -162,7 +169,7 @@ impl Stream {
         self.were_entries_small = bytes * UNMEASURED_ENTRIES < BATCH_BYTES * entries.len();
 
         if bytes > BUFFER_BYTES_MAX {
-            drop(std::mem::replace(&mut self.connection, self.server.open_connection().await?));
+            self.connection = self.server.open_connection().await?;
             self.exists().await?; // meanwhile, the old connection's task ends
         }
         Ok(entries)
@@ -203,14 +210,7 @@ fn parse_state(mut info: Info, group: &str) -> Option<State> {
     let groups: Vec<Info> = field(&info, "groups")?;
     let group = match groups.iter().find(|found| field::<String>(found, "name").as_deref() == Some(group)) {
         None => None,
-        Some(group) => Some(Group {
-            last: Id::parse(&field::<String>(group, "last-delivered-id")?)?,
-            read: field(group, "entries-read"),
-            members: field::<Vec<Info>>(group, "consumers")?
-                .iter()
-                .filter_map(|member| field(member, "name"))
-                .collect(),
-        }),
+        Some(group) => Some(parse_group(group)?),
     };
 
     Some(State {
@@ -220,6 +220,17 @@ fn parse_state(mut info: Info, group: &str) -> Option<State> {
         added: field(&info, "entries-added"),
         deleted: field::<String>(&info, "max-deleted-entry-id").and_then(|id| Id::parse(&id)),
         group,
+    })
+}
+
+fn parse_group(info: &Info) -> Option<Group> {
+    let last_delivered: String = field(info, "last-delivered-id")?;
+    let members: Vec<Info> = field(info, "consumers")?;
+
+    Some(Group {
+        last: Id::parse(&last_delivered)?,
+        read: field(info, "entries-read"),
+        members: members.iter().filter_map(|member| field(member, "name")).collect(),
     })
 }
 
@@ -239,7 +250,9 @@ fn parse_entries(reply: Value) -> Option<Vec<Entry>> {
 fn explain(error: RedisError) -> String {
     // A transaction reports the errors of its commands as a list.
     let errors = error.clone().into_server_errors();
-    let hint = match errors.as_deref().and_then(<[_]>::first).map(|(_, first)| first.code()).or(error.code()) {
+    let first_code = errors.as_deref().and_then(<[_]>::first).map(|(_, first)| first.code());
+
+    let hint = match first_code.or(error.code()) {
         Some("NOPERM") => {
             "allow EVAL, MULTI, EXEC, XGROUP, XREAD, XPENDING, XRANGE, XREVRANGE, XACK, XINFO and TYPE on the key"
         }

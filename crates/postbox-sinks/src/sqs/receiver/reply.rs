@@ -1,4 +1,7 @@
-//! A request whose reply has begun. Its body, of up to ten megabytes, stays in the socket until it is needed.
+//! A `ReceiveMessage` call that is suspended once its response headers have arrived.
+//!
+//! The body, of up to ten megabytes, stays in the socket until the reader needs it. That bounds the memory of concurrent
+//! requests.
 
 use crate::aws::fault::Fault;
 use aws_sdk_sqs::config::interceptors::BeforeDeserializationInterceptorContextRef;
@@ -10,19 +13,20 @@ use futures_util::future::BoxFuture;
 use std::sync::Arc;
 use tokio::sync::{Mutex, Notify};
 
-/// The mutex only makes the reader `Sync`.
+/// The rest of the call. The mutex only makes the reader `Sync`.
 pub(super) struct Reply(Mutex<BoxFuture<'static, Result<Vec<Message>, Fault>>>);
 
 impl Reply {
+    /// Sends the request, and returns when a successful response begins or the call ends.
     pub(super) async fn to(request: ReceiveMessageFluentBuilder) -> Reply {
-        let begun = Arc::new(Notify::new());
-        let request = request.customize().interceptor(Announce(begun.clone()));
+        let headers_arrived = Arc::new(Notify::new());
+        let request = request.customize().interceptor(Announce(headers_arrived.clone()));
         let mut rest = Box::pin(async { Ok(Box::pin(request.send()).await?.messages.unwrap_or_default()) });
 
         tokio::select! {
             biased; // polling the request any further would read the body
-            () = begun.notified() => Reply(Mutex::new(rest)),
-            whole = &mut rest => Reply(Mutex::new(Box::pin(async { whole }))),
+            () = headers_arrived.notified() => Reply(Mutex::new(rest)),
+            result = &mut rest => Reply(Mutex::new(Box::pin(async { result }))),
         }
     }
 
@@ -31,6 +35,7 @@ impl Reply {
     }
 }
 
+/// An SDK interceptor that signals the arrival of a successful response's headers.
 #[derive(Debug)]
 struct Announce(Arc<Notify>);
 
