@@ -163,10 +163,10 @@ impl Headers {
 
     /// Appends a header, and removes earlier headers with this name in any spelling, which would be the same over HTTP.
     pub(crate) fn replace(&mut self, name: &str, value: &[u8]) {
-        if self.iter().any(|(other, _)| is_same_name(other, name)) {
+        if self.iter_nullable().any(|(other, _)| is_same_name(other, name)) {
             let mut rest = Headers::with_capacity(self.0.capacity());
-            for (other, value) in self.iter().filter(|(other, _)| !is_same_name(other, name)) {
-                rest.push(other, value);
+            for (other, value) in self.iter_nullable().filter(|(other, _)| !is_same_name(other, name)) {
+                rest.push_nullable(other, value);
             }
             *self = rest;
         }
@@ -176,8 +176,12 @@ impl Headers {
 
     /// Iterates over names and values in order.
     pub fn iter(&self) -> impl Iterator<Item = (&str, &[u8])> {
+        self.iter_nullable().filter_map(|(name, value)| Some((name, value?)))
+    }
+
+    fn iter_nullable(&self) -> impl Iterator<Item = (&str, Option<&[u8]>)> {
         let text = |name| std::str::from_utf8(name).expect("names are made from str");
-        self.raw().map(move |(name, value)| (text(name), value))
+        self.raw_nullable().map(move |(name, value)| (text(name), value))
     }
 
     /// Like [`Headers::iter`], but returns names as bytes, which skips UTF-8 validation.
@@ -240,5 +244,22 @@ impl std::fmt::Debug for Headers {
     /// Names only: values may be secret.
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_list().entries(self.iter().map(|(name, _)| name)).finish()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn replacing_a_header_treats_null_values_like_others() {
+        for earlier in [None, Some(&b"old"[..])] {
+            let mut headers = Headers::with_capacity(0);
+            headers.push_nullable("region", None);
+            headers.push_nullable("tenant", earlier);
+
+            headers.replace("tenant", b"new");
+            assert_eq!(Vec::from_iter(headers.iter_nullable()), [("region", None), ("tenant", Some(&b"new"[..]))]);
+        }
     }
 }
