@@ -97,9 +97,10 @@ fn password_key(text: &str) -> Option<usize> {
     let starts_parameter = |at: &usize| *at == 0 || lower[..*at].ends_with(['?', '&', ' ']);
     let usual = lower.match_indices("password").map(|(at, _)| at).find(starts_parameter);
 
-    // MongoDB's options, such as `tlsCertificateKeyFilePassword`.
-    let of_key_file = lower.find("filepassword=").map(|at| at + "file".len());
-    usual.into_iter().chain(of_key_file).min()
+    // The passwords of key files: libpq's `sslpassword`, and MongoDB's `tlsCertificateKeyFilePassword`.
+    let of_key_file =
+        ["ssl", "file"].map(|prefix| lower.find(&format!("{prefix}password=")).map(|at| at + prefix.len()));
+    of_key_file.into_iter().chain([usual]).flatten().min()
 }
 
 #[cfg(test)]
@@ -120,6 +121,8 @@ mod tests {
                 "mongodb://u:p@h,i/db?tlsCertificateKeyFilePassword=p",
                 "mongodb://u:***@h,i/db?tlsCertificateKeyFilepassword=***",
             ),
+            ("postgres://u@h/db?sslpassword=p", "postgres://u@h/db?sslpassword=***"),
+            ("postgres://u:a@mypassword=1@h/db", "postgres://u:***@h/db"),
             ("sqlite:postbox.db", "sqlite:postbox.db"),
         ] {
             let url = DatabaseUrl::from(url);
