@@ -69,9 +69,11 @@ async fn concurrent_deliveries_apply_an_event_once() {
         }
         assert_eq!(inbox.count_of(InOrder::Duplicate), 14);
 
-        let mail = Inbox::new("mail");
-        let applied = deliver(&mut db.client().await, &mail, event_id(), IsolationLevel::ReadCommitted).await;
-        assert!(applied, "another consumer is not affected");
+        let id = event_id();
+        for consumer in [inbox, Inbox::new("mail")] {
+            let applied = deliver(&mut db.client().await, &consumer, id, IsolationLevel::ReadCommitted).await;
+            assert!(applied, "each consumer applies the event");
+        }
     }
 }
 
