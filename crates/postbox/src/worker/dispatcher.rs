@@ -40,6 +40,8 @@ impl<'a, DB: QueueDatabase> Dispatcher<'a, DB> {
         let mut pacing = Pacing::new(run.queue.settings.poll_interval);
 
         while !run.is_stopping() || run.held().len() > 0 {
+            run.failure_log().tick(Instant::now());
+
             match self.step().await {
                 Ok(true) => pacing.reset(),
                 Ok(false) => pacing.found_nothing(self.answered_at.elapsed()),

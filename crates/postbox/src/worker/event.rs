@@ -7,6 +7,8 @@ use std::any::Any;
 use std::collections::BTreeMap;
 use std::error::Error;
 use std::fmt;
+use std::panic::Location;
+use std::path::Path;
 use std::time::Duration;
 
 /// The longest delay that the queue accepts.
@@ -77,18 +79,20 @@ impl QueuedEvent {
 pub struct HandlerError {
     cause: Box<dyn Error + Send + Sync>,
     kind: Kind,
+    location: Option<&'static Location<'static>>,
 }
 
 impl HandlerError {
     /// Tries the event again after `delay`, at most 30 days, and uses no attempt. Return it for an outage of something
     /// that the handler calls. In a batch, it delays all of the batch's events.
     pub fn later(delay: Duration, reason: impl Into<Box<dyn Error + Send + Sync>>) -> HandlerError {
-        HandlerError { cause: reason.into(), kind: Kind::Later(delay.min(DELAY_MAX)) }
+        HandlerError { cause: reason.into(), kind: Kind::Later(delay.min(DELAY_MAX)), location: None }
     }
 
     /// Makes the event dead at once. Return it if no retry can succeed, for example because the payload is invalid.
+    #[track_caller]
     pub fn permanent(reason: impl Into<Box<dyn Error + Send + Sync>>) -> HandlerError {
-        HandlerError { cause: reason.into(), kind: Kind::Permanent }
+        HandlerError { cause: reason.into(), kind: Kind::Permanent, location: Some(Location::caller()) }
     }
 
     /// Says that this worker does not know the event's type or version. If the consumer lists its types, as after
@@ -100,12 +104,19 @@ impl HandlerError {
              `Worker::declare`, and retry the event if it is dead",
             event.event_type, event.schema_version
         );
-        HandlerError { cause: reason.into(), kind: Kind::Unhandled }
+        HandlerError { cause: reason.into(), kind: Kind::Unhandled, location: None }
     }
 
     /// The delay that [`HandlerError::later`] set.
     pub fn delay(&self) -> Option<Duration> {
         self.kind.delay()
+    }
+
+    /// `FILE:LINE:COLUMN` of the `?` or the call that made this error, unless the worker itself made it.
+    pub(super) fn location(&self) -> Option<String> {
+        let location = self.location?;
+        let is_own = Path::new(location.file()).parent() == Path::new(file!()).parent();
+        if is_own { None } else { Some(location.to_string()) }
     }
 
     pub(super) fn kind(&self) -> Kind {
@@ -131,8 +142,9 @@ impl HandlerError {
 }
 
 impl<E: Into<Box<dyn Error + Send + Sync>>> From<E> for HandlerError {
+    #[track_caller]
     fn from(error: E) -> HandlerError {
-        HandlerError { cause: error.into(), kind: Kind::Error }
+        HandlerError { cause: error.into(), kind: Kind::Error, location: Some(Location::caller()) }
     }
 }
 

@@ -119,7 +119,11 @@ pub(super) async fn fail<DB: QueueDatabase>(
         _ => format!("CALL {schema}.end_lease({id}, '{}', {reason}, {seconds})", kind.outcome()),
     };
     queue.end(sql).await?;
-    Ok(Verdict { is_deferred: kind.delay().is_some(), note: None })
+
+    // The first version has no other outcomes than `failed` and `deferred`.
+    let is_plain_failure = lease.version == Version::First && kind.delay().is_none();
+    let outcome = if is_plain_failure { "failed" } else { kind.outcome() };
+    Ok(Verdict { outcome: outcome.into(), note: None })
 }
 
 fn classify(failure: &Failure) -> Kind {

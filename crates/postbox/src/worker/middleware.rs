@@ -24,8 +24,8 @@ use tracing::Instrument;
 /// }
 /// ```
 pub trait Middleware {
-    /// Awaiting `next` runs the later middleware and the handler. The result decides the event's fate, so `Ok` counts as
-    /// applied.
+    /// Awaiting `next` runs the later middleware and the handler. `Ok` counts as applied, even after the handler has failed,
+    /// and then commits what the handler wrote before its error.
     fn around(
         &self,
         consumer: &str,

@@ -9,6 +9,7 @@ mod declaration;
 mod dispatcher;
 mod event;
 mod external;
+mod failure_log;
 mod held;
 mod legacy;
 #[cfg(feature = "opentelemetry")]

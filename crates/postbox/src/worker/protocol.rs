@@ -4,8 +4,8 @@ use super::{HandlerError, QueuedEvent};
 use ::sqlx::{Database, Error};
 use std::time::Duration;
 
-/// The queue stores no more of an error.
-const REASON_CHARS_MAX: usize = 4_000;
+/// The queue stores no more of an error to which it adds a note.
+const REASON_CHARS_MAX: usize = 3_700;
 
 // MySQL's error numbers.
 const RECORD_HAS_CHANGED: u16 = 1020;
@@ -145,14 +145,23 @@ impl Failure {
             kind: if is_external { Kind::External } else { error.kind() },
             code: cause.and_then(|cause| cause.as_database_error()?.code()).unwrap_or_default().into(),
             number: cause.map_or(0, DB::number),
-            reason: String::from_iter(error.to_string().chars().take(REASON_CHARS_MAX)).replace('\0', "\\0"),
+            reason: reason_of(error),
         }
     }
 }
 
+/// The text that the queue stores: the message, shortened to leave room for the line that made the error.
+fn reason_of(error: &HandlerError) -> String {
+    let frame = error.location().map(|location| format!("\n    at {location}")).unwrap_or_default();
+    let room = REASON_CHARS_MAX.saturating_sub(frame.len());
+
+    let message = error.to_string().replace('\0', "\\0");
+    message.chars().take(room).chain(frame.chars()).collect()
+}
+
 /// The result of `fail_lease`.
 pub(super) struct Verdict {
-    pub(super) is_deferred: bool,
+    pub(super) outcome: String,
     pub(super) note: Option<String>,
 }
 

@@ -1,5 +1,6 @@
 //! What the dispatcher and the slots of a running worker share.
 
+use super::failure_log::FailureLog;
 use super::held::Held;
 use super::protocol::{Lease, QueueDatabase, is_missing};
 use super::queue::Queue;
@@ -33,6 +34,7 @@ pub(super) struct Run<DB: QueueDatabase> {
     /// The error with which the worker ends.
     pub(super) failure: OnceLock<DatabaseError>,
     held: Mutex<Held>,
+    failure_log: Mutex<FailureLog>,
     added: Notify,
     phase: watch::Sender<Phase>,
 }
@@ -40,6 +42,7 @@ pub(super) struct Run<DB: QueueDatabase> {
 impl<DB: QueueDatabase> Run<DB> {
     pub(super) fn new(queue: Queue<DB>, turns: Turns) -> Run<DB> {
         Run {
+            failure_log: Mutex::new(FailureLog::new(&queue.settings.consumer)),
             queue,
             turns,
             safe_until: watch::Sender::new(Instant::now()),
@@ -54,6 +57,10 @@ impl<DB: QueueDatabase> Run<DB> {
 
     pub(super) fn held(&self) -> MutexGuard<'_, Held> {
         self.held.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    pub(super) fn failure_log(&self) -> MutexGuard<'_, FailureLog> {
+        self.failure_log.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     pub(super) fn add(&self, leases: Vec<Lease>) {

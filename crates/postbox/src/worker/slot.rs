@@ -1,5 +1,6 @@
 //! Runs one lease after another: calls the handler, in a transaction or without one, and records the result.
 
+use super::failure_log::{Entry, one_line};
 use super::protocol::{Failure, Kind, Lease, QueueDatabase, Version, has_sqlstate, is_fatal, is_missing, is_victim};
 use super::queue::{Borrowed, within};
 use super::run::{Phase, Run};
@@ -234,14 +235,22 @@ impl<DB: QueueDatabase> Attempt<'_, DB> {
             pause = (pause * 2).min(RECONNECT_DELAY);
         };
 
-        match verdict.note {
-            Some(note) => self.warn(&format!("the handler failed: {error}; {note}")),
-            None if verdict.is_deferred => {}
-            None => self.warn(&format!("the handler failed: {error}")),
+        if verdict.outcome == "deferred" && verdict.note.is_none() {
+            return;
         }
+
+        let is_dead = Box::pin(self.run.queue.is_dead(self.lease, &verdict.outcome)).await;
+        let message = match verdict.note {
+            Some(note) => format!("{error}; {note}"),
+            None if verdict.outcome == "ended" => format!("{error}; it ended its own transaction, so check its writes"),
+            None => error.to_string(),
+        };
+        let entry = Entry { events: &self.lease.events, message, location: error.location(), is_dead };
+        self.run.failure_log().add(&entry, Instant::now());
     }
 
     fn warn(&self, message: &str) {
+        let message = one_line(message);
         let consumer = &self.run.queue.settings.consumer;
         let events = &self.lease.events;
         tracing::warn!(%consumer, first = %events[0].event_id, events = events.len(), "{message}");
