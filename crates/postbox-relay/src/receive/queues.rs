@@ -229,7 +229,10 @@ impl Queues {
             if has_new_types && !consumer.is_retired() {
                 let count =
                     |session: Arc<Session>| async move { session.link.passed_over(consumer, self.retention).await };
-                let counts = self.call(count).await?;
+                // The query can be slow, so it is not repeated.
+                let counts = self.call(count).await.inspect_err(|error| {
+                    tracing::warn!(%error, "could not look for events that {name} has ignored; hint: run `postbox check`");
+                })?;
                 if let Some(advice) = advice::passed_over(consumer, &counts) {
                     tracing::warn!("{advice}");
                 }
