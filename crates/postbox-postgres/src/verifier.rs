@@ -169,4 +169,5 @@ fn has_absolute_name(der: &CertificateDer<'_>, host: &ServerName<'_>) -> bool {
 }
 
 #[cfg(test)]
+#[cfg(feature = "server-tests")] // they need openssl
 mod tests;
