@@ -17,7 +17,7 @@ use std::sync::Arc;
 /// A larger payload is left out, which bounds the memory of a response.
 const PAYLOAD_BYTES_MAX: usize = 1 << 20;
 
-type Answer = Result<Json<Value>, ApiError>;
+type JsonResult = Result<Json<Value>, ApiError>;
 
 pub(super) fn routes() -> Router<Arc<App>> {
     Router::new()
@@ -34,7 +34,8 @@ pub(super) fn routes() -> Router<Arc<App>> {
 }
 
 impl App {
-    /// The lines after an error's first quote the destination's response, which may repeat the payload.
+    /// Keeps only the first line of each error, unless the dashboard shows payloads. The later lines quote the
+    /// destination's response, which may repeat the payload.
     pub(super) fn redact<'a>(&self, errors: impl IntoIterator<Item = &'a mut String>) {
         for error in errors.into_iter().filter(|_| !self.section.payloads) {
             error.truncate(error.find('\n').unwrap_or(error.len()));
@@ -42,7 +43,10 @@ impl App {
     }
 
     /// Fails if no database answered. Otherwise returns the errors of the others, for the response.
-    fn accept<T>(Partial { value, errors }: Partial<T>, databases: usize) -> Result<(T, Vec<ApiError>), ApiError> {
+    fn split_errors<T>(
+        Partial { value, errors }: Partial<T>,
+        databases: usize,
+    ) -> Result<(T, Vec<ApiError>), ApiError> {
         let mut errors = Vec::from_iter(errors.into_iter().map(ApiError::from));
         if errors.len() >= databases { Err(errors.remove(0)) } else { Ok((value, errors)) }
     }
@@ -74,63 +78,74 @@ async fn session(State(app): State<Arc<App>>, Extension(access): Extension<Acces
     Json(session)
 }
 
-async fn overview(State(app): State<Arc<App>>, mut parameters: Parameters) -> Answer {
+async fn overview(State(app): State<Arc<App>>, mut parameters: Parameters) -> JsonResult {
     let scope = app.scope(&mut parameters).await?;
     parameters.finish()?;
     Ok(Json(sampler::overview(&app, &scope).await?))
 }
 
-async fn series(State(app): State<Arc<App>>, mut parameters: Parameters) -> Answer {
+async fn series(State(app): State<Arc<App>>, mut parameters: Parameters) -> JsonResult {
     let Scope { sampler, .. } = app.scope(&mut parameters).await?;
     let after = parameters.parsed("after", |text| text.parse().map_err(|_| "expected a point's `at_ms`".into()))?;
     parameters.finish()?;
     Ok(Json(json!({ "points": sampler.points_after(after.unwrap_or_default()) })))
 }
 
-async fn events(State(app): State<Arc<App>>, mut parameters: Parameters) -> Answer {
+async fn events(State(app): State<Arc<App>>, mut parameters: Parameters) -> JsonResult {
     let Scope { service, .. } = app.scope(&mut parameters).await?;
     let limit = parameters.limit()?;
+
     let search = async {
         let (selection, filter) = parameters.into_search(&app, &service).await?;
         let databases = if selection.stream.is_some() { 1 } else { service.settings.stores().len() };
-        App::accept(service.list(&selection, &filter, limit + 1).await?, databases)
+        App::split_errors(service.list(&selection, &filter, limit + 1).await?, databases)
     };
     let (mut events, errors) = app.query(search).await?;
+
     let has_more = events.len() > limit;
     events.truncate(limit);
     app.redact(events.iter_mut().flat_map(|event| &mut event.error));
+
     Ok(Json(json!({ "events": events, "has_more": has_more, "errors": errors })))
 }
 
-async fn event(State(app): State<Arc<App>>, Path(id): Path<String>, mut parameters: Parameters) -> Answer {
+async fn event(State(app): State<Arc<App>>, Path(id): Path<String>, mut parameters: Parameters) -> JsonResult {
     let Scope { service, .. } = app.scope(&mut parameters).await?;
     parameters.finish()?;
+
     let mut detail = app.query(async { Ok(service.show(service.event_uuid(&id).await?).await?) }).await?;
     let bytes = detail.event.payload.as_ref().map(|payload| match payload {
         Payload::Json(text) => text.len(),
         Payload::Binary(bytes) => bytes.len(),
     });
     let is_hidden = bytes.is_some_and(|bytes| !app.section.payloads || bytes > PAYLOAD_BYTES_MAX);
-    detail.event.payload.take_if(|_| is_hidden);
+    if is_hidden {
+        detail.event.payload = None;
+    }
 
     let stack_of = |trace: &Trace| app.stack(&service, &trace.stream, trace.error.as_ref()?);
     let stacks = Vec::from_iter(detail.traces.iter().map(stack_of));
     app.redact(detail.traces.iter_mut().flat_map(|trace| &mut trace.error));
     app.redact(detail.failures.iter_mut().map(|failure| &mut failure.error));
+
     let mut body = detail.to_json();
-    (body["payload_bytes"], body["payload_hidden"]) = (json!(bytes), json!(is_hidden));
+    body["payload_bytes"] = json!(bytes);
+    body["payload_hidden"] = json!(is_hidden);
     for (index, stack) in stacks.into_iter().enumerate() {
         body["streams"][index]["stack"] = json!(stack);
     }
     Ok(Json(body))
 }
 
-async fn dead_letters(State(app): State<Arc<App>>, mut parameters: Parameters) -> Answer {
+async fn dead_letters(State(app): State<Arc<App>>, mut parameters: Parameters) -> JsonResult {
     let Scope { service, .. } = app.scope(&mut parameters).await?;
     parameters.finish()?;
-    let (dead, errors) = app
-        .query(async { App::accept(service.dead_groups(&app.filter()).await?, service.settings.stores().len()) })
-        .await?;
+
+    let query = async {
+        let groups = service.dead_groups(&app.filter()).await?;
+        App::split_errors(groups, service.settings.stores().len())
+    };
+    let (dead, errors) = app.query(query).await?;
 
     let mut groups = json!(dead.groups);
     for (index, group) in dead.groups.iter().enumerate() {
@@ -139,11 +154,15 @@ async fn dead_letters(State(app): State<Arc<App>>, mut parameters: Parameters) -
     Ok(Json(json!({ "groups": groups, "is_truncated": dead.is_truncated, "errors": errors })))
 }
 
-async fn operation_log(State(app): State<Arc<App>>, mut parameters: Parameters) -> Answer {
+async fn operation_log(State(app): State<Arc<App>>, mut parameters: Parameters) -> JsonResult {
     let Scope { service, .. } = app.scope(&mut parameters).await?;
     let limit = parameters.limit()?;
     parameters.finish()?;
-    let (records, errors) =
-        app.query(async { App::accept(service.operation_log(limit).await, service.settings.stores().len()) }).await?;
+
+    let query = async {
+        let records = service.operation_log(limit).await;
+        App::split_errors(records, service.settings.stores().len())
+    };
+    let (records, errors) = app.query(query).await?;
     Ok(Json(json!({ "operations": records, "errors": errors })))
 }

@@ -36,6 +36,7 @@ impl From<service::Error> for ApiError {
             ErrorKind::Refused => StatusCode::UNPROCESSABLE_ENTITY,
             ErrorKind::Unavailable => StatusCode::SERVICE_UNAVAILABLE,
         };
+
         match (postbox_engine::internal::split_hint(&message), hint) {
             ((error, Some(hint)), None) => ApiError::new(status, error).hint(hint),
             (_, hint) => ApiError { status, error: message, hint },

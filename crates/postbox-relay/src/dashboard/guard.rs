@@ -47,21 +47,22 @@ pub(super) fn protect(app: &Arc<App>, api: Router<Arc<App>>, public: Router<Arc<
             ApiError::new(StatusCode::METHOD_NOT_ALLOWED, "the route does not take this method")
         })
         .layer(DefaultBodyLimit::max(BODY_BYTES_MAX))
-        .layer(from_fn_with_state(app.clone(), screen))
+        .layer(from_fn_with_state(app.clone(), check_and_add_headers))
 }
 
-async fn screen(State(app): State<Arc<App>>, request: Request, next: Next) -> Response {
+async fn check_and_add_headers(State(app): State<Arc<App>>, request: Request, next: Next) -> Response {
     let mut response = match check_request(&app.section, &request) {
         Ok(()) => next.run(request).await,
         Err(error) => error.into_response(),
     };
+
     for (name, value) in RESPONSE_HEADERS {
         response.headers_mut().insert(name, HeaderValue::from_static(value));
     }
     response
 }
 
-fn text<'a>(headers: &'a HeaderMap, name: &str) -> Option<&'a str> {
+fn header_text<'a>(headers: &'a HeaderMap, name: &str) -> Option<&'a str> {
     headers.get(name).map(|value| value.to_str().unwrap_or_default())
 }
 
@@ -69,7 +70,8 @@ fn check_request(section: &DashboardSection, request: &Request) -> Result<(), Ap
     if request.uri().path_and_query().is_some_and(|uri| uri.as_str().len() > URI_BYTES_MAX) {
         return Err(ApiError::new(StatusCode::URI_TOO_LONG, format!("the URL is longer than {URI_BYTES_MAX} bytes")));
     }
-    let host = text(request.headers(), "host").unwrap_or_default();
+
+    let host = header_text(request.headers(), "host").unwrap_or_default();
     if !host.parse().is_ok_and(|authority: Authority| is_known_host(section, authority.host())) {
         let error =
             ApiError::new(StatusCode::MISDIRECTED_REQUEST, "the dashboard is not configured for this host name");
@@ -80,15 +82,16 @@ fn check_request(section: &DashboardSection, request: &Request) -> Result<(), Ap
 
 /// A page of another site can point its own name at this address (DNS rebinding), so names must be configured.
 fn is_known_host(section: &DashboardSection, host: &str) -> bool {
-    host.trim_matches(['[', ']']).parse::<IpAddr>().is_ok()
-        || section.hosts.iter().map(String::as_str).chain(["localhost"]).any(|name| name.eq_ignore_ascii_case(host))
+    let is_address = host.trim_matches(['[', ']']).parse::<IpAddr>().is_ok();
+    let mut known_names = section.hosts.iter().map(String::as_str).chain(["localhost"]);
+    is_address || known_names.any(|name| name.eq_ignore_ascii_case(host))
 }
 
 /// Browsers state where a request comes from. Other clients send neither header.
 fn is_cross_site(headers: &HeaderMap) -> bool {
-    match (text(headers, "sec-fetch-site"), text(headers, "origin")) {
+    match (header_text(headers, "sec-fetch-site"), header_text(headers, "origin")) {
         (Some(site), _) => !matches!(site, "same-origin" | "none"),
-        (None, Some(origin)) => origin.split_once("://").map(|(_, host)| host) != text(headers, "host"),
+        (None, Some(origin)) => origin.split_once("://").map(|(_, host)| host) != header_text(headers, "host"),
         (None, None) => false,
     }
 }
@@ -98,16 +101,20 @@ async fn authorize(State(app): State<Arc<App>>, mut request: Request, next: Next
         return ApiError::new(StatusCode::FORBIDDEN, "the API does not accept requests from other sites")
             .into_response();
     }
+
     let Some(access) = access(&app.section, request.headers()) else {
         let error = ApiError::new(StatusCode::UNAUTHORIZED, "the token is missing or wrong");
         let error = error.hint("send dashboard.token or dashboard.read_token as `Authorization: Bearer TOKEN`");
         return ([(header::WWW_AUTHENTICATE, "Bearer")], error).into_response();
     };
-    if access == Access::Read && ![Method::GET, Method::HEAD].contains(request.method()) {
+
+    let only_reads = [Method::GET, Method::HEAD].contains(request.method());
+    if access == Access::Read && !only_reads {
         return ApiError::new(StatusCode::FORBIDDEN, "this token may only read")
             .hint("use dashboard.token")
             .into_response();
     }
+
     request.extensions_mut().insert(access);
     next.run(request).await
 }
@@ -116,10 +123,20 @@ fn access(section: &DashboardSection, headers: &HeaderMap) -> Option<Access> {
     if !section.has_token() {
         return Some(Access::Change);
     }
-    let (scheme, given) = text(headers, "authorization")?.split_once(' ')?;
-    let is = |token: &Option<Secret>| {
+
+    let (scheme, given) = header_text(headers, "authorization")?.split_once(' ')?;
+    let is_given = |token: &Option<Secret>| {
         let is_equal = |token: &Secret| token.expose_secret().as_bytes().ct_eq(given.trim().as_bytes()).into();
         scheme.eq_ignore_ascii_case("bearer") && token.as_ref().is_some_and(is_equal)
     };
-    is(&section.token).then_some(Access::Change).or(is(&section.read_token).then_some(Access::Read))
+
+    let may_change = is_given(&section.token);
+    let may_read = is_given(&section.read_token);
+    if may_change {
+        Some(Access::Change)
+    } else if may_read {
+        Some(Access::Read)
+    } else {
+        None
+    }
 }

@@ -46,11 +46,12 @@ pub(super) fn diagnose(
     let mut add = |severity, code, message: String, hint: &str| {
         problems.push(Problem { severity, stream: Some(name.into()), code, message, hint: Some(hint.into()) });
     };
+
     let Some(status) = status else {
         add(Severity::Failing, "unstarted", "No relay has started this stream yet".into(), "run `postbox relay`");
         return problems;
     };
-    let events = |count| if count == 1 { "1 event is".into() } else { format!("{count} events are") };
+
     if is_unowned {
         add(
             Severity::Failing,
@@ -59,6 +60,7 @@ pub(super) fn diagnose(
             "start a relay; events wait in the outbox",
         );
     }
+
     if let Some(Pause { who, why, .. }) = pause {
         let why = why.as_ref().map(|why| format!(": {why}")).unwrap_or_default();
         add(
@@ -72,6 +74,8 @@ pub(super) fn diagnose(
             format!("The oldest unpublished event is {} old", show_duration(Duration::from_secs(lag.as_secs())));
         add(Severity::Failing, "lag", message, "run `postbox check`");
     }
+
+    let events = |count| if count == 1 { "1 event is".into() } else { format!("{count} events are") };
     if status.dead > 0 {
         add(Severity::Warning, "dead", format!("{} dead", events(status.dead)), "fix the cause, then retry or discard");
     }
@@ -83,9 +87,14 @@ pub(super) fn diagnose(
             "the relay retries with a backoff",
         );
     }
+
     // Without held events, the error is the one that a relay stored with its lease.
     let has_work = status.pending > 0 || is_unowned;
-    if let Some(error) = status.last_error.as_ref().filter(|_| status.dead + status.retry == 0 && has_work) {
+    let has_failed_events = status.dead + status.retry > 0;
+    if let Some(error) = &status.last_error
+        && has_work
+        && !has_failed_events
+    {
         add(Severity::Warning, "error", error.clone(), "run `postbox check`");
     }
     problems
@@ -104,56 +113,59 @@ pub(super) fn diagnose_destinations(shard: &ShardStatus<'_>) -> Option<Problem> 
     })
 }
 
-/// The problems of one consumer, whose name takes the place of a stream's.
+/// The problems of one consumer. Their field `stream` holds the consumer's name.
 pub(super) fn diagnose_consumer(consumer: &Consumer<'_>, lag_max: Duration) -> Vec<Problem> {
     use Severity::{Failing, Warning};
+
     let status = &consumer.status;
-    let count = |count: u64, state: &str| (count > 0).then(|| format!("Events that are {state}: {count}"));
-    let lag =
-        status.lag.filter(|lag| *lag > lag_max && status.pause.is_none()).map(|lag| Duration::from_secs(lag.as_secs()));
-    let all = [
-        (
-            Failing,
-            "unowned",
-            consumer.lacks_receiver().then(|| "No receiver holds the lease".into()),
-            "run `postbox receive`",
-        ),
-        (Failing, "error", status.stall.clone(), "run `postbox check`"),
-        (
-            Warning,
-            "paused",
-            status.pause.as_ref().map(|pause| format!("Paused by {}", pause.who)),
-            "resume the consumer",
-        ),
-        (
-            Failing,
-            "lag",
-            lag.map(|lag| format!("An event has waited {}", show_duration(lag))),
-            "check the workers and dead events",
-        ),
-        (Warning, "dead", count(status.dead, "dead"), "fix the cause, then retry or discard"),
-        (Warning, "retry", count(status.retry, "failing"), "workers retry with a backoff"),
-        (Warning, "early", count(status.early, "early"), "they wait for a lower aggregate_seq"),
-    ];
-    let problem = |(severity, code, message, hint): (_, _, Option<String>, &str)| {
-        Some(Problem {
-            severity,
-            stream: Some(status.consumer.clone()),
-            code,
-            message: message?,
-            hint: Some(hint.into()),
-        })
+    let mut problems = Vec::new();
+    let mut add = |severity, code, message: String, hint: &str| {
+        let stream = Some(status.consumer.clone());
+        problems.push(Problem { severity, stream, code, message, hint: Some(hint.into()) });
     };
-    let of_workers = consumer
-        .worker_problems()
-        .map(|one| (if one.stops_all { Failing } else { Warning }, one.code, Some(one.message), one.hint));
-    all.into_iter().chain(of_workers).filter_map(problem).collect()
+
+    if consumer.lacks_receiver() {
+        add(Failing, "unowned", "No receiver holds the lease".into(), "run `postbox receive`");
+    }
+    if let Some(cause) = &status.stall {
+        add(Failing, "error", cause.clone(), "run `postbox check`");
+    }
+
+    if let Some(pause) = &status.pause {
+        add(Warning, "paused", format!("Paused by {}", pause.who), "resume the consumer");
+    } else if let Some(lag) = status.lag.filter(|lag| *lag > lag_max) {
+        let lag = show_duration(Duration::from_secs(lag.as_secs()));
+        add(Failing, "lag", format!("An event has waited {lag}"), "check the workers and dead events");
+    }
+
+    if status.dead > 0 {
+        add(Warning, "dead", format!("Events that are dead: {}", status.dead), "fix the cause, then retry or discard");
+    }
+    if status.retry > 0 {
+        add(Warning, "retry", format!("Events that are failing: {}", status.retry), "workers retry with a backoff");
+    }
+    if status.early > 0 {
+        add(
+            Warning,
+            "early",
+            format!("Events that are early: {}", status.early),
+            "they wait for a lower aggregate_seq",
+        );
+    }
+
+    for problem in consumer.worker_problems() {
+        let severity = if problem.stops_all { Failing } else { Warning };
+        add(severity, problem.code, problem.message, problem.hint);
+    }
+    problems
 }
 
-/// Adds the cause for which a relay makes no progress. It replaces the same error as a mere warning.
+/// Adds the reason why a relay makes no progress, and removes the warning that `diagnose` gave for the same error.
 pub(super) fn add_stall(problems: &mut Vec<Problem>, name: &str, cause: &str) {
     problems.retain(|known| known.stream.as_deref() != Some(name) || known.code != "error");
-    let (stream, hint) = (Some(name.into()), Some("run `postbox check`".into()));
+
+    let stream = Some(name.into());
+    let hint = Some("run `postbox check`".into());
     problems.push(Problem { severity: Severity::Failing, stream, code: "error", message: cause.into(), hint });
 }
 
@@ -170,10 +182,13 @@ mod tests {
             )
         };
         let idle = StreamStatus::default;
+
         assert_eq!(codes(Some(StreamStatus { oldest_unpublished: Some(minute), ..idle() }), false), [""; 0]);
         assert_eq!(codes(None, false), ["unstarted"]);
+
         let late = StreamStatus { oldest_unpublished: Some(2 * minute), dead: 1, retry: 2, ..idle() };
         assert_eq!(codes(Some(late), true), ["unowned", "lag", "dead", "retry"]);
+
         assert_eq!(
             codes(Some(StreamStatus { pending: 1, last_error: Some("refused".into()), ..idle() }), false),
             ["error"]

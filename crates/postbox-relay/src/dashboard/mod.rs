@@ -52,7 +52,7 @@ struct App {
     settings: Settings,
     scopes: Scopes,
     section: DashboardSection,
-    /// Those of the relay in this process, if there is one.
+    /// The monitors of the relay in this process. Empty if the dashboard runs alone.
     monitors: Arc<[Monitor]>,
     queries: Semaphore,
     /// Held while a retry, discard or replay runs.
@@ -68,6 +68,7 @@ impl Dashboard {
     ) -> Result<Option<Dashboard>, Failure> {
         let Some(section) = section.filter(|section| section.listen != Some(Listen::Off)) else { return Ok(None) };
         section.validate()?;
+
         let listener = bind(section.listen)?;
         let app = App {
             settings: settings.clone(),
@@ -77,6 +78,7 @@ impl Dashboard {
             queries: Semaphore::new(QUERIES_MAX),
             operation: Arc::new(Semaphore::new(1)),
         };
+
         let dashboard =
             spawn(listener, app).map_err(|error| Failure::failed(format!("could not start the dashboard: {error}")))?;
         tracing::info!("dashboard: {}", dashboard.url());
@@ -96,6 +98,7 @@ fn bind(listen: Option<Listen>) -> Result<TcpListener, Failure> {
             (address, TcpListener::bind(address).or_else(|_| TcpListener::bind((Ipv4Addr::LOCALHOST, 0))))
         }
     };
+
     listener.map_err(|error| {
         Failure::failed(format!("dashboard.listen: cannot listen on {address}: {error}"))
             .remedy("set a free address of this host; without the key, the dashboard picks a free port")
@@ -105,11 +108,13 @@ fn bind(listen: Option<Listen>) -> Result<TcpListener, Failure> {
 fn spawn(listener: TcpListener, app: App) -> std::io::Result<Dashboard> {
     let address = listener.local_addr()?;
     listener.set_nonblocking(true)?;
+
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     let listener = {
         let _context = runtime.enter();
         tokio::net::TcpListener::from_std(listener)?
     };
+
     let (stop, stopped) = oneshot::channel();
     std::thread::Builder::new().name("dashboard".into()).spawn(move || {
         runtime.block_on(serve(listener, Arc::new(app), stopped));
@@ -153,6 +158,7 @@ impl App {
     async fn query<T>(&self, work: impl Future<Output = Result<T, ApiError>>) -> Result<T, ApiError> {
         let timeout = self.section.query_timeout;
         let _permit = self.permit().await?;
+
         let started = Instant::now();
         match tokio::time::timeout(timeout + TIMEOUT_MARGIN, work).await {
             // An error this late is the database's own timeout, which each database words differently.

@@ -33,6 +33,7 @@ impl Body {
             JsonRejection::JsonDataError(error) => ApiError::invalid(error.body_text()),
             other => ApiError::new(other.status(), other.body_text()),
         })?;
+
         for (name, text, limit) in
             [("operator", &mut body.operator, OPERATOR_CHARS_MAX), ("reason", &mut body.reason, REASON_CHARS_MAX)]
         {
@@ -67,9 +68,11 @@ async fn plan<'a>(
         Verb::Replay => (parameters.one("to")?, parameters.parsed("rate", parse_rate)?),
         _ => (None, None),
     };
+
     app.query(async {
         let (selection, filter) = parameters.into_search(app, service).await?;
-        let (operator, reason) = (body.who(), body.reason.clone());
+        let operator = body.who();
+        let reason = body.reason.clone();
         let request = OperationRequest { verb, selection, filter, to, rate, from_archive: false, operator, reason };
         Ok(service.plan_operation(request, &mut |_| ()).await?)
     })
@@ -111,6 +114,7 @@ pub(super) async fn execute(
     let expected = body.expected.ok_or_else(|| {
         ApiError::invalid("the body lacks `expected`").hint("send the `total` that a GET of this URL returns")
     })?;
+
     let permit =
         app.operation.clone().try_acquire_owned().map_err(|_| conflict("another operation is still running".into()))?;
     let plan = plan(&app, &scope.service, &verb, parameters, &body).await?;
@@ -118,6 +122,7 @@ pub(super) async fn execute(
         let error = conflict(format!("{} events match now, but only {expected} were confirmed", plan.total()));
         return Err(error.hint("confirm the new count, or add an end time to the selection"));
     }
+
     // The task outlives the request, so that a closed tab does not leave the operation half done.
     let task = plan.into_task();
     let running = tokio::spawn(async move {
@@ -131,10 +136,12 @@ pub(super) async fn execute(
         }
         result
     });
+
     let Ok(joined) = tokio::time::timeout(app.section.query_timeout, running).await else {
         return Ok((StatusCode::ACCEPTED, Json(json!({ "is_finished": false, "changed": null, "record": null }))));
     };
     app.invalidate(&scope);
+
     let done = joined.map_err(|error| ApiError::new(StatusCode::INTERNAL_SERVER_ERROR, error.to_string()))??;
     let record = (done.record > 0).then_some(done.record);
     Ok((StatusCode::OK, Json(json!({ "is_finished": true, "changed": done.events, "record": record }))))
@@ -149,9 +156,11 @@ pub(super) async fn pause_or_resume(
     if verb != "pause" && verb != "resume" {
         return Err(unknown_verb(&verb));
     }
+
     let scope = app.scope(&mut parameters).await?;
     parameters.finish()?;
     let body = Body::parse(body)?;
+
     let change = PauseChange::new(stream, verb == "pause", body.who(), body.reason);
     let record = app.query(async { Ok(scope.service.set_paused(&change).await?) }).await?;
     app.invalidate(&scope);

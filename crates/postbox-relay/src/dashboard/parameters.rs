@@ -20,6 +20,7 @@ impl<S: Send + Sync> FromRequestParts<S> for Parameters {
     async fn from_request_parts(parts: &mut Parts, _: &S) -> Result<Parameters, ApiError> {
         let Query(pairs): Query<Vec<(String, String)>> =
             Query::try_from_uri(&parts.uri).map_err(|e| ApiError::invalid(e.body_text()))?;
+
         match pairs.iter().find(|(_, value)| value.is_empty()) {
             Some((name, _)) => {
                 Err(ApiError::invalid(format!("the parameter {name} is empty")).hint("give a value, or omit it"))
@@ -73,6 +74,7 @@ impl Parameters {
             states: self.all("state").iter().flat_map(|list| list.split(',')).map(state).collect::<Result<_, _>>()?,
             stream: self.one("stream")?,
         };
+
         let mut filter = app.filter();
         let header =
             |text: &String| parse_header(text).map_err(|problem| ApiError::invalid(format!("header: {problem}")));
@@ -81,6 +83,7 @@ impl Parameters {
             (Some(_), Some(_)) => return Err(ApiError::invalid("give either error or error_pattern")),
             (part, pattern) => part.map(ErrorMatch::Contains).or(pattern.map(ErrorMatch::Pattern)),
         };
+
         let ids = self.all("id");
         self.finish()?;
         for id in ids {

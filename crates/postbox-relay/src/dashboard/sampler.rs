@@ -17,20 +17,21 @@ use std::time::{Duration, Instant};
 /// A sample is reused for this long, or for `COST_FACTOR` times as long as it took, up to `IDLE_INTERVAL`.
 const INTERVAL_MIN: Duration = Duration::from_secs(2);
 const COST_FACTOR: u32 = 20;
-/// The interval without viewers, so that the charts have a past when someone opens them.
+/// The interval without viewers, so that the charts have a history when someone opens them.
 const IDLE_INTERVAL: Duration = Duration::from_secs(15);
+/// The charts cover one hour.
 const HISTORY_MS: i64 = 3_600_000;
 
 #[derive(Default)]
 pub(super) struct Sampler {
     /// Locked while a sample is taken.
-    last: tokio::sync::Mutex<Last>,
+    last: tokio::sync::Mutex<LastSample>,
     valid_until: Mutex<Option<Instant>>,
     points: Mutex<VecDeque<Point>>,
 }
 
 #[derive(Default)]
-struct Last {
+struct LastSample {
     overview: Value,
     /// By database: when its activity was read, and up to where.
     positions: BTreeMap<String, (Instant, i64)>,
@@ -99,15 +100,16 @@ pub(super) async fn run(app: &App, scope: &Scope) {
 pub(super) async fn overview(app: &App, scope: &Scope) -> Result<Value, ApiError> {
     let mut last = scope.sampler.last.lock().await;
     if locked(&scope.sampler.valid_until).is_none_or(|until| until <= Instant::now()) {
-        // A single sampler takes no permit, so that searches do not delay it. Those of many tenants need a limit.
+        // A single sampler takes no permit, so that searches do not delay it. The samplers of many tenants need a limit.
         let _permit = if app.has_tenants() { Some(app.permit().await?) } else { None };
 
         let started = Instant::now();
-        last.overview =
-            tokio::time::timeout(app.section.query_timeout, sample(app, scope, &mut last)).await.unwrap_or_else(|_| {
-                let error = ApiError::invalid("the database did not answer in time").hint("run `postbox check`");
-                render(vec![database_problem(error)], &[], &[])
-            });
+        let sampled = tokio::time::timeout(app.section.query_timeout, sample(app, scope, &mut last)).await;
+        last.overview = sampled.unwrap_or_else(|_| {
+            let error = ApiError::invalid("the database did not answer in time").hint("run `postbox check`");
+            render(vec![database_problem(error)], &[], &[])
+        });
+
         let interval = (started.elapsed() * COST_FACTOR).clamp(INTERVAL_MIN, IDLE_INTERVAL);
         *locked(&scope.sampler.valid_until) = Some(Instant::now() + interval);
     }
@@ -121,10 +123,17 @@ fn database_problem(ApiError { error, hint, .. }: ApiError) -> Problem {
 fn render(mut problems: Vec<Problem>, streams: &[Value], consumers: &[Value]) -> Value {
     problems.sort_by_key(|problem| std::cmp::Reverse(problem.severity));
     let health = problems.first().map_or(Severity::Ok, |problem| problem.severity);
-    json!({ "at": jiff::Timestamp::now().to_string(), "health": health, "problems": problems, "streams": streams, "consumers": consumers })
+
+    json!({
+        "at": jiff::Timestamp::now().to_string(),
+        "health": health,
+        "problems": problems,
+        "streams": streams,
+        "consumers": consumers,
+    })
 }
 
-async fn sample(app: &App, Scope { service, sampler }: &Scope, last: &mut Last) -> Value {
+async fn sample(app: &App, Scope { service, sampler }: &Scope, last: &mut LastSample) -> Value {
     let service = &service.current().await;
     let settings = &service.settings;
     // A relay starts a tenant's streams, and holds their leases, only while the tenant has events.
@@ -136,6 +145,7 @@ async fn sample(app: &App, Scope { service, sampler }: &Scope, last: &mut Last) 
     let mut problems = Vec::from_iter(status.errors.into_iter().map(|error| database_problem(error.into())));
     let mut measures = measure_rates(app, service, last, &shards).await;
     let lag_max = settings.notify.clone().unwrap_or_default().lag_max;
+
     let mut streams = Vec::new();
     for shards in shards.chunk_by(|a, b| (a.database.name, &a.status.stream) == (b.database.name, &b.status.stream)) {
         let ShardStatus { database, status: StreamStatus { stream: name, .. }, pause, .. } = &shards[0];
@@ -146,9 +156,12 @@ async fn sample(app: &App, Scope { service, sampler }: &Scope, last: &mut Last) 
         if let Some(cause) = shards.iter().find_map(|shard| shard.stall.as_deref()) {
             health::add_stall(&mut problems, name, cause);
         }
+
         let measured = measures.entry(name.clone()).or_default();
         measured.lag_s = total.oldest_unpublished.unwrap_or_default().as_secs_f64();
-        (measured.retry, measured.dead) = (total.retry, total.dead);
+        measured.retry = total.retry;
+        measured.dead = total.dead;
+
         let sink = database.stream(name).map(|stream| stream.sink.name());
         let shards = Vec::from_iter(shards.iter().map(ShardStatus::to_json));
         streams.push(json!({ "name": name, "source": database.name, "sink": sink, "paused": pause, "shards": shards }));
@@ -156,25 +169,32 @@ async fn sample(app: &App, Scope { service, sampler }: &Scope, last: &mut Last) 
     if needs_relay {
         problems.extend(unstarted.iter().flat_map(|name| health::diagnose(name, None, false, None, lag_max)));
     }
+
     let mut consumers = service.consumers().await;
     app.redact(consumers.value.iter_mut().flat_map(|consumer| &mut consumer.status.stall));
     problems.extend(consumers.errors.into_iter().map(|error| database_problem(error.into())));
     problems.extend(consumers.value.iter().flat_map(|consumer| health::diagnose_consumer(consumer, lag_max)));
+
     // With `[tenants]`, the relay's reasons are about all tenants, and may quote the error of another one.
-    let of_relay = if app.has_tenants() { Vec::new() } else { app.readiness_problems() };
-    for problem in of_relay {
-        // The relay knows more about the same problem.
-        problems.retain(|known| {
-            known.stream != problem.stream || ![problem.code, "error", "unstarted"].contains(&known.code)
-        });
-        problems.push(problem);
+    if !app.has_tenants() {
+        add_readiness_problems(app, &mut problems);
     }
+
     sampler.add(Point {
         at_ms: jiff::Timestamp::now().as_millisecond(),
         streams: measures,
         consumers: consumers.value.iter().map(measure_consumer).collect(),
     });
     render(problems, &streams, &Vec::from_iter(consumers.value.iter().map(Consumer::to_json)))
+}
+
+/// The relay in this process knows more than the database's status, so its report replaces that of the same problem.
+fn add_readiness_problems(app: &App, problems: &mut Vec<Problem>) {
+    for problem in app.readiness_problems() {
+        let replaced_codes = [problem.code, "error", "unstarted"];
+        problems.retain(|known| known.stream != problem.stream || !replaced_codes.contains(&known.code));
+        problems.push(problem);
+    }
 }
 
 fn measure_consumer(Consumer { status, .. }: &Consumer<'_>) -> (String, Measures) {
@@ -193,7 +213,7 @@ fn measure_consumer(Consumer { status, .. }: &Consumer<'_>) -> (String, Measures
 async fn measure_rates(
     app: &App,
     service: &Service,
-    last: &mut Last,
+    last: &mut LastSample,
     shards: &[ShardStatus<'_>],
 ) -> BTreeMap<String, Measures> {
     let names = |database: &str| {
@@ -201,22 +221,27 @@ async fn measure_rates(
             shards.iter().filter(|shard| shard.database.key() == database).map(|shard| shard.status.stream.clone()),
         )
     };
+
     let mut measures = BTreeMap::new();
     for served in app.rate_monitors().iter().flat_map(|monitor| &monitor.served) {
-        let (name, count) = (served.stream.to_string(), served.counters.snapshot().published);
+        let name = served.stream.to_string();
+        let count = served.counters.snapshot().published;
         let before = last.published.insert(name.clone(), (Instant::now(), count));
         let rate = before.map(|(at, before)| count.saturating_sub(before) as f64 / at.elapsed().as_secs_f64());
         if shards.iter().any(|shard| shard.status.stream == name) {
             measures.insert(name, Measures { rate, ..Measures::default() });
         }
     }
+
     for database in service.settings.databases() {
-        let (key, before) = (database.key(), last.positions.remove(&database.key()));
+        let key = database.key();
+        let before = last.positions.remove(&key);
         // The status query has reported a database that fails.
         let Ok(Some(activity)) = service.activity(database, before.map(|(_, position)| position)).await else {
             continue;
         };
         last.positions.insert(key.clone(), (Instant::now(), activity.position));
+
         let Some((since, _)) = before else { continue };
         for name in names(&key) {
             let progress = activity.streams.iter().find(|progress| progress.stream == name);

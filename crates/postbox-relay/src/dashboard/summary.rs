@@ -22,12 +22,12 @@ pub(super) async fn tenants(State(app): State<Arc<App>>, mut parameters: Paramet
     };
 
     let limit = parameters.limit()?;
-    let part = parameters.one("name")?.unwrap_or_default().to_lowercase();
+    let name_filter = parameters.one("name")?.unwrap_or_default().to_lowercase();
     parameters.finish()?;
 
     let latest = survey.latest(tenants, app.section.query_timeout).await;
     let all = latest.found.as_ref().map_or(&[][..], |found| &found.tenants);
-    let matching = Vec::from_iter(all.iter().filter(|tenant| tenant.name.to_lowercase().contains(&part)));
+    let matching = Vec::from_iter(all.iter().filter(|tenant| tenant.name.to_lowercase().contains(&name_filter)));
 
     let problems = problems(&app, &latest);
     let of_tenants = all.iter().map(|tenant| severity(tenant.state));

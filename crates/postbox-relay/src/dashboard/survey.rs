@@ -1,4 +1,5 @@
-//! Shares one survey of all tenants among the viewers. A survey connects to every tenant, so only a request starts one.
+//! Shares one survey among the viewers. A survey connects to every tenant and reads its status, so only a request
+//! starts one.
 
 use super::error::ApiError;
 use super::tenants::Tenants;
@@ -21,7 +22,7 @@ pub(super) struct Survey(Mutex<State>);
 
 #[derive(Default)]
 struct State {
-    found: Option<Arc<Found>>,
+    found: Option<Arc<SurveyResult>>,
     listing_error: Option<ApiError>,
     /// `None` if the next request must start a survey.
     valid_until: Option<Instant>,
@@ -32,7 +33,7 @@ struct State {
 }
 
 /// The result of one survey.
-pub(super) struct Found {
+pub(super) struct SurveyResult {
     /// When the survey began.
     pub(super) at: jiff::Timestamp,
     /// The worst first.
@@ -41,7 +42,7 @@ pub(super) struct Found {
 
 pub(super) struct Latest {
     /// From the last survey whose listing succeeded.
-    pub(super) found: Option<Arc<Found>>,
+    pub(super) found: Option<Arc<SurveyResult>>,
     /// Why the last survey could not begin.
     pub(super) listing_error: Option<ApiError>,
     pub(super) is_running: bool,
@@ -102,7 +103,7 @@ impl Survey {
         let interval = (started.elapsed() * COST_FACTOR).clamp(INTERVAL_MIN, INTERVAL_MAX);
 
         let mut state = locked(&self.0);
-        state.found = Some(Arc::new(Found { at, tenants: statuses }));
+        state.found = Some(Arc::new(SurveyResult { at, tenants: statuses }));
         state.listing_error = None;
         state.valid_until = Some(Instant::now() + interval);
     }

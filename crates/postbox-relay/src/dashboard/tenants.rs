@@ -114,7 +114,9 @@ impl Tenants {
 
             locked(&self.recent).retain_mut(|known| {
                 let unused_for = known.used_at.elapsed();
-                known.service.take_if(|_| unused_for > SERVICE_LIFETIME);
+                if unused_for > SERVICE_LIFETIME {
+                    known.service = None;
+                }
                 unused_for <= SAMPLER_LIFETIME
             });
         }

@@ -38,15 +38,10 @@ impl Listener for LimitedListener {
     async fn accept(&mut self) -> (LimitedConnection, SocketAddr) {
         let permit = self.permits.clone().acquire_owned().await.expect("the semaphore is never closed");
         let (stream, from) = Listener::accept(&mut self.listener).await;
-        (
-            LimitedConnection {
-                stream,
-                deadline: Box::pin(sleep(FIRST_BYTE_TIMEOUT)),
-                received_data: false,
-                _permit: permit,
-            },
-            from,
-        )
+
+        let deadline = Box::pin(sleep(FIRST_BYTE_TIMEOUT));
+        let connection = LimitedConnection { stream, deadline, received_data: false, _permit: permit };
+        (connection, from)
     }
 
     fn local_addr(&self) -> io::Result<SocketAddr> {
@@ -68,6 +63,7 @@ impl AsyncRead for LimitedConnection {
         if self.deadline.as_mut().poll(cx).is_ready() {
             return Poll::Ready(Err(io::ErrorKind::TimedOut.into()));
         }
+
         let before = buf.filled().len();
         let read = Pin::new(&mut self.stream).poll_read(cx, buf);
         if !self.received_data && buf.filled().len() > before {
@@ -85,9 +81,11 @@ impl AsyncWrite for LimitedConnection {
         }
         Pin::new(&mut self.stream).poll_write(cx, buf)
     }
+
     fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         Pin::new(&mut self.stream).poll_flush(cx)
     }
+
     fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         Pin::new(&mut self.stream).poll_shutdown(cx)
     }
@@ -99,33 +97,38 @@ mod tests {
     use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
     #[tokio::test]
-    async fn one_more_is_accepted_when_another_has_gone() {
+    async fn closing_a_connection_frees_its_permit() {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
         let mut limited = LimitedListener::new(listener, 1);
         let _clients = [TcpStream::connect(address).await.unwrap(), TcpStream::connect(address).await.unwrap()];
+
         let (first, _) = limited.accept().await;
         assert!(tokio::time::timeout(Duration::from_millis(100), limited.accept()).await.is_err());
+
         drop(first);
         limited.accept().await;
     }
 
     #[tokio::test(start_paused = true)]
-    async fn who_says_nothing_loses_its_place() {
+    async fn an_idle_connection_times_out() {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
         let mut limited = LimitedListener::new(listener, 1);
         let _silent = TcpStream::connect(address).await.unwrap();
         let (mut first, _) = limited.accept().await;
+
         let began = Instant::now();
         assert_eq!(first.read_u8().await.unwrap_err().kind(), io::ErrorKind::TimedOut);
         assert!(began.elapsed() <= 2 * FIRST_BYTE_TIMEOUT, "{:?}", began.elapsed());
+
         let mut client = TcpStream::connect(address).await.unwrap();
         drop(first);
         let (mut second, _) = limited.accept().await;
         client.write_u8(1).await.unwrap();
         second.stream.readable().await.unwrap();
         second.read_u8().await.unwrap();
+
         let began = Instant::now();
         assert_eq!(second.read_u8().await.unwrap_err().kind(), io::ErrorKind::TimedOut);
         assert!(began.elapsed() > LIFETIME_MAX / 2, "a scraper keeps its connection: {:?}", began.elapsed());

@@ -67,14 +67,12 @@ pub(super) fn encode(encoder: &mut DescriptorEncoder<'_>, monitors: &[Monitor]) 
         .filter(|seen| seen.polled_at.is_some_and(|at| at.elapsed() < STALE_AFTER));
     let consumers = Vec::from_iter(fresh.flat_map(|observations| observations.consumers));
     let labels = |name: &str| [("consumer", name.to_owned())];
+
     for (name, help, value) in GAUGES {
-        gauges(
-            encoder,
-            name,
-            help,
-            consumers.iter().filter_map(|status| Some((labels(&status.consumer), value(status)?))),
-        )?;
+        let values = consumers.iter().filter_map(|status| Some((labels(&status.consumer), value(status)?)));
+        gauges(encoder, name, help, values)?;
     }
+
     for (name, help, value) in COUNTERS {
         let mut metric = encoder.encode_descriptor(name, help, None, MetricType::Counter)?;
         for status in &consumers {
@@ -83,6 +81,7 @@ pub(super) fn encode(encoder: &mut DescriptorEncoder<'_>, monitors: &[Monitor]) 
                 .encode_counter::<NoLabelSet, _, u64>(&value(status), None)?;
         }
     }
+
     let receivers = monitors.iter().flat_map(|monitor| &monitor.receivers);
     let ready = receivers.map(|receiver| (labels(&receiver.name), f64::from(u8::from(receiver.trouble().is_none()))));
     gauges(encoder, "postbox_ready_receivers", "1 while /readyz reports the consumer's receiver as ready", ready)

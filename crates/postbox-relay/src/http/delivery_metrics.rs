@@ -24,7 +24,8 @@ pub(super) fn encode(encoder: &mut DescriptorEncoder<'_>, monitors: &[Monitor]) 
     let mut metric = encoder.encode_descriptor("postbox_delivery_attempts", help, None, MetricType::Histogram)?;
     for (served, counts) in &counts {
         let bounds = ATTEMPT_BOUNDS.into_iter().map(f64::from).chain([f64::INFINITY]);
-        let (buckets, total) = (Vec::from_iter(bounds.zip(counts.attempts)), counts.attempts.iter().sum());
+        let buckets = Vec::from_iter(bounds.zip(counts.attempts));
+        let total = counts.attempts.iter().sum();
         let labels = labels(served, []);
         metric.encode_family(&labels)?.encode_histogram::<NoLabelSet>(
             counts.attempts_sum as f64,
@@ -37,19 +38,15 @@ pub(super) fn encode(encoder: &mut DescriptorEncoder<'_>, monitors: &[Monitor]) 
     let mut lags = Vec::new();
     for served in served {
         for (group, topics) in &*locked(&served.consumer_lag) {
-            lags.extend(
-                topics
-                    .iter()
-                    .map(|lag| (labels(served, [("group", group), ("topic", &lag.topic)]), lag.messages as f64)),
-            );
+            for lag in topics {
+                let labels = labels(served, [("group", group), ("topic", &lag.topic)]);
+                lags.push((labels, lag.messages as f64));
+            }
         }
     }
-    gauges(
-        encoder,
-        "postbox_consumer_lag_messages",
-        "Messages in the topic that the consumer group has not committed",
-        lags,
-    )
+
+    let help = "Messages in the topic that the consumer group has not committed";
+    gauges(encoder, "postbox_consumer_lag_messages", help, lags)
 }
 
 fn labels<const N: usize>(served: &MonitoredStream, more: [(&'static str, &str); N]) -> Vec<(&'static str, String)> {

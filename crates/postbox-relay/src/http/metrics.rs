@@ -104,20 +104,20 @@ struct LocalShard<'a> {
     shard: u16,
     counters: Arc<Counters>,
     source: Arc<SourceMeter>,
-    now: Snapshot,
+    snapshot: Snapshot,
 }
 
 impl LocalShard<'_> {
     fn all(monitors: &[Monitor]) -> Vec<LocalShard<'_>> {
-        let shards = monitors.iter().flat_map(|monitor| &monitor.served).flat_map(|served| {
-            let shards = served.counters.shards().into_iter();
-            shards.map(move |(shard, counters)| (served, shard, counters))
-        });
-        let local = |(served, shard, counters): (_, _, Arc<Counters>)| {
-            let (source, now) = (counters.source(), counters.snapshot());
-            LocalShard { served, shard, counters, source, now }
-        };
-        shards.map(local).collect()
+        let mut shards = Vec::new();
+        for served in monitors.iter().flat_map(|monitor| &monitor.served) {
+            for (shard, counters) in served.counters.shards() {
+                let source = counters.source();
+                let snapshot = counters.snapshot();
+                shards.push(LocalShard { served, shard, counters, source, snapshot });
+            }
+        }
+        shards
     }
 
     fn labels(&self) -> [(&'static str, String); 3] {
@@ -179,6 +179,7 @@ fn age(age: Option<Duration>) -> f64 {
 pub(super) async fn metrics(State(monitors): State<Arc<[Monitor]>>) -> impl IntoResponse {
     let mut registry = Registry::default();
     registry.register_collector(Box::new(Scrape(monitors)));
+
     let mut text = String::new();
     prometheus_text::encode(&mut text, &registry).expect("writing to a String cannot fail");
     ([(CONTENT_TYPE, "text/plain; version=0.0.4; charset=utf-8")], text)
@@ -197,10 +198,13 @@ impl Collector for Scrape {
         let outboxes = self.0.iter().filter(|monitor| monitor.queue.is_none());
         let databases: Vec<_> =
             outboxes.map(|monitor| Database { monitor, observations: monitor.observations() }).collect();
+
         encode_local_shards(&mut encoder, &LocalShard::all(&self.0))?;
         encode_streams(&mut encoder, &databases)?;
         super::delivery_metrics::encode(&mut encoder, &self.0)?;
-        if databases.len() < self.0.len() {
+
+        let has_queues = databases.len() < self.0.len();
+        if has_queues {
             super::consumer_metrics::encode(&mut encoder, &self.0)?;
         }
         for board in self.0.iter().filter_map(|monitor| monitor.tenants.as_deref()) {
@@ -215,10 +219,11 @@ fn encode_local_shards(encoder: &mut DescriptorEncoder<'_>, shards: &[LocalShard
     for (name, help, value) in COUNTERS {
         let mut metric = encoder.encode_descriptor(name, help, None, MetricType::Counter)?;
         for local in shards {
-            let count = value(&local.now);
+            let count = value(&local.snapshot);
             metric.encode_family(&local.labels())?.encode_counter::<NoLabelSet, _, u64>(&count, None)?;
         }
     }
+
     for (name, help, histogram) in HISTOGRAMS {
         let mut metric = encoder.encode_descriptor(name, help, None, MetricType::Histogram)?;
         for local in shards {
@@ -229,9 +234,11 @@ fn encode_local_shards(encoder: &mut DescriptorEncoder<'_>, shards: &[LocalShard
             metric.encode_family(&labels)?.encode_histogram::<NoLabelSet>(histogram.sum(), count, &buckets, None)?;
         }
     }
-    let leading = shards.iter().map(|local| (local.labels(), flag(local.now.leading)));
+
+    let leading = shards.iter().map(|local| (local.labels(), flag(local.snapshot.leading)));
     gauges(encoder, "postbox_leading_shards", "1 while this relay holds the shard's lease", leading)?;
-    let fails = |local: &LocalShard<'_>| local.now.leading && local.source.retention_trouble().is_some();
+
+    let fails = |local: &LocalShard<'_>| local.snapshot.leading && local.source.retention_trouble().is_some();
     let failing = shards.iter().map(|local| (local.labels(), flag(fails(local))));
     gauges(
         encoder,
@@ -246,6 +253,7 @@ fn encode_streams(encoder: &mut DescriptorEncoder<'_>, databases: &[Database<'_>
     let labels = |local: &MonitoredStream| [("stream", local.stream.to_string()), ("sink", local.sink.to_owned())];
     let served =
         || databases.iter().flat_map(|database| database.monitor.served.iter().map(move |local| (database, local)));
+
     let ready = served().map(|(database, local)| {
         let is_ready = !database.observations.reasons.iter().any(|reason| *reason.stream == *local.stream);
         (labels(local), flag(is_ready))
@@ -272,6 +280,7 @@ fn encode_databases(encoder: &mut DescriptorEncoder<'_>, databases: &[Database<'
     for (name, help, value) in SHARD_GAUGES {
         gauges(encoder, name, help, statuses().map(|(database, status)| (database.labels_of(status), value(status))))?;
     }
+
     let waits = statuses().map(|(database, status)| {
         let waits = status.retention_waits(database.monitor.retention);
         (database.labels_of(status), age(waits))
@@ -279,11 +288,13 @@ fn encode_databases(encoder: &mut DescriptorEncoder<'_>, databases: &[Database<'
     let help =
         "How long this shard has blocked retention because its cursor has not passed an expired event; otherwise 0";
     gauges(encoder, "postbox_retention_wait_seconds", help, waits)?;
+
     let paused = statuses().filter(|(_, status)| status.shard == 0).map(|(database, status)| {
         let labels = [database.labels(), vec![("stream", status.stream.clone())]].concat();
         (labels, flag(database.observations.is_paused(&status.stream)))
     });
     gauges(encoder, "postbox_paused_streams", "1 while an operator has paused the stream", paused)?;
+
     for (name, help, value) in SLOT_GAUGES {
         let values = databases.iter().filter(|database| database.is_fresh()).flat_map(|database| {
             let labels = |slot: &SlotStatus| [database.labels(), vec![("stream", slot.stream.clone())]].concat();
@@ -291,8 +302,9 @@ fn encode_databases(encoder: &mut DescriptorEncoder<'_>, databases: &[Database<'
         });
         gauges(encoder, name, help, values)?;
     }
+
     for (name, help, value) in OUTBOX_GAUGES {
-        let values = databases.iter().filter_map(|d| Some((d.labels(), value(d)?.as_secs_f64())));
+        let values = databases.iter().filter_map(|database| Some((database.labels(), value(database)?.as_secs_f64())));
         gauges(encoder, name, help, values)?;
     }
     Ok(())
@@ -305,5 +317,8 @@ pub(super) fn gauges<L: EncodeLabelSet>(
     values: impl IntoIterator<Item = (L, f64)>,
 ) -> Result<(), Error> {
     let mut metric = encoder.encode_descriptor(name, help, None, MetricType::Gauge)?;
-    values.into_iter().try_for_each(|(labels, value)| metric.encode_family(&labels)?.encode_gauge(&value))
+    for (labels, value) in values {
+        metric.encode_family(&labels)?.encode_gauge(&value)?;
+    }
+    Ok(())
 }

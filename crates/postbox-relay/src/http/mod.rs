@@ -42,20 +42,22 @@ pub(crate) async fn bind(listen: Option<Listen>) -> Result<Option<TcpListener>, 
         })?,
         None => bind_first_free().await?,
     };
+
     let address = listener.local_addr()?;
     tracing::info!("http://{address}/metrics, /readyz and /livez");
     Ok(Some(listener))
 }
 
 async fn bind_first_free() -> Result<TcpListener, Failure> {
-    let at = |port| TcpListener::bind(SocketAddr::from((Ipv4Addr::LOCALHOST, port)));
+    let bind_port = |port| TcpListener::bind(SocketAddr::from((Ipv4Addr::LOCALHOST, port)));
     for port in DEFAULT_PORT..DEFAULT_PORT + PORTS_MAX {
-        if let Ok(listener) = at(port).await {
+        if let Ok(listener) = bind_port(port).await {
             return Ok(listener);
         }
     }
-    let any = at(0).await;
-    any.map_err(|error| {
+
+    let ephemeral = bind_port(0).await;
+    ephemeral.map_err(|error| {
         Failure::failed(format!("no free port on 127.0.0.1 for HTTP: {error}")).remedy("set http.listen = \"off\"")
     })
 }
@@ -67,6 +69,7 @@ pub(crate) async fn serve(listener: TcpListener, monitors: Arc<[Monitor]>) {
         .route("/readyz", get(readyz))
         .route("/livez", get(async || "the relay runs\n"))
         .with_state(monitors);
+
     if let Err(error) = axum::serve(connection_limit::LimitedListener::new(listener, CONNECTIONS_MAX), routes).await {
         tracing::warn!(%error, "the HTTP server stopped");
     }

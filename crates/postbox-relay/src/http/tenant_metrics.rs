@@ -13,7 +13,7 @@ const STATES: [&str; 5] = ["idle", "waiting", "running", "elsewhere", "failing"]
 /// A metric's name, its help text, and the function that reads its value.
 type Metric = (&'static str, &'static str, fn(&Health) -> f64);
 
-const OF_WORST: [Metric; 3] = [
+const WORST_TENANT_GAUGES: [Metric; 3] = [
     (
         "postbox_tenant_lag_seconds",
         "Age of the oldest unpublished event, for the 10 tenants with the oldest",
@@ -36,7 +36,7 @@ pub(super) fn encode(encoder: &mut DescriptorEncoder<'_>, board: &Board) -> Resu
     let age = board.listing().read_at.map(|at| (no_labels, at.elapsed().as_secs_f64()));
     gauges(encoder, "postbox_listing_age_seconds", "Time since the tenants were last listed", age)?;
 
-    for (name, help, read) in OF_WORST {
+    for (name, help, read) in WORST_TENANT_GAUGES {
         let mut values = Vec::from_iter(tenants.iter().map(|tenant| ([("tenant", &*tenant.name)], read(tenant))));
         values.retain(|(_, value)| *value > 0.0);
         values.sort_by(|(_, one), (_, other)| other.total_cmp(one));

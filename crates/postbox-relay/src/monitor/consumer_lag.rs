@@ -13,17 +13,25 @@ pub(super) async fn run(monitor: &Monitor) {
     // The relay has already built the same sinks, so no error is lost here.
     let watched =
         watched.filter_map(|served| Some((served, served.settings.sink_options(&served.stream).ok()?.build().ok()?)));
-    let (watched, mut failing) = (Vec::from_iter(watched), BTreeSet::new());
+    let watched = Vec::from_iter(watched);
+
+    // Only the first of a group's consecutive failures is logged.
+    let mut failing = BTreeSet::new();
     while !watched.is_empty() {
         for (served, sink) in &watched {
             for group in &served.settings.consumer_groups {
-                let measured = sink.consumer_lag(group).await.and_then(|lag| match lag.is_empty() {
-                    true => Err("the group has committed no offset; hint: check its name".into()),
-                    false => Ok(lag),
-                });
-                let (key, mut cached) = ((&served.stream, group), locked(&served.consumer_lag));
+                let measured = match sink.consumer_lag(group).await {
+                    Ok(lag) if lag.is_empty() => Err("the group has committed no offset; hint: check its name".into()),
+                    measured => measured,
+                };
+
+                let key = (&served.stream, group);
+                let mut cached = locked(&served.consumer_lag);
                 match measured {
-                    Ok(lag) => _ = (failing.remove(&key), cached.insert(group.clone(), lag)),
+                    Ok(lag) => {
+                        failing.remove(&key);
+                        cached.insert(group.clone(), lag);
+                    }
                     Err(error) => {
                         cached.remove(group);
                         if failing.insert(key) {

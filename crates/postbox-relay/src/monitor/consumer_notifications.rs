@@ -10,33 +10,33 @@ use std::collections::HashMap;
 use std::time::Duration;
 use tokio::time::sleep;
 
-/// Looking costs nothing, because the status comes from the monitor's poll.
-const LOOK_INTERVAL: Duration = Duration::from_secs(2);
+/// A check costs no query, because the status comes from the monitor's poll.
+const NOTIFY_INTERVAL: Duration = Duration::from_secs(2);
 
-/// For one recipient and consumer: the size of each kind of problem at the last look, where 0 means no problem.
-type Told = HashMap<&'static str, u64>;
+/// For one recipient and consumer: the size of each kind of problem at the last check, where 0 means no problem.
+type Reported = HashMap<&'static str, u64>;
 
 /// Runs until the future is dropped. Returns immediately if there is no recipient.
 pub(super) async fn run(monitor: &Monitor, all: &[Monitor]) {
-    let mut told: HashMap<(String, usize), Told> = HashMap::new();
+    let mut reported: HashMap<(String, usize), Reported> = HashMap::new();
 
     while !monitor.consumer_recipients.is_empty() {
-        sleep(LOOK_INTERVAL).await;
+        sleep(NOTIFY_INTERVAL).await;
         let mut consumers = monitor.observations().consumers;
-        consumers.retain(|status| reports(monitor, all, status));
-        told.retain(|(name, _), _| consumers.iter().any(|status| status.consumer == *name));
+        consumers.retain(|status| is_responsible_for_consumer(monitor, all, status));
+        reported.retain(|(name, _), _| consumers.iter().any(|status| status.consumer == *name));
 
         for status in &consumers {
             for (n, recipient) in monitor.consumer_recipients.iter().enumerate() {
-                let told = told.entry((status.consumer.clone(), n)).or_default();
-                for (size, notice) in problems(status, recipient, told) {
-                    if is_news(told.get(notice.kind).copied(), size, recipient.tracks_incidents())
+                let reported = reported.entry((status.consumer.clone(), n)).or_default();
+                for (size, notice) in problems(status, recipient, reported) {
+                    if should_notify(reported.get(notice.kind).copied(), size, recipient.tracks_incidents())
                         && let Err(error) = recipient.send(&status.consumer, &notice).await
                     {
                         tracing::warn!(consumer = %status.consumer, %error, "could not send a notification, retrying");
                         continue;
                     }
-                    told.insert(notice.kind, size);
+                    reported.insert(notice.kind, size);
                 }
             }
         }
@@ -44,38 +44,40 @@ pub(super) async fn run(monitor: &Monitor, all: &[Monitor]) {
 }
 
 /// The active receiver sends the notifications. Without a broker, the relay that fills the queue does.
-fn reports(monitor: &Monitor, all: &[Monitor], status: &ConsumerStatus) -> bool {
+fn is_responsible_for_consumer(monitor: &Monitor, all: &[Monitor], status: &ConsumerStatus) -> bool {
     if let Some(active) = &status.receiver {
         return monitor.receivers.iter().any(|own| own.name == status.consumer && own.owner == *active);
     }
 
     let mut streams = all.iter().flat_map(|monitor| &monitor.served);
     streams.any(|served| {
-        (served.settings.sink == SinkType::QUEUE || served.settings.sink_is_implicit) && is_responsible(served)
+        let fills_queue = served.settings.sink == SinkType::QUEUE || served.settings.sink_is_implicit;
+        fills_queue && is_responsible(served)
     })
 }
 
-/// A process that has said nothing yet resolves the incidents that its predecessor may have left open.
-fn is_news(before: Option<u64>, size: u64, tracks_incidents: bool) -> bool {
+/// Whether a problem has begun, grown or ended. In its first check, a process also resolves the incidents that its
+/// predecessor may have left open.
+fn should_notify(before: Option<u64>, size: u64, tracks_incidents: bool) -> bool {
     match before {
         None => size > 0 || tracks_incidents,
         Some(before) => size > before || (size == 0 && before > 0),
     }
 }
 
-fn problems(status: &ConsumerStatus, recipient: &Recipient, told: &Told) -> [(u64, Notice); 3] {
+fn problems(status: &ConsumerStatus, recipient: &Recipient, reported: &Reported) -> [(u64, Notice); 3] {
     let name = &status.consumer;
-    let problem = |kind, size: u64, present: String, over: &str, advice: String| {
-        let summary = format!("consumer {name} {}", if size > 0 { &present } else { over });
+    let problem = |kind, size: u64, present: String, resolved: &str, advice: String| {
+        let summary = format!("consumer {name} {}", if size > 0 { &present } else { resolved });
         let advice = if size > 0 { advice } else { String::new() };
         (size, Notice { kind, is_resolved: size == 0, summary, detail: None, advice })
     };
 
     let lag = status.lag.filter(|_| status.pause.is_none()).unwrap_or_default();
-    let is_late = recipient.is_late(lag, told.get("lag") == Some(&1));
+    let is_late = recipient.is_late(lag, reported.get("lag") == Some(&1));
     let behind = format!("is {} behind", show_duration(Duration::from_secs(lag.as_secs())));
 
-    // Waiting for the lag spares a deployment, and a cron job that runs often enough.
+    // Requiring lag avoids false alarms during a deployment, and for a cron job that runs often enough.
     let lacks_worker = is_late && status.lacks_worker();
 
     let list = format!("To list them: postbox events list --state dead --consumer {name}");

@@ -1,6 +1,6 @@
 //! Polls the status of a database's consumers, and describes why a receiver is not ready.
 
-use super::reason::{Reason, remedy};
+use super::reason::{Reason, extract_hint};
 use super::state::{CHECK_INTERVAL, Monitor, POLL_INTERVAL};
 use crate::receive::{Receiver, Trouble};
 use postbox_sources::internal::queue::{ConsumerStatus, Queue};
@@ -59,6 +59,7 @@ pub(super) fn reason_not_ready(receiver: &Receiver) -> Option<Reason> {
         }
         Trouble::Full(error) => ("full", error, "the receiver pauses; messages wait in the broker"),
     };
-    let mend = remedy(&what).unwrap_or("postbox check").into();
-    Some(Reason { stream: receiver.name.clone(), shards: Vec::new(), reason, what, means, mend })
+
+    let hint = extract_hint(&what).unwrap_or("postbox check").into();
+    Some(Reason { stream: receiver.name.clone(), shards: Vec::new(), reason, what, means, mend: hint })
 }

@@ -100,20 +100,25 @@ impl History {
         if !unowned {
             self.last_owned_poll = sample.poll;
         }
+
         // Require two polls: one may fall in the middle of a handover, and the next can come after the grace period.
         let confirmed = sample.poll > self.last_owned_poll + 1;
         let Some(counters) = sample.counters else {
             return (self.unowned.update(now, unowned) >= GRACE_PERIOD && confirmed).then_some(Problem::Unowned);
         };
-        self.started |= counters.leading || sample.status.is_some() && !unowned;
+
+        let has_owner = sample.status.is_some() && !unowned;
+        self.started |= counters.leading || has_owner;
         let unowned = self.unowned.update(now, unowned && !counters.leading) >= GRACE_PERIOD && confirmed;
         let poll_failed = self.poll_failed.update(now, sample.poll_failed && !counters.leading) >= GRACE_PERIOD;
+
         if sample.source_refused {
             self.source_refused_at = Some(now);
         }
         // Each retry clears the flag briefly. Keep reporting the problem during the retry.
         let source_refused =
             !counters.leading && self.source_refused_at.is_some_and(|at| now.duration_since(at) < GRACE_PERIOD);
+
         let problem = if source_refused {
             Some(Problem::SourceRefused)
         } else if self.source_fails(now, counters) || poll_failed {
@@ -123,11 +128,14 @@ impl History {
         } else if !self.started {
             Some(Problem::Starting)
         } else if sample.is_paused {
-            (self.stuck, self.rejecting, self.stalled) = Default::default();
+            self.stuck = ConditionTimer::default();
+            self.rejecting = ConditionTimer::default();
+            self.stalled = ConditionTimer::default();
             None
         } else {
             self.check_sink(now, counters, &sample).or(self.check_stall(now, counters, &sample))
         };
+
         self.previous = counters.clone();
         problem
     }
@@ -136,6 +144,7 @@ impl History {
     fn source_fails(&mut self, now: Instant, counters: &Snapshot) -> bool {
         let failed = counters.failures != self.previous.failures;
         let stable = self.stable.update(now, counters.leading && !failed) >= LEASE_STABLE_AFTER;
+
         if failed {
             self.failing = Some((self.failing.map_or(now, |(first, _)| first), now));
         } else if stable || self.failing.is_some_and(|(_, last)| now.duration_since(last) > FAILURE_GAP_MAX) {
@@ -149,19 +158,25 @@ impl History {
         if rejections(counters) != rejections(&self.previous) {
             self.rejected_at = Some(now);
         }
+
         // A rejection that pauses the stream is an outage, and does not count as a response about the event.
         let outage = counters.outages != self.previous.outages;
-        let answered = counters.accepted != self.previous.accepted || self.rejected_at == Some(now) && !outage;
-        let waits = (counters.in_hand > 0 || counters.paused || outage) && !answered;
+        let has_accepted = counters.accepted != self.previous.accepted;
+        let has_rejected = self.rejected_at == Some(now) && !outage;
+        let answered = has_accepted || has_rejected;
+        let needs_answer = counters.in_hand > 0 || counters.paused || outage;
+        let waits = needs_answer && !answered;
         if !waits {
             self.outages = counters.outages;
         }
         let stuck = self.stuck.update(now, waits) >= STALL_TIMEOUT;
+
         let recent = self.rejected_at.is_some_and(|at| now.duration_since(at) < REJECTION_WINDOW);
         let held = sample.status.is_some_and(|status| status.retry + status.waiting > 0);
         let accepts = std::mem::replace(&mut self.arrived, sample.arrived) != sample.arrived;
         let rejects = counters.leading && counters.refused_keys > 1 && (recent || held) && !accepts;
         let rejecting = self.rejecting.update(now, rejects) >= STALL_TIMEOUT;
+
         match (stuck, rejecting) {
             (true, _) if counters.outages > self.outages => Some(Problem::SinkUnavailable),
             (true, _) => Some(Problem::SinkUnresponsive),
@@ -176,13 +191,16 @@ impl History {
     fn check_stall(&mut self, now: Instant, counters: &Snapshot, sample: &Sample<'_>) -> Option<Problem> {
         if sample.poll != self.poll {
             self.idle = counters.claimed == self.claimed;
-            (self.poll, self.claimed) = (sample.poll, counters.claimed);
+            self.poll = sample.poll;
+            self.claimed = counters.claimed;
         }
+
         // If all new events become held, the cursor advances although nothing is claimed.
         let advancing = |status: &StreamStatus| status.last_settled.is_some_and(|ago| ago < GRACE_PERIOD);
         let waits = sample.status.is_some_and(|status| status.pending > 0 && !advancing(status));
         let idle = self.idle && counters.claimed == self.claimed && counters.in_hand == 0;
-        (self.stalled.update(now, waits && idle && counters.leading) >= STALL_TIMEOUT).then_some(Problem::Stalled)
+        let stalled_for = self.stalled.update(now, waits && idle && counters.leading);
+        (stalled_for >= STALL_TIMEOUT).then_some(Problem::Stalled)
     }
 }
 

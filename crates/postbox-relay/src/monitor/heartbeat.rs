@@ -18,12 +18,13 @@ pub(super) async fn run(monitor: &Monitor, interval: Duration, admin: &dyn Admin
             clear_outstanding(monitor); // the lease holder writes its own heartbeats
             sleep(CHECK_INTERVAL).await;
         }
-        let (started, event) =
-            (Instant::now(), Event::new("postbox", (n % AGGREGATES).to_string(), "postbox.heartbeat"));
-        let event = event.json_text("{}");
+
+        let started = Instant::now();
+        let event = Event::new("postbox", (n % AGGREGATES).to_string(), "postbox.heartbeat").json_text("{}");
         for served in &monitor.served {
             locked(&served.heartbeat).outstanding.get_or_insert((started, event.id()));
         }
+
         match admin.publish(&event).await {
             Ok(()) => await_delivery(monitor, admin, event.id(), started).await,
             Err(error) => {
@@ -36,13 +37,16 @@ pub(super) async fn run(monitor: &Monitor, interval: Duration, admin: &dyn Admin
 }
 
 fn clear_outstanding(monitor: &Monitor) {
-    monitor.served.iter().for_each(|served| locked(&served.heartbeat).outstanding = None);
+    for served in &monitor.served {
+        locked(&served.heartbeat).outstanding = None;
+    }
 }
 
 /// Waits until every stream has published the newest heartbeat or its oldest outstanding one, or until the timeout.
 async fn await_delivery(monitor: &Monitor, admin: &dyn Admin, newest: uuid::Uuid, started: Instant) {
     while started.elapsed() < HEARTBEAT_TIMEOUT {
         sleep(CHECK_INTERVAL).await;
+
         let outstanding = |served: &MonitoredStream| locked(&served.heartbeat).outstanding.map(|(_, id)| id);
         let ids: BTreeSet<_> = monitor.served.iter().filter_map(outstanding).chain([newest]).collect();
         for id in ids {
@@ -54,6 +58,7 @@ async fn await_delivery(monitor: &Monitor, admin: &dyn Admin, newest: uuid::Uuid
                 }
             }
         }
+
         if monitor.served.iter().all(|served| outstanding(served).is_none()) {
             return;
         }

@@ -1,8 +1,8 @@
 //! Monitors a running relay for `/metrics`, `/readyz`, the log and the live line.
 //!
 //! Background loops poll the database, evaluate readiness, write heartbeats, measure consumer lag and notify operators.
-//! Readers only see the results cached in a [`Monitor`], so frequent scrapes add no database load. Each database has its own monitor and task,
-//! so an unresponsive database does not delay the others.
+//! Readers only see the results cached in a [`Monitor`], so frequent scrapes add no database load. Each database has its
+//! own monitor and task, so an unresponsive database does not delay the others.
 
 mod consumer_lag;
 mod consumer_notifications;
@@ -40,14 +40,17 @@ async fn run(monitor: &Monitor, all: &[Monitor]) {
         tokio::join!(tenants::run(monitor, board), notifications, Box::pin(consumer_lag::run(monitor)));
         return;
     }
+
     if let Some(queue) = &monitor.queue {
         let notifications = Box::pin(consumer_notifications::run(monitor, all));
         tokio::join!(readiness::run(monitor), consumers::poll(monitor, queue), notifications);
         return;
     }
+
     let Some(admin) = monitor.admin.as_deref() else {
         return readiness::run(monitor).await;
     };
+
     let heartbeats = async {
         if let Some(interval) = monitor.heartbeat_interval {
             heartbeat::run(monitor, interval, admin).await;

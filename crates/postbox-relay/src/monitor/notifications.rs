@@ -14,17 +14,17 @@ use tokio::time::sleep;
 /// How many of the newest dead events are listed. Beyond this limit, only the count reveals new ones.
 const LISTED_MAX: usize = 1_000;
 
-/// One recipient of one stream's notifications, and what it has been told.
+/// One recipient of one stream's notifications, and what has been reported to it.
 struct Subscription<'a> {
     served: &'a MonitoredStream,
     recipient: &'a Recipient,
-    told: Told,
+    reported: Reported,
 }
 
 #[derive(Default)]
-struct Told {
+struct Reported {
     dead_ids: HashSet<String>,
-    /// The number of dead events. `None` until this relay has said anything.
+    /// The number of dead events. `None` until this relay's first successful check.
     dead: Option<u64>,
     /// This process's count of event deaths at the last check.
     deaths: u64,
@@ -38,20 +38,23 @@ pub(super) async fn run(monitor: &Monitor, admin: &dyn Admin) {
         subscriptions.extend(served.recipients.iter().map(|recipient| Subscription {
             served,
             recipient,
-            told: Told::default(),
+            reported: Reported::default(),
         }));
     }
+
     while !subscriptions.is_empty() {
         sleep(POLL_INTERVAL).await;
         for subscription in &mut subscriptions {
             let served = subscription.served;
             if !is_responsible(served) {
-                subscription.told = Told::default();
+                subscription.reported = Reported::default();
                 continue;
             }
+
             let Some(status) = monitor.stream_status(&served.stream) else { continue };
             // The status lags behind a resumption, so either source of the pause counts.
             let is_paused = served.counters.is_paused_by_operator() || monitor.lock().is_paused(&served.stream);
+
             let dead = subscription.report_dead(&status, admin).await;
             let lag = if is_paused { Ok(()) } else { subscription.report_lag(&status).await };
             if let Err(error) = dead.and(lag) {
@@ -69,42 +72,48 @@ pub(super) fn is_responsible(served: &MonitoredStream) -> bool {
 
 impl Subscription<'_> {
     async fn report_dead(&mut self, status: &StreamStatus, admin: &dyn Admin) -> Result<(), String> {
-        let (stream, deaths) = (&*self.served.stream, self.served.counters.snapshot().dead);
+        let stream = &*self.served.stream;
+        let deaths = self.served.counters.snapshot().dead;
+
         let selection = Selection { states: vec!["dead".into()], stream: Some(stream.into()), ..Selection::default() };
         let listed = match status.dead {
             0 => Vec::new(),
             _ => admin.list(&selection, LISTED_MAX).await.map_err(|error| error.to_string())?,
         };
         let dead = if listed.len() < LISTED_MAX { listed.len() as u64 } else { status.dead }; // the status may be stale
-        let unreported = listed.iter().find(|event| !self.told.dead_ids.contains(&event.event_id));
-        let is_news = match dead {
-            0 => self.recipient.tracks_incidents() && self.told.dead != Some(0),
+
+        let unreported = listed.iter().find(|event| !self.reported.dead_ids.contains(&event.event_id));
+        let should_notify = match dead {
+            0 => self.recipient.tracks_incidents() && self.reported.dead != Some(0),
             // An event that was retried and died again keeps its id, but must be reported again.
-            _ => unreported.is_some() || Some(dead) > self.told.dead || deaths > self.told.deaths,
+            _ => unreported.is_some() || Some(dead) > self.reported.dead || deaths > self.reported.deaths,
         };
-        if is_news {
+        if should_notify {
             self.recipient.send(stream, &dead_notice(stream, dead, unreported.or(listed.first()))).await?;
         }
-        self.told.dead_ids = listed.into_iter().map(|event| event.event_id).collect();
-        (self.told.dead, self.told.deaths) = (Some(dead), deaths);
+
+        self.reported.dead_ids = listed.into_iter().map(|event| event.event_id).collect();
+        self.reported.dead = Some(dead);
+        self.reported.deaths = deaths;
         Ok(())
     }
 
     async fn report_lag(&mut self, status: &StreamStatus) -> Result<(), String> {
-        let was_late = self.told.is_late;
+        let was_late = self.reported.is_late;
         let lag = status.oldest_unpublished.unwrap_or_default();
         let is_late = self.recipient.is_late(lag, was_late == Some(true));
 
-        let is_news = was_late.map_or(is_late || self.recipient.tracks_incidents(), |was_late| was_late != is_late);
-        if is_news {
+        let should_notify =
+            was_late.map_or(is_late || self.recipient.tracks_incidents(), |was_late| was_late != is_late);
+        if should_notify {
             self.recipient.send(&self.served.stream, &lag_notice(status, lag, is_late)).await?;
         }
-        self.told.is_late = Some(is_late);
+        self.reported.is_late = Some(is_late);
         Ok(())
     }
 }
 
-/// Later lines of an error come from the receiver and may quote the payload, which must not reach another service.
+/// Later lines of an error come from the destination and may quote the payload, which must not reach another service.
 fn first_line(error: Option<&str>) -> Option<&str> {
     error?.lines().next()
 }
@@ -120,15 +129,20 @@ fn dead_notice(stream: &str, dead: u64, newest: Option<&Listed>) -> Notice {
         "To list them: postbox events list --state dead --stream {stream}\n\
          After fixing the cause: postbox events retry --state dead --stream {stream}"
     );
+
     Notice { kind: "dead", is_resolved: dead == 0, summary: format!("{events} in stream {stream}"), detail, advice }
 }
 
 fn lag_notice(status: &StreamStatus, lag: Duration, is_late: bool) -> Notice {
-    let (stream, lag) = (&status.stream, show_duration(Duration::from_secs(lag.as_secs())));
-    let (summary, advice) = match is_late {
-        true => (format!("stream {stream} is {lag} behind"), "To find the cause: postbox status, then postbox check"),
-        false => (format!("the lag of stream {stream} is back to normal"), ""),
+    let stream = &status.stream;
+    let lag = show_duration(Duration::from_secs(lag.as_secs()));
+    let summary = if is_late {
+        format!("stream {stream} is {lag} behind")
+    } else {
+        format!("the lag of stream {stream} is back to normal")
     };
+    let advice = if is_late { "To find the cause: postbox status, then postbox check" } else { "" };
+
     let detail = first_line(status.last_error.as_deref()).filter(|_| is_late).map(|error| ("Last error", error.into()));
     Notice { kind: "lag", is_resolved: !is_late, summary, detail, advice: advice.into() }
 }

@@ -17,6 +17,7 @@ pub(super) async fn run(monitor: &Monitor) {
         let of_streams = monitor.served.iter().filter_map(|served| reason_not_ready(served, &before));
         let of_receivers = monitor.receivers.iter().filter_map(|receiver| consumers::reason_not_ready(receiver));
         let reasons: Vec<Reason> = of_streams.chain(of_receivers).collect();
+
         log_changes(&before.reasons, &reasons);
         monitor.lock().reasons = reasons;
         tokio::time::sleep(CHECK_INTERVAL).await;
@@ -27,16 +28,21 @@ pub(super) async fn run(monitor: &Monitor) {
 fn reason_not_ready(served: &MonitoredStream, observations: &Observations) -> Option<Reason> {
     let statuses: Vec<&StreamStatus> =
         observations.streams.iter().filter(|status| *status.stream == *served.stream).collect();
+
+    // The key `None` stands for the stream as a whole.
     let mut shards: BTreeMap<Option<i16>, Option<Snapshot>> = statuses.iter().map(|s| (Some(s.shard), None)).collect();
     let local = served.counters.shards().into_iter().map(|(shard, own)| (Some(shard as i16), Some(own.snapshot())));
     shards.extend(local);
     shards.insert(None, Some(served.counters.membership()));
+
     // Events are counted per shard. For the stream as a whole, it only matters whether any relay holds a lease.
     let owner = statuses.iter().find_map(|status| status.owner.clone());
     let stream = StreamStatus { owner, ..StreamStatus::default() };
     let arrived = served.counters.snapshot().arrived;
+
     let mut histories = locked(&served.histories);
-    let (mut problems, is_paused) = (Vec::new(), served.is_paused(observations));
+    let mut problems = Vec::new();
+    let is_paused = served.is_paused(observations);
     for (shard, counters) in &shards {
         let status = match shard {
             Some(shard) => statuses.iter().find(|status| status.shard == *shard).copied(),
@@ -55,9 +61,11 @@ fn reason_not_ready(served: &MonitoredStream, observations: &Observations) -> Op
         let problem = histories.entry(*shard).or_default().diagnose(Instant::now(), sample);
         problems.extend(problem.map(|problem| (problem, *shard)));
     }
+
     if served.counters.closed() == Some(Closed::Halted) {
         problems.push((Problem::Halted, None));
     }
+
     // A heartbeat behind an older pending event is part of a backlog, which has its own alert.
     let oldest = statuses.iter().filter_map(|status| status.oldest_pending).max();
     let backlog_age = oldest.map(|age| age + observations.polled_at.map_or(Duration::ZERO, |at| at.elapsed()));
@@ -67,6 +75,7 @@ fn reason_not_ready(served: &MonitoredStream, observations: &Observations) -> Op
     if locked(&served.heartbeat).is_late_behind(backlog_age.unwrap_or_default()) {
         problems.push((Problem::HeartbeatLate, None));
     }
+
     let root_cause = problems.iter().map(|(problem, _)| *problem).min()?;
     let affected = || problems.iter().filter(|(problem, _)| *problem == root_cause).map(|(_, shard)| *shard);
     let error = affected().find_map(|shard| shards[&shard].as_ref()?.last_error.as_deref());
@@ -78,6 +87,7 @@ pub(super) fn log_changes(before: &[Reason], now: &[Reason]) {
     let absent_from =
         |of: &[Reason], reason: &&Reason| reason.should_log() && !of.iter().any(|old| old.is_same(reason));
     let has_new_fix = |reason: &Reason| before.iter().any(|old| old.is_same(reason) && old.mend != reason.mend);
+
     for reason in now.iter().filter(|reason| absent_from(before, reason) || has_new_fix(reason)) {
         let Reason { stream, what, mend, .. } = reason;
         tracing::warn!(%stream, reason = reason.reason, %what, %mend, "not ready: {}", reason.means);

@@ -6,7 +6,8 @@ use postbox_engine::SourceError;
 use postbox_sources::admin::Finding;
 use serde::Serialize;
 
-/// Why a stream, or a consumer's receiver, is not ready. The field names are the JSON keys of `/readyz`. Contains no payload, key, id or secret.
+/// Why a stream, or a consumer's receiver, is not ready. The field names are the JSON keys of `/readyz`. A reason
+/// contains no payload, key, id or secret.
 #[derive(Clone, Debug, PartialEq, Serialize)]
 pub(crate) struct Reason {
     pub(crate) stream: String,
@@ -18,7 +19,7 @@ pub(crate) struct Reason {
     pub(crate) what: String,
     /// The effect on the stream's events.
     pub(crate) means: &'static str,
-    /// The fix, as a command or an instruction.
+    /// The hint: a command or an instruction that fixes the problem.
     pub(crate) mend: String,
 }
 
@@ -44,16 +45,15 @@ impl Reason {
                     | Problem::HeartbeatLate
             )
         });
-        // The counters keep only an error's text. Every source reports a lost lease through this constructor, so the
-        // comparison holds whatever the wording is.
-        let lost = SourceError::lease_lost().to_string();
-        let database_error =
-            finding.is_some() || problem == Problem::SourceFailing && error.is_some_and(|error| error != lost);
-        let Description { reason, what, means, mend } = if database_error { DATABASE } else { describe(problem) };
+
+        let has_database_error = problem == Problem::SourceFailing && error.is_some_and(|error| !is_lease_loss(error));
+        let description = if finding.is_some() || has_database_error { DATABASE } else { describe(problem) };
+        let Description { reason, what, means, hint } = description;
+
         let what = finding.map(|finding| &*finding.what).or(error).unwrap_or(what);
-        let remedy = finding.and_then(|finding| finding.remedy.as_deref()).or_else(|| remedy(what));
-        let (what, mend) = (what.into(), remedy.unwrap_or(mend).into());
-        Reason { stream: stream.into(), shards, reason, what, means, mend }
+        let specific_hint = finding.and_then(|finding| finding.remedy.as_deref()).or_else(|| extract_hint(what));
+        let hint = specific_hint.unwrap_or(hint);
+        Reason { stream: stream.into(), shards, reason, what: what.into(), means, mend: hint.into() }
     }
 
     /// Whether checking the database may reveal the cause.
@@ -71,10 +71,17 @@ impl Reason {
     }
 }
 
+/// Compares text, because the counters keep only an error's text. Every source reports a lost lease through the same
+/// constructor, so the comparison holds whatever the wording is.
+fn is_lease_loss(error: &str) -> bool {
+    let lease_lost = SourceError::lease_lost().to_string();
+    error == lease_lost
+}
+
 /// Extracts the fix from an error message, for display only. In order of preference, the fix is the hint, a `postbox`
 /// command in backticks, or the text after PostgreSQL's SQLSTATE. A hint that only says to run a command yields the
 /// bare command.
-pub(super) fn remedy(error: &str) -> Option<&str> {
+pub(super) fn extract_hint(error: &str) -> Option<&str> {
     if let Some((_, hint)) = error.split_once("hint: ") {
         let command = hint.strip_prefix("run `").and_then(|rest| rest.strip_suffix('`'));
         return Some(command.filter(|command| !command.contains('`')).unwrap_or(hint));
@@ -82,7 +89,10 @@ pub(super) fn remedy(error: &str) -> Option<&str> {
     if let Some(from) = error.find("`postbox ") {
         return error[from + 1..].split('`').next();
     }
-    Some(error.split_once("(SQLSTATE ")?.1.split_once("). ")?.1)
+
+    let (_, from_sqlstate) = error.split_once("(SQLSTATE ")?;
+    let (_, hint) = from_sqlstate.split_once("). ")?;
+    Some(hint)
 }
 
 struct Description {
@@ -90,7 +100,7 @@ struct Description {
     /// Used when there is neither an error nor a finding.
     what: &'static str,
     means: &'static str,
-    mend: &'static str,
+    hint: &'static str,
 }
 
 /// The generic description of a database problem. An error or a finding supplies the details.
@@ -98,7 +108,7 @@ const DATABASE: Description = Description {
     reason: "database",
     what: "the database is unavailable or misconfigured",
     means: "the relay cannot use its database or its table; no event is sent until that is fixed",
-    mend: "postbox check",
+    hint: "postbox check",
 };
 
 fn describe(problem: Problem) -> Description {
@@ -108,55 +118,56 @@ fn describe(problem: Problem) -> Description {
             reason: "halted",
             what: "an event is dead",
             means: "the stream is halted by a dead event (dead = \"halt\"); all other events wait",
-            mend: "run `postbox events list --state dead`, then `postbox events retry` or `postbox events discard`",
+            hint: "run `postbox events list --state dead`, then `postbox events retry` or `postbox events discard`",
         },
         Problem::Starting => Description {
             reason: "starting",
             what: "the relay has not yet acquired the lease or seen another relay hold it",
             means: "the relay is not sending events yet",
-            mend: "wait; if this persists, run `postbox check`",
+            hint: "wait; if this persists, run `postbox check`",
         },
         Problem::SourceFailing => Description {
             reason: "lease",
             what: "the relay cannot keep its lease",
             means: "the relay repeatedly loses and reacquires its lease; events are delayed, and some are sent twice",
-            mend: "run `postbox check`; if it passes, check the clocks and load of the relay and database hosts, and raise relay.lease",
+            hint: "run `postbox check`; if it passes, check the clocks and load of the relay and database hosts, \
+                   and raise relay.lease",
         },
         Problem::Unowned => Description {
             reason: "unowned",
             what: "no relay holds the lease",
             means: "no relay is delivering these events; they stay in the outbox",
-            mend: "start the service that runs this stream's relay, or run `postbox relay --config FILE`",
+            hint: "start the service that runs this stream's relay, or run `postbox relay --config FILE`",
         },
         Problem::SinkUnavailable => Description {
             reason: "destination",
             what: "sink unavailable",
             means: "the sink is not accepting events; they wait without using up attempts",
-            mend: "postbox check",
+            hint: "postbox check",
         },
         Problem::SinkUnresponsive => Description {
             reason: "silent",
             what: "the sink has not responded for 30 seconds",
             means: "events in flight may or may not have arrived; they are sent again after relay.send_timeout",
-            mend: "postbox check",
+            hint: "postbox check",
         },
         Problem::SinkRejecting => Description {
             reason: "refused",
             what: "the sink rejects events",
             means: "the sink rejects events of several keys and accepts none; they are held, and eventually become dead events",
-            mend: "run `postbox check`; `postbox events list --state dead,retry` shows the error of each event",
+            hint: "run `postbox check`; `postbox events list --state dead,retry` shows the error of each event",
         },
         Problem::Stalled => Description {
             reason: "standstill",
             what: "events are pending, but the relay is not claiming them",
             means: "the database and the sink appear healthy, so the relay itself has stalled",
-            mend: "restart the relay, and report a bug with its log",
+            hint: "restart the relay, and report a bug with its log",
         },
         Problem::HeartbeatLate => Description {
             reason: "heartbeat",
             what: "a heartbeat was not delivered within 30 seconds",
             means: "this stream's events are delayed, or events of type postbox.heartbeat cannot be delivered",
-            mend: "postbox status",
+            hint: "postbox status",
         },
     }
 }
@@ -166,22 +177,26 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_command_that_mends_it_is_what_was_found_then_what_the_error_names() {
-        let why = |problem, error, finding| Reason::new("main", vec![0], problem, error, finding);
-        let gone = "schema \"postbox\" has no outbox: run `postbox migrate`";
-        assert_eq!(why(Problem::SourceFailing, Some(gone), None).mend, "postbox migrate");
+    fn the_hint_comes_from_the_finding_or_else_the_error() {
+        let reason_for = |problem, error, finding| Reason::new("main", vec![0], problem, error, finding);
+
+        let no_outbox = "schema \"postbox\" has no outbox: run `postbox migrate`";
+        assert_eq!(reason_for(Problem::SourceFailing, Some(no_outbox), None).mend, "postbox migrate");
+
         let full = "PostgreSQL: could not settle: no space left (SQLSTATE 53100). free some; all goes on";
-        let reason = why(Problem::SourceFailing, Some(full), None);
+        let reason = reason_for(Problem::SourceFailing, Some(full), None);
         assert_eq!((reason.reason, &*reason.mend), ("database", "free some; all goes on"));
+
         let lost = SourceError::lease_lost().to_string();
-        assert_eq!(why(Problem::SourceFailing, Some(&lost), None).reason, "lease");
-        let remedy = Some("GRANT".into());
-        let found = Finding { ok: false, what: gone.into(), remedy };
-        let reason = why(Problem::SourceFailing, Some("lost"), Some(&found));
-        assert_eq!((reason.reason, &*reason.mend, &*reason.what), ("database", "GRANT", gone));
-        let reason = why(Problem::SinkUnresponsive, Some("of yesterday"), Some(&found));
+        assert_eq!(reason_for(Problem::SourceFailing, Some(&lost), None).reason, "lease");
+
+        let found = Finding { ok: false, what: no_outbox.into(), remedy: Some("GRANT".into()) };
+        let reason = reason_for(Problem::SourceFailing, Some("lost"), Some(&found));
+        assert_eq!((reason.reason, &*reason.mend, &*reason.what), ("database", "GRANT", no_outbox));
+
+        let reason = reason_for(Problem::SinkUnresponsive, Some("of yesterday"), Some(&found));
         assert_eq!((reason.reason, &*reason.mend), ("silent", "postbox check"));
-        assert!(!reason.what.contains("yesterday") && reason.what != gone, "{reason:?}");
+        assert!(!reason.what.contains("yesterday") && reason.what != no_outbox, "{reason:?}");
     }
 
     #[test]
@@ -192,9 +207,10 @@ mod tests {
             "run `postbox repair`, then `postbox check`",
             "free disk space",
         ] {
-            assert_eq!(remedy(&format!("`postbox reshard` failed; hint: {hint}")), Some(hint));
+            assert_eq!(extract_hint(&format!("`postbox reshard` failed; hint: {hint}")), Some(hint));
         }
-        assert_eq!(remedy("no outbox; hint: run `postbox migrate`"), Some("postbox migrate"));
-        assert_eq!(remedy("connection refused"), None);
+
+        assert_eq!(extract_hint("no outbox; hint: run `postbox migrate`"), Some("postbox migrate"));
+        assert_eq!(extract_hint("connection refused"), None);
     }
 }

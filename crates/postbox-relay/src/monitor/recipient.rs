@@ -11,7 +11,7 @@ const SUMMARY_CHARS_MAX: usize = 1_000;
 
 pub(super) struct Recipient {
     service: Service,
-    /// The lag above which the recipient is notified. `None` if it hears only of dead events.
+    /// The lag above which the recipient is notified. `None` if it is notified only of dead events.
     lag_max: Option<Duration>,
 }
 
@@ -27,7 +27,7 @@ enum Service {
 
 /// A problem of a stream, or the end of one.
 pub(super) struct Notice {
-    /// `dead`, `lag` or `worker`. A stream or a consumer has at most one incident of each kind.
+    /// `dead`, `lag`, `worker` or `tenants`. A stream or a consumer has at most one incident of each kind.
     pub(super) kind: &'static str,
     pub(super) is_resolved: bool,
     pub(super) summary: String,
@@ -54,7 +54,10 @@ impl Recipient {
 
     /// A lag that was reported must fall to half the limit, so that one that hovers around it notifies only once.
     pub(super) fn is_late(&self, lag: Duration, was_late: bool) -> bool {
-        self.lag_max.is_some_and(|lag_max| lag > if was_late { lag_max / 2 } else { lag_max })
+        let Some(lag_max) = self.lag_max else { return false };
+
+        let threshold = if was_late { lag_max / 2 } else { lag_max };
+        lag > threshold
     }
 
     /// Whether the service keeps an incident open until it is resolved, and ignores a resolution without an incident.
@@ -75,6 +78,7 @@ impl Recipient {
                 if let Some((label, text)) = detail {
                     details[*label] = escape::line(text).into();
                 }
+
                 let body = json!({
                     "routing_key": key.expose_secret(),
                     "dedup_key": format!("postbox-{:016x}-{kind}", postbox_engine::key_of(outbox, stream)),

@@ -52,7 +52,7 @@ pub(crate) struct Monitor {
     pub(crate) tenants: Option<Arc<Board>>,
     pub(crate) served: Vec<MonitoredStream>,
     pub(crate) queue: Option<Arc<Queue>>,
-    /// They know the consumers that the queue's database lists.
+    /// The streams' queue sinks, which know the consumers that the queue's database lists.
     pub(super) queue_sinks: Vec<QueueSink>,
     pub(crate) receivers: Vec<Arc<Receiver>>,
     pub(super) consumer_recipients: Vec<Recipient>,
@@ -119,9 +119,10 @@ impl MonitoredStream {
 
     /// Whether an operator has paused the stream. A relay that holds one of its leases knows that sooner than the poll.
     pub(crate) fn is_paused(&self, observations: &Observations) -> bool {
-        match self.counters.membership().leading {
-            true => self.counters.is_paused_by_operator(),
-            false => observations.is_paused(&self.stream),
+        if self.counters.membership().leading {
+            self.counters.is_paused_by_operator()
+        } else {
+            observations.is_paused(&self.stream)
         }
     }
 }
@@ -168,11 +169,14 @@ impl Monitor {
             MonitoredStream::new(&service.settings, database, name, stream.counters(), tally.clone())
         });
         let served: Vec<MonitoredStream> = served.collect();
+
         let receivers = receivers.iter().filter(|receiver| database.consumers().any(|name| name == receiver.name));
         let of_receivers = receivers.clone().filter_map(|receiver| consumers::reason_not_ready(receiver));
         let reasons = served.iter().map(MonitoredStream::starting).chain(of_receivers).collect();
+
         let admin = service.admin(database).ok().filter(|_| !database.is_queue);
         let polled_at = admin.as_ref().map(|_| Instant::now());
+
         Monitor {
             source: database.name.map(str::to_owned),
             admin,
@@ -237,11 +241,14 @@ pub(crate) struct HeartbeatState {
 impl HeartbeatState {
     /// The latency of the last heartbeat, or the age of a late heartbeat if that is greater.
     pub(crate) fn duration(&self) -> Option<Duration> {
-        self.latency.max(self.outstanding.map(|(since, _)| since.elapsed()).filter(|_| self.is_late()))
+        let age_if_late = self.outstanding.map(|(since, _)| since.elapsed()).filter(|_| self.is_late());
+        self.latency.max(age_if_late)
     }
+
     fn is_late(&self) -> bool {
         self.is_late_behind(Duration::ZERO)
     }
+
     /// Whether a heartbeat is late, given the age of the oldest pending event. A heartbeat that is queued behind an
     /// older event is not late.
     pub(super) fn is_late_behind(&self, backlog_age: Duration) -> bool {
@@ -257,7 +264,9 @@ mod tests {
     async fn no_stream_is_ready_before_the_first_check() {
         let config = "source.url = 'sqlite:unopened.db'\nstream.main.sink = 'stdout'\nstream.audit.sink = 'stdout'";
         let settings: Settings = toml::from_str(config).unwrap();
+
         let monitors = Monitor::all(&Service::new(&settings), &crate::streams::build_all(&settings).unwrap(), &[]);
+
         let reasons = monitors[0].observations().reasons;
         let reasons = Vec::from_iter(reasons.iter().map(|reason| (reason.stream.as_str(), reason.reason)));
         assert_eq!(reasons, [("audit", "starting"), ("main", "starting")]);

@@ -22,7 +22,10 @@ const POLL_TIMEOUT: Duration = Duration::from_secs(10);
 /// Polls until the future is dropped.
 pub(super) async fn run(monitor: &Monitor, admin: &dyn Admin) {
     tokio::time::sleep(FIRST_POLL_DELAY).await;
-    let (mut warned, mut unexplained) = (false, Vec::from_iter(&monitor.served));
+
+    let mut warned = false;
+    // The streams for which this relay may still have to log that it is a standby.
+    let mut unexplained = Vec::from_iter(&monitor.served);
     loop {
         compare_destinations(monitor, admin, |_| true).await;
 
@@ -34,14 +37,17 @@ pub(super) async fn run(monitor: &Monitor, admin: &dyn Admin) {
         };
         let result = tokio::time::timeout(POLL_TIMEOUT, poll).await;
         let elapsed = started.elapsed();
+
         {
             let mut observations = monitor.lock();
             let result = result.map_err(|_| format!("no response within {POLL_TIMEOUT:?}"));
             match result.and_then(|result| result.map_err(|error| error.to_string())) {
                 Ok((pauses, slots, streams)) => {
-                    (observations.slots, observations.pauses) = (slots, pauses);
-                    (observations.streams, observations.polled_at, observations.poll_failed) =
-                        (streams, Some(Instant::now()), false);
+                    observations.slots = slots;
+                    observations.pauses = pauses;
+                    observations.streams = streams;
+                    observations.polled_at = Some(Instant::now());
+                    observations.poll_failed = false;
                     observations.polls += 1;
                     warned = false;
                 }
@@ -49,18 +55,25 @@ pub(super) async fn run(monitor: &Monitor, admin: &dyn Admin) {
                     observations.poll_failed = true;
                     // A relay without a lease already logs its own database errors.
                     if !warned && monitor.served.iter().any(|served| served.counters.snapshot().leading) {
-                        tracing::warn!(%error, "could not query the stream status; delivery continues, but the database metrics are stale");
+                        tracing::warn!(
+                            %error,
+                            "could not query the stream status; delivery continues, but the database metrics are stale"
+                        );
                         warned = true;
                     }
                 }
             }
         }
+
         unexplained.retain(|served| !log_standby(monitor, served));
+
         let needs_check = monitor.lock().reasons.iter().any(Reason::concerns_database);
-        monitor.lock().finding = match needs_check {
-            true => tokio::time::timeout(2 * POLL_TIMEOUT, admin.blocking_problem()).await.ok().flatten(),
-            false => None,
+        let finding = if needs_check {
+            tokio::time::timeout(2 * POLL_TIMEOUT, admin.blocking_problem()).await.ok().flatten()
+        } else {
+            None
         };
+        monitor.lock().finding = finding;
 
         let next_poll = Instant::now() + (elapsed * POLL_INTERVAL_FACTOR).clamp(POLL_INTERVAL, POLL_INTERVAL_MAX);
         while Instant::now() < next_poll {

@@ -16,14 +16,14 @@ struct Subscription<'a> {
     stream: &'a str,
     recipient: &'a Recipient,
     /// The size of each kind of problem at the last check. A kind is absent until this relay has checked it.
-    told: BTreeMap<&'static str, u64>,
+    reported: BTreeMap<&'static str, u64>,
 }
 
 /// Checks the board until the future is dropped. Returns immediately if no stream has a recipient.
 pub(super) async fn run(monitor: &Monitor, board: &Board) {
     let mut subscriptions = Vec::new();
     for served in &monitor.served {
-        let subscribe = |recipient| Subscription { stream: &served.stream, recipient, told: BTreeMap::new() };
+        let subscribe = |recipient| Subscription { stream: &served.stream, recipient, reported: BTreeMap::new() };
         subscriptions.extend(served.recipients.iter().map(subscribe));
     }
 
@@ -33,7 +33,7 @@ pub(super) async fn run(monitor: &Monitor, board: &Board) {
 
         for subscription in &mut subscriptions {
             if !board.is_first_relay() {
-                subscription.told.clear();
+                subscription.reported.clear();
             } else if let Err(error) = subscription.check(&tenants).await {
                 tracing::warn!(stream = subscription.stream, %error, "could not send a notification, retrying");
             }
@@ -51,11 +51,11 @@ impl Subscription<'_> {
 
         let worst = tenants.iter().max_by_key(|tenant| tenant.lag(Some(stream)));
         let lag = worst.map_or(Duration::ZERO, |tenant| tenant.lag(Some(stream)));
-        let is_late = self.recipient.is_late(lag, self.told.get("lag") == Some(&1));
+        let is_late = self.recipient.is_late(lag, self.reported.get("lag") == Some(&1));
         let summary = format!("stream {stream} is {} behind", show_duration(Duration::from_secs(lag.as_secs())));
         self.report("lag", is_late.into(), summary, worst).await?;
 
-        // The lag of a tenant that cannot be reached is unknown, so whoever hears of lag hears of this instead.
+        // The lag of an unreachable tenant is unknown, so the recipients of lag notifications get this one instead.
         let is_failing = |tenant: &&Health| tenant.error.is_some() && self.recipient.is_late(Duration::MAX, false);
         let failing = tenants.iter().filter(is_failing).count() as u64;
         let first = tenants.iter().find(is_failing);
@@ -70,21 +70,21 @@ impl Subscription<'_> {
         summary: String,
         worst: Option<&Health>,
     ) -> Result<(), String> {
-        let before = self.told.get(kind).copied();
+        let before = self.reported.get(kind).copied();
         let is_resolved = size == 0;
 
-        let is_news = match before {
+        let should_notify = match before {
             None => !is_resolved || self.recipient.tracks_incidents(),
             Some(before) => size > before || (is_resolved && before > 0),
         };
-        if is_news {
+        if should_notify {
             let detail = worst.filter(|_| !is_resolved).map(|tenant| ("Worst tenant", tenant.name.clone()));
             let advice = if is_resolved { "" } else { ADVICE };
             let notice = Notice { kind, is_resolved, summary, detail, advice: advice.into() };
             self.recipient.send(self.stream, &notice).await?;
         }
 
-        self.told.insert(kind, size);
+        self.reported.insert(kind, size);
         Ok(())
     }
 }

@@ -1,5 +1,7 @@
 //! Monitors the tenants as if they were one outbox: a stream's status is the sum over all tenants. So the usual metrics
 //! and alerts apply, and their labels do not grow with the number of tenants.
+//!
+//! The data comes from the [`Board`], which holds the last known health of each tenant.
 
 use super::diagnosis::Problem;
 use super::readiness::log_changes;
@@ -39,10 +41,12 @@ fn total(stream: &str, tenants: &[Health]) -> StreamStatus {
 
     for tenant in tenants {
         let Some(status) = tenant.streams.iter().find(|status| status.stream == stream).cloned() else { continue };
-        total = total.and(match tenant.paused.contains(&status.stream) {
-            true => StreamStatus { oldest_unpublished: None, oldest_pending: None, oldest_held: None, ..status },
-            false => status,
-        });
+        let counted = if tenant.paused.contains(&status.stream) {
+            StreamStatus { oldest_unpublished: None, oldest_pending: None, oldest_held: None, ..status }
+        } else {
+            status
+        };
+        total = total.and(counted);
     }
     total
 }
@@ -63,5 +67,6 @@ fn reason_not_ready(stream: &str, board: &Board, tenants: &[Health]) -> Option<R
 
     let mut running = tenants.iter().filter(|tenant| tenant.activity == Activity::Running);
     let outage = running.next()?.outages.get(stream)?;
-    running.all(|tenant| tenant.outages.contains_key(stream)).then(|| reason(Problem::SinkUnavailable, Some(outage)))?
+    let affects_all = running.all(|tenant| tenant.outages.contains_key(stream));
+    if affects_all { reason(Problem::SinkUnavailable, Some(outage)) } else { None }
 }

@@ -1,7 +1,9 @@
 //! Gives one consumer past events from the outbox, ahead of the newer events in its queue.
 //!
 //! The consumer is paused meanwhile, and keeps receiving. Its past events get ids from a reserved range, so all later
-//! arrivals stand behind them. An interrupted backfill leaves the consumer paused, and is safe to repeat.
+//! arrivals are queued behind them. An interrupted backfill leaves the consumer paused, and is safe to repeat.
+//!
+//! The horizon is the time up to which the inbox has deleted the consumer's ids, and so cannot recognize duplicates.
 
 use super::error::Error;
 use super::membership::Membership;
@@ -23,9 +25,9 @@ pub(crate) struct BackfillRequest {
     pub(crate) consumer: String,
     /// Declares the consumer first.
     pub(crate) declaration: Option<Options>,
-    /// Its states do not count.
+    /// The events to backfill. The selection's states are ignored.
     pub(crate) selection: Selection,
-    /// Also the events that the inbox may have forgotten.
+    /// Includes the events whose ids may have expired from the inbox.
     pub(crate) allows_repeats: bool,
     /// Only the events that the consumer has ignored because of their type.
     pub(crate) only_ignored: bool,
@@ -79,6 +81,7 @@ impl Membership<'_> {
         if let Some(options) = &request.declaration {
             self.add(name, options).await?;
         }
+
         self.wait_for_stream(&stream).await?;
 
         let history = self.service.history(&stream).await?;
@@ -114,6 +117,7 @@ impl Membership<'_> {
         };
         let declare = |options| Declaration::new(DeclarerKind::Sql, options, self.roster.now);
         consumer.declarations.extend(request.declaration.clone().map(declare));
+
         if consumer.is_retired() {
             return Err(Error::invalid(
                 format!("consumer {name} was removed"),
@@ -129,12 +133,14 @@ impl Membership<'_> {
             return Err(Error::invalid(format!("consumer {name} gets several streams"), hint));
         }
 
-        let is_beside = |stream: &str| settings.queue_beside(stream).is_some_and(|it| it.name == self.database.name);
+        let shares_database =
+            |stream: &str| settings.queue_beside(stream).is_some_and(|it| it.name == self.database.name);
         let is_readable = |stream: &&str| settings.queue_beside(stream).is_some_and(|it| it.is_own_outbox());
-        let is_its_own = |stream: &&str| {
-            configured.is_some() || is_beside(stream) && (consumer.gets(stream) || request.declaration.is_some())
+        let feeds_consumer = |stream: &&str| {
+            configured.is_some() || shares_database(stream) && (consumer.gets(stream) || request.declaration.is_some())
         };
-        let Some(stream) = streams.pop().filter(is_readable).filter(is_its_own).filter(|_| keeps_ids(&consumer)) else {
+        let Some(stream) = streams.pop().filter(is_readable).filter(feeds_consumer).filter(|_| keeps_ids(&consumer))
+        else {
             return Err(Error::refused(
                 format!("consumer {name} does not get its events unchanged from an outbox on PostgreSQL or MySQL here"),
                 "pass the configuration that has its stream; otherwise use `postbox seek` for a broker, or `postbox \
@@ -142,7 +148,7 @@ impl Membership<'_> {
             ));
         };
 
-        let mut target = match configured.filter(|section| !is_beside(stream) || !section.is_fed_by_streams()) {
+        let mut target = match configured.filter(|section| !shares_database(stream) || !section.is_fed_by_streams()) {
             Some(section) => Target::new(name, section, &self.roster),
             None => Target::stored(settings, &consumer, stream, &self.roster)?,
         };
@@ -160,11 +166,12 @@ impl Membership<'_> {
         while began.elapsed() < STREAM_WAIT {
             let waited = began.elapsed();
             let shards = admin.poll_status().await?;
-            let mut led = shards.iter().filter(|shard| shard.stream == stream && shard.owner.is_some());
+            let mut owned = shards.iter().filter(|shard| shard.stream == stream && shard.owner.is_some());
 
-            let is_behind = led.any(|shard| shard.oldest_pending.is_some_and(|age| age >= waited));
+            let is_behind = owned.any(|shard| shard.oldest_pending.is_some_and(|age| age >= waited));
             let is_paused = admin.pauses().await?.iter().any(|pause| pause.stream == stream);
-            if !is_behind || is_paused && waited > settings.relay.lease {
+            let has_stopped = is_paused && waited > settings.relay.lease;
+            if !is_behind || has_stopped {
                 return Ok(());
             }
             tokio::time::sleep(STREAM_POLL).await;
@@ -192,7 +199,9 @@ impl Membership<'_> {
         let mut overtaken_keys = HashSet::new();
         for entry in entries.into_iter().rev() {
             match receipts.get(&entry.id) {
-                Some(Receipt::Applied) => drop(overtaken_keys.insert(entry.key)),
+                Some(Receipt::Applied) => {
+                    overtaken_keys.insert(entry.key);
+                }
                 Some(Receipt::Queued) => plan.ordered.push(entry),
                 None if request.only_ignored => {}
                 None if horizon.is_some_and(|horizon| entry.written_at <= horizon) => plan.too_old += 1,
@@ -208,7 +217,7 @@ impl Membership<'_> {
         Ok(plan)
     }
 
-    /// Ids that an operator or an older schema has deleted leave no horizon, so without one, the inbox is counted.
+    /// Deletions by an operator or an older schema record no horizon. Without one, this checks whether the inbox has lost ids.
     async fn horizon(&self, name: &str, entries: &[Entry]) -> Result<Option<i64>, Error> {
         if let Some(horizon) = self.link.horizon(name).await? {
             return Ok(Some(horizon));

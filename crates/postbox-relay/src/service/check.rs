@@ -12,7 +12,7 @@ use crate::validation::{Validator, check_unused_schemas};
 use postbox_engine::{Event, EventParts, Route};
 use postbox_sinks::connector::{Destinations, Diagnosis};
 use postbox_sources::admin::{Finding, RoutingSample, StreamStatus};
-use postbox_sources::internal::{expiry, objects};
+use postbox_sources::internal::{LeaseReport, expiry, objects};
 use std::collections::BTreeSet;
 use std::path::Path;
 
@@ -32,7 +32,9 @@ pub(super) fn destination_of(route: &Route, sample: &RoutingSample) -> Option<St
 
 /// `None` if the routes ignore or refuse the event.
 fn routed_to(route: &Route, parts: &EventParts<'_>) -> Option<String> {
-    Some(route.message(&Event::new(parts), false).ok()??.destination.to_string())
+    let event = Event::new(parts);
+    let routed = route.message(&event, false).ok()?;
+    routed.map(|message| message.destination.to_string())
 }
 
 /// The destinations of failed and recent events, which templates or the events themselves chose.
@@ -75,39 +77,47 @@ impl Service {
         let mut report = CheckReport::default();
         report.add(self.blocking(Validator::load).await.map(|_| Vec::new()).map_err(Failure::from));
         report.findings.extend(self.blocking(check_unused_schemas).await);
+
         let mut healthy = Vec::new();
         for database in self.settings.databases() {
             let first = report.findings.len();
             report.add(self.check_source(database).await);
-            report.findings[first..].iter_mut().for_each(|finding| finding.what = database.label(&finding.what));
+            for finding in &mut report.findings[first..] {
+                finding.what = database.label(&finding.what);
+            }
             if report.findings[first..].iter().all(|finding| finding.ok) {
                 healthy.push(database.name);
             }
         }
+
         for (name, stream) in &self.settings.stream {
             report.add(check_unused_sink_table(name, stream));
             let has_source = healthy.contains(&stream.source.as_deref());
             report.add(self.check_sink(name, stream, has_source).await);
+
             let finding = |Diagnosis { ok, message, .. }| Finding {
                 ok,
                 what: format!("stream {name}: registry: {message}"),
                 remedy: None,
             };
-            report
-                .add(self.check_schemas(name, has_source).await.map(|lines| lines.into_iter().map(finding).collect()));
+            let diagnoses = self.check_schemas(name, has_source).await;
+            report.add(diagnoses.map(|lines| lines.into_iter().map(finding).collect()));
         }
+
         for database in self.settings.databases().into_iter().filter(|database| healthy.contains(&database.name)) {
             report.add(self.check_progress(database).await);
         }
         for queue in self.settings.queues() {
             report.add(self.check_queue(queue).await);
         }
+
         for (name, _) in self.settings.receive.iter().filter(|(_, consumer)| !consumer.is_fed_by_streams()) {
             report.add(self.check_broker(name).await);
         }
         if healthy.len() == self.settings.databases().len() {
             report.findings.extend(self.check_stored_consumers().await);
         }
+
         if report.problems() == 0 {
             report.findings.extend(self.check_expiry().await);
 
@@ -152,10 +162,11 @@ impl Service {
     async fn check_source(&self, database: Database<'_>) -> Result<Vec<Finding>, Failure> {
         let admin = self.admin(database)?;
         let mut findings = admin.check().await;
-        // These outboxes check their whole schema themselves.
+        // postbox's own log checks its whole schema itself, and a source without SQL has no schema.
         if !database.is_log() && database.product_without_sql().is_none() {
             objects::check(&database.location(), &mut findings).await;
         }
+
         if let Some(mut folder) = database.section.archive.clone() {
             // A relay creates a tenant's folder.
             if self.settings.tenant.is_some() && !folder.exists() {
@@ -163,6 +174,7 @@ impl Service {
             }
             findings.push(self.blocking(move |_| check_archive(&folder)).await);
         }
+
         if findings.iter().all(|finding| finding.ok) {
             let status = admin.status().await?;
             findings.extend(Box::pin(super::commit_order::check(database)).await?);
@@ -178,35 +190,18 @@ impl Service {
     /// from here can see.
     async fn check_progress(&self, database: Database<'_>) -> Result<Vec<Finding>, Failure> {
         let admin = self.admin(database)?;
-        let (status, errors) = (admin.status().await?, admin.lease_errors().await?);
+        let status = admin.status().await?;
+        let errors = admin.lease_errors().await?;
+
         let mut findings = Vec::new();
         for first in status.iter().filter(|shard| shard.shard == 0) {
             findings.extend(self.check_destinations(database, &first.stream).await?);
         }
 
         for shard in &status {
-            let (stream, halts) =
-                (&shard.stream, database.stream(&shard.stream).is_some_and(|s| s.dead == DeadName::Halt));
-            let (what, remedy) = match (&shard.owner, stall(database, shard, &errors)) {
-                _ if halts && shard.dead > 0 => (
-                    format!(
-                        "halted, because an event is dead: {}",
-                        shard.last_error.as_deref().and_then(|e| e.lines().next()).unwrap_or_default()
-                    ),
-                    "run `postbox events list --state dead`, then `postbox events retry` or `postbox events discard`",
-                ),
-                (Some(relay), Some(cause)) => (
-                    format!("relay {relay} makes no progress: {cause}"),
-                    "the relay keeps trying, and this report ends with its next success",
-                ),
-                (None, Some(cause)) if errors.iter().any(|report| report.is_failed_start && report.error == cause) => (
-                    format!("a relay cannot start: {cause}"),
-                    "the relay keeps trying, and this report ends with its next success",
-                ),
-                _ => continue,
-            };
-            let finding = Finding { ok: false, what: format!("stream {stream}: {what}"), remedy: Some(remedy.into()) };
-            if !findings.contains(&finding) {
+            if let Some(finding) = check_shard(database, shard, &errors)
+                && !findings.contains(&finding)
+            {
                 findings.push(finding);
             }
         }
@@ -218,6 +213,7 @@ impl Service {
         let database = self.settings.database_of(stream);
         let admin = self.admin(database)?;
         let mut findings = admin.check_stream(name).await?;
+
         // Such a source reports the order in which it reads.
         if stream.dead == DeadName::Skip && !database.is_own_outbox() {
             findings.push(Finding {
@@ -226,9 +222,13 @@ impl Service {
                 remedy: Some(format!("to make them wait for it, set dead = \"block\" under [stream.{name}]")),
             });
         }
-        findings.iter_mut().for_each(|finding| finding.what = format!("stream {name}: {}", finding.what));
-        findings
-            .extend(admin.preview(name).await?.map(|next| preview::describe(name, route, &next)).unwrap_or_default());
+        for finding in &mut findings {
+            finding.what = format!("stream {name}: {}", finding.what);
+        }
+
+        if let Some(next) = admin.preview(name).await? {
+            findings.extend(preview::describe(name, route, &next));
+        }
         Ok(findings)
     }
 
@@ -243,22 +243,53 @@ impl Service {
         let fixed = route.fixed_topics().chain(stream.dead_topic.as_deref()).chain(sampled.iter().map(String::as_str));
         let fixed = Vec::from_iter(BTreeSet::from_iter(fixed));
         let results = sink.diagnose(&Destinations::new(fixed, route.has_templates())).await;
+
         let warning = sink.warning().map(|warning| Diagnosis::passed(format!("warning: {warning}")));
         let finding = |Diagnosis { ok, message, .. }| Finding {
             ok,
             what: format!("stream {name}: sink {}: {message}", stream.sink.name()),
             remedy: None,
         };
+
         let of_source = if sample { self.check_stream(name, stream, &route).await? } else { Vec::new() };
         Ok(of_source.into_iter().chain(split).chain(warning.into_iter().chain(results).map(finding)).collect())
     }
+}
+
+/// Reports a shard that is halted or stalled, or that a relay cannot start.
+fn check_shard(database: Database<'_>, shard: &StreamStatus, errors: &[LeaseReport]) -> Option<Finding> {
+    let stream = &shard.stream;
+    let failure = |what: String, hint: &str| Finding {
+        ok: false,
+        what: format!("stream {stream}: {what}"),
+        remedy: Some(hint.into()),
+    };
+
+    let halts = database.stream(stream).is_some_and(|settings| settings.dead == DeadName::Halt);
+    if halts && shard.dead > 0 {
+        let error = shard.last_error.as_deref().and_then(|error| error.lines().next()).unwrap_or_default();
+        let hint = "run `postbox events list --state dead`, then `postbox events retry` or `postbox events discard`";
+        return Some(failure(format!("halted, because an event is dead: {error}"), hint));
+    }
+
+    let cause = stall(database, shard, errors)?;
+    let is_failed_start = errors.iter().any(|report| report.is_failed_start && report.error == cause);
+    let what = match &shard.owner {
+        Some(relay) => format!("relay {relay} makes no progress: {cause}"),
+        None if is_failed_start => format!("a relay cannot start: {cause}"),
+        None => return None,
+    };
+    Some(failure(what, "the relay keeps trying, and this report ends with its next success"))
 }
 
 /// An unwritable archive stalls retention, but only days later, when the first events expire.
 fn check_archive(folder: &Path) -> Finding {
     let probe = folder.join(format!(".check-{}", uuid::Uuid::now_v7()));
     // The probe has content, because a full disk still accepts an empty file.
-    match std::fs::write(&probe, [0; 1 << 16]).and(std::fs::remove_file(&probe)) {
+    let written = std::fs::write(&probe, [0; 1 << 16]);
+    let removed = std::fs::remove_file(&probe);
+
+    match written.and(removed) {
         Ok(()) => Finding { ok: true, what: format!("archive {}: can be written", folder.display()), remedy: None },
         Err(error) => Finding {
             ok: false,
@@ -275,6 +306,7 @@ fn check_stored_stream(database: Database<'_>, stream: &str, status: &[StreamSta
         let problem = shard_count_mismatch(database, shards.next()?, status)?;
         return Some(Finding { ok: false, what: format!("stream {stream}: {problem}"), remedy: None });
     }
+
     let consequence = if database.is_log() { "retention keeps events for it" } else { "its progress is still stored" };
     shards.all(|shard| shard.owner.is_none()).then(|| Finding {
         ok: false,

@@ -20,7 +20,7 @@ impl Service {
         }
     }
 
-    /// Only a migration stores the key, so a relay that starts without one says where it has no effect.
+    /// Warns at a relay's start if `commit_order = true` has no effect, because no migration has stored it yet.
     pub(crate) async fn warn_of_missing_commit_order(&self) {
         let settings = &self.settings;
         let asks = |database: &Database<'_>| settings.tenants.is_none() && database.section.commit_order == Some(true);

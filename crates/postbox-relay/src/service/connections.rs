@@ -6,7 +6,7 @@ use postbox_sources::admin::{Finding, StreamStatus};
 use postbox_sources::internal::connection_limit::{self, Limit};
 
 /// One for a status query, and one for retention or the start of a shard. A starting relay needs both at once.
-const OCCASIONAL: i64 = 2;
+const OCCASIONAL_CONNECTIONS: i64 = 2;
 
 /// What one relay keeps open while it serves every shard, and fills the queue in the same database.
 fn kept_open(settings: &Settings, database: Database<'_>, status: &[StreamStatus]) -> i64 {
@@ -16,9 +16,10 @@ fn kept_open(settings: &Settings, database: Database<'_>, status: &[StreamStatus
     let shards = streams.map(|(name, stream)| stream.shards.map_or_else(|| stored(name), usize::from)).sum();
 
     let reading = settings.stream_connections(database, shards);
-    // Without a consumer, a stream only reads their list.
+    // Without a configured consumer, a stream needs at most one more connection, to read the list of subscribers.
     if database.queue().consumers().next().is_none() {
-        return (reading + usize::from(database.name.is_none() && settings.may_have_subscribers())) as i64;
+        let reads_subscribers = database.name.is_none() && settings.may_have_subscribers();
+        return (reading + usize::from(reads_subscribers)) as i64;
     }
 
     (reading + settings.inlet_connections(database)) as i64
@@ -34,7 +35,7 @@ pub(super) async fn check(
     }
 
     let kept = kept_open(settings, database, status);
-    let peak = kept + OCCASIONAL;
+    let peak = kept + OCCASIONAL_CONNECTIONS;
     let Some(Limit { name, connections }) = connection_limit::read(&database.location()).await? else {
         return Ok(None);
     };

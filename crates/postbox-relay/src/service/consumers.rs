@@ -91,6 +91,7 @@ impl Consumer<'_> {
             message: format!("Events that wait for a handler: {}", work.unhandled),
             hint: "deploy a worker that handles their type and version; a type that nobody declares lapses after 5 minutes",
         });
+
         [copy, absent, slow, unhandled].into_iter().flatten()
     }
 }
@@ -125,7 +126,8 @@ fn running_json(Running { worker, event_id, event_type, duration, .. }: &Running
 impl Service {
     /// Every configured consumer whose database answers.
     pub(crate) async fn consumers(&self) -> Partial<Vec<Consumer<'_>>> {
-        let (mut value, mut errors) = (Vec::new(), Vec::new());
+        let mut value = Vec::new();
+        let mut errors = Vec::new();
         for database in self.settings.queues() {
             match self.consumers_in(database).await {
                 Ok(consumers) => value.extend(consumers),
@@ -138,8 +140,8 @@ impl Service {
     async fn consumers_in<'a>(&self, database: Database<'a>) -> Result<Vec<Consumer<'a>>, Error> {
         let stored = self.queue(database)?.consumers().await?;
         let consumer = |name: &str| {
-            let (section, status) =
-                (&self.settings.receive[name], stored.iter().find(|status| status.consumer == name));
+            let section = &self.settings.receive[name];
+            let status = stored.iter().find(|status| status.consumer == name);
             let status =
                 status.cloned().unwrap_or_else(|| ConsumerStatus { consumer: name.into(), ..Default::default() });
             Consumer { database, from: section.origin(), needs_receiver: !section.is_fed_by_streams(), status }
@@ -152,20 +154,24 @@ impl Service {
         let mut findings = self.admin(database)?.check().await;
         objects::check(&database.location(), &mut findings).await;
         findings.extend(database.consumers().filter_map(|name| self.mixed_sources(name)));
-        findings.iter_mut().for_each(|finding| finding.what = database.label(&finding.what));
+        for finding in &mut findings {
+            finding.what = database.label(&finding.what);
+        }
+
         if findings.iter().all(|finding| finding.ok) {
-            findings.extend(self.consumers_in(database).await?.iter().flat_map(progress));
+            findings.extend(self.consumers_in(database).await?.iter().flat_map(check_consumer_progress));
         }
         Ok(findings)
     }
 
-    /// The sources may be tenants, which must not get each other's events.
+    /// Warns if a consumer gets the events of several sources. They may be tenants, which must not get each other's events.
     fn mixed_sources(&self, name: &str) -> Option<Finding> {
         let consumer = &self.settings.receive[name];
         let feeding = self.settings.stream.values().filter(|stream| stream.sink == SinkType::QUEUE);
         let sources = BTreeSet::from_iter(feeding.map(|stream| &stream.source)).len();
 
-        (sources > 1 && consumer.is_fed_by_streams() && consumer.streams.is_none()).then(|| Finding {
+        let gets_all_streams = consumer.is_fed_by_streams() && consumer.streams.is_none();
+        (sources > 1 && gets_all_streams).then(|| Finding {
             ok: true,
             what: format!("warning: consumer {name} gets the events of {sources} sources"),
             remedy: Some(format!("list the streams that it should get in receive.{name}.streams")),
@@ -175,6 +181,7 @@ impl Service {
     pub(super) async fn check_broker(&self, consumer: &str) -> Result<Vec<Finding>, Failure> {
         let name = consumer.to_owned();
         let receiver = self.blocking(move |settings| Receiver::new(settings, &name)).await?;
+
         let from = self.settings.receive[consumer].origin();
         let finding = |Diagnosis { ok, message, .. }| Finding {
             ok,
@@ -185,23 +192,26 @@ impl Service {
     }
 }
 
-fn progress(checked: &Consumer<'_>) -> Vec<Finding> {
+fn check_consumer_progress(checked: &Consumer<'_>) -> Vec<Finding> {
     let ConsumerStatus { consumer, receiver, stall, dead, early, .. } = &checked.status;
     let stall = receiver.as_ref().zip(stall.as_ref()).map(|(receiver, cause)| Finding {
         ok: false,
         what: format!("consumer {consumer}: receiver {receiver} makes no progress: {cause}"),
         remedy: Some("the receiver keeps trying, and this report ends with its next success".into()),
     });
+
     let counts = [("dead", dead), ("early", early)].into_iter().filter(|(_, count)| **count > 0);
     let warnings = counts.map(|(state, count)| Finding {
         ok: true,
         what: format!("warning: consumer {consumer}: {state} events: {count}"),
         remedy: Some(format!("run `postbox events list --consumer {consumer} --state {state}`")),
     });
+
     let of_workers = checked.worker_problems().map(|problem| Finding {
         ok: true,
         what: format!("warning: consumer {consumer}: {}", problem.message.to_lowercase()),
         remedy: Some(problem.hint.into()),
     });
+
     stall.into_iter().chain(warnings).chain(of_workers).collect()
 }

@@ -1,4 +1,7 @@
-//! Ends the wait of a copied database's workers, and guards the reset that makes a copy a clean staging database.
+//! Tasks for a database that was restored or copied, whose workers get no events until an operator intervenes.
+//!
+//! A rebase lets the workers continue. `reset-copy` makes the copy a clean staging database, and its guards keep it from
+//! running on the original.
 
 use super::error::Error;
 use super::sources::Service;
@@ -8,7 +11,7 @@ use postbox_sources::internal::copies::{self, Inherited, Reset};
 pub(crate) struct ResetRequest {
     /// The name of the database that the operator means.
     pub(crate) database: String,
-    /// The operator vouches that it is a copy.
+    /// The operator confirms that the database is a copy, although postbox cannot verify that.
     pub(crate) allows_unverified: bool,
     pub(crate) who: String,
     pub(crate) why: Option<String>,

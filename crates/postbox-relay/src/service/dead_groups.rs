@@ -83,7 +83,7 @@ fn group_similar(members: &[&Member<'_>]) -> Vec<DeadGroup> {
         let filter = ErrorMatch::Pattern(pattern.clone());
         let selected = members.iter().filter(|member| filter.matches(&member.line));
 
-        // `*` also matches words that are no values. Discarding a group must not discard the events of another.
+        // `*` also matches words that are not values. Discarding a group must not discard the events of another.
         if similar.len() > 1 && selected.count() == similar.len() {
             groups.push(summarize(pattern, &similar));
         } else {

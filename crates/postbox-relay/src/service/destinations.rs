@@ -9,11 +9,11 @@ use postbox_sources::admin::{Finding, Trace};
 use postbox_sources::internal::StoredDestinations;
 use serde_json::{Value, json};
 
-/// A stream's record at one moment.
+/// The destinations that a stream's relays have recorded in the database.
 #[derive(Clone, Default)]
 pub(crate) struct Destinations {
     record: Record,
-    /// With its hint.
+    /// Set while the relays have different destinations. The string is the hint.
     pub(crate) conflict: Option<(Conflict, String)>,
     needs_migration: bool,
 }
@@ -91,7 +91,7 @@ impl Service {
         }))
     }
 
-    /// `None` for a consumer, for an event that is not published, and if the record does not tell.
+    /// `None` for a consumer, for an event that is not published, and if no destination was recorded for it.
     pub(crate) async fn sent_to(&self, trace: &Trace) -> Option<SentTo> {
         let published = trace.published_at.as_ref()?.parse::<jiff::Timestamp>().ok()?.as_microsecond();
         let database = self.database_of_stream(&trace.stream).await.ok().filter(|database| !database.is_queue)?;

@@ -23,11 +23,12 @@ pub(crate) struct ErasePlan<'a> {
 impl Service {
     /// Fails unless every database answers, so that no erasure is partial from the start.
     pub(crate) async fn plan_erasure(&self, request: EraseRequest) -> Result<ErasePlan<'_>, Error> {
-        if request.aggregate.split_once('/').is_none_or(|(kind, _)| kind.is_empty()) || request.aggregate.contains('\0')
-        {
+        let has_type = request.aggregate.split_once('/').is_some_and(|(kind, _)| !kind.is_empty());
+        if !has_type || request.aggregate.contains('\0') {
             let problem = format!("{:?} is not one aggregate; nothing was changed", request.aggregate);
             return Err(Error::invalid(problem, "write --aggregate TYPE/ID, such as customer/42"));
         }
+
         let mut found = Vec::new();
         for database in self.settings.stores() {
             let counted = async {
@@ -86,6 +87,7 @@ impl<'a> ErasePlan<'a> {
     /// Erases the outboxes before the queues, which they feed.
     pub(crate) async fn execute(&self) -> Result<Vec<(Database<'a>, Erased)>, Error> {
         self.require_consent()?;
+
         let mut erased = Vec::new();
         for (database, _) in &self.found {
             let result = self.service.admin(*database)?.erase(&self.request.erasure(*database, false)).await;

@@ -34,6 +34,7 @@ impl EventDetail {
             Some(Payload::Json(text)) => (Some(text.as_str()), None),
             Some(Payload::Binary(bytes)) => (None, Some(STANDARD.encode(bytes))),
         };
+
         json!({
             "event_id": event.event_id,
             "event_type": event.event_type,
@@ -59,6 +60,7 @@ impl Service {
         if let Ok(uuid) = id.parse() {
             return self.stored_uuid(uuid).await;
         }
+
         let tables: Vec<_> =
             self.settings.databases().into_iter().filter(|database| !database.is_own_outbox()).collect();
         let (uuid, hint) = match tables[..] {
@@ -66,6 +68,7 @@ impl Service {
             [] => (None, ""),
             _ => (None, "; with several tables, an original id is ambiguous"),
         };
+
         let hint = format!("use the `event_id` header, or an id from `postbox events list`{hint}");
         uuid.ok_or_else(|| Error::invalid(format!("the event id {id:?} is not a UUID"), hint))
     }
@@ -87,16 +90,19 @@ impl Service {
         limit: usize,
     ) -> Result<Partial<Vec<Listed>>, Error> {
         search::validate(selection, filter)?;
+
         let mut selection = selection.clone();
         if filter.error.is_some() && selection.states.is_empty() {
             selection.states = vec!["dead".into(), "retry".into()];
         }
         let selection = &selection;
+
         let mut databases = match &selection.stream {
             Some(stream) => vec![self.database_of_stream(stream).await?],
             None => self.settings.stores(),
         };
         databases.retain(|database| database.is_queue || selection.states != [search::EARLY]);
+
         let results = self
             .query_each(databases, |admin| async move { Ok(admin.list_where(selection, filter, limit).await?) })
             .await;
@@ -125,11 +131,13 @@ impl Service {
     pub(crate) async fn show(&self, id: Uuid) -> Result<EventDetail, Error> {
         let results = self.query_each(self.settings.stores(), |admin| async move {
             let Some(event) = admin.show(&id.to_string()).await? else { return Ok(None) };
-            let (traces, failures) = (self.traces(&*admin, id).await?, admin.attempts(&id.to_string()).await?);
+            let traces = self.traces(&*admin, id).await?;
+            let failures = admin.attempts(&id.to_string()).await?;
             Ok(Some(EventDetail { event, traces, failures }))
         });
         let Partial { value, errors } = results.await;
         let mut detail = value.into_iter().find_map(|(_, detail)| detail).ok_or_else(|| self.not_found(id, errors))?;
+
         // A queue still knows an event that it has applied, and no longer holds.
         let of_queues =
             self.query_each(self.settings.queues(), |admin| async move { self.traces(&*admin, id).await }).await;
@@ -140,14 +148,16 @@ impl Service {
 
     /// An event counts as missing only if every database answered.
     fn not_found(&self, id: Uuid, mut errors: Vec<Error>) -> Error {
-        let (place, hint) = match self.settings.stream.is_empty() {
-            true => ("queue", "it has not arrived, or it was applied; `postbox trace` tells which"),
-            false => (
+        let (store, hint) = if self.settings.stream.is_empty() {
+            ("queue", "it has not arrived, or it was applied; `postbox trace` tells which")
+        } else {
+            (
                 "outbox",
                 "it was never committed, retention has deleted it, or its source stores only events that were held",
-            ),
+            )
         };
-        let message = format!("no event {id} is in the {place}");
+
+        let message = format!("no event {id} is in the {store}");
         errors.pop().unwrap_or(Error { kind: ErrorKind::EventNotFound, message, hint: Some(hint.into()) })
     }
 
@@ -157,17 +167,21 @@ impl Service {
             let hint = "correct the payload, or its schema in schemas.dir";
             return Err(Error::refused(format!("the event was not written: {reason}"), hint));
         }
-        Ok(self.admin(self.settings.select_database(source)?)?.publish(event).await?)
+
+        let database = self.settings.select_database(source)?;
+        Ok(self.admin(database)?.publish(event).await?)
     }
 
     /// The tables record an ignored event as published, so the current routes decide whether it is shown as ignored.
     /// Its timestamps are kept, because it may have been sent under earlier routes.
     async fn traces(&self, admin: &dyn Admin, id: Uuid) -> Result<Vec<Trace>, Error> {
-        let (id, streams) = (id.to_string(), &self.settings.stream);
+        let id = id.to_string();
+        let streams = &self.settings.stream;
         let mut traces = admin.trace(&id).await?;
         if !streams.values().any(|stream| stream.has_ignore_rule()) {
             return Ok(traces);
         }
+
         let Some(event) = admin.show(&id).await? else { return Ok(traces) };
         let routing = |stream: &str| {
             streams.get(stream)?.routing(&event.aggregate_type, &event.event_type, event.destination.as_deref())

@@ -21,14 +21,14 @@ pub(crate) struct Leftovers {
     /// Whether events from before the run may be unread. The count of pending events can be 0 even so.
     pub(crate) is_behind: bool,
     pub(crate) is_paused: bool,
-    /// The change log forgets, and the stream has not stored its position during this run.
+    /// The source is a change log whose entries expire, and the stream has not stored its position during this run.
     pub(crate) has_old_position: bool,
     pub(crate) pending: u64,
     pub(crate) retry: u64,
     pub(crate) waiting: u64,
     pub(crate) replay: u64,
     pub(crate) dead: u64,
-    /// These are not due, so they are not left.
+    /// Events that are not due yet. The run does not wait for them.
     pub(crate) delayed: u64,
     pub(crate) last_error: Option<String>,
 }
@@ -46,7 +46,8 @@ fn is_behind(status: &StreamStatus, running_for: Duration) -> bool {
 
 impl Service {
     pub(crate) async fn begin_run(&self) -> Result<Run, Error> {
-        let (began, mut log_ends) = (Instant::now(), BTreeMap::new());
+        let began = Instant::now();
+        let mut log_ends = BTreeMap::new();
         for (name, stream) in &self.settings.stream {
             let positions = self.admin(self.settings.database_of(stream))?.log_positions(name).await?;
             log_ends.extend(positions.map(|(_, end)| (name.clone(), end)));
@@ -60,12 +61,14 @@ impl Service {
         for (name, stream) in &self.settings.stream {
             let database = self.settings.database_of(stream);
             let admin = self.admin(database)?;
+
             // The position comes first. An event that it has passed is then published, or in the status.
             let position = admin.log_positions(name).await?.map(|(position, _)| position);
             let running_for = run.began.elapsed();
             let shards = Vec::from_iter(admin.poll_status().await?.into_iter().filter(|shard| shard.stream == *name));
             let has_unread = shards.is_empty() || shards.iter().any(|shard| is_behind(shard, running_for));
             let status = shards.into_iter().reduce(StreamStatus::and).unwrap_or_default();
+
             all.push(Leftovers {
                 stream: name.clone(),
                 is_behind: has_unread || position < run.log_ends.get(name).copied(),

@@ -90,7 +90,11 @@ impl Service {
     /// For the option `--migrate`. A failure does not prevent the start, because nothing may need those routines.
     pub(crate) async fn restore_routines_at_start(&self, database: Database<'_>) {
         match self.restore_routines(database).await {
-            Ok(changes) => changes.iter().for_each(|change| tracing::warn!("{change}")),
+            Ok(changes) => {
+                for change in changes {
+                    tracing::warn!("{change}");
+                }
+            }
             Err(error) => tracing::warn!(%error, "could not restore missing routines"),
         }
     }
@@ -121,16 +125,18 @@ impl Service {
 
     /// Refuses a stream that is still configured or running.
     pub(crate) async fn plan_retire<'a>(&'a self, stream: &'a str) -> Result<RetirePlan<'a>, Error> {
-        // Leftovers come first: a stream that moved to another database is retired in the old one.
+        // A stream that moved to another database is retired in the old one, so its leftover progress is looked for first.
         let database = match self.database_with_leftovers(stream).await? {
             Some(database) => database,
             None => self.database_of_stream(stream).await?,
         };
+
         let mut shards = self.admin(database)?.status().await?;
         shards.retain(|shard| shard.stream == stream);
         let Some(status) = shards.into_iter().reduce(|all, shard| all.and(shard)) else {
             return Err(Error::refused(format!("there is no stream {stream}"), "`postbox status` lists the streams"));
         };
+
         if database.stream(stream).is_some() {
             return Err(Error::refused(format!("stream {stream} is in this configuration"), REMOVE_FIRST));
         }
@@ -144,6 +150,7 @@ impl Service {
                 format!("run `postbox resume {stream}` first"),
             ));
         }
+
         let slot = self.admin(database)?.slots().await?.into_iter().find(|slot| slot.stream == stream);
         Ok(RetirePlan {
             pending: status.pending,
@@ -160,6 +167,7 @@ impl Service {
         if held == 0 {
             return Ok(());
         }
+
         let mut hint = format!(
             "run the stream until they are published, or run \
              `postbox events discard --stream {stream} --state dead,retry,waiting,delayed`"

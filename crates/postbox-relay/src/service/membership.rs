@@ -1,4 +1,6 @@
 //! Lists, adds, renames and removes the consumers that a database stores, and takes a stream back from a broker.
+//!
+//! The roster is the list of these consumers. To take a stream back is to deliver it directly to their queues again.
 
 use super::error::{Error, ErrorKind};
 use super::roster::open;
@@ -9,8 +11,9 @@ use postbox_sources::admin::{Admin, Pause, PauseChange};
 use postbox_sources::internal::queue::{Link, Operation, Options, Roster, StoredConsumer};
 use std::sync::Arc;
 
-/// The reason of a pause that ends with its command. A repeated command knows by it that the pause is not an operator's.
-const UNFINISHED: &str = "`postbox consumers` is changing or has renamed it; repeat that command if it was interrupted";
+/// Marks a pause that lasts only while a command runs, so that a repeated command can tell it from an operator's pause.
+const COMMAND_PAUSE_REASON: &str =
+    "`postbox consumers` is changing or has renamed it; repeat that command if it was interrupted";
 
 /// The stored consumers of one database, and who is changing them.
 pub(crate) struct Membership<'a> {
@@ -27,7 +30,8 @@ impl Service {
     pub(crate) async fn rosters(&self) -> Result<Vec<(Database<'_>, Roster)>, Error> {
         let mut rosters = Vec::new();
         for database in self.listing_databases() {
-            rosters.push((database, open(database).await.map_err(|error| error.in_database(database))?.1));
+            let (_, roster) = open(database).await.map_err(|error| error.in_database(database))?;
+            rosters.push((database, roster));
         }
         Ok(rosters)
     }
@@ -132,10 +136,10 @@ impl Membership<'_> {
     pub(crate) async fn rename(&self, old: &str, new: &str) -> Result<(), Error> {
         let events = self.plan_rename(old, new).await?;
 
-        // Otherwise an interrupted command has done this.
+        // If the old name is gone, an interrupted command has already renamed the consumer.
         if self.existing(old).is_ok() {
             self.link.create(new).await?;
-            let reason = self.pause_of(old).await?.map_or(Some(UNFINISHED.into()), |pause| pause.why);
+            let reason = self.pause_of(old).await?.map_or(Some(COMMAND_PAUSE_REASON.into()), |pause| pause.why);
             self.set_paused(new, true, reason).await?;
             self.pause(old).await?;
 
@@ -205,12 +209,12 @@ impl Membership<'_> {
     }
 
     pub(super) async fn pause(&self, name: &str) -> Result<(), Error> {
-        self.set_paused(name, true, Some(UNFINISHED.into())).await
+        self.set_paused(name, true, Some(COMMAND_PAUSE_REASON.into())).await
     }
 
-    /// An operator's own pause stays.
+    /// Ends a command's pause, but not one that an operator has set.
     pub(super) async fn resume(&self, name: &str) -> Result<(), Error> {
-        if self.pause_of(name).await?.is_some_and(|pause| pause.why.as_deref() == Some(UNFINISHED)) {
+        if self.pause_of(name).await?.is_some_and(|pause| pause.why.as_deref() == Some(COMMAND_PAUSE_REASON)) {
             self.set_paused(name, false, None).await?;
         }
         Ok(())

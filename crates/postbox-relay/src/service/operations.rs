@@ -77,6 +77,7 @@ impl Service {
     ) -> Result<OperationPlan<'_>, Error> {
         let OperationRequest { verb, selection, mut filter, to, rate, from_archive, operator, reason } = request;
         validate(verb, &selection, &filter)?;
+
         let database = match selection.stream.as_ref().or(to.as_ref()) {
             Some(stream) => self.database_of_stream(stream).await?,
             None => self.single_database(verb, &selection, &filter).await?,
@@ -84,35 +85,42 @@ impl Service {
         if !database.is_queue && selection.states.iter().any(|state| state == search::EARLY) {
             return Err(Error::invalid("only a consumer's queue has early events", "add --consumer"));
         }
-        if let Some(to) =
-            to.as_ref().filter(|to| self.settings.stream.contains_key(*to) && database.stream(to).is_none())
+        if let Some(to) = &to
+            && self.settings.stream.contains_key(to)
+            && database.stream(to).is_none()
         {
             let problem = format!("stream {to} reads another database than these events are in; nothing was changed");
             return Err(Error::invalid(problem, "set --to to a stream of the same outbox"));
         }
+
         let archive = database.section.archive.clone().filter(|_| from_archive);
         if from_archive && archive.is_none() {
             let hint = "set it to the folder that the relays of this outbox archive into";
             return Err(Error::invalid(format!("{}.archive is not set", database.key()), hint));
         }
+
         let target = to.as_ref().or(selection.stream.as_ref());
-        let ignoring = self.settings.stream.iter().find(|(name, stream)| {
+        let ignoring_stream = self.settings.stream.iter().find(|(name, stream)| {
             verb == Verb::Replay && target.is_none_or(|target| target == *name) && stream.has_ignore_rule()
         });
+
         let words = describe(&selection, &filter) + if from_archive { " --archive" } else { "" };
         let act = Act { verb, selection, words, to, rate, archive, unchanged: None, who: operator, why: reason };
-        let (admin, states) = (self.admin(database)?, act.states());
+        let admin = self.admin(database)?;
+        let states = act.states();
         let mut counts = admin.count_where(&act, &filter, progress).await?;
         let included = counts.remove(INCLUDED_RETRY);
         filter.timeout = None;
+
         let (mut affected, unaffected): (Counts, Counts) =
             counts.into_iter().partition(|(state, _)| states.contains(state));
         affected.extend(included.map(|count| ("retry".into(), count)));
+
         Ok(OperationPlan {
             database,
             affected,
             unaffected,
-            ignoring_stream: ignoring.map(|(name, _)| name.clone()),
+            ignoring_stream: ignoring_stream.map(|(name, _)| name.clone()),
             admin,
             act,
             filter,
@@ -230,14 +238,16 @@ fn validate(verb: Verb, selection: &Selection, filter: &Filter) -> Result<(), Er
     if verb == Verb::Replay && filter.error.is_some() {
         return Err(Error::invalid("a published event has no error to search for", "omit the error filter"));
     }
+
     let is_allowed = |state: &str| verb.states().contains(&state) || (verb, state) == (Verb::Retry, search::EARLY);
     if let Some(state) = selection.states.iter().find(|state| !is_allowed(state)) {
         let problem = format!("cannot {} events in the state {state}", verb.name());
         return Err(Error::invalid(problem, format!("use one of these states: {}", verb.states().join(", "))));
     }
-    let selects_all = Selection { stream: None, ..selection.clone() } == Selection::default()
-        && filter.headers.is_empty()
-        && filter.error.is_none();
+
+    let selection_is_empty = Selection { stream: None, ..selection.clone() } == Selection::default();
+    let filter_is_empty = filter.headers.is_empty() && filter.error.is_none();
+    let selects_all = selection_is_empty && filter_is_empty;
     if selects_all && verb != Verb::Retry {
         let problem = format!("specify which events to {}; nothing was changed", verb.name());
         return Err(Error::invalid(
@@ -256,6 +266,7 @@ pub(super) fn describe(selection: &Selection, filter: &Filter) -> String {
     if events.len() > IDS_MAX {
         words.push(format!("and {} more", events.len() - IDS_MAX));
     }
+
     let time = |moment: Moment| match moment {
         Moment::Ago(age) => show_duration(age),
         Moment::At(micros) => jiff::Timestamp::from_microsecond(micros).map(|t| t.to_string()).unwrap_or_default(),
@@ -269,6 +280,7 @@ pub(super) fn describe(selection: &Selection, filter: &Filter) -> String {
         ("stream", stream),
         ("error", filter.error.as_ref().map(|error| format!("{:?}", search::error_text(error)))),
     ];
+
     words.extend(filter.headers.iter().map(|(name, value)| format!("--header {name}={value}")));
     words.extend(filters.into_iter().filter_map(|(name, value)| Some(format!("--{name} {}", value?))));
     words.join(" ")

@@ -13,22 +13,28 @@ impl Service {
                 "`postbox status` lists the streams",
             ));
         }
-        Ok(self.admin(self.database_of_stream(&change.stream).await?)?.set_paused(change).await?)
+
+        let database = self.database_of_stream(&change.stream).await?;
+        Ok(self.admin(database)?.set_paused(change).await?)
     }
 
     /// The named stream, or else the only configured one.
     pub(crate) fn stream_name<'a>(&'a self, name: Option<&'a str>) -> Result<&'a str, Error> {
-        only(name, self.settings.stream.keys(), "streams")
+        named_or_only(name, self.settings.stream.keys(), "streams")
     }
 
     /// Like [`Service::stream_name`], among streams and consumers.
     pub(crate) fn pausable_name<'a>(&'a self, name: Option<&'a str>) -> Result<&'a str, Error> {
         let kinds = if self.settings.receive.is_empty() { "streams" } else { "streams or consumers" };
-        only(name, self.settings.stream.keys().chain(self.settings.receive.keys()), kinds)
+        named_or_only(name, self.settings.stream.keys().chain(self.settings.receive.keys()), kinds)
     }
 }
 
-fn only<'a>(name: Option<&'a str>, all: impl Iterator<Item = &'a String>, kinds: &str) -> Result<&'a str, Error> {
+fn named_or_only<'a>(
+    name: Option<&'a str>,
+    all: impl Iterator<Item = &'a String>,
+    kinds: &str,
+) -> Result<&'a str, Error> {
     let all = Vec::from_iter(all.map(String::as_str));
     match (name, &all[..]) {
         (Some(name), _) | (None, &[name]) => Ok(name),

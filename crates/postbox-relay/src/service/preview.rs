@@ -13,6 +13,7 @@ pub(super) fn describe(stream: &str, route: &Route, Preview { event, is_pending,
         key => format!("no row is pending; the newest row ({key})"),
     };
     let finding = |what: String| Finding { ok: true, what: format!("stream {stream}: {what}"), remedy: None };
+
     let message = match route.message(event, false) {
         Ok(Some(message)) => message,
         Ok(None) => return vec![finding(format!("{row} would be ignored by the routes"))],
@@ -21,6 +22,7 @@ pub(super) fn describe(stream: &str, route: &Route, Preview { event, is_pending,
         }
         Err(error) => return vec![finding(format!("warning: {row} would be dead: {error}"))],
     };
+
     let headers: Vec<String> = message.headers.iter().map(|(name, value)| format!("{name}={}", shown(value))).collect();
     let lines = [
         format!("{row} would become this message"),

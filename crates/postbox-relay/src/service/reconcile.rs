@@ -66,7 +66,7 @@ pub(crate) struct Reconciliation {
     pub(crate) unverifiable: BTreeMap<String, u64>,
     /// The events that need not have arrived, by state.
     pub(crate) excluded: Counts,
-    /// The events that the consumer has received, but passed over because of their type.
+    /// The events that the consumer has received, but ignored because of their type.
     pub(crate) ignored: u64,
     /// A likely mistake in the request.
     pub(crate) warning: Option<String>,
@@ -103,10 +103,12 @@ impl Service {
             let known = Vec::from_iter(self.settings.stream.keys().cloned()).join(", ");
             return Err(Error::invalid(format!("stream {name} is not configured"), format!("name one of {known}")));
         };
+
         let key = name.to_owned();
         let built = self.blocking(move |settings| streams::sink_and_route(settings, &key)).await;
         let (sink, route) =
             built.map_err(|failure| Error { kind: ErrorKind::Invalid, message: failure.what, hint: failure.remedy })?;
+
         let mut result = Reconciliation { stream: name.into(), ..Reconciliation::default() };
         let target = match &request.inbox {
             Some((location, consumer)) => Target::inbox(location, consumer, &mut result).await?,
@@ -120,23 +122,31 @@ impl Service {
                 return Ok(result);
             }
         };
+
         let admin = self.admin(self.settings.database_of(stream))?;
-        for (topic, mut search) in list(&*admin, (&*sink, &route), request, progress, &mut result).await? {
+        for (topic, mut search) in list_expected(&*admin, &*sink, &route, request, progress, &mut result).await? {
             let expiry = target.search(&topic, &mut search, &mut result).await?;
             let mut absent = search.into_absent();
             absent.sort_by_key(|event| (event.written_at, event.id));
+
             let before = absent.len();
             absent.retain(|event| !expiry.covers(event));
             if absent.len() < before {
                 result.cannot_verify(&expiry.reason, (before - absent.len()) as u64);
             }
+
             // From here on, ids are looked up in the outbox.
             if let Some(tenant) = self.settings.tenant_of_stream(name).filter(|tenant| tenant.swaps_event_ids) {
-                absent.iter_mut().for_each(|event| event.id = swap_event_id(&tenant.name, event.id));
+                for event in &mut absent {
+                    event.id = swap_event_id(&tenant.name, event.id);
+                }
             }
             let missing = without_replays(&*admin, absent, &mut result).await?;
-            result.missing.extend((!missing.is_empty()).then_some((topic, missing)));
+            if !missing.is_empty() {
+                result.missing.insert(topic, missing);
+            }
         }
+
         result.found = progress.found.load(Relaxed);
         Ok(result)
     }
@@ -155,21 +165,24 @@ impl Service {
                 operator: operator.into(),
                 reason: Some("missing according to postbox reconcile".into()),
             };
-            queued += self.plan_operation(request, &mut |_| ()).await?.execute(&mut |_| ()).await?.events;
+            let plan = self.plan_operation(request, &mut |_| ()).await?;
+            queued += plan.execute(&mut |_| ()).await?.events;
         }
         Ok(queued)
     }
 }
 
 /// The events that should have arrived, by topic.
-async fn list(
+async fn list_expected(
     admin: &dyn Admin,
-    (sink, route): (&dyn Connector, &Route),
+    sink: &dyn Connector,
+    route: &Route,
     request: &ReconcileRequest,
     progress: &ReconcileProgress,
     result: &mut Reconciliation,
 ) -> Result<BTreeMap<Arc<str>, Search>, Error> {
-    let (mut searches, stream) = (BTreeMap::new(), result.stream.clone());
+    let mut searches = BTreeMap::new();
+    let stream = result.stream.clone();
     let mut visit = |event: &Event, written_at: Option<i64>| {
         progress.listed.fetch_add(1, Relaxed);
         match route.message(event, false) {
@@ -183,10 +196,14 @@ async fn list(
             Err(_) => result.cannot_verify("today's mapping and routes give the events no topic", 1),
         }
     };
+
     let selection = Selection { since: request.since, until: request.until, ..Selection::default() };
     let scanned = admin.scan(&stream, &selection, &mut visit).await?;
     result.excluded.extend(scanned.others);
-    scanned.blind_spot.inspect(|reason| result.cannot_verify(reason, 0));
+    if let Some(reason) = &scanned.blind_spot {
+        result.cannot_verify(reason, 0);
+    }
+
     let known = BTreeSet::from_iter(searches.keys().map(|topic| &**topic));
     if let Some(topic) = request.topics.iter().find(|topic| !known.contains(topic.as_str())) {
         result.cannot_verify(&format!("no published event in this period has the topic {topic:?}"), 0);
@@ -205,7 +222,12 @@ async fn without_replays(
         let replays = admin.list(&select(&result.stream, events, &UNFINISHED), 10 * PIECE).await?;
         states.extend(replays.into_iter().filter_map(|held| Some((held.event_id.parse::<Uuid>().ok()?, held.state))));
     }
-    absent.retain(|event| states.get(&Uuid::from_bytes(event.id)).inspect(|state| result.exclude(state)).is_none());
+
+    absent.retain(|event| {
+        let Some(state) = states.get(&Uuid::from_bytes(event.id)) else { return true };
+        result.exclude(state);
+        false
+    });
     result.expected -= (states.len() as u64).min(result.expected);
     Ok(absent)
 }
@@ -237,13 +259,13 @@ impl<'a> Target<'a> {
             result.warning = Some(format!("the inbox has no event of the consumer {consumer:?}; hint: check its name"));
         }
 
-        // An inbox needs no queue beside it, and its reader no privileges on one.
+        // The queue is optional: the database may have only an inbox, or the user may lack privileges on the queue.
         let link = async { Link::open(&Arc::new(Queue::new(location, Vec::new()).ok()?)).await.ok() }.await;
 
         let expiry = if usage.has_positions {
             Expiry::any("the consumer uses a version guard, which keeps no event ids")
         } else {
-            // Raising the retention brings no id back.
+            // After the retention was raised, ids within it may already be deleted.
             let retained_from = Moment::Ago(usage.retention).micros(jiff::Timestamp::now().as_microsecond());
             let forgotten_until = horizon(link.as_deref(), consumer).await?.unwrap_or(retained_from);
             Expiry::until(retained_from.max(forgotten_until), "the inbox no longer keeps such old ids")
@@ -272,12 +294,16 @@ impl<'a> Target<'a> {
                 return sink.search(topic, search).await.map_err(unavailable);
             }
         };
+
         for number in 0.. {
             let ids = search.part(number, PIECE);
             if ids.is_empty() {
                 break;
             }
-            inbox.received(consumer, &ids).await?.into_iter().for_each(|id| search.tick(id.into_bytes()));
+
+            for id in inbox.received(consumer, &ids).await? {
+                search.tick(id.into_bytes());
+            }
             if let Some(queue) = queue {
                 result.ignored += queue.ignored(consumer, &ids).await?.len() as u64;
             }

@@ -1,4 +1,6 @@
-//! Tells an operator where a replay or a seek reaches further back than a consumer's inbox remembers.
+//! Warns an operator if a replay or a seek includes events whose ids have expired from a consumer's inbox.
+//!
+//! The inbox cannot recognize such events as duplicates. Its horizon is the time up to which it has deleted ids.
 
 use super::error::Error;
 use super::roster::open;
@@ -11,7 +13,7 @@ use std::time::Duration;
 
 /// A consumer's database must not hold up the preview of a change to another one.
 const TIMEOUT: Duration = Duration::from_secs(5);
-const DAY_S: u64 = 86_400;
+const SECONDS_PER_DAY: u64 = 86_400;
 
 impl Service {
     /// The lines for the preview of a replay into these streams. `since` is in microseconds since the Unix epoch.
@@ -96,7 +98,7 @@ impl Service {
                 show_duration(outbox),
                 show_duration(inbox)
             ),
-            hint: format!("run {}", link.set_retention_sql(outbox.as_secs().div_ceil(DAY_S))),
+            hint: format!("run {}", link.set_retention_sql(outbox.as_secs().div_ceil(SECONDS_PER_DAY))),
         };
         Ok((outbox > inbox).then(|| advice.warning()))
     }

@@ -1,4 +1,4 @@
-//! Finds the consumers that the databases list, and declares the configured ones.
+//! Reads the roster, which is the list of consumers that a database stores, and declares the configured consumers in it.
 
 use super::error::{Error, ErrorKind};
 use super::sources::Service;
@@ -17,7 +17,7 @@ const LIST_TIMEOUT: Duration = Duration::from_secs(2);
 pub(super) struct Current {
     service: Option<Arc<Service>>,
     read_at: Option<Instant>,
-    /// This service is itself such a result.
+    /// This service was itself returned by `current`, and so is never refreshed.
     is_fixed: bool,
 }
 

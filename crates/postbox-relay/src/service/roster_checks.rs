@@ -1,4 +1,5 @@
-//! What `postbox check` says about the stored consumers: who lacks events, and who is no longer in use.
+//! The part of `postbox check` that examines a database's roster, which is its list of stored consumers. It reports the
+//! consumers that lack events, and those that are no longer in use.
 
 use super::check::destination_of;
 use super::error::Error;
@@ -14,7 +15,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 /// A worker in plain SQL sends no heartbeats, and a scheduled one runs only now and then.
-const RECENT: Duration = Duration::from_secs(3_600);
+const WORKER_IDLE_MAX: Duration = Duration::from_secs(3_600);
 
 impl Service {
     /// Other checks report a database that cannot be read.
@@ -80,7 +81,7 @@ impl Service {
 
         let all = database.open_queue()?.including([consumer.name.clone()]).consumers().await?;
         let own = all.iter().find(|status| status.consumer == consumer.name);
-        Ok(own.and_then(|status| status.last_applied).is_some_and(|age| age < RECENT))
+        Ok(own.and_then(|status| status.last_applied).is_some_and(|age| age < WORKER_IDLE_MAX))
     }
 
     fn configured(&self, name: &str) -> Option<&ReceiveSettings> {
@@ -178,7 +179,8 @@ impl Service {
             let had_topic =
                 earlier.iter().any(|it| it.is_empty() || it.iter().any(|pattern| topic_matches(pattern, topic)));
             let has_type = consumer.listed_types.as_ref().is_none_or(|types| types.contains(&sample.event_type));
-            if had_topic && has_type && !section.may_receive(topic) && sample.aggregate_type != "postbox" {
+            let is_internal = sample.aggregate_type == "postbox";
+            if had_topic && has_type && !section.may_receive(topic) && !is_internal {
                 unread.insert(topic.to_owned());
             }
         }

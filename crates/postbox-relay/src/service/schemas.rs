@@ -39,6 +39,7 @@ impl Service {
             self.settings.stream.iter().filter(|(name, _)| request.stream.as_ref().is_none_or(|only| only == *name));
         for (name, stream) in selected {
             let Some(schemas) = self.stream_schemas(name).await? else { continue };
+
             let mut topics = Topics::new();
             if let Some(topic) = &request.topic {
                 topics.extend(listed_types(stream).map(|event_type| (event_type.into(), topic.clone())));
@@ -48,9 +49,11 @@ impl Service {
                 // A pipeline may register without access to the database. It then needs --topic at worst.
                 topics.extend(self.sampled_topics(name, stream, &route).await.unwrap_or_default());
             }
+
             let lines = schemas.register(&topics, request.event_type.as_deref(), request.is_dry_run).await;
             results.extend(lines.into_iter().map(|line| (name.as_str(), line)));
         }
+
         if results.is_empty() {
             return Err(Failure::usage("no schema file matches; nothing was registered")
                 .remedy("list the files in `schemas` under [stream.NAME.registry], and check --stream and --type"));
@@ -63,10 +66,12 @@ impl Service {
         let Some(schemas) = self.stream_schemas(name).await? else { return Ok(Vec::new()) };
         let stream = &self.settings.stream[name];
         let route = streams::route(&self.settings, name)?;
+
         let mut topics = fixed_topics(stream, &route);
         if has_source {
             topics.extend(self.sampled_topics(name, stream, &route).await?);
         }
+
         let mut results = schemas.diagnose(&topics).await;
         if has_source && results.first().is_some_and(|connection| connection.ok) {
             let events = recent_events(&*self.admin(self.settings.database_of(stream))?, name).await?;
@@ -99,6 +104,7 @@ fn fixed_topics(stream: &StreamSettings, route: &Route) -> Topics {
     if stream.routes.iter().any(|rule| rule.aggregate_type.is_some() && !rule.ignore) {
         return Topics::new();
     }
+
     let routed = listed_types(stream).filter_map(|event_type| topic(route, UNKNOWN, event_type, None));
     routed.filter(|(_, topic)| !topic.contains(UNKNOWN) && !topic.contains('*')).collect()
 }
@@ -111,6 +117,7 @@ async fn recent_events(admin: &dyn Admin, stream: &str) -> Result<Vec<Event>, Fa
         if listed.state == "discarded" || !["", stream].contains(&&*listed.stream) {
             continue;
         }
+
         let count = counts.entry(listed.event_type).or_default();
         *count += 1;
         if *count <= TRIED_PER_TYPE_MAX {
@@ -125,6 +132,7 @@ fn event_of(shown: &Shown) -> Option<Event> {
         Payload::Json(text) => text.as_bytes(),
         Payload::Binary(bytes) => bytes,
     };
+
     Some(Event::new(&EventParts {
         event_id: shown.event_id.parse::<uuid::Uuid>().ok()?.into_bytes(),
         aggregate_type: &shown.aggregate_type,
@@ -138,7 +146,8 @@ fn event_of(shown: &Shown) -> Option<Event> {
 
 /// Reports each kind of problem once.
 async fn try_events(schemas: &dyn StreamSchemas, route: &Route, events: &[Event]) -> Vec<Diagnosis> {
-    let (mut fitting, mut problems) = (0, BTreeMap::new());
+    let mut fitting = 0;
+    let mut problems = BTreeMap::new();
     for message in events.iter().filter_map(|event| route.message(event, false).ok().flatten()) {
         match schemas.try_message(&message).await {
             Ok(()) => fitting += 1,
@@ -146,9 +155,12 @@ async fn try_events(schemas: &dyn StreamSchemas, route: &Route, events: &[Event]
                 let line = format!("the event {} would be dead: {error}", message.id_text());
                 problems.entry(error.message).or_insert(line);
             }
-            Err(error) => _ = problems.insert(error.message.clone(), error.message),
+            Err(error) => {
+                problems.insert(error.message.clone(), error.message);
+            }
         }
     }
+
     let summary = Diagnosis::passed(format!("recent events that fit their schemas: {fitting}"));
     std::iter::once(summary).chain(problems.into_values().map(Diagnosis::failed)).collect()
 }

@@ -15,6 +15,8 @@ pub(crate) const STATES: [&str; 10] =
 /// The states in which an event has no stored error.
 const STATES_WITHOUT_ERROR: [&str; 3] = ["pending", "published", "skipped"];
 const HEADER_FILTERS_MAX: usize = 10;
+/// The slowest replay, in events per second.
+const RATE_MIN: f64 = 0.001;
 
 /// Parses `NAME=VALUE`. The value may contain further equals signs.
 pub(crate) fn parse_header(text: &str) -> Result<(String, String), String> {
@@ -40,10 +42,12 @@ pub(crate) fn parse_moment(text: &str, zone: &jiff::tz::TimeZone) -> Result<(Mom
     if text.trim().eq_ignore_ascii_case("now") {
         return Ok((Moment::Ago(std::time::Duration::ZERO), None));
     }
+
     let not_an_age = match units::duration(text.trim().trim_end_matches("ago")) {
         Ok(age) => return Ok((Moment::Ago(age), None)),
         Err(error) => error,
     };
+
     let time = time::parse(text, zone).map_err(|not_a_time| {
         let cause = if text.contains(['-', '/', ':']) { not_a_time } else { not_an_age };
         format!("expected an age, as in 2h, or a time, as in 2026-12-17T09:00:00Z ({cause})")
@@ -67,7 +71,7 @@ fn named_day(text: &str, zone: &jiff::tz::TimeZone) -> Option<jiff::Timestamp> {
 /// Parses the rate of a replay.
 pub(crate) fn parse_rate(text: &str) -> Result<f64, String> {
     crate::config::parse_rate(text)
-        .filter(|rate| rate.is_finite() && *rate >= 0.001)
+        .filter(|rate| rate.is_finite() && *rate >= RATE_MIN)
         .ok_or_else(|| "expected events per second, as in 200/s".into())
 }
 
@@ -79,6 +83,7 @@ pub(super) fn validate(selection: &Selection, filter: &Filter) -> Result<(), Err
     if texts.any(|text| text.contains('\0')) {
         return Err(Error::invalid("a filter contains a NUL character", "remove the character"));
     }
+
     if filter.headers.len() > HEADER_FILTERS_MAX {
         return Err(Error::invalid(format!("a search can name at most {HEADER_FILTERS_MAX} headers"), "remove some"));
     }
@@ -88,6 +93,7 @@ pub(super) fn validate(selection: &Selection, filter: &Filter) -> Result<(), Err
             "give a part of the error message, or omit the filter",
         ));
     }
+
     match selection.states.iter().find(|state| error.is_some() && STATES_WITHOUT_ERROR.contains(&state.as_str())) {
         Some(state) => Err(Error::invalid(
             format!("a {state} event has no error to search for"),

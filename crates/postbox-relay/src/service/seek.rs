@@ -33,12 +33,12 @@ impl Service {
         }
         let topics = if topics.is_empty() { &section.topics } else { &topics };
 
-        let place = match target {
+        let target_name = match target {
             Target::Start => "the start".into(),
             Target::End => "the end".into(),
             Target::Time(millis) => jiff::Timestamp::from_millisecond(millis).unwrap_or_default().to_string(),
         };
-        let mut preview = vec![format!("This moves consumer {consumer} to {place}.")];
+        let mut preview = vec![format!("This moves consumer {consumer} to {target_name}.")];
 
         let name = consumer.clone();
         let receiver = self.blocking(move |settings| Receiver::new(settings, &name)).await?;
@@ -61,7 +61,7 @@ impl Service {
             preview.extend(self.repeat_notes(&consumer, since, allows_repeats).await);
         }
 
-        let words = format!("{} to {place}", topics.join(", "));
+        let words = format!("{} to {target_name}", topics.join(", "));
         Ok(SeekPlan { seek: Seek { consumer, broker: section.origin(), positions, words, who, why }, preview })
     }
 

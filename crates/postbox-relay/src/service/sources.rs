@@ -40,6 +40,7 @@ impl Service {
         let queues = settings.possible_queues().into_iter().map(|database| {
             (database.key(), database.open_queue().map_err(|error| database.misconfigured(error).into()))
         });
+
         Service {
             admins: admins.collect(),
             queues: queues.collect(),
@@ -68,7 +69,8 @@ impl Service {
         databases: Vec<Database<'a>>,
         query: impl Fn(Arc<dyn Admin>) -> F,
     ) -> Partial<Vec<(Database<'a>, T)>> {
-        let (mut value, mut errors) = (Vec::new(), Vec::new());
+        let mut value = Vec::new();
+        let mut errors = Vec::new();
         for database in databases {
             match async { query(self.admin(database)?).await }.await {
                 Ok(result) => value.push((database, result)),

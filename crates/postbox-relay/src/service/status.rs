@@ -31,7 +31,7 @@ pub(crate) struct ShardStatus<'a> {
     pub(crate) pause: Option<Pause>,
     /// Why the shard makes no progress, if that is known.
     pub(crate) stall: Option<String>,
-    /// Those of the whole stream. Empty except in its first shard.
+    /// The destinations of the whole stream. Empty except in its first shard.
     pub(crate) destinations: Destinations,
     lease: Option<HeldLease>,
 }
@@ -77,6 +77,33 @@ impl ShardStatus<'_> {
     }
 }
 
+/// What one database stores about its streams.
+struct StoredStatus {
+    shards: Vec<StreamStatus>,
+    slots: Vec<SlotStatus>,
+    pauses: Vec<Pause>,
+    lease_errors: Vec<LeaseReport>,
+    leases: Vec<HeldLease>,
+}
+
+impl StoredStatus {
+    /// Combines the rows that concern one shard. The caller fills in the destinations.
+    fn of_shard<'a>(&self, database: Database<'a>, shard: &StreamStatus) -> ShardStatus<'a> {
+        let last_error = shard.last_error.clone().or_else(|| shard_count_mismatch(database, shard, &self.shards));
+        let lease = self.leases.iter().find(|lease| lease.stream == shard.stream && lease.shard == shard.shard);
+
+        ShardStatus {
+            database,
+            status: StreamStatus { last_error, ..shard.clone() },
+            slot: self.slots.iter().find(|slot| slot.stream == shard.stream).cloned(),
+            pause: self.pauses.iter().find(|pause| pause.stream == shard.stream).cloned(),
+            stall: stall(database, shard, &self.lease_errors),
+            destinations: Destinations::default(),
+            lease: lease.cloned(),
+        }
+    }
+}
+
 impl Service {
     /// The progress of all relays since `position`. `None` if the source does not record it.
     pub(crate) async fn activity(
@@ -90,6 +117,7 @@ impl Service {
     /// The value is `None` if no database answered.
     pub(crate) async fn status(&self) -> Partial<Option<Status<'_>>> {
         let mut status = self.stored_status().await;
+
         // A relay that cannot acquire the lease cannot report why. An existing table is too costly to check.
         for database in self.settings.databases() {
             if let Some(status) = &mut status.value
@@ -111,35 +139,25 @@ impl Service {
     pub(super) async fn stored_status(&self) -> Partial<Option<Status<'_>>> {
         let results = self
             .query_each(self.settings.databases(), |admin| async move {
-                // A role that may read only the view `lag` gets no reports.
-                Ok((
-                    admin.status().await?,
-                    admin.slots().await?,
-                    admin.pauses().await?,
-                    admin.lease_errors().await.ok(),
-                    admin.held_leases().await.unwrap_or_default(),
-                ))
+                Ok(StoredStatus {
+                    shards: admin.status().await?,
+                    slots: admin.slots().await?,
+                    pauses: admin.pauses().await?,
+                    // A role that may read only the view `lag` gets no reports.
+                    lease_errors: admin.lease_errors().await.unwrap_or_default(),
+                    leases: admin.held_leases().await.unwrap_or_default(),
+                })
             })
             .await;
+
         let mut status = results.map(|results| {
             let mut all: Option<Status<'_>> = None;
-            for (database, (stored, slots, pauses, errors, leases)) in results {
+            for (database, stored) in results {
                 let Status { shards, unstarted } = all.get_or_insert_default();
                 let streams = self.settings.stream.keys().map(String::as_str);
                 let configured = streams.filter(|name| database.stream(name).is_some());
-                unstarted.extend(configured.filter(|name| stored.iter().all(|shard| shard.stream != *name)));
-                shards.extend(stored.iter().map(|shard| {
-                    let last_error =
-                        shard.last_error.clone().or_else(|| shard_count_mismatch(database, shard, &stored));
-                    let slot = slots.iter().find(|slot| slot.stream == shard.stream).cloned();
-                    let pause = pauses.iter().find(|pause| pause.stream == shard.stream).cloned();
-                    let stall = stall(database, shard, errors.as_deref().unwrap_or_default());
-                    let lease =
-                        leases.iter().find(|lease| (&lease.stream, lease.shard) == (&shard.stream, shard.shard));
-                    let status = StreamStatus { last_error, ..shard.clone() };
-                    let destinations = Destinations::default();
-                    ShardStatus { database, status, slot, pause, stall, destinations, lease: lease.cloned() }
-                }));
+                unstarted.extend(configured.filter(|name| stored.shards.iter().all(|shard| shard.stream != *name)));
+                shards.extend(stored.shards.iter().map(|shard| stored.of_shard(database, shard)));
             }
             all
         });
@@ -171,6 +189,7 @@ pub(super) fn shard_count_mismatch(
     let stream = &shard.stream;
     let configured = database.stream(stream)?.shards.filter(|_| database.is_log())?;
     let stored = all.iter().filter(|other| other.stream == *stream).count();
+
     (usize::from(configured) != stored && shard.owner.is_none()).then(|| {
         format!(
             "relays refuse the stream: it has {stored} shards, but stream.{stream}.shards is {configured}; \

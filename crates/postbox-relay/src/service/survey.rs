@@ -140,12 +140,13 @@ impl TenantStatus {
         // The error of a held event, or else one that keeps relays from starting the stream.
         let has_failed_events = status.retry + status.dead > 0;
         if let Some(error) = &status.last_error {
-            let state =
-                if !has_failed_events && status.pending > 0 { TenantState::Failing } else { TenantState::Warning };
+            let is_blocked = !has_failed_events && status.pending > 0;
+            let state = if is_blocked { TenantState::Failing } else { TenantState::Warning };
             self.worsen(state, format!("{stream}: {error}"));
         } else if has_failed_events {
             self.worsen(TenantState::Warning, format!("{stream}: events have failed"));
         }
+
         if let Some((conflict, _)) = &shard.destinations.conflict {
             let state = if conflict.is_failure() { TenantState::Failing } else { TenantState::Warning };
             self.worsen(state, format!("{stream}: {conflict}"));

@@ -7,7 +7,8 @@ use std::time::Duration;
 /// The lease does not say which of the causes applies. The grant restores PostgreSQL's default.
 const NO_LOCK_HINT: &str = "; hint: behind a pooler in transaction mode, that is normal. \
     On a direct URL, run `GRANT EXECUTE ON FUNCTION pg_advisory_lock_shared(int, int), \
-    pg_try_advisory_xact_lock(int, int) TO PUBLIC`, or grant that to the relay's role, and then restart the relay with this release";
+    pg_try_advisory_xact_lock(int, int) TO PUBLIC`, or grant that to the relay's role, \
+    and then restart the relay with this release";
 
 pub(super) fn is_early(lease: &HeldLease) -> bool {
     matches!(lease.takeover, Takeover::Connected | Takeover::Disconnected)
@@ -18,6 +19,7 @@ pub(super) fn standby_waits(lease: &HeldLease) -> Option<String> {
     // A relay renews after a third of the duration.
     let is_overdue = lease.remaining < lease.duration / 2;
     let off = |why: &str| format!("early takeover is off, because {why}");
+
     let (cause, hint) = match lease.takeover {
         Takeover::Disconnected => return None,
         Takeover::Connected | Takeover::Unsupported if !is_overdue => return None,
@@ -30,6 +32,7 @@ pub(super) fn standby_waits(lease: &HeldLease) -> Option<String> {
         Takeover::OtherServer => (off("the server has restarted or failed over since the relay's last renewal"), ""),
         Takeover::Isolating => (off("the relay sends one event at a time after repeated crashes"), ""),
     };
+
     let remaining = show_duration(Duration::from_secs(lease.remaining.as_secs() + 1));
     Some(format!("{cause}; a standby waits until the lease expires, in {remaining} unless it is renewed{hint}"))
 }

@@ -11,8 +11,8 @@ pub(crate) async fn check_tenant_poolers(settings: &Settings, tenants: &[Tenant]
     // Tenants with one URL share one pool, which reuses its connections.
     let Some(section) = settings.tenants.as_ref().filter(|_| !settings.tenants_share_url()) else { return Vec::new() };
 
-    let places = tenants.iter().filter_map(|tenant| tenant.place.as_ref().ok());
-    let servers = BTreeMap::from_iter(places.map(|place| (&place.server, &place.settings)));
+    let usable = tenants.iter().filter_map(|tenant| tenant.place.as_ref().ok());
+    let servers = BTreeMap::from_iter(usable.map(|tenant| (&tenant.server, &tenant.settings)));
 
     let mut findings = Vec::new();
     for (server, tenant) in servers {

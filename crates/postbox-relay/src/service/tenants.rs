@@ -15,6 +15,7 @@ pub(crate) struct Tenant {
     pub(crate) name: String,
     /// The listing's further values for this tenant.
     columns: Vec<String>,
+    /// The tenant's server and settings, or the reason why it cannot be served.
     pub(crate) place: Result<Arc<TenantSettings>, Error>,
 }
 
@@ -35,8 +36,9 @@ pub(crate) struct Listing {
     section: TenantsSection,
     /// `None` if there is no `source.url`.
     directory: Option<Directory>,
-    /// The last rows, and the tenants that they gave.
-    last: (BTreeSet<Row>, Vec<Tenant>),
+    /// The rows of the last listing. The tenants are resolved again only if the rows change.
+    last_rows: BTreeSet<Row>,
+    last_tenants: Vec<Tenant>,
 }
 
 /// A name, followed by a value for each of `Settings::tenant_columns`.
@@ -56,17 +58,24 @@ impl Listing {
         let database = settings.source_database();
         let directory = (!database.is_default()).then(|| Directory::new(&database.location()));
         let directory = directory.transpose().map_err(|error| database.misconfigured(error))?;
-        Ok(Listing { settings: Arc::new(settings.clone()), section, directory, last: Default::default() })
+
+        Ok(Listing {
+            settings: Arc::new(settings.clone()),
+            section,
+            directory,
+            last_rows: BTreeSet::new(),
+            last_tenants: Vec::new(),
+        })
     }
 
     /// The tenants, in the order of their names.
     pub(crate) async fn read(&mut self) -> Result<Vec<Tenant>, Error> {
         let rows = self.rows().await?;
-        if rows != self.last.0 {
-            let tenants = resolve(&self.settings, &rows);
-            self.last = (rows, tenants);
+        if rows != self.last_rows {
+            self.last_tenants = resolve(&self.settings, &rows);
+            self.last_rows = rows;
         }
-        Ok(self.last.1.clone())
+        Ok(self.last_tenants.clone())
     }
 
     /// One tenant, for a command. If the name alone gives its settings, it need not be listed, so that a new tenant can
@@ -131,7 +140,8 @@ fn read_file(path: &Path) -> Result<Vec<Row>, Error> {
     Ok(names.map(|name| vec![name.into()]).collect())
 }
 
-/// Gives each row its settings. Tenants that would share something are all refused, because nothing shows whose it is.
+/// Gives each row its settings. Tenants that would share a resource, such as an outbox, are all refused, because its
+/// owner is unknown.
 fn resolve(settings: &Settings, rows: &BTreeSet<Row>) -> Vec<Tenant> {
     let mut tenants: Vec<Tenant> = Vec::new();
     let mut owners = BTreeMap::new();

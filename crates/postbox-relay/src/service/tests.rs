@@ -32,6 +32,7 @@ async fn guards_apply_without_the_command_line() {
     let task = tokio::spawn(async {
         let folder = tempfile::tempdir().unwrap();
         let service = service(folder.path(), "").await;
+
         let published = Selection { states: vec!["published".into()], ..Selection::default() };
         for request in [
             request(Verb::Discard, Selection::default()),
@@ -41,9 +42,11 @@ async fn guards_apply_without_the_command_line() {
         ] {
             assert_eq!(service.plan_operation(request, &mut |_| ()).await.err().unwrap().kind, ErrorKind::Invalid);
         }
+
         let plan = service.plan_operation(request(Verb::Retry, Selection::default()), &mut |_| ()).await.unwrap();
         assert_eq!(plan.execute(&mut |_| ()).await.unwrap().events, 0);
         assert!(service.operation_log(10).await.value.is_empty());
+
         assert_eq!(service.plan_retire("main").await.err().unwrap().kind, ErrorKind::Refused);
         assert_eq!(service.trace(uuid::Uuid::nil()).await.unwrap_err().kind, ErrorKind::EventNotFound);
         assert_eq!(service.check().await.problems(), 0);

@@ -34,16 +34,22 @@ impl Spans {
     pub(super) fn new(section: &OtlpSection) -> Result<Spans, Failure> {
         let base = section.url.expose_secret().trim_end_matches('/').trim_end_matches(TRACES_PATH);
         let headers = section.headers.iter().map(|(name, value)| (name.clone(), value.expose_secret().to_owned()));
-        let exporter = opentelemetry_otlp::SpanExporter::builder().with_http();
+
+        let builder = opentelemetry_otlp::SpanExporter::builder()
+            .with_http()
+            .with_endpoint(format!("{base}{TRACES_PATH}"))
+            .with_headers(headers.collect());
         // The library's error quotes the URL, which may hold a secret.
-        let exporter = (exporter.with_endpoint(format!("{base}{TRACES_PATH}")).with_headers(headers.collect()).build())
-            .map_err(|_| {
-                Failure::usage("otlp: the URL or a header is invalid").remedy("see `postbox config default`")
-            })?;
-        let exporter = Reporting { exporter, collector: public_name(base).into(), is_failing: AtomicBool::new(false) };
+        let exporter = builder.build().map_err(|_| {
+            Failure::usage("otlp: the URL or a header is invalid").remedy("see `postbox config default`")
+        })?;
+        let exporter =
+            LoggingExporter { exporter, collector: public_name(base).into(), is_failing: AtomicBool::new(false) };
+
         let batches =
             BatchConfigBuilder::default().with_max_queue_size(QUEUED_MAX).with_scheduled_delay(EXPORT_INTERVAL);
         let processor = BatchSpanProcessor::builder(exporter).with_batch_config(batches.build()).build();
+
         let name = section.service_name.clone().or_else(|| std::env::var("OTEL_SERVICE_NAME").ok());
         let resource = Resource::builder().with_service_name(name.unwrap_or_else(|| "postbox".into())).build();
         let provider = SdkTracerProvider::builder().with_resource(resource).with_span_processor(processor).build();
@@ -55,11 +61,13 @@ impl Spans {
         for delivery in deliveries.iter().filter(|delivery| delivery.result != DeliveryResult::Ignored) {
             let Some(parent) = sampled_parent(delivery.event) else { continue };
             let destination = public_name(delivery.destination.unwrap_or_default());
+
             let span = self.tracer.span_builder(format!("send {destination}").trim_end().to_owned());
             let span = span.with_kind(SpanKind::Producer).with_start_time(ended - deliveries.took());
             let mut span = span
                 .with_attributes(attributes(stream, sink, destination, &delivery))
                 .start_with_context(&self.tracer, &parent);
+
             if let Some(error) = delivery.error {
                 span.set_status(Status::error(error.to_owned()));
             }
@@ -87,6 +95,7 @@ fn attributes(stream: &str, sink: &'static str, destination: &str, delivery: &De
 fn sampled_parent(event: &Event) -> Option<Context> {
     let headers = Some(event.headers()).filter(|headers| headers.contains("traceparent"))?;
     let headers: HashMap<String, serde_json::Value> = serde_json::from_str(headers).ok()?;
+
     let header = |name: &str| Some((name.to_owned(), headers.get(name)?.as_str()?.to_owned()));
     let carrier: HashMap<String, String> = ["traceparent", "tracestate"].into_iter().filter_map(header).collect();
     let parent = TraceContextPropagator::new().extract_with_context(&Context::new(), &carrier);
@@ -96,16 +105,20 @@ fn sampled_parent(event: &Event) -> Option<Context> {
 
 /// Logs when exports begin to fail and when they recover. The SDK itself would stay silent.
 #[derive(Debug)]
-struct Reporting {
+struct LoggingExporter {
     exporter: opentelemetry_otlp::SpanExporter,
     collector: String,
     is_failing: AtomicBool,
 }
 
-impl SpanExporter for Reporting {
+impl SpanExporter for LoggingExporter {
     async fn export(&self, batch: Vec<SpanData>) -> OTelSdkResult {
-        let (result, collector) = (self.exporter.export(batch).await, &self.collector);
-        match (self.is_failing.swap(result.is_err(), Relaxed), result.is_err()) {
+        let result = self.exporter.export(batch).await;
+
+        let collector = &self.collector;
+        let is_failing = result.is_err();
+        let was_failing = self.is_failing.swap(is_failing, Relaxed);
+        match (was_failing, is_failing) {
             (false, true) => tracing::warn!(
                 collector,
                 "could not export spans, dropping them; hint: check otlp.url and otlp.headers, and that the port speaks HTTP"

@@ -47,7 +47,9 @@ impl Tally {
             if let Some(index) = RESULTS.iter().position(|(known, _)| *known == result) {
                 counts.results_of(event_type, destination.unwrap_or_default())[index] += 1;
             }
-            if destination.is_some() && result != DeliveryResult::Retried {
+
+            let is_final_attempt = destination.is_some() && result != DeliveryResult::Retried;
+            if is_final_attempt {
                 counts.attempts[ATTEMPT_BOUNDS.partition_point(|bound| *bound < attempt)] += 1;
                 counts.attempts_sum += u64::from(attempt);
             }
@@ -69,6 +71,7 @@ impl Counts {
         let destination = if destination.as_bytes().contains(&b':') { public_name(destination) } else { destination };
         let found =
             self.pairs.binary_search_by(|pair| (&*pair.event_type, &*pair.destination).cmp(&(event_type, destination)));
+
         let is_valid = |name: &str| name.len() <= NAME_BYTES_MAX && name != OTHER;
         let index = match found {
             Ok(index) => index,
@@ -76,7 +79,8 @@ impl Counts {
                 return &mut self.other;
             }
             Err(index) => {
-                let (event_type, destination) = (event_type.into(), destination.into());
+                let event_type = event_type.into();
+                let destination = destination.into();
                 self.pairs.insert(index, Pair { event_type, destination, results: [0; RESULTS.len()] });
                 index
             }
@@ -102,9 +106,12 @@ mod tests {
 
     #[test]
     fn labels_are_bounded_and_no_event_is_uncounted() {
-        let (tally, types) = (Tally::default(), Vec::from_iter((0..1_000).map(|n| format!("type.{n}"))));
+        let tally = Tally::default();
+        let types = Vec::from_iter((0..1_000).map(|n| format!("type.{n}")));
+
         tally.add([(&*"x".repeat(201), Some("orders"), Published, 1)].into_iter());
         tally.add(types.iter().map(|event_type| (&**event_type, Some("orders"), Published, 1)));
+
         let counts = tally.counts();
         assert_eq!(counts.results().count(), (PAIRS_MAX + 1) * RESULTS.len());
         assert_eq!(counts.results().map(|(.., count)| count).sum::<u64>(), 1_001);
@@ -113,10 +120,13 @@ mod tests {
 
     #[test]
     fn a_url_keeps_only_its_host_and_a_retry_is_no_final_attempt() {
-        let (tally, url) = (Tally::default(), Some("https://user:secret@example.com:8443/secret?secret"));
+        let tally = Tally::default();
+        let url = Some("https://user:secret@example.com:8443/secret?secret");
+
         tally.add(
             [("a", url, Retried, 1), ("a", url, Published, 2), ("a", url, Dead, 21), ("b", None, Dead, 1)].into_iter(),
         );
+
         let counts = tally.counts();
         assert!(counts.results().any(|series| series == ("a", "example.com:8443", "retried", 1)));
         assert_eq!((counts.attempts, counts.attempts_sum), ([0, 1, 0, 0, 0, 0, 1], 23));

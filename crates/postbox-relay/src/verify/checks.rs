@@ -77,7 +77,7 @@ fn require(holds: bool, problem: impl Into<String>) -> Result<(), Stop> {
     if holds { Ok(()) } else { Err(Stop::Violation(problem.into())) }
 }
 
-/// Tells a configuration problem from a broken guarantee.
+/// Sends one event before the checks, so that a configuration problem is not reported as a broken guarantee.
 pub(super) async fn first_event(trial: &mut Trial) -> Result<(), Stop> {
     trial.start_relay(Fault::None)?;
     flush(trial).await
@@ -88,6 +88,7 @@ async fn rollback(trial: &mut Trial) -> Verdict {
     let rolled_back = event(0);
     trial.application.write(std::slice::from_ref(&rolled_back), false).await?;
     flush(trial).await?;
+
     require(trial.copies(&rolled_back).next().is_none(), "an event of a rolled-back transaction was delivered")?;
     let rows = trial.application.stored(rolled_back.id).await?;
     require(rows == 0, "a rolled-back transaction left rows; hint: use a storage engine with transactions")?;
@@ -99,6 +100,7 @@ async fn outage(trial: &mut Trial) -> Verdict {
     let relay = trial.start_relay(Fault::Outage)?;
     trial.prepare("tried to send", || relay.faults.state().affected > 0).await?;
     events.extend(write_rounds(trial, 3).await?);
+
     relay.faults.set(Fault::None);
     trial.expect(&events).await?;
     Ok(format!(
@@ -113,19 +115,25 @@ async fn duplicate(trial: &mut Trial) -> Verdict {
     let earlier = write_rounds(trial, 1).await?;
     trial.expect(&earlier).await?;
     trial.stop_relays().await;
-    let (relay, repeated) = (trial.start_relay(Fault::LostAcknowledgement)?, event(0));
+
+    let relay = trial.start_relay(Fault::LostAcknowledgement)?;
+    let repeated = event(0);
     trial.application.write(std::slice::from_ref(&repeated), true).await?;
     trial.prepare("sent the event", || relay.faults.state().affected > 0).await?;
+
     let was_resent = trial.until(async |_| Ok(relay.faults.state().accepted >= 2)).await?;
     require(was_resent, trial.timed_out("the event was not sent again"))?;
     flush(trial).await?;
     trial.expect(std::slice::from_ref(&repeated)).await?;
+
     let ids = Vec::from_iter(trial.copies(&repeated).map(|copy| copy.header.parse().ok()));
     require(ids.iter().all(|id| *id == Some(repeated.id)), "a copy of the event arrived with another id")?;
+
     // A broker that deduplicates can still redeliver a message, so the inbox gets at least two deliveries.
     let deliveries = vec![repeated.id; ids.len().max(2)];
     let effects = trial.application.consume(&deliveries).await?;
     require(effects == 1, format!("the inbox applied the event {effects} times"))?;
+
     let copies = if ids.len() == 1 { "the broker dropped the second copy" } else { "both copies had the same id" };
     Ok(format!("the event was sent twice, {copies}, and {} deliveries had one effect", deliveries.len()))
 }
@@ -134,10 +142,13 @@ async fn failover(trial: &mut Trial) -> Verdict {
     let victim = trial.start_relay(Fault::Outage)?;
     trial.prepare("acquired a lease", || victim.counters.snapshot().leading).await?;
     trial.start_relay(Fault::None)?;
+
     let mut events = write_rounds(trial, 5).await?;
     trial.prepare("claimed the events", || victim.faults.state().affected > 0).await?;
+
     trial.kill(&victim);
     events.extend(write_rounds(trial, 5).await?);
+
     trial.expect(&events).await?;
     Ok(format!("all {} events arrived, although a relay was killed with claimed events", events.len()))
 }
@@ -147,6 +158,7 @@ async fn order(trial: &mut Trial) -> Verdict {
     let first = trial.start_relay(Fault::None)?;
     trial.prepare("sent an event", || first.faults.state().accepted > 0).await?;
     events.extend(write_rounds(trial, 5).await?);
+
     trial.kill(&first);
     trial.start_relay(Fault::None)?;
     events.extend(write_rounds(trial, 5).await?);
@@ -192,8 +204,10 @@ async fn poison(trial: &mut Trial) -> Verdict {
     trial.start_relay(Fault::None)?;
     let poison = TestEvent::new(AGGREGATES, POISON);
     trial.application.write(std::slice::from_ref(&poison), true).await?;
+
     let others = write_rounds(trial, 3).await?;
     trial.expect(&others).await?;
+
     let is_dead = async |trial: &Trial| {
         let traces = trial.service.trace(poison.id).await.map_err(|error| Stop::Error(error.message))?.value;
         Ok(traces.iter().any(|trace| trace.state == "dead" && trace.error.is_some()))

@@ -55,10 +55,12 @@ impl Interceptor for Faults {
 
     fn after(&self, _message: &Message, outcome: Result<(), SendError>) -> Result<(), SendError> {
         outcome?;
+
         let mut state = locked(&self.0);
         state.accepted += 1;
         if state.fault == Fault::LostAcknowledgement {
-            (state.fault, state.affected) = (Fault::None, state.affected + 1);
+            state.fault = Fault::None;
+            state.affected += 1;
             return Err(SendError::new(SendErrorKind::Unknown, "injected timeout"));
         }
         Ok(())

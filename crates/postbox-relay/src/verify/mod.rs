@@ -57,15 +57,10 @@ impl Plan {
                 "verify needs PostgreSQL, MySQL or SQLite, but the stream reads {product}"
             )));
         }
-        if let Some(destination) =
-            destination.filter(|name| !name.contains(DESTINATION_MARK) || name.contains(['{', '}']))
-        {
-            return Err(Failure::usage(format!("{destination:?} is not the name of a scratch destination")).remedy(
-                format!(
-                    "verify writes to it and empties a queue, so create one whose name contains {DESTINATION_MARK}"
-                ),
-            ));
+        if let Some(destination) = destination {
+            require_scratch_name(destination)?;
         }
+
         let suffix = format!("{:08x}", uuid::Uuid::now_v7().as_u128() as u32);
         let (sink, _) = streams::sink_and_route(settings, name)?;
         let scratch = sink.into_scratch(destination.unwrap_or(&format!("{DESTINATION_MARK}-{suffix}")));
@@ -73,6 +68,7 @@ impl Plan {
             return Err(Failure::usage(format!("the {} sink cannot be read back", stream.sink.name()))
                 .remedy("omit --destination"));
         }
+
         let schema = format!("{}{suffix}", sandbox::PREFIX);
         let mut scratch_settings = settings.scratch(stream, &schema, scratch.as_ref().map(|scratch| scratch.topic()));
         let database = scratch_settings.databases()[0];
@@ -89,6 +85,7 @@ impl Plan {
         if let Some(stream) = scratch_settings.stream.get_mut(SCRATCH_STREAM).filter(|_| sandbox.has_shards()) {
             stream.shards = Some(2); // so that both relays send
         }
+
         let stand_in = scratch.is_none().then(MemoryBroker::default);
         let reader: Box<dyn Scratch> = scratch.unwrap_or_else(|| Box::new(stand_in.clone().unwrap_or_default()));
         let trial = Trial::new(scratch_settings, sandbox.clone(), reader, stand_in, timeout);
@@ -120,6 +117,7 @@ impl Plan {
             }
             (false, false) => format!("It creates and removes the {}.", self.destination()),
         };
+
         format!(
             "verify creates and removes the {}. {destination} It neither reads nor changes live events.",
             self.sandbox.description()
@@ -135,8 +133,12 @@ impl Plan {
         let mut created = Created::default();
         // Creation is not interrupted, because an object that appears after its removal would stay.
         let creation = self.create(&mut created).await;
-        // Some brokers choose the name themselves.
-        let report = match creation.map(|()| progress(&format!("using the {}", self.destination()))) {
+        if creation.is_ok() {
+            // Some brokers choose the name themselves.
+            progress(&format!("using the {}", self.destination()));
+        }
+
+        let report = match creation {
             Ok(()) => tokio::select! {
                 biased; // an interruption must not wait for a check
                 _ = interrupted => Err(Failure::failed("interrupted before the checks had finished")),
@@ -144,6 +146,7 @@ impl Plan {
             },
             Err(failure) => Err(failure),
         };
+
         self.trial.stop_relays().await;
         let cleanup = self.remove(created).await;
         if cleanup.is_ok() {
@@ -160,8 +163,9 @@ impl Plan {
                 )
             })?;
             created.destination = true;
-            self.trial.aim_at_destination();
+            self.trial.route_to_destination();
         }
+
         created.schema = true; // a failure can leave a part of it
         self.sandbox.create().await.map_err(|error| {
             // The source's own hint is about installing a real outbox.
@@ -183,6 +187,7 @@ impl Plan {
         for (n, check) in checks.iter().enumerate() {
             self.trial.stop_relays().await;
             progress(&format!("[{}/{}] {}", n + 1, checks.len(), check.claim));
+
             let started = Instant::now();
             let (outcome, detail) = match (check.run)(&mut self.trial).await {
                 Ok(_) if self.trial.uses_stand_in() => (
@@ -193,30 +198,29 @@ impl Plan {
                 Err(Stop::Violation(problem)) => (Outcome::Failed, problem),
                 Err(Stop::Error(problem)) => (Outcome::NotVerified, problem),
             };
+
             let seconds = started.elapsed().as_millis() as f64 / 1_000.0;
             results.push(CheckResult { name: check.name, claim: check.claim, outcome, detail, seconds });
         }
-        let (stream, database) = (self.stream.clone(), self.sandbox.description());
+
+        let stream = self.stream.clone();
+        let database = self.sandbox.description();
         Ok(Report { stream, database, destination: self.destination(), checks: results })
     }
 
     async fn remove(&self, created: Created) -> Result<(), Failure> {
         let mut left = Vec::new();
-        if created.schema {
-            left.extend(
-                self.sandbox.remove().await.err().map(|error| format!("the {} ({error})", self.sandbox.description())),
-            );
+        if created.schema
+            && let Err(error) = self.sandbox.remove().await
+        {
+            left.push(format!("the {} ({error})", self.sandbox.description()));
         }
-        if created.destination {
-            left.extend(
-                self.trial
-                    .destination
-                    .remove()
-                    .await
-                    .err()
-                    .map(|error| format!("the {} ({error})", self.destination())),
-            );
+        if created.destination
+            && let Err(error) = self.trial.destination.remove().await
+        {
+            left.push(format!("the {} ({error})", self.destination()));
         }
+
         if left.is_empty() {
             return Ok(());
         }
@@ -225,6 +229,17 @@ impl Plan {
     }
 }
 
+fn require_scratch_name(destination: &str) -> Result<(), Failure> {
+    let is_template = destination.contains(['{', '}']);
+    if destination.contains(DESTINATION_MARK) && !is_template {
+        return Ok(());
+    }
+
+    let hint = format!("verify writes to it and empties a queue, so create one whose name contains {DESTINATION_MARK}");
+    Err(Failure::usage(format!("{destination:?} is not the name of a scratch destination")).remedy(hint))
+}
+
+/// The scratch objects that a run must remove.
 #[derive(Clone, Copy, Default)]
 struct Created {
     schema: bool,

@@ -59,8 +59,10 @@ impl Report {
             };
             format!("{outcome:14}{}\n{:14}{}\n", check.claim, "", escape::line(&check.detail))
         });
-        let [passed, failed, unverified] =
-            [Outcome::Passed, Outcome::Failed, Outcome::NotVerified].map(|o| self.count(o));
+
+        let passed = self.count(Outcome::Passed);
+        let failed = self.count(Outcome::Failed);
+        let unverified = self.count(Outcome::NotVerified);
         format!("{}\n{passed} passed, {failed} failed, {unverified} not verified\n", String::from_iter(lines))
     }
 
@@ -79,6 +81,7 @@ impl Report {
             };
             format!("  <testcase classname=\"postbox.verify.{name}\" name=\"{claim}\" time=\"{seconds}\">{body}</testcase>\n")
         });
+
         format!(
             "<?xml version=\"1.0\" encoding=\"UTF-8\"?>\n\
              <testsuite name=\"postbox verify {}\" tests=\"{}\" failures=\"{}\" errors=\"0\" skipped=\"{}\">\n{}</testsuite>\n",

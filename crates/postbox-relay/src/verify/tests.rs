@@ -13,6 +13,9 @@ use std::sync::Arc;
 use std::time::Duration;
 use uuid::Uuid;
 
+/// The number of events that the check `order` writes.
+const ORDER_EVENTS: usize = 200;
+
 #[derive(Clone, Copy, PartialEq)]
 enum Defect {
     RollbackCommits,
@@ -25,29 +28,38 @@ enum Defect {
     Unreadable,
 }
 
-struct DefectiveApplication(Arc<dyn Application>, Defect);
+struct DefectiveApplication {
+    inner: Arc<dyn Application>,
+    defect: Defect,
+}
 
 #[async_trait]
 impl Application for DefectiveApplication {
     async fn write(&self, events: &[TestEvent], commits: bool) -> Result<(), SourceError> {
         let mut events = events.to_vec();
-        if self.1 == Defect::PoisonIsNotRecognized {
-            events.iter_mut().for_each(|event| event.event_type = "verify.event");
+        if self.defect == Defect::PoisonIsNotRecognized {
+            for event in &mut events {
+                event.event_type = "verify.event";
+            }
         }
-        self.0.write(&events, commits || self.1 == Defect::RollbackCommits).await
+        self.inner.write(&events, commits || self.defect == Defect::RollbackCommits).await
     }
 
     async fn race(&self, first: &[TestEvent], second: &[TestEvent]) -> Result<(), SourceError> {
-        let order = if self.1 == Defect::KeepsPublishingOrder { [second, first] } else { [first, second] };
-        self.0.write(&order.concat(), true).await
+        let order = if self.defect == Defect::KeepsPublishingOrder { [second, first] } else { [first, second] };
+        self.inner.write(&order.concat(), true).await
     }
 
     async fn stored(&self, id: Uuid) -> Result<u64, SourceError> {
-        self.0.stored(id).await
+        self.inner.stored(id).await
     }
 
     async fn consume(&self, deliveries: &[Uuid]) -> Result<u64, SourceError> {
-        if self.1 == Defect::InboxForgets { Ok(deliveries.len() as u64) } else { self.0.consume(deliveries).await }
+        if self.defect == Defect::InboxForgets {
+            Ok(deliveries.len() as u64)
+        } else {
+            self.inner.consume(deliveries).await
+        }
     }
 }
 
@@ -82,12 +94,18 @@ impl Scratch for DefectiveDestination {
         let mut messages = self.inner.read().await?;
         match self.defect {
             Defect::Unreadable => return Err("access denied".into()),
-            Defect::ChangesIds => messages.iter_mut().for_each(|message| message.event_id = Uuid::now_v7().to_string()),
+            Defect::ChangesIds => {
+                for message in &mut messages {
+                    message.event_id = Uuid::now_v7().to_string();
+                }
+            }
             Defect::LosesMessages | Defect::Reorders => {
                 self.first = self.first.take().or_else(|| Some(messages.first()?.body.clone()));
                 self.delayed.extend(messages.extract_if(.., |message| Some(&message.body) == self.first.as_ref()));
                 self.passed += messages.len();
-                if self.defect == Defect::Reorders && self.passed >= 199 {
+
+                let others_have_passed = self.passed >= ORDER_EVENTS - 1;
+                if self.defect == Defect::Reorders && others_have_passed {
                     messages.append(&mut self.delayed);
                 }
             }
@@ -104,11 +122,14 @@ async fn run(name: &str, defect: Defect, timeout_s: u64) -> Result<String, Stop>
         toml::from_str(&format!("source.url = 'sqlite:{}/a.db'", folder.path().display())).unwrap();
     let mut plan = Plan::new(&settings, "main", None, Duration::from_secs(timeout_s)).await.unwrap();
     plan.create(&mut Created::default()).await.unwrap();
+
     let trial = &mut plan.trial;
-    trial.application = Arc::new(DefectiveApplication(trial.application.clone(), defect));
+    trial.application = Arc::new(DefectiveApplication { inner: trial.application.clone(), defect });
     let inner = std::mem::replace(&mut trial.destination, Box::new(super::MemoryBroker::default()));
     trial.destination = Box::new(DefectiveDestination { inner, defect, first: None, delayed: Vec::new(), passed: 0 });
-    let verdict = (CHECKS.iter().chain([&COMMIT_ORDER]).find(|check| check.name == name).unwrap().run)(trial).await;
+
+    let run_check = CHECKS.iter().chain([&COMMIT_ORDER]).find(|check| check.name == name).unwrap().run;
+    let verdict = run_check(trial).await;
     trial.stop_relays().await;
     verdict
 }
@@ -149,8 +170,10 @@ fn a_failure_decides_the_report_and_stays_text() {
     };
     let checks = [Outcome::Passed, Outcome::NotVerified, Outcome::Failed].map(check).into();
     let report = Report { stream: "main".into(), database: String::new(), destination: String::new(), checks };
+
     assert_eq!((report.exit_code(), &report.to_json()["outcome"]), (3, &"failed".into()));
     assert!(report.to_text().ends_with("1 passed, 1 failed, 1 not verified\n"));
+
     let junit = report.to_junit();
     assert!(junit.contains(r#"tests="3" failures="1" errors="0" skipped="1""#), "{junit}");
     assert!(junit.contains(r#"<failure message="&lt;a b=&quot;&amp;&quot;&gt;\u001b"/>"#), "{junit}");

@@ -103,6 +103,7 @@ impl Drop for Process {
     }
 }
 
+/// The environment of the checks: the scratch database and destination, and the relays that run between them.
 pub(super) struct Trial {
     pub(super) application: Arc<dyn Application>,
     pub(super) destination: Box<dyn Scratch>,
@@ -137,10 +138,11 @@ impl Trial {
     }
 
     /// A broker may have chosen the destination's name when it was created.
-    pub(super) fn aim_at_destination(&mut self) {
+    pub(super) fn route_to_destination(&mut self) {
         if self.uses_stand_in() {
             return;
         }
+
         let mut settings = Settings::clone(&self.service.settings);
         for rule in settings.stream.values_mut().flat_map(|stream| &mut stream.routes) {
             rule.topic = self.destination.topic().into();
@@ -156,6 +158,7 @@ impl Trial {
         self.relays_started += 1;
         let mut settings = Settings::clone(&self.service.settings);
         settings.relay.name = Some(format!("verify-{}", self.relays_started));
+
         let faults = Arc::<Faults>::default();
         faults.set(fault);
         let wrap = |mut sink: Box<dyn Connector>| {
@@ -166,9 +169,11 @@ impl Trial {
             };
             intercept::wrap(sink, faults.clone())
         };
+
         let streams = streams::build_wrapped(&settings, &wrap).map_err(|failure| Stop::Error(failure.what))?;
         let runner = Runner::of_streams(streams);
         let relay = Relay { faults, counters: runner.counters().remove(0).1 };
+
         let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build();
         let runtime = runtime.map_err(|error| Stop::Error(format!("could not start a relay: {error}")))?;
         let (stop, stopped) = oneshot::channel();
@@ -195,14 +200,13 @@ impl Trial {
         while !is_done(self).await? {
             if let Some(ended) = self.processes.iter().position(|process| process.task.is_finished()) {
                 let failure = (&mut self.processes.remove(ended).task).await.ok().flatten();
-                return Err(Stop::Error(format!(
-                    "a relay exited: {}",
-                    failure.map_or("it crashed".into(), |f| f.what)
-                )));
+                let cause: String = failure.map_or("it crashed".into(), |failure| failure.what);
+                return Err(Stop::Error(format!("a relay exited: {cause}")));
             }
             if Instant::now() > deadline {
                 return Ok(false);
             }
+
             let read = self.destination.read().await;
             let messages = read.map_err(|error| Stop::Error(format!("could not read the destination: {error}")))?;
             if messages.is_empty() {
@@ -215,10 +219,11 @@ impl Trial {
 
     /// Waits for a step that a check needs before it can judge anything.
     pub(super) async fn prepare(&mut self, step: &str, is_done: impl Fn() -> bool) -> Result<(), Stop> {
-        match self.until(async |_| Ok(is_done())).await? {
-            true => Ok(()),
-            false => Err(Stop::Error(self.timed_out(&format!("no relay {step}")))),
+        if self.until(async |_| Ok(is_done())).await? {
+            return Ok(());
         }
+
+        Err(Stop::Error(self.timed_out(&format!("no relay {step}"))))
     }
 
     pub(super) fn copies(&self, event: &TestEvent) -> impl Iterator<Item = &Arrival> {
@@ -228,14 +233,12 @@ impl Trial {
     /// Waits until each of the events has arrived.
     pub(super) async fn expect(&mut self, events: &[TestEvent]) -> Result<(), Stop> {
         let missing = |trial: &Trial| events.iter().filter(|event| trial.copies(event).next().is_none()).count();
-        match self.until(async |trial| Ok(missing(trial) == 0)).await? {
-            true => Ok(()),
-            false => Err(Stop::Violation(self.timed_out(&format!(
-                "{} of {} committed events did not arrive",
-                missing(self),
-                events.len()
-            )))),
+        if self.until(async |trial| Ok(missing(trial) == 0)).await? {
+            return Ok(());
         }
+
+        let problem = format!("{} of {} committed events did not arrive", missing(self), events.len());
+        Err(Stop::Violation(self.timed_out(&problem)))
     }
 
     pub(super) fn timed_out(&self, problem: &str) -> String {

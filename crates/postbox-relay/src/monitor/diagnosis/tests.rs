@@ -20,10 +20,9 @@ impl Simulation {
     fn leading() -> Simulation {
         let counters = Snapshot { leading: true, ..Snapshot::default() };
         let status = StreamStatus { owner: Some("we".into()), ..StreamStatus::default() };
-        let (history, now) = (History::default(), Instant::now());
         let mut relay = Simulation {
-            history,
-            now,
+            history: History::default(),
+            now: Instant::now(),
             counters,
             status,
             poll: 0,
@@ -31,6 +30,7 @@ impl Simulation {
             source_refused: false,
             arrived: 0,
         };
+
         assert_eq!(relay.advance(60, |_, _| {}), None);
         relay
     }
@@ -42,7 +42,9 @@ impl Simulation {
             self.now += Duration::from_secs(1);
             self.poll += u64::from(second.is_multiple_of(10));
             each(self, second);
-            let (counters, status) = (Some(&self.counters), (!self.poll_failed).then_some(&self.status));
+
+            let counters = Some(&self.counters);
+            let status = (!self.poll_failed).then_some(&self.status);
             let Simulation { poll, poll_failed, source_refused, arrived, .. } = *self;
             let sample = Sample { is_paused: false, counters, status, poll, poll_failed, source_refused, arrived };
             let problem = self.history.diagnose(self.now, sample);
@@ -64,74 +66,91 @@ fn failing(relay: &mut Simulation, second: u64) {
 }
 
 #[test]
-fn an_idle_stream_is_well() {
+fn an_idle_stream_is_healthy() {
     assert_eq!(Simulation::leading().advance(3_600, |_, _| {}), None);
 }
 
 #[test]
-fn a_stream_at_work_is_well_however_much_waits() {
+fn a_busy_stream_is_healthy_despite_a_backlog() {
     let work = |relay: &mut Simulation, _| {
         relay.counters.claimed += 1_000;
         relay.counters.accepted += 1_000;
-        (relay.counters.in_hand, relay.status.pending) = (1_000, 1_000_000);
+        relay.counters.in_hand = 1_000;
+        relay.status.pending = 1_000_000;
     };
+
     assert_eq!(Simulation::leading().advance(3_600, work), None);
 }
 
 #[test]
-fn events_that_come_now_and_then_are_seen_waiting_and_are_no_standstill() {
+fn occasional_pending_events_are_not_a_stall() {
     let seldom = |relay: &mut Simulation, second: u64| {
         relay.status.pending = u64::from(second % 45 < 10); // as of the last poll
         let taken = u64::from(second % 45 == 1);
-        (relay.counters.claimed, relay.counters.accepted) =
-            (relay.counters.claimed + taken, relay.counters.accepted + taken);
+        relay.counters.claimed += taken;
+        relay.counters.accepted += taken;
     };
+
     assert_eq!(Simulation::leading().advance(3_600, seldom), None);
 }
 
 #[test]
-fn a_relay_that_begins_is_not_ready_before_it_has_a_lease_or_sees_another_with_it() {
+fn a_new_relay_is_ready_once_the_lease_has_an_owner() {
     let mut relay = Simulation::leading();
-    (relay.history, relay.counters.leading, relay.status.owner) = (History::default(), false, None);
+    relay.history = History::default();
+    relay.counters.leading = false;
+    relay.status.owner = None;
     assert_eq!(relay.advance(3, |_, _| {}), Some((Problem::Starting, 0)));
+
     relay.status.owner = Some("another".into());
     assert_eq!(relay.advance(3_600, |_, _| {}), None, "a standby is ready");
 }
 
 #[test]
-fn a_stream_that_its_database_refuses_is_told_at_once_and_until_it_works() {
+fn a_refused_stream_is_reported_until_it_starts() {
     let mut relay = Simulation::leading();
-    (relay.history, relay.counters.leading, relay.status.owner) = (History::default(), false, None);
+    relay.history = History::default();
+    relay.counters.leading = false;
+    relay.status.owner = None;
     assert_eq!(relay.advance(2, |_, _| {}), Some((Problem::Starting, 0)));
+
     for second in 2..300 {
         // The flag is briefly clear during each retry.
         let tries = |relay: &mut Simulation, _| relay.source_refused = second % 60 > 1;
         assert_eq!(relay.advance(1, tries), Some((Problem::SourceRefused, 0)));
     }
-    (relay.source_refused, relay.counters.leading, relay.status.owner) = (false, true, Some("we".into()));
+
+    relay.source_refused = false;
+    relay.counters.leading = true;
+    relay.status.owner = Some("we".into());
     assert_eq!(relay.advance(60, |_, _| {}), None);
 }
 
 #[test]
 fn a_relay_that_lost_its_lease_to_another_stands_by() {
     let mut relay = Simulation::leading();
-    (relay.counters.failures, relay.counters.leading) = (1, false);
+    relay.counters.failures = 1;
+    relay.counters.leading = false;
+
     assert_eq!(relay.advance(3_600, |_, _| {}), None);
 }
 
 #[test]
-fn a_database_that_restarts_is_no_trouble_and_one_that_stays_away_is() {
+fn only_a_lasting_database_outage_is_reported() {
     let mut relay = Simulation::leading();
     let restart = |relay: &mut Simulation, second: u64| {
-        (relay.poll_failed, relay.counters.leading) = (second < 8, second >= 8);
+        relay.poll_failed = second < 8;
+        relay.counters.leading = second >= 8;
         relay.counters.failures += u64::from(second < 8);
     };
     assert_eq!(relay.advance(60, restart), None);
+
     relay.poll_failed = true;
     relay.assert_detects(Problem::SourceFailing, |relay, second| {
         relay.counters.leading = false;
         relay.counters.failures += u64::from(second.is_multiple_of(15));
     });
+
     relay.poll_failed = false;
     relay.advance(30, |relay, _| relay.counters.leading = true);
     assert_eq!(relay.advance(60, |_, _| {}), None, "the database has recovered");
@@ -139,68 +158,84 @@ fn a_database_that_restarts_is_no_trouble_and_one_that_stays_away_is() {
 
 /// The connection is open but unresponsive, so the relay counts no failure while it waits.
 #[test]
-fn a_database_that_is_silent_is_trouble() {
+fn an_unresponsive_database_is_reported() {
     let mut relay = Simulation::leading();
-    (relay.poll_failed, relay.counters.leading) = (true, false);
+    relay.poll_failed = true;
+    relay.counters.leading = false;
+
     relay.assert_detects(Problem::SourceFailing, |_, _| {});
 }
 
 /// Typical causes are missing privileges, dropped tables and clock jumps.
 #[test]
-fn a_lease_that_is_had_and_lost_again_and_again_is_trouble() {
+fn repeated_lease_loss_is_reported() {
     Simulation::leading().assert_detects(Problem::SourceFailing, failing);
 }
 
 #[test]
-fn a_shard_without_owner_is_trouble_also_where_it_is_not_ours() {
+fn every_relay_reports_an_unowned_shard() {
     let mut relay = Simulation::leading();
-    (relay.counters.leading, relay.status.owner) = (false, None);
+    relay.counters.leading = false;
+    relay.status.owner = None;
     relay.assert_detects(Problem::Unowned, |_, _| {});
-    let (mut history, now) = (History::default(), Instant::now());
+
+    let mut history = History::default();
+    let now = Instant::now();
     let mut other = |after, poll, owner: Option<&str>| {
         let status = StreamStatus { owner: owner.map(Into::into), ..StreamStatus::default() };
         history.diagnose(now + Duration::from_secs(after), Sample { status: Some(&status), poll, ..Sample::default() })
     };
+
     assert_eq!((other(0, 1, None), other(19, 1, None)), (None, None), "one poll may fall in a handover");
     assert_eq!(other(20, 2, None), Some(Problem::Unowned));
     assert_eq!((other(21, 3, Some("another")), other(40, 4, None)), (None, None));
 }
 
 #[test]
-fn a_destination_that_is_out_or_silent_is_trouble_until_it_answers() {
+fn a_sink_outage_is_reported_until_the_sink_responds() {
     let mut relay = Simulation::leading();
     relay.counters.outages = 7; // earlier, unrelated outages
     relay.advance(2, |_, _| {});
-    (relay.counters.in_hand, relay.counters.claimed) = (1, 1);
+
+    relay.counters.in_hand = 1;
+    relay.counters.claimed = 1;
     relay.assert_detects(Problem::SinkUnresponsive, |_, _| {});
+
     relay.counters.outages = 8;
     assert_eq!(relay.advance(1, |_, _| {}), Some((Problem::SinkUnavailable, 0)));
-    (relay.counters.in_hand, relay.counters.accepted) = (0, 1);
+
+    relay.counters.in_hand = 0;
+    relay.counters.accepted = 1;
     assert_eq!(relay.advance(60, |_, _| {}), None);
 }
 
 /// For example, the secret is wrong and all events belong to one aggregate.
 #[test]
-fn refusals_that_have_the_stream_pause_are_no_answers() {
+fn rejections_that_pause_the_stream_count_as_an_outage() {
     let mut relay = Simulation::leading();
     relay.assert_detects(Problem::SinkUnavailable, |relay, second| {
         if second.is_multiple_of(5) {
             relay.counters.retried += 1;
             relay.counters.outages += 1;
         }
-        (relay.counters.paused, relay.counters.refused_keys, relay.status.retry) = (true, 1, 1);
+        relay.counters.paused = true;
+        relay.counters.refused_keys = 1;
+        relay.status.retry = 1;
     });
 }
 
 #[test]
-fn a_destination_that_refuses_all_is_trouble_and_a_poisoned_key_is_none() {
+fn rejections_are_reported_only_if_all_keys_fail() {
     let refuse = |keys: usize| {
         move |relay: &mut Simulation, second: u64| {
             relay.counters.retried += u64::from(second.is_multiple_of(20));
-            (relay.counters.refused_keys, relay.status.retry) = (keys, keys as u64);
+            relay.counters.refused_keys = keys;
+            relay.status.retry = keys as u64;
         }
     };
+
     assert_eq!(Simulation::leading().advance(3_600, refuse(1)), None);
+
     let mut relay = Simulation::leading();
     let mut others = relay.clone();
     let accept = |relay: &mut Simulation, second: u64| {
@@ -208,9 +243,13 @@ fn a_destination_that_refuses_all_is_trouble_and_a_poisoned_key_is_none() {
         relay.arrived += u64::from(second.is_multiple_of(20)); // events of other shards
     };
     assert_eq!(others.advance(3_600, accept), None);
+
     relay.assert_detects(Problem::SinkRejecting, refuse(2));
-    (relay.counters.refused_keys, relay.counters.accepted) = (0, 1);
+
+    relay.counters.refused_keys = 0;
+    relay.counters.accepted = 1;
     assert_eq!(relay.advance(60, |_, _| {}), None, "the sink accepted an event");
+
     relay.assert_detects(Problem::SinkUnavailable, |relay, second| {
         refuse(2)(relay, second);
         relay.counters.waiting_keys = 2; // the events' own destinations are unavailable
@@ -218,40 +257,49 @@ fn a_destination_that_refuses_all_is_trouble_and_a_poisoned_key_is_none() {
 }
 
 #[test]
-fn events_that_wait_behind_dead_ones_of_all_keys_are_trouble_until_one_is_accepted() {
+fn blocked_keys_are_reported_until_an_event_is_accepted() {
     let mut relay = Simulation::leading();
-    (relay.counters.dead, relay.counters.refused_keys, relay.status.waiting) = (2, 2, 5);
+    relay.counters.dead = 2;
+    relay.counters.refused_keys = 2;
+    relay.status.waiting = 5;
+
     relay.advance(60, |_, _| {});
     assert!(matches!(relay.advance(3_600, |_, _| {}), Some((Problem::SinkRejecting, _))));
-    (relay.counters.refused_keys, relay.counters.accepted) = (0, 1);
+
+    relay.counters.refused_keys = 0;
+    relay.counters.accepted = 1;
     assert_eq!(relay.advance(60, |_, _| {}), None);
 }
 
 /// The age of dead events has its own alert.
 #[test]
-fn dead_events_of_long_ago_are_no_trouble_of_an_idle_stream() {
+fn an_idle_stream_with_old_dead_events_is_healthy() {
     let mut relay = Simulation::leading();
-    (relay.counters.dead, relay.counters.refused_keys) = (2, 2);
+    relay.counters.dead = 2;
+    relay.counters.refused_keys = 2;
+
     relay.advance(60, |_, _| {});
     assert_eq!(relay.advance(3_600, |_, _| {}), None);
 }
 
 #[test]
-fn events_that_wait_and_are_not_taken_are_a_standstill() {
+fn unclaimed_pending_events_are_a_stall() {
     Simulation::leading().assert_detects(Problem::Stalled, |relay, _| relay.status.pending = 1);
 }
 
 /// Delayed events, and events behind a dead event, become held without being claimed.
 #[test]
-fn events_that_are_all_held_are_no_standstill() {
+fn held_events_are_not_a_stall() {
     let held = |relay: &mut Simulation, _| {
-        (relay.status.pending, relay.status.last_settled) = (100, Some(Duration::from_secs(1)))
+        relay.status.pending = 100;
+        relay.status.last_settled = Some(Duration::from_secs(1));
     };
+
     assert_eq!(Simulation::leading().advance(3_600, held), None);
 }
 
 #[test]
-fn events_that_the_routes_ignore_hide_no_outage() {
+fn ignored_events_do_not_hide_an_outage() {
     Simulation::leading().assert_detects(Problem::SinkUnavailable, |relay, second| {
         relay.counters.published += 5;
         relay.counters.outages += u64::from(second.is_multiple_of(5));

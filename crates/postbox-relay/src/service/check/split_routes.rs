@@ -60,10 +60,10 @@ fn warning(stream: &str, aggregate_type: &str, first: &str, second: &str) -> Fin
         "stream {stream}: warning: the events of one aggregate{of_type} can go to several topics, \
          such as {first} and {second}, and there is no order between topics"
     );
-    let remedy = "if a consumer needs their order, choose the topic by aggregate type alone, \
+    let hint = "if a consumer needs their order, choose the topic by aggregate type alone, \
         as in `{ topic = \"{aggregate_type}\" }`, and give the events no `destination`";
 
-    Finding { ok: true, what, remedy: Some(remedy.into()) }
+    Finding { ok: true, what, remedy: Some(hint.into()) }
 }
 
 #[cfg(test)]
