@@ -1,5 +1,7 @@
-//! Each database is backed up with its own tools and their default options, and restored on a new server.
+//! Each database is backed up with its own tools and their default options, and restored on a new server. PostgreSQL
+//! is also restored over the original, with the manual's commands.
 
+use crate::manual::guide::listings;
 use crate::relay::once::once;
 use crate::support::harness::Folder;
 use crate::support::hints::follow_hint;
@@ -8,6 +10,16 @@ use postbox_testkit::services::{MariaDb, PgVersion, Postgres};
 
 const PRINT: &str = "stream.main.sink = 'stdout'";
 const QUEUE: &str = "stream.main.sink = 'queue'\nreceive.billing.from = 'queue'";
+
+/// An application's objects that depend on postbox's schema.
+const APPLICATION: &str = "CREATE TABLE orders (event_type text);
+CREATE FUNCTION publish_order() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN
+  PERFORM postbox.publish('order', '1', NEW.event_type, '{}'::json);
+  RETURN NULL;
+END $$;
+CREATE TRIGGER publish_order AFTER INSERT ON orders FOR EACH ROW EXECUTE FUNCTION publish_order();
+CREATE VIEW order_events AS SELECT event_type FROM postbox.outbox;
+GRANT INSERT ON orders TO writer;";
 
 /// Leaves one published and one pending event.
 fn used(config: &str, url: &str) -> Folder {
@@ -62,6 +74,35 @@ fn postgres_continues_after_a_rebase() {
         applied.len() == 3
     });
     assert_eq!(applied, ["first", "second", "third"]);
+}
+
+#[test]
+fn postgres_is_restored_over_the_original() {
+    let server = Postgres::start(PgVersion::installed()).unwrap();
+    server.execute("postgres", "CREATE DATABASE shop").unwrap();
+    let sql = |statement: &str| server.execute("shop", statement).unwrap();
+    let folder = used(PRINT, &server.url("shop"));
+    sql(&folder.ok(&["migrate", "--print", "--roles", "writer,relay"]).stdout);
+    sql(APPLICATION);
+
+    let bin = PgVersion::installed().programs().unwrap().display().to_string();
+    shell(&folder, &format!("{bin}/pg_dump --format=custom --file=shop.dump '{}'", server.url("shop")));
+    publish(&folder, "after_the_dump");
+    once(&folder, 0, 2);
+
+    let page = postbox_testkit::page("docs/operate/moving.md");
+    let commands = listings(page, "sh").into_iter().find(|listing| listing.contains("pg_restore")).unwrap();
+    let login = format!("PGHOST=127.0.0.1 PGPORT={} PGUSER=postgres", server.port());
+    let restored = folder.shell(&format!("set -e; export {login} PATH=\"{bin}:$PATH\"\n{commands}"));
+    assert_eq!(restored.code, Some(0), "{restored:?}");
+
+    // These statements need the application's trigger and view, and the writer's grants.
+    sql("SET ROLE writer; INSERT INTO orders VALUES ('third')");
+    assert_eq!(sql("SELECT event_type FROM order_events").len(), 3);
+
+    let sent = once(&folder, 0, 2).stdout;
+    assert!(["second", "third"].map(|name| sent.find(name).unwrap()).is_sorted());
+    folder.ok(&["check"]);
 }
 
 #[test]
