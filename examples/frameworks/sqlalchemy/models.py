@@ -1,7 +1,7 @@
 import os
 from uuid import UUID
 
-from sqlalchemy import create_engine
+from sqlalchemy import Text, create_engine
 from sqlalchemy.orm import DeclarativeBase, Mapped, mapped_column, sessionmaker
 
 sessions = sessionmaker(create_engine(os.environ["DATABASE_URL"]))
@@ -15,7 +15,7 @@ class Order(Base):
     __tablename__ = "orders"
 
     id: Mapped[UUID] = mapped_column(primary_key=True)
-    customer: Mapped[str]
+    customer: Mapped[str] = mapped_column(Text)
     total: Mapped[int]
 
 

@@ -96,6 +96,7 @@ fn full_tier_django_recipe() {
     assert_eq!(terminal.sql("SELECT payload ->> 'customer' FROM postbox.outbox ORDER BY id"), [["ann"], ["bob"]]);
 }
 
+/// The page's `alembic check` fails if autogenerate would drop postbox's tables.
 #[test]
 fn full_tier_sqlalchemy_recipe() {
     let order_id = "0193a5c0-7f3a-7000-8000-00000000002a";
