@@ -33,7 +33,7 @@ const EXAMPLES: &str = "Examples:
   cargo x crash --matrix sent/sqlite/kafka  Run one cell of that matrix
   cargo x bench peers                       Compare postbox with Debezium and the textbook polling loop
   cargo x bench peers --part drain          Take only one of these measurements
-  cargo x bench cost idle --small           Smoke-test two benchmarks
+  cargo x bench delayed sinks --small       Smoke-test two benchmarks
   cargo x dist                              Build a tarball and a Debian package in target/dist
   cargo x installation package deploy       Test the Debian package and the files in deploy/
   cargo x services                          Run PostgreSQL and Kafka until Ctrl-C

@@ -131,7 +131,6 @@ pub(super) const PARTS: &[Part] = &[
             Harness("bench orders --small"),
             Harness("bench reconcile --small"),
             Harness("bench end-to-end --small"),
-            Harness("bench peers --small"),
             Harness("bench polling --small"),
             Harness("bench operations --small"),
             Harness("bench tenants --small"),

@@ -2,12 +2,9 @@
 //! its counts of lost, reordered and duplicated events. A scenario fails if any of those counts is not zero.
 
 mod commit_order;
-mod consumer;
-mod cost;
 mod delayed;
 mod drain;
 mod end_to_end;
-mod idle;
 mod meter;
 mod mongodb;
 mod operations;
@@ -43,18 +40,10 @@ pub(crate) enum Scenario {
     EndToEnd,
     /// Drain rate with and without an open transaction that predates the backlog
     OpenTransaction,
-    /// Database load from the relay: WAL, dead rows, statements and table sizes
-    Cost,
-    /// Idle relay: CPU, statements, and latency of the first event after an idle period
-    Idle,
     /// Lateness of a million delayed events that become due within a minute
     Delayed,
     /// The writers' rate with `source.commit_order`, compared with the rate without it
     CommitOrder,
-    /// Inbox overhead per consumer transaction
-    Inbox,
-    /// Throughput of the Rust consumer for Kafka, with one event per transaction and in batches
-    Consumer,
     /// Drain rate into each broker other than Kafka, compared with its bare client
     Sinks,
     /// Drain rate into Kafka as Avro, Protobuf and JSON Schema, compared with plain JSON
@@ -156,12 +145,8 @@ async fn run_one(scenario: Scenario, scale: Scale) -> Result<()> {
         Scenario::Polling => Box::pin(polling::run(scale)).await,
         Scenario::EndToEnd => end_to_end::run(scale).await,
         Scenario::OpenTransaction => drain::open_transaction(scale).await,
-        Scenario::Cost => cost::run(scale).await,
-        Scenario::Idle => idle::run(scale).await,
         Scenario::Delayed => delayed::run(scale).await,
         Scenario::CommitOrder => commit_order::run(scale),
-        Scenario::Inbox => consumer::inbox(scale).await,
-        Scenario::Consumer => consumer::from_kafka(scale).await,
         Scenario::Sinks => sinks::run(scale).await,
         Scenario::Registry => registry::run(scale).await,
         Scenario::Mongodb => Box::pin(mongodb::run(scale)).await,

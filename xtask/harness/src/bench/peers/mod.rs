@@ -3,6 +3,7 @@
 
 mod backlog;
 mod chart;
+mod consumer;
 mod delivery;
 mod kill;
 mod latency;
@@ -37,6 +38,8 @@ pub(super) enum Part {
     Partitions,
     Writers,
     Kill,
+    /// The statements of a request receipt, and an audit of the Rust consumer for Kafka
+    Consumer,
 }
 
 /// One peer's measurements by name, with one value per round.
@@ -63,8 +66,10 @@ struct Comparison {
 }
 
 pub(super) async fn run(scale: Scale) -> Result<()> {
-    let (events, rounds) = (scale.events(if scale.small { 90_000 } else { 500_000 }), scale.rounds(3));
+    let events = scale.events(if scale.small { 90_000 } else { 500_000 });
+    let rounds = scale.rounds(3);
     ensure!(events > 0 && rounds > 0 && scale.rate > 0, "--events, --rounds and --rate must be at least 1");
+
     let is_complete = !scale.small && scale.peer.is_none();
     ensure!(is_complete || !scale.publish, "--publish needs all peers at full scale; hint: omit --small and --peer");
     let includes = |part: Part| scale.part.is_none_or(|only| only == part);
@@ -73,12 +78,13 @@ pub(super) async fn run(scale: Scale) -> Result<()> {
     let textbook = Textbook::build(scale.small)?;
     let world = SourceWorld::start(&relay, Setup { bench: true, statements: true, ..Setup::default() })?;
     let mut publishers = Publishers { world, textbook };
+
     // This also warms up the broker's JIT compiler.
-    let in_one = if is_complete && includes(Part::Drain) { 1_000_000 } else { events };
-    let large = backlog::alone(&mut publishers, Peer::Wal, in_one, in_one, scale.size).await?;
+    let large_events = if is_complete && includes(Part::Drain) { 1_000_000 } else { events };
+    let large = backlog::alone(&mut publishers, Peer::Wal, large_events, large_events, scale.size).await?;
 
     // Small requests take other paths through the broker.
-    if scale.part != Some(Part::Drain) {
+    if !matches!(scale.part, Some(Part::Drain | Part::Consumer)) {
         let steady = [latency::RATES[0]; 5];
         latency::measure(&mut publishers, Peer::Wal, PARTITIONS, &steady, Scale { seconds: None, ..scale }).await?;
     }
@@ -92,22 +98,28 @@ pub(super) async fn run(scale: Scale) -> Result<()> {
             Box::pin(comparison.round(part, round)).await?;
         }
     }
+
     let mut figures: ResultFields =
         vec![("scenario", "peers".into()), ("size", scale.size.into()), ("rate", scale.rate.into())];
     figures.extend(comparison.results.iter().map(|(peer, samples)| (peer.key(), samples.json())));
     if includes(Part::Drain) {
         figures.extend([
             ("events", events.into()),
+            ("pg_recvlogical_samples", json!(comparison.decoded_per_s)),
             ("pg_recvlogical_per_s", median(comparison.decoded_per_s).into()),
-            ("large_transaction_events", in_one.into()),
+            ("large_transaction_events", large_events.into()),
             ("large_transaction_rss_mb", large.rss_mb.into()),
         ]);
+    }
+    if includes(Part::Consumer) {
+        figures.extend(Box::pin(consumer::measure(&mut comparison.publishers.world)).await?);
     }
     figures.extend([
         ("foreign_cores", watch.foreign_cores()?.into()),
         ("stolen_percent", watch.stolen_percent()?.into()),
         ("cores", std::thread::available_parallelism()?.get().into()),
     ]);
+
     println!("{}", line(&figures));
     if scale.publish {
         report::publish(&Value::from_iter(figures))?;
@@ -130,11 +142,13 @@ impl Comparison {
         if part == Part::Drain {
             return self.drain(&peers).await;
         }
+
         for peer in peers {
             let measured = match part {
                 Part::Latency | Part::Partitions => self.latency(peer, part).await,
                 Part::Writers => self.writers(peer).await,
-                Part::Drain | Part::Kill => self.kill(peer).await,
+                Part::Kill => self.kill(peer).await,
+                Part::Drain | Part::Consumer => unreachable!("{part:?} is not measured peer by peer"),
             };
             measured.with_context(|| format!("{peer:?}"))?;
         }

@@ -161,11 +161,28 @@ fn number(value: f64) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::bench::peers::Samples;
+    use serde_json::json;
 
     #[test]
     fn numbers_have_three_digits_at_most() {
         let values = [0.0, 1.74, 54.4, 487.2, 3_484.0, 107_449.0, 999_900.0];
         assert_eq!(values.map(number), ["0", "1.7", "54", "487", "3,480", "107,000", "1,000,000"]);
+    }
+
+    #[test]
+    fn three_rounds_are_published_as_median_and_range() {
+        let mut samples = Samples::default();
+        for measurement in TABLES.into_iter().flatten() {
+            samples.0.insert(measurement.field.into(), vec![30.0, 10.0, 14.0]);
+        }
+        let mut results = json!({ "log": { "rss_mb": 75.0, "samples": { "rss_mb": [75.0] } } });
+
+        merge(&mut results, &json!({ "log": samples.json() }));
+
+        for measurements in TABLES {
+            assert_eq!(table(&results, measurements).matches("| 14 (10–30) |").count(), measurements.len());
+        }
     }
 
     /// With `UPDATE_DOCS=1`, renders the stored results again.
