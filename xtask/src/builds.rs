@@ -12,11 +12,6 @@ pub fn default_release() -> Result<PathBuf> {
     Ok(target().join("release/postbox"))
 }
 
-/// Builds the textbook loop, optimized.
-pub fn textbook() -> Result<PathBuf> {
-    Ok(full_release()?.with_file_name("textbook"))
-}
-
 /// Builds the binary that is packaged: with link-time optimization, all connectors, and no dependency features from other
 /// workspace members.
 pub fn for_users() -> Result<PathBuf> {

@@ -8,9 +8,9 @@ pub(crate) use catalog::{SOURCES, Shape, Source};
 pub(crate) use session::{Database, Session, log_in_as};
 
 use crate::relay::Relay;
+use crate::shell;
 use crate::world::{self, Setup, postbox};
-use crate::{builds, shell};
-use anyhow::Result;
+use anyhow::{Result, ensure};
 use postbox_testkit::services::{Kafka, KafkaOptions, MariaDb, Postgres};
 use std::path::{Path, PathBuf};
 use tempfile::TempDir;
@@ -37,15 +37,21 @@ pub(crate) struct Deployment {
 }
 
 /// The program that runs the textbook loop, and its subcommand if it has one.
-pub(crate) struct Textbook(PathBuf, Option<&'static str>);
+pub(crate) struct Textbook {
+    program: PathBuf,
+    subcommand: Option<&'static str>,
+}
 
 impl Textbook {
-    /// An optimized build, unless `is_smoke_test`.
-    pub(crate) fn build(is_smoke_test: bool) -> Result<Textbook> {
-        Ok(match is_smoke_test {
-            true => Textbook(shell::target().join("debug/xtask-harness"), Some("textbook")),
-            false => Textbook(builds::textbook()?, None),
-        })
+    /// A smoke test runs the loop in the debug harness. The optimized loop is built together with the optimized harness.
+    pub(crate) fn find(is_smoke_test: bool) -> Result<Textbook> {
+        if is_smoke_test {
+            return Ok(Textbook { program: shell::target().join("debug/xtask-harness"), subcommand: Some("textbook") });
+        }
+
+        let program = std::env::current_exe()?.with_file_name("textbook");
+        ensure!(program.is_file(), "{} is missing; hint: cargo build --release -p xtask-textbook", program.display());
+        Ok(Textbook { program, subcommand: None })
     }
 }
 
@@ -63,6 +69,7 @@ impl SourceWorld {
         for statement in source.definition() {
             session.execute(statement).await?;
         }
+
         let (topic, bootstrap) = (self.create_topic(source.name, partitions)?, self.kafka.bootstrap());
         let config = format!(
             "[source]\nurl = \"{url}\"\n{}\n[relay]\n{}\n\
@@ -71,6 +78,7 @@ impl SourceWorld {
             source.config(),
             self.setup.relay
         );
+
         let folder = tempfile::tempdir()?;
         std::fs::write(folder.path().join("postbox.toml"), config)?;
         shell::output(postbox(&self.binary, folder.path(), &["migrate"]))?;
@@ -93,6 +101,7 @@ impl SourceWorld {
                     Some(server) => server,
                     empty => empty.insert(world::start_postgres(self.setup)?),
                 };
+
                 // A database cannot be dropped while one of its slots has a reader.
                 server
                     .execute("postgres", "SELECT pg_terminate_backend(active_pid, 60000) FROM pg_replication_slots")?;
@@ -106,6 +115,7 @@ impl SourceWorld {
                     Some(server) => server,
                     empty => empty.insert(MariaDb::start()?),
                 };
+
                 let script = "DROP DATABASE IF EXISTS postbox; DROP DATABASE IF EXISTS app; CREATE DATABASE app";
                 server.run("root", script)?;
                 Ok(server.url("app"))
@@ -121,7 +131,7 @@ impl Deployment {
     }
 
     /// Starts the textbook loop in place of the relay.
-    pub(crate) fn textbook(&self, Textbook(program, subcommand): &Textbook) -> Result<Relay> {
+    pub(crate) fn textbook(&self, Textbook { program, subcommand }: &Textbook) -> Result<Relay> {
         let args = [&self.url, &self.bootstrap, &self.topic].map(String::as_str);
         self.spawn(program, &Vec::from_iter(subcommand.iter().copied().chain(args)), "textbook")
     }

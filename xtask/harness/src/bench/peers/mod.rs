@@ -75,7 +75,7 @@ pub(super) async fn run(scale: Scale) -> Result<()> {
     let includes = |part: Part| scale.part.is_none_or(|only| only == part);
 
     let relay = builds::full_relay(scale.small)?;
-    let textbook = Textbook::build(scale.small)?;
+    let textbook = Textbook::find(scale.small)?;
     let world = SourceWorld::start(&relay, Setup { bench: true, statements: true, ..Setup::default() })?;
     let mut publishers = Publishers { world, textbook };
 
