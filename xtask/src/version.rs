@@ -26,7 +26,6 @@ const PLACES: &[(&str, &str)] = &[
     (".md", "<artifactId>postbox*</artifactId> <version>"),
     (".md", "postbox*@v"),
     (".md", "postbox*-"),
-    (".md", "$name-"),
     ("operate/helm.md", "with the tag `"),
 ];
 

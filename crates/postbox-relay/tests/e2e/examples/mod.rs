@@ -65,35 +65,8 @@ const ORDER: Example = Example {
 };
 
 #[test]
-fn go_full_tier() {
-    let payments = Example {
-        file: "go/payments.go",
-        path: "/payments",
-        body: ["purpose", "amount"],
-        made: "SELECT count(*), sum(amount), (SELECT count(*) FROM postbox.audit) FROM payments",
-        sum: "SELECT sum(amount) FROM paid",
-    };
-    payments.is_whole();
-}
-
-#[test]
-fn typescript_full_tier() {
-    Example { file: "typescript/orders.ts", ..ORDER }.is_whole();
-}
-
-#[test]
-fn python_full_tier() {
-    Example { file: "python/orders.py", ..ORDER }.is_whole();
-}
-
-#[test]
 fn java_full_tier() {
     Example { file: "java/Orders.java", ..ORDER }.is_whole();
-}
-
-#[test]
-fn spring_full_tier() {
-    Example { file: "spring/Orders.java", ..ORDER }.is_whole();
 }
 
 #[test]
@@ -126,7 +99,7 @@ fn each_example_has_less_than_150_lines() {
     let readme = std::fs::read_to_string(examples().join("README.md")).unwrap();
     let rows = readme.lines().filter(|line| line.starts_with("| ["));
     let files: Vec<&str> = rows.map(|row| row.split("](").nth(1).unwrap().split(')').next().unwrap()).collect();
-    assert_eq!(files.len(), 12);
+    assert_eq!(files.len(), 8);
     for file in files {
         let lines = std::fs::read_to_string(examples().join(file)).unwrap().lines().count();
         assert!(lines < 150, "{file} has {lines} lines");
@@ -290,7 +263,7 @@ impl Example {
         let command = &*row.split("`cd ").nth(1).unwrap().split('`').next().unwrap().to_owned().leak();
         let (folder, start) = command.split_once("; ").unwrap();
         let listing = |table: &str| listings(&readme, "toml").into_iter().find(|text| text.contains(table)).unwrap();
-        let (relay, database) = if folder == "typescript" || start.ends_with("webhook") {
+        let (relay, database) = if start.ends_with("webhook") {
             let config =
                 listing("[stream.main.webhook]").replace("localhost:8081", &format!("localhost:{events_port}"));
             assert!(config.contains(SECRET));
@@ -327,9 +300,7 @@ impl Example {
             ("EVENTS_PORT", events_port.to_string()),
             ("WEBHOOK_SECRET", SECRET.into()),
         ];
-        // Go's `replace` names the library's source. The others install a package file.
-        let library = if folder == "spring" { "java" } else { folder };
-        let packages = (!["..", "psql", "go"].contains(&library)).then(|| crate::libraries::packages(library));
+        let packages = ["java", "python"].contains(&folder).then(|| crate::libraries::packages(folder));
         environment.extend(packages.iter().map(|path| ("PACKAGES", path.display().to_string())));
         (relay, database, Service::new((folder, start), environment, door))
     }
