@@ -21,12 +21,19 @@ pub(crate) struct Seen {
     pub(crate) event_id: u128,
 }
 
+/// The deliveries of one key.
+#[derive(Default)]
+struct KeyDeliveries {
+    /// Indexed by sequence number: the event id of the first delivery, or 0 if there was none.
+    ids: Vec<u128>,
+    seq_max: u64,
+}
+
 /// What was delivered so far.
 #[derive(Default)]
 pub(crate) struct Audit {
-    /// Indexed by key: the first delivered event id of each sequence number (0 if none), and the highest sequence
-    /// number delivered.
-    keys: Vec<(Vec<u128>, u64)>,
+    /// Indexed by key.
+    keys: Vec<KeyDeliveries>,
     pub(crate) deliveries: u64,
     /// Distinct events.
     pub(crate) delivered: u64,
@@ -41,48 +48,59 @@ pub(crate) struct Audit {
 
 impl Audit {
     /// Records a delivery. Returns true if it is the event's first delivery.
-    pub(crate) fn take(&mut self, seen: Seen) -> bool {
+    pub(crate) fn record(&mut self, seen: Seen) -> bool {
         self.deliveries += 1;
-        let (key, at) = (seen.key as usize, seen.seq as usize);
+
+        let key = seen.key as usize;
+        let seq = seen.seq as usize;
         if self.keys.len() <= key {
             self.keys.resize_with(key + 1, Default::default);
         }
-        let (ids, highest) = &mut self.keys[key];
-        if ids.len() <= at {
-            ids.resize(at + 1, 0);
+        let KeyDeliveries { ids, seq_max } = &mut self.keys[key];
+        if ids.len() <= seq {
+            ids.resize(seq + 1, 0);
         }
-        if ids[at] != 0 {
-            let same = ids[at] == seen.event_id;
-            self.duplicated += u64::from(same);
-            self.id_conflicts += u64::from(!same);
+
+        if ids[seq] != 0 {
+            let is_same_id = ids[seq] == seen.event_id;
+            self.duplicated += u64::from(is_same_id);
+            self.id_conflicts += u64::from(!is_same_id);
             return false;
         }
-        ids[at] = seen.event_id;
+
+        ids[seq] = seen.event_id;
         self.delivered += 1;
-        self.reordered += u64::from(seen.seq < *highest);
-        *highest = seen.seq.max(*highest);
+        self.reordered += u64::from(seen.seq < *seq_max);
+        *seq_max = seen.seq.max(*seq_max);
         true
     }
 
     /// The event id of the first delivery of an event; 0 when there was none.
     fn id(&self, key: u64, seq: u64) -> u128 {
-        self.keys.get(key as usize).and_then(|(ids, _)| ids.get(seq as usize)).copied().unwrap_or(0)
+        self.keys.get(key as usize).and_then(|key| key.ids.get(seq as usize)).copied().unwrap_or(0)
     }
 
     /// Counts the events whose id also belongs to another event. A deduplicating consumer would drop them.
     pub(crate) fn ids_reused(&self) -> u64 {
-        let ids: HashSet<_> = self.keys.iter().flat_map(|(ids, _)| ids).filter(|id| **id != 0).collect();
+        let ids: HashSet<_> = self.keys.iter().flat_map(|key| &key.ids).filter(|id| **id != 0).collect();
         self.delivered.saturating_sub(ids.len() as u64)
     }
 
-    /// Compares the deliveries with `truth`, the committed events. An event id of 0 in `truth` matches any id.
-    pub(crate) fn against(&self, truth: impl Iterator<Item = Seen>) -> Mismatch {
-        let (mut lost, mut arrived) = (0, 0);
-        for event in truth {
+    /// Compares the deliveries with `expected`, the committed events. An event id of 0 in `expected` matches any id.
+    pub(crate) fn against(&self, expected: impl Iterator<Item = Seen>) -> Mismatch {
+        let mut lost = 0;
+        let mut arrived = 0;
+        for event in expected {
             let id = self.id(event.key, event.seq);
-            let came = id != 0 && (event.event_id == 0 || id == event.event_id);
-            *(if came { &mut arrived } else { &mut lost }) += 1;
+            let is_delivered = id != 0;
+            let id_matches = event.event_id == 0 || id == event.event_id;
+            if is_delivered && id_matches {
+                arrived += 1;
+            } else {
+                lost += 1;
+            }
         }
+
         Mismatch { lost, phantom: self.id_conflicts + self.delivered - arrived }
     }
 }
@@ -110,19 +128,22 @@ pub(crate) struct Listener {
     delivered: Arc<AtomicU64>,
     received: Arc<AtomicU64>,
     /// The longest gap between first deliveries since the last call to `watch_stall`, in milliseconds.
-    silence_ms: Arc<AtomicU64>,
+    gap_max_ms: Arc<AtomicU64>,
     begun: Instant,
     /// The time of the latest first delivery, in milliseconds since `begun`.
     newest_ms: Arc<AtomicU64>,
 }
 
 /// Measures how long delivery stalls after a kill.
-pub(crate) struct StallWatch<'a>(&'a Listener, Instant);
+pub(crate) struct StallWatch<'a> {
+    listener: &'a Listener,
+    started: Instant,
+}
 
 impl StallWatch<'_> {
     /// The longest gap that has ended by now, in milliseconds.
     pub(crate) fn longest_so_far(&self) -> u64 {
-        self.0.silence_ms.load(Relaxed)
+        self.listener.gap_max_ms.load(Relaxed)
     }
 
     /// Waits up to `timeout` for delivery to stall for more than `stall_ms` and to resume. Returns the longest gap in
@@ -130,13 +151,17 @@ impl StallWatch<'_> {
     pub(crate) fn longest(self, stall_ms: u64, timeout: Duration) -> u64 {
         loop {
             let longest = self.longest_so_far();
-            let now = (self.0.begun.elapsed().as_millis() as u64).saturating_sub(self.0.newest_ms.load(Relaxed));
-            if longest > stall_ms || self.1.elapsed() > STALL_WINDOW && now < stall_ms {
+            let now_ms = self.listener.begun.elapsed().as_millis() as u64;
+            let current_gap_ms = now_ms.saturating_sub(self.listener.newest_ms.load(Relaxed));
+
+            let has_resumed = longest > stall_ms;
+            let never_stalled = self.started.elapsed() > STALL_WINDOW && current_gap_ms < stall_ms;
+            if has_resumed || never_stalled {
                 return longest;
             }
 
-            // Comes second, because a server's restart can outlast the timeout while events keep arriving.
-            if self.1.elapsed() >= timeout {
+            // The timeout is checked last, because a server's restart can outlast it while events keep arriving.
+            if self.started.elapsed() >= timeout {
                 return timeout.as_millis() as u64; // the final audit reports any loss
             }
             std::thread::sleep(Duration::from_millis(5));
@@ -145,14 +170,18 @@ impl StallWatch<'_> {
 }
 
 impl Listener {
-    /// Starts consuming. Calls `first` on the first delivery of each event.
-    pub(crate) fn start(bootstrap: &str, first: impl FnMut(Seen) + Send + 'static) -> Result<Listener> {
-        Listener::start_on(bootstrap, TOPIC, first)
+    /// Starts consuming. Calls `on_first_delivery` on the first delivery of each event.
+    pub(crate) fn start(bootstrap: &str, on_first_delivery: impl FnMut(Seen) + Send + 'static) -> Result<Listener> {
+        Listener::start_on(bootstrap, TOPIC, on_first_delivery)
     }
 
     /// Like `start`, for another topic.
-    pub(crate) fn start_on(bootstrap: &str, topic: &str, first: impl FnMut(Seen) + Send + 'static) -> Result<Listener> {
-        Listener::start_with(bootstrap, topic, PARTITIONS, first)
+    pub(crate) fn start_on(
+        bootstrap: &str,
+        topic: &str,
+        on_first_delivery: impl FnMut(Seen) + Send + 'static,
+    ) -> Result<Listener> {
+        Listener::start_with(bootstrap, topic, PARTITIONS, on_first_delivery)
     }
 
     /// Like `start_on`, for a topic with another number of partitions.
@@ -160,9 +189,9 @@ impl Listener {
         bootstrap: &str,
         topic: &str,
         partitions: i32,
-        first: impl FnMut(Seen) + Send + 'static,
+        on_first_delivery: impl FnMut(Seen) + Send + 'static,
     ) -> Result<Listener> {
-        Listener::start_parsing(bootstrap, topic, partitions, parse, first)
+        Listener::start_parsing(bootstrap, topic, partitions, parse, on_first_delivery)
     }
 
     /// Like `start_with`, with another way to identify a message's event. `parse` also sees the duplicates.
@@ -171,17 +200,27 @@ impl Listener {
         topic: &str,
         partitions: i32,
         parse: impl Fn(&BorrowedMessage<'_>) -> Result<Seen> + Send + 'static,
-        mut first: impl FnMut(Seen) + Send + 'static,
+        mut on_first_delivery: impl FnMut(Seen) + Send + 'static,
     ) -> Result<Listener> {
-        let (consumer, topic) = (consumer(bootstrap, topic, partitions)?, topic.to_owned());
+        let consumer = consumer(bootstrap, topic, partitions)?;
+        let topic = topic.to_owned();
         let finish = Arc::new(AtomicBool::new(false));
-        let (delivered, received) = <(Arc<AtomicU64>, Arc<AtomicU64>)>::default();
-        let (silence_ms, newest_ms, begun) = (Arc::<AtomicU64>::default(), Arc::<AtomicU64>::default(), Instant::now());
+        let delivered = Arc::<AtomicU64>::default();
+        let received = Arc::<AtomicU64>::default();
+        let gap_max_ms = Arc::<AtomicU64>::default();
+        let newest_ms = Arc::<AtomicU64>::default();
+        let begun = Instant::now();
+
         let thread = std::thread::spawn({
-            let (finish, delivered, received) = (finish.clone(), delivered.clone(), received.clone());
-            let (silence_ms, newest_ms) = (silence_ms.clone(), newest_ms.clone());
+            let finish = finish.clone();
+            let delivered = delivered.clone();
+            let received = received.clone();
+            let gap_max_ms = gap_max_ms.clone();
+            let newest_ms = newest_ms.clone();
             move || {
-                let (mut audit, mut end) = (Audit::default(), None);
+                let mut audit = Audit::default();
+                let mut end = None;
+
                 loop {
                     if end.is_none() && finish.load(Relaxed) {
                         end = Some(messages_in(&consumer, &topic, partitions)?);
@@ -189,6 +228,7 @@ impl Listener {
                     if end.is_some_and(|end| audit.deliveries >= end) {
                         return Ok(audit);
                     }
+
                     let Some(message) = consumer.poll(if end.is_some() { QUIET_MAX } else { POLL }) else {
                         ensure!(
                             end.is_none(),
@@ -201,24 +241,26 @@ impl Listener {
                         Err(KafkaError::MessageConsumption(_)) if end.is_none() => continue, // a broker may be down
                         other => other?,
                     };
+
                     let seen = parse(&message)?;
-                    if audit.take(seen) {
-                        first(seen);
+                    if audit.record(seen) {
+                        on_first_delivery(seen);
                         delivered.store(audit.delivered, Relaxed);
                         let now = begun.elapsed().as_millis() as u64;
-                        silence_ms.fetch_max(now - newest_ms.swap(now, Relaxed), Relaxed);
+                        gap_max_ms.fetch_max(now - newest_ms.swap(now, Relaxed), Relaxed);
                     }
                     received.store(audit.deliveries, Release);
                 }
             }
         });
-        Ok(Listener { thread, finish, delivered, received, silence_ms, begun, newest_ms })
+
+        Ok(Listener { thread, finish, delivered, received, gap_max_ms, begun, newest_ms })
     }
 
     /// Starts measuring gaps between first deliveries.
     pub(crate) fn watch_stall(&self) -> StallWatch<'_> {
-        self.silence_ms.store(0, Relaxed);
-        StallWatch(self, Instant::now())
+        self.gap_max_ms.store(0, Relaxed);
+        StallWatch { listener: self, started: Instant::now() }
     }
 
     /// Distinct events so far.
@@ -233,11 +275,13 @@ impl Listener {
 
     /// Waits for `events` distinct events. Returns false if no new event arrives within `timeout`.
     pub(crate) fn wait_for(&self, events: u64, timeout: Duration) -> bool {
-        let (mut last, mut since) = (self.delivered(), Instant::now());
+        let mut last = self.delivered();
+        let mut since = Instant::now();
         while last < events && since.elapsed() < timeout && !self.ended() {
             std::thread::sleep(Duration::from_millis(20));
             if self.delivered() != last {
-                (last, since) = (self.delivered(), Instant::now());
+                last = self.delivered();
+                since = Instant::now();
             }
         }
         last >= events
@@ -272,6 +316,7 @@ fn messages_in(client: &BaseConsumer, topic: &str, partitions: i32) -> Result<u6
 fn end_offset(client: &BaseConsumer, topic: &str, partition: i32) -> Result<i64> {
     use rdkafka::error::{KafkaError::MetadataFetch, RDKafkaErrorCode::NotLeaderForPartition};
     const TIMEOUT: Duration = Duration::from_secs(10);
+
     let started = Instant::now();
     loop {
         match client.fetch_watermarks(topic, partition, TIMEOUT) {
@@ -295,11 +340,13 @@ pub(crate) fn client(bootstrap: &str) -> Result<BaseConsumer> {
 
 /// Audits all messages that are currently in a topic.
 pub(crate) fn read(bootstrap: &str, topic: &str) -> Result<Audit> {
-    let (consumer, mut audit) = (consumer(bootstrap, topic, PARTITIONS)?, Audit::default());
+    let consumer = consumer(bootstrap, topic, PARTITIONS)?;
+    let mut audit = Audit::default();
     let end = messages(&consumer, topic)?;
+
     while audit.deliveries < end {
         let message = consumer.poll(QUIET_MAX).with_context(|| format!("{topic}: nothing for {QUIET_MAX:?}"))??;
-        audit.take(parse(&message)?);
+        audit.record(parse(&message)?);
     }
     Ok(audit)
 }
@@ -310,24 +357,30 @@ fn consumer(bootstrap: &str, topic: &str, partitions: i32) -> Result<BaseConsume
     for partition in 0..partitions {
         all.add_partition_offset(topic, partition, Offset::Beginning)?;
     }
+
     let consumer = client(bootstrap)?;
     consumer.assign(&all)?;
     Ok(consumer)
 }
 
+/// Identifies a message's event by its key, the `seq` field that starts its payload, and its id header.
 pub(crate) fn parse(message: &BorrowedMessage<'_>) -> Result<Seen> {
     let text = |bytes: Option<&[u8]>| bytes.and_then(|b| std::str::from_utf8(b).ok()).map(str::to_owned);
+
     // The key is a decimal number, or a UUID whose last group is one. A tenant's name and a slash may precede it.
     let key = message.key().and_then(|k| std::str::from_utf8(k).ok()?.rsplit(['-', '/']).next()?.parse().ok());
+
     let payload = message.payload().unwrap_or_default();
     let digits = payload.strip_prefix(b"{\"seq\"").map(|rest| {
         let start = rest.iter().position(u8::is_ascii_digit).unwrap_or(rest.len());
         rest[start..].split(|b| !b.is_ascii_digit()).next().unwrap_or_default()
     });
     let seq = text(digits).and_then(|d| d.parse().ok());
+
     let headers = message.headers().context("a message without headers")?;
     let id = headers.iter().find(|h| matches!(h.key, "event_id" | "id")).and_then(|h| text(h.value));
     let event_id = id.and_then(|id| u128::from_str_radix(&id.replace('-', ""), 16).ok());
+
     match (key, seq, event_id) {
         (Some(key), Some(seq), Some(event_id)) => Ok(Seen { key, seq, event_id }),
         _ => bail!("unexpected message: key {:?}, {} bytes", text(message.key()), payload.len()),
@@ -341,11 +394,12 @@ mod tests {
     fn audit(deliveries: &[(u64, u64)]) -> Audit {
         let mut audit = Audit::default();
         for (key, seq) in deliveries {
-            audit.take(Seen { key: *key, seq: *seq, event_id: u128::from(key * 100 + seq) });
+            audit.record(Seen { key: *key, seq: *seq, event_id: u128::from(key * 100 + seq) });
         }
         audit
     }
-    fn truth(events: &[(u64, u64)]) -> impl Iterator<Item = Seen> {
+
+    fn expected(events: &[(u64, u64)]) -> impl Iterator<Item = Seen> {
         events.iter().map(|(key, seq)| Seen { key: *key, seq: *seq, event_id: 0 })
     }
 
@@ -353,11 +407,11 @@ mod tests {
     fn a_clean_run_counts_nothing() {
         let audit = audit(&[(1, 1), (2, 1), (1, 2), (1, 3)]);
         assert_eq!((audit.delivered, audit.duplicated, audit.reordered, audit.id_conflicts), (4, 0, 0, 0));
-        assert_eq!(audit.against(truth(&[(1, 1), (1, 2), (1, 3), (2, 1)])), Mismatch { lost: 0, phantom: 0 });
+        assert_eq!(audit.against(expected(&[(1, 1), (1, 2), (1, 3), (2, 1)])), Mismatch { lost: 0, phantom: 0 });
     }
 
     #[test]
-    fn a_repeated_run_is_duplicates_and_no_reordering() {
+    fn redeliveries_are_not_reorderings() {
         let audit = audit(&[(1, 1), (1, 2), (1, 3), (1, 1), (1, 2), (1, 3), (1, 4)]);
         assert_eq!((audit.delivered, audit.duplicated, audit.reordered), (4, 3, 0));
     }
@@ -371,20 +425,22 @@ mod tests {
     #[test]
     fn a_missing_event_is_lost() {
         let audit = audit(&[(1, 1), (1, 3)]);
-        let wrong = audit.against(truth(&[(1, 1), (1, 2), (1, 3), (2, 1)]));
-        assert_eq!((audit.reordered, wrong), (0, Mismatch { lost: 2, phantom: 0 }));
+        let mismatch = audit.against(expected(&[(1, 1), (1, 2), (1, 3), (2, 1)]));
+        assert_eq!((audit.reordered, mismatch), (0, Mismatch { lost: 2, phantom: 0 }));
     }
 
     #[test]
-    fn an_event_that_was_rolled_back_is_foreign() {
+    fn a_rolled_back_event_is_a_phantom() {
         let mut audit = audit(&[(1, 1)]);
-        audit.take(Seen { key: 1, seq: 1, event_id: 7 });
+        audit.record(Seen { key: 1, seq: 1, event_id: 7 });
         assert_eq!((audit.duplicated, audit.id_conflicts), (0, 1));
+
         let committed = || [Seen { key: 1, seq: 1, event_id: 7 }].into_iter();
         assert_eq!(audit.against(committed()).lost, 1, "the committed event never arrived");
+
         let mut last = Audit::default();
         for (seq, event_id) in [(1, 7), (2, 8)] {
-            last.take(Seen { key: 1, seq, event_id });
+            last.record(Seen { key: 1, seq, event_id });
         }
         assert_eq!(last.against(committed()), Mismatch { lost: 0, phantom: 1 }, "a phantom at the end of its key");
     }

@@ -37,6 +37,7 @@ const AGGREGATES: u64 = 100;
 const PACE: Duration = Duration::from_millis(4);
 /// The most events that one statement inserts.
 const BURST_MAX: u64 = 3_000;
+const PAYLOAD_BYTES: usize = 200;
 /// Long enough for a lease to run out and the backlog to drain.
 const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 
@@ -90,8 +91,10 @@ pub(crate) fn run(options: Options) -> Result<()> {
         let runtime = tokio::runtime::Runtime::new()?;
         return matrix::run(filter, runtime.handle().clone());
     }
+
     let seed = options.seed.unwrap_or_else(new_seed);
     eprintln!("seed {seed}");
+
     let server = match &options {
         Options { broker: true, .. } => Some(Server::Broker),
         Options { database: true, .. } => Some(Server::Database),
@@ -99,6 +102,7 @@ pub(crate) fn run(options: Options) -> Result<()> {
         _ => None,
     };
     let kills = options.kills.unwrap_or(if server.is_some() { 10 } else { 50 });
+
     tokio::runtime::Runtime::new()?.block_on(async {
         if let Some(tenants) = options.tenants {
             return Box::pin(sources::tenants::run(&options.source, tenants, kills, seed)).await;
@@ -129,8 +133,10 @@ struct Writers {
 impl Writers {
     /// Starts the writers. With `reconnect`, they tolerate database outages.
     async fn start(world: &World, seed: u64, reconnect: bool) -> Result<Writers> {
-        world.connect().await?.batch_execute(APP).await?;
-        let (stop, mut tasks) = (Arc::new(AtomicBool::new(false)), JoinSet::new());
+        world.connect().await?.batch_execute(CREATE_TABLES).await?;
+
+        let stop = Arc::new(AtomicBool::new(false));
+        let mut tasks = JoinSet::new();
         for w in 0..WRITERS {
             tasks.spawn(write(world.url().to_owned(), Rng::new(seed ^ (w + 1)), stop.clone(), reconnect));
         }
@@ -149,9 +155,9 @@ struct Run {
     seed: u64,
     /// How long delivery stalled after each measured kill, in milliseconds, ascending. Empty when relays are killed on
     /// a sharded stream, because the other shards keep delivering.
-    silent_ms: Vec<u64>,
+    stalls_ms: Vec<u64>,
     /// The longest stall after a kill that closely followed another kill.
-    again_ms_max: Option<u64>,
+    repeat_stall_ms_max: Option<u64>,
     early_takeovers: usize,
 }
 
@@ -161,29 +167,33 @@ fn early_takeovers(relays: &[Relay]) -> usize {
 }
 
 /// Prints the result, and fails unless exactly the journal's events arrived in per-key order.
-async fn judge(world: &World, listener: Listener, run: Run) -> Result<Audit> {
-    let Run { kills, seed, silent_ms, again_ms_max, early_takeovers } = run;
+async fn verify(world: &World, listener: Listener, run: Run) -> Result<Audit> {
+    let Run { kills, seed, stalls_ms, repeat_stall_ms_max, early_takeovers } = run;
     let journal = journal(world).await?;
     let written = journal.len();
     let audit = listener.finish()?;
     let Mismatch { lost, phantom } = audit.against(journal.into_iter());
     let Audit { delivered, reordered, duplicated, .. } = audit;
-    let silent = |percent: usize| silent_ms.get((silent_ms.len() * percent).div_ceil(100).saturating_sub(1));
+
+    let percentile = |percent: usize| stalls_ms.get((stalls_ms.len() * percent).div_ceil(100).saturating_sub(1));
     println!(
         "{}",
-        json!({ "kills": kills, "written": written, "delivered": delivered, "lost": lost, "reordered": reordered, "duplicated": duplicated,
-            "silent_ms_median": silent(50), "silent_ms_p99": silent(99), "silent_ms_max": silent(100),
-            "again_ms_max": again_ms_max, "early_takeovers": early_takeovers })
+        json!({ "kills": kills, "written": written, "delivered": delivered,
+            "lost": lost, "reordered": reordered, "duplicated": duplicated,
+            "silent_ms_median": percentile(50), "silent_ms_p99": percentile(99), "silent_ms_max": percentile(100),
+            "again_ms_max": repeat_stall_ms_max, "early_takeovers": early_takeovers })
     );
+
     if lost + reordered + phantom > 0 {
-        let what = format!("{lost} lost, {reordered} reordered, {phantom} delivered but never committed; seed {seed}");
-        bail!(Reported(what));
+        let message =
+            format!("{lost} lost, {reordered} reordered, {phantom} delivered but never committed; seed {seed}");
+        bail!(Reported(message));
     }
     Ok(audit)
 }
 
 /// Waits until as many events have arrived as were written.
-async fn arrived(world: &World, listener: &Listener) -> Result<()> {
+async fn wait_for_all_events(world: &World, listener: &Listener) -> Result<()> {
     let written: i64 = world.connect().await?.query_one("SELECT count(*) FROM app.journal", &[]).await?.get(0);
     if !listener.wait_for(written as u64, WAIT_TIMEOUT) {
         eprintln!("{} of {written} arrived, then nothing for {WAIT_TIMEOUT:?}", listener.delivered());
@@ -191,7 +201,7 @@ async fn arrived(world: &World, listener: &Listener) -> Result<()> {
     Ok(())
 }
 
-const APP: &str = "SELECT postbox.set_commit_order(true);
+const CREATE_TABLES: &str = "SELECT postbox.set_commit_order(true);
 CREATE SCHEMA app;
 CREATE TABLE app.aggregate (id bigint PRIMARY KEY, version bigint NOT NULL) WITH (fillfactor = 50);
 CREATE TABLE app.journal (aggregate bigint, seq bigint, event_id uuid NOT NULL, PRIMARY KEY (aggregate, seq));
@@ -203,7 +213,7 @@ const EVENT: &str = "WITH event AS (
     VALUES ('order', $1::bigint::text, $2, 'order.changed', $3::text::json) RETURNING event_id)
   INSERT INTO app.journal SELECT $1, $2, event_id FROM event";
 
-/// Publishes the aggregate's next version but one, without a lock.
+/// Publishes an event for the version after the aggregate's next one, without locking the aggregate.
 const PUBLISH_FIRST: &str =
     "INSERT INTO postbox.outbox (aggregate_type, aggregate_id, aggregate_seq, event_type, payload)
   SELECT 'order', id::text, version + 2, 'order.changed', json_build_object('seq', version + 2)
@@ -221,6 +231,13 @@ const BURST: &str = "WITH aggregate AS (
     FROM aggregate, generate_series(1, $2::bigint) n ORDER BY n RETURNING aggregate_seq, event_id)
   INSERT INTO app.journal SELECT $1, aggregate_seq, event_id FROM event";
 
+/// One writer's prepared statements.
+struct Statements {
+    change: Statement,
+    event: Statement,
+    burst: Statement,
+}
+
 /// Runs random transactions until `stop` is set.
 async fn write(url: String, mut random: Rng, stop: Arc<AtomicBool>, reconnect: bool) -> Result<()> {
     while !stop.load(Relaxed) {
@@ -235,7 +252,12 @@ async fn write(url: String, mut random: Rng, stop: Arc<AtomicBool>, reconnect: b
 async fn write_while_connected(url: &str, random: &mut Rng, stop: &AtomicBool) -> Result<()> {
     let mut client = connect(url).await?;
     let mut rival = connect(url).await?;
-    let statements = [client.prepare(CHANGE).await?, client.prepare(EVENT).await?, client.prepare(BURST).await?];
+    let statements = Statements {
+        change: client.prepare(CHANGE).await?,
+        event: client.prepare(EVENT).await?,
+        burst: client.prepare(BURST).await?,
+    };
+
     let mut ticker = tokio::time::interval(PACE);
     while !stop.load(Relaxed) {
         ticker.tick().await;
@@ -249,7 +271,9 @@ async fn write_while_connected(url: &str, random: &mut Rng, stop: &AtomicBool) -
 }
 
 /// One transaction publishes before its update, and another one commits an event of that aggregate in between.
-async fn race(slow: &mut Client, fast: &mut Client, [change, event, _]: &[Statement; 3], aggregate: i64) -> Result<()> {
+async fn race(slow: &mut Client, fast: &mut Client, statements: &Statements, aggregate: i64) -> Result<()> {
+    let Statements { change, event, .. } = statements;
+
     let overtaken = slow.transaction().await?;
     let published = overtaken.query_one(PUBLISH_FIRST, &[&aggregate]).await?;
     let expected: i64 = published.get(0);
@@ -257,7 +281,7 @@ async fn race(slow: &mut Client, fast: &mut Client, [change, event, _]: &[Statem
 
     let overtaking = fast.transaction().await?;
     let version: i64 = overtaking.query_one(change, &[&aggregate]).await?.get(0);
-    overtaking.execute(event, &[&aggregate, &version, &load::payload(version as u64, 200)]).await?;
+    overtaking.execute(event, &[&aggregate, &version, &load::payload(version as u64, PAYLOAD_BYTES)]).await?;
     overtaking.commit().await?;
 
     // A third writer may have taken the version that the event names.
@@ -272,23 +296,28 @@ async fn race(slow: &mut Client, fast: &mut Client, [change, event, _]: &[Statem
 
 /// Runs one business transaction. One in four takes its transaction id well before locking the aggregate, so its events
 /// have an old id. Some write several events or roll back to a savepoint, and one in ten rolls back entirely.
-async fn transaction(client: &mut Client, [change, event, burst]: &[Statement; 3], random: &mut Rng) -> Result<()> {
+async fn transaction(client: &mut Client, statements: &Statements, random: &mut Rng) -> Result<()> {
+    let Statements { change, event, burst } = statements;
+
     let mut outer = client.transaction().await?;
     if random.below(4) == 0 {
         outer.execute("SELECT pg_current_xact_id()", &[]).await?;
         tokio::time::sleep(Duration::from_millis(random.below(30))).await;
     }
+
     let aggregate = random.below(AGGREGATES) as i64;
     if random.below(200) == 0 {
         outer.execute(burst, &[&aggregate, &(1 + random.below(BURST_MAX) as i64)]).await?;
     }
+
     let events = if random.below(10) == 0 { 1 + random.below(20) } else { 1 };
     for _ in 0..events {
         let inner = outer.transaction().await?;
         let version: i64 = inner.query_one(change, &[&aggregate]).await?.get(0);
-        inner.execute(event, &[&aggregate, &version, &load::payload(version as u64, 200)]).await?;
+        inner.execute(event, &[&aggregate, &version, &load::payload(version as u64, PAYLOAD_BYTES)]).await?;
         if random.below(20) == 0 { inner.rollback().await? } else { inner.commit().await? }
     }
+
     if random.below(10) == 0 {
         outer.rollback().await?
     } else {

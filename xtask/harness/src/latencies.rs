@@ -21,16 +21,20 @@ impl Latencies {
         let times = || (0..events).map(|_| AtomicU64::new(0)).collect();
         Arc::new(Latencies { start: Instant::now(), committed: times(), arrived: times() })
     }
+
     pub(crate) fn committed(&self, n: u64) {
         self.committed[n as usize].store(self.now(), Relaxed);
     }
+
     /// Measures event `n` from `at` instead of from its commit. For a delayed event, `at` is in the future.
     pub(crate) fn begins(&self, n: u64, at: Instant) {
         self.committed[n as usize].store(at.duration_since(self.start).as_nanos() as u64, Relaxed);
     }
+
     pub(crate) fn arrived(&self, n: u64) {
         self.arrived[n as usize].store(self.now(), Relaxed);
     }
+
     fn now(&self) -> u64 {
         self.start.elapsed().as_nanos() as u64
     }

@@ -14,15 +14,16 @@ use tokio::task::JoinSet;
 /// The number of aggregates. It must be a multiple of every writer count in use.
 pub(crate) const KEYS: u64 = 9_600;
 
-pub(crate) const INSERT: &str = "INSERT INTO postbox.outbox (aggregate_type, aggregate_id, aggregate_seq, event_type, payload, headers)
+pub(crate) const INSERT: &str =
+    "INSERT INTO postbox.outbox (aggregate_type, aggregate_id, aggregate_seq, event_type, payload, headers)
     VALUES ('order', $1, $2, 'order.placed', $3::text::json, '{\"correlation_id\": \"7c9e6679-7425-40de-944b-e07fc1f90ae7\"}')";
 
 /// Returns the key and sequence number of event `n`.
-pub(crate) fn place(n: u64) -> Seen {
+pub(crate) fn nth_event(n: u64) -> Seen {
     Seen { key: n % KEYS, seq: n / KEYS + 1, event_id: 0 }
 }
 
-/// Returns the number of an event. This is the inverse of `place`.
+/// Returns the number of an event. This is the inverse of `nth_event`.
 pub(crate) fn number(seen: Seen) -> u64 {
     (seen.seq - 1) * KEYS + seen.key
 }
@@ -60,16 +61,21 @@ pub(crate) fn write_when_due(
     committed: impl Fn(u64) + Clone + Send + 'static,
 ) -> JoinSet<Result<()>> {
     assert!(KEYS.is_multiple_of(writers), "each aggregate must have a single writer");
+
     let mut tasks = JoinSet::new();
     for writer in 0..writers {
-        let (url, insert, committed, events) = (url.to_owned(), insert.to_owned(), committed.clone(), events.clone());
+        let url = url.to_owned();
+        let insert = insert.to_owned();
+        let committed = committed.clone();
+        let events = events.clone();
         let due = due.clone();
         tasks.spawn(async move {
             let client = connect(&url).await?;
             let insert = client.prepare(&insert).await?;
+
             for n in (events.start + writer..events.end).step_by(writers as usize) {
                 tokio::time::sleep_until(due(n).into()).await;
-                let event = place(n);
+                let event = nth_event(n);
                 client
                     .execute(&insert, &[&event.key.to_string(), &(event.seq as i64), &payload(event.seq, size)])
                     .await?;
@@ -96,30 +102,34 @@ BEGIN
   FOR n IN first .. past - 1 BY step LOOP
     head := '{\"seq\":' || n / {keys} + 1 || ',\"fill\":\"';
     INSERT INTO postbox.outbox (aggregate_type, aggregate_id, aggregate_seq, event_type, payload, headers)
-      VALUES ('order', (n % {keys})::text, n / {keys} + 1, 'order.placed', (head || repeat('x', size - length(head) - 2) || '\"}')::json,
+      VALUES ('order', (n % {keys})::text, n / {keys} + 1, 'order.placed',
+        (head || repeat('x', size - length(head) - 2) || '\"}')::json,
         jsonb_build_object('correlation_id', md5(n::text)::uuid));
     COMMIT;
   END LOOP;
 END $$";
 
-/// Fills the outbox with events `first..past`, one per transaction, from two server-side loops. With
+/// Fills the outbox with events `first..end`, one per transaction, from two server-side loops. With
 /// `synchronous_commit = off`, the rows are the same as those of ordinary transactions, without the hour that two
 /// million durable commits would take.
-pub(crate) async fn fill(world: &World, first: u64, past: u64, size: usize) -> Result<()> {
+pub(crate) async fn fill(world: &World, first: u64, end: u64, size: usize) -> Result<()> {
     world.connect().await?.batch_execute(&FILL.replace("{keys}", &KEYS.to_string())).await?;
-    let (start, mut tasks) = (Instant::now(), JoinSet::new());
+
+    let start = Instant::now();
+    let mut tasks = JoinSet::new();
     for writer in 0..2 {
         let client = world.connect().await?;
-        let call = format!("CALL app.fill({}, {past}, 2, {size})", first + writer);
+        let call = format!("CALL app.fill({}, {end}, 2, {size})", first + writer);
         tasks.spawn(async move {
             client.batch_execute("SET synchronous_commit = off").await?;
             Ok(client.batch_execute(&call).await?)
         });
     }
     all(tasks).await?;
+
     eprintln!(
         "{} events of {size} B written, one per transaction, in {:.0} s",
-        past - first,
+        end - first,
         start.elapsed().as_secs_f64()
     );
     Ok(())
@@ -130,9 +140,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn numbers_and_places_agree() {
+    fn event_numbers_round_trip() {
         for n in [0, 1, KEYS - 1, KEYS, 3 * KEYS + 17] {
-            assert_eq!(number(place(n)), n);
+            assert_eq!(number(nth_event(n)), n);
         }
     }
 

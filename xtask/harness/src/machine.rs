@@ -8,6 +8,11 @@ use std::time::Instant;
 /// The kernel counts CPU time in hundredths of a second, on every Linux that we build for.
 pub(crate) const TICK_US: u64 = 10_000;
 
+/// Positions in the result of [`ticks`].
+const IDLE: usize = 3;
+const IOWAIT: usize = 4;
+const STEAL: usize = 7;
+
 /// Measures CPU usage from the moment it is started.
 pub(crate) struct CpuMonitor {
     start: Instant,
@@ -34,7 +39,7 @@ impl CpuMonitor {
     /// The share of the time in which the hypervisor ran other machines on these CPUs.
     pub(crate) fn stolen_percent(&self) -> Result<f64> {
         let passed = Vec::from_iter(ticks()?.iter().zip(&self.all).map(|(now, then)| now.saturating_sub(*then)));
-        let stolen = passed.get(7).copied().unwrap_or_default();
+        let stolen = passed.get(STEAL).copied().unwrap_or_default();
         Ok((stolen as f64 / passed.iter().sum::<u64>().max(1) as f64 * 1_000.0).round() / 10.0)
     }
 }
@@ -44,12 +49,13 @@ fn ticks() -> Result<Vec<u64>> {
     let stat = std::fs::read_to_string("/proc/stat")?;
     let line =
         stat.lines().next().and_then(|l| l.strip_prefix("cpu ")).context("/proc/stat does not begin with cpu")?;
-    Ok(line.split_whitespace().filter_map(|t| t.parse().ok()).take(8).collect())
+    Ok(line.split_whitespace().filter_map(|t| t.parse().ok()).take(STEAL + 1).collect())
 }
 
-/// Ticks in which a CPU ran something of this machine.
+/// Ticks in which a CPU ran this machine's processes or kernel.
 pub(crate) fn busy() -> Result<u64> {
-    Ok(ticks()?.iter().enumerate().filter(|(n, _)| ![3, 4, 7].contains(n)).map(|(_, t)| t).sum())
+    let is_busy = |position: &usize| ![IDLE, IOWAIT, STEAL].contains(position);
+    Ok(ticks()?.iter().enumerate().filter(|(position, _)| is_busy(position)).map(|(_, count)| count).sum())
 }
 
 /// Ticks of this process and of its descendants.
@@ -67,6 +73,7 @@ pub(crate) fn process_tree_ticks(root: u32) -> Result<u64> {
             processes.insert(pid, times);
         }
     }
+
     let descends = |mut pid: u32| {
         while pid != root {
             match processes.get(&pid) {
@@ -81,14 +88,17 @@ pub(crate) fn process_tree_ticks(root: u32) -> Result<u64> {
 
 /// The CPU times of a process, in ticks.
 pub(crate) struct Times {
+    /// The parent's process id.
     pub(crate) parent: u32,
     pub(crate) own: u64,
+    /// The time of the children that have exited and been waited for.
     pub(crate) reaped: u64,
 }
 
 /// Reads the CPU times of a process, or returns `None` if it has exited.
 pub(crate) fn times(pid: u32) -> Option<Times> {
     let stat = std::fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
+
     // The name in brackets may hold anything. After it: state, ppid, .., utime, stime, cutime, cstime.
     let fields: Vec<&str> = stat.rsplit(')').next()?.split_whitespace().collect();
     let tick = |n: usize| fields.get(n)?.parse::<u64>().ok();
@@ -100,12 +110,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn our_own_work_is_seen() {
-        let (busy_before, ours_before) = (busy().unwrap(), ours().unwrap());
+    fn own_cpu_time_is_counted() {
+        let busy_before = busy().unwrap();
+        let ours_before = ours().unwrap();
+
         let start = Instant::now();
         while ours().unwrap() - ours_before < 20 {
             assert!(start.elapsed().as_secs() < 60, "0.2 s of CPU time was not counted");
         }
+
         assert!(busy().unwrap() - busy_before >= 15, "the machine's CPU time must include this process");
     }
 }

@@ -86,6 +86,7 @@ mod tests {
         let values = |option: &str| {
             Vec::from_iter(runs.iter().filter_map(|run| run.split_once(option)).flat_map(|(_, names)| names.split(',')))
         };
+
         for sink in sink_world::SINKS {
             assert!(values("--sink ").contains(&sink), "{sink}");
         }

@@ -33,9 +33,13 @@ pub(crate) struct ReceiveWorld {
 impl ReceiveWorld {
     /// `setup.relay` has the lines for `[relay]`, and `policy` those for `[receive.billing]`.
     pub(crate) async fn start(binary: &Path, broker: &str, setup: Setup, policy: &str) -> Result<ReceiveWorld> {
-        let (publisher, consumer) = (start_postgres(setup)?, start_postgres(setup)?);
-        let (outbox_url, consumer_url) = (publisher.create_database(), consumer.create_database());
-        let (mut kafka, mut target) = (None, None);
+        let publisher = start_postgres(setup)?;
+        let consumer = start_postgres(setup)?;
+        let outbox_url = publisher.create_database();
+        let consumer_url = consumer.create_database();
+
+        let mut kafka = None;
+        let mut target = None;
         let (topic, options) = match broker {
             "queue" => (TOPIC.into(), String::new()),
             "kafka" => {
@@ -49,6 +53,7 @@ impl ReceiveWorld {
                 (target.topic(), target.options())
             }
         };
+
         let relay = format!("[relay]\n{}\n", setup.relay);
         let stream = format!(
             "source.url = '{outbox_url}?sslmode=disable'\n{relay}\
@@ -59,10 +64,13 @@ impl ReceiveWorld {
              [receive.billing]\nsource = 'billing'\nfrom = '{broker}'\ntopics = ['{topic}']\n{policy}\n\
              [receive.billing.{broker}]\n{options}"
         );
-        let (folder, both) = (tempfile::tempdir()?, format!("{stream}{receive}"));
-        std::fs::write(folder.path().join("relay.toml"), if broker == "queue" { &both } else { &stream })?;
-        std::fs::write(folder.path().join("postbox.toml"), &both)?;
+
+        let folder = tempfile::tempdir()?;
+        let full_config = format!("{stream}{receive}");
+        std::fs::write(folder.path().join("relay.toml"), if broker == "queue" { &full_config } else { &stream })?;
+        std::fs::write(folder.path().join("postbox.toml"), &full_config)?;
         shell::output(postbox(binary, folder.path(), &["migrate"]))?;
+
         Ok(ReceiveWorld {
             outbox: connect(&outbox_url).await?,
             outbox_url,
@@ -95,10 +103,13 @@ impl ReceiveWorld {
             let event_id = u128::from_str_radix(&row.get::<_, &str>(2).replace('-', ""), 16)?;
             anyhow::Ok(Seen { key: row.get::<_, i64>(0) as u64, seq: row.get::<_, i64>(1) as u64, event_id })
         };
-        let (mut audit, consumer) = (Audit::default(), connect(&self.consumer_url).await?);
+
+        let mut audit = Audit::default();
+        let consumer = connect(&self.consumer_url).await?;
         for row in consumer.query("SELECT aggregate, seq, event_id::text FROM effect ORDER BY id", &[]).await? {
-            audit.take(seen(&row)?);
+            audit.record(seen(&row)?);
         }
+
         let sql = "SELECT aggregate_id::bigint, aggregate_seq, event_id::text FROM postbox.outbox";
         let committed = self.outbox.query(sql, &[]).await?.iter().map(seen).collect::<Result<Vec<_>>>()?;
         let mismatch = audit.against(committed.into_iter());

@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 pub(crate) struct Relay {
     child: Child,
     log: PathBuf,
-    /// The exit code after SIGTERM. A peer that runs in place of the relay may have another than 0.
+    /// The exit code that is expected after SIGTERM. It is 0 for a relay, but not for Debezium's JVM.
     pub(crate) clean_exit: i32,
 }
 
@@ -45,6 +45,7 @@ impl Relay {
     pub(crate) fn stop(mut self) -> Result<()> {
         self.alive()?;
         self.terminate()?;
+
         let status = self.ended(STOP_TIMEOUT).context("after SIGTERM")?;
         ensure!(status.code() == Some(self.clean_exit), "the relay exited with {status}:\n{}", self.log_tail());
         Ok(())

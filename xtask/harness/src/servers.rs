@@ -25,9 +25,11 @@ pub(crate) fn until_interrupted() -> Result<()> {
     let postgres = Postgres::start(PgVersion::installed())?;
     let kafka = Kafka::start()?;
     kafka.create_topic("order", 6, &[])?; // the topic that the README's example uses
+
     println!("{}", json!({ "postgres": postgres.admin_url(), "kafka": kafka.bootstrap() }));
     eprintln!("data and logs: {}, {}", postgres.folder().display(), kafka.folder().display());
     eprintln!("press Ctrl-C to stop the servers");
+
     tokio::runtime::Runtime::new()?.block_on(tokio::signal::ctrl_c())?;
     kafka.stop()?;
     postgres.stop()

@@ -36,7 +36,10 @@ impl SinkWorld {
     /// `relay` holds the lines for `[relay]`.
     pub(crate) async fn start(binary: &Path, sink: &str, relay: &str) -> Result<SinkWorld> {
         let postgres = Postgres::start_with(PgVersion::installed(), &PgOptions { fsync: true, extra: Vec::new() })?;
-        let (url, target, folder) = (postgres.create_database(), brokers::target(sink).await?, tempfile::tempdir()?);
+        let url = postgres.create_database();
+        let target = brokers::target(sink).await?;
+        let folder = tempfile::tempdir()?;
+
         let config = format!(
             "[source]\nurl = \"{url}?sslmode=disable\"\n[relay]\n{relay}\n\
              [stream.main]\nsink = \"{sink}\"\nroutes = [{{ topic = {:?} }}]\n[stream.main.{sink}]\n{}\n",
@@ -45,6 +48,7 @@ impl SinkWorld {
         );
         std::fs::write(folder.path().join("postbox.toml"), config)?;
         shell::output(postbox(binary, folder.path(), &["migrate"]))?;
+
         Ok(SinkWorld {
             target,
             written: 0,
@@ -63,7 +67,8 @@ impl SinkWorld {
 
     /// Writes events of about `size` bytes to the aggregates in turn. `aggregates` must be the same in every call.
     pub(crate) async fn write(&mut self, count: u64, aggregates: u64, size: usize) -> Result<()> {
-        let (first, last) = (self.written, self.written + count - 1);
+        let first = self.written;
+        let last = self.written + count - 1;
         let sql = format!(
             "INSERT INTO postbox.outbox (aggregate_type, aggregate_id, event_type, payload) \
              SELECT 'order', (n % {aggregates})::text, 'order.changed', \
@@ -97,14 +102,16 @@ impl SinkWorld {
         for message in self.target.received().await? {
             let payload: serde_json::Value = serde_json::from_slice(&message.body.context("no body")?)?;
             let seq = payload["seq"].as_u64().context("no sequence number")?;
-            audit.take(Seen { key: message.key.parse()?, seq, event_id: u128::from_be_bytes(message.event_id) });
+            audit.record(Seen { key: message.key.parse()?, seq, event_id: u128::from_be_bytes(message.event_id) });
         }
+
         let sql = "SELECT aggregate_id, payload->>'seq', replace(event_id::text, '-', '') FROM postbox.outbox";
         let mut committed = Vec::new();
         for row in self.client.query(sql, &[]).await? {
             let [key, seq, id]: [&str; 3] = [0, 1, 2].map(|column| row.get(column));
             committed.push(Seen { key: key.parse()?, seq: seq.parse()?, event_id: u128::from_str_radix(id, 16)? });
         }
+
         let mismatch = audit.against(committed.into_iter());
         ensure!(mismatch.phantom == 0, "{} events were delivered but never committed", mismatch.phantom);
         Ok((audit, mismatch.lost))

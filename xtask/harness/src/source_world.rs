@@ -70,7 +70,8 @@ impl SourceWorld {
             session.execute(statement).await?;
         }
 
-        let (topic, bootstrap) = (self.create_topic(source.name, partitions)?, self.kafka.bootstrap());
+        let topic = self.create_topic(source.name, partitions)?;
+        let bootstrap = self.kafka.bootstrap();
         let config = format!(
             "[source]\nurl = \"{url}\"\n{}\n[relay]\n{}\n\
              [stream.main]\nsink = \"kafka\"\nroutes = [{{ topic = \"{topic}\" }}]\n\

@@ -56,20 +56,24 @@ impl World {
     pub(crate) fn start(setup: Setup) -> Result<World> {
         // An optimized harness has built the relay with all connectors already.
         let binary = if cfg!(debug_assertions) { builds::default_relay()? } else { builds::full_relay(false)? };
+
         eprintln!("starting PostgreSQL 15 (fsync on) and Kafka");
         let postgres = start_postgres(setup)?;
-        let kafka = match setup.cluster {
-            true => Vec::from(Kafka::cluster()?),
-            false => vec![Kafka::start_with(&KafkaOptions { bench_jit: setup.bench, ..KafkaOptions::default() })?],
+        let kafka = if setup.cluster {
+            Vec::from(Kafka::cluster()?)
+        } else {
+            vec![Kafka::start_with(&KafkaOptions { bench_jit: setup.bench, ..KafkaOptions::default() })?]
         };
         for topic in [TOPIC, MEMORY_TOPIC] {
             kafka[0].create_topic(topic, PARTITIONS as u32, &[])?;
         }
+
         let database = postgres.create_database().rsplit('/').next().unwrap_or_default().to_owned();
         let standby = setup.standby.then(|| standby(&postgres, None)).transpose()?;
         let hosts = std::iter::once(&postgres).chain(&standby).map(|server| format!("127.0.0.1:{}", server.port()));
         let hosts = hosts.collect::<Vec<_>>().join(",");
         let url = format!("postgres://postgres@{hosts}/{database}?sslmode=disable&target_session_attrs=read-write");
+
         let pooler = setup.pooler.then(|| PgBouncer::start_rotating(postgres.port())).transpose()?;
         let world = World { postgres, standby, kafka, pooler, binary, folder: tempfile::tempdir()?, url, setup };
 
@@ -80,9 +84,11 @@ impl World {
     }
 
     fn configure(&self, file: &str, url: &str, topic: &str) -> Result<()> {
-        let (Setup { relay, stream, .. }, brokers) = (self.setup, self.bootstrap());
+        let Setup { relay, stream, .. } = self.setup;
+        let brokers = self.bootstrap();
         let config = format!(
-            "[source]\nurl = \"{url}\"\n[relay]\n{relay}\n[stream.main]\nsink = \"kafka\"\nroutes = [{{ topic = \"{topic}\" }}]\n{stream}\n\
+            "[source]\nurl = \"{url}\"\n[relay]\n{relay}\n\
+             [stream.main]\nsink = \"kafka\"\nroutes = [{{ topic = \"{topic}\" }}]\n{stream}\n\
              [stream.main.kafka]\nbrokers = \"{brokers}\"\n"
         );
         Ok(std::fs::write(self.folder.path().join(file), config)?)
@@ -124,6 +130,7 @@ impl World {
         let mut old = std::mem::replace(&mut self.postgres, promoted);
         old.crash()?;
         self.postgres.execute("postgres", "SELECT pg_promote()")?;
+
         let port = old.port();
         drop(old);
         self.standby = Some(standby(&self.postgres, Some(port))?);
@@ -155,6 +162,7 @@ pub(crate) fn start_postgres(setup: Setup) -> Result<Postgres> {
     if setup.commit_times {
         extra.push(("track_commit_timestamp", "on"));
     }
+
     let extra = extra.into_iter().map(|(k, v)| (k.to_string(), v.to_string())).collect();
     Postgres::start_with(PgVersion::installed(), &PgOptions { fsync: true, extra })
 }

@@ -36,31 +36,42 @@ pub fn run(args: &[String]) -> Result<()> {
 
 async fn relay(url: &str, brokers: &str, topic: &str) -> Result<()> {
     let mut terminate = signal(SignalKind::terminate())?;
+
     let mut config = ClientConfig::new();
     for (name, value) in PRODUCER {
         config.set(name, value);
     }
     let producer: FutureProducer = config.set("bootstrap.servers", brokers).create()?;
+
     let (mut client, connection) = tokio_postgres::connect(url, NoTls).await?;
     tokio::spawn(connection);
+
     let select = format!(
-        "SELECT id, aggregate_type, aggregate_id, event_type, payload::text, headers::text FROM app.outbox_events
-         WHERE published_at IS NULL ORDER BY id LIMIT {BATCH} FOR UPDATE SKIP LOCKED"
+        "SELECT id, aggregate_type, aggregate_id, event_type, payload::text, headers::text
+         FROM app.outbox_events
+         WHERE published_at IS NULL
+         ORDER BY id
+         LIMIT {BATCH}
+         FOR UPDATE SKIP LOCKED"
     );
     let select = client.prepare(&select).await?;
     let mark = client.prepare("UPDATE app.outbox_events SET published_at = now() WHERE id = ANY($1)").await?;
+
     loop {
         let transaction = client.transaction().await?;
         let rows = transaction.query(&select, &[]).await?;
+
         let deliveries: Vec<_> = rows.iter().map(|row| send(&producer, topic, row)).collect::<Result<_>>()?;
         for delivery in deliveries {
             delivery.await.context("the producer stopped")?.map_err(|(error, _)| error)?;
         }
+
         if !rows.is_empty() {
             let ids: Vec<i64> = rows.iter().map(|row| row.get(0)).collect();
             transaction.execute(&mark, &[&ids]).await?;
         }
         transaction.commit().await?;
+
         let pause = async {
             if rows.len() < BATCH {
                 tokio::time::sleep(POLL_INTERVAL).await;
@@ -78,7 +89,9 @@ async fn relay(url: &str, brokers: &str, topic: &str) -> Result<()> {
 fn send(producer: &FutureProducer, topic: &str, row: &Row) -> Result<DeliveryFuture> {
     let id: i64 = row.get(0);
     let [aggregate_type, aggregate_id, event_type, payload, custom]: [&str; 5] = [1, 2, 3, 4, 5].map(|n| row.get(n));
-    let (event_id, outbox_id) = (format!("00000000-0000-8000-8000-{id:012x}"), id.to_string());
+
+    let event_id = format!("00000000-0000-8000-8000-{id:012x}");
+    let outbox_id = id.to_string();
     let standard = [
         ("event_id", event_id.as_str()),
         ("event_type", event_type),
@@ -86,10 +99,12 @@ fn send(producer: &FutureProducer, topic: &str, row: &Row) -> Result<DeliveryFut
         ("outbox_id", outbox_id.as_str()),
     ];
     let custom: BTreeMap<&str, &str> = serde_json::from_str(custom)?;
+
     let mut headers = OwnedHeaders::new_with_capacity(standard.len() + custom.len());
     for (key, value) in standard.into_iter().chain(custom) {
         headers = headers.insert(Header { key, value: Some(value) });
     }
+
     let record = FutureRecord::to(topic).key(aggregate_id).payload(payload).headers(headers);
     Ok(producer.send_result(record).map_err(|(error, _)| error)?)
 }

@@ -4,7 +4,7 @@
 use super::{Scale, report, round};
 use crate::audit::Listener;
 use crate::latencies::{Latencies, ms};
-use crate::load::{self, KEYS, place};
+use crate::load::{self, KEYS, nth_event};
 use crate::machine::CpuMonitor;
 use crate::world::{Setup, World};
 use anyhow::{Result, bail, ensure};
@@ -16,45 +16,64 @@ const WRITTEN_PER_S: f64 = 6_000.0;
 const CLOCKS_APART: Duration = Duration::from_millis(10);
 
 pub(super) async fn run(scale: Scale) -> Result<()> {
-    let (events, within) = (scale.events(1_000_000), scale.time(Duration::from_secs(60)));
+    let events = scale.events(1_000_000);
+    let within = scale.time(Duration::from_secs(60));
     let world = World::start(Setup { bench: true, ..Setup::default() })?;
+
     let latencies = Latencies::new(events);
     let listener = Listener::start(&world.bootstrap(), {
         let latencies = latencies.clone();
         move |seen| latencies.arrived(load::number(seen))
     })?;
     let relay = world.relay("bench")?;
-    let (client, ahead) = (world.connect().await?, Duration::from_secs_f64(10.0 + events as f64 / WRITTEN_PER_S));
+
+    let client = world.connect().await?;
+    let setup_time = Duration::from_secs_f64(10.0 + events as f64 / WRITTEN_PER_S);
     let fill = i32::try_from(scale.size.saturating_sub(24))?;
-    let (step, written) = (within.as_secs_f64() / events as f64, Instant::now());
+    let step = within.as_secs_f64() / events as f64;
+    let setup_start = Instant::now();
     let sql = format!(
         r#"INSERT INTO postbox.outbox (aggregate_type, aggregate_id, aggregate_seq, event_type, payload, available_at)
          SELECT 'order', (n % {KEYS})::text, n / {KEYS} + 1, 'order.reminded',
-           ('{{"seq":' || n / {KEYS} + 1 || ',"fill":"' || repeat('x', $1) || '"}}')::json, now() + ($2::float8 + n * $3::float8) * interval '1 s'
+           ('{{"seq":' || n / {KEYS} + 1 || ',"fill":"' || repeat('x', $1) || '"}}')::json,
+           now() + ($2::float8 + n * $3::float8) * interval '1 s'
          FROM generate_series(0, {events} - 1) n"#
     );
-    client.execute(&sql, &[&fill, &ahead.as_secs_f64(), &step]).await?;
+    client.execute(&sql, &[&fill, &setup_time.as_secs_f64(), &step]).await?;
+
     let delayed = "SELECT sum(delayed)::bigint FROM postbox.lag";
     while client.query_one(delayed, &[]).await?.get::<_, Option<i64>>(0) != Some(events.cast_signed()) {
-        ensure!(written.elapsed() < ahead, "events became due during setup; hint: lower --events");
+        ensure!(setup_start.elapsed() < setup_time, "events became due during setup; hint: lower --events");
         tokio::time::sleep(Duration::from_millis(200)).await;
     }
     client.batch_execute("VACUUM ANALYZE postbox.held").await?; // autovacuum would do this during a long delay
+
     let sql = "SELECT extract(epoch FROM min(available_at) - clock_timestamp())::float8 FROM postbox.outbox";
-    let first: f64 = client.query_one(sql, &[]).await?.get(0);
-    ensure!(first > 0.0, "events became due during setup; hint: lower --events");
-    let (first, watch) = (Instant::now() + Duration::from_secs_f64(first), CpuMonitor::start()?);
-    (0..events).for_each(|n| latencies.begins(n, first + Duration::from_secs_f64(n as f64 * step)));
-    let arrived = listener.wait_for(events, first.saturating_duration_since(Instant::now()) + Duration::from_secs(30));
-    let took = first.elapsed().as_secs_f64();
+    let due_in_s: f64 = client.query_one(sql, &[]).await?.get(0);
+    ensure!(due_in_s > 0.0, "events became due during setup; hint: lower --events");
+    let first_due = Instant::now() + Duration::from_secs_f64(due_in_s);
+    let cpu_monitor = CpuMonitor::start()?;
+    for n in 0..events {
+        latencies.begins(n, first_due + Duration::from_secs_f64(n as f64 * step));
+    }
+
+    let arrived =
+        listener.wait_for(events, first_due.saturating_duration_since(Instant::now()) + Duration::from_secs(30));
+    let took = first_due.elapsed().as_secs_f64();
     if !arrived {
         bail!("{} of {events} arrived:\n{}", listener.delivered(), relay.log_tail());
     }
-    let (foreign_cores, cpu, rss_mb) = (watch.foreign_cores()?, relay.cpu_us()?, relay.rss_max_mb()?);
+
+    let foreign_cores = cpu_monitor.foreign_cores()?;
+    let cpu = relay.cpu_us()?;
+    let rss_mb = relay.rss_max_mb()?;
     relay.stop()?;
-    let (audit, late) = (listener.finish()?, latencies.of(0..events)?);
+
+    let audit = listener.finish()?;
+    let late = latencies.of(0..events)?;
     let early = latencies.early(CLOCKS_APART);
     ensure!(early == 0, "{early} events were delivered before they were due");
+
     let figures = vec![
         ("events", events.into()),
         ("due_within_s", within.as_secs_f64().into()),
@@ -66,5 +85,5 @@ pub(super) async fn run(scale: Scale) -> Result<()> {
         ("relay_cpu_us_per_event", round(cpu as f64 / events as f64).into()),
         ("foreign_cores", foreign_cores.into()),
     ];
-    report(&world, "delayed", figures, &audit, (0..events).map(place)).await
+    report(&world, "delayed", figures, &audit, (0..events).map(nth_event)).await
 }

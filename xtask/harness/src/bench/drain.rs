@@ -13,7 +13,7 @@ use anyhow::{Result, bail};
 use std::time::{Duration, Instant};
 
 /// The interval between end-offset queries. Each is a dozen small requests, which should barely load the broker.
-const SAMPLE: Duration = Duration::from_millis(50);
+const SAMPLE_INTERVAL: Duration = Duration::from_millis(50);
 const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The measurements of one drain.
@@ -26,19 +26,30 @@ pub(super) struct Drained {
     pub(super) foreign_cores: f64,
 }
 
+/// The number of events that had arrived at a time since the start.
+#[derive(Clone, Copy)]
+struct Sample {
+    seconds: f64,
+    events: u64,
+}
+
 /// Drains two backlogs, the second while a transaction that began before it is still open.
 pub(super) async fn open_transaction(scale: Scale) -> Result<()> {
-    let (Scale { size, .. }, events) = (scale, scale.events(1_000_000));
+    let size = scale.size;
+    let events = scale.events(1_000_000);
     let world = World::start(Setup { bench: true, ..Setup::default() })?;
     prepare(&world, size, 0).await?;
+
     load::fill(&world, 1, 1 + events, size).await?;
     warm(&world, events)?;
     let without = drain(&world, 1, events)?;
+
     let holder = world.connect().await?;
     holder.batch_execute("BEGIN; SELECT pg_current_xact_id()").await?;
     load::fill(&world, 1 + events, 1 + 2 * events, size).await?;
     let with = drain(&world, 1 + events, events)?;
     holder.batch_execute("COMMIT").await?;
+
     let audit = Listener::start(&world.bootstrap(), |_| {})?.finish()?;
     let figures = vec![
         ("events", events.into()),
@@ -52,7 +63,7 @@ pub(super) async fn open_transaction(scale: Scale) -> Result<()> {
         ("relay_cpu_us_per_event", with.cpu_us_per_event.into()),
         ("foreign_cores", with.foreign_cores.max(without.foreign_cores).into()),
     ];
-    report(&world, "open-transaction", figures, &audit, (0..1 + 2 * events).map(load::place)).await
+    report(&world, "open-transaction", figures, &audit, (0..1 + 2 * events).map(load::nth_event)).await
 }
 
 /// Initializes the stream: a relay publishes `1 + retained` events and stops.
@@ -82,26 +93,35 @@ pub(super) fn drain_into(
     relays: impl FnOnce() -> Result<Vec<Relay>>,
 ) -> Result<Drained> {
     let client = audit::client(bootstrap)?;
-    let (start, watch) = (Instant::now(), CpuMonitor::start()?);
+    let start = Instant::now();
+    let cpu_monitor = CpuMonitor::start()?;
     let mut relays = relays()?;
-    let (mut samples, mut first) = (vec![(0.0, 0)], None);
-    let mut moved = Instant::now();
-    while samples.last().is_none_or(|(_, n)| *n < events) {
-        std::thread::sleep(if first.is_none() { Duration::from_millis(2) } else { SAMPLE });
-        let (now, arrived) = (start.elapsed().as_secs_f64(), audit::messages(&client, topic)?.saturating_sub(before));
+
+    let mut samples = vec![Sample { seconds: 0.0, events: 0 }];
+    let mut first = None;
+    let mut last_progress = Instant::now();
+    while samples.last().is_none_or(|sample| sample.events < events) {
+        std::thread::sleep(if first.is_none() { Duration::from_millis(2) } else { SAMPLE_INTERVAL });
+        let now = start.elapsed().as_secs_f64();
+        let arrived = audit::messages(&client, topic)?.saturating_sub(before);
+
         if arrived > 0 && first.is_none() {
             first = Some(now);
         }
-        if samples.last().is_some_and(|(_, n)| *n < arrived) {
-            moved = Instant::now();
+        if samples.last().is_some_and(|sample| sample.events < arrived) {
+            last_progress = Instant::now();
         }
-        samples.push((now, arrived));
-        if moved.elapsed() > WAIT_TIMEOUT {
+        samples.push(Sample { seconds: now, events: arrived });
+
+        if last_progress.elapsed() > WAIT_TIMEOUT {
             bail!("{arrived} of {events} arrived, then nothing for {WAIT_TIMEOUT:?}:\n{}", relays[0].log_tail());
         }
         relays.iter_mut().try_for_each(Relay::alive)?;
     }
-    let (mut cpu, mut rss_mb, foreign_cores) = (0, 0.0, watch.foreign_cores()?);
+
+    let mut cpu = 0;
+    let mut rss_mb = 0.0;
+    let foreign_cores = cpu_monitor.foreign_cores()?;
     for relay in relays {
         cpu += relay.cpu_us()?;
         rss_mb += relay.rss_max_mb()?;
@@ -114,12 +134,13 @@ pub(super) fn drain_into(
         ((to - from) as f64 / (reached(&samples, to) - reached(&samples, from))).round()
     };
     let tenths = Vec::from_iter((0..10).map(|tenth| rate(tenth * 10, tenth * 10 + 10)));
-    let all = samples.last().map_or(0.0, |(t, _)| *t);
+    let total_s = samples.last().map_or(0.0, |sample| sample.seconds);
     let first_event_ms = round(first.unwrap_or_default() * 1_000.0);
-    eprintln!("{events} events in {all:.2} s, the first after {first_event_ms} ms; by tenth: {tenths:.0?}");
+    eprintln!("{events} events in {total_s:.2} s, the first after {first_event_ms} ms; by tenth: {tenths:.0?}");
+
     Ok(Drained {
         events_per_s: rate(50, 95),
-        overall_per_s: (events as f64 / all).round(),
+        overall_per_s: (events as f64 / total_s).round(),
         first_event_ms,
         rss_mb,
         cpu_us_per_event: round(cpu as f64 / events as f64),
@@ -128,10 +149,13 @@ pub(super) fn drain_into(
 }
 
 /// Returns the time at which the count reached `goal`, interpolating linearly between samples.
-fn reached(samples: &[(f64, u64)], goal: u64) -> f64 {
-    let at = samples.iter().position(|(_, n)| *n >= goal).unwrap_or(samples.len() - 1).max(1);
-    let ((t0, n0), (t1, n1)) = (samples[at - 1], samples[at]);
-    t0 + (t1 - t0) * (goal - n0) as f64 / (n1 - n0).max(1) as f64
+fn reached(samples: &[Sample], goal: u64) -> f64 {
+    let index = samples.iter().position(|sample| sample.events >= goal).unwrap_or(samples.len() - 1).max(1);
+    let before = samples[index - 1];
+    let after = samples[index];
+
+    let events_between = (after.events - before.events).max(1) as f64;
+    before.seconds + (after.seconds - before.seconds) * (goal - before.events) as f64 / events_between
 }
 
 /// Waits until the topic holds that many messages.
@@ -142,15 +166,19 @@ pub(super) fn wait(world: &World, events: u64, relay: Relay) -> Result<Relay> {
 /// Like `wait`, for another topic.
 pub(super) fn wait_on(bootstrap: &str, topic: &str, events: u64, mut relay: Relay) -> Result<Relay> {
     let client = audit::client(bootstrap)?;
-    let (mut last, mut moved) = (0, Instant::now());
+    let mut last = 0;
+    let mut last_progress = Instant::now();
+
     while last < events {
-        std::thread::sleep(SAMPLE);
+        std::thread::sleep(SAMPLE_INTERVAL);
         let now = audit::messages(&client, topic)?;
         if now > last {
-            (last, moved) = (now, Instant::now());
+            last = now;
+            last_progress = Instant::now();
         }
+
         relay.alive()?;
-        if moved.elapsed() > WAIT_TIMEOUT {
+        if last_progress.elapsed() > WAIT_TIMEOUT {
             bail!("{last} of {events} arrived, then nothing for {WAIT_TIMEOUT:?}:\n{}", relay.log_tail());
         }
     }
@@ -163,7 +191,8 @@ mod tests {
 
     #[test]
     fn a_goal_between_two_samples_is_interpolated() {
-        let samples = [(0.0, 0), (1.0, 100), (2.0, 300)];
+        let samples = [(0.0, 0), (1.0, 100), (2.0, 300)].map(|(seconds, events)| Sample { seconds, events });
+
         assert_eq!(reached(&samples, 50), 0.5);
         assert_eq!(reached(&samples, 200), 1.5);
         assert_eq!(reached(&samples, 300), 2.0);

@@ -24,19 +24,24 @@ pub(super) async fn run(scale: Scale) -> Result<()> {
     let world = ReceiveWorld::start(&builds::full_relay(scale.small)?, "kafka", setup, "").await?;
     let consumer = connect(&world.consumer_url).await?;
     consumer.batch_execute(EFFECTS).await?;
-    let (mut processes, watch) = ([world.relay()?, world.receiver()?, world.worker()?], CpuMonitor::start()?);
+
+    let mut processes = [world.relay()?, world.receiver()?, world.worker()?];
+    let cpu_monitor = CpuMonitor::start()?;
+
     let written_in = |time: Duration| (EVENTS_PER_S as f64 * time.as_secs_f64()) as u64;
     let warm_up = written_in(scale.pause(WARM_UP));
     let events = warm_up + written_in(scale.time(Duration::from_secs(30)));
     let target = (world.outbox_url.as_str(), load::INSERT);
     load::all(load::write_steadily(target, WRITERS, 0..events, EVENTS_PER_S, scale.size, Instant::now(), |_| {}))
         .await?;
+
     let deadline = Instant::now() + WAIT_TIMEOUT;
     while consumer.query_one("SELECT count(*) FROM effect", &[]).await?.get::<_, i64>(0) < events as i64 {
         processes.iter_mut().try_for_each(|process| process.alive())?;
         ensure!(Instant::now() < deadline, "effects are missing:\n{}", processes[1].log_tail());
         tokio::time::sleep(Duration::from_millis(100)).await;
     }
+
     let (audit, mismatch) = world.audit_effects().await?;
     ensure!(mismatch.lost + mismatch.phantom + audit.reordered + audit.duplicated == 0, "wrong effects: {mismatch:?}");
 
@@ -46,19 +51,20 @@ pub(super) async fn run(scale: Scale) -> Result<()> {
     for (written, applied) in written.iter().zip(applied).skip(warm_up as usize) {
         latency.record(u64::try_from(applied - written)?)?;
     }
+
     let figures = vec![
         ("scenario", "end-to-end".into()),
         ("rate", EVENTS_PER_S.into()),
         ("p50_ms", ms(&latency, 50.0).into()),
         ("p99_ms", ms(&latency, 99.0).into()),
-        ("foreign_cores", watch.foreign_cores()?.into()),
-        ("stolen_percent", watch.stolen_percent()?.into()),
+        ("foreign_cores", cpu_monitor.foreign_cores()?.into()),
+        ("stolen_percent", cpu_monitor.stolen_percent()?.into()),
     ];
     println!("{}", line(&figures));
     Ok(())
 }
 
-/// In microseconds. `rows` follows `FROM`.
+/// Returns each row's commit time in microseconds. `rows` is the SQL that follows `FROM`.
 async fn commit_times(client: &Client, rows: &str) -> Result<Vec<i64>> {
     let sql = format!("SELECT (extract(epoch FROM pg_xact_commit_timestamp(xmin)) * 1000000)::bigint FROM {rows}");
     Ok(client.query(&sql, &[]).await?.iter().map(|row| row.get(0)).collect())

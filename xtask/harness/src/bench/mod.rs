@@ -103,14 +103,17 @@ impl Scale {
     fn events(&self, full: u64) -> u64 {
         self.events.unwrap_or(if self.small { full / u64::from(SMALL) } else { full })
     }
+
     /// The duration of a measurement.
     fn time(&self, full: Duration) -> Duration {
         self.seconds.map_or_else(|| self.pause(full), Duration::from_secs)
     }
+
     /// The duration of an idle or warm-up period.
     fn pause(&self, full: Duration) -> Duration {
         if self.small { full / SMALL } else { full }
     }
+
     fn rounds(&self, full: usize) -> usize {
         self.rounds.unwrap_or(if self.small { 1 } else { full })
     }
@@ -121,8 +124,10 @@ pub(crate) fn run(mut scenarios: Vec<Scenario>, scale: Scale) -> Result<()> {
     if !scale.small && builds::rerun_in_release()? {
         return Ok(());
     }
+
     scenarios.sort();
     scenarios.dedup();
+
     let mut failed = vec![];
     for scenario in scenarios {
         // A fresh runtime ensures that no task survives into the next scenario.
@@ -135,6 +140,7 @@ pub(crate) fn run(mut scenarios: Vec<Scenario>, scale: Scale) -> Result<()> {
             failed.push(scenario);
         }
     }
+
     ensure!(failed.is_empty(), Reported(format!("failed: {failed:?}")));
     Ok(())
 }
@@ -171,9 +177,9 @@ async fn report(
     scenario: &str,
     figures: ResultFields,
     audit: &Audit,
-    truth: impl Iterator<Item = Seen>,
+    expected: impl Iterator<Item = Seen>,
 ) -> Result<()> {
-    report_on(&world.connect().await?, scenario, figures, audit, truth).await
+    report_on(&world.connect().await?, scenario, figures, audit, expected).await
 }
 
 /// Like [`report`], for the server that `client` is connected to.
@@ -182,12 +188,13 @@ async fn report_on(
     scenario: &str,
     mut figures: ResultFields,
     audit: &Audit,
-    truth: impl Iterator<Item = Seen>,
+    expected: impl Iterator<Item = Seen>,
 ) -> Result<()> {
-    let Mismatch { lost, phantom } = audit.against(truth);
+    let Mismatch { lost, phantom } = audit.against(expected);
     let postgres: String = client.query_one("SHOW server_version", &[]).await?.get(0);
     let commit = shell::output(shell::command("git", &["describe", "--always", "--dirty"]));
     let commit = commit.unwrap_or_else(|_| "unknown".into()); // not a Git checkout
+
     figures.insert(0, ("scenario", scenario.into()));
     figures.extend([
         ("lost", lost.into()),
@@ -200,6 +207,7 @@ async fn report_on(
         ("commit", commit.trim().into()),
     ]);
     println!("{}", line(&figures));
+
     if lost + audit.reordered + audit.duplicated + phantom > 0 {
         let Audit { reordered, duplicated, .. } = audit;
         bail!(Reported(format!(

@@ -23,15 +23,20 @@ pub(super) async fn run(scale: Scale) -> Result<()> {
     let folder = tempfile::tempdir()?;
     let url = shared_database()?;
     let database = mongodb::Client::with_uri_str(&url).await?.default_database().context("the URL has a database")?;
+
     let configure = |stream: &str| {
         let config = format!("[source]\nurl = '{url}'\n[stream.{stream}]\nsink = 'stdout'\n");
         std::fs::write(folder.path().join("postbox.toml"), config)
     };
     configure("main")?;
     shell::output(postbox(&binary, folder.path(), &["migrate"]))?;
+
     let events = scale.events(200_000).next_multiple_of(EVENTS_PER_TRANSACTION);
     let start = fill(&database, events, scale.size).await?;
-    let (mut bare, mut relayed, mut rss_mb) = (Vec::new(), Vec::new(), 0.0_f64);
+
+    let mut bare = Vec::new();
+    let mut relayed = Vec::new();
+    let mut rss_mb = 0.0_f64;
     for round in 0..scale.rounds(3) {
         bare.push(bare_rate(&database, start, events).await?);
         let stream = format!("round{round}");
@@ -40,6 +45,7 @@ pub(super) async fn run(scale: Scale) -> Result<()> {
         relayed.push(rate);
         rss_mb = rss_mb.max(rss);
     }
+
     let ratio = median(relayed.iter().zip(&bare).map(|(relayed, bare)| relayed / bare).collect());
     let figures = vec![
         ("scenario", "mongodb".into()),
@@ -59,6 +65,7 @@ async fn fill(database: &Database, events: u64, size: usize) -> Result<Timestamp
     let mut session = database.client().start_session().await?;
     database.collection::<Document>("outbox").find_one(doc! {}).session(&mut session).await?;
     let start = session.operation_time().context("a replica set reports its time")?;
+
     for first in (0..events).step_by(EVENTS_PER_TRANSACTION as usize) {
         let event = |n: u64| {
             Event::new("order", (n % AGGREGATES).to_string(), "order.placed").json_text(load::payload(n, size))
@@ -74,6 +81,7 @@ async fn bare_rate(database: &Database, start: Timestamp, events: u64) -> Result
     let begun = Instant::now();
     let outbox = database.collection::<RawDocumentBuf>("outbox");
     let mut changes = outbox.watch().start_at_operation_time(start).await?.with_type::<RawDocumentBuf>();
+
     let mut read = 0;
     while read < events {
         ensure!(begun.elapsed() < DRAIN_TIMEOUT, "the driver has read {read} of {events} changes");
@@ -92,6 +100,7 @@ async fn relay_rate(
 ) -> Result<(f64, f64)> {
     let mut relay = Relay::spawn(postbox(binary, folder, &["relay"]), folder.join(format!("{stream}.log")))?;
     let state = database.collection::<Document>("postbox_state");
+
     let started = Instant::now();
     let mut begun = None;
     loop {
@@ -101,12 +110,15 @@ async fn relay_rate(
         if lease.get_i64("last_id").is_ok_and(|id| id as u64 > events) {
             break;
         }
+
         relay.alive()?;
         ensure!(started.elapsed() < DRAIN_TIMEOUT, "the relay did not drain the backlog");
         tokio::time::sleep(Duration::from_millis(10)).await;
     }
+
     let rate = events as f64 / begun.context("the relay has held the lease")?.elapsed().as_secs_f64();
-    let (rss_mb, sent) = (relay.rss_max_mb()?, relay.count_log_lines(&["order.placed"]));
+    let rss_mb = relay.rss_max_mb()?;
+    let sent = relay.count_log_lines(&["order.placed"]);
     relay.stop()?;
     ensure!(sent as u64 == events, "{sent} of {events} events were sent");
     Ok((rate, rss_mb))

@@ -29,35 +29,48 @@ const SEARCHES: [(&str, &[&str], usize); 5] = [
 const PAGES: [&str; 3] = ["overview", "series", "events"];
 
 pub(super) async fn run(scale: Scale) -> Result<()> {
-    let (events, rounds, size) = (scale.events(2_000_000), scale.rounds(3) as u64, scale.size);
+    let events = scale.events(2_000_000);
+    let rounds = scale.rounds(3) as u64;
+    let size = scale.size;
     let world = World::start(Setup { bench: true, ..Setup::default() })?;
-    let (mut written, step) = (events / 10, events * 9 / 10 / (2 * rounds));
+
+    let mut written = events / 10;
+    let step = events * 9 / 10 / (2 * rounds);
     prepare(&world, size, written - 1).await?;
     let small = time_searches(&world).await?;
     warm(&world, events / 2)?;
-    let (mut writes, mut drains, mut rss_mb, mut foreign_cores) = ([vec![], vec![]], [vec![], vec![]], 0f64, 0f64);
+
+    // Index 0 has the rounds without the indexes and the viewer, and index 1 those with them.
+    let mut writes = [vec![], vec![]];
+    let mut drains = [vec![], vec![]];
+    let mut rss_mb = 0f64;
+    let mut foreign_cores = 0f64;
     for n in 0..2 * rounds {
         // In the order without, with, with, without, so that a drift favors neither.
-        let is_with = matches!(n % 4, 1 | 2);
-        if is_with {
+        let has_extras = matches!(n % 4, 1 | 2);
+        if has_extras {
             set_indexes(&world, "create")?;
         }
         let started = Instant::now();
         load::fill(&world, written, written + step, size).await?;
-        writes[usize::from(is_with)].push(step as f64 / started.elapsed().as_secs_f64());
+        writes[usize::from(has_extras)].push(step as f64 / started.elapsed().as_secs_f64());
         set_indexes(&world, "drop")?;
-        let drained = drain(&world, written, step, is_with)?;
-        drains[usize::from(is_with)].push(drained.events_per_s);
+
+        let drained = drain(&world, written, step, has_extras)?;
+        drains[usize::from(has_extras)].push(drained.events_per_s);
         foreign_cores = foreign_cores.max(drained.foreign_cores);
-        rss_mb = rss_mb.max(if is_with { drained.rss_mb } else { 0.0 });
+        rss_mb = rss_mb.max(if has_extras { drained.rss_mb } else { 0.0 });
         written += step;
     }
+
     let large = time_searches(&world).await?;
     let searches = small.into_iter().zip(large).map(|((name, small), (_, large))| {
         (name, json!({ "small_ms": small.round(), "large_ms": large.round(), "ratio": round(large / small) }))
     });
+
     let drain_rounds = json!({ "closed": drains[0], "open": drains[1] });
-    let ([unindexed, indexed], [closed, open]) = (writes.map(median), drains.map(median));
+    let [unindexed, indexed] = writes.map(median);
+    let [closed, open] = drains.map(median);
     let figures = vec![
         ("events", written.into()),
         ("searches", Map::from_iter(searches).into()),
@@ -69,7 +82,7 @@ pub(super) async fn run(scale: Scale) -> Result<()> {
         ("foreign_cores", foreign_cores.into()),
     ];
     let audit = Listener::start(&world.bootstrap(), |_| {})?.finish()?;
-    report(&world, "operations", figures, &audit, (0..written).map(load::place)).await
+    report(&world, "operations", figures, &audit, (0..written).map(load::nth_event)).await
 }
 
 fn set_indexes(world: &World, action: &str) -> Result<()> {
@@ -79,6 +92,7 @@ fn set_indexes(world: &World, action: &str) -> Result<()> {
 /// The median milliseconds of each search as a whole command, first without the indexes and then with them.
 async fn time_searches(world: &World) -> Result<Vec<(String, f64)>> {
     world.connect().await?.batch_execute("VACUUM ANALYZE").await?;
+
     let time = |(name, filters, rows_min): &(&str, &[&str], usize), suffix: &str| {
         let once = |_| {
             let started = Instant::now();
@@ -90,6 +104,7 @@ async fn time_searches(world: &World) -> Result<Vec<(String, f64)>> {
         };
         Ok((format!("{name}{suffix}"), median((0..5).map(once).collect::<Result<_>>()?)))
     };
+
     let mut times = SEARCHES.iter().map(|search| time(search, "")).collect::<Result<Vec<_>>>()?;
     set_indexes(world, "create")?;
     for search in &SEARCHES[2..] {
@@ -103,29 +118,33 @@ fn drain(world: &World, before: u64, events: u64, has_viewer: bool) -> Result<su
     if !has_viewer {
         return super::drain::drain(world, before, events);
     }
+
     let address = format!("127.0.0.1:{}", postbox_testkit::services::free_port()?);
-    let (mut command, log) = (world.postbox(&["relay"]), tempfile::NamedTempFile::new()?);
+    let mut command = world.postbox(&["relay"]);
+    let log = tempfile::NamedTempFile::new()?;
     command.env("POSTBOX__DASHBOARD__LISTEN", &address);
+
     let (stop, stopped) = mpsc::channel::<()>();
     let viewer = std::thread::spawn(move || {
-        let mut has_seen = false;
+        let mut has_answer = false;
         // Until the first answer, the relay may still be starting.
-        while stopped.recv_timeout(Duration::from_millis(if has_seen { 2_000 } else { 10 }))
-            == Err(RecvTimeoutError::Timeout)
-        {
-            has_seen |= PAGES.iter().take_while(|page| get(&address, page).is_ok()).count() > 0;
+        let interval = |has_answer: bool| Duration::from_millis(if has_answer { 2_000 } else { 10 });
+        while stopped.recv_timeout(interval(has_answer)) == Err(RecvTimeoutError::Timeout) {
+            has_answer |= PAGES.iter().take_while(|page| get(&address, page).is_ok()).count() > 0;
         }
-        has_seen
+        has_answer
     });
+
     let drained =
         drain_into(&world.bootstrap(), TOPIC, before, events, || Ok(vec![Relay::spawn(command, log.path().into())?]));
     drop(stop);
-    ensure!(viewer.join().is_ok_and(|has_seen| has_seen), "the dashboard never answered");
+    ensure!(viewer.join().is_ok_and(|has_answer| has_answer), "the dashboard never answered");
     drained
 }
 
 fn get(address: &str, page: &str) -> Result<()> {
-    let (mut stream, mut response) = (TcpStream::connect(address)?, String::new());
+    let mut stream = TcpStream::connect(address)?;
+    let mut response = String::new();
     write!(stream, "GET /api/v1/{page} HTTP/1.1\r\nhost: {address}\r\n\r\n")?;
     stream.read_to_string(&mut response)?;
     ensure!(response.starts_with("HTTP/1.1 200"), "{response}");

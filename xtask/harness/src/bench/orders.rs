@@ -55,14 +55,14 @@ pub(super) fn run(scale: Scale) -> Result<()> {
         }
 
         for (contender, rounds) in CONTENDERS.into_iter().zip(&results) {
-            let middle = |figure: fn(&Measurement) -> f64| round(median(rounds.iter().map(figure).collect())).into();
+            let median_of = |figure: fn(&Measurement) -> f64| round(median(rounds.iter().map(figure).collect())).into();
             let figures = vec![
                 ("scenario", "orders".into()),
                 ("contender", contender.into()),
                 ("rate", (rate > 0).then_some(rate).into()),
-                ("database_cpu_ms_per_event", middle(|it| it.cpu_ms_per_event)),
-                ("latency_ms_median", middle(|it| it.latency_ms)),
-                ("events_per_s", middle(|it| it.events_per_s)),
+                ("database_cpu_ms_per_event", median_of(|it| it.cpu_ms_per_event)),
+                ("latency_ms_median", median_of(|it| it.latency_ms)),
+                ("events_per_s", median_of(|it| it.events_per_s)),
             ];
             println!("{}", line(&figures));
         }
@@ -95,7 +95,7 @@ impl Bench {
         let orders = orders as f64;
         ensure!(number(0)? == orders && number(1)? == orders, "{contender}: not every order has exactly one invoice");
 
-        // Its autovacuum would count for the next contender.
+        // Drop the database, because its autovacuum would count towards the next contender's CPU time.
         self.server.execute("postgres", &format!("DROP DATABASE {database} WITH (FORCE)"))?;
         Ok(Measurement {
             cpu_ms_per_event: cpu_us as f64 / 1e3 / orders,

@@ -16,6 +16,8 @@ use tokio_postgres::types::Type;
 const AGGREGATES: u64 = 1_000;
 const WORKERS: u64 = 4;
 const BATCH: u64 = 100;
+/// The size of a receiver's batch.
+const COPY_BATCH: u64 = 4096;
 const WAIT_TIMEOUT: Duration = Duration::from_secs(600);
 
 pub(super) async fn run(scale: Scale) -> Result<()> {
@@ -28,28 +30,38 @@ pub(super) async fn run(scale: Scale) -> Result<()> {
 
 async fn receiving(binary: &Path, broker: &str, scale: Scale) -> Result<()> {
     let mut world = ReceiveWorld::start(binary, broker, Setup { bench: true, ..Setup::default() }, "").await?;
-    let (client, events) = (connect(&world.consumer_url).await?, scale.events(100_000));
-    let (mut rates, mut copies, mut rss_mb) = (Vec::new(), Vec::new(), 0.0_f64);
+    let client = connect(&world.consumer_url).await?;
+    let events = scale.events(100_000);
+
+    let mut rates = Vec::new();
+    let mut copies = Vec::new();
+    let mut rss_mb = 0.0_f64;
     for _ in 0..scale.rounds(3) {
         let before = world.written;
         world.write(events, AGGREGATES, scale.size).await?;
         let relay = world.relay()?;
         wait_for(&world.outbox, "SELECT coalesce(max(max_id), 0) FROM postbox.cursor", world.written).await?;
         relay.stop()?;
+
         client.batch_execute("TRUNCATE postbox.queue, postbox.queue_lane").await?;
         copies.push(copy_rate(&client, events, scale.size).await?);
+
         // The time starts with the first batch, and so leaves out connecting.
-        let (receiver, received) = (world.receiver()?, "SELECT received FROM postbox.queue_receiver");
-        let (first, begun) = (wait_for(&client, received, before + 1).await?, Instant::now());
+        let receiver = world.receiver()?;
+        let received = "SELECT received FROM postbox.queue_receiver";
+        let first = wait_for(&client, received, before + 1).await?;
+        let begun = Instant::now();
         let last = wait_for(&client, received, world.written).await?;
         rates.push((last - first) as f64 / begun.elapsed().as_secs_f64());
         rss_mb = rss_mb.max(receiver.rss_max_mb()?);
         receiver.stop()?;
+
         ensure!(
             count(&client, "SELECT count(*) FROM postbox.queue").await? == events,
             "events were lost or stored twice"
         );
     }
+
     let figures = vec![
         ("scenario", "receive".into()),
         ("from", broker.into()),
@@ -63,6 +75,7 @@ async fn receiving(binary: &Path, broker: &str, scale: Scale) -> Result<()> {
     Ok(())
 }
 
+/// Returns the median of each round's ratio to its baseline.
 pub(super) fn ratio(rates: &[f64], baselines: &[f64]) -> f64 {
     round(median(rates.iter().zip(baselines).map(|(rate, baseline)| rate / baseline).collect()))
 }
@@ -90,11 +103,14 @@ async fn copy_rate(client: &Client, events: u64, size: usize) -> Result<f64> {
           headers text, payload bytea)";
     let copy = "COPY plain (event_id, event_type, aggregate_type, aggregate_id, headers, payload) FROM STDIN BINARY";
     client.batch_execute(create).await?;
-    let (payload, id, begun) = (vec![b'x'; size], "0193abcd-ef00-7001-8002-10203040506f", Instant::now());
-    for first in (0..events).step_by(4096) {
+
+    let payload = vec![b'x'; size];
+    let id = "0193abcd-ef00-7001-8002-10203040506f";
+    let begun = Instant::now();
+    for first in (0..events).step_by(COPY_BATCH as usize) {
         let types = [Type::TEXT, Type::TEXT, Type::TEXT, Type::TEXT, Type::TEXT, Type::BYTEA];
         let mut writer = std::pin::pin!(BinaryCopyInWriter::new(client.copy_in(copy).await?, &types));
-        for _ in first..events.min(first + 4096) {
+        for _ in first..events.min(first + COPY_BATCH) {
             writer.as_mut().write(&[&id, &"order.changed", &"order", &"42", &"{}", &payload]).await?;
         }
         writer.finish().await?;
@@ -102,12 +118,15 @@ async fn copy_rate(client: &Client, events: u64, size: usize) -> Result<f64> {
     Ok(events as f64 / begun.elapsed().as_secs_f64())
 }
 
-/// Each round applies the same number of events in four situations.
+/// Each round applies the same number of events from an unordered queue, and three times from postbox's queue: alone,
+/// with ten times the backlog, and behind a blocked aggregate.
 async fn applying(binary: &Path, scale: Scale) -> Result<()> {
     let world = ReceiveWorld::start(binary, "queue", Setup { bench: true, ..Setup::default() }, "lease = '1m'").await?;
-    let (url, events) = (&world.consumer_url, scale.events(100_000));
+    let url = &world.consumer_url;
+    let events = scale.events(100_000);
     let client = connect(url).await?;
     client.batch_execute("CREATE TABLE total AS SELECT worker, 0 AS events FROM generate_series(0, 9) worker").await?;
+
     let mut rates: [Vec<f64>; 4] = Default::default();
     for _ in 0..scale.rounds(3) {
         let fill = format!(
@@ -120,6 +139,7 @@ async fn applying(binary: &Path, scale: Scale) -> Result<()> {
         );
         client.batch_execute(&fill).await?;
         rates[0].push(apply_rate(url, events, false).await?);
+
         for (n, (backlog, blocked)) in [(events, 0), (10 * events, 0), (events, 2 * events)].into_iter().enumerate() {
             client
                 .batch_execute("TRUNCATE postbox.queue, postbox.queue_lane, postbox.queue_lease, postbox.inbox")
@@ -129,6 +149,7 @@ async fn applying(binary: &Path, scale: Scale) -> Result<()> {
             rates[n + 1].push(apply_rate(url, events, true).await?);
         }
     }
+
     let [unordered, own, deep, blocked] = rates;
     let figures = vec![
         ("scenario", "apply".into()),
@@ -166,11 +187,13 @@ async fn apply_rate(url: &str, events: u64, is_ordered: bool) -> Result<f64> {
         "DELETE FROM unordered WHERE id = ANY (ARRAY(SELECT id FROM unordered ORDER BY id LIMIT {BATCH} FOR UPDATE SKIP LOCKED))
          RETURNING *"
     );
+
     let mut workers = JoinSet::new();
     let mut clients = Vec::new();
     for _ in 0..WORKERS {
         clients.push(connect(url).await?);
     }
+
     let begun = Instant::now();
     for (worker, client) in clients.into_iter().enumerate() {
         let take = if is_ordered {
@@ -179,27 +202,32 @@ async fn apply_rate(url: &str, events: u64, is_ordered: bool) -> Result<f64> {
             unordered.clone()
         };
         workers.spawn(async move {
-            let (take, complete) =
-                (client.prepare(&take).await?, client.prepare("SELECT postbox.complete($1::text::uuid)").await?);
+            let take = client.prepare(&take).await?;
+            let complete = client.prepare("SELECT postbox.complete($1::text::uuid)").await?;
             let update =
                 client.prepare(&format!("UPDATE total SET events = events + 1 WHERE worker = {worker}")).await?;
+
             let mut applied = 0;
             while applied + BATCH <= events / WORKERS {
                 let mut rows = if is_ordered { client.query(&take, &[]).await? } else { Vec::new() };
                 client.batch_execute("BEGIN").await?;
                 match rows.first() {
-                    Some(row) => drop(client.execute(&complete, &[&row.get::<_, &str>(0)]).await?),
+                    Some(row) => {
+                        client.execute(&complete, &[&row.get::<_, &str>(0)]).await?;
+                    }
                     None if is_ordered => {}
                     None => rows = client.query(&take, &[]).await?,
                 }
                 client.execute(&update, &[]).await?;
                 client.batch_execute("COMMIT").await?;
+
                 applied += rows.len() as u64;
                 ensure!(begun.elapsed() < WAIT_TIMEOUT, "the queue ran empty after {applied} events");
             }
             Ok(applied)
         });
     }
+
     let applied: u64 = workers.join_all().await.into_iter().sum::<Result<u64>>()?;
     Ok(applied as f64 / begun.elapsed().as_secs_f64())
 }

@@ -10,12 +10,14 @@ use std::time::{Duration, Instant};
 pub(super) async fn run(scale: Scale) -> Result<()> {
     let events = scale.events(1_000_000);
     let world = World::start(Setup { bench: true, ..Setup::default() })?;
+
     drain::prepare(&world, scale.size, 0).await?;
     load::fill(&world, 1, 1 + events, scale.size).await?;
     drain::warm(&world, events)?;
     let drain_seconds = events as f64 / drain::drain(&world, 1, events)?.overall_per_s;
 
-    let (log, begun) = (tempfile::NamedTempFile::new()?, Instant::now());
+    let log = tempfile::NamedTempFile::new()?;
+    let begun = Instant::now();
     let mut command = Relay::spawn(world.postbox(&["reconcile", "--since", "1h"]), log.path().into())?;
     let mut rss_mb = 0.0;
     // A process that has exited reports no memory.
@@ -23,8 +25,10 @@ pub(super) async fn run(scale: Scale) -> Result<()> {
         rss_mb = peak;
         std::thread::sleep(Duration::from_millis(10));
     }
+
     let seconds = begun.elapsed().as_secs_f64();
     ensure!(command.ended(Duration::from_secs(60))?.success(), "the result is not complete:\n{}", command.log_tail());
+
     let figures = vec![
         ("scenario", "reconcile".into()),
         ("events", events.into()),

@@ -20,13 +20,16 @@ const SCHEMAS: [(&str, &str); 3] = [
 ];
 
 pub(super) async fn run(scale: Scale) -> Result<()> {
-    let (events, folder) = (scale.events(500_000), tempfile::tempdir()?);
+    let events = scale.events(500_000);
+    let folder = tempfile::tempdir()?;
     let world = World::start(Setup { bench: true, ..Setup::default() })?;
     load::fill(&world, 0, events, scale.size).await?;
     warm(&world, events)?;
+
     // Each drain is a new stream with a topic of its own.
     let drain = |name: String, schema: Option<(&str, &str)>| {
         world.kafka[0].create_topic(&name, PARTITIONS as u32, &[])?;
+
         let mut config = format!(
             "source.url = '{}'\n[stream.{name}]\nsink = 'kafka'\nroutes = [{{ topic = '{name}' }}]\nkafka.brokers = '{}'\n",
             world.url(),
@@ -42,14 +45,19 @@ pub(super) async fn run(scale: Scale) -> Result<()> {
             );
         }
         std::fs::write(&file, config)?;
+
         if schema.is_some() {
             shell::output(world.postbox(&["schema", "register", "--config", &file]))?;
         }
+
         let relay = || Relay::spawn(world.postbox(&["relay", "--config", &file]), folder.path().join("relay.log"));
         drain_into(&world.bootstrap(), &name, 0, events, || Ok(vec![relay()?]))
     };
+
     for schema in SCHEMAS {
-        let (mut ratios, mut rates, mut rss_mb) = (Vec::new(), Vec::new(), 0.0_f64);
+        let mut ratios = Vec::new();
+        let mut rates = Vec::new();
+        let mut rss_mb = 0.0_f64;
         for number in 0..scale.rounds(3) {
             let plain = drain(format!("plain-{}-{number}", schema.0), None)?;
             let encoded = drain(format!("{}-{number}", schema.0), Some(schema))?;
@@ -57,6 +65,7 @@ pub(super) async fn run(scale: Scale) -> Result<()> {
             rates.push(encoded.events_per_s);
             rss_mb = rss_mb.max(encoded.rss_mb);
         }
+
         let figures = [
             ("scenario", "registry".into()),
             ("format", schema.0.into()),

@@ -1,4 +1,4 @@
-//! Events at random times, in phases of different rates.
+//! Plans when the writers of `peers` and `polling` commit their events: at random times, in phases of different rates.
 
 use super::Scale;
 use postbox_engine::Rng;

@@ -20,13 +20,17 @@ pub(super) async fn run(scale: Scale) -> Result<()> {
             _ if is_emulated(sink) => scale.events(100_000).div_ceil(250),
             _ => scale.events(100_000),
         };
-        let (mut bare, mut relayed, mut rss_mb) = (Vec::new(), Vec::new(), 0.0_f64);
+
+        let mut bare = Vec::new();
+        let mut relayed = Vec::new();
+        let mut rss_mb = 0.0_f64;
         for _ in 0..scale.rounds(3) {
             bare.push(bare_rate(sink, events, scale.size).await.with_context(|| format!("bare {sink} client"))?);
             let (rate, rss) = relay_rate(&binary, sink, events, scale.size).await.context(sink)?;
             relayed.push(rate);
             rss_mb = rss_mb.max(rss);
         }
+
         let ratio = median(relayed.iter().zip(&bare).map(|(relayed, bare)| relayed / bare).collect());
         let figures = vec![
             ("scenario", "sinks".into()),
@@ -43,7 +47,8 @@ pub(super) async fn run(scale: Scale) -> Result<()> {
 }
 
 async fn bare_rate(sink: &str, events: u64, size: usize) -> Result<f64> {
-    let (target, body) = (brokers::target(sink).await?, crate::load::payload(1, size));
+    let target = brokers::target(sink).await?;
+    let body = crate::load::payload(1, size);
     let begun = Instant::now();
     target.send_bare(events as usize, body.as_bytes()).await?;
     Ok(events as f64 / begun.elapsed().as_secs_f64())
@@ -53,17 +58,22 @@ async fn bare_rate(sink: &str, events: u64, size: usize) -> Result<f64> {
 async fn relay_rate(binary: &Path, sink: &str, events: u64, size: usize) -> Result<(f64, f64)> {
     let mut world = SinkWorld::start(binary, sink, "").await?;
     world.write(events, AGGREGATES, size).await?;
-    let (mut relay, started) = (world.relay()?, Instant::now());
+
+    let mut relay = world.relay()?;
+    let started = Instant::now();
     while relay.count_log_lines(&["lease acquired"]) == 0 {
         ensure!(started.elapsed() < Duration::from_secs(60), "the relay did not start:\n{}", relay.log_tail());
         tokio::time::sleep(Duration::from_millis(2)).await;
     }
+
     let begun = Instant::now();
     world.wait_for_published(events, &mut relay).await?;
     let result = (events as f64 / begun.elapsed().as_secs_f64(), relay.rss_max_mb()?);
     relay.stop()?;
+
     let (audit, lost) = world.audit().await?;
-    let (reordered, duplicated) = (audit.reordered * u64::from(world.target.keeps_order()), audit.duplicated);
+    let reordered = audit.reordered * u64::from(world.target.keeps_order());
+    let duplicated = audit.duplicated;
     ensure!(lost + reordered + duplicated == 0, "{lost} lost, {reordered} reordered, {duplicated} duplicated");
     Ok(result)
 }

@@ -23,7 +23,7 @@ const SINKS: [&str; 3] = ["kafka", "webhook", "stdout"];
 /// The failpoints whose effect depends on the sink.
 const SENDING: [Failpoint; 2] = [Failpoint::Sending, Failpoint::Sent];
 /// Concurrent cells per core. A cell mostly waits for a crashed relay's lease to expire.
-const CELLS: usize = 3;
+const CELLS_PER_CORE: usize = 3;
 
 /// The servers and binary that all cells share.
 struct Servers {
@@ -41,26 +41,33 @@ pub(super) fn run(filter: &str, runtime: Handle) -> Result<()> {
         !cells.is_empty(),
         "no cell matches {filter:?}; hint: names are FAILPOINT/SOURCE/SINK, such as sent/sqlite/kafka"
     );
+
     let binary = builds::with_failpoints()?;
     let servers =
         Servers { binary, postgres: Postgres::start(PgVersion::installed())?, kafka: Kafka::start()?, runtime };
-    let (begin, count) = (Instant::now(), cells.len());
-    let (cells, outcomes) = (Mutex::new(cells), Mutex::new(Vec::new()));
+
+    let begin = Instant::now();
+    let count = cells.len();
+    let cells = Mutex::new(cells);
+    let outcomes = Mutex::new(Vec::new());
     // The slowest cells are at the end of the list, so start there.
     let next = || cells.lock().unwrap_or_else(PoisonError::into_inner).pop();
     let work = || {
         while let Some(cell) = next() {
-            let (begin, outcome) = (Instant::now(), cell.run(&servers));
+            let begin = Instant::now();
+            let outcome = cell.run(&servers);
             eprintln!("{:<32}{}   {:.1} s", cell.name(), row(&outcome), begin.elapsed().as_secs_f64());
             outcomes.lock().unwrap_or_else(PoisonError::into_inner).push((cell.name(), outcome));
         }
     };
+
     std::thread::scope(|scope| {
-        for _ in 0..CELLS * std::thread::available_parallelism().map_or(1, usize::from) {
+        for _ in 0..CELLS_PER_CORE * std::thread::available_parallelism().map_or(1, usize::from) {
             scope.spawn(work);
         }
     });
-    judge(&outcomes.into_inner().unwrap_or_else(PoisonError::into_inner), count, begin.elapsed().as_secs())
+
+    verify(&outcomes.into_inner().unwrap_or_else(PoisonError::into_inner), count, begin.elapsed().as_secs())
 }
 
 fn cells(filter: &str) -> Vec<Cell> {
@@ -73,10 +80,12 @@ fn cells(filter: &str) -> Vec<Cell> {
             cells.extend(SINKS.map(|sink| Cell { point, source, sink }));
         }
     }
-    cells.retain(|cell| match filter {
-        "" => cell.sink == SINKS[0] || cell.source == SOURCES[0] && SENDING.contains(&cell.point),
-        _ => cell.name().contains(filter),
-    });
+
+    let is_default = |cell: &Cell| {
+        let is_sending_from_first_source = cell.source == SOURCES[0] && SENDING.contains(&cell.point);
+        cell.sink == SINKS[0] || is_sending_from_first_source
+    };
+    cells.retain(|cell| if filter.is_empty() { is_default(cell) } else { cell.name().contains(filter) });
     cells
 }
 
@@ -90,24 +99,27 @@ fn row(outcome: &Result<Outcome>) -> String {
 }
 
 /// Prints the totals, and fails if any cell failed or lost or reordered an event.
-fn judge(outcomes: &[(String, Result<Outcome>)], cells: usize, seconds: u64) -> Result<()> {
-    let (mut sum, mut wrong) = (Outcome::default(), Vec::new());
+fn verify(outcomes: &[(String, Result<Outcome>)], cells: usize, seconds: u64) -> Result<()> {
+    let mut sum = Outcome::default();
+    let mut failed = Vec::new();
     for (name, outcome) in outcomes {
         if let Ok(one) = outcome {
             sum.add(one);
         }
         if !outcome.as_ref().is_ok_and(|one| one.lost + one.reordered == 0) {
-            wrong.push(name.as_str());
+            failed.push(name.as_str());
         }
     }
+
     let Outcome { crashes, written, lost, reordered, duplicated } = sum;
     println!(
         "{{\"cells\":{cells},\"wrong\":{},\"crashes\":{crashes},\"written\":{written},\"lost\":{lost},\"reordered\":{reordered},\
          \"duplicated\":{duplicated},\"seconds\":{seconds}}}",
-        wrong.len()
+        failed.len()
     );
-    if !wrong.is_empty() {
-        bail!(Reported(format!("failed cells (out of {cells}): {}", wrong.join(", "))));
+
+    if !failed.is_empty() {
+        bail!(Reported(format!("failed cells (out of {cells}): {}", failed.join(", "))));
     }
     Ok(())
 }
@@ -117,7 +129,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_failpoint_has_its_cells_and_a_filter_finds_one() {
+    fn filters_select_cells() {
         assert_eq!(cells("").len(), Failpoint::ALL.len() * SOURCES.len() - 1 + SENDING.len() * (SINKS.len() - 1));
         assert_eq!(cells("/").len(), Failpoint::ALL.len() * SOURCES.len() * SINKS.len() - SINKS.len());
         for point in Failpoint::ALL {
@@ -127,11 +139,12 @@ mod tests {
     }
 
     #[test]
-    fn a_cell_that_did_not_crash_or_lost_an_event_is_wrong() {
-        let fine = || ("a".to_owned(), Ok(Outcome { crashes: 2, written: 9, duplicated: 3, ..Outcome::default() }));
-        assert!(judge(&[fine(), fine()], 2, 1).is_ok());
-        assert!(judge(&[fine(), ("b".into(), Err(anyhow::anyhow!("never passed")))], 2, 1).is_err());
-        assert!(judge(&[fine(), ("b".into(), Ok(Outcome { lost: 1, ..Outcome::default() }))], 2, 1).is_err());
-        assert!(judge(&[fine(), ("b".into(), Ok(Outcome { reordered: 1, ..Outcome::default() }))], 2, 1).is_err());
+    fn a_failed_cell_fails_the_matrix() {
+        let passed = || ("a".to_owned(), Ok(Outcome { crashes: 2, written: 9, duplicated: 3, ..Outcome::default() }));
+
+        assert!(verify(&[passed(), passed()], 2, 1).is_ok());
+        assert!(verify(&[passed(), ("b".into(), Err(anyhow::anyhow!("never passed")))], 2, 1).is_err());
+        assert!(verify(&[passed(), ("b".into(), Ok(Outcome { lost: 1, ..Outcome::default() }))], 2, 1).is_err());
+        assert!(verify(&[passed(), ("b".into(), Ok(Outcome { reordered: 1, ..Outcome::default() }))], 2, 1).is_err());
     }
 }

@@ -44,9 +44,17 @@ pub(crate) fn worker(url: &str) -> Result<()> {
                 .await?;
             Ok(())
         };
+
         let worker = Worker::new(sqlx::PgPool::connect_lazy(url)?, "billing").concurrency(2).batch(10);
         Ok(Box::pin(worker.run(std::future::pending(), handler)).await?)
     })
+}
+
+struct Progress {
+    /// Grows while a process in the role works.
+    count: i64,
+    /// The process that holds the role's lease. Empty if there is none.
+    owner: String,
 }
 
 #[derive(Clone, Copy)]
@@ -65,46 +73,50 @@ impl Role {
         }
     }
 
-    /// A count that grows while a process in this role works, and the process that holds the lease, if there is one.
-    async fn progress(self, world: &ReceiveWorld) -> Result<(i64, String)> {
+    async fn progress(self, world: &ReceiveWorld) -> Result<Progress> {
         let row = match self {
             Role::Relay => {
                 let sql = "SELECT coalesce(max(max_id), 0), (SELECT max(owner) FROM postbox.lease) FROM postbox.cursor";
                 world.outbox.query_one(sql, &[]).await?
             }
-            Role::Receiver => ask(world, "SELECT received, owner FROM postbox.queue_receiver").await?,
-            Role::Worker => ask(world, "SELECT count(*), NULL::text FROM effect").await?,
+            Role::Receiver => query_consumer(world, "SELECT received, owner FROM postbox.queue_receiver").await?,
+            Role::Worker => query_consumer(world, "SELECT count(*), NULL::text FROM effect").await?,
         };
-        Ok((row.get(0), row.get::<_, Option<String>>(1).unwrap_or_default()))
+        Ok(Progress { count: row.get(0), owner: row.get::<_, Option<String>>(1).unwrap_or_default() })
     }
 }
 
-async fn ask(world: &ReceiveWorld, sql: &str) -> Result<tokio_postgres::Row> {
+async fn query_consumer(world: &ReceiveWorld, sql: &str) -> Result<tokio_postgres::Row> {
     Ok(connect(&world.consumer_url).await?.query_one(sql, &[]).await?)
 }
 
 async fn run_one(mut world: ReceiveWorld, broker: &str, kills: u64, seed: u64) -> Result<()> {
     connect(&world.consumer_url).await?.batch_execute(EFFECTS).await?;
+
     let roles: &[Role] =
         if broker == "queue" { &[Role::Relay, Role::Worker] } else { &[Role::Relay, Role::Receiver, Role::Worker] };
     let mut pairs = Vec::new();
     for role in roles {
         pairs.push([role.start(&world)?, role.start(&world)?]);
     }
-    let (mut random, mut restarts) = (Rng::new(seed), 0);
+
+    let mut random = Rng::new(seed);
+    let mut restarts = 0;
     let burst = if broker == "sqs" { 40 } else { 150 };
     for round in 0..kills {
         for (n, role) in roles.iter().enumerate() {
             // The kill comes just after the role has made progress on a new burst, so it is likely to be busy.
-            let (before, _) = role.progress(&world).await?;
+            let before = role.progress(&world).await?.count;
             world.write(burst, AGGREGATES, 200).await?;
-            let (_, owner) = wait_for(&world, *role, before + 1, &mut pairs).await?;
+            let owner = wait_for(&world, *role, before + 1, &mut pairs).await?.owner;
             tokio::time::sleep(Duration::from_micros(random.below(5_000))).await;
+
             let owns = |process: &Relay| super::relays::owns(&owner, process.pid());
             let victim = pairs[n].iter().position(owns).unwrap_or(random.below(2) as usize);
             pairs[n][victim].kill()?;
             pairs[n][victim] = role.start(&world)?;
         }
+
         if round % DATABASE_ROUNDS == 0 {
             world.write(burst, AGGREGATES, 200).await?;
             tokio::time::sleep(Duration::from_millis(random.below(100))).await;
@@ -114,43 +126,50 @@ async fn run_one(mut world: ReceiveWorld, broker: &str, kills: u64, seed: u64) -
         }
         eprintln!("{broker}: round {}/{kills}, {} events written", round + 1, world.written);
     }
+
     wait_for(&world, Role::Worker, world.written as i64, &mut pairs).await?;
-    judge(&world, json!({ "receive": broker, "kills_of_each": kills, "database_restarts": restarts, "seed": seed }))
+    verify(&world, json!({ "receive": broker, "kills_of_each": kills, "database_restarts": restarts, "seed": seed }))
         .await
 }
 
 /// Waits for as long as the count grows. After many crashes, a relay sends few events at a time to find their cause.
-async fn wait_for(world: &ReceiveWorld, role: Role, count: i64, pairs: &mut [[Relay; 2]]) -> Result<(i64, String)> {
-    let (mut reached, mut deadline) = (0, Instant::now() + WAIT_TIMEOUT);
+async fn wait_for(world: &ReceiveWorld, role: Role, count: i64, pairs: &mut [[Relay; 2]]) -> Result<Progress> {
+    let mut reached = 0;
+    let mut deadline = Instant::now() + WAIT_TIMEOUT;
     loop {
         let progress = role.progress(world).await?;
-        if progress.0 >= count {
+        if progress.count >= count {
             return Ok(progress);
-        } else if progress.0 > reached {
-            (reached, deadline) = (progress.0, Instant::now() + WAIT_TIMEOUT);
         }
+        if progress.count > reached {
+            reached = progress.count;
+            deadline = Instant::now() + WAIT_TIMEOUT;
+        }
+
         pairs.iter_mut().flatten().try_for_each(Relay::alive)?;
         let logs = || Vec::from_iter(pairs.iter().map(|[process, _]| process.log_tail())).join("\n\n");
-        ensure!(Instant::now() < deadline, "progress stopped at {} of {count}:\n{}", progress.0, logs());
+        ensure!(Instant::now() < deadline, "progress stopped at {} of {count}:\n{}", progress.count, logs());
         tokio::time::sleep(Duration::from_millis(10)).await;
     }
 }
 
 /// Prints the result, and fails unless every event had one effect.
-async fn judge(world: &ReceiveWorld, mut result: serde_json::Value) -> Result<()> {
+async fn verify(world: &ReceiveWorld, mut result: serde_json::Value) -> Result<()> {
     let (audit, Mismatch { lost, phantom }) = world.audit_effects().await?;
-    let dropped: i64 = ask(world, "SELECT duplicates FROM postbox.queue_receiver").await?.get(0);
+    let dropped: i64 = query_consumer(world, "SELECT duplicates FROM postbox.queue_receiver").await?.get(0);
+
     let counts = [
         ("written", world.written),
         ("lost", lost),
         ("reordered", audit.reordered),
         ("applied_twice", audit.duplicated),
+        ("duplicates_dropped", dropped as u64),
     ];
-    counts
-        .into_iter()
-        .chain([("duplicates_dropped", dropped as u64)])
-        .for_each(|(name, count)| result[name] = count.into());
+    for (name, count) in counts {
+        result[name] = count.into();
+    }
     println!("{result}");
+
     ensure!(
         lost + phantom + audit.reordered + audit.duplicated == 0,
         Reported(format!("{phantom} never committed; {result}"))

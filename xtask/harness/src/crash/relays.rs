@@ -1,7 +1,7 @@
 //! The default mode of `cargo x crash`: repeatedly kills one of two relays, then checks that the kills account for all
 //! duplicates.
 
-use super::{Run, WAIT_TIMEOUT, Writers, arrived, early_takeovers, judge};
+use super::{Run, WAIT_TIMEOUT, Writers, early_takeovers, verify, wait_for_all_events};
 use crate::Reported;
 use crate::audit::{self, Listener};
 use crate::relay::Relay;
@@ -26,14 +26,17 @@ pub(super) async fn run(kills: u64, seed: u64, shards: u16, pooler: bool) -> Res
     let listener = Listener::start(&world.bootstrap(), |_| {})?;
     let writers = Writers::start(&world, seed, false).await?;
     let mut relays = [world.relay("relay-0")?, world.relay("relay-1")?];
-    let killed = kill_often(&world, &mut relays, &listener, (kills, shards), seed).await;
+
+    let killed = kill_often(&world, &mut relays, &listener, kills, shards, seed).await;
     writers.stop().await?;
-    let Killed { of_owner, unrecorded, mut silent_ms, again_ms_max } = killed?;
-    silent_ms.sort_unstable();
-    arrived(&world, &listener).await?;
-    let (mut others, early_takeovers) = (0, early_takeovers(&relays));
+    let Killed { of_owner, unrecorded, mut stalls_ms, repeat_stall_ms_max } = killed?;
+    stalls_ms.sort_unstable();
+    wait_for_all_events(&world, &listener).await?;
+
+    let mut leases_lost = 0;
+    let early_takeovers = early_takeovers(&relays);
     for relay in relays {
-        others += relay.count_log_lines(&[
+        leases_lost += relay.count_log_lines(&[
             "lease lost",
             "source unavailable",
             "could not release the lease",
@@ -41,15 +44,18 @@ pub(super) async fn run(kills: u64, seed: u64, shards: u16, pooler: bool) -> Res
         ]) as u64;
         relay.stop()?;
     }
-    let duplicated =
-        judge(&world, listener, Run { kills, seed, silent_ms, again_ms_max, early_takeovers }).await?.duplicated;
+
+    let duplicated = verify(&world, listener, Run { kills, seed, stalls_ms, repeat_stall_ms_max, early_takeovers })
+        .await?
+        .duplicated;
+
     // A lease lost without a kill, for example on a stalled machine, can cause as many duplicates as a kill. A clean
     // handover causes none. The extra 1 covers a busy broker that appends a killed relay's last batches after its
     // offsets were queried.
-    let possible = unrecorded + (others + 1) * repeated_max(EVENTS_MAX / usize::from(shards)) as u64;
+    let possible = unrecorded + (leases_lost + 1) * repeated_max(EVENTS_MAX / usize::from(shards)) as u64;
     eprintln!(
         "{of_owner} of {kills} kills hit a lease owner, leaving {unrecorded} events delivered but not \
-         checkpointed. {others} leases were lost for other reasons. At most {possible} duplicates are expected"
+         checkpointed. {leases_lost} leases were lost for other reasons. At most {possible} duplicates are expected"
     );
     if duplicated > possible {
         bail!(Reported(format!(
@@ -67,9 +73,9 @@ struct Killed {
     /// Events that were delivered but not checkpointed at a kill. The next relay resends them.
     unrecorded: u64,
     /// The time from each isolated kill of an owner until the next new delivery.
-    silent_ms: Vec<u64>,
+    stalls_ms: Vec<u64>,
     /// The longest stall after consecutive crashes on the same events, which put the next relay into poison isolation.
-    again_ms_max: Option<u64>,
+    repeat_stall_ms_max: Option<u64>,
 }
 
 /// Kills one of the two relays at a random time and restarts it immediately, `kills` times.
@@ -77,64 +83,75 @@ async fn kill_often(
     world: &World,
     relays: &mut [Relay; 2],
     listener: &Listener,
-    (kills, shards): (u64, u16),
+    kills: u64,
+    shards: u16,
     seed: u64,
 ) -> Result<Killed> {
-    let (mut random, begin, client) = (Rng::new(seed), Instant::now(), world.connect().await?);
-    let (mut killed, mut records) =
-        (Killed::default(), Checkpoints { broker: audit::client(&world.bootstrap())?, events: 0, seq: 0 });
+    let mut random = Rng::new(seed);
+    let begin = Instant::now();
+    let client = world.connect().await?;
+    let mut killed = Killed::default();
+    let mut checkpoints = Checkpoints { broker: audit::client(&world.bootstrap())?, events: 0, seq: 0 };
+
     if !listener.wait_for(1, WAIT_TIMEOUT) {
         bail!("no event arrived:\n{}", relays[0].log_tail());
     }
+
     for kill in 1..=kills {
         // Wait up to 1.5 leases, so that kills also hit takeovers. Half of the waits are short, to hit the previous
         // victim's startup.
         let pause_max = if random.below(2) == 0 { 500 } else { 3_000 };
         tokio::time::sleep(Duration::from_millis(random.below(pause_max))).await;
-        let mut what = "any";
+
+        let mut role = "any";
         let mut victim = random.below(2) as usize;
         if random.below(4) > 0 {
             // Aim at the lease owner while it is sending, just after a delivery.
             listener.wait_for(listener.delivered() + 1, WAIT_TIMEOUT);
             tokio::time::sleep(Duration::from_micros(random.below(3_000))).await;
-            let owners = lease_owners(&client).await?;
-            let owns = |relay: &Relay| owners.iter().any(|(owner, _)| owns(owner, relay.pid()));
+            let owners = owned_leases(&client).await?;
+            let owns = |relay: &Relay| owners.iter().any(|lease| owns(&lease.owner, relay.pid()));
             if let Some(owner) = relays.iter().position(owns) {
-                (what, victim) = ("active lease owner", owner);
+                role = "active lease owner";
+                victim = owner;
             }
         }
+
         let stall = listener.watch_stall();
         relays[victim].kill()?;
+
         // Query ownership after the kill, so that the victim cannot acquire or release a lease in between. Its row
         // remains until it is taken over, which takes a quarter of a second unless the victim had stopped sending.
         let pid = relays[victim].pid();
-        let mut owned = lease_owners(&client).await?;
-        owned.retain(|(owner, _)| owns(owner, pid));
+        let mut owned = owned_leases(&client).await?;
+        owned.retain(|lease| owns(&lease.owner, pid));
         let leases = owned.len() as u64;
         if leases > 0 {
             killed.of_owner += 1;
             killed.unrecorded += match shards {
-                1 => records.missing(&client, listener, &owned[0].0).await?,
+                1 => checkpoints.missing(&client, listener, &owned[0].owner).await?,
                 // The other relay keeps delivering, so use the upper bound instead of measuring.
                 _ => leases * repeated_max(EVENTS_MAX / usize::from(shards)) as u64,
             };
             if shards == 1 && random.below(2) == 0 {
                 // When this wait is skipped, the next kill can precede the takeover.
-                let silent = stall.longest(STALL_MS, WAIT_TIMEOUT);
-                match owned[0].1 {
-                    0 => killed.silent_ms.push(silent),
-                    _ => killed.again_ms_max = killed.again_ms_max.max(Some(silent)),
+                let stall_ms = stall.longest(STALL_MS, WAIT_TIMEOUT);
+                match owned[0].crashes {
+                    0 => killed.stalls_ms.push(stall_ms),
+                    _ => killed.repeat_stall_ms_max = killed.repeat_stall_ms_max.max(Some(stall_ms)),
                 }
             }
         }
+
         relays[victim] = world.relay(&format!("relay-{victim}"))?;
         relays[1 - victim].alive()?;
         if listener.ended() {
             return Ok(killed); // `Listener::finish` reports the error
         }
+
         let after = begin.elapsed().as_secs_f64();
         eprintln!(
-            "kill {kill}/{kills} after {after:.1} s: relay-{victim} ({what}); {} delivered",
+            "kill {kill}/{kills} after {after:.1} s: relay-{victim} ({role}); {} delivered",
             listener.delivered()
         );
     }
@@ -151,30 +168,42 @@ struct Checkpoints {
 impl Checkpoints {
     /// Waits for a killed relay's deliveries to stop, then counts the events that were delivered but not checkpointed.
     async fn missing(&mut self, client: &Client, listener: &Listener, victim: &str) -> Result<u64> {
-        let (dead, mut there) = (Instant::now(), 0);
-        while dead.elapsed() < LEASE / 2 {
+        let killed_at = Instant::now();
+        let mut messages_before = 0;
+        while killed_at.elapsed() < LEASE / 2 {
             let now = audit::messages(&self.broker, TOPIC)?;
-            if now == there && listener.received() >= there {
-                let sum = "SELECT coalesce(sum(events), 0)::bigint, coalesce(max(seq), $1) FROM postbox.cursor WHERE seq > $1";
+            if now == messages_before && listener.received() >= messages_before {
+                let sum = "SELECT coalesce(sum(events), 0)::bigint, coalesce(max(seq), $1)
+                    FROM postbox.cursor
+                    WHERE seq > $1";
                 let row = client.query_one(sum, &[&self.seq]).await?;
-                (self.events, self.seq) = (self.events + row.get::<_, i64>(0), row.get(1));
+                self.events += row.get::<_, i64>(0);
+                self.seq = row.get(1);
+
                 let missing = listener.delivered().saturating_sub(self.events as u64);
-                if lease_owners(client).await?.iter().any(|(owner, _)| owner == victim) {
+                if owned_leases(client).await?.iter().any(|lease| lease.owner == victim) {
                     return Ok(missing);
                 }
                 break;
             }
-            there = now;
+
+            messages_before = now;
             tokio::time::sleep(Duration::from_millis(100)).await; // lets the broker append the requests it has received
         }
         Ok(repeated_max(EVENTS_MAX) as u64) // another relay took over first, so use the upper bound
     }
 }
 
-/// Returns the owner and the consecutive crash count of each lease that has not been released.
-async fn lease_owners(client: &Client) -> Result<Vec<(String, i32)>> {
+struct Lease {
+    owner: String,
+    /// The number of consecutive crashes.
+    crashes: i32,
+}
+
+/// Returns the leases that have not been released.
+async fn owned_leases(client: &Client) -> Result<Vec<Lease>> {
     let sql = "SELECT owner, crashes FROM postbox.lease WHERE owner IS NOT NULL ORDER BY shard";
-    Ok(client.query(sql, &[]).await?.iter().map(|row| (row.get(0), row.get(1))).collect())
+    Ok(client.query(sql, &[]).await?.iter().map(|row| Lease { owner: row.get(0), crashes: row.get(1) }).collect())
 }
 
 /// Whether `owner` refers to process `pid`. An owner is a relay name, which by default ends in the process id, followed
@@ -189,7 +218,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_kill_of_who_stands_by_explains_no_duplicate() {
+    fn an_owner_matches_only_its_own_pid() {
         assert!(owns("my-host-417 3a5c", 417));
         for (owner, pid) in [("my-host-417 3a5c", 41), ("my-host-417 3a5c", 17), ("host-9 a-417", 417), ("", 417)] {
             assert!(!owns(owner, pid), "{owner:?} {pid}");

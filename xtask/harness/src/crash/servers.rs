@@ -6,7 +6,7 @@
 //!
 //! After each recovery of the database, a relay is killed too, which tests early takeover on the new server.
 
-use super::{Run, WAIT_TIMEOUT, Writers, arrived, early_takeovers, judge};
+use super::{Run, WAIT_TIMEOUT, Writers, early_takeovers, verify, wait_for_all_events};
 use crate::audit::Listener;
 use crate::world::{Setup, World};
 use anyhow::{Result, bail};
@@ -24,21 +24,27 @@ pub(super) enum Server {
 }
 
 pub(super) async fn run(kills: u64, seed: u64, server: Server, pooler: bool) -> Result<()> {
-    let (relay, stream) = ("lease = \"3s\"", "shards = 4");
-    let (cluster, standby) = (server == Server::Broker, server == Server::Primary);
+    let relay = "lease = \"3s\"";
+    let stream = "shards = 4";
+    let cluster = server == Server::Broker;
+    let standby = server == Server::Primary;
     let mut world = World::start(Setup { relay, stream, cluster, standby, pooler, ..Setup::default() })?;
     let listener = Listener::start(&world.bootstrap(), |_| {})?;
     let writers = Writers::start(&world, seed, server != Server::Broker).await?;
     let mut relays = [world.relay("relay-0")?, world.relay("relay-1")?];
-    let (mut random, begin, mut silent_ms) = (Rng::new(seed), Instant::now(), vec![]);
+
+    let mut random = Rng::new(seed);
+    let begin = Instant::now();
+    let mut stalls_ms = vec![];
     for kill in 1..=kills {
         let before = listener.delivered();
         if !listener.wait_for(before + 1_000, WAIT_TIMEOUT) {
             bail!("delivery stalled before kill {kill}:\n{}", relays[0].log_tail());
         }
         tokio::time::sleep(Duration::from_millis(random.below(1_500))).await;
+
         let stall = listener.watch_stall();
-        let what = match server {
+        let killed = match server {
             Server::Broker => restart(&mut world, &mut random).await?,
             Server::Database => {
                 world.postgres.crash()?;
@@ -47,27 +53,31 @@ pub(super) async fn run(kills: u64, seed: u64, server: Server, pooler: bool) -> 
             }
             Server::Primary => fail_over(&mut world)?,
         };
-        silent_ms.push(stall.longest(STALL_MS, WAIT_TIMEOUT));
+        stalls_ms.push(stall.longest(STALL_MS, WAIT_TIMEOUT));
         for relay in &mut relays {
             relay.alive()?;
         }
+
         if server != Server::Broker {
             let victim = random.below(2) as usize;
             listener.wait_for(listener.delivered() + 1_000, WAIT_TIMEOUT);
             relays[victim].kill()?;
             relays[victim] = world.relay(&format!("relay-{victim}"))?;
         }
+
         let after = begin.elapsed().as_secs_f64();
-        eprintln!("kill {kill}/{kills} after {after:.1} s: {what}; {} delivered", listener.delivered());
+        eprintln!("kill {kill}/{kills} after {after:.1} s: {killed}; {} delivered", listener.delivered());
     }
+
     writers.stop().await?;
-    arrived(&world, &listener).await?;
+    wait_for_all_events(&world, &listener).await?;
     let early_takeovers = early_takeovers(&relays);
     for relay in relays {
         relay.stop()?;
     }
-    silent_ms.sort_unstable();
-    judge(&world, listener, Run { kills, seed, silent_ms, again_ms_max: None, early_takeovers }).await.map(drop)
+
+    stalls_ms.sort_unstable();
+    verify(&world, listener, Run { kills, seed, stalls_ms, repeat_stall_ms_max: None, early_takeovers }).await.map(drop)
 }
 
 fn fail_over(world: &mut World) -> Result<String> {

@@ -12,22 +12,27 @@ pub(super) async fn run(sink: &str, kills: u64, seed: u64) -> Result<()> {
     let events_max: u64 = if is_emulated(sink) { 12 } else { 200 };
     let settings = format!("lease = \"1s\"\nevents_max = {events_max}");
     let mut world = SinkWorld::start(&builds::with_failpoints()?, sink, &settings).await?;
-    let (mut random, mut mid_drain) = (Rng::new(seed), 0);
+
+    let mut random = Rng::new(seed);
+    let mut mid_drain = 0;
     // A crash can repeat this many events. Passing them ends the poison isolation that follows a crash.
     let repeated = repeated_max(events_max as usize) as u64;
     for _ in 0..kills {
         let published = world.published().await?;
         // Each aggregate has several events among those in flight, so a sink that can reorder them will.
         world.write(published + 4 * repeated - world.written, events_max / 4, 200).await?;
+
         let mut relay = world.relay()?;
         world.wait_for_published(published + repeated + 1, &mut relay).await?;
         tokio::time::sleep(Duration::from_micros(random.below(20_000))).await;
         relay.kill()?;
+
         mid_drain += u64::from(world.published().await? < world.written);
         if is_emulated(sink) {
             world.target.received().await?; // moto's time to read a queue grows with the square of its length
         }
     }
+
     let mut relay = world.relay()?;
     world.write(1, events_max / 4, 200).await?; // the last relay must have started before it is stopped
     world.wait_for_published(world.written, &mut relay).await?;
@@ -40,10 +45,9 @@ pub(super) async fn run(sink: &str, kills: u64, seed: u64) -> Result<()> {
         json!({ "sink": sink, "kills": kills, "kills_mid_drain": mid_drain, "written": world.written, "delivered": delivered,
             "lost": lost, "reordered": reordered, "duplicated": duplicated, "keeps_order": keeps_order })
     );
-    ensure!(
-        lost == 0 && (reordered == 0 || !keeps_order),
-        Reported(format!("{lost} lost, {reordered} reordered; seed {seed}"))
-    );
+
+    let breaks_order = keeps_order && reordered > 0;
+    ensure!(lost == 0 && !breaks_order, Reported(format!("{lost} lost, {reordered} reordered; seed {seed}")));
     ensure!(mid_drain > 0, Reported("every kill hit an idle relay, so the run shows nothing".into()));
     Ok(())
 }

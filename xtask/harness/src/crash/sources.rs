@@ -41,6 +41,7 @@ pub(super) async fn run(names: &[String], kills: u64, seed: u64) -> Result<()> {
     let relay = format!("lease = \"1s\"\nevents_max = {EVENTS_MAX}").leak();
     let binary = builds::full_relay(true)?;
     let mut world = SourceWorld::start(&binary, Setup { relay, ..Setup::default() })?;
+
     let mut failed = Vec::new();
     let mut report = |source: &'static str, result: Result<()>| {
         if let Err(error) = result {
@@ -51,6 +52,7 @@ pub(super) async fn run(names: &[String], kills: u64, seed: u64) -> Result<()> {
             failed.push(source);
         }
     };
+
     let is_selected = |source: &str| names.iter().any(|name| name == source || name == "all");
     for source in SOURCES.into_iter().filter(|source| is_selected(source.name)) {
         report(source.name, run_one(&mut world, source, kills, seed).await);
@@ -61,6 +63,7 @@ pub(super) async fn run(names: &[String], kills: u64, seed: u64) -> Result<()> {
     if is_selected(mongodb::NAME) {
         report(mongodb::NAME, Box::pin(mongodb::run(&world.kafka, &binary, kills, seed)).await);
     }
+
     ensure!(failed.is_empty(), Reported(format!("failed: {}; seed {seed}", failed.join(", "))));
     Ok(())
 }
@@ -71,7 +74,8 @@ async fn run_one(world: &mut SourceWorld, source: Source, kills: u64, seed: u64)
     let listener = Listener::start_on(&deployment.bootstrap, &deployment.topic, |_| {})?;
     let writers = Writers::start(&mut deployment, seed).await?;
     let mut relays = [deployment.relay("first")?, deployment.relay("second")?];
-    let killed = kill_often((source.name, &|log| deployment.relay(log)), &mut relays, &listener, kills, seed);
+
+    let killed = kill_often(source.name, &|log| deployment.relay(log), &mut relays, &listener, kills, seed);
     let written = writers.stop(&mut deployment.session).await?;
     let kills_of_owner = killed?;
 
@@ -80,9 +84,12 @@ async fn run_one(world: &mut SourceWorld, source: Source, kills: u64, seed: u64)
     while deployment.pending().await? > 0 && Instant::now() < deadline {
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
+
     let logs = log_tails(&relays);
     relays.into_iter().try_for_each(Relay::stop)?;
-    let (pending, audit) = (deployment.pending().await?, listener.finish()?);
+
+    let pending = deployment.pending().await?;
+    let audit = listener.finish()?;
     let outcome = Outcome::new(&written, &audit, pending, kills_of_owner);
     println!(
         "{}",
@@ -93,6 +100,7 @@ async fn run_one(world: &mut SourceWorld, source: Source, kills: u64, seed: u64)
             "event_id_changed": outcome.id_changed, "event_id_reused": outcome.id_reused, "left_pending": pending,
             "seconds": begun.elapsed().as_secs() })
     );
+
     let problems = outcome.problems(source.keeps_order());
     ensure!(problems.is_empty(), Reported(format!("{}\n{logs}", problems.join(", "))));
     Ok(())
@@ -103,13 +111,15 @@ type StartRelay<'a> = &'a dyn Fn(&str) -> Result<Relay>;
 
 /// Kills a relay and starts its replacement, `kills` times. Returns how many kills hit the lease owner.
 fn kill_often(
-    (name, start): (&str, StartRelay<'_>),
+    name: &str,
+    start: StartRelay<'_>,
     relays: &mut [Relay; 2],
     listener: &Listener,
     kills: u64,
     seed: u64,
 ) -> Result<u64> {
-    let (mut random, mut of_owner) = (Rng::new(seed), 0);
+    let mut random = Rng::new(seed);
+    let mut of_owner = 0;
     for kill in 1..=kills {
         let mut victim = random.below(2) as usize;
         if kill % 4 == 0 {
@@ -124,13 +134,16 @@ fn kill_often(
             }
             victim = relays.iter().position(owns_lease).unwrap_or(victim);
         }
+
         relays[victim].kill()?;
-        let owner = owns_lease(&relays[victim]);
-        of_owner += u64::from(owner);
+        let was_owner = owns_lease(&relays[victim]);
+        of_owner += u64::from(was_owner);
         relays[victim] = start(&format!("after-kill-{kill}"))?;
-        let role = if owner { "lease owner" } else { "standby" };
+
+        let role = if was_owner { "lease owner" } else { "standby" };
         eprintln!("{name}: kill {kill}/{kills} hit the {role}; {} delivered", listener.delivered());
     }
+
     // The last takeover must also happen under load.
     wait_for_deliveries(PROGRESS, relays, listener)?;
     std::thread::sleep(CAUGHT_UP);
@@ -140,15 +153,18 @@ fn kill_often(
 /// Waits for `count` more first deliveries. Polls often, so that a kill can fall between a send and its checkpoint.
 fn wait_for_deliveries(count: u64, relays: &mut [Relay; 2], listener: &Listener) -> Result<()> {
     let before = listener.delivered();
-    let (mut delivered, mut moved) = (before, Instant::now());
+    let mut delivered = before;
+    let mut last_progress = Instant::now();
+
     // `Listener::finish` reports the error of a consumer that has ended.
     while listener.delivered() < before + count && !listener.ended() {
         relays.iter_mut().try_for_each(Relay::alive)?;
         if listener.delivered() > delivered {
-            (delivered, moved) = (listener.delivered(), Instant::now());
+            delivered = listener.delivered();
+            last_progress = Instant::now();
         }
         ensure!(
-            moved.elapsed() < STALL_TIMEOUT,
+            last_progress.elapsed() < STALL_TIMEOUT,
             "{} of {count} new events arrived, then nothing for {STALL_TIMEOUT:?}\n{}",
             delivered - before,
             log_tails(relays)
@@ -207,6 +223,7 @@ impl Outcome {
         ];
         let found = counts.into_iter().filter(|(count, _)| *count > 0);
         let mut problems = Vec::from_iter(found.map(|(count, what)| format!("{count} {what}")));
+
         if self.committed < COMMITTED_MIN {
             problems.push(format!("only {} events were committed, fewer than {COMMITTED_MIN}", self.committed));
         }
@@ -227,10 +244,12 @@ mod tests {
         let committed = Vec::from_iter([1, 2, 4, 5].map(|seq| Seen { key: 0, seq, event_id: 0 }));
         let written = Written { committed, rolled_back: 1, slow_commits: 0, errors: 0 };
         let mut audit = Audit::default();
+
         // Event 1 is late and changes its id, 3 was rolled back, 4 has the id of 2, and 5 is missing.
         for (seq, event_id) in [(2, 20), (1, 10), (1, 10), (1, 11), (3, 30), (4, 20)] {
-            audit.take(Seen { key: 0, seq, event_id });
+            audit.record(Seen { key: 0, seq, event_id });
         }
+
         let expected = Outcome {
             committed: 4,
             lost: 1,

@@ -18,6 +18,7 @@ pub(super) fn check() -> Result<()> {
     packages.retain(|package| package["source"].is_null() && package["publish"].is_null());
     let names = Vec::from_iter(packages.iter().filter_map(|package| package["name"].as_str()));
     ensure!(names.contains(&"postbox-relay"), "postbox-relay is not among the publishable crates: {names:?}");
+
     let mut cargo = shell::cargo(&["package", "--locked", "--allow-dirty", "--no-verify", "--quiet"]);
     cargo.args(names.iter().flat_map(|name| ["--package", name]));
     shell::run(cargo)?;
@@ -25,16 +26,19 @@ pub(super) fn check() -> Result<()> {
     let mut build = shell::cargo(&["build", "--workspace", "--all-features", "--lib", "--test", "embedded"]);
     build.arg("--message-format=json");
     let messages = shell::output(build)?.lines().map(serde_json::from_str).collect::<Result<Vec<Value>, _>>()?;
+
     let mut problems = Vec::new();
     for (package, name) in packages.iter().zip(names) {
         let manifest = Path::new(package["manifest_path"].as_str().unwrap_or_default());
         let folder = manifest.parent().context("a manifest has no folder")?;
         let listed = shell::output(shell::cargo(&["package", "--list", "--allow-dirty", "--package", name]))?;
         let packaged = BTreeSet::from_iter(listed.lines().map(|file| folder.join(file)));
+
         let mut needed = compiled_files(&messages, &package["id"]).with_context(|| name.to_owned())?;
         needed.extend(REQUIRED_FILES.map(|file| folder.join(file)));
         problems.extend(needed.difference(&packaged).map(|file| format!("{name} lacks {}", file.display())));
     }
+
     ensure!(problems.is_empty(), "{}\nhint: move each file into its crate's folder", problems.join("\n"));
     Ok(())
 }
@@ -45,9 +49,11 @@ fn compiled_files(messages: &[Value], id: &Value) -> Result<BTreeSet<PathBuf>> {
     let mut outputs = artifacts.filter_map(|artifact| artifact["filenames"].as_array()).flatten();
     let metadata = outputs.find_map(|file| file.as_str()?.strip_suffix(".rmeta")).context("no library was built")?;
     let (folder, name) = metadata.rsplit_once("/lib").context("the library has an unexpected name")?;
+
     // The dependency file has an empty make rule for each input.
     let rules = std::fs::read_to_string(format!("{folder}/{name}.d"))?;
     let inputs = rules.lines().filter_map(|line| line.strip_suffix(':')).map(|file| file.replace("\\ ", " "));
+
     let root = shell::root();
     let mut files = inputs.map(|file| root.join(file).canonicalize()).collect::<Result<BTreeSet<_>, _>>()?;
     files.retain(|file| READ_BY_CLIPPY.iter().all(|name| *file != root.join(name)));

@@ -31,12 +31,14 @@ pub(super) fn check(binary: &Path) -> Result<()> {
 
 fn dockerfile(binary: &Path) -> Result<Image> {
     shell::run(shell::command_in(&shell::root(), tools::from_pip(HADOLINT, "hadolint")?, &["deploy/Dockerfile"]))?;
+
     let text = dist::read("deploy/Dockerfile")?;
     let rust = env!("CARGO_PKG_RUST_VERSION");
     ensure!(text.contains(&format!("FROM rust:{rust}-")), "the build stage must use Rust {rust}");
     for package in dist::library_packages(binary)?.split(", ").filter_map(|entry| entry.split(' ').next()) {
         ensure!(text.split_whitespace().any(|word| word == package), "the image lacks the package {package}");
     }
+
     let last = |start: &str| {
         text.lines().rev().find_map(|line| line.strip_prefix(start)).with_context(|| format!("no line `{start}`"))
     };
@@ -51,19 +53,22 @@ fn compose(binary: &Path, image: &Image) -> Result<()> {
     let compose = tools::from_conda(&tools::folder(COMPOSE), COMPOSE, "docker-compose")?;
     let options = ["--file", "deploy/compose.yaml", "config", "--format", "json"];
     let services = shell::json(shell::command_in(&shell::root(), compose, &options))?["services"].take();
+
     let relay = &services["relay"];
     let file = Path::new(text(&relay["build"]["context"])?).join(text(&relay["build"]["dockerfile"])?);
     ensure!(file.is_file(), "{} does not exist", file.display());
 
-    let (folder, redis) = (tempfile::tempdir()?, Redis::start()?);
+    let folder = tempfile::tempdir()?;
+    let redis = Redis::start()?;
     let mut trial = Trial::new(binary, folder.path())?;
     for (name, value) in relay["environment"].as_object().context("the relay has no environment")? {
         let value = text(value)?.replace("redis://redis:6379", &redis::url(redis.port));
         trial.environment.entry(name.clone()).or_insert(value); // keeps the trial's DATABASE_URL
     }
     shell::output(trial.postbox(&words(&services["migrate"]["command"])?))?;
-    let (health_check, origin) =
-        (words(&relay["healthcheck"]["test"])?, format!("http://127.0.0.1:{}", image.http_port));
+
+    let health_check = words(&relay["healthcheck"]["test"])?;
+    let origin = format!("http://127.0.0.1:{}", image.http_port);
     let path = health_check.iter().find_map(|word| word.strip_prefix(&origin));
     let path = path.with_context(|| format!("the health check must call {origin}"))?;
     trial.relay(&image.default_args, relay["deploy"]["replicas"].as_u64().context("no replicas")?, &[path])
@@ -72,29 +77,31 @@ fn compose(binary: &Path, image: &Image) -> Result<()> {
 fn kubernetes(binary: &Path, image: &Image) -> Result<()> {
     let validate = tools::from_pip(KUBERNETES_VALIDATE, "kubernetes-validate")?;
     shell::run(shell::command_in(&shell::root(), &validate, &[&["--strict"], &MANIFESTS[..]].concat()))?;
+
     let mut convert = shell::command_in(&shell::root(), validate.with_file_name("python"), &["-c", YAML_TO_JSON]);
     convert.args(MANIFESTS);
     let objects: Vec<Value> = serde_json::from_value(shell::json(convert)?)?;
     let find = |kind: &str| objects.iter().find(|object| object["kind"] == kind).with_context(|| format!("no {kind}"));
-    let (deployment, config) = (&find("Deployment")?["spec"], find("ConfigMap")?);
+    let deployment = &find("Deployment")?["spec"];
+    let config = find("ConfigMap")?;
 
     let labels = &deployment["template"]["metadata"]["labels"];
     let budget = &find("PodDisruptionBudget")?["spec"]["selector"]["matchLabels"];
     for selector in [&deployment["selector"]["matchLabels"], &find("Service")?["spec"]["selector"], budget] {
         ensure!(selector == labels, "the selector {selector} differs from the pods' labels {labels}");
     }
+
     let pods = [&deployment["template"]["spec"], &find("Job")?["spec"]["template"]["spec"]];
     for pod in pods {
-        ensure!(
-            pod["volumes"][0]["configMap"]["name"] == config["metadata"]["name"]
-                && pod["containers"][0]["volumeMounts"][0]["mountPath"] == image.working_directory,
-            "each pod must mount the ConfigMap at {}",
-            image.working_directory
-        );
+        let has_volume = pod["volumes"][0]["configMap"]["name"] == config["metadata"]["name"];
+        let is_mounted = pod["containers"][0]["volumeMounts"][0]["mountPath"] == image.working_directory;
+        ensure!(has_volume && is_mounted, "each pod must mount the ConfigMap at {}", image.working_directory);
     }
+
     let [relay, migrate] = pods.map(|pod| &pod["containers"][0]);
     let port = &relay["ports"][0];
     ensure!(port["containerPort"] == image.http_port, "the image listens on port {}, not {port}", image.http_port);
+
     let mut paths = Vec::new();
     for probe in ["startupProbe", "livenessProbe", "readinessProbe"] {
         ensure!(relay[probe]["httpGet"]["port"] == port["name"], "{probe} must use the port {port}");

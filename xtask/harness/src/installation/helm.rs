@@ -38,6 +38,7 @@ struct Setup<'a> {
 pub(super) fn check(binary: &Path) -> Result<()> {
     let version = format!("appVersion: \"{}\"", env!("CARGO_PKG_VERSION"));
     ensure!(dist::read("deploy/helm/Chart.yaml")?.contains(&version), "deploy/helm/Chart.yaml must have {version}");
+
     for package in HELMS {
         let helm = &tools::from_conda(&tools::folder(package), package, "helm")?;
         let setup = Setup {
@@ -55,6 +56,7 @@ pub(super) fn check(binary: &Path) -> Result<()> {
 impl Setup<'_> {
     fn check(&self) -> Result<()> {
         refusals::check(|args| self.cluster.client(self.helm, args))?;
+
         self.postgres.execute("postgres", "CREATE ROLE shop_relay LOGIN")?;
         let secrets = json!({
             "owner-url": self.postgres.admin_url(),
@@ -86,15 +88,18 @@ impl Setup<'_> {
         let migration = self.release("shop", "relay", &[])?;
         let grants = shell::output(migration.postbox(&["migrate", "--print", "--roles", "shop,shop_relay"]))?;
         self.postgres.execute("postgres", &grants)?;
+
         let pod = self.pod("deployment/shop-postbox-relay")?;
         ensure!(pod.environment["DATABASE_URL"].contains("//shop_relay@"), "the relay has the owner's URL");
         ensure!(pod.environment.values().all(|value| value != TOKEN), "the relay has the dashboard's token");
+
         let mut relays = [pod.serve()?, pod.serve()?];
         shell::output(migration.postbox(&["publish", "order", "42", "order.placed", "{}"]))?;
         wait_for("the event's delivery", &mut relays[0].process, || {
             let sql = "SELECT state FROM postbox.outbox, postbox.trace(event_id)";
             Ok(self.postgres.execute("postgres", sql)? == [[Some("published".to_owned())]])
         })?;
+
         pod.check()?;
         relays.into_iter().try_for_each(Server::stop)
     }
@@ -127,6 +132,7 @@ impl Setup<'_> {
         ensure!(selects(&monitor["selector"]["matchLabels"], &service), "the ServiceMonitor misses the Service");
         let endpoint = &monitor["endpoints"][0];
         ensure!(endpoint["port"] == service["spec"]["ports"][0]["name"], "the Service lacks the port of {endpoint}");
+
         let relay = self.pod("deployment/shop-postbox-relay")?.serve()?;
         ensure!(pod::status(&relay.address, text(&endpoint["path"])?, &[])? == "200", "no metrics at {endpoint}");
         relay.stop()
@@ -141,13 +147,16 @@ impl Setup<'_> {
             format!("--set=secrets.POSTBOX__RECEIVE__BILLING__REDIS__URL.value={broker}"),
         ];
         self.release("billing", "receiver", &[&secrets[0], &secrets[1]])?;
+
         let readable = self.cluster.list("configmaps,deployments")?;
         ensure!(!json!(readable).to_string().contains(&broker), "a secret is stored outside a Secret");
+
         let pod = self.pod("deployment/billing-postbox-receiver")?;
         let mut receivers = [pod.serve()?, pod.serve()?];
         wait_for("the event's arrival", &mut receivers[0].process, || {
             Ok(!self.postgres.execute("billing", "SELECT * FROM postbox.take('billing', 1)")?.is_empty())
         })?;
+
         pod.check()?;
         receivers.into_iter().try_for_each(Server::stop)
     }
@@ -156,7 +165,8 @@ impl Setup<'_> {
     fn selectors(&self) -> Result<()> {
         let deployments = self.cluster.list("deployments")?;
         for object in self.cluster.list("services,poddisruptionbudgets")? {
-            let (name, selector) = (&object["metadata"]["name"], &object["spec"]["selector"]);
+            let name = &object["metadata"]["name"];
+            let selector = &object["spec"]["selector"];
             let selector = selector.get("matchLabels").unwrap_or(selector);
             let selected = deployments.iter().filter(|deployment| selects(selector, &deployment["spec"]["template"]));
             let selected = Vec::from_iter(selected.map(|deployment| &deployment["metadata"]["name"]));
@@ -170,8 +180,10 @@ impl Setup<'_> {
         let template =
             || self.cluster.get("deployment/shop-postbox-relay").map(|mut found| found["spec"]["template"].take());
         let before = template()?;
+
         let config = "[source]\nretention = '3d'\n[stream.main]\nsink = 'redis'\nredis.create_streams = true\n";
         let migration = self.release("shop", "relay", &["--set-json", &format!("config={}", json!(config))])?;
+
         let printed = shell::output(migration.postbox(&["config", "print"]))?;
         ensure!(printed.contains("\"3d\""), "the migration has the previous configuration:\n{printed}");
         ensure!(template()? != before, "a new configuration does not restart the relays");
@@ -202,11 +214,13 @@ impl Setup<'_> {
     fn release(&self, name: &str, example: &str, options: &[&str]) -> Result<Pod> {
         let mut helm = self.start_helm(name, example, options)?;
         wait_for("the migration's Job", &mut helm, || Ok(!self.cluster.list("jobs")?.is_empty()))?;
+
         let job = format!("job/{name}-postbox-migrate");
         let pod = self.pod(&job)?;
         pod.run()?;
         self.cluster.complete(&job)?;
         finish_helm(helm)?;
+
         let is_hook = |object: &Value| object["metadata"]["labels"]["app.kubernetes.io/component"] == "migrate";
         ensure!(!self.cluster.list(KINDS)?.iter().any(is_hook), "an object of the migration was not deleted");
         Ok(pod)
@@ -216,6 +230,7 @@ impl Setup<'_> {
     fn start_helm(&self, name: &str, example: &str, options: &[&str]) -> Result<Relay> {
         let values = format!("--values={CHART}/ci/{example}-values.yaml");
         let helm = |verb: &[&str]| self.cluster.client(self.helm, &[verb, &[CHART, &values], options].concat());
+
         shell::output(helm(&["lint", "--strict", cluster::VERSION_MIN]))?;
         self.cluster
             .create(&shell::output(helm(&["template", "trial", cluster::VERSION_MIN]))?, &["--dry-run=server"])?;

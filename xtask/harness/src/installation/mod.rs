@@ -106,6 +106,7 @@ fn from_git() -> Result<()> {
     let mut install = shell::cargo(&["install", "--locked", "--git", &url, "postbox-relay", "--features", "full"]);
     install.arg("--root").arg(folder.path()).arg("--target-dir").arg(shell::target());
     install.current_dir(folder.path()).env_remove("RUSTC_WORKSPACE_WRAPPER");
+
     // Cargo gives the same file names to every clone's crates, and never checks a clone for changes. Without cleaning,
     // it would install those of an earlier commit, and the next release build could reuse those of this one.
     let clean = || shell::run(shell::cargo(&["clean", "--release", "--workspace"]));

@@ -62,8 +62,10 @@ pub(super) fn check(artifacts: &Artifacts) -> Result<()> {
     let installed = Installed::new(artifacts)?;
     let package = installed.package.to_string_lossy();
     shell::output(shell::command("apt-get", &["install", "--simulate", &package]))?; // resolves the dependencies
+
     let accepted = LINTIAN_ACCEPTED.join(",");
     shell::run(shell::command("lintian", &["--fail-on=error,warning", "--suppress-tags", &accepted, &package]))?;
+
     shell_integration(&installed.path("usr"), "vendor-completions")?;
     service(&installed)?;
     upgrade_and_purge(&installed)?;
@@ -93,12 +95,14 @@ fn unit(file: &Path, root: &Path) -> Result<Vec<String>> {
     let text = ["/usr/", "/etc/"].into_iter().fold(fs::read_to_string(file)?, moved);
     let folder = tempfile::tempdir()?;
     fs::write(folder.path().join("postbox.service"), &text)?;
+
     let analyze = |args: &[&str]| shell::command_in(folder.path(), "systemd-analyze", args);
     // An unknown key is only a warning, so any message about this unit counts as a failure.
     let verified = analyze(&["verify", "--man=no", "./postbox.service"]).output()?;
     let messages = String::from_utf8_lossy(&verified.stderr);
     ensure!(verified.status.success() && !messages.contains("postbox"), "systemd rejects the unit: {messages}");
     shell::output(analyze(&["security", "--offline=true", EXPOSURE_MAX, "./postbox.service"]))?;
+
     let command = text.lines().find_map(|line| line.strip_prefix("ExecStart=")).context("the unit has no ExecStart")?;
     Ok(command.split(' ').map(Into::into).collect())
 }
@@ -112,6 +116,7 @@ fn shell_integration(prefix: &Path, zsh_folder: &str) -> Result<()> {
          echo $_comps[postbox]"
     );
     let fish = "source fish/vendor_completions.d/postbox.fish; complete --do-complete 'postbox mig'";
+
     for (program, args, expected) in [
         ("bash", &["-c", bash][..], "migrate"),
         ("zsh", &["-fc", &zsh], "_postbox"),
@@ -130,6 +135,7 @@ fn upgrade_and_purge(installed: &Installed) -> Result<()> {
     fs::write(&config, "# edited\n")?;
     installed.install()?;
     ensure!(fs::read_to_string(&config)? == "# edited\n", "an upgrade has overwritten the configuration");
+
     installed.dpkg(&["--purge", "postbox"])?;
     ensure!(!config.exists() && !installed.binary().exists(), "a purge has left files behind");
     Ok(())
@@ -142,10 +148,12 @@ fn tarball(file: &Path) -> Result<()> {
     fs::create_dir_all(&prefix)?;
     let unpack = ["-xf", &file.to_string_lossy(), "--strip-components=1", "--keep-directory-symlink"];
     shell::run(shell::command_in(&prefix, "tar", &unpack))?;
+
     shell_integration(&prefix, "site-functions")?;
     let command = unit(&prefix.join("lib/systemd/system/postbox.service"), root.path())?;
     let version = shell::output(shell::command(&command[0], &["-V"]))?;
     ensure!(version.trim() == format!("postbox {VERSION}"), "the tarball's binary reports {version:?}");
+
     let config = prefix.join("share/postbox");
     Trial::new(Path::new(&command[0]), &config)?.with_kafka()?.migrate_and_relay()
 }

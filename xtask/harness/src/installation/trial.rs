@@ -52,14 +52,18 @@ impl Trial {
     /// Starts `count` relays with `args`, and waits until the sink has acknowledged a new event and each relay answers
     /// the HTTP paths in `probes` with success. The relays must then exit cleanly on SIGTERM.
     pub(super) fn relay(&self, args: &[impl AsRef<str>], count: u64, probes: &[&str]) -> Result<()> {
-        let (logs, mut relays) = (tempfile::tempdir()?, Vec::new());
+        let logs = tempfile::tempdir()?;
+        let mut relays = Vec::new();
         for number in 0..count {
-            let (mut command, address) = (self.postbox(args), format!("127.0.0.1:{}", free_port()?));
+            let mut command = self.postbox(args);
+            let address = format!("127.0.0.1:{}", free_port()?);
             command.env(LISTEN, &address);
             relays.push((Relay::spawn(command, logs.path().join(number.to_string()))?, address));
         }
+
         let event = shell::json(self.postbox(&["publish", "order", "42", "order.placed", "{}", "--json"]))?;
         let id = event["event_id"].as_str().context("`postbox publish` printed no event id")?;
+
         for (relay, address) in &mut relays {
             wait_for("the event's delivery", relay, || {
                 Ok(shell::json(self.postbox(&["trace", "--json", id]))?[0]["state"] == "published")
@@ -70,6 +74,7 @@ impl Trial {
                 wait_for(&url, relay, || Ok(shell::output(shell::command("curl", &curl)).is_ok()))?;
             }
         }
+
         shell::output(self.postbox(&["check"]))?;
         relays.into_iter().try_for_each(|(relay, _)| relay.stop())
     }

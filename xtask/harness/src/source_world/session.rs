@@ -54,6 +54,7 @@ impl Session {
                 }
             }
         }
+
         rows.into_iter().collect::<Option<_>>().with_context(|| format!("`{sql:.100}` returned a non-numeric value"))
     }
 }

@@ -1,4 +1,4 @@
-//! Drains a backlog with each peer.
+//! Measures each peer's rate, CPU time and memory while it drains a backlog, and then audits its topic.
 
 use super::delivery::require_exact;
 use super::publisher::{Peer, Publishers, create_slot};
@@ -20,14 +20,17 @@ pub(super) async fn round(
     events: u64,
     size: usize,
 ) -> Result<(Vec<(Peer, Drained)>, Option<f64>)> {
-    let (mut drains, mut baseline) = (Vec::new(), None);
-    let (sharing, others): (Vec<Peer>, Vec<Peer>) =
-        peers.iter().partition(|peer| peers.contains(&Peer::Debezium) && matches!(peer, Peer::Wal | Peer::Debezium));
+    let mut drains = Vec::new();
+    let mut baseline = None;
+    let shares_backlog = |peer: &Peer| peers.contains(&Peer::Debezium) && matches!(peer, Peer::Wal | Peer::Debezium);
+    let (sharing, others): (Vec<Peer>, Vec<Peer>) = peers.iter().copied().partition(shares_backlog);
+
     if !sharing.is_empty() {
         let mut deployment = publishers.deploy(Peer::Debezium, PARTITIONS).await?;
         create_slot(&mut deployment, "baseline").await?;
         fill(Peer::Debezium, &mut deployment, events, 1, size).await?;
         baseline = Some(receive_only(&mut deployment, events).await?);
+
         for peer in sharing {
             let topic = match peer {
                 Peer::Wal => deployment.topic.clone(),
@@ -36,6 +39,7 @@ pub(super) async fn round(
             drains.push((peer, drain(publishers, peer, &deployment, &topic, events)?));
         }
     }
+
     for peer in others {
         // Readers of an ordinary table do not see transactions, and large ones fill it faster.
         let per_transaction = if matches!(peer, Peer::Table | Peer::Textbook) { 1_000 } else { 1 };
@@ -55,15 +59,17 @@ pub(super) async fn alone(
     let mut deployment = publishers.deploy(peer, PARTITIONS).await?;
     fill(peer, &mut deployment, events, per_transaction, size).await?;
     let drained = drain(publishers, peer, &deployment, &deployment.topic, events)?;
+
     let pending = deployment.pending().await?;
     ensure!(pending == 0, "{peer:?} has not marked {pending} rows");
     Ok(drained)
 }
 
-/// Writes the events `0..events` as [`crate::load::place`] numbers them.
+/// Writes the events `0..events` as [`crate::load::nth_event`] numbers them.
 async fn fill(peer: Peer, deployment: &mut Deployment, events: u64, per_transaction: u64, size: usize) -> Result<()> {
     let insert = peer.write_sql(&format!("n % {KEYS}"), &format!("n / {KEYS} + 1"), size);
     let insert = insert.strip_prefix("SELECT").map_or(insert.clone(), |call| format!("PERFORM{call}"));
+
     deployment.session.execute("SET synchronous_commit = off").await?;
     let sql = format!(
         "DO $$ BEGIN FOR n IN 0..{events} - 1 LOOP
@@ -72,6 +78,7 @@ async fn fill(peer: Peer, deployment: &mut Deployment, events: u64, per_transact
         END LOOP; END $$"
     );
     deployment.session.execute(&sql).await?;
+
     // No reader should compete with autovacuum or with these writes.
     deployment.session.execute(&format!("VACUUM ANALYZE {}", deployment.source.table())).await?;
     deployment.session.execute("CHECKPOINT").await
@@ -96,6 +103,7 @@ async fn receive_only(deployment: &mut Deployment, events: u64) -> Result<f64> {
         end >> 32,
         end as u32
     );
+
     let started = Instant::now();
     shell::output(shell::command(&program, &Vec::from_iter(arguments.split(' '))))?;
     Ok((events as f64 / started.elapsed().as_secs_f64()).round())

@@ -22,28 +22,35 @@ pub(super) struct Bar {
 
 /// The background is white, so that the chart is also readable on a dark page. The texts must contain no markup.
 pub(super) fn svg(panels: &[Panel]) -> String {
-    let (width, height) = (COLUMNS * PANEL_WIDTH + MARGIN, panels.len().div_ceil(COLUMNS) * PANEL_HEIGHT + MARGIN);
+    let width = COLUMNS * PANEL_WIDTH + MARGIN;
+    let height = panels.len().div_ceil(COLUMNS) * PANEL_HEIGHT + MARGIN;
     let mut lines = vec![
         format!(
             r##"<svg xmlns="http://www.w3.org/2000/svg" width="{width}" height="{height}" viewBox="0 0 {width} {height}" font-family="sans-serif" font-size="13" fill="#1f2328">"##
         ),
         r##"<rect width="100%" height="100%" fill="#ffffff"/>"##.into(),
     ];
+
     for (n, panel) in panels.iter().enumerate() {
-        let (x, y) = (MARGIN + n % COLUMNS * PANEL_WIDTH, MARGIN + n / COLUMNS * PANEL_HEIGHT);
+        let x = MARGIN + n % COLUMNS * PANEL_WIDTH;
+        let y = MARGIN + n / COLUMNS * PANEL_HEIGHT;
         lines.push(format!(r#"<g transform="translate({x} {y})">"#));
         lines.push(format!(r#"<text y="12" font-weight="bold">{}</text>"#, panel.title));
+
         let largest = panel.bars.iter().map(|bar| bar.value).fold(f64::MIN_POSITIVE, f64::max);
         lines.extend((1..).zip(&panel.bars).map(|(row, bar)| draw(bar, row * ROW_HEIGHT, largest)));
         lines.push("</g>".into());
     }
+
     lines.join("\n") + "\n</svg>\n"
 }
 
 fn draw(Bar { name, value, label, is_highlighted }: &Bar, top: usize, largest: f64) -> String {
     let length = ((value / largest * BAR_WIDTH_MAX).round() as usize).max(1);
-    let (color, baseline, label_x) =
-        (if *is_highlighted { "#0969da" } else { "#8c959f" }, top + 13, NAME_WIDTH + length + 6);
+    let color = if *is_highlighted { "#0969da" } else { "#8c959f" };
+    let baseline = top + 13;
+    let label_x = NAME_WIDTH + length + 6;
+
     format!(
         r#"<text y="{baseline}">{name}</text><rect x="{NAME_WIDTH}" y="{top}" width="{length}" height="17" fill="{color}"/><text x="{label_x}" y="{baseline}">{label}</text>"#
     )

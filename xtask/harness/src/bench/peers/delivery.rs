@@ -1,24 +1,25 @@
 //! Checks what a peer has delivered.
 
 use crate::audit::{Audit, Mismatch, Seen};
-use crate::load::place;
+use crate::load::nth_event;
 use anyhow::{Result, ensure};
 
 /// Checks that each of the events `0..events` arrived exactly once, and in order.
 pub(super) fn require_exact(audit: &Audit, events: u64) -> Result<()> {
-    require_once(audit, (0..events).map(place))
+    require_once(audit, (0..events).map(nth_event))
 }
 
 /// Checks that each of the committed events arrived exactly once, and in order.
-pub(super) fn require_once(audit: &Audit, truth: impl Iterator<Item = Seen>) -> Result<()> {
-    require_complete(audit, truth)?;
+pub(super) fn require_once(audit: &Audit, expected: impl Iterator<Item = Seen>) -> Result<()> {
+    require_complete(audit, expected)?;
     ensure!(audit.duplicated == 0, "{} duplicated", audit.duplicated);
     Ok(())
 }
 
 /// Fails unless exactly the committed events arrived, in order. Duplicates are allowed.
-pub(super) fn require_complete(audit: &Audit, truth: impl Iterator<Item = Seen>) -> Result<()> {
-    let (Mismatch { lost, phantom }, reordered) = (audit.against(truth), audit.reordered);
+pub(super) fn require_complete(audit: &Audit, expected: impl Iterator<Item = Seen>) -> Result<()> {
+    let Mismatch { lost, phantom } = audit.against(expected);
+    let reordered = audit.reordered;
     ensure!(lost + phantom + reordered == 0, "{lost} lost, {reordered} reordered, {phantom} never committed");
     Ok(())
 }

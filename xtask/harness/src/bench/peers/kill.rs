@@ -5,7 +5,7 @@ use super::publisher::{Peer, Publishers};
 use crate::audit::Listener;
 use crate::bench::Scale;
 use crate::bench::schedule::WRITERS;
-use crate::load::{self, place};
+use crate::load::{self, nth_event};
 use anyhow::{Result, ensure};
 use postbox_engine::Rng;
 use std::time::{Duration, Instant};
@@ -16,7 +16,7 @@ const AFTER: Duration = Duration::from_secs(2);
 /// Long enough for a JVM to start.
 const RECOVERY_TIMEOUT: Duration = Duration::from_secs(180);
 
-/// What takes the place of the killed process.
+/// The process that replaces the killed one.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub(super) enum Successor {
     /// A new process that starts at once, as under a supervisor.
@@ -49,6 +49,7 @@ pub(super) async fn measure(
         ensure!(listener.wait_for(events, RECOVERY_TIMEOUT), "{events} events did not arrive:\n{}", log.log_tail());
         Ok(())
     };
+
     // The first process must be publishing before a standby starts.
     load::all(write(0..WRITERS)).await?;
     wait_for(WRITERS, &victim)?;
@@ -58,16 +59,18 @@ pub(super) async fn measure(
     let events = WRITERS + (scale.rate as f64 * (before + AFTER).as_secs_f64()) as u64;
     let writers = write(WRITERS..events);
     tokio::time::sleep(before).await;
+
     let stall = listener.watch_stall();
     victim.kill()?;
     let process = standby.map_or_else(start, Ok)?;
+
     load::all(writers).await?;
     wait_for(events, &process)?;
     let pause_ms = stall.longest_so_far();
     process.stop()?;
 
     let audit = listener.finish()?;
-    require_complete(&audit, (0..events).map(place))?;
+    require_complete(&audit, (0..events).map(nth_event))?;
     eprintln!("{peer:?}, {successor:?}: a pause of {pause_ms} ms, {} duplicates", audit.duplicated);
     Ok(Killed { pause_ms, duplicates: audit.duplicated })
 }

@@ -89,7 +89,7 @@ pub(super) async fn run(scale: Scale) -> Result<()> {
         latency::measure(&mut publishers, Peer::Wal, PARTITIONS, &steady, Scale { seconds: None, ..scale }).await?;
     }
 
-    let watch = CpuMonitor::start()?;
+    let cpu_monitor = CpuMonitor::start()?;
     let random = Rng::new(events);
     let mut comparison =
         Comparison { publishers, scale, events, random, results: BTreeMap::new(), decoded_per_s: Vec::new() };
@@ -115,8 +115,8 @@ pub(super) async fn run(scale: Scale) -> Result<()> {
         figures.extend(Box::pin(consumer::measure(&mut comparison.publishers.world)).await?);
     }
     figures.extend([
-        ("foreign_cores", watch.foreign_cores()?.into()),
-        ("stolen_percent", watch.stolen_percent()?.into()),
+        ("foreign_cores", cpu_monitor.foreign_cores()?.into()),
+        ("stolen_percent", cpu_monitor.stolen_percent()?.into()),
         ("cores", std::thread::available_parallelism()?.get().into()),
     ]);
 

@@ -11,10 +11,15 @@ const CONNECTOR: &str = include_str!("debezium.properties");
 /// The default of a minute would repeat up to a minute of events after a crash.
 const OFFSET_FLUSH_MS: u32 = 1_000;
 const START_TIMEOUT: Duration = Duration::from_secs(180);
+/// A JVM exits with 128 plus the signal's number.
+const JVM_EXIT_ON_SIGTERM: i32 = 128 + 15;
 
 /// Keeps the textbook loop's queries from being planned for an empty table.
-const PUBLISHED_ROWS: &str = "INSERT INTO app.outbox_events (aggregate_type, aggregate_id, event_type, payload, published_at)
-    SELECT 'order', n, 'order.placed', to_jsonb(repeat('x', 500)), now() FROM generate_series(1, 30000) n; ANALYZE app.outbox_events";
+const PUBLISHED_ROWS: &str =
+    "INSERT INTO app.outbox_events (aggregate_type, aggregate_id, event_type, payload, published_at)
+    SELECT 'order', n, 'order.placed', to_jsonb(repeat('x', 500)), now()
+    FROM generate_series(1, 30000) n;
+    ANALYZE app.outbox_events";
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, clap::ValueEnum)]
 pub(in crate::bench) enum Peer {
@@ -78,6 +83,7 @@ impl Peer {
             )
         };
         let columns = "aggregate_type, aggregate_id, event_type";
+
         match self {
             Peer::Log => insert("postbox.outbox", columns, "json"),
             Peer::Wal | Peer::Debezium => insert("app.outbox_events", "aggregatetype, aggregateid, type", "jsonb"),
@@ -140,11 +146,12 @@ impl Publishers {
         if peer.source() == Source::TABLE {
             deployment.session.execute(PUBLISHED_ROWS).await?;
         }
-        let (process, deadline) = (self.start(peer, &deployment, &deployment.topic)?, Instant::now() + START_TIMEOUT);
+
+        let process = self.start(peer, &deployment, &deployment.topic)?;
+        let deadline = Instant::now() + START_TIMEOUT;
         let readers = "SELECT count(*) FROM pg_replication_slots WHERE active";
-        while [Source::WAL, Source::WAL_MESSAGES].contains(&peer.source())
-            && deployment.session.number(readers).await? == 0
-        {
+        let reads_wal = [Source::WAL, Source::WAL_MESSAGES].contains(&peer.source());
+        while reads_wal && deployment.session.number(readers).await? == 0 {
             ensure!(Instant::now() < deadline, "the slot has no reader:\n{}", process.log_tail());
             tokio::time::sleep(Duration::from_millis(100)).await;
         }
@@ -166,9 +173,10 @@ fn start_debezium(deployment: &Deployment, topic: &str) -> Result<Relay> {
     let connector = format!("{CONNECTOR}database.port={port}\ntransforms.outbox.route.topic.replacement={topic}\n");
     let mut setup = DebeziumSetup::new(worker, vec![connector]);
     setup.jvm_options = ["-Xmx1g", "-XX:+UseParallelGC"].map(Into::into).into();
+
     let command = setup.command(deployment.folder.path(), free_port()?)?;
     let mut jvm =
         deployment.spawn(command[0].as_ref(), &Vec::from_iter(command[1..].iter().map(String::as_str)), "debezium")?;
-    jvm.clean_exit = 128 + 15;
+    jvm.clean_exit = JVM_EXIT_ON_SIGTERM;
     Ok(jvm)
 }

@@ -73,7 +73,7 @@ const LIMITS: &[Measurement] = &[
 const TABLES: [&[Measurement]; 3] = [COST, LATENCY, LIMITS];
 const IN_CHART: [Peer; 4] = [Peer::Log, Peer::Wal, Peer::Debezium, Peer::Textbook];
 
-/// The stored results of the parts that have not run stay.
+/// Writes the results, the page and the chart. Parts that have not run keep their stored results.
 pub(super) fn publish(measured: &Value) -> Result<()> {
     let results: &mut Value = &mut fs::read_to_string(shell::root().join(RESULTS))?.parse()?;
     merge(results, measured);
@@ -91,7 +91,11 @@ pub(super) fn publish(measured: &Value) -> Result<()> {
 
 fn merge(stored: &mut Value, measured: &Value) {
     match measured.as_object() {
-        Some(fields) => fields.iter().for_each(|(name, value)| merge(&mut stored[name], value)),
+        Some(fields) => {
+            for (name, value) in fields {
+                merge(&mut stored[name], value);
+            }
+        }
         None => *stored = measured.clone(),
     }
 }
@@ -118,6 +122,7 @@ fn table(results: &Value, measurements: &[Measurement]) -> String {
     let row = |title: &str, cell: &dyn Fn(Peer) -> String| {
         format!("| {title} | {} |\n", Vec::from_iter(peers.iter().copied().map(cell)).join(" | "))
     };
+
     let mut text = row("", &|peer| peer.title().into()) + &"|---".repeat(peers.len() + 1) + "|\n";
     for Measurement { field, title, .. } in measurements {
         text += &row(title, &|peer| cell(&results[peer.key()], field));

@@ -19,17 +19,19 @@ pub(super) async fn rate(publishers: &mut Publishers, peer: Peer, scale: Scale) 
          INSERT INTO app.account SELECT n, 0 FROM generate_series(0, {KEYS} - 1) n; ANALYZE app.account"
     );
     deployment.session.execute(&accounts).await?;
+
     let script = deployment.folder.path().join("transaction.sql");
     let insert = peer.write_sql(":id::bigint", ":version::bigint", scale.size);
     let update = "UPDATE app.account SET version = version + 1 WHERE id = :id RETURNING version";
     std::fs::write(&script, format!("\\set id random(0, {KEYS} - 1)\nBEGIN;\n{update} \\gset\n{insert};\nCOMMIT;\n"))?;
+
     pgbench::rate(&deployment.url, &script, scale.pause(peer.warm_up()))?;
     let rate = pgbench::rate(&deployment.url, &script, scale.time(TIME))?;
     eprintln!("{peer:?}: {rate} transactions/s");
 
     let versions = deployment.session.numbers("SELECT id, version FROM app.account").await?;
-    let truth = || versions.iter().flat_map(|row| (1..=row[1]).map(|seq| Seen { key: row[0], seq, event_id: 0 }));
-    wait_on(&deployment.bootstrap, &deployment.topic, truth().count() as u64, process)?.stop()?;
-    require_once(&audit::read(&deployment.bootstrap, &deployment.topic)?, truth())?;
+    let expected = || versions.iter().flat_map(|row| (1..=row[1]).map(|seq| Seen { key: row[0], seq, event_id: 0 }));
+    wait_on(&deployment.bootstrap, &deployment.topic, expected().count() as u64, process)?.stop()?;
+    require_once(&audit::read(&deployment.bootstrap, &deployment.topic)?, expected())?;
     Ok(rate)
 }

@@ -1,4 +1,4 @@
-//! A receiver from Kafka, with each library's worker in turn. A handler inserts one row.
+//! Measures the database load of a receiver from Kafka, and of each library's worker in turn. A handler inserts one row.
 
 use super::{RATES, WARM_UP, report};
 use crate::bench::Scale;

@@ -1,4 +1,4 @@
-//! Relays on the sources that poll, each with a standby.
+//! Measures the database load of a relay and its standby, on each source that polls.
 
 use super::{RATES, WARM_UP, report};
 use crate::bench::drain::wait_on;
@@ -88,11 +88,13 @@ async fn on_sqlite(world: &mut SourceWorld, binary: &Path, scale: Scale) -> Resu
          routes = [{{ topic = '{topic}' }}]
          kafka.brokers = '{bootstrap}'"
     );
+
     std::fs::write(folder.path().join("postbox.toml"), config)?;
     shell::output(postbox(binary, folder.path(), &["migrate"]))?;
 
     let writer = rusqlite::Connection::open(folder.path().join("shop.db"))?;
     let relay = Relay::spawn(postbox(binary, folder.path(), &["relay"]), folder.path().join("relay.log"))?;
+
     let schedule = Schedule::new(RATES, WARM_UP, scale);
     let write = async {
         for (n, &due) in (0..).zip(&*schedule.times) {
@@ -101,6 +103,7 @@ async fn on_sqlite(world: &mut SourceWorld, binary: &Path, scale: Scale) -> Resu
         }
         anyhow::Ok(())
     };
+
     let measure = async {
         for phase in &schedule.phases {
             sleep_until(phase.measured.start.into()).await;

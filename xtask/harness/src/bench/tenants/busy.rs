@@ -68,8 +68,8 @@ impl Plan {
         tenants.map(move |tenant| (tenant, if self.is_busy(tenant) { self.events } else { 1 }))
     }
 
-    fn truth(self) -> impl Iterator<Item = Seen> {
-        self.tenants().flat_map(|(tenant, events)| (0..events).map(move |n| tenant.qualify(load::place(n))))
+    fn expected(self) -> impl Iterator<Item = Seen> {
+        self.tenants().flat_map(|(tenant, events)| (0..events).map(move |n| tenant.qualify(load::nth_event(n))))
     }
 }
 
@@ -127,7 +127,7 @@ pub(super) async fn run(world: &TenantWorld, relay: &Relay, counts: Counts, scal
         ("first_event_target_ms", FIRST_EVENT_TARGET_MS.into()),
         ("foreign_cores", cpu.foreign_cores()?.into()),
     ];
-    report_on(&connect(&world.listing_url()).await?, "tenants", figures, &listener.finish()?, plan.truth()).await
+    report_on(&connect(&world.listing_url()).await?, "tenants", figures, &listener.finish()?, plan.expected()).await
 }
 
 /// The busy tenants write from `begin`. Each woken tenant writes at a random time, and so at any phase of its probes.
@@ -169,7 +169,7 @@ mod tests {
     fn every_event_has_its_own_number() {
         let plan = Plan { counts: super::super::SMALL, events: 7, events_unmeasured: 2 };
 
-        let events = plan.truth().map(Tenant::split);
+        let events = plan.expected().map(Tenant::split);
         let mut numbers = Vec::from_iter(events.map(|(tenant, event)| plan.number(tenant, load::number(event))));
         numbers.sort_unstable();
 

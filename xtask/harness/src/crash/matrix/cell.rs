@@ -70,38 +70,46 @@ impl Cell {
         let log = folder.path().join("relay.log");
         let outbox = Outbox::new(self.source, &servers.postgres, folder.path());
         let topic = self.name().replace('/', "-");
-        let destination = Destination::new(self.sink, (&servers.kafka, &servers.runtime), &topic, &log)?;
-        let place = CellRun { cell: self, binary: servers.binary.clone(), folder, log, outbox, destination };
+        let destination = Destination::new(self.sink, &servers.kafka, &servers.runtime, &topic, &log)?;
+        let run = CellRun { cell: self, binary: servers.binary.clone(), folder, log, outbox, destination };
+
         // An admin operation needs dead events, and a missing topic only holds them.
-        place.configure(if self.point == Failpoint::Acting { LateRoute::Absent } else { LateRoute::Failing })?;
-        place.done(&["migrate"])?;
+        run.configure(if self.point == Failpoint::Acting { LateRoute::Absent } else { LateRoute::Failing })?;
+        run.run_postbox(&["migrate"])?;
+
         let stop = AtomicBool::new(false);
-        let (lived, truth) = std::thread::scope(|scope| {
-            let writer = scope.spawn(|| place.outbox.write(&stop, &servers.runtime));
-            let lived = place.crash(&stop).and_then(|crashes| Ok((crashes, place.recover()?)));
+        let (recovered, expected) = std::thread::scope(|scope| {
+            let writer = scope.spawn(|| run.outbox.write(&stop, &servers.runtime));
+            let recovered = run.crash(&stop).and_then(|crashes| Ok((crashes, run.recover()?)));
             stop.store(true, Relaxed);
-            (lived, writer.join().expect("the writer panicked"))
+            (recovered, writer.join().expect("the writer panicked"))
         });
-        let (truth, (crashes, mut relay)) = (truth.context("the writer failed")?, lived?);
-        place.until(Some(&mut relay), "all events are published", || place.status(is_empty))?;
+        let expected = expected.context("the writer failed")?;
+        let (crashes, mut relay) = recovered?;
+
+        run.wait_until(Some(&mut relay), "all events are published", || run.status(is_empty))?;
         relay.stop()?;
-        let log = std::fs::read_to_string(&place.log)?;
+
+        let log = std::fs::read_to_string(&run.log)?;
         for action in ["hang", "error"] {
             ensure!(
-                !place.is_survivable() || place.has_passed(action)?,
+                !run.is_survivable() || run.has_hit_failpoint(action)?,
                 "no relay reached the failpoint with {action}"
             );
         }
         ensure!(!log.contains("standstill"), "a working relay reported a stall:\n{log}");
-        let (written, audit) = (truth.len() as u64, place.destination.audit()?);
+
+        let written = expected.len() as u64;
+        let audit = run.destination.audit()?;
         if self.point == Failpoint::Archiving {
-            let kept = place.kept()?;
-            let gone = truth.iter().filter(|event| !kept.contains(&(event.key, event.seq))).count();
+            let kept = run.kept()?;
+            let gone = expected.iter().filter(|event| !kept.contains(&(event.key, event.seq))).count();
             ensure!(gone == 0, "{gone} events are neither in the outbox nor in the archive");
         }
-        let Mismatch { lost, phantom } = audit.against(truth.into_iter());
+
+        let Mismatch { lost, phantom } = audit.against(expected.into_iter());
         ensure!(phantom == 0, "{phantom} events were delivered but never committed");
-        let allowed = place.duplicates_max(crashes, written);
+        let allowed = run.duplicates_max(crashes, written);
         ensure!(audit.duplicated <= allowed, "{} duplicates, and at most {allowed} are allowed", audit.duplicated);
         Ok(Outcome { crashes, written, lost, reordered: audit.reordered, duplicated: audit.duplicated })
     }
@@ -124,9 +132,11 @@ impl CellRun<'_> {
             _ => String::new(),
         };
         std::fs::create_dir_all(archive)?;
-        let retention = if self.removes() { "1s" } else { "1d" };
+
+        let retention = if self.is_in_retention() { "1s" } else { "1d" };
         let config = format!(
-            "[source]\nurl = \"{}\"\nretention = \"{retention}\"\n{archived}\n[relay]\nlease = \"1s\"\nevents_max = {EVENTS_MAX}\n[http]\nlisten = \"off\"\n{}",
+            "[source]\nurl = \"{}\"\nretention = \"{retention}\"\n{archived}\n\
+             [relay]\nlease = \"1s\"\nevents_max = {EVENTS_MAX}\n[http]\nlisten = \"off\"\n{}",
             self.outbox.url(),
             self.destination.config(late)
         );
@@ -134,7 +144,7 @@ impl CellRun<'_> {
     }
 
     /// Whether the failpoint is in retention. Such cells remove events after one second.
-    fn removes(&self) -> bool {
+    fn is_in_retention(&self) -> bool {
         matches!(self.cell.point, Failpoint::Archiving | Failpoint::Emptying)
     }
 
@@ -146,17 +156,19 @@ impl CellRun<'_> {
     fn kept(&self) -> Result<BTreeSet<(u64, u64)>> {
         let read = Command::new("sh").args(["-c", "zcat */*.jsonl.gz"]).current_dir(self.archive()).output()?;
         ensure!(read.status.success(), "cannot read the archive: {}", String::from_utf8_lossy(&read.stderr).trim());
+
         let mut payloads = self.outbox.payloads()?;
         for line in String::from_utf8(read.stdout)?.lines() {
             let event: Value = serde_json::from_str(line)?;
             payloads.push(event["payload"].as_str().context("an archived event has no payload")?.into());
         }
-        let place = |payload: &String| {
+
+        let key_and_seq = |payload: &String| {
             let payload: Value = serde_json::from_str(payload)?;
             let number = |name: &str| payload[name].as_u64().with_context(|| format!("no {name} in {payload}"));
             Ok((number("key")?, number("seq")?))
         };
-        payloads.iter().map(place).collect()
+        payloads.iter().map(key_and_seq).collect()
     }
 
     /// Builds a `postbox` command. `failpoint` gives the hit number and action, such as `4=abort`.
@@ -173,16 +185,21 @@ impl CellRun<'_> {
     }
 
     /// Runs a command that must succeed.
-    fn done(&self, args: &[&str]) -> Result<()> {
+    fn run_postbox(&self, args: &[&str]) -> Result<()> {
         let output = self.postbox(args, None).output()?;
         ensure!(output.status.success(), "postbox {args:?}: {}", String::from_utf8_lossy(&output.stderr).trim());
         Ok(())
     }
 
-    /// Polls until `fact` is true. Fails on timeout, or if `relay` exits first.
-    fn until(&self, mut relay: Option<&mut Relay>, what: &str, fact: impl Fn() -> Result<bool>) -> Result<()> {
+    /// Polls until `condition` is true. Fails on timeout, or if `relay` exits first.
+    fn wait_until(
+        &self,
+        mut relay: Option<&mut Relay>,
+        what: &str,
+        condition: impl Fn() -> Result<bool>,
+    ) -> Result<()> {
         let begin = Instant::now();
-        while !fact()? {
+        while !condition()? {
             relay.as_mut().map_or(Ok(()), |relay| relay.alive())?;
             if begin.elapsed() > WAIT_TIMEOUT {
                 let status = self.postbox(&["status"], None).output()?.stdout;
@@ -214,19 +231,20 @@ impl CellRun<'_> {
     /// Crashes two relays in turn, so that the second starts from the state that a crash leaves.
     fn crash_relays(&self, stop_writer: &AtomicBool) -> Result<u64> {
         let point = self.cell.point;
-        if self.removes() {
+        if self.is_in_retention() {
             let mut before = self.relay(None)?;
-            self.until(Some(&mut before), "something is published", || self.status(has_settled))?;
+            self.wait_until(Some(&mut before), "something is published", || self.status(has_settled))?;
             before.stop()?;
             std::thread::sleep(Duration::from_millis(1_200)); // wait out the retention period
         }
+
         // For frequently hit failpoints, abort on the fourth hit, when the relay is in the middle of its work.
-        let pass = match point {
+        let trigger = match point {
             Failpoint::Leased | Failpoint::Leaving | Failpoint::Archiving | Failpoint::Emptying => "1=abort",
             _ => "4=abort",
         };
         for _ in 0..2 {
-            let mut relay = self.relay(Some(pass))?;
+            let mut relay = self.relay(Some(trigger))?;
             if point == Failpoint::Leaving {
                 self.wait_for_lease(&mut relay)?;
                 relay.terminate()?;
@@ -234,18 +252,18 @@ impl CellRun<'_> {
 
             // A partition expires only after the relay has passed all its events. On a machine where the writer is the
             // faster one, that never happens.
-            if self.removes() && relay.ended(CATCH_UP).is_err() {
+            if self.is_in_retention() && relay.ended(CATCH_UP).is_err() {
                 eprintln!("{}: no partition expired in {CATCH_UP:?}, so this crash is without load", self.cell.name());
                 stop_writer.store(true, Relaxed);
             }
 
-            self.crashed(relay.ended(WAIT_TIMEOUT).context("the failpoint was never reached")?)
+            self.require_abort(relay.ended(WAIT_TIMEOUT).context("the failpoint was never reached")?)
                 .with_context(|| relay.log_tail())?;
         }
         Ok(2)
     }
 
-    fn crashed(&self, status: ExitStatus) -> Result<()> {
+    fn require_abort(&self, status: ExitStatus) -> Result<()> {
         ensure!(status.signal() == Some(SIGABRT), "the failpoint was never reached: the process exited with {status}");
         Ok(())
     }
@@ -255,27 +273,33 @@ impl CellRun<'_> {
         let mut relay = Some(self.relay(None)?);
         match self.cell.point {
             Failpoint::Acting => {
-                self.until(relay.as_mut(), "an event is dead", || self.status(|shard| shard["dead"] != 0))?;
+                self.wait_until(relay.as_mut(), "an event is dead", || self.status(|shard| shard["dead"] != 0))?;
             }
-            _ => self.until(relay.as_mut(), "something is published", || self.status(has_settled))?,
+            _ => self.wait_until(relay.as_mut(), "something is published", || self.status(has_settled))?,
         }
+
         if self.cell.point == Failpoint::Rebasing {
             relay.take().map_or(Ok(()), Relay::stop)?;
             self.outbox.invalidate_cursor()?;
         }
+
         let output = self.postbox(args, Some("1=abort")).output()?;
-        self.crashed(output.status).with_context(|| String::from_utf8_lossy(&output.stderr).into_owned())?;
-        self.until(relay.as_mut(), "the command works", || Ok(self.postbox(args, None).output()?.status.success()))?;
+        self.require_abort(output.status).with_context(|| String::from_utf8_lossy(&output.stderr).into_owned())?;
+
+        self.wait_until(relay.as_mut(), "the command works", || {
+            Ok(self.postbox(args, None).output()?.status.success())
+        })?;
         relay.map_or(Ok(()), Relay::stop)?;
         Ok(1)
     }
 
-    /// The failpoint is in the relay's loop, which must also survive a hang and an error there.
+    /// Whether the failpoint is in the relay's loop, which must also survive a hang and an error there.
     fn is_survivable(&self) -> bool {
-        !self.removes() && !matches!(self.cell.point, Failpoint::Acting | Failpoint::Resharding | Failpoint::Rebasing)
+        !self.is_in_retention()
+            && !matches!(self.cell.point, Failpoint::Acting | Failpoint::Resharding | Failpoint::Rebasing)
     }
 
-    fn has_passed(&self, action: &str) -> Result<bool> {
+    fn has_hit_failpoint(&self, action: &str) -> Result<bool> {
         Ok(std::fs::read_to_string(&self.log)?.contains(&format!("failpoint {}:1={action}", self.cell.point.name())))
     }
 
@@ -284,20 +308,22 @@ impl CellRun<'_> {
         if (self.cell.point, self.cell.source) == (Failpoint::Rebasing, "sqlite") {
             return written; // on SQLite, a rebase restarts the stream
         }
-        (crashes + if self.is_survivable() { 2 } else { 0 }) * repeated_max(EVENTS_MAX) as u64
+
+        let hangs_and_errors = if self.is_survivable() { 2 } else { 0 };
+        (crashes + hangs_and_errors) * repeated_max(EVENTS_MAX) as u64
     }
 
     fn wait_for_lease(&self, relay: &mut Relay) -> Result<()> {
         let pid = relay.pid();
-        let its_own = |shard: &Value| shard["owner"].as_str().is_some_and(|owner| owns(owner, pid));
-        self.until(Some(relay), "the relay has the lease", || self.status(its_own))
+        let is_owned = |shard: &Value| shard["owner"].as_str().is_some_and(|owner| owns(owner, pid));
+        self.wait_until(Some(relay), "the relay has the lease", || self.status(is_owned))
     }
 
     /// A relay hangs at the failpoint for longer than its lease, and then continues.
     fn hang(&self) -> Result<()> {
         let mut relay = self.relay(Some(&format!("1=hang {}", HANG.as_millis())))?;
         if self.cell.point != Failpoint::Leaving {
-            self.until(Some(&mut relay), "the relay hangs", || self.has_passed("hang"))?;
+            self.wait_until(Some(&mut relay), "the relay hangs", || self.has_hit_failpoint("hang"))?;
             std::thread::sleep(HANG);
         }
         self.wait_for_lease(&mut relay)?;
@@ -309,10 +335,12 @@ impl CellRun<'_> {
         if self.is_survivable() {
             self.hang()?;
         }
+
         self.configure(LateRoute::Working)?;
         let retried = self.postbox(&["events", "retry", "--yes"], None).output()?;
-        let fine = retried.status.success() || retried.status.code() == Some(EXIT_NO_MATCH);
-        ensure!(fine, "postbox events retry: {}", String::from_utf8_lossy(&retried.stderr).trim());
+        let is_ok = retried.status.success() || retried.status.code() == Some(EXIT_NO_MATCH);
+        ensure!(is_ok, "postbox events retry: {}", String::from_utf8_lossy(&retried.stderr).trim());
+
         self.relay(self.is_survivable().then_some("1=error"))
     }
 }

@@ -44,7 +44,8 @@ pub(super) enum LateRoute {
 impl Destination<'_> {
     pub(super) fn new<'a>(
         sink: &str,
-        (broker, runtime): (&'a Kafka, &Handle),
+        broker: &'a Kafka,
+        runtime: &Handle,
         topic: &str,
         log: &Path,
     ) -> Result<Destination<'a>> {
@@ -67,7 +68,7 @@ impl Destination<'_> {
 
     /// The stream section of `postbox.toml`.
     pub(super) fn config(&self, late: LateRoute) -> String {
-        let (sink, good, bad, more) = match self {
+        let (sink, working, failing, options) = match self {
             Destination::Kafka { broker, topic } => (
                 "kafka",
                 topic.clone(),
@@ -82,16 +83,19 @@ impl Destination<'_> {
             ),
             Destination::Stdout(_) => ("stdout", "orders".into(), None, String::new()),
         };
+
         let late = match late {
             LateRoute::Absent => None,
-            LateRoute::Failing => bad.as_ref(),
-            LateRoute::Working => Some(&good),
+            LateRoute::Failing => failing.as_ref(),
+            LateRoute::Working => Some(&working),
         };
         let late =
             late.map(|topic| format!(", {{ aggregate_type = \"late\", topic = \"{topic}\" }}")).unwrap_or_default();
+
         format!(
-            "[stream.main]\nsink = \"{sink}\"\ndead = \"block\"\nroutes = [{{ aggregate_type = \"order\", topic = \"{good}\" }}{late}]\n\
-             retry = {{ base = \"50ms\", pause_max = \"200ms\", attempts_max = 4 }}\n{more}\n"
+            "[stream.main]\nsink = \"{sink}\"\ndead = \"block\"\n\
+             routes = [{{ aggregate_type = \"order\", topic = \"{working}\" }}{late}]\n\
+             retry = {{ base = \"50ms\", pause_max = \"200ms\", attempts_max = 4 }}\n{options}\n"
         )
     }
 
@@ -102,13 +106,13 @@ impl Destination<'_> {
             Destination::Kafka { broker, topic } => return audit::read(&broker.bootstrap(), topic),
             Destination::Webhook { received, .. } => {
                 for seen in received.lock().unwrap_or_else(PoisonError::into_inner).iter() {
-                    audit.take(*seen);
+                    audit.record(*seen);
                 }
             }
             Destination::Stdout(log) => {
                 for line in std::fs::read_to_string(log)?.lines().filter(|line| line.starts_with("{\"id\":")) {
                     let line: Value = serde_json::from_str(line).with_context(|| format!("truncated line: {line}"))?;
-                    audit.take(seen(&line["payload"], line["id"].as_str()).context("unexpected event")?);
+                    audit.record(seen(&line["payload"], line["id"].as_str()).context("unexpected event")?);
                 }
             }
         }
@@ -121,11 +125,13 @@ async fn take(State(received): State<Received>, request: Request) -> StatusCode 
     if request.uri().path() == "/refused" {
         return StatusCode::CONFLICT;
     }
+
     let (head, body) = request.into_parts();
     let id = head.headers.get("webhook-id").and_then(|id| id.to_str().ok());
     let body = axum::body::to_bytes(body, 1 << 20).await.ok();
     let payload = body.and_then(|body| serde_json::from_slice(&body).ok());
     let Some(seen) = payload.and_then(|payload| seen(&payload, id)) else { return StatusCode::BAD_REQUEST };
+
     received.lock().unwrap_or_else(PoisonError::into_inner).push(seen);
     StatusCode::OK
 }

@@ -19,7 +19,7 @@ const LATE: u64 = 4;
 /// Orders in one transaction.
 const EVENTS: u64 = 8;
 /// Transactions written without pausing, as a backlog for the first relay.
-const BEFORE: u64 = 30;
+const BACKLOG_TRANSACTIONS: u64 = 30;
 /// The interval between transactions. Several debug-build relays run at once and must keep up, or retention never finds
 /// a partition to empty.
 const PACE: Duration = Duration::from_millis(100);
@@ -87,7 +87,8 @@ impl Outbox<'_> {
 
     /// Writes until `stop`; returns what was committed.
     pub(super) fn write(&self, stop: &AtomicBool, runtime: &Handle) -> Result<Vec<Seen>> {
-        let (mut written, mut transaction) = (Written::default(), 0);
+        let mut written = Written::default();
+        let mut transaction = 0;
         let service = match self {
             Outbox::Postgres { server, database } => Some(runtime.block_on(world::connect(&server.url(database)))?),
             Outbox::Sqlite(_) => None,
@@ -96,19 +97,25 @@ impl Outbox<'_> {
             Some(client) => Ok(runtime.block_on(client.batch_execute(sql))?),
             None => self.execute(sql),
         };
+
         while !stop.load(Relaxed) {
-            if transaction >= BEFORE {
+            if transaction >= BACKLOG_TRANSACTIONS {
                 std::thread::sleep(PACE);
             }
-            let (mut next, postgres) = (written.clone(), service.is_some());
-            match execute(&next.next(transaction, postgres)) {
-                Ok(()) => (written, transaction) = (next, transaction + 1),
+
+            let mut next = written.clone();
+            let is_postgres = service.is_some();
+            match execute(&next.next(transaction, is_postgres)) {
+                Ok(()) => {
+                    written = next;
+                    transaction += 1;
+                }
                 // SQLite rejects writes while the cursor is invalid. Retry, as an application would.
-                Err(_) if !postgres => std::thread::sleep(PACE),
+                Err(_) if !is_postgres => std::thread::sleep(PACE),
                 Err(error) => return Err(error),
             }
         }
-        Ok(written.truth())
+        Ok(written.expected())
     }
 }
 
@@ -118,11 +125,14 @@ struct Written(Vec<u64>);
 
 impl Written {
     /// The n-th transaction, which is one statement.
-    fn next(&mut self, n: u64, postgres: bool) -> String {
-        let (outbox, soon) = match postgres {
-            true => ("postbox.outbox", "now() + interval '300 ms'"),
-            false => ("postbox_outbox", "CAST((julianday('now') - 2440587.5) * 86400000 AS INTEGER) + 300"),
+    fn next(&mut self, n: u64, is_postgres: bool) -> String {
+        let outbox = if is_postgres { "postbox.outbox" } else { "postbox_outbox" };
+        let soon = if is_postgres {
+            "now() + interval '300 ms'"
+        } else {
+            "CAST((julianday('now') - 2440587.5) * 86400000 AS INTEGER) + 300"
         };
+
         let orders = (0..EVENTS).map(|i| ((n * EVENTS + i) % ORDERS, "order", "NULL"));
         let others = [(ORDERS + n % LATE, "late", "NULL"), (ORDERS + LATE + n, "order", soon)];
         let rows: Vec<String> = orders.chain(others).map(|(key, kind, at)| self.row(key, kind, at)).collect();
@@ -136,14 +146,15 @@ impl Written {
         let at = key as usize;
         self.0.resize(self.0.len().max(at + 1), 0);
         self.0[at] += 1;
+
         let seq = self.0[at];
         format!("('{kind}', '{key}', {seq}, '{kind}.changed', '{{\"seq\":{seq},\"key\":{key}}}', {available_at})")
     }
 
-    fn truth(&self) -> Vec<Seen> {
-        let of =
+    fn expected(&self) -> Vec<Seen> {
+        let events_of =
             |(key, events): (usize, &u64)| (1..=*events).map(move |seq| Seen { key: key as u64, seq, event_id: 0 });
-        self.0.iter().enumerate().flat_map(of).collect()
+        self.0.iter().enumerate().flat_map(events_of).collect()
     }
 }
 
@@ -152,12 +163,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_truth_has_each_event_of_each_transaction() {
+    fn every_written_event_is_expected() {
         let mut written = Written::default();
         let rows: usize = (0..50).map(|n| written.next(n, n % 2 == 0).matches("\"seq\"").count()).sum();
         assert_eq!(rows, 500);
-        let truth = written.truth();
-        assert_eq!(truth.len(), rows);
-        assert_eq!(truth.iter().filter(|seen| seen.key < ORDERS).count(), 400);
+
+        let expected = written.expected();
+        assert_eq!(expected.len(), rows);
+        assert_eq!(expected.iter().filter(|seen| seen.key < ORDERS).count(), 400);
     }
 }

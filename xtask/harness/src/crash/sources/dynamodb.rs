@@ -35,9 +35,11 @@ pub(super) async fn run(kafka: &Kafka, binary: &Path, kills: u64, seed: u64) -> 
 
 /// A transaction whose outcome is unknown fails the run, so the returned events are exactly the committed ones.
 async fn write(client: Client, seed: u64, stop: Arc<AtomicBool>) -> Result<Written> {
-    let (outbox, mut random) = (Outbox::item_per_aggregate(TABLE), Rng::new(seed));
+    let outbox = Outbox::item_per_aggregate(TABLE);
+    let mut random = Rng::new(seed);
     let mut written = Written { committed: Vec::new(), rolled_back: 0, slow_commits: 0, errors: 0 };
     let mut sequences = vec![0; AGGREGATES as usize];
+
     while !stop.load(Relaxed) {
         let count = 1 + random.below(EVENTS_PER_TRANSACTION_MAX);
         let mut keys = BTreeSet::from_iter((0..count).map(|_| random.below(AGGREGATES)));
@@ -45,10 +47,13 @@ async fn write(client: Client, seed: u64, stop: Arc<AtomicBool>) -> Result<Writt
             keys.insert(sequences.len() as u64);
             sequences.push(0);
         }
+
         // A sequence number below that of an existing item cancels the transaction.
         let stale = written.committed.first().map(|seen| seen.key).filter(|_| random.below(10) == 0);
         keys.extend(stale);
-        let (mut puts, mut events) = (Vec::new(), Vec::new());
+
+        let mut puts = Vec::new();
+        let mut events = Vec::new();
         for key in keys {
             sequences[key as usize] += 1;
             let seq = sequences[key as usize];
@@ -60,9 +65,12 @@ async fn write(client: Client, seed: u64, stop: Arc<AtomicBool>) -> Result<Writt
             puts.push(outbox.put(&event)?);
             events.push(Seen { key, seq, event_id: event.id().as_u128() });
         }
-        match transact(&client, puts).await? {
-            true => written.committed.extend(events),
-            false => written.rolled_back += events.len() as u64,
+
+        let is_committed = transact(&client, puts).await?;
+        if is_committed {
+            written.committed.extend(events);
+        } else {
+            written.rolled_back += events.len() as u64;
         }
         tokio::time::sleep(PACE).await;
     }

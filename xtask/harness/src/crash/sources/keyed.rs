@@ -1,4 +1,4 @@
-//! The same kills and audit as for a table, for DynamoDB and MongoDB.
+//! Runs `cargo x crash --source` on DynamoDB or MongoDB, with the same kills and audit as for a table.
 
 use super::writers::Written;
 use super::{EVENTS_MAX, Outcome, STALL_TIMEOUT, kill_often, log_tails};
@@ -35,8 +35,10 @@ pub(super) async fn run<F: Future<Output = Result<Written>> + Send + 'static>(
     seed: u64,
 ) -> Result<()> {
     let Subject { name, config, write } = subject;
-    let (begun, folder) = (Instant::now(), tempfile::tempdir()?);
+    let begun = Instant::now();
+    let folder = tempfile::tempdir()?;
     kafka.create_topic(name, PARTITIONS as u32, &[])?;
+
     let config = format!(
         "{}[relay]\nlease = \"{LEASE}\"\nevents_max = {EVENTS_MAX}\n\
          [stream.main]\nsink = \"kafka\"\nroutes = [{{ topic = \"{name}\" }}]\n\
@@ -45,6 +47,7 @@ pub(super) async fn run<F: Future<Output = Result<Written>> + Send + 'static>(
         kafka.bootstrap()
     );
     std::fs::write(folder.path().join("postbox.toml"), config)?;
+
     let command = |args: &[&str]| {
         let mut command = postbox(binary, folder.path(), args);
         command.envs(aws::environment());
@@ -57,20 +60,25 @@ pub(super) async fn run<F: Future<Output = Result<Written>> + Send + 'static>(
     };
     shell::output(command(&["migrate"]))?;
 
-    let (listener, stop) = (Listener::start_on(&kafka.bootstrap(), name, |_| {})?, Arc::<AtomicBool>::default());
+    let listener = Listener::start_on(&kafka.bootstrap(), name, |_| {})?;
+    let stop = Arc::<AtomicBool>::default();
     let mut relays = [start("first")?, start("second")?];
     let writer = tokio::spawn(write(stop.clone()));
-    let killed = kill_often((name, &start), &mut relays, &listener, kills, seed);
+
+    let killed = kill_often(name, &start, &mut relays, &listener, kills, seed);
     stop.store(true, Relaxed);
-    let (written, kills_of_owner) = (writer.await??, killed?);
+    let written = writer.await??;
+    let kills_of_owner = killed?;
 
     listener.wait_for(written.committed.len() as u64, STALL_TIMEOUT); // the audit counts missing events
     let deadline = Instant::now() + STALL_TIMEOUT;
     while pending()? > 0 && Instant::now() < deadline {
         tokio::time::sleep(Duration::from_millis(200)).await;
     }
+
     let logs = log_tails(&relays);
     relays.into_iter().try_for_each(Relay::stop)?;
+
     let audit = listener.finish()?;
     let outcome = Outcome::new(&written, &audit, pending()?, kills_of_owner);
     println!(
@@ -80,6 +88,7 @@ pub(super) async fn run<F: Future<Output = Result<Written>> + Send + 'static>(
             "phantom": outcome.phantom, "duplicated": audit.duplicated, "reordered": outcome.reordered,
             "keeps_order": true, "left_pending": outcome.pending, "seconds": begun.elapsed().as_secs() })
     );
+
     let problems = outcome.problems(true);
     ensure!(problems.is_empty(), Reported(format!("{}\n{logs}", problems.join(", "))));
     Ok(())

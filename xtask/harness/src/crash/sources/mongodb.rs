@@ -29,6 +29,7 @@ const PACE: Duration = Duration::from_millis(25);
 pub(super) async fn run(kafka: &Kafka, binary: &Path, kills: u64, seed: u64) -> Result<()> {
     let url = shared_database()?;
     let database = mongodb::Client::with_uri_str(&url).await?.default_database().context("the URL has a database")?;
+
     let write_all = move |stop: Arc<AtomicBool>| async move {
         let writers =
             Vec::from_iter((0..WRITERS).map(|n| tokio::spawn(write(database.clone(), n, seed, stop.clone()))));
@@ -40,6 +41,7 @@ pub(super) async fn run(kafka: &Kafka, binary: &Path, kills: u64, seed: u64) -> 
         }
         Ok(all)
     };
+
     let subject = Subject { name: NAME, config: format!("[source]\nurl = \"{url}\"\n"), write: write_all };
     keyed::run(subject, kafka, binary, kills, seed).await
 }
@@ -51,11 +53,16 @@ async fn write(database: mongodb::Database, writer: u64, seed: u64, stop: Arc<At
     let mut random = Rng::new(seed ^ writer);
     let mut written = Written { committed: Vec::new(), rolled_back: 0, slow_commits: 0, errors: 0 };
     let mut sequences = HashMap::<u64, u64>::new();
+
     while !stop.load(Relaxed) {
         let count = 1 + random.below(EVENTS_PER_TRANSACTION_MAX);
         let mut numbers = Vec::from_iter((0..count).map(|_| random.below(AGGREGATES)));
-        numbers.extend((random.below(4) == 0).then_some(AGGREGATES + sequences.len() as u64));
-        let (mut events, mut seen) = (Vec::new(), Vec::new());
+        if random.below(4) == 0 {
+            numbers.push(AGGREGATES + sequences.len() as u64);
+        }
+
+        let mut events = Vec::new();
+        let mut seen = Vec::new();
         for number in numbers {
             let key = number * WRITERS + writer;
             let seq = *sequences.entry(key).and_modify(|seq| *seq += 1).or_insert(1);
@@ -66,6 +73,7 @@ async fn write(database: mongodb::Database, writer: u64, seed: u64, stop: Arc<At
             seen.push(Seen { key, seq, event_id: event.id().as_u128() });
             events.push(event.aggregate_seq(seq as i64));
         }
+
         session.start_transaction().await?;
         outbox.publish_all(&mut session, &events).await?;
         tokio::time::sleep(if random.below(50) == 0 { 20 * PACE } else { PACE }).await;

@@ -215,15 +215,18 @@ impl Writer {
         let aggregates = if self.slow { SLOW_AGGREGATES } else { FAST_AGGREGATES };
         let key = aggregates.start + self.random.below(aggregates.end - aggregates.start);
         self.session.execute("BEGIN").await?;
+
         // A delay before the lock makes `created_at` disagree with commit order. In an event store, the writer then
         // owns a position but has no transaction id yet, so no snapshot reveals that the position is in use.
-        let (delay_first, mut position) = (self.one_in(3), None);
+        let delay_first = self.one_in(3);
+        let mut position = None;
         if delay_first {
             if self.shared.target.source.shape == Shape::EventStore {
                 position = Some(self.session.number("SELECT nextval('app.events_global_position_seq')").await?);
             }
             self.delay().await;
         }
+
         let schema = &self.shared.target.schema;
         self.session.execute(&format!("UPDATE {schema}.aggregates SET version = version + 1 WHERE id = {key}")).await?;
         if let Some(drawn) = position {
@@ -231,6 +234,7 @@ impl Writer {
             let sql = format!("SELECT coalesce(max(global_position), 0) FROM app.events WHERE stream_id = '{key}'");
             position = (self.session.number(&sql).await? < drawn).then_some(drawn);
         }
+
         let statements = if self.one_in(5) { 2 + self.random.below(3) } else { 1 };
         for _ in 0..statements {
             let savepoint = self.one_in(5);
@@ -243,10 +247,12 @@ impl Writer {
                 self.session.execute(end).await?;
             }
         }
+
         // A delay after the insert lets rows with higher ids commit first.
         if !delay_first && (self.slow || self.one_in(2)) {
             self.delay().await;
         }
+
         if self.one_in(10) {
             return self.session.execute("ROLLBACK").await;
         }
@@ -280,6 +286,7 @@ impl Writer {
             _ => format!("INSERT INTO {table} ({columns}) VALUES {rows}"),
         };
         self.session.execute(&insert).await?;
+
         let entries = values(sequence.map(|seq| format!("{key}, {seq}")));
         self.session.execute(&format!("INSERT INTO {schema}.journal VALUES {entries}")).await
     }
@@ -299,7 +306,8 @@ impl Writer {
 fn event(shape: Shape, key: u64, seq: u64) -> Seen {
     let mut random = Rng::new(key << 32 | seq);
     let uuid = u128::from(random.next()) << 64 | u128::from(random.next());
-    Seen { key, seq, event_id: if matches!(shape, Shape::Sequence | Shape::Timestamp | Shape::Wal) { uuid } else { 0 } }
+    let has_own_id = matches!(shape, Shape::Sequence | Shape::Timestamp | Shape::Wal);
+    Seen { key, seq, event_id: if has_own_id { uuid } else { 0 } }
 }
 
 fn columns(shape: Shape) -> &'static str {

@@ -32,6 +32,7 @@ impl Cluster {
         let mut cluster = Cluster { servers: Vec::new(), kubectl, folder: tempfile::tempdir()? };
         let etcd_url = cluster.start_etcd()?;
         cluster.start_api_server(&etcd_url)?;
+
         cluster.kubectl(&["label", "namespace/default", "pod-security.kubernetes.io/enforce=restricted"])?;
         for kind in ["ServiceMonitor", "PrometheusRule"] {
             cluster.create(&definition(kind).to_string(), &[])?;
@@ -52,6 +53,7 @@ impl Cluster {
         let port = free_port()?.to_string();
         shell::output(shell::command_in(self.folder.path(), "openssl", &["genrsa", "-out", "accounts.key", "2048"]))?;
         fs::write(self.file("tokens.csv"), format!("{TOKEN},admin,admin,system:masters\n"))?;
+
         let server = json!({"server": format!("https://127.0.0.1:{port}"), "certificate-authority": "apiserver.crt"});
         let config = json!({
             "apiVersion": "v1",
@@ -62,6 +64,7 @@ impl Cluster {
             "current-context": "check",
         });
         fs::write(self.file("kubeconfig"), config.to_string())?;
+
         let options = [
             &format!("--etcd-servers={etcd_url}"),
             &format!("--secure-port={port}"),
@@ -76,6 +79,7 @@ impl Cluster {
             "--service-account-key-file=accounts.key",
             "--service-account-signing-key-file=accounts.key",
         ];
+
         let mut server = self.spawn(SERVER, "kube-apiserver", &options)?;
         wait_for("the API server", &mut server, || {
             Ok(self.kubectl(&["get", "--raw=/readyz"]).is_ok() && self.get("namespace/default").is_ok())

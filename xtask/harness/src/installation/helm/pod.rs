@@ -36,7 +36,8 @@ impl Pod {
         let pod = json!({"apiVersion": "v1", "kind": "Pod", "metadata": {"name": "trial"}, "spec": spec});
         cluster.create(&pod.to_string(), &["--dry-run=server"])?;
 
-        let (container, folder) = (spec["containers"][0].clone(), tempfile::tempdir()?);
+        let container = spec["containers"][0].clone();
+        let folder = tempfile::tempdir()?;
         let mut mounts = Vec::new();
         for mount in items(&container["volumeMounts"]) {
             let local = folder.path().join(text(&mount["name"])?);
@@ -44,6 +45,7 @@ impl Pod {
             mounts.push((text(&mount["mountPath"])?, local.display().to_string()));
         }
         let localize = |text: &str| mounts.iter().fold(text.to_owned(), |text, (from, to)| text.replace(from, to));
+
         for volume in items(&spec["volumes"]) {
             let Some(name) = volume["configMap"]["name"].as_str() else { continue };
             let files = cluster.get(&format!("configmap/{name}"))?;
@@ -51,6 +53,7 @@ impl Pod {
                 fs::write(folder.path().join(text(&volume["name"])?).join(file), localize(text(content)?))?;
             }
         }
+
         let mut environment = BTreeMap::new();
         for variable in items(&container["env"]) {
             environment.insert(text(&variable["name"])?.to_owned(), localize(&value_of(variable, cluster)?));
@@ -83,10 +86,12 @@ impl Pod {
         let listen = format!("0.0.0.0:{}", port["containerPort"]);
         let variable = self.environment.iter().find(|(_, value)| **value == listen);
         let (variable, _) = variable.with_context(|| format!("no variable makes postbox listen on {listen}"))?;
+
         let address = format!("127.0.0.1:{}", free_port()?);
         let mut command = self.postbox(&words(&self.container["args"])?);
         command.env(variable, &address);
         let mut process = Relay::spawn(command, self.folder.path().join(&address))?;
+
         for probe in ["startupProbe", "livenessProbe", "readinessProbe"] {
             let request = &self.container[probe]["httpGet"];
             ensure!(request["port"] == port["name"], "{probe} must use the port {port}");
@@ -116,6 +121,7 @@ fn value_of(variable: &Value, cluster: &Cluster) -> Result<String> {
     if variable["valueFrom"].is_null() {
         return Ok(variable["value"].as_str().unwrap_or_default().into()); // the server omits an empty value
     }
+
     let secret = &variable["valueFrom"]["secretKeyRef"];
     let output = format!("--output=go-template={{{{index .data {} | base64decode}}}}", secret["key"]);
     cluster.kubectl(&["get", "secret", text(&secret["name"])?, &output])

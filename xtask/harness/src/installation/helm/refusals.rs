@@ -45,10 +45,12 @@ pub(super) fn check(helm: impl Fn(&[&str]) -> Command) -> Result<()> {
     let values = VALUES.iter().map(|(example, value, error)| (*example, format!("--set={value}"), error));
     let configs =
         CONFIGS.iter().map(|(config, error)| ("relay", format!("--set-json=config={}", json!(config)), error));
+
     for (example, option, expected) in values.chain(configs) {
         let example = format!("--values={CHART}/ci/{example}-values.yaml");
         let mut render = helm(&["template", "shop", CHART, cluster::VERSION_MIN, &example, &option]);
         let output = render.output()?;
+
         let error = String::from_utf8_lossy(&output.stderr);
         ensure!(!output.status.success(), "the chart accepts {option}");
         ensure!(error.contains(expected), "expected `{expected}` for {option}, found: {error}");

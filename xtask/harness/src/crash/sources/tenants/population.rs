@@ -74,7 +74,9 @@ impl Population {
 
     /// Stops all writers, and returns the sum of what they did, with qualified keys.
     pub(super) async fn stop(self) -> Result<Written> {
-        self.writers.iter().for_each(Writers::signal_stop);
+        for writers in &self.writers {
+            writers.signal_stop();
+        }
 
         let mut all = Written::default();
         for (tenant, writers) in (0..).map(Tenant).zip(self.writers) {

@@ -20,7 +20,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(20);
 pub(super) struct Relays<'a> {
     world: &'a TenantWorld,
     processes: [Relay; 2],
-    /// Each process has its own, so that a lease of its predecessor is not taken for its own.
+    /// Each process has a unique name, so that its predecessor's leases are not attributed to it.
     names: [String; 2],
     /// A connection to each busy tenant, by its number.
     busy: Vec<Session>,
