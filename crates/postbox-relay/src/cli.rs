@@ -130,6 +130,7 @@ enum Command {
 pub fn main() -> ExitCode {
     let format = log_format(config_argument().as_deref(), &environment().unwrap_or_default());
     console::set_format(format);
+
     let outcome = match Cli::try_parse() {
         Ok(cli) => cli.run(),
         Err(error) if error.use_stderr() && format == LogFormat::Json => {
@@ -138,6 +139,7 @@ pub fn main() -> ExitCode {
         Err(error) => error.exit(),
     };
     let code = outcome.unwrap_or_else(|failure| failure.report());
+
     console::flush();
     code
 }
@@ -207,6 +209,7 @@ impl Cli {
 }
 
 impl Command {
+    /// What the command does with `[tenants]` if no option selects a tenant.
     fn reach(&self) -> Reach {
         match self {
             Command::Relay(args) if args.is_once() => Reach::Each,
@@ -222,6 +225,7 @@ impl Command {
         }
     }
 
+    /// The settings plus the consumers that the databases store. `None` means that `settings` applies as it is.
     fn settings_with_consumers(&self, settings: &Settings) -> Result<Option<Settings>, Failure> {
         if !self.concerns_consumers() {
             return Ok(None);
@@ -229,9 +233,9 @@ impl Command {
 
         let found = block_on(async { Ok(with_stored_consumers(settings).await?) });
         match self {
-            // It must not report success without having looked into the queues.
+            // An erasure must not report success without having searched the queues.
             Command::Events(events::Command::Erase(_)) => found,
-            // These go on, and report the database's problem in their own ways.
+            // The other commands continue, and report the database's error themselves.
             _ => Ok(found.unwrap_or_default()),
         }
     }
@@ -257,6 +261,7 @@ impl Command {
     /// Runs a command that needs the configuration.
     fn run(self, settings: &Settings) -> Result<ExitCode, Failure> {
         let service = || Service::new(settings);
+        // For the commands that expect the database to exist already.
         let existing = || {
             config::note_missing_url(settings);
             service()
@@ -304,7 +309,9 @@ fn environment() -> Result<BTreeMap<String, String>, Failure> {
     let mut environment = BTreeMap::new();
     for (name, value) in std::env::vars_os() {
         match (name.into_string(), value.into_string()) {
-            (Ok(name), Ok(value)) => drop(environment.insert(name, value)),
+            (Ok(name), Ok(value)) => {
+                environment.insert(name, value);
+            }
             (Ok(name), Err(_)) if name.starts_with("POSTBOX_") || name == "DATABASE_URL" => {
                 return Err(Failure::usage(format!("environment variable {name}: its value is not UTF-8")));
             }

@@ -31,6 +31,7 @@ const REFERENCES: [&str; 3] = ["$ref", "$dynamicRef", "$recursiveRef"];
 
 /// Keywords through which a schema includes fields from other schemas.
 const COMPOSING: [&str; 6] = ["$ref", "allOf", "anyOf", "oneOf", "if", "dependentSchemas"];
+
 /// Keywords that the comparison understands. A change to any other validation keyword is reported as unclear.
 const COMPARED: [&str; 12] = [
     "$ref",
@@ -46,6 +47,7 @@ const COMPARED: [&str; 12] = [
     "anyOf",
     "oneOf",
 ];
+
 /// Keywords that do not constrain values.
 const NON_VALIDATING: [&str; 13] = [
     "$schema",
@@ -65,9 +67,10 @@ const NON_VALIDATING: [&str; 13] = [
 
 /// Lists the breaking changes from `old` to `new`. An empty list means that both versions can be in use at once.
 pub(crate) fn breaking_changes(old: &Value, new: &Value) -> Vec<BreakingChange> {
-    let mut comparison = Comparison { documents: (old, new), seen: BTreeSet::new(), found: Vec::new() };
+    let mut comparison = Comparison { old_document: old, new_document: new, seen: BTreeSet::new(), found: Vec::new() };
     comparison.compare("", old, new);
-    if bundled(old) != bundled(new) {
+
+    if bundled_subschemas(old) != bundled_subschemas(new) {
         comparison.add(
             "",
             Affected::Unclear,
@@ -78,10 +81,12 @@ pub(crate) fn breaking_changes(old: &Value, new: &Value) -> Vec<BreakingChange> 
 }
 
 /// Subschemas that have their own `$id` and contain references relative to it.
-fn bundled(schema: &Value) -> Vec<&Value> {
-    let refers = |part: &Value| part.get("$ref").and_then(Value::as_str).is_some_and(|to| to.starts_with('#'));
-    let named = parts(schema).into_iter().skip(1).filter(|part| part.get("$id").is_some_and(Value::is_string));
-    named.filter(|part| parts(part).into_iter().any(refers)).collect()
+fn bundled_subschemas(schema: &Value) -> Vec<&Value> {
+    let is_local_reference =
+        |part: &Value| part.get("$ref").and_then(Value::as_str).is_some_and(|to| to.starts_with('#'));
+
+    let with_id = parts(schema).into_iter().skip(1).filter(|part| part.get("$id").is_some_and(Value::is_string));
+    with_id.filter(|part| parts(part).into_iter().any(is_local_reference)).collect()
 }
 
 /// References to other files, which the comparison does not read.
@@ -92,7 +97,8 @@ pub(crate) fn external_references(schema: &Value) -> BTreeSet<&str> {
 
 /// The schema and every value nested in it.
 fn parts(schema: &Value) -> Vec<&Value> {
-    let (mut found, mut next) = (vec![schema], 0);
+    let mut found = vec![schema];
+    let mut next = 0;
     while let Some(part) = found.get(next).copied() {
         found.extend(part.as_object().into_iter().flat_map(Map::values));
         found.extend(part.as_array().into_iter().flatten());
@@ -104,10 +110,11 @@ fn parts(schema: &Value) -> Vec<&Value> {
 /// Whether a reference points into the document itself, or to one of its subschemas by `$id`.
 fn is_internal(document: &Value, to: &str) -> bool {
     let file = to.split('#').next().unwrap_or_default();
-    let named = |part: &Value| {
+    let has_matching_id = |part: &Value| {
         part.get("$id").and_then(Value::as_str).is_some_and(|id| ends_with(id, file) || ends_with(file, id))
     };
-    file.is_empty() || parts(document).into_iter().any(named)
+
+    file.is_empty() || parts(document).into_iter().any(has_matching_id)
 }
 
 /// Whether `address` equals `file`, or ends with it after a `/`.
@@ -116,8 +123,11 @@ fn ends_with(address: &str, file: &str) -> bool {
     folder.is_some_and(|folder| folder.is_empty() || folder.ends_with('/'))
 }
 
+/// Walks both versions of a schema together, and collects the breaking changes.
 struct Comparison<'a> {
-    documents: (&'a Value, &'a Value),
+    /// The root schemas, against which references are resolved.
+    old_document: &'a Value,
+    new_document: &'a Value,
     /// The addresses of the pairs already compared, so that recursive schemas terminate.
     seen: BTreeSet<(usize, usize)>,
     found: Vec<BreakingChange>,
@@ -128,73 +138,113 @@ impl<'a> Comparison<'a> {
         self.found.push(BreakingChange { field: field.into(), what: what.into(), breaks });
     }
 
+    /// Compares the two versions of the subschema for `field`, and everything nested in it.
     fn compare(&mut self, field: &str, old: &'a Value, new: &'a Value) {
-        if !self.seen.insert((std::ptr::from_ref(old) as usize, std::ptr::from_ref(new) as usize)) {
+        let addresses = (std::ptr::from_ref(old) as usize, std::ptr::from_ref(new) as usize);
+        if !self.seen.insert(addresses) {
             return;
         }
-        match (resolve(self.documents.0, old), resolve(self.documents.1, new)) {
+
+        match (resolve(self.old_document, old), resolve(self.new_document, new)) {
             (None, None) => {}
-            (Some(was), Some(is)) => self.compare(field, was, is), // keywords beside `$ref` are compared below
-            (was, is) => {
-                let alone = |schema: &Value| {
-                    keywords(schema).all(|keyword| keyword == "$ref" || NON_VALIDATING.contains(&keyword))
-                };
-                if !(was.is_none() || alone(old)) || !(is.is_none() || alone(new)) {
+            // The keywords beside `$ref` are compared below.
+            (Some(old_target), Some(new_target)) => self.compare(field, old_target, new_target),
+            // Only one version has a reference. Its target replaces it, which loses the keywords beside `$ref`.
+            (old_target, new_target) => {
+                let referring = if old_target.is_some() { old } else { new };
+                if !is_bare_reference(referring) {
                     self.unclear(field, "$ref");
                 }
-                return self.compare(field, was.unwrap_or(old), is.unwrap_or(new));
+                return self.compare(field, old_target.unwrap_or(old), new_target.unwrap_or(new));
             }
         }
-        if let (Some(was), Some(is)) = (old.as_array(), new.as_array())
-            && was.len() == is.len()
+
+        if let (Some(before), Some(after)) = (old.as_array(), new.as_array())
+            && before.len() == after.len()
         {
-            return was.iter().zip(is).for_each(|(was, is)| self.compare(field, was, is));
+            return self.compare_pairwise(field, before, after);
         }
-        if old != new && !(old.is_object() && new.is_object()) {
+
+        let are_objects = old.is_object() && new.is_object();
+        if old != new && !are_objects {
             return self.add(field, Affected::Unclear, format!("schema changed from {old} to {new}"));
         }
-        self.types(field, &types(old), &types(new));
-        self.values(field, values(old), values(new));
-        self.properties(field, old, new);
-        for (keyword, part) in [("items", "[]"), ("additionalProperties", ".*")] {
-            let of = |schema: &'a Value| schema.get(keyword).filter(|any| **any != Value::Bool(true));
-            match (of(old), of(new)) {
-                (Some(was), Some(is)) => self.compare(&format!("{field}{part}"), was, is),
+
+        self.compare_types(field, &types(old), &types(new));
+        self.compare_values(field, values(old), values(new));
+        self.compare_properties(field, old, new);
+        self.compare_subschemas(field, old, new);
+        self.compare_other_keywords(field, old, new);
+        self.compare_unresolved_references(field, old, new);
+    }
+
+    fn compare_pairwise(&mut self, field: &str, old: &'a [Value], new: &'a [Value]) {
+        for (before, after) in old.iter().zip(new) {
+            self.compare(field, before, after);
+        }
+    }
+
+    /// Compares the keywords whose value is a schema, or a list of schemas.
+    fn compare_subschemas(&mut self, field: &str, old: &'a Value, new: &'a Value) {
+        for (keyword, suffix) in [("items", "[]"), ("additionalProperties", ".*")] {
+            // The schema `true` accepts every value, as a missing keyword does.
+            let subschema = |schema: &'a Value| schema.get(keyword).filter(|value| **value != Value::Bool(true));
+            match (subschema(old), subschema(new)) {
+                (Some(before), Some(after)) => self.compare(&format!("{field}{suffix}"), before, after),
                 (None, None) => {}
                 _ => self.unclear(field, keyword),
             }
         }
+
         for keyword in ["prefixItems", "allOf", "anyOf", "oneOf"] {
-            let all = |schema: &'a Value| schema.get(keyword).and_then(Value::as_array).map_or(&[][..], Vec::as_slice);
-            let (was, is) = (all(old), all(new));
-            if was.len() == is.len() {
-                was.iter().zip(is).for_each(|(was, is)| self.compare(field, was, is));
+            let list = |schema: &'a Value| schema.get(keyword).and_then(Value::as_array).map_or(&[][..], Vec::as_slice);
+            let before = list(old);
+            let after = list(new);
+
+            if before.len() == after.len() {
+                self.compare_pairwise(field, before, after);
             } else {
                 self.unclear(field, keyword);
             }
         }
-        let others = keywords(old).chain(keywords(new));
-        let others = others.filter(|keyword| !COMPARED.contains(keyword) && !NON_VALIDATING.contains(keyword));
+    }
+
+    /// Reports each keyword that the comparison does not understand, if its effect may have changed.
+    fn compare_other_keywords(&mut self, field: &str, old: &'a Value, new: &'a Value) {
+        let all = keywords(old).chain(keywords(new));
+        let others = all.filter(|keyword| !COMPARED.contains(keyword) && !NON_VALIDATING.contains(keyword));
+
         for keyword in others.collect::<BTreeSet<_>>() {
-            // An unchanged keyword can refer to another part of the document that did change.
-            let names = |text: &str| REFERENCES.iter().any(|name| text.contains(&format!("\"{name}\"")));
-            let refers = || REFERENCES.contains(&keyword) || names(&old[keyword].to_string());
-            // The `unevaluated*` keywords also depend on the fields of composed and referenced schemas.
-            let composed = || COMPOSING.iter().any(|part| old.get(part).is_some());
-            let more = || composed() && fields(self.documents.0, old) != fields(self.documents.1, new);
-            if old.get(keyword) != new.get(keyword)
-                || self.documents.0 != self.documents.1 && refers()
-                || keyword.starts_with("unevaluated") && more()
-            {
+            if self.may_have_changed(keyword, old, new) {
                 self.unclear(field, keyword);
             }
         }
-        // References that are external or cannot be resolved.
-        let unresolved =
-            |schema: &'a Value, document| schema.get("$ref").filter(|_| resolve(document, schema).is_none());
-        let (was, is) = (unresolved(old, self.documents.0), unresolved(new, self.documents.1));
-        let inside = was.and_then(Value::as_str).is_some_and(|to| is_internal(self.documents.0, to));
-        if was != is || inside && self.documents.0 != self.documents.1 {
+    }
+
+    fn may_have_changed(&self, keyword: &str, old: &'a Value, new: &'a Value) -> bool {
+        if old.get(keyword) != new.get(keyword) {
+            return true;
+        }
+
+        // An unchanged keyword can refer to another part of the document that did change.
+        if self.old_document != self.new_document && has_reference(old, keyword) {
+            return true;
+        }
+
+        // The `unevaluated*` keywords also depend on the fields of composed and referenced schemas.
+        let is_composed = COMPOSING.iter().any(|part| old.get(part).is_some());
+        let depends_on_fields = keyword.starts_with("unevaluated") && is_composed;
+        depends_on_fields && fields(self.old_document, old) != fields(self.new_document, new)
+    }
+
+    /// Compares references that are external, or that `resolve` cannot follow.
+    fn compare_unresolved_references(&mut self, field: &str, old: &Value, new: &Value) {
+        let before = old.get("$ref").filter(|_| resolve(self.old_document, old).is_none());
+        let after = new.get("$ref").filter(|_| resolve(self.new_document, new).is_none());
+
+        let points_into_document = before.and_then(Value::as_str).is_some_and(|to| is_internal(self.old_document, to));
+        let target_may_differ = points_into_document && self.old_document != self.new_document;
+        if before != after || target_may_differ {
             self.unclear(field, "$ref");
         }
     }
@@ -207,22 +257,26 @@ impl<'a> Comparison<'a> {
         );
     }
 
-    fn types(&mut self, field: &str, old: &BTreeSet<&str>, new: &BTreeSet<&str>) {
+    fn compare_types(&mut self, field: &str, old: &BTreeSet<&str>, new: &BTreeSet<&str>) {
         let text = |types: &BTreeSet<&str>| types.iter().copied().collect::<Vec<_>>().join(" or ");
-        let accepts = |by: &BTreeSet<&str>, one: &str| by.contains(one) || one == "integer" && by.contains("number");
+        let accepts = |types: &BTreeSet<&str>, name: &str| {
+            types.contains(name) || (name == "integer" && types.contains("number"))
+        };
+
         if old.is_empty() != new.is_empty() {
             return self.unclear(field, "type");
         }
+
         let what = || format!("type changed from {} to {}", text(old), text(new));
-        if !new.iter().all(|one| accepts(old, one)) {
+        if !new.iter().all(|item| accepts(old, item)) {
             self.add(field, Affected::OldConsumers, what());
         }
-        if !old.iter().all(|one| accepts(new, one)) {
+        if !old.iter().all(|item| accepts(new, item)) {
             self.add(field, Affected::NewConsumers, what());
         }
     }
 
-    fn values(&mut self, field: &str, old: Option<Vec<&Value>>, new: Option<Vec<&Value>>) {
+    fn compare_values(&mut self, field: &str, old: Option<Vec<&Value>>, new: Option<Vec<&Value>>) {
         let (old, new) = match (old, new) {
             (None, None) => return,
             (Some(old), Some(new)) => (old, new),
@@ -233,27 +287,33 @@ impl<'a> Comparison<'a> {
                 return self.add(field, Affected::OldConsumers, "no longer restricted to a fixed set of values");
             }
         };
+
         let difference = |some: &[&Value], others: &[&Value]| {
             let difference = some.iter().filter(|value| !others.contains(value));
             difference.map(ToString::to_string).collect::<Vec<_>>().join(", ")
         };
-        let (more, gone) = (difference(&new, &old), difference(&old, &new));
-        if !more.is_empty() {
-            self.add(field, Affected::OldConsumers, format!("allowed values added: {more}"));
+        let added = difference(&new, &old);
+        let removed = difference(&old, &new);
+
+        if !added.is_empty() {
+            self.add(field, Affected::OldConsumers, format!("allowed values added: {added}"));
         }
-        if !gone.is_empty() {
-            self.add(field, Affected::NewConsumers, format!("allowed values removed: {gone}"));
+        if !removed.is_empty() {
+            self.add(field, Affected::NewConsumers, format!("allowed values removed: {removed}"));
         }
     }
 
-    fn properties(&mut self, field: &str, old: &'a Value, new: &'a Value) {
-        let (before, now) = (properties(old), properties(new));
-        let names = before.into_iter().chain(now).flat_map(Map::keys).map(String::as_str);
+    fn compare_properties(&mut self, field: &str, old: &'a Value, new: &'a Value) {
+        let old_properties = properties(old);
+        let new_properties = properties(new);
+        let names = old_properties.into_iter().chain(new_properties).flat_map(Map::keys).map(String::as_str);
+
         for name in names.chain(required(old)).chain(required(new)).collect::<BTreeSet<_>>() {
             let path = if field.is_empty() { name.to_owned() } else { format!("{field}.{name}") };
-            let (was_required, is_required) =
-                (required(old).any(|one| one == name), required(new).any(|one| one == name));
-            match (before.and_then(|all| all.get(name)), now.and_then(|all| all.get(name))) {
+            let was_required = required(old).any(|item| item == name);
+            let is_required = required(new).any(|item| item == name);
+
+            match (old_properties.and_then(|all| all.get(name)), new_properties.and_then(|all| all.get(name))) {
                 (Some(_), None) => {
                     self.add(&path, Affected::OldConsumers, "field removed");
                     if forbids_additional_fields(new) {
@@ -272,14 +332,15 @@ impl<'a> Comparison<'a> {
                         "field added, but the old schema forbids additional fields",
                     );
                 }
-                (None, Some(is)) => {
+                (None, Some(after)) => {
                     if let Some(others) = old.get("additionalProperties").filter(|others| others.is_object()) {
-                        self.compare(&path, others, is);
+                        self.compare(&path, others, after);
                     }
                 }
-                (Some(was), Some(is)) => self.compare(&path, was, is),
+                (Some(before), Some(after)) => self.compare(&path, before, after),
                 _ => {}
             }
+
             if was_required && !is_required {
                 self.add(&path, Affected::OldConsumers, "changed from required to optional");
             }
@@ -297,13 +358,28 @@ fn resolve<'a>(document: &'a Value, schema: &Value) -> Option<&'a Value> {
     document.pointer(pointer).filter(|_| file.is_empty() || ends_with(own, file))
 }
 
+/// Whether no keyword other than `$ref` constrains the schema's values.
+fn is_bare_reference(schema: &Value) -> bool {
+    keywords(schema).all(|keyword| keyword == "$ref" || NON_VALIDATING.contains(&keyword))
+}
+
+/// Whether the keyword is a reference, or its value may contain one.
+fn has_reference(schema: &Value, keyword: &str) -> bool {
+    if REFERENCES.contains(&keyword) {
+        return true;
+    }
+
+    let text = schema[keyword].to_string();
+    REFERENCES.iter().any(|name| text.contains(&format!("\"{name}\"")))
+}
+
 fn keywords(schema: &Value) -> impl Iterator<Item = &str> {
     schema.as_object().into_iter().flat_map(Map::keys).map(String::as_str)
 }
 
 fn types(schema: &Value) -> BTreeSet<&str> {
     match schema.get("type") {
-        Some(Value::String(one)) => BTreeSet::from([one.as_str()]),
+        Some(Value::String(item)) => BTreeSet::from([item.as_str()]),
         Some(Value::Array(several)) => several.iter().filter_map(Value::as_str).collect(),
         _ => BTreeSet::new(),
     }
@@ -312,7 +388,7 @@ fn types(schema: &Value) -> BTreeSet<&str> {
 fn values(schema: &Value) -> Option<Vec<&Value>> {
     match (schema.get("enum"), schema.get("const")) {
         (Some(Value::Array(values)), _) => Some(values.iter().collect()),
-        (_, one) => one.map(|value| vec![value]),
+        (_, item) => item.map(|value| vec![value]),
     }
 }
 
@@ -326,23 +402,31 @@ fn required(schema: &Value) -> impl Iterator<Item = &str> {
 
 /// Everything that a schema and the schemas it includes evaluate: field names, tuple lengths and external references.
 fn fields<'a>(document: &'a Value, schema: &'a Value) -> BTreeSet<String> {
-    let (mut fields, mut seen, mut parts) = (BTreeSet::new(), BTreeSet::new(), vec![schema]);
+    let mut fields = BTreeSet::new();
+    let mut seen = BTreeSet::new();
+    let mut parts = vec![schema];
+
     while let Some(part) = parts.pop() {
         if !seen.insert(std::ptr::from_ref(part) as usize) {
             continue;
         }
+
         match (resolve(document, part), part.get("$ref")) {
-            (Some(there), _) => parts.push(there),
-            (None, Some(out)) => _ = fields.insert(out.to_string()),
+            (Some(target), _) => parts.push(target),
+            (None, Some(unresolved)) => {
+                fields.insert(unresolved.to_string());
+            }
             (None, None) => {}
         }
+
         for keyword in ["properties", "patternProperties"] {
             fields.extend(part.get(keyword).and_then(Value::as_object).into_iter().flat_map(Map::keys).cloned());
         }
         for keyword in ["additionalProperties", "items", "contains"] {
             fields.extend(part.get(keyword).map(|_| keyword.to_owned()));
         }
-        fields.extend(part.get("prefixItems").and_then(Value::as_array).map(|places| places.len().to_string()));
+        fields.extend(part.get("prefixItems").and_then(Value::as_array).map(|items| items.len().to_string()));
+
         parts.extend(["if", "then", "else"].iter().filter_map(|keyword| part.get(keyword)));
         let several = ["allOf", "anyOf", "oneOf"].iter().filter_map(|keyword| part.get(keyword)?.as_array());
         parts.extend(several.flatten());
@@ -372,7 +456,7 @@ mod tests {
     }
 
     #[test]
-    fn what_consumers_of_both_versions_can_read_is_compatible() {
+    fn optional_fields_and_descriptions_are_compatible() {
         let old = order(json!({"total": {"type": "number"}}), json!(["total"]));
         for new in [
             old.clone(),
@@ -381,9 +465,21 @@ mod tests {
         ] {
             assert_eq!(changes(&old, &new), [""; 0]);
         }
-        let paid = |note| json!({"properties": {"by": {"oneOf": [{"properties": {"card": {}}}], "unevaluatedProperties": false}, "note": note}});
+
+        let paid = |note| {
+            json!({
+                "properties": {"by": {"oneOf": [{"properties": {"card": {}}}], "unevaluatedProperties": false}, "note": note},
+            })
+        };
         assert_eq!(changes(&paid(json!({})), &paid(json!({"description": "free text"}))), [""; 0]);
-        let base = |id| json!({"allOf": [{"$ref": "#/$defs/s"}], "unevaluatedProperties": false, "$defs": {"s": {"properties": {"id": id}}}});
+
+        let base = |id| {
+            json!({
+                "allOf": [{"$ref": "#/$defs/s"}],
+                "unevaluatedProperties": false,
+                "$defs": {"s": {"properties": {"id": id}}},
+            })
+        };
         assert_eq!(changes(&base(json!({})), &base(json!({"description": "its number"}))), [""; 0]);
     }
 
@@ -391,6 +487,7 @@ mod tests {
     fn removed_and_required_fields_and_changed_types_break() {
         let old = order(json!({"note": {"type": "string"}, "total": {"type": "integer"}}), json!(["total"]));
         let new = order(json!({"currency": {"type": "string"}, "total": {"type": "string"}}), json!(["currency"]));
+
         assert_eq!(
             changes(&old, &new),
             [
@@ -407,13 +504,16 @@ mod tests {
     fn a_wider_type_or_choice_breaks_old_consumers_only() {
         let old = order(json!({"state": {"enum": ["new", "paid"]}, "total": {"type": "integer"}}), json!([]));
         let new = order(json!({"state": {"enum": ["new", "paid", "sent"]}, "total": {"type": "number"}}), json!([]));
-        let (there, back) = (breaking_changes(&old, &new), breaking_changes(&new, &old));
-        assert_eq!(there.iter().map(|b| b.breaks).collect::<Vec<_>>(), [Affected::OldConsumers; 2]);
-        assert_eq!(back.iter().map(|b| b.breaks).collect::<Vec<_>>(), [Affected::NewConsumers; 2]);
+
+        let widened = breaking_changes(&old, &new);
+        let narrowed = breaking_changes(&new, &old);
+
+        assert_eq!(widened.iter().map(|b| b.breaks).collect::<Vec<_>>(), [Affected::OldConsumers; 2]);
+        assert_eq!(narrowed.iter().map(|b| b.breaks).collect::<Vec<_>>(), [Affected::NewConsumers; 2]);
     }
 
     #[test]
-    fn what_one_schema_asks_for_and_the_other_does_not_know_breaking_changes() {
+    fn indirect_constraints_are_compared() {
         for (old, new, affected) in [
             (json!({"required": ["a"]}), json!({"required": ["a", "b"]}), Affected::NewConsumers),
             (json!({"anyOf": [{"required": ["a"]}]}), json!({"anyOf": [{}]}), Affected::OldConsumers),
@@ -428,8 +528,16 @@ mod tests {
                 Affected::OldConsumers,
             ),
             (
-                json!({"$id": "https://shop/o.json", "properties": {"a": {"$ref": "o.json#/$defs/s"}}, "$defs": {"s": {"type": "integer"}}}),
-                json!({"$id": "https://shop/o.json", "properties": {"a": {"$ref": "o.json#/$defs/s"}}, "$defs": {"s": {"type": "number"}}}),
+                json!({
+                    "$id": "https://shop/o.json",
+                    "properties": {"a": {"$ref": "o.json#/$defs/s"}},
+                    "$defs": {"s": {"type": "integer"}},
+                }),
+                json!({
+                    "$id": "https://shop/o.json",
+                    "properties": {"a": {"$ref": "o.json#/$defs/s"}},
+                    "$defs": {"s": {"type": "number"}},
+                }),
                 Affected::OldConsumers,
             ),
             (
@@ -448,25 +556,30 @@ mod tests {
 
     #[test]
     fn references_to_other_files_are_named() {
-        let money = json!({"$id": "order.json", "properties": {"total": {"$ref": "money.json#/usd"}, "of": [{"$ref": "#/a"}, {"$ref": "order.json#/a"}]}, "a": {}});
+        let money = json!({
+            "$id": "order.json",
+            "properties": {"total": {"$ref": "money.json#/usd"}, "of": [{"$ref": "#/a"}, {"$ref": "order.json#/a"}]},
+            "a": {},
+        });
         assert_eq!(external_references(&money).into_iter().collect::<Vec<_>>(), ["money.json#/usd"]);
     }
 
     #[test]
-    fn a_change_behind_references_lists_and_choices_is_found_also_where_a_schema_holds_itself() {
+    fn finds_a_change_in_a_recursive_schema() {
         let schema = |city: Value| {
             json!({
                 "properties": {"stops": {"type": "array", "items": {"anyOf": [{"$ref": "#/$defs/stop"}, {"type": "null"}]}}},
                 "$defs": {"stop": {"properties": {"city": city, "next": {"$ref": "#/$defs/stop"}}}},
             })
         };
+
         let found = changes(&schema(json!({"type": "string"})), &schema(json!({"type": "array"})));
         assert_eq!(found[0], "stops[].city: OldConsumers: type changed from string to array");
         assert_eq!(found.len(), 2, "{found:?}");
     }
 
     #[test]
-    fn what_is_not_understood_is_never_called_compatible() {
+    fn unsupported_changes_are_unclear() {
         for (old, new) in [
             (json!({"pattern": "a"}), json!({"pattern": "b"})),
             (json!({"a keyword of tomorrow": 1}), json!({})),
@@ -491,16 +604,30 @@ mod tests {
                 json!({"$ref": "https://shop/s.json", "$defs": {"s": {"$id": "s.json", "type": "string"}}}),
             ),
             (
-                json!({"$defs": {"id": {}, "c": {"$id": "c", "items": {"$ref": "#/$defs/id"}, "$defs": {"id": {"type": "integer"}}}}, "items": {"$ref": "#/$defs/c"}}),
-                json!({"$defs": {"id": {}, "c": {"$id": "c", "items": {"$ref": "#/$defs/id"}, "$defs": {"id": {"type": "string"}}}}, "items": {"$ref": "#/$defs/c"}}),
+                json!({
+                    "$defs": {"id": {}, "c": {"$id": "c", "items": {"$ref": "#/$defs/id"}, "$defs": {"id": {"type": "integer"}}}},
+                    "items": {"$ref": "#/$defs/c"},
+                }),
+                json!({
+                    "$defs": {"id": {}, "c": {"$id": "c", "items": {"$ref": "#/$defs/id"}, "$defs": {"id": {"type": "string"}}}},
+                    "items": {"$ref": "#/$defs/c"},
+                }),
             ),
             (
                 json!({"$dynamicRef": "#s", "$defs": {"s": {"$dynamicAnchor": "s", "type": "string"}}}),
                 json!({"$dynamicRef": "#s", "$defs": {"s": {"$dynamicAnchor": "s", "type": "number"}}}),
             ),
             (
-                json!({"allOf": [{"$ref": "#/$defs/s"}], "unevaluatedProperties": false, "$defs": {"s": {"properties": {"a": {}}}}}),
-                json!({"allOf": [{"$ref": "#/$defs/s"}], "unevaluatedProperties": false, "$defs": {"s": {"properties": {"a": {}, "b": {}}}}}),
+                json!({
+                    "allOf": [{"$ref": "#/$defs/s"}],
+                    "unevaluatedProperties": false,
+                    "$defs": {"s": {"properties": {"a": {}}}},
+                }),
+                json!({
+                    "allOf": [{"$ref": "#/$defs/s"}],
+                    "unevaluatedProperties": false,
+                    "$defs": {"s": {"properties": {"a": {}, "b": {}}}},
+                }),
             ),
         ] {
             assert_eq!(

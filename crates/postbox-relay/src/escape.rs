@@ -30,7 +30,8 @@ pub(crate) fn json(text: &str) -> String {
 
 /// Text for a chat message: Slack's three escapes, inside a code span so that `@channel` and links stay inert.
 pub(crate) fn chat(text: &str) -> String {
-    format!("`{}`", line(text).replace('&', "&amp;").replace('<', "&lt;").replace('>', "&gt;").replace('`', "'"))
+    let escaped = line(text).replace('&', "&amp;").replace('<', "&lt;").replace('>', "&gt;");
+    format!("`{}`", escaped.replace('`', "'"))
 }
 
 #[cfg(test)]
@@ -46,6 +47,7 @@ mod tests {
     fn json_keeps_its_value() {
         let text = "{\r\n\t\"a\": \"\u{9b}2J\\n\"}";
         let escaped = super::json(text);
+
         assert!(!escaped.contains(['\r', '\u{9b}']), "{escaped:?}");
         assert_eq!(escaped.parse::<Value>().unwrap(), text.parse::<Value>().unwrap());
     }

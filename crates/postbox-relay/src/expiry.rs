@@ -30,7 +30,7 @@ impl Expiry {
 
     /// `None` for a database without SQL.
     pub(crate) fn new(database: Database<'_>) -> Option<Expiry> {
-        // Whoever keeps events only briefly wants their traces gone soon too.
+        // A short retention means that the records about those events should be deleted soon too.
         let interval = (database.section.retention / 8).clamp(PAUSE, INTERVAL_MAX);
 
         database.product_without_sql().is_none().then(|| Expiry { location: database.location(), interval })
@@ -61,9 +61,16 @@ impl Expiry {
         }
     }
 
-    /// Whether the round has finished its work. The stream or the receiver reports a database that fails.
+    /// Returns whether the round deleted all expired rows, or `None` if it failed or timed out.
     async fn try_round(&self) -> Option<bool> {
         let result = timeout(ROUND_TIMEOUT, Box::pin(expiry::expire(&self.location))).await.ok()?;
-        result.inspect_err(|error| tracing::debug!(error = with_causes(error), "could not delete expired rows")).ok()
+        match result {
+            Ok(is_finished) => Some(is_finished),
+            Err(error) => {
+                // The stream or the receiver already reports a database that fails.
+                tracing::debug!(error = with_causes(&error), "could not delete expired rows");
+                None
+            }
+        }
     }
 }

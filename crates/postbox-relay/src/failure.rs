@@ -26,7 +26,7 @@ pub struct Failure {
     pub code: Code,
     /// The problem.
     pub what: String,
-    /// How to fix the problem, unless `what` already contains a hint.
+    /// The hint on how to fix the problem, unless `what` already contains one.
     pub remedy: Option<String>,
 }
 
@@ -35,14 +35,17 @@ impl Failure {
     pub fn failed(what: impl Into<String>) -> Failure {
         Failure { code: Code::Failed, what: what.into(), remedy: None }
     }
+
     /// A failure with [`Code::Usage`].
     pub fn usage(what: impl Into<String>) -> Failure {
         Failure { code: Code::Usage, what: what.into(), remedy: None }
     }
-    /// A failure with [`Code::Unwell`].
+
+    /// A failure with [`Code::Unwell`]: the command ran, but found a problem or no matching event.
     pub fn unwell(what: impl Into<String>) -> Failure {
         Failure { code: Code::Unwell, what: what.into(), remedy: None }
     }
+
     /// Adds a hint.
     pub fn remedy(mut self, remedy: impl Into<String>) -> Failure {
         self.remedy = Some(remedy.into());
@@ -82,14 +85,20 @@ impl From<std::io::Error> for Failure {
 pub fn with_causes<E: Error + Display>(error: &E) -> String {
     let mut text = error.to_string();
     let mut cause = error.source();
+
     while let Some(error) = cause {
         let line = error.to_string();
-        // The PostgreSQL driver repeats the server's message behind "db error" and "ERROR: ".
-        let words = line.rsplit("ERROR: ").next().unwrap_or(&line);
-        if words != "db error" && !text.contains(words) {
+        if !is_repetition(&line, &text) {
             text = format!("{text}: {line}");
         }
         cause = error.source();
     }
     text
+}
+
+/// Whether a cause adds nothing to the text so far. This compares wording, and affects only what is printed.
+fn is_repetition(cause: &str, text: &str) -> bool {
+    // The PostgreSQL driver repeats the server's message behind "db error" and "ERROR: ".
+    let message = cause.rsplit("ERROR: ").next().unwrap_or(cause);
+    message == "db error" || text.contains(message)
 }

@@ -16,8 +16,11 @@ pub(crate) fn operator() -> String {
 #[cfg(unix)]
 fn account() -> Option<String> {
     use std::os::unix::fs::MetadataExt;
+
     let id = std::fs::metadata("/proc/self").ok()?.uid().to_string();
     let accounts = std::fs::read_to_string("/etc/passwd").unwrap_or_default();
+
+    // Each line starts with `name:password:uid`.
     let name = accounts.lines().find_map(|line| {
         let mut fields = line.split(':');
         let name = fields.next()?;

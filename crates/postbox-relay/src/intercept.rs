@@ -29,13 +29,16 @@ struct Intercepted {
 }
 
 impl Intercepted {
+    /// Sends the messages that the interceptor allows, and merges their outcomes with its errors, in the batch's order.
     async fn send_allowed(&self, batch: &[Message]) -> Vec<Outcome> {
         let verdicts = Vec::from_iter(batch.iter().map(|message| self.interceptor.before(message)));
         let allowed = batch.iter().zip(&verdicts).filter(|(_, verdict)| verdict.is_ok());
         let allowed = Vec::from_iter(allowed.map(|(message, _)| message.clone()));
+
         let outcomes = if allowed.is_empty() { Vec::new() } else { (*self.sink).dyn_send(&allowed).await };
         let mut outcomes =
             allowed.iter().zip(outcomes).map(|(message, outcome)| self.interceptor.after(message, outcome));
+
         verdicts
             .into_iter()
             .filter_map(|verdict| if verdict.is_ok() { outcomes.next() } else { Some(verdict) })

@@ -33,22 +33,21 @@ pub(crate) async fn report(console: Console, streams: Vec<(Arc<str>, Arc<StreamC
         Progress { name, counters, before, sampled_at: now }
     };
     let mut streams: Vec<Progress> = streams.into_iter().map(track).collect();
+
     if !is_terminal() || streams.is_empty() {
         return log_periodically(&mut streams, &monitors).await;
     }
+
     for drawn in 0.. {
         tokio::time::sleep(DRAW_INTERVAL).await;
+
         let line = |progress: &mut Progress| {
             let (now, rate) = progress.sample();
-            live_line(
-                &progress.name,
-                &now,
-                rate,
-                stream_status(&monitors, &progress.name).as_ref(),
-                progress.blocked_label(),
-            )
+            let status = stream_status(&monitors, &progress.name);
+            live_line(&progress.name, &now, rate, status.as_ref(), progress.blocked_label())
         };
         let lines: Vec<String> = streams.iter_mut().map(line).collect();
+
         // Show the streams in rotation, because one truncated line would hide the last ones.
         console.draw(&clip(&lines[drawn / DRAWS_PER_STREAM % lines.len()]));
     }
@@ -65,7 +64,8 @@ async fn log_periodically(streams: &mut [Progress], monitors: &[Monitor]) {
 
 /// `None` while the database is unavailable. The relay logs that error itself, and the counters are still shown.
 fn stream_status(monitors: &[Monitor], stream: &str) -> Option<StreamStatus> {
-    monitors.iter().find(|monitor| monitor.served.iter().any(|served| *served.stream == *stream))?.stream_status(stream)
+    let monitor = monitors.iter().find(|monitor| monitor.served.iter().any(|served| *served.stream == *stream))?;
+    monitor.stream_status(stream)
 }
 
 impl Progress {
@@ -81,8 +81,10 @@ impl Progress {
 
     /// Returns the current counters, and the events published per second since the previous sample.
     fn sample(&mut self) -> (Snapshot, f64) {
-        let (now, elapsed) = (self.counters.snapshot(), self.sampled_at.elapsed().as_secs_f64());
+        let now = self.counters.snapshot();
+        let elapsed = self.sampled_at.elapsed().as_secs_f64();
         let rate = (now.published - self.before.published) as f64 / elapsed.max(0.001);
+
         self.before = now.clone();
         self.sampled_at = Instant::now();
         (now, rate)
@@ -96,9 +98,12 @@ fn log(progress: &mut Progress, status: Option<&StreamStatus>) {
     if now == before {
         return;
     }
+
     let Snapshot { published, retried, dead, in_hand: in_flight, leading, paused, .. } = now;
     let paused = paused || progress.counters.is_paused_by_operator();
-    let (rate, lag, held) = (rate.round(), status.map(lag), status.map(held));
+    let rate = rate.round();
+    let lag = status.map(lag);
+    let held = status.map(held);
     tracing::info!(stream = %progress.name, published, rate, lag, held, in_flight, retried, dead, leading, paused, "progress");
 }
 
@@ -114,20 +119,24 @@ fn held(status: &StreamStatus) -> u64 {
 
 fn live_line(name: &str, now: &Snapshot, rate: f64, status: Option<&StreamStatus>, blocked_label: &str) -> String {
     // An error with neither a lease nor a status means that the database is unavailable.
-    let paused = now.paused || !now.leading && status.is_none() && now.last_error.is_some();
+    let is_database_unavailable = !now.leading && status.is_none() && now.last_error.is_some();
+    let paused = now.paused || is_database_unavailable;
     let state = match (now.leading, paused) {
         _ if !blocked_label.is_empty() => blocked_label,
         (_, true) => " PAUSED",
         (false, false) => " standing by",
         (true, false) => "",
     };
+
     // The most important values come first, because the line may be truncated.
     let mut line = format!("{name}{state}: {rate:.0}/s");
     if let Some(status) = status {
         line.push_str(&format!(", lag {}, held {}, dead {}", lag(status), held(status), status.dead));
     }
     line.push_str(&format!(", {} published, in flight {}", now.published, now.in_hand));
-    if let (true, Some(error)) = (paused || !blocked_label.is_empty(), &now.last_error) {
+
+    let is_stalled = paused || !blocked_label.is_empty();
+    if is_stalled && let Some(error) = &now.last_error {
         line.push_str(&format!(": {}", crate::escape::line(error)));
     }
     line
@@ -146,15 +155,17 @@ mod tests {
     use std::pin::pin;
 
     #[tokio::test(start_paused = true)]
-    async fn the_log_tells_counters_that_have_moved_every_half_minute() {
+    async fn changed_counters_are_logged_periodically() {
         let output = tempfile::NamedTempFile::new().unwrap();
         let writer = Arc::new(output.reopen().unwrap());
         let subscriber = tracing_subscriber::fmt().with_writer(writer).with_ansi(false).finish();
         let _default = tracing::subscriber::set_default(subscriber);
+
         let before = Snapshot { dead: 1, ..Snapshot::default() }; // differs from the current counters
         let mut streams =
             [Progress { name: "main".into(), counters: Arc::default(), before, sampled_at: Instant::now() }];
         let mut logging = pin!(log_periodically(&mut streams, &[]));
+
         for (after, lines) in [(29, 0), (2, 1), (60, 1)] {
             assert!(tokio::time::timeout(Duration::from_secs(after), &mut logging).await.is_err());
             let output = std::fs::read_to_string(output.path()).unwrap();
@@ -163,19 +174,24 @@ mod tests {
     }
 
     #[test]
-    fn the_live_line_says_what_matters_and_fits() {
+    fn the_live_line_shows_the_state_and_fits() {
         let mut now = Snapshot { published: 1234, in_hand: 7, leading: true, ..Snapshot::default() };
         let lag = Some(Duration::from_millis(63_250));
         let status = StreamStatus { oldest_unpublished: lag, retry: 1, waiting: 2, dead: 4, ..Default::default() };
+
         let line = live_line("main", &now, 99.6, Some(&status), "");
         assert_eq!(line, "main: 100/s, lag 63s, held 3, dead 4, 1234 published, in flight 7");
-        (now.paused, now.last_error) = (true, Some("the broker is unreachable, and this is a long text".into()));
+
+        now.paused = true;
+        now.last_error = Some("the broker is unreachable, and this is a long text".into());
         let line = clip(&live_line("main", &now, 0.0, Some(&status), ""));
         assert!(
             line.starts_with("main PAUSED: 0/s, lag 63s, held 3, dead 4") && line.chars().count() == WIDTH,
             "{line}"
         );
-        (now.paused, now.leading) = (false, false);
+
+        now.paused = false;
+        now.leading = false;
         assert!(live_line("main", &now, 0.0, None, "").starts_with("main PAUSED: "), "the database is unavailable");
         assert!(live_line("main", &now, 0.0, Some(&status), "").starts_with("main standing by: "));
         assert!(live_line("main", &now, 0.0, Some(&status), " REFUSED").starts_with("main REFUSED: "));

@@ -14,6 +14,7 @@ fn assert_current(page: &str, generated: &str) {
     let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../docs/reference").join(page);
     let text = std::fs::read_to_string(&path).unwrap();
     let (introduction, committed) = text.split_once(MARKER).unwrap();
+
     if std::env::var_os("UPDATE_DOCS").is_some() {
         std::fs::write(path, [introduction, MARKER, generated].concat()).unwrap();
     } else {
@@ -28,9 +29,11 @@ fn help_sections(command: &mut clap::Command) -> String {
     let help = command.render_help().to_string();
     let lines = help.lines().filter(|line| command.get_name() == "postbox" || !is_global(line));
     let help = lines.flat_map(|line| [line.trim_end(), "\n"]).collect::<String>();
+
     // Removes a heading that has no options left.
     let help = (help + "\n").replace("\nOptions:\n\n", "\n").trim_end().to_owned() + "\n";
     let section = format!("\n## {}\n\n```text\n{help}```\n", command.get_bin_name().unwrap_or("postbox"));
+
     // These have their own pages.
     let on_this_page = command
         .get_subcommands_mut()
@@ -43,6 +46,7 @@ fn help_sections(command: &mut clap::Command) -> String {
 fn commands() {
     let mut cli = Cli::command();
     cli.build();
+
     assert_current("commands.md", &help_sections(&mut cli));
     assert_current("consumer-commands.md", &help_sections(cli.find_subcommand_mut("consumers").unwrap()));
     assert_current("event-commands.md", &help_sections(cli.find_subcommand_mut("events").unwrap()));
@@ -58,6 +62,7 @@ fn configuration() {
         let Some((key, value)) = setting else {
             return format!("\n## `[{table}]`\n\n{description}\n\n| Key | Default | Description |\n|---|---|---|\n");
         };
+
         match (description.split_once(" Default: "), description.strip_prefix("Required. ").map(|d| (d, "required"))) {
             (Some((about, default)), _) | (_, Some((about, default))) => {
                 format!("| `{key}` | {default} | {about} Example: `{value}` |\n")
@@ -65,5 +70,6 @@ fn configuration() {
             _ => format!("| `{key}` | `{value}` | {description} |\n"),
         }
     });
+
     assert_current("configuration.md", &lines.collect::<String>());
 }

@@ -1,4 +1,7 @@
 //! Runs the configured streams and receivers, in the `postbox` binary or embedded in an application.
+//!
+//! A stream is *refused* if its source cannot run until an operator fixes something, such as a missing table or
+//! privilege. The runner retries such a stream, and gives up only if all streams are refused at startup.
 
 use crate::config::{Config, Listen, MAIN_STREAM, Settings};
 use crate::dashboard::Dashboard;
@@ -19,7 +22,8 @@ use tokio::net::TcpListener;
 use tokio::sync::watch::{self, channel};
 use tokio::task::JoinSet;
 
-/// Runs every configured stream and receiver until `stop` resolves, then drains within `relay.drain_timeout` and releases the leases.
+/// Runs every configured stream and receiver until `stop` resolves, then drains within `relay.drain_timeout` and
+/// releases the leases.
 ///
 /// The relay waits out database and broker outages, and logs them through `tracing`. It serves metrics only if
 /// `http.listen` names an address, and the dashboard only if `[dashboard]` exists.
@@ -33,6 +37,7 @@ pub async fn run_with(settings: &Settings, stop: impl Future<Output = ()> + Send
     let listener = http::bind(settings.http.listen.or(Some(Listen::Off))).await?;
     let monitors = runner.monitors(&Service::new(settings));
     let _dashboard = Dashboard::start(settings, settings.dashboard.as_ref(), monitors.clone())?;
+
     tokio::select! {
         outcome = runner.run(stop) => outcome,
         () = monitor_and_serve(monitors, listener) => unreachable!("monitoring runs until it is dropped"),
@@ -57,8 +62,8 @@ pub async fn migrate_with(settings: &Settings) -> Result<(), Failure> {
     migrate_all(settings, Duration::ZERO).await?.map_or(Ok(()), Err)
 }
 
-/// [`migrate_with`], but a tenant's failure is no error: each is logged, and the first one is returned. The
-/// consumers count as declared by a running process for `lifetime`.
+/// Like [`migrate_with`], but logs each tenant's failure, and returns the first one inside `Ok`. The consumers count
+/// as declared by a running process for `lifetime`.
 pub(crate) async fn migrate_all(settings: &Settings, lifetime: Duration) -> Result<Option<Failure>, Error> {
     if settings.tenants.is_none() {
         return migrate_databases(settings, lifetime).await.map(|()| None);
@@ -83,9 +88,10 @@ async fn migrate_databases(settings: &Settings, lifetime: Duration) -> Result<()
         service.migrate(database, "outbox").await.map_err(|error| error.in_database(database))?;
     }
 
-    // Without a configured consumer, the queue awaits those that workers or migrations declare.
+    // Even without a configured consumer, install the queue for those that workers or migrations declare later.
     let mut queues = settings.queues();
-    if settings.stream.get(MAIN_STREAM).is_some_and(|main| !main.prints()) && queues.is_empty() {
+    let main_has_sink = settings.stream.get(MAIN_STREAM).is_some_and(|main| !main.prints());
+    if main_has_sink && queues.is_empty() {
         queues = settings.possible_queues();
     }
 
@@ -118,8 +124,8 @@ pub(crate) async fn monitor_and_serve(monitors: Arc<[Monitor]>, listener: Option
 
 /// The backoff of a refused stream starts at one second and doubles up to this limit.
 const BACKOFF_MAX: Duration = Duration::from_secs(60);
-/// The limit beside an application, whose own migrations may create the tables while it starts.
-const BACKOFF_MAX_OUTLASTING: Duration = Duration::from_secs(4);
+/// The limit under `postbox run`, where the application's own migrations may create the tables while it starts.
+const BACKOFF_MAX_WITH_APPLICATION: Duration = Duration::from_secs(4);
 
 /// The streams and receivers of a configuration, built but not started.
 pub struct Runner {
@@ -129,8 +135,8 @@ pub struct Runner {
     pub(crate) expiries: Vec<Expiry>,
     /// With `[tenants]`, this runs the streams, and the other fields are empty.
     tenants: Option<Tenants>,
-    /// Whether to go on even if every stream is refused from the start.
-    outlasts_refusals: bool,
+    /// Whether to keep retrying even if every stream is refused at startup.
+    always_retries: bool,
 }
 
 impl Runner {
@@ -151,18 +157,11 @@ impl Runner {
 
     pub(crate) fn of_streams(streams: Vec<NamedStream>) -> Runner {
         let reporters = Reporters::default();
-        Runner {
-            streams,
-            reporters,
-            receivers: Vec::new(),
-            expiries: Vec::new(),
-            tenants: None,
-            outlasts_refusals: false,
-        }
+        Runner { streams, reporters, receivers: Vec::new(), expiries: Vec::new(), tenants: None, always_retries: false }
     }
 
-    pub(crate) fn outlasting_refusals(self) -> Runner {
-        Runner { outlasts_refusals: true, ..self }
+    pub(crate) fn always_retrying(self) -> Runner {
+        Runner { always_retries: true, ..self }
     }
 
     pub(crate) fn monitors(&self, service: &Service) -> Arc<[Monitor]> {
@@ -170,7 +169,9 @@ impl Runner {
             Some(tenants) => Arc::new([Monitor::of_tenants(&service.settings, tenants)]),
             None => {
                 let monitors = Monitor::all(service, &self.streams, &self.receivers);
-                monitors.iter().for_each(|monitor| monitor.attach(&self.reporters));
+                for monitor in monitors.iter() {
+                    monitor.attach(&self.reporters);
+                }
                 monitors
             }
         }
@@ -202,11 +203,12 @@ impl Runner {
     /// Every stream was refused before any of them acquired a lease. The error is that of the last stream.
     pub async fn run(self, stop: impl Future<Output = ()> + Send) -> Result<Stopped, Failure> {
         let (stopping, stopped) = channel(false);
-        let all = Arc::new(Startup {
+        let startup = Arc::new(Startup {
             counters: self.counters(),
             not_refused: AtomicUsize::new(self.streams.len()),
-            outlasts_refusals: self.outlasts_refusals,
+            always_retries: self.always_retries,
         });
+
         // Dropping the set ends its tasks.
         let _expiring = JoinSet::from_iter(self.expiries.into_iter().map(Expiry::run));
 
@@ -220,8 +222,9 @@ impl Runner {
                     Ok(Stopped::Clean)
                 });
             }
-            running.spawn(supervise(stream, all.clone(), stopped.clone()));
+            running.spawn(supervise(stream, startup.clone(), stopped.clone()));
         }
+
         for receiver in self.receivers {
             let stopped = stopped.clone();
             running.spawn(async move {
@@ -229,9 +232,11 @@ impl Runner {
                 Ok(Stopped::Clean)
             });
         }
+
         if let Some(tenants) = self.tenants {
             running.spawn(async move { Ok(Box::pin(tenants.run(stopped)).await) });
         }
+
         let mut stop = std::pin::pin!(stop);
         let mut outcome = Ok(Stopped::Clean);
         loop {
@@ -243,6 +248,7 @@ impl Runner {
                 }
                 ended = running.join_next() => ended,
             };
+
             match ended {
                 None => {
                     if matches!(outcome, Ok(Stopped::Clean)) {
@@ -266,40 +272,50 @@ struct Startup {
     counters: Vec<(Arc<str>, Arc<StreamCounters>)>,
     /// The number of streams that are running or starting.
     not_refused: AtomicUsize,
-    outlasts_refusals: bool,
+    always_retries: bool,
 }
 
 impl Startup {
     /// Counts a refusal. Returns true if all streams are now refused and none has ever held a lease.
     fn refusal_is_fatal(&self) -> bool {
-        let last = self.not_refused.fetch_sub(1, SeqCst) == 1;
-        last && !self.outlasts_refusals && self.counters.iter().all(|(_, counters)| counters.snapshot().tenures == 0)
+        let are_all_refused = self.not_refused.fetch_sub(1, SeqCst) == 1;
+        are_all_refused && !self.always_retries && !self.has_held_lease()
+    }
+
+    fn has_held_lease(&self) -> bool {
+        self.counters.iter().any(|(_, counters)| counters.snapshot().tenures > 0)
     }
 }
 
 /// Runs a stream until the stop signal. A refused stream is retried, so that a fix needs no restart.
 async fn supervise(
     NamedStream { name, stream, .. }: NamedStream,
-    all: Arc<Startup>,
+    startup: Arc<Startup>,
     mut stopped: watch::Receiver<bool>,
 ) -> Result<Stopped, SourceError> {
-    let backoff_max = if all.outlasts_refusals { BACKOFF_MAX_OUTLASTING } else { BACKOFF_MAX };
+    let backoff_max = if startup.always_retries { BACKOFF_MAX_WITH_APPLICATION } else { BACKOFF_MAX };
     let mut backoff = Duration::from_secs(1);
+
     loop {
         // An error means that the sender was dropped, which also stops the stream.
         let stop = async { drop(stopped.wait_for(|stop| *stop).await) };
         let error = match stream.run(stop).await {
             Ok(stopped) => return Ok(stopped),
-            Err(error) if all.refusal_is_fatal() => return Err(error),
+            Err(error) if startup.refusal_is_fatal() => return Err(error),
             Err(error) => with_causes(&error),
         };
-        tracing::error!(stream = %name, %error, again = ?backoff, "the database refused the stream, retrying; other streams continue");
+
+        tracing::error!(
+            stream = %name, %error, again = ?backoff,
+            "the database refused the stream, retrying; other streams continue"
+        );
         tokio::select! {
             biased; // a stop signal wins over the next try
             _ = stopped.wait_for(|stop| *stop) => return Ok(Stopped::Clean),
             () = tokio::time::sleep(backoff) => {}
         }
+
         backoff = backoff_max.min(backoff * 2);
-        all.not_refused.fetch_add(1, SeqCst);
+        startup.not_refused.fetch_add(1, SeqCst);
     }
 }

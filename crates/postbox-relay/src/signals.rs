@@ -29,7 +29,8 @@ pub(crate) struct Signals {
 
 impl Signals {
     pub(crate) fn new() -> io::Result<Signals> {
-        let (interrupt, terminate) = (signal(SignalKind::interrupt())?, signal(SignalKind::terminate())?);
+        let interrupt = signal(SignalKind::interrupt())?;
+        let terminate = signal(SignalKind::terminate())?;
         Ok(Signals { interrupt, terminate })
     }
 
@@ -48,12 +49,14 @@ impl Signals {
         IS_STOPPING.store(true, Relaxed);
         let first_at = Instant::now();
         tracing::info!(signal = first, "stopping; to exit immediately, wait one second and signal again");
+
         tokio::spawn(async move {
             let mut second = self.next().await;
             while first_at.elapsed() < DEBOUNCE_WINDOW {
                 tracing::info!(signal = second, "ignoring a repeated signal within one second");
                 second = self.next().await;
             }
+
             tracing::warn!(signal = second, "exiting immediately; the next relay resends the events in flight");
             crate::console::flush();
             std::process::exit(128 + second);
@@ -69,6 +72,7 @@ pub(crate) async fn stdout_closed() {
             if state.is_write_closed() {
                 return;
             }
+
             // Clears the readiness, so that the next call waits for a change.
             let _ = stdout.try_io(|| Err::<(), _>(io::ErrorKind::WouldBlock.into()));
         }

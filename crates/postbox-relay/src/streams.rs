@@ -141,8 +141,9 @@ fn ready_sink_and_route(settings: &Settings, name: &str) -> Result<(Box<dyn Conn
     Ok((sink, route))
 }
 
+/// Whether the stream's sink must look up the database's consumers, in order to fill their queues.
 fn looks_for_consumers(settings: &Settings, name: &str) -> bool {
-    settings.fills_queues(name) || name == MAIN_STREAM && settings.may_have_subscribers()
+    settings.fills_queues(name) || (name == MAIN_STREAM && settings.may_have_subscribers())
 }
 
 /// If the stream prints by default, its `configured` sink takes the events until there is a consumer.
@@ -189,6 +190,7 @@ pub(crate) fn sink_and_route(settings: &Settings, name: &str) -> Result<(Box<dyn
 
 fn check_destinations(name: &str, stream: &StreamSettings, route: &Route, sink: &dyn Connector) -> Result<(), Failure> {
     let invalid = |key: &str, problem: &str| Failure::usage(format!("stream.{name}{key}: {problem}"));
+
     if let Some(topic) = &stream.dead_topic {
         let invalid = |problem: &str| invalid(".dead_topic", problem);
         if stream.dead == DeadName::Halt {
@@ -198,12 +200,14 @@ fn check_destinations(name: &str, stream: &StreamSettings, route: &Route, sink: 
         if topic.is_empty() {
             return Err(invalid("it is empty").remedy("name a destination, or remove the key"));
         }
+
         sink.validate_dead_letter_destination(topic).map_err(|problem| invalid(&problem))?;
         if route.fixed_topics().any(|live| live == topic) {
             return Err(invalid("it is also the topic of a route, so live consumers would get dead letters")
                 .remedy("give dead letters a destination of their own"));
         }
     }
+
     let fixed = route.fixed_topics().try_for_each(|topic| sink.validate_destination(topic));
     let templates = route.topic_texts().try_for_each(|text| sink.validate_template_text(&text));
     fixed.and(templates).map_err(|problem| invalid(".routes", &problem))
@@ -223,14 +227,21 @@ fn source_config(settings: &Settings, name: &str, stream: &StreamSettings) -> So
         policy: stream.dead.into(),
         letters: stream.dead_topic.is_some(),
         halts: stream.dead == DeadName::Halt,
-        told: match stream.prints() {
-            _ if stream.sink_is_implicit => Told::Nothing,
-            true if stream.unused_sink_table(name).is_some() => Told::Nothing,
-            true => Told::Print,
-            // Like a relay that prints on purpose, this one neither marks the stream nor is refused by a mark.
-            false if settings.needs_no_file(name) => Told::Print,
-            false => Told::Place,
-        },
+        told: sink_mode(settings, name, stream),
         shards: stream.shards,
     }
+}
+
+/// Tells the source whether the stream prints by default, prints on purpose, or has a real destination. The source
+/// marks a stream that has one, so that a relay without a sink cannot print its events by accident.
+fn sink_mode(settings: &Settings, name: &str, stream: &StreamSettings) -> Told {
+    if stream.sink_is_implicit {
+        return Told::Nothing;
+    }
+    if stream.prints() {
+        return if stream.unused_sink_table(name).is_some() { Told::Nothing } else { Told::Print };
+    }
+
+    // Like a relay that prints on purpose, one that needs no file neither marks the stream nor is refused by a mark.
+    if settings.needs_no_file(name) { Told::Print } else { Told::Place }
 }

@@ -28,7 +28,9 @@ pub(crate) async fn run(service: &Service, args: &Args) -> Result<(), Failure> {
     }
 
     let mut report = service.check().await;
-    report.add(console::log_filter().map(|_| Vec::new()).map_err(Failure::from)); // the relay would refuse an invalid RUST_LOG
+    // The relay would refuse an invalid RUST_LOG.
+    report.add(console::log_filter().map(|_| Vec::new()).map_err(Failure::from));
+
     if args.format.json {
         print_json(&json!(report.findings))?;
     } else {

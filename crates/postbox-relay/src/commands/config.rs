@@ -27,10 +27,12 @@ pub(crate) fn load(file: Option<&Path>, environment: &BTreeMap<String, String>) 
 /// Prints a note if a command is about to use the default database before that file exists. The usual cause is a shell
 /// without `DATABASE_URL`.
 pub(crate) fn note_missing_url(settings: &Settings) {
+    if settings.tenants.is_some() {
+        return;
+    }
+
     let is_new = |database: &Database<'_>| database.location().sqlite_path().is_some_and(|path| !path.exists());
-    if settings.tenants.is_none()
-        && settings.databases().iter().any(|database| database.is_default() && is_new(database))
-    {
+    if settings.databases().iter().any(|database| database.is_default() && is_new(database)) {
         console::notice(&format!(
             "note: no database is configured, so postbox uses {DEFAULT_URL}; hint: set DATABASE_URL or source.url"
         ));

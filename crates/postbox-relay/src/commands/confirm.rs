@@ -22,6 +22,7 @@ impl Confirm {
             return Err(Failure::usage("nothing was changed: cannot ask for confirmation without a terminal")
                 .remedy("add --yes"));
         }
+
         console::notice("Continue? [y/N]");
         let mut answer = String::new();
         std::io::stdin().read_line(&mut answer)?;

@@ -24,10 +24,12 @@ pub(crate) struct Args {
 pub(crate) async fn run(settings: &Settings, args: &Args) -> Result<(), Failure> {
     let console = Console::new(settings)?;
     let mut signals = Signals::new()?;
+
     let mut section = settings.dashboard.clone().unwrap_or_default();
-    // "off" addresses only the relays that share the file.
+    // `listen = "off"` applies only to the relays that share the configuration file.
     section.listen = args.listen.map(Listen::At).or(section.listen.filter(|listen| *listen != Listen::Off));
     let dashboard = Dashboard::start(settings, Some(&section), Arc::default())?;
+
     console.notice("Ctrl-C stops the dashboard");
     signals.next().await;
     drop(dashboard);

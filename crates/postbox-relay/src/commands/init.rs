@@ -25,6 +25,10 @@ use std::time::Duration;
 
 /// The longest `detail-type` that EventBridge accepts.
 const EVENTBRIDGE_TYPE_CHARS_MAX: usize = 128;
+/// The largest `--volume`, in events per second.
+const VOLUME_MAX: u32 = 1_000_000;
+/// The longest `--retention`, about ten years.
+const RETENTION_HOURS_MAX: u64 = 3_650 * 24;
 
 #[derive(Clone, Debug, clap::Args)]
 #[command(after_help = "\
@@ -74,8 +78,10 @@ pub(crate) fn run(args: &InitArgs) -> Result<(), Failure> {
         return Err(Failure::usage(format!("directory {} is not empty; nothing was written", folder.display()))
             .remedy("choose a new or empty directory with `postbox init FOLDER`"));
     }
+
     let files = project::files(&answers)?;
     write(&folder, &files)?;
+
     explain(&answers);
     console::notice(&format!("created {1} files in {0}; start with {0}/README.md", folder.display(), files.len()));
     Ok(())
@@ -83,9 +89,14 @@ pub(crate) fn run(args: &InitArgs) -> Result<(), Failure> {
 
 fn write(folder: &Path, files: &[project::File]) -> std::io::Result<()> {
     for file in files {
-        let (path, mode) = (folder.join(file.path), if file.is_secret { 0o600 } else { 0o644 });
-        path.parent().map(std::fs::create_dir_all).transpose()?;
-        OpenOptions::new().write(true).create_new(true).mode(mode).open(path)?.write_all(file.text.as_bytes())?;
+        let path = folder.join(file.path);
+        if let Some(parent) = path.parent() {
+            std::fs::create_dir_all(parent)?;
+        }
+
+        let mode = if file.is_secret { 0o600 } else { 0o644 };
+        let mut output = OpenOptions::new().write(true).create_new(true).mode(mode).open(path)?;
+        output.write_all(file.text.as_bytes())?;
     }
     Ok(())
 }
@@ -96,12 +107,14 @@ fn explain(answers: &Answers) {
     console::notice(&format!("recommended source: {}, because {reason}", source::describe(source)));
     let aggregates = Vec::from_iter(names::aggregates(&answers.events).iter().map(|aggregate| aggregate.name));
     console::notice(&format!("aggregate types, within which events are ordered: {}", aggregates.join(", ")));
+
     let sink = answers.sink.name();
     if !project::has_service(answers) {
         console::notice("no service or consumer was generated, because their code needs PostgreSQL");
     } else if !project::has_consumer(answers) {
         console::notice(&format!("no consumer was generated, because `postbox receive` cannot read {sink}"));
     }
+
     for (feature, is_missing) in [
         (sink, !answers.sink.is_built()),
         ("mysql", answers.database == Database::Mysql && !cfg!(feature = "mysql")),
@@ -118,6 +131,7 @@ fn collect_answers(args: &InitArgs) -> Result<Answers, Failure> {
     let domain = ask(domain, "Project name (business domain)", "shop", names::parse_domain)?;
     let Sink(sink) = ask_choice(args.broker, "Sink that receives the events", "kafka")?;
     let language = ask_choice(args.language, "Language of the service", "python")?;
+
     let parse_events = |text: &str| parse_events(text, Sink(sink));
     let events = ask(
         args.events.as_deref().map(parse_events).transpose().map_err(Failure::usage)?,
@@ -125,6 +139,7 @@ fn collect_answers(args: &InitArgs) -> Result<Answers, Failure> {
         if language == Language::Go { "payment.taken" } else { "order.placed" },
         parse_events,
     )?;
+
     let volume = ask(args.volume, "Peak events per second", "100", parse_volume)?;
     let order = ask(
         args.order,
@@ -134,6 +149,7 @@ fn collect_answers(args: &InitArgs) -> Result<Answers, Failure> {
     )?;
     let retention = ask(args.retention, "How long to keep published events", "7d", parse_retention)?;
     let (database, existing) = collect_source_answers(args)?;
+
     Ok(Answers { domain, events, sink, volume, order, retention, language, database, existing })
 }
 
@@ -144,10 +160,14 @@ fn collect_source_answers(args: &InitArgs) -> Result<(Database, Existing), Failu
         (domain, events, broker, volume, order, retention, language),
         (Some(_), Some(_), Some(_), Some(_), Some(_), Some(_), Some(_))
     );
+
     let database = args.database.or(is_scripted.then_some(Database::Postgres));
     let database = ask_choice(database, "Database of the service", "postgres")?;
-    let existing = args.existing.or((is_scripted || database == Database::Dynamodb).then_some(Existing::None));
-    Ok((database, ask_choice(existing, "Where does the application already write its events?", "none")?))
+
+    let skips_prompt = is_scripted || database == Database::Dynamodb;
+    let existing = args.existing.or(skips_prompt.then_some(Existing::None));
+    let existing = ask_choice(existing, "Where does the application already write its events?", "none")?;
+    Ok((database, existing))
 }
 
 fn parse_events(text: &str, Sink(sink): Sink) -> Result<Vec<names::EventType>, String> {
@@ -163,14 +183,17 @@ fn parse_events(text: &str, Sink(sink): Sink) -> Result<Vec<names::EventType>, S
 }
 
 fn parse_volume(text: &str) -> Result<u32, String> {
-    let number =
-        text.replace(",000", "000").replace('_', "").parse().ok().filter(|number| (1..=1_000_000).contains(number));
-    number.ok_or_else(|| format!("invalid volume {text:?}; hint: use a number from 1 to 1000000"))
+    let digits = text.replace(",000", "000").replace('_', "");
+    let number = digits.parse::<u32>().ok().filter(|number| (1..=VOLUME_MAX).contains(number));
+    number.ok_or_else(|| format!("invalid volume {text:?}; hint: use a number from 1 to {VOLUME_MAX}"))
 }
 
 fn parse_retention(text: &str) -> Result<Duration, String> {
     let retention = postbox_input::units::duration(text).map_err(|error| format!("invalid retention: {error}"))?;
-    let is_in_range = (1..=3_650 * 24).contains(&(retention.as_secs() / 3_600));
-    let hint = "use 1 hour to 3650 days, such as 7d or 36h";
-    is_in_range.then_some(retention).ok_or_else(|| format!("invalid retention {text:?}; hint: {hint}"))
+
+    let hours = retention.as_secs() / 3_600;
+    if !(1..=RETENTION_HOURS_MAX).contains(&hours) {
+        return Err(format!("invalid retention {text:?}; hint: use 1 hour to 3650 days, such as 7d or 36h"));
+    }
+    Ok(retention)
 }

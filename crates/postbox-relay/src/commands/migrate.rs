@@ -69,6 +69,7 @@ pub(crate) async fn run(service: &Service, args: &Args) -> Result<(), Failure> {
     if args.print {
         return script::run(service, args);
     }
+
     super::config::note_missing_url(&service.settings);
     console::print_schema_warnings();
 
@@ -83,7 +84,9 @@ pub(crate) async fn run(service: &Service, args: &Args) -> Result<(), Failure> {
         databases.retain(|database| database.name == name);
     }
 
-    if let Some(database) = databases.iter().find(|database| args.stop_archiving && database.section.archive.is_some())
+    let archiving = databases.iter().find(|database| database.section.archive.is_some());
+    if args.stop_archiving
+        && let Some(database) = archiving
     {
         return Err(Failure::usage(format!("--stop-archiving: {}.archive is still set", database.key()))
             .remedy("remove the key from all relays first, or select another source with --source"));
@@ -103,11 +106,15 @@ pub(crate) async fn run(service: &Service, args: &Args) -> Result<(), Failure> {
         if let Some(notice) = Service::commit_order_notice(database).filter(|_| parts.contains(&"outbox")) {
             console::notice(&notice);
         }
+
         if args.stop_archiving && !database.is_queue {
             service.stop_archiving(database).await?;
             console::notice(&database.label("relays now remove expired events without archiving them"));
         }
-        service.restore_routines(database).await?.iter().for_each(|change| console::notice(&database.label(change)));
+
+        for change in service.restore_routines(database).await? {
+            console::notice(&database.label(&change));
+        }
         if parts.contains(&"queue") {
             service.register_consumers(database).await?;
         }
@@ -121,7 +128,7 @@ impl Args {
         self.print
     }
 
-    /// What to do in one database, if its dialect can.
+    /// The request for one database. Fails if its dialect does not support the options.
     fn request<'a>(&'a self, settings: &Settings, database: Database<'a>) -> Result<MigrateRequest<'a>, Failure> {
         let request = MigrateRequest {
             schema: &database.section.schema,
@@ -152,9 +159,11 @@ impl Args {
             _ => !database.is_queue || settings.databases().is_empty(),
         };
         let mut parts = Vec::from_iter(self.parts.iter().map(String::as_str).chain(default).filter(is_here));
-        // Grants and a partial MySQL script concern only the named part.
-        if let Some(queue) =
-            parts.iter().position(|part| *part == "queue").filter(|_| self.roles.is_none() && self.from.is_none())
+
+        // The queue needs the inbox first. Grants and a partial script concern only the named part, though.
+        let adds_inbox = self.roles.is_none() && self.from.is_none();
+        if adds_inbox
+            && let Some(queue) = parts.iter().position(|part| *part == "queue")
             && !parts[..queue].contains(&"inbox")
         {
             parts.retain(|part| *part != "inbox");
@@ -166,7 +175,9 @@ impl Args {
 
 /// Asks for confirmation if the application's SQLite is known to be too old for postbox's tables.
 fn confirm_old_sqlite(database: Database<'_>, confirm: Confirm) -> Result<(), Failure> {
+    /// Version 3.38.0, as the file's header encodes it.
     const SQLITE_MIN: u32 = 3_038_000;
+
     match database.location().sqlite_path().and_then(|path| last_writer_version(&path)) {
         Some(version) if version < SQLITE_MIN => {
             let minor = version / 1_000 % 1_000;
@@ -187,12 +198,14 @@ fn last_writer_version(path: &Path) -> Option<u32> {
 fn report(database: Database<'_>, part: &str, Migrated { from, to, retention_changed }: Migrated) {
     let notice = |message: String| console::notice(&database.label(&message));
     let next = if ["outbox", "queue"].contains(&part) { "; next: postbox check" } else { "" };
+
     if database.section.mongodb.is_some() && !retention_changed {
         return match from {
             0 => notice(format!("created the collections of the {part}{next}")),
             _ => notice(format!("the collections of the {part} exist already; nothing to do")),
         };
     }
+
     let part = if part == "outbox" && !database.is_own_outbox() { "side" } else { part };
     match from {
         0 => notice(format!("created the {part} tables at version {to}{next}")),
@@ -200,6 +213,7 @@ fn report(database: Database<'_>, part: &str, Migrated { from, to, retention_cha
         _ if !retention_changed => notice(format!("the {part} tables are at version {to} already; nothing to do")),
         _ => {}
     }
+
     if retention_changed {
         let retention = show_duration(database.section.retention);
         notice(format!("published events are now kept for {retention}; restart any relay that has another retention"));

@@ -35,7 +35,9 @@ pub(super) async fn for_each_database<'a>(
             Ok(_) => task(database).await,
             Err(error) => Err(error.into()),
         };
-        failures.extend(result.err().map(|failure| Failure { what: database.label(&failure.what), ..failure }));
+        if let Err(failure) = result {
+            failures.push(Failure { what: database.label(&failure.what), ..failure });
+        }
     }
     report_errors(failures)
 }
@@ -59,12 +61,14 @@ pub(super) fn table(names: &[&str], rows: &[Vec<String>]) -> String {
     let rows: Vec<Vec<String>> = rows.iter().map(|row| row.iter().map(|cell| escape::line(cell)).collect()).collect();
     let width = |column: usize| rows.iter().map(|row| row[column].chars().count()).chain([names[column].len()]).max();
     let widths: Vec<usize> = (0..names.len()).map(|column| width(column).unwrap_or_default()).collect();
+
     let line = |cells: Vec<&str>| {
-        // Not a format width, which panics above 65,535.
+        // This pads with `repeat`, because a format width panics above 65,535.
         let padded =
             cells.iter().zip(&widths).map(|(cell, width)| [*cell, &" ".repeat(width - cell.chars().count())].concat());
         padded.collect::<Vec<_>>().join("  ").trim_end().to_owned() + "\n"
     };
+
     let body = rows.iter().map(|row| line(row.iter().map(String::as_str).collect()));
     line(names.to_vec()) + &body.collect::<String>()
 }

@@ -38,14 +38,20 @@ pub(crate) struct Args {
 pub(crate) async fn run(service: &Service, args: Args, pauses: bool) -> Result<(), Failure> {
     let stream = service.pausable_name(args.stream.as_deref())?;
     let record = service.set_paused(&PauseChange::new(stream, pauses, identity::operator(), args.why)).await?;
+
     if args.format.json {
         let source = service.settings.store_of(stream).and_then(|database| database.name);
         return print_json(&json!({ "source": source, "stream": stream, "paused": pauses, "record": record }));
     }
-    let (kind, effect) = match service.settings.receive.contains_key(stream) {
-        true => ("consumer", "its workers get no further events"),
-        false => ("stream", "its relays stop sending at their next lease renewal"),
+
+    let is_consumer = service.settings.receive.contains_key(stream);
+    let kind = if is_consumer { "consumer" } else { "stream" };
+    let effect = if is_consumer {
+        "its workers get no further events"
+    } else {
+        "its relays stop sending at their next lease renewal"
     };
+
     let result = match (record, pauses) {
         (Some(_), true) => format!("{kind} {stream} is paused; {effect}\n"),
         (Some(_), false) => format!("{kind} {stream} is resumed\n"),

@@ -47,11 +47,11 @@ fn header(text: &str) -> Result<(String, String), String> {
 pub(crate) async fn run(service: &Service, args: &Args) -> Result<(), Failure> {
     let event = event(args, payload(args)?);
     service.publish(args.source.as_deref(), &event).await?;
+
     let id = event.id();
-    let printed = match args.format.json {
-        true => print_json(&json!({ "event_id": id.to_string() })),
-        false => print(&format!("{id}\n")),
-    };
+    let printed =
+        if args.format.json { print_json(&json!({ "event_id": id.to_string() })) } else { print(&format!("{id}\n")) };
+
     // The message must say that the event exists, or the caller would publish it twice.
     printed.map_err(|failure| {
         Failure::failed(format!("the event {id} is written and will be published, but {}", failure.what))
@@ -65,13 +65,22 @@ fn payload(args: &Args) -> Result<String, Failure> {
         "-" => std::io::stdin().read_to_end(&mut bytes),
         text => text.as_bytes().read_to_end(&mut bytes),
     };
+
     let text = read.and_then(|_| postbox_input::text::decode(bytes));
     text.map_err(|error| Failure::failed(format!("the payload cannot be read from stdin: {error}")))
 }
 
 fn event(args: &Args, payload: String) -> Event {
-    let event = Event::new(&args.aggregate_type, &args.aggregate_id, &args.event_type).json_text(payload);
-    let event = args.headers.iter().fold(event, |event, (name, value)| event.header(name, value));
-    let event = args.event_id.map_or(event.clone(), |id| event.with_id(id));
-    args.destination.iter().fold(event, |event, destination| event.destination(destination))
+    let mut event = Event::new(&args.aggregate_type, &args.aggregate_id, &args.event_type).json_text(payload);
+
+    for (name, value) in &args.headers {
+        event = event.header(name, value);
+    }
+    if let Some(id) = args.event_id {
+        event = event.with_id(id);
+    }
+    if let Some(destination) = &args.destination {
+        event = event.destination(destination);
+    }
+    event
 }

@@ -35,16 +35,16 @@ pub(crate) struct Args {
 
 pub(crate) async fn run(service: &Service, args: &Args) -> Result<(), Failure> {
     for_each_database(service, service.settings.schemas(), async |database| {
+        let url = database.section.url();
+
         if service.waits_for_unread_outbox(database).await {
-            let url = database.section.url();
             let notice = format!("This resumes the outbox in {url}, for which the workers wait. {COPY_NOTICE}");
             args.confirm.ask(&database.label(&notice))?;
             service.rebase_unread_outbox(database).await?;
         }
 
         if database.is_queue {
-            args.confirm
-                .ask(&database.label(&format!("This sets the queue's sequences in {}.", database.section.url())))?;
+            args.confirm.ask(&database.label(&format!("This sets the queue's sequences in {url}.")))?;
             advance_sequences(service, database).await?;
             console::notice(&database.label("done"));
             return Ok(());
@@ -56,20 +56,22 @@ pub(crate) async fn run(service: &Service, args: &Args) -> Result<(), Failure> {
             "If the table's keys have started over, a polling source forgets its held events, and that table's derived \
              event ids change. Other tables keep theirs."
         };
-        args.confirm.ask(&database.label(&format!(
-            "This resumes the outbox in {}, including all unpublished events. {consequence}",
-            database.section.url()
-        )))?;
-        console::notice(&database.label(&match service.rebase(database).await? {
-            None => "nothing to do: this outbox needs no rebase".into(),
+        let notice = format!("This resumes the outbox in {url}, including all unpublished events. {consequence}");
+        args.confirm.ask(&database.label(&notice))?;
+
+        let summary = match service.rebase(database).await? {
+            None => "nothing to do: this outbox needs no rebase".to_owned(),
             Some(pending) => format!("done: {pending} events were pending; you can start the relays"),
-        }));
+        };
+        console::notice(&database.label(&summary));
         advance_sequences(service, database).await
     })
     .await
 }
 
 async fn advance_sequences(service: &Service, database: Database<'_>) -> Result<(), Failure> {
-    service.advance_sequences(database).await?.iter().for_each(|change| console::notice(&database.label(change)));
+    for change in service.advance_sequences(database).await? {
+        console::notice(&database.label(&change));
+    }
     Ok(())
 }

@@ -22,5 +22,6 @@ pub(crate) struct Args {
 }
 
 pub(crate) fn run(settings: &Settings, args: &Args) -> Result<(), Failure> {
-    relay::run(&Service::new(&settings.only_receivers(&args.consumers)?), &relay::Args::default())
+    let service = Service::new(&settings.only_receivers(&args.consumers)?);
+    relay::run(&service, &relay::Args::default())
 }

@@ -79,6 +79,7 @@ pub(crate) async fn run(service: &Service, scope: &Service, args: &Args) -> Resu
         (None, None) if !scope.settings.stream.is_empty() => scope.settings.stream.keys().map(String::as_str).collect(),
         (name, _) => vec![scope.stream_name(name.as_deref())?],
     };
+
     for stream in streams.iter().filter(|name| service.settings.stream.contains_key(**name)) {
         if !scope.settings.stream.contains_key(*stream) {
             return Err(
@@ -99,17 +100,19 @@ pub(crate) async fn run(service: &Service, scope: &Service, args: &Args) -> Resu
             result = Box::pin(service.reconcile(stream, &request, &progress)) => result?,
             never = report_progress(stream, &progress) => never,
         };
-        result.warning.iter().for_each(|warning| console::warning(warning));
+
+        if let Some(warning) = &result.warning {
+            console::warning(warning);
+        }
         if !args.format.json {
-            let can_replay = service
-                .settings
-                .stream
-                .get(stream)
-                .is_some_and(|stream| service.settings.database_of(stream).section.dynamodb.is_none());
+            let section = service.settings.stream.get(stream);
+            let can_replay =
+                section.is_some_and(|stream| service.settings.database_of(stream).section.dynamodb.is_none());
             print(&text(&result, can_replay && !args.resend))?;
         }
         results.push(result);
     }
+
     let worst = results.iter().map(verdict).max().unwrap_or(Verdict::Complete);
     if args.format.json {
         print_json(worst, &results)?;
@@ -117,6 +120,7 @@ pub(crate) async fn run(service: &Service, scope: &Service, args: &Args) -> Resu
     if args.resend && worst == Verdict::Missing {
         resend(service, &results, args.confirm).await?;
     }
+
     Ok(ExitCode::from(match worst {
         Verdict::Complete => 0,
         Verdict::Missing => 3,
@@ -127,19 +131,21 @@ pub(crate) async fn run(service: &Service, scope: &Service, args: &Args) -> Resu
 impl Args {
     fn request(&self, settings: &Settings) -> Result<ReconcileRequest, Failure> {
         let now = jiff::Timestamp::now().as_microsecond();
-        if self.since.is_some_and(|since| since.micros(now) >= self.until.map_or(now, |until| until.micros(now))) {
+        let end = self.until.map_or(now, |until| until.micros(now));
+        if self.since.is_some_and(|since| since.micros(now) >= end) {
             return Err(Failure::usage("the period is empty").remedy("make --since earlier than --until, and than now"));
         }
+
         let schema = self.inbox_schema.clone().unwrap_or("postbox".into());
         let location = self.inbox.clone().map(|url| Location { url, listen_url: None, password: None, schema });
         let consumer = self.consumer.as_ref().and_then(|name| settings.receive.get(name)).cloned();
-        let inbox = location
-            .or(consumer.as_ref().map(|consumer| settings.queue_of(consumer).location()))
-            .zip(self.consumer.clone());
+        let configured_location = consumer.as_ref().map(|consumer| settings.queue_of(consumer).location());
+        let inbox = location.or(configured_location).zip(self.consumer.clone());
         if let (Some(name), None) = (&self.consumer, &inbox) {
             return Err(Failure::usage(format!("consumer {name} is not in this configuration"))
                 .remedy("name its database with --inbox"));
         }
+
         Ok(ReconcileRequest { since: self.since, until: self.until, topics: self.topics.clone(), inbox, consumer })
     }
 }
@@ -147,7 +153,8 @@ impl Args {
 async fn report_progress(stream: &str, progress: &ReconcileProgress) -> Reconciliation {
     loop {
         tokio::time::sleep(PROGRESS_INTERVAL).await;
-        let (listed, found) = (progress.listed.load(Relaxed), progress.found.load(Relaxed));
+        let listed = progress.listed.load(Relaxed);
+        let found = progress.found.load(Relaxed);
         console::notice(&format!("{stream}: {listed} events read from the source, {found} found"));
     }
 }
@@ -189,21 +196,27 @@ fn written_at(event: &Sought) -> Option<String> {
 
 fn text(result: &Reconciliation, suggests_resend: bool) -> String {
     let Reconciliation { stream, expected, found, .. } = result;
-    let (count, mut text) = (result.missing_count(), String::new());
+    let count = result.missing_count();
+
+    let mut text = String::new();
     if count > 0 {
         let row = |(topic, event): (&str, &Sought)| {
             vec![uuid::Uuid::from_bytes(event.id).to_string(), topic.into(), written_at(event).unwrap_or("-".into())]
         };
-        text +=
-            &table(&["MISSING EVENT", "TOPIC", "WRITTEN"], &Vec::from_iter(missing(result).take(LISTED_MAX).map(row)));
-        text.extend((count > LISTED_MAX).then(|| format!("and {} more, which --json lists\n", count - LISTED_MAX)));
+        let rows = Vec::from_iter(missing(result).take(LISTED_MAX).map(row));
+        text += &table(&["MISSING EVENT", "TOPIC", "WRITTEN"], &rows);
+        if count > LISTED_MAX {
+            text += &format!("and {} more, which --json lists\n", count - LISTED_MAX);
+        }
     }
+
     let hint = if suggests_resend { "; hint: add --resend to send them again" } else { "" };
     text += &match verdict(result) {
         Verdict::Complete => format!("{stream}: complete: found {found} of {expected} events\n"),
         Verdict::NotVerifiable => format!("{stream}: not verifiable: found {found} of {expected} events\n"),
         Verdict::Missing => format!("{stream}: {count} missing: found {found} of {expected} events{hint}\n"),
     };
+
     if result.ignored > 0 {
         text += &format!("{stream}: the consumer has ignored {} of them because of their type\n", result.ignored);
     }
@@ -211,8 +224,11 @@ fn text(result: &Reconciliation, suggests_resend: bool) -> String {
         let events = if *events > 0 { format!("{events} events") } else { "events".into() };
         text += &format!("{stream}: cannot verify {events}: {}\n", escape::line(reason));
     }
+
     let excluded = Vec::from_iter(result.excluded.iter().map(|(state, count)| format!("{count} {state}")));
-    text.extend((!excluded.is_empty()).then(|| format!("{stream}: not expected: {}\n", excluded.join(", "))));
+    if !excluded.is_empty() {
+        text += &format!("{stream}: not expected: {}\n", excluded.join(", "));
+    }
     text
 }
 
@@ -231,13 +247,16 @@ fn print_json(worst: Verdict, results: &[Reconciliation]) -> Result<(), Failure>
             "excluded": result.excluded,
         })
     };
+
     let streams = json!(Vec::from_iter(results.iter().map(summary)));
     print(&escape::json(&format!("{{\"result\": {}, \"streams\": {streams:#}, \"missing\": [", json!(worst))))?;
+
     let all = results.iter().flat_map(|result| missing(result).map(|found| (&result.stream, found)));
     for (n, (stream, (topic, event))) in all.enumerate() {
         let id = uuid::Uuid::from_bytes(event.id).to_string();
         let line = json!({ "stream": stream, "event_id": id, "topic": topic, "written_at": written_at(event) });
-        print(&escape::json(&format!("{}\n  {line}", if n == 0 { "" } else { "," })))?;
+        let separator = if n == 0 { "" } else { "," };
+        print(&escape::json(&format!("{separator}\n  {line}")))?;
     }
     print("\n]}\n")
 }

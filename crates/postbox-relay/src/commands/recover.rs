@@ -10,7 +10,8 @@ use postbox_sources::admin::Resend;
 
 #[derive(Clone, Debug, clap::Args)]
 #[command(after_help = "\
-For the sources `wal`, `mongodb` and `dynamodb`. Run it when a relay's error names it. The command first explains which events can be
+For the sources `wal`, `mongodb` and `dynamodb`. Run it when a relay's error names it. The command first explains \
+which events can be
 recovered and which cannot. By default, every row that still exists is sent again, with the same event id as before.
 
 Examples:
@@ -36,11 +37,14 @@ pub(crate) async fn run(service: &Service, args: &Args) -> Result<(), Failure> {
         console::notice(&format!("nothing to do: stream {stream} has not lost its position"));
         return Ok(());
     };
-    service.settings.label(stream, &plan).lines().for_each(console::notice);
+
+    for line in service.settings.label(stream, &plan).lines() {
+        console::notice(line);
+    }
     args.confirm.ask("This cannot be undone.")?;
+
     service.recover(stream, resend).await?;
-    console::notice(
-        &service.settings.label(stream, &format!("done: stream {stream} continues as soon as a relay runs")),
-    );
+    let summary = format!("done: stream {stream} continues as soon as a relay runs");
+    console::notice(&service.settings.label(stream, &summary));
     Ok(())
 }

@@ -37,6 +37,7 @@ pub(crate) struct Args {
 pub(crate) async fn run(service: &Service, args: Args) -> Result<(), Failure> {
     let Args { stream, event_type, topic, dry_run, format } = args;
     let results = service.register_schemas(&RegisterRequest { stream, event_type, topic, is_dry_run: dry_run }).await?;
+
     if format.json {
         let rows =
             results.iter().map(|(stream, line)| json!({ "stream": stream, "ok": line.ok, "what": line.message }));
@@ -45,6 +46,7 @@ pub(crate) async fn run(service: &Service, args: Args) -> Result<(), Failure> {
         let lines = results.iter().map(|(stream, line)| format!("stream {stream}: {}\n", escape::line(&line.message)));
         print(&String::from_iter(lines))?;
     }
+
     match results.iter().filter(|(_, line)| !line.ok).count() {
         0 => Ok(()),
         failed => Err(Failure::failed(format!("{failed} of {} schemas could not be registered", results.len()))),

@@ -58,7 +58,10 @@ impl Args {
 
 fn timeout(text: &str) -> Result<Duration, String> {
     let timeout = units::duration(text).map_err(|error| error.to_string())?;
-    (timeout >= Duration::from_secs(1)).then_some(timeout).ok_or_else(|| "the least value is 1s".into())
+    if timeout < Duration::from_secs(1) {
+        return Err("the least value is 1s".into());
+    }
+    Ok(timeout)
 }
 
 pub(crate) fn run(service: &Service, args: &Args) -> Result<(), Failure> {
@@ -74,7 +77,8 @@ pub(super) fn block_on(relay: impl Future<Output = Result<(), Failure>>) -> Resu
     outcome
 }
 
-/// A stream without a sink prints only if its database has no consumers.
+/// The settings plus the stored consumers, for the startup messages: a stream without a sink prints its events only if
+/// its database has no consumers.
 async fn stored_settings(settings: &Settings) -> Option<Settings> {
     if !settings.feeds_subscribers() {
         return None;
@@ -86,20 +90,21 @@ async fn relay(service: &Service, args: &Args) -> Result<(), Failure> {
     let settings = &*service.settings;
     let console = Console::new(settings)?;
     let mut stop = pin!(Signals::new()?.stop());
-    let unnamed = settings.databases().into_iter().find(|database| database.name.is_none());
-    let unnamed = unnamed.filter(|_| settings.tenants.is_none());
-    let shop = args.demo.then(|| shop_path(unnamed)).transpose()?;
+
+    let unnamed_source = settings.databases().into_iter().find(|database| database.name.is_none());
+    let unnamed_source = unnamed_source.filter(|_| settings.tenants.is_none());
+    let shop = args.demo.then(|| shop_path(unnamed_source)).transpose()?;
+
     // This validates everything before a file is created.
     let runner = if args.demo { demo::runner(settings) } else { Runner::from_settings(settings) }?;
     let to_stdout = !settings.stream.is_empty() && settings.stream.values().all(|stream| stream.prints());
     if args.demo && !to_stdout {
-        return Err(Failure::usage(
-            "--demo writes fake orders, which a configured stream would deliver to a real sink",
-        )
-        .remedy("run it in an empty folder, or omit --demo"));
+        let problem = "--demo writes fake orders, which a configured stream would deliver to a real sink";
+        return Err(Failure::usage(problem).remedy("run it in an empty folder, or omit --demo"));
     }
+
     let listener = http::bind(if args.once { Some(Listen::Off) } else { settings.http.listen }).await?;
-    if let Some(database) = unnamed.filter(|database| database.is_default() || args.demo) {
+    if let Some(database) = unnamed_source.filter(|database| database.is_default() || args.demo) {
         tokio::select! {
             biased; // a stop signal interrupts the wait for a lock
             () = &mut stop => {
@@ -120,17 +125,21 @@ async fn relay(service: &Service, args: &Args) -> Result<(), Failure> {
         let stop = async { drop(tokio::time::timeout(args.timeout.unwrap_or(Duration::MAX), stop).await) };
         return Box::pin(super::once::run(service, runner, &console, args.ignore_old_dead, stop)).await;
     }
+
     let counters = runner.counters();
     let monitors = runner.monitors(service);
     let for_demo = args.demo.then(|| DashboardSection { payloads: true, ..DashboardSection::default() });
     let dashboard = Dashboard::start(settings, settings.dashboard.as_ref().or(for_demo.as_ref()), monitors.clone())?;
+
     let shop = shop.map(|path| demo::open(&path, &settings.source.schema)).transpose()?;
-    announce(shown, &console, shop.is_some());
+    print_startup_messages(shown, &console, shop.is_some());
     if let Some(dashboard) = dashboard.as_ref().filter(|_| args.demo) {
         console.notice(&format!("demo: a few invoices fail on purpose; find and retry them at {}", dashboard.url()));
     }
+
     let reporting = tokio::spawn(live::report(console.clone(), counters.clone(), monitors.clone()));
     let monitoring = tokio::spawn(monitor_and_serve(monitors, listener));
+
     let mut is_pipe_closed = false;
     let stop = async {
         tokio::select! {
@@ -140,19 +149,24 @@ async fn relay(service: &Service, args: &Args) -> Result<(), Failure> {
         }
     };
     let outcome = runner.run(stop).await;
+
     reporting.abort();
     monitoring.abort();
     console.clear();
     drop(shop);
+
     let stopped = outcome?;
     if is_pipe_closed {
         return Err(Failure::failed("standard output is closed: the reader has exited")
             .remedy("events that were not printed stay pending; run the relay again to print them"));
     }
-    console.notice(&match settings.stream.is_empty() {
-        true => "stopped: the broker keeps every message that was not stored".into(),
-        false => farewell(stopped, counters.iter().any(|(_, counters)| counters.snapshot().tenures > 0)),
-    });
+
+    if settings.stream.is_empty() {
+        console.notice("stopped: the broker keeps every message that was not stored");
+    } else {
+        let has_held_lease = counters.iter().any(|(_, counters)| counters.snapshot().tenures > 0);
+        console.notice(&stop_message(stopped, has_held_lease));
+    }
     Ok(())
 }
 
@@ -164,7 +178,7 @@ fn shop_path(database: Option<Database<'_>>) -> Result<std::path::PathBuf, Failu
     })
 }
 
-fn farewell(stopped: Stopped, has_held_lease: bool) -> String {
+fn stop_message(stopped: Stopped, has_held_lease: bool) -> String {
     match stopped {
         Stopped::Clean if has_held_lease => "stopped: no events are in flight, and the lease is released".into(),
         Stopped::Clean => "stopped: this relay never held a lease, and nothing was sent".into(),
@@ -185,6 +199,7 @@ async fn create_tables(service: &Service, database: Database<'_>, console: &Cons
     if let Some(warning) = service.install_warning(database).await? {
         tracing::warn!("{warning}");
     }
+
     while let Err(error) = service.migrate(database, "outbox").await {
         if error.kind != ErrorKind::Unavailable {
             return Err(error.into());
@@ -192,6 +207,7 @@ async fn create_tables(service: &Service, database: Database<'_>, console: &Cons
         tracing::warn!(%error, "source unavailable");
         tokio::time::sleep(RETRY_INTERVAL).await;
     }
+
     if let Some(path) = path {
         console.notice(&format!("created {}, a SQLite database with the outbox", path.display()));
     }
@@ -200,10 +216,10 @@ async fn create_tables(service: &Service, database: Database<'_>, console: &Cons
 
 fn warn_of_implicit_sinks(settings: &Settings, console: &Console) {
     for (name, stream) in &settings.stream {
-        if stream.sink_is_implicit
-            && stream.prints()
-            && (settings.tenants.is_some() || !settings.database_of(stream).is_default())
-        {
+        let prints_by_default = stream.sink_is_implicit && stream.prints();
+        let has_configured_database = || settings.tenants.is_some() || !settings.database_of(stream).is_default();
+
+        if prints_by_default && has_configured_database() {
             let unless = if settings.feeds_subscribers() { ", unless a consumer has subscribed" } else { "" };
             console.notice(&format!(
                 "warning: stream {name} has no sink, so its events are printed and recorded as published{unless}; hint: \
@@ -213,7 +229,7 @@ fn warn_of_implicit_sinks(settings: &Settings, console: &Console) {
     }
 }
 
-fn announce(settings: &Settings, console: &Console, demo: bool) {
+fn print_startup_messages(settings: &Settings, console: &Console, demo: bool) {
     for (name, stream) in &settings.stream {
         let url = settings.database_of(stream).section.url();
         let origin = if settings.tenants.is_some() { "each tenant".into() } else { url.to_string() };
@@ -222,10 +238,12 @@ fn announce(settings: &Settings, console: &Console, demo: bool) {
     if !demo {
         warn_of_implicit_sinks(settings, console);
     }
+
     for (name, consumer) in settings.receive.iter().filter(|(_, consumer)| !consumer.is_fed_by_streams()) {
         let url = settings.queue_of(consumer).section.url();
         console.notice(&format!("receiver: consumer {name}, from {} to {url}; Ctrl-C stops it", consumer.origin()));
     }
+
     if demo {
         console.notice(
             "demo: a small shop writes orders; each transaction also writes an event, which is printed here.\n\
@@ -234,11 +252,15 @@ fn announce(settings: &Settings, console: &Console, demo: bool) {
              postbox publish order 42 order.placed '{\"total\": 10}'\n  \
              postbox trace EVENT_ID",
         );
-    } else if settings.source.url().expose_secret() == DEFAULT_URL
-        && settings.receive.is_empty()
-        && settings.tenants.is_none()
-        && settings.stream.values().all(|s| s.prints() && s.source.is_none())
-    {
+    } else if only_prints_default_database(settings) {
         console.notice("using the default database, postbox.db in this folder; try: postbox relay --demo");
     }
+}
+
+fn only_prints_default_database(settings: &Settings) -> bool {
+    let has_default_url = settings.source.url().expose_secret() == DEFAULT_URL;
+    let has_only_streams = settings.receive.is_empty() && settings.tenants.is_none();
+    let all_print_default_source = settings.stream.values().all(|stream| stream.prints() && stream.source.is_none());
+
+    has_default_url && has_only_streams && all_print_default_source
 }

@@ -29,6 +29,7 @@ pub(crate) async fn run(service: &Service, args: &Args) -> Result<(), Failure> {
         let notice =
             format!("This repairs the tables in {url}. Writers wait meanwhile. Dropped tables come back empty.");
         args.confirm.ask(&database.label(&notice))?;
+
         let changes = service.repair(database).await?;
         let summary = if changes.is_empty() { "nothing to repair" } else { "repaired; next: postbox check" };
         for line in changes.iter().map(String::as_str).chain([summary]) {

@@ -43,7 +43,9 @@ pub(crate) async fn run(service: &Service, args: Args) -> Result<(), Failure> {
 
     let source = plan.database.section;
     console::notice(&format!("This deletes from schema {} in {}:", source.schema, source.url()));
-    preview(&plan.inherited).iter().for_each(|line| console::notice(line));
+    for line in preview(&plan.inherited) {
+        console::notice(&line);
+    }
     if !plan.inherited.is_proven_copy {
         console::warning("postbox could not verify that this database is a copy");
     }

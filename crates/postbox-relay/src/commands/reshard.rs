@@ -22,9 +22,11 @@ pub(crate) struct Args {
 pub(crate) async fn run(service: &Service, args: &Args) -> Result<(), Failure> {
     let Args { stream, shards } = args;
     let before = service.reshard(stream, *shards, &mut console::notice).await?;
-    let result = match before == *shards {
-        true => format!("stream {stream} has {shards} shards already"),
-        false => format!("stream {stream}: {before} shards before, {shards} now; its relays resume within seconds"),
+
+    let result = if before == *shards {
+        format!("stream {stream} has {shards} shards already")
+    } else {
+        format!("stream {stream}: {before} shards before, {shards} now; its relays resume within seconds")
     };
     console::notice(&service.settings.label(stream, &result));
 

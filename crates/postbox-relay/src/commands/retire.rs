@@ -22,6 +22,7 @@ pub(crate) struct Args {
 pub(crate) async fn run(service: &Service, args: &Args) -> Result<(), Failure> {
     let stream = &args.stream;
     let plan = service.plan_retire(stream).await?;
+
     let about = if plan.pending_is_estimate { "about " } else { "" };
     let consequence = match &plan.slot {
         None => "retention will no longer wait for it".into(),
@@ -34,12 +35,14 @@ pub(crate) async fn run(service: &Service, args: &Args) -> Result<(), Failure> {
             slot.name
         ),
     };
+
     let database = plan.database;
     args.confirm.ask(&database.label(&format!(
         "Stream {stream} has {about}{} events pending, which it will never deliver. Its progress will be deleted, and \
          {consequence}.",
         plan.pending
     )))?;
+
     service.retire(plan).await?;
     console::notice(&database.label(&format!("stream {stream} is retired")));
     Ok(())

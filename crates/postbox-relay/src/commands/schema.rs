@@ -36,8 +36,10 @@ pub(crate) struct Args {
 }
 
 pub(crate) fn check(args: &Args) -> Result<(), Failure> {
-    let (old, new) = (read(&args.old)?, read(&args.new)?);
+    let old = read(&args.old)?;
+    let new = read(&args.new)?;
     let found = breaking_changes(&old, &new);
+
     if args.format.json {
         print_json(&json!(found))?;
     } else if found.is_empty() {
@@ -45,17 +47,19 @@ pub(crate) fn check(args: &Args) -> Result<(), Failure> {
     } else {
         print(&found.iter().map(line).collect::<String>())?;
     }
-    for file in external_references(&new).into_iter().filter(|_| !args.format.json) {
-        print(&format!("not read: {file}; compare it separately when it changes\n"))?;
+    if !args.format.json {
+        for file in external_references(&new) {
+            print(&format!("not read: {file}; compare it separately when it changes\n"))?;
+        }
     }
-    match found.len() {
-        0 => Ok(()),
-        n => Err(Failure::unwell(format!(
-            "schema check: {n} {} not compatible",
-            if n == 1 { "change is" } else { "changes are" }
-        ))
-        .remedy("use a new event type, or make the change in steps that both versions can read")),
-    }
+
+    let subject = match found.len() {
+        0 => return Ok(()),
+        1 => "change is",
+        _ => "changes are",
+    };
+    Err(Failure::unwell(format!("schema check: {} {subject} not compatible", found.len()))
+        .remedy("use a new event type, or make the change in steps that both versions can read"))
 }
 
 /// A schema is an object or a boolean; anything else is some other file.
@@ -63,6 +67,7 @@ fn read(path: &Path) -> Result<Value, Failure> {
     let invalid = |why: String| Failure::usage(format!("{}: {why}", path.display()));
     let text = postbox_input::text::read_bytes(path).map_err(|error| invalid(error.to_string()))?;
     let schema: Value = serde_json::from_slice(&text).map_err(|error| invalid(format!("invalid JSON: {error}")))?;
+
     match schema {
         Value::Object(_) | Value::Bool(_) => Ok(schema),
         _ => Err(invalid("not a JSON Schema: expected an object".into())),

@@ -67,7 +67,9 @@ pub(crate) async fn run(service: &Service, args: Args) -> Result<(), Failure> {
     };
 
     let plan = Box::pin(service.plan_seek(request)).await?;
-    plan.preview.iter().for_each(|line| console::notice(&service.settings.label(&consumer, line)));
+    for line in &plan.preview {
+        console::notice(&service.settings.label(&consumer, line));
+    }
     if dry_run {
         console::notice("dry run: nothing was changed");
         return Ok(());

@@ -54,9 +54,11 @@ pub(crate) async fn run(service: &Service, args: &Args) -> Result<(), Failure> {
         return tenants::run(&service.settings, args.format).await;
     }
 
-    let (Partial { value, mut errors }, consumers) = (service.status().await, service.consumers().await);
+    let Partial { value, mut errors } = service.status().await;
+    let consumers = service.consumers().await;
     errors.extend(consumers.errors);
-    let (consumers, has_table) = (consumers.value, value.as_ref().is_some_and(|status| !status.shards.is_empty()));
+    let consumers = consumers.value;
+
     if args.format.json {
         if value.is_some() || !consumers.is_empty() {
             let shards = value.iter().flat_map(|status| &status.shards).map(ShardStatus::to_json);
@@ -64,6 +66,8 @@ pub(crate) async fn run(service: &Service, args: &Args) -> Result<(), Failure> {
         }
         return report_errors(errors);
     }
+
+    let has_table = value.as_ref().is_some_and(|status| !status.shards.is_empty());
     match value {
         None => {}
         Some(status) if status.shards.is_empty() => {
@@ -71,7 +75,7 @@ pub(crate) async fn run(service: &Service, args: &Args) -> Result<(), Failure> {
         }
         Some(status) => {
             let rows: Vec<_> = status.shards.iter().map(|shard| row(&shard.status)).collect();
-            let mut text = table(&NAMES, &rows);
+            let mut text = table(&STREAM_COLUMNS, &rows);
             text.extend(status.shards.iter().flat_map(remarks));
             for stream in status.unstarted {
                 text += &format!("{stream}: no relay has started this stream yet; hint: run `postbox check`\n");
@@ -79,20 +83,21 @@ pub(crate) async fn run(service: &Service, args: &Args) -> Result<(), Failure> {
             print(&text)?;
         }
     }
+
     if !consumers.is_empty() {
-        let table = table(&CONSUMER_NAMES, &Vec::from_iter(consumers.iter().map(consumer_row)));
+        let table = table(&CONSUMER_COLUMNS, &Vec::from_iter(consumers.iter().map(consumer_row)));
         let remarks = String::from_iter(consumers.iter().flat_map(consumer_remarks));
         print(&format!("{}{table}{remarks}", if has_table { "\n" } else { "" }))?;
     }
 
     let workers = Vec::from_iter(consumers.iter().flat_map(worker_rows));
     if !workers.is_empty() {
-        print(&format!("\n{}", table(&WORKER_NAMES, &workers)))?;
+        print(&format!("\n{}", table(&WORKER_COLUMNS, &workers)))?;
     }
     report_errors(errors)
 }
 
-const CONSUMER_NAMES: [&str; 13] = [
+const CONSUMER_COLUMNS: [&str; 13] = [
     "CONSUMER",
     "RECEIVER",
     "IN BROKER",
@@ -108,20 +113,20 @@ const CONSUMER_NAMES: [&str; 13] = [
     "IGNORED",
 ];
 
-const WORKER_NAMES: [&str; 7] = ["WORKER", "CONSUMER", "STATE", "HEARTBEAT", "RUNNING", "LONGEST", "EVENT"];
+const WORKER_COLUMNS: [&str; 7] = ["WORKER", "CONSUMER", "STATE", "HEARTBEAT", "RUNNING", "LONGEST", "EVENT"];
 
 fn worker_rows(consumer: &Consumer<'_>) -> Vec<Vec<String>> {
     let Some(work) = &consumer.status.work else { return Vec::new() };
     let row = |worker: &WorkerStatus| {
-        let running = Vec::from_iter(work.running.iter().filter(|one| one.is_on(worker)));
+        let running = Vec::from_iter(work.running.iter().filter(|handler| handler.is_on(worker)));
         vec![
             worker.name.clone(),
             consumer.status.consumer.clone(),
             if worker.is_alive() { "alive" } else { "silent" }.into(),
             age(Some(worker.last_seen)),
             format!("{} of {}", running.len(), worker.concurrency),
-            age(running.first().map(|one| one.duration)),
-            running.first().map_or("-".into(), |one| format!("{} {}", one.event_id, one.event_type)),
+            age(running.first().map(|handler| handler.duration)),
+            running.first().map_or("-".into(), |handler| format!("{} {}", handler.event_id, handler.event_type)),
         ]
     };
     work.workers.iter().map(row).collect()
@@ -135,12 +140,15 @@ fn consumer_row(consumer: &Consumer<'_>) -> Vec<String> {
         [status.pending, status.retry, status.waiting, status.early, status.dead, status.received, status.duplicates];
     let first = [status.consumer.clone(), receiver.into(), backlog, age(status.lag)];
     let ignored = status.work.as_ref().map_or("-".into(), |work| work.ignored.to_string());
+
     first.into_iter().chain(counts.map(|count| count.to_string())).chain([age(status.last_applied), ignored]).collect()
 }
 
 fn consumer_remarks(consumer: &Consumer<'_>) -> Vec<String> {
-    let (status, name) = (&consumer.status, &consumer.status.consumer);
+    let status = &consumer.status;
+    let name = &status.consumer;
     let list = |state: &str| format!("hint: run `postbox events list --consumer {name} --state {state}`");
+
     let remarks = [
         status.pause.as_ref().map(|pause| describe_pause(name, pause)),
         status.stall.as_deref().map(escape::line),
@@ -148,8 +156,9 @@ fn consumer_remarks(consumer: &Consumer<'_>) -> Vec<String> {
         (status.dead > 0).then(|| format!("events are dead; {}", list("dead"))),
         (status.early > 0).then(|| format!("events wait for a lower aggregate_seq; {}", list("early"))),
     ];
+
     let of_workers =
-        consumer.worker_problems().map(|one| format!("{}; hint: {}", one.message.to_lowercase(), one.hint));
+        consumer.worker_problems().map(|problem| format!("{}; hint: {}", problem.message.to_lowercase(), problem.hint));
     remarks.into_iter().flatten().chain(of_workers).map(|remark| format!("{name}: {remark}\n")).collect()
 }
 
@@ -162,18 +171,23 @@ fn describe_pause(name: &str, pause: &Pause) -> String {
 /// The lines below the table.
 fn remarks(shard: &ShardStatus<'_>) -> Vec<String> {
     let ShardStatus { database, status, slot, pause, stall, .. } = shard;
-    let (name, stream, source) = (name(status), &status.stream, database.section);
+    let name = name(status);
+    let stream = &status.stream;
+    let source = database.section;
+
     let error = status.last_error.as_ref().map(|error| format!("{name}: last error: {}\n", escape::line(error)));
     let stall = stall
         .as_ref()
         .filter(|_| *stall != status.last_error)
         .map(|cause| format!("{name}: {}\n", escape::line(cause)));
+
     let retention = status.retention_waits(source.retention).map(roughly).map(|time| {
         format!(
             "{name}: retention has waited {time} for this stream to deliver older events; \
              hint: start its relay, or run `postbox retire {stream}`\n"
         )
     });
+
     let dead = status.oldest_dead.filter(|age| *age > source.retention).map(roughly).map(|age| {
         // A halted stream has no active relay, so `dead_retention` does not apply.
         let halts = database.stream(stream).is_some_and(|stream| stream.dead == DeadName::Halt);
@@ -184,15 +198,18 @@ fn remarks(shard: &ShardStatus<'_>) -> Vec<String> {
             limit.unwrap_or_default()
         )
     });
+
     let slot = slot.as_ref().filter(|slot| !slot.lost && slot.retained_bytes > 0).map(|slot| {
         let unknown =
             if status.owner.is_none() { "; the events in it are not counted while no relay runs" } else { "" };
         format!("{name}: {}{unknown}\n", describe_slot(slot))
     });
+
     let pause = pause
         .as_ref()
         .filter(|_| status.shard == 0)
         .map(|pause| format!("{stream}: {}\n", describe_pause(stream, pause)));
+
     let standby = shard.standby_waits().map(|cause| format!("{name}: {cause}\n"));
     let conflict = shard.destinations.conflict.as_ref();
     let conflict = conflict.map(|(conflict, hint)| escape::line(&format!("{stream}: {conflict}; hint: {hint}")) + "\n");
@@ -208,7 +225,7 @@ fn describe_slot(slot: &SlotStatus) -> String {
     format!("{spool}slot {} retains {} of WAL, with {limit}", slot.name, size(slot.retained_bytes))
 }
 
-const NAMES: [&str; 13] = [
+const STREAM_COLUMNS: [&str; 13] = [
     "STREAM",
     "RELAY",
     "LAG",
@@ -268,8 +285,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_long_wait_is_told_in_few_words() {
-        let told = [1, 119, 121, 7_199, 100_000, 259_201].map(|seconds| roughly(Duration::from_secs(seconds)));
-        assert_eq!(told, ["1s", "119s", "2m", "119m", "27h", "3d"]);
+    fn ages_are_rounded_to_a_large_unit() {
+        let rounded = [1, 119, 121, 7_199, 100_000, 259_201].map(|seconds| roughly(Duration::from_secs(seconds)));
+        assert_eq!(rounded, ["1s", "119s", "2m", "119m", "27h", "3d"]);
     }
 }

@@ -73,7 +73,7 @@ pub(crate) fn for_each(
             return Err(Failure::unwell(format!("stopped by a signal before tenant {name}")));
         }
 
-        // A search prints events, which must not be without their tenant in a file or a pipe.
+        // A search prints events to stdout, so the tenant's name must reach the same file or pipe.
         let heading = format!("tenant {name} ({} of {})", position + 1, tenants.len());
         if is_search {
             print(&format!("{}\n", escape::line(&heading)))?;

@@ -22,34 +22,37 @@ pub(crate) struct Args {
 }
 
 pub(crate) async fn run(service: &Service, args: &Args) -> Result<(), Failure> {
-    match service.trace(service.event_uuid(&args.event_id).await?).await {
-        Ok(Partial { value, errors }) => {
-            let (consumers, streams): (Vec<_>, Vec<_>) =
-                value.into_iter().partition(|trace| service.settings.receive.contains_key(&trace.stream));
-
-            let mut sent = Vec::new();
-            for trace in &streams {
-                sent.push((trace, service.sent_to(trace).await));
-            }
-
-            if args.format.json {
-                print_json(&sent.iter().map(stream_json).chain(consumers.iter().map(consumer_json)).collect())?;
-            } else {
-                let destinations = String::from_iter(sent.iter().filter_map(destination_line));
-                let of_streams = (!streams.is_empty()).then(|| render(&streams) + &destinations);
-                let timeline = (!service.settings.receive.is_empty()).then(|| timeline(service, &streams, &consumers));
-                print(&Vec::from_iter(of_streams.into_iter().chain(timeline)).join("\n"))?;
-            }
-            // Without this, a consumer whose database is unavailable would seem not to have the event.
-            if service.settings.receive.is_empty() { Ok(()) } else { report_errors(errors) }
-        }
+    let event_id = service.event_uuid(&args.event_id).await?;
+    let Partial { value: traces, errors } = match service.trace(event_id).await {
+        Ok(found) => found,
         Err(error) => {
             if args.format.json && error.kind == ErrorKind::EventNotFound {
                 print_json(&json!([]))?;
             }
-            Err(error.into())
+            return Err(error.into());
         }
+    };
+
+    let has_consumers = !service.settings.receive.is_empty();
+    let (consumers, streams): (Vec<_>, Vec<_>) =
+        traces.into_iter().partition(|trace| service.settings.receive.contains_key(&trace.stream));
+
+    let mut sent = Vec::new();
+    for trace in &streams {
+        sent.push((trace, service.sent_to(trace).await));
     }
+
+    if args.format.json {
+        print_json(&sent.iter().map(stream_json).chain(consumers.iter().map(consumer_json)).collect())?;
+    } else {
+        let destinations = String::from_iter(sent.iter().filter_map(destination_line));
+        let of_streams = (!streams.is_empty()).then(|| render(&streams) + &destinations);
+        let timeline = has_consumers.then(|| timeline(service, &streams, &consumers));
+        print(&Vec::from_iter(of_streams.into_iter().chain(timeline)).join("\n"))?;
+    }
+
+    // Without the errors, a consumer whose database is unavailable would seem not to have the event.
+    if has_consumers { report_errors(errors) } else { Ok(()) }
 }
 
 fn stream_json((trace, sent): &(&Trace, Option<SentTo>)) -> Value {
@@ -69,7 +72,14 @@ fn destination_line((trace, sent): &(&Trace, Option<SentTo>)) -> Option<String> 
 }
 
 fn consumer_json(Trace { stream, state, written_at, published_at, attempts, error, .. }: &Trace) -> Value {
-    json!({ "consumer": stream, "state": state, "received_at": written_at, "applied_at": published_at, "attempts": attempts, "error": error })
+    json!({
+        "consumer": stream,
+        "state": state,
+        "received_at": written_at,
+        "applied_at": published_at,
+        "attempts": attempts,
+        "error": error,
+    })
 }
 
 /// One row per step. A step that has not happened, or whose time is no longer known, has no time.
@@ -78,10 +88,12 @@ fn timeline(service: &Service, streams: &[Trace], consumers: &[Trace]) -> String
         let error = trace.and_then(|trace| Some(format!("{} (attempts: {})", trace.error.as_ref()?, trace.attempts)));
         vec![at.map_or("-", |at| at).to_owned(), step.into(), by.into(), error.unwrap_or_else(|| "-".into())]
     };
+
     let mut rows = Vec::from_iter(streams.first().map(|trace| row(Some(&trace.written_at), "written", "-", None)));
     for trace in streams {
         rows.push(row(trace.published_at.as_ref(), &trace.state, &format!("stream {}", trace.stream), Some(trace)));
     }
+
     for name in service.settings.receive.keys() {
         let by = format!("consumer {name}");
         rows.extend(match consumers.iter().find(|trace| trace.stream == *name) {
@@ -92,29 +104,27 @@ fn timeline(service: &Service, streams: &[Trace], consumers: &[Trace]) -> String
             ],
         });
     }
+
     table(&["AT", "STEP", "BY", "ERROR"], &rows)
 }
 
 /// A table with one row per stream.
 pub(super) fn render(traces: &[Trace]) -> String {
     let or_dash = |text: &Option<String>| text.clone().unwrap_or_else(|| "-".into());
-    let rows: Vec<Vec<String>> = traces
-        .iter()
-        .map(|t| {
-            let (stream, attempts) = (t.stream.clone(), t.attempts.to_string());
-            let (sent, published, relay) = (or_dash(&t.sent_at), or_dash(&t.published_at), or_dash(&t.relay));
-            vec![
-                stream,
-                t.state.clone(),
-                t.written_at.clone(),
-                sent,
-                published,
-                relay,
-                attempts,
-                or_dash(&t.error),
-                or_dash(&t.operator),
-            ]
-        })
-        .collect();
+    let row = |trace: &Trace| {
+        vec![
+            trace.stream.clone(),
+            trace.state.clone(),
+            trace.written_at.clone(),
+            or_dash(&trace.sent_at),
+            or_dash(&trace.published_at),
+            or_dash(&trace.relay),
+            trace.attempts.to_string(),
+            or_dash(&trace.error),
+            or_dash(&trace.operator),
+        ]
+    };
+
+    let rows = Vec::from_iter(traces.iter().map(row));
     table(&["STREAM", "STATE", "WRITTEN", "SENT", "PUBLISHED", "RELAY", "ATTEMPTS", "ERROR", "OPERATOR"], &rows)
 }

@@ -59,16 +59,21 @@ pub(crate) async fn run(service: &Service, args: &Args) -> Result<ExitCode, Fail
     let stream = service.stream_name(args.stream.as_deref())?;
     let plan = Plan::new(&service.settings, stream, args.destination.as_deref(), args.timeout).await?;
     args.confirm.ask(&plan.description())?;
+
     let mut signals = Signals::new()?;
     let (report, cleanup) = plan.run(signals.next(), &console::notice).await;
+
     let printed = report.and_then(|report| {
-        match if args.json { ReportFormat::Json } else { args.format } {
+        let format = if args.json { ReportFormat::Json } else { args.format };
+        match format {
             ReportFormat::Text => print(&report.to_text()),
             ReportFormat::Json => print_json(&report.to_json()),
             ReportFormat::Junit => print(&report.to_junit()),
         }?;
         Ok(report.exit_code())
     });
+
+    // A failed cleanup decides the exit code only if all checks passed.
     match (printed, cleanup) {
         (Ok(0), Err(cleanup)) => Err(cleanup),
         (printed, cleanup) => {

@@ -11,8 +11,13 @@ use tracing_subscriber::registry::LookupSpan;
 
 /// A line for a message that does not come from `tracing`.
 pub(super) fn message(level: Level, message: &str, hint: Option<&str>) -> String {
-    let fields = [("message", Some(message)), ("hint", hint)];
-    line(level, fields.into_iter().filter_map(|(name, text)| Some((name.into(), text?.into()))).collect())
+    let mut fields = Map::new();
+    fields.insert("message".to_owned(), Value::from(message));
+    if let Some(hint) = hint {
+        fields.insert("hint".to_owned(), Value::from(hint));
+    }
+
+    line(level, fields)
 }
 
 fn line(level: Level, mut fields: Map<String, Value>) -> String {
@@ -32,7 +37,10 @@ impl Format {
     fn split_shard(&self, fields: &mut Map<String, Value>) -> Option<()> {
         let name = fields.get("stream")?.as_str()?.to_owned();
         let (stream, shard) = name.rsplit_once('/').filter(|_| !self.streams.contains(&name))?;
-        fields.extend([("shard".into(), shard.parse::<u16>().ok()?.into()), ("stream".into(), stream.into())]);
+        let shard = shard.parse::<u16>().ok()?;
+
+        fields.insert("shard".into(), shard.into());
+        fields.insert("stream".into(), stream.into());
         Some(())
     }
 }
@@ -59,18 +67,23 @@ impl Visit for Fields {
     fn record_debug(&mut self, field: &Field, value: &dyn fmt::Debug) {
         self.set(field, format!("{value:?}"));
     }
+
     fn record_str(&mut self, field: &Field, value: &str) {
         self.set(field, value);
     }
+
     fn record_bool(&mut self, field: &Field, value: bool) {
         self.set(field, value);
     }
+
     fn record_i64(&mut self, field: &Field, value: i64) {
         self.set(field, value);
     }
+
     fn record_u64(&mut self, field: &Field, value: u64) {
         self.set(field, value);
     }
+
     fn record_f64(&mut self, field: &Field, value: f64) {
         self.set(field, value);
     }
@@ -89,6 +102,7 @@ mod tests {
             format.split_shard(&mut fields);
             Value::Object(fields)
         };
+
         assert_eq!(split("main/3"), json!({ "stream": "main", "shard": 3 }));
         assert_eq!([split("main"), split("eu/1")], [json!({ "stream": "main" }), json!({ "stream": "eu/1" })]);
     }

@@ -1,4 +1,6 @@
 //! Writes log lines and notices to stderr. On a terminal, it keeps the relay's live status line below them.
+//!
+//! A thread writes the lines from a bounded queue, so that a slow reader of stderr cannot stall the relay.
 
 mod json;
 mod warnings;
@@ -21,6 +23,7 @@ use tracing_subscriber::util::SubscriberInitExt;
 
 pub(crate) use warnings::print_schema_warnings;
 
+/// Moves the cursor to the start of the line, and erases the line.
 const CLEAR: &str = "\r\x1b[2K";
 /// The sinks report their clients' errors with a hint. The clients' own log lines repeat them, and can sound final.
 const DEFAULT_FILTER: &str = "info,async_nats=off,aws_config=off,lapin=off";
@@ -37,16 +40,19 @@ impl Console {
     pub(crate) fn new(settings: &Settings) -> Result<Console, ConfigError> {
         let console = Console::default();
         let writer = console.clone();
+
         let lines = tracing_subscriber::fmt::layer().with_target(false).with_ansi(is_terminal());
         let fields = debug_fn(|out, field, value| {
             let value = escape::line(&format!("{value:?}"));
             if field.name() == "message" { write!(out, "{value}") } else { write!(out, "{field}={value}") }
         });
         let lines = lines.fmt_fields(fields.delimited(" ")).with_writer(move || writer.clone());
-        let lines = match is_json() {
-            true => lines.event_format(json::Format { streams: settings.stream.keys().cloned().collect() }).boxed(),
-            false => lines.boxed(),
+        let lines = if is_json() {
+            lines.event_format(json::Format { streams: settings.stream.keys().cloned().collect() }).boxed()
+        } else {
+            lines.boxed()
         };
+
         // If a subscriber is already installed, as in tests, it stays.
         let _ = tracing_subscriber::registry().with(lines).with(log_filter()?).try_init();
         Ok(console)
@@ -89,6 +95,7 @@ pub(crate) fn log_filter() -> Result<Targets, ConfigError> {
         what: format!("environment variable RUST_LOG: {why}"),
         remedy: "RUST_LOG=info".into(),
     };
+
     let text = std::env::var_os("RUST_LOG").filter(|text| !text.is_empty()).unwrap_or_else(|| DEFAULT_FILTER.into());
     let text = text.into_string().map_err(|_| invalid("the value is not UTF-8".into()))?;
     if text.contains('[') {
@@ -96,16 +103,19 @@ pub(crate) fn log_filter() -> Result<Targets, ConfigError> {
             "{text:?} filters by spans or fields; only levels and targets are supported, as in postbox_sinks=debug,info"
         )));
     }
+
     // An empty directive would mean "errors only", and a space would become part of the target.
     let parts = text.split(',').map(str::trim).filter(|part| !part.is_empty());
     let parts: Vec<&str> = parts.collect();
+
     // A misspelled level would be parsed as a target, and would silence all other targets.
-    let word = |part: &&&str| !part.contains('=') && part.parse::<LevelFilter>().is_err();
-    if let Some(word) = parts.iter().find(word) {
+    let is_unknown_level = |part: &&&str| !part.contains('=') && part.parse::<LevelFilter>().is_err();
+    if let Some(word) = parts.iter().find(is_unknown_level) {
         return Err(invalid(format!(
             "{word:?} is not a level (error, warn, info, debug, trace, off); a target needs a level, as in {word}=debug"
         )));
     }
+
     parts.join(",").parse::<Targets>().map_err(|error| invalid(error.to_string()))
 }
 
@@ -147,6 +157,7 @@ pub(crate) fn error(problem: &str, hint: Option<&str>) {
             if hint.is_none() { postbox_engine::internal::split_hint(problem) } else { (problem, hint) };
         return enqueue(&json::message(Level::ERROR, problem, hint));
     }
+
     notice(&format!("postbox: {problem}"));
     if let Some(hint) = hint {
         notice(&format!("  hint: {hint}"));
@@ -162,6 +173,7 @@ fn line(level: Level, prefix: &str, text: &str) -> String {
 const QUEUED_MAX: usize = 1_000;
 /// How long a line waits when the queue is full, in case the reader is only slow.
 const ENQUEUE_TIMEOUT: Duration = Duration::from_millis(200);
+
 /// Lines submitted, but not yet written or dropped.
 static QUEUED: AtomicUsize = AtomicUsize::new(0);
 /// Lines dropped since the last write.
@@ -175,11 +187,17 @@ fn enqueue(text: &str) {
     static WRITER: OnceLock<SyncSender<String>> = OnceLock::new();
     let writer = WRITER.get_or_init(|| {
         let (writer, lines) = sync_channel::<String>(QUEUED_MAX);
-        thread::spawn(move || lines.into_iter().for_each(|line| write(&line)));
+        thread::spawn(move || {
+            for line in lines {
+                write(&line);
+            }
+        });
         writer
     });
+
     QUEUED.fetch_add(1, SeqCst);
-    let (started, mut line) = (Instant::now(), text.to_owned());
+    let started = Instant::now();
+    let mut line = text.to_owned();
     while let Err(TrySendError::Full(unsent)) = writer.try_send(line) {
         if STUCK.load(SeqCst) || started.elapsed() > ENQUEUE_TIMEOUT {
             STUCK.store(true, SeqCst);
@@ -187,6 +205,7 @@ fn enqueue(text: &str) {
             DROPPED.fetch_add(1, SeqCst);
             return;
         }
+
         line = unsent;
         thread::sleep(Duration::from_millis(1));
     }
@@ -200,10 +219,12 @@ fn write(text: &str) {
     } else {
         String::new()
     };
+
     let _ = stderr
         .write_all(note.as_bytes())
         .and_then(|()| stderr.write_all(text.as_bytes()))
         .and_then(|()| stderr.flush());
+
     QUEUED.fetch_sub(1, SeqCst);
     STUCK.store(false, SeqCst);
 }
@@ -213,6 +234,7 @@ pub(crate) fn flush() {
     if DROPPED.load(SeqCst) > 0 {
         enqueue(""); // makes the writer report the dropped lines
     }
+
     let started = Instant::now();
     while QUEUED.load(SeqCst) > 0 && started.elapsed() < Duration::from_secs(1) {
         thread::sleep(Duration::from_millis(1));
@@ -222,7 +244,9 @@ pub(crate) fn flush() {
 impl Write for Console {
     /// The logger writes each line in one call. This never fails; see `enqueue`.
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        let (line, text) = (self.line(), String::from_utf8_lossy(bytes));
+        let line = self.line();
+        let text = String::from_utf8_lossy(bytes);
+
         if line.is_empty() {
             enqueue(&text);
         } else {

@@ -30,8 +30,10 @@ impl Interceptor for Billing {
         if message.event.event_type() != EVENT_TYPE {
             return Ok(());
         }
+
         let invoice = message.event.aggregate_id();
         let attempt = *locked(&self.0).entry(invoice.into()).and_modify(|attempts| *attempts += 1).or_insert(1);
+
         let (kind, error) = match (attempt, invoice) {
             (1, _) => (SendErrorKind::Failed, "HTTP 500 Internal Server Error"),
             (2, "2") => (SendErrorKind::Rejected, "HTTP 404 Not Found: unknown customer"),

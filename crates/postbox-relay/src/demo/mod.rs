@@ -30,9 +30,11 @@ pub(crate) fn open(path: &Path, schema: &str) -> Result<Shop, Failure> {
     let failed = |error: rusqlite::Error| Failure::failed(format!("demo: could not set up the database: {error}"));
     let mut db = Connection::open(path).map_err(failed)?;
     db.busy_timeout(Duration::from_secs(5)).map_err(failed)?;
+
     let table =
         "CREATE TABLE IF NOT EXISTS shop_order (id INTEGER PRIMARY KEY, customer TEXT, total INTEGER, status TEXT)";
     db.execute_batch(table).map_err(failed)?;
+
     let outbox = Outbox::new(schema);
     let (stop, stopped) = mpsc::channel();
     let worker = std::thread::spawn(move || {
@@ -41,6 +43,7 @@ pub(crate) fn open(path: &Path, schema: &str) -> Result<Shop, Failure> {
             if let Err(error) = run_step(&mut db, &outbox, step) {
                 tracing::warn!(%error, "demo: could not write an order");
             }
+
             match stopped.recv_timeout(STEP_INTERVAL) {
                 Err(RecvTimeoutError::Timeout) => {}
                 Ok(()) | Err(RecvTimeoutError::Disconnected) => return,
@@ -65,20 +68,24 @@ type StepResult = Result<(), Box<dyn Error>>;
 fn run_step(db: &mut Connection, outbox: &Outbox, step: i64) -> StepResult {
     let tx = db.transaction_with_behavior(TransactionBehavior::Immediate)?;
     match step % 3 {
-        0 => place(&tx, outbox, step)?,
-        1 => advance(&tx, outbox, "placed", "paid")?,
-        _ => advance(&tx, outbox, "paid", "shipped")?,
+        0 => place_order(&tx, outbox, step)?,
+        1 => advance_order(&tx, outbox, "placed", "paid")?,
+        _ => advance_order(&tx, outbox, "paid", "shipped")?,
     }
     Ok(tx.commit()?)
 }
 
 const CUSTOMERS: [&str; 4] = ["Ada", "Grace", "Edsger", "Barbara"];
 
-fn place(tx: &Transaction<'_>, outbox: &Outbox, step: i64) -> StepResult {
-    let (customer, total) = (CUSTOMERS[step as usize / 3 % CUSTOMERS.len()], 5 + step * 7 % 90);
+fn place_order(tx: &Transaction<'_>, outbox: &Outbox, step: i64) -> StepResult {
+    let customer = CUSTOMERS[step as usize / 3 % CUSTOMERS.len()];
+    let total = 5 + step * 7 % 90; // an arbitrary amount that varies between orders
     tx.execute("INSERT INTO shop_order (customer, total, status) VALUES (?1, ?2, 'placed')", (customer, total))?;
-    let (order, payload) = (tx.last_insert_rowid(), json!({ "customer": customer, "total": total }));
+    let order = tx.last_insert_rowid();
+
+    let payload = json!({ "customer": customer, "total": total });
     outbox.publish(tx, &event("order", order, "order.placed").json(&payload)?)?;
+
     if order <= billing::FAILING_INVOICES {
         outbox.publish(tx, &event("invoice", order, billing::EVENT_TYPE).json(&payload)?)?;
     }
@@ -90,10 +97,15 @@ fn event(aggregate_type: &str, order: i64, event_type: &str) -> Event {
     Event::new(aggregate_type, order.to_string(), event_type).header("correlation_id", format!("checkout-{order}"))
 }
 
-fn advance(tx: &Transaction<'_>, outbox: &Outbox, from: &str, to: &str) -> StepResult {
-    let sql =
-        "UPDATE shop_order SET status = ?2 WHERE id = (SELECT min(id) FROM shop_order WHERE status = ?1) RETURNING id";
+/// Moves the oldest order with the status `from` to the status `to`.
+fn advance_order(tx: &Transaction<'_>, outbox: &Outbox, from: &str, to: &str) -> StepResult {
+    let sql = "UPDATE shop_order
+               SET status = ?2
+               WHERE id = (SELECT min(id) FROM shop_order WHERE status = ?1)
+               RETURNING id";
     let order: i64 = tx.query_row(sql, (from, to), |row| row.get(0))?;
-    outbox.publish(tx, &event("order", order, &format!("order.{to}")).json(&json!({ "status": to }))?)?;
+
+    let payload = json!({ "status": to });
+    outbox.publish(tx, &event("order", order, &format!("order.{to}")).json(&payload)?)?;
     Ok(())
 }

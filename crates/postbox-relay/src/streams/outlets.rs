@@ -1,5 +1,7 @@
 //! The parts of the streams that all tenants share: the sinks, the schemas and the counters. They last as long as the
 //! relay, while a tenant's streams are built for each of its turns.
+//!
+//! An *outlet* is the shared parts of one stream. A *turn* is the time in which a tenant's streams run.
 
 use super::{
     Builder, NamedStream, Parts, check_destinations, looks_for_consumers, queue_sink, ready_sink_and_route, route,

@@ -13,34 +13,40 @@ use serde_json::{Value, json};
 const SHOWN_MAX: usize = 20;
 
 pub(super) async fn run(settings: &Settings, format: Format) -> Result<(), Failure> {
-    let mut whole = CheckReport::default();
+    let mut overall = CheckReport::default();
     let mut listed = tenants::list(settings).await.unwrap_or_else(|failure| {
-        whole.add(Err(failure));
+        overall.add(Err(failure));
         Vec::new()
     });
     let reports = check_tenants(settings, listed.clone()).await;
 
     let (failed, passed) = reports.split_at(reports.partition_point(|(_, report)| report.problems() > 0));
     listed.retain(|tenant| failed.iter().all(|(name, _)| *name != tenant.name));
-    whole.findings.extend(check_tenant_poolers(settings, &listed).await);
+    overall.findings.extend(check_tenant_poolers(settings, &listed).await);
 
     if !reports.is_empty() {
         let hint = "`postbox check --tenant NAME` shows all findings of one tenant, and --json those of all";
         let what = format!("tenants: {} of {} pass", passed.len(), reports.len());
-        whole.findings.push(Finding { ok: failed.is_empty(), what, remedy: (!failed.is_empty()).then(|| hint.into()) });
+        overall.findings.push(Finding {
+            ok: failed.is_empty(),
+            what,
+            remedy: (!failed.is_empty()).then(|| hint.into()),
+        });
     }
 
     if format.json {
         let of_tenants = reports.iter().flat_map(|(name, report)| to_json(name, report));
-        print_json(&of_tenants.chain(whole.findings.iter().map(|finding| json!(finding))).collect())?;
+        print_json(&of_tenants.chain(overall.findings.iter().map(|finding| json!(finding))).collect())?;
     } else {
         let problems = failed.iter().take(SHOWN_MAX).flat_map(labelled).filter(|finding| !finding.ok);
         let example = passed.iter().take(1).flat_map(labelled);
-        print(&String::from_iter(problems.chain(example).chain(whole.findings.clone()).map(|finding| line(&finding))))?;
+        let findings = problems.chain(example).chain(overall.findings.clone());
+        print(&String::from_iter(findings.map(|finding| line(&finding))))?;
     }
 
-    let problems = whole.problems().max(failed.iter().map(|(_, report)| report.problems()).sum());
-    conclude(problems, whole.misconfigured || failed.iter().any(|(_, report)| report.misconfigured))
+    let problems = overall.problems().max(failed.iter().map(|(_, report)| report.problems()).sum());
+    let is_misconfigured = overall.misconfigured || failed.iter().any(|(_, report)| report.misconfigured);
+    conclude(problems, is_misconfigured)
 }
 
 fn labelled((name, report): &(String, CheckReport)) -> Vec<Finding> {

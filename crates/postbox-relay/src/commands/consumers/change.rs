@@ -1,4 +1,4 @@
-//! The subcommands of `postbox consumers` that change something. Each prints a preview, and asks.
+//! The subcommands of `postbox consumers` that change something. Each prints a preview, and asks for confirmation.
 
 use super::{Add, Backfill, Change, Past, Remove, Rename};
 use crate::failure::Failure;
@@ -36,7 +36,7 @@ pub(super) async fn add(service: &Service, Add { name, types, topics, past, chan
 
     if past.since.is_some() {
         let request = BackfillRequest { declaration: Some(options), ..past.request(name) };
-        return deliver(membership, &request, &past, &change).await;
+        return run_backfill(membership, &request, &past, &change).await;
     }
 
     let events = if types.is_empty() { "the events".into() } else { format!("the events of {}", types.join(", ")) };
@@ -54,7 +54,7 @@ pub(super) async fn backfill(
     let membership = change.open(service, &[&name]).await?;
     let request = BackfillRequest { only_ignored: ignored, ..past.request(name) };
 
-    deliver(membership, &request, &past, &change).await
+    run_backfill(membership, &request, &past, &change).await
 }
 
 impl Past {
@@ -69,7 +69,7 @@ impl Past {
     }
 }
 
-async fn deliver(
+async fn run_backfill(
     mut membership: Membership<'_>,
     request: &BackfillRequest,
     past: &Past,
@@ -82,10 +82,13 @@ async fn deliver(
     }
 
     let plan = Box::pin(membership.plan_backfill(request)).await?;
-    plan.left_out(name).inspect(|warning| console::warning(warning));
+    if let Some(warning) = plan.left_out(name) {
+        console::warning(&warning);
+    }
 
-    // An event that was ignored is late by its nature.
-    if plan.late > 0 && !past.allow_late && !request.only_ignored {
+    // An event is late if the consumer has applied a newer one of its aggregate. That is expected of ignored events.
+    let allows_late = past.allow_late || request.only_ignored;
+    if plan.late > 0 && !allows_late {
         return Err(Failure::failed(format!("nothing was changed: {}", plan.lateness(name))).remedy(
             "if its handlers tolerate that, add --allow-late; otherwise clear its data, and start it under a new name \
              with `postbox consumers add NAME --since TIME`",
@@ -139,7 +142,9 @@ pub(super) async fn take_back(service: &Service, change: Change) -> Result<(), F
         console::notice("nothing to do: the stream already delivers to this database's consumers");
         return Ok(());
     };
-    lines.iter().for_each(|line| console::notice(line));
+    for line in &lines {
+        console::notice(line);
+    }
 
     let preview = "take back: a relay without a sink can then run the stream, and its broker gets no more events";
     if change.is_approved(&mut membership, preview).await? {

@@ -1,4 +1,4 @@
-//! `postbox consumers list`.
+//! `postbox consumers list`: prints the consumers that each database stores, as a table or as JSON.
 
 use crate::commands::output::{print, print_json, table};
 use crate::config::MAIN_STREAM;
@@ -79,7 +79,7 @@ fn state(consumer: &StoredConsumer) -> &'static str {
     }
 }
 
-/// `None` if nothing is known to deliver to it.
+/// Where the consumer's events come from, or `None` if that is unknown.
 fn origin(consumer: &StoredConsumer) -> Option<&str> {
     match consumer.configuration() {
         Some(options) => Some(options.broker.as_deref().unwrap_or("queue")),

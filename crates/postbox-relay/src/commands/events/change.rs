@@ -61,6 +61,7 @@ pub(super) async fn run(service: &Service, verb: Verb, args: ChangeArgs, replay:
 
     let plan = service.plan_operation(request, &mut |n| report_progress("counted", n, None)).await?;
     let total = plan.total();
+
     let mut preview = plan.database.label(&format!("{}: {}", verb.name(), by_state(&plan.affected)));
     if let Some(skipped) = plan.unaffected.get("skipped") {
         preview += &format!("; excluding {} from before the stream began (see --state skipped)", events(*skipped));
@@ -71,19 +72,24 @@ pub(super) async fn run(service: &Service, verb: Verb, args: ChangeArgs, replay:
     if let Some(stream) = &plan.ignoring_stream {
         preview += &format!("; events that the routes of {stream} ignore are counted but not sent (see --type)");
     }
-    service.notes_on(&plan).await.iter().for_each(|note| console::notice(note));
+
+    for note in service.notes_on(&plan).await {
+        console::notice(&note);
+    }
 
     let overtaken = plan.overtaken().await;
     if let Some(warning) = overtaken.warning() {
         console::notice(&warning);
     }
 
-    let (execute, mut done) = (total > 0 && !args.dry_run, Done::default());
-    if execute {
+    let executes = total > 0 && !args.dry_run;
+    let mut done = Done::default();
+    if executes {
         args.confirm.ask(&preview)?;
         done = plan.execute(&mut |n| report_progress("done", n, Some(total))).await?;
     }
-    let outdated = execute && done.events == 0;
+    let is_plan_outdated = executes && done.events == 0;
+
     if args.format.json {
         print_json(&json!({
             "verb": verb.name(),
@@ -95,18 +101,16 @@ pub(super) async fn run(service: &Service, verb: Verb, args: ChangeArgs, replay:
             "record": (done.record > 0).then_some(done.record),
         }))?;
     } else if done.record > 0 {
-        print(&plan.database.label(&format!(
-            "done: {}, record {} in postbox events log\n",
-            events(done.events),
-            done.record
-        )))?;
-    } else if !outdated {
+        let summary = format!("done: {}, record {} in postbox events log\n", events(done.events), done.record);
+        print(&plan.database.label(&summary))?;
+    } else if !is_plan_outdated {
         print(&format!("{preview}\n"))?;
     }
+
     let problem = match total {
         0 if plan.unaffected.is_empty() => "no matching event".into(),
         0 => format!("no matching event; the selection has {} in other states", by_state(&plan.unaffected)),
-        _ if outdated => "nothing was changed: the counted events are in other states by now".into(),
+        _ if is_plan_outdated => "nothing was changed: the counted events are in other states by now".into(),
         _ => return Ok(()),
     };
     Err(Failure::unwell(problem)

@@ -37,28 +37,35 @@ pub(super) async fn run(service: &Service, args: Args) -> Result<(), Failure> {
     let name = escape::line(&aggregate).to_string();
     let request = EraseRequest { aggregate, discards: discard, operator: identity::operator(), reason: why };
     let plan = service.plan_erasure(request).await?;
+
     let executes = !dry_run && plan.total() > 0;
-    let erased = match executes {
-        true => {
-            plan.require_consent()?;
-            format!("found of {name}:\n{}", describe(&plan.found)).lines().for_each(console::notice);
-            confirm.ask("Erasing cannot be undone.")?;
-            plan.execute().await?
+    let erased = if executes {
+        plan.require_consent()?;
+
+        let preview = format!("found of {name}:\n{}", describe(&plan.found));
+        for line in preview.lines() {
+            console::notice(line);
         }
-        false => plan.found.clone(),
+        confirm.ask("Erasing cannot be undone.")?;
+
+        plan.execute().await?
+    } else {
+        plan.found.clone()
     };
+
     if format.json {
-        let place = |(database, found): &(Database<'_>, Erased)| {
-            let mut place = json!(found);
-            place["source"] = json!(database.name);
-            place["kind"] = json!(kind(*database));
-            place
+        let to_json = |(database, found): &(Database<'_>, Erased)| {
+            let mut object = json!(found);
+            object["source"] = json!(database.name);
+            object["kind"] = json!(kind(*database));
+            object
         };
-        print_json(&json!({ "erased": executes, "places": erased.iter().map(place).collect::<Value>() }))?;
+        print_json(&json!({ "erased": executes, "places": erased.iter().map(to_json).collect::<Value>() }))?;
     } else {
         print(&format!("{} {name}:\n{}", if executes { "erased" } else { "found of" }, describe(&erased)))?;
         console::notice(OUT_OF_REACH);
     }
+
     if plan.total() == 0 {
         return Err(Failure::unwell("postbox stores no event of this aggregate")
             .remedy("check the spelling and the case; retention or an earlier erasure may have removed the events"));
@@ -70,19 +77,26 @@ fn kind(database: Database<'_>) -> &'static str {
     if database.is_queue { "queue" } else { "outbox" }
 }
 
-/// One line per database, and one for what it cannot reach.
-fn describe(places: &[(Database<'_>, Erased)]) -> String {
+/// One line per database, and a second one if it has data that postbox cannot erase.
+fn describe(by_database: &[(Database<'_>, Erased)]) -> String {
     let mut text = String::new();
-    for (database, Erased { events, unpublished, archived, record, out_of_reach }) in places {
+    for (database, Erased { events, unpublished, archived, record, out_of_reach }) in by_database {
         let mut line = format!("{}: {}", kind(*database), super::change::events(*events));
-        line.extend(
-            (*unpublished > 0)
-                .then(|| format!(" ({unpublished} not {})", if database.is_queue { "applied" } else { "published" })),
-        );
-        line.extend((*archived > 0).then(|| format!(", and {archived} in the archive")));
-        line.extend(record.map(|record| format!("; record {record} in postbox events log")));
+        if *unpublished > 0 {
+            let final_state = if database.is_queue { "applied" } else { "published" };
+            line += &format!(" ({unpublished} not {final_state})");
+        }
+        if *archived > 0 {
+            line += &format!(", and {archived} in the archive");
+        }
+        if let Some(record) = record {
+            line += &format!("; record {record} in postbox events log");
+        }
+
         text += &format!("  {}\n", database.label(&line));
-        text.extend(out_of_reach.as_ref().map(|place| format!("  out of reach: {}\n", escape::line(place))));
+        if let Some(location) = out_of_reach {
+            text += &format!("  out of reach: {}\n", escape::line(location));
+        }
     }
     text
 }

@@ -36,16 +36,21 @@ pub(super) async fn run(service: &Service, args: &Args) -> Result<(), Failure> {
     let database = service.settings.select_database(args.source.as_deref())?;
     let headers = args.headers.iter().cloned().map(SearchIndex::Header);
     let named = Vec::from_iter(args.aggregate.then_some(SearchIndex::Aggregate).into_iter().chain(headers));
-    if named.is_empty() != (args.action == Action::List) {
+
+    let needs_index = args.action != Action::List;
+    let has_index = !named.is_empty();
+    if has_index != needs_index {
         return Err(Failure::usage("`create` and `drop` need an index, and `list` takes none")
             .remedy("run, for example, `postbox events index create --aggregate --header correlation_id`"));
     }
+
     for index in &named {
-        let exists = args.action == Action::Create;
-        let verb = if exists { "building" } else { "dropping" };
+        let should_exist = args.action == Action::Create;
+        let verb = if should_exist { "building" } else { "dropping" };
         console::notice(&database.label(&format!("{verb} the index for {}", describe(index))));
-        service.set_index(database, index, exists).await?;
+        service.set_index(database, index, should_exist).await?;
     }
+
     let indexes = Vec::from_iter(service.indexes(database).await?.iter().map(describe));
     if args.format.json {
         return print_json(&json!(indexes));

@@ -1,4 +1,4 @@
-//! `postbox events list`, `show` and `log`: read only.
+//! `postbox events list`, `show` and `log`: print events and past admin operations. They change nothing.
 
 use super::selection::SelectionArgs;
 use crate::commands::output::{Format, print, print_json, report_errors, table};
@@ -43,32 +43,44 @@ pub(crate) struct LogArgs {
 pub(super) async fn list(service: &Service, args: &ListArgs) -> Result<(), Failure> {
     let selection = args.selection.selection(service).await?;
     let Partial { value: events, errors } = service.list(&selection, &args.selection.filter(), args.limit).await?;
-    let failed = report_errors(errors);
+    let outcome = report_errors(errors);
+
     for database in service.settings.databases().into_iter().filter(|database| database.is_change_log()) {
         console::notice(
             &database.label("this source lists only events that it has stored, such as failed and delayed ones"),
         );
     }
+
     if args.format.json {
         print_json(&json!(events))?;
-        return failed;
+        return outcome;
     }
     if events.is_empty() {
-        failed?;
+        outcome?;
         console::notice("no matching event");
         return Ok(());
     }
     if events.len() == args.limit {
         console::notice(&format!("showing the newest {}; raise --limit for more", args.limit));
     }
-    let rows = events.into_iter().map(|e| {
-        let aggregate = format!("{}/{}", e.aggregate_type, e.aggregate_id);
-        let error = e.error.unwrap_or_else(|| "-".into());
-        vec![e.event_id, e.event_type, aggregate, e.stream, e.state, e.attempts.to_string(), e.written_at, error]
+
+    let rows = events.into_iter().map(|event| {
+        let aggregate = format!("{}/{}", event.aggregate_type, event.aggregate_id);
+        let error = event.error.unwrap_or_else(|| "-".into());
+        vec![
+            event.event_id,
+            event.event_type,
+            aggregate,
+            event.stream,
+            event.state,
+            event.attempts.to_string(),
+            event.written_at,
+            error,
+        ]
     });
     let names = ["EVENT", "TYPE", "AGGREGATE", "STREAM", "STATE", "FAILURES", "WRITTEN", "ERROR"];
     print(&table(&names, &rows.collect::<Vec<_>>()))?;
-    failed
+    outcome
 }
 
 /// The characters of a payload that a terminal gets. A file or a pipe gets all of it.
@@ -79,6 +91,7 @@ pub(super) async fn show(service: &Service, args: &ShowArgs) -> Result<(), Failu
     if args.format.json {
         return print_json(&detail.to_json());
     }
+
     let EventDetail { event, traces, failures } = detail;
     let or_dash = |text: Option<String>| text.unwrap_or_else(|| "-".into());
     let fields = [
@@ -92,6 +105,7 @@ pub(super) async fn show(service: &Service, args: &ShowArgs) -> Result<(), Failu
         ("headers", event.headers.clone()),
     ];
     let fields: String = fields.iter().map(|(name, value)| format!("{name:13} {}\n", escape::line(value))).collect();
+
     let payload = payload(&event, std::io::stdout().is_terminal());
     print(&format!("{fields}\n{}\n{}{payload}\n", trace::render(&traces), render_failures(failures)))
 }
@@ -100,6 +114,7 @@ fn render_failures(failures: Vec<Attempt>) -> String {
     if failures.is_empty() {
         return String::new();
     }
+
     let row = |failure: Attempt| {
         let relay = failure.relay.unwrap_or_else(|| "-".into());
         vec![failure.at, failure.stream, failure.attempts.to_string(), failure.state, relay, failure.error]
@@ -108,11 +123,11 @@ fn render_failures(failures: Vec<Attempt>) -> String {
     table(&["FAILED AT", "STREAM", "ATTEMPTS", "BECAME", "RELAY", "ERROR"], &rows) + "\n"
 }
 
-fn payload(event: &Shown, cut: bool) -> String {
+fn payload(event: &Shown, truncates: bool) -> String {
     match &event.payload {
         None => "no payload: a tombstone".into(),
         Some(Payload::Binary(bytes)) => format!("{} bytes of binary data; --json prints them as base64", bytes.len()),
-        Some(Payload::Json(text)) => match text.char_indices().nth(SHOWN_MAX).filter(|_| cut) {
+        Some(Payload::Json(text)) => match text.char_indices().nth(SHOWN_MAX).filter(|_| truncates) {
             None => escape::json(text),
             Some((end, _)) => {
                 format!("{}\n.. and {} bytes more; `| cat` shows all", escape::json(&text[..end]), text.len() - end)
@@ -123,20 +138,24 @@ fn payload(event: &Shown, cut: bool) -> String {
 
 pub(super) async fn log(service: &Service, args: &LogArgs) -> Result<(), Failure> {
     let Partial { value: records, errors } = service.operation_log(args.limit).await;
-    let failed = report_errors(errors);
+    let outcome = report_errors(errors);
+
     if args.format.json {
         print_json(&json!(records))?;
-        return failed;
+        return outcome;
     }
     if records.is_empty() {
-        failed?;
+        outcome?;
         console::notice("no event has been retried, discarded or replayed yet, and no stream has been paused");
         return Ok(());
     }
-    let rows = records.into_iter().map(|r| {
-        let (id, events, why) = (r.id.to_string(), r.events.to_string(), r.why.unwrap_or_else(|| "-".into()));
-        vec![id, r.at, r.verb, events, r.stream, r.who, why, r.selection]
+
+    let rows = records.into_iter().map(|record| {
+        let id = record.id.to_string();
+        let events = record.events.to_string();
+        let why = record.why.unwrap_or_else(|| "-".into());
+        vec![id, record.at, record.verb, events, record.stream, record.who, why, record.selection]
     });
     print(&table(&["RECORD", "AT", "VERB", "EVENTS", "STREAM", "WHO", "WHY", "SELECTION"], &rows.collect::<Vec<_>>()))?;
-    failed
+    outcome
 }

@@ -37,10 +37,13 @@ pub(super) fn for_one_consumer(
         )
         .remedy("select by event id, --type, --aggregate, --since or --until; or replay to the whole stream"));
     }
-    if (Selection { stream: None, ..selection.clone() }) == Selection::default() {
+
+    let selects_everything = Selection { stream: None, ..selection.clone() } == Selection::default();
+    if selects_everything {
         return Err(Failure::usage("specify which events to replay; nothing was changed")
             .remedy("list event ids, or add --type, --aggregate, --since or --until"));
     }
+
     Ok(Some(BackfillRequest { consumer, declaration: None, selection, allows_repeats, only_ignored: false }))
 }
 
@@ -57,12 +60,16 @@ pub(super) async fn run(
     let plan = Box::pin(membership.plan_backfill(request)).await?;
 
     let mut warnings = Vec::from_iter(plan.left_out(name));
-    warnings.extend((plan.late > 0).then(|| plan.lateness(name)));
+    if plan.late > 0 {
+        warnings.push(plan.lateness(name));
+    }
     if request.allows_repeats {
         let since = request.selection.since.map_or(0, |since| since.micros(membership.roster.now));
         warnings.extend(service.repeat_notes(name, since, true).await);
     }
-    warnings.iter().for_each(|warning| console::warning(warning));
+    for warning in &warnings {
+        console::warning(warning);
+    }
 
     let total = plan.missing.len() as u64;
     let mut summary = format!("replay: consumer {name} gets {} that its inbox does not have", events(total));

@@ -41,7 +41,8 @@ pub(crate) struct SelectionArgs {
 
 /// Parses an age or a time. Prints a note if the time has no zone.
 pub(in crate::commands) fn moment(text: &str) -> Result<Moment, String> {
-    let (moment, note) = parse_moment(text, &jiff::tz::TimeZone::try_system().unwrap_or(jiff::tz::TimeZone::UTC))?;
+    let zone = jiff::tz::TimeZone::try_system().unwrap_or(jiff::tz::TimeZone::UTC);
+    let (moment, note) = parse_moment(text, &zone)?;
     if let Some(note) = note {
         console::notice(&note);
     }
@@ -51,7 +52,8 @@ pub(in crate::commands) fn moment(text: &str) -> Result<Moment, String> {
 impl SelectionArgs {
     pub(super) fn filter(&self) -> Filter {
         let mut filter = Filter::default();
-        (filter.headers, filter.error) = (self.headers.clone(), self.error.clone().map(ErrorMatch::Contains));
+        filter.headers = self.headers.clone();
+        filter.error = self.error.clone().map(ErrorMatch::Contains);
         filter
     }
 
@@ -60,6 +62,7 @@ impl SelectionArgs {
         for id in &self.events {
             events.push(service.event_uuid(id).await?);
         }
+
         Ok(Selection {
             events,
             event_type: self.event_type.clone(),
@@ -79,11 +82,12 @@ mod tests {
     use std::time::Duration;
 
     #[test]
-    fn times_are_points_or_how_long_ago() {
+    fn parses_times_and_rates() {
         assert_eq!(moment("2h"), Ok(Moment::Ago(Duration::from_secs(7_200))));
         assert_eq!(moment("1970-01-01T00:00:01Z"), Ok(Moment::At(1_000_000)));
         assert_eq!(moment("1970-01-01T01:00:01+01:00"), Ok(Moment::At(1_000_000)));
         assert!(moment("lately").unwrap_err().contains("2h"));
+
         assert_eq!(["0.5/s", "0.5"].map(parse_rate), [Ok(0.5), Ok(0.5)]);
         assert!(["5/x", "0/s", "-1/s", "x/s", "inf/s"].iter().all(|text| parse_rate(text).is_err()));
     }

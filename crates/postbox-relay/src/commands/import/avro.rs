@@ -23,8 +23,8 @@ const HARMLESS: [&str; 11] = [
     "use.latest.version",
 ];
 
-/// Why a converter with a schema registry is refused, where it is not the Avro converter of the values.
-pub(super) fn objection(class: &str) -> Option<&'static str> {
+/// The hint for an unsupported converter that uses a schema registry. `None` if `class` is no such converter.
+pub(super) fn refusal_hint(class: &str) -> Option<&'static str> {
     match class {
         CONVERTER | "AvroConverter" | "Avro" => Some(
             "postbox encodes only values: it sends keys and headers as text, so an Avro key would move to another partition",
@@ -41,12 +41,16 @@ pub(super) fn objection(class: &str) -> Option<&'static str> {
 
 pub(super) fn translate(import: &mut Import<'_>, owner: Owner) -> Table {
     let mut table = Table::new("stream.main.registry");
+
     let mut take = |name: &str| import.take_from(owner, &format!("{PREFIX}{name}"));
     let url = take("schema.registry.url");
     let login = take("basic.auth.user.info").or(take("schema.registry.basic.auth.user.info"));
     let source = take("basic.auth.credentials.source").filter(|source| !["USER_INFO", "URL"].contains(&&**source));
     let strategy = take("value.subject.name.strategy").filter(|strategy| strategy != TOPIC_STRATEGY);
-    HARMLESS.into_iter().for_each(|name| _ = take(name));
+    for name in HARMLESS {
+        take(name);
+    }
+
     match url {
         Some(urls) => table.set("url", urls.split(',').next().unwrap_or_default().trim()),
         None => {
@@ -57,12 +61,14 @@ pub(super) fn translate(import: &mut Import<'_>, owner: Owner) -> Table {
         table.set("username", user);
         table.comment("Set the password with `password_file`, or with POSTBOX__STREAM__MAIN__REGISTRY__PASSWORD.");
     }
+
     if let Some(source) = source {
         import.refuse(&format!("{PREFIX}basic.auth.credentials.source"), &source, "import a copy with USER_INFO");
     }
     if let Some(strategy) = strategy {
         import.refuse(&format!("{PREFIX}value.subject.name.strategy"), &strategy, "a string has no record name");
     }
+
     let unknown = Vec::from_iter(import.options(owner).keys().filter(|name| name.starts_with(PREFIX)).cloned());
     for name in unknown {
         import.problem(format!(
@@ -70,6 +76,7 @@ pub(super) fn translate(import: &mut Import<'_>, owner: Owner) -> Table {
              token in [stream.main.registry]"
         ));
     }
+
     table.comment("If a subject TOPIC-value has several versions, name the one that the connector writes today.");
     let entry = toml::toml! { event_type = "*"
         version = 1
@@ -79,21 +86,22 @@ pub(super) fn translate(import: &mut Import<'_>, owner: Owner) -> Table {
     table
 }
 
-/// `records` is the translated `[source.wal.debezium]`.
+/// Reports a problem unless each record's value is the payload's text. `records` is the translated `[source.wal.debezium]`.
 pub(super) fn require_plain_values(import: &mut Import<'_>, records: &Table, decodes_messages: bool) {
     let options: toml::Table = records.body().parse().unwrap_or_default();
     let mut fields = options.get("additional_fields").and_then(toml::Value::as_array).into_iter().flatten();
     let has_envelope = fields.any(|field| field.as_str().and_then(|field| field.split(':').nth(1)) == Some("envelope"));
-    let reason = match () {
-        () if options.contains_key("expand_json_payload") => {
-            "`table.expand.json.payload` derives a schema from each payload"
-        }
-        () if has_envelope || options.contains_key("schema_version_column") => {
-            "the router builds a schema of its own for the value"
-        }
-        () if decodes_messages => "the payload of a logical message has a derived schema",
-        () => return,
+
+    let reason = if options.contains_key("expand_json_payload") {
+        "`table.expand.json.payload` derives a schema from each payload"
+    } else if has_envelope || options.contains_key("schema_version_column") {
+        "the router builds a schema of its own for the value"
+    } else if decodes_messages {
+        "the payload of a logical message has a derived schema"
+    } else {
+        return;
     };
+
     import.problem(format!(
         "`value.converter` is Avro, and postbox cannot match its bytes, because {reason}; hint: import a copy with \
          StringConverter, and list fixed schemas in [stream.main.registry]"

@@ -17,15 +17,20 @@ pub(super) fn read(path: &Path) -> Result<Vec<Options>, String> {
 
 pub(super) fn parse(bytes: &[u8]) -> Result<Vec<Options>, String> {
     let text = decode(bytes)?;
-    if !is_json(&text) && strimzi::is_yaml(&text) {
+
+    let options = if is_json(&text) {
+        let document: Value =
+            serde_json::from_str(&text).map_err(|error| format!("invalid JSON: {error}; {JSON_HINT}"))?;
+        if document.get("apiVersion").is_some() {
+            return strimzi::resources(&[document]);
+        }
+        json(&document)?
+    } else if strimzi::is_yaml(&text) {
         return strimzi::resources(&strimzi::parse_yaml(&text)?);
-    }
-    let options = match is_json(&text).then(|| serde_json::from_str::<Value>(&text)) {
-        Some(Err(error)) => return Err(format!("invalid JSON: {error}; {JSON_HINT}")),
-        Some(Ok(document)) if document.get("apiVersion").is_some() => return strimzi::resources(&[document]),
-        Some(Ok(document)) => json(&document)?,
-        None => properties::parse(&text)?,
+    } else {
+        properties::parse(&text)?
     };
+
     if options.is_empty() {
         return Err("the file has no options; hint: pass the configuration of the connector or of the worker".into());
     }
@@ -42,8 +47,10 @@ fn is_json(text: &str) -> bool {
 /// Follows a byte order mark. Without one, JSON and YAML are UTF-8 and properties are ISO 8859-1, as Kafka Connect reads them.
 fn decode(bytes: &[u8]) -> Result<String, String> {
     let unmarked = postbox_input::text::without_mark(bytes.to_vec()).map_err(|error| error.to_string())?;
+    let has_byte_order_mark = unmarked != bytes;
+
     Ok(match std::str::from_utf8(&unmarked) {
-        Ok(text) if unmarked != bytes || is_json(text) || strimzi::is_yaml(text) => text.into(),
+        Ok(text) if has_byte_order_mark || is_json(text) || strimzi::is_yaml(text) => text.into(),
         _ => unmarked.into_iter().map(char::from).collect(),
     })
 }
@@ -56,6 +63,7 @@ fn json(document: &Value) -> Result<Options, String> {
         [only] => only,
         _ => return Err(format!("the file lists {} connectors; {JSON_HINT} for one of them", listed.len())),
     };
+
     let config = connector.get("config").unwrap_or(connector);
     let members = config.as_object().ok_or_else(|| format!("the configuration is not a JSON object; {JSON_HINT}"))?;
     from_json(members).map_err(|problem| format!("{problem}; {JSON_HINT}"))

@@ -8,6 +8,10 @@ use std::collections::BTreeMap;
 pub(super) const PRODUCER_PREFIXES: [(Owner, &str); 2] =
     [(Owner::Connector, "producer.override."), (Owner::Worker, "producer.")];
 
+/// The range that librdkafka accepts for `message.max.bytes`.
+const MESSAGE_BYTES_MIN: i64 = 1_000;
+const MESSAGE_BYTES_MAX: i64 = 1_000_000_000;
+
 /// Takes a producer option. Returns its full name, and its value with the placeholders unresolved.
 fn take_raw(import: &mut Import<'_>, option: &str) -> Option<(String, String)> {
     let [connector, worker] =
@@ -32,6 +36,7 @@ pub(super) fn translate(import: &mut Import<'_>) -> Table {
     if import.options(Owner::Connector).keys().any(|name| name.starts_with("topic.creation.")) {
         table.comment("postbox does not apply `topic.creation.*`. Create each new topic before its first event.");
     }
+
     match take_value(import, "bootstrap.servers").or_else(|| import.take_from(Owner::Worker, "bootstrap.servers")) {
         Some(servers) => {
             // Java clients ignore a prefix such as PLAINTEXT://.
@@ -43,13 +48,15 @@ pub(super) fn translate(import: &mut Import<'_>) -> Table {
                 .into(),
         ),
     }
+
     table.set_some("client_id", take_value(import, "client.id"));
     if let Some((name, size)) = take(import, "max.request.size") {
         match size.parse::<i64>() {
-            Ok(bytes) => table.set("message_bytes_max", bytes.clamp(1_000, 1_000_000_000)),
+            Ok(bytes) => table.set("message_bytes_max", bytes.clamp(MESSAGE_BYTES_MIN, MESSAGE_BYTES_MAX)),
             Err(_) => import.refuse(&name, &size, "use a number of bytes"),
         }
     }
+
     let (name, protocol) = take(import, "security.protocol").unwrap_or((String::new(), "plaintext".into()));
     let security = protocol.to_ascii_lowercase();
     if !["plaintext", "ssl", "sasl_plaintext", "sasl_ssl"].contains(&security.as_str()) {
@@ -58,6 +65,7 @@ pub(super) fn translate(import: &mut Import<'_>) -> Table {
     if security != "plaintext" {
         table.comment("Needs a build of postbox with the feature kafka-tls.");
     }
+
     table.set("security", security.as_str());
     if security.ends_with("ssl") {
         tls(import, &mut table);
@@ -65,6 +73,7 @@ pub(super) fn translate(import: &mut Import<'_>) -> Table {
     if security.starts_with("sasl") {
         sasl(import, &mut table);
     }
+
     let compression = take_value(import, "compression.type");
     table.set_some("options", compression.map(|codec| BTreeMap::from([("compression.type", codec.to_lowercase())])));
     table
@@ -78,6 +87,7 @@ fn tls(import: &mut Import<'_>, table: &mut Table) {
         table.set("certificate_file", file.as_str());
         table.set("key_file", file);
     }
+
     for option in ["ssl.truststore.certificates", "ssl.keystore.certificate.chain", "ssl.keystore.key"] {
         if let Some((name, _)) = take_raw(import, option) {
             import.problem(format!(
@@ -94,6 +104,7 @@ fn pem_file(import: &mut Import<'_>, store: &str, table: &mut Table) -> Option<S
     if take_value(import, &format!("ssl.{store}.type")).is_some_and(|kind| kind.eq_ignore_ascii_case("pem")) {
         return Some(location);
     }
+
     table.comment(&format!("postbox reads only PEM files. Convert the {store}:"));
     table.comment(&format!("  keytool -importkeystore -srckeystore {location} -destkeystore {store}.p12"));
     table.comment(&format!("  openssl pkcs12 -in {store}.p12 -nodes -out kafka-{store}.pem"));
@@ -109,6 +120,7 @@ fn sasl(import: &mut Import<'_>, table: &mut Table) {
         return import.refuse(&name, &mechanism, hint);
     }
     table.set("mechanism", mechanism);
+
     // Resolve as little as possible, because the password's placeholder may work only on the worker's machine.
     let user = take_raw(import, "sasl.jaas.config").and_then(|(name, login)| match jaas_user(&login) {
         Some(user) => Some(import.resolve(&name, user)),
@@ -122,6 +134,7 @@ fn sasl(import: &mut Import<'_>, table: &mut Table) {
                 .into(),
         ),
     }
+
     table.comment(
         "The password was not copied. Set POSTBOX__STREAM__MAIN__KAFKA__PASSWORD, or add `password_file` here.",
     );
@@ -136,6 +149,7 @@ fn jaas_user(mut rest: &str) -> Option<&str> {
             quote @ ('"' | '\'') => after[1..].split_once(quote)?,
             _ => after.split_once([' ', '\t', '\n', ';']).unwrap_or((after, "")),
         };
+
         if before.split_whitespace().next_back() == Some("username") {
             return Some(value);
         }

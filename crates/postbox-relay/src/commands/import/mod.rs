@@ -1,7 +1,7 @@
 //! `postbox import debezium`: translates a Debezium connector's configuration into a postbox.toml.
 //!
 //! `file` reads each format into `Options`. `source`, `records` and `kafka` each take the options that they
-//! translate, and `remaining` judges the rest. Any option that is not understood fails the import.
+//! translate, and `remaining` checks the rest. Any option that is not understood fails the import.
 
 mod avro;
 mod file;
@@ -49,6 +49,7 @@ pub(crate) fn debezium(args: &Args, environment: &BTreeMap<String, String>) -> R
         let parts = file::read(path).map_err(Failure::usage)?;
         files.extend(parts.into_iter().map(|options| (path.display().to_string(), options)));
     }
+
     match translate(files, environment) {
         Ok(configuration) => print(&configuration),
         Err(problems) => super::output::report_errors(problems.into_iter().map(Failure::usage).collect()),
@@ -59,10 +60,12 @@ pub(crate) fn debezium(args: &Args, environment: &BTreeMap<String, String>) -> R
 fn translate(files: Vec<(String, Options)>, environment: &BTreeMap<String, String>) -> Result<String, Vec<String>> {
     let mut import = Import::new(files, environment).map_err(|problem| vec![problem])?;
     source::require_postgres(&mut import).map_err(|problem| vec![problem])?;
+
     let records = records::translate(&mut import);
     let source = source::translate(&mut import, records.decodes_messages);
     let kafka = kafka::translate(&mut import);
-    let unused = remaining::judge(&mut import);
+    let unused = remaining::check(&mut import);
+
     let mut tables = vec![source.connection, source.wal, records.table, source.stream, kafka];
     tables.extend(records.registry);
     import.finish().map(|()| output::render(&tables, &unused))

@@ -28,7 +28,7 @@ pub(super) struct Import<'a> {
     worker: Options,
     environment: &'a BTreeMap<String, String>,
     problems: Vec<String>,
-    /// The options whose placeholders have failed. Their values are not judged any further.
+    /// The options whose placeholders could not be resolved. No further problem is reported for their values.
     unresolved: Vec<String>,
 }
 
@@ -40,12 +40,15 @@ impl<'a> Import<'a> {
     ) -> Result<Import<'a>, String> {
         let (connectors, workers): (Vec<_>, Vec<_>) =
             files.into_iter().partition(|(_, options)| options.contains_key("connector.class"));
+
         let names: Vec<String> = connectors.iter().map(|(name, _)| name.clone()).collect();
         let [(_, connector)] = <[_; 1]>::try_from(connectors).map_err(|_| match names.len() {
-            0 => "no file has `connector.class`; hint: also pass the connector's configuration, as JSON, properties or a KafkaConnector"
+            0 => "no file has `connector.class`; hint: also pass the connector's configuration, as JSON, \
+                  properties or a KafkaConnector"
                 .to_owned(),
             _ => format!("{} each describe a connector; hint: import one connector at a time", names.join(" and ")),
         })?;
+
         let worker = workers.into_iter().flat_map(|(_, options)| options).collect();
         let connector = rename_old_options(connector);
         Ok(Import { connector, worker, environment, problems: Vec::new(), unresolved: Vec::new() })
@@ -131,6 +134,7 @@ pub(super) fn from_json(members: &serde_json::Map<String, Value>) -> Result<Opti
 fn rename_old_options(connector: Options) -> Options {
     let current =
         |name: &str| OLD_NAMES.iter().find_map(|(old, new)| Some(format!("{}{new}", name.strip_suffix(old)?)));
+
     let (old, new): (Vec<_>, Vec<_>) = connector.into_iter().partition(|(name, _)| current(name).is_some());
     old.into_iter().filter_map(|(name, value)| Some((current(&name)?, value))).chain(new).collect()
 }

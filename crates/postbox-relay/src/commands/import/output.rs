@@ -19,7 +19,9 @@ impl Table {
     }
 
     pub(super) fn set_some(&mut self, key: &str, value: Option<impl Into<toml::Value>>) {
-        value.into_iter().for_each(|value| self.set(key, value));
+        if let Some(value) = value {
+            self.set(key, value);
+        }
     }
 
     pub(super) fn comment(&mut self, text: &str) {
@@ -38,9 +40,12 @@ pub(super) fn render(tables: &[Table], unused: &[String]) -> String {
     for table in tables {
         let _ = write!(text, "\n[{}]\n{}", table.name, table.body);
     }
+
     if !unused.is_empty() {
         text.push_str("\n# These options have no effect on the outbox records, and were not imported:\n");
-        unused.iter().for_each(|name| _ = writeln!(text, "#   {}", escape::line(name)));
+        for name in unused {
+            let _ = writeln!(text, "#   {}", escape::line(name));
+        }
     }
     text
 }

@@ -15,15 +15,19 @@ impl Placeholders<'_> {
         if value.contains("{{") {
             return Err("it is part of a template that was not rendered".into());
         }
-        let (mut resolved, mut rest) = (String::new(), value);
+
+        let mut resolved = String::new();
+        let mut rest = value;
         while let Some((before, tail)) = rest.split_once('$') {
             let (replacement, length) = match tail.strip_prefix('{').and_then(|inner| inner.split_once('}')) {
                 Some((inner, _)) => (self.look_up(inner)?, inner.len() + 2),
                 None => {
                     let name = leading_name(tail);
-                    (is_upper_case(name).then(|| self.variable(name, None)).transpose()?.flatten(), name.len())
+                    let replacement = if is_upper_case(name) { self.variable(name, None)? } else { None };
+                    (replacement, name.len())
                 }
             };
+
             resolved += before;
             resolved += &replacement.unwrap_or_else(|| format!("${}", &tail[..length]));
             rest = &tail[length..];
@@ -31,16 +35,18 @@ impl Placeholders<'_> {
         Ok(resolved + rest)
     }
 
-    /// `None` if the text between the braces is no placeholder.
+    /// `None` if the text between the braces is not a placeholder.
     fn look_up(&self, inner: &str) -> Result<Option<String>, String> {
         let name = leading_name(inner);
         let rest = &inner[name.len()..];
         let default = [":-", ":=", "-", "="].iter().find_map(|operator| rest.strip_prefix(operator));
+        let is_shell_syntax = rest.is_empty() || rest.starts_with(":?") || default.is_some();
+
         match (name, rest.strip_prefix(':')) {
             ("env", Some(name)) => self.environment.get(name).cloned().map(Some).ok_or_else(|| unset(name)),
             ("file", Some(argument)) => from_file(argument).map(Some),
             (_, None) if self.has_groups && !is_upper_case(name) => Ok(None),
-            _ if rest.is_empty() || rest.starts_with(":?") || default.is_some() => self.variable(name, default),
+            _ if is_shell_syntax => self.variable(name, default),
             (_, Some(default)) if is_upper_case(name) => self.variable(name, Some(default)),
             _ => Err("only ${NAME}, ${env:NAME} and ${file:PATH:NAME} are supported".into()),
         }
@@ -50,7 +56,7 @@ impl Placeholders<'_> {
         let value = self.environment.get(name).map(String::as_str).filter(|value| !value.is_empty());
         match value.or(default) {
             Some(value) => Ok(Some(value.into())),
-            None if self.has_groups => Ok(None), // the router refuses a name that is no group either
+            None if self.has_groups => Ok(None), // the router later refuses the name unless it is a group
             None => Err(unset(name)),
         }
     }
@@ -68,10 +74,11 @@ fn from_file(argument: &str) -> Result<String, String> {
 }
 
 fn leading_name(text: &str) -> &str {
-    &text[..text.find(|c: char| !c.is_ascii_alphanumeric() && c != '_').unwrap_or(text.len())]
+    let end = text.find(|c: char| !c.is_ascii_alphanumeric() && c != '_').unwrap_or(text.len());
+    &text[..end]
 }
 
-/// Tells a variable from a nested Java class, a provider and a numbered group.
+/// Distinguishes a variable from a nested Java class, a provider and a numbered group.
 fn is_upper_case(name: &str) -> bool {
     name.starts_with(|c: char| c.is_ascii_uppercase()) && !name.contains(|c: char| c.is_ascii_lowercase())
 }

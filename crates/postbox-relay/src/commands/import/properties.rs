@@ -8,16 +8,19 @@ const BLANK: [char; 3] = [' ', '\t', '\u{c}'];
 pub(super) fn parse(text: &str) -> Result<Options, String> {
     let text = text.replace("\r\n", "\n");
     let mut lines = text.split(['\n', '\r']).map(|line| line.trim_start_matches(BLANK)).zip(1..);
+
     let mut options = Options::new();
     while let Some((first, number)) = lines.next() {
         if first.is_empty() || first.starts_with(['#', '!']) {
             continue;
         }
+
         let mut line = first.to_owned();
         while is_continued(&line) {
             line.pop();
             line.extend(lines.next().map(|(next, _)| next));
         }
+
         let (name, value) = split(&line);
         let (name, value) = unescape(name).zip(unescape(value)).ok_or_else(|| {
             format!("line {number} has an invalid \\u escape; hint: write a literal backslash as two backslashes")
@@ -40,26 +43,32 @@ fn split(line: &str) -> (&str, &str) {
         escaped = !escaped && c == '\\';
         ends
     });
+
     let (name, rest) = line.split_at(end.unwrap_or(line.len()));
     let rest = rest.trim_start_matches(BLANK);
     (name, rest.strip_prefix(['=', ':']).unwrap_or(rest))
 }
 
 fn unescape(text: &str) -> Option<String> {
-    let (mut units, mut characters) = (Vec::new(), text.chars());
+    // A `\u` escape is one UTF-16 code unit, so a character may take two of them.
+    let mut units = Vec::new();
+    let mut characters = text.chars();
+
     while let Some(character) = characters.next() {
-        let character = match (character, (character == '\\').then(|| characters.next()).flatten()) {
-            (_, Some('u')) => {
+        let escaped = if character == '\\' { characters.next() } else { None };
+        let character = match escaped {
+            Some('u') => {
                 let (digits, rest) = characters.as_str().split_at_checked(4)?;
                 units.push(u16::from_str_radix(digits, 16).ok()?);
                 characters = rest.chars();
                 continue;
             }
-            (_, Some('t')) => '\t',
-            (_, Some('n')) => '\n',
-            (_, Some('r')) => '\r',
-            (_, Some('f')) => '\u{c}',
-            (_, Some(literal)) | (literal, None) => literal,
+            Some('t') => '\t',
+            Some('n') => '\n',
+            Some('r') => '\r',
+            Some('f') => '\u{c}',
+            Some(literal) => literal,
+            None => character,
         };
         units.extend_from_slice(character.encode_utf16(&mut [0; 2]));
     }

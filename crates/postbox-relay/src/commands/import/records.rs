@@ -1,4 +1,6 @@
 //! Translates the options that shape the records: the transforms and the converters.
+//!
+//! The *router* is Debezium's outbox transform, `EventRouter`. A record's *parts* are its key, value and headers.
 
 use super::avro;
 use super::options::{Import, Owner};
@@ -42,17 +44,21 @@ pub(super) struct Records {
 pub(super) fn translate(import: &mut Import<'_>) -> Records {
     let mut table = Table::new("source.wal.debezium");
     let mut registry = None;
-    let found = ["key", "value", "header"].map(|part| converter(import, part, &mut table, &mut registry));
-    let (mut router, mut decodes_messages) = (None, false);
+    let translated = ["key", "value", "header"].map(|part| converter(import, part, &mut table, &mut registry));
+    let has_all_converters = !translated.contains(&false);
+
+    let mut router = None;
+    let mut decodes_messages = false;
     for alias in list(&import.take("transforms").unwrap_or_default()) {
         let prefix = format!("transforms.{alias}.");
         let class = import.require(&format!("{prefix}type"));
+
         if is_class(&class, ROUTER) && router.is_none() {
             translate_router(import, &prefix, &mut table);
             router = Some(prefix);
         } else if is_class(&class, MESSAGE_DECODER) && router.is_none() && !decodes_messages {
-            table
-                .set_some("keep_message_nulls", import.flag(Owner::Connector, &format!("{prefix}fields.null.include")));
+            let keeps_nulls = import.flag(Owner::Connector, &format!("{prefix}fields.null.include"));
+            table.set_some("keep_message_nulls", keeps_nulls);
             decodes_messages = true;
         } else {
             let hint = "postbox reproduces only EventRouter, optionally after DecodeLogicalDecodingMessageContent";
@@ -60,10 +66,13 @@ pub(super) fn translate(import: &mut Import<'_>) -> Records {
             import.options(Owner::Connector).retain(|name, _| !name.starts_with(&prefix));
         }
     }
-    let (topic_prefix, old_name) = (import.take("topic.prefix"), import.take("database.server.name"));
+
+    let topic_prefix = import.take("topic.prefix");
+    let old_name = import.take("database.server.name");
     table.set_some("topic_prefix", topic_prefix.or(old_name));
+
     match router {
-        Some(prefix) if !found.contains(&false) => validate(import, &prefix, &table),
+        Some(prefix) if has_all_converters => validate(import, &prefix, &table),
         Some(_) => {}
         None => import.problem(format!(
             "`transforms` does not include {ROUTER}; hint: postbox replaces outbox connectors, but not general change \
@@ -73,6 +82,7 @@ pub(super) fn translate(import: &mut Import<'_>) -> Records {
     if registry.is_some() {
         avro::require_plain_values(import, &table, decodes_messages);
     }
+
     Records { table, registry, decodes_messages }
 }
 
@@ -92,6 +102,7 @@ fn translate_router(import: &mut Import<'_>, prefix: &str, table: &mut Table) {
     }
     let (option, key) = ADDITIONAL_FIELDS;
     table.set_some(key, import.take(&format!("{prefix}{option}")).map(|fields| list(&fields)));
+
     let mut switched_on = Vec::new();
     for (option, [off, on], key) in SWITCHES {
         let name = format!("{prefix}{option}");
@@ -103,8 +114,11 @@ fn translate_router(import: &mut Import<'_>, prefix: &str, table: &mut Table) {
             _ => {}
         }
     }
+
     switched_on.dedup();
-    switched_on.into_iter().for_each(|key| table.set(key, true));
+    for key in switched_on {
+        table.set(key, true);
+    }
 }
 
 /// Runs the relay's own validation, and reports a problem under the name that the connector's configuration uses.
@@ -120,17 +134,19 @@ fn validate(import: &mut Import<'_>, prefix: &str, table: &Table) {
 /// Translates the converter of `part`, and returns whether that succeeded.
 fn converter(import: &mut Import<'_>, part: &str, table: &mut Table, registry: &mut Option<Table>) -> bool {
     let option = format!("{part}.converter");
+
     // Kafka Connect reads a converter's settings only from the configuration that names its class.
     let named = |owner| Some((owner, import.take_from(owner, &option)?));
     let Some((owner, class)) = [Owner::Connector, Owner::Worker].into_iter().find_map(named) else {
         if part != "header" {
             import.problem(format!(
-                "no file sets `{option}`; hint: also pass the KafkaConnect resource, or the worker's properties (in Debezium's container image: \
-                 /kafka/config/connect-distributed.properties)"
+                "no file sets `{option}`; hint: also pass the KafkaConnect resource, or the worker's properties \
+                 (in Debezium's container image: /kafka/config/connect-distributed.properties)"
             ));
         }
         return part == "header";
     };
+
     if part == "header" && is_class(&class, "org.apache.kafka.connect.storage.SimpleHeaderConverter") {
         return true;
     }
@@ -139,15 +155,14 @@ fn converter(import: &mut Import<'_>, part: &str, table: &mut Table, registry: &
         table.set("value_converter", "string");
         return true;
     }
+
     let Some(name) = converter_name(import, owner, &option, &class) else { return false };
     table.set(&format!("{part}_converter"), name);
+
     let delegate = format!("{option}.delegate.converter.type");
     // Kafka's own ByteArrayConverter has no delegate.
-    if name == "binary"
-        && part != "header"
-        && !class.contains("ByteArray")
-        && let Some(class) = import.take_from(owner, &delegate)
-    {
+    let may_have_delegate = name == "binary" && part != "header" && !class.contains("ByteArray");
+    if may_have_delegate && let Some(class) = import.take_from(owner, &delegate) {
         if is_class(&class, avro::CONVERTER) {
             table.comment(&format!("The {part}'s column must be bytea, which passes the Avro delegate unchanged."));
         } else {
@@ -164,6 +179,7 @@ fn converter_name(import: &mut Import<'_>, owner: Owner, option: &str, class: &s
         "io.debezium.converters.ByteBufferConverter",
         "org.apache.kafka.connect.converters.ByteArrayConverter",
     ];
+
     if is_class(class, "org.apache.kafka.connect.storage.StringConverter") {
         let name = format!("{option}.converter.encoding");
         let is_other = |encoding: &String| !encoding.replace('-', "").eq_ignore_ascii_case("utf8");
@@ -176,7 +192,7 @@ fn converter_name(import: &mut Import<'_>, owner: Owner, option: &str, class: &s
         Some(if schemas { "json_with_schemas" } else { "json" })
     } else if BINARY.iter().any(|binary| is_class(class, binary)) {
         Some("binary")
-    } else if let Some(hint) = avro::objection(class) {
+    } else if let Some(hint) = avro::refusal_hint(class) {
         import.refuse(option, class, hint);
         None
     } else {

@@ -1,4 +1,4 @@
-//! Judges the options that no translation took. An option is harmless only if this module knows it to be.
+//! Checks the options that no translation took. An option is harmless only if this module knows it to be.
 //!
 //! In the lists below, `*` stands for any text.
 
@@ -51,19 +51,18 @@ const HARMLESS_VALUES: &[(&str, &str)] = &[
 const HARMFUL_PRODUCER: &[&str] = &["partitioner.class", "partitioner.ignore.keys", "interceptor.classes"];
 
 /// Refuses the remaining options that could change records, and returns the names of the others.
-pub(super) fn judge(import: &mut Import<'_>) -> Vec<String> {
+pub(super) fn check(import: &mut Import<'_>) -> Vec<String> {
     let mut unused = Vec::new();
     for (owner, producer_prefix) in PRODUCER_PREFIXES {
         for (name, value) in std::mem::take(import.options(owner)) {
-            let objection = match name.strip_prefix(producer_prefix) {
+            let refusal = match name.strip_prefix(producer_prefix) {
                 _ if value.is_empty() => None,
-                Some(option) => (HARMFUL_PRODUCER.contains(&option) && value != "false")
-                    .then(|| "postbox partitions by the hash of the key, and runs no Java code".into()),
-                None if owner == Owner::Worker => (name == "exactly.once.source.support" && value == "enabled")
-                    .then(|| "postbox delivers at least once; remove the option if consumers skip duplicates".into()),
-                None => connector_objection(&name, &value),
+                Some(option) => producer_refusal(option, &value),
+                None if owner == Owner::Worker => worker_refusal(&name, &value),
+                None => connector_refusal(&name, &value),
             };
-            match objection {
+
+            match refusal {
                 // The value of an unknown option could be a secret.
                 Some(hint) => import.problem(format!("`{name}` is not supported; hint: {hint}")),
                 None if owner == Owner::Worker => unused.push(format!("{name} (worker)")),
@@ -74,11 +73,22 @@ pub(super) fn judge(import: &mut Import<'_>) -> Vec<String> {
     unused
 }
 
+fn producer_refusal(option: &str, value: &str) -> Option<String> {
+    let is_harmful = HARMFUL_PRODUCER.contains(&option) && value != "false";
+    is_harmful.then(|| "postbox partitions by the hash of the key, and runs no Java code".into())
+}
+
+fn worker_refusal(name: &str, value: &str) -> Option<String> {
+    let is_exactly_once = name == "exactly.once.source.support" && value == "enabled";
+    is_exactly_once.then(|| "postbox delivers at least once; remove the option if consumers skip duplicates".into())
+}
+
 /// Returns a hint if the option is not harmless.
-fn connector_objection(name: &str, value: &str) -> Option<String> {
+fn connector_refusal(name: &str, value: &str) -> Option<String> {
     if let Some((_, harmless)) = HARMLESS_VALUES.iter().find(|(pattern, _)| matches(pattern, name)) {
         return (!harmless.eq_ignore_ascii_case(value)).then(|| format!("postbox supports only the value {harmless}"));
     }
+
     let hint = match name {
         _ if HARMLESS.iter().any(|pattern| matches(pattern, name)) => return None,
         "skipped.operations" if !value.split(',').any(|operation| operation.trim() == "c") => return None,
@@ -94,10 +104,9 @@ fn connector_objection(name: &str, value: &str) -> Option<String> {
 }
 
 fn matches(pattern: &str, name: &str) -> bool {
-    match pattern.split_once('*') {
-        None => pattern == name,
-        Some((start, pattern)) => name.strip_prefix(start).is_some_and(|rest| {
-            rest.char_indices().map(|(at, _)| at).chain([rest.len()]).any(|at| matches(pattern, &rest[at..]))
-        }),
-    }
+    let Some((prefix, after_wildcard)) = pattern.split_once('*') else { return pattern == name };
+    let Some(rest) = name.strip_prefix(prefix) else { return false };
+
+    let mut wildcard_ends = rest.char_indices().map(|(at, _)| at).chain([rest.len()]);
+    wildcard_ends.any(|at| matches(after_wildcard, &rest[at..]))
 }

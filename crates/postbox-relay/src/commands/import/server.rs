@@ -21,10 +21,13 @@ pub(super) fn split(properties: &Options) -> Result<Vec<Options>, String> {
             ));
         }
     }
-    let (mut connector, mut worker) = (Options::new(), Options::new());
+
+    let mut connector = Options::new();
+    let mut worker = Options::new();
     for (name, value) in properties.iter().filter(|(name, _)| !name.starts_with(FORMAT)) {
         // Quarkus would expand ${routedByValue}, so people escape it.
         let value = value.replace("$${", "${").replace("\\${", "${");
+
         let is_transform = name.starts_with("debezium.transforms") || name.starts_with("debezium.predicates");
         let (options, name) = match name.strip_prefix(SOURCE) {
             Some(option) if !option.starts_with("offset.") => (&mut connector, option),
@@ -36,6 +39,7 @@ pub(super) fn split(properties: &Options) -> Result<Vec<Options>, String> {
         };
         options.insert(name.into(), value);
     }
+
     for part in ["key", "value", "header"] {
         add_converter(properties, part, &mut connector);
     }
@@ -52,6 +56,7 @@ fn add_converter(properties: &Options, part: &str, connector: &mut Options) {
         other => other,
     };
     connector.insert(format!("{part}.converter"), class.into());
+
     let is_general = |name: &str| !["key", "value", "header"].contains(&name.split('.').next().unwrap_or_default());
     let general = properties.iter().filter_map(|(name, value)| Some((name.strip_prefix(FORMAT)?, value)));
     let prefix = format!("{FORMAT}{part}.");

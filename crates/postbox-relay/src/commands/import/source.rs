@@ -35,12 +35,14 @@ pub(super) fn translate(import: &mut Import<'_>, decodes_messages: bool) -> Sour
 
 fn connection(import: &mut Import<'_>) -> Table {
     let mut table = Table::new("source");
-    let [host, user, database] = ["database.hostname", "database.user", "database.dbname"].map(|o| import.require(o));
+    let [host, user, database] =
+        ["database.hostname", "database.user", "database.dbname"].map(|option| import.require(option));
     let host = if host.contains(':') && !host.starts_with('[') { format!("[{host}]") } else { host };
     let port = import.take("database.port").unwrap_or("5432".into());
     if port.parse::<u16>().is_err() {
         import.refuse("database.port", &port, "use a number up to 65535");
     }
+
     let mut parameters = Vec::new();
     match import.take("database.sslmode").map(|mode| mode.to_ascii_lowercase()).as_deref() {
         None | Some("prefer" | "allow") => {
@@ -55,6 +57,7 @@ fn connection(import: &mut Import<'_>) -> Table {
         Some(other) => import.refuse("database.sslmode", other, "use disable, require, verify-ca or verify-full"),
     }
     parameters.extend(import.take("database.sslrootcert").map(|file| format!("sslrootcert={}", encode(&file))));
+
     let query = if parameters.is_empty() { String::new() } else { format!("?{}", parameters.join("&")) };
     table.set("url", format!("postgres://{}@{host}:{port}/{}{query}", encode(&user), encode(&database)));
     if import.options(Owner::Connector).remove("database.password").is_some() {
@@ -82,6 +85,7 @@ fn wal(import: &mut Import<'_>, decodes_messages: bool) -> Table {
         None if decodes_messages => {}
         None => import.problem("`table.include.list` is missing; hint: set it to the outbox tables".into()),
     }
+
     let slot = import.take("slot.name").unwrap_or("debezium".into());
     let publication = import.take("publication.name").unwrap_or("dbz_publication".into());
     match import.take("plugin.name").unwrap_or("decoderbufs".into()).to_lowercase() {
@@ -96,11 +100,13 @@ fn wal(import: &mut Import<'_>, decodes_messages: bool) -> Table {
             table.comment(
                 "run `postbox migrate`, and follow the hints of `postbox check`. They say when to stop Debezium.",
             );
+            // PostgreSQL limits a name to 63 bytes, and the suffix takes 9.
             table.set("slot", format!("{slot:.54}_pgoutput"));
             table.set("replaces_slot", slot);
         }
         plugin => import.refuse("plugin.name", &plugin, "use pgoutput, decoderbufs or wal2json"),
     }
+
     if decodes_messages {
         let pattern = import.take("message.prefix.include.list").unwrap_or_default();
         match literal(&pattern) {
@@ -119,23 +125,28 @@ fn outbox_tables(import: &mut Import<'_>, patterns: &str, table: &mut Table) {
         let hint = "in a copy of the file, list every outbox table that it matches, as in public.outbox,billing.outbox";
         return import.refuse("table.include.list", patterns, hint);
     };
+
     let signals = import.options(Owner::Connector).get("signal.data.collection").cloned();
     let query = import.options(Owner::Connector).get("heartbeat.action.query").cloned().unwrap_or_default();
-    // The query may also write to an outbox, so the table's name must agree.
-    let is_heartbeats = |name: &str| name.to_lowercase().contains("heartbeat") && writes_to(&query, name);
-    let is_debeziums = |name: &String| Some(name) == signals.as_ref() || is_heartbeats(name);
-    if !names.iter().all(is_debeziums) {
-        for name in names.extract_if(.., |name| is_debeziums(name)) {
+    // The heartbeat query may also write to an outbox, so the table's name must contain "heartbeat" too.
+    let is_heartbeat_table = |name: &str| name.to_lowercase().contains("heartbeat") && writes_to(&query, name);
+    let is_internal = |name: &String| Some(name) == signals.as_ref() || is_heartbeat_table(name);
+
+    if !names.iter().all(is_internal) {
+        for name in names.extract_if(.., |name| is_internal(name)) {
             table.comment(&format!("{name} is not read, because postbox needs no table for signals or heartbeats."));
         }
     }
+
     table.set("table", names.remove(0));
     table.set_some("other_tables", Some(names).filter(|names| !names.is_empty()));
 }
 
 /// Whether `query` is an `INSERT` or `UPDATE` of the table with the qualified `name`.
 fn writes_to(query: &str, name: &str) -> bool {
-    let (query, name) = (query.to_lowercase().replace('"', ""), name.to_lowercase());
+    let query = query.to_lowercase().replace('"', "");
+    let name = name.to_lowercase();
+
     let words = query.split(|c: char| c.is_whitespace() || c == '(').filter(|word| !word.is_empty());
     let (["insert", "into", target] | ["update", target, _]) = Vec::from_iter(words.take(3))[..] else { return false };
     name == target || name.split_once('.').is_some_and(|(_, table)| table == target)
@@ -152,12 +163,14 @@ fn literal(pattern: &str) -> Option<String> {
 fn stream(import: &mut Import<'_>) -> Table {
     let mut table = Table::new("stream.main");
     table.set("sink", "kafka");
+
     table.comment("Applies only if the slot does not exist. An existing slot continues where Debezium stopped.");
     match import.take("snapshot.mode").unwrap_or("initial".into()).to_ascii_lowercase().as_str() {
         "initial" | "when_needed" | "exported" => table.set("begin", "oldest"),
         "no_data" | "never" => table.set("begin", "now"),
         other => import.refuse("snapshot.mode", other, "use initial, when_needed or no_data"),
     }
+
     table.comment(
         "Debezium stops at an event that it cannot send. postbox stores that event as dead. `block` holds back",
     );

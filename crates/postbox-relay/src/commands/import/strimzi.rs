@@ -36,16 +36,20 @@ fn to_json(yaml: Yaml) -> Value {
 
 /// The options of each connector and worker among these resources. Other kinds are left out.
 pub(super) fn resources(documents: &[Value]) -> Result<Vec<Options>, String> {
+    // `kubectl get` wraps several resources in a list.
+    let resources = documents
+        .iter()
+        .flat_map(|document| document["items"].as_array().map_or(std::slice::from_ref(document), Vec::as_slice));
+
     let mut all = Vec::new();
-    for resource in
-        documents.iter().flat_map(|one| one["items"].as_array().map_or(std::slice::from_ref(one), Vec::as_slice))
-    {
+    for resource in resources {
         match resource["kind"].as_str() {
             Some("KafkaConnector") => all.push(connector(&resource["spec"])?),
             Some("KafkaConnect") => all.push(worker(&resource["spec"])?),
             _ => {}
         }
     }
+
     if all.is_empty() {
         return Err("the file has no KafkaConnector and no KafkaConnect; hint: pass those two resources".into());
     }
@@ -68,35 +72,39 @@ fn connector(spec: &Value) -> Result<Options, String> {
 
 fn worker(spec: &Value) -> Result<Options, String> {
     let mut options = config(spec)?;
-    let mut set = |name: &str, value: &str| _ = options.entry(name.into()).or_insert_with(|| value.into());
-    set("key.converter", JSON_CONVERTER);
-    set("value.converter", JSON_CONVERTER);
-    set("bootstrap.servers", spec["bootstrapServers"].as_str().unwrap_or_default());
-    let (login, has_tls) = (&spec["authentication"], !spec["tls"].is_null());
+    let mut set_default = |name: &str, value: &str| {
+        options.entry(name.into()).or_insert_with(|| value.into());
+    };
+
+    set_default("key.converter", JSON_CONVERTER);
+    set_default("value.converter", JSON_CONVERTER);
+    set_default("bootstrap.servers", spec["bootstrapServers"].as_str().unwrap_or_default());
+
     // The certificates are in Kubernetes secrets, which have to be mounted at these paths.
     if spec["tls"]["trustedCertificates"].as_array().is_some_and(|all| !all.is_empty()) {
-        set("producer.ssl.truststore.location", "/etc/postbox/kafka-ca.pem");
-        set("producer.ssl.truststore.type", "PEM");
+        set_default("producer.ssl.truststore.location", "/etc/postbox/kafka-ca.pem");
+        set_default("producer.ssl.truststore.type", "PEM");
     }
+
+    let login = &spec["authentication"];
+    let has_tls = !spec["tls"].is_null();
     let protocol = match login["type"].as_str() {
-        None => {
-            if has_tls {
-                "SSL"
-            } else {
-                "PLAINTEXT"
-            }
-        }
+        None if has_tls => "SSL",
+        None => "PLAINTEXT",
         Some("tls") => {
-            set("producer.ssl.keystore.location", "/etc/postbox/kafka-client.pem");
-            set("producer.ssl.keystore.type", "PEM");
+            set_default("producer.ssl.keystore.location", "/etc/postbox/kafka-client.pem");
+            set_default("producer.ssl.keystore.type", "PEM");
             "SSL"
         }
         Some(mechanism) => {
-            set("producer.sasl.mechanism", &mechanism.to_uppercase());
-            set("producer.sasl.jaas.config", &format!("username={}", login["username"].as_str().unwrap_or_default()));
+            set_default("producer.sasl.mechanism", &mechanism.to_uppercase());
+            set_default(
+                "producer.sasl.jaas.config",
+                &format!("username={}", login["username"].as_str().unwrap_or_default()),
+            );
             if has_tls { "SASL_SSL" } else { "SASL_PLAINTEXT" }
         }
     };
-    set("producer.security.protocol", protocol);
+    set_default("producer.security.protocol", protocol);
     Ok(options)
 }

@@ -29,6 +29,7 @@ fn import_bytes(files: &[&[u8]]) -> Result<String, String> {
     let files = parts.into_iter().flatten().map(|options| ("file".to_owned(), options)).collect();
     let result = translate(files, &BTreeMap::from([("DB_HOST".into(), "from-env".into())]));
     let result = result.map_err(|problems| problems.join("\n"));
+
     let (Ok(text) | Err(text)) = &result;
     assert!(!text.contains("hunter2"), "{text}");
     result
@@ -40,7 +41,9 @@ fn import(connector: &str, worker: &str) -> Result<String, String> {
 }
 
 fn assert_lines(text: &str, lines: &[&str]) {
-    lines.iter().for_each(|line| assert!(text.lines().any(|has| has == *line), "no {line:?} in:\n{text}"));
+    for line in lines {
+        assert!(text.lines().any(|actual| actual == *line), "no {line:?} in:\n{text}");
+    }
 }
 
 #[cfg(feature = "kafka")]
@@ -54,6 +57,7 @@ fn assert_loads(text: &str, variables: &[(&str, &str)]) {
 #[test]
 fn translates_a_connector_and_its_worker() {
     let text = import("", "").unwrap();
+
     let lines = [
         r#"url = "postgres://app%40shop@db.example.org:5432/shop""#,
         r#"table = "public.outbox""#,
@@ -78,6 +82,7 @@ fn translates_a_connector_and_its_worker() {
 fn converter_settings_come_from_the_file_that_names_the_class() {
     let text = import("value.converter=JsonConverter", "").unwrap();
     assert_lines(&text, &[r#"value_converter = "json_with_schemas""#, "#   value.converter.schemas.enable (worker)"]);
+
     let text = import("value.converter.schemas.enable=true", "").unwrap();
     assert_lines(&text, &[r#"value_converter = "json""#, "#   value.converter.schemas.enable"]);
 }
@@ -94,6 +99,7 @@ fn every_file_format_gives_the_same_result() {
         .replace("public.outbox", "^public\\\\.outbox$")
         .replace("eventType, ", "eventType,\\\n     ")
         .replace("type:header", "type\\:header");
+
     for text in [config, created, listed, edited, CONNECTOR.into()] {
         let windows = format!("\u{feff}{}", text.replace('\n', "\r\n"));
         let utf16: Vec<u8> = windows.encode_utf16().flat_map(u16::to_le_bytes).collect();
@@ -111,7 +117,9 @@ fn placeholders_are_resolved_except_in_passwords() {
     let lines = format!(
         "database.hostname=${{env:DB_HOST}}\ndatabase.user=${{file:{path}:user}}\ndatabase.password=${{vault:db:password}}"
     );
+
     assert_lines(&import(&lines, "").unwrap(), &[r#"url = "postgres://from-file@from-env:5432/shop""#]);
+
     let problem = import("database.user=${env:DB_USER}", "").unwrap_err();
     assert!(problem.contains("`database.user`") && problem.contains("DB_USER is not set"), "{problem}");
 }
@@ -124,6 +132,7 @@ fn placeholders_of_a_shell_are_resolved() {
         r#"url = "postgres://app%40shop@from-env:6432/shop_from-env""#,
         r#"topic_replacement = "from-env.${routedByValue}.$1""#,
     ];
+
     assert_lines(&import(lines, "").unwrap(), &expected);
 }
 
@@ -133,7 +142,9 @@ fn an_old_connector_gets_a_new_slot_for_all_of_its_tables() {
         + "table.whitelist=public.outbox, billing.outbox,public.debezium_heartbeat\nschema.whitelist=public,billing\n\
            heartbeat.action.query=UPDATE debezium_heartbeat SET at = now()\n\
            transforms.outbox.table.field.event.payload.id=order_id";
+
     let text = import_bytes(&[old.as_bytes(), WORKER.as_bytes()]).unwrap();
+
     let lines = [
         r#"table = "public.outbox""#,
         r#"other_tables = ["billing.outbox"]"#,
@@ -151,6 +162,7 @@ fn a_table_is_not_left_out_for_its_name_alone() {
     let connector = CONNECTOR.replace("table.include.list=public.outbox", "")
         + "table.include.list=public.outbox,public.device_heartbeat_outbox,public.heartbeat\n";
     let all = r#"other_tables = ["public.device_heartbeat_outbox", "public.heartbeat"]"#;
+
     for (query, expected) in [
         ("", all),
         ("heartbeat.action.query=INSERT INTO outbox (type) VALUES ('heartbeat')", all),
@@ -176,6 +188,7 @@ fn strimzi_resources_are_read() {
          bootstrapServers: kafka:9093\n  config:\n    value.converter.schemas.enable: false\n  \
          tls: {{trustedCertificates: [{{secretName: ca}}]}}\n  authentication: {{type: scram-sha-512, username: connect}}\n"
     );
+
     let lines = [
         r#"url = "postgres://app%40shop@db.example.org:6432/shop""#,
         r#"key_converter = "json_with_schemas""#,
@@ -186,6 +199,7 @@ fn strimzi_resources_are_read() {
         r#"user = "connect""#,
     ];
     assert_lines(&import_bytes(&[yaml.as_bytes()]).unwrap(), &lines);
+
     let problem = import_bytes(&[b"apiVersion: v1\nkind: [hunter2"]).unwrap_err();
     assert!(problem.contains("invalid YAML at line"), "{problem}");
 }
@@ -198,6 +212,7 @@ fn debezium_server_is_read_if_it_writes_to_kafka() {
         + "debezium.source.offset.storage.file.filename=offsets\nquarkus.log.level=INFO\ndebezium.sink.type=kafka\n\
            debezium.sink.kafka.producer.bootstrap.servers=a:9092\ndebezium.format.schemas.enable=false\n\
            debezium.format.key.schemas.enable=true\n";
+
     let lines = [
         r#"topic_replacement = "events.${routedByValue}""#,
         r#"key_converter = "json_with_schemas""#,
@@ -206,12 +221,13 @@ fn debezium_server_is_read_if_it_writes_to_kafka() {
         r#"brokers = "a:9092""#,
     ];
     assert_lines(&import_bytes(&[server.as_bytes()]).unwrap(), &lines);
+
     let problem = import_bytes(&[server.replace("type=kafka", "type=redis").as_bytes()]).unwrap_err();
     assert!(problem.contains("`debezium.sink.type` is \"redis\""), "{problem}");
 }
 
 #[test]
-fn a_mysql_connector_learns_when_the_table_source_fits() {
+fn a_mysql_connector_gets_a_hint_about_the_table_source() {
     let problem =
         import("connector.class=io.debezium.connector.mysql.MySqlConnector\ndatabase.server.id=1", "").unwrap_err();
     assert!(problem.contains("can replace this connector if") && problem.contains("It cannot if"), "{problem}");
@@ -222,7 +238,9 @@ fn translates_the_security_of_the_producer() {
     let worker = "producer.security.protocol=SASL_SSL\nproducer.sasl.mechanism=PLAIN\n\
                   producer.ssl.truststore.location=/etc/trust.jks\nproducer.ssl.truststore.password=hunter2\n\
                   producer.sasl.jaas.config=PlainLoginModule required \\\n password=\" username=hunter2 \" username='relay';";
+
     let text = import("producer.override.sasl.mechanism=SCRAM-SHA-256", worker).unwrap();
+
     let lines = [
         r#"security = "sasl_ssl""#,
         r#"mechanism = "SCRAM-SHA-256""#,
@@ -264,9 +282,11 @@ fn unsupported_options_are_refused_by_name() {
         "transforms.mask.type=org.apache.kafka.connect.transforms.MaskField$Value\ntransforms=outbox,mask",
     ];
     let worker_lines = ["exactly.once.source.support=enabled", "key.converter.converter.encoding=UTF-16"];
+
     let cases = connector_lines.map(|line| (line, import(line, "")));
     for (line, result) in cases.into_iter().chain(worker_lines.map(|line| (line, import("", line)))) {
-        let (problem, name) = (result.expect_err(line), line.split('=').next().unwrap());
+        let problem = result.expect_err(line);
+        let name = line.split('=').next().unwrap();
         assert!(problem.contains(&format!("`{name}`")) && problem.contains("; hint: "), "{line}: {problem}");
         assert_eq!(problem.lines().count(), 1, "{line}: {problem}");
     }
@@ -279,11 +299,13 @@ value.converter.schema.registry.url=https://a:8081,https://b:8081
 value.converter.basic.auth.credentials.source=USER_INFO
 value.converter.basic.auth.user.info=relay:hunter2
 ";
+
     let text = import(avro, "").unwrap();
     assert_lines(&text, &[r#"value_converter = "string""#, r#"url = "https://a:8081""#, r#"username = "relay""#]);
     assert!(text.contains("as_text = true"), "{text}");
     #[cfg(feature = "kafka")]
     assert_loads(&text, &[("POSTBOX__STREAM__MAIN__REGISTRY__PASSWORD", "x")]);
+
     for (line, reason) in [
         ("transforms.outbox.table.expand.json.payload=true", "derives a schema from each payload"),
         ("transforms.outbox.table.fields.additional.placement=type:envelope", "builds a schema of its own"),
@@ -292,6 +314,7 @@ value.converter.basic.auth.user.info=relay:hunter2
     ] {
         assert!(import(&format!("{avro}{line}"), "").unwrap_err().contains(reason), "{line}");
     }
+
     let delegated = "value.converter=io.debezium.converters.BinaryDataConverter
 value.converter.delegate.converter.type=io.confluent.connect.avro.AvroConverter";
     assert!(!import(delegated, "").unwrap().contains("registry"));
@@ -309,6 +332,7 @@ fn incomplete_or_damaged_input_is_explained() {
         (&["{\n\"database.password\": \"hunter2\",\n}"], "line 3"),
         (&["[\"outbox\"]"], "not a JSON object"),
     ];
+
     for (files, expected) in cases {
         let problem = import_bytes(&files.iter().map(|text| text.as_bytes()).collect::<Vec<_>>()).unwrap_err();
         assert!(problem.contains(expected), "{problem}");

@@ -51,25 +51,27 @@ pub(super) fn default_folder(domain: &str) -> String {
 
 /// Parses a list such as `order.placed, OrderCancelled`, and drops repeated names.
 pub(super) fn parse_events(text: &str) -> Result<Vec<EventType>, String> {
-    let (mut events, mut taken) = (Vec::<EventType>::new(), HashSet::new());
+    let mut events = Vec::<EventType>::new();
+    let mut taken = HashSet::new();
     for name in text.split(',').flat_map(split_at_spaces) {
         check_name("event type", name)?;
         if events.iter().all(|event| event.name != name) {
             // Ignoring underscores keeps the identifier unique in both letter cases.
             let snake = unique(&identifier(name, "event"), |candidate| taken.insert(candidate.replace('_', "")));
-            let (constant, type_name) = (snake.to_uppercase(), snake.to_upper_camel_case() + "Event");
             events.push(EventType {
                 name: name.into(),
                 aggregate: aggregate_of(name).into(),
-                constant,
-                type_name,
+                constant: snake.to_uppercase(),
+                type_name: snake.to_upper_camel_case() + "Event",
                 looks_like_pattern: looks_like_pattern(name),
             });
         }
     }
+
     if events.is_empty() {
         return Err("no event types given; hint: list at least one, such as order.placed".into());
     }
+
     // `order.payment.failed` belongs to `order` if another event does.
     let known: HashSet<String> = events.iter().map(|event| event.aggregate.clone()).collect();
     for EventType { aggregate, .. } in &mut events {
@@ -102,6 +104,7 @@ fn aggregate_of(event: &str) -> &str {
         !digits.is_empty() && digits.bytes().all(|byte| byte.is_ascii_digit())
     };
     let unversioned = split_last_word(event).filter(|(_, last)| is_version(last)).map_or(event, |(head, _)| head);
+
     // In `order.v1` and `order.placed_v1`, the aggregate ends at the only dot.
     let dotted = unversioned.rsplit_once('.').or_else(|| event.rsplit_once('.'));
     let heads = std::iter::successors(Some(unversioned), |text| Some(split_last_word(text)?.0));
@@ -114,10 +117,11 @@ fn split_last_word(text: &str) -> Option<(&str, &str)> {
     let is_letter = |c: char| c.is_alphanumeric() || is_combining_mark(c);
     let starts_word = |&(at, c): &(usize, char)| {
         let Some(before) = text[..at].chars().next_back() else { return false };
-        let is_hump =
+        let is_camel_case_boundary =
             c.is_uppercase() && (!before.is_uppercase() || text[at + c.len_utf8()..].starts_with(char::is_lowercase));
-        is_letter(c) && (!is_letter(before) || is_hump)
+        is_letter(c) && (!is_letter(before) || is_camel_case_boundary)
     };
+
     let (at, _) = text.char_indices().rfind(starts_word)?;
     let head = text[..at].trim_end_matches(|c| !is_letter(c));
     (!head.is_empty()).then_some((head, &text[at..]))
@@ -130,7 +134,8 @@ pub(super) fn aggregates(events: &[EventType]) -> Vec<Aggregate<'_>> {
             && name.len() <= IDENTIFIER_BYTES_MAX
             && name.chars().all(|c| c.is_ascii_alphanumeric() || "-_".contains(c))
     };
-    let (mut seen, names) = (HashSet::new(), events.iter().map(|event| event.aggregate.as_str()));
+
+    let names = events.iter().map(|event| event.aggregate.as_str());
     let mut taken: HashSet<String> = names.clone().map(Into::into).collect();
     let describe = |name| {
         let is_renamed = !is_portable(name);
@@ -141,6 +146,8 @@ pub(super) fn aggregates(events: &[EventType]) -> Vec<Aggregate<'_>> {
         };
         Aggregate { name, topic, is_renamed, has_wildcard: name.contains('*') }
     };
+
+    let mut seen = HashSet::new();
     names.filter(|name| seen.insert(*name)).map(describe).collect()
 }
 
@@ -149,17 +156,20 @@ pub(super) fn identifier(name: &str, fallback: &str) -> String {
     let unaccented = name.nfkd().filter(|c| !is_combining_mark(*c));
     let ascii: String = unaccented.map(|c| if c.is_ascii_alphanumeric() { c } else { ' ' }).collect();
     let mut snake = ascii.to_snake_case();
+
     // Linters reject some one-letter names, and PostgreSQL's catalog hides tables that start with `pg_`.
     if snake.len() < 2 || snake.starts_with(|c: char| c.is_ascii_digit()) || snake.starts_with("pg_") {
         snake = format!("{fallback}_{snake}");
     }
+
     snake.truncate(IDENTIFIER_BYTES_MAX);
     snake.trim_end_matches('_').to_owned()
 }
 
 /// Returns the first of `base`, `base_2`, `base_3` and so on that `claim` accepts.
 fn unique(base: &str, mut claim: impl FnMut(&str) -> bool) -> String {
-    let (mut candidate, mut number) = (base.to_owned(), 1);
+    let mut candidate = base.to_owned();
+    let mut number = 1;
     while !claim(&candidate) {
         number += 1;
         candidate = format!("{base}_{number}");

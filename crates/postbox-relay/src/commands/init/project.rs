@@ -42,12 +42,13 @@ fn is_receivable(answers: &Answers) -> bool {
 
 /// Whether the configuration has a consumer. The queue sink always needs one.
 fn has_receiver(answers: &Answers) -> bool {
-    has_service(answers) && is_receivable(answers) || answers.sink.name() == "queue"
+    (has_service(answers) && is_receivable(answers)) || answers.sink.name() == "queue"
 }
 
 pub(super) fn files(answers: &Answers) -> Result<Vec<File>, Failure> {
     let failure = |error: minijinja::Error| Failure::failed(format!("cannot render the project: {error}"));
     let renderer = Renderer::new(&variables(answers)?, answers.language, answers.database).map_err(failure)?;
+
     let mut files = Vec::new();
     for (path, template) in layout(answers) {
         files.push(File { path, text: renderer.render(&template).map_err(failure)?, is_secret: false });
@@ -61,46 +62,87 @@ pub(super) fn files(answers: &Answers) -> Result<Vec<File>, Failure> {
 /// Each file's path, and the name of its template.
 fn layout(answers: &Answers) -> Vec<(&'static str, String)> {
     let mut shared = vec!["README.md", "DESIGN.md", "RUNBOOK.md", "alerts.yml", "postbox.toml", ".gitignore"];
-    shared.extend((answers.sink.name() == "postgres").then_some("destination.sql"));
+    if answers.sink.name() == "postgres" {
+        shared.push("destination.sql");
+    }
+
     let mut files = Vec::new();
     if has_service(answers) {
         shared.extend(["schema.sql", "service.sql"]);
-        let (folder, (service, [consumer, test])) = (answers.language.folder(), source_files(answers.language));
+
+        let folder = answers.language.folder();
+        let SourceFiles { service, consumer, test } = source_files(answers.language);
         for path in service {
             let name = path.rsplit('/').next().unwrap_or(path);
             files.push((*path, format!("{folder}/{name}.j2")));
         }
-        let form = if is_receivable(answers) { "worker" } else { "webhook" };
-        files.extend(has_consumer(answers).then(|| (consumer, format!("{folder}/{form}.j2"))));
+
+        if has_consumer(answers) {
+            let form = if is_receivable(answers) { "worker" } else { "webhook" };
+            files.push((consumer, format!("{folder}/{form}.j2")));
+        }
         files.push((test, format!("{folder}/test.j2")));
     }
+
     files.extend(shared.into_iter().map(|path| (path, format!("{}.j2", path.trim_start_matches('.')))));
     files
 }
 
 /// The paths of the service's files, and of its consumer and its test. No path depends on the user's names, which could
 /// shadow a standard module (collections.py) or act as a build constraint (shop_windows.go).
-fn source_files(language: Language) -> (&'static [&'static str], [&'static str; 2]) {
+struct SourceFiles {
+    service: &'static [&'static str],
+    consumer: &'static str,
+    test: &'static str,
+}
+
+fn source_files(language: Language) -> SourceFiles {
     match language {
-        Language::Go => (&["service.go", "events.go", "go.mod"], ["consumer.go", "service_test.go"]),
-        Language::Java => (
-            &[
+        Language::Go => SourceFiles {
+            service: &["service.go", "events.go", "go.mod"],
+            consumer: "consumer.go",
+            test: "service_test.go",
+        },
+        Language::Java => SourceFiles {
+            service: &[
                 "src/main/java/app/Service.java",
                 "src/main/java/app/Events.java",
                 "src/main/resources/application.properties",
                 "pom.xml",
             ],
-            ["src/main/java/app/Consumer.java", "src/test/java/app/ServiceTest.java"],
-        ),
-        Language::Python => (
-            &["service.py", "events.py", "database.py", "pyproject.toml", "requirements.txt", "requirements-dev.txt"],
-            ["consumer.py", "test_service.py"],
-        ),
-        Language::Rust => (&["src/main.rs", "src/events.rs", "Cargo.toml"], ["src/consumer.rs", "src/tests.rs"]),
-        Language::Typescript => (
-            &["main.ts", "service.ts", "events.ts", "database.ts", "package.json", "tsconfig.json", "eslint.config.js"],
-            ["consumer.ts", "service.test.ts"],
-        ),
+            consumer: "src/main/java/app/Consumer.java",
+            test: "src/test/java/app/ServiceTest.java",
+        },
+        Language::Python => SourceFiles {
+            service: &[
+                "service.py",
+                "events.py",
+                "database.py",
+                "pyproject.toml",
+                "requirements.txt",
+                "requirements-dev.txt",
+            ],
+            consumer: "consumer.py",
+            test: "test_service.py",
+        },
+        Language::Rust => SourceFiles {
+            service: &["src/main.rs", "src/events.rs", "Cargo.toml"],
+            consumer: "src/consumer.rs",
+            test: "src/tests.rs",
+        },
+        Language::Typescript => SourceFiles {
+            service: &[
+                "main.ts",
+                "service.ts",
+                "events.ts",
+                "database.ts",
+                "package.json",
+                "tsconfig.json",
+                "eslint.config.js",
+            ],
+            consumer: "consumer.ts",
+            test: "service.test.ts",
+        },
     }
 }
 
@@ -109,6 +151,7 @@ fn variables(answers: &Answers) -> Result<serde_json::Value, Failure> {
     let (source, reason) = recommend(answers.database, answers.existing);
     let project = names::identifier(&answers.domain, "app");
     let entity = names::identifier(&answers.events[0].aggregate, "item");
+
     Ok(json!({
         "domain": answers.domain,
         "project": project,

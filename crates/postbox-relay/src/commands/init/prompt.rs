@@ -15,17 +15,20 @@ pub(super) fn ask<T>(
     if let Some(given) = given {
         return Ok(given);
     }
+
     while std::io::stdin().is_terminal() {
         console::notice(&format!("{question} [{default}]"));
         let mut line = String::new();
         if std::io::stdin().read_line(&mut line)? == 0 {
             return Err(Failure::failed("input ended before the last prompt; nothing was written"));
         }
+
         match parse(if line.trim().is_empty() { default } else { line.trim() }) {
             Ok(answer) => return Ok(answer),
             Err(error) => console::notice(&error),
         }
     }
+
     parse(default).map_err(Failure::usage)
 }
 

@@ -47,13 +47,21 @@ pub(super) fn shell(text: &str) -> String {
 /// A Markdown code span.
 pub(super) fn code(text: &str) -> String {
     let longest_run = text.split(|c| c != '`').map(str::len).max().unwrap_or(0);
-    let (fence, padding) = ("`".repeat(longest_run + 1), if longest_run > 0 { " " } else { "" });
+    let fence = "`".repeat(longest_run + 1);
+    let padding = if longest_run > 0 { " " } else { "" };
     format!("{fence}{padding}{text}{padding}{fence}")
 }
 
 /// Markdown text in a heading or in the middle of a line.
 pub(super) fn prose(text: &str) -> String {
-    text.chars().flat_map(|c| "\\`*_[]<>&#~$".contains(c).then_some('\\').into_iter().chain([c])).collect()
+    let mut escaped = String::new();
+    for c in text.chars() {
+        if "\\`*_[]<>&#~$".contains(c) {
+            escaped.push('\\');
+        }
+        escaped.push(c);
+    }
+    escaped
 }
 
 #[cfg(test)]

@@ -21,7 +21,8 @@ const TEMPLATES: &[(&str, &str)] = embed! {
     "": ["README.md", "DESIGN.md", "RUNBOOK.md", "alerts.yml", "postbox.toml", "routes", "gitignore"],
     "": ["schema.sql", "service.sql", "destination.sql"],
     "sources/": ["dynamodb", "event_store", "log", "table", "wal"],
-    "sinks/": ["amqp", "eventbridge", "kafka", "nats", "postgres", "pubsub", "queue", "rabbitmq", "redis", "sns", "sqs", "stdout", "webhook"],
+    "sinks/": ["amqp", "eventbridge", "kafka", "nats", "postgres", "pubsub", "queue"],
+    "sinks/": ["rabbitmq", "redis", "sns", "sqs", "stdout", "webhook"],
     "go/": ["readme", "worker", "webhook", "test", "service.go", "events.go", "go.mod"],
     "java/": ["readme", "worker", "webhook", "test", "Service.java", "Events.java", "application.properties", "pom.xml"],
     "python/": ["readme", "worker", "webhook", "test", "service.py", "events.py", "database.py"],
@@ -46,6 +47,7 @@ impl Renderer {
         environment.set_syntax(syntax);
         environment.set_undefined_behavior(UndefinedBehavior::Strict);
         environment.set_auto_escape_callback(|_| AutoEscape::None); // one file can mix languages, so filters quote
+
         environment.add_filter("literal", move |text: &str| quote::literal(text, language));
         environment.add_filter("sql", move |text: &str| quote::sql(text, database));
         environment.add_filter("code", quote::code);
@@ -53,6 +55,7 @@ impl Renderer {
         environment.add_filter("prose", quote::prose);
         environment.add_filter("shell", quote::shell);
         environment.add_filter("toml", quote::toml);
+
         for (name, value) in variables.as_object().into_iter().flatten() {
             environment.add_global(name.clone(), Value::from(Serde(value)));
         }
@@ -64,6 +67,7 @@ impl Renderer {
 
     pub(super) fn render(&self, name: &str) -> Result<String, Error> {
         let mut text = self.0.get_template(name)?.render(())?;
+
         // Omitted sections leave blank lines behind, which only source code may repeat.
         let is_document = name.ends_with(".md.j2") || name.ends_with(".toml.j2");
         while is_document && text.contains("\n\n\n") {

@@ -31,9 +31,11 @@ pub(super) fn run(service: &Service, args: &Args) -> Result<(), Failure> {
     let name = Settings::select(args.targets(&service.settings), args.source.as_deref())?.name;
     let chosen = args.dialect.map(|dialect| Service::new(&with_dialect(&service.settings, name, dialect.into())));
     let service = chosen.as_ref().unwrap_or(service);
+
     // One database can be both an outbox and a queue.
     let targets = Vec::from_iter(args.targets(&service.settings).into_iter().filter(|target| target.name == name));
     let scripts = targets.iter().map(|target| script(service, *target, args)).collect::<Result<String, _>>()?;
+
     if targets[0].section.url.is_none() {
         console::notice(
             "no database URL is set, so this SQL is for SQLite; hint: pass --dialect postgres, mysql or sqlite",
@@ -62,8 +64,11 @@ fn script(service: &Service, database: Database<'_>, args: &Args) -> Result<Stri
 fn with_dialect(settings: &Settings, name: Option<&str>, dialect: Dialect) -> Settings {
     let mut settings = settings.clone();
     let source = name.and_then(|name| settings.sources.get_mut(name)).unwrap_or(&mut settings.source);
+
     source.url = Some(dialect.example_url().into());
-    (source.listen_url, source.password, source.password_file) = (None, None, None);
+    source.listen_url = None;
+    source.password = None;
+    source.password_file = None;
     source.password_command = Some(Vec::new());
     source.iam = None;
     source.iam_region = None;

@@ -20,7 +20,7 @@ pub(super) struct Application {
 }
 
 impl Application {
-    /// Passes on a signal that the supervisor has received. A signal to a process that has exited is no error.
+    /// Forwards a signal that the supervisor has received. It is not an error if the process has already exited.
     pub(super) fn forward(self, signal: Signal) {
         if signal != Signal::INT {
             // Servers stop their own workers in order.
@@ -58,22 +58,24 @@ impl Application {
     }
 
     pub(super) fn signal_all(self, signal: Signal) {
-        let _ = match self.has_own_group {
-            true => process::kill_process_group(self.pid, signal),
-            false => process::kill_process(self.pid, signal),
+        let _ = if self.has_own_group {
+            process::kill_process_group(self.pid, signal)
+        } else {
+            process::kill_process(self.pid, signal)
         };
     }
 
     fn is_running(self) -> bool {
-        match self.has_own_group {
-            true => process::test_kill_process_group(self.pid).is_ok(),
-            false => process::test_kill_process(self.pid).is_ok(),
+        if self.has_own_group {
+            process::test_kill_process_group(self.pid).is_ok()
+        } else {
+            process::test_kill_process(self.pid).is_ok()
         }
     }
 }
 
 /// The children of this process that are in its group. In the foreground of a terminal, they are what an exited
-/// application has left behind. Only Linux hands them over, and lists them.
+/// application has left behind. Only Linux reparents them to the supervisor, and lists them in /proc.
 pub(super) fn orphans() -> Vec<Application> {
     let parent_and_group = [process::getpid(), process::getpgrp()].map(|id| id.as_raw_pid().to_string());
 

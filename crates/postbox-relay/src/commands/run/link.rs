@@ -41,7 +41,7 @@ impl Link {
         UnixStream::from_std(socket).map(Link)
     }
 
-    /// Sending to a process that has died is no error. The sender learns of that death in another way.
+    /// Ignores a failed write. It means that the other process has died, which the sender detects separately.
     pub(super) async fn send(&mut self, message: Message) {
         let number = match message {
             Message::Ready => READY,

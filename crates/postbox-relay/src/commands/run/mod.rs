@@ -1,8 +1,8 @@
 //! `postbox run`: runs the relay and an application as one unit.
 //!
 //! The process that the user starts is only a `supervisor`. It starts this binary twice more: as the `relay`, and as a
-//! `launcher` that becomes the application. As process 1, the supervisor must collect every child that exits, which would
-//! take the results of a relay's own children, such as a password command. And a relay in a process of its own can still
+//! `launcher` that becomes the application. As PID 1, the supervisor must reap every child that exits, which would take
+//! the exit statuses of a relay's own children, such as a password command. And a relay in a process of its own can still
 //! stop the `application` after the supervisor was killed. A `link` connects the two.
 
 mod application;

@@ -104,7 +104,8 @@ async fn declare(settings: &Settings) -> Result<(), Error> {
     Ok(())
 }
 
-/// Only the first consumers get the events that were waiting. A new name may also be an old consumer's.
+/// Warns about each consumer that subscribes after others, because only the first consumers get the events that were
+/// waiting. A new name may also mean that an old consumer was renamed.
 fn note_late_consumers(settings: &Settings, earlier: &Roster) {
     if earlier.consumers.is_empty() {
         return;

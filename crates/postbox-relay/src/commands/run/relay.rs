@@ -28,7 +28,7 @@ async fn relay(settings: &Settings, args: &Args) -> Result<(), Failure> {
 
     // An invalid configuration must fail before the database is changed.
     let settings = prepare::requested(settings, args)?;
-    let runner = Runner::from_settings(&settings)?.outlasting_refusals();
+    let runner = Runner::from_settings(&settings)?.always_retrying();
     let listener = http::bind(settings.http.listen).await?;
 
     tokio::select! {
@@ -69,7 +69,7 @@ async fn wait_for_application(link: &mut Link) -> bool {
     true
 }
 
-/// Waits until the events that are due have left, through this relay or the one that has the lease.
+/// Waits until the events that are due have been delivered, by this relay or the one that has the lease.
 async fn drain(service: &Service, counters: &once::Counters) {
     let settings = &service.settings;
     // Tenants have no common backlog to wait for. Their running streams still finish the sends in flight.
@@ -78,9 +78,11 @@ async fn drain(service: &Service, counters: &once::Counters) {
     }
 
     let delivered = async {
-        if settings.feeds_subscribers() && !service.roster().await.ok()?.consumers.iter().any(|it| it.gets(MAIN_STREAM))
-        {
-            return Some(false); // no event can leave
+        if settings.feeds_subscribers() {
+            let has_subscriber = service.roster().await.ok()?.consumers.iter().any(|it| it.gets(MAIN_STREAM));
+            if !has_subscriber {
+                return Some(false); // no event can be delivered
+            }
         }
 
         let run = service.begin_run().await.ok()?;
@@ -89,6 +91,7 @@ async fn drain(service: &Service, counters: &once::Counters) {
         let leftovers = service.leftovers(&run).await.ok()?;
         Some(leftovers.iter().all(|left| !left.has_work()))
     };
+
     if tokio::time::timeout(settings.relay.drain_timeout, delivered).await != Ok(Some(true)) {
         console::warning("some events may still wait in the outbox; the next relay delivers them");
     }

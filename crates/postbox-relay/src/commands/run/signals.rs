@@ -10,7 +10,7 @@ const FORWARDED: [Signal; 7] =
 /// A terminal suspends and resumes a job with these. Without one, they are meant for the application: Sidekiq stops
 /// taking work at SIGTSTP, and Gunicorn adds a worker at SIGTTIN.
 const JOB_CONTROL: [Signal; 4] = [Signal::TSTP, Signal::TTIN, Signal::TTOU, Signal::CONT];
-/// The signals that usually ask a process to stop. They end the supervisor while there is no application to decide.
+/// The signals that usually ask a process to stop. They end the supervisor if the application has not started yet.
 pub(super) const STOPPING: [Signal; 4] = [Signal::TERM, Signal::INT, Signal::HUP, Signal::QUIT];
 
 /// Installs handlers for the forwarded signals, and for SIGCHLD.
@@ -31,7 +31,7 @@ pub(super) fn handle_signals() -> Result<Vec<(Signal, unix::Signal)>, Failure> {
     Ok(handlers)
 }
 
-/// Whether this process was started with SIGHUP ignored. Only Linux tells, in a mask whose lowest bit is that signal.
+/// Whether this process was started with SIGHUP ignored. Only Linux reports that, in a mask whose lowest bit is SIGHUP.
 fn ignores_hangup() -> bool {
     let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
     let mask = status.lines().find_map(|line| line.strip_prefix("SigIgn:"));

@@ -1,4 +1,4 @@
-//! The process that the user has started. It starts the relay and then the application, forwards signals, collects exited
+//! The process that the user has started. It starts the relay and then the application, forwards signals, reaps exited
 //! children, and stops the two in the opposite order. It reads no configuration, and connects to nothing.
 
 use super::application::{Application, is_in_foreground, orphans};
@@ -47,10 +47,10 @@ enum Startup {
     Failed,
 }
 
-/// The other signals in [`STOPPING`] may also ask for a reload or a thread dump.
+/// The signals that always ask for a stop. The others in [`STOPPING`] may also ask for a reload or a thread dump.
 const CERTAIN_STOPS: [Signal; 2] = [Signal::TERM, Signal::INT];
 
-/// One of the signals in [`STOPPING`], which the application has got.
+/// One of the signals in [`STOPPING`], which was forwarded to the application.
 #[derive(Clone, Copy)]
 struct StopRequest {
     signal: Signal,
@@ -131,6 +131,7 @@ impl Supervisor {
             }
         };
 
+        // An ambiguous signal, such as SIGHUP, counts as a stop request only if the application died of it.
         match request.filter(|request| request.is_certain() || code == code_of_signal(request.signal.as_raw())) {
             Some(request) if has_own_group => self.let_finish(&[application], request).await,
             Some(request) if request.signal != Signal::INT => self.let_orphans_finish(request).await,
@@ -144,7 +145,9 @@ impl Supervisor {
     /// Passes a requested stop on to the children of a wrapper that has exited without them, as `sh -c` does. They take
     /// as long as they need, as they would without the wrapper, unless the request is repeated or the relay exits.
     async fn let_finish(&mut self, remaining: &[Application], request: StopRequest) {
-        remaining.iter().for_each(|processes| processes.terminate());
+        for processes in remaining {
+            processes.terminate();
+        }
 
         let mut exited = pin!(join_all(remaining.iter().map(|processes| processes.exited())));
         while self.relay.code.is_none() {
@@ -154,15 +157,18 @@ impl Supervisor {
                 signal = self.next_signal() => signal,
             };
 
-            if signal.is_some_and(|signal| CERTAIN_STOPS.contains(&signal)) && request.at.elapsed() >= DEBOUNCE_WINDOW {
+            let is_stop = signal.is_some_and(|signal| CERTAIN_STOPS.contains(&signal));
+            if is_stop && request.at.elapsed() >= DEBOUNCE_WINDOW {
                 console::warning("after a second signal, the application's remaining processes get SIGKILL");
-                remaining.iter().for_each(|processes| processes.signal_all(Signal::KILL));
+                for processes in remaining {
+                    processes.signal_all(Signal::KILL);
+                }
             }
         }
         self.stop(remaining).await;
     }
 
-    /// The same without a process group. An orphan may be a wrapper too, which leaves further ones.
+    /// Like `let_finish`, without a process group. An orphan may be a wrapper too, and leave further orphans.
     async fn let_orphans_finish(&mut self, request: StopRequest) {
         let mut remaining = orphans();
         while !remaining.is_empty() {
@@ -171,7 +177,7 @@ impl Supervisor {
         }
     }
 
-    /// Stops processes within a deadline. One that has exited counts as running until `next_signal` has collected it.
+    /// Stops processes within a deadline. One that has exited counts as running until `next_signal` has reaped it.
     async fn stop(&mut self, remaining: &[Application]) {
         let mut stopped = pin!(join_all(remaining.iter().map(|processes| processes.stop())));
         loop {
@@ -198,14 +204,14 @@ impl Supervisor {
         }
     }
 
-    /// Waits for a signal to forward. Returns `None` instead if children have exited, after collecting them.
+    /// Waits for a signal to forward. Returns `None` instead if children have exited, after reaping them.
     async fn next_signal(&mut self) -> Option<Signal> {
         let waits = self.signals.iter_mut().map(|(_, handler)| Box::pin(handler.recv()));
         let (_, index, _) = select_all(waits).await;
         let (signal, _) = self.signals[index];
 
         if signal == Signal::CHILD {
-            self.collect_children();
+            self.reap_children();
             return None;
         }
 
@@ -216,7 +222,7 @@ impl Supervisor {
     }
 
     /// One SIGCHLD can stand for several children. Those that this process did not start are orphans.
-    fn collect_children(&mut self) {
+    fn reap_children(&mut self) {
         while let Ok(Some((pid, status))) = process::wait(WaitOptions::NOHANG) {
             let mut started = std::iter::once(&mut self.relay).chain(&mut self.application);
             if let Some(child) = started.find(|child| child.pid == pid && child.code.is_none()) {

@@ -11,7 +11,7 @@ use serde_json::{Value, json};
 
 /// About one screen.
 const ROWS_MAX: usize = 20;
-const NAMES: [&str; 8] = ["TENANT", "STATE", "LAG", "PENDING", "RETRY", "DELAYED", "DEAD", "RELAY"];
+const COLUMNS: [&str; 8] = ["TENANT", "STATE", "LAG", "PENDING", "RETRY", "DELAYED", "DEAD", "RELAY"];
 
 pub(super) async fn run(settings: &Settings, format: Format) -> Result<(), Failure> {
     let all = survey(tenants::list(settings).await?).await;
@@ -45,7 +45,7 @@ fn to_json(tenant: &TenantStatus) -> Vec<Value> {
 
 fn text(all: &[TenantStatus]) -> String {
     let shown = &all[..all.len().min(ROWS_MAX)];
-    let mut text = totals(all) + &table(&NAMES, &Vec::from_iter(shown.iter().map(row)));
+    let mut text = totals(all) + &table(&COLUMNS, &Vec::from_iter(shown.iter().map(row)));
 
     if all.len() > shown.len() {
         text += &format!("and {} more; --json lists all, and --tenant NAME shows one\n", all.len() - shown.len());
