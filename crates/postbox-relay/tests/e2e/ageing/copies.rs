@@ -1,4 +1,5 @@
-//! Production's database is copied, either to replace it or for staging.
+//! Tests a copy of a production database. `postbox rebase` lets the copy replace the original, and `postbox reset-copy`
+//! removes its inherited events, as a staging system needs.
 
 use crate::deploys::Site;
 use crate::receive::{Server, on_both};
@@ -13,9 +14,11 @@ on_both!(a_reset_copy_runs_only_its_own_events the_original_is_not_reset);
 
 const CONFIG: &str = "[stream.main]\nsink = 'queue'\n[receive.billing]\nfrom = 'queue'\n";
 const WAITING: &str = "workers get no events";
+
+/// The arguments of `dispatch` for a worker named `web-1`.
 const WORKER: &str = "'billing', '00000000-0000-4000-8000-000000000001', 'web-1', 1, '{}', 1, 10";
 
-/// Has a queued event, a pending one, a timer, and a position in a broker.
+/// A site with a queued event, a pending one, a timer, and a position in a broker.
 fn production(server: Server) -> Site {
     let site = Site::new(server);
     std::fs::write(site.folder.file("postbox.toml"), CONFIG).unwrap();
@@ -162,7 +165,9 @@ fn a_reset_copy_runs_only_its_own_events(server: Server) {
     let original = production(server);
     let copy = restore(&original, "");
     let mut reset = vec!["reset-copy", &copy.database, "--why=refresh"];
-    reset.extend((server == Server::MySql).then_some("--unverified"));
+    if server == Server::MySql {
+        reset.push("--unverified");
+    }
 
     let preview = ["outbox: 3 (timers: 1)", "destinations: main", "queued events: 1", "brokers: 1"];
     copy.folder.run(&reset).failed_with(2, &preview);

@@ -1,4 +1,6 @@
-//! Relays and receivers delete expired rows without any traffic, and `check` reports those that nobody deletes.
+//! Tests that relays and receivers delete expired rows without any traffic, and that `check` reports overdue ones.
+//!
+//! A consumer's horizon, in the table `inbox_horizon`, is the time of the newest id that has expired from its inbox.
 
 use crate::deploys::Site;
 use crate::receive::{Server, on_both};
@@ -84,6 +86,7 @@ fn a_receiver_expires_every_store_and_nothing_younger(server: Server) {
     site.publish("viewed placed");
     site.wait_for_queued("billing", 1);
     assert_eq!(site.apply("billing"), "placed");
+
     site.publish("placed");
     site.wait_for_queued("billing", 1);
     let lease = &site.call("take('billing', 1)").unwrap()[0][0];
@@ -91,6 +94,7 @@ fn a_receiver_expires_every_store_and_nothing_younger(server: Server) {
     assert_eq!(site.apply("billing"), "");
     site.postbox(&format!("events discard --consumer billing --state dead --yes --config {file}"));
     relay.stop();
+
     fill(&site);
     assert_eq!(sizes(&site), [2503, 2500, 1, 1, 1]);
 
@@ -159,6 +163,7 @@ fn an_older_inbox_expires_after_its_migration(server: Server) {
             format!("DROP DATABASE {};\n{}", site.database, postbox_sources::mysql::script(&site.database, &older, 0))
         }
     });
+
     site.postbox("migrate outbox requests");
     fill(&site);
     let (user, _) = new_user(&site);

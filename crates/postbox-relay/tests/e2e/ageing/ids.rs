@@ -1,4 +1,5 @@
-//! An id in the inbox that does not mean "applied": that of another event, or of the event that a handler is applying.
+//! Tests the cases in which an id in the inbox does not mean "already applied": another event has the same id, or the event
+//! is still in the queue. The inbox stores a digest beside each id, which distinguishes such events from duplicates.
 
 use crate::deploys::Site;
 use crate::receive::{Server, on_both};
@@ -7,7 +8,7 @@ use postbox_testkit::brokers::redis::{Redis, url};
 
 on_both!(
     another_event_with_a_known_id_is_dead_and_blocks_nothing
-    two_events_with_one_id_in_a_batch_are_told_apart
+    an_id_collision_within_a_batch_is_detected
     a_row_without_a_digest_matches_any_event
     a_digest_outlasts_a_long_wait_in_the_queue
     a_handler_that_calls_accept_loses_no_event
@@ -47,7 +48,7 @@ fn receive_with_one_id(site: &Site, consumer: &str, events: &[[&str; 3]]) {
 }
 
 #[test]
-fn an_orders_uuid_as_the_id_of_two_events_is_loud_on_postgres() {
+fn an_id_collision_is_reported_on_postgres() {
     let site = Site::new(Server::Postgres);
     let running = site.run("--consumer billing");
 
@@ -78,7 +79,7 @@ fn another_event_with_a_known_id_is_dead_and_blocks_nothing(server: Server) {
     assert_eq!(site.apply("billing"), "paid");
 }
 
-fn two_events_with_one_id_in_a_batch_are_told_apart(server: Server) {
+fn an_id_collision_within_a_batch_is_detected(server: Server) {
     let site = Site::new(server);
     receive_with_one_id(&site, "billing", &[["placed", "1", "1"], ["placed", "2", "1"], ["placed", "1", "2"]]);
 

@@ -1,4 +1,4 @@
-//! One effect per event after time has passed, after a restore and after a replay.
+//! Tests that each event still has exactly one effect after retention periods have passed, after a restore and after a replay.
 
 mod copies;
 mod expiry;

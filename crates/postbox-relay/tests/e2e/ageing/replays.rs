@@ -1,4 +1,6 @@
-//! Replays that reach further back than the inbox remembers.
+//! Tests replays of events whose ids have expired from the inbox, so that it cannot recognize them as duplicates.
+//!
+//! A consumer's horizon, in the table `inbox_horizon`, is the time of its newest expired id.
 
 use crate::deploys::Site;
 use crate::receive::{Server, on_both};
@@ -11,7 +13,7 @@ on_both!(
     a_late_replay_through_a_broker_repeats_nothing
     a_replay_can_name_one_consumer
     an_old_event_that_comes_for_the_first_time_is_applied
-    a_longer_retention_or_a_new_name_does_not_restore_the_memory
+    the_horizon_survives_a_longer_retention_and_a_rename
     applying_a_long_dead_event_renews_its_id
     the_upgrade_gives_a_horizon_only_to_a_consumer_that_has_forgotten
 );
@@ -21,7 +23,7 @@ fn publish_old(site: &Site, event_type: &str) {
     let seconds = jiff::Timestamp::now().as_second().unsigned_abs() - 40 * 86_400;
     let id = uuid::Uuid::new_v7(uuid::Timestamp::from_unix(uuid::NoContext, seconds, 0));
 
-    // On one of the servers, the id does not tell the event's age.
+    // The run on MySQL covers an id that contains no timestamp.
     let id = if site.server == Server::MySql { postbox::to_event_id(event_type).unwrap() } else { id };
 
     site.sql(&format!(
@@ -32,7 +34,7 @@ fn publish_old(site: &Site, event_type: &str) {
 }
 
 /// Lets 40 days pass for the inbox, and its ids expire.
-fn forget(site: &Site) {
+fn expire_inbox(site: &Site) {
     site.sql("UPDATE postbox.inbox SET accepted_at = accepted_at - INTERVAL '40' DAY");
 
     let running = site.run("--consumer billing");
@@ -49,7 +51,7 @@ fn aged_site(server: Server) -> Site {
     publish_old(&site, "old");
     site.run("--consumer billing").stop();
     assert_eq!(site.apply("billing"), "old");
-    forget(&site);
+    expire_inbox(&site);
 
     site.publish("recent");
     site.run("--consumer billing").stop();
@@ -79,9 +81,11 @@ fn a_late_replay_repeats_nothing_without_consent(server: Server) {
     assert_eq!(["billing", "search"].map(|name| site.apply(name)), ["", "old recent"]);
 
     let report = site.postbox("check");
-    let hint = report.split_once("has set aside 1 ").unwrap().1.split('`').nth(1).unwrap();
+    let (_, finding) = report.split_once("has set aside 1 ").unwrap();
+    let hint = finding.split('`').nth(1).unwrap();
     let (command, error) = hint.split_once(" '").unwrap();
-    site.folder.ok(&Vec::from_iter(command.split(' ').skip(1).chain([error.trim_end_matches('\''), "--yes"])));
+    let arguments = command.split(' ').skip(1).chain([error.trim_end_matches('\''), "--yes"]);
+    site.folder.ok(&Vec::from_iter(arguments));
 
     assert_eq!(site.apply("billing"), "old");
     assert!(!site.postbox("check").contains("set aside"));
@@ -112,7 +116,7 @@ fn a_replay_can_name_one_consumer(server: Server) {
     assert_eq!(site.apply("billing"), "old");
 }
 
-/// A timer is such an event.
+/// For example, a timer is delivered long after it was written.
 fn an_old_event_that_comes_for_the_first_time_is_applied(server: Server) {
     let site = aged_site(server);
     publish_old(&site, "due");
@@ -121,11 +125,12 @@ fn an_old_event_that_comes_for_the_first_time_is_applied(server: Server) {
     assert_eq!(site.apply("billing"), "due");
 }
 
-fn a_longer_retention_or_a_new_name_does_not_restore_the_memory(server: Server) {
+fn the_horizon_survives_a_longer_retention_and_a_rename(server: Server) {
     let site = aged_site(server);
 
     let report = site.postbox("check");
-    let hint = report.split_once("keeps its events for").unwrap().1.split_once("run ").unwrap().1;
+    let (_, finding) = report.split_once("keeps its events for").unwrap();
+    let (_, hint) = finding.split_once("run ").unwrap();
     site.sql(hint.lines().next().unwrap());
     assert!(!site.postbox("check").contains("keeps its events for"));
 
@@ -141,7 +146,7 @@ fn applying_a_long_dead_event_renews_its_id(server: Server) {
     site.run("--consumer billing").stop();
 
     site.sql("UPDATE postbox.queue SET state = 'dead', received_at = received_at - INTERVAL '40' DAY");
-    forget(&site);
+    expire_inbox(&site);
     site.postbox("events retry --consumer billing --yes");
     assert_eq!(site.apply("billing"), "placed");
 

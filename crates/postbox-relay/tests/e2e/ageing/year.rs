@@ -9,6 +9,10 @@ on_both!(each_event_has_one_effect_and_every_store_keeps_its_retention);
 
 /// Longer than every retention but the outbox's.
 const MONTH_DAYS: u32 = 31;
+
+/// The month in which the operator retries the dead event.
+const MAY: u32 = 5;
+
 const CONFIG: &str = "source.retention = '400d'
     stream.main.sink = 'queue'
     receive.billing = { from = 'queue', event_types = ['placed'], lease = '1h', retry.attempts_max = 1 }";
@@ -60,22 +64,22 @@ fn each_event_has_one_effect_and_every_store_keeps_its_retention(server: Server)
         place_order(&site, month);
         site.postbox("relay --once");
 
-        if month == 5 {
+        if month == MAY {
             site.postbox("events retry --consumer billing --state dead --yes");
         }
         work(&site);
 
-        if [3, 5, 10].contains(&month) {
+        if [3, MAY, 10].contains(&month) {
             site.postbox("events replay --since 400d --yes");
             site.postbox("relay --once");
             work(&site);
 
-            let set_aside = site.sql("SELECT 1 FROM postbox.queue WHERE state = 'discarded'");
-            assert!(!set_aside.is_empty(), "month {month}: the replay has reached beyond the inbox");
+            let discarded = site.sql("SELECT 1 FROM postbox.queue WHERE state = 'discarded'");
+            assert!(!discarded.is_empty(), "month {month}: the replay has reached beyond the inbox");
         }
 
         let effects = site.sql("SELECT 1 FROM effect").len() as u32;
-        assert_eq!(effects, month + u32::from(month >= 5), "month {month}");
+        assert_eq!(effects, month + u32::from(month >= MAY), "month {month}");
     }
 
     let mut placed = site.sql("SELECT event_id FROM postbox.outbox WHERE event_type = 'placed'");

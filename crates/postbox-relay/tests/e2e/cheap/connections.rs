@@ -1,11 +1,11 @@
-//! The connections that `postbox run` keeps for local consumers, and what it asks on them.
+//! Counts the connections that `postbox run` keeps for consumers in its own database, and the statements that it sends.
 
 use crate::receive::{Server, on_both};
 use crate::run::start;
 use crate::support::harness::{Folder, Running, until};
 use postbox_testkit::services::{MariaDb, PgOptions, PgVersion, Postgres};
 
-on_both!(a_relay_keeps_four_and_a_standby_one);
+on_both!(a_leader_keeps_four_connections_and_a_standby_one);
 
 const PUBLISH: &str = "INSERT INTO postbox.outbox (aggregate_type, aggregate_id, event_type)
                        VALUES ('order', '1', 'placed')";
@@ -22,7 +22,7 @@ fn service(folder: &Folder, consumers: &[&str]) -> Running {
     start(folder, &options, "trap 'exit 0' TERM")
 }
 
-fn a_relay_keeps_four_and_a_standby_one(server: Server) {
+fn a_leader_keeps_four_connections_and_a_standby_one(server: Server) {
     let url = match server {
         Server::Postgres => Postgres::shared(PgVersion::installed()).create_database(),
         Server::MySql => MariaDb::shared().url(&MariaDb::shared().create_database()),
@@ -49,7 +49,7 @@ fn a_relay_keeps_four_and_a_standby_one(server: Server) {
     sql(PUBLISH);
     until("five consumers have the event", || sql(COUNT_QUEUED) == ["5"]);
 
-    // By this message, the monitors of both relays have polled.
+    // Once the standby has logged this message, the monitors of both relays have polled.
     let standby = service(&folder, &["shipping"]);
     standby.stderr.wait_for("standing by");
     until("the relays keep five connections", || sql(count_open) == ["5"]);
@@ -82,7 +82,7 @@ impl Logged {
         self.server.execute(database, sql).unwrap().into_iter().flatten().flatten().collect()
     }
 
-    /// The log's entries that have all these words.
+    /// Counts the log entries that contain all these words.
     fn count(&self, words: &[&str]) -> usize {
         let log = std::fs::read(self.server.folder().join("log")).unwrap();
         let log = String::from_utf8_lossy(&log).replace("\n\t", " ");

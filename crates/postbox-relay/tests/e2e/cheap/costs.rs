@@ -1,4 +1,4 @@
-//! What a relay costs the database, counted: bytes of WAL, dead rows, statements. Never timed.
+//! Counts what a relay costs its database: bytes of WAL, dead rows, pages and statements. No test asserts a duration.
 
 use crate::monitoring::{address, get, metrics};
 use crate::support::harness::{DEADLINE, Folder, until};
@@ -6,8 +6,8 @@ use postbox_testkit::services::{PgOptions, PgVersion, Postgres};
 use std::collections::HashSet;
 use std::time::Instant;
 
-/// A server where nothing but the clients' work is written: no vacuum, no checkpoint by itself. It logs each statement with
-/// its time in milliseconds, its client and its database.
+/// Starts a server without autovacuum and automatic checkpoints, so that only its clients cause writes. It logs each
+/// statement with its time, its client and its database.
 fn quiet_server(version: PgVersion) -> Postgres {
     let settings = [
         ("autovacuum", "off"),
@@ -21,7 +21,7 @@ fn quiet_server(version: PgVersion) -> Postgres {
     Postgres::start_with(version, &PgOptions { extra, ..PgOptions::default() }).unwrap()
 }
 
-/// A migrated database there, and a folder whose configuration names it.
+/// Creates and migrates a database. Returns a folder that is configured for it, and its name.
 fn migrated(server: &Postgres) -> (Folder, String) {
     let url = server.create_database();
     let folder = Folder::new().env("DATABASE_URL", &url);
@@ -34,19 +34,23 @@ fn number(server: &Postgres, database: &str, sql: &str) -> i64 {
 }
 
 const EVENTS: usize = 50_000;
-/// Ten events a transaction.
+
+/// Writes [`EVENTS`] events, ten per transaction.
 const WRITE: &str = "DO $$ BEGIN FOR i IN 1..5000 LOOP
   INSERT INTO postbox.outbox (aggregate_type, aggregate_id, event_type, payload)
-  SELECT 'order', (g % 300)::text, 'order.placed', json_build_object('n', g, 'pad', repeat('x', 300)) FROM generate_series(i * 10, i * 10 + 9) g;
+  SELECT 'order', (g % 300)::text, 'order.placed', json_build_object('n', g, 'pad', repeat('x', 300))
+  FROM generate_series(i * 10, i * 10 + 9) g;
   COMMIT; END LOOP; END $$";
-const WAL: &str = "SELECT (pg_current_wal_insert_lsn() - '0/0')::bigint";
 
-/// The difference of the WAL's position over a relay's life, nobody writing, autovacuum off. The checkpoint comes before
-/// the pages are touched (by a first relay, by the writers), so that no image of a full page falls into the drain, nor one
-/// for a hint bit where the server has checksums: those are the checkpoint's price, whoever touches the page first.
-fn draining_writes_little_wal_and_leaves_no_dead_row_in_the_log(version: PgVersion) {
+const WAL_POSITION: &str = "SELECT (pg_current_wal_insert_lsn() - '0/0')::bigint";
+
+/// Measures how far the WAL advances while a relay drains the outbox, and nothing else writes.
+fn draining_writes_little_wal_and_no_dead_rows(version: PgVersion) {
     let server = quiet_server(version);
     let (folder, database) = migrated(&server);
+
+    // After a checkpoint, the first change to a page writes a full-page image. With checksums, so does a hint bit. That cost
+    // is the checkpoint's, so a first relay and the writers touch the pages before the measurement.
     server.execute(&database, "CHECKPOINT").unwrap();
     let first = folder.leading_relay();
     let id = folder.ok(&["publish", "order", "1", "order.placed", "{}"]).stdout;
@@ -54,76 +58,95 @@ fn draining_writes_little_wal_and_leaves_no_dead_row_in_the_log(version: PgVersi
     first.stop();
     server.execute(&database, WRITE).unwrap();
 
-    let before = number(&server, &database, WAL);
+    let before = number(&server, &database, WAL_POSITION);
     let relay = folder.leading_relay();
     relay.stdout.wait_until(|lines| lines.len() >= EVENTS);
     relay.stop();
-    let bytes = number(&server, &database, WAL) - before;
+    let bytes = number(&server, &database, WAL_POSITION) - before;
+
     let status = folder.json(&["status", "--json"]);
-    assert_eq!((&status[0]["pending"], &status[0]["dead"]), (&0.into(), &0.into()), "{status}");
+    assert_eq!(status[0]["pending"], 0, "{status}");
+    assert_eq!(status[0]["dead"], 0, "{status}");
     println!("{bytes} bytes of WAL for {EVENTS} events");
     assert!(bytes < 5 * EVENTS as i64, "{bytes} bytes of WAL for {EVENTS} events");
 
-    // A connection that has ended has told its counts.
+    // A connection flushes its statistics when it ends.
     let open = "SELECT count(*) FROM pg_stat_activity WHERE application_name LIKE 'postbox%'";
     until("the relay's connections have ended", || number(&server, &database, open) == 0);
-    let count = |what: &str, tables: &str| {
+    let count = |counter: &str, tables: &str| {
         let sql = format!(
-            "SELECT sum({what})::bigint FROM pg_stat_user_tables WHERE schemaname = 'postbox' AND relname {tables}"
+            "SELECT sum({counter})::bigint
+             FROM pg_stat_user_tables
+             WHERE schemaname = 'postbox' AND relname {tables}"
         );
         number(&server, &database, &sql)
     };
-    assert!(count("n_tup_ins", "= 'cursor'") > 2 && count("n_tup_upd", "= 'lease'") > 2, "the counts are there");
-    for log in ["= 'cursor'", "LIKE 'outbox%'"] {
-        assert_eq!(count("n_tup_upd + n_tup_del + n_dead_tup", log), 0, "dead rows in tables {log}");
+
+    assert!(count("n_tup_ins", "= 'cursor'") > 2, "the statistics include the cursor's inserts");
+    assert!(count("n_tup_upd", "= 'lease'") > 2, "the statistics include the lease's updates");
+    for tables in ["= 'cursor'", "LIKE 'outbox%'"] {
+        assert_eq!(count("n_tup_upd + n_tup_del + n_dead_tup", tables), 0, "dead rows in tables {tables}");
     }
     assert_eq!(count("n_tup_ins", "LIKE 'outbox%'"), EVENTS as i64 + 1);
 }
 
 const BULK_EVENTS: usize = 20_000;
-/// A hundred events a transaction.
+
+/// Writes [`BULK_EVENTS`] events, a hundred per transaction.
 const BULK: &str = "DO $$ BEGIN FOR i IN 1..200 LOOP
   INSERT INTO postbox.outbox (aggregate_type, aggregate_id, event_type, payload)
-  SELECT 'order', (g % 300)::text, 'order.placed', json_build_object('n', g, 'pad', repeat('x', 300)) FROM generate_series(1, 100) g;
+  SELECT 'order', (g % 300)::text, 'order.placed', json_build_object('n', g, 'pad', repeat('x', 300))
+  FROM generate_series(1, 100) g;
   COMMIT; END LOOP; END $$";
 
-/// Pages that were looked at in postbox's tables and their indexes, when nobody is connected who could still count.
+/// Counts the page accesses in postbox's tables and indexes, once all other connections have flushed their statistics.
 fn pages(server: &Postgres, database: &str) -> i64 {
     let others = "SELECT count(*) FROM pg_stat_activity WHERE datname = current_database() AND pid <> pg_backend_pid()";
     until("all connections have ended", || number(server, database, others) == 0);
-    let sql = "SELECT sum(heap_blks_read + heap_blks_hit + idx_blks_read + idx_blks_hit)::bigint \
-               FROM pg_statio_user_tables WHERE schemaname = 'postbox'";
+
+    let sql = "SELECT sum(heap_blks_read + heap_blks_hit + idx_blks_read + idx_blks_hit)::bigint
+               FROM pg_statio_user_tables
+               WHERE schemaname = 'postbox'";
     number(server, database, sql)
 }
 
-/// What speed depends on, counted: a drain looks at as many pages for each event, whether few or many wait, and
-/// whatever is kept of what was published before.
-fn draining_costs_no_more_behind_a_large_backlog_or_many_retained_rows_full_tier(version: PgVersion) {
+/// A relay reads about the same number of pages per event, however many events are pending or retained.
+fn pages_per_event_do_not_grow_with_the_outbox_full_tier(version: PgVersion) {
     let server = quiet_server(version);
     let (folder, database) = migrated(&server);
+
     let drain = |writes: usize| {
-        (0..writes).for_each(|_| drop(server.execute(&database, BULK).unwrap()));
+        for _ in 0..writes {
+            server.execute(&database, BULK).unwrap();
+        }
         server.execute(&database, "VACUUM ANALYZE").unwrap();
+
         let before = pages(&server, &database);
         let relay = folder.leading_relay();
         relay.stdout.wait_until(|lines| lines.len() >= writes * BULK_EVENTS);
         relay.stop();
+
         (pages(&server, &database) - before) as f64 / (writes * BULK_EVENTS) as f64
     };
+
     let few = drain(1);
-    let (many, retained) = (drain(4), drain(1));
+    let many = drain(4);
+    let retained = drain(1);
     println!(
-        "pages for each event: {few:.3}, of four times as many {many:.3}, behind five times as many {retained:.3}"
+        "pages per event: {few:.3} for a small backlog, {many:.3} for a large one, {retained:.3} with retained rows"
     );
-    // A page has sixteen events, so 0.06 is the least, and twice that where a window is read in two parts; with the indexes'
-    // pages 0.16 at most. To look at all that is retained would be 0.3 more.
+
+    // A page holds sixteen events, so the minimum is 0.06. That doubles if a window is read in two parts, and index pages
+    // bring it to at most 0.16. Reading all retained rows would add 0.3.
     for pages in [few, many, retained] {
         assert!((0.06..0.25).contains(&pages), "{pages} pages for each event");
     }
 }
 
-/// The window in which an idle relay's statements are counted, by the server's clock, from this long after it began.
-const AFTER_MS: u64 = 4_000;
+/// An idle relay's statements count only after this time, which leaves out its startup.
+const WARM_UP_MS: u64 = 4_000;
+
+/// For how long the statements are counted, by the server's clock.
 const WINDOW_MS: u64 = 20_000;
 
 /// A statement of the relay, from the server's log.
@@ -140,9 +163,11 @@ fn statements(server: &Postgres, database: &str) -> Vec<Statement> {
     let log = Vec::from_iter(log.split("\n\t").map(str::trim_start)).join(" ");
 
     let parse = |line: &str| {
-        let [time, name, of, text] = line.splitn(4, '|').collect::<Vec<_>>()[..] else { return None };
+        let [time, client, logged_database, text] = line.splitn(4, '|').collect::<Vec<_>>()[..] else { return None };
+        let is_from_relay = client.starts_with("postbox ") && logged_database == database;
         let is_statement = text.starts_with("LOG:  statement:") || text.starts_with("LOG:  execute ");
-        (name.starts_with("postbox ") && of == database && is_statement).then(|| Statement {
+
+        (is_from_relay && is_statement).then(|| Statement {
             at_ms: time.replace('.', "").parse().unwrap(),
             kind: text.chars().filter(|c| !c.is_ascii_digit()).take(80).collect(),
         })
@@ -155,37 +180,52 @@ fn statements(server: &Postgres, database: &str) -> Vec<Statement> {
 /// runs its startup statements late.
 fn repetitions(statements: &[Statement], start_ms: u64) -> usize {
     let window = start_ms..start_ms + WINDOW_MS;
-    let mut kinds = HashSet::new();
-    statements.iter().filter(|statement| window.contains(&statement.at_ms) && !kinds.insert(&statement.kind)).count()
+    let in_window = Vec::from_iter(statements.iter().filter(|statement| window.contains(&statement.at_ms)));
+    let kinds: HashSet<&str> = in_window.iter().map(|statement| statement.kind.as_str()).collect();
+
+    in_window.len() - kinds.len()
 }
 
-/// Where writers may notify it sleeps, elsewhere it polls: both at once, on one server. Their metrics are read all the time:
-/// the database is asked no more often for that.
+/// Runs two relays on one server. One polls, and the other sleeps until a writer notifies it. The test keeps scraping their
+/// metrics, which must cause no further statements.
 fn an_idle_relay_makes_at_most_five_statements_a_second(version: PgVersion) {
     let server = quiet_server(version);
-    let [polls, sleeps] = [(); 2].map(|()| migrated(&server));
-    server.execute("postgres", &format!("ALTER DATABASE {} SET postbox.wake = on", sleeps.1)).unwrap();
-    let relays = [&polls, &sleeps].map(|(folder, _)| folder.leading_relay());
-    let addresses = [0, 1].map(|n| address(&relays[n]));
-    let began = [&polls, &sleeps].map(|(_, database)| statements(&server, database).last().unwrap().at_ms);
-    let began = began[0].max(began[1]) + AFTER_MS;
+    let (polling_folder, polling_database) = migrated(&server);
+    let (sleeping_folder, sleeping_database) = migrated(&server);
+    server.execute("postgres", &format!("ALTER DATABASE {sleeping_database} SET postbox.wake = on")).unwrap();
+
+    let relays = [polling_folder.leading_relay(), sleeping_folder.leading_relay()];
+    let addresses = relays.each_ref().map(address);
+    let latest_ms = |database: &str| statements(&server, database).last().unwrap().at_ms;
+    let start_ms = latest_ms(&polling_database).max(latest_ms(&sleeping_database)) + WARM_UP_MS;
+
     let deadline = Instant::now() + DEADLINE;
-    let counts = [&polls, &sleeps].map(|(_, database)| {
+    let count_in_window = |database: &str| {
         loop {
             let logged = statements(&server, database);
-            if logged.iter().any(|statement| statement.at_ms >= began + WINDOW_MS) {
-                break repetitions(&logged, began);
+            if logged.iter().any(|statement| statement.at_ms >= start_ms + WINDOW_MS) {
+                break repetitions(&logged, start_ms);
             }
-            assert!(Instant::now() < deadline, "it has fallen silent: {} statements", logged.len());
-            addresses.iter().for_each(|address| assert_eq!(get(address, "/metrics").0, 200));
+            assert!(Instant::now() < deadline, "the relay has stalled after {} statements", logged.len());
+
+            for address in &addresses {
+                let (status, _, _) = get(address, "/metrics");
+                assert_eq!(status, 200);
+            }
             std::thread::park_timeout(std::time::Duration::from_millis(100));
         }
-    });
-    println!("{WINDOW_MS} ms: {} statements polling, {} asleep", counts[0], counts[1]);
-    assert!(counts.iter().all(|count| *count > 0), "the polls were not counted: {counts:?}");
-    let most = 5 * WINDOW_MS as usize / 1000;
-    assert!(counts[0] <= most && counts[1] <= most / 2, "{counts:?} statements in {WINDOW_MS} ms");
-    relays.into_iter().for_each(|relay| relay.stop());
+    };
+    let polling = count_in_window(&polling_database);
+    let sleeping = count_in_window(&sleeping_database);
+    println!("{WINDOW_MS} ms: {polling} statements polling, {sleeping} asleep");
+
+    let statements_max = 5 * WINDOW_MS as usize / 1000;
+    assert!((1..=statements_max).contains(&polling), "{polling} statements in {WINDOW_MS} ms");
+    assert!((1..=statements_max / 2).contains(&sleeping), "{sleeping} statements in {WINDOW_MS} ms");
+
+    for relay in relays {
+        relay.stop();
+    }
 }
 
 #[test]
@@ -218,8 +258,9 @@ macro_rules! on_all_versions {
         fn on_18() { super::$name(super::PgVersion::V18) }
     } )* };
 }
+
 on_all_versions! {
-    draining_writes_little_wal_and_leaves_no_dead_row_in_the_log
-    draining_costs_no_more_behind_a_large_backlog_or_many_retained_rows_full_tier
+    draining_writes_little_wal_and_no_dead_rows
+    pages_per_event_do_not_grow_with_the_outbox_full_tier
     an_idle_relay_makes_at_most_five_statements_a_second
 }

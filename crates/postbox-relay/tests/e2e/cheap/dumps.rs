@@ -1,4 +1,6 @@
-//! Retention deletes from `outbox_kept` beside a dump, and never beside a replay.
+//! Tests the locks with which retention deletes from `outbox_kept`, the partition for old events that are held or restored.
+//!
+//! Retention must proceed while a dump runs, and must yield to a replay.
 
 use super::statistics::database::begin_on;
 use crate::support::harness::{Folder, until};
@@ -42,7 +44,7 @@ fn a_dump_outlasts_the_deletion_of_kept_events() {
     }
 }
 
-/// Runs the steps of a replay into the stream `other`, as every release takes them. Retention comes after `first_step`.
+/// Runs the statements of a replay into the stream `other`, as every release does. Retention runs after `first_step`.
 fn a_replay_keeps_its_event(first_step: &str) {
     let (server, folder) = with_expired_event();
     let prepare = format!(

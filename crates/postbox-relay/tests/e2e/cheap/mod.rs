@@ -1,4 +1,4 @@
-//! What postbox costs its database, counted in rows, buffers, connections and locks.
+//! Tests of what postbox costs its database, counted in rows, buffers, connections and locks.
 
 mod connections;
 mod costs;

@@ -1,5 +1,5 @@
-//! What the routines of the queue and the inbox read on PostgreSQL, while the statistics say that their tables are
-//! empty. `plans.sql` has the workload.
+//! Counts what the routines of the queue and the inbox read on PostgreSQL, while the planner's statistics say that their
+//! tables are empty. `plans.sql` has the workload, and divides it into named steps.
 
 use crate::relay::once::once;
 use crate::support::harness::Folder;
@@ -10,8 +10,10 @@ use tokio_postgres::{Client, NoTls};
 
 /// A step that reads the backlog exceeds `READS_MAX` at both sizes.
 const SIZES: [i64; 2] = [200, 1_000];
-/// The buffers and rows of one step. The costliest takes about 85.
+
+/// The most buffers and rows that one step may read. The costliest reads about 85.
 const READS_MAX: i64 = 120;
+
 /// A session settles on a generic plan at a statement's sixth run.
 const RUNS_TO_CACHE: usize = 6;
 
@@ -71,7 +73,11 @@ fn measure(server: &Postgres, case: Case, size: i64) -> BTreeMap<String, i64> {
 
     let worker = Session::connect(&url);
     match case {
-        Case::EarlyPlans => (0..RUNS_TO_CACHE).for_each(|_| worker.run("CALL run_all()")),
+        Case::EarlyPlans => {
+            for _ in 0..RUNS_TO_CACHE {
+                worker.run("CALL run_all()");
+            }
+        }
         Case::LatePlans => {}
         Case::OpenSnapshot => {
             admin.run("BEGIN ISOLATION LEVEL REPEATABLE READ; SELECT 1");
@@ -128,7 +134,7 @@ fn only_sweeps_read_the_rows_that_a_snapshot_keeps() {
     assert_bounded(Case::OpenSnapshot);
 }
 
-/// A pooler in transaction mode would hand them to its next client.
+/// A pooler in transaction mode would pass such state on to its next client.
 #[test]
 fn routines_leave_no_setting_or_lock_on_the_session() {
     let session = Session::connect(&install(Postgres::shared(PgVersion::installed())));

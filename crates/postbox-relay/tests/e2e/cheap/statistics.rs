@@ -1,4 +1,7 @@
-//! What the relay, the commands and MySQL's routines read when a backlog follows the statistics of drained tables.
+//! Counts the rows that the relay, the commands and MySQL's routines read when the planner's statistics are stale: they were
+//! gathered on empty tables, and a backlog has built up since.
+//!
+//! A cost is linear if it is proportional to the backlog, and flat if it does not depend on the backlog.
 
 pub(super) mod database;
 mod polls;
@@ -9,8 +12,10 @@ use postbox_testkit::services::PgVersion;
 
 /// The size of the backlog, and whether an old snapshot keeps all deleted rows.
 const CASES: [(u64, bool); 2] = [(300, false), (1_200, true)];
+
 /// A command may read the backlog a few times. A quadratic plan reads it at least 150 times.
 const PASSES_MAX: u64 = 25;
+
 /// What a statement about a few events may read, whatever the backlog.
 const FLAT_ROWS_MAX: u64 = 100;
 
@@ -33,6 +38,7 @@ fn publish_sql(event_type: &str, count: u64) -> String {
     )
 }
 
+/// Asserts that the costliest statement during `action` reads at most `limit` rows.
 fn assert_reads_at_most(database: &Database, limit: u64, action: impl FnOnce()) {
     let (rows, statement) = database.reads(action).into_iter().max().unwrap();
     assert!((1..=limit).contains(&rows), "{rows} rows, with a limit of {limit}: {statement}");
@@ -50,6 +56,7 @@ fn enqueue(database: &Database, folder: &Folder, event_type: &str, count: u64) {
     folder.ok(&["relay", "--once"]);
 }
 
+/// Installs a queue, fills and empties it, and then gathers its statistics.
 fn drained_queue(database: &Database) -> Folder {
     let folder = database.install(&format!("{QUEUE}{BILLING}"));
     enqueue(database, &folder, "first", 200);
@@ -122,7 +129,9 @@ fn held_events_are_linear(database: &Database) {
 
 #[test]
 fn postgres_queue_commands_are_linear() {
-    PgVersion::tested().for_each(|version| queue_commands_are_linear(&Database::postgres(version)));
+    for version in PgVersion::tested() {
+        queue_commands_are_linear(&Database::postgres(version));
+    }
 }
 
 #[test]
@@ -132,7 +141,9 @@ fn mysql_queue_commands_are_linear_full_tier() {
 
 #[test]
 fn postgres_held_events_are_linear() {
-    PgVersion::tested().for_each(|version| held_events_are_linear(&Database::postgres(version)));
+    for version in PgVersion::tested() {
+        held_events_are_linear(&Database::postgres(version));
+    }
 }
 
 #[test]
@@ -157,7 +168,7 @@ fn mysql_routines_are_flat() {
         let _snapshot = has_snapshot.then(|| database.begin("SELECT 1"));
         enqueue(&database, &folder, "placed", size);
 
-        // Deleted index entries cost pages, and count as no rows.
+        // This step counts pages, because deleted index entries do not count as examined rows.
         let lease = database.take(size).remove(0);
         let before = pages();
         defer(&database, &lease);

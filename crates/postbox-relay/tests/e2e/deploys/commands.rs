@@ -1,4 +1,4 @@
-//! `postbox consumers`: renaming a consumer, and giving one its history.
+//! Tests `postbox consumers`: renaming a consumer, and backfilling its history, which is the outbox's earlier events.
 
 use super::{Server, Site};
 use crate::receive::on_both;
@@ -73,7 +73,7 @@ fn a_merge_keeps_the_order_of_further_types(server: Server) {
     assert_eq!(site.apply("new"), "placed paid shipped");
 }
 
-/// The batch has passed the roster's guard by then.
+/// While the batch waits for the lock, it has already passed the check that its list of consumers is current.
 #[test]
 fn a_batch_that_waits_for_a_rename_on_postgres_reaches_the_new_name() {
     let site = Site::new(Server::Postgres);
@@ -127,7 +127,7 @@ fn history_comes_first_and_only_to_its_consumer(server: Server) {
     site.deliver(&published.join(" "));
     site.postbox("consumers add bystander --yes");
 
-    // Events keep coming, and the new consumer's worker keeps asking.
+    // During the backfill, events keep coming and the new consumer's worker keeps polling.
     let mut applied = Vec::new();
     std::thread::scope(|scope| {
         let adding = scope.spawn(|| site.postbox("consumers add search --since 1h --yes"));
@@ -145,7 +145,7 @@ fn history_comes_first_and_only_to_its_consumer(server: Server) {
     assert_eq!(Vec::from_iter(applied.join(" ").split_whitespace()), published);
     assert_eq!(site.apply("bystander"), published[700..].join(" "));
 
-    // A past event is the same as one that the stream delivers.
+    // A backfilled event has the same content as one that the stream delivers.
     site.postbox("consumers add copy --type e0 --since 1h --yes");
     let content = "SELECT topic, concat(headers), content_type, payload FROM postbox.queue WHERE event_type = 'e0'";
     let copies = site.sql(content);

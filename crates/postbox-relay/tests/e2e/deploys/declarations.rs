@@ -1,4 +1,6 @@
-//! Whichever relay leads serves what files, options, workers and SQL have declared.
+//! Tests that the leading relay serves every declared consumer, whether a file, an option, a worker or SQL has declared it.
+//!
+//! A declaration is what one process or migration has stored about a consumer: its types, topics and policy.
 
 use super::replica::Worker;
 use super::{Server, Site};
@@ -42,7 +44,7 @@ fn a_new_type_arrives_and_an_ignored_event_can_follow(server: Server) {
     assert_eq!(site.folder.json(&["trace", id, "--json"])[1]["state"], "ignored");
     assert_eq!(site.folder.json(&["reconcile", "--consumer", "billing", "--json"])["streams"][0]["ignored"], 1);
 
-    // An old replica that restarts takes nothing away.
+    // An old replica that restarts does not remove the new type.
     let new = site.run(&format!("--config {}", site.queue_file(&[("billing", "event_types = ['placed', 'paid']")])));
     site.run(&old_options).stop();
     site.deliver("paid");
@@ -144,7 +146,9 @@ fn an_undeclared_consumer_does_not_pause_the_others(server: Server) {
     site.run(&format!("--config {}", site.queue_file(&[("mail", "events_max = 1")]))).stop();
 
     let running = site.run("--consumer billing");
-    ["first", "second", "third"].iter().for_each(|event| site.deliver(event));
+    for event in ["first", "second", "third"] {
+        site.deliver(event);
+    }
     follow_hint(&site.folder, "consumer mail seems abandoned");
     site.deliver("last");
     running.stop();
@@ -157,7 +161,7 @@ fn consumers_that_an_earlier_release_dropped_stay_away(server: Server) {
     let site = Site::new(server);
     site.lead(&format!("--config {}", site.broker_file(&[]))).stop();
 
-    // As the migration leaves them: one was only in a file, and one had subscribed before the first file.
+    // These rows are as the migration leaves them. One consumer was only in a file, and one had subscribed before the first file.
     site.call("subscribe('configured')").unwrap();
     site.call("subscribe('subscribed')").unwrap();
     site.sql("UPDATE postbox.queue_consumer SET revision = 0, is_subscribed = nullif(consumer = 'subscribed', FALSE)");

@@ -1,4 +1,7 @@
-//! Two services keep `[stream.main]` with different routes. Each prints its events, under a topic with its own name.
+//! Tests that postbox reports two services that both run `[stream.main]` on one source, with different destinations.
+//!
+//! Their relays share a lease, so each destination gets only some of the events. Here, each service prints its events under
+//! a topic with its own name.
 
 use crate::monitoring::{address, get, metrics, ready};
 use crate::support::harness::{Folder, Running, until};
@@ -56,7 +59,7 @@ impl Site {
         Site { server: Some(server), ..site }
     }
 
-    /// Returns the file's name. A stream other than `main` gets its own done column.
+    /// Writes the service's file, and returns its name. A stream other than `main` gets its own done column.
     fn configure(&self, service: &str, stream: &str) -> String {
         let source = if stream == "main" { self.source.clone() } else { self.source.replace("shop_at", "mail_at") };
         let text = format!(
@@ -73,7 +76,7 @@ impl Site {
         self.folder.relay(&["--config", &self.configure(service, stream)])
     }
 
-    /// Returns what the run has printed.
+    /// Runs `postbox relay --once` for the service, and returns what it has printed.
     fn once(&self, service: &str) -> String {
         self.folder.ok(&["relay", "--once", "--config", &self.configure(service, "main")]).stdout
     }
@@ -120,6 +123,7 @@ impl Site {
         self.status()["destination_conflict"]["hint"].as_str().unwrap().into()
     }
 
+    /// Runs the replay command that `text` suggests.
     fn run_replay_in(&self, text: &str) {
         let command = text.split('`').find(|part| part.starts_with("postbox events replay")).expect(text);
         self.folder.shell(&format!("{command} --yes")).failed_with(0, &[]);
@@ -136,7 +140,7 @@ fn put_item(table: &str, event_type: &str) -> String {
     event.id().to_string()
 }
 
-/// Each service gets one of two events, and the hint gives both to both.
+/// At first, each service gets one of two events. After the operator has followed the hint, each has both.
 fn the_hint_separates_the_services(site: &Site) {
     let (shop, mail) = site.start_both();
     site.publish("order.first");

@@ -1,4 +1,4 @@
-//! Moving a stream to a broker, and back.
+//! Tests that consumers miss no event when a stream's sink changes from their queues to a broker, and back.
 
 use super::{Server, Site};
 use crate::receive::on_both;
@@ -10,7 +10,7 @@ on_both!(
     a_dropped_files_topics_keep_their_meaning
 );
 
-/// The consumer has got `first`, and `second` waits in a broker.
+/// A site whose consumer has received `first`, while `second` waits in a broker and `third` in the outbox.
 fn after_a_broker(server: Server) -> Site {
     let site = Site::new(server);
     let direct = site.lead("--consumer billing");

@@ -1,4 +1,4 @@
-//! Installations and services that meet in one schema, because a key is unset.
+//! Tests installations and services that share one schema, while some of them leave a configuration key unset.
 
 mod mysql;
 mod retention;

@@ -1,4 +1,5 @@
-//! Deployments that change consumers, types, files and sinks while events flow.
+//! Tests of deployments that change consumers, event types, configuration files and sinks while events flow. This file has
+//! their fixture, [`Site`].
 
 mod commands;
 mod declarations;
@@ -63,6 +64,7 @@ impl Site {
         self.file("sink = 'queue'", "from = 'queue'", consumers)
     }
 
+    /// Like `queue_file`, but the events go through Redis.
     pub(crate) fn broker_file(&self, consumers: &[(&str, &str)]) -> String {
         let url = redis::url(Redis::shared().unwrap().port);
         let stream = format!("sink = 'redis'\nredis = {{ url = '{url}', create_streams = true }}");
@@ -70,12 +72,13 @@ impl Site {
         self.file(&stream, &format!("from = 'redis'\nredis.url = '{url}'\ntopics = ['{}']", self.database), consumers)
     }
 
+    /// Writes a configuration file, and returns its name. `origin` has the keys that all consumers share.
     pub(crate) fn file(&self, stream: &str, origin: &str, consumers: &[(&str, &str)]) -> String {
         let tables = consumers.iter().map(|(name, keys)| format!("[receive.{name}]\n{origin}\n{keys}\n"));
         let name = unique_name("release") + ".toml";
 
-        std::fs::write(self.folder.file(&name), format!("[stream.main]\n{stream}\n{}", String::from_iter(tables)))
-            .unwrap();
+        let config = format!("[stream.main]\n{stream}\n{}", String::from_iter(tables));
+        std::fs::write(self.folder.file(&name), config).unwrap();
         name
     }
 
@@ -84,6 +87,7 @@ impl Site {
         crate::run::start(&self.folder, &Vec::from_iter(options.split_whitespace()), "trap 'exit 0' TERM")
     }
 
+    /// Like `run`, and waits until the relay has the lease.
     pub(crate) fn lead(&self, options: &str) -> Running {
         let running = self.run(options);
         running.stderr.wait_for("lease acquired");

@@ -8,6 +8,7 @@ use std::collections::BTreeMap;
 use std::thread::JoinHandle;
 use tokio::sync::oneshot;
 
+/// How a relay is configured: without a file, with a file whose sink is the queue, or with one whose sink is a broker.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub(super) enum Setup {
     NoFile,
@@ -18,13 +19,13 @@ pub(super) enum Setup {
 #[derive(Clone, Debug)]
 pub(super) struct Release {
     pub(super) setup: Setup,
-    /// With the types that each has handlers for.
+    /// Each consumer, with the event types that it has handlers for.
     pub(super) consumers: BTreeMap<String, Vec<&'static str>>,
 }
 
 pub(super) struct Replica {
     pub(super) release: Release,
-    /// Unique, and the name of its relay.
+    /// A unique name, which its relay also has.
     pub(super) name: String,
     relay: Running,
     _workers: Vec<Worker>,
@@ -52,7 +53,7 @@ impl Replica {
         Replica { release: release.clone(), name, relay, _workers: workers }
     }
 
-    /// Dropping a replica kills its relay instead.
+    /// Stops the relay gracefully. Dropping a replica kills its relay instead.
     pub(super) fn stop(mut self) {
         if !self.relay.has_exited() {
             self.relay.signal("TERM");
@@ -67,7 +68,13 @@ impl Replica {
 }
 
 /// Declares its types, and adds a row to the table `effect` for each event. Dropping it stops it.
-pub(super) struct Worker(Option<(oneshot::Sender<()>, JoinHandle<()>)>);
+pub(super) struct Worker(Option<WorkerThread>);
+
+struct WorkerThread {
+    /// The worker stops once this is dropped.
+    stop: oneshot::Sender<()>,
+    thread: JoinHandle<()>,
+}
 
 impl Worker {
     pub(super) fn start(site: &Site, consumer: &str, types: Vec<&'static str>) -> Worker {
@@ -80,7 +87,9 @@ impl Worker {
         let before = declared_at();
 
         let (stop, stopped) = oneshot::channel();
-        let [url, schema, name] = [&site.url, &site.schema, consumer].map(String::from);
+        let url = site.url.clone();
+        let schema = site.schema.clone();
+        let name = consumer.to_owned();
         let server = site.server;
 
         macro_rules! work {
@@ -109,13 +118,13 @@ impl Worker {
         });
 
         until("the worker has declared its consumer", || declared_at() > before);
-        Worker(Some((stop, thread)))
+        Worker(Some(WorkerThread { stop, thread }))
     }
 }
 
 impl Drop for Worker {
     fn drop(&mut self) {
-        let (stop, thread) = self.0.take().unwrap();
+        let WorkerThread { stop, thread } = self.0.take().unwrap();
         drop(stop);
         assert!(thread.join().is_ok() || std::thread::panicking());
     }

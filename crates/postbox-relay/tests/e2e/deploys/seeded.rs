@@ -51,8 +51,14 @@ fn run(seed: u64) {
     let next_number = &AtomicUsize::new(0);
     site.create_effects();
 
-    let mut run =
-        Run { seed, rng: Rng::new(seed), site, next_number, services: [vec![], vec![]], owed: BTreeMap::new() };
+    let mut run = Run {
+        seed,
+        rng: Rng::new(seed),
+        site,
+        next_number,
+        services: [vec![], vec![]],
+        declared_since: BTreeMap::new(),
+    };
     for service in [0, 0, 1, 1] {
         let consumers = BTreeMap::from([(format!("first{service}"), vec![TYPES[service]])]);
         run.start(service, &Release { setup: Setup::NoFile, consumers });
@@ -65,7 +71,10 @@ fn run(seed: u64) {
                 publish(site, next_number.fetch_add(TYPES.len(), SeqCst));
             }
         });
-        (0..STEPS).for_each(|_| run.step());
+
+        for _ in 0..STEPS {
+            run.step();
+        }
     });
     run.verify();
 }
@@ -85,10 +94,10 @@ struct Run<'a> {
     rng: Rng,
     site: &'a Site,
     next_number: &'a AtomicUsize,
-    /// Each one's replicas, oldest first.
+    /// Each service's replicas, oldest first.
     services: [Vec<Replica>; 2],
     /// For each consumer and type, the number from which some replica has declared it without a break.
-    owed: BTreeMap<(String, &'static str), usize>,
+    declared_since: BTreeMap<(String, &'static str), usize>,
 }
 
 impl Run<'_> {
@@ -119,6 +128,7 @@ impl Run<'_> {
         }
     }
 
+    /// Returns the next release. It may have another setup, and adds or removes a consumer or an event type.
     fn change(&mut self, service: usize, mut release: Release) -> Release {
         let event_type = TYPES[self.pick(TYPES.len())];
         if self.pick(3) > 0 {
@@ -145,27 +155,27 @@ impl Run<'_> {
 
     fn start(&mut self, service: usize, release: &Release) {
         self.services[service].push(Replica::start(self.site, release));
-        self.note_declarations();
+        self.record_declarations();
     }
 
-    /// Starts a replica, and stops the one at `place` after both have run side by side.
-    fn replace(&mut self, service: usize, place: usize, release: &Release) {
+    /// Starts a replica, and stops the one at `index` after both have run side by side.
+    fn replace(&mut self, service: usize, index: usize, release: &Release) {
         self.start(service, release);
         let number = self.next_number.load(SeqCst);
         until("events are published", || self.next_number.load(SeqCst) > number + 2 * TYPES.len());
 
-        self.services[service].remove(place).stop();
-        self.note_declarations();
+        self.services[service].remove(index).stop();
+        self.record_declarations();
     }
 
-    fn restart(&mut self, service: usize, place: usize, end: fn(Replica)) {
-        let replica = self.services[service].remove(place);
+    fn restart(&mut self, service: usize, index: usize, end: fn(Replica)) {
+        let replica = self.services[service].remove(index);
         let release = replica.release.clone();
         end(replica);
-        self.note_declarations();
+        self.record_declarations();
 
-        self.services[service].insert(place, Replica::start(self.site, &release));
-        self.note_declarations();
+        self.services[service].insert(index, Replica::start(self.site, &release));
+        self.record_declarations();
     }
 
     fn kill_leader(&mut self) {
@@ -173,21 +183,21 @@ impl Run<'_> {
         let leader = status[0]["owner"].as_str().and_then(|owner| owner.split(' ').next());
 
         for service in 0..2 {
-            if let Some(place) = self.services[service].iter().position(|replica| Some(&*replica.name) == leader) {
+            if let Some(index) = self.services[service].iter().position(|replica| Some(&*replica.name) == leader) {
                 println!("seed {}: killing the leader", self.seed);
-                self.restart(service, place, drop);
+                self.restart(service, index, drop);
             }
         }
     }
 
-    fn note_declarations(&mut self) {
+    fn record_declarations(&mut self) {
         let consumers = self.services.iter().flatten().flat_map(|replica| &replica.release.consumers);
         let declared =
             BTreeSet::from_iter(consumers.flat_map(|(name, types)| types.iter().map(|it| (name.clone(), *it))));
 
-        self.owed.retain(|key, _| declared.contains(key));
+        self.declared_since.retain(|key, _| declared.contains(key));
         for key in declared {
-            self.owed.entry(key).or_insert(self.next_number.load(SeqCst));
+            self.declared_since.entry(key).or_insert(self.next_number.load(SeqCst));
         }
     }
 
@@ -221,31 +231,32 @@ impl Run<'_> {
         println!("seed {}: passed with {} effects, after {hints} hints", self.seed, effects.len());
     }
 
-    /// The hint: stop the relays that have a broker, and run the command.
+    /// Follows the hint of `check`: restarts the relays that have a broker without it, and runs `consumers take-back`.
     fn take_back(&mut self) {
-        for (service, place) in [(0, 0), (0, 1), (1, 0), (1, 1)] {
-            let release = &mut self.services[service][place].release;
+        for (service, index) in [(0, 0), (0, 1), (1, 0), (1, 1)] {
+            let release = &mut self.services[service][index].release;
             if release.setup == Setup::Broker {
                 release.setup = Setup::NoFile;
-                self.restart(service, place, Replica::stop);
+                self.restart(service, index, Replica::stop);
             }
         }
         until("no lease is left", || self.site.folder.run(&["consumers", "take-back", "--yes"]).code == Some(0));
     }
 
-    /// As a service manager does, if none is left.
+    /// Restarts a replica if every relay has exited, as a service manager would.
     fn restart_refused_relays(&mut self) {
         if !self.services.iter_mut().flatten().any(Replica::has_relay) {
             self.restart(0, 0, Replica::stop);
         }
     }
 
-    fn is_owed(&self, (consumer, number): &(String, usize)) -> bool {
-        self.owed.get(&(consumer.clone(), TYPES[number % TYPES.len()])).is_some_and(|first| number >= first)
+    fn is_required(&self, (consumer, number): &(String, usize)) -> bool {
+        let key = (consumer.clone(), TYPES[number % TYPES.len()]);
+        self.declared_since.get(&key).is_some_and(|first| number >= first)
     }
 
     fn expected(&self) -> Vec<(String, usize)> {
-        let consumers = BTreeSet::from_iter(self.owed.keys().map(|(consumer, _)| consumer));
+        let consumers = BTreeSet::from_iter(self.declared_since.keys().map(|(consumer, _)| consumer));
         let numbers = 0..self.next_number.load(SeqCst);
         self.by_aggregate(consumers.into_iter().flat_map(|name| numbers.clone().map(|number| (name.clone(), number))))
     }
@@ -255,10 +266,10 @@ impl Run<'_> {
         self.by_aggregate(rows.iter().map(|row| (row[0].clone(), row[1].parse().unwrap())))
     }
 
-    /// The owed effects, which keep their order within each consumer and aggregate.
+    /// Groups the required effects by consumer and aggregate, and keeps their order within each group.
     fn by_aggregate(&self, effects: impl Iterator<Item = (String, usize)>) -> Vec<(String, usize)> {
-        let mut owed = Vec::from_iter(effects.filter(|effect| self.is_owed(effect)));
-        owed.sort_by_key(|(consumer, number)| (consumer.clone(), number % AGGREGATES));
-        owed
+        let mut required = Vec::from_iter(effects.filter(|effect| self.is_required(effect)));
+        required.sort_by_key(|(consumer, number)| (consumer.clone(), number % AGGREGATES));
+        required
     }
 }

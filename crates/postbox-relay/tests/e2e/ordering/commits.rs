@@ -1,4 +1,7 @@
-//! Transactions that publish before they update their row, with the setting `commit_order`.
+//! Tests the setting `commit_order` with transactions that publish an event before they update their row.
+//!
+//! An event is overtaken if another transaction publishes for its aggregate later, but commits earlier. A deferred trigger
+//! then gives it a new id, so that the relay sends the events in commit order.
 
 use super::shop::{Shop, UPDATE, Writer, shops};
 use crate::support::harness::until;
@@ -7,6 +10,9 @@ use postbox_testkit::unique_name;
 
 const INSERT: &str = "INSERT INTO postbox.outbox (aggregate_type, aggregate_id, event_type)";
 const IMMEDIATE: &str = "SET CONSTRAINTS ALL IMMEDIATE";
+
+const SERIALIZATION_FAILURE: &str = "40001";
+const OBJECT_IN_USE: &str = "55006";
 
 fn insert_many(writer: &Writer, order: &str, count: u64) {
     writer.run(&format!("{INSERT} SELECT 'order', {order}, n FROM generate_series(1, {count}) n"));
@@ -134,7 +140,7 @@ fn a_long_transaction_does_not_read_a_busy_outbox() {
 #[test]
 fn order_holds_across_a_change_of_partition() {
     for older_commits_first in [false, true] {
-        // A period lasts three seconds.
+        // With this retention, the current partition changes every three seconds.
         let shop = Shop::new(PgVersion::installed(), "source.commit_order = true\nsource.retention = '12s'");
         let older = shop.writer();
         let partition = older.run("BEGIN; SELECT postbox.bin()");
@@ -198,7 +204,7 @@ fn a_commit_does_not_wait_for_another_partition() {
 }
 
 #[test]
-fn a_prepared_transaction_keeps_its_place() {
+fn a_prepared_transaction_keeps_its_order() {
     for shop in shops() {
         let name = unique_name("prepared");
         let slowest = shop.begin("third");
@@ -250,7 +256,7 @@ fn higher_isolation_levels_fail_only_the_overtaken_update() {
             let slow = shop.begin("second");
             let failing = begin("failed");
             begin("first").finish();
-            assert_eq!(failing.try_run(UPDATE), Err("40001".into()));
+            assert_eq!(failing.try_run(UPDATE), Err(SERIALIZATION_FAILURE.into()));
             slow.finish();
 
             assert_eq!(shop.deliver(), "a b c first second");
@@ -311,7 +317,7 @@ fn changing_the_outbox_after_publishing_needs_immediate_constraints() {
         without.begin("a").run(&format!("{change}; COMMIT"));
 
         for shop in shops() {
-            assert_eq!(shop.begin("a").try_run(change), Err("55006".into()));
+            assert_eq!(shop.begin("a").try_run(change), Err(OBJECT_IN_USE.into()));
             shop.begin("a").run(&format!("{IMMEDIATE}; {change}; COMMIT"));
         }
     }

@@ -13,7 +13,7 @@ fn configure(shop: &Shop, keys: &str) {
     std::fs::write(shop.folder.file("postbox.toml"), format!("{CONFIG}{keys}")).unwrap();
 }
 
-fn heal(shop: &Shop) {
+fn follow_check_hints(shop: &Shop) {
     follow_hints(&shop.folder, |sql| drop(shop.sql(sql)));
 }
 
@@ -24,13 +24,13 @@ fn check_offers_the_setting_and_it_stays_until_it_is_turned_off() {
     assert!(shop.folder.ok(&["check"]).stdout.contains(&format!("set {ON}")));
 
     configure(&shop, ON);
-    heal(&shop);
+    follow_check_hints(&shop);
     configure(&shop, "");
     shop.folder.ok(&["migrate"]);
     assert_eq!(shop.race(), "first second");
 
     configure(&shop, "source.commit_order = false");
-    heal(&shop);
+    follow_check_hints(&shop);
     assert_eq!(shop.race(), "second first");
 }
 
@@ -90,7 +90,7 @@ fn repair_restores_the_triggers() {
         format!("DROP FUNCTION postbox.commit_order_{bin} CASCADE"),
     ] {
         shop.sql(&damage);
-        heal(&shop);
+        follow_check_hints(&shop);
         assert_eq!(shop.race(), "first second", "{damage}");
     }
 }

@@ -36,7 +36,7 @@ impl Shop {
         shop
     }
 
-    /// A new session, in which a wait for a lock is an error.
+    /// Opens a session, in which a long wait for a lock is an error.
     pub(super) fn writer(&self) -> Writer {
         let (client, connection) = RUNTIME.block_on(tokio_postgres::connect(&self.url, NoTls)).unwrap();
         RUNTIME.spawn(connection);

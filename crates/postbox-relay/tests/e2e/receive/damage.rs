@@ -1,12 +1,14 @@
-//! The queue loses a table, or its rows, while it has events. After the hints of `check`, each is applied once and in order.
+//! Tests recovery after one of the queue's tables is dropped, emptied or renamed while events are queued.
+//!
+//! Once the operator has followed the hints of `postbox check`, each event must be applied once and in order.
 
 use super::{Server, Shop};
 use crate::relay::once::once;
 use crate::support::hints::follow_hints;
 
 super::on_both! {
-    queued_events_survive_the_loss_of_the_tables_beside_them
-    a_new_event_does_not_hide_those_that_have_lost_their_lane
+    queued_events_survive_the_loss_of_other_tables
+    a_new_event_does_not_hide_a_lost_lane
     an_event_whose_lease_is_lost_is_not_applied_again
     an_applied_event_whose_lane_is_lost_is_not_applied_again
     a_renamed_queue_is_not_replaced
@@ -28,7 +30,7 @@ fn recover(shop: &Shop) {
     follow_hints(&shop.folder, |sql| drop(shop.sql(sql)));
 }
 
-fn queued_events_survive_the_loss_of_the_tables_beside_them(server: Server) {
+fn queued_events_survive_the_loss_of_other_tables(server: Server) {
     let shop = Shop::direct(server, "lease = '1h'");
 
     for damage in [
@@ -50,7 +52,7 @@ fn queued_events_survive_the_loss_of_the_tables_beside_them(server: Server) {
     }
 }
 
-fn a_new_event_does_not_hide_those_that_have_lost_their_lane(server: Server) {
+fn a_new_event_does_not_hide_a_lost_lane(server: Server) {
     let shop = shop_with(server, "b1 b2");
     shop.defer(shop.take(1), 3600);
     assert_eq!(shop.take(1).events, "");
@@ -66,23 +68,25 @@ fn a_new_event_does_not_hide_those_that_have_lost_their_lane(server: Server) {
 fn an_event_whose_lease_is_lost_is_not_applied_again(server: Server) {
     let shop = shop_with(server, "a1 a2");
     assert_eq!(shop.apply(1), "a1");
+
     shop.sql("TRUNCATE postbox.queue_lease");
     recover(&shop);
 
-    discard_doubtful(&shop);
+    resolve_possibly_applied(&shop);
     assert_eq!([shop.apply(1), shop.take(9).events], ["a2", ""]);
 }
 
 fn an_applied_event_whose_lane_is_lost_is_not_applied_again(server: Server) {
     let shop = shop_with(server, "a1 a2");
     assert_eq!(shop.apply(1), "a1");
+
     shop.sql("TRUNCATE postbox.queue_lane");
     assert_eq!(shop.take(9).events, "");
     recover(&shop);
 
     // Only on PostgreSQL does the lease itself list its events.
     if server == Server::MySql {
-        discard_doubtful(&shop);
+        resolve_possibly_applied(&shop);
     }
     assert_eq!([shop.apply(1), shop.take(9).events], ["a2", ""]);
 }
@@ -96,7 +100,8 @@ fn a_new_receiver_row_continues_the_numbers(server: Server) {
     assert_eq!(shop.apply(2), "a3 a4");
 }
 
-fn discard_doubtful(shop: &Shop) {
+/// The repair has made both events dead, because a worker may have applied them. Discards `a1`, and retries `a2`.
+fn resolve_possibly_applied(shop: &Shop) {
     assert_eq!([shop.take(9).events, shop.states()], ["", "a1:dead a2:dead"]);
     shop.events("discard", &["--type", "a1"]);
     shop.events("retry", &["--error", "may already have applied"]);
@@ -110,6 +115,7 @@ fn a_renamed_queue_is_not_replaced(server: Server) {
         shop.folder.run(&["repair", "--yes"]).failed_with(1, &[&format!("{table} was renamed")]);
         shop.sql(&format!("ALTER TABLE postbox.former RENAME TO {table}"));
     }
+
     assert_eq!(shop.apply(1), "a1");
 }
 

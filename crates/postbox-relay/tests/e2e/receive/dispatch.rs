@@ -1,5 +1,5 @@
-//! The libraries' protocol beside `take`, the keys that govern it, and what `postbox status` shows of it. The libraries'
-//! conformance suite tests the guards.
+//! Tests `dispatch`, the worker protocol that the libraries use instead of `take`: its configuration keys, and what
+//! `postbox status` shows of its workers. The libraries' conformance suite tests the guards.
 
 use super::{Server, Shop};
 use crate::support::harness::until;
@@ -12,11 +12,13 @@ super::on_both! {
     the_commit_policy_changes_only_when_it_is_set
     both_protocols_share_an_aggregate_in_order
     a_hung_worker_and_no_worker_look_different
-    an_old_lease_from_take_is_no_sign_of_life
+    an_old_lease_from_take_is_no_live_worker
 }
 
 impl Shop {
     /// Calls `dispatch` for the worker with this name, and returns its new leases.
+    ///
+    /// `held` maps the worker's current leases to the milliseconds for which their handlers have run.
     pub(super) fn dispatch(&self, name: &str, held: &Value, max: usize) -> Vec<String> {
         let worker = postbox::to_event_id(name).unwrap();
         let rows = self.sql(&format!("CALL postbox.dispatch('billing', '{worker}', '{name}', 4, '{held}', {max}, 1)"));
@@ -49,6 +51,7 @@ fn unlisted_types_are_ignored_and_counted_once(server: Server) {
     let _relay = shop.folder.relay(&[]);
     shop.deliver("a1 a2 a3 A1");
     until("the relay has recorded them", || shop.folder.json(&["status", "--json"])[0]["pending"] == 0);
+
     shop.folder.ok(&["events", "replay", "--stream", "main", "--since", "1h", "--yes"]);
     until("the replay is dropped", || shop.status()["duplicates"].as_u64() >= Some(4));
 
@@ -81,12 +84,15 @@ fn sequence_order_passes_over_unlisted_types(server: Server) {
 
 fn the_commit_policy_changes_only_when_it_is_set(server: Server) {
     let shop = Shop::direct(server, "");
+
     for (key, refuses) in
         [("", false), ("handler_commit = 'refuse'", true), ("", true), ("handler_commit = 'allow'", false)]
     {
         shop.configure("sink = 'queue'", &format!("from = 'queue'\n{key}"));
         shop.folder.ok(&["migrate"]);
-        assert_eq!(shop.sql("SELECT 1 FROM postbox.queue_consumer WHERE refuses_commit").len(), usize::from(refuses));
+
+        let refusing = shop.sql("SELECT 1 FROM postbox.queue_consumer WHERE refuses_commit");
+        assert_eq!(refusing.len(), usize::from(refuses));
     }
 }
 
@@ -98,6 +104,7 @@ fn both_protocols_share_an_aggregate_in_order(server: Server) {
 
     let lease = shop.dispatch("new", &json!({}), 9).remove(0);
     assert_eq!(shop.take(1).events, "");
+
     let call = if server == Server::Postgres { "SELECT" } else { "CALL" };
     shop.sql(&format!("BEGIN; {call} postbox.begin_lease('{lease}'); COMMIT"));
     assert_eq!(shop.take(1).events, "", "the handler has committed, but is still running");
@@ -118,9 +125,11 @@ fn a_hung_worker_and_no_worker_look_different(server: Server) {
     shop.dispatch("pod-7", &json!({ &leases[0]: 120_000, &leases[1]: null }), 0);
     let status = shop.status();
     assert_eq!([&status["lacks_worker"], &status["workers"][0]["is_alive"]], [false, true]);
+
     let [running] = &status["running"].as_array().unwrap()[..] else { panic!("{status}") };
     assert_eq!([&running["worker"], &running["event_type"]], ["pod-7", "a1"]);
     assert!(running["duration_s"].as_f64() >= Some(120.0));
+
     let text = shop.folder.ok(&["status"]).stdout;
     assert!(text.contains("has been running for") && text.contains("1 of 4"), "{text}");
 
@@ -129,7 +138,7 @@ fn a_hung_worker_and_no_worker_look_different(server: Server) {
     assert_eq!([&status["lacks_worker"], &status["workers"][0]["is_alive"]], [true, false]);
 }
 
-fn an_old_lease_from_take_is_no_sign_of_life(server: Server) {
+fn an_old_lease_from_take_is_no_live_worker(server: Server) {
     let shop = Shop::direct(server, "");
     let _relay = shop.folder.relay(&[]);
     shop.deliver("a1");
@@ -158,8 +167,9 @@ fn a_live_workers_lease_is_not_locked_by_others() {
 
 /// Statements cannot see dead index entries, so this counts the entries that the server has read.
 #[test]
-fn an_open_transaction_is_named_and_its_dead_rows_are_read_only_by_heartbeats() {
+fn only_heartbeats_read_the_dead_rows_of_an_open_transaction() {
     const DEAD_ROWS: u64 = 10_000;
+
     let shop = Shop::direct(Server::Postgres, "");
     let runtime = tokio::runtime::Runtime::new().unwrap();
     let (old, connection) = runtime.block_on(tokio_postgres::connect(&shop.url, tokio_postgres::NoTls)).unwrap();
@@ -180,13 +190,16 @@ fn an_open_transaction_is_named_and_its_dead_rows_are_read_only_by_heartbeats() 
     shop.sql("DELETE FROM postbox.queue_lane; DELETE FROM postbox.queue_lease");
     assert!(shop.folder.ok(&["check"]).stdout.contains(&format!("session {pid} ")));
 
-    // Both calls share a transaction, and so a time. Only the first is a heartbeat.
+    // Both calls share a transaction, so they see the same time. Only the first is a heartbeat.
     let call_and_count = "SELECT postbox.queue_dispatch('billing', md5('')::uuid, 'worker', 1, '{}', 1, 1);
         INSERT INTO entries
-        SELECT sum(pg_stat_get_xact_tuples_returned(oid)) FROM pg_class WHERE relname LIKE 'queue_l%';";
+        SELECT sum(pg_stat_get_xact_tuples_returned(oid))
+        FROM pg_class
+        WHERE relname LIKE 'queue_l%';";
     let rows = shop.sql(&format!(
         "CREATE TABLE entries (n bigint); {call_and_count} {call_and_count} SELECT min(n), max(n) - min(n) FROM entries"
     ));
     let counts = Vec::from_iter(rows.last().unwrap().iter().map(|count| count.parse::<u64>().unwrap()));
-    assert!(counts[0] >= 2 * DEAD_ROWS && counts[1] == 0, "{counts:?}");
+    assert!(counts[0] >= 2 * DEAD_ROWS, "the heartbeat reads the dead rows: {counts:?}");
+    assert_eq!(counts[1], 0, "the second call reads none: {counts:?}");
 }

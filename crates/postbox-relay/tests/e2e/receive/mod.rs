@@ -1,5 +1,8 @@
-//! Consumers: the queue's rules on both databases, the Rust worker, the receivers of all brokers, and the
-//! commands for operators.
+//! Tests of the consuming side: the queue's rules on both databases, the Rust worker, the receivers of all brokers, and the
+//! commands for operators. This file has their fixture, [`Shop`].
+//!
+//! An event has a name such as `a2`, which is its type. The letter is its aggregate. A lane is one aggregate's events in
+//! the queue.
 
 #[cfg(feature = "server-tests")]
 mod brokers;
@@ -51,14 +54,18 @@ impl Server {
     /// Runs SQL in a database. On MySQL, that database also stands for the schema `postbox`.
     pub(crate) fn run(self, database: &str, sql: &str) -> Result<Vec<Vec<String>>, String> {
         let rows = match self {
-            Server::Postgres => Postgres::shared(PgVersion::installed()).execute(database, sql).map(|rows| {
-                rows.into_iter()
-                    .map(|row| row.into_iter().map(|cell| cell.unwrap_or("NULL".into())).collect())
-                    .collect()
-            }),
-            Server::MySql => MariaDb::shared()
-                .run("root", &format!("USE {database}; {}", sql.replace("postbox.", "")))
-                .map(|text| text.lines().map(|line| line.split('\t').map(Into::into).collect()).collect()),
+            Server::Postgres => {
+                let cells = |row: Vec<Option<String>>| -> Vec<String> {
+                    row.into_iter().map(|cell| cell.unwrap_or("NULL".into())).collect()
+                };
+                let result = Postgres::shared(PgVersion::installed()).execute(database, sql);
+                result.map(|rows| rows.into_iter().map(cells).collect())
+            }
+            Server::MySql => {
+                let cells = |line: &str| -> Vec<String> { line.split('\t').map(Into::into).collect() };
+                let script = format!("USE {database}; {}", sql.replace("postbox.", ""));
+                MariaDb::shared().run("root", &script).map(|text| text.lines().map(cells).collect())
+            }
         };
         rows.map_err(|error| format!("{error:#}"))
     }
@@ -76,7 +83,7 @@ struct Shop {
 }
 
 impl Shop {
-    /// Without a broker. `consumer` has further keys of `[receive.billing]`.
+    /// A shop whose relay writes straight to the queue, without a broker. `consumer` has further keys of `[receive.billing]`.
     fn direct(server: Server, consumer: &str) -> Shop {
         Shop::new(server, "sink = 'queue'", &format!("from = 'queue'\n{consumer}"))
     }
@@ -94,6 +101,7 @@ impl Shop {
             protocol: Protocol::Take,
             has_dispatched_last: AtomicBool::new(false),
         };
+
         shop.configure(stream, consumer);
         shop.folder.ok(&["migrate"]);
         shop
@@ -103,7 +111,9 @@ impl Shop {
         if self.server == Server::Postgres { "postbox" } else { &self.database }
     }
 
-    /// The lease is short, because receivers report their state, and relays notice a replay, when they renew it.
+    /// Writes `postbox.toml`, with these keys of `[stream.main]` and `[receive.billing]`.
+    ///
+    /// The lease is short, because each renewal makes a receiver report its state and a relay look for replays.
     fn configure(&self, stream: &str, consumer: &str) {
         let config = format!(
             "source.url = 'sqlite:shop.db'\nrelay.lease = '{}'\n[sources.billing]\nurl = '{}'\nschema = '{}'\n\
@@ -127,7 +137,8 @@ impl Shop {
         let rows = Vec::from_iter(rows).join(", ");
         self.outbox_sql(&format!(
             "INSERT INTO postbox_outbox (aggregate_type, aggregate_id, event_type, payload, headers)
-             SELECT column1, column2, column3, column4, json_object('number', column4) FROM (VALUES {rows})"
+             SELECT column1, column2, column3, column4, json_object('number', column4)
+             FROM (VALUES {rows})"
         ));
     }
 
@@ -150,6 +161,7 @@ impl Shop {
         self.try_sql(sql).unwrap()
     }
 
+    /// The consumer's entry in `postbox status --json`.
     fn status(&self) -> Value {
         let all = self.folder.json(&["status", "--json"]);
         all.as_array().unwrap().iter().find(|row| row["consumer"] == "billing").unwrap().clone()

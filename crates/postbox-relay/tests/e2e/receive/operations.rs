@@ -1,4 +1,5 @@
-//! What operators see of consumers, and the configurations and privileges that a consumer needs.
+//! Tests how consumers appear in commands, metrics, the dashboard and notifications, and which configuration and
+//! privileges they need.
 
 use super::{Server, Shop};
 use crate::dashboard::{assert_documented, browser, tokens};
@@ -13,36 +14,38 @@ super::on_both! {
     a_paused_consumer_receives_but_applies_nothing
 }
 
+/// The steps in the timeline that ends the output of `postbox trace`. A step without a time has the prefix `no time: `.
+fn timeline_steps(trace: &str) -> String {
+    assert!(trace.contains("AT "), "the trace has no timeline: {trace}");
+    let timeline = trace.rsplit("\n\n").next().unwrap();
+
+    let step = |row: &str| {
+        let prefix = if row.starts_with('-') { "no time: " } else { "" };
+        let name = row.split_whitespace().nth(1).unwrap();
+        format!("{prefix}{name}")
+    };
+    Vec::from_iter(timeline.lines().skip(1).map(step)).join(", ")
+}
+
 fn trace_shows_one_timeline(server: Server) {
     let shop = Shop::direct(server, "lease = '1h'");
     let id =
         shop.folder.ok(&["publish", "order", "42", "order.placed", r#"{"sum": 1}"#, "--header", "tenant=7"]).stdout;
-    let steps = || {
-        let text = shop.folder.ok(&["trace", id.trim()]).stdout;
-        let rows = text.split_once("AT ").map(|_| text.rsplit("\n\n").next().unwrap()).unwrap().lines().skip(1);
-        let step = |row: &str| {
-            format!("{}{}", if row.starts_with('-') { "no time: " } else { "" }, row.split_whitespace().nth(1).unwrap())
-        };
-        Vec::from_iter(rows.map(step)).join(", ")
-    };
+    let steps = || timeline_steps(&shop.folder.ok(&["trace", id.trim()]).stdout);
+
     let _relay = shop.folder.leading_relay();
-    until("it is received", || steps() == "written, published, received, no time: pending");
-    let found = shop.folder.json(&[
-        "events",
-        "list",
-        "--consumer",
-        "billing",
-        "--header",
-        "tenant=7",
-        "--since",
-        "1h",
-        "--json",
-    ]);
+    until("the event is received", || steps() == "written, published, received, no time: pending");
+
+    let search = ["events", "list", "--consumer", "billing", "--header", "tenant=7", "--since", "1h", "--json"];
+    let found = shop.folder.json(&search);
     assert_eq!(found[0]["event_id"], id.trim());
+
     shop.apply(1);
     assert_eq!(steps(), "written, published, received, applied");
+
     shop.take(1);
     assert_eq!(steps(), "written, published, received, applied");
+
     let traces = shop.folder.json(&["trace", id.trim(), "--json"]);
     assert!(traces[1]["applied_at"].as_str() >= traces[1]["received_at"].as_str(), "{traces}");
     assert!(shop.status()["last_applied_s"].is_number());
@@ -52,10 +55,12 @@ fn a_paused_consumer_receives_but_applies_nothing(server: Server) {
     let shop = Shop::direct(server, "lease = '1h'");
     shop.folder.run(&["pause"]).failed_with(2, &["main, billing"]);
     shop.folder.ok(&["pause", "billing", "--why", "a release"]);
+
     let _relay = shop.folder.relay(&[]);
     shop.deliver("a1");
     assert_eq!(shop.take(1).events, "");
     assert!(shop.folder.ok(&["status"]).stdout.contains("(a release); hint: run `postbox resume billing`"));
+
     shop.folder.ok(&["resume", "billing"]);
     assert_eq!(shop.apply(1), "a1");
 }
@@ -68,6 +73,7 @@ fn metrics_and_the_dashboard_show_a_dead_event() {
     shop.fail(shop.take(1), "no such customer");
     shop.take(1);
     relay.stop();
+
     let relay = shop.folder.relay(&[]);
     let value = |name: &str| {
         metrics(&address(&relay)).get(&format!("postbox_consumer_{name}{{consumer=\"billing\"}}")).copied()
@@ -77,9 +83,15 @@ fn metrics_and_the_dashboard_show_a_dead_event() {
 
     let dashboard = shop.folder.start(&["dashboard", "--listen", "127.0.0.1:0"]);
     let line = dashboard.stderr.wait_for("dashboard: http://");
-    let api = |path: &str| get(line.split('/').nth(2).unwrap(), &format!("/api/v1/{path}")).2.parse::<Value>().unwrap();
+    let host = line.split('/').nth(2).unwrap();
+    let api = |path: &str| {
+        let (_, _, body) = get(host, &format!("/api/v1/{path}"));
+        body.parse::<Value>().unwrap()
+    };
+
     let overview = api("overview");
-    assert_eq!((&overview["consumers"][0]["dead"], &overview["problems"][0]["code"]), (&1.into(), &"dead".into()));
+    assert_eq!(overview["consumers"][0]["dead"], 1);
+    assert_eq!(overview["problems"][0]["code"], "dead");
     assert_eq!(api("dead-letters")["groups"][0]["error"], "no such customer");
     assert_eq!(api("operations/retry?stream=billing")["total"], 1);
     assert_documented("get", "overview", 200, &overview);
@@ -107,17 +119,18 @@ fn a_consumers_page_in_chromium_full_tier() {
 }
 
 #[test]
-fn pagerduty_hears_of_dead_events_and_of_a_missing_worker_full_tier() {
+fn dead_events_and_a_missing_worker_alert_pagerduty_full_tier() {
     let requests = Arc::<Mutex<Vec<Value>>>::default();
     let seen = requests.clone();
     let url = crate::webhook::serve(move |_, body| {
         seen.lock().unwrap().push(body.parse().unwrap());
         (202, "")
     });
-    let all_are = |action: &str| {
+    let latest_actions_are = |action: &str| {
         let requests = requests.lock().unwrap();
         ["dead", "lag", "worker"].iter().all(|kind| {
-            let is_about = |one: &&Value| one["payload"]["component"] == "billing" && one["payload"]["class"] == *kind;
+            let is_about =
+                |request: &&Value| request["payload"]["component"] == "billing" && request["payload"]["class"] == *kind;
             requests.iter().rfind(is_about).is_some_and(|last| last["event_action"] == action)
         })
     };
@@ -128,36 +141,43 @@ fn pagerduty_hears_of_dead_events_and_of_a_missing_worker_full_tier() {
     shop.deliver("a1 b1");
     shop.end_next("worker", "dead");
     shop.pass_a_minute();
-    until("three incidents are open", || all_are("trigger"));
+    until("three incidents are open", || latest_actions_are("trigger"));
 
     shop.apply(1);
     shop.events("discard", &["--state", "dead"]);
-    until("all are resolved", || all_are("resolve"));
+    until("all are resolved", || latest_actions_are("resolve"));
 }
 
 #[test]
 fn a_topic_without_a_consumer_is_held_full_tier() {
     let shop = Shop::direct(Server::Postgres, "topics = ['invoice.*']");
     let relay = shop.folder.relay(&[]);
+
     shop.publish("a1 b1");
+
     not_ready(&relay, "destination", &["no consumer receives the topic"]);
     assert_eq!(shop.received(), 0);
 }
 
 #[test]
-fn an_outbox_and_two_consumers_share_one_postgres_database_with_least_privileges() {
+fn two_consumers_share_postgres_with_least_privileges() {
     let (folder, database) = fresh();
-    let config = "stream.main.sink = 'queue'\nreceive.billing.from = 'queue'\nreceive.audit = { from = 'queue', topics = 'user' }";
+    let config = "stream.main.sink = 'queue'\n\
+                  receive.billing.from = 'queue'\n\
+                  receive.audit = { from = 'queue', topics = 'user' }";
     std::fs::write(folder.file("postbox.toml"), config).unwrap();
     execute(&database, &folder.ok(&["migrate", "--print"]).stdout);
     assert!(folder.ok(&["migrate"]).stderr.contains("nothing to do"));
+
     let role = postbox_testkit::unique_name("worker");
     execute(&database, &folder.ok(&["migrate", "queue", "--print", "--roles", &role]).stdout);
+
     let _relay = folder.relay(&[]);
     for aggregate in ["order", "user"] {
         folder.ok(&["publish", aggregate, "1", "changed", "{}"]);
     }
     until("both have arrived", || folder.json(&["status", "--json"])[2]["pending"] == 2);
+
     let take = |consumer: &str| {
         execute(&database, &format!("SET ROLE {role}; SELECT lease FROM postbox.take('{consumer}', 9)"))
     };
@@ -165,6 +185,7 @@ fn an_outbox_and_two_consumers_share_one_postgres_database_with_least_privileges
     let lease = take("audit").remove(0).remove(0).unwrap();
     execute(&database, &format!("SET ROLE {role}; SELECT postbox.complete('{lease}')"));
     assert!(take("audit").is_empty());
+
     execute(
         &database,
         &format!("SET ROLE {role}; SELECT postbox.queue_dispatch('audit', '{lease}', 'a', 1, '{{}}', 1, 1)"),
@@ -179,13 +200,17 @@ fn a_consumers_database_needs_no_outbox() {
     let config =
         format!("[receive.billing]\nfrom = 'Redis'\ntopics = 'order'\nredis.url = 'redis://:hunter2@127.0.0.1:{port}'");
     std::fs::write(folder.file("postbox.toml"), config).unwrap();
+
     let receiver = folder.start(&["receive"]);
     not_ready(&receiver, "database", &["the queue does not exist"]);
+
     folder.ok(&["migrate", "queue"]);
     not_ready(&receiver, "broker", &["is unavailable"]);
     assert_eq!(execute(&database, "SELECT to_regclass('postbox.outbox')"), [[None]]);
+
     let printed = folder.ok(&["config", "print"]).stdout;
     assert!(!printed.contains("hunter2") && !printed.contains("[stream"), "{printed}");
+
     folder.run(&["publish", "order", "1", "placed", "{}"]).failed_with(2, &["no outbox"]);
     folder.run(&["events", "retry", "--yes"]).failed_with(3, &["no matching event"]);
     receiver.stop();
@@ -195,6 +220,7 @@ fn a_consumers_database_needs_no_outbox() {
 fn mistakes_in_the_configuration_are_explained() {
     let redis = "[receive.billing]\nfrom = 'redis'\ntopics = ['order']\n";
     let with_url = format!("{redis}redis.url = 'redis://127.0.0.1:1'\n");
+
     for (config, words) in [
         ("", "no consumer reads a broker"),
         ("[receive.billing]", "from is missing"),

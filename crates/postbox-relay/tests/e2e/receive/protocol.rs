@@ -1,4 +1,4 @@
-//! Plays a worker in plain SQL, by either of the queue's two protocols.
+//! Helpers with which a test acts as a worker. They call the queue's SQL routines, by either of its two protocols.
 
 use super::{Server, Shop};
 use crate::support::harness::until;
@@ -19,7 +19,7 @@ pub(super) enum Protocol {
 #[derive(Debug, Default)]
 pub(super) struct Lease {
     pub(super) id: String,
-    /// The tests name their events by their types.
+    /// The types of the events, separated by spaces.
     pub(super) events: String,
     is_dispatched: bool,
 }
@@ -49,20 +49,23 @@ impl Shop {
     pub(super) fn apply(&self, count: usize) -> String {
         let mut applied: Vec<String> = Vec::new();
         while applied.len() < count {
-            applied.extend(self.complete(self.next(count - applied.len())).split(' ').map(Into::into));
+            let lease = self.next(count - applied.len());
+            applied.extend(self.complete(lease).split(' ').map(Into::into));
         }
         applied.join(" ")
     }
 
     pub(super) fn take_sql(&self, arguments: &str) -> String {
-        format!("{} postbox.take({arguments})", if self.server == Server::Postgres { "SELECT * FROM" } else { "CALL" })
+        let call = if self.server == Server::Postgres { "SELECT * FROM" } else { "CALL" };
+        format!("{call} postbox.take({arguments})")
     }
 
     fn call_take(&self, max: usize) -> Lease {
-        self.lease_of(&self.sql(&self.take_sql(&format!("'billing', {max}"))), false)
+        let rows = self.sql(&self.take_sql(&format!("'billing', {max}")));
+        self.lease_of(&rows, false)
     }
 
-    /// Each call comes from a new worker, which is never heard of again.
+    /// Calls `dispatch` as a new worker, which sends no further heartbeat.
     pub(super) fn call_dispatch(&self, max: usize) -> Lease {
         let worker = uuid::Uuid::now_v7();
         let mut rows = self.sql(&format!("CALL postbox.dispatch('billing', '{worker}', 'test', 1, '{{}}', 1, {max})"));
@@ -76,6 +79,7 @@ impl Shop {
         self.lease_of(&rows, true)
     }
 
+    /// Each row starts with the lease's id, the event's id and the event's type.
     fn lease_of(&self, rows: &[Vec<String>], is_dispatched: bool) -> Lease {
         let Some(first) = rows.first() else { return Lease::default() };
         self.has_dispatched_last.store(is_dispatched, Relaxed);
@@ -84,7 +88,7 @@ impl Shop {
         Lease { id: first[0].clone(), events, is_dispatched }
     }
 
-    /// Calls a routine that is a function on PostgreSQL, and a procedure on MySQL.
+    /// The statement that calls a routine, which is a function on PostgreSQL and a procedure on MySQL.
     pub(super) fn call_sql(&self, routine: &str, lease: &Lease) -> String {
         let call = if self.server == Server::Postgres { "SELECT" } else { "CALL" };
         format!("{call} postbox.{routine}('{}')", lease.id)
@@ -99,7 +103,7 @@ impl Shop {
         }
     }
 
-    /// Like the other outcomes, it returns the lease's events.
+    /// Commits the lease as applied. Like `fail`, `defer` and `end_lease`, this returns the lease's events.
     pub(super) fn complete(&self, lease: Lease) -> String {
         self.sql(&format!("BEGIN; {}; COMMIT", self.complete_sql(&lease)));
         lease.events

@@ -1,10 +1,12 @@
-//! The queue's rules that do not depend on a worker's protocol. `scenarios` has the others.
+//! Tests the queue's rules that do not depend on a worker's protocol. `scenarios` has the others.
+//!
+//! With `order = 'sequence'`, an event is early while it waits for a lower `aggregate_seq`.
 
 use super::{Server, Shop};
 use crate::support::harness::until;
 
-/// No lease expires during a test that does not wait for it.
-const PATIENT: &str = "lease = '1h'\nretry = { base = '1ms', attempts_max = 2 }";
+/// The lease is so long that it never expires during a test.
+const POLICY: &str = "lease = '1h'\nretry = { base = '1ms', attempts_max = 2 }";
 
 super::on_both! {
     early_events_are_not_overtaken_when_sequence_order_ends
@@ -18,16 +20,18 @@ fn early_events_are_not_overtaken_when_sequence_order_ends(server: Server) {
     let relay = shop.folder.relay(&[]);
     shop.deliver("a3 a2");
     relay.stop();
+
     shop.configure("sink = 'queue'", "from = 'queue'\nlease = '1h'");
     shop.publish("a4");
     let relay = shop.folder.relay(&[]);
     relay.stderr.wait_for("has early events");
+
     shop.events("retry", &["--state", "early"]);
     assert_eq!(shop.apply(3), "a2 a3 a4");
 }
 
 fn an_event_that_outlasts_its_inbox_row_is_queued_once(server: Server) {
-    let shop = Shop::direct(server, PATIENT);
+    let shop = Shop::direct(server, POLICY);
     let relay = shop.folder.relay(&[]);
     shop.deliver("a1");
     relay.stop();
@@ -39,7 +43,7 @@ fn an_event_that_outlasts_its_inbox_row_is_queued_once(server: Server) {
     assert_eq!([shop.apply(1), shop.take(10).events], ["a1", ""]);
 }
 
-/// On MySQL, that takes several steps.
+/// MySQL releases that many events in several steps.
 fn thousands_of_early_events_are_released_in_order(server: Server) {
     let mut shop = Shop::direct(server, "order = 'sequence'\nlease = '1h'\nfields.aggregate_seq = 'header:number'");
     // On a busy machine, an unoptimized relay needs longer for one of these batches than the short lease lasts.
@@ -60,9 +64,10 @@ fn thousands_of_early_events_are_released_in_order(server: Server) {
 }
 
 fn misuse_is_refused(server: Server) {
-    let shop = Shop::direct(server, PATIENT);
+    let shop = Shop::direct(server, POLICY);
     let in_transaction =
         format!("BEGIN; UPDATE postbox.queue_consumer SET lease_ms = 7; {}", shop.take_sql("'billing', 1"));
+
     for (sql, code) in [
         (shop.take_sql("'Billing', 1"), "PB011"),
         (shop.take_sql("'billing', 0"), "PB012"),
@@ -71,5 +76,6 @@ fn misuse_is_refused(server: Server) {
     ] {
         assert!(shop.try_sql(&sql).unwrap_err().contains(code), "{sql}");
     }
+
     assert_eq!(shop.sql("SELECT lease_ms FROM postbox.queue_consumer"), [["3600000"]]);
 }

@@ -1,4 +1,5 @@
-//! What the database makes of a worker's reports to `dispatch_leases` and `fail_lease`.
+//! Tests how the routines `dispatch_leases` and `fail_lease` handle what a worker reports: completed leases, running
+//! leases and failures.
 
 use super::protocol::Lease;
 use super::{Protocol, Server, Shop};
@@ -13,7 +14,7 @@ super::on_both! {
     a_failure_names_the_servers_timeout
 }
 
-/// Events can be taken with `dispatch`.
+/// A shop that has queued these events, and leases them with `dispatch`.
 fn shop_with(server: Server, events: &str) -> Shop {
     let policy = "lease = '1h'\nretry = { base = '1ms', attempts_max = 2 }";
     let shop = Shop { protocol: Protocol::Dispatch, ..Shop::direct(server, policy) };
@@ -24,7 +25,7 @@ fn shop_with(server: Server, events: &str) -> Shop {
 }
 
 impl Shop {
-    /// Returns the new leases, and the status.
+    /// Calls `dispatch_leases` for the worker with this name. Returns its new leases, and the routine's status object.
     fn report(&self, name: &str, held: &Value, report: &Value) -> (Vec<String>, Value) {
         let worker = postbox::to_event_id(name).unwrap();
         let arguments = format!("'billing', '{worker}', '{name}', 4, '{held}', 4, 1, '{report}'");
@@ -34,11 +35,12 @@ impl Shop {
         if self.server == Server::MySql {
             return (rows[1..].iter().map(|row| row[0].clone()).collect(), status);
         }
+
         let events: Vec<Value> = serde_json::from_str(&rows[0][0]).unwrap();
         (events.iter().map(|event| event["lease"].as_str().unwrap().into()).collect(), status)
     }
 
-    /// Returns the outcome and the note.
+    /// Leases the next event, and calls `fail_lease`. Returns the routine's outcome and note.
     fn fail_next(&self, kind: &str, code: &str) -> Vec<String> {
         self.sql(&fail_sql(&self.next(1), kind, code)).remove(0)
     }
@@ -102,7 +104,13 @@ fn the_kind_and_the_code_decide_the_outcome(server: Server) {
 fn an_optimistic_lock_has_five_free_retries_in_each_attempt(server: Server) {
     let shop = shop_with(server, "a1");
 
-    let failed = Vec::from_iter((1..=12).filter(|_| shop.fail_next("stale", "")[0] == "failed"));
+    let mut failed = Vec::new();
+    for delivery in 1..=12 {
+        if shop.fail_next("stale", "")[0] == "failed" {
+            failed.push(delivery);
+        }
+    }
+
     assert_eq!(failed, [6, 12]);
     assert_eq!([shop.take(1).events, shop.states()], ["", "a1:dead"]);
 }

@@ -1,4 +1,5 @@
-//! The queue's rules. Each scenario runs on both databases: with `take`, with `dispatch`, and with the two in turn.
+//! Tests the queue's rules for leases, retries and order. Each scenario runs on both databases, three times: with the
+//! protocol `take`, with `dispatch`, and with the two in turn.
 
 use super::{Protocol, Server, Shop};
 use crate::support::harness::until;
@@ -29,11 +30,11 @@ macro_rules! scenarios {
 
 scenarios! {
     an_aggregate_is_leased_once_and_others_pass_it: "",
-    a_failed_batch_costs_no_attempt_and_its_culprit_blocks_only_its_aggregate: "",
+    a_failing_event_blocks_only_its_aggregate: "",
     a_skipped_event_returns_at_the_end_of_its_aggregate: "dead = 'skip'",
     deferring_uses_no_attempt: "",
     sequence_order_repairs_arrivals_and_waits_at_a_gap: SEQUENCE,
-    an_oversized_event_is_dead_in_its_place: "event_bytes_max = '1KB'",
+    an_oversized_event_is_dead_and_keeps_its_order: "event_bytes_max = '1KB'",
     crashes_use_attempts_and_a_late_worker_cannot_commit: "",
     a_slow_handler_can_still_report_its_outcome: "",
     any_worker_records_the_outcomes_of_one_that_is_gone: "",
@@ -54,6 +55,7 @@ fn run(server: Server, keys: &str, scenario: fn(&Shop)) {
     }
 }
 
+/// The attempts that each queued event has used, in the order of the types.
 fn attempts(shop: &Shop) -> String {
     shop.sql("SELECT attempts FROM postbox.queue ORDER BY event_type").concat().join(" ")
 }
@@ -63,36 +65,47 @@ fn an_aggregate_is_leased_once_and_others_pass_it(shop: &Shop) {
     shop.deliver("b1");
     let first = shop.take(2);
     shop.deliver("a4");
+
     assert_eq!(shop.complete(shop.take(10)), "b1");
     assert_eq!(shop.take(10).events, "");
+
     shop.sql(&format!("BEGIN; {}; ROLLBACK", shop.complete_sql(&first)));
     assert_eq!(shop.complete(first), "a1 a2");
     assert_eq!(shop.states(), "a1:applied a2:applied a3:pending a4:pending");
+
     assert_eq!([shop.apply(2), shop.take(10).events, shop.states()], ["a3 a4", "", ""]);
     assert_eq!(shop.sql("SELECT count(*) FROM postbox.queue_lane"), [["0"]]);
 }
 
-fn a_failed_batch_costs_no_attempt_and_its_culprit_blocks_only_its_aggregate(shop: &Shop) {
+fn a_failing_event_blocks_only_its_aggregate(shop: &Shop) {
     shop.deliver("a1 a2 a3");
+
+    // The failure of a whole batch uses no attempt. Its events are then leased one at a time.
     assert_eq!(shop.fail(shop.take(10), "one of them"), "a1 a2 a3");
     assert_eq!(shop.complete(shop.take(10)), "a1");
     for _ in 0..2 {
         assert_eq!(shop.fail(shop.next(10), "no such customer"), "a2");
     }
+
     shop.deliver("a4 b1");
     assert_eq!([shop.apply(1), shop.take(10).events, shop.states()], ["b1", "", "a2:dead a3:waiting a4:waiting"]);
+
     let dead = &shop.folder.json(&["events", "list", "--consumer", "billing", "--error", "customer", "--json"])[0];
-    assert_eq!((&dead["attempts"], &dead["error"]), (&2.into(), &"no such customer".into()));
+    assert_eq!(dead["attempts"], 2);
+    assert_eq!(dead["error"], "no such customer");
     assert_eq!(shop.status()["failures"], 2);
 
     shop.events("retry", &[]);
     for _ in 0..2 {
         assert_eq!(shop.fail(shop.next(1), "still"), "a2", "a retry restores the attempts");
     }
+
     shop.events("discard", &["--type", "a2"]);
     assert_eq!(shop.apply(2), "a3 a4");
+
     shop.events("retry", &["--state", "discarded"]);
     assert_eq!(shop.apply(1), "a2");
+
     let log = shop.folder.json(&["events", "log", "--json"]);
     assert_eq!([0, 1, 2].map(|n| log[n]["verb"].as_str().unwrap()), ["retry", "discard", "retry"]);
 }
@@ -111,9 +124,11 @@ fn a_skipped_event_returns_at_the_end_of_its_aggregate(shop: &Shop) {
 
 fn deferring_uses_no_attempt(shop: &Shop) {
     shop.deliver("a1 a2");
+
     for _ in 0..3 {
         assert_eq!(shop.defer(shop.next(1), 0), "a1");
     }
+
     assert_eq!(shop.defer(shop.next(10), 3600), "a1 a2");
     assert_eq!([shop.take(10).events, shop.states()], ["", "a1:retry a2:waiting"]);
     assert_eq!(attempts(shop), "0 0");
@@ -123,18 +138,21 @@ fn deferring_uses_no_attempt(shop: &Shop) {
 fn sequence_order_repairs_arrivals_and_waits_at_a_gap(shop: &Shop) {
     shop.deliver("a3 a2 a7 a5 b0");
     assert_eq!([shop.take(10).events, shop.states()], ["", "a2:early a3:early a5:early a7:early b0:dead"]);
+
     shop.deliver("a1");
     assert_eq!(shop.apply(3), "a1 a2 a3");
+
     shop.events("retry", &["--state", "early"]);
     shop.deliver("a4 a8");
     assert_eq!([shop.apply(3), shop.take(10).events, shop.states()], ["a5 a7 a8", "", "a4:dead b0:dead"]);
 }
 
-fn an_oversized_event_is_dead_in_its_place(shop: &Shop) {
+fn an_oversized_event_is_dead_and_keeps_its_order(shop: &Shop) {
     shop.folder.ok(&["publish", "order", "a", "a1", &format!("{:?}", "x".repeat(2_000))]);
     shop.publish("a2 b1");
     assert_eq!([shop.apply(1), shop.take(10).events, shop.states()], ["b1", "", "a1:dead a2:waiting"]);
     assert_eq!(shop.sql("SELECT length(payload) FROM postbox.queue WHERE event_type = 'a1'"), [["2002"]]);
+
     shop.events("retry", &[]);
     assert_eq!(shop.apply(2), "a1 a2");
 }
@@ -144,7 +162,11 @@ fn crashes_use_attempts_and_a_late_worker_cannot_commit(shop: &Shop) {
 
     let mut leases = Vec::new();
     until("the event is dead", || {
-        leases.extend(Some(shop.take(1)).filter(|lease| !lease.events.is_empty()));
+        let lease = shop.take(1);
+        if !lease.events.is_empty() {
+            leases.push(lease);
+        }
+
         shop.crash_workers();
         shop.states() == "a1:dead a2:waiting"
     });
@@ -169,11 +191,12 @@ fn a_slow_handler_can_still_report_its_outcome(shop: &Shop) {
         shop.deliver(name);
         let lease = shop.next(1);
 
-        // The handler has just rolled back, and another worker looks first.
+        // The handler has just rolled back, and another worker polls before the outcome is reported.
         shop.crash_workers();
         assert_eq!(shop.take(1).events, "");
         shop.defer(lease, 3600);
     }
+
     assert_eq!([shop.take(1).events, shop.states(), attempts(shop)], ["", "a1:retry b1:retry", "0 0"]);
 }
 
@@ -189,6 +212,7 @@ fn any_worker_records_the_outcomes_of_one_that_is_gone(shop: &Shop) {
         shop.end_lease(shop.call_dispatch(1), outcome, "a reason", 0);
         assert_eq!(shop.take(1).events, "");
     }
+
     assert_eq!(shop.states(), "d1:dead e1:dead");
     assert_eq!(shop.status()["failures"], 4);
 }
@@ -201,6 +225,7 @@ fn a_live_workers_lease_does_not_expire(shop: &Shop) {
         shop.age_leases();
         assert_eq!(shop.take(1).events, "");
     }
+
     assert_eq!([shop.complete(lease), shop.apply(1)], ["a1", "a2"]);
 }
 

@@ -1,11 +1,14 @@
-//! Queues with several tenants, with separate roles, and with objects that a copy has left out.
+//! Tests queues with several tenants, with separate database roles, and with objects that a database copy has left out.
 
 use super::{Server, Shop, on_both};
 use crate::relay::once::once;
 use crate::support::harness::Folder;
 use crate::support::hints::follow_hint;
 
-on_both!(a_missing_routine_is_found_and_created_again each_printed_role_can_do_its_job);
+on_both! {
+    a_missing_routine_is_found_and_created_again
+    each_printed_role_can_do_its_job
+}
 
 fn a_missing_routine_is_found_and_created_again(server: Server) {
     let shop = Shop::direct(server, "");
@@ -16,20 +19,26 @@ fn a_missing_routine_is_found_and_created_again(server: Server) {
         shop.sql(&format!("DROP {object} postbox.{name}"));
         follow_hint(&shop.folder, name);
     }
+
     assert_eq!(shop.apply(1), "a1");
 }
 
 fn each_printed_role_can_do_its_job(server: Server) {
     let mut shop = Shop::direct(server, "");
-    let [worker, relay] = ["worker", "relay"].map(postbox_testkit::unique_name);
+    let worker = postbox_testkit::unique_name("worker");
+    let relay = postbox_testkit::unique_name("relay");
     shop.sql(&format!("CREATE USER {worker}; CREATE USER {relay}"));
-    shop.sql(&shop.folder.ok(&["migrate", "queue", "--print", "--roles", &format!("{worker},{relay}")]).stdout);
+    let grants = shop.folder.ok(&["migrate", "queue", "--print", "--roles", &format!("{worker},{relay}")]).stdout;
+    shop.sql(&grants);
 
-    shop.url = shop.url.replace(if server == Server::Postgres { "postgres@" } else { "root@" }, &format!("{relay}@"));
+    let superuser = if server == Server::Postgres { "postgres@" } else { "root@" };
+    shop.url = shop.url.replace(superuser, &format!("{relay}@"));
     shop.configure("sink = 'queue'", "from = 'queue'");
+
     shop.publish("a1");
     once(&shop.folder, 0, 0);
     assert!(!shop.folder.ok(&["check"]).stdout.contains("lacks"));
+
     shop.folder.ok(&["events", "erase", "--aggregate", "order/a", "--discard", "--yes", "--source", "billing"]);
     assert_eq!(shop.states(), "");
 
@@ -37,14 +46,15 @@ fn each_printed_role_can_do_its_job(server: Server) {
     assert_eq!(shop.folder.run(&["check"]).code, Some(3));
 }
 
-/// Logical replication copies no values of sequences.
+/// Logical replication does not copy the values of sequences. An operation then cannot be logged, and must change nothing.
 #[test]
-fn an_operation_without_its_record_changes_nothing_and_rebase_helps() {
+fn a_stale_sequence_blocks_operations_until_a_rebase() {
     let shop = Shop::direct(Server::Postgres, "retry.attempts_max = 1");
     shop.publish("a1");
     once(&shop.folder, 0, 0);
     shop.fail(shop.next(1), "no");
     assert_eq!([shop.take(1).events, shop.states()], ["", "a1:dead"]);
+
     for verb in ["pause", "resume", "pause"] {
         shop.folder.ok(&[verb, "billing"]);
     }
@@ -72,11 +82,13 @@ fn a_consumer_gets_only_the_streams_that_it_names() {
         )
     };
     let folder = Folder::with_config(&String::from_iter(["a", "b"].into_iter().zip(&shops).map(tenant)));
+
     folder.ok(&["migrate"]);
     assert!(folder.ok(&["check"]).stdout.contains("consumer of_a gets the events of 2 sources"));
 
     let folder = folder.env("POSTBOX__RECEIVE__OF_A__STREAMS", "a").env("POSTBOX__RECEIVE__OF_B__STREAMS", "b");
     assert!(!folder.ok(&["check"]).stdout.contains("2 sources"));
+
     for name in ["a", "b"] {
         folder.ok(&["publish", "order", "1", name, "{}", "--source", name]);
     }

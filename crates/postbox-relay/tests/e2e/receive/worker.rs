@@ -1,4 +1,6 @@
-//! The Rust worker under failures, while a stream keeps filling the queue.
+//! Tests that the Rust worker applies each event once and in order, while its handler fails and a relay fills the queue.
+//!
+//! The handler's effect is to append the event's number to its aggregate's row in the table `effect`.
 
 use super::{Server, Shop};
 use crate::support::harness::{DEADLINE, until};
@@ -12,26 +14,37 @@ use std::time::Duration;
 use tokio::sync::oneshot;
 
 const AGGREGATES: usize = 8;
-const NUMBERS: usize = 25;
+const EVENTS_PER_AGGREGATE: usize = 25;
 const POLICY: &str = "lease = '500ms'\nretry = { base = '1ms', pause_max = '10ms', attempts_max = 1000 }";
+
+/// Each kind of fault occurs once in this many calls of the handler.
+const FAULT_PERIOD: u64 = 61;
 
 /// Runs workers until every event is applied. Some calls fail, defer, panic or lose their connection after their effect.
 macro_rules! apply_all {
     ($shop:expr, $pool:expr, $database:ty, $disconnect:expr) => {{
-        let (shop, calls, (stop, stopped)) = (&$shop, AtomicU64::new(0), oneshot::channel());
+        let shop = &$shop;
+        let calls = AtomicU64::new(0);
+        let (stop, stopped) = oneshot::channel();
+
         let handler = async |tx: &mut Transaction<'_, $database>, event: &QueuedEvent| {
-            let (name, number) = (&event.aggregate_id, event.json::<i64>()?);
+            let name = &event.aggregate_id;
+            let number = event.json::<i64>()?;
             let sql = format!("UPDATE effect SET applied = concat(applied, ' {number}') WHERE name = '{name}'");
             raw_sql(AssertSqlSafe(sql)).execute(&mut **tx).await?;
-            match calls.fetch_add(1, Relaxed) % 61 {
+
+            match calls.fetch_add(1, Relaxed) % FAULT_PERIOD {
                 7 => return Err("it failed".into()),
                 19 => return Err(HandlerError::later(Duration::from_millis(5), "not now")),
                 31 => std::panic::resume_unwind(Box::new("it panicked")),
-                43 => _ = raw_sql($disconnect).execute(&mut **tx).await?,
+                43 => {
+                    raw_sql($disconnect).execute(&mut **tx).await?;
+                }
                 _ => {}
             }
             Ok(())
         };
+
         std::thread::scope(|scope| {
             scope.spawn(|| {
                 feed(shop);
@@ -43,7 +56,8 @@ macro_rules! apply_all {
                 tokio::time::timeout(DEADLINE, worker.run(stop, handler)).await.unwrap().unwrap();
             });
         });
-        let expected = String::from_iter((1..=NUMBERS).map(|number| format!(" {number}")));
+
+        let expected = String::from_iter((1..=EVENTS_PER_AGGREGATE).map(|number| format!(" {number}")));
         assert_eq!(shop.sql("SELECT concat('x', applied) FROM effect"), vec![[format!("x{expected}")]; AGGREGATES]);
     }};
 }
@@ -61,23 +75,26 @@ fn shop(server: Server) -> Shop {
     shop
 }
 
-/// Returns once the workers have emptied the queue.
+/// Publishes all events, and returns once the workers have emptied the queue.
 fn feed(shop: &Shop) {
     let _relay = shop.folder.relay(&[]);
-    for number in 1..=NUMBERS {
+    for number in 1..=EVENTS_PER_AGGREGATE {
         shop.publish(&Vec::from_iter(names().map(|name| format!("{name}{number}"))).join(" "));
     }
-    until("all are applied", || shop.received() == AGGREGATES * NUMBERS && shop.states().is_empty());
+
+    until("all are applied", || shop.received() == AGGREGATES * EVENTS_PER_AGGREGATE && shop.states().is_empty());
 }
 
 fn on_postgres(level: &str, is_pooled: bool) {
     let shop = shop(Server::Postgres);
     shop.sql(&format!("ALTER DATABASE {} SET default_transaction_isolation = '{level}'", shop.database));
+
     let pooler =
         is_pooled.then(|| PgBouncer::start(Postgres::shared(PgVersion::installed()).port(), "transaction").unwrap());
     let url = pooler.as_ref().map_or(shop.url.clone(), |pooler| pooler.url(&shop.database));
     let config = std::fs::read_to_string(shop.folder.file("postbox.toml")).unwrap();
     std::fs::write(shop.folder.file("postbox.toml"), config.replace(&shop.url, &url)).unwrap();
+
     let options = url.parse::<sqlx::postgres::PgConnectOptions>().unwrap().extra_float_digits(None);
     apply_all!(shop, PgPool::connect_with(options), sqlx::Postgres, "SELECT pg_terminate_backend(pg_backend_pid())");
 }
@@ -114,11 +131,14 @@ fn one_effect_on_mysql() {
 #[cfg(feature = "server-tests")]
 #[test]
 fn a_mistyped_consumer_ends_the_worker() {
-    let (postgres, mysql) = (shop(Server::Postgres), shop(Server::MySql));
+    let postgres = shop(Server::Postgres);
+    let mysql = shop(Server::MySql);
+
     tokio::runtime::Runtime::new().unwrap().block_on(async {
         let worker = Worker::new(PgPool::connect(&postgres.url).await.unwrap(), "biling");
         let error = worker.run(std::future::pending(), async |_, _| Ok(())).await.unwrap_err();
         assert_eq!(error.sqlstate(), Some("PB011"));
+
         let worker = Worker::new(MySqlPool::connect(&mysql.url).await.unwrap(), "biling").schema(mysql.schema());
         // A worker can run in a task of its own.
         let ended = tokio::spawn(async move { worker.run(std::future::pending(), async |_, _| Ok(())).await });

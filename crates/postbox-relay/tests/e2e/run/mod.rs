@@ -1,4 +1,4 @@
-//! `postbox run`. The applications are shell scripts.
+//! Tests of `postbox run`, which supervises an application and a relay. The applications here are shell scripts.
 
 mod processes;
 mod subscribers;
@@ -8,6 +8,10 @@ mod surroundings;
 use crate::support::harness::{Folder, Running};
 use std::os::unix::process::CommandExt;
 use tokio::signal::unix::{SignalKind, signal};
+
+// The exit code of a killed process is 128 plus the signal's number.
+const KILLED_BY_SIGKILL: i32 = 128 + 9;
+pub(crate) const KILLED_BY_SIGTERM: i32 = 128 + 15;
 
 /// Prints `ready`, and then waits for a signal. A shell runs its traps at once only while it is in `wait`.
 /// It gives up long after any deadline, so that an interrupted test leaves no process behind.
@@ -24,6 +28,7 @@ fn printing() -> Folder {
     with_programs(Folder::with_config("source.url = 'sqlite:shop.db'\nstream.main.sink = 'stdout'"))
 }
 
+/// The arguments of `postbox run` with these options, and with `script` as the application.
 fn arguments<'a>(options: &[&'a str], script: &'a str) -> Vec<&'a str> {
     [&["run"], options, &["--", "sh", "-c", script]].concat()
 }

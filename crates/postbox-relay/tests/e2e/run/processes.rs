@@ -1,9 +1,9 @@
-//! Exit codes, signals, and the order in which the processes stop.
+//! Tests the exit codes of `postbox run`, its handling of signals, and the order in which its processes stop.
 //!
 //! All processes inherit the same standard output, and `Running::wait` reads it to its end. So it also proves that none
 //! of them is left behind.
 
-use super::{arguments, printing, start, start_as_service, with_programs};
+use super::{KILLED_BY_SIGKILL, KILLED_BY_SIGTERM, arguments, printing, start, start_as_service, with_programs};
 use crate::support::harness::{Folder, Running};
 
 #[test]
@@ -13,7 +13,7 @@ fn the_exit_code_is_the_applications() {
 
     assert_eq!(code("true"), Some(0));
     assert_eq!(code("exit 7"), Some(7));
-    assert_eq!(code("kill -KILL $$"), Some(128 + 9));
+    assert_eq!(code("kill -KILL $$"), Some(KILLED_BY_SIGKILL));
 
     folder.run(&["run", "--", "no such program"]).failed_with(127, &["cannot start \"no such program\"", "hint"]);
     folder.run(&["run", "--", "./postbox.toml"]).failed_with(126, &["cannot start"]);
@@ -27,22 +27,23 @@ fn the_application_gets_its_arguments_and_input() {
     let command = ["run", "--migrate", "sh", "-c", "cat; printf '%s|' \"$@\"", "sh", "a b", "--migrate", "--help", ""];
     let ended = folder.run_with_stdin(&command, "input");
 
-    assert_eq!((ended.code, &*ended.stdout), (Some(0), "typed\na b|--migrate|--help||"), "{}", ended.stderr);
+    assert_eq!(ended.code, Some(0), "{}", ended.stderr);
+    assert_eq!(ended.stdout, "typed\na b|--migrate|--help||", "{}", ended.stderr);
 }
 
 #[test]
 fn an_invalid_configuration_starts_and_changes_nothing() {
-    let refused = |folder: Folder, options: &[&str], words: &[&str]| {
+    let assert_refused = |folder: Folder, options: &[&str], words: &[&str]| {
         let folder = with_programs(folder);
         folder.run(&arguments(options, "touch started")).failed_with(2, words);
         assert!(!folder.file("started").exists() && !folder.file("shop.db").exists());
     };
     let with_url = |url| Folder::new().env("DATABASE_URL", url);
 
-    refused(Folder::new(), &["--migrate", "--consumer", "billing"], &["no database", "DATABASE_URL"]);
-    refused(with_url("sqlite:shop.db"), &["--migrate"], &["stream main has no sink", "PostgreSQL"]);
-    refused(printing(), &["--migrate", "--consumer", "billing"], &["[receive.billing]"]);
-    refused(Folder::with_config("relay.leas = '1s'"), &[], &["leas"]);
+    assert_refused(Folder::new(), &["--migrate", "--consumer", "billing"], &["no database", "DATABASE_URL"]);
+    assert_refused(with_url("sqlite:shop.db"), &["--migrate"], &["stream main has no sink", "PostgreSQL"]);
+    assert_refused(printing(), &["--migrate", "--consumer", "billing"], &["[receive.billing]"]);
+    assert_refused(Folder::with_config("relay.leas = '1s'"), &[], &["leas"]);
 }
 
 #[test]
@@ -76,7 +77,7 @@ fn the_children_of_a_wrapper_stop_before_the_relay() {
     running.stdout.wait_for("ready");
     running.signal("TERM");
 
-    assert_eq!(running.wait(), 128 + 15);
+    assert_eq!(running.wait(), KILLED_BY_SIGTERM);
     assert!(running.stdout.text().contains("order.last"), "{}", running.stderr.text());
 }
 
@@ -95,10 +96,10 @@ fn stop_wrapped_worker(shutdown: &str) -> Running {
 
 #[test]
 fn a_wrapped_worker_completes_a_long_shutdown() {
-    // Longer than the children of a crashed application get.
+    // This is longer than the grace period for the children of a crashed application.
     let mut running = stop_wrapped_worker("sleep 12");
 
-    assert_eq!(running.wait(), 128 + 15);
+    assert_eq!(running.wait(), KILLED_BY_SIGTERM);
     assert_eq!(running.stdout.all(), ["ready", "stopping", "finished"]);
 }
 
@@ -110,7 +111,7 @@ fn a_second_signal_ends_the_shutdown_of_a_wrapped_worker() {
 
     running.signal("TERM");
 
-    assert_eq!(running.wait(), 128 + 15);
+    assert_eq!(running.wait(), KILLED_BY_SIGTERM);
     assert_eq!(running.stdout.all(), ["ready", "stopping", "stuck"]);
 }
 
@@ -122,6 +123,6 @@ fn killing_postbox_stops_the_application_its_children_and_the_relay() {
 
     running.signal("KILL");
 
-    assert_eq!(running.wait(), 128 + 9);
+    assert_eq!(running.wait(), KILLED_BY_SIGKILL);
     assert_eq!(folder.json(&["status", "--json"])[0]["owner"], serde_json::Value::Null);
 }

@@ -1,4 +1,4 @@
-//! Delivery without a configuration file, to the consumers that have subscribed in the database.
+//! Tests delivery to subscribers, which are consumers that have subscribed in the database and need no configuration file.
 
 use super::{arguments, start, with_programs};
 use crate::receive::{Server, on_both};
@@ -101,14 +101,14 @@ fn services_that_share_a_database_get_every_event(server: Server) {
     let shop = Shop::new(server);
     let billing = start(&shop.folder, &BILLING, STOPS_CLEANLY);
     shop.publish("before");
-    until("billing has it", || shop.queued("billing") == ["before"]);
+    until("billing has the event", || shop.queued("billing") == ["before"]);
 
-    // This relay stands by, so the first one must deliver to a consumer that it was never told about.
+    // This relay stands by, so the first one must deliver to a consumer that its own options do not name.
     let shipping = start(&shop.folder, &["--migrate", "--consumer", "shipping"], STOPS_CLEANLY);
     shipping.stderr.wait_for("consumer billing has subscribed too");
     shipping.stderr.wait_for("consumer shipping subscribes now, and lacks");
     shop.publish("both");
-    until("shipping has it", || shop.queued("shipping") == ["both"]);
+    until("shipping has the event", || shop.queued("shipping") == ["both"]);
     assert!(!shipping.stderr.text().contains("lease acquired"));
 
     billing.stop();
@@ -136,9 +136,11 @@ fn a_stream_that_had_a_sink_is_not_taken_over(server: Server) {
     let webhook = format!("url = 'http://{}/', secret = 'whsec_{}'", endpoint.local_addr().unwrap(), "abcd".repeat(8));
     let config = format!("[stream.main]\nsink = 'webhook'\nwebhook = {{ {webhook}, allow_private = true }}");
     std::fs::write(shop.folder.file("sink.toml"), config).unwrap();
+
     let with_file = start(&shop.folder, &["--config", "sink.toml"], STOPS_CLEANLY);
     with_file.stderr.wait_for("lease acquired");
     with_file.stop();
+
     without_file.stderr.wait_for("has run with a sink");
     assert!(!without_file.has_exited());
     without_file.stop();
@@ -163,7 +165,7 @@ fn a_migration_can_subscribe_a_consumer(server: Server) {
     running.stderr.wait_for("no consumer has subscribed");
 
     shop.call("subscribe('billing')").unwrap();
-    until("it is received", || shop.queued("billing") == ["waited"]);
+    until("the event is queued", || shop.queued("billing") == ["waited"]);
     running.stop();
 
     for name in ["''", "' billing'", "'main'", "NULL", &format!("'{}'", "é".repeat(51))] {
@@ -178,7 +180,7 @@ fn a_migration_can_subscribe_a_consumer(server: Server) {
     let policy = "attempts_max, backoff_ms, backoff_max_ms, lease_ms, dead_blocks, refuses_commit, recognition";
     assert_eq!(shop.sql(&format!("SELECT DISTINCT {policy} FROM postbox.queue_consumer")).len(), 1);
 
-    // This configuration has forgotten the subscriber.
+    // This configuration delivers nothing to the subscriber.
     std::fs::write(shop.folder.file("sink.toml"), "stream.main.sink = 'stdout'").unwrap();
     let warning = "consumer billing has subscribed, but";
     assert!(shop.folder.ok(&arguments(&["--config", "sink.toml"], "true")).stderr.contains(warning));
@@ -196,13 +198,14 @@ fn other_commands_find_the_subscribers(server: Server) {
     shop.folder.ok(&arguments(&BILLING, "true"));
     shop.sql("UPDATE postbox.queue_consumer SET attempts_max = 3");
     let id = shop.publish("queued");
-    until("it is received", || shop.queued("billing") == ["queued"]);
+    until("the event is queued", || shop.queued("billing") == ["queued"]);
     assert!(!relay.stdout.text().contains("queued"));
 
     for command in [&["status"][..], &["trace", &id], &["events", "list", "--consumer", "billing"]] {
         let printed = shop.folder.ok(command).stdout;
         assert!(printed.contains("billing"), "{command:?}: {printed}");
     }
+
     shop.folder.ok(&["pause", "billing"]);
     shop.folder.ok(&["resume", "billing"]);
     shop.folder.ok(&["migrate"]);
@@ -216,17 +219,19 @@ fn events_for_subscribers_are_never_printed(server: Server) {
     shop.folder.ok(&arguments(&BILLING, "postbox publish order 1 received {}"));
     shop.publish("waits");
 
-    let is_kept = |options: &[&str], problem: &str| {
+    let assert_not_printed = |options: &[&str], problem: &str| {
         let relay = shop.folder.relay(options);
         relay.stderr.wait_for(problem);
         let printed = relay.stdout.clone();
         relay.stop();
         assert_eq!(printed.text(), "");
     };
+
     std::fs::write(shop.folder.file("more.toml"), "stream.main.dead_topic = 'dead'").unwrap();
-    is_kept(&["--config", "more.toml"], "only if nothing else is configured");
+    assert_not_printed(&["--config", "more.toml"], "only if nothing else is configured");
+
     shop.call("unsubscribe('billing')").unwrap();
-    is_kept(&[], "no consumer has subscribed");
+    assert_not_printed(&[], "no consumer has subscribed");
 
     shop.folder.ok(&arguments(&["--consumer", "shipping"], "true"));
     assert_eq!(shop.queued("shipping"), ["waits"]);

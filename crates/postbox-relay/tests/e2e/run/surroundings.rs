@@ -1,27 +1,28 @@
-//! `postbox run` as process 1, on a terminal, under `nohup`, through outages, and when its processes are signalled singly.
+//! Tests `postbox run` as process 1, on a terminal, under `nohup`, during outages, and when a signal goes directly to one
+//! of its processes.
 
-use super::{WAIT, arguments, printing, start, with_programs};
+use super::{KILLED_BY_SIGKILL, KILLED_BY_SIGTERM, WAIT, arguments, printing, start, with_programs};
 use crate::support::harness::{Folder, Running, until};
 use postbox_testkit::services::{PgVersion, Postgres};
 use std::process::{Command, Stdio};
 
 const POSTBOX: &str = env!("CARGO_BIN_EXE_postbox");
 
-/// Makes the application print the ids of the supervisor and of the relay.
-const PRINT_IDS: &str = "echo ids $PPID $(pgrep -P $PPID -f '^postbox.relay')";
+/// Makes the application print the process ids of the supervisor and of the relay.
+const PRINT_PIDS: &str = "echo ids $PPID $(pgrep -P $PPID -f '^postbox.relay')";
 
-/// The supervisor's id and the relay's.
-fn ids(running: &Running) -> [String; 2] {
+/// The process ids of the supervisor and of the relay, in that order.
+fn pids(running: &Running) -> [String; 2] {
     let line = running.stdout.wait_for("ids ");
     Vec::from_iter(line.split_whitespace().skip(1).map(String::from)).try_into().unwrap()
 }
 
-fn kill(signal: &str, ids: &[String]) {
-    assert!(Command::new("kill").arg(format!("-{signal}")).args(ids).status().unwrap().success());
+fn kill(signal: &str, pids: &[String]) {
+    assert!(Command::new("kill").arg(format!("-{signal}")).args(pids).status().unwrap().success());
 }
 
 /// Starts a program that starts `postbox`.
-fn through(folder: &Folder, program: &str, arguments: &[&str]) -> Running {
+fn start_through(folder: &Folder, program: &str, arguments: &[&str]) -> Running {
     let mut command = Command::new(program);
     command.args(arguments).current_dir(folder.path()).env_remove("DATABASE_URL").env("SHELL", "/bin/sh");
     command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
@@ -30,35 +31,36 @@ fn through(folder: &Folder, program: &str, arguments: &[&str]) -> Running {
 
 #[test]
 fn killing_the_relay_stops_the_application() {
-    let mut running = start(&printing(), &["--migrate"], &format!("trap 'echo stopped; exit' TERM; {PRINT_IDS}"));
+    let mut running = start(&printing(), &["--migrate"], &format!("trap 'echo stopped; exit' TERM; {PRINT_PIDS}"));
 
-    kill("KILL", &ids(&running)[1..]);
+    kill("KILL", &pids(&running)[1..]);
 
     assert_eq!(running.wait(), 1);
-    assert!(running.stdout.text().contains("stopped") && running.stderr.text().contains("the relay has exited"));
+    assert!(running.stdout.text().contains("stopped"));
+    assert!(running.stderr.text().contains("the relay has exited"));
 }
 
 #[test]
 fn killing_both_postbox_processes_stops_the_application() {
-    let mut running = start(&printing(), &["--migrate"], PRINT_IDS);
+    let mut running = start(&printing(), &["--migrate"], PRINT_PIDS);
 
     // A suspended process cannot react to the death of the other.
-    kill("STOP", &ids(&running));
-    kill("KILL", &ids(&running));
+    kill("STOP", &pids(&running));
+    kill("KILL", &pids(&running));
 
-    assert_eq!(running.wait(), 128 + 9);
+    assert_eq!(running.wait(), KILLED_BY_SIGKILL);
 }
 
 #[test]
 fn the_relay_outlasts_the_application_if_every_process_is_signalled() {
     let trap =
         "trap 'echo reloaded' HUP; trap 'sleep 1; postbox publish order 1 order.last {} >/dev/null; exit 0' TERM";
-    let mut running = start(&printing(), &["--migrate"], &format!("{trap}; {PRINT_IDS}"));
+    let mut running = start(&printing(), &["--migrate"], &format!("{trap}; {PRINT_PIDS}"));
 
     // As in a log rotation.
-    kill("HUP", &ids(&running));
+    kill("HUP", &pids(&running));
     running.stdout.wait_for("reloaded");
-    kill("TERM", &ids(&running));
+    kill("TERM", &pids(&running));
 
     assert_eq!(running.wait(), 0);
     assert!(running.stdout.text().contains("order.last"), "{}", running.stderr.text());
@@ -86,7 +88,8 @@ fn as_process_1_it_collects_orphans_and_forwards_signals() {
     );
     let namespace = ["--user", "--map-root-user", "--pid", "--fork", "--mount-proc", "--kill-child", POSTBOX];
 
-    let mut running = through(&folder, "unshare", &[&namespace[..], &arguments(&["--migrate"], &script)].concat());
+    let mut running =
+        start_through(&folder, "unshare", &[&namespace[..], &arguments(&["--migrate"], &script)].concat());
     running.stdout.wait_for("ready");
     running.signal_child("TERM");
 
@@ -105,7 +108,7 @@ fn on_a_terminal_the_application_reads_input_and_gets_one_ctrl_c() {
 
     let command = format!("exec {POSTBOX} run --migrate -- sh app.sh");
     let mut running =
-        through(&folder, "script", &["--quiet", "--return", "--flush", "--command", &command, "/dev/null"]);
+        start_through(&folder, "script", &["--quiet", "--return", "--flush", "--command", &command, "/dev/null"]);
     running.stdout.wait_for("ready");
     running.write_line("hello");
     running.stdout.wait_for("read hello");
@@ -123,12 +126,12 @@ fn on_a_terminal_a_wrapped_worker_completes_its_shutdown() {
 
     let command = format!("exec {POSTBOX} run --migrate -- sh -c 'sh worker.sh; echo unreachable'");
     let mut running =
-        through(&folder, "script", &["--quiet", "--return", "--flush", "--command", &command, "/dev/null"]);
+        start_through(&folder, "script", &["--quiet", "--return", "--flush", "--command", &command, "/dev/null"]);
     // The terminal also shows the log, which mentions /readyz.
     running.stdout.wait_until(|lines| lines.iter().any(|line| line.trim().ends_with("ready")));
     running.signal_child("TERM");
 
-    assert_eq!(running.wait(), 128 + 15, "{}", running.stdout.text());
+    assert_eq!(running.wait(), KILLED_BY_SIGTERM, "{}", running.stdout.text());
     assert!(running.stdout.text().contains("order.last"), "{}", running.stdout.text());
 }
 
@@ -139,7 +142,7 @@ fn without_a_terminal_the_signals_of_job_control_reach_the_application() {
     let traps = signals.map(|signal| format!("trap 'echo got {signal}' {signal}; ")).concat();
     let script = format!("{traps}trap 'exit 0' TERM; {WAIT}");
 
-    let running = through(&folder, "setsid", &[&[POSTBOX][..], &arguments(&["--migrate"], &script)].concat());
+    let running = start_through(&folder, "setsid", &[&[POSTBOX][..], &arguments(&["--migrate"], &script)].concat());
     running.stdout.wait_for("ready");
     for signal in signals {
         running.signal(signal);
@@ -154,7 +157,7 @@ fn nohup_also_protects_the_application() {
     let folder = printing();
     let script = format!("trap 'exit 0' TERM; kill -HUP $PPID $$; {WAIT}");
 
-    let running = through(&folder, "nohup", &[&[POSTBOX][..], &arguments(&["--migrate"], &script)].concat());
+    let running = start_through(&folder, "nohup", &[&[POSTBOX][..], &arguments(&["--migrate"], &script)].concat());
     running.stdout.wait_for("ready");
 
     running.stop();
@@ -177,9 +180,10 @@ fn a_database_outage_delays_the_start_but_does_not_end_the_application() {
     let mut interrupted = folder.start(&command);
     interrupted.stderr.wait_for("the application starts once");
     interrupted.signal("TERM");
-    assert_eq!((interrupted.wait(), &*interrupted.stdout.text()), (128 + 15, ""));
+    assert_eq!(interrupted.wait(), KILLED_BY_SIGTERM);
+    assert_eq!(interrupted.stdout.text(), "");
 
-    // Without these options, the application needs nothing from postbox to start.
+    // Without `--migrate` and `--consumer`, the application needs nothing from postbox to start.
     assert_eq!(folder.run(&arguments(&[], "exit 6")).code, Some(6));
 
     let running = folder.start(&command);
@@ -199,7 +203,7 @@ fn a_database_outage_delays_the_start_but_does_not_end_the_application() {
 
 #[test]
 fn a_broker_outage_keeps_the_events_and_the_exit_code() {
-    // The receiver accepts connections, and never answers.
+    // The webhook accepts connections, and never answers.
     let silent = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
     let folder = with_programs(Folder::with_config(&format!(
         "source.url = 'sqlite:shop.db'\nrelay.drain_timeout = '1s'\nstream.main.sink = 'webhook'\n\

@@ -1,4 +1,4 @@
-//! Each tenant's database lists its own consumers.
+//! Tests that a relay delivers to the consumers that each tenant's own database declares.
 
 use super::Platform;
 use crate::support::harness::until;
@@ -16,7 +16,7 @@ fn a_relay_serves_the_consumers_that_others_declare(platform: &Platform) {
     platform.configure("", "[stream.main]");
     folder.ok(&["run", "--consumer", "mail", "--", "/bin/true"]);
     platform.publish("one", 1);
-    until("both consumers have it", || queued("one") == "2");
+    until("both consumers have the event", || queued("one") == "2");
     old.stop();
 
     let _new = folder.relay(&[]);

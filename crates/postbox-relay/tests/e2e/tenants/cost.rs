@@ -1,4 +1,5 @@
-//! What a turn costs the database, as counted by a proxy.
+//! Counts the logins and transactions of one turn, which is the time in which a tenant's streams run. A proxy between the
+//! relay and PostgreSQL does the counting.
 
 use super::{Layout, Platform, delivered};
 use crate::support::harness::until;
@@ -9,7 +10,8 @@ use std::sync::{Arc, Mutex};
 
 /// Probes and the expiry timer connect whether or not there is an event.
 const PERIODIC: [&str; 2] = ["postbox probe", "postbox admin"];
-/// This leaves room for the further polls of a turn on a slow machine.
+
+/// The limit for one turn. It leaves room for the additional polls that a slow machine makes.
 const TRANSACTIONS_MAX: usize = 95;
 
 #[derive(Debug, Default)]

@@ -1,4 +1,4 @@
-//! Tenants come and go, and each message says whose it is.
+//! Tests delivery while tenants are added and removed, and that each message identifies its tenant.
 
 use super::{Layout, Platform, delivered, messages, tenant_of};
 use crate::support::harness::until;
@@ -6,10 +6,10 @@ use std::collections::BTreeSet;
 
 on_both_servers! {
     a_new_tenant_starts_and_a_broken_one_delays_no_other
-    a_bad_listing_removes_nobody_and_a_removal_keeps_the_progress
-    a_name_stays_text
+    progress_survives_a_bad_listing_and_a_removal
+    special_characters_in_a_name_are_escaped
     equal_row_keys_in_copies_of_a_template_get_different_ids
-    an_event_id_that_two_tenants_have_reaches_the_sink_as_two
+    equal_event_ids_of_two_tenants_differ_at_the_sink
     a_queue_stays_with_its_tenant
 }
 
@@ -36,7 +36,7 @@ fn a_new_tenant_starts_and_a_broken_one_delays_no_other(platform: &Platform) {
     relay.stop();
 }
 
-fn a_bad_listing_removes_nobody_and_a_removal_keeps_the_progress(platform: &Platform) {
+fn progress_survives_a_bad_listing_and_a_removal(platform: &Platform) {
     platform.add(&["a", "b"]);
     let relay = platform.folder.relay(&[]);
     platform.publish("a", 1);
@@ -64,8 +64,9 @@ fn a_bad_listing_removes_nobody_and_a_removal_keeps_the_progress(platform: &Plat
     relay.stop();
 }
 
-fn a_name_stays_text(platform: &Platform) {
+fn special_characters_in_a_name_are_escaped(platform: &Platform) {
     const NAME: &str = "o'b \"ü\"/{x}?a=%41";
+
     platform.configure("", "[stream.main]\nsink = 'stdout'\nroutes = [{ topic = '{tenant}.{aggregate_type}' }]");
     platform.add(&[NAME, "plain"]);
     let relay = platform.folder.relay(&[]);
@@ -105,7 +106,9 @@ fn equal_row_keys_in_copies_of_a_template_get_different_ids(platform: &Platform)
     let relay = platform.folder.relay(&[]);
 
     let messages = messages(&relay, 2);
-    assert_eq!(BTreeSet::from_iter(messages.iter().map(|message| message["id"].to_string())).len(), 2);
+    let ids = BTreeSet::from_iter(messages.iter().map(|message| message["id"].to_string()));
+    assert_eq!(ids.len(), 2);
+
     for message in messages {
         let id = message["id"].as_str().unwrap();
         let state =
@@ -115,8 +118,9 @@ fn equal_row_keys_in_copies_of_a_template_get_different_ids(platform: &Platform)
     relay.stop();
 }
 
-fn an_event_id_that_two_tenants_have_reaches_the_sink_as_two(platform: &Platform) {
+fn equal_event_ids_of_two_tenants_differ_at_the_sink(platform: &Platform) {
     const STORED: &str = "2ed6657d-e927-468b-95e1-2665a8aea6a2";
+
     platform.add(&["a", "b"]);
     for tenant in ["a", "b"] {
         platform.folder.ok(&["publish", "order", "42", "placed", "1", "--event-id", STORED, "--tenant", tenant]);

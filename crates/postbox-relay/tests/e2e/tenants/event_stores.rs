@@ -1,10 +1,10 @@
-//! An idle tenant's event store changes in ways that add no row above its checkpoint.
+//! Tests that a relay notices changes to an idle tenant's event store that add no row above its checkpoint.
 
 use super::{Layout, Platform, delivered};
 use crate::support::harness::{Folder, Running, until};
 use postbox_testkit::services::{PgVersion, Postgres};
 
-/// The tenant `a` has sent the positions 1 and 3, and has given up position 2.
+/// Returns the idle tenant `a` and its relay. Positions 1 and 3 are sent, and the relay no longer waits for position 2.
 fn idle_store() -> (Platform, Running) {
     let platform = Platform::new(Layout::Databases);
     platform.configure("", "[source]\ntype = 'event_store'\nevent_store.name = 'event'");

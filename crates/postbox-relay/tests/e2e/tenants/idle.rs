@@ -1,4 +1,6 @@
-//! An idle tenant has no connection, but everything that is due in it still happens.
+//! Tests that timers, retries and retention still work for an idle tenant, to which the relay keeps no connection.
+//!
+//! The relay probes such a tenant with a read-only check, and starts its streams for a turn when something is due.
 
 use super::{Layout, Platform, delivered};
 use crate::support::harness::until;
@@ -19,7 +21,7 @@ on_both_servers! {
 }
 
 impl Platform {
-    /// Waits until the tenant's stream has this count in its status, and no relay.
+    /// Waits until no relay has the tenant's lease, and the field `count` of its status has this value.
     fn wait_until_idle(&self, tenant: &str, count: &str, value: u64) {
         until(&format!("{tenant} is idle, and {count} is {value}"), || {
             let status = self.folder.json(&["status", "--tenant", tenant, "--json"]);
@@ -36,11 +38,11 @@ impl Platform {
 
         let full_probes_before = full_probes();
         let probes_before = probes();
-        until("it was probed twenty more times", || probes() > probes_before + 20);
+        until("the tenant was probed twenty more times", || probes() > probes_before + 20);
         full_probes() - full_probes_before
     }
 
-    /// Makes the held events of `a` due, without a trace that would wake a relay.
+    /// Makes the held events of `a` due, and changes nothing else that would wake a relay.
     fn make_due(&self) {
         match self.layout {
             Layout::MySql => self.sql_of("a", "UPDATE SCHEMA.table_held SET due_at = 1"),
@@ -54,6 +56,7 @@ fn a_delayed_event_wakes_its_tenant(platform: &Platform) {
     let columns = "aggregate_type, aggregate_id, event_type, payload, available_at";
     platform
         .sql_of("a", &format!("INSERT INTO SCHEMA.outbox ({columns}) VALUES ('order', '1', 'due', '1', '2100-01-01')"));
+
     let relay = platform.folder.relay(&[]);
     platform.wait_until_idle("a", "delayed", 1);
 
@@ -78,6 +81,7 @@ fn a_retry_wakes_its_tenant(platform: &Platform) {
             (204, "")
         }
     };
+
     let webhook = format!("webhook = {{ url = '{}', allow_private = true, sign = false }}", serve(answer));
     platform.configure("", &format!("[stream.main]\nsink = 'webhook'\n{webhook}"));
     platform.add(&["a"]);
@@ -100,6 +104,7 @@ fn a_discard_releases_the_events_behind_it(platform: &Platform) {
     let columns = "aggregate_type, aggregate_id, event_type";
     platform.sql_of("a", &format!("INSERT INTO SCHEMA.outbox ({columns}) VALUES ('order', '42', 'unroutable')"));
     platform.publish("a", 2);
+
     let relay = platform.folder.relay(&[]);
     platform.wait_until_idle("a", "waiting", 1);
 
@@ -126,7 +131,7 @@ fn a_resumed_stream_continues(platform: &Platform) {
     relay.stop();
 }
 
-/// A turn is too short for the history to expire, so the tenant would send one event at a time for good.
+/// A turn is too short for the crash history to expire. Unless it is cleared, the tenant sends one event at a time forever.
 fn a_turn_that_publishes_clears_the_crash_history(platform: &Platform) {
     let lease = if platform.layout == Layout::MySql { "SCHEMA.table_lease" } else { "SCHEMA.lease" };
     platform.add(&["a"]);
@@ -199,7 +204,7 @@ fn stored_responses_expire_without_events(platform: &Platform) {
     relay.stop();
 }
 
-/// Retention needs a cursor from after the transactions that ran beside the event, anywhere on the server.
+/// Retention needs a cursor that is newer than all transactions that overlapped the event's, in any database of the server.
 #[test]
 fn retention_does_not_wait_for_the_next_event() {
     let platform = Platform::new(Layout::Databases);
@@ -218,6 +223,7 @@ fn retention_does_not_wait_for_the_next_event() {
     platform.publish("a", 1);
     assert_eq!(delivered(&relay, 1), "a:1");
     platform.wait_until_idle("a", "pending", 0);
+
     platform.sql(&format!("SELECT pg_terminate_backend(pid) {sleeper}"));
     long_transaction.join().unwrap();
 

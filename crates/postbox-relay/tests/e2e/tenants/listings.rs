@@ -1,7 +1,9 @@
-//! Listings that are empty, that differ between relays, or whose tenants would share a table.
+//! Tests listings that are empty, that differ between relays, or whose tenants would share a table. A listing is the query
+//! or file that names the tenants.
 
 use super::{Layout, Platform, delivered, messages, tenant_of};
 use crate::monitoring::{address, metrics};
+use crate::run::KILLED_BY_SIGTERM;
 use crate::support::harness::{Folder, Running, until};
 
 on_both_servers! {
@@ -25,7 +27,7 @@ fn a_service_starts_before_its_first_tenant(platform: &Platform) {
     assert_eq!(delivered(&service, 1), "first:1");
 
     service.signal("TERM");
-    assert_eq!(service.wait(), 128 + 15);
+    assert_eq!(service.wait(), KILLED_BY_SIGTERM);
 }
 
 fn a_tenant_that_only_one_relay_knows_is_served_by_it(platform: &Platform) {
@@ -46,7 +48,9 @@ fn a_tenant_that_only_one_relay_knows_is_served_by_it(platform: &Platform) {
 
     // With equal files, the new relay leaves some of the added tenants to the old one.
     let folders = [Folder::with_config(&config), Folder::with_config(&config)];
-    folders.iter().for_each(|folder| list(folder, &TENANTS));
+    for folder in &folders {
+        list(folder, &TENANTS);
+    }
     let old = start(&folders[0]);
     old.stderr.wait_for("listed the tenants");
     let new = start(&folders[1]);
@@ -56,10 +60,13 @@ fn a_tenant_that_only_one_relay_knows_is_served_by_it(platform: &Platform) {
     old.stderr.wait_for("removed=5");
     until("the new relay leaves nothing to the old one", || count(&new, "elsewhere") == 0.0);
 
-    added.iter().for_each(|tenant| platform.publish(tenant, 1));
+    for tenant in added {
+        platform.publish(tenant, 1);
+    }
     let mut served = Vec::from_iter(messages(&new, added.len()).iter().map(tenant_of));
     served.sort();
     assert_eq!(served, added);
+
     for tenant in added {
         until("the event has expired", || platform.sql_of(tenant, "SELECT count(*) FROM SCHEMA.outbox") == "0");
     }

@@ -1,4 +1,7 @@
-//! A database or a schema per tenant.
+//! Tests of a relay that serves many tenants, each with a database or a schema of its own. This file has their fixture.
+//!
+//! The listing is the query or file that names the tenants. A probe is a read-only check of whether an idle tenant has
+//! events to send. A turn is the time in which a tenant's streams run, and hold connections and leases.
 
 /// Defines the tests `NAME::postgres` and `NAME::mysql` for functions that take a [`Platform`].
 macro_rules! on_both_servers {
@@ -80,10 +83,11 @@ impl Platform {
         platform
     }
 
-    /// `tenants` has further keys of that table, and `rest` further tables. The default stream prints its events.
+    /// Writes `postbox.toml`. `tenants` has further keys of `[tenants]`, and `rest` has further tables. The default stream
+    /// prints its events.
     fn configure(&self, tenants: &str, rest: &str) {
         let database = self.database("{tenant}");
-        let place = match self.layout {
+        let location = match self.layout {
             Layout::Databases => format!("url = '{}'", Postgres::shared(PgVersion::installed()).url(&database)),
             Layout::Schemas => "schema = '{tenant}'".into(),
             Layout::MySql => format!("url = '{}'\nschema = '{database}'", MariaDb::shared().url(&database)),
@@ -92,7 +96,7 @@ impl Platform {
 
         let text = format!(
             "[tenants]\nquery = 'SELECT name FROM tenant'\nrefresh_interval = '200ms'\nprobe_interval = '300ms'\n\
-             {place}\n{tenants}\n{stream}\n{rest}"
+             {location}\n{tenants}\n{stream}\n{rest}"
         );
         std::fs::write(self.folder.file("postbox.toml"), text).unwrap();
     }
@@ -132,6 +136,7 @@ impl Platform {
         }
     }
 
+    /// Adds the tenant to the listing.
     fn list(&self, tenant: &str) {
         self.sql(&format!("INSERT INTO tenant VALUES ('{}')", tenant.replace('\'', "''")));
     }

@@ -1,4 +1,4 @@
-//! Commands, metrics and notifications cover all tenants, and name the worst.
+//! Tests that commands, metrics and notifications cover all tenants, and name those with the worst problems.
 
 use super::{Layout, Platform};
 use crate::monitoring::{address, metrics, reasons};
@@ -12,13 +12,15 @@ on_both_servers! {
     a_change_needs_a_tenant_or_all
 }
 
-/// No route takes the events that the tests write, so each of them dies.
+/// No route matches the events that the tests write, so each of them becomes dead.
 const UNROUTABLE: &str = "[stream.main]\nsink = 'stdout'\nroutes = [{ event_type = 'other', topic = 'other' }]";
 
 fn migrate_continues_past_a_failure(platform: &Platform) {
     platform.create("a");
     platform.create("c");
-    ["a", "b", "c"].iter().for_each(|tenant| platform.list(tenant));
+    for tenant in ["a", "b", "c"] {
+        platform.list(tenant);
+    }
 
     let migrated = platform.folder.run(&["migrate"]);
 
@@ -27,6 +29,7 @@ fn migrate_continues_past_a_failure(platform: &Platform) {
         &["tenant a (1 of 3)", "postbox: tenant b: ", "tenant c (3 of 3)", "failed for 1 of 3 tenants: b"],
     );
     assert_eq!(platform.sql_of("c", "SELECT count(*) FROM SCHEMA.outbox"), "0");
+
     platform.folder.run(&["migrate", "--print"]).failed_with(2, &["--tenant"]);
     assert!(platform.folder.ok(&["migrate", "--print", "--tenant", "a"]).stdout.contains("CREATE TABLE"));
 }
@@ -45,7 +48,8 @@ fn status_and_check_show_the_worst_first(platform: &Platform) {
     status.failed_with(1, &["the status of 1 of 3 tenants is unknown"]);
     let lines = Vec::from_iter(status.stdout.lines());
     assert_eq!(lines[0], "tenants: 3 (1 failing, 1 warning, 1 ok); events: 0 pending, 0 retry, 1 dead");
-    assert_eq!(Vec::from_iter(lines[3..6].iter().filter_map(|line| line.split(' ').next())), ["missing", "dead", "a"]);
+    let tenants = Vec::from_iter(lines[3..6].iter().filter_map(|line| line.split(' ').next()));
+    assert_eq!(tenants, ["missing", "dead", "a"]);
 
     let objects: serde_json::Value = platform.folder.run(&["status", "--json"]).stdout.parse().unwrap();
     assert!(objects[0]["tenant"] == "missing" && objects[0]["error"].is_string(), "{objects}");
@@ -60,7 +64,8 @@ fn status_and_check_show_the_worst_first(platform: &Platform) {
 fn a_change_needs_a_tenant_or_all(platform: &Platform) {
     platform.configure("", UNROUTABLE);
     platform.add(&["a", "b", "c"]);
-    ["a", "b"].iter().for_each(|tenant| platform.publish(tenant, 1));
+    platform.publish("a", 1);
+    platform.publish("b", 1);
     platform.folder.run(&["relay", "--once"]).failed_with(3, &[]);
     let dead = |tenant| platform.folder.json(&["status", "--tenant", tenant, "--json"])[0]["dead"].take();
 
@@ -83,9 +88,16 @@ fn metrics_name_only_the_worst_tenants() {
     let platform = Platform::new(Layout::Schemas);
     platform.configure("", UNROUTABLE);
     let names = Vec::from_iter((0..12).map(|number| format!("t\"{number}")));
-    names.iter().for_each(|name| platform.list(name));
+    for name in &names {
+        platform.list(name);
+    }
     platform.folder.ok(&["migrate"]);
-    names.iter().chain(&names[11..]).for_each(|name| platform.publish(name, 1));
+
+    for name in &names {
+        platform.publish(name, 1);
+    }
+    // A second dead event makes the last tenant the worst.
+    platform.publish(&names[11], 1);
     platform.list("unmigrated");
 
     let relay = platform.folder.relay(&[]);
@@ -108,26 +120,28 @@ fn a_relay_without_a_listing_is_not_ready() {
     let relay = platform.folder.relay(&[]);
     let address = address(&relay);
 
-    until("it says why", || reasons(&address)[0]["what"].as_str().unwrap().contains("tenants.query"));
+    until("readiness names the query", || reasons(&address)[0]["what"].as_str().unwrap().contains("tenants.query"));
 
     platform.sql("ALTER TABLE hidden RENAME TO tenant");
-    until("it is ready, even without a tenant", || reasons(&address).is_empty());
+    until("the relay is ready, even without a tenant", || reasons(&address).is_empty());
     relay.stop();
 }
 
 #[test]
 fn one_notification_covers_all_tenants() {
     let notices = Arc::new(Mutex::new(Vec::new()));
-    let inbox = notices.clone();
+    let received = notices.clone();
     let url = serve(move |_, body| {
-        inbox.lock().unwrap().push(body);
+        received.lock().unwrap().push(body);
         (200, "")
     });
 
     let platform = Platform::new(Layout::Schemas);
     platform.configure("", &format!("{UNROUTABLE}\n[notify]\nslack_webhook = '{url}'"));
     platform.add(&["a", "b"]);
-    ["a", "b", "b"].iter().for_each(|tenant| platform.publish(tenant, 1));
+    for tenant in ["a", "b", "b"] {
+        platform.publish(tenant, 1);
+    }
     platform.list("unmigrated");
     let relay = platform.folder.relay(&[]);
 

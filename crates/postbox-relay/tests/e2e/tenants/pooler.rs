@@ -1,4 +1,5 @@
-//! A pooler keeps connections for each tenant's database, unless it has a limit of its own.
+//! Tests `tenants.connections_max` behind PgBouncer. The pooler keeps connections to each tenant's database, so it exceeds
+//! that budget unless it has a limit of its own.
 
 use super::{Layout, Platform, delivered};
 use crate::support::harness::until;
@@ -8,7 +9,7 @@ const TENANTS: [&str; 5] = ["a", "b", "c", "d", "e"];
 const BUDGET: usize = 8;
 
 impl Platform {
-    /// Puts a pooler in session mode in front of the tenants. `users` is its section of that name.
+    /// Puts a pooler in session mode in front of the tenants. `users` is the section `[users]` of its configuration.
     fn behind_pooler(self, users: &str) -> (Platform, PgBouncer) {
         let port = Postgres::shared(PgVersion::installed()).port();
         let settings = format!("auth_type = trust\n[databases]\n* = host=127.0.0.1 port={port}\n[users]\n{users}\n");
@@ -18,7 +19,7 @@ impl Platform {
         (Platform { folder: self.folder.env("POSTBOX__TENANTS__URL", &url), ..self }, pooler)
     }
 
-    /// Counts the idle connections of a pooler too.
+    /// Counts the server's connections to the tenants' databases, including a pooler's idle ones.
     fn server_connections(&self) -> usize {
         let count = format!(
             "SELECT count(*)
@@ -30,7 +31,9 @@ impl Platform {
     }
 
     fn deliver_one_event_each(&self) {
-        TENANTS.iter().for_each(|tenant| self.publish(tenant, 1));
+        for tenant in TENANTS {
+            self.publish(tenant, 1);
+        }
 
         let relay = self.folder.relay(&[]);
         assert_eq!(delivered(&relay, TENANTS.len()), "a:1 b:1 c:1 d:1 e:1");

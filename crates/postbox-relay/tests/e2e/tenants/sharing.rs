@@ -1,4 +1,4 @@
-//! Tenants share a server's connections, and relays share the tenants.
+//! Tests how tenants share a server's connections, and how several relays divide the tenants.
 
 use super::{Layout, Platform, delivered, messages, tenant_of};
 use crate::monitoring::{address, metrics};
@@ -14,6 +14,7 @@ on_both_servers! {
     two_relays_divide_the_tenants_and_replace_each_other
 }
 
+/// The tenants whose events the relay has printed so far.
 fn served(relay: &Running) -> BTreeSet<String> {
     messages(relay, 0).iter().map(tenant_of).collect()
 }
@@ -33,12 +34,16 @@ fn two_relays_divide_the_tenants_and_replace_each_other(platform: &Platform) {
 
     let [killed, survivor] = relays;
     until("both relays deliver", || {
-        TENANTS.iter().for_each(|tenant| platform.publish(tenant, 1));
+        for tenant in TENANTS {
+            platform.publish(tenant, 1);
+        }
         !served(&killed).is_empty() && !served(&survivor).is_empty()
     });
 
     killed.kill();
-    TENANTS.iter().for_each(|tenant| platform.publish(tenant, 2));
+    for tenant in TENANTS {
+        platform.publish(tenant, 2);
+    }
     until("the survivor serves every tenant", || {
         let last = messages(&survivor, 0).into_iter().filter(|message| message["payload"] == 2);
         BTreeSet::from_iter(last.map(|message| tenant_of(&message))).len() == TENANTS.len()
@@ -46,7 +51,7 @@ fn two_relays_divide_the_tenants_and_replace_each_other(platform: &Platform) {
     survivor.stop();
 }
 
-/// The budget has room for one tenant at a time, and all of them stay busy.
+/// `connections_max` has room for one tenant at a time, and all of them stay busy.
 #[test]
 fn busy_tenants_take_turns_within_the_budget() {
     let platform = Platform::new(Layout::Databases);
@@ -62,7 +67,9 @@ fn busy_tenants_take_turns_within_the_budget() {
             let mut rounds = 0;
             while !is_done.load(SeqCst) {
                 rounds += 1;
-                busy.iter().for_each(|tenant| platform.publish(tenant, rounds));
+                for tenant in busy {
+                    platform.publish(tenant, rounds);
+                }
                 peak.fetch_max(platform.connections(), SeqCst);
             }
             rounds
@@ -102,14 +109,17 @@ fn locked_tenants_delay_no_other() {
     assert_eq!(delivered(&relay, 1), "d:1");
 
     platform.sql(&format!("SELECT pg_terminate_backend(pid) {sleepers}"));
-    lockers.into_iter().for_each(|locker| locker.join().unwrap());
+    for locker in lockers {
+        locker.join().unwrap();
+    }
+
     platform.publish("a", 1);
     assert_eq!(delivered(&relay, 2), "a:1 d:1");
     relay.stop();
 }
 
 #[test]
-fn a_tenant_with_a_relay_of_its_own_keeps_no_other_from_its_retention() {
+fn a_dedicated_relay_blocks_no_other_tenants_retention() {
     let platform = Platform::new(Layout::Databases);
     platform.configure("", "[source]\nretention = '4s'");
     platform.add(&["a", "dedicated"]);

@@ -1,4 +1,5 @@
-//! A turn that must make room waits for its sends. Only a shutdown abandons them.
+//! Tests a tenant whose turn ends because another tenant needs its connections. The relay waits for the sends that are in
+//! flight, and abandons them only at shutdown.
 
 use super::{Layout, Platform};
 use crate::support::harness::{Running, until};

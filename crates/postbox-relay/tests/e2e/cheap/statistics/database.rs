@@ -1,4 +1,5 @@
-//! A server of its own, which logs how many rows each statement reads, and never renews its statistics by itself.
+//! A dedicated database server for one test. It logs how many rows each statement reads, and never updates its planner
+//! statistics by itself.
 
 use crate::support::harness::{Folder, Running};
 use postbox_testkit::services::{MariaDb, PgOptions, PgVersion, Postgres};
@@ -62,6 +63,7 @@ impl Database {
         }
     }
 
+    /// `rows` is a table's name, optionally followed by a `WHERE` clause.
     pub(super) fn count(&self, rows: &str) -> u64 {
         self.sql(&format!("SELECT count(*) FROM postbox.{rows}"))[0].parse().unwrap()
     }
@@ -72,6 +74,8 @@ impl Database {
         self.sql(&format!("{call} postbox.take('billing', {events})"))
     }
 
+    /// Gathers the planner's statistics.
+    ///
     /// PostgreSQL keeps the empty pages, as autovacuum does in a busy table. It then expects no rows at any size.
     pub(super) fn analyze(&self) {
         if let Database::Postgres(_) = self {
@@ -139,8 +143,10 @@ fn session(client: &mut Command, sql: &str) -> Running {
 
 /// The most rows that one step of a plan has returned or removed, over all of its loops.
 fn rows_of(plan: &str) -> u64 {
-    let number_after =
-        |line: &str, label: &str| -> Option<f64> { line.split_once(label)?.1.split([' ', ')']).next()?.parse().ok() };
+    let number_after = |line: &str, label: &str| -> Option<f64> {
+        let (_, rest) = line.split_once(label)?;
+        rest.split([' ', ')']).next()?.parse().ok()
+    };
 
     let mut loops = 0.0;
     let mut most = 0;

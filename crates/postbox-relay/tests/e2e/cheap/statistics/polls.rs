@@ -1,4 +1,6 @@
-//! The polls of the outbox on MySQL skip its delayed rows, and no others.
+//! Tests that the relay's polls of the outbox on MySQL skip its delayed rows, and no others.
+//!
+//! Polls are flat if their cost does not depend on the number of delayed rows. Only an occasional full scan reads those.
 
 use super::database::Database;
 use super::{FLAT_ROWS_MAX, STDOUT, enqueue, publish_sql};
@@ -10,15 +12,18 @@ fn deliver(database: &Database, relay: &Running, event_type: &str) {
 }
 
 fn assert_polls_are_flat(database: &Database, relay: &Running) {
-    // The relay's last full list can come as late as with the second event.
+    // The relay's last full scan can happen as late as the second event.
     for event_type in ["warm.first", "warm.second", "warm.third"] {
         deliver(database, relay, event_type);
     }
 
-    let reads = database.reads(|| ["new.first", "new.second"].iter().for_each(|name| deliver(database, relay, name)));
+    let reads = database.reads(|| {
+        deliver(database, relay, "new.first");
+        deliver(database, relay, "new.second");
+    });
     let polls = Vec::from_iter(reads.iter().filter(|(_, text)| text.contains("AS postbox_key")));
 
-    // One may be the full list of this minute.
+    // One poll may be the full scan that runs once a minute.
     assert!(polls.len() >= 2);
     assert!(polls.iter().filter(|(rows, _)| *rows > FLAT_ROWS_MAX).count() <= 1, "{polls:?}");
 }
@@ -99,12 +104,12 @@ fn mysql_polls_work_before_the_migration_and_are_flat_after_it() {
     deliver(&database, &relay, "old.first");
     assert!(folder.ok(&["check"]).stdout.contains("each poll reads all delayed events"));
 
-    // Writers wait behind the migration, so it must not outwait a long transaction.
+    // Writers queue up behind the migration's lock, so the migration must not wait for a long transaction.
     let mut writer = database.begin(&publish_sql("old.second", 1));
     assert!(folder.ok(&["migrate"]).stderr.contains("stays at version 1, because a long transaction"));
-    assert!(
-        folder.ok(&["run", "--migrate", "--", "echo", "application started"]).stdout.contains("application started")
-    );
+    let run = folder.ok(&["run", "--migrate", "--", "echo", "application started"]);
+    assert!(run.stdout.contains("application started"));
+
     writer.write_line("COMMIT;");
     relay.stdout.wait_for("old.second");
 
@@ -127,5 +132,6 @@ fn mysql_repair_restores_the_index_of_due_events() {
 
 fn assert_precedes(relay: &Running, first: &str, second: &str) {
     let text = relay.stdout.text();
-    assert!(text.split_once(second).unwrap().0.contains(first), "{text}");
+    let (before_second, _) = text.split_once(second).unwrap();
+    assert!(before_second.contains(first), "{text}");
 }

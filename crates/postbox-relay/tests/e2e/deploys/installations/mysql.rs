@@ -1,3 +1,5 @@
+//! Tests that two installations on one MySQL server, such as production and staging, do not share an outbox by accident.
+//!
 //! All databases of a MySQL server share the default schema, so each test has a server of its own.
 
 use crate::support::harness::{Folder, until};
@@ -49,6 +51,7 @@ fn staging_neither_takes_nor_changes_productions_events() {
     let refused = staging.run_relay(&[]);
     refused.failed_with(1, &REFUSAL);
     assert!(staging.run(&["check"]).stdout.contains(REFUSAL[0]));
+
     for command in [
         "migrate",
         "repair --yes",
@@ -111,7 +114,7 @@ fn one_installation_may_have_several_urls_and_services() {
     let shop = service(&server, "shop", PRINTS);
     service(&server, "mysql", PRINTS).ok(&["migrate"]);
 
-    // Looking does not make a database the owner. Relaying does.
+    // A database becomes the schema's owner when its relay runs, but not through `status`.
     service(&server, "billing", PRINTS).ok(&["status"]);
     assert_eq!(delivered(&shop), 0);
     service(&server, "billing", PRINTS).run(&["status"]).failed_with(1, &REFUSAL);

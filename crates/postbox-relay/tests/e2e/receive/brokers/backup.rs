@@ -2,7 +2,7 @@
 
 use super::{Server, Shop};
 
-/// A receiver locks the first one first.
+/// The consumer's tables. `queue_receiver` comes first, because a receiver locks it before the others.
 const TABLES: [&str; 7] =
     ["queue_receiver", "queue_topic", "inbox", "queue", "queue_lane", "queue_lease", "queue_applied"];
 
@@ -15,14 +15,15 @@ impl Shop {
         self.copy_tables("", "saved_", "");
     }
 
-    /// Like a failover to a replica that is behind: nothing but the rows shows it.
+    /// Simulates a failover to a lagging replica. Only the rows change: the tables and the connections remain.
     pub(super) fn lose_commits(&self) {
         self.copy_tables("saved_", "", "");
     }
 
-    /// Like the restore of a dump, which creates the tables again and ends all connections.
+    /// Simulates the restore of a dump, which creates the tables again and ends all connections.
     pub(super) fn restore(&self) {
         assert!(self.server == Server::Postgres);
+
         let end_connections = "SELECT pg_terminate_backend(pid)
              FROM pg_stat_activity
              WHERE datname = current_database() AND pid <> pg_backend_pid()";
@@ -32,17 +33,21 @@ impl Shop {
              CREATE TABLE postbox.queue_topic (LIKE postbox.replaced INCLUDING ALL);
              DROP TABLE postbox.replaced;"
         );
+
         self.copy_tables("saved_", "", &recreate);
     }
 
-    fn copy_tables(&self, from: &str, to: &str, first: &str) {
+    /// Copies the rows of each table. `from` and `to` are prefixes of the table names. `prelude` is SQL that runs first, in
+    /// the same transaction.
+    fn copy_tables(&self, from: &str, to: &str, prelude: &str) {
         let copy = |table| {
             format!(
                 "DELETE FROM postbox.{to}{table}; INSERT INTO postbox.{to}{table} SELECT * FROM postbox.{from}{table};"
             )
         };
+
         self.sql(&format!(
-            "BEGIN; SELECT 1 FROM postbox.queue_receiver FOR UPDATE; {first} {} COMMIT",
+            "BEGIN; SELECT 1 FROM postbox.queue_receiver FOR UPDATE; {prelude} {} COMMIT",
             TABLES.map(copy).concat()
         ));
     }

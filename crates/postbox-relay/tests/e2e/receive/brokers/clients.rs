@@ -1,4 +1,5 @@
-//! What other producers and operators do to a scene's topic, with the brokers' own clients.
+//! Helpers that change a scene's topic behind postbox's back, as other producers and operators do. They use the brokers'
+//! own clients.
 
 use super::{Scene, foreign};
 use crate::support::harness::{DEADLINE, until};
@@ -14,10 +15,11 @@ use serde_json::{Value, json};
 use std::io::{BufRead, BufReader, Write};
 use std::net::TcpStream;
 
-/// A connection in the plain protocol, because the client library cannot send every header.
+/// A connection that speaks the NATS wire protocol directly, because the client library cannot send every header.
 pub(super) struct Nats(BufReader<TcpStream>);
 
 impl Nats {
+    /// Publishes the message, and returns the server's JSON reply.
     pub(super) fn request(&mut self, subject: &str, message: &Foreign) -> Value {
         let lines = message.headers.iter().flat_map(|(name, value)| [name.as_bytes(), b": ", value, b"\r\n"].concat());
         let headers = [b"NATS/1.0\r\n", &*Vec::from_iter(lines), b"\r\n"].concat();
@@ -36,6 +38,7 @@ impl Nats {
         self.request(&format!("$JS.API.{operation}"), &Foreign { body: body.into(), ..Foreign::default() })
     }
 
+    /// Calls the JetStream API, and asserts that the call succeeds.
     pub(super) fn api(&mut self, operation: &str, body: &Value) {
         let reply = self.try_api(operation, body);
         assert!(reply["error"].is_null(), "{operation}: {reply}");
@@ -43,8 +46,10 @@ impl Nats {
 }
 
 impl Scene {
+    /// The broker's port, which follows the last colon of the connector's options.
     fn port(&self) -> u16 {
-        self.options.rsplit(':').next().unwrap().trim_matches(|c: char| !c.is_ascii_digit()).parse().unwrap()
+        let after_host = self.options.rsplit(':').next().unwrap();
+        after_host.trim_matches(|c: char| !c.is_ascii_digit()).parse().unwrap()
     }
 
     pub(super) fn nats(&self) -> Nats {
@@ -68,7 +73,7 @@ impl Scene {
         pattern
     }
 
-    fn durable(&self) -> String {
+    fn nats_consumer(&self) -> String {
         format!("billing-{}", self.topic.replace('.', "_"))
     }
 
@@ -76,13 +81,13 @@ impl Scene {
         redis::Client::open(url(self.port())).unwrap().get_connection().unwrap()
     }
 
-    /// `KEY` stands for the topic.
+    /// Runs a Redis command, in which `KEY` stands for the topic.
     pub(super) fn redis<T: redis::FromRedisValue>(&self, command: &str) -> T {
         let command = command.replace("KEY", &self.topic);
         redis::Cmd::new().arg(Vec::from_iter(command.split(' '))).query(&mut self.redis_connection()).unwrap()
     }
 
-    /// Tests share the server, so each has a group that is named like its topic.
+    /// The settings of a Kafka client. Tests share the server, so each has a consumer group that is named after its topic.
     pub(super) fn kafka(&self) -> ClientConfig {
         let mut config = ClientConfig::new();
         config.set("bootstrap.servers", Kafka::shared().bootstrap()).set("group.id", &self.topic);
@@ -93,7 +98,8 @@ impl Scene {
         self.kafka().create().unwrap()
     }
 
-    /// Waits until each partition has a leader.
+    /// Returns an offset for each partition, which `choose` picks from its low and high watermarks. Waits until each
+    /// partition has a leader.
     fn kafka_offsets(&self, choose: impl Fn(i64, i64) -> i64) -> TopicPartitionList {
         let client: BaseConsumer = self.kafka().set("isolation.level", "read_uncommitted").create().unwrap();
         let mut offsets = TopicPartitionList::new();
@@ -109,7 +115,7 @@ impl Scene {
         offsets
     }
 
-    /// The key `a` goes to the first partition, `b` to the second, and so on.
+    /// Produces to Kafka. The key `a` goes to the first partition, `b` to the second, and so on.
     pub(super) fn produce_with(&self, producer: &FutureProducer, messages: &[Foreign]) {
         let send = |message: &Foreign| {
             let headers = message.headers.iter().map(|(key, value)| Header { key, value: Some(value) });
@@ -126,6 +132,7 @@ impl Scene {
         }
     }
 
+    /// Creates a producer with one additional setting.
     pub(super) fn kafka_producer(&self, key: &str, value: &str) -> FutureProducer {
         let mut config = self.kafka();
         config
@@ -141,7 +148,10 @@ impl Scene {
             "kafka" => self.produce_with(&self.kafka_producer("compression.type", "lz4"), messages),
             "nats" => {
                 let mut nats = self.nats();
-                messages.iter().for_each(|message| assert!(nats.request(&self.topic, message)["error"].is_null()));
+                for message in messages {
+                    let reply = nats.request(&self.topic, message);
+                    assert!(reply["error"].is_null());
+                }
             }
             "redis" => {
                 let mut connection = self.redis_connection();
@@ -152,7 +162,9 @@ impl Scene {
             }
             _ => {
                 let queue = self.target.as_ref().unwrap();
-                messages.iter().for_each(|message| self.runtime.block_on(queue.send_foreign(message)).unwrap());
+                for message in messages {
+                    self.runtime.block_on(queue.send_foreign(message)).unwrap();
+                }
             }
         }
     }
@@ -174,19 +186,18 @@ impl Scene {
         }
     }
 
+    /// Deletes the topic, and creates an empty one with the same name. On Redis, the next write creates it.
     pub(super) fn recreate(&self) {
         match self.sink {
             "kafka" => {
                 let admin = self.kafka_admin();
-                self.runtime
-                    .block_on(admin.delete_topics(&[&self.topic], &AdminOptions::new()))
-                    .unwrap()
-                    .remove(0)
-                    .unwrap();
+                let deleted = self.runtime.block_on(admin.delete_topics(&[&self.topic], &AdminOptions::new()));
+                deleted.unwrap().remove(0).unwrap();
                 until("the topic is gone", || {
                     let all = admin.inner().fetch_metadata(None, DEADLINE).unwrap();
                     all.topics().iter().all(|topic| topic.name() != self.topic)
                 });
+
                 Kafka::shared().create_topic(&self.topic, 3, &[]).unwrap();
             }
             "nats" => {
@@ -202,28 +213,38 @@ impl Scene {
         let admin = self.kafka_admin();
         let more = [NewPartitions::new(&self.topic, count)];
         self.runtime.block_on(admin.create_partitions(&more, &AdminOptions::new())).unwrap().remove(0).unwrap();
+
         until("the partitions exist", || self.kafka_offsets(|_, end| end).count() == count);
     }
 
-    /// Returns whether the group existed.
+    /// Deletes the consumer group, and returns whether it existed.
     pub(super) fn delete_group(&self) -> bool {
         match self.sink {
             "kafka" => {
-                self.runtime.block_on(self.kafka_admin().delete_groups(&[&self.topic], &AdminOptions::new())).unwrap()
-                    [0]
-                .is_ok()
+                let admin = self.kafka_admin();
+                let deleted = self.runtime.block_on(admin.delete_groups(&[&self.topic], &AdminOptions::new()));
+                deleted.unwrap()[0].is_ok()
             }
             "nats" => {
-                let operation = format!("CONSUMER.DELETE.{}.{}", self.nats_stream(), self.durable());
+                let operation = format!("CONSUMER.DELETE.{}.{}", self.nats_stream(), self.nats_consumer());
                 self.nats().try_api(&operation, &Value::Null)["success"] == true
             }
             _ => self.redis("EXISTS KEY") && self.redis("XGROUP DESTROY KEY billing"),
         }
     }
 
-    /// Creates or moves the group, at the end or else at the start. No receiver may be running.
-    pub(super) fn place_group(&self, at_end: bool) {
+    pub(super) fn move_group_to_start(&self) {
+        self.recreate_group(false);
+    }
+
+    pub(super) fn move_group_to_end(&self) {
+        self.recreate_group(true);
+    }
+
+    /// Creates or replaces the consumer group, at the end or at the start of the topic. No receiver may be running.
+    fn recreate_group(&self, at_end: bool) {
         self.delete_group();
+
         match self.sink {
             "kafka" => {
                 let offsets = self.kafka_offsets(|first, end| if at_end { end } else { first });
@@ -233,12 +254,12 @@ impl Scene {
             "nats" => {
                 let stream = self.nats_stream();
                 let config = json!({
-                    "durable_name": self.durable(),
+                    "durable_name": self.nats_consumer(),
                     "filter_subject": self.topic,
                     "ack_policy": "explicit",
                     "deliver_policy": if at_end { "new" } else { "all" },
                 });
-                let operation = format!("CONSUMER.DURABLE.CREATE.{stream}.{}", self.durable());
+                let operation = format!("CONSUMER.DURABLE.CREATE.{stream}.{}", self.nats_consumer());
                 self.nats().api(&operation, &json!({ "stream_name": stream, "config": config }));
             }
             _ => self.redis(&format!("XGROUP CREATE KEY billing {} MKSTREAM", if at_end { "$" } else { "0" })),

@@ -1,4 +1,4 @@
-//! The ids, the order and the headers of other producers' messages.
+//! Tests how a receiver derives ids, order and headers from foreign messages, which are those that postbox did not send.
 
 use super::{Scene, anonymous, foreign, on_brokers};
 use crate::monitoring::not_ready;
@@ -16,15 +16,18 @@ fn no_message_takes_the_id_of_another(sink: &'static str) {
     let scene = Scene::new(sink, "");
     let shop = &scene.shop;
     let cloudevent = |name, source| anonymous(name).header("ce_id", ID).header("ce_source", source);
-    let own =
+    let postbox_message =
         |name| anonymous(name).header("event_id", ID).header("event_type", name).header("aggregate_type", "order");
     scene.produce(&[
         foreign("a1").header("id", "42"),
         foreign("a2").header("id", "42"),
         cloudevent("b1", "/shop"),
         cloudevent("b2", "/bank"),
-        own("c0").header("dead-reason", "too large").header("dead-attempts", "1").header("dead-topic", &scene.topic),
-        own("c1"),
+        postbox_message("c0")
+            .header("dead-reason", "too large")
+            .header("dead-attempts", "1")
+            .header("dead-topic", &scene.topic),
+        postbox_message("c1"),
     ]);
 
     let receiver = shop.receiver();
@@ -41,8 +44,8 @@ fn no_message_takes_the_id_of_another(sink: &'static str) {
     scene.receives("a1 a2");
 }
 
-/// Only one of the queued events is due at a time.
-fn applies_in_one_lane(scene: &Scene, names: &[&str]) {
+/// Asserts that the events count as one aggregate: only one of them is due at a time, in this order.
+fn assert_one_lane(scene: &Scene, names: &[&str]) {
     let shop = &scene.shop;
     let _receiver = shop.receiver();
     until("all are stored", || shop.received() == names.len());
@@ -62,7 +65,8 @@ fn the_brokers_key_keeps_the_order(sink: &'static str) {
         keyed("a2").header("event_id", "2").header("aggregate_type", "payment"),
         keyed("a3").header("ce_id", "3").header("ce_source", "/bank"),
     ]);
-    applies_in_one_lane(&scene, &["a1", "a2", "a3"]);
+
+    assert_one_lane(&scene, &["a1", "a2", "a3"]);
 }
 
 #[test]
@@ -74,7 +78,8 @@ fn the_subjects_under_a_nats_wildcard_keep_one_order() {
         let message = Foreign { body: r#"{"order": 7}"#.into(), ..Foreign::default() }.header("type", name);
         scene.nats().request(&format!("{}.{name}", scene.topic), &message);
     }
-    applies_in_one_lane(&scene, &["placed", "paid"]);
+
+    assert_one_lane(&scene, &["placed", "paid"]);
 }
 
 fn a_binary_header_survives(sink: &'static str) {
@@ -84,6 +89,7 @@ fn a_binary_header_survives(sink: &'static str) {
 
     let _receiver = scene.shop.receiver();
     until("all are stored", || scene.shop.received() == 3);
+
     let stored = scene.shop.sql(
         "SELECT encode(payload, 'hex'), headers ->> 'trace', headers ->> 'postbox_base64:trace'
          FROM postbox.queue
@@ -101,11 +107,11 @@ fn check_shows_recent_messages(sink: &'static str) {
     for words in [r#"from position, type "a1", aggregate"#, r#"from message_id, type "a\u{1b}[2J""#, "would be dead"] {
         assert!(report.contains(words), "{report}");
     }
-    assert!(!scene.delete_group(), "it has created nothing");
+    assert!(!scene.delete_group(), "check creates no consumer group");
 }
 
 #[test]
-fn an_existing_consumer_changes_its_ids_only_on_request_and_with_an_empty_queue() {
+fn new_id_rules_need_the_setting_and_an_empty_queue() {
     let scene = Scene::new("redis", "");
     let shop = &scene.shop;
     shop.sql("UPDATE postbox.queue_consumer SET recognition = DEFAULT");
@@ -113,7 +119,7 @@ fn an_existing_consumer_changes_its_ids_only_on_request_and_with_an_empty_queue(
 
     scene.produce(&[cloudevent("a1", "/shop")]);
     let receiver = shop.receiver();
-    until("it keeps its id", || shop.sql("SELECT event_id FROM postbox.queue") == [[ID]]);
+    until("the event is queued with its original id", || shop.sql("SELECT event_id FROM postbox.queue") == [[ID]]);
     receiver.stderr.wait_for("receive.billing.recognition");
     receiver.stop();
     assert!(scene.check().contains("receive.billing.recognition"));

@@ -1,4 +1,4 @@
-//! The statements that a receiver sends to its database. A slow machine only lowers their rate.
+//! Counts the statements that a receiver sends to its database. A slow machine only lowers their rate.
 
 use super::{Scene, on_brokers};
 use crate::monitoring::ready;
@@ -9,7 +9,8 @@ use std::time::Instant;
 on_brokers!(a_message_costs_at_most_one_statement: kafka nats redis);
 
 const EVENTS: usize = 30;
-/// The lease, the health report and the check of the stored position.
+
+/// An idle receiver still renews its lease, reports its health and checks the stored position.
 const IDLE_STATEMENTS_PER_SECOND: usize = 5;
 
 fn a_message_costs_at_most_one_statement(sink: &'static str) {
@@ -40,7 +41,7 @@ fn log() -> String {
     String::from_utf8_lossy(&bytes).into()
 }
 
-/// Leaves out the test's own query.
+/// Counts the statements in the server's log, except for the test's own polling query.
 fn statements() -> usize {
     log()
         .lines()

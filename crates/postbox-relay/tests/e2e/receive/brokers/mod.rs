@@ -1,4 +1,8 @@
-//! The receivers, on their brokers.
+//! Tests of the receivers, which move messages from a broker into a consumer's queue. This file has their fixture.
+//!
+//! Kafka, NATS and Redis are logs: they keep their messages, and the receiver stores its position in the database. The other
+//! brokers are queues, which delete what is acknowledged. A gap is a dead event of the type `postbox.gap`, with which a
+//! receiver reports that it may have missed messages.
 
 mod backup;
 mod clients;
@@ -20,7 +24,7 @@ use postbox_testkit::services::Kafka;
 use std::fmt::Debug;
 use tokio::runtime::Runtime;
 
-/// Runs a function with the name of each broker.
+/// Defines a test `FUNCTION::BROKER` for each listed broker, or for all of them. The function gets the broker's name.
 macro_rules! on_brokers {
     ($test:ident: $($broker:ident)*) => {
         mod $test {$(
@@ -41,12 +45,15 @@ struct Scene {
     shop: Shop,
     sink: &'static str,
     topic: String,
+    /// The connector's settings, as TOML.
     options: String,
+    /// The destination on the broker, or `None` on Kafka.
     target: Option<Box<dyn Target>>,
     runtime: Runtime,
 }
 
 impl Scene {
+    /// Uses PostgreSQL. `consumer` has further keys of `[receive.billing]`.
     fn new(sink: &'static str, consumer: &str) -> Scene {
         Scene::on(Server::Postgres, sink, consumer)
     }
@@ -57,7 +64,7 @@ impl Scene {
         Scene::assemble(server, sink, consumer, target, runtime)
     }
 
-    /// For a destination with other settings, or on another server.
+    /// Uses the destination that `create` returns, which may have other settings or be on another server.
     fn at<T: Target + 'static, E: Debug>(
         sink: &'static str,
         consumer: &str,
@@ -86,6 +93,7 @@ impl Scene {
         scene
     }
 
+    /// Writes `postbox.toml`, in which the consumer reads `topic`, and `relay.toml`.
     fn configure(&self, topic: &str, consumer: &str) {
         let Scene { sink, options, .. } = self;
         let from = if ["sns", "eventbridge"].contains(sink) { "sqs" } else { sink };
@@ -96,18 +104,21 @@ impl Scene {
                 "from = '{from}'\ntopics = ['{topic}']\nlease = '1h'\n{group}{consumer}\n[receive.billing.{from}]\n{options}"
             ),
         );
-        // The same stream without the consumer, so that a relay starts no receiver.
+
+        // `relay.toml` has the same stream without the consumer, so that its relay starts no receiver.
         let config = std::fs::read_to_string(self.shop.folder.file("postbox.toml")).unwrap();
         let (source, rest) = config.split_once("[sources.billing]").unwrap();
-        let stream = rest.split_once("[stream.main]").unwrap().1.split_once("[receive.billing]").unwrap().0;
+        let (_, rest) = rest.split_once("[stream.main]").unwrap();
+        let (stream, _) = rest.split_once("[receive.billing]").unwrap();
         std::fs::write(self.shop.folder.file("relay.toml"), format!("{source}[stream.main]{stream}")).unwrap();
     }
 
-    /// Sends what the outbox has to the broker.
+    /// Runs a relay until it has sent all of the outbox's events to the broker.
     fn relay(&self) {
         let folder = &self.shop.folder;
         let relay = folder.relay(&["--config", "relay.toml"]);
         relay.stderr.wait_for("lease acquired");
+
         until("the outbox is drained", || {
             let status = &folder.json(&["status", "--json", "--config", "relay.toml"])[0];
             ["pending", "replay", "retry", "dead"].iter().all(|count| status[count] == 0)
@@ -115,6 +126,7 @@ impl Scene {
         relay.stop();
     }
 
+    /// Sends events such as `a1 a2 b1` through the outbox to the broker.
     fn send(&self, names: &str) {
         self.shop.publish(names);
         self.relay();
@@ -126,6 +138,7 @@ impl Scene {
         assert_eq!(self.shop.apply(names.split(' ').count()), names);
         ready(&receiver);
         receiver.stop();
+
         assert_eq!(self.shop.take(1).events, "");
     }
 
@@ -139,12 +152,14 @@ impl Scene {
     }
 }
 
+/// Creates a topic with three partitions. Returns its name and the connector's settings.
 fn kafka_topic() -> (String, String) {
     let topic = crate::kafka::topic_name();
     Kafka::shared().create_topic(&topic, 3, &[("max.message.bytes", "20000000")]).unwrap();
     (topic, format!("brokers = '{}'\n", Kafka::shared().bootstrap()))
 }
 
+/// Returns names of events of the aggregate `a`, such as `a1 a2 a3`.
 fn numbered(numbers: std::ops::RangeInclusive<u32>) -> String {
     Vec::from_iter(numbers.map(|number| format!("a{number}"))).join(" ")
 }
@@ -157,6 +172,7 @@ fn anonymous(name: &str) -> Foreign {
         .header("aggregate_id", key)
 }
 
+/// Like [`anonymous`], but the name is also the message's id.
 fn foreign(name: &str) -> Foreign {
     anonymous(name).header("message_id", name)
 }

@@ -1,4 +1,6 @@
-//! An aggregate's order when its topic gains partitions, and when its events start to arrive in another way.
+//! Tests that an aggregate keeps its order when its Kafka topic gains partitions, and when its transport or envelope changes.
+//!
+//! A lane is one aggregate's events in the consumer's queue. Only events in the same lane are applied in order.
 
 use super::{Scene, Server, foreign};
 use crate::monitoring::ready;
@@ -10,7 +12,7 @@ const WAITING: &str = "new partitions wait";
 
 crate::receive::on_both! {
     a_switch_between_the_queue_and_kafka_keeps_the_lane
-    other_aggregates_with_the_same_kafka_key_do_not_decide_the_lane
+    a_shared_kafka_key_does_not_change_the_lane
 }
 
 #[test]
@@ -46,8 +48,8 @@ fn a_kafka_topic_may_grow_twice_while_the_receiver_is_down() {
     assert_eq!(shop.sql(swapped), [["0"]]);
 }
 
-/// The producer learns of the growth after the receiver. An open transaction keeps the receiver behind in one old
-/// partition, and another ends with the marker of a transaction.
+/// The producer learns of the new partition later than the receiver does. An open transaction holds the receiver back in
+/// one old partition, and another old partition ends with a transaction marker.
 #[test]
 fn a_new_kafka_partition_waits_for_the_old_ones_across_a_restart() {
     let scene = Scene::new("kafka", "fields.aggregate_id = 'header:aggregate_id'");
@@ -79,16 +81,16 @@ fn a_new_kafka_partition_waits_for_the_old_ones_across_a_restart() {
     assert_eq!(shop.apply(2), "a1 a2");
 }
 
-/// Queues what `publish` writes. `way` is `queue`, or the envelope on Kafka.
-fn deliver_with(scene: &Scene, way: &str, count: usize, publish: impl FnOnce()) {
+/// Queues the `count` events that `publish` writes. `transport` is `queue`, or the name of an envelope on Kafka.
+fn deliver_with(scene: &Scene, transport: &str, count: usize, publish: impl FnOnce()) {
     let shop = &scene.shop;
-    if way == "queue" {
+    if transport == "queue" {
         shop.configure("sink = 'queue'", "from = 'queue'\nlease = '1h'");
     } else {
         scene.configure(&scene.topic, "");
         let file = shop.folder.file("postbox.toml");
         let config = std::fs::read_to_string(&file).unwrap();
-        std::fs::write(file, config.replace("{ topic =", &format!("{{ envelope = '{way}', topic ="))).unwrap();
+        std::fs::write(file, config.replace("{ topic =", &format!("{{ envelope = '{transport}', topic ="))).unwrap();
     }
 
     let expected = shop.received() + count;
@@ -98,11 +100,11 @@ fn deliver_with(scene: &Scene, way: &str, count: usize, publish: impl FnOnce()) 
     relay.stop();
 }
 
-fn deliver(scene: &Scene, way: &str, names: &str) {
-    deliver_with(scene, way, names.split(' ').count(), || scene.shop.publish(names));
+fn deliver(scene: &Scene, transport: &str, names: &str) {
+    deliver_with(scene, transport, names.split(' ').count(), || scene.shop.publish(names));
 }
 
-fn lanes_of(scene: &Scene, id: &str) -> usize {
+fn count_lanes(scene: &Scene, id: &str) -> usize {
     let lanes = format!(
         "SELECT count(DISTINCT lane)
          FROM postbox.queue
@@ -114,18 +116,19 @@ fn lanes_of(scene: &Scene, id: &str) -> usize {
 /// An aggregate's first event gets the lane that release 0.4.0 gives it.
 fn a_switch_between_the_queue_and_kafka_keeps_the_lane(server: Server) {
     let scene = Scene::on(server, "kafka", "");
+
     deliver(&scene, "queue", "a1");
     deliver(&scene, "cloudevents-binary", "a2 b1");
     deliver(&scene, "debezium", "a3 b2 c1");
     deliver(&scene, "cloudevents-structured", "a4 b3 c2");
     deliver(&scene, "queue", "a5 b4 c3");
-    assert_eq!(["a", "b", "c"].map(|id| lanes_of(&scene, id)), [1; 3]);
+    assert_eq!(["a", "b", "c"].map(|id| count_lanes(&scene, id)), [1; 3]);
 
     let due = [(); 4].map(|()| scene.shop.take(1).events);
     assert_eq!(due, ["a1", "b1", "c1", ""]);
 }
 
-fn other_aggregates_with_the_same_kafka_key_do_not_decide_the_lane(server: Server) {
+fn a_shared_kafka_key_does_not_change_the_lane(server: Server) {
     let scene = Scene::on(server, "kafka", "");
     let payment = "INSERT INTO postbox_outbox (aggregate_type, aggregate_id, event_type, payload)
                    VALUES ('payment', 'a', 'requested', '{}')";
@@ -133,5 +136,6 @@ fn other_aggregates_with_the_same_kafka_key_do_not_decide_the_lane(server: Serve
     deliver(&scene, "queue", "a1");
     deliver_with(&scene, "cloudevents-binary", 1, || scene.shop.outbox_sql(payment));
     deliver(&scene, "cloudevents-binary", "a2");
-    assert_eq!(lanes_of(&scene, "a"), 1);
+
+    assert_eq!(count_lanes(&scene, "a"), 1);
 }

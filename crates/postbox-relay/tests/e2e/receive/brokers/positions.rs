@@ -1,4 +1,6 @@
-//! Restores, moves and deletions, in the database and in the broker.
+//! Tests where a receiver continues after a restore, a seek, or the loss of a topic, a consumer group or messages.
+//!
+//! The receiver stores its position in the table `queue_topic`. If it may have missed messages, it must report a gap.
 
 use super::{Scene, Server, foreign, numbered, on_brokers};
 use crate::monitoring::{not_ready, ready};
@@ -9,29 +11,29 @@ use postbox_testkit::services::{PgVersion, Postgres};
 use rdkafka::producer::Producer;
 use serde_json::json;
 
-const NONE: [&str; 0] = [];
+const NO_GAPS: [&str; 0] = [];
 
 on_brokers!(a_restored_database_rewinds: kafka nats redis);
 on_brokers!(a_restore_from_before_the_first_read_leaves_a_gap: kafka nats redis);
 on_brokers!(a_queue_leaves_a_gap_for_lost_commits: amqp pubsub rabbitmq sqs);
 on_brokers!(a_lost_group_continues_where_it_was: kafka nats redis);
 on_brokers!(a_recreated_topic_is_read_from_its_start: kafka nats redis);
-on_brokers!(a_topic_that_is_recreated_during_the_start_leaves_a_gap: kafka nats redis);
-on_brokers!(a_topic_that_is_recreated_after_a_seek_leaves_a_gap: kafka nats redis);
+on_brokers!(a_topic_recreated_during_startup_leaves_a_gap: kafka nats redis);
+on_brokers!(a_topic_recreated_after_a_seek_leaves_a_gap: kafka nats redis);
 on_brokers!(only_unread_messages_leave_a_gap: kafka nats redis);
-on_brokers!(a_group_is_adopted_and_moves_the_consumer_only_back: kafka nats redis);
+on_brokers!(an_adopted_group_can_only_rewind_the_consumer: kafka nats redis);
 on_brokers!(seek_previews_and_moves_a_running_receiver: kafka nats redis);
 
 fn a_restored_database_rewinds(sink: &'static str) {
-    rewinds(&Scene::new(sink, ""));
+    assert_rewinds(&Scene::new(sink, ""));
 }
 
 #[test]
 fn a_restored_mysql_database_rewinds() {
-    rewinds(&Scene::on(Server::MySql, "redis", ""));
+    assert_rewinds(&Scene::on(Server::MySql, "redis", ""));
 }
 
-fn rewinds(scene: &Scene) {
+fn assert_rewinds(scene: &Scene) {
     let shop = &scene.shop;
     let receiver = shop.receiver();
     scene.write(&numbered(1..=50));
@@ -50,13 +52,13 @@ fn rewinds(scene: &Scene) {
     receiver.stop();
     shop.lose_commits();
     scene.receives(&numbered(51..=150));
-    assert_eq!(scene.gaps(), NONE);
+    assert_eq!(scene.gaps(), NO_GAPS);
 }
 
 fn a_restore_from_before_the_first_read_leaves_a_gap(sink: &'static str) {
     let scene = Scene::new(sink, "");
     scene.shop.back_up();
-    scene.place_group(false);
+    scene.move_group_to_start();
     scene.write("a1");
     scene.receives("a1");
 
@@ -78,7 +80,7 @@ fn a_queue_leaves_a_gap_for_lost_commits(sink: &'static str) {
     let receiver = shop.receiver();
     scene.write("a2");
     assert_eq!(shop.apply(1), "a2");
-    assert_eq!(scene.gaps(), NONE);
+    assert_eq!(scene.gaps(), NO_GAPS);
 
     shop.lose_commits();
     until("the running receiver notices", || scene.gaps().concat().contains("has lost commits"));
@@ -123,10 +125,10 @@ fn a_lost_group_continues_where_it_was(sink: &'static str) {
         scene.write(name);
         scene.receives(name);
     }
-    assert_eq!(scene.gaps(), NONE);
+    assert_eq!(scene.gaps(), NO_GAPS);
 }
 
-/// The new topic has passed the old position when the receiver wakes up.
+/// When the receiver wakes up, the new topic is already longer than the stored position.
 fn a_recreated_topic_is_read_from_its_start(sink: &'static str) {
     let scene = Scene::new(sink, "");
     let receiver = scene.shop.receiver();
@@ -145,6 +147,7 @@ fn a_recreated_topic_is_read_from_its_start(sink: &'static str) {
 #[test]
 fn a_recreated_redis_stream_may_repeat_its_ids() {
     let scene = Scene::new("redis", "");
+
     for name in ["a1", "a2"] {
         scene.recreate();
         scene.redis::<()>(&format!("XADD KEY 1-0 type {name}"));
@@ -153,7 +156,7 @@ fn a_recreated_redis_stream_may_repeat_its_ids() {
 }
 
 /// The receiver has inspected the old topic, and is storing what it found there.
-fn a_topic_that_is_recreated_during_the_start_leaves_a_gap(sink: &'static str) {
+fn a_topic_recreated_during_startup_leaves_a_gap(sink: &'static str) {
     let scene = Scene::new(sink, "");
     let shop = &scene.shop;
     scene.write("a1");
@@ -174,6 +177,7 @@ fn a_topic_that_is_recreated_during_the_start_leaves_a_gap(sink: &'static str) {
                    WHERE NOT granted
                      AND pg_backend_pid() = ANY (pg_blocking_pids(pid))";
     until("the receiver stores its position", || run(waiting) > 0);
+
     scene.recreate();
     scene.write("a3 a4");
     run("COMMIT");
@@ -182,7 +186,7 @@ fn a_topic_that_is_recreated_during_the_start_leaves_a_gap(sink: &'static str) {
     assert_eq!(scene.gaps().len(), 1, "{:?}", scene.gaps());
 }
 
-fn a_topic_that_is_recreated_after_a_seek_leaves_a_gap(sink: &'static str) {
+fn a_topic_recreated_after_a_seek_leaves_a_gap(sink: &'static str) {
     let scene = Scene::new(sink, "");
     scene.write("a1");
     scene.receives("a1");
@@ -197,6 +201,7 @@ fn a_topic_that_is_recreated_after_a_seek_leaves_a_gap(sink: &'static str) {
 
 fn only_unread_messages_leave_a_gap(sink: &'static str) {
     let scene = Scene::new(sink, "");
+
     for (written, kept, gaps) in [("a1 a2", "a2", 0), ("a3", "a3", 0), ("a4 a5 a6", "a6", 1), ("a7", "a7", 1)] {
         scene.write(written);
         scene.trim(1);
@@ -220,8 +225,12 @@ fn only_unread_messages_leave_a_gap(sink: &'static str) {
 #[test]
 fn redis_counts_its_gaps_after_a_deletion() {
     let scene = Scene::new("redis", "");
-    let add =
-        |numbers: [u32; 3]| numbers.map(|n| scene.redis::<()>(&format!("XADD KEY {n}-0 type a{n} aggregate_id a")));
+    let add = |numbers: [u32; 3]| {
+        for n in numbers {
+            scene.redis::<()>(&format!("XADD KEY {n}-0 type a{n} aggregate_id a"));
+        }
+    };
+
     add([1, 2, 3]);
     scene.receives("a1 a2 a3");
 
@@ -234,32 +243,35 @@ fn redis_counts_its_gaps_after_a_deletion() {
     scene.receives("a9");
 
     let gaps = scene.gaps();
-    assert!(gaps.len() == 2 && gaps[0].contains("entries: 1,") && gaps[1].contains("entries: 2,"), "{gaps:?}");
+    assert_eq!(gaps.len(), 2, "{gaps:?}");
+    assert!(gaps[0].contains("entries: 1,"), "{gaps:?}");
+    assert!(gaps[1].contains("entries: 2,"), "{gaps:?}");
 }
 
-fn a_group_is_adopted_and_moves_the_consumer_only_back(sink: &'static str) {
+fn an_adopted_group_can_only_rewind_the_consumer(sink: &'static str) {
     let scene = Scene::new(sink, "");
     scene.write("a1");
-    scene.place_group(true);
+    scene.move_group_to_end();
     scene.write("a2");
     scene.receives("a2");
     assert!(!scene.check().contains("ahead"));
 
     scene.write("a3");
-    scene.place_group(true);
+    scene.move_group_to_end();
     assert!(scene.check().contains("postbox seek billing --to end"));
     scene.receives("a3");
-    assert!(scene.check().contains("postbox seek billing --to end"), "the report outlasts the group's return");
+    assert!(scene.check().contains("postbox seek billing --to end"), "the hint remains after the group has moved back");
 
-    scene.place_group(false);
+    scene.move_group_to_start();
     scene.receives("a1");
-    assert_eq!(scene.gaps(), NONE);
+    assert_eq!(scene.gaps(), NO_GAPS);
 }
 
 fn seek_previews_and_moves_a_running_receiver(sink: &'static str) {
     let scene = Scene::new(sink, "");
     let shop = &scene.shop;
     let seek = |to: &str, flag: &str| shop.folder.ok(&["seek", "billing", "--to", to, flag]).stderr;
+
     scene.write("a1");
     scene.receives("a1");
 
@@ -279,7 +291,7 @@ fn seek_previews_and_moves_a_running_receiver(sink: &'static str) {
         assert!(seek(to, "--yes").contains("reads messages again"));
         assert_eq!(shop.apply(1), name);
     }
-    assert_eq!(scene.gaps(), NONE);
+    assert_eq!(scene.gaps(), NO_GAPS);
     assert_eq!(shop.sql("SELECT count(*) FROM postbox.queue_operation WHERE verb = 'seek'"), [["3"]]);
 }
 
@@ -288,27 +300,31 @@ fn seek_does_not_go_back_past_a_change_of_ids_on_postgres_or_mysql() {
     for server in [Server::Postgres, Server::MySql] {
         let scene = Scene::on(server, "redis", "");
         let seek = ["seek", "billing", "--to", "1h", "--yes", "--allow-repeats"];
+        let without_consent = &seek[..5];
+
         scene.write("a1");
         scene.receives("a1");
         scene.shop.folder.ok(&["seek", "billing", "--to", "start", "--dry-run"]);
 
         scene.configure(&scene.topic, "fields.event_id = 'position'");
-        scene.shop.folder.run(&seek[..5]).failed_with(1, &["--allow-repeats"]);
+        scene.shop.folder.run(without_consent).failed_with(1, &["--allow-repeats"]);
         scene.write("a2");
         scene.receives("a2");
-        scene.shop.folder.run(&seek[..5]).failed_with(1, &["--allow-repeats"]);
+        scene.shop.folder.run(without_consent).failed_with(1, &["--allow-repeats"]);
 
         scene.shop.folder.ok(&seek);
         scene.receives("a1");
     }
 }
 
+/// The stream is restored from a backup, and then grows past the stored position.
 #[test]
-fn a_restored_redis_stream_that_has_passed_the_position_leaves_a_gap() {
+fn a_diverged_redis_stream_leaves_a_gap() {
     let scene = Scene::new("redis", "");
     let add = |id: u32, name: &str| {
         scene.redis::<()>(&format!("XADD KEY {id}-0 type {name} message_id {name} aggregate_id a"))
     };
+
     add(1, "a1");
     scene.receives("a1");
     scene.redis::<()>("COPY KEY KEY.saved");
@@ -322,9 +338,10 @@ fn a_restored_redis_stream_that_has_passed_the_position_leaves_a_gap() {
     assert_eq!(scene.gaps().len(), 1);
 }
 
-/// The position is what a message 2 leaves behind that the stream has lost. The inbox has forgotten message 1.
+/// The test edits the position as if the receiver had read a message 2, which a restore of the stream has then lost. The
+/// inbox has forgotten message 1, so reading that one again would show as a repeat.
 #[test]
-fn a_restored_nats_stream_that_has_passed_the_position_is_read_from_the_cut() {
+fn a_nats_stream_is_read_from_where_it_diverged() {
     let scene = Scene::new("nats", "");
     scene.write("a1");
     scene.receives("a1");
@@ -368,14 +385,14 @@ fn a_kafka_group_may_be_past_an_open_transaction() {
     producer.init_transactions(DEADLINE).unwrap();
     producer.begin_transaction().unwrap();
     scene.produce_with(&producer, &[foreign("a2")]);
-    scene.place_group(true);
+    scene.move_group_to_end();
 
     let receiver = scene.shop.receiver();
     ready(&receiver);
     producer.commit_transaction(DEADLINE).unwrap();
     scene.write("a3");
     assert_eq!(scene.shop.apply(1), "a3");
-    assert_eq!(scene.gaps(), NONE);
+    assert_eq!(scene.gaps(), NO_GAPS);
 }
 
 #[test]
@@ -400,16 +417,17 @@ fn other_nats_subjects_may_expire_beside_an_idle_consumer() {
     scene.shop.apply(1);
 
     scene.nats().request(&format!("{}.other", scene.topic), &foreign("b1"));
-    until("it is passed", || scene.shop.sql("SELECT position::json ->> 'checked' FROM postbox.queue_topic") == [["2"]]);
+    let read_checked = "SELECT position::json ->> 'checked' FROM postbox.queue_topic";
+    until("the receiver has passed the other subject's message", || scene.shop.sql(read_checked) == [["2"]]);
     scene.trim(0);
 
     scene.write("a2");
     assert_eq!(scene.shop.apply(1), "a2");
-    assert_eq!(scene.gaps(), NONE);
+    assert_eq!(scene.gaps(), NO_GAPS);
 }
 
 #[test]
-fn a_nats_stream_that_forgets_leaves_a_gap_after_a_restore() {
+fn a_restore_leaves_a_gap_if_nats_deletes_on_ack() {
     for retention in [RetentionPolicy::WorkQueue, RetentionPolicy::Interest] {
         let scene = Scene::at("nats", "", nats::Stream::shared(Config { retention, ..Config::default() }));
         let receiver = scene.shop.receiver();
@@ -421,7 +439,7 @@ fn a_nats_stream_that_forgets_leaves_a_gap_after_a_restore() {
             scene.write(name);
             scene.receives(name);
         }
-        assert_eq!(scene.gaps(), NONE);
+        assert_eq!(scene.gaps(), NO_GAPS);
 
         scene.write("a3");
         scene.shop.lose_commits();
@@ -458,6 +476,6 @@ fn the_permissions_of_release_0_3_still_suffice() {
             scene.receives(&names);
         }
         assert!(scene.shop.folder.run(&["check"]).stdout.contains(hint));
-        assert_eq!(scene.gaps(), NONE);
+        assert_eq!(scene.gaps(), NO_GAPS);
     }
 }

@@ -1,4 +1,7 @@
-//! A consumer goes back further than its inbox remembers.
+//! Tests a consumer that reads messages again after their ids have expired from its inbox.
+//!
+//! The inbox cannot recognize such duplicates. The receiver therefore stores them as discarded, unless the operator has
+//! passed `--allow-repeats`.
 
 use super::{Scene, Server, foreign, numbered, on_brokers};
 use crate::kafka::topic_name;
@@ -7,11 +10,11 @@ use serde_json::json;
 
 on_brokers!(a_rewound_group_repeats_nothing: kafka nats redis);
 on_brokers!(a_seek_repeats_only_with_consent: kafka nats redis);
-on_brokers!(a_first_reading_is_applied_however_old: kafka nats redis);
+on_brokers!(an_old_unread_message_is_applied: kafka nats redis);
 
 impl Scene {
-    /// As if every message so far were older than the inbox's retention.
-    fn forget(&self) {
+    /// Empties the inbox, as if every message so far were older than its retention.
+    fn expire_inbox(&self) {
         let now = if self.shop.server == Server::Postgres { "now()" } else { "utc_timestamp(6)" };
         self.shop.sql(&format!(
             "DELETE FROM postbox.inbox;
@@ -26,21 +29,21 @@ impl Scene {
 }
 
 fn a_rewound_group_repeats_nothing(sink: &'static str) {
-    sets_aside(&Scene::new(sink, "batch_max = 1"));
+    assert_repeats_are_discarded(&Scene::new(sink, "batch_max = 1"));
 }
 
 #[test]
 fn a_rewound_group_repeats_nothing_on_mysql() {
-    sets_aside(&Scene::on(Server::MySql, "redis", ""));
+    assert_repeats_are_discarded(&Scene::on(Server::MySql, "redis", ""));
 }
 
-fn sets_aside(scene: &Scene) {
+fn assert_repeats_are_discarded(scene: &Scene) {
     scene.write("a1 a2");
     scene.receives("a1 a2");
     scene.write("a3");
-    scene.forget();
+    scene.expire_inbox();
 
-    scene.place_group(false);
+    scene.move_group_to_start();
     scene.receives("a3");
     assert_eq!(scene.shop.states(), "a1:discarded a2:discarded");
 
@@ -53,13 +56,13 @@ fn a_seek_repeats_only_with_consent(sink: &'static str) {
     scene.write("a1 a2");
     scene.receives("a1 a2");
 
-    scene.forget();
+    scene.expire_inbox();
     scene.seek("start", &["--allow-repeats"]);
     scene.receives("a1 a2");
 
-    // The consent was for one reading, and a second move still knows how far the consumer had read.
+    // `--allow-repeats` covered only one pass. The second seek must still know how far the consumer had read.
     scene.write("a3");
-    scene.forget();
+    scene.expire_inbox();
     for to in ["1h", "start"] {
         let preview = scene.seek(to, &[]);
         assert!(preview.contains("--allow-repeats"), "{preview}");
@@ -68,23 +71,24 @@ fn a_seek_repeats_only_with_consent(sink: &'static str) {
     assert_eq!(scene.shop.states(), "a1:discarded a2:discarded");
 }
 
-fn a_first_reading_is_applied_however_old(sink: &'static str) {
+fn an_old_unread_message_is_applied(sink: &'static str) {
     let scene = Scene::new(sink, "");
     scene.write("a1");
-    scene.forget();
+    scene.expire_inbox();
+
     scene.seek("end", &[]);
     scene.seek("start", &[]);
     scene.receives("a1");
 
     scene.recreate();
     scene.write("a2 a3");
-    scene.forget();
+    scene.expire_inbox();
     scene.receives("a2 a3");
 }
 
-/// The position is what ten more records leave behind that the partition has lost.
+/// The test edits the position as if the receiver had read ten more records, which the partition has then lost.
 #[test]
-fn a_kafka_partition_that_was_cut_and_has_grown_gives_its_new_records() {
+fn new_records_of_a_truncated_kafka_partition_are_read() {
     let scene = Scene::new("kafka", "");
     scene.write("a1");
     scene.receives("a1");
@@ -98,7 +102,7 @@ fn a_kafka_partition_that_was_cut_and_has_grown_gives_its_new_records() {
     assert!(scene.delete_group());
 
     scene.write(&numbered(12..=36));
-    scene.forget();
+    scene.expire_inbox();
     scene.receives(&numbered(12..=36));
     assert_eq!(scene.gaps().len(), 1, "{:?}", scene.gaps());
 }
@@ -136,7 +140,7 @@ fn reconcile_cannot_verify_what_the_inbox_has_forgotten() {
     let scene = Scene::new("redis", "");
     scene.send("a1");
     scene.receives("a1");
-    scene.forget();
+    scene.expire_inbox();
 
     let run = scene.shop.folder.run(&["reconcile", "--since", "1h", "--consumer", "billing"]);
     assert_eq!(run.code, Some(4), "{run:?}");
@@ -145,20 +149,21 @@ fn reconcile_cannot_verify_what_the_inbox_has_forgotten() {
 on_brokers!(check_compares_a_topic_with_the_inbox: kafka nats redis);
 
 fn check_compares_a_topic_with_the_inbox(sink: &'static str) {
-    const MILLIS: i64 = 90 * 86_400_000;
+    const RETENTION_MS: i64 = 90 * 86_400_000;
+
     let scene = Scene::new(sink, "");
     match sink {
         "kafka" => {
             let topic = topic_name();
-            Kafka::shared().create_topic(&topic, 1, &[("retention.ms", &MILLIS.to_string())]).unwrap();
+            Kafka::shared().create_topic(&topic, 1, &[("retention.ms", &RETENTION_MS.to_string())]).unwrap();
             scene.configure(&topic, "");
         }
         "nats" => {
             let name = scene.nats_stream();
-            let config = json!({ "name": name, "subjects": [scene.topic], "max_age": MILLIS * 1_000_000 });
+            let config = json!({ "name": name, "subjects": [scene.topic], "max_age": RETENTION_MS * 1_000_000 });
             scene.nats().api(&format!("STREAM.UPDATE.{name}"), &config);
         }
-        _ => scene.redis(&format!("XADD KEY {}-0 type a1", jiff::Timestamp::now().as_millisecond() - MILLIS)),
+        _ => scene.redis(&format!("XADD KEY {}-0 type a1", jiff::Timestamp::now().as_millisecond() - RETENTION_MS)),
     }
 
     let report = scene.check();

@@ -15,7 +15,7 @@ use std::ops::Range;
 use std::sync::Mutex;
 use std::time::Duration;
 
-/// The logs have more operations, and so more seeds.
+/// Kafka, NATS and Redis support more of the operations, so they get more seeds.
 const BROKERS: [&str; 13] =
     ["kafka", "nats", "redis", "rabbitmq", "amqp", "pubsub", "sqs", "kafka", "nats", "redis", "kafka", "nats", "redis"];
 const STEPS: usize = 30;
@@ -41,9 +41,11 @@ fn run_all(seeds: Range<u64>) {
         Vec::from_iter(taken.filter(|seed| std::panic::catch_unwind(|| run(*seed)).is_err()))
     };
 
-    let failed =
-        std::thread::scope(|scope| [(); THREADS].map(|()| scope.spawn(work)).map(|thread| thread.join().unwrap()));
-    assert!(failed.concat().is_empty(), "these seeds failed: {:?}", failed.concat());
+    let failed = std::thread::scope(|scope| {
+        let threads = [(); THREADS].map(|()| scope.spawn(work));
+        threads.map(|thread| thread.join().unwrap()).concat()
+    });
+    assert!(failed.is_empty(), "these seeds failed: {failed:?}");
 }
 
 /// The seeds after the first seven also use MySQL, and recent versions of NATS and Redis.
@@ -51,7 +53,8 @@ fn run(seed: u64) {
     let mut rng = Rng::new(seed);
     let index = seed as usize % BROKERS.len();
     let sink = BROKERS[index];
-    let policy = format!("{POLICY}\nbatch_max = {}", [3, 4096][rng.below(2) as usize]);
+    let batch_max = [3, 4096][rng.below(2) as usize];
+    let policy = format!("{POLICY}\nbatch_max = {batch_max}");
 
     match (sink, index) {
         ("nats", 10..) => {
@@ -68,6 +71,7 @@ fn run(seed: u64) {
     }
 }
 
+/// A produced message, and the outcomes that are acceptable for it.
 struct Sent {
     name: String,
     at: jiff::Timestamp,
@@ -76,15 +80,17 @@ struct Sent {
     may_be_lost: bool,
 }
 
+/// The state of one seed's run.
 struct Run<'a> {
     rng: Rng,
     scene: &'a Scene,
     receiver: Option<Running>,
-    /// On Kafka, each has its own partition.
+    /// The number of aggregates. On Kafka, each has its own partition.
     aggregates: u8,
     sent: Vec<Sent>,
     applied: Vec<String>,
     applied_in_backup: Vec<String>,
+    /// The operations so far, for the failure message.
     history: Vec<String>,
 }
 
@@ -117,14 +123,17 @@ impl Run<'_> {
         ["kafka", "nats", "redis"].contains(&self.scene.sink)
     }
 
+    /// Runs a random operation, and returns its description.
     fn step(&mut self) -> &'static str {
         match self.rng.below(20) {
             0 | 1 => {
-                self.receiver.take().into_iter().for_each(Running::kill);
+                if let Some(receiver) = self.receiver.take() {
+                    receiver.kill();
+                }
                 "kill"
             }
             2..=4 => {
-                self.receiver.get_or_insert_with(|| self.scene.shop.receiver());
+                self.ensure_receiver();
                 self.apply();
                 "start and apply"
             }
@@ -149,18 +158,24 @@ impl Run<'_> {
         }
     }
 
+    fn ensure_receiver(&mut self) {
+        if self.receiver.is_none() {
+            self.receiver = Some(self.scene.shop.receiver());
+        }
+    }
+
     fn disturb_broker(&mut self) -> &'static str {
         match self.rng.below(8) {
             0 | 1 => {
                 let keep = self.rng.below(3) as usize * 4;
                 self.scene.trim(keep);
-                self.endanger_all_but(keep / 2); // a message may have been sent twice
+                self.allow_loss_of_all_but(keep / 2); // a message may have been sent twice
                 "trim"
             }
             2 => {
                 self.scene.recreate();
                 self.aggregates = 3;
-                self.endanger_all_but(0);
+                self.allow_loss_of_all_but(0);
                 "recreate"
             }
             3 | 4 if self.scene.sink == "kafka" => {
@@ -169,9 +184,13 @@ impl Run<'_> {
                 "add a partition"
             }
             5 | 6 if self.receiver.is_none() => {
-                let at_end = self.rng.below(2) == 0;
-                self.scene.place_group(at_end);
-                if at_end { "move the group to the end" } else { "move the group to the start" }
+                if self.rng.below(2) == 0 {
+                    self.scene.move_group_to_end();
+                    "move the group to the end"
+                } else {
+                    self.scene.move_group_to_start();
+                    "move the group to the start"
+                }
             }
             _ => {
                 self.scene.delete_group();
@@ -180,8 +199,10 @@ impl Run<'_> {
         }
     }
 
-    fn endanger_all_but(&mut self, last: usize) {
-        self.sent.iter_mut().rev().skip(last).for_each(|sent| sent.may_be_lost = true);
+    fn allow_loss_of_all_but(&mut self, last: usize) {
+        for sent in self.sent.iter_mut().rev().skip(last) {
+            sent.may_be_lost = true;
+        }
     }
 
     fn back_up(&mut self) {
@@ -194,23 +215,28 @@ impl Run<'_> {
             self.scene.shop.lose_commits();
         } else {
             self.scene.shop.restore();
-            self.endanger_all_but(0);
+            self.allow_loss_of_all_but(0);
         }
         self.applied = self.applied_in_backup.clone();
     }
 
-    fn name(&mut self, aggregate: u8, must_be_dead: bool) -> String {
+    /// Records the aggregate's next message, and returns its name.
+    fn record_message(&mut self, aggregate: u8, must_be_dead: bool) -> String {
         let name = format!("{}{}", char::from(b'a' + aggregate), self.sent.len());
         self.sent.push(Sent { name: name.clone(), at: jiff::Timestamp::now(), must_be_dead, may_be_lost: false });
         name
     }
 
-    /// One message, or two copies of it.
+    /// Returns a random message, which may be invalid or unusual, or two copies of a plain one.
     fn odd_message(&mut self) -> Vec<Foreign> {
         let kind = self.rng.below(24);
         let has_position = !["amqp", "rabbitmq"].contains(&self.scene.sink);
         let aggregate = self.rng.below(self.aggregates.into()) as u8;
-        let name = &self.name(aggregate, kind < 4 || kind == 4 && !has_position);
+
+        // The first four kinds are invalid. The fifth has no id, so it needs one from its position in the broker.
+        let is_invalid = kind < 4;
+        let lacks_id = kind == 4 && !has_position;
+        let name = &self.record_message(aggregate, is_invalid || lacks_id);
 
         vec![match kind {
             0 => foreign(name).header("id", "42"),
@@ -236,11 +262,11 @@ impl Run<'_> {
         }
     }
 
-    /// Waits for a last message of each aggregate.
+    /// Writes one more message for each aggregate, and waits until those are applied.
     fn catch_up(&mut self) {
-        let names = Vec::from_iter((0..self.aggregates).map(|aggregate| self.name(aggregate, false)));
+        let names = Vec::from_iter((0..self.aggregates).map(|aggregate| self.record_message(aggregate, false)));
         self.scene.write(&names.join(" "));
-        self.receiver.get_or_insert_with(|| self.scene.shop.receiver());
+        self.ensure_receiver();
 
         let has_caught_up = eventually(|| {
             self.apply();
@@ -249,6 +275,7 @@ impl Run<'_> {
         self.require(has_caught_up, "the receiver has stalled");
     }
 
+    /// An assertion whose message includes the run's history and the receiver's log.
     fn require(&self, holds: bool, problem: &str) {
         let log = || self.receiver.as_ref().map(|receiver| receiver.stderr.text()).unwrap_or_default();
         assert!(
@@ -265,7 +292,8 @@ impl Run<'_> {
         let mut last = BTreeMap::new();
         for name in &self.applied {
             let number: usize = name[1..].parse().unwrap();
-            self.require(last.insert(&name[..1], number) < Some(number), &format!("{name} is repeated or late"));
+            let previous = last.insert(&name[..1], number);
+            self.require(previous < Some(number), &format!("{name} is repeated or late"));
         }
 
         let shop = &self.scene.shop;
@@ -277,14 +305,16 @@ impl Run<'_> {
         for Sent { name, at, must_be_dead, may_be_lost } in &self.sent {
             let is_dead = dead.contains(&format!(r#""type":"{name}""#));
             if is_dead || self.applied.contains(name) {
-                self.require(is_dead == *must_be_dead, &format!("{name} has the wrong fate"));
+                self.require(is_dead == *must_be_dead, &format!("{name} has the wrong outcome"));
             } else {
-                self.require(*may_be_lost && last_gap > Some(*at), &format!("{name} is lost"));
+                let is_covered_by_gap = last_gap > Some(*at);
+                self.require(*may_be_lost && is_covered_by_gap, &format!("{name} is lost"));
                 lost += 1;
             }
         }
 
-        self.require(last_gap.is_none() || self.sent.iter().any(|sent| sent.may_be_lost), "a gap has no cause");
+        let is_loss_possible = self.sent.iter().any(|sent| sent.may_be_lost);
+        self.require(last_gap.is_none() || is_loss_possible, "a gap has no cause");
         eprintln!("{}: {} sent, {} applied, {lost} behind gaps", self.history[0], self.sent.len(), self.applied.len());
     }
 }

@@ -1,4 +1,6 @@
-//! Large messages and large backlogs. `RECEIVE_MEGABYTES=2000` lengthens the backlog, in rounds of 400.
+//! Tests that a receiver handles large messages and large backlogs with bounded memory and traffic.
+//!
+//! `RECEIVE_MEGABYTES=2000` lengthens the backlog, in rounds of 400 MB.
 
 use super::{Scene, Server, foreign, numbered, on_brokers};
 use crate::monitoring::{not_ready, ready};
@@ -11,16 +13,22 @@ use postbox_testkit::services::MariaDb;
 const MEMORY_MAX: usize = 256 << 20;
 const ROUND_MEGABYTES: usize = 400;
 
+/// Each round starts with this many small messages.
+const SMALL_MESSAGES: usize = 300;
+
+/// A round's first receiver is killed after this many messages, when it is among the largest ones.
+const MESSAGES_BEFORE_KILL: usize = SMALL_MESSAGES + 5;
+
 on_brokers!(full_tier_a_backlog_of_mixed_sizes_needs_little_memory);
-on_brokers!(full_tier_a_huge_message_is_dead_and_whole: kafka redis);
+on_brokers!(full_tier_a_huge_message_is_dead_but_intact: kafka redis);
 on_brokers!(a_full_queue_takes_what_the_broker_has_pushed: amqp rabbitmq);
 
 fn sized(name: &str, bytes: usize) -> Foreign {
     Foreign { body: vec![b'x'; bytes], ..foreign(name) }
 }
 
-/// The pages of the program's file do not count, because the kernel can drop them.
-fn assert_small(receiver: &Running) -> usize {
+/// Returns the peak memory in bytes. The executable's pages do not count, because the kernel can drop them.
+fn assert_memory_bounded(receiver: &Running) -> usize {
     let peak = receiver.memory("VmHWM") - receiver.memory("RssFile");
     assert!(peak < MEMORY_MAX, "{} MB", peak >> 20);
     peak
@@ -48,8 +56,12 @@ fn full_tier_a_backlog_of_mixed_sizes_needs_little_memory(sink: &'static str) {
 fn drains_backlogs(scene: &Scene, largest: usize) {
     let shop = &scene.shop;
     let megabytes = std::env::var("RECEIVE_MEGABYTES").map_or(ROUND_MEGABYTES, |text| text.parse().unwrap());
-    let half = ROUND_MEGABYTES << 19;
-    let sizes = [vec![100; 300], vec![largest; half.div_ceil(largest)], vec![600_000; half / 600_000]].concat();
+    let half_round_bytes = (ROUND_MEGABYTES << 20) / 2;
+
+    let small = vec![100; SMALL_MESSAGES];
+    let large = vec![largest; half_round_bytes.div_ceil(largest)];
+    let medium = vec![600_000; half_round_bytes / 600_000];
+    let sizes = [small, large, medium].concat();
 
     for round in 0..megabytes / ROUND_MEGABYTES {
         let before = round * sizes.len();
@@ -58,19 +70,21 @@ fn drains_backlogs(scene: &Scene, largest: usize) {
         let mut messages = Vec::from_iter(messages);
         if scene.sink == "sqs" {
             // Each concurrent request needs a group of its own.
-            messages.iter_mut().enumerate().for_each(|(n, message)| message.key = (n / 10).to_string());
+            for (n, message) in messages.iter_mut().enumerate() {
+                message.key = (n / 10).to_string();
+            }
         }
         scene.produce(&messages);
 
         let begun = std::time::Instant::now();
-        let peaks = [before + 305, before + sizes.len()].map(|goal| {
+        let peaks = [before + MESSAGES_BEFORE_KILL, before + sizes.len()].map(|goal| {
             let receiver = shop.receiver();
             while let received = shop.received()
                 && received < goal
             {
                 until("more is received", || shop.received() > received);
             }
-            assert_small(&receiver) >> 20
+            assert_memory_bounded(&receiver) >> 20
         });
         eprintln!("{}: round {round} took {:.1?}, with peaks of {peaks:?} MB", scene.sink, begun.elapsed());
 
@@ -81,11 +95,12 @@ fn drains_backlogs(scene: &Scene, largest: usize) {
                FROM postbox.queue, CAST(substr(event_type, 2) AS int) number
              ) events",
         );
-        assert_eq!(stored, [[&((round + 1) * sizes.iter().sum::<usize>()).to_string(), "t"]]);
+        let bytes_expected = (round + 1) * sizes.iter().sum::<usize>();
+        assert_eq!(stored, [[bytes_expected.to_string().as_str(), "t"]]);
     }
 }
 
-fn full_tier_a_huge_message_is_dead_and_whole(sink: &'static str) {
+fn full_tier_a_huge_message_is_dead_but_intact(sink: &'static str) {
     let scene = Scene::new(sink, "dead = 'skip'");
     let messages = [foreign("a1"), sized("a2", 110_000_000), foreign("a3"), sized("a4", 130_000_000), foreign("a5")];
     match sink {
@@ -95,11 +110,13 @@ fn full_tier_a_huge_message_is_dead_and_whole(sink: &'static str) {
 
     let receiver = scene.shop.receiver();
     assert_eq!(scene.shop.apply(2), "a1 a3");
+
     if sink == "kafka" {
         scene.produce_with(&scene.kafka_producer("compression.type", "zstd"), &messages[3..]);
     }
     assert_eq!(scene.shop.apply(1), "a5");
-    eprintln!("{sink}: a peak of {} MB", assert_small(&receiver) >> 20);
+
+    eprintln!("{sink}: a peak of {} MB", assert_memory_bounded(&receiver) >> 20);
     assert!(scene.gaps().concat().contains("was left in the broker"));
     receiver.stop();
 
@@ -120,7 +137,7 @@ fn full_tier_a_kafka_batch_that_cannot_be_expanded_is_named() {
 
     let receiver = scene.shop.receiver();
     not_ready(&receiver, "broker", &["offsets {0: 1}", "postbox seek"]);
-    assert_small(&receiver);
+    assert_memory_bounded(&receiver);
 
     scene.shop.folder.ok(&["seek", "billing", "--to", "end", "--yes"]);
     scene.write("a3");
@@ -137,12 +154,13 @@ fn a_full_queue_takes_what_the_broker_has_pushed(sink: &'static str) {
     if sink == "rabbitmq" {
         until("the rest fits into memory", || scene.shop.received() >= 40);
     }
+
     assert_eq!(scene.shop.apply(60), numbered(1..=60));
     assert_eq!(scene.shop.status()["duplicates"], 0);
 }
 
 #[test]
-fn full_tier_mysql_keeps_an_event_above_its_packet_size_dead_until_that_is_raised() {
+fn full_tier_mysql_keeps_an_event_above_its_packet_size() {
     let server = MariaDb::start_with(&["--max-allowed-packet=4M"]).unwrap();
     let mut scene = Scene::on(Server::MySql, "redis", "");
     scene.shop.database = server.create_database();
@@ -186,7 +204,8 @@ fn an_idle_redis_stream_causes_no_traffic() {
     until("the entry is received", || scene.shop.received() == 1);
     ready(&receiver);
 
-    // The test's own queries count too, so it asks the database until two inspections have passed.
+    // The test's own Redis commands would count as traffic. It therefore watches the lease in the database, until the
+    // receiver has had time to inspect the stream twice.
     let bytes = counter("total_net_output_bytes:");
     let expiry =
         || scene.shop.sql("SELECT expires_us / 1000000 FROM postbox.queue_receiver")[0][0].parse::<u64>().unwrap();

@@ -1,4 +1,4 @@
-//! The conformance suite that every receiver passes, and the cases of single brokers.
+//! The conformance suite that every receiver must pass, followed by tests that apply only to certain brokers.
 
 use super::{Scene, Server, foreign, numbered, on_brokers};
 use crate::monitoring::{not_ready, ready};
@@ -6,12 +6,13 @@ use crate::support::harness::until;
 use postbox_testkit::brokers;
 use serde_json::{Value, json};
 
+/// Makes every insert into the queue fail, until the trigger `no` is dropped.
 const REFUSE_EVENTS: &str =
     "CREATE FUNCTION no() RETURNS trigger LANGUAGE plpgsql AS 'BEGIN RAISE ''frozen for the audit''; END';
     CREATE TRIGGER no BEFORE INSERT ON postbox.queue FOR EACH ROW EXECUTE FUNCTION no()";
 
 on_brokers!(keeps_every_field_and_drops_duplicates);
-on_brokers!(a_batch_that_was_never_stored_keeps_its_place);
+on_brokers!(an_unstored_batch_keeps_its_order);
 on_brokers!(a_full_queue_pauses_reading);
 on_brokers!(a_missing_topic_is_named_everywhere);
 
@@ -27,21 +28,24 @@ fn keeps_every_field_and_drops_duplicates(sink: &'static str) {
            ('order', 'b', NULL, 'binary', 1, NULL, X'00ff', 'image/png', '{{}}'),
            ('order', 'c', NULL, 'tombstone', 1, NULL, NULL, 'application/json', '{{}}')"
     ));
+
     scene.relay();
     shop.folder.ok(&["check"]);
     let receiver = shop.receiver();
     until("the events are received", || shop.received() == 3);
-    let columns = "event_type, aggregate_type, aggregate_id, aggregate_seq, schema_version, content_type, encode(payload, 'escape')";
+
+    let columns = "event_type, aggregate_type, aggregate_id, aggregate_seq, schema_version, content_type,
+                   encode(payload, 'escape')";
+    let rows = shop.sql(&format!("SELECT {columns} FROM postbox.queue ORDER BY 1"));
     assert_eq!(
-        Vec::from_iter(
-            shop.sql(&format!("SELECT {columns} FROM postbox.queue ORDER BY 1")).iter().map(|row| row.join("|"))
-        ),
+        Vec::from_iter(rows.iter().map(|row| row.join("|"))),
         [
             r"binary|order|b|NULL|1|image/png|\000\377",
             r#"json|order|Zoë 42|7|2|application/json|{"sum":  1.10}"#,
             "tombstone|order|c|NULL|1|application/json|NULL"
         ]
     );
+
     let stored = shop.sql("SELECT headers FROM postbox.queue ORDER BY event_type");
     assert_eq!([0, 1, 2].map(|n| stored[n][0].parse::<Value>().unwrap()), [json!({}), headers, json!({})]);
 
@@ -50,6 +54,7 @@ fn keeps_every_field_and_drops_duplicates(sink: &'static str) {
     until("the replay is dropped", || shop.status()["duplicates"].as_u64() >= Some(3));
     assert_eq!(shop.status()["pending"], 3);
     shop.folder.ok(&["reconcile", "--consumer", "billing"]);
+
     ready(&receiver);
     receiver.stop();
     assert_eq!(shop.status()["receiver"], Value::Null);
@@ -66,17 +71,19 @@ fn eventbridge_keeps_every_field() {
 }
 
 /// The first receiver holds a batch when it is killed. The standby must not start with the messages behind that batch.
-fn a_batch_that_was_never_stored_keeps_its_place(sink: &'static str) {
+fn an_unstored_batch_keeps_its_order(sink: &'static str) {
     let scene = Scene::new(sink, "batch_max = 4");
     let shop = &scene.shop;
     shop.sql(REFUSE_EVENTS);
     scene.send(&numbered(1..=12));
+
     let first = shop.receiver();
     not_ready(&first, "database", &["frozen for the audit"]);
     let standby = shop.receiver();
     standby
         .stderr
         .wait_until(|lines| lines.iter().any(|line| line.contains("standing by") || line.contains("receiving")));
+
     first.kill();
     shop.sql("DROP TRIGGER no ON postbox.queue");
     assert_eq!(shop.apply(12), numbered(1..=12));
@@ -87,15 +94,17 @@ fn a_full_queue_pauses_reading(sink: &'static str) {
     let scene = Scene::new(sink, "batch_max = 2\nevents_max = 3");
     let shop = &scene.shop;
     scene.send(&numbered(1..=9));
+
     let receiver = shop.receiver();
     not_ready(&receiver, "full", &["is full", "events_max"]);
     assert!((3..=4).contains(&shop.received()), "{}", shop.received());
+
     assert_eq!(shop.apply(9), numbered(1..=9));
     assert_eq!(shop.take(1).events, "");
     ready(&receiver);
 }
 
-/// Redis creates a missing stream, so its key holds something else.
+/// The Redis receiver creates a missing stream, so the test stores a value of another type under that key.
 fn a_missing_topic_is_named_everywhere(sink: &'static str) {
     let scene = Scene::new(sink, "");
     let missing = postbox_testkit::unique_name("missing");
@@ -103,8 +112,10 @@ fn a_missing_topic_is_named_everywhere(sink: &'static str) {
         scene.redis::<()>(&format!("SET {missing} 1"));
     }
     scene.configure(&format!("{missing}', '{}", scene.topic), "");
+
     let receiver = scene.shop.receiver();
     not_ready(&receiver, "broker", &[&format!("topic {missing}")]);
+
     scene.send("a1");
     assert_eq!(scene.shop.apply(1), "a1", "the other topic is read");
 }
@@ -117,6 +128,7 @@ fn kafka_nats_and_redis_can_begin_now_but_only_once() {
         let receiver = scene.shop.receiver();
         ready(&receiver);
         receiver.stop();
+
         scene.send("a2");
         let _receiver = scene.shop.receiver();
         assert_eq!(scene.shop.apply(1), "a2", "{sink}");
@@ -126,15 +138,19 @@ fn kafka_nats_and_redis_can_begin_now_but_only_once() {
 #[test]
 fn redis_entries_that_were_trimmed_unread_leave_a_dead_event() {
     let scene = Scene::new("redis", "");
-    let (shop, receiver) = (&scene.shop, scene.shop.receiver());
+    let shop = &scene.shop;
+    let receiver = shop.receiver();
     scene.send("a1");
     assert_eq!(shop.apply(1), "a1");
     receiver.stop();
+
     scene.send("b1 c1");
     scene.redis::<()>(&format!("XTRIM {} MAXLEN 1", scene.topic));
+
     let _receiver = shop.receiver();
     shop.apply(1);
     assert_eq!([shop.take(1).events, shop.states()], ["", "postbox.gap:dead"]);
+
     shop.folder.run(&["reconcile", "--consumer", "billing", "--resend", "--yes"]).failed_with(3, &["queued 1 events"]);
     scene.relay();
     shop.apply(1);
@@ -145,14 +161,17 @@ fn redis_entries_that_were_trimmed_unread_leave_a_dead_event() {
 fn redis_losses_are_noticed_before_the_first_read_and_after_a_deletion() {
     let scene = Scene::new("redis", "");
     let shop = &scene.shop;
-    for (command, states) in [("XTRIM {} MAXLEN 1", 1), ("DEL {}", 2)] {
+
+    for (command, gaps) in [("XTRIM {} MAXLEN 1", 1), ("DEL {}", 2)] {
         let receiver = shop.receiver();
         ready(&receiver);
         receiver.stop();
+
         scene.send("a1 a2");
         scene.redis::<()>(&command.replace("{}", &scene.topic));
+
         let receiver = shop.receiver();
-        until("the gap is stored", || shop.states().matches("postbox.gap:dead").count() == states);
+        until("the gap is stored", || shop.states().matches("postbox.gap:dead").count() == gaps);
         receiver.stop();
     }
 }
@@ -160,7 +179,9 @@ fn redis_losses_are_noticed_before_the_first_read_and_after_a_deletion() {
 #[test]
 fn nats_limits_of_the_stream_are_kept_or_refused_full_tier() {
     use async_nats::jetstream::stream::{Config, ConsumerLimits};
+
     let server = brokers::nats::Nats::start_version("2.10.26").unwrap();
+
     for inactive_threshold in [0, 60].map(std::time::Duration::from_secs) {
         let config = Config {
             consumer_limits: Some(ConsumerLimits { inactive_threshold, max_ack_pending: 1 }),
@@ -169,6 +190,7 @@ fn nats_limits_of_the_stream_are_kept_or_refused_full_tier() {
         let create = brokers::nats::Stream::create(server.port, async_nats::ConnectOptions::new(), config);
         let scene = Scene::at("nats", "", create);
         scene.send(&numbered(1..=30));
+
         let receiver = scene.shop.receiver();
         if inactive_threshold.is_zero() {
             assert_eq!(scene.shop.apply(30), numbered(1..=30));
@@ -179,10 +201,11 @@ fn nats_limits_of_the_stream_are_kept_or_refused_full_tier() {
     }
 }
 
-/// A shovel from a stream leaves that header on its messages.
+/// A shovel from a RabbitMQ stream leaves the header `x-stream-offset` on the messages that it moves to a queue.
 #[test]
-fn full_tier_rabbitmq_tells_a_stream_from_a_message_with_its_header() {
+fn full_tier_rabbitmq_offset_header_does_not_imply_a_stream() {
     use brokers::rabbitmq::RabbitMq;
+
     let version_4 = RabbitMq::shared_version_4().unwrap();
 
     for server in [RabbitMq::shared().unwrap(), &version_4] {
@@ -210,24 +233,28 @@ fn full_tier_rabbitmq_tells_a_stream_from_a_message_with_its_header() {
     }
 }
 
-/// Each connection would count as a delivery of the good message too.
+/// If the receiver kept reconnecting, each attempt would also raise the delivery count of the valid message.
 #[test]
 fn full_tier_rabbitmq_is_not_read_again_after_an_unreadable_message() {
     let server = brokers::rabbitmq::RabbitMq::start().unwrap();
     let scene = Scene::at("rabbitmq", "", server.queue("order", "quorum", Default::default()));
-    let publish = "rabbit_basic:publish({resource, <<\"/\">>, exchange, <<>>}, <<\"order\">>, [{correlation_id, <<255>>}], <<>>).";
+    let publish = "rabbit_basic:publish({resource, <<\"/\">>, exchange, <<>>}, <<\"order\">>, \
+                   [{correlation_id, <<255>>}], <<>>).";
     server.control(&["eval", publish]).unwrap();
+
     let receiver = scene.shop.receiver();
     not_ready(&receiver, "broker", &["message 1 from the head", "is not UTF-8", "does not try again"]);
+
     server.control(&["purge_queue", "order"]).unwrap();
     scene.send("a1");
     assert_eq!(scene.shop.received(), 0);
+
     receiver.stop();
     let _receiver = scene.shop.receiver();
     assert_eq!(scene.shop.apply(1), "a1");
 }
 
-/// A quorum queue redelivers in the order of the returns.
+/// A quorum queue redelivers messages in the order in which they were requeued.
 #[test]
 fn rabbitmq_keeps_order_through_crashes_with_a_lower_batch_max() {
     let scene = Scene::new("rabbitmq", "");
@@ -252,12 +279,16 @@ fn undecodable_redis_entries_are_applied_after_their_fields_are_named() {
         for number in [1, 2, 1] {
             scene.redis::<()>(&format!("XADD {} * id 7 number {number} kind a{number} order a", scene.topic));
         }
-        let (shop, receiver) = (&scene.shop, scene.shop.receiver());
+
+        let shop = &scene.shop;
+        let receiver = shop.receiver();
         until("all are dead", || shop.status()["dead"] == 3);
         receiver.stop();
+
         let fields = "fields = { event_id = 'json:number', event_type = 'header:kind', aggregate_id = 'json:order' }";
         scene.configure(&scene.topic, fields);
         shop.events("retry", &[]);
+
         let _receiver = shop.receiver();
         assert_eq!(shop.apply(2), "a1 a2");
         until("nothing is left", || shop.take(1).events.is_empty() && shop.states().is_empty());

@@ -1,4 +1,6 @@
-//! `read_retention` on Redis. Each scene's stream also has the group `readers`, of another application.
+//! Tests `read_retention`, which trims the entries of a Redis stream that every consumer group has acknowledged.
+//!
+//! Each scene's stream also has the group `readers`, which stands for another application.
 
 use super::Scene;
 use crate::support::harness::until;
@@ -25,7 +27,8 @@ fn ids(scene: &Scene) -> Vec<String> {
 fn an_idle_relay_trims_what_every_redis_group_has_acknowledged() {
     let server = Redis::start().unwrap();
     let scene = scene_on(&server, "1ms");
-    scene.place_group(false);
+    scene.move_group_to_start();
+
     let _relay = scene.shop.folder.relay(&["--config", "relay.toml"]);
     scene.shop.publish("a1 a2 a3 a4 a5 a6");
     until("all are sent", || ids(&scene).len() == 6);
@@ -70,6 +73,7 @@ fn check_names_the_redis_commands_that_trimming_needs() {
     scene.options = scene.options.replace("//:", "//limited:");
     scene.configure(&scene.topic, "");
     let check = || scene.shop.folder.ok(&["check", "--config", "relay.toml"]).stdout;
+
     assert!(check().contains("TYPE, XINFO, XPENDING, XRANGE and XTRIM"));
 
     scene.redis::<()>("ACL SETUSER limited +type +xinfo +xpending +xrange +xtrim");
