@@ -1,4 +1,4 @@
-//! What can be known to be wrong before anything is tried, and what is never shown.
+//! Tests that need no server: help texts, usage and configuration errors, and the redaction of secrets.
 
 use crate::support::harness::Folder;
 
@@ -20,6 +20,7 @@ fn help_names_every_command_and_exit_code() {
     ] {
         assert!(help.contains(word), "no {word} in {help}");
     }
+
     for command in ["relay", "migrate", "publish", "status", "check", "trace", "config", "schema"] {
         let help = Folder::new().ok(&[command, "--help"]).stdout;
         assert!(help.contains("Examples:"), "{help}");
@@ -31,8 +32,10 @@ fn the_schema_is_a_prefix_on_sqlite_as_help_says() {
     let folder = Folder::new().env("POSTBOX__SOURCE__SCHEMA", "shop");
     let help = folder.ok(&["migrate", "--help"]).stdout;
     assert!(help.contains("POSTBOX__SOURCE__SCHEMA") && help.contains("shop_outbox"), "{help}");
+
     folder.ok(&["migrate"]);
     folder.ok(&["publish", "order", "1", "order.placed", "{}"]);
+
     let file = rusqlite::Connection::open(folder.file("postbox.db")).unwrap();
     let count = |sql| file.query_row(sql, [], |row| row.get::<_, i64>(0)).unwrap();
     assert_eq!(count("SELECT count(*) FROM shop_outbox"), 1);
@@ -40,51 +43,58 @@ fn the_schema_is_a_prefix_on_sqlite_as_help_says() {
 }
 
 #[test]
-fn a_change_of_schema_is_judged_for_ci() {
+fn schema_check_reports_incompatible_changes() {
     let folder = Folder::new().env("POSTBOX_CONFIG", "not there"); // it needs neither configuration nor database
     let schema = |name: &str, text: &str| std::fs::write(folder.file(name), text).unwrap();
     schema("1.json", r#"{"properties": {"total": {"type": "integer"}}}"#);
     schema("2.json", r#"{"properties": {"total": {"type": "integer"}, "note": {"type": "string"}}}"#);
     schema("3.json", r#"{"properties": {"total": {"type": "string"}}}"#);
     schema("list.json", "[1]");
+
     assert!(folder.ok(&["schema", "check", "1.json", "2.json"]).stdout.starts_with("compatible"));
     let broken = folder.run(&["schema", "check", "1.json", "3.json"]);
     broken.failed_with(3, &["2 changes are not compatible", "a new event type"]);
     assert!(broken.stdout.contains("old consumers  total: type changed from integer to string"), "{}", broken.stdout);
+
     let json = folder.run(&["schema", "check", "2.json", "1.json", "--json"]).stdout;
     let json: serde_json::Value = serde_json::from_str(&json).unwrap();
     assert_eq!(json, serde_json::json!([{"field": "note", "what": "field removed", "breaks": "old_consumers"}]));
+
     folder.run(&["schema", "check", "1.json", "list.json"]).failed_with(2, &["list.json", "not a JSON Schema"]);
     folder.run(&["schema", "check", "1.json", "none.json"]).failed_with(2, &["none.json"]);
 }
 
-/// A slip in a variable's name would print payloads, and a demo's orders would reach a broker.
+/// A typo in a variable must not create a stream that prints payloads. The demo's fake orders must not reach a real sink.
 #[test]
-fn no_stream_is_made_by_a_slip_and_no_demo_reaches_a_destination() {
-    let slip = Folder::new().env("POSTBOX__STREAM__MIAN__DEAD", "block");
-    slip.run_relay(&[]).failed_with(2, &["stream.mian has no sink", "main"]);
+fn a_mistyped_stream_and_a_demo_with_a_sink_are_refused() {
+    let mistyped = Folder::new().env("POSTBOX__STREAM__MIAN__DEAD", "block");
+    mistyped.run_relay(&[]).failed_with(2, &["stream.mian has no sink", "main"]);
+
     let config = "[stream.main]\nsink = \"webhook\"\n[stream.main.webhook]\nurl = \"http://127.0.0.1:1/\"\n\
                   allow_private = true\nsecret = \"whsec_c2VjcmV0LWtleS1vZi10aGlzLXRlc3Q=\"\n";
     Folder::with_config(config).run_relay(&["--demo"]).failed_with(2, &["fake orders"]);
+
     Folder::new().env("RUST_LOG", "debgu").run_relay(&[]).failed_with(2, &["debgu", "is not a level"]);
 }
 
 #[test]
-fn an_unknown_key_names_file_line_and_the_nearest() {
+fn an_unknown_key_gets_its_location_and_a_suggestion() {
     let folder = Folder::with_config("[source]\n\n[relay]\ndrain_timout = \"5s\"\n");
     for command in [&["relay"][..], &["status"], &["check"], &["config", "print"]] {
         let words = ["postbox.toml:4: unknown key `drain_timout`", "did you mean `drain_timeout`?"];
         folder.run(command).failed_with(2, &words);
     }
+
     let folder = Folder::new().env("POSTBOX__RELAY__LEESE", "1s");
     folder.run(&["relay"]).failed_with(2, &["POSTBOX__RELAY__LEESE", "did you mean `lease`?"]);
+
     let folder = Folder::new().env("POSTBOX_CONFIG", "");
     folder.run(&["relay"]).failed_with(2, &["POSTBOX_CONFIG is empty", "unset it"]);
 }
 
 #[test]
-fn a_variable_that_nobody_reads_is_named_with_the_one_that_was_meant() {
-    for (name, meant) in [
+fn a_mistyped_variable_gets_a_suggestion() {
+    for (name, suggestion) in [
         ("POSTBOX_SOURCE_URL", "POSTBOX__SOURCE__URL"),
         ("POSTBOX_SOURCE__URL", "POSTBOX__SOURCE__URL"),
         ("POSTBOX_RELAY_LEESE", "POSTBOX__RELAY__LEASE"),
@@ -92,14 +102,15 @@ fn a_variable_that_nobody_reads_is_named_with_the_one_that_was_meant() {
         ("POSTBOX_KONFIG", "POSTBOX_CONFIG"),
     ] {
         let folder = Folder::new().env(name, "sqlite:other.db");
-        let words = [name, &format!("did you mean {meant}?")];
+        let words = [name, &format!("did you mean {suggestion}?")];
         for command in [&["migrate"][..], &["status"], &["check"], &["config", "print"]] {
             folder.run(command).failed_with(2, &words);
         }
         folder.run_relay(&[]).failed_with(2, &words);
-        assert_eq!(std::fs::read_dir(folder.path()).unwrap().count(), 0, "nothing is made");
+        assert_eq!(std::fs::read_dir(folder.path()).unwrap().count(), 0, "no file is created");
     }
-    // What is there without anybody's doing: the tests' own, and what Kubernetes sets beside a Service of this name.
+
+    // These are not typos: the test kit uses the first, and Kubernetes sets the others for a Service named after postbox.
     let folder = Folder::new().env("POSTBOX_CACHE", "/tmp").env("POSTBOX_SERVICE_HOST", "10.0.0.7");
     folder
         .env("POSTBOX_RELAY_PORT_80_TCP", "tcp://10.0.0.7:80")
@@ -108,25 +119,27 @@ fn a_variable_that_nobody_reads_is_named_with_the_one_that_was_meant() {
 }
 
 #[test]
-fn usage_errors_end_with_2_and_say_what_to_write() {
+fn usage_errors_exit_with_2_and_a_hint() {
     let folder = Folder::new();
     folder.run(&["relai"]).failed_with(2, &["relay"]);
     folder.run(&["trace", "42"]).failed_with(2, &["42"]);
     folder.run(&["migrate", "--roles", "a,b"]).failed_with(2, &["--print"]);
     folder.run(&["--config", "nowhere.toml", "status"]).failed_with(2, &["nowhere.toml", "postbox config default"]);
+
     let folder = Folder::new().env("DATABASE_URL", "oracle://u:s3cret@h/d");
     for command in [&["relay"][..], &["status"]] {
-        let ended = folder.run(command);
-        ended.failed_with(2, &["oracle://", "sqlite:"]);
-        assert!(!ended.stderr.contains("s3cret"), "{}", ended.stderr);
+        let exited = folder.run(command);
+        exited.failed_with(2, &["oracle://", "sqlite:"]);
+        assert!(!exited.stderr.contains("s3cret"), "{}", exited.stderr);
     }
 }
 
 #[test]
-fn what_a_consumer_needs_is_printed_for_the_client_of_mysql() {
+fn migrate_prints_the_consumer_schema_for_mysql() {
     let folder = Folder::new().env("DATABASE_URL", "mysql://u:s3cret@h/d").env("POSTBOX__SOURCE__SCHEMA", "inbox`");
     let printed = folder.ok(&["migrate", "inbox", "requests", "--print"]).stdout;
     assert!(["CREATE TABLE `inbox```.inbox ", "`inbox```.begin_request"].iter().all(|sql| printed.contains(sql)));
+
     if !cfg!(feature = "mysql") {
         folder.run(&["migrate", "inbox"]).failed_with(2, &["postbox migrate inbox --print | mysql"]);
         folder.run(&["migrate"]).failed_with(2, &["--features mysql"]);
@@ -136,19 +149,21 @@ fn what_a_consumer_needs_is_printed_for_the_client_of_mysql() {
 }
 
 #[test]
-fn a_sink_without_its_table_and_an_option_that_breaks_a_promise_are_refused() {
+fn a_missing_sink_table_and_an_unsafe_option_are_refused() {
     let kafka = || Folder::new().env("POSTBOX__STREAM__MAIN__SINK", "kafka");
     kafka().run(&["relay"]).failed_with(2, &["[stream.main.kafka]"]);
+
     let wrong = kafka().env("POSTBOX__STREAM__MAIN__KAFKA__BROKERS", "127.0.0.1:1");
     let wrong = wrong.env("POSTBOX__STREAM__MAIN__KAFKA__OPTIONS__ACKS", "1");
     wrong.run(&["relay"]).failed_with(2, &["acks", "cannot be set"]);
 }
 
 #[test]
-fn a_wrong_configuration_is_refused_before_anything_is_made() {
+fn an_invalid_configuration_creates_no_files() {
     let webhook = "[stream.main]\nsink = \"webhook\"\n[stream.main.webhook]\n";
     let secret = "secret = \"whsec_c2VjcmV0LWtleS1vZi10aGlzLXRlc3Q=\"\n";
     let kafka = "sink = \"kafka\"\n[stream.main.kafka]\nbrokers = ";
+
     for (config, words) in [
         (format!("{webhook}{secret}url = \"ftp://h/\"\n"), &["stream.main", "`url`", "ftp"][..]),
         (format!("{webhook}secret = \"no key\"\n"), &["stream.main", "secret"]),
@@ -182,36 +197,37 @@ fn a_wrong_configuration_is_refused_before_anything_is_made() {
         ("[source]\npassword_file = \"nowhere\"\n".into(), &["nowhere", "password_file"]),
     ] {
         let folder = Folder::with_config(&config);
-        let made = || std::fs::read_dir(folder.path()).unwrap().map(|f| f.unwrap().file_name()).collect::<Vec<_>>();
-        let before = made();
+        let files = || std::fs::read_dir(folder.path()).unwrap().map(|f| f.unwrap().file_name()).collect::<Vec<_>>();
+        let before = files();
+
         for args in [&[][..], &["--demo"]] {
             folder.run_relay(args).failed_with(2, words);
         }
         assert_eq!(folder.run(&["check"]).code, Some(2), "{config}");
-        assert_eq!(made(), before, "{config}");
+        assert_eq!(files(), before, "{config}");
     }
 }
 
 #[test]
 fn check_warns_once_of_plain_text_that_leaves_this_machine() {
-    let warnings = |place: &str| {
+    let warnings = |brokers: &str| {
         let folder = Folder::new().env("POSTBOX__STREAM__MAIN__SINK", "kafka");
-        let folder = folder.env("POSTBOX__STREAM__MAIN__KAFKA__BROKERS", place);
+        let folder = folder.env("POSTBOX__STREAM__MAIN__KAFKA__BROKERS", brokers);
         let check = folder.env("POSTBOX__STREAM__MAIN__KAFKA__SECURITY", "plaintext").run(&["check"]);
-        assert_eq!(check.code, Some(3), "{check:?}"); // nobody is there
+        assert_eq!(check.code, Some(3), "{check:?}"); // the brokers are unreachable
         check.stdout.lines().filter(|line| line.contains("plain text")).map(str::to_owned).collect::<Vec<_>>()
     };
+
     let warned = warnings("kafka-1.invalid:9092, kafka-2.invalid:9092");
-    assert!(
-        matches!(&warned[..], [line] if line.contains("main: sink kafka: warning: events go to kafka-1.invalid:9092, kafka-2.invalid:9092 in")),
-        "{warned:?}"
-    );
+    let expected = "main: sink kafka: warning: events go to kafka-1.invalid:9092, kafka-2.invalid:9092 in";
+    assert!(matches!(&warned[..], [line] if line.contains(expected)), "{warned:?}");
     assert!(warnings("localhost:1").is_empty());
 }
 
 #[test]
 fn environment_variables_that_cannot_be_read_are_named() {
     use std::os::unix::ffi::OsStrExt;
+
     let value = std::ffi::OsStr::from_bytes(b"sqlite:\xff.db");
     for wrong in ["postbox=[".as_ref(), "postbox[a]=debug".as_ref(), "info,postbox=loud".as_ref(), value] {
         let folder = Folder::new().env("RUST_LOG", wrong);
@@ -220,6 +236,7 @@ fn environment_variables_that_cannot_be_read_are_named() {
         assert!(check.code == Some(2) && check.stdout.contains("RUST_LOG"), "{check:?}");
         assert!(!folder.file("postbox.db").exists());
     }
+
     for name in ["DATABASE_URL", "POSTBOX__SOURCE__URL"] {
         Folder::new().env(name, value).run(&["status"]).failed_with(2, &[name, "UTF-8"]);
     }
@@ -230,9 +247,11 @@ fn the_default_file_is_a_configuration_that_changes_nothing() {
     let folder = Folder::new();
     let default = folder.ok(&["config", "default"]).stdout;
     let printed = folder.ok(&["config", "print"]).stdout;
+
     let written = Folder::with_config(&default);
     assert_eq!(written.ok(&["config", "print"]).stdout, printed);
-    // What is printed can be used again.
+
+    // The output of `config print` is itself a valid configuration.
     let again = Folder::with_config(&printed);
     assert_eq!(again.ok(&["config", "print"]).stdout, printed);
 }
@@ -247,12 +266,13 @@ fn no_secret_is_in_any_output() {
                   options = { \"ssl.key.password\" = \"p@ss:/%word\" }\n";
     std::fs::write(folder.file("postbox.toml"), config).unwrap();
     let raw = Folder::new().env("DATABASE_URL", "postgres://relay:p@ss:/%word@127.0.0.1:1/shop");
-    for (folder, commands) in [(&folder, 6), (&raw, 6)] {
-        let all = [&["config", "print"][..], &["status"], &["check"], &["check", "--json"], &["migrate"], &["relay"]];
-        for command in &all[..commands] {
-            let ended = folder.run_until_first_error(command);
-            let said = ended.stdout + &ended.stderr;
-            assert!(!said.contains("%word") && !said.contains("p@ss"), "postbox {}: {said}", command.join(" "));
+
+    let commands = [&["config", "print"][..], &["status"], &["check"], &["check", "--json"], &["migrate"], &["relay"]];
+    for folder in [&folder, &raw] {
+        for command in commands {
+            let exited = folder.run_until_first_error(command);
+            let output = exited.stdout + &exited.stderr;
+            assert!(!output.contains("%word") && !output.contains("p@ss"), "postbox {}: {output}", command.join(" "));
         }
     }
 }
@@ -261,15 +281,15 @@ fn no_secret_is_in_any_output() {
 fn migrate_prints_what_it_would_run() {
     let sqlite = Folder::new().ok(&["migrate", "--print"]).stdout;
     assert!(sqlite.contains("CREATE TABLE") && sqlite.contains("postbox_outbox"), "{sqlite}");
+
     let postgres = Folder::new().env("DATABASE_URL", "postgres://h/d");
     let script = postgres.ok(&["migrate", "--print"]).stdout;
-    assert!(
-        script.contains("CREATE SCHEMA")
-            && ["DROP TABLE", "DROP SCHEMA", "DROP COLUMN"].iter().all(|drop| !script.contains(drop)),
-        "{script}"
-    );
+    let drops_something = ["DROP TABLE", "DROP SCHEMA", "DROP COLUMN"].iter().any(|drop| script.contains(drop));
+    assert!(script.contains("CREATE SCHEMA") && !drops_something, "{script}");
+
     let grants = postgres.ok(&["migrate", "--print", "--roles", "shop,shop_relay"]).stdout;
     assert!(grants.contains("\"shop_relay\"") && !grants.contains("CREATE TABLE"), "{grants}");
+
     Folder::new()
         .run(&["migrate", "--print", "--roles", "a,b"])
         .failed_with(2, &["roles is not supported by this source (SQLite)"]);

@@ -22,9 +22,11 @@ pub(crate) fn erase(folder: &Folder, aggregate: &str, more: &[&str]) -> Exited {
 #[track_caller]
 pub(crate) fn erase_unpublished(folder: &Folder, aggregate: &str) {
     erase(folder, aggregate, &["--yes"]).failed_with(1, &["not published or applied", "--discard"]);
+
     let erased = erase(folder, aggregate, &["--yes", "--discard"]);
     assert_eq!(erased.code, Some(0), "{erased:?}");
     erase(folder, aggregate, &["--yes"]).failed_with(3, &["stores no event"]);
+
     let log = folder.json(&["events", "log", "--json"]);
     assert!(log.as_array().unwrap().iter().any(|record| record["verb"] == "erase"), "{log}");
 }
@@ -36,11 +38,14 @@ fn publish(outbox: &Outbox, aggregate: [&str; 2], event_type: &str) {
 fn removes_one_aggregate_and_never_replays_it(outbox: &Outbox) {
     let folder = &outbox.folder;
     outbox.configure(PRINTS);
-    [["a", "o'1/x"], ["a", "o'1/x"]].into_iter().for_each(|aggregate| publish(outbox, aggregate, "order.placed"));
+    for _ in 0..2 {
+        publish(outbox, ["a", "o'1/x"], "order.placed");
+    }
     for [kind, id] in [["a", "o'1"], ["a", "O'1/x"], ["a/o'1/x", "1"]] {
         folder.ok(&["publish", kind, id, "order.placed", "1"]);
     }
     once(folder, 0, 5);
+
     erase(folder, "a", &["--yes"]).failed_with(2, &["TYPE/ID"]);
     erase(folder, "a/o'1/x", &[]).failed_with(2, &["outbox: 2 events", "--yes"]);
     assert!(erase(folder, "a/o'1/x", &["--dry-run"]).stdout.contains("outbox: 2 events"));
@@ -50,6 +55,7 @@ fn removes_one_aggregate_and_never_replays_it(outbox: &Outbox) {
     let record = &folder.json(&["events", "log", "--json"])[0];
     assert_eq!([&record["verb"], &record["why"], &record["selection"]], ["erase", "request 7", "--aggregate a/o'1/x"]);
     assert_eq!([&record["events"], &record["id"]], [&2.into(), &erased["places"][0]["record"]]);
+
     folder.ok(&["events", "replay", "--since", "1h", "--yes"]);
     assert!(!once(folder, 0, 3).stdout.contains("SECRET"));
     for file in ["postbox.db", "postbox.db-wal"].map(|name| std::fs::read(folder.file(name)).unwrap_or_default()) {
@@ -64,10 +70,15 @@ fn unpublished_events_need_consent(outbox: &Outbox) {
     erase_unpublished(folder, "order/never-read");
 
     publish(outbox, ["order", "replayed"], "order.placed");
-    ["unroutable", "order.placed"].into_iter().for_each(|event_type| publish(outbox, ["order", "dead"], event_type));
+    for event_type in ["unroutable", "order.placed"] {
+        publish(outbox, ["order", "dead"], event_type);
+    }
     once(folder, 3, 1);
     folder.ok(&["events", "replay", "--aggregate", "order/replayed", "--yes"]);
-    ["order/replayed", "order/dead"].into_iter().for_each(|aggregate| erase_unpublished(folder, aggregate));
+
+    for aggregate in ["order/replayed", "order/dead"] {
+        erase_unpublished(folder, aggregate);
+    }
     assert_eq!(outbox.number("SELECT (SELECT count(*) FROM postbox.outbox) + (SELECT count(*) FROM postbox.held)"), 0);
 
     publish(outbox, ["order", "dead"], "order.placed");
@@ -84,6 +95,7 @@ fn a_relay_forgets_the_events_that_it_has_read(outbox: &Outbox) {
     outbox.folder.ok(&["publish", "order", "other", "order.last", "2"]);
     let relay = outbox.folder.leading_relay();
     relay.stdout.wait_for("order.placed");
+
     assert_eq!(erase(&outbox.folder, "order/1", &["--yes", "--discard"]).code, Some(0));
     relay.stdout.wait_for("order.last");
     assert!(!relay.stdout.text().contains("SECRET"));
@@ -100,10 +112,11 @@ fn the_archive_keeps_only_other_aggregates_full_tier(outbox: &Outbox) {
     until("the events are archived", || outbox.number("SELECT count(*) FROM postbox.outbox") == 0);
     relay.stop();
 
-    let unaware = folder.shell(&format!(
+    let without_archive = folder.shell(&format!(
         "echo \"{PRINTS}\" > other.toml; postbox --config other.toml events erase --aggregate order/1 --yes"
     ));
-    unaware.failed_with(1, &["source.archive is not set"]);
+    without_archive.failed_with(1, &["source.archive is not set"]);
+
     assert!(erase(folder, "order/1", &["--yes"]).stdout.contains("1 in the archive"));
     let lines = folder.shell("gzip -dc archive/*/*; ls -A archive/*/ | grep part").stdout;
     assert!(lines.lines().count() == 1 && !lines.contains("SECRET"), "{lines}");
@@ -112,13 +125,18 @@ fn the_archive_keeps_only_other_aggregates_full_tier(outbox: &Outbox) {
 
 #[cfg(feature = "postgres-tests")]
 #[test]
-fn the_role_of_a_relay_is_told_which_role_to_use() {
+fn an_unprivileged_role_gets_a_hint() {
     let outbox = Outbox::postgres();
-    let (database, role) =
-        (outbox.database.as_deref().unwrap(), postbox_testkit::unique_name("relay").replace('-', "_"));
-    outbox.sql(&format!("CREATE ROLE {role} LOGIN; GRANT USAGE ON SCHEMA postbox TO {role}; GRANT SELECT ON ALL TABLES IN SCHEMA postbox TO {role}"));
+    let database = outbox.database.as_deref().unwrap();
+    let role = postbox_testkit::unique_name("relay").replace('-', "_");
+    outbox.sql(&format!(
+        "CREATE ROLE {role} LOGIN;
+         GRANT USAGE ON SCHEMA postbox TO {role};
+         GRANT SELECT ON ALL TABLES IN SCHEMA postbox TO {role}"
+    ));
     let port = postbox_testkit::services::Postgres::shared(postbox_testkit::services::PgVersion::installed()).port();
     let folder = Folder::new().env("DATABASE_URL", &format!("postgres://{role}@127.0.0.1:{port}/{database}"));
+
     erase(&folder, "order/1", &["--yes"]).failed_with(1, &["postbox migrate"]);
 }
 
@@ -135,8 +153,10 @@ fn the_outbox_on_mysql_is_erased() {
         folder.ok(&["publish", "order", id, event_type, "1"]);
     }
     once(&folder, 3, 2);
+
     assert!(erase(&folder, "order/a", &["--yes"]).stdout.contains("outbox: 1 event;"));
     erase_unpublished(&folder, "order/b");
+
     folder.ok(&["events", "replay", "--since", "1h", "--yes"]);
     assert!(once(&folder, 0, 1).stdout.contains(r#""aggregate_id":"A""#));
 }

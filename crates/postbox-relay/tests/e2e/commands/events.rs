@@ -1,4 +1,4 @@
-//! `postbox events`, beside a relay at work, as people on call use it.
+//! Runs `postbox events` to list, show, replay and discard events while a relay is running.
 
 use crate::support::harness::{Folder, until};
 use crate::support::postgres::{execute, migrated};
@@ -9,13 +9,14 @@ fn publish(folder: &Folder, aggregate: &str, event_type: &str, payload: &str) ->
     folder.ok(&["publish", "order", aggregate, event_type, payload]).stdout.trim().to_owned()
 }
 
-/// O8. Two commands at the same moment send each event once more each, with its id, marked, and in order.
-fn replayed_twice_at_once(folder: &Folder) {
+/// Each of two concurrent replays sends every event again: in order, with its original id and the `replay` header.
+fn concurrent_replays(folder: &Folder) {
     let relay = folder.leading_relay();
     let ids: Vec<String> =
         (0..12).map(|n| publish(folder, &(n % 3).to_string(), "order.moved", &n.to_string())).collect();
     relay.stdout.wait_until(|lines| lines.len() == 12);
     until("the events are recorded", || folder.json(&["events", "list", "--state", "pending", "--json"])[0].is_null());
+
     let replay = ["events", "replay", "--type", "order.*", "--yes"];
     let both: Vec<_> = (0..2).map(|_| folder.command(&replay).spawn().unwrap()).collect();
     for mut command in both {
@@ -23,127 +24,140 @@ fn replayed_twice_at_once(folder: &Folder) {
     }
     let next = publish(folder, "0", "order.paid", "12");
     let lines = relay.stdout.wait_until(|lines| lines.len() == 37);
-    let (mut times, mut runs) = (BTreeMap::<String, usize>::new(), BTreeMap::<(usize, String), Vec<u64>>::new());
+
+    let mut deliveries = BTreeMap::<String, usize>::new();
+    // The payloads by delivery (first, second or third) and aggregate.
+    let mut runs = BTreeMap::<(usize, String), Vec<u64>>::new();
     for line in &lines {
         let event: Value = serde_json::from_str(line).unwrap();
-        let (id, aggregate) = (event["id"].as_str().unwrap(), event["aggregate_id"].as_str().unwrap());
-        let time = times.entry(id.into()).or_default();
-        *time += 1;
-        assert_eq!(event["headers"]["replay"] == "true", *time > 1, "{line}");
-        runs.entry((*time, aggregate.into())).or_default().push(event["payload"].as_u64().unwrap());
+        let id = event["id"].as_str().unwrap();
+        let aggregate = event["aggregate_id"].as_str().unwrap();
+        let delivery = deliveries.entry(id.into()).or_default();
+        *delivery += 1;
+        assert_eq!(event["headers"]["replay"] == "true", *delivery > 1, "{line}");
+        runs.entry((*delivery, aggregate.into())).or_default().push(event["payload"].as_u64().unwrap());
     }
-    assert!(ids.iter().all(|id| times[id] == 3) && times[&next] == 1, "{times:?}");
+    assert!(ids.iter().all(|id| deliveries[id] == 3) && deliveries[&next] == 1, "{deliveries:?}");
     assert!(runs.values().all(|run| run.is_sorted()), "{runs:?}");
+
     relay.stop();
     let log = folder.json(&["events", "log", "--json"]);
     assert_eq!((log.as_array().unwrap().len(), &log[0]["events"], &log[0]["verb"]), (2, &12.into(), &"replay".into()));
 }
 
-/// A consumer of its own gets what another one had, in order, and nothing comes where it was.
+/// With `--to`, the target stream sends the events in order, and the original stream sends nothing.
 fn replayed_into_another_stream(folder: &Folder) {
     let stream = |name: &str| format!("[stream.{name}]\nsink = \"stdout\"\nroutes = [{{ topic = \"{name}\" }}]\n");
     let copy = stream("copy").replace("[{", "[{ event_type = \"note.*\", ignore = true }, {");
     std::fs::write(folder.file("postbox.toml"), stream("main") + &copy).unwrap();
     folder.ok(&["migrate"]);
+
     let ids: Vec<String> =
         (0..9).map(|n| publish(folder, &(n % 3).to_string(), "order.moved", &n.to_string())).collect();
     let relay = folder.relay(&[]);
     relay.stdout.wait_until(|lines| lines.len() == 18);
     let pending = || folder.json(&["events", "list", "--state", "pending", "--json"]);
     until("both streams have recorded the events", || pending()[0].is_null());
+
     let replay = ["events", "replay", "--type", "order.*", "--stream", "main", "--to", "copy"];
     let counted = folder.ok(&[&replay[..], &["--dry-run"]].concat()).stdout;
     assert!(counted.contains("9 published") && counted.contains("routes of copy"), "{counted}");
+
     folder.ok(&[&replay[..], &["--yes"]].concat());
     let lines = relay.stdout.wait_until(|lines| lines.len() == 27);
     let replayed = lines.iter().map(|line| serde_json::from_str::<Value>(line).unwrap());
     let replayed: Vec<Value> = replayed.filter(|event| event["headers"]["replay"] == "true").collect();
     assert!(replayed.iter().all(|event| event["destination"] == "copy"), "{replayed:?}");
     for (n, aggregate) in ["0", "1", "2"].into_iter().enumerate() {
-        let came = replayed.iter().filter(|event| event["aggregate_id"] == aggregate);
-        let came: Vec<&str> = came.map(|event| event["id"].as_str().unwrap()).collect();
-        assert_eq!(came, ids.iter().skip(n).step_by(3).collect::<Vec<_>>());
+        let delivered = replayed.iter().filter(|event| event["aggregate_id"] == aggregate);
+        let delivered: Vec<&str> = delivered.map(|event| event["id"].as_str().unwrap()).collect();
+        assert_eq!(delivered, ids.iter().skip(n).step_by(3).collect::<Vec<_>>());
     }
     relay.stop();
 }
 
-/// A consumer that begins now gets all that is new, and what was before when it asks for it: each event once, with no seam.
-fn history_comes_later(folder: &Folder) {
+/// A stream with `begin = "now"` sends new events. A replay then adds the older ones, without a gap or a duplicate.
+fn a_new_stream_is_backfilled(folder: &Folder) {
     let stream = |name: &str, begin: &str| {
         format!("[stream.{name}]\nsink = \"stdout\"\nbegin = \"{begin}\"\nroutes = [{{ topic = \"{name}\" }}]\n")
     };
     let write = |config: String| std::fs::write(folder.file("postbox.toml"), config).unwrap();
+
     write(stream("main", "oldest"));
     folder.ok(&["migrate"]);
     let relay = folder.leading_relay();
     let mut ids: Vec<String> = (0..5).map(|n| publish(folder, "1", "order.moved", &n.to_string())).collect();
     relay.stdout.wait_until(|lines| lines.len() == 5);
     relay.stop();
+
     write(stream("main", "oldest") + &stream("new", "now"));
     let relay = folder.leading_relay();
-    let told = |state: &str| {
+    let count_in_state = |state: &str| {
         folder.json(&["events", "list", "--stream", "new", "--state", state, "--json"]).as_array().unwrap().len()
     };
-    until("the new stream has begun", || told("skipped") == 5);
+    until("the new stream has begun", || count_in_state("skipped") == 5);
     ids.extend((5..8).map(|n| publish(folder, "1", "order.moved", &n.to_string())));
-    until("it has what is new", || told("published") == 3);
+    until("the new events are published", || count_in_state("published") == 3);
+
     let replay = ["events", "replay", "--state", "skipped", "--stream", "new", "--yes", "--json"];
     assert_eq!(folder.json(&replay)["meant"]["skipped"], 5);
     let lines = relay.stdout.wait_until(|lines| lines.len() == 11);
     let events = lines.iter().map(|line| serde_json::from_str::<Value>(line).unwrap());
-    let mut came: Vec<String> = events
+    let mut delivered: Vec<String> = events
         .filter(|event| event["destination"] == "new")
         .map(|event| event["id"].as_str().unwrap().into())
         .collect();
-    assert_eq!(came[3..], ids[..5], "in order");
-    came.sort();
+    assert_eq!(delivered[3..], ids[..5], "in order");
+    delivered.sort();
     ids.sort();
-    assert_eq!(came, ids, "each once");
-    folder.run(&replay).failed_with(3, &[]); // one that was broken off goes on where it ended
-    folder.run(&["events", "replay", "--since", "1d", "--to", "new", "--yes"]).failed_with(3, &[]); // nothing comes twice
+    assert_eq!(delivered, ids, "each once");
+
+    folder.run(&replay).failed_with(3, &[]); // a repeated command skips the events that it has replayed
+    folder.run(&["events", "replay", "--since", "1d", "--to", "new", "--yes"]).failed_with(3, &[]); // no duplicates
     relay.stop();
 }
 
 #[cfg(feature = "postgres-tests")]
 #[test]
-fn a_new_consumer_gets_its_history_without_a_seam_on_postgresql() {
-    history_comes_later(&migrated().0);
+fn a_new_stream_is_backfilled_on_postgresql() {
+    a_new_stream_is_backfilled(&migrated().0);
 }
 
 #[test]
-fn a_new_consumer_gets_its_history_without_a_seam_on_sqlite() {
-    history_comes_later(&Folder::new());
+fn a_new_stream_is_backfilled_on_sqlite() {
+    a_new_stream_is_backfilled(&Folder::new());
 }
 
 #[cfg(feature = "postgres-tests")]
 #[test]
-fn a_replay_into_another_stream_goes_there_alone_on_postgresql() {
+fn replay_into_another_stream_on_postgresql() {
     replayed_into_another_stream(&migrated().0);
 }
 
 #[test]
-fn a_replay_into_another_stream_goes_there_alone_on_sqlite() {
+fn replay_into_another_stream_on_sqlite() {
     replayed_into_another_stream(&Folder::new());
 }
 
 #[cfg(feature = "postgres-tests")]
 #[test]
-fn replayed_twice_at_once_each_event_comes_once_more_for_each_on_postgresql() {
-    replayed_twice_at_once(&migrated().0);
+fn concurrent_replays_on_postgresql() {
+    concurrent_replays(&migrated().0);
 }
 
 #[test]
-fn replayed_twice_at_once_each_event_comes_once_more_for_each_on_sqlite() {
-    replayed_twice_at_once(&Folder::new());
+fn concurrent_replays_on_sqlite() {
+    concurrent_replays(&Folder::new());
 }
 
-/// What retention has removed goes out once more from the archive, marked and in order.
+/// Events that retention has removed are sent again from the archive, in order and with the `replay` header.
 #[cfg(feature = "postgres-tests")]
 #[test]
 fn archived_events_are_replayed_by_a_command() {
     let (folder, database) = migrated();
     let replay = ["events", "replay", "--archive", "--type", "order.*", "--yes"];
     folder.run(&replay).failed_with(2, &["source.archive is not set"]);
+
     let archive = folder.file("archive");
     let folder = folder.env("POSTBOX__SOURCE__RETENTION", "1s").env("POSTBOX__SOURCE__ARCHIVE", &archive);
     folder.ok(&["migrate"]);
@@ -151,46 +165,48 @@ fn archived_events_are_replayed_by_a_command() {
     assert!(check.stdout.contains("FAIL  archive ") && check.stdout.contains("create the folder"), "{}", check.stdout);
     std::fs::create_dir(&archive).unwrap();
     folder.ok(&["check"]);
+
     let relay = folder.leading_relay();
     let ids: Vec<String> =
         (0..9).map(|n| publish(&folder, &(n % 3).to_string(), "order.moved", &n.to_string())).collect();
     relay.stdout.wait_until(|lines| lines.len() == 9);
     let left = || execute(&database, "SELECT count(*) FROM postbox.outbox")[0][0].clone();
     until("retention has removed them", || left().as_deref() == Some("0"));
+
     folder.ok(&replay);
     let lines = relay.stdout.wait_until(|lines| lines.len() == 18);
-    let again: Vec<Value> = lines[9..].iter().map(|line| serde_json::from_str(line).unwrap()).collect();
-    assert!(again.iter().all(|event| event["headers"]["replay"] == "true"), "{again:?}");
+    let replayed: Vec<Value> = lines[9..].iter().map(|line| serde_json::from_str(line).unwrap()).collect();
+    assert!(replayed.iter().all(|event| event["headers"]["replay"] == "true"), "{replayed:?}");
     for (n, aggregate) in ["0", "1", "2"].into_iter().enumerate() {
-        let came = again.iter().filter(|event| event["aggregate_id"] == aggregate);
-        let came: Vec<&str> = came.map(|event| event["id"].as_str().unwrap()).collect();
-        assert_eq!(came, ids.iter().skip(n).step_by(3).collect::<Vec<_>>());
+        let delivered = replayed.iter().filter(|event| event["aggregate_id"] == aggregate);
+        let delivered: Vec<&str> = delivered.map(|event| event["id"].as_str().unwrap()).collect();
+        assert_eq!(delivered, ids.iter().skip(n).step_by(3).collect::<Vec<_>>());
     }
     assert_eq!(folder.json(&["events", "log", "--json"])[0]["selection"], "--type order.* --archive");
     relay.stop();
+
     let new = "[stream.main]\nsink = \"stdout\"\n[stream.new]\nsink = \"stdout\"\nroutes = [{ topic = \"new\" }]\n";
     std::fs::write(folder.file("postbox.toml"), new).unwrap();
     let relay = folder.leading_relay();
     until("the new stream has begun", || folder.json(&["status", "--json"]).as_array().unwrap().len() == 2);
+
     folder.ok(&["events", "replay", "--archive", "--since", "1h", "--to", "new", "--yes"]);
     let lines = relay.stdout.wait_until(|lines| lines.len() == 9);
     assert!(lines.iter().all(|line| line.contains("\"destination\":\"new\"")), "{lines:?}");
     relay.stop();
 }
 
-/// What is asked for is found by each way to name it; what cannot be done says why, and changes nothing.
+/// Each filter finds its events. An invalid command explains its error and changes nothing.
 fn events_are_found_and_shown(folder: &Folder) {
-    std::fs::write(
-        folder.file("postbox.toml"),
-        "[stream.main]\nroutes = [{ event_type = \"order.*\", topic = \"t\" }]\n",
-    )
-    .unwrap();
+    let config = "[stream.main]\nroutes = [{ event_type = \"order.*\", topic = \"t\" }]\n";
+    std::fs::write(folder.file("postbox.toml"), config).unwrap();
     let relay = folder.leading_relay();
     let dead = publish(folder, "a/1", "invoice.sent", "1");
     let published = publish(folder, "b", "order.paid", "{\"total\": 10}");
     let dead_now = || folder.json(&["events", "list", "--state", "dead", "--json"]).as_array().unwrap().len() == 1;
-    until("it is dead", dead_now);
-    until("it is published", || folder.json(&["trace", &published, "--json"])[0]["state"] == "published");
+    until("the event is dead", dead_now);
+    until("the event is published", || folder.json(&["trace", &published, "--json"])[0]["state"] == "published");
+
     for (selection, found) in [
         (vec![], vec![&published, &dead]),
         (vec![dead.as_str()], vec![&dead]),
@@ -207,11 +223,14 @@ fn events_are_found_and_shown(folder: &Folder) {
             listed.as_array().unwrap().iter().map(|event| event["event_id"].as_str().unwrap()).collect();
         assert_eq!(ids, found, "{args:?}");
     }
+
     let shown = folder.json(&["events", "show", &published, "--json"]);
     assert_eq!((&shown["payload"], &shown["streams"][0]["state"]), (&"{\"total\": 10}".into(), &"published".into()));
     assert!(folder.ok(&["events", "show", &published]).stdout.ends_with("{\"total\": 10}\n"));
+
     let counted = folder.json(&["events", "retry", "--dry-run", "--json"]);
     assert_eq!((&counted["meant"]["dead"], &counted["changed"]), (&1.into(), &0.into()));
+
     let unknown = "01a2836a-0000-7000-8000-000000000000";
     folder.run(&["events", "show", unknown]).failed_with(3, &["no event"]);
     folder.run(&["events", "retry", unknown, "--yes"]).failed_with(3, &["no matching event"]);
@@ -221,6 +240,7 @@ fn events_are_found_and_shown(folder: &Folder) {
     folder.run(&["events", "list", "--since", "lately"]).failed_with(2, &["2h"]);
     folder.run(&["events", "replay", &published, "--to", "none", "--yes"]).failed_with(1, &["use one of: main"]);
     assert_eq!(folder.json(&["events", "log", "--json"]).as_array().unwrap().len(), 0, "nothing was changed");
+
     folder.ok(&["events", "discard", &dead, "--yes", "--why", "a test"]);
     let trace = folder.json(&["trace", &dead, "--json"])[0].clone();
     assert_eq!(trace["state"], "discarded");
@@ -232,11 +252,11 @@ fn events_are_found_and_shown(folder: &Folder) {
 
 #[cfg(feature = "postgres-tests")]
 #[test]
-fn events_are_found_shown_and_given_up_on_postgresql() {
+fn list_show_and_discard_on_postgresql() {
     events_are_found_and_shown(&migrated().0);
 }
 
 #[test]
-fn events_are_found_shown_and_given_up_on_sqlite() {
+fn list_show_and_discard_on_sqlite() {
     events_are_found_and_shown(&Folder::new());
 }

@@ -1,4 +1,5 @@
-//! The on-call story through the command line: find a failed event, see its attempts, pause, repair and resume.
+//! An on-call scenario on the command line: find a failed event, see its attempts, pause, repair and resume. The tests of
+//! the other sources run the same scenario through [`play`].
 
 use crate::support::harness::{Folder, until};
 use crate::support::outbox::{Outbox, on_both_databases};
@@ -65,6 +66,7 @@ pub(crate) fn play(folder: &Folder, receiver: &Receiver, publish: impl Fn(&str, 
     let status = || folder.json(&["status", "--json"])[0].take();
     let list =
         |filters: &[&str]| folder.json(&[&["events", "list", "--json"], filters].concat()).as_array().unwrap().clone();
+
     let relay = folder.leading_relay();
     publish("a", "13", "it's 100%_é");
     publish("b", "913", "other");
@@ -73,6 +75,7 @@ pub(crate) fn play(folder: &Folder, receiver: &Receiver, publish: impl Fn(&str, 
     let header = "correlation_id=it's 100%_é";
     let [found] = &list(&["--header", header])[..] else { panic!("{:?}", list(&["--header", header])) };
     assert_eq!((&found["aggregate_id"], &found["state"]), (&"a".into(), &"dead".into()));
+
     for (filters, count) in [
         (&["--header", "correlation_id=OTHER"][..], 0),
         (&["--header", "correlation_id=othe"], 0),
@@ -84,9 +87,11 @@ pub(crate) fn play(folder: &Folder, receiver: &Receiver, publish: impl Fn(&str, 
     ] {
         assert_eq!(list(filters).len(), count, "{filters:?}");
     }
+
     let id = found["event_id"].as_str().unwrap();
     let failures = folder.json(&["events", "show", id, "--json"])["failures"].take();
-    assert_eq!(Vec::from_iter(failures.as_array().unwrap().iter().map(|failure| &failure["state"])), ["retry", "dead"]);
+    let states = Vec::from_iter(failures.as_array().unwrap().iter().map(|failure| &failure["state"]));
+    assert_eq!(states, ["retry", "dead"]);
     assert!(failures[0]["error"].as_str().unwrap().contains("422") && failures[0]["relay"].is_string(), "{failures}");
     assert!(folder.ok(&["events", "show", id]).stdout.contains("FAILED AT"));
 
@@ -94,12 +99,12 @@ pub(crate) fn play(folder: &Folder, receiver: &Receiver, publish: impl Fn(&str, 
     folder.ok(&["pause", "--why", "deploying a fix"]);
     assert!(folder.json(&["pause", "--json"])["record"].is_null());
     relay.stderr.wait_for("stream paused");
+
     receiver.fix();
-    assert_eq!(
-        folder.json(&["events", "retry", "--header", header, "--error", "413", "--yes", "--json"])["changed"],
-        1
-    );
+    let retried = folder.json(&["events", "retry", "--header", header, "--error", "413", "--yes", "--json"]);
+    assert_eq!(retried["changed"], 1);
     publish("a", "2", "later");
+
     relay.stop();
     let relay = folder.leading_relay();
     relay.stderr.wait_for("stream paused");
@@ -111,6 +116,7 @@ pub(crate) fn play(folder: &Folder, receiver: &Receiver, publish: impl Fn(&str, 
     until("both arrive", || receiver.accepted().len() >= 2);
     assert_eq!(receiver.accepted()[..2], ["13", "2"]);
     assert_eq!((status()["paused"].take(), status()["dead"].take()), (Value::Null, 1.into()));
+
     let log = folder.json(&["events", "log", "--json"]);
     assert_eq!([0, 1, 2].map(|n| log[n]["verb"].clone()), ["resume", "retry", "pause"]);
     assert!(log[1]["selection"].as_str().unwrap().contains("--header correlation_id="), "{log}");
@@ -119,6 +125,7 @@ pub(crate) fn play(folder: &Folder, receiver: &Receiver, publish: impl Fn(&str, 
     publish("b", "500", "same aggregate");
     publish("c", "500", "another aggregate");
     until("both are failing", || status()["retry"] == 2);
+
     folder.ok(&["pause"]);
     relay.stop();
     let retried = folder.json(&["events", "retry", "--state", "dead", "--yes", "--json"]);
@@ -141,6 +148,7 @@ on_both_databases! {
 fn an_operator_finds_and_repairs_an_event(outbox: &Outbox) {
     let receiver = Receiver::start();
     outbox.configure(&format!("[stream.main]\n{}", receiver.stream_keys()));
+
     play(&outbox.folder, &receiver, |aggregate, payload, correlation_id| {
         let row = row(aggregate, payload, correlation_id);
         outbox.sql(&format!(
@@ -155,10 +163,12 @@ fn the_history_of_attempts_is_bounded(outbox: &Outbox) {
     let keys = webhook_keys(&Receiver::start().url);
     outbox
         .configure(&format!("[stream.main]\n{keys}retry = {{ base = '1ms', pause_max = '1ms', attempts_max = 100 }}"));
+
     // An invalid URL uses an attempt at each try.
     let id = outbox.folder.ok(&["publish", "order", "1", "order.placed", "1", "--destination", "http://"]).stdout;
     let _relay = outbox.folder.leading_relay();
     outbox.wait_for("dead", 1);
+
     let failures = outbox.folder.json(&["events", "show", id.trim(), "--json"])["failures"].take();
     assert_eq!((failures.as_array().unwrap().len(), &failures[19]["attempts"]), (20, &100.into()));
     assert!(outbox.number("SELECT max(length(history)) FROM postbox.held") <= 8_000);

@@ -1,8 +1,9 @@
-//! Input as people really type and save it.
+//! Checks that postbox accepts common variations of its input: spellings, units, encodings and other tools' URLs.
 
 use crate::support::harness::{Folder, until};
 use crate::support::postgres::{execute, fresh, migrated};
 use crate::table::messages;
+use postbox_testkit::services::{PgVersion, Postgres};
 use serde_json::json;
 
 const BOM: &str = "\u{feff}";
@@ -21,11 +22,13 @@ fn headers_of_a_plain_insert_are_delivered_or_can_be_repaired() {
         r#"{"tenant_id":7,"test":true,"correlation_id":null,"schema_version":"2","Content-Type":"application/json"}"#,
     );
     let refused = insert(r#"{"event_type":"other","kept":"1"}"#);
+
     let relay = folder.leading_relay();
     let expected = json!({
         "event_id": id, "event_type": "b", "aggregate_type": "a", "schema_version": "2", "tenant_id": "7", "test": "true"
     });
     assert_eq!(messages(&relay, 1)[0]["headers"], expected);
+
     let dead = || folder.json(&["events", "list", "--state", "DEAD", "--json"]);
     until("the event is dead", || dead()[0]["event_id"] == refused);
     assert!(dead()[0]["error"].as_str().unwrap().contains("\"event_type\" is reserved"));
@@ -41,8 +44,8 @@ fn headers_of_a_plain_insert_are_delivered_or_can_be_repaired() {
 #[test]
 fn the_schema_in_a_prisma_url_does_not_move_ours() {
     let (folder, database) = fresh();
-    let url =
-        postbox_testkit::services::Postgres::shared(postbox_testkit::services::PgVersion::installed()).url(&database);
+    let url = Postgres::shared(PgVersion::installed()).url(&database);
+
     folder.env("DATABASE_URL", &format!("{url}?schema=public&connection_limit=5")).ok(&["migrate"]);
     assert_eq!(execute(&database, "SELECT count(*) FROM postbox.outbox")[0][0].as_deref(), Some("0"));
 }
@@ -63,6 +66,7 @@ fn a_configuration_may_use_the_usual_spellings() {
         options = { "linger.ms" = 10, compression.type = "lz4", ssl.key.password = 424242 }"#;
     let variables = [("POSTBOX__STREAM__MAIN__DEAD".to_owned(), "Block".to_owned())];
     let folder = Folder::with_config(config).env(&variables[0].0, &variables[0].1);
+
     let settings = postbox_relay::config::Settings::load(Some(&folder.file("postbox.toml")), &variables.into());
     let settings = format!("{:?}", settings.unwrap());
     for value in
@@ -70,6 +74,7 @@ fn a_configuration_may_use_the_usual_spellings() {
     {
         assert!(settings.contains(value), "no {value} in {settings}");
     }
+
     let printed = folder.ok(&["config", "print"]).stdout;
     assert!(
         printed.contains("sink = \"kafka\"") && printed.contains("brokers") && !printed.contains("424242"),
@@ -97,6 +102,7 @@ fn a_time_without_a_zone_names_the_zone_that_was_used() {
     let columns = "aggregate_type, aggregate_id, event_type, created_at";
     let rows = "('a', 'early', 'b', '2026-12-24 14:59Z'), ('a', 'late', 'b', '2026-12-24 15:00Z')";
     execute(&database, &format!("INSERT INTO postbox.outbox ({columns}) VALUES {rows}"));
+
     let listed = folder.env("TZ", "JST-9").ok(&["events", "list", "--since", "2026-12-25"]);
     assert!(listed.stdout.contains("late") && !listed.stdout.contains("early"), "{listed:?}");
     assert!(listed.stderr.contains("using UTC+09, which gives 2026-12-24T15:00:00Z"), "{listed:?}");
@@ -107,17 +113,19 @@ fn a_byte_order_mark_is_ignored() {
     let folder = Folder::new();
     std::fs::create_dir(folder.file("schemas")).unwrap();
     let config = format!("{BOM}source.url_file = 'url'\r\nschemas.dir = 'schemas'\r\n");
-    std::fs::write(folder.file("postbox.toml"), Vec::from_iter(config.encode_utf16().flat_map(u16::to_le_bytes)))
-        .unwrap();
+    let utf16 = Vec::from_iter(config.encode_utf16().flat_map(u16::to_le_bytes));
+    std::fs::write(folder.file("postbox.toml"), utf16).unwrap();
     let schema = "schemas/order.placed.1.json";
     for (name, text) in [("url", "sqlite:shop.db\r\n"), (schema, r#"{"required": ["n"]}"#), ("payload", r#"{"n": 1}"#)]
     {
         std::fs::write(folder.file(name), format!("{BOM}{text}")).unwrap();
     }
+
     folder.ok(&["migrate"]);
     folder.ok(&["schema", "check", schema, schema]);
     let published = folder.run_with_stdin(&["publish", "order", "1", "order.placed", "-"], "payload");
     assert!(published.code == Some(0) && folder.file("shop.db").exists(), "{published:?}");
+
     let relay = folder.leading_relay();
     assert_eq!(messages(&relay, 1)[0]["payload"], json!({ "n": 1 }));
     relay.stop();
@@ -133,8 +141,10 @@ fn variables_that_have_no_effect_cause_a_warning() {
     {
         assert!(warnings.contains(words), "{warnings}");
     }
+
     let overridden = folder.env("POSTBOX__SOURCE__PASSWORD", "${PW}");
     assert!(!overridden.ok(&["config", "print"]).stderr.contains("source.password"));
+
     let mistyped = Folder::new().env("POSTBOX_SOURCE_URL", "sqlite:shop.db");
     mistyped.run(&["status"]).failed_with(2, &["did you mean POSTBOX__SOURCE__URL"]);
 }
@@ -144,6 +154,7 @@ fn the_relay_exits_when_its_reader_does() {
     let folder = Folder::new();
     folder.ok(&["migrate"]);
     let id = folder.ok(&["publish", "order", "1", "order.placed", "{}"]).stdout;
+
     let piped = folder.shell("(timeout 170 postbox relay; echo \"exit $?\" >&2) | head -n 1");
     assert!(piped.stdout.contains(id.trim()), "{piped:?}");
     piped.failed_with(0, &["standard output is closed", "exit 1\n"]);
@@ -153,8 +164,10 @@ fn the_relay_exits_when_its_reader_does() {
 fn a_missing_database_url_or_sink_is_pointed_out() {
     let folder = Folder::new();
     folder.run(&["status"]).failed_with(1, &["no database is configured", "DATABASE_URL"]);
+
     assert!(folder.ok(&["migrate"]).stderr.contains("uses sqlite:postbox.db"));
     assert!(!folder.ok(&["status"]).stderr.contains("no database is configured"));
+
     let relay = folder.env("DATABASE_URL", "sqlite:postbox.db").leading_relay();
     relay.stderr.wait_for("stream main has no sink");
     relay.stop();
@@ -169,10 +182,12 @@ fn numbers_and_lists_may_be_written_as_strings() {
         let folder = Folder::with_config(config);
         postbox_relay::config::Settings::load(Some(&folder.file("postbox.toml")), &Default::default())
     };
+
     let settings = format!("{:?}", load(config).unwrap());
     for value in ["rate_max: Some(10.0)", "concurrency: Some(4)", "attempts_max: 5"] {
         assert!(settings.contains(value), "{value}: {settings}");
     }
+
     for (value, problem) in [("600/min", "events per second"), ("5", "a string, but expected")] {
         let error = load(&config.replace(&format!("\"{value}\""), "\"many\"")).unwrap_err().to_string();
         assert!(error.contains(problem), "{error}");
@@ -180,11 +195,13 @@ fn numbers_and_lists_may_be_written_as_strings() {
 }
 
 #[test]
-fn days_have_names_and_yes_has_a_letter() {
+fn day_names_and_the_short_yes_flag_are_accepted() {
     let (folder, database) = migrated();
     execute(&database, "SELECT postbox.publish('a', '1', 'b', '1')");
+
     let count = |flag, day| folder.json(&["events", "list", flag, day, "--json"]).as_array().unwrap().len();
     assert_eq!([count("--since", "Yesterday"), count("--until", "yesterday"), count("--until", "now")], [1, 0, 1]);
+
     let relay = folder.leading_relay();
     messages(&relay, 1);
     relay.stop();

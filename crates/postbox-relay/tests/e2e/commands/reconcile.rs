@@ -53,24 +53,29 @@ fn finds_what_the_consumer_lacks(folder: &Folder, write: impl Fn(&[&str])) {
         consumer.sql(&format!("INSERT INTO postbox.inbox (event_id, consumer) VALUES ('{id}', 'billing')"));
         id
     };
+
     folder.ok(&["migrate"]);
     let relay = folder.leading_relay();
     write(&["order.placed", "bad", "order.placed", "noise", "order.placed"]);
     let lines = relay.stdout.wait_until(|lines| lines.len() == 3);
-    until("all are recorded", || is_drained(folder) && folder.json(&["status", "--json"])[0]["dead"] == 1);
+    until("all events are settled", || is_drained(folder) && folder.json(&["status", "--json"])[0]["dead"] == 1);
     relay.stop();
     write(&["order.placed"]);
-    [&lines[0], &lines[2]].into_iter().for_each(|line| _ = accept(line));
+    accept(&lines[0]);
+    accept(&lines[2]);
 
     let report = reconcile(folder, 3, &inbox);
     assert_eq!(report["streams"][0]["excluded"], json!({ "dead": 1, "filtered": 1, "pending": 1 }));
+
     folder.run(&[&["reconcile", "--resend"][..], &inbox].concat()).failed_with(2, &["1 missing", "--yes"]);
     reconcile(folder, 3, &[&inbox[..], &["--resend", "--yes"]].concat());
     assert_eq!(reconcile(folder, 0, &inbox)["streams"][0]["excluded"]["replay"], 1);
+
     let relay = folder.leading_relay();
-    let ids = Vec::from_iter(relay.stdout.wait_until(|lines| lines.len() == 2).iter().map(|line| accept(line)));
+    let resent = relay.stdout.wait_until(|lines| lines.len() == 2);
+    let ids = Vec::from_iter(resent.iter().map(|line| accept(line)));
     assert!(missing(&report).len() == 1 && ids.contains(&missing(&report)[0].into()), "{report}");
-    until("all are recorded", || is_drained(folder) && reconcile(folder, 0, &inbox)["streams"][0]["found"] == 4);
+    until("all events are settled", || is_drained(folder) && reconcile(folder, 0, &inbox)["streams"][0]["found"] == 4);
     assert!(reconcile(folder, 4, &[]).to_string().contains("--inbox"), "stdout cannot be read");
 }
 
@@ -87,24 +92,26 @@ fn a_table_and_an_event_store() {
     for kind in ["table", "event_store"] {
         let (folder, database) = fresh();
         execute(&database, TABLE);
-        std::fs::write(
-            folder.file("postbox.toml"),
-            format!("source.type = '{kind}'\nsource.{kind}.name = 'outbox'\n{PRINT}"),
-        )
-        .unwrap();
+        let config = format!("source.type = '{kind}'\nsource.{kind}.name = 'outbox'\n{PRINT}");
+        std::fs::write(folder.file("postbox.toml"), config).unwrap();
+
         finds_what_the_consumer_lacks(&folder.env(lease::VARIABLE, lease::LONG), |types| {
-            drop(execute(&database, &insert("outbox", types)))
+            execute(&database, &insert("outbox", types));
         });
     }
 }
 
 #[test]
 fn the_outbox_on_mysql() {
-    let (server, database) = (MariaDb::shared(), MariaDb::shared().create_database());
+    let server = MariaDb::shared();
+    let database = MariaDb::shared().create_database();
     let folder = Folder::with_config(PRINT)
         .env("DATABASE_URL", &server.url(&database))
         .env("POSTBOX__SOURCE__SCHEMA", &database);
-    let write = |types: &[&str]| drop(server.run("root", &insert(&format!("{database}.outbox"), types)).unwrap());
+
+    let write = |types: &[&str]| {
+        server.run("root", &insert(&format!("{database}.outbox"), types)).unwrap();
+    };
     finds_what_the_consumer_lacks(&folder.env(lease::VARIABLE, lease::LONG), write);
 }
 
@@ -116,7 +123,10 @@ fn the_rows_of_a_wal_source() {
         format!("source.type = 'wal'\nsource.wal = {{ table = 'outbox', allow_unbounded_wal = true }}\n{PRINT}");
     let folder =
         Folder::with_config(&config).env("DATABASE_URL", &server.admin_url()).env(lease::VARIABLE, lease::LONG);
-    finds_what_the_consumer_lacks(&folder, |types| drop(server.execute("postgres", &insert("outbox", types)).unwrap()));
+
+    finds_what_the_consumer_lacks(&folder, |types| {
+        server.execute("postgres", &insert("outbox", types)).unwrap();
+    });
 }
 
 #[test]
@@ -127,25 +137,30 @@ fn an_inbox_on_postgres_or_mysql() {
     let relay = outbox.folder.leading_relay();
     outbox.wait_for("pending", 0);
     relay.stop();
-    let ((on_postgres, database), mysql) = (fresh(), MariaDb::shared());
+
+    let (on_postgres, database) = fresh();
+    let mysql = MariaDb::shared();
     let schema = mysql.create_database();
     let url = Postgres::shared(PgVersion::installed()).url(&database);
     on_postgres.ok(&["migrate", "inbox"]);
     execute(&database, &format!("SELECT postbox.accept('billing', '{}')", ids[0]));
+
     Folder::new()
         .env("DATABASE_URL", &mysql.url(&schema))
         .env("POSTBOX__SOURCE__SCHEMA", &schema)
         .ok(&["migrate", "inbox"]);
     let id = ids[0].replace('-', "");
     mysql.run("root", &format!("INSERT INTO {schema}.inbox VALUES (X'{id}', 'billing', utc_timestamp(), 0)")).unwrap();
+
     for (url, schema) in [(&*url, "postbox"), (&mysql.url(&schema), &schema)] {
         let report = reconcile(&outbox.folder, 3, &["--inbox", url, "--inbox-schema", schema, "--consumer", "billing"]);
         assert_eq!(missing(&report), [&ids[1]]);
     }
+
     execute(&database, "SELECT postbox.accept_newer('billing', 'order', '1', 1)");
-    assert!(
-        reconcile(&outbox.folder, 4, &["--inbox", &url, "--consumer", "billing"]).to_string().contains("version guard")
-    );
+    let report = reconcile(&outbox.folder, 4, &["--inbox", &url, "--consumer", "billing"]);
+    assert!(report.to_string().contains("version guard"));
+
     outbox.folder.run(&["reconcile", "--since", "1h", "--until", "2h"]).failed_with(2, &["the period is empty"]);
 }
 
@@ -155,6 +170,7 @@ fn delivered(sink: &str, route: &str, options: &str, count: usize) -> (Outbox, V
     outbox.configure(&format!(
         "[stream.main]\nsink = '{sink}'\nroutes = [{{ {route} }}]\n[stream.main.{sink}]\n{options}"
     ));
+
     let ids = Vec::from_iter((0..count).map(|_| outbox.publish("order.placed")));
     drain(&outbox);
     (outbox, ids)
@@ -173,21 +189,26 @@ fn drain(outbox: &Outbox) {
 /// `lose` removes exactly these events from the destination.
 fn finds_and_resends(outbox: &Outbox, lost: &[String], lose: impl FnOnce()) {
     assert_eq!(reconcile(&outbox.folder, 0, &[])["streams"][0]["found"], 3);
+
     lose();
     assert_eq!(missing(&reconcile(&outbox.folder, 3, &["--resend", "--yes"])), lost);
+
     drain(outbox);
     assert!(outbox.folder.ok(&["reconcile", "--since", "1h"]).stdout.contains("main: complete: found 3 of 3 events"));
 }
 
 #[test]
 fn a_redis_stream() {
-    let (runtime, server) = (Runtime::new().unwrap(), redis::Redis::shared().unwrap());
+    let runtime = Runtime::new().unwrap();
+    let server = redis::Redis::shared().unwrap();
     let run = |command: &str| runtime.block_on(server.run::<::redis::Value>(command)).unwrap();
     let stream = runtime.block_on(redis::Stream::shared()).unwrap();
     let (outbox, ids) = to_target("redis", &stream, "");
     let entries: Vec<(String, ::redis::Value)> =
         runtime.block_on(server.run(&format!("XRANGE {} - +", stream.topic()))).unwrap();
-    finds_and_resends(&outbox, &ids[1..2], || drop(run(&format!("XDEL {} {}", stream.topic(), entries[1].0))));
+    finds_and_resends(&outbox, &ids[1..2], || {
+        run(&format!("XDEL {} {}", stream.topic(), entries[1].0));
+    });
 
     let stream = runtime.block_on(redis::Stream::shared()).unwrap();
     let (outbox, _) = to_target("redis", &stream, "");
@@ -214,7 +235,9 @@ fn entries_deleted_from_the_middle_of_a_redis_stream_are_missing() {
     drain(&outbox);
 
     let entries: Vec<(String, ::redis::Value)> = runtime.block_on(server.run(&format!("XRANGE {key} - +"))).unwrap();
-    entries[40..43].iter().for_each(|(id, _)| run(format!("XDEL {key} {id}")));
+    for (id, _) in &entries[40..43] {
+        run(format!("XDEL {key} {id}"));
+    }
     assert_eq!(missing(&reconcile(&outbox.folder, 3, &["--resend", "--yes"])).len(), 3);
 
     drain(&outbox);
@@ -241,7 +264,9 @@ fn a_message_deleted_from_the_middle_of_a_limited_nats_stream_is_missing() {
 fn thousands_of_events_are_resent_from_a_table_without_statistics() {
     let outbox = Outbox::postgres();
     outbox.configure(PRINT);
-    (0..6).for_each(|bin| outbox.sql(&format!("ALTER TABLE postbox.outbox_{bin} SET (autovacuum_enabled = off)")));
+    for bin in 0..6 {
+        outbox.sql(&format!("ALTER TABLE postbox.outbox_{bin} SET (autovacuum_enabled = off)"));
+    }
     outbox.sql(&insert("postbox.outbox", &vec!["order.placed"; 20_000]));
     crate::relay::once::once(&outbox.folder, 0, 20_000);
 
@@ -262,6 +287,7 @@ fn a_nats_stream() {
     let (outbox, ids) = to_target("nats", &stream, "");
     finds_and_resends(&outbox, &ids[1..2], || assert!(runtime.block_on(stream.stream.delete_message(2)).unwrap()));
     assert_eq!(runtime.block_on(stream.stream.get_info()).unwrap().state.consumer_count, 0);
+
     for (config, unverifiable) in [
         (Config { max_messages: 1, ..Config::default() }, 2),
         (Config { retention: RetentionPolicy::WorkQueue, ..Config::default() }, 3),
@@ -276,23 +302,27 @@ fn the_table_of_the_postgres_sink() {
     let runtime = Runtime::new().unwrap();
     let table = runtime.block_on(postgres::Table::shared()).unwrap();
     let (outbox, ids) = to_target("postgres", &table, "");
+
     let delete = format!("DELETE FROM received_events WHERE event_id = '{}'", ids[1]);
     finds_and_resends(&outbox, &ids[1..2], || runtime.block_on(table.client.batch_execute(&delete)).unwrap());
 }
 
 #[test]
 fn a_kafka_topic_with_each_envelope() {
-    let (broker, runtime) = (Kafka::shared(), Runtime::new().unwrap());
+    let broker = Kafka::shared();
+    let runtime = Runtime::new().unwrap();
     let options = format!("brokers = '{}'", broker.bootstrap());
     let to_new_topic = |envelope: &str, settings: &[(&str, &str)]| {
         let topic = topic_name();
         broker.create_topic(&topic, 3, settings).unwrap();
         (delivered("kafka", &format!("topic = '{topic}', envelope = '{envelope}'"), &options, 3), topic)
     };
+
     for envelope in ["plain", "cloudevents-binary", "cloudevents-structured"] {
         let ((outbox, ids), topic) = to_new_topic(envelope, &[]);
-        // An empty topic in its place is what a broker looks like that has lost its disk.
-        let (empty, config) = (topic_name(), std::fs::read_to_string(outbox.folder.file("postbox.toml")).unwrap());
+        // Switching to an empty topic simulates a broker that has lost its disk.
+        let empty = topic_name();
+        let config = std::fs::read_to_string(outbox.folder.file("postbox.toml")).unwrap();
         broker.create_topic(&empty, 3, &[]).unwrap();
         finds_and_resends(&outbox, &ids, || outbox.configure(&config.replace(&topic, &empty)));
     }
@@ -301,12 +331,15 @@ fn a_kafka_topic_with_each_envelope() {
     let admin: rdkafka::admin::AdminClient<_> =
         rdkafka::ClientConfig::new().set("bootstrap.servers", broker.bootstrap()).create().unwrap();
     let mut ends = rdkafka::TopicPartitionList::new();
-    (0..3).for_each(|partition| ends.add_partition_offset(&topic, partition, rdkafka::Offset::End).unwrap());
+    for partition in 0..3 {
+        ends.add_partition_offset(&topic, partition, rdkafka::Offset::End).unwrap();
+    }
     runtime.block_on(admin.delete_records(&ends, &rdkafka::admin::AdminOptions::new())).unwrap();
     assert!(reconcile(&outbox.folder, 4, &[]).to_string().contains("has deleted its older records"));
 
     let compacted = topic_name();
     broker.create_topic(&compacted, 3, &[("cleanup.policy", "compact")]).unwrap();
-    outbox.configure(&std::fs::read_to_string(outbox.folder.file("postbox.toml")).unwrap().replace(&topic, &compacted));
+    let config = std::fs::read_to_string(outbox.folder.file("postbox.toml")).unwrap();
+    outbox.configure(&config.replace(&topic, &compacted));
     assert!(reconcile(&outbox.folder, 4, &[]).to_string().contains("is compacted"));
 }

@@ -34,6 +34,7 @@ fn an_index_changes_no_result(outbox: &Outbox) {
     let relay = folder.leading_relay();
     outbox.wait_for("pending", 0);
     relay.stop();
+
     // Longer than an index entry of PostgreSQL, and not compressible.
     let long = String::from_iter((0..300).map(|n| format!("{:016x}", postbox_engine::key_of("n", &n.to_string()))));
     let long_header = format!("correlation_id={long}");
@@ -49,8 +50,9 @@ fn an_index_changes_no_result(outbox: &Outbox) {
     ];
     let results = || searches.map(|filters| folder.json(&[&["events", "list", "--json"], filters].concat()));
     let counts = |results: &[Value; 8]| results.each_ref().map(|rows| rows.as_array().unwrap().len());
-    let without = results();
-    assert_eq!(counts(&without), [3, 0, 2, 1, 1, 0, 0, 300]);
+
+    let without_indexes = results();
+    assert_eq!(counts(&without_indexes), [3, 0, 2, 1, 1, 0, 0, 300]);
 
     let indexes = ["--aggregate", "--header", "correlation_id", "--header", "x-n.1", "--json"];
     let change = |action| folder.json(&[&["events", "index", action], &indexes[..]].concat());
@@ -58,8 +60,9 @@ fn an_index_changes_no_result(outbox: &Outbox) {
     for _ in 0..2 {
         assert_eq!(change("create"), json!(["aggregate", "header correlation_id", "header x-n.1"]));
     }
-    assert_eq!(results(), without);
+    assert_eq!(results(), without_indexes);
     folder.ok(&["check"]);
+
     folder.ok(&["publish", "order", "1", "e", "0", "--header", &long_header]);
     assert_eq!(counts(&results()), [3, 0, 2, 1, 1, 1, 1, 301]);
     assert_eq!(change("drop"), json!([]));
@@ -82,6 +85,7 @@ fn a_header_narrows_a_replay(outbox: &Outbox) {
     fill(outbox);
     let relay = outbox.folder.leading_relay();
     outbox.wait_for("pending", 0);
+
     outbox.folder.ok(&["events", "replay", "--header", "correlation_id=c7", "--yes"]);
     let mut replayed = payloads(&relay.stdout, 302).split_off(300);
     replayed.sort_by_key(Value::as_u64);
@@ -89,11 +93,14 @@ fn a_header_narrows_a_replay(outbox: &Outbox) {
 }
 
 fn the_log_names_every_stream_of_an_operation(outbox: &Outbox) {
-    let (folder, keys) = (&outbox.folder, "sink = 'stdout'\nroutes = [{ event_type = 'other', topic = 't' }]");
+    let folder = &outbox.folder;
+    let keys = "sink = 'stdout'\nroutes = [{ event_type = 'other', topic = 't' }]";
     outbox.configure(&format!("[stream.main]\n{keys}\n[stream.audit]\n{keys}"));
     outbox.publish("unroutable");
+
     let _relay = folder.leading_relay();
     until("it is dead in both", || folder.json(&["events", "list", "--state", "dead", "--json"])[1].is_object());
+
     folder.ok(&["events", "discard", "--state", "dead", "--yes"]);
     let record = folder.json(&["events", "log", "--json"])[0].take();
     assert_eq!((&record["stream"], &record["events"]), (&"audit, main".into(), &2.into()));
@@ -103,22 +110,27 @@ fn the_log_names_every_stream_of_an_operation(outbox: &Outbox) {
 fn a_pause_stops_every_shard_of_one_stream_and_blocks_its_retirement() {
     // A pause takes effect at the next renewal.
     let outbox = Outbox::postgres().with_short_lease();
-    let (folder, audit) = (&outbox.folder, "[stream.audit]\nsink = 'stdout'\nroutes = [{ topic = 'audit' }]\n");
+    let folder = &outbox.folder;
+    let audit = "[stream.audit]\nsink = 'stdout'\nroutes = [{ topic = 'audit' }]\n";
     outbox.configure(&format!("[stream.main]\nsink = 'stdout'\nshards = 2\n{audit}"));
     let relay = folder.leading_relay();
     let count = |lines: &[String], text: &str| lines.iter().filter(|line| line.contains(text)).count();
     relay.stderr.wait_until(|lines| count(lines, "lease acquired") >= 3);
+
     folder.run(&["pause"]).failed_with(2, &["audit, main"]);
     folder.ok(&["pause", "main"]);
     relay.stderr.wait_until(|lines| count(lines, "stream paused") >= 2);
+
     fill(&outbox);
     let lines = relay.stdout.wait_until(|lines| lines.len() >= 300);
     assert_eq!(count(&lines, "\"audit\""), lines.len());
+
     let address = crate::monitoring::address(&relay);
     until("the pause is a metric", || {
         crate::monitoring::metrics(&address).get("postbox_paused_streams{stream=\"main\"}") == Some(&1.0)
     });
     crate::monitoring::ready(&relay);
+
     folder.ok(&["resume", "main"]);
     relay.stdout.wait_until(|lines| lines.len() >= 600);
     relay.stop();
@@ -136,6 +148,7 @@ fn pausing_under_load_loses_nothing() {
     let outbox = Outbox::postgres().with_short_lease();
     let relay = outbox.folder.leading_relay();
     let writer = Writer::begin(Postgres::shared(PgVersion::installed()).port(), outbox.database.as_deref().unwrap());
+
     for round in 1..=3 {
         for (command, logged) in [("pause", "stream paused"), ("resume", "stream resumed")] {
             writer.writes();
@@ -143,6 +156,7 @@ fn pausing_under_load_loses_nothing() {
             relay.stderr.wait_until(|lines| lines.iter().filter(|line| line.contains(logged)).count() >= round);
         }
     }
+
     writer.all_comes(&[&relay.stdout]);
 }
 
@@ -151,12 +165,15 @@ fn postgresql_uses_both_indexes() {
     let outbox = Outbox::postgres();
     outbox.sql(
         "INSERT INTO postbox.outbox (aggregate_type, aggregate_id, event_type, headers)
-         SELECT 'order', n, 'e', jsonb_build_object('correlation_id', n::text) FROM generate_series(1, 20000) n",
+         SELECT 'order', n, 'e', jsonb_build_object('correlation_id', n::text)
+         FROM generate_series(1, 20000) n",
     );
     outbox.folder.ok(&["events", "index", "create", "--aggregate", "--header", "correlation_id"]);
+
     for filter in [["--aggregate", "order/1"], ["--header", "correlation_id=1"]] {
         assert_eq!(outbox.folder.json(&["events", "list", "--json", filter[0], filter[1]])[0]["aggregate_id"], "1");
     }
+
     let used = "SELECT count(*) FROM pg_stat_user_indexes WHERE indexrelname LIKE '%search%' AND idx_tup_read > 0";
     until("each index has found its event", || outbox.number(used) == 2);
 }

@@ -1,5 +1,6 @@
 //! `postbox verify` on real databases and brokers. The unit tests of `verify` show that each check can fail.
 
+use crate::support::harness::{DEADLINE, Folder, until};
 use crate::support::outbox::Outbox;
 
 const SCRATCH_SCHEMAS: &str = "SELECT count(*) FROM pg_namespace WHERE nspname LIKE 'postbox_verify%'";
@@ -8,14 +9,16 @@ fn outcomes(report: &serde_json::Value) -> Vec<&str> {
     report["checks"].as_array().unwrap().iter().map(|check| check["outcome"].as_str().unwrap()).collect()
 }
 
-/// Returns the name of the scratch destination.
-fn passes(outbox: &Outbox) -> String {
+/// Asserts that all checks pass, and that `verify` leaves the live outbox alone. Returns the scratch destination's name.
+fn assert_passes(outbox: &Outbox) -> String {
     let live = outbox.publish("order.placed");
-    let ended = outbox.folder.ok(&["verify", "--yes", "--json", "--timeout", "3m"]);
-    let report: serde_json::Value = ended.stdout.parse().unwrap();
+
+    let exited = outbox.folder.ok(&["verify", "--yes", "--json", "--timeout", "3m"]);
+    let report: serde_json::Value = exited.stdout.parse().unwrap();
     assert_eq!(outcomes(&report), ["passed"; 6], "{report}");
     let destination = report["destination"].as_str().unwrap();
-    assert!(ended.stderr.contains(destination) && ended.stderr.contains("[6/6]"), "{ended:?}");
+    assert!(exited.stderr.contains(destination) && exited.stderr.contains("[6/6]"), "{exited:?}");
+
     assert_eq!(outbox.number(SCRATCH_SCHEMAS), 0);
     assert_eq!(outbox.folder.json(&["trace", &live, "--json"])[0]["state"], "pending");
     destination.rsplit(' ').next().unwrap().into()
@@ -24,17 +27,17 @@ fn passes(outbox: &Outbox) -> String {
 #[test]
 fn passes_on_kafka() {
     use rdkafka::consumer::{BaseConsumer, Consumer};
-    let (outbox, brokers) = (Outbox::postgres(), postbox_testkit::services::Kafka::shared().bootstrap());
+
+    let outbox = Outbox::postgres();
+    let brokers = postbox_testkit::services::Kafka::shared().bootstrap();
     outbox.configure(&format!("[stream.main]\nsink = 'kafka'\nkafka.brokers = '{brokers}'"));
-    let topic = passes(&outbox);
+
+    let topic = assert_passes(&outbox);
+
     let client: BaseConsumer = rdkafka::ClientConfig::new().set("bootstrap.servers", brokers).create().unwrap();
-    crate::support::harness::until("the topic is deleted", || {
-        client
-            .fetch_metadata(None, crate::support::harness::DEADLINE)
-            .unwrap()
-            .topics()
-            .iter()
-            .all(|known| known.name() != topic)
+    until("the topic is deleted", || {
+        let metadata = client.fetch_metadata(None, DEADLINE).unwrap();
+        metadata.topics().iter().all(|known| known.name() != topic)
     });
 }
 
@@ -55,8 +58,8 @@ mod passes_on {
 
     fn broker(sink: &str) {
         let runtime = tokio::runtime::Runtime::new().unwrap();
-        let (target, mut outbox) =
-            (runtime.block_on(postbox_testkit::brokers::target(sink)).unwrap(), Outbox::postgres());
+        let target = runtime.block_on(postbox_testkit::brokers::target(sink)).unwrap();
+        let mut outbox = Outbox::postgres();
         let configure = |outbox: &Outbox, topic: &str| {
             outbox.configure(&format!(
                 "[stream.main]\nsink = {sink:?}\nroutes = [{{ topic = {topic:?} }}]\n[stream.main.{sink}]\n{}",
@@ -66,8 +69,10 @@ mod passes_on {
         configure(&outbox, &target.topic());
         outbox.folder =
             target.environment().iter().fold(outbox.folder, |folder, (name, value)| folder.env(name, value));
-        let scratch = passes(&outbox);
+
+        let scratch = assert_passes(&outbox);
         assert!(runtime.block_on(target.received()).unwrap().is_empty(), "the live destination got a message");
+
         // Redis creates a stream with its first message, and an AMQP broker names a temporary queue itself.
         if !["redis", "amqp"].contains(&sink) {
             let removed = outbox.folder.run(&["verify", "--yes", "--destination", &scratch, "--timeout", "5s"]);
@@ -108,42 +113,50 @@ mod passes_on {
     #[test]
     fn amqp_of_rabbitmq_4_full_tier() {
         use postbox_testkit::brokers::rabbitmq::{RabbitMq, url};
-        let (outbox, server) = (Outbox::sqlite(), RabbitMq::shared_version_4().unwrap());
+
+        let outbox = Outbox::sqlite();
+        let server = RabbitMq::shared_version_4().unwrap();
         outbox.configure(&format!("[stream.main]\nsink = 'amqp'\namqp.url = '{}'", url(server.port)));
+
         let report = outbox.folder.json(&["verify", "--yes", "--json", "--timeout", "3m"]);
         assert_eq!(outcomes(&report), ["passed"; 6], "{report}");
     }
 }
 
 #[test]
-fn a_sink_that_cannot_be_read_is_not_verified_and_gets_nothing() {
-    let (outbox, receiver) = (Outbox::sqlite(), crate::commands::on_call::Receiver::start());
+fn an_unreadable_sink_is_skipped_and_gets_no_events() {
+    let outbox = Outbox::sqlite();
+    let receiver = crate::commands::on_call::Receiver::start();
     outbox.configure(&format!("[stream.main]\n{}", receiver.stream_keys()));
-    let ended = outbox.folder.run(&["verify", "--yes", "--format", "junit", "--timeout", "3m"]);
-    ended.failed_with(4, &["cannot be read back"]);
-    assert!(ended.stdout.contains(r#"tests="6" failures="0" errors="0" skipped="6""#), "{ended:?}");
-    assert_eq!(ended.stdout.matches("the check held").count(), 6, "{ended:?}");
+
+    let exited = outbox.folder.run(&["verify", "--yes", "--format", "junit", "--timeout", "3m"]);
+    exited.failed_with(4, &["cannot be read back"]);
+    assert!(exited.stdout.contains(r#"tests="6" failures="0" errors="0" skipped="6""#), "{exited:?}");
+    assert_eq!(exited.stdout.matches("the check held").count(), 6, "{exited:?}");
     assert!(receiver.accepted().is_empty() && !outbox.folder.shell("ls").stdout.contains("verify"));
 }
 
 #[test]
-fn the_database_side_holds_on_mysql() {
+fn the_database_checks_pass_on_mysql() {
     let server = postbox_testkit::services::MariaDb::shared();
-    let folder = crate::support::harness::Folder::new().env("DATABASE_URL", &server.url(&server.create_database()));
-    let ended = folder.run(&["verify", "--yes", "--json", "--timeout", "3m"]);
-    assert_eq!((ended.code, ended.stdout.matches("the check held").count()), (Some(4), 6), "{ended:?}");
+    let folder = Folder::new().env("DATABASE_URL", &server.url(&server.create_database()));
+
+    let exited = folder.run(&["verify", "--yes", "--json", "--timeout", "3m"]);
+    assert_eq!((exited.code, exited.stdout.matches("the check held").count()), (Some(4), 6), "{exited:?}");
     assert_eq!(server.run("root", "SHOW DATABASES LIKE 'postbox_verify%'").unwrap(), "");
 }
 
 #[test]
-fn nothing_is_created_without_consent_and_an_interruption_leaves_nothing() {
+fn needs_confirmation_and_cleans_up_when_interrupted() {
     let outbox = Outbox::postgres();
     outbox.folder.run(&["verify"]).failed_with(2, &["PostgreSQL schema postbox_verify_", "--yes"]);
     outbox.folder.run(&["verify", "--yes", "--destination", "orders"]).failed_with(2, &["not the name of a scratch"]);
     assert_eq!(outbox.number(SCRATCH_SCHEMAS), 0);
+
     let mut running = outbox.folder.start(&["verify", "--yes"]);
     running.stderr.wait_for("[2/6]");
     running.signal("INT");
-    assert_eq!((running.wait(), outbox.number(SCRATCH_SCHEMAS)), (1, 0));
+    assert_eq!(running.wait(), 1);
+    assert_eq!(outbox.number(SCRATCH_SCHEMAS), 0);
     running.stderr.wait_for("interrupted");
 }

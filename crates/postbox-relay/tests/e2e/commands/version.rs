@@ -22,6 +22,7 @@ fn git(root: &Path, args: &[&str]) -> String {
     let mut command = Command::new("git");
     command.current_dir(root).env_clear().env("PATH", std::env::var_os("PATH").unwrap());
     command.args(["-c", "user.name=Test", "-c", "user.email=test@example.com"]);
+
     let output = command.args(args).output().unwrap();
     assert!(output.status.success(), "git {args:?}: {output:?}");
     String::from_utf8(output.stdout).unwrap()
@@ -89,6 +90,7 @@ fn the_commit_follows_head() {
     let root = folder.path();
     create_sources(root);
     let first = create_repository(root);
+
     assert_version(root, "", &first);
     assert_version(root, "", &commit(root, "on a branch with a file"));
 
@@ -113,6 +115,7 @@ fn a_worktree_shows_its_own_commit() {
     let first = create_repository(&main);
     git(&main, &["worktree", "add", "../linked"]);
     commit(&main, "in the main worktree");
+
     assert_version(&linked, "", &first);
     assert_version(&linked, "", &commit(&linked, "in the linked worktree"));
 }
@@ -123,6 +126,7 @@ fn a_copy_never_shows_the_commit_of_another_repository() {
     let copy = folder.file("vendor/postbox");
     create_sources(&copy);
     create_repository(folder.path());
+
     assert_version(&copy, "", "1.2.3");
 
     // The path is the real one here, but the files are untracked.
@@ -137,6 +141,7 @@ fn a_packaged_crate_shows_the_commit_that_cargo_recorded() {
     let info = r#"{ "git": { "sha1": "0123456789abcdef0123456789abcdef01234567" }, "path_in_vcs": "" }"#;
     fs::write(folder.file(CRATE).join(".cargo_vcs_info.json"), info).unwrap();
     create_repository(folder.path());
+
     assert_version(folder.path(), "", "1.2.3 (0123456)");
 }
 
@@ -157,9 +162,11 @@ fn a_build_without_git_shows_no_commit() {
     let folder = Folder::new();
     create_sources(folder.path());
     create_repository(folder.path());
+
     let build = Build::run(folder.path(), "");
     let mut script = Command::new(build.artifact("custom-build")["filenames"][0].as_str().unwrap());
     let output = script.current_dir(folder.file(CRATE)).env_clear().env("PATH", folder.path()).output().unwrap();
+
     assert!(output.status.success(), "{output:?}");
     assert!(String::from_utf8_lossy(&output.stdout).ends_with("RELAY_LONG_VERSION=1.2.3\n"), "{output:?}");
 }

@@ -1,5 +1,5 @@
-//! The relay between a real database and a real broker while single calls fail in ways that no server fails in on
-//! demand: refused, done and not told, told late. All arrives, in order, and is recorded.
+//! Runs the engine between a real database and a real broker, and injects faults into single calls: a call is refused,
+//! takes effect but reports an error, or returns late. Every event must still arrive in order and be settled.
 
 use crate::kafka::{Reader, main_status, topic_name, write};
 use crate::support::harness::{Folder, until};
@@ -18,18 +18,21 @@ use tokio::time::timeout;
 const EVENTS: u32 = 5_000;
 const EVENTS_MAX: usize = 50;
 
-/// Carries what `write(from, to)` writes into the database at this URL, which `folder` is configured for.
-fn carried(folder: &Folder, url: &str, write: impl Fn(u32, u32)) {
+/// Relays the events that `write(from, to)` inserts into the database at `url`. `folder` uses the same database.
+fn assert_delivers_despite_faults(folder: &Folder, url: &str, write: impl Fn(u32, u32)) {
     use Fault::{DoThenFail, DoThenHold, Hold, Pass, Refuse, Slow};
-    let (topic, broker) = (topic_name(), Kafka::shared());
+
+    let topic = topic_name();
+    let broker = Kafka::shared();
     broker.create_topic(&topic, 3, &[]).unwrap();
+
     let retry = Retry { base: Duration::from_millis(10), ..Retry::default() };
     let options = RelayOptions { events_max: EVENTS_MAX, retry, ..RelayOptions::default() };
     let source = SourceConfig {
         location: Location { url: url.into(), listen_url: None, password: None, schema: "postbox".into() },
         stream: "main".into(),
         relay: "faulty".into(),
-        lease: Duration::from_secs(2), // renewals must meet their faults; the bound below allows for an expiry
+        lease: Duration::from_secs(2), // short enough to trigger the renewal faults; `bound` allows for an expiry
         retention: Duration::from_secs(3_600),
         archive: None,
         dead_retention: None,
@@ -40,12 +43,14 @@ fn carried(folder: &Folder, url: &str, write: impl Fn(u32, u32)) {
         told: postbox_sources::Told::Place,
         shards: None,
     };
+
     let group = Databases::default().stream(&source).unwrap();
     let source = Arc::new(FaultySource::new(group.source(0, 1, options.hand())));
     source.script(Call::Acquire, &[Refuse, DoThenFail]);
     source.script(Call::Claim, &[Pass, DoThenFail, Pass, Refuse, Slow(Duration::from_millis(300))]);
     source.script(Call::Settle, &[Pass, Refuse, Pass, DoThenFail, Refuse, DoThenFail, DoThenHold]);
     source.script(Call::Renew, &[Refuse, DoThenFail]);
+
     let sink: SinkConfig =
         serde_json::from_value(serde_json::json!({"type": "kafka", "brokers": broker.bootstrap()})).unwrap();
     let sink = Arc::new(FaultySink::new(postbox_sinks::build(&sink).unwrap()));
@@ -56,39 +61,46 @@ fn carried(folder: &Folder, url: &str, write: impl Fn(u32, u32)) {
     let counters = relay.counters();
     let (stop, stopped) = oneshot::channel::<()>();
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build().unwrap();
+
     write(1, EVENTS);
     let running = runtime.spawn(relay.run(async { drop(stopped.await) }));
-    held(&runtime, sink.until_held(1));
+    wait_for_blocked_call(&runtime, sink.until_held(1));
     sink.unblock();
-    held(&runtime, source.until_held(1));
+    wait_for_blocked_call(&runtime, source.until_held(1));
     source.unblock();
+
     let mut reader = Reader::new(&broker.bootstrap(), &topic);
     reader.until_in_order(EVENTS as usize);
-    until("every fault was met", || source.left() + sink.left() == 0);
+    until("every fault was injected", || source.left() + sink.left() == 0);
     write(EVENTS + 1, EVENTS + 100);
-    let twice = reader.until_in_order(EVENTS as usize + 100);
-    // Sent and not told: what was in hand goes out again. Told and not recorded: as much as after a crash.
-    let counted = counters.snapshot();
-    let (outages, losses) = (counted.outages as usize, counted.tenures as usize - 1);
-    let bound = outages * EVENTS_MAX + losses * repeated_max(EVENTS_MAX);
-    assert!((1..=bound).contains(&twice), "{twice} came twice, by {outages} outages and {losses} losses of the lease");
-    assert!(bound < EVENTS as usize, "{bound} says nothing");
+    let duplicates = reader.until_in_order(EVENTS as usize + 100);
 
-    until("all is recorded", || main_status(folder)["oldest_unpublished_s"].is_null());
+    // A sink outage repeats at most the events in flight. A lost lease repeats as many events as a crash.
+    let counted = counters.snapshot();
+    let outages = counted.outages as usize;
+    let lease_losses = counted.tenures as usize - 1;
+    let bound = outages * EVENTS_MAX + lease_losses * repeated_max(EVENTS_MAX);
+    assert!(
+        (1..=bound).contains(&duplicates),
+        "{duplicates} duplicates after {outages} outages and {lease_losses} lost leases"
+    );
+    assert!(bound < EVENTS as usize, "the bound {bound} is too high to prove anything");
+
+    until("all events are settled", || main_status(folder)["oldest_unpublished_s"].is_null());
     drop(stop);
     assert_eq!(runtime.block_on(running).unwrap().unwrap(), Stopped::Clean);
 }
 
-fn held(runtime: &Runtime, until_held: impl Future<Output = ()>) {
+fn wait_for_blocked_call(runtime: &Runtime, until_held: impl Future<Output = ()>) {
     let in_time = async { timeout(Duration::from_secs(60), until_held).await };
-    runtime.block_on(in_time).expect("a call that is held");
+    runtime.block_on(in_time).expect("no call was blocked");
 }
 
 #[test]
 fn faults_of_single_calls_between_postgresql_and_kafka() {
     let (folder, database) = migrated();
     let url = Postgres::shared(PgVersion::installed()).url(&database);
-    carried(&folder, &url, |from, to| write(&database, 20, from, to));
+    assert_delivers_despite_faults(&folder, &url, |from, to| write(&database, 20, from, to));
 }
 
 #[test]
@@ -96,12 +108,14 @@ fn faults_of_single_calls_between_sqlite_and_kafka() {
     let folder = Folder::new();
     folder.ok(&["migrate"]);
     let file = folder.file("postbox.db");
-    carried(&folder, &format!("sqlite:{}", file.display()), |from, to| {
+
+    assert_delivers_despite_faults(&folder, &format!("sqlite:{}", file.display()), |from, to| {
         let mut file = rusqlite::Connection::open(&file).unwrap();
         file.busy_timeout(Duration::from_secs(60)).unwrap();
         let transaction = file.transaction_with_behavior(rusqlite::TransactionBehavior::Immediate).unwrap();
         for n in from..=to {
-            let sql = "INSERT INTO postbox_outbox (aggregate_type, aggregate_id, event_type, payload) VALUES ('order', ?1, 'order.moved', ?2)";
+            let sql = "INSERT INTO postbox_outbox (aggregate_type, aggregate_id, event_type, payload)
+                       VALUES ('order', ?1, 'order.moved', ?2)";
             transaction.execute(sql, (format!("a{}", n % 20), n.to_string())).unwrap();
         }
         transaction.commit().unwrap();

@@ -1,4 +1,4 @@
-//! PostgreSQL to a real Kafka broker, with a real consumer at the end.
+//! Runs a relay from PostgreSQL to a real Kafka broker, and reads the topic back. Other modules share the helpers here.
 
 mod failures;
 mod injected_faults;
@@ -16,12 +16,13 @@ use rdkafka::topic_partition_list::{Offset, TopicPartitionList};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
-/// A topic name of this test's own.
+/// Returns a topic name that no other test uses.
 pub(crate) fn topic_name() -> String {
     postbox_testkit::unique_name("e2e")
 }
 
-/// A migrated database, a stream to one topic of a broker, with more keys for [stream.main.kafka] and [stream.main].
+/// Creates a migrated database with a stream to `topic`, and returns the folder and the database's name. `stream` and
+/// `kafka` have further keys for `[stream.main]` and `[stream.main.kafka]`.
 pub(crate) fn to_topic(bootstrap: &str, topic: &str, stream: &str, kafka: &str) -> (Folder, String) {
     let (folder, database) = migrated();
     let config = format!(
@@ -32,8 +33,8 @@ pub(crate) fn to_topic(bootstrap: &str, topic: &str, stream: &str, kafka: &str) 
     (folder, database)
 }
 
-/// As `to_topic`, on the shared broker, with a topic that is there.
-fn ready(stream: &str, kafka: &str) -> (Folder, String, String) {
+/// Like `to_topic`, with a new topic on the shared broker. The third value is the topic's name.
+fn to_new_topic(stream: &str, kafka: &str) -> (Folder, String, String) {
     let topic = topic_name();
     let broker = Kafka::shared();
     broker.create_topic(&topic, 3, &[]).unwrap();
@@ -49,7 +50,7 @@ pub(crate) struct Arrived {
     pub(crate) payload: String,
 }
 
-/// Reads a topic from its begin.
+/// Reads a topic with three partitions from the beginning.
 pub(crate) struct Reader {
     consumer: BaseConsumer,
     topic: String,
@@ -69,12 +70,13 @@ impl Reader {
         Reader { consumer, topic: topic.into(), seen: Vec::new(), distinct: BTreeSet::new() }
     }
 
-    /// Reads on until what has come is as wanted.
+    /// Reads until `wanted` holds, and returns all messages so far.
     pub(crate) fn until(&mut self, wanted: impl Fn(&Reader) -> bool) -> &[Arrived] {
         let deadline = Instant::now() + DEADLINE;
         while !wanted(self) {
-            assert!(Instant::now() < deadline, "not seen; {} messages came, of {}", self.seen.len(), self.there());
+            assert!(Instant::now() < deadline, "timed out after {} of {} messages", self.seen.len(), self.there());
             let Some(Ok(message)) = self.consumer.poll(Duration::from_millis(100)) else { continue };
+
             let text = |bytes: Option<&[u8]>| String::from_utf8(bytes.unwrap_or_default().to_vec()).unwrap();
             let headers = message.headers().unwrap();
             let event_id = headers.iter().find(|header| header.key == "event_id").unwrap().value;
@@ -101,28 +103,31 @@ impl Reader {
         self.distinct.len()
     }
 
-    /// Reads until so many different events have come, and checks that the first arrivals of each key are in order
-    /// (payloads are the numbers in commit order). Returns how many came twice.
+    /// Reads until `events` distinct events have arrived, and asserts that each key's first deliveries are in order. The
+    /// payloads must be numbers that increase in commit order. Returns the number of duplicates.
     pub(crate) fn until_in_order(&mut self, events: usize) -> usize {
         self.until(|reader| reader.distinct.len() >= events);
-        let mut last: BTreeMap<&str, u64> = BTreeMap::new();
-        let mut first = BTreeSet::new();
+
+        let mut last_by_key: BTreeMap<&str, u64> = BTreeMap::new();
+        let mut seen_ids = BTreeSet::new();
         for arrived in &self.seen {
-            if first.insert(&arrived.event_id) {
+            if seen_ids.insert(&arrived.event_id) {
                 let number = arrived.payload.parse().unwrap();
-                let before = last.insert(&arrived.key, number);
+                let before = last_by_key.insert(&arrived.key, number);
                 assert!(before < Some(number), "key {}: {number} after {before:?}", arrived.key);
             }
         }
-        self.seen.len() - first.len()
+
+        self.seen.len() - seen_ids.len()
     }
 }
 
-/// Writes events 1 to n over so many keys, in one transaction; the payload is the number.
+/// Writes events with the payloads `from..=to` in one transaction, spread over `keys` aggregates.
 pub(crate) fn write(database: &str, keys: u32, from: u32, to: u32) {
     let sql = format!(
-        "INSERT INTO postbox.outbox (aggregate_type, aggregate_id, event_type, payload) \
-         SELECT 'order', 'a' || (n % {keys}), 'order.moved', n::text::json FROM generate_series({from}, {to}) n"
+        "INSERT INTO postbox.outbox (aggregate_type, aggregate_id, event_type, payload)
+         SELECT 'order', 'a' || (n % {keys}), 'order.moved', n::text::json
+         FROM generate_series({from}, {to}) n"
     );
     execute(database, &sql);
 }
@@ -133,9 +138,10 @@ pub(crate) fn main_status(folder: &Folder) -> serde_json::Value {
 
 #[test]
 fn a_committed_event_arrives_with_key_and_id() {
-    let (folder, _, topic) = ready("", "");
+    let (folder, _, topic) = to_new_topic("", "");
     folder.ok(&["check"]);
     let relay = folder.leading_relay();
+
     let id = folder.ok(&["publish", "order", "42", "order.placed", "{\"total\": 10}"]).stdout;
     let mut reader = Reader::new(&Kafka::shared().bootstrap(), &topic);
     let seen = reader.until(|reader| !reader.seen.is_empty());
@@ -146,7 +152,7 @@ fn a_committed_event_arrives_with_key_and_id() {
 }
 
 #[test]
-fn a_missing_topic_is_named_and_the_events_wait_for_it() {
+fn events_wait_for_a_missing_topic() {
     let topic = topic_name();
     let broker = Kafka::shared();
     let (folder, _) = to_topic(
@@ -155,13 +161,16 @@ fn a_missing_topic_is_named_and_the_events_wait_for_it() {
         "retry = { base = \"50ms\", pause_max = \"500ms\", attempts_max = 1000 }",
         "",
     );
+
     let check = folder.run(&["check"]);
     assert!(check.code == Some(3) && check.stdout.contains(&topic), "{check:?}");
+
     let relay = folder.leading_relay();
     let id = folder.ok(&["publish", "order", "42", "order.placed", "1"]).stdout;
     let trace = || folder.json(&["trace", id.trim(), "--json"])[0].clone();
     until("the event is held", || trace()["state"] == "retry");
     assert!(trace()["error"].as_str().unwrap().contains(&topic), "{}", trace());
+
     broker.create_topic(&topic, 3, &[]).unwrap();
     Reader::new(&broker.bootstrap(), &topic).until_in_order(1);
     until("the event is settled", || trace()["state"] == "published");
@@ -169,19 +178,21 @@ fn a_missing_topic_is_named_and_the_events_wait_for_it() {
 }
 
 #[test]
-fn and_o1_a_payload_too_large_is_dead_with_its_size_and_holds_only_its_key() {
-    let (folder, database, topic) = ready("dead = \"block\"", "message_bytes_max = 3000");
+fn an_oversized_event_is_dead_and_blocks_only_its_key() {
+    let (folder, database, topic) = to_new_topic("dead = \"block\"", "message_bytes_max = 3000");
     write(&database, 2, 1, 2);
     let big = format!("\"{}\"", "x".repeat(5_000));
     let id = folder.ok(&["publish", "order", "a1", "order.moved", &big]).stdout;
     write(&database, 2, 3, 40); // in one batch with the event that is too large
+
     let relay = folder.leading_relay();
     let trace = || folder.json(&["trace", id.trim(), "--json"])[0].clone();
     until("the event is dead", || trace()["state"] == "dead");
     let error = trace()["error"].as_str().unwrap().to_owned();
     let sizes = error.split(' ').filter_map(|word| word.parse::<usize>().ok());
     assert!(sizes.max().is_some_and(|bytes| bytes > 5_000) && error.contains("message_bytes_max"), "{error}");
-    // Key a0 goes on to its end; of a1 only what was before the dead event came.
+
+    // All 20 events of the key a0 arrive. Of a1, only the event before the dead one does.
     let mut reader = Reader::new(&Kafka::shared().bootstrap(), &topic);
     reader.until_in_order(21);
     let of_a1 = reader.seen.iter().filter(|arrived| arrived.key == "a1").count();
@@ -192,32 +203,35 @@ fn and_o1_a_payload_too_large_is_dead_with_its_size_and_holds_only_its_key() {
 }
 
 #[test]
-fn a_letter_too_large_for_its_topic_comes_without_the_payload() {
+fn an_oversized_dead_letter_omits_the_payload() {
     let letters = topic_name();
     Kafka::shared().create_topic(&letters, 3, &[]).unwrap();
-    let (folder, _, _) = ready(&format!("dead_topic = \"{letters}\""), "message_bytes_max = 3000");
+    let (folder, _, _) = to_new_topic(&format!("dead_topic = \"{letters}\""), "message_bytes_max = 3000");
     let id = folder.ok(&["publish", "order", "a1", "order.moved", &format!("\"{}\"", "x".repeat(5_000))]).stdout;
+
     let relay = folder.leading_relay();
     let mut reader = Reader::new(&Kafka::shared().bootstrap(), &letters);
     let letter = &reader.until(|reader| !reader.seen.is_empty())[0];
     assert_eq!((&*letter.event_id, &*letter.payload), (id.trim(), ""));
     until("only the event itself is dead", || {
         let status = main_status(&folder);
-        (status["dead"].as_u64(), status["retry"].as_u64(), status["replay"].as_u64()) == (Some(1), Some(0), Some(0))
+        status["dead"] == 1 && status["retry"] == 0 && status["replay"] == 0
     });
     relay.stop();
 }
 
 #[test]
-fn what_the_brokers_topic_refuses_for_size_is_dead_with_the_reason() {
+fn an_event_above_the_topic_limit_is_dead() {
     let topic = topic_name();
     let broker = Kafka::shared();
     broker.create_topic(&topic, 3, &[("max.message.bytes", "2000")]).unwrap();
     let (folder, database) = to_topic(&broker.bootstrap(), &topic, "", "");
     write(&database, 4, 1, 20);
+    // The multiplicative hash keeps compression from shrinking the payload below the limit.
     let big: String = (0..2_000).map(|n: u32| format!("{:x}", n.wrapping_mul(2_654_435_761))).collect();
     let id = folder.ok(&["publish", "order", "a1", "order.moved", &format!("\"{big}\"")]).stdout;
     write(&database, 4, 21, 40);
+
     let relay = folder.leading_relay();
     let trace = || folder.json(&["trace", id.trim(), "--json"])[0].clone();
     until("the event is dead", || trace()["state"] == "dead");
@@ -229,12 +243,13 @@ fn what_the_brokers_topic_refuses_for_size_is_dead_with_the_reason() {
 }
 
 #[test]
-fn a_broker_that_is_away_pauses_the_stream_and_costs_nothing_full_tier() {
+fn a_broker_outage_uses_no_attempts_full_tier() {
     let mut broker = Kafka::start().unwrap();
     let topic = topic_name();
     broker.create_topic(&topic, 3, &[]).unwrap();
     let (folder, database) = to_topic(&broker.bootstrap(), &topic, "", "");
     let folder = folder.env("POSTBOX__RELAY__SEND_TIMEOUT", "3s");
+
     broker.crash().unwrap();
     write(&database, 10, 1, 5_000);
     let relay = folder.leading_relay();
@@ -243,89 +258,102 @@ fn a_broker_that_is_away_pauses_the_stream_and_costs_nothing_full_tier() {
     assert!(check.code == Some(3) && check.stdout.contains(&broker.bootstrap()), "{check:?}");
     let status = main_status(&folder);
     assert_eq!((&status["pending"], &status["dead"], &status["retry"]), (&5_000.into(), &0.into(), &0.into()));
+
     broker.restart().unwrap();
     Reader::new(&broker.bootstrap(), &topic).until_in_order(5_000);
-    until("all is settled", || main_status(&folder)["pending"] == 0);
+    until("all events are settled", || main_status(&folder)["pending"] == 0);
     assert_eq!(execute(&database, "SELECT count(*) FROM postbox.held WHERE attempts > 0")[0][0].as_deref(), Some("0"));
     relay.stop();
 }
 
 #[test]
-fn a_broker_address_where_nobody_listens_is_named() {
-    let place = format!("127.0.0.1:{}", free_port().unwrap());
-    let (folder, _) = to_topic(&place, "orders", "", "");
+fn an_unreachable_broker_is_reported() {
+    let address = format!("127.0.0.1:{}", free_port().unwrap());
+    let (folder, _) = to_topic(&address, "orders", "", "");
     let check = folder.run(&["check"]);
-    assert!(check.code == Some(3) && check.stdout.contains(&place), "{check:?}");
+    assert!(check.code == Some(3) && check.stdout.contains(&address), "{check:?}");
     assert!(check.stdout.contains("address and credentials are correct"), "{check:?}");
+
     let relay = folder.leading_relay();
     folder.ok(&["publish", "order", "1", "order.placed", "{}"]);
     let line = relay.stderr.wait_for("sink unavailable");
-    assert!(line.contains(&place) && line.contains("address and credentials are correct"), "{line}");
-    until("status tells it, too", || {
-        main_status(&folder)["last_error"].as_str().is_some_and(|error| error.contains(&place))
+    assert!(line.contains(&address) && line.contains("address and credentials are correct"), "{line}");
+    until("status names the broker", || {
+        main_status(&folder)["last_error"].as_str().is_some_and(|error| error.contains(&address))
     });
     relay.stop();
 }
 
 #[test]
 fn a_relay_killed_in_mid_batch_loses_nothing_full_tier() {
-    let (folder, database, topic) = ready("", "");
+    let (folder, database, topic) = to_new_topic("", "");
     // After repeated crashes, the next relay waits for the lease to expire.
-    // So few in hand that the backlog lasts, however late the test looks.
+    // Few events are in flight at a time, so a backlog remains even if the test thread is slow.
     let folder = folder.env(lease::VARIABLE, "2s").env("POSTBOX__RELAY__EVENTS_MAX", "100");
     write(&database, 50, 1, 60_000);
     let mut reader = Reader::new(&Kafka::shared().bootstrap(), &topic);
+
     for round in 1..=3 {
         let relay = folder.leading_relay();
-        let so_far = reader.seen.len();
-        reader.until(|reader| reader.seen.len() > so_far);
+        let seen_before = reader.seen.len();
+        reader.until(|reader| reader.seen.len() > seen_before);
         relay.kill();
-        assert!(round > 1 || main_status(&folder)["pending"] != 0, "it was killed too late to show anything");
+        assert!(round > 1 || main_status(&folder)["pending"] != 0, "the relay finished before it was killed");
         write(&database, 50, 60_000 + round * 100 - 99, 60_000 + round * 100);
     }
+
     let relay = folder.leading_relay();
     reader.until_in_order(60_300);
-    until("all is settled", || main_status(&folder)["pending"] == 0);
+    until("all events are settled", || main_status(&folder)["pending"] == 0);
     relay.stop();
 }
 
 #[test]
-fn a_relay_paused_beyond_its_lease_changes_nothing_afterwards_full_tier() {
-    let (folder, database, topic) = ready("", "");
-    // So few in hand that it is paused with some of them sent, however late the test looks.
+fn a_relay_suspended_beyond_its_lease_is_fenced_full_tier() {
+    let (folder, database, topic) = to_new_topic("", "");
+    // Few events are in flight at a time, so the relay is suspended mid-backlog even if the test thread is slow.
     let folder = folder.env(lease::VARIABLE, "2s").env("POSTBOX__RELAY__EVENTS_MAX", "100");
     let first = folder.leading_relay();
     let second = folder.relay(&[]);
     write(&database, 20, 1, 40_000);
     let mut reader = Reader::new(&Kafka::shared().bootstrap(), &topic);
     reader.until_in_order(1_000);
+
     first.signal("STOP");
-    assert!(main_status(&folder)["pending"] != 0, "it was paused too late to show anything");
+    assert!(main_status(&folder)["pending"] != 0, "the relay finished before it was suspended");
     second.stderr.wait_for("lease acquired");
     write(&database, 20, 40_001, 45_000);
     reader.until_in_order(45_000);
+
     first.signal("CONT");
     first.stderr.wait_for("could not be renewed in time");
     write(&database, 20, 45_001, 46_000);
     reader.until_in_order(46_000);
-    until("all is settled", || main_status(&folder)["pending"] == 0);
-    let late = "SELECT count(*) FROM postbox.cursor WHERE epoch = 1 AND seq > (SELECT min(seq) FROM postbox.cursor WHERE epoch = 2)";
-    assert_eq!(execute(&database, late)[0][0].as_deref(), Some("0"), "the first one recorded nothing more");
+    until("all events are settled", || main_status(&folder)["pending"] == 0);
+
+    let late = "SELECT count(*)
+                FROM postbox.cursor
+                WHERE epoch = 1 AND seq > (SELECT min(seq) FROM postbox.cursor WHERE epoch = 2)";
+    assert_eq!(execute(&database, late)[0][0].as_deref(), Some("0"), "the fenced relay wrote no cursor");
     second.stop();
     first.stop();
 }
 
 fn check_covers_the_topics_of_events(outbox: &Outbox) {
-    let (topic, brokers) = (topic_name(), Kafka::shared().bootstrap());
+    let topic = topic_name();
+    let brokers = Kafka::shared().bootstrap();
     outbox
         .configure(&format!("[stream.main]\nsink = \"kafka\"\nretry.attempts_max = 1\nkafka.brokers = {brokers:?}\n"));
     outbox.folder.ok(&["check"]);
+
     outbox.folder.ok(&["publish", &topic, "1", "placed", "{}"]);
     outbox.check_reports(&[&topic]);
+
     let relay = outbox.folder.leading_relay();
     outbox.wait_for("retry", 1);
     relay.stop();
     outbox.check_reports(&[&topic]);
+
     outbox.folder.ok(&["events", "discard", "--state", "retry", "--yes"]);
     outbox.folder.ok(&["check"]);
 }

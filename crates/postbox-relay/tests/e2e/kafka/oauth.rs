@@ -7,7 +7,8 @@ use postbox_testkit::services::{OauthKafka, TokenEndpoint};
 
 /// A stream to a new topic through the broker's gateway, with one more table of options.
 fn stream_with(table: &str) -> (Folder, String, Reader) {
-    let (broker, topic) = (OauthKafka::shared(), topic_name());
+    let broker = OauthKafka::shared();
+    let topic = topic_name();
     broker.kafka.create_topic(&topic, 3, &[]).unwrap();
     let options = format!("security = \"sasl_plaintext\"\n{table}");
     let (folder, database) = to_topic(&broker.gateway_bootstrap(), &topic, "", &options);
@@ -20,15 +21,19 @@ fn a_wrong_client_secret_pauses_the_stream_and_check_names_it() {
     let table = format!("[stream.main.kafka.oidc]\ntoken_url = \"{}\"\nclient_id = \"admin\"", endpoint.url());
     let (folder, database, mut reader) = stream_with(&table);
     let folder = folder.env("POSTBOX__STREAM__MAIN__KAFKA__OIDC__CLIENT_SECRET", "hunter2");
+
     let check = folder.run(&["check"]);
     assert!(check.code == Some(3) && check.stdout.contains("HTTP 401: invalid_client"), "{check:?}");
+
     write(&database, 10, 1, 100);
     let relay = folder.leading_relay();
     assert!(relay.stderr.wait_for("sink unavailable").contains("invalid_client"));
+
     endpoint.set_secret("hunter2");
     reader.until_in_order(100);
-    until("all is settled", || main_status(&folder)["pending"] == 0);
+    until("all events are settled", || main_status(&folder)["pending"] == 0);
     assert_eq!(execute(&database, "SELECT count(*) FROM postbox.held WHERE attempts > 0")[0][0].as_deref(), Some("0"));
+
     let output = format!("{check:?} {:?} {}", folder.ok(&["config", "print"]), relay.stderr.text());
     assert!(!output.contains("hunter2"), "{output}");
     relay.stop();
@@ -48,6 +53,7 @@ fn msk_iam_signs_with_credentials_from_the_environment() {
     let relay = folder.leading_relay();
     reader.until_in_order(100);
     relay.stop();
+
     let token = &OauthKafka::shared().logins("X-Amz-Credential=AKIDRELAY")[0].token;
     assert!(token.starts_with("https://kafka.eu-west-1.amazonaws.com/?Action=kafka-cluster%3AConnect&"), "{token}");
 }

@@ -10,11 +10,12 @@ const METRICS: &str = "docs/reference/metrics.md";
 const RUNBOOK: &str = "docs/guide/runbook.md";
 
 #[test]
-fn each_alarm_is_raised_by_its_condition_and_by_no_other_full_tier() {
+fn each_alert_has_a_passing_test_and_a_runbook_full_tier() {
     let folder = concat!(env!("CARGO_MANIFEST_DIR"), "/../../deploy/alerts");
     let test = Command::new("promtool").args(["test", "rules", "postbox_test.yml"]).current_dir(folder).output();
     let test = test.expect("cannot run promtool; hint: install Debian's package prometheus (see .ci/packages)");
     assert!(test.status.success(), "{}", String::from_utf8_lossy(&[test.stdout, test.stderr].concat()));
+
     let tests = include_str!("../../../../../deploy/alerts/postbox_test.yml");
     let headings = postbox_testkit::page(RUNBOOK).lines().filter_map(|line| line.strip_prefix("## "));
     let anchors: BTreeSet<String> = headings.map(|heading| heading.to_lowercase().replace(' ', "-")).collect();
@@ -23,6 +24,7 @@ fn each_alarm_is_raised_by_its_condition_and_by_no_other_full_tier() {
         let runbook = rule.split("runbook: docs/guide/runbook.md#").nth(1).unwrap().lines().next().unwrap();
         assert!(anchors.contains(runbook), "{alert}: the page has {anchors:?}");
         assert!(postbox_testkit::page(RUNBOOK).contains(&format!("`{alert}`")), "the runbook does not list {alert}");
+
         let raised = format!("alertname: {alert}\n        exp_alerts:\n          - ");
         assert!(tests.contains(&raised), "no test raises {alert}");
     }
@@ -35,7 +37,7 @@ fn names(text: &str) -> BTreeSet<&str> {
 }
 
 #[test]
-fn alarms_and_guide_name_the_metrics_that_are_exported() {
+fn alerts_and_reference_match_the_exported_metrics() {
     // Only a configuration with a consumer exports the consumers' metrics.
     let (folder, _) = fresh();
     std::fs::write(folder.file("postbox.toml"), "stream.main.sink = 'queue'\nreceive.billing.from = 'queue'").unwrap();
@@ -54,6 +56,7 @@ fn alarms_and_guide_name_the_metrics_that_are_exported() {
     let rules: String = RULES.lines().filter(|line| !line.trim().starts_with('#')).collect::<Vec<_>>().join("\n");
     let unknown: Vec<_> = names(&rules).into_iter().filter(|name| !exported.contains(name)).collect();
     assert!(unknown.is_empty(), "no relay exports {unknown:?}");
+
     let documented: BTreeSet<&str> = names(postbox_testkit::page(METRICS)).into_iter().collect();
     assert_eq!(documented, exported, "docs/reference/metrics.md must list every metric");
     relay.stop();

@@ -17,18 +17,23 @@ fn join_group(brokers: &str, group: &str, topic: &str) {
         ClientConfig::new().set("bootstrap.servers", brokers).set("group.id", group).create().unwrap();
     let mut offsets = TopicPartitionList::new();
     offsets.add_partition_offset(topic, 0, Offset::Offset(0)).unwrap();
+
     until("the topic has a leader", || consumer.fetch_watermarks(topic, 0, DEADLINE).is_ok());
     until("the group has a coordinator", || consumer.commit(&offsets, CommitMode::Sync).is_ok());
 }
 
 #[test]
 fn every_query_returns_data_and_consumer_lag_is_exact_full_tier() {
-    let (kafka, topic) = (Kafka::shared(), topic_name());
+    let kafka = Kafka::shared();
+    let topic = topic_name();
     kafka.create_topic(&topic, 1, &[]).unwrap();
     join_group(&kafka.bootstrap(), &topic, &topic);
     let (folder, _) = to_topic(&kafka.bootstrap(), &topic, &format!("consumer_groups = ['{topic}', 'misspelled']"), "");
     let publish = || folder.ok(&["publish", "order", "1", "order.placed", "{}"]);
-    (0..3).for_each(|_| drop(publish()));
+    for _ in 0..3 {
+        publish();
+    }
+
     let relay = folder.leading_relay();
     let relay_address = address(&relay);
     let lag =
@@ -43,14 +48,15 @@ fn every_query_returns_data_and_consumer_lag_is_exact_full_tier() {
     let listen = format!("127.0.0.1:{}", free_port().unwrap());
     let mut command = Command::new("prometheus");
     command.args(["--config.file=prometheus.yml", "--storage.tsdb.path=data", "--web.listen-address", &listen]);
-    let prometheus =
-        Running::new(command.current_dir(folder.path()).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap());
+    command.current_dir(folder.path()).stdout(Stdio::piped()).stderr(Stdio::piped());
+    let prometheus = Running::new(command.spawn().unwrap());
     prometheus.stderr.wait_for("ready to receive web requests");
 
     let dashboard: Value = DASHBOARD.parse().unwrap();
     let targets = dashboard["panels"].as_array().unwrap().iter().flat_map(|panel| panel["targets"].as_array().unwrap());
     let queries = Vec::from_iter(targets.map(|target| target["expr"].as_str().unwrap()));
     assert!(queries.len() >= 12);
+
     for query in queries {
         let query = query.replace("$__rate_interval", "1m").replace("$job", "shop").replace("$stream", "main");
         let encoded = String::from_iter(query.bytes().map(|byte| format!("%{byte:02x}")));

@@ -1,11 +1,12 @@
-//! What a running relay tells over HTTP: its metrics, and within a minute why nothing flows that should.
+//! The relay's HTTP endpoints: `/metrics`, and `/readyz`, which reports why a stream has stalled. Other modules use the
+//! helpers here to wait for a relay's readiness.
 
 mod alerts;
 mod grafana;
 mod observability;
 mod stalls;
 
-use crate::support::harness::{Exited, Folder, Running, eventually, until};
+use crate::support::harness::{DEADLINE, Exited, Folder, Running, eventually, until};
 use crate::support::postgres::{execute, migrated};
 use crate::webhook::request;
 use postbox_testkit::services::{PgVersion, Postgres, free_port};
@@ -14,61 +15,71 @@ use std::collections::BTreeMap;
 use std::io::{Read, Write};
 use std::net::{Ipv4Addr, TcpListener, TcpStream};
 
-/// Where the relay says that it answers.
+/// Returns the relay's HTTP address from its log.
 pub(crate) fn address(relay: &Running) -> String {
     let line = relay.stderr.wait_for("/metrics");
     line.split_once("http://").unwrap().1.split('/').next().unwrap().to_owned()
 }
 
-/// Status, headers and body.
+/// Sends a GET request, and returns the response's status, head and body.
 pub(crate) fn get(address: &str, path: &str) -> (u16, String, String) {
     let mut stream = TcpStream::connect(address).unwrap();
     write!(stream, "GET {path} HTTP/1.1\r\nhost: {address}\r\nconnection: close\r\n\r\n").unwrap();
     let mut answer = String::new();
     stream.read_to_string(&mut answer).unwrap();
+
     let (head, body) = answer.split_once("\r\n\r\n").unwrap();
-    (head.split(' ').nth(1).unwrap().parse().unwrap(), head.to_owned(), body.to_owned())
+    let status = head.split(' ').nth(1).unwrap().parse().unwrap();
+    (status, head.to_owned(), body.to_owned())
 }
 
 /// Each series with its value.
 pub(crate) fn metrics(address: &str) -> BTreeMap<String, f64> {
     let (status, head, body) = get(address, "/metrics");
     assert!(status == 200 && head.contains("content-type: text/plain; version=0.0.4"), "{head}");
+
     let samples = body.lines().filter(|line| !line.starts_with('#')).map(|line| line.rsplit_once(' ').unwrap());
     samples.map(|(series, value)| (series.to_owned(), value.parse().unwrap())).collect()
 }
 
-const OWN: &str = "{stream=\"main\",shard=\"0\",sink=\"stdout\"}";
-const TOLD: &str = "{stream=\"main\",shard=\"0\"}";
+/// The labels of the metrics that the relay measures itself.
+const RELAY_LABELS: &str = "{stream=\"main\",shard=\"0\",sink=\"stdout\"}";
+/// The labels of the metrics that the relay reads from the database.
+const DATABASE_LABELS: &str = "{stream=\"main\",shard=\"0\"}";
 
-/// Of /readyz: the reasons, none where it is ready.
+/// Returns the reasons in `/readyz`. A ready relay has none.
 pub(crate) fn reasons(address: &str) -> Vec<Value> {
     let (status, _, body) = get(address, "/readyz");
     let answer: Value = serde_json::from_str(&body).unwrap();
     let reasons = answer["reasons"].as_array().unwrap().clone();
-    assert_eq!(
-        (status, answer["ready"].clone()),
-        if reasons.is_empty() { (200, true.into()) } else { (503, false.into()) }
-    );
+
+    let is_ready = reasons.is_empty();
+    assert_eq!(status, if is_ready { 200 } else { 503 });
+    assert_eq!(answer["ready"], is_ready);
     reasons
 }
 
 /// Waits until `/readyz` has this reason with these words. The words that describe the cause, rather than the fix, must
 /// then be in every other view too.
 pub(crate) fn not_ready(relay: &Running, reason: &str, words: &[&str]) {
-    let (address, mut last) = (address(relay), Vec::new());
-    let is_it = |r: &Value| r["reason"] == reason && words.iter().all(|word| r.to_string().contains(word));
-    let deadline = std::time::Instant::now() + crate::support::harness::DEADLINE;
-    while !last.iter().any(is_it) {
-        assert!(std::time::Instant::now() < deadline, "never: {reason} {words:?}, but {last:?}");
+    let address = address(relay);
+    let mut last = Vec::new();
+    let is_expected =
+        |entry: &Value| entry["reason"] == reason && words.iter().all(|word| entry.to_string().contains(word));
+
+    let deadline = std::time::Instant::now() + DEADLINE;
+    while !last.iter().any(is_expected) {
+        assert!(std::time::Instant::now() < deadline, "expected {reason} {words:?}, but got {last:?}");
         std::thread::park_timeout(std::time::Duration::from_millis(50));
         last = reasons(&address);
     }
     relay.stderr.wait_until(|lines| lines.iter().any(|line| line.contains("not ready") && line.contains(reason)));
-    let what = last.iter().find(|r| is_it(r)).unwrap()["what"].to_string();
+
+    let description = last.iter().find(|entry| is_expected(entry)).unwrap()["what"].to_string();
     // A late heartbeat does not keep a stream from progressing.
     if reason != "heartbeat" {
-        assert_same_cause(relay, &Vec::from_iter(words.iter().copied().filter(|word| what.contains(word))));
+        let cause = Vec::from_iter(words.iter().copied().filter(|word| description.contains(word)));
+        assert_same_cause(relay, &cause);
     }
 }
 
@@ -78,6 +89,7 @@ fn assert_same_cause(relay: &Running, cause: &[&str]) {
     let dashboard = folder.start(&["dashboard", "--listen", "127.0.0.1:0"]);
     let line = dashboard.stderr.wait_for("dashboard: http://");
     let address = line.split_once("http://").unwrap().1.split('/').next().unwrap();
+
     let output = |exited: Exited| exited.stdout + &exited.stderr;
     let views: [(&str, &dyn Fn() -> Option<String>); 4] = [
         ("the log", &|| Some(relay.stderr.text())),
@@ -87,34 +99,37 @@ fn assert_same_cause(relay: &Running, cause: &[&str]) {
             Some(get(address, "/api/v1/overview").2.parse::<Value>().unwrap()["problems"].to_string())
         }),
     ];
+
     for (name, view) in views {
         let mut text = None;
-        let names_it = eventually(|| {
+        let names_cause = eventually(|| {
             text = view();
             text.as_ref().is_some_and(|text| text != "[]" && cause.iter().all(|word| text.contains(word)))
         });
-        assert!(names_it, "{name} does not name the cause {cause:?}: {text:?}");
+        assert!(names_cause, "{name} does not name the cause {cause:?}: {text:?}");
     }
 }
 
+/// Waits until `/readyz` reports that the relay is ready.
 pub(crate) fn ready(relay: &Running) {
     let address = address(relay);
-    until("it is ready", || reasons(&address).is_empty());
+    until("the relay is ready", || reasons(&address).is_empty());
 }
 
 #[test]
-fn metrics_say_what_passed_and_the_same_as_status() {
+fn metrics_count_deliveries_and_agree_with_status() {
     let (folder, database) = migrated();
     let routes = "[stream.main]\nsink = \"stdout\"\nroutes = [{ event_type = \"order.*\", topic = \"t\" }]\n";
     std::fs::write(folder.file("postbox.toml"), routes).unwrap();
     let relay = folder.leading_relay();
     ready(&relay);
+
     let address = address(&relay);
     assert_eq!(get(&address, "/livez").0, 200);
     assert_eq!(get(&address, "/").0, 404);
     let idle = metrics(&address);
     for (name, value) in [("leading_shards", 1.0), ("published_events_total", 0.0)] {
-        assert_eq!(idle[&format!("postbox_{name}{OWN}")], value, "{name}");
+        assert_eq!(idle[&format!("postbox_{name}{RELAY_LABELS}")], value, "{name}");
     }
     assert_eq!(idle["postbox_ready_streams{stream=\"main\",sink=\"stdout\"}"], 1.0);
 
@@ -124,42 +139,56 @@ fn metrics_say_what_passed_and_the_same_as_status() {
          SELECT postbox.publish('order', '1', 'order.due', '1', available_at => now() + interval '1 hour'); \
          SELECT postbox.publish('order', '2', 'unknown', '1')",
     );
-    let own = |name: &str| metrics(&address)[&format!("postbox_{name}{OWN}")];
-    until("all have passed", || own("published_events_total") == 20.0 && own("event_deaths_total") == 1.0);
-    let now = metrics(&address);
-    let histogram = |name: &str| (now[&format!("postbox_{name}_count{OWN}")], now[&format!("postbox_{name}_sum{OWN}")]);
-    let (sends, polls) = (histogram("send_duration_seconds"), histogram("poll_duration_seconds"));
-    assert!(sends.0 > 0.0 && sends.0 == now[&format!("postbox_sent_batches_total{OWN}")], "{now:?}");
-    assert!(polls.0 > 0.0 && polls.1 > 0.0, "{now:?}");
-    // By the database's clock: it is that of this machine, and no event was written before the relay ran.
-    let latency = histogram("publish_latency_seconds");
-    assert!(latency.0 == 20.0 && latency.1 > 0.0 && latency.1 < 20.0 * 60.0, "{latency:?}");
+    let relay_metric = |name: &str| metrics(&address)[&format!("postbox_{name}{RELAY_LABELS}")];
+    until("all events are counted", || {
+        relay_metric("published_events_total") == 20.0 && relay_metric("event_deaths_total") == 1.0
+    });
 
-    // What the tables tell is the same in both, once the relay has asked again.
-    let dead = || metrics(&address).get(&format!("postbox_dead_events{TOLD}")) == Some(&1.0);
-    until("the database was asked again", dead);
-    let (now, status) = (metrics(&address), folder.json(&["status", "--json"])[0].clone());
+    let now = metrics(&address);
+    let histogram = |name: &str| {
+        (now[&format!("postbox_{name}_count{RELAY_LABELS}")], now[&format!("postbox_{name}_sum{RELAY_LABELS}")])
+    };
+    let (send_count, _) = histogram("send_duration_seconds");
+    let (poll_count, poll_seconds) = histogram("poll_duration_seconds");
+    assert!(send_count > 0.0 && send_count == now[&format!("postbox_sent_batches_total{RELAY_LABELS}")], "{now:?}");
+    assert!(poll_count > 0.0 && poll_seconds > 0.0, "{now:?}");
+
+    // The relay was running when the events were written, so their mean latency is well below a minute.
+    let (latency_count, latency_seconds) = histogram("publish_latency_seconds");
+    assert_eq!(latency_count, 20.0);
+    assert!(latency_seconds > 0.0 && latency_seconds < 20.0 * 60.0, "{latency_seconds}");
+
+    // The metrics agree with `status` after the relay's next status query.
+    let dead = || metrics(&address).get(&format!("postbox_dead_events{DATABASE_LABELS}")) == Some(&1.0);
+    until("the metrics are refreshed", dead);
+    let now = metrics(&address);
+    let status = folder.json(&["status", "--json"])[0].clone();
     for name in ["pending", "retry", "waiting", "delayed", "replay", "dead"] {
-        assert_eq!(now[&format!("postbox_{name}_events{TOLD}")], status[name].as_f64().unwrap(), "{name}: {status}");
+        assert_eq!(
+            now[&format!("postbox_{name}_events{DATABASE_LABELS}")],
+            status[name].as_f64().unwrap(),
+            "{name}: {status}"
+        );
     }
-    assert_eq!(now[&format!("postbox_owned_shards{TOLD}")], 1.0);
+    assert_eq!(now[&format!("postbox_owned_shards{DATABASE_LABELS}")], 1.0);
+
     let old = "UPDATE postbox.held SET event_created_at = now() - interval '1 hour'; \
                UPDATE postbox.cursor SET at = at - interval '2 hours'";
     execute(&database, old);
     for (metric, json) in
-        [(format!("dead_age_seconds{TOLD}"), "oldest_dead_s"), ("bin_age_seconds".into(), "oldest_bin_s")]
+        [(format!("dead_age_seconds{DATABASE_LABELS}"), "oldest_dead_s"), ("bin_age_seconds".into(), "oldest_bin_s")]
     {
         let metric = || metrics(&address)[&format!("postbox_{metric}")];
-        until("the age is told", || metric() > 3_000.0);
+        until("the age is exported", || metric() > 3_000.0);
         let status = folder.json(&["status", "--json"])[0][json].as_f64().unwrap();
         assert!((status - metric()).abs() < 60.0, "{json}: {status} and {}", metric());
     }
     relay.stop();
 }
 
-/// Some events always wait while there is more to do than is done.
+/// A backlog is not a stall as long as the relay makes progress.
 #[test]
-fn a_relay_with_a_slow_destination_is_ready_as_long_as_events_flow_full_tier() {
+fn a_slow_destination_keeps_the_relay_ready_full_tier() {
     let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).unwrap();
     let url = format!("http://{}", listener.local_addr().unwrap());
     std::thread::spawn(move || {
@@ -169,6 +198,7 @@ fn a_relay_with_a_slow_destination_is_ready_as_long_as_events_flow_full_tier() {
             stream.write_all(b"HTTP/1.1 204 No Content\r\nconnection: close\r\n\r\n").unwrap();
         }
     });
+
     let (folder, database) = migrated();
     let config = format!(
         "[stream.main]\nsink = \"webhook\"\n[stream.main.webhook]\nurl = \"{url}\"\nallow_private = true\n\
@@ -176,6 +206,7 @@ fn a_relay_with_a_slow_destination_is_ready_as_long_as_events_flow_full_tier() {
     );
     std::fs::write(folder.file("postbox.toml"), config).unwrap();
     execute(&database, "SELECT postbox.publish('order', '1', 'order.changed', '1') FROM generate_series(1, 240)");
+
     let relay = folder.leading_relay();
     let address = address(&relay);
     let published =
@@ -186,11 +217,13 @@ fn a_relay_with_a_slow_destination_is_ready_as_long_as_events_flow_full_tier() {
 }
 
 #[test]
-fn several_relays_take_the_next_ports_and_a_configured_one_must_be_free() {
+fn only_the_default_port_has_a_fallback() {
     let folders = [(); 3].map(|()| Folder::new());
     let relays: Vec<Running> = folders.iter().map(Folder::leading_relay).collect();
     let mut addresses: Vec<String> = relays.iter().map(address).collect();
-    relays.iter().for_each(ready);
+    for relay in &relays {
+        ready(relay);
+    }
     assert!(addresses.iter().all(|address| address.starts_with("127.0.0.1:")), "{addresses:?}");
     addresses.sort();
     addresses.dedup();
@@ -200,13 +233,14 @@ fn several_relays_take_the_next_ports_and_a_configured_one_must_be_free() {
     let holder = TcpListener::bind(&taken).unwrap();
     let folder = Folder::new().env("POSTBOX__HTTP__LISTEN", &taken);
     folder.run_relay(&[]).failed_with(1, &["http.listen", &taken, "hint: "]);
-    assert!(!folder.file("postbox.db").exists(), "nothing was made");
+    assert!(!folder.file("postbox.db").exists(), "no file is created");
     drop(holder);
     assert_eq!(address(&folder.leading_relay()), taken);
 
     let folder = Folder::new().env("POSTBOX__HTTP__LISTEN", "off");
     let silent = folder.leading_relay();
     assert!(!silent.stderr.text().contains("http://"), "{}", silent.stderr.text());
+
     Folder::new()
         .env("POSTBOX__HTTP__LISTEN", ":80")
         .run_relay(&[])
@@ -214,18 +248,21 @@ fn several_relays_take_the_next_ports_and_a_configured_one_must_be_free() {
 }
 
 #[test]
-fn a_relay_that_stands_by_is_ready() {
+fn a_standby_is_ready() {
     let (folder, _) = migrated();
-    let (first, second) = (folder.leading_relay(), folder.relay(&[]));
+    let first = folder.leading_relay();
+    let second = folder.relay(&[]);
     ready(&second);
-    let leads = |relay: &Running| metrics(&address(relay)).get(&format!("postbox_leading_shards{OWN}")).copied();
+
+    let leads =
+        |relay: &Running| metrics(&address(relay)).get(&format!("postbox_leading_shards{RELAY_LABELS}")).copied();
     assert_eq!((leads(&first), leads(&second)), (Some(1.0), None));
     first.stop();
     second.stop();
 }
 
 #[test]
-fn rights_revoked_under_the_relay_are_told_with_the_command_that_grants_them_full_tier() {
+fn revoked_privileges_are_reported_full_tier() {
     let (folder, database) = migrated();
     let relay = format!("relay_{database}");
     execute(&database, &folder.ok(&["migrate", "--print", "--roles", &format!("writer_{database},{relay}")]).stdout);
@@ -234,23 +271,27 @@ fn rights_revoked_under_the_relay_are_told_with_the_command_that_grants_them_ful
     let running = Folder::new().env("DATABASE_URL", &format!("postgres://{relay}@127.0.0.1:{port}/{database}"));
     let running = running.leading_relay();
     ready(&running);
+
     execute(&database, &format!("REVOKE INSERT ON postbox.cursor FROM {relay}"));
-    // Nothing is to be recorded while nothing is written: the lease is kept.
+    // An idle relay does not write its cursor, so it needs an event to notice the missing privilege.
     folder.ok(&["publish", "order", "1", "order.placed", "1"]);
     not_ready(&running, "database", &["INSERT on", "cursor", "--roles"]);
+
     execute(&database, &format!("GRANT INSERT ON postbox.cursor TO {relay}"));
     ready(&running);
-    until("it is recorded", || folder.json(&["status", "--json"])[0]["pending"] == 0);
+    until("the event is settled", || folder.json(&["status", "--json"])[0]["pending"] == 0);
     running.stop();
 }
 
 #[test]
-fn tables_that_are_gone_are_told_with_the_command_that_makes_them_full_tier() {
+fn dropped_tables_are_reported_full_tier() {
     let (folder, database) = migrated();
     let relay = folder.leading_relay();
     ready(&relay);
+
     execute(&database, "DROP SCHEMA postbox CASCADE");
     not_ready(&relay, "database", &["the outbox does not exist", "\"mend\":\"postbox migrate\""]);
+
     folder.ok(&["migrate"]);
     ready(&relay);
     let id = folder.ok(&["publish", "order", "1", "order.placed", "1"]).stdout;
@@ -259,44 +300,51 @@ fn tables_that_are_gone_are_told_with_the_command_that_makes_them_full_tier() {
 }
 
 #[test]
-fn a_destination_that_is_out_or_silent_is_told_full_tier() {
+fn an_unavailable_or_silent_destination_is_reported_full_tier() {
     let port = free_port().unwrap();
     let config = format!(
-        "[stream.main]\nsink = \"webhook\"\n[stream.main.webhook]\nurl = \"http://127.0.0.1:{port}/secret\"\nallow_private = true\n\
+        "[stream.main]\nsink = \"webhook\"\n[stream.main.webhook]\nurl = \"http://127.0.0.1:{port}/secret\"\n\
+         allow_private = true\n\
          timeout = \"9m\"\nsecret = \"whsec_c2VjcmV0LWtleS1vZi10aGlzLXRlc3Q=\"\n[relay]\nsend_timeout = \"10m\"\n"
     );
     let folder = Folder::with_config(&config);
     let relay = folder.leading_relay();
     ready(&relay);
-    // It takes the request, and says nothing.
+
+    // The receiver accepts the connection and never responds.
     let receiver = TcpListener::bind((Ipv4Addr::LOCALHOST, port)).unwrap();
     folder.ok(&["publish", "order", "1", "order.placed", "1"]);
     let (request, _) = receiver.accept().unwrap();
     not_ready(&relay, "silent", &["has not responded", "postbox check"]);
-    drop((request, receiver));
-    let place = format!("127.0.0.1:{port}");
-    not_ready(&relay, "destination", &[&place, "postbox check"]);
+
+    drop(request);
+    drop(receiver);
+    let destination = format!("127.0.0.1:{port}");
+    not_ready(&relay, "destination", &[&destination, "postbox check"]);
     assert!(reasons(&address(&relay)).iter().all(|reason| !reason.to_string().contains("secret")));
-    let receiver = TcpListener::bind(&place).unwrap();
+
+    let receiver = TcpListener::bind(&destination).unwrap();
     std::thread::spawn(move || {
         for mut stream in receiver.incoming().map_while(Result::ok) {
             let _ = stream.write_all(b"HTTP/1.1 204 No Content\r\nconnection: close\r\n\r\n");
             let _ = stream.shutdown(std::net::Shutdown::Write);
-            let _ = stream.read_to_end(&mut Vec::new()); // closed before all is read, the answer would be lost
+            let _ = stream.read_to_end(&mut Vec::new()); // closing with unread data could discard the response
         }
     });
     ready(&relay);
     relay.stop();
 }
 
-/// They keep their own events back, which spends no attempt; here there are no others.
+/// An unavailable destination of a route delays only its own events, and uses no attempts. Here, all events go to it.
 #[test]
-fn receivers_that_the_routes_name_and_that_are_out_refuse_nothing_full_tier() {
+fn an_unavailable_receiver_of_a_route_is_reported_full_tier() {
     let port = free_port().unwrap();
     let folder = Folder::with_config(&format!(
-        "[stream.main]\nsink = \"webhook\"\nroutes = [{{ topic = \"http://127.0.0.1:{port}/\" }}]\n[stream.main.webhook]\nallow_private = true\n\
+        "[stream.main]\nsink = \"webhook\"\nroutes = [{{ topic = \"http://127.0.0.1:{port}/\" }}]\n\
+         [stream.main.webhook]\nallow_private = true\n\
          secret = \"whsec_c2VjcmV0LWtleS1vZi10aGlzLXRlc3Q=\"\n"
     ));
+
     let relay = folder.leading_relay();
     for aggregate in ["1", "2"] {
         folder.ok(&["publish", "order", aggregate, "order.placed", "1"]);
@@ -306,37 +354,42 @@ fn receivers_that_the_routes_name_and_that_are_out_refuse_nothing_full_tier() {
 }
 
 #[test]
-fn a_heartbeat_makes_the_whole_way_and_a_missing_one_is_told_full_tier() {
+fn heartbeats_are_measured_or_reported_missing_full_tier() {
     for folder in [migrated().0, Folder::new()] {
         let folder = folder.env("POSTBOX__HEARTBEAT__EVERY", "1s");
         let relay = folder.leading_relay();
         relay.stdout.wait_for("postbox.heartbeat");
-        let (address, series) =
-            (address(&relay), "postbox_heartbeat_duration_seconds{stream=\"main\",sink=\"stdout\"}");
-        until("its way is told", || metrics(&address).get(series).is_some_and(|took| (0.0..60.0).contains(took)));
+        let address = address(&relay);
+        let series = "postbox_heartbeat_duration_seconds{stream=\"main\",sink=\"stdout\"}";
+        until("the heartbeat's duration is exported", || {
+            metrics(&address).get(series).is_some_and(|took| (0.0..60.0).contains(took))
+        });
         relay.stop();
     }
-    let nowhere =
+
+    let without_route =
         "[heartbeat]\nevery = \"1s\"\n[stream.main]\nroutes = [{ event_type = \"order.*\", topic = \"t\" }]\n";
-    let folder = Folder::with_config(nowhere);
+    let folder = Folder::with_config(without_route);
     let relay = folder.leading_relay();
     not_ready(&relay, "heartbeat", &["was not delivered"]);
     relay.stop();
 }
 
-/// What a plain INSERT writes, nobody has looked at before.
+/// Nothing validates the `aggregate_seq` of a plain INSERT, so the relay is the first to notice.
 #[test]
-fn the_relay_tells_of_numbers_that_go_back() {
+fn sequence_gaps_and_regressions_are_reported() {
     let (folder, database) = migrated();
     for seq in [1, 2, 5, 5, 4] {
         let write = "INSERT INTO postbox.outbox (aggregate_type, aggregate_id, aggregate_seq, event_type, payload)";
         execute(&database, &format!("{write} VALUES ('order', '42', {seq}, 'order.paid', '{{}}')"));
     }
+
     let relay = folder.leading_relay();
     relay.stdout.wait_until(|lines| lines.len() == 5);
     assert!(relay.stderr.wait_for("aggregate_seq did not increase").contains("aggregate=\"order/42\""));
-    let told = metrics(&address(&relay));
-    let count = |name: &str| told[&format!("postbox_sequence_{name}_total{OWN}")];
+
+    let exported = metrics(&address(&relay));
+    let count = |name: &str| exported[&format!("postbox_sequence_{name}_total{RELAY_LABELS}")];
     assert_eq!((count("gaps"), count("returns")), (1.0, 2.0));
     relay.stop();
 }

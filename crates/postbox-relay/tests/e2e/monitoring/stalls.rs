@@ -1,18 +1,20 @@
-//! Problems that only the running relay meets. The commands and the dashboard learn of them from its lease.
+//! Stalls that only the running relay can detect. The commands and the dashboard read the error from its lease.
 
 use crate::monitoring::{not_ready, ready};
 use crate::support::outbox::Outbox;
 
 #[test]
-fn a_write_that_keeps_failing_is_named_everywhere_full_tier() {
+fn a_failing_write_is_reported_everywhere_full_tier() {
     let outbox = Outbox::postgres();
     let relay = outbox.folder.leading_relay();
+
     outbox.sql(
         "CREATE FUNCTION no() RETURNS trigger LANGUAGE plpgsql AS 'BEGIN RAISE ''frozen for the audit''; END';
          CREATE TRIGGER no BEFORE INSERT ON postbox.cursor FOR EACH ROW EXECUTE FUNCTION no()",
     );
     outbox.publish("order.placed");
     not_ready(&relay, "database", &["frozen for the audit"]);
+
     outbox.sql("DROP TRIGGER no ON postbox.cursor");
     outbox.wait_for("pending", 0);
     outbox.folder.ok(&["check"]);
@@ -20,18 +22,22 @@ fn a_write_that_keeps_failing_is_named_everywhere_full_tier() {
 }
 
 #[test]
-fn a_missing_destination_makes_no_event_dead_and_is_named_everywhere_full_tier() {
+fn a_missing_destination_is_reported_everywhere_full_tier() {
     use postbox_testkit::brokers::redis::{Redis, url};
-    let (outbox, server) = (Outbox::sqlite(), Redis::shared().unwrap());
+
+    let outbox = Outbox::sqlite();
+    let server = Redis::shared().unwrap();
     outbox.configure(&format!(
         "[stream.main]\nsink = 'redis'\nroutes = [{{ topic = 'later' }}]\nretry.attempts_max = 1\nredis.url = {:?}",
         url(server.port)
     ));
+
     let relay = outbox.folder.leading_relay();
     for aggregate in ["1", "2"] {
         outbox.folder.ok(&["publish", "order", aggregate, "order.placed", "0"]);
     }
     not_ready(&relay, "destination", &["does not exist", "without using up attempts"]);
+
     let runtime = tokio::runtime::Runtime::new().unwrap();
     runtime.block_on(server.run::<()>("XGROUP CREATE later readers $ MKSTREAM")).unwrap();
     outbox.wait_for("retry", 0);

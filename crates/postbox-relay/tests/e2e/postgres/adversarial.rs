@@ -1,5 +1,5 @@
-//! The adversary's writers against the built program: relays stop and the next one starts in the midst of it, and on its
-//! way through them all each committed event comes out once, in the order of its aggregate.
+//! Restarts the relay repeatedly while the test kit's `Adversary` writes concurrent transactions. Each committed event
+//! must be delivered exactly once, in the order of its aggregate.
 
 use crate::support::harness::{Folder, eventually, until};
 use postbox_testkit::adversary::{Adversary, Judgement, Seen, transactions};
@@ -8,8 +8,8 @@ use serde_json::Value;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 
-/// Lines of a relay before it is stopped.
-const LINES: usize = 2_000;
+/// How many events each relay prints before the test stops it.
+const EVENTS_PER_RELAY: usize = 2_000;
 
 #[test]
 fn nothing_is_lost_doubled_or_misordered_on_installed() {
@@ -22,34 +22,39 @@ fn nothing_is_lost_doubled_or_misordered_on_18() {
 }
 
 fn against_the_adversary(version: PgVersion) {
-    let server = Postgres::start(version).unwrap(); // of its own: transactions of other tests hold bins back
+    // On the shared server, other tests' transactions would keep retention from emptying partitions.
+    let server = Postgres::start(version).unwrap();
     let url = server.create_database();
     let folder = Folder::new().env("DATABASE_URL", &url).env("POSTBOX__SOURCE__RETENTION", "2s");
     folder.ok(&["migrate"]);
+
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build().unwrap();
     let adversary = Arc::new(runtime.block_on(Adversary::new(&url)));
     let written = Arc::new(AtomicBool::new(false));
-    let (writers, said) = (adversary.clone(), written.clone());
-    let writing = runtime.spawn(async move { writers.write(transactions(), said).await });
+    let writers = adversary.clone();
+    let writers_done = written.clone();
+    let writing = runtime.spawn(async move { writers.write(transactions(), writers_done).await });
 
     let pending = || folder.json(&["status", "--json"])[0]["pending"].as_u64().unwrap();
-    let (mut seen, mut relays) = (Vec::new(), 0);
+    let mut seen = Vec::new();
+    let mut relays = 0;
     while !written.load(Relaxed) {
         let relay = folder.leading_relay();
         let stdout = relay.stdout.clone();
-        until("it has sent some, or all is written", || stdout.all().len() > LINES || written.load(Relaxed));
+        until("the relay has sent its share", || stdout.all().len() > EVENTS_PER_RELAY || written.load(Relaxed));
         relay.stop();
         seen.extend(stdout.all().iter().map(|line| event(line)));
         relays += 1;
-        until("events wait for the next one", || pending() > 100 || written.load(Relaxed));
+        until("the next relay has a backlog", || pending() > 100 || written.load(Relaxed));
     }
     runtime.block_on(writing).unwrap();
+
     let relay = folder.leading_relay();
     let stdout = relay.stdout.clone();
-    let all_settled = eventually(|| pending() == 0); // what never is, the judge counts
+    let all_settled = eventually(|| pending() == 0); // after a timeout, `judge` counts the missing events
     let emptied = "SELECT (SELECT count(*) FROM postbox.outbox) < (SELECT count(*) FROM app.journal)";
     let database = url.rsplit('/').next().unwrap();
-    until("a bin is emptied", || {
+    until("a partition is emptied", || {
         !all_settled || server.execute(database, emptied).unwrap()[0][0].as_deref() == Some("t")
     });
     relay.stop();
@@ -57,7 +62,7 @@ fn against_the_adversary(version: PgVersion) {
 
     let committed = runtime.block_on(adversary.committed());
     println!("committed {committed}, seen {}, over {} relays", seen.len(), relays + 1);
-    assert!(relays > 1, "relays were stopped in the midst of it");
+    assert!(relays > 1, "relays were stopped during the writes");
     assert_eq!(runtime.block_on(adversary.judge(&seen)), Judgement::default());
     assert!(all_settled && seen.len() == committed);
 }

@@ -1,4 +1,4 @@
-//! What a DBA can change about the PostgreSQL outbox is harmless, or stops the relay before it skips an event.
+//! A DBA's change to the PostgreSQL outbox must either be harmless, or stop the relay before it skips an event.
 //! The cases follow docs/operate/altering.md.
 
 use crate::monitoring::not_ready;
@@ -14,14 +14,17 @@ const RESTART: &str = "DELETE FROM postbox.outbox; ALTER TABLE postbox.outbox AL
 /// Events of one aggregate whose payloads count from `first` to `last`.
 fn insert(first: usize, last: usize) -> String {
     format!(
-        "INSERT INTO postbox.outbox ({COLUMNS}) SELECT 'order', '1', 't', to_json(n) FROM generate_series({first}, {last}) n"
+        "INSERT INTO postbox.outbox ({COLUMNS})
+         SELECT 'order', '1', 't', to_json(n)
+         FROM generate_series({first}, {last}) n"
     )
 }
 
 /// One event with a column that writers should leave out.
 fn insert_with(column: &str, value: &str, payload: usize) -> String {
     format!(
-        "INSERT INTO postbox.outbox ({column}, {COLUMNS}) OVERRIDING SYSTEM VALUE VALUES ({value}, 'order', '1', 't', '{payload}')"
+        "INSERT INTO postbox.outbox ({column}, {COLUMNS}) OVERRIDING SYSTEM VALUE
+         VALUES ({value}, 'order', '1', 't', '{payload}')"
     )
 }
 
@@ -42,6 +45,7 @@ fn stops_until_repaired(outbox: Outbox, change: &str, last: usize, cause: &str) 
     // A repair fences the running relay, which then waits for its lease to expire.
     let outbox = outbox.with_short_lease();
     let relay = relay_after_100(&outbox);
+
     // The lock keeps polls from seeing the transaction in progress. The relay would then read all its rows by txid,
     // whatever their ids, and have no reason to stop.
     outbox.sql(&format!("LOCK TABLE postbox.outbox; {change}"));
@@ -49,6 +53,7 @@ fn stops_until_repaired(outbox: Outbox, change: &str, last: usize, cause: &str) 
     outbox.check_reports(&[cause, "postbox repair"]);
     until("status names the cause", || outbox.folder.ok(&["status"]).stdout.contains(cause));
     assert_delivered(&relay, 1, 100);
+
     outbox.folder.ok(&["repair", "--yes"]);
     outbox.sql(&insert(last + 1, last + 1));
     assert_delivered(&relay, 1, last + 1);
@@ -66,15 +71,18 @@ fn row_level_security() {
     outbox.sql(&format!("ALTER ROLE {role} LOGIN"));
     let url = Postgres::shared(PgVersion::installed()).url(&database).replace("postgres@", &format!("{role}@"));
     outbox.folder = outbox.folder.env("DATABASE_URL", &url).env("POSTBOX__HTTP__LISTEN", "127.0.0.1:0");
+
     for table in ["outbox", "held", "cursor"] {
         outbox.sql(&format!("ALTER TABLE postbox.{table} ENABLE ROW LEVEL SECURITY"));
         refused(&outbox.folder, &["row-level security", table]);
         outbox.sql(&format!("ALTER TABLE postbox.{table} DISABLE ROW LEVEL SECURITY"));
     }
+
     let relay = relay_after_100(&outbox);
     outbox.sql(&format!("ALTER TABLE postbox.outbox ENABLE ROW LEVEL SECURITY; {}", insert(101, 101)));
     outbox.check_reports(&["row-level security on postbox.outbox", "BYPASSRLS"]);
     not_ready(&relay, "database", &["row-level security"]);
+
     outbox.sql(&format!("ALTER ROLE {role} BYPASSRLS"));
     assert_delivered(&relay, 1, 101);
 }
@@ -102,13 +110,16 @@ fn sequence_restarted_behind_a_backlog_keeps_order() {
     let relay = relay_after_100(&outbox);
     assert_delivered(&relay, 1, 100);
     relay.stop();
+
     outbox.sql(&insert(101, 110));
     outbox.sql("DELETE FROM postbox.outbox WHERE id <= 100; ALTER TABLE postbox.outbox ALTER id RESTART");
     outbox.sql(&insert(111, 120));
     refused(&outbox.folder, &["outbox_id_seq", "postbox repair"]);
+
     outbox.sql("SELECT setval('postbox.outbox_id_seq', 110)"); // not enough: the new events would overtake the backlog
     let relay = outbox.folder.relay(&[]);
     relay.stderr.wait_for("ids that were used before");
+
     outbox.folder.run(&["repair", "--yes"]).failed_with(0, &["renumbered 10 events"]);
     assert_delivered(&relay, 101, 120);
 }
@@ -123,6 +134,7 @@ fn sequence_cache() {
 fn gaps_and_high_ids_are_harmless() {
     let outbox = Outbox::postgres();
     let relay = relay_after_100(&outbox);
+
     let jump = "SELECT setval('postbox.outbox_id_seq', 1e15::bigint)";
     outbox.sql(&format!("{}; {jump}; {}; {}", insert(101, 900), insert(901, 1_500), insert_with("id", "9e18", 1_501)));
     assert_delivered(&relay, 1, 1_501);
@@ -142,10 +154,12 @@ fn explicit_id_never_overwrites_a_held_event() {
     let relay = outbox.folder.leading_relay();
     outbox.sql(&insert_with("bin", "0", 1));
     outbox.wait_for("dead", 1);
+
     outbox.sql(&insert_with("id, bin", "1, 1", 2));
     relay.stderr.wait_for("postbox repair");
     outbox.folder.ok(&["repair", "--yes"]);
     outbox.wait_for("dead", 2);
+
     relay.stop();
     outbox.configure("");
     outbox.folder.ok(&["events", "retry", "--yes"]);
@@ -164,6 +178,7 @@ fn added_partitions() {
     let outbox = Outbox::postgres();
     outbox.sql("CREATE TABLE postbox.rest PARTITION OF postbox.outbox DEFAULT");
     relay_after_100(&outbox).stop();
+
     for bin in 6..10 {
         outbox.sql(&format!("CREATE TABLE postbox.mine_{bin} PARTITION OF postbox.outbox FOR VALUES IN ({bin})"));
     }
@@ -190,11 +205,13 @@ fn unreadable_rows_are_rejected_when_written() {
             .execute(outbox.database.as_ref().unwrap(), &insert_with(column, value, 1));
         assert!(format!("{:#}", written.unwrap_err()).contains("would never be published"), "{column} = {value}");
     };
+
     for (column, value) in
         [("txid", "'5'"), ("txid", "'900000000'"), ("bin", "-1"), ("id", "0"), ("txid, bin", "'5', -1")]
     {
         rejects(column, value);
     }
+
     relay_after_100(&outbox).stop();
     outbox.sql("UPDATE postbox.cursor SET system_id = 1");
     outbox.folder.ok(&["rebase", "--yes"]);
@@ -205,6 +222,7 @@ fn unreadable_rows_are_rejected_when_written() {
 fn check_reports_what_repair_restores() {
     let outbox = Outbox::postgres();
     relay_after_100(&outbox).stop();
+
     for (change, cause) in [
         ("ALTER TABLE postbox.outbox_2 SET UNLOGGED", "UNLOGGED"),
         ("ALTER TABLE postbox.outbox DISABLE TRIGGER guard", "trigger guard"),
@@ -223,6 +241,7 @@ fn check_reports_what_repair_restores() {
         let event_id = outbox.publish("after");
         assert!(outbox.folder.ok(&["relay", "--once"]).stdout.contains(&event_id), "{change}");
     }
+
     outbox.sql("DROP FUNCTION postbox.pending CASCADE; ALTER TABLE postbox.outbox ALTER payload TYPE jsonb");
     refused(&outbox.folder, &["payload json"]);
 }

@@ -1,5 +1,5 @@
-//! Fail-over of the database: real streaming replication, a primary that dies, a standby that is promoted. The relay follows by
-//! the hosts in its URL, without a restart.
+//! Database failover with streaming replication: the primary crashes, and the standby is promoted. The relay's URL lists
+//! both hosts, so it must reconnect without a restart.
 
 use crate::support::harness::{Folder, Running, until};
 use postbox_testkit::services::{PgVersion, Postgres};
@@ -18,6 +18,7 @@ impl Pair {
         let primary = Postgres::start(PgVersion::installed()).unwrap();
         let database = primary.create_database().rsplit('/').next().unwrap().to_owned();
         let standby = primary.standby(None).unwrap();
+
         let hosts = format!("127.0.0.1:{},127.0.0.1:{}", primary.port(), standby.port());
         let url = format!("postgres://postgres@{hosts}/{database}?target_session_attrs=read-write");
         let folder = Folder::new().env("DATABASE_URL", &url);
@@ -31,15 +32,17 @@ impl Pair {
         self.folder.ok(&event).stdout.trim().to_owned()
     }
 
-    fn published(&self, id: &str) {
+    fn wait_until_published(&self, id: &str) {
         self.relay.stdout.wait_for(id);
-        until("it is recorded", || self.folder.json(&["trace", id, "--json"])[0]["state"] == "published");
+        until("the event is settled", || self.folder.json(&["trace", id, "--json"])[0]["state"] == "published");
     }
 
-    /// Whether the standby has received all that was committed, also what the relay commits without waiting for the disk.
-    fn caught_up(&self) {
+    /// Waits until the standby has replayed all WAL, including the relay's asynchronous commits.
+    fn wait_for_standby(&self) {
         let sql = "SELECT count(*) FROM pg_stat_replication WHERE replay_lsn = pg_current_wal_insert_lsn()";
-        until("the standby has all", || self.primary.execute("postgres", sql).unwrap()[0][0].as_deref() == Some("1"));
+        until("the standby has caught up", || {
+            self.primary.execute("postgres", sql).unwrap()[0][0].as_deref() == Some("1")
+        });
     }
 
     fn fail_over(&mut self) {
@@ -52,41 +55,46 @@ impl Pair {
 fn a_promotion_is_followed_without_a_restart() {
     let mut pair = Pair::start();
     let before = pair.publish(1);
-    pair.published(&before);
-    pair.caught_up();
+    pair.wait_until_published(&before);
+    pair.wait_for_standby();
+
     pair.fail_over();
     let after = pair.publish(2);
-    pair.published(&after);
+    pair.wait_until_published(&after);
+
     let stdout = pair.relay.stdout.clone();
     pair.relay.stop();
-    assert_eq!(stdout.all().len(), 2, "nothing came twice: {}", stdout.text());
+    assert_eq!(stdout.all().len(), 2, "no duplicates: {}", stdout.text());
 }
 
-/// What the standby never received is gone, the cursor's last rows with it, and ids are drawn a second time.
+/// The standby lacks the newest events and cursor rows, so it assigns their ids a second time.
 #[test]
-fn a_promotion_that_lost_its_tail_loses_nothing_of_what_is_there() {
+fn promoting_a_lagging_standby_skips_no_event() {
     let mut pair = Pair::start();
     let before = pair.publish(1);
-    pair.published(&before);
-    pair.caught_up();
+    pair.wait_until_published(&before);
+    pair.wait_for_standby();
+
     pair.standby.execute("postgres", "ALTER SYSTEM SET primary_conninfo = ''").unwrap();
     pair.standby.execute("postgres", "SELECT pg_reload_conf()").unwrap();
     let streaming = "SELECT count(*) FROM pg_stat_replication";
-    until("the standby receives no more", || {
+    until("replication has stopped", || {
         pair.primary.execute("postgres", streaming).unwrap()[0][0].as_deref() == Some("0")
     });
-    let tail: Vec<String> = (2..50).map(|n| pair.publish(n)).collect();
-    pair.published(tail.last().unwrap());
+    let unreplicated: Vec<String> = (2..50).map(|n| pair.publish(n)).collect();
+    pair.wait_until_published(unreplicated.last().unwrap());
+
     pair.fail_over();
     let after: Vec<String> = (50..60).map(|n| pair.publish(n)).collect();
     for id in &after {
-        pair.published(id);
+        pair.wait_until_published(id);
     }
-    let newest = "SELECT max(id) < 100 FROM postbox.outbox"; // a sequence is written ahead by 32
+
+    let newest = "SELECT max(id) < 100 FROM postbox.outbox"; // a sequence logs 32 values in advance
     assert_eq!(pair.standby.execute(&pair.database, newest).unwrap()[0][0].as_deref(), Some("t"));
     let stdout = pair.relay.stdout.clone();
     pair.relay.stop();
     let lines = stdout.all();
-    let place = |id: &String| lines.iter().position(|line| line.contains(id.as_str())).unwrap();
-    assert!(after.iter().map(place).is_sorted(), "{}", stdout.text());
+    let position = |id: &String| lines.iter().position(|line| line.contains(id.as_str())).unwrap();
+    assert!(after.iter().map(position).is_sorted(), "{}", stdout.text());
 }

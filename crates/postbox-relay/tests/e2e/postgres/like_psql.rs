@@ -35,15 +35,20 @@ impl Server {
         let extra = settings.iter().map(|(name, value)| (name.to_string(), value.to_string())).collect();
         let mut postgres = Postgres::start_with(PgVersion::installed(), &PgOptions { extra, fsync: false }).unwrap();
         let roles = "CREATE ROLE ann LOGIN PASSWORD 'p:w@'; CREATE ROLE tls LOGIN; CREATE ROLE client LOGIN";
-        [roles, "CREATE DATABASE shop"].iter().for_each(|sql| drop(postgres.execute("postgres", sql).unwrap()));
-        let (files, data) = (Folder::new(), postgres.folder().join("data"));
-        let made = files.shell(&format!(
+        for sql in [roles, "CREATE DATABASE shop"] {
+            postgres.execute("postgres", sql).unwrap();
+        }
+
+        let files = Folder::new();
+        let data = postgres.folder().join("data");
+        let created = files.shell(&format!(
             "{FILES}; data={}; cp {certificate}.crt $data/server.crt; cp {certificate}.key $data/server.key
             cp ca.crt $data; chown --reference=$data $data/*.crt $data/*.key
             printf '%s\\n' 'ssl = on' \"ssl_ca_file = 'ca.crt'\" >> $data/postgresql.conf",
             data.display()
         ));
-        assert_eq!(made.code, Some(0), "{made:?}");
+        assert_eq!(created.code, Some(0), "{created:?}");
+
         std::fs::write(data.join("pg_hba.conf"), HBA).unwrap();
         postgres.restart().unwrap();
         Server { postgres, files }
@@ -65,6 +70,7 @@ impl Server {
         let variables = self.expand(variables);
         std::fs::write(self.files.file("postbox.toml"), format!("source.url = {:?}", self.expand(url))).unwrap();
         let output = self.run(self.files.command(&["check"]), &variables);
+
         let wanted = match expected.map(|login| login.split_once('@').unwrap()) {
             Ok((role, database)) => format!("connected to database {database} as role {role}\n"),
             Err(error) => error.into(),
@@ -79,6 +85,7 @@ impl Server {
             let output = self.run(psql, &self.expand(variables));
             let login = (!output.contains("psql: error")).then(|| output.lines().next().unwrap());
             assert_eq!(login, expected.ok(), "psql {url} with {variables}: {output}");
+
             self.assert_postbox((url, variables, expected));
         }
     }
@@ -87,7 +94,9 @@ impl Server {
 #[test]
 fn options_and_variables_mean_what_they_mean_to_psql() {
     let server = Server::start("self", &[]);
-    let (ann, no_password) = ("postgres://ann@localhost/shop", Err("requires a password"));
+    let ann = "postgres://ann@localhost/shop";
+    let no_password = Err("requires a password");
+
     server.compare(&[
         ("postgres://", "PGHOST=localhost PGUSER=ann PGPASSWORD=p:w@ PGDATABASE=shop", Ok("ann@shop")),
         ("postgres://postgres@localhost/postgres", "PGHOST=/nowhere PGUSER=ann PGDATABASE=x", Ok("postgres@postgres")),
@@ -114,6 +123,7 @@ fn options_and_variables_mean_what_they_mean_to_psql() {
         ("postgres://postgres@localhost/shop?sslmod=require", "", Err("unknown option `sslmod`")),
         ("postgres://ann@localhost/shop?sslmode=require&channel_binding=require", "PGPASSWORD=p:w@", Ok("ann@shop")),
     ]);
+
     // psql refuses the URLs of other drivers.
     for (url, login) in [
         ("postgresql+asyncpg://tls@localhost/shop?ssl=require&prepared_statement_cache_size=0", "tls@shop"),
@@ -159,6 +169,7 @@ fn a_version_1_certificate_works_as_with_psql() {
             ("postgres://client@localhost/shop?sslmode=verify-full", "HOME=FILES/home", Ok("client@shop")),
         ]);
     }
+
     Server::start("expired", &[]).compare(&[
         (tls, "PGSSLMODE=require", Ok("tls@shop")),
         (tls, "PGSSLMODE=verify-ca PGSSLROOTCERT=ca.crt", Err("certificate")),

@@ -1,5 +1,5 @@
-//! An outbox moves to another server, as its owners do it: pg_upgrade, and logical replication with a switch-over. Relays refuse to
-//! go on there before `postbox rebase`; then nothing is lost, nothing comes twice and order holds.
+//! Moves an outbox to another server, with pg_upgrade or logical replication. Relays refuse the moved outbox until
+//! `postbox rebase` has run. After that, no event is lost, duplicated or reordered.
 
 use crate::monitoring::{not_ready, ready};
 use crate::support::harness::{Folder, until};
@@ -8,7 +8,7 @@ use crate::support::writer::Writer;
 use postbox_testkit::services::{PgVersion, Postgres};
 use std::process::Command;
 
-/// Without a place for other events than orders: these are dead, and block their aggregates.
+/// Only `order.*` events have a route. Any other event becomes dead and blocks its aggregate.
 const BLOCKING: &str =
     "[stream.main]\nsink = \"stdout\"\ndead = \"block\"\nroutes = [{ event_type = \"order.*\", topic = \"t\" }]\n";
 
@@ -20,8 +20,8 @@ fn state(folder: &Folder, id: &str) -> String {
     folder.json(&["trace", id, "--json"])[0]["state"].as_str().unwrap().to_owned()
 }
 
-/// Events of each kind: published, dead, waiting behind the dead one, delayed, and pending, as no relay runs any more.
-struct Outbox {
+/// The ids of events in each state. The waiting event is behind the dead one.
+struct Events {
     published: String,
     dead: String,
     waiting: String,
@@ -29,53 +29,57 @@ struct Outbox {
     pending: Vec<String>,
 }
 
-impl Outbox {
-    fn used(server: &Postgres, folder: &Folder, database: &str) -> Outbox {
+impl Events {
+    /// Writes the events. The relay stops before the last six, so those stay pending.
+    fn create(server: &Postgres, folder: &Folder, database: &str) -> Events {
         let relay = folder.leading_relay();
-        let [published, dead, waiting] = ["placed", "invoice", "blocked"].map(|what| match what {
-            "placed" => publish(folder, "1", "order.placed"),
-            "invoice" => publish(folder, "2", "invoice.sent"),
-            _ => publish(folder, "2", "order.paid"),
-        });
+        let published = publish(folder, "1", "order.placed");
+        let dead = publish(folder, "2", "invoice.sent");
+        let waiting = publish(folder, "2", "order.paid");
         let later = "SELECT postbox.publish('order', '3', 'order.due', '1', available_at => now() + interval '1 day')";
         let delayed = server.execute(database, later).unwrap()[0][0].clone().unwrap();
-        for (id, becomes) in [(&published, "published"), (&dead, "dead"), (&waiting, "waiting"), (&delayed, "delayed")]
+
+        for (id, expected) in [(&published, "published"), (&dead, "dead"), (&waiting, "waiting"), (&delayed, "delayed")]
         {
-            until(becomes, || state(folder, id) == becomes);
+            until(expected, || state(folder, id) == expected);
         }
+
         relay.stop();
         let pending = (0..6).map(|n| publish(folder, ["1", "4"][n % 2], "order.moved")).collect();
-        Outbox { published, dead, waiting, delayed, pending }
+        Events { published, dead, waiting, delayed, pending }
     }
 
-    /// What was pending comes, in order and once; what is held stays so, and can be mended.
-    fn goes_on(self, folder: &Folder) {
+    /// Asserts that the pending events arrive once and in order, and that held events keep their states until a discard.
+    fn assert_delivery_resumes(self, folder: &Folder) {
         let relay = folder.leading_relay();
         let after = publish(folder, "1", "order.sent");
         relay.stdout.wait_for(&after);
         for id in &self.pending {
-            until("it is published", || state(folder, id) == "published");
+            until("the event is published", || state(folder, id) == "published");
         }
-        for (id, is) in [
+
+        for (id, expected) in [
             (&self.published, "published"),
             (&self.dead, "dead"),
             (&self.waiting, "waiting"),
             (&self.delayed, "delayed"),
         ] {
-            assert_eq!(state(folder, id), is);
+            assert_eq!(state(folder, id), expected);
         }
+
         folder.ok(&["events", "discard", &self.dead, "--yes"]);
         relay.stdout.wait_for(&self.waiting);
         let stdout = relay.stdout.clone();
         relay.stop();
+
         let lines = stdout.all();
         let expected: Vec<&String> = self.pending.iter().chain([&after, &self.waiting]).collect();
-        assert_eq!(lines.len(), expected.len(), "none twice: {}", stdout.text());
+        assert_eq!(lines.len(), expected.len(), "no duplicates: {}", stdout.text());
         for key in ["1", "4"] {
             let of_key = |line: &&String| line.contains(&format!("\"aggregate_id\":\"{key}\""));
-            let places =
+            let positions =
                 lines.iter().filter(of_key).map(|line| expected.iter().position(|id| line.contains(*id)).unwrap());
-            assert!(places.is_sorted(), "{}", stdout.text());
+            assert!(positions.is_sorted(), "{}", stdout.text());
         }
     }
 }
@@ -87,21 +91,24 @@ fn an_outbox_goes_through_pg_upgrade_full_tier() {
     let database = url.rsplit('/').next().unwrap();
     let folder = Folder::with_config(BLOCKING).env("DATABASE_URL", &url);
     folder.ok(&["migrate"]);
-    let outbox = Outbox::used(&server, &folder, database);
+    let events = Events::create(&server, &folder, database);
+
     server.upgrade().unwrap();
     refused(&folder, &["pg_upgrade", "postbox rebase"]);
     let check = folder.run(&["check"]);
     assert!(check.code == Some(3) && check.stdout.contains("postbox rebase"), "{check:?}");
-    let moved = outbox.pending.len();
+
+    let moved = events.pending.len();
     folder.run(&["rebase", "--yes"]).failed_with(0, &[&format!("{moved} events were pending")]);
     folder.ok(&["check"]);
-    outbox.goes_on(&folder);
+    events.assert_delivery_resumes(&folder);
 
-    // Under a relay that nobody stopped, and applications that write before anybody looks.
+    // This time the relay keeps running during the upgrade, and the application writes before the rebase.
     let relay = folder.leading_relay();
     ready(&relay);
     let writer = Writer::begin(server.port(), database);
     writer.writes();
+
     server.upgrade().unwrap();
     writer.writes();
     not_ready(
@@ -109,6 +116,7 @@ fn an_outbox_goes_through_pg_upgrade_full_tier() {
         "database",
         &["pg_upgrade", "\"mend\":\"if this database replaces the original, run `postbox rebase`"],
     );
+
     folder.ok(&["rebase", "--yes"]);
     ready(&relay);
     writer.writes();
@@ -116,47 +124,53 @@ fn an_outbox_goes_through_pg_upgrade_full_tier() {
     relay.stop();
 }
 
-/// The usual way to a new version without a pause: all tables follow by logical replication, then the applications move.
+/// The usual upgrade without downtime: all tables are replicated, and then the applications switch over.
 #[test]
-fn an_outbox_follows_by_logical_replication_to_a_newer_server() {
+fn an_outbox_moves_by_logical_replication() {
     let old = Postgres::start(PgVersion::installed()).unwrap();
     let new = Postgres::start(PgVersion::V18).unwrap();
-    let (from, to) = (old.create_database(), new.create_database());
+    let old_url = old.create_database();
+    let new_url = new.create_database();
     let name = |url: &str| url.rsplit('/').next().unwrap().to_owned();
-    let folder = Folder::with_config(BLOCKING).env("DATABASE_URL", &from);
-    let there = Folder::with_config(BLOCKING).env("DATABASE_URL", &to);
+    let folder = Folder::with_config(BLOCKING).env("DATABASE_URL", &old_url);
+    let new_folder = Folder::with_config(BLOCKING).env("DATABASE_URL", &new_url);
     folder.ok(&["migrate"]);
+
     let bin = PgVersion::installed().programs().unwrap().display().to_string();
-    let copy = format!("{bin}/pg_dump --schema-only '{from}' | {bin}/psql -q -v ON_ERROR_STOP=1 -o /dev/null '{to}'");
+    let copy =
+        format!("{bin}/pg_dump --schema-only '{old_url}' | {bin}/psql -q -v ON_ERROR_STOP=1 -o /dev/null '{new_url}'");
     assert!(Command::new("sh").args(["-c", &copy]).status().unwrap().success());
-    let here = |sql: &str| old.execute(&name(&from), sql).unwrap();
-    let on_new = |sql: &str| new.execute(&name(&to), sql).unwrap();
-    here("CREATE PUBLICATION move FOR ALL TABLES");
-    let source = format!("host=127.0.0.1 port={} dbname={} user=postgres", old.port(), name(&from));
+    let on_old = |sql: &str| old.execute(&name(&old_url), sql).unwrap();
+    let on_new = |sql: &str| new.execute(&name(&new_url), sql).unwrap();
+    on_old("CREATE PUBLICATION move FOR ALL TABLES");
+    let source = format!("host=127.0.0.1 port={} dbname={} user=postgres", old.port(), name(&old_url));
     on_new(&format!("CREATE SUBSCRIPTION move CONNECTION '{source}' PUBLICATION move"));
 
-    // Relay and applications work on while the tables follow.
+    // The relay and the application keep working during the replication.
     let relay = folder.leading_relay();
-    let writer = Writer::begin(old.port(), &name(&from));
+    let writer = Writer::begin(old.port(), &name(&old_url));
     until("all tables are copied", || on_new("SELECT FROM pg_subscription_rel WHERE srsubstate <> 'r'").is_empty());
     writer.writes();
     writer.all_comes(&[&relay.stdout]);
     ready(&relay);
     relay.stop();
-    let outbox = Outbox::used(&old, &folder, &name(&from));
+    let events = Events::create(&old, &folder, &name(&old_url));
 
-    // Now nobody writes there any more.
-    let end = here("SELECT pg_current_wal_insert_lsn()")[0][0].clone().unwrap();
+    // Writes to the old server have stopped.
+    let end = on_old("SELECT pg_current_wal_insert_lsn()")[0][0].clone().unwrap();
     let arrived = format!("SELECT FROM pg_stat_replication WHERE replay_lsn >= '{end}'");
-    until("all has arrived", || !here(&arrived).is_empty());
-    // What it brought after a rebase would never be sent.
-    there.run(&["rebase", "--yes"]).failed_with(1, &["subscription move", "DROP SUBSCRIPTION"]);
-    there.run(&["reset-copy", &name(&to), "--yes"]).failed_with(1, &["DROP SUBSCRIPTION move"]);
+    until("the new server has caught up", || !on_old(&arrived).is_empty());
+
+    // Rows that the subscription copied after a rebase would never be sent.
+    new_folder.run(&["rebase", "--yes"]).failed_with(1, &["subscription move", "DROP SUBSCRIPTION"]);
+    new_folder.run(&["reset-copy", &name(&new_url), "--yes"]).failed_with(1, &["DROP SUBSCRIPTION move"]);
+
     on_new("DROP SUBSCRIPTION move");
-    refused(&there, &["logical copy", "postbox rebase"]);
-    there.run(&["publish", "order", "1", "order.early", "1"]).failed_with(1, &["duplicate key"]);
-    let moved = outbox.pending.len();
-    there.run(&["rebase", "--yes"]).failed_with(0, &[&format!("{moved} events were pending")]);
-    there.ok(&["check"]);
-    outbox.goes_on(&there);
+    refused(&new_folder, &["logical copy", "postbox rebase"]);
+    new_folder.run(&["publish", "order", "1", "order.early", "1"]).failed_with(1, &["duplicate key"]);
+
+    let moved = events.pending.len();
+    new_folder.run(&["rebase", "--yes"]).failed_with(0, &[&format!("{moved} events were pending")]);
+    new_folder.ok(&["check"]);
+    events.assert_delivery_resumes(&new_folder);
 }

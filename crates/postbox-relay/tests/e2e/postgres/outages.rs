@@ -1,5 +1,5 @@
-//! What becomes of databases in their lives, under a relay at work and beside an application that writes: the relay says why
-//! nothing goes on, loses nothing, and goes on by itself when it is over.
+//! Database outages under a running relay and writer: a full disk, read-only mode and connection limits. The relay must
+//! report the cause, lose no event, and recover without a restart.
 
 use crate::monitoring::{address, get, not_ready, ready, reasons};
 use crate::support::harness::{Folder, until};
@@ -14,7 +14,7 @@ fn database(url: &str) -> &str {
 }
 
 #[test]
-fn a_server_whose_disk_is_full_is_told_and_goes_on_when_there_is_room_full_tier() {
+fn recovers_from_a_full_disk_full_tier() {
     let server = Postgres::on_a_disk_of(160).unwrap();
     let url = server.create_database();
     let config = "[stream.main]\nsink = \"stdout\"\nroutes = [{ event_type = \"order.*\", topic = \"t\" }]\n";
@@ -24,24 +24,28 @@ fn a_server_whose_disk_is_full_is_told_and_goes_on_when_there_is_room_full_tier(
     ready(&relay);
     let writer = Writer::begin(server.port(), database(&url));
     writer.writes();
-    // Each of these is held as dead, which takes room; it is gone as they are committed.
-    let events = "INSERT INTO postbox.outbox (aggregate_type, aggregate_id, event_type) \
-                  SELECT 'invoice', n::text, 'invoice.sent' FROM generate_series(1, 2000) n";
+
+    // These events have no route, so each needs a row in `held`. Their own transaction fills the disk before it commits.
+    let events = "INSERT INTO postbox.outbox (aggregate_type, aggregate_id, event_type)
+                  SELECT 'invoice', n::text, 'invoice.sent'
+                  FROM generate_series(1, 2000) n";
     server.execute(database(&url), &format!("{events}; {FILL_DISK}")).unwrap();
     writer.fails("No space left on device");
     not_ready(&relay, "database", &["No space left on device", "free some space"]);
+
     server.free_disk().unwrap();
     ready(&relay);
     writer.writes();
     until("all of them are dead", || folder.json(&["status", "--json"])[0]["dead"] == 2000);
 
-    // Without room for its log the server ends, and cannot start.
+    // Without space for its WAL, the server exits and cannot restart.
     server.execute(database(&url), FILL_DISK).unwrap();
     until("the server is gone", || {
         server.execute(database(&url), "SELECT pg_switch_wal(), pg_current_xact_id()").is_err()
     });
     writer.fails("");
     not_ready(&relay, "database", &[&server.port().to_string()]);
+
     server.free_disk().unwrap();
     ready(&relay);
     writer.writes();
@@ -49,43 +53,49 @@ fn a_server_whose_disk_is_full_is_told_and_goes_on_when_there_is_room_full_tier(
     relay.stop();
 }
 
-/// Whatever keeps it from recording: a full disk, a missing right, a trigger.
+/// The trigger stands in for anything that keeps the relay from settling, such as a full disk or a missing privilege.
 #[test]
-fn what_cannot_be_recorded_is_not_sent_again_and_again() {
+fn a_failing_settle_causes_no_resend_loop() {
     let (folder, database) = migrated();
     let relay = folder.leading_relay();
     execute(&database, "CREATE FUNCTION no() RETURNS trigger LANGUAGE plpgsql AS 'BEGIN RAISE ''not now''; END'");
     execute(&database, "CREATE TRIGGER no BEFORE INSERT ON postbox.cursor FOR EACH ROW EXECUTE FUNCTION no()");
+
     let id = folder.ok(&["publish", "order", "1", "order.placed", "{}"]).stdout;
     relay.stdout.wait_for(id.trim());
     relay.stderr.wait_until(|lines| lines.iter().filter(|line| line.contains("not now")).count() > 4);
     assert_eq!(relay.stdout.all().len(), 1, "{}", relay.stdout.text());
+
     execute(&database, "DROP TRIGGER no ON postbox.cursor");
-    until("it is recorded", || folder.json(&["trace", id.trim(), "--json"])[0]["state"] == "published");
+    until("the event is settled", || folder.json(&["trace", id.trim(), "--json"])[0]["state"] == "published");
     assert_eq!(relay.stdout.all().len(), 2, "its outcome was unknown: {}", relay.stdout.text());
     relay.stop();
 }
 
-/// As providers do when a disk is nearly full, and people before they move.
+/// Cloud providers do this when a disk is nearly full, and operators do it before a move.
 #[test]
-fn a_database_that_is_made_read_only_is_told_and_goes_on_by_itself_full_tier() {
+fn recovers_from_a_read_only_database_full_tier() {
     let (folder, database) = migrated();
     let port = Postgres::shared(PgVersion::installed()).port();
-    let url = format!("postgres://postgres@127.0.0.1:{port}/{database}?target_session_attrs=read-write"); // as is advised
+    let url = format!("postgres://postgres@127.0.0.1:{port}/{database}?target_session_attrs=read-write");
     let folder = folder.env("DATABASE_URL", &url);
     let relay = folder.leading_relay();
     ready(&relay);
     let writer = Writer::begin(port, &database);
     writer.writes();
+
     execute(&database, &format!("ALTER DATABASE {database} SET default_transaction_read_only = on"));
-    // It is so for new sessions.
-    let others = "SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE datname = current_database() AND pid <> pg_backend_pid()";
-    execute(&database, others);
+    // The setting applies only to new sessions.
+    let terminate_others = "SELECT pg_terminate_backend(pid)
+                            FROM pg_stat_activity
+                            WHERE datname = current_database() AND pid <> pg_backend_pid()";
+    execute(&database, terminate_others);
     writer.fails("read-only transaction");
     not_ready(&relay, "database", &["default_transaction_read_only", "ALTER DATABASE"]);
-    folder.ok(&["status"]); // looking needs no writes
+    folder.ok(&["status"]); // it only reads
+
     let reason = reasons(&address(&relay)).remove(0);
-    execute(&database, reason["mend"].as_str().unwrap()); // as it is told, over a session that is read-only itself
+    execute(&database, reason["mend"].as_str().unwrap()); // the hint must work in a read-only session
     ready(&relay);
     writer.writes();
     writer.all_comes(&[&relay.stdout]);
@@ -93,7 +103,7 @@ fn a_database_that_is_made_read_only_is_told_and_goes_on_by_itself_full_tier() {
 }
 
 #[test]
-fn a_server_that_takes_no_writes_for_a_while_is_followed_without_a_restart_full_tier() {
+fn recovers_from_a_read_only_server_full_tier() {
     let mut server = Postgres::start(PgVersion::installed()).unwrap();
     let url = server.create_database();
     let folder = Folder::new().env("DATABASE_URL", &url);
@@ -102,19 +112,23 @@ fn a_server_that_takes_no_writes_for_a_while_is_followed_without_a_restart_full_
     ready(&relay);
     let writer = Writer::begin(server.port(), database(&url));
     writer.writes();
-    // For sessions that are there, too.
+
+    // A reload applies the setting to existing sessions too.
     server.execute("postgres", "ALTER SYSTEM SET default_transaction_read_only = on").unwrap();
     server.execute("postgres", "SELECT pg_reload_conf()").unwrap();
     not_ready(&relay, "database", &["ALTER SYSTEM SET default_transaction_read_only = off"]);
+
     server.execute("postgres", "ALTER SYSTEM RESET default_transaction_read_only").unwrap();
     server.execute("postgres", "SELECT pg_reload_conf()").unwrap();
     ready(&relay);
     writer.writes();
-    // A switch-over: what answers there is a standby now, and the primary again later.
+
+    // A switchover: the server comes back as a standby, and is promoted later.
     std::fs::write(server.folder().join("data/standby.signal"), "").unwrap();
     server.restart().unwrap();
     writer.fails("read-only transaction");
     not_ready(&relay, "database", &["standby", "connect to the primary"]);
+
     server.execute("postgres", "SELECT pg_promote()").unwrap();
     ready(&relay);
     writer.writes();
@@ -122,39 +136,39 @@ fn a_server_that_takes_no_writes_for_a_while_is_followed_without_a_restart_full_
     relay.stop();
 }
 
-/// What the relay has is enough to work, and to tell how things are.
+/// The connections that the relay already has are enough to deliver events and to export metrics.
 #[test]
-fn a_relay_at_work_needs_no_further_connection() {
-    let (relay, database) = limited(Postgres::shared(PgVersion::installed()));
-    let running = relay.leading_relay();
-    let ours = format!("usename = 'relay_{database}'");
+fn a_running_relay_needs_no_new_connection() {
+    let (folder, database) = with_relay_role(Postgres::shared(PgVersion::installed()));
+    let relay = folder.leading_relay();
+
+    let is_relay = format!("usename = 'relay_{database}'");
     execute(&database, &format!("ALTER ROLE relay_{database} CONNECTION LIMIT 1"));
-    let open = format!("SELECT count(*) FROM pg_stat_activity WHERE {ours}");
+    let open = format!("SELECT count(*) FROM pg_stat_activity WHERE {is_relay}");
     until("three connections are left", || execute(&database, &open)[0][0].as_deref() == Some("3"));
-    relay.run(&["status"]).failed_with(1, &["too many connections", "CONNECTION LIMIT"]);
-    let address = address(&running);
+    folder.run(&["status"]).failed_with(1, &["too many connections", "CONNECTION LIMIT"]);
+
+    let address = address(&relay);
     until("the metrics have the status", || get(&address, "/metrics").2.contains("postbox_pending_age_seconds{"));
     let writer = Writer::begin(Postgres::shared(PgVersion::installed()).port(), &database);
     writer.writes();
-    writer.all_comes(&[&running.stdout]);
-    ready(&running);
+    writer.all_comes(&[&relay.stdout]);
+    ready(&relay);
+
     let lease = execute(&database, "SELECT epoch FROM postbox.lease");
-    assert_eq!(lease[0][0].as_deref(), Some("1"), "it was never thrown out");
-    running.stop();
+    assert_eq!(lease[0][0].as_deref(), Some("1"), "the relay never lost its lease");
+    relay.stop();
 }
 
 #[test]
 fn check_compares_the_connections_with_the_roles_limit() {
-    let (relay, database) = limited(Postgres::shared(PgVersion::installed()));
+    let (folder, database) = with_relay_role(Postgres::shared(PgVersion::installed()));
     execute(&database, &format!("ALTER ROLE relay_{database} CONNECTION LIMIT 9"));
-    assert!(
-        relay
-            .ok(&["check"])
-            .stdout
-            .contains("keep 3 open and at times need 5; the CONNECTION LIMIT of the role allows 9")
-    );
 
-    let report = relay.env("POSTBOX__STREAM__MAIN__SHARDS", "4").run(&["check"]);
+    let report = folder.ok(&["check"]).stdout;
+    assert!(report.contains("keep 3 open and at times need 5; the CONNECTION LIMIT of the role allows 9"));
+
+    let report = folder.env("POSTBOX__STREAM__MAIN__SHARDS", "4").run(&["check"]);
     assert!(report.code == Some(3) && report.stdout.contains("at times need 11"), "{report:?}");
 }
 
@@ -171,10 +185,12 @@ fn check_counts_the_connections_of_stored_shards() {
 }
 
 /// A folder whose relay has a role of its own, and a sink that needs no connection.
-fn limited(server: &Postgres) -> (Folder, String) {
+fn with_relay_role(server: &Postgres) -> (Folder, String) {
     let url = server.create_database();
-    let (owner, database) = (Folder::new().env("DATABASE_URL", &url), database(&url));
+    let owner = Folder::new().env("DATABASE_URL", &url);
+    let database = database(&url);
     owner.ok(&["migrate"]);
+
     let roles = owner.ok(&["migrate", "--print", "--roles", &format!("writer_{database},relay_{database}")]).stdout;
     server.execute(database, &format!("{roles}; ALTER ROLE relay_{database} LOGIN")).unwrap();
     let url = format!("postgres://relay_{database}@127.0.0.1:{}/{database}", server.port());
@@ -182,19 +198,21 @@ fn limited(server: &Postgres) -> (Folder, String) {
 }
 
 #[test]
-fn a_server_without_a_free_connection_is_told_and_not_pestered_full_tier() {
+fn backs_off_at_max_connections_full_tier() {
     let mut server = Postgres::start(PgVersion::installed()).unwrap();
-    let (folder, database) = limited(&server);
+    let (folder, database) = with_relay_role(&server);
     let relay = folder.leading_relay();
     ready(&relay);
-    let writer = Writer::begin(server.port(), &database); // a superuser, for whom three are kept
+    let writer = Writer::begin(server.port(), &database); // a superuser, who can use the reserved connections
     writer.writes();
+
     server.execute("postgres", "ALTER SYSTEM SET max_connections = 5").unwrap();
     server.restart().unwrap();
     writer.writes();
     not_ready(&relay, "database", &["SQLSTATE 53300", "raise max_connections"]);
     let tries = relay.stderr.all().iter().filter(|line| line.contains("source unavailable")).count();
     assert!((1..60).contains(&tries), "{tries} tries");
+
     server.execute("postgres", "ALTER SYSTEM RESET max_connections").unwrap();
     server.restart().unwrap();
     ready(&relay);

@@ -1,4 +1,5 @@
-//! What a PostgreSQL server can have against us: each ends with its name and the remedy, or is waited out.
+//! Runs postbox against PostgreSQL servers with wrong logins, privileges, schemas and encodings. It must either fail with
+//! the cause and a hint, or wait until the problem is over.
 
 use crate::support::harness::{DEADLINE, Folder, until};
 use crate::support::lease;
@@ -8,15 +9,17 @@ use std::io::{Read, Write};
 use std::net::{Ipv4Addr, TcpListener, TcpStream};
 
 #[test]
-fn a_consumers_database_has_what_it_needs_and_no_outbox() {
+fn a_consumer_database_needs_no_outbox() {
     let (folder, database) = fresh();
-    let made = folder.ok(&["migrate", "inbox", "requests"]).stderr;
-    assert!(made.contains("created the inbox tables") && made.contains("created the requests tables"), "{made}");
+    let stderr = folder.ok(&["migrate", "inbox", "requests"]).stderr;
+    assert!(stderr.contains("created the inbox tables") && stderr.contains("created the requests tables"), "{stderr}");
     assert!(folder.ok(&["migrate", "inbox"]).stderr.contains("nothing to do"));
+
     let accept = "SELECT postbox.accept('billing', '019a2b3c-4d5e-7f60-8a9b-0c1d2e3f4a5b')::text";
-    let told = [(); 2].map(|()| execute(&database, accept)[0][0].clone().unwrap());
-    assert_eq!(told, ["true", "false"]);
+    let accepted = [(); 2].map(|()| execute(&database, accept)[0][0].clone().unwrap());
+    assert_eq!(accepted, ["true", "false"]);
     assert_eq!(execute(&database, "SELECT to_regclass('postbox.outbox')::text")[0][0], None);
+
     let grants = folder.ok(&["migrate", "inbox", "--print", "--roles", "billing"]).stdout;
     assert!(grants.contains("ON \"postbox\".inbox TO \"billing\""), "{grants}");
     folder.run(&["migrate", "--print", "--roles", "billing"]).failed_with(2, &["a writer and a relay"]);
@@ -25,7 +28,9 @@ fn a_consumers_database_has_what_it_needs_and_no_outbox() {
 
 #[test]
 fn an_event_written_by_sql_is_on_stdout_and_traced() {
-    PgVersion::PROMISED.into_iter().filter(PgVersion::is_in_tier).for_each(an_event_is_on_stdout_and_traced);
+    for version in PgVersion::PROMISED.into_iter().filter(PgVersion::is_in_tier) {
+        an_event_is_on_stdout_and_traced(version);
+    }
 }
 
 fn an_event_is_on_stdout_and_traced(version: PgVersion) {
@@ -34,24 +39,28 @@ fn an_event_is_on_stdout_and_traced(version: PgVersion) {
     let folder = Folder::new().env("DATABASE_URL", &url);
     folder.ok(&["migrate"]);
     let relay = folder.leading_relay();
+
     let sql = "SELECT postbox.publish('order', '42', 'order.placed', '{\"n\": 9007199254740993}')";
     let id = server.execute(url.rsplit('/').next().unwrap(), sql).unwrap()[0][0].clone().unwrap();
     let line = relay.stdout.wait_for(&id);
     assert!(line.contains("\"payload\":{\"n\": 9007199254740993}"), "{line}");
+
     until("the event is settled", || folder.json(&["trace", &id, "--json"])[0]["state"] == "published");
     let trace = folder.json(&["trace", &id, "--json"]);
     let times = ["written_at", "sent_at", "published_at"].map(|time| trace[0][time].as_str().unwrap());
     assert!(times.is_sorted(), "{trace}");
+
     let status = folder.json(&["status", "--json"]);
     assert!(status[0]["owner"].is_string() && status[0]["dead"] == 0, "{status}");
     folder.ok(&["check"]);
     relay.stop();
+
     let id = folder.ok(&["publish", "order", "43", "order.placed", "{}"]).stdout;
     assert_eq!(folder.json(&["trace", id.trim(), "--json"])[0]["state"], "pending");
 }
 
 #[test]
-fn an_event_that_is_no_utf8_is_dead_with_the_columns_name_and_the_rest_flows() {
+fn an_event_with_invalid_utf8_is_dead() {
     let server = Postgres::shared(PgVersion::installed());
     let url = server.create_database_with("TEMPLATE template0 ENCODING 'SQL_ASCII' LOCALE 'C'");
     let folder = Folder::new().env("DATABASE_URL", &url);
@@ -59,9 +68,11 @@ fn an_event_that_is_no_utf8_is_dead_with_the_columns_name_and_the_rest_flows() {
     let bad = "SELECT postbox.publish('order', convert_from('\\xe9', 'SQL_ASCII'), 'order.placed', '{}')";
     let bad = execute(url.rsplit('/').next().unwrap(), bad)[0][0].clone().unwrap();
     let good = folder.ok(&["publish", "order", "caf\u{e9}", "order.placed", "{}"]).stdout;
+
     let relay = folder.leading_relay();
     let line = relay.stdout.wait_for(good.trim());
     assert!(line.contains("caf\u{e9}"), "{line}");
+
     let trace = || folder.json(&["trace", &bad, "--json"])[0].clone();
     until("the event is dead", || trace()["state"] == "dead");
     assert_eq!(trace()["error"], "the column aggregate_id of event 1 is not valid UTF-8");
@@ -69,19 +80,21 @@ fn an_event_that_is_no_utf8_is_dead_with_the_columns_name_and_the_rest_flows() {
 }
 
 #[test]
-fn a_renewal_that_fails_does_not_end_the_tenure() {
+fn a_failed_renewal_keeps_the_lease() {
     let (folder, database) = migrated();
     let relay = folder.leading_relay();
     let epoch_and_until = || execute(&database, "SELECT epoch, until FROM postbox.lease").remove(0);
+
     execute(&database, "CREATE FUNCTION no() RETURNS trigger LANGUAGE plpgsql AS 'BEGIN RAISE ''not now''; END'");
     execute(&database, "CREATE TRIGGER no BEFORE UPDATE ON postbox.lease FOR EACH ROW EXECUTE FUNCTION no()");
     let before = epoch_and_until();
     relay.stderr.wait_for("not now");
+
     execute(&database, "DROP TRIGGER no ON postbox.lease");
     until("the lease is renewed", || epoch_and_until()[1] != before[1]);
     let id = folder.ok(&["publish", "order", "1", "order.placed", "{}"]).stdout;
     relay.stdout.wait_for(id.trim());
-    assert_eq!(epoch_and_until()[0], before[0], "it is the same tenure");
+    assert_eq!(epoch_and_until()[0], before[0], "the lease term is the same");
     relay.stop();
 }
 
@@ -89,25 +102,28 @@ fn a_renewal_that_fails_does_not_end_the_tenure() {
 fn an_unmigrated_database_names_the_command() {
     let (folder, _) = fresh();
     refused(&folder, &["postbox migrate"]);
+
     for command in ["status", "check"] {
-        let ended = folder.run(&[command]);
-        assert!((ended.stdout + &ended.stderr).contains("postbox migrate"));
-        assert_eq!(ended.code, Some(if command == "check" { 3 } else { 1 }));
+        let exited = folder.run(&[command]);
+        assert!((exited.stdout + &exited.stderr).contains("postbox migrate"));
+        assert_eq!(exited.code, Some(if command == "check" { 3 } else { 1 }));
     }
     folder.run(&["publish", "order", "1", "order.placed", "{}"]).failed_with(1, &["postbox migrate"]);
 }
 
 #[test]
-fn another_retention_than_the_schemas_is_named_and_migrate_mends_it() {
+fn a_retention_mismatch_is_reported_until_migrated() {
     let (folder, _) = migrated();
     let folder = folder.env("POSTBOX__SOURCE__RETENTION", "30d");
     let check = folder.run(&["check"]);
     let words = ["source.retention is 2592000 s", "migrated with 604800 s", "hint: postbox migrate"];
     assert!(check.code == Some(3) && words.iter().all(|word| check.stdout.contains(word)), "{check:?}");
+
     let relay = folder.leading_relay();
     let warned = relay.stderr.wait_for(words[0]);
     assert!(warned.contains("hint: run `postbox migrate`"), "{warned}");
     relay.stop();
+
     let script = folder.ok(&["migrate", "--print"]).stdout;
     assert!(script.contains("RETURN 2592000;"), "{script}");
     assert!(folder.ok(&["migrate"]).stderr.contains("are now kept for 30d"));
@@ -121,6 +137,7 @@ fn check_connects_to_the_listening_address_too() {
     let listening = |port| format!("postgres://postgres@127.0.0.1:{port}/{database}");
     let folder = folder.env("POSTBOX__SOURCE__LISTEN_URL", &listening(Postgres::shared(PgVersion::installed()).port()));
     assert!(folder.ok(&["check"]).stdout.contains("listen_url: connected"));
+
     let port = postbox_testkit::services::free_port().unwrap();
     let check = folder.env("POSTBOX__SOURCE__LISTEN_URL", &listening(port)).run(&["check"]);
     assert!(check.code == Some(3) && check.stdout.contains("FAIL  listen_url: "), "{check:?}");
@@ -135,25 +152,28 @@ fn a_newer_schema_asks_for_a_newer_program() {
 }
 
 #[test]
-fn a_wrong_database_user_or_password_is_named_and_the_password_is_not() {
+fn login_errors_hide_the_password() {
     let mut server = Postgres::start(PgVersion::installed()).unwrap();
     let url = |database: &str| server.url(database);
     refused(&Folder::new().env("DATABASE_URL", &url("nowhere")), &["nowhere", "create the database"]);
+
     let hba = server.folder().join("data/pg_hba.conf");
     server.execute("postgres", "CREATE ROLE odd LOGIN PASSWORD 'p@ss:/%word'").unwrap();
     std::fs::write(hba, "host all odd 127.0.0.1/32 scram-sha-256\nhost all all 127.0.0.1/32 trust\n").unwrap();
     server.restart().unwrap();
-    let place = format!("127.0.0.1:{}/postgres", server.port());
-    let wrong = Folder::new().env("DATABASE_URL", &format!("postgres://odd:wr%40ng@{place}"));
+
+    let host_and_database = format!("127.0.0.1:{}/postgres", server.port());
+    let wrong = Folder::new().env("DATABASE_URL", &format!("postgres://odd:wr%40ng@{host_and_database}"));
     refused(&wrong, &["odd", "password"]);
-    let said = wrong.run(&["check"]);
-    assert!(said.code == Some(3) && !said.stdout.contains("wr%40ng") && !said.stdout.contains("wr@ng"), "{said:?}");
-    // The right one from a file, as it is; and percent-encoded in the URL.
-    let right = Folder::new().env("DATABASE_URL", &format!("postgres://odd@{place}"));
+    let check = wrong.run(&["check"]);
+    assert!(check.code == Some(3) && !check.stdout.contains("wr%40ng") && !check.stdout.contains("wr@ng"), "{check:?}");
+
+    // The correct password works verbatim from a file, and percent-encoded in the URL.
+    let right = Folder::new().env("DATABASE_URL", &format!("postgres://odd@{host_and_database}"));
     std::fs::write(right.file("pw"), "p@ss:/%word\n").unwrap();
     let right = right.env("POSTBOX__SOURCE__PASSWORD_FILE", "pw");
-    refused(&right, &["postbox migrate"]); // it came as far as the schema
-    let encoded = Folder::new().env("DATABASE_URL", &format!("postgres://odd:p%40ss%3A%2F%25word@{place}"));
+    refused(&right, &["postbox migrate"]); // the login succeeded
+    let encoded = Folder::new().env("DATABASE_URL", &format!("postgres://odd:p%40ss%3A%2F%25word@{host_and_database}"));
     refused(&encoded, &["postbox migrate"]);
 }
 
@@ -166,15 +186,18 @@ fn a_password_that_is_changed_in_its_file_needs_no_restart() {
     let hba = server.folder().join("data/pg_hba.conf");
     std::fs::write(hba, "host all rotated 127.0.0.1/32 scram-sha-256\nhost all all 127.0.0.1/32 trust\n").unwrap();
     server.restart().unwrap();
+
     let url = format!("postgres://rotated@127.0.0.1:{}/{database}", server.port());
     let folder = Folder::new().env("DATABASE_URL", &url).env("POSTBOX__SOURCE__PASSWORD_FILE", "pw");
     std::fs::write(folder.file("pw"), "old\n").unwrap();
     folder.ok(&["migrate"]);
     let relay = folder.leading_relay();
+
     server.execute(&database, "ALTER ROLE rotated PASSWORD 'new'").unwrap();
-    let ended = "SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE usename = 'rotated'";
-    server.execute(&database, ended).unwrap();
-    relay.stderr.wait_for("password authentication failed"); // it goes on trying
+    let terminate = "SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE usename = 'rotated'";
+    server.execute(&database, terminate).unwrap();
+    relay.stderr.wait_for("password authentication failed"); // the relay keeps retrying
+
     std::fs::write(folder.file("pw"), "new\n").unwrap();
     let publish = "SELECT postbox.publish('order', '1', 'order.placed', '{}')";
     let id = server.execute(&database, publish).unwrap()[0][0].clone().unwrap();
@@ -183,7 +206,7 @@ fn a_password_that_is_changed_in_its_file_needs_no_restart() {
 }
 
 #[test]
-fn a_role_without_rights_is_told_which_and_a_granted_one_is_enough() {
+fn the_printed_grants_fix_missing_privileges() {
     let (folder, database) = migrated();
     let roles = ["service", "relay"].map(|role| format!("{role}_{database}"));
     let grants = folder.ok(&["migrate", "--print", "--roles", &format!("{0},{1}", roles[0], roles[1])]).stdout;
@@ -191,9 +214,11 @@ fn a_role_without_rights_is_told_which_and_a_granted_one_is_enough() {
     let server = Postgres::shared(PgVersion::installed());
     let url = format!("postgres://login_{database}@127.0.0.1:{}/{database}", server.port());
     let login = Folder::new().env("DATABASE_URL", &url);
+
     let check = login.run(&["check"]);
     assert!(check.code == Some(3) && check.stdout.contains("FAIL"), "{check:?}");
     refused(&login, &["permission denied", "grant"]);
+
     execute(&database, &grants);
     execute(&database, &format!("GRANT {} TO login_{database}", roles[1]));
     login.ok(&["check"]);
@@ -201,27 +226,29 @@ fn a_role_without_rights_is_told_which_and_a_granted_one_is_enough() {
     let id = execute(&database, "SELECT postbox.publish('order', '1', 'order.placed', '{}')")[0][0].clone().unwrap();
     relay.stdout.wait_for(&id);
     relay.stop();
-    // Who may only write publishes by the command line, too.
+
+    // The writer's role is enough for `postbox publish`.
     execute(&database, &format!("REVOKE {1} FROM login_{database}; GRANT {0} TO login_{database}", roles[0], roles[1]));
     let id = login.ok(&["publish", "order", "1", "order.paid", "{}"]).stdout;
     assert_eq!(folder.json(&["trace", id.trim(), "--json"])[0]["state"], "pending");
 }
 
 #[test]
-fn sessions_that_may_not_write_are_found_by_check() {
+fn check_reports_a_read_only_database() {
     let (folder, database) = migrated();
     execute(&database, &format!("ALTER DATABASE {database} SET default_transaction_read_only = on"));
     let check = folder.run(&["check"]);
     assert!(check.code == Some(3) && check.stdout.contains("default_transaction_read_only"), "{check:?}");
 }
 
-/// A writer may set any time. Held, it must not keep others from being settled.
+/// A writer may set any `created_at`. Holding such an event must not keep the relay from settling others.
 #[test]
-fn events_of_any_time_are_dead_alone_and_the_log_tells_of_each() {
+fn dead_events_with_extreme_timestamps_block_nothing() {
     let (folder, database) = migrated();
     let config = "[stream.main]\nsink = \"stdout\"\nroutes = [{ event_type = \"good\", topic = \"t\" }]\n";
     std::fs::write(folder.file("postbox.toml"), config).unwrap();
     let relay = folder.leading_relay();
+
     for time in ["294276-12-31 23:59:59.999999+00", "4713-01-01 BC", "2026-01-01"] {
         let bad = format!(
             "INSERT INTO postbox.outbox (aggregate_type, aggregate_id, event_type, created_at)
@@ -231,6 +258,7 @@ fn events_of_any_time_are_dead_alone_and_the_log_tells_of_each() {
         let bad = execute(&database, &bad)[0][0].clone().unwrap();
         let line = relay.stderr.wait_for(&bad);
         assert!(line.contains("an event is dead") && line.contains("attempts=0"), "{line}");
+
         let good = folder.ok(&["publish", "a", "1", "good", "{}"]).stdout;
         relay.stdout.wait_for(good.trim());
         until("both are settled", || folder.json(&["status", "--json"])[0]["pending"] == 0);
@@ -240,15 +268,17 @@ fn events_of_any_time_are_dead_alone_and_the_log_tells_of_each() {
 }
 
 #[test]
-fn a_server_that_is_not_there_yet_is_waited_for() {
+fn the_relay_waits_for_an_unreachable_server() {
     let (folder, database) = migrated();
     let proxy = TcpProxy::start(Postgres::shared(PgVersion::installed()).port()).unwrap();
     proxy.set(Mode::Refuse);
     let url = format!("postgres://postgres@127.0.0.1:{}/{database}", proxy.port());
-    let through = Folder::new().env("DATABASE_URL", &url);
-    let relay = through.relay(&[]);
+    let proxied = Folder::new().env("DATABASE_URL", &url);
+
+    let relay = proxied.relay(&[]);
     relay.stderr.wait_for("source unavailable");
-    through.run(&["status"]).failed_with(1, &["connect"]);
+    proxied.run(&["status"]).failed_with(1, &["connect"]);
+
     proxy.set(Mode::Pass);
     relay.stderr.wait_for("lease acquired");
     let id = folder.ok(&["publish", "order", "1", "order.placed", "{}"]).stdout;
@@ -259,12 +289,14 @@ fn a_server_that_is_not_there_yet_is_waited_for() {
 #[test]
 fn a_clean_stop_hands_over_at_once() {
     let (folder, _) = migrated();
-    let folder = folder.env(lease::VARIABLE, lease::LONG); // so the second one never gets it by waiting
+    let folder = folder.env(lease::VARIABLE, lease::LONG); // the lease cannot expire during the test
     let first = folder.leading_relay();
     let second = folder.relay(&[]);
     second.stderr.wait_for("standing by: another relay holds the lease");
+
     let id = folder.ok(&["publish", "order", "1", "order.placed", "{}"]).stdout;
     first.stdout.wait_for(id.trim());
+
     first.stop();
     second.stderr.wait_for("lease acquired");
     let id = folder.ok(&["publish", "order", "1", "order.paid", "{}"]).stdout;
@@ -273,46 +305,51 @@ fn a_clean_stop_hands_over_at_once() {
     second.stop();
 }
 
-/// Also in the middle of an answer; and the server keeps no log for it.
+/// The relay is suspended in the middle of reading a result. It also has no replication slot that would retain WAL.
 #[test]
-fn a_relay_that_hangs_holds_neither_vacuum_back_nor_fills_the_disk() {
+fn a_hung_relay_blocks_no_vacuum_and_retains_no_wal() {
     let (folder, database) = migrated();
     // The loop below may kill several relays. After repeated crashes, the next one waits for the lease to expire.
     let folder = folder.env(lease::VARIABLE, "1s");
-    let one = |sql: &str| execute(&database, sql)[0][0].clone().unwrap();
-    let large = "INSERT INTO postbox.outbox (aggregate_type, aggregate_id, event_type, payload) \
-                 SELECT 'order', n::text, 'order.placed', to_json(repeat('x', 100000)) FROM generate_series(1, 600) n";
+    let query_value = |sql: &str| execute(&database, sql)[0][0].clone().unwrap();
+    let large = "INSERT INTO postbox.outbox (aggregate_type, aggregate_id, event_type, payload)
+                 SELECT 'order', n::text, 'order.placed', to_json(repeat('x', 100000))
+                 FROM generate_series(1, 600) n";
     execute(&database, large);
-    let half_read = || one("SELECT count(*) FROM pg_stat_activity WHERE wait_event = 'ClientWrite'") != "0";
+
+    let is_server_blocked =
+        || query_value("SELECT count(*) FROM pg_stat_activity WHERE wait_event = 'ClientWrite'") != "0";
     let relay = loop {
-        let relay = folder.relay_unread(); // it takes what it can hold, and lets go of the rest after a second
-        until("the server waits for it", half_read);
+        let relay = folder.relay_unread(); // it reads until its buffer is full, and abandons the query after a second
+        until("the server waits for the relay to read", is_server_blocked);
         relay.signal("STOP");
         execute(&database, "SELECT pg_sleep(0.2)");
-        if half_read() {
+        if is_server_blocked() {
             break relay;
         }
         relay.kill();
     };
+
     execute(&database, "CREATE TABLE busy AS SELECT n FROM generate_series(1, 10000) n");
     execute(&database, "DELETE FROM busy");
-    until("vacuum removes what is deleted", || {
+    until("vacuum removes the deleted rows", || {
         execute(&database, "VACUUM busy");
-        one("SELECT pg_relation_size('busy')") == "0"
+        query_value("SELECT pg_relation_size('busy')") == "0"
     });
-    assert_eq!(one("SELECT count(*) FROM pg_replication_slots WHERE database = current_database()"), "0");
+    assert_eq!(query_value("SELECT count(*) FROM pg_replication_slots WHERE database = current_database()"), "0");
     relay.kill();
 }
 
 #[test]
-fn a_server_that_only_speaks_the_protocol_is_refused_by_name() {
+fn a_wire_compatible_server_is_refused_by_name() {
     let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).unwrap();
     let port = listener.local_addr().unwrap().port();
     std::thread::spawn(move || {
         for stream in listener.incoming().map_while(Result::ok) {
-            std::thread::spawn(move || drop(pretend(stream)));
+            std::thread::spawn(move || drop(imitate_cockroachdb(stream)));
         }
     });
+
     let folder = Folder::new().env("DATABASE_URL", &format!("postgres://root@127.0.0.1:{port}/defaultdb"));
     refused(&folder, &["CockroachDB CCL v25.1.0", "PostgreSQL 14 or later"]);
     let check = folder.run(&["check"]);
@@ -320,22 +357,26 @@ fn a_server_that_only_speaks_the_protocol_is_refused_by_name() {
     folder.run(&["migrate"]).failed_with(1, &["CockroachDB"]);
 }
 
-/// Answers a start-up and simple queries as such a server does.
-fn pretend(mut stream: TcpStream) -> std::io::Result<()> {
+/// Accepts any startup message, and answers each simple query with CockroachDB's version string.
+fn imitate_cockroachdb(mut stream: TcpStream) -> std::io::Result<()> {
     stream.set_read_timeout(Some(DEADLINE))?;
     let mut length = [0; 4];
     stream.read_exact(&mut length)?;
     std::io::copy(&mut (&stream).take(u64::from(u32::from_be_bytes(length)) - 4), &mut std::io::sink())?;
+    // AuthenticationOk and ReadyForQuery.
     stream.write_all(&[&message(b'R', &[0; 4])[..], &message(b'Z', b"I")].concat())?;
+
     loop {
         let mut head = [0; 5];
         stream.read_exact(&mut head)?;
         let body = u64::from(u32::from_be_bytes(head[1..].try_into().unwrap())) - 4;
         std::io::copy(&mut (&stream).take(body), &mut std::io::sink())?;
+
         if head[0] == b'Q' {
             let version = b"CockroachDB CCL v25.1.0 (x86_64-pc-linux-gnu, built 2025/01/01)";
             let column = [&[0, 1][..], b"version\0", &[0; 6], &[0, 0, 0, 25], &[255, 255], &[255; 4], &[0, 0]].concat();
             let row = [&[0, 1][..], &(version.len() as u32).to_be_bytes(), version].concat();
+            // RowDescription, DataRow, CommandComplete and ReadyForQuery.
             let answer =
                 [message(b'T', &column), message(b'D', &row), message(b'C', b"SELECT 1\0"), message(b'Z', b"I")];
             stream.write_all(&answer.concat())?;
@@ -361,6 +402,7 @@ fn migrate_changes_the_server_that_psql_connects_to() {
         format!("postgres://nobody@127.0.0.1:{wrong}/none?host=127.0.0.1&port={port}&dbname=postgres&user=postgres"),
         format!("host=127.0.0.1 port={wrong} user=postgres host = '{socket}' port={port}"),
     ];
+
     for url in urls {
         let folder = Folder::new().env("DATABASE_URL", &url);
         folder.ok(&["migrate"]);

@@ -1,4 +1,5 @@
-//! Early takeover on PostgreSQL. The lease lasts much longer than any wait here, so every takeover is an early one.
+//! Early takeover on PostgreSQL: a standby acquires the lease of a disconnected relay before it expires. The lease lasts
+//! much longer than any wait here, so every takeover is an early one.
 
 use crate::support::harness::{Folder, Running, until};
 use crate::support::lease;
@@ -36,6 +37,7 @@ impl Shop {
             }
             _ => (None, fresh()),
         };
+
         let keys = match source {
             Source::Outbox => "",
             Source::Table => "type = 'table'\n[source.table]\nname = 'outbox'",
@@ -44,6 +46,7 @@ impl Shop {
         let config =
             format!("[source]\n{keys}\n[relay]\nlease = '{}'\n[stream.main]\nsink = 'stdout'\n{stream}", lease::LONG);
         std::fs::write(folder.file("postbox.toml"), config).unwrap();
+
         let shop = Shop { source, folder, server, database };
         shop.sql(TABLE);
         shop.folder.ok(&["migrate"]);
@@ -72,7 +75,8 @@ impl Shop {
         let table = if self.source == Source::Outbox { "postbox.outbox" } else { "outbox" };
         self.sql(&format!(
             "INSERT INTO {table} (aggregate_type, aggregate_id, event_type, payload)
-             SELECT 'order', 'a', 'order.placed', to_json(n) FROM generate_series({first}, {last}) n"
+             SELECT 'order', 'a', 'order.placed', to_json(n)
+             FROM generate_series({first}, {last}) n"
         ));
     }
 
@@ -91,7 +95,9 @@ impl Shop {
     /// `status` must give this reason for a standby's wait, as text and in its JSON.
     #[track_caller]
     fn assert_explained(&self, is_early: bool, cause: &str) {
-        let (status, text) = (&self.folder.json(&["status", "--json"])[0], self.folder.ok(&["status"]).stdout);
+        let status = &self.folder.json(&["status", "--json"])[0];
+        let text = self.folder.ok(&["status"]).stdout;
+
         assert_eq!(status["early_takeover"], is_early, "{status}");
         assert!(status["standby_waits"].as_str().is_some_and(|waits| waits.contains(cause)), "{status}");
         assert!(text.contains(cause) && text.contains("a standby waits until the lease expires"), "{text}");
@@ -101,8 +107,10 @@ impl Shop {
     fn wait_for_attempt(&self) {
         let begin = self.sql("SELECT clock_timestamp() + interval '500 ms'");
         let attempts = format!(
-            "SELECT count(*) > 0 FROM pg_stat_activity WHERE datname = current_database() AND query_start > '{begin}'
-             AND application_name IN ('postbox settler', 'postbox table') AND query ~ 'greatest.until, closed|ORDER BY stream'"
+            "SELECT count(*) > 0
+             FROM pg_stat_activity
+             WHERE datname = current_database() AND query_start > '{begin}'
+               AND application_name IN ('postbox settler', 'postbox table') AND query ~ 'greatest.until, closed|ORDER BY stream'"
         );
         self.wait_for_sql(&attempts, "t");
     }
@@ -115,20 +123,22 @@ fn crash(mut relay: Running) {
 
 /// Waits until the relay has printed this event of the aggregate `a`.
 fn wait_for_event(relay: &Running, number: u32) {
-    relay
-        .stdout
-        .wait_until(|lines| lines.iter().any(|line| line.parse::<serde_json::Value>().unwrap()["payload"] == number));
+    let is_event = |line: &String| line.parse::<serde_json::Value>().unwrap()["payload"] == number;
+    relay.stdout.wait_until(|lines| lines.iter().any(is_event));
 }
 
 fn a_standby_and_a_restarted_relay_take_over(source: Source) {
     let shop = Shop::new(source, "");
-    let (first, standby) = (shop.leader(), shop.folder.relay(&[]));
+    let first = shop.leader();
+    let standby = shop.folder.relay(&[]);
     shop.publish(1, 1);
     assert_eq!(names(&first, 1), "a1");
+
     crash(first);
     shop.publish(2, 2);
     wait_for_event(&standby, 2);
     standby.stderr.wait_for("the lease holder has disconnected");
+
     crash(standby);
     let restarted = shop.folder.relay(&[]);
     shop.publish(3, 3);
@@ -153,10 +163,12 @@ fn a_killed_relay_of_the_wal_is_replaced_early() {
 #[test]
 fn the_shards_of_a_killed_relay_move_early() {
     let shop = Shop::new(Source::Outbox, "shards = 4");
-    let (first, _second) = (shop.folder.leading_relay(), shop.folder.relay(&[]));
+    let first = shop.folder.leading_relay();
+    let _second = shop.folder.relay(&[]);
     let owners = "SELECT count(DISTINCT owner) || ' own ' || count(owner) FROM postbox.lease";
     shop.wait_for_sql(owners, "2 own 4");
     shop.wait_for_windows();
+
     crash(first);
     shop.wait_for_sql(owners, "1 own 4");
 }
@@ -164,6 +176,7 @@ fn the_shards_of_a_killed_relay_move_early() {
 /// The server closes the leader's connections, and the leader never learns it.
 fn a_disconnected_relay_stops_sending(source: Source) {
     const EVENTS: u32 = 300;
+
     let shop = Shop::new(source, "rate_max = 20");
     let proxy = TcpProxy::start(Postgres::shared(PgVersion::installed()).port()).unwrap();
     let url = format!(
@@ -171,15 +184,20 @@ fn a_disconnected_relay_stops_sending(source: Source) {
         proxy.port(),
         shop.database
     );
+
     shop.publish(1, EVENTS);
     let cut_off = Running::new(shop.folder.command(&["relay"]).env("DATABASE_URL", url).spawn().unwrap());
     messages(&cut_off, 1);
+
     proxy.hang();
     shop.sql(
-        "SELECT count(pg_terminate_backend(pid)) FROM pg_stat_activity WHERE datname = current_database() AND application_name = 'cut'",
+        "SELECT count(pg_terminate_backend(pid))
+         FROM pg_stat_activity
+         WHERE datname = current_database() AND application_name = 'cut'",
     );
     let standby = shop.folder.relay(&[]);
     wait_for_event(&standby, EVENTS);
+
     // Both relays send at the same rate, so the first would have finished by now.
     let sent = cut_off.stdout.all().len();
     assert!(sent < EVENTS as usize, "the relay has sent all {sent} events without its lease");
@@ -195,19 +213,23 @@ fn a_relay_of_a_table_that_is_cut_off_stops_sending() {
     a_disconnected_relay_stops_sending(Source::Table);
 }
 
+/// Checks each case in which an early takeover is unsafe. `in_flight` names the lease's column for the event in flight.
 fn the_full_wait_is_kept(source: Source, in_flight: &str) {
     let shop = Shop::new(source, "");
-    let (table, leader) = (shop.lease_table(), shop.leader());
+    let table = shop.lease_table();
+    let leader = shop.leader();
     let epoch = || shop.sql(&format!("SELECT epoch FROM {table}"));
     let first_epoch = epoch();
-    let set = |window_epoch: &str, server_started: &str, event: &str| {
+    let update_lease = |window_epoch: &str, server_started: &str, event: &str| {
         shop.sql(&format!(
             "UPDATE {table} SET window_epoch = {window_epoch}, server_started = {server_started}, {in_flight} = {event}"
         ));
     };
     let this_server = "pg_postmaster_start_time()";
+
     let healthy = &shop.folder.json(&["status", "--json"])[0];
     assert!(healthy["early_takeover"] == true && healthy["standby_waits"].is_null(), "{healthy}");
+
     leader.signal("STOP");
     if source == Source::Outbox {
         shop.sql("DELETE FROM postbox.relay"); // otherwise the standby would not even try
@@ -218,20 +240,25 @@ fn the_full_wait_is_kept(source: Source, in_flight: &str) {
         assert_eq!(epoch(), first_epoch, "{case}");
     };
     assert_waits("the holder is suspended, and still connected");
+
     let duration = if source == Source::Outbox { "lasts" } else { "duration" };
     shop.sql(&format!("UPDATE {table} SET {duration} = 3 * {duration}")); // as if two thirds of it had passed
     shop.assert_explained(true, "stopped renewing its lease, but is still connected");
-    set("epoch - 1", this_server, "NULL");
+
+    update_lease("epoch - 1", this_server, "NULL");
     crash(leader);
     assert_waits("the holder is an older relay, which stores no window");
     shop.assert_explained(false, "holds no advisory lock");
-    set("epoch", "now() - interval '1 year'", "NULL");
+
+    update_lease("epoch", "now() - interval '1 year'", "NULL");
     assert_waits("the server has restarted or failed over");
     shop.assert_explained(false, "restarted or failed over");
-    set("epoch", this_server, "'1/0'");
+
+    update_lease("epoch", this_server, "'1/0'");
     assert_waits("a crash would be blamed on an event");
     shop.assert_explained(false, "one event at a time");
-    set("epoch", this_server, "'0/0'"); // what poison isolation leaves behind
+
+    update_lease("epoch", this_server, "'0/0'"); // what poison isolation leaves behind
     standby.stderr.wait_for("lease acquired");
 }
 
@@ -253,6 +280,7 @@ fn a_role_without_advisory_locks_still_relays() {
     shop.sql(&format!(
         "ALTER ROLE {role} LOGIN; REVOKE EXECUTE ON FUNCTION pg_advisory_lock_shared(int, int) FROM PUBLIC"
     ));
+
     let url =
         Postgres::shared(PgVersion::installed()).url(&shop.database).replace("//postgres@", &format!("//{role}@"));
     let relay = Running::new(shop.folder.command(&["relay"]).env("DATABASE_URL", url).spawn().unwrap());
@@ -266,6 +294,7 @@ fn a_role_without_advisory_locks_still_relays() {
 fn a_lease_without_a_takeover_column_still_relays() {
     let shop = Shop::new(Source::Outbox, "");
     shop.sql("ALTER TABLE postbox.lease DROP COLUMN window_until");
+
     shop.publish(1, 1);
     let relay = shop.folder.relay(&[]);
     assert_eq!(names(&relay, 1), "a1");
@@ -277,12 +306,15 @@ fn a_lease_without_a_takeover_column_still_relays() {
 fn pausing_a_table_beside_a_standby_counts_no_crash() {
     let mut shop = Shop::new(Source::Table, "");
     shop.folder = shop.folder.env(lease::VARIABLE, "6s"); // a pause takes effect at the next renewal
-    let (leader, _standby) = (shop.leader(), shop.folder.relay(&[]));
+    let leader = shop.leader();
+    let _standby = shop.folder.relay(&[]);
     shop.wait_for_attempt();
+
     for (command, logged) in [("pause", "stream paused"), ("resume", "stream resumed")] {
         shop.folder.ok(&[command, "main"]);
         leader.stderr.wait_for(logged);
     }
+
     assert_eq!(shop.sql("SELECT crashes FROM postbox.table_lease"), "0");
 }
 
@@ -291,10 +323,15 @@ fn pausing_a_table_beside_a_standby_counts_no_crash() {
 fn a_replaced_relay_transmits_nothing_that_it_has_queued() {
     use crate::kafka::{Reader, to_topic, topic_name, write};
     use postbox_testkit::services::{Kafka, Mode};
-    let (direct, proxied, topic) = (Kafka::shared(), Kafka::behind_proxy().unwrap(), topic_name());
+
+    let direct = Kafka::shared();
+    let proxied = Kafka::behind_proxy().unwrap();
+    let topic = topic_name();
     direct.create_topic(&topic, 3, &[]).unwrap();
     let (folder, database) = to_topic(&direct.bootstrap(), &topic, "", "");
-    let (folder, mut reader) = (folder.env(lease::VARIABLE, lease::LONG), Reader::new(&direct.bootstrap(), &topic));
+    let folder = folder.env(lease::VARIABLE, lease::LONG);
+    let mut reader = Reader::new(&direct.bootstrap(), &topic);
+
     let proxy = TcpProxy::start(Postgres::shared(PgVersion::installed()).port()).unwrap();
     let url = format!("postgres://postgres@127.0.0.1:{}/{database}?sslmode=disable&application_name=cut", proxy.port());
     let mut command = folder.command(&["relay"]);
@@ -302,22 +339,28 @@ fn a_replaced_relay_transmits_nothing_that_it_has_queued() {
     let leader = Running::new(command.spawn().unwrap());
     write(&database, 1, 1, 1);
     until("the first event is recorded", || folder.json(&["status", "--json"])[0]["pending"] == 0);
+
     proxied.proxy().unwrap().set(Mode::Refuse);
     write(&database, 1, 2, 2);
     let address = crate::monitoring::address(&leader);
     let batches = "postbox_sent_batches_total{stream=\"main\",shard=\"0\",sink=\"kafka\"}";
     until("the second is in the client", || crate::monitoring::metrics(&address)[batches] >= 2.0);
+
     proxy.hang();
     execute(
         &database,
-        "SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE datname = current_database() AND application_name = 'cut'",
+        "SELECT pg_terminate_backend(pid)
+         FROM pg_stat_activity
+         WHERE datname = current_database() AND application_name = 'cut'",
     );
     let _standby = folder.relay(&[]);
     write(&database, 1, 3, 3);
     reader.until_in_order(3);
+
     // Whichever came first, the leader has given up its send before the standby began.
     let log = leader.stderr.text();
     assert!(log.contains("cancelled a send") || log.contains("sink unavailable"), "{log}");
+
     proxied.proxy().unwrap().set(Mode::Pass);
     write(&database, 1, 4, 4);
     reader.until_in_order(4);

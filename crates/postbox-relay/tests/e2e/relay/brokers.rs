@@ -7,25 +7,32 @@ use postbox_testkit::services::Certificates;
 
 fn delivers_and_replays(sink: &str) {
     let runtime = tokio::runtime::Runtime::new().unwrap();
+    let target = runtime.block_on(brokers::target(sink)).unwrap();
     // The running relay notices a replay at its next renewal.
-    let (target, mut outbox) = (runtime.block_on(brokers::target(sink)).unwrap(), Outbox::sqlite().with_short_lease());
-    let (topic, options) = (target.topic(), target.options());
+    let mut outbox = Outbox::sqlite().with_short_lease();
+    let topic = target.topic();
+    let options = target.options();
     outbox.configure(&format!(
         "[stream.main]\nsink = {sink:?}\nroutes = [{{ topic = {topic:?} }}]\n[stream.main.{sink}]\n{options}"
     ));
     outbox.folder = target.environment().iter().fold(outbox.folder, |folder, (name, value)| folder.env(name, value));
+
     let folder = &outbox.folder;
     assert!(!folder.ok(&["check"]).stdout.contains("placeholder"));
     let templated = folder.shell(r#"POSTBOX__STREAM__MAIN__ROUTES='[{ topic = "{aggregate_type}" }]' postbox check"#);
     assert_eq!(templated.stdout.contains("placeholder is not checked"), sink != "postgres", "{templated:?}");
 
     let payload = r#"{"total":  9007199254740993, "name": "é"}"#;
-    outbox.sql("INSERT INTO postbox.outbox (aggregate_type, aggregate_id, event_type, headers) VALUES ('a', '1', 'b', '{\"a b\": 1}')");
+    outbox.sql(
+        "INSERT INTO postbox.outbox (aggregate_type, aggregate_id, event_type, headers)
+         VALUES ('a', '1', 'b', '{\"a b\": 1}')",
+    );
     let headers = ["--header", "tenant_id=7", "--header", "postbox_encoding=base64", "--header", "aggregate_id=other"];
     let id = folder.ok(&[&["publish", "order", "Zoë 42", "order.placed", payload][..], &headers].concat()).stdout;
     let relay = folder.leading_relay();
     outbox.wait_for("dead", 1);
     outbox.wait_for("pending", 0);
+
     folder.ok(&["events", "replay", id.trim(), "--yes"]);
     let received = || runtime.block_on(target.received()).unwrap();
     until("the replay arrives", || {
@@ -79,7 +86,9 @@ fn the_aws_sdk_verifies_tls_and_names_missing_settings() {
         outbox.folder = environment.fold(outbox.folder, |folder, (name, value)| folder.env(name, &value));
         outbox.folder.env("SSL_CERT_FILE", trusted).run(&["check"]).stdout
     };
-    let (ca, region) = (Certificates::shared().unwrap().ca, "region = \"eu-central-1\"");
+
+    let ca = Certificates::shared().unwrap().ca;
+    let region = "region = \"eu-central-1\"";
     for (output, expected) in [
         (check(region, "", &ca), "sink sqs: connected"),
         (check(region, "", "/etc/ssl/certs/ca-certificates.crt".as_ref()), "certificate"),
@@ -93,15 +102,18 @@ fn the_aws_sdk_verifies_tls_and_names_missing_settings() {
 #[test]
 fn the_aws_sdk_uses_the_proxy_of_the_environment() {
     use std::io::{BufRead, BufReader};
-    let (proxy, port) =
-        (std::net::TcpListener::bind("127.0.0.1:0").unwrap(), postbox_testkit::services::free_port().unwrap());
+
+    let proxy = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+    let port = postbox_testkit::services::free_port().unwrap();
     let outbox = Outbox::sqlite();
     outbox.configure(&format!(
         "[stream.main]\nsink = 'sqs'\n[stream.main.sqs]\nendpoint = 'https://127.0.0.1:{port}'\nregion = 'eu-central-1'"
     ));
     let folder =
         brokers::aws::environment().iter().fold(outbox.folder, |folder, (name, value)| folder.env(name, value));
+
     let _check = folder.env("HTTPS_PROXY", &format!("http://{}", proxy.local_addr().unwrap())).start(&["check"]);
-    let request = BufReader::new(proxy.accept().unwrap().0).lines().next().unwrap().unwrap();
+    let (connection, _) = proxy.accept().unwrap();
+    let request = BufReader::new(connection).lines().next().unwrap().unwrap();
     assert_eq!(request, format!("CONNECT 127.0.0.1:{port} HTTP/1.1"));
 }

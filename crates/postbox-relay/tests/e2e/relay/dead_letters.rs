@@ -1,4 +1,4 @@
-//! `dead_topic`: an event that is dead is told of elsewhere too, and later when that place is out.
+//! Reports of dead events: a copy of each (a dead letter) goes to `dead_topic`, and a chat notification to `dead_webhook`.
 
 use crate::support::harness::{DEADLINE, Folder, until};
 use crate::support::postgres::migrated;
@@ -7,10 +7,13 @@ use std::io::Write;
 use std::net::{Ipv4Addr, TcpListener};
 use std::sync::mpsc::{Receiver, channel};
 
-/// Answers so, one request after another, the last answer for ever; the requests' heads and bodies.
+/// Starts an HTTP server that responds with each status of `answers` in turn, and then repeats the last. Returns its port,
+/// and a channel with the head and body of each request.
 fn receiver(answers: &'static [&'static str]) -> (u16, Receiver<(String, String)>) {
     let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).unwrap();
-    let (port, (seen, requests)) = (listener.local_addr().unwrap().port(), channel());
+    let port = listener.local_addr().unwrap().port();
+    let (seen, requests) = channel();
+
     std::thread::spawn(move || {
         for (n, stream) in listener.incoming().map_while(Result::ok).enumerate() {
             let status = answers[n.min(answers.len() - 1)];
@@ -25,49 +28,55 @@ fn receiver(answers: &'static [&'static str]) -> (u16, Receiver<(String, String)
 
 #[cfg(feature = "postgres-tests")]
 #[test]
-fn a_dead_event_is_told_of_in_the_dead_topic_also_after_an_outage_there() {
+fn a_dead_letter_is_retried_after_an_outage() {
     for folder in [migrated().0, Folder::new()] {
-        let (hook, _events) = receiver(&["413 Payload Too Large"]);
-        let (dead, letters) = receiver(&["503 Service Unavailable", "204 No Content"]);
+        let (live_port, _events) = receiver(&["413 Payload Too Large"]);
+        let (dead_port, letters) = receiver(&["503 Service Unavailable", "204 No Content"]);
         let config = format!(
-            "[stream.main]\nsink = \"webhook\"\ndead_topic = \"http://127.0.0.1:{dead}/dead\"\nroutes = [{{ topic = \"orders\" }}]\n\
-             retry = {{ pause_max = \"50ms\" }}\n[stream.main.webhook]\nurl = \"http://127.0.0.1:{hook}/\"\nallow_private = true\nsecret = \"whsec_MfKQ9r8GKYqrTwjUPD8ILPZIo2LaLaSw\"\n"
+            "[stream.main]\nsink = \"webhook\"\ndead_topic = \"http://127.0.0.1:{dead_port}/dead\"\n\
+             routes = [{{ topic = \"orders\" }}]\n\
+             retry = {{ pause_max = \"50ms\" }}\n[stream.main.webhook]\nurl = \"http://127.0.0.1:{live_port}/\"\n\
+             allow_private = true\nsecret = \"whsec_MfKQ9r8GKYqrTwjUPD8ILPZIo2LaLaSw\"\n"
         );
         std::fs::write(folder.file("postbox.toml"), config).unwrap();
         folder.ok(&["migrate"]);
         let id = folder.ok(&["publish", "order", "42", "order.placed", "{\"total\": 10}"]).stdout.trim().to_owned();
+
         let relay = folder.leading_relay();
         for _ in 0..2 {
             let (head, body) = letters.recv_timeout(DEADLINE).unwrap();
             assert!(head.starts_with("post /dead ") && head.contains(&format!("webhook-id: {id}")), "{head}");
-            for said in
+            for expected in
                 ["dead-reason: http://127.0.0.1", "413 payload too large", "dead-attempts: 1", "dead-topic: orders"]
             {
-                assert!(head.contains(said), "no {said:?} in {head}");
+                assert!(head.contains(expected), "no {expected:?} in {head}");
             }
             assert_eq!(body, "{\"total\": 10}");
         }
+
         let status = || folder.json(&["status", "--json"])[0].clone();
-        until("that it was told is recorded", || status()["replay"] == 0 && status()["retry"] == 0);
-        assert_eq!(status()["dead"], 1, "the event stays where it is");
+        until("the dead letter is settled", || status()["replay"] == 0 && status()["retry"] == 0);
+        assert_eq!(status()["dead"], 1, "the event stays dead");
         assert_eq!(folder.json(&["trace", &id, "--json"])[0]["state"], "dead");
         relay.stop();
     }
 }
 
-/// Who gives replays up, since they hold others up, gives up no letter that waits for its topic.
+/// An unsent dead letter can have the state `replay`, but an operator who discards replays does not mean to drop it.
 #[cfg(feature = "postgres-tests")]
 #[test]
-fn a_letter_that_waits_is_no_replay_to_give_up() {
+fn discarding_replays_keeps_dead_letters() {
     for folder in [migrated().0, Folder::new()] {
-        let (hook, _events) = receiver(&["413 Payload Too Large"]);
+        let (live_port, _events) = receiver(&["413 Payload Too Large"]);
         let config = format!(
             "[stream.main]\nsink = \"webhook\"\ndead_topic = \"http://127.0.0.1:1/dead\"\nroutes = [{{ topic = \"orders\" }}]\n\
-             [stream.main.webhook]\nurl = \"http://127.0.0.1:{hook}/\"\nallow_private = true\nsecret = \"whsec_MfKQ9r8GKYqrTwjUPD8ILPZIo2LaLaSw\"\n"
+             [stream.main.webhook]\nurl = \"http://127.0.0.1:{live_port}/\"\nallow_private = true\n\
+             secret = \"whsec_MfKQ9r8GKYqrTwjUPD8ILPZIo2LaLaSw\"\n"
         );
         std::fs::write(folder.file("postbox.toml"), config).unwrap();
         folder.ok(&["migrate"]);
         folder.ok(&["publish", "order", "42", "order.placed", "1"]);
+
         let relay = folder.leading_relay();
         let letters = || {
             let status = folder.json(&["status", "--json"])[0].clone();
@@ -75,6 +84,7 @@ fn a_letter_that_waits_is_no_replay_to_give_up() {
         };
         until("the letter waits", || letters() == 1);
         relay.stop();
+
         folder.run(&["events", "discard", "--state", "replay", "--yes"]).failed_with(3, &["no matching event"]);
         assert_eq!(letters(), 1);
     }
@@ -87,24 +97,29 @@ fn a_stream_that_halts_has_no_dead_topic() {
 }
 
 #[test]
-fn people_are_told_of_all_dead_events_in_one_word_and_again_if_nobody_took_it() {
-    let (port, words) = receiver(&["503 Service Unavailable", "200 OK"]);
+fn notifications_are_batched_and_retried() {
+    let (port, notifications) = receiver(&["503 Service Unavailable", "200 OK"]);
     let folder = Folder::with_config(&format!(
-        "[stream.main]\ndead_webhook = \"http://127.0.0.1:{port}/services/T0/hidden\"\nroutes = [{{ event_type = \"order.*\", topic = \"t\" }}]\n"
+        "[stream.main]\ndead_webhook = \"http://127.0.0.1:{port}/services/T0/hidden\"\n\
+         routes = [{{ event_type = \"order.*\", topic = \"t\" }}]\n"
     ));
     folder.ok(&["migrate"]);
     let publish = |n: u32| folder.ok(&["publish", "invoice", &n.to_string(), "invoice.sent", "1"]).stdout;
     let ids: Vec<String> = (0..3).map(|n| publish(n).trim().to_owned()).collect();
+
     let relay = folder.leading_relay();
     for _ in 0..2 {
-        let (head, body) = words.recv_timeout(DEADLINE).unwrap();
+        let (head, body) = notifications.recv_timeout(DEADLINE).unwrap();
         assert!(head.starts_with("post /services/t0/hidden "), "{head}");
         let body: serde_json::Value = serde_json::from_str(&body).unwrap();
         let text = body["text"].as_str().unwrap();
-        for said in ["3 events are dead in stream main", &ids[2], "invoice.sent of invoice/2", "postbox events retry"] {
-            assert!(text.contains(said), "no {said:?} in {text}");
+        for expected in
+            ["3 events are dead in stream main", &ids[2], "invoice.sent of invoice/2", "postbox events retry"]
+        {
+            assert!(text.contains(expected), "no {expected:?} in {text}");
         }
     }
+
     let log = relay.stderr.wait_for("could not send a notification");
     assert!(log.contains("503") && !log.contains("hidden"), "{log}");
     assert!(!folder.ok(&["config", "print"]).stdout.contains("hidden"));
@@ -112,14 +127,16 @@ fn people_are_told_of_all_dead_events_in_one_word_and_again_if_nobody_took_it() 
 }
 
 #[test]
-fn people_are_told_of_a_stream_that_halts() {
-    let (port, words) = receiver(&["200 OK"]);
+fn a_halted_stream_sends_a_notification() {
+    let (port, notifications) = receiver(&["200 OK"]);
     let folder = Folder::with_config(&format!(
-        "[stream.main]\ndead = \"halt\"\ndead_webhook = \"http://127.0.0.1:{port}/\"\nroutes = [{{ event_type = \"order.*\", topic = \"t\" }}]\n"
+        "[stream.main]\ndead = \"halt\"\ndead_webhook = \"http://127.0.0.1:{port}/\"\n\
+         routes = [{{ event_type = \"order.*\", topic = \"t\" }}]\n"
     ));
     let relay = folder.leading_relay();
+
     let id = folder.ok(&["publish", "invoice", "1", "invoice.sent", "1"]).stdout;
-    let (_, body) = words.recv_timeout(DEADLINE).unwrap();
+    let (_, body) = notifications.recv_timeout(DEADLINE).unwrap();
     assert!(body.contains("1 event is dead in stream main") && body.contains(id.trim()), "{body}");
     relay.stop();
 }
@@ -145,17 +162,20 @@ fn dead_letters_cannot_be_routed_to_a_live_destination() {
 #[test]
 fn event_text_is_escaped_in_every_output() {
     const HOSTILE: &str = "1\x1b[2J\nFAKE\u{9b}<!channel>";
+
     let (port, messages) = receiver(&["200 OK"]);
     let folder = Folder::with_config(&format!(
         "[stream.main]\ndead_webhook = \"HTTP://127.0.0.1:{port}/\"\nroutes = [{{ event_type = \"none\", topic = \"t\" }}]\n"
     ));
     folder.ok(&["migrate"]);
     let id = folder.ok(&["publish", HOSTILE, HOSTILE, HOSTILE, "\"\u{9b}\""]).stdout;
+
     let relay = folder.leading_relay();
     let (_, chat) = messages.recv_timeout(DEADLINE).unwrap();
     assert!(chat.contains("&lt;!channel&gt;") && !chat.contains('<'), "{chat}");
     let mut outputs = vec![relay.stderr.text()];
     relay.stop();
+
     let file = rusqlite::Connection::open(folder.file("postbox.db")).unwrap();
     file.execute("UPDATE postbox_held SET error = ?1", [HOSTILE]).unwrap();
     for command in [
@@ -169,10 +189,9 @@ fn event_text_is_escaped_in_every_output() {
     }
     folder.ok(&["events", "discard", id.trim(), "--why", HOSTILE, "--yes"]);
     outputs.push(folder.ok(&["events", "log"]).stdout);
+
     for output in outputs {
-        assert!(
-            output.contains("FAKE") && !output.contains("\nFAKE") && !output.contains(['\x1b', '\u{9b}']),
-            "{output:?}"
-        );
+        let has_control_characters = output.contains("\nFAKE") || output.contains(['\x1b', '\u{9b}']);
+        assert!(output.contains("FAKE") && !has_control_characters, "{output:?}");
     }
 }

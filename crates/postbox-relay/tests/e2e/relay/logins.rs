@@ -64,7 +64,9 @@ impl Shop {
 
     fn sql(&self, sql: &str) {
         match &self.server {
-            Server::Postgres(server) => drop(server.execute("postgres", sql).unwrap()),
+            Server::Postgres(server) => {
+                server.execute("postgres", sql).unwrap();
+            }
             Server::MariaDb { database } => {
                 MariaDb::shared().run("root", &format!("USE {database}; {sql}")).unwrap();
             }

@@ -1,23 +1,23 @@
 //! `postbox relay --once` on postbox's own outbox. The other sources have a test of their own.
 
-use crate::support::harness::{Exited, Folder};
+use crate::support::harness::{Exited, Folder, until};
 use crate::support::outbox::{Outbox, on_both_databases};
 
-on_both_databases!(delivers_what_is_due_and_tells_what_is_left a_paused_stream_keeps_its_events);
+on_both_databases!(delivers_due_events_and_reports_the_rest a_paused_stream_keeps_its_events);
 
 const PRINTS_ORDERS: &str = "[stream.main]\nsink = 'stdout'\nroutes = [{ event_type = 'order.*', topic = 'orders' }]";
 
-const IGNORING: [&str; 3] = ["relay", "--once", "--ignore-old-dead"];
+const IGNORE_OLD_DEAD: [&str; 3] = ["relay", "--once", "--ignore-old-dead"];
 
 /// Asserts the exit code and the number of printed events.
 #[track_caller]
 pub(crate) fn once(folder: &Folder, code: i32, printed: usize) -> Exited {
-    let ended = folder.run(&["relay", "--once"]);
-    assert_eq!((ended.code, ended.stdout.lines().count()), (Some(code), printed), "{}", ended.stderr);
-    ended
+    let exited = folder.run(&["relay", "--once"]);
+    assert_eq!((exited.code, exited.stdout.lines().count()), (Some(code), printed), "{}", exited.stderr);
+    exited
 }
 
-fn delivers_what_is_due_and_tells_what_is_left(outbox: &Outbox) {
+fn delivers_due_events_and_reports_the_rest(outbox: &Outbox) {
     let folder = &outbox.folder;
     outbox.configure(PRINTS_ORDERS);
     outbox.sql(
@@ -27,15 +27,18 @@ fn delivers_what_is_due_and_tells_what_is_left(outbox: &Outbox) {
     );
     let later = if outbox.database.is_some() { "'2200-01-01'" } else { "7258118400000" };
     outbox.sql(&format!(
-        "INSERT INTO postbox.outbox (aggregate_type, aggregate_id, event_type, available_at) VALUES ('order', 'x', 'order.due', {later})"
+        "INSERT INTO postbox.outbox (aggregate_type, aggregate_id, event_type, available_at)
+         VALUES ('order', 'x', 'order.due', {later})"
     ));
+
     assert!(once(folder, 0, 20_000).stderr.contains("nothing is left; 1 delayed"));
     assert_eq!(folder.json(&["status", "--json"])[0]["owner"], serde_json::Value::Null);
 
     let unroutable = outbox.publish("invoice.sent");
-    folder.run(&IGNORING).failed_with(3, &["left: 1 dead"]);
+    folder.run(&IGNORE_OLD_DEAD).failed_with(3, &["left: 1 dead"]);
     assert!(once(folder, 3, 0).stderr.contains("left: 1 dead"));
-    assert!(folder.ok(&IGNORING).stderr.contains("left: 1 dead"));
+    assert!(folder.ok(&IGNORE_OLD_DEAD).stderr.contains("left: 1 dead"));
+
     outbox.configure("[stream.main]\nsink = 'stdout'");
     folder.ok(&["events", "retry", &unroutable, "--yes"]);
     once(folder, 0, 1);
@@ -46,6 +49,7 @@ fn delivers_what_is_due_and_tells_what_is_left(outbox: &Outbox) {
 fn a_paused_stream_keeps_its_events(outbox: &Outbox) {
     outbox.configure(PRINTS_ORDERS);
     once(&outbox.folder, 0, 0);
+
     outbox.folder.ok(&["pause"]);
     outbox.publish("order.placed");
     assert!(once(&outbox.folder, 3, 0).stderr.contains("left: 1 pending; the stream is paused"));
@@ -53,17 +57,19 @@ fn a_paused_stream_keeps_its_events(outbox: &Outbox) {
 
 #[test]
 fn an_outage_ends_the_run_and_loses_nothing() {
-    let (outbox, port) = (Outbox::sqlite(), postbox_testkit::services::free_port().unwrap());
+    let outbox = Outbox::sqlite();
+    let port = postbox_testkit::services::free_port().unwrap();
     outbox.configure(&format!(
-        "[stream.main]\nsink = 'webhook'\nwebhook = {{ url = 'http://127.0.0.1:{port}', allow_private = true, secret = 'whsec_{}' }}",
+        "[stream.main]\nsink = 'webhook'\n\
+         webhook = {{ url = 'http://127.0.0.1:{port}', allow_private = true, secret = 'whsec_{}' }}",
         "a".repeat(32)
     ));
+
     outbox.publish("order.placed");
     outbox.folder.run(&["relay", "--once", "--timeout", "2s"]).failed_with(3, &["undelivered events"]);
+
     outbox.configure(PRINTS_ORDERS);
-    crate::support::harness::until("the event is due again", || {
-        outbox.folder.run(&["relay", "--once"]).stdout.contains("order.placed")
-    });
+    until("the event is due again", || outbox.folder.run(&["relay", "--once"]).stdout.contains("order.placed"));
 }
 
 #[cfg(feature = "postgres-tests")]
@@ -71,9 +77,13 @@ fn an_outage_ends_the_run_and_loses_nothing() {
 fn a_run_ends_although_a_writer_continues() {
     let outbox = Outbox::postgres();
     outbox.configure(PRINTS_ORDERS);
+
     let mut run = outbox.folder.start(&["relay", "--once"]);
-    crate::support::harness::until("the run ends", || {
-        outbox.sql("INSERT INTO postbox.outbox (aggregate_type, aggregate_id, event_type) VALUES ('order', '1', 'order.placed')");
+    until("the run ends", || {
+        outbox.sql(
+            "INSERT INTO postbox.outbox (aggregate_type, aggregate_id, event_type)
+             VALUES ('order', '1', 'order.placed')",
+        );
         run.has_exited()
     });
     assert_eq!(run.wait(), 0, "{}", run.stderr.text());

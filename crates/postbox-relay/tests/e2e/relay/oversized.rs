@@ -23,16 +23,22 @@ fn insert(outbox: &Outbox, column: &str, bytes: usize) {
         (None, "bytea") => format!("zeroblob({bytes})"),
         (None, _) => format!("'{before}' || hex(zeroblob({bytes} / 2)) || '{after}'"),
     };
+
     let other = if column == "aggregate_id" { "content_type" } else { "aggregate_id" };
-    outbox.sql(&format!("INSERT INTO postbox.outbox (aggregate_type, event_type, {other}, {column}) VALUES ('order', 'large', '1', {value})"));
+    outbox.sql(&format!(
+        "INSERT INTO postbox.outbox (aggregate_type, event_type, {other}, {column})
+         VALUES ('order', 'large', '1', {value})"
+    ));
 }
 
 fn a_300_mb_event_does_not_crash_a_256_mb_relay_full_tier(outbox: &Outbox) {
     outbox.configure("[stream.main]\ndead_topic = \"dead\"\n");
     insert(outbox, "payload", 300_000_000);
     let behind = outbox.publish("small");
+
     let relay = outbox.folder.relay_with_memory(256 << 20);
     relay.stdout.wait_for(&behind);
+
     // The dead letter is read through its held row.
     let letter = relay.stdout.wait_for("dead-reason");
     assert!(
@@ -46,17 +52,22 @@ fn a_300_mb_event_does_not_crash_a_256_mb_relay_full_tier(outbox: &Outbox) {
 fn every_column_counts_and_the_limit_can_be_raised(outbox: &Outbox) {
     let columns = ["payload", "payload_binary", "headers", "aggregate_id", "content_type", "destination"];
     outbox.configure("[stream.main]\nevent_bytes_max = \"100KB\"\n");
-    columns.iter().for_each(|column| insert(outbox, column, 102_400));
+    for column in columns {
+        insert(outbox, column, 102_400);
+    }
     insert(outbox, "payload", 102_300);
+
     let relay = outbox.folder.leading_relay();
     outbox.wait_for("dead", 6);
     assert!(relay.stdout.wait_for("large").len() > 102_300);
     relay.stop();
     outbox.folder.ok(&["events", "list"]);
+
     outbox.configure("");
     outbox.folder.ok(&["events", "retry", "--yes"]);
     let relay = outbox.folder.leading_relay();
-    assert!(relay.stdout.wait_until(|lines| lines.len() == 6).iter().all(|line| line.len() > 102_400));
+    let lines = relay.stdout.wait_until(|lines| lines.len() == 6);
+    assert!(lines.iter().all(|line| line.len() > 102_400));
 }
 
 fn a_dead_event_is_sent_after_its_aggregate_is_corrected(outbox: &Outbox) {
@@ -64,6 +75,7 @@ fn a_dead_event_is_sent_after_its_aggregate_is_corrected(outbox: &Outbox) {
     insert(outbox, "aggregate_id", 20_000);
     let relay = outbox.folder.leading_relay();
     outbox.wait_for("dead", 1);
+
     outbox.sql("UPDATE postbox.outbox SET aggregate_id = 'corrected'");
     outbox.folder.ok(&["events", "retry", "--yes"]);
     relay.stdout.wait_for("corrected");
@@ -72,20 +84,26 @@ fn a_dead_event_is_sent_after_its_aggregate_is_corrected(outbox: &Outbox) {
 /// The archive takes such an event in pieces.
 fn a_large_event_is_archived_whole_full_tier(outbox: &Outbox) {
     const BYTES: usize = 17_000_000;
+
     std::fs::create_dir(outbox.folder.file("archive")).unwrap();
     outbox.configure(
         "[source]\nretention = \"1s\"\narchive = \"archive\"\n[stream.main]\nroutes = [{ ignore = true }]\n",
     );
     outbox.folder.ok(&["migrate"]);
     insert(outbox, "payload", BYTES);
+
     let relay = outbox.folder.leading_relay();
     until("its retention is over", || {
-        outbox.folder.json(&["status", "--json"])[0]["last_settled_s"].as_f64() > Some(2.0) || outbox.database.is_some()
+        let is_past_retention = outbox.folder.json(&["status", "--json"])[0]["last_settled_s"].as_f64() > Some(2.0);
+        let is_postgres = outbox.database.is_some();
+        is_past_retention || is_postgres
     });
     relay.stop();
+
     let relay = outbox.folder.leading_relay(); // on SQLite, retention runs at the start and then once a minute
     until("it is archived", || outbox.number("SELECT count(*) FROM postbox.outbox") == 0);
     relay.stop();
+
     outbox.folder.ok(&["events", "replay", "--archive", "--type", "large", "--yes"]);
     assert_eq!(outbox.number("SELECT length(CAST(payload AS text)) FROM postbox.outbox"), BYTES as i64 + 2);
 }

@@ -1,4 +1,5 @@
-//! An event whose handling ends the process. Here its receiver kills the relay, as a full memory does or a fault in a C library.
+//! A poison event crashes the relay each time it is sent. The relay must isolate it, mark it as dead and deliver the rest.
+//! The tests simulate the crash by killing the relay whenever the receiver gets that event.
 
 use crate::support::harness::{DEADLINE, Folder, until};
 use crate::support::postgres::{execute, migrated};
@@ -10,28 +11,32 @@ use std::sync::mpsc::{Receiver, Sender, channel};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
-/// Bodies that were received and answered, by path.
+/// The path and body of each accepted request.
 type Received = Arc<Mutex<BTreeSet<(String, String)>>>;
 
-/// Answers all but the poison, which it tells of instead.
+/// Starts a receiver that accepts every event but the poison event, for which it signals `poisoned` instead.
 fn receiver(poisoned: Sender<()>) -> (u16, Received) {
     let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).unwrap();
-    let (port, received) = (listener.local_addr().unwrap().port(), Received::default());
+    let port = listener.local_addr().unwrap().port();
+    let received = Received::default();
+
     let all = received.clone();
     std::thread::spawn(move || {
         for stream in listener.incoming().map_while(Result::ok) {
-            let (poisoned, all) = (poisoned.clone(), all.clone());
+            let poisoned = poisoned.clone();
+            let all = all.clone();
             std::thread::spawn(move || {
                 let (head, body) = request(&stream);
                 if body == "\"poison\"" {
                     poisoned.send(()).unwrap();
-                    let _ = (&stream).read(&mut [0]); // no answer comes as long as the relay waits for one
+                    let _ = (&stream).read(&mut [0]); // keeps the request open until the relay is killed
                     return;
                 }
+
                 let path = head.split(' ').nth(1).unwrap().to_owned();
                 all.lock().unwrap().insert((path, body));
                 let answer = b"HTTP/1.1 204 No Content\r\ncontent-length: 0\r\nconnection: close\r\n\r\n";
-                let _ = (&stream).write_all(answer); // who asked may be dead
+                let _ = (&stream).write_all(answer); // the relay may have been killed
             });
         }
     });
@@ -40,15 +45,18 @@ fn receiver(poisoned: Sender<()>) -> (u16, Received) {
 
 const EVENTS: usize = 200;
 
-/// Half of the events.
+/// Writes half of the events, numbered from `from`. Without a `database`, they go to SQLite.
 fn write(folder: &Folder, database: Option<&str>, from: usize) {
-    let (columns, to) = ("(aggregate_type, aggregate_id, event_type, payload)", from + EVENTS / 2 - 1);
+    let columns = "(aggregate_type, aggregate_id, event_type, payload)";
+    let to = from + EVENTS / 2 - 1;
     match database {
         Some(database) => {
             execute(
                 database,
                 &format!(
-                    "INSERT INTO postbox.outbox {columns} SELECT 'order', n::text, 'order.placed', n::text::json FROM generate_series({from}, {to}) n"
+                    "INSERT INTO postbox.outbox {columns}
+                     SELECT 'order', n::text, 'order.placed', n::text::json
+                     FROM generate_series({from}, {to}) n"
                 ),
             );
         }
@@ -63,40 +71,43 @@ fn write(folder: &Folder, database: Option<&str>, from: usize) {
     }
 }
 
-/// Starts relays until the event is dead; how many it has ended.
-fn relays_ended(folder: &Folder, poisoned: &Receiver<()>, poison: &str) -> usize {
+/// Starts and kills relays until the poison event is dead. Returns the number of crashes.
+fn crash_until_dead(folder: &Folder, poisoned: &Receiver<()>, poison: &str) -> usize {
     let deadline = Instant::now() + DEADLINE;
-    for ended in 0.. {
+    for crashes in 0.. {
         let mut relay = folder.relay(&[]);
         while poisoned.recv_timeout(Duration::from_millis(200)).is_err() {
             let traces = folder.json(&["trace", poison, "--json"]);
             let trace = traces.as_array().unwrap().iter().find(|trace| trace["stream"] == "main").cloned();
-            if trace.as_ref().is_some_and(|trace| trace["state"] == "dead") {
-                let error = trace.unwrap()["error"].as_str().unwrap().to_owned();
+            if let Some(trace) = trace.filter(|trace| trace["state"] == "dead") {
+                let error = trace["error"].as_str().unwrap();
                 assert!(error.contains("the relay ended 3 times without a clean shutdown"), "{error}");
+
                 until("all others are published", || {
                     let status = folder.json(&["status", "--json"]);
                     status.as_array().unwrap().iter().all(|stream| stream["pending"] == 0 && stream["waiting"] == 0)
                 });
                 relay.stop();
-                return ended;
+                return crashes;
             }
             assert!(Instant::now() < deadline, "{traces}\n{}", relay.stderr.text());
         }
+
         relay.signal("KILL");
         relay.wait();
     }
     unreachable!()
 }
 
-/// Another stream of the same process, which shares its end, is blamed for nothing.
-fn is_put_aside(folder: &Folder, database: Option<&str>) {
-    let (tell, poisoned) = channel();
-    let (port, received) = receiver(tell);
+/// The stream `audit` crashes with the same process, but none of its events may be blamed.
+fn assert_poison_is_isolated(folder: &Folder, database: Option<&str>) {
+    let (poison_sender, poisoned) = channel();
+    let (port, received) = receiver(poison_sender);
     let stream = |name: &str, routes: &str| {
         format!(
             "[stream.{name}]\nsink = \"webhook\"\nroutes = [{routes}]\n[stream.{name}.webhook]\n\
-             url = \"http://127.0.0.1:{port}/{name}\"\nallow_private = true\nsecret = \"whsec_MfKQ9r8GKYqrTwjUPD8ILPZIo2LaLaSw\"\n"
+             url = \"http://127.0.0.1:{port}/{name}\"\nallow_private = true\n\
+             secret = \"whsec_MfKQ9r8GKYqrTwjUPD8ILPZIo2LaLaSw\"\n"
         )
     };
     let all = "{ topic = \"t\" }";
@@ -108,28 +119,35 @@ fn is_put_aside(folder: &Folder, database: Option<&str>) {
     ];
     std::fs::write(folder.file("postbox.toml"), config.concat()).unwrap();
     folder.ok(&["migrate"]);
+
     write(folder, database, 1);
     let poison = folder.ok(&["publish", "order", "p", "order.poison", "\"poison\""]).stdout.trim().to_owned();
     write(folder, database, 1 + EVENTS / 2);
-    let ended = relays_ended(folder, &poisoned, &poison);
-    assert!((6..=7).contains(&ended), "two as ever, one with few in hand, three alone: {ended}");
+
+    let crashes = crash_until_dead(folder, &poisoned, &poison);
+    assert!(
+        (6..=7).contains(&crashes),
+        "{crashes} crashes; expected 2 with full batches, 1 with a small one, 3 isolated"
+    );
+
     let received = received.lock().unwrap();
     for path in ["/main", "/audit"] {
         assert_eq!(received.iter().filter(|(at, _)| at == path).count(), EVENTS, "{path}");
     }
+
     let status = folder.json(&["status", "--json"]);
     let dead: u64 = status.as_array().unwrap().iter().map(|stream| stream["dead"].as_u64().unwrap()).sum();
     assert_eq!(dead, 1, "{status}");
 }
 
 #[test]
-fn an_event_that_ends_the_process_is_dead_after_a_few_times_and_no_other_is_on_sqlite_full_tier() {
-    is_put_aside(&Folder::new(), None);
+fn a_poison_event_is_isolated_on_sqlite_full_tier() {
+    assert_poison_is_isolated(&Folder::new(), None);
 }
 
 #[cfg(feature = "postgres-tests")]
 #[test]
-fn an_event_that_ends_the_process_is_dead_after_a_few_times_and_no_other_is_on_postgresql_full_tier() {
+fn a_poison_event_is_isolated_on_postgresql_full_tier() {
     let (folder, database) = migrated();
-    is_put_aside(&folder, Some(&database));
+    assert_poison_is_isolated(&folder, Some(&database));
 }

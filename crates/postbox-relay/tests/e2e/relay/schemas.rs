@@ -1,9 +1,9 @@
-//! `[schemas]`: what does not fit is refused at the write, and dead at the relay.
+//! Validation with `[schemas]`: `postbox publish` rejects an invalid payload, and the relay marks one as dead.
 
 use crate::support::harness::{Folder, until};
 
 #[test]
-fn an_event_that_does_not_fit_its_schema_is_refused_at_the_write_and_dead_at_the_relay() {
+fn an_invalid_payload_is_rejected_or_dead() {
     let folder = Folder::with_config("[schemas]\ndir = \"schemas\"\n");
     let schema = |text: &str| std::fs::write(folder.file("schemas/order.placed.1.json"), text).unwrap();
     std::fs::create_dir(folder.file("schemas")).unwrap();
@@ -13,7 +13,8 @@ fn an_event_that_does_not_fit_its_schema_is_refused_at_the_write_and_dead_at_the
         let payload = format!("{{\"total\": {total}}}");
         folder.run(&["publish", "order", "7", "order.placed", &payload, "--header", "correlation_id=visit-9"])
     };
-    let bad = publish("\"secret\""); // before there was a rule
+    let bad = publish("\"secret\""); // the schema still accepts everything
+
     schema(r#"{"properties": {"total": {"type": "integer"}}}"#);
     let rule = "the payload does not match order.placed.1.json: /properties/total/type";
     publish("\"other\"").failed_with(1, &["was not written", rule]);

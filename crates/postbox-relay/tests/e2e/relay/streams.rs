@@ -1,4 +1,4 @@
-//! Several streams and databases in one process: what keeps one from working leaves the others alone.
+//! Several streams and databases in one process. A failure of one must not affect the others.
 
 use crate::monitoring::{address, get, not_ready, ready, reasons};
 use crate::support::harness::{Folder, until};
@@ -8,11 +8,12 @@ use std::net::{Ipv4Addr, TcpListener};
 
 const TWO_STREAMS: &str = "[stream.main]\nsink = \"stdout\"\n[stream.audit]\nsink = \"stdout\"\n";
 
-const WEBHOOK: &str = "[stream.main]\nsink = \"webhook\"\n[stream.main.webhook]\nurl = \"http://127.0.0.1:9/\"\nallow_private = true\nsecret = \"whsec_c2VjcmV0LWtleS1vZi10aGlzLXRlc3Q=\"\n";
+const WEBHOOK: &str = "[stream.main]\nsink = \"webhook\"\n[stream.main.webhook]\nurl = \"http://127.0.0.1:9/\"\n\
+    allow_private = true\nsecret = \"whsec_c2VjcmV0LWtleS1vZi10aGlzLXRlc3Q=\"\n";
 
-/// Typed in a shell, say, with the database's URL alone, before the service came.
+/// For example, someone starts a relay with only `DATABASE_URL`, and the real relay is deployed later.
 #[test]
-fn a_relay_without_a_sink_prints_nothing_more_once_the_events_have_a_place() {
+fn a_relay_without_a_sink_yields_to_one_with_a_sink() {
     for folder in [migrated().0, Folder::new()] {
         let printing = folder.leading_relay();
         std::fs::write(folder.file("postbox.toml"), WEBHOOK).unwrap();
@@ -22,9 +23,9 @@ fn a_relay_without_a_sink_prints_nothing_more_once_the_events_have_a_place() {
     }
 }
 
-/// Typed in a shell, say, with the database's URL alone.
+/// A relay that someone starts with only `DATABASE_URL` would print the events that the real sink should get.
 #[test]
-fn a_relay_without_a_sink_prints_nothing_that_goes_elsewhere() {
+fn a_relay_without_a_sink_refuses_a_stream_that_had_one() {
     for folder in [migrated().0, Folder::new()] {
         let file = folder.file("postbox.toml");
         folder.leading_relay().stop();
@@ -34,24 +35,27 @@ fn a_relay_without_a_sink_prints_nothing_that_goes_elsewhere() {
             folder.leading_relay().stop();
             std::fs::remove_file(&file).unwrap();
         }
+
         folder.run(&["relay"]).failed_with(1, &["would miss its events", "postbox relay --config"]);
     }
 }
 
-/// One is refused since its database divides it otherwise, the other one flows. Then that is mended.
+/// The stream `audit` is refused, because its configured shard count differs from the stored one until the reshard.
 #[test]
-fn a_refused_stream_leaves_the_others_alone_and_needs_no_restart() {
+fn a_refused_stream_is_isolated_and_recovers() {
     let (folder, _) = migrated();
     std::fs::write(folder.file("postbox.toml"), TWO_STREAMS).unwrap();
     let relay = folder.leading_relay();
     ready(&relay); // each has one shard now
     relay.stop();
+
     std::fs::write(folder.file("postbox.toml"), format!("{TWO_STREAMS}shards = 2\n")).unwrap();
     let relay = folder.relay(&[]);
     let line = relay.stderr.wait_for("other streams continue");
     assert!(line.contains("ERROR") && line.contains("postbox reshard audit 2"), "{line}");
     not_ready(&relay, "database", &["\"stream\":\"audit\"", "postbox reshard audit 2"]);
-    until("the other one is well", || reasons(&address(&relay)).iter().all(|reason| reason["stream"] == "audit"));
+    until("the stream main is ready", || reasons(&address(&relay)).iter().all(|reason| reason["stream"] == "audit"));
+
     let id = folder.ok(&["publish", "order", "1", "order.placed", "1"]).stdout;
     relay.stdout.wait_for(id.trim());
     let status = folder.ok(&["status"]).stdout;
@@ -63,45 +67,53 @@ fn a_refused_stream_leaves_the_others_alone_and_needs_no_restart() {
     relay.stop();
 }
 
-/// The destination of one takes requests and never answers.
+/// The webhook receiver accepts connections and never responds.
 #[test]
-fn a_stream_whose_destination_is_out_leaves_the_others_alone() {
+fn an_unavailable_destination_stalls_only_its_stream() {
     let silent = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).unwrap();
     let port = silent.local_addr().unwrap().port();
     for folder in [migrated().0, Folder::new()] {
         let config = format!(
-            "[relay]\ndrain_timeout = \"1s\"\n[stream.main]\nsink = \"stdout\"\n[stream.hook]\nsink = \"webhook\"\n[stream.hook.webhook]\n\
+            "[relay]\ndrain_timeout = \"1s\"\n[stream.main]\nsink = \"stdout\"\n[stream.hook]\nsink = \"webhook\"\n\
+             [stream.hook.webhook]\n\
              url = \"http://127.0.0.1:{port}/\"\nallow_private = true\nsecret = \"whsec_MfKQ9r8GKYqrTwjUPD8ILPZIo2LaLaSw\"\n"
         );
         std::fs::write(folder.file("postbox.toml"), config).unwrap();
+
         let relay = folder.leading_relay();
         for n in 0..20 {
             let id = folder.ok(&["publish", "order", &n.to_string(), "order.placed", "1"]).stdout;
             relay.stdout.wait_for(id.trim());
         }
-        until("all of the other one's are recorded", || {
+
+        until("only the webhook's stream has pending events", || {
             let status = folder.json(&["status", "--json"]);
-            let of = |name: &str| status.as_array().unwrap().iter().find(|s| s["stream"] == name).unwrap().clone();
-            (of("main")["pending"].as_u64(), of("hook")["pending"] == 0) == (Some(0), false)
+            let status_of =
+                |name: &str| status.as_array().unwrap().iter().find(|s| s["stream"] == name).unwrap().clone();
+            let is_main_drained = status_of("main")["pending"] == 0;
+            let is_hook_drained = status_of("hook")["pending"] == 0;
+            is_main_drained && !is_hook_drained
         });
         relay.stop();
     }
 }
 
-/// As where nobody has run `postbox migrate`: whoever started the process sees it end, and why.
+/// This happens if nobody has run `postbox migrate`. Exiting makes the error visible to whoever started the relay.
 #[test]
-fn a_process_ends_when_all_its_streams_are_refused_and_none_has_worked() {
+fn the_relay_exits_if_all_streams_are_refused_at_startup() {
     let (folder, database) = migrated();
     std::fs::write(folder.file("postbox.toml"), TWO_STREAMS).unwrap();
     execute(&database, "DROP SCHEMA postbox CASCADE");
     folder.run_relay(&[]).failed_with(1, &["postbox: schema", "postbox migrate"]);
 }
 
-/// A SQLite file beside a PostgreSQL database, each with a stream of its own; and the way to the second.
+/// Configures a SQLite source and a PostgreSQL source, each with one stream. Returns the folder, the PostgreSQL database's
+/// name, and the proxy in front of that database.
 fn two_databases() -> (Folder, String, TcpProxy) {
     let server = Postgres::shared(PgVersion::installed());
     let database = server.create_database().rsplit('/').next().unwrap().to_owned();
     let proxy = TcpProxy::start(server.port()).unwrap();
+
     let config = "[source]\nurl = \"sqlite:shop.db\"\n[sources.billing]\nretention = \"30d\"\n\
                   [stream.main]\nsink = \"stdout\"\n[stream.invoices]\nsource = \"billing\"\nsink = \"stdout\"\n";
     let url = format!("postgres://postgres:s3cret@127.0.0.1:{}/{database}", proxy.port());
@@ -109,39 +121,43 @@ fn two_databases() -> (Folder, String, TcpProxy) {
 }
 
 #[test]
-fn one_process_serves_two_databases_and_the_outage_of_one_leaves_the_other_alone_full_tier() {
+fn a_database_outage_stalls_only_its_streams_full_tier() {
     let (folder, database, proxy) = two_databases();
     folder.run(&["migrate", "--source", "billing"]).failed_with(0, &["source billing: created the outbox tables"]);
-    // Its file is not there yet: refused, while the other one works.
+
+    // The SQLite file does not exist yet, so its stream is refused while the other one runs.
     let relay = folder.leading_relay();
     not_ready(&relay, "database", &["\"stream\":\"main\"", "postbox migrate"]);
+
     folder
         .run(&["migrate"])
         .failed_with(0, &["created the outbox tables", "source billing: the outbox tables are at version"]);
     ready(&relay);
-    let published = |args: &[&str]| folder.ok(&[&["publish"], args].concat()).stdout.trim().to_owned();
-    relay.stdout.wait_for(&published(&["order", "1", "order.placed", "1"]));
-    relay.stdout.wait_for(&published(&["invoice", "1", "invoice.sent", "1", "--source", "billing"]));
+    let publish = |args: &[&str]| folder.ok(&[&["publish"], args].concat()).stdout.trim().to_owned();
+    relay.stdout.wait_for(&publish(&["order", "1", "order.placed", "1"]));
+    relay.stdout.wait_for(&publish(&["invoice", "1", "invoice.sent", "1", "--source", "billing"]));
 
     proxy.set(Mode::Refuse);
     not_ready(&relay, "database", &["\"stream\":\"invoices\""]);
-    relay.stdout.wait_for(&published(&["order", "2", "order.placed", "2"]));
+    relay.stdout.wait_for(&publish(&["order", "2", "order.placed", "2"]));
     assert!(reasons(&address(&relay)).iter().all(|reason| reason["stream"] == "invoices"));
     let status = folder.run(&["status"]);
     status.failed_with(1, &["source billing: ", "connect"]);
     assert!(status.stdout.contains("main") && !status.stdout.contains("invoices"), "{}", status.stdout);
+
     let sql = "SELECT postbox.publish('invoice', '2', 'invoice.sent', '2')";
-    let waits = execute(&database, sql)[0][0].clone().unwrap();
+    let pending = execute(&database, sql)[0][0].clone().unwrap();
     proxy.set(Mode::Pass);
-    relay.stdout.wait_for(&waits);
+    relay.stdout.wait_for(&pending);
     ready(&relay);
+
     for series in [
         "postbox_retention_seconds 604800",
         "postbox_retention_seconds{source=\"billing\"} 2592000",
         "postbox_owned_shards{source=\"billing\",stream=\"invoices\",shard=\"0\"} 1",
         "postbox_owned_shards{stream=\"main\",shard=\"0\"} 1",
     ] {
-        // What the database tells comes with its next answer.
+        // These metrics appear after the relay's next status query.
         until(series, || get(&address(&relay), "/metrics").2.contains(series));
     }
     relay.stop();
@@ -156,35 +172,42 @@ fn commands_find_the_database_of_a_stream_and_of_an_event() {
     folder.ok(&["migrate"]);
     let relay = folder.relay(&[]);
     ready(&relay);
+
     std::fs::write(folder.file("more.toml"), format!("{config}{routes}[stream.new]\nsink = \"stdout\"\n")).unwrap();
     let status = folder.ok(&["status", "--config", "more.toml"]).stdout;
     assert!(status.contains("new: no relay has started this stream yet"), "{status}");
+
     let order = folder.ok(&["publish", "order", "1", "order.placed", "1"]).stdout.trim().to_owned();
     let lost = folder.ok(&["publish", "invoice", "1", "invoice.lost", "1", "--source", "billing"]).stdout;
     let state = |id: &str| folder.json(&["trace", id.trim(), "--json"])[0]["state"].clone();
     until("both are settled", || state(&order) == "published" && state(&lost) == "dead");
-    let slip = folder.run(&["publish", "invoice", "1", "invoice.sent", "1", "--source", "biling"]);
-    slip.failed_with(2, &["there is no source biling", "billing"]);
+    let mistyped = folder.run(&["publish", "invoice", "1", "invoice.sent", "1", "--source", "biling"]);
+    mistyped.failed_with(2, &["there is no source biling", "billing"]);
+
     assert!(folder.ok(&["events", "show", lost.trim()]).stdout.contains("invoice.lost"));
     let listed = folder.json(&["events", "list", "--json"]);
     assert_eq!([&listed[0]["stream"], &listed[1]["stream"]], ["invoices", "main"], "the newest first");
+
     folder.run(&["events", "discard", lost.trim(), "--yes"]).failed_with(2, &["--stream", "invoices, main"]);
-    let elsewhere = ["events", "replay", lost.trim(), "--stream", "main", "--to", "invoices", "--yes"];
-    folder.run(&elsewhere).failed_with(2, &["invoices reads another database", "--to"]);
+    let across_databases = ["events", "replay", lost.trim(), "--stream", "main", "--to", "invoices", "--yes"];
+    folder.run(&across_databases).failed_with(2, &["invoices reads another database", "--to"]);
     folder.ok(&["events", "discard", lost.trim(), "--stream", "invoices", "--yes"]);
     assert_eq!(state(&lost), "discarded");
     assert_eq!(folder.json(&["events", "log", "--json"])[0]["stream"], "invoices");
+
     folder.ok(&["reshard", "invoices", "2"]);
     folder.run(&["reshard", "main", "2"]).failed_with(1, &["SQLite"]);
     let status = folder.json(&["status", "--json"]);
     let sources: Vec<_> = status.as_array().unwrap().iter().map(|s| s["source"].as_str().unwrap_or_default()).collect();
     assert_eq!(sources, ["", "billing", "billing"], "{status}");
+
     let check = folder.ok(&["check"]).stdout;
     assert!(check.contains("source billing: PostgreSQL") && check.contains("shop.db: opened"), "{check}");
     folder.run(&["rebase", "--yes"]).failed_with(0, &["source billing: nothing to do"]);
     let printed = folder.ok(&["config", "print"]).stdout;
     assert!(printed.contains("[sources.billing]") && !printed.contains("s3cret"), "{printed}");
-    // A stream that was read from the other database before is forgotten there.
+
+    // This lease simulates a stream that has moved to the other database. It must be retired in the old one.
     execute(&database, "INSERT INTO postbox.lease (stream, shard) VALUES ('main', 0)");
     let check = folder.run(&["check"]);
     assert!(check.code == Some(3) && check.stdout.contains("postbox retire main"), "{check:?}");
@@ -193,9 +216,9 @@ fn commands_find_the_database_of_a_stream_and_of_an_event() {
     relay.stop();
 }
 
-/// An event that is older than the retention, in a stream that nobody serves, then dead in one that is served.
+/// An event is older than the retention period. It is pending in the abandoned stream `old`, and dead in `main`.
 #[test]
-fn status_and_metrics_tell_for_which_stream_retention_waits() {
+fn status_and_metrics_name_the_stream_that_blocks_retention() {
     let old =
         "INSERT INTO postbox_outbox (aggregate_type, aggregate_id, event_type, created_at) VALUES ('a', '1', 'lost', ";
     let (postgres, database) = migrated();
@@ -204,10 +227,12 @@ fn status_and_metrics_tell_for_which_stream_retention_waits() {
     let file = rusqlite::Connection::open(sqlite.file("postbox.db")).unwrap();
     let in_sqlite = |sql: &str| file.execute_batch(&sql.replace("NOW", "unixepoch() * 1000 - 10 * 86400000")).unwrap();
     let in_postgres = |sql: &str| {
-        drop(execute(&database, &sql.replace("postbox_", "postbox.").replace("NOW", "now() - interval '10 days'")))
+        let sql = sql.replace("postbox_", "postbox.").replace("NOW", "now() - interval '10 days'");
+        execute(&database, &sql);
     };
     in_sqlite("INSERT INTO postbox_lease (stream, epoch, lasts) VALUES ('old', 1, 0)");
     in_postgres("INSERT INTO postbox_lease (stream, shard) VALUES ('old', 0)");
+
     for (folder, run) in [(&sqlite, &in_sqlite as &dyn Fn(&str)), (&postgres, &in_postgres)] {
         let config = "[stream.main]\nroutes = [{ event_type = \"order.*\", topic = \"t\" }]\n";
         std::fs::write(folder.file("postbox.toml"), config).unwrap();
@@ -218,12 +243,14 @@ fn status_and_metrics_tell_for_which_stream_retention_waits() {
             let shard = status.as_array().unwrap().iter().find(|s| s["stream"] == stream).cloned();
             (shard.unwrap()["retention_waits_s"].as_f64().unwrap_or_default() / 86_400.0).round()
         };
-        until("it is dead", || folder.json(&["status", "--json"])[0]["dead"] == 1);
+
+        until("the event is dead", || folder.json(&["status", "--json"])[0]["dead"] == 1);
         assert_eq!(
             (days("old"), days("main")),
             (3.0, 0.0),
-            "ten days, of which seven are the retention; what is held keeps nothing else"
+            "the event is three days past its retention, and a held event does not block retention"
         );
+
         let status = folder.ok(&["status"]).stdout;
         for words in [
             "old: retention has waited 3d",
@@ -233,9 +260,11 @@ fn status_and_metrics_tell_for_which_stream_retention_waits() {
         ] {
             assert!(status.contains(words), "no {words} in {status}");
         }
+
         let address = address(&relay);
-        let told = |series: &str| get(&address, "/metrics").2.lines().any(|line| line.starts_with(series));
-        until("the metric tells it", || told("postbox_retention_wait_seconds{stream=\"old\",shard=\"0\"} 259"));
+        let has_series = |series: &str| get(&address, "/metrics").2.lines().any(|line| line.starts_with(series));
+        until("the wait is exported", || has_series("postbox_retention_wait_seconds{stream=\"old\",shard=\"0\"} 259"));
+
         folder.ok(&["retire", "old", "--yes"]);
         folder.ok(&["events", "discard", "--state", "dead", "--yes"]);
         let status = folder.ok(&["status"]).stdout;

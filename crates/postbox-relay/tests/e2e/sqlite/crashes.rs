@@ -20,7 +20,7 @@ struct Request {
 fn receiver(runtime: &tokio::runtime::Runtime, requests: mpsc::Sender<Request>) -> String {
     let handler = async move |body: String| {
         let (accept, accepted) = oneshot::channel();
-        _ = requests.send(Request { number: body.parse().unwrap(), accept });
+        let _ = requests.send(Request { number: body.parse().unwrap(), accept });
         accepted.await.map_err(|_| axum::http::StatusCode::SERVICE_UNAVAILABLE)
     };
 
@@ -57,7 +57,7 @@ fn a_killed_relay_from_sqlite_to_a_webhook_loses_and_reorders_nothing() {
             if !applied.contains(&request.number) {
                 applied.push(request.number);
             }
-            _ = request.accept.send(());
+            let _ = request.accept.send(());
         }
 
         if kills < KILLS {
@@ -65,7 +65,9 @@ fn a_killed_relay_from_sqlite_to_a_webhook_loses_and_reorders_nothing() {
             relay.kill();
         } else {
             until("all events are settled", || {
-                requests.try_iter().for_each(|duplicate| _ = duplicate.accept.send(()));
+                for duplicate in requests.try_iter() {
+                    let _ = duplicate.accept.send(());
+                }
                 outbox.folder.json(&["status", "--json"])[0]["pending"] == 0
             });
             relay.stop();

@@ -12,6 +12,9 @@ use tempfile::TempDir;
 /// The timeout of every wait. It is long enough for a busy machine, and a wait ends as soon as its condition holds.
 pub(crate) const DEADLINE: Duration = Duration::from_secs(180);
 
+/// What [`Running::wait`] returns after SIGKILL, which is signal 9.
+const KILLED: i32 = 128 + 9;
+
 /// A folder with a configuration, in which `postbox` runs.
 pub(crate) struct Folder {
     folder: Arc<TempDir>,
@@ -71,9 +74,9 @@ impl Folder {
 
     /// Like `run`, and asserts that the exit code is 0.
     pub(crate) fn ok(&self, args: &[&str]) -> Exited {
-        let ended = self.run(args);
-        assert_eq!(ended.code, Some(0), "postbox {}: {}{}", args.join(" "), ended.stdout, ended.stderr);
-        ended
+        let exited = self.run(args);
+        assert_eq!(exited.code, Some(0), "postbox {}: {}{}", args.join(" "), exited.stdout, exited.stderr);
+        exited
     }
 
     /// Like `ok`, and parses stdout as JSON.
@@ -132,9 +135,11 @@ impl Folder {
         if args != ["relay"] {
             return self.run(args);
         }
+
         let mut relay = self.relay(&[]);
         relay.stderr.wait_until(has_reported_error);
         relay.signal("TERM");
+
         let code = Some(relay.wait());
         Exited { code, stdout: relay.stdout.text(), stderr: relay.stderr.text() }
     }
@@ -203,6 +208,7 @@ impl Lines {
                 writer.0.lines.lock().unwrap().push(line);
                 writer.0.changed.notify_all();
             }
+
             writer.0.closed.store(true, SeqCst);
             writer.0.changed.notify_all();
         });
@@ -227,6 +233,7 @@ impl Lines {
             if wanted(&lines) {
                 return lines.clone();
             }
+
             let left = deadline.saturating_duration_since(Instant::now());
             assert!(!left.is_zero() && !closed, "the expected output did not appear in:\n{}", lines.join("\n"));
             // `closed` is set without the lock, so its notification can be missed. A short timeout covers that.
@@ -252,7 +259,8 @@ pub(crate) struct Running {
 
 impl Running {
     pub(crate) fn new(mut child: Child) -> Running {
-        let (stdout, stderr) = (child.stdout.take().unwrap(), child.stderr.take().unwrap());
+        let stdout = child.stdout.take().unwrap();
+        let stderr = child.stderr.take().unwrap();
         Running { child, stdout: Lines::read(stdout), stderr: Lines::read(stderr), folder: None }
     }
 
@@ -306,12 +314,16 @@ impl Running {
     pub(crate) fn read_and_kill(mut self, lines: usize) -> Vec<String> {
         let mut stdout = BufReader::new(self.child.stdout.take().unwrap());
         let mut text = String::new();
-        (0..lines).for_each(|_| assert!(stdout.read_line(&mut text).unwrap() > 0));
+        for _ in 0..lines {
+            assert!(stdout.read_line(&mut text).unwrap() > 0);
+        }
+
         self.signal("KILL");
-        assert_eq!(self.wait(), 128 + 9);
+        assert_eq!(self.wait(), KILLED);
+
         stdout.read_to_string(&mut text).unwrap();
-        let whole = text.rfind('\n').unwrap();
-        text[..whole].lines().map(str::to_owned).collect()
+        let last_newline = text.rfind('\n').unwrap();
+        text[..last_newline].lines().map(str::to_owned).collect()
     }
 
     pub(crate) fn has_exited(&mut self) -> bool {
@@ -321,6 +333,7 @@ impl Running {
     /// Waits for the process to exit. Returns its exit code, or 128 plus the signal that killed it.
     pub(crate) fn wait(&mut self) -> i32 {
         use std::os::unix::process::ExitStatusExt;
+
         let deadline = Instant::now() + DEADLINE;
         loop {
             if let Some(status) = self.child.try_wait().unwrap() {
@@ -328,6 +341,7 @@ impl Running {
                 until("the output is read to its end", || is_read(&self.stdout) && is_read(&self.stderr));
                 return status.code().unwrap_or_else(|| 128 + status.signal().unwrap());
             }
+
             assert!(Instant::now() < deadline, "the process did not exit; its stderr:\n{}", self.stderr.text());
             std::thread::park_timeout(Duration::from_millis(5));
         }
@@ -353,7 +367,7 @@ impl Running {
 
     pub(crate) fn kill(mut self) {
         self.signal("KILL");
-        assert_eq!(self.wait(), 128 + 9);
+        assert_eq!(self.wait(), KILLED);
     }
 }
 
@@ -362,6 +376,7 @@ impl Drop for Running {
         if std::thread::panicking() {
             eprintln!("stderr of a process of the failed test:\n{}", self.stderr.text());
         }
+
         let _ = self.child.kill();
         let _ = self.child.wait();
     }
@@ -383,6 +398,7 @@ pub(crate) fn eventually(mut condition: impl FnMut() -> bool) -> bool {
         if Instant::now() > deadline {
             return false;
         }
+
         // Most polls start a process or a database session. The pause grows with that cost, so that waiting tests leave
         // the CPU to the others.
         std::thread::park_timeout((8 * polled.elapsed()).clamp(Duration::from_millis(20), Duration::from_secs(1)));

@@ -1,4 +1,4 @@
-//! Does what `postbox check` advises.
+//! Runs the commands in the hints of `postbox check`, to show that they fix the reported problems.
 
 use crate::support::harness::Folder;
 
@@ -32,11 +32,13 @@ pub(crate) fn follow_hints(folder: &Folder, run_sql: impl Fn(&str)) {
             let command = hint.split_once("`postbox ").or(hint.split_once("postbox "));
             let (_, command) = command.unwrap_or_else(|| panic!("no command: {problem}"));
 
-            let exited = folder.run(&Vec::from_iter(command.split('`').next().unwrap().split(' ').chain(["--yes"])));
+            let (command, _) = command.split_once('`').unwrap_or((command, ""));
+            let exited = folder.run(&Vec::from_iter(command.split(' ').chain(["--yes"])));
             refusal = (exited.code != Some(0)).then_some(exited.stderr);
         }
         followed.push(problem);
     }
+
     assert!(!followed.is_empty(), "check has noticed nothing");
 }
 

@@ -1,4 +1,4 @@
-//! What the tests of all parts share. It has no tests of its own.
+//! The fixtures and helpers that all end-to-end tests share. This module has no tests of its own.
 
 pub(crate) mod harness;
 pub(crate) mod hints;

@@ -36,11 +36,14 @@ impl Outbox {
     /// Runs statements that name tables as `postbox.outbox`.
     pub(crate) fn sql(&self, sql: &str) {
         match &self.database {
-            Some(database) => drop(execute(database, sql)),
+            Some(database) => {
+                execute(database, sql);
+            }
             None => self.file().execute_batch(&sql.replace("postbox.", "postbox_")).unwrap(),
         }
     }
 
+    /// Runs a query like [`Outbox::sql`], and returns its first value as an integer.
     pub(crate) fn number(&self, sql: &str) -> i64 {
         match &self.database {
             Some(database) => execute(database, sql)[0][0].as_ref().unwrap().parse().unwrap(),
@@ -65,7 +68,8 @@ impl Outbox {
     /// Asserts that `postbox check` fails, and prints all of these words.
     pub(crate) fn check_reports(&self, words: &[&str]) {
         let check = self.folder.run(&["check"]);
-        assert!(check.code == Some(3) && words.iter().all(|word| check.stdout.contains(word)), "{words:?}: {check:?}");
+        let has_all_words = words.iter().all(|word| check.stdout.contains(word));
+        assert!(check.code == Some(3) && has_all_words, "{words:?}: {check:?}");
     }
 }
 
@@ -75,6 +79,7 @@ pub(crate) fn payloads(stdout: &Lines, count: usize) -> Vec<Value> {
         let mut seen = HashSet::new();
         Vec::from_iter(lines.iter().filter(|line| seen.insert(*line)).cloned())
     };
+
     let lines = stdout.wait_until(|lines| lines.len() >= count && first_deliveries(lines).len() >= count);
     first_deliveries(&lines).iter().map(|line| line.parse::<Value>().unwrap()["payload"].take()).collect()
 }

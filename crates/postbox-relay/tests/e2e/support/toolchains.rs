@@ -26,8 +26,9 @@ pub(crate) fn shell(script: &str) -> Command {
 pub(crate) fn run(shell: &mut Command) -> String {
     let script = shell.get_args().last().unwrap().to_string_lossy().into_owned();
     // Maven does not lock the local repository that all projects share.
-    let _turn = script.contains("mvn ").then(|| postbox_testkit::lock("maven"));
+    let _maven_lock = script.contains("mvn ").then(|| postbox_testkit::lock("maven"));
     let output = shell.output().unwrap();
+
     let printed = String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();
     assert!(output.status.success(), "{script}\n{printed}");
     printed

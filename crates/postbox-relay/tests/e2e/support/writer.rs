@@ -1,4 +1,4 @@
-//! An application that writes beside a test, whatever becomes of its database, and knows what it was told is committed.
+//! A background writer that keeps publishing through database outages, and remembers which commits were acknowledged.
 
 use crate::support::harness::{Lines, until};
 use postbox_testkit::services::execute;
@@ -9,75 +9,87 @@ use std::sync::{Arc, Mutex};
 use std::thread::JoinHandle;
 use std::time::Duration;
 
-/// One event after the other, in turn of three orders, each in a transaction over a connection of its own.
+/// Publishes numbered events to three aggregates in rotation. Each event has its own connection and transaction.
 pub(crate) struct Writer {
-    said: Arc<Mutex<Said>>,
+    outcomes: Arc<Mutex<Outcomes>>,
     stop: Arc<AtomicBool>,
     thread: JoinHandle<()>,
 }
 
 #[derive(Default)]
-struct Said {
+struct Outcomes {
+    /// The ids of the committed events.
     committed: Vec<String>,
+    /// The errors of the failed writes.
     failed: Vec<String>,
 }
 
 impl Writer {
     pub(crate) fn begin(port: u16, database: &str) -> Writer {
-        let (said, stop) = (Arc::<Mutex<Said>>::default(), Arc::<AtomicBool>::default());
-        let (told, stopped, database) = (said.clone(), stop.clone(), database.to_owned());
+        let outcomes = Arc::<Mutex<Outcomes>>::default();
+        let stop = Arc::<AtomicBool>::default();
+
+        let thread_outcomes = outcomes.clone();
+        let stopped = stop.clone();
+        let database = database.to_owned();
         let thread = std::thread::spawn(move || {
             for n in 0.. {
-                // A few of them fill a page, so that a full disk is soon felt.
+                // Each payload has 1,000 digits. A few events fill a page, so writes to a full disk fail soon.
                 let sql = format!("SELECT postbox.publish('order', 'w{}', 'order.moved', '\"{n:01000}\"')", n % 3);
                 match execute(port, &database, &sql) {
-                    Ok(rows) => told.lock().unwrap().committed.push(rows[0][0].clone().unwrap()),
-                    Err(error) => told.lock().unwrap().failed.push(format!("{error:#}")),
+                    Ok(rows) => thread_outcomes.lock().unwrap().committed.push(rows[0][0].clone().unwrap()),
+                    Err(error) => thread_outcomes.lock().unwrap().failed.push(format!("{error:#}")),
                 }
+
                 if stopped.load(SeqCst) {
                     return;
                 }
-                std::thread::park_timeout(Duration::from_millis(10)); // others need the machine too
+                std::thread::park_timeout(Duration::from_millis(10)); // leaves CPU time to the other tests
             }
         });
-        Writer { said, stop, thread }
+
+        Writer { outcomes, stop, thread }
     }
 
     fn committed(&self) -> usize {
-        self.said.lock().unwrap().committed.len()
+        self.outcomes.lock().unwrap().committed.len()
     }
 
-    /// Waits until it has written some more.
+    /// Waits until five more events are committed.
     pub(crate) fn writes(&self) {
         let enough = self.committed() + 5;
         until("the application writes", || self.committed() >= enough);
     }
 
-    /// Waits until its database has refused it once more, with this word.
+    /// Waits until another write fails with an error that contains `word`.
     pub(crate) fn fails(&self, word: &str) {
-        let before = self.said.lock().unwrap().failed.len();
-        until("the application is told", || {
-            self.said.lock().unwrap().failed[before..].iter().any(|error| error.contains(word))
+        let before = self.outcomes.lock().unwrap().failed.len();
+        until("a write fails", || {
+            self.outcomes.lock().unwrap().failed[before..].iter().any(|error| error.contains(word))
         });
     }
 
-    /// Ends it, and waits until all that it was told is committed has come, in the order of each aggregate.
+    /// Stops the writer, and waits until the relays have printed every committed event. Asserts that each aggregate's
+    /// first deliveries are in order.
     pub(crate) fn all_comes(self, stdout: &[&Lines]) {
         self.stop.store(true, SeqCst);
         self.thread.join().unwrap();
-        let committed = std::mem::take(&mut self.said.lock().unwrap().committed);
-        let said = || stdout.iter().flat_map(|lines| lines.all()).collect::<Vec<_>>();
+        let committed = std::mem::take(&mut self.outcomes.lock().unwrap().committed);
+
+        let printed = || stdout.iter().flat_map(|lines| lines.all()).collect::<Vec<_>>();
         let mut missing: BTreeSet<String> = committed.into_iter().collect();
-        until("all that was committed has come", || {
-            let ids: BTreeSet<String> = said().iter().map(|line| text(line, "id")).collect();
+        until("all committed events are delivered", || {
+            let ids: BTreeSet<String> = printed().iter().map(|line| text(line, "id")).collect();
             missing.retain(|id| !ids.contains(id));
             missing.is_empty()
         });
-        let (mut first, mut last) = (BTreeSet::new(), BTreeMap::new());
-        for line in said().iter().filter(|line| line.contains("order.moved")) {
-            if first.insert(text(line, "id")) {
+
+        let mut seen_ids = BTreeSet::new();
+        let mut last_by_aggregate = BTreeMap::new();
+        for line in printed().iter().filter(|line| line.contains("order.moved")) {
+            if seen_ids.insert(text(line, "id")) {
                 let number = text(line, "payload");
-                let before = last.insert(text(line, "aggregate_id"), number.clone());
+                let before = last_by_aggregate.insert(text(line, "aggregate_id"), number.clone());
                 assert!(before.as_ref() < Some(&number), "{number} after {before:?}");
             }
         }

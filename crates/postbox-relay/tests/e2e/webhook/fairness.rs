@@ -23,6 +23,7 @@ fn receiver(outbox: &Outbox, stream: &str) -> Arc<Mutex<Requests>> {
          secret = \"whsec_MfKQ9r8GKYqrTwjUPD8ILPZIo2LaLaSw\"\n",
         listener.local_addr().unwrap()
     ));
+
     let requests = Arc::new(Mutex::new(Requests::default()));
     let shared = requests.clone();
     std::thread::spawn(move || {
@@ -36,9 +37,10 @@ fn receiver(outbox: &Outbox, stream: &str) -> Arc<Mutex<Requests>> {
                     requests.open += 1;
                     requests.open_max = requests.open_max.max(requests.open);
                 }
+
                 std::thread::sleep(Duration::from_millis(20)); // the schedule
                 requests.lock().unwrap().open -= 1;
-                _ = connection.write_all(b"HTTP/1.1 204 No Content\r\nconnection: close\r\n\r\n");
+                let _ = connection.write_all(b"HTTP/1.1 204 No Content\r\nconnection: close\r\n\r\n");
             });
         }
     });
@@ -49,9 +51,11 @@ fn receiver(outbox: &Outbox, stream: &str) -> Arc<Mutex<Requests>> {
 fn insert(outbox: &Outbox, count: usize, aggregate: &str) {
     let payload = if outbox.database.is_some() { "to_json(n)" } else { "CAST(n AS text)" };
     outbox.sql(&format!(
-        "WITH RECURSIVE numbers (n) AS (SELECT 1 UNION ALL SELECT n + 1 FROM numbers WHERE n < {count}) \
-         INSERT INTO postbox.outbox (aggregate_type, aggregate_id, event_type, payload) \
-         SELECT 'order', {aggregate}, 'order.changed', {payload} FROM numbers ORDER BY n"
+        "WITH RECURSIVE numbers (n) AS (SELECT 1 UNION ALL SELECT n + 1 FROM numbers WHERE n < {count})
+         INSERT INTO postbox.outbox (aggregate_type, aggregate_id, event_type, payload)
+         SELECT 'order', {aggregate}, 'order.changed', {payload}
+         FROM numbers
+         ORDER BY n"
     ));
 }
 
@@ -59,14 +63,17 @@ fn a_hot_aggregate_holds_up_no_other(outbox: &Outbox) {
     let requests = receiver(outbox, "");
     insert(outbox, 20_000, "'hot'");
     outbox.publish("order.placed");
+
     let relay = outbox.folder.leading_relay();
     let payloads = || requests.lock().unwrap().payloads.clone();
     until("the other event arrives", || payloads().contains(&0));
     let position = payloads().iter().position(|payload| *payload == 0).unwrap();
     assert!(position < 2_000, "the other event arrived after {position} hot ones");
+
     until("the hot aggregate gets a second share of its held rows", || payloads().len() > position + 300);
     let log = relay.stderr.text();
     relay.stop();
+
     let hot: Vec<i64> = payloads().into_iter().filter(|payload| *payload != 0).collect();
     assert_eq!(hot, Vec::from_iter(1..=hot.len() as i64), "{log}");
     outbox.wait_for("waiting", 20_000 - hot.len() as u64);
@@ -88,10 +95,12 @@ fn concurrency_limits_open_requests() {
     let outbox = Outbox::sqlite();
     let requests = receiver(&outbox, "concurrency = 2\nrate_max = 500");
     insert(&outbox, 100, "n");
+
     let relay = outbox.folder.leading_relay();
     until("all events arrive", || requests.lock().unwrap().payloads.len() == 100);
     relay.stop();
     assert_eq!(requests.lock().unwrap().open_max, 2);
+
     for invalid in ["concurrency = 0", "rate_max = 0", "rate_max = nan"] {
         outbox.configure(&format!("[stream.main]\n{invalid}"));
         outbox.folder.run(&["check"]).failed_with(2, &["the allowed range is"]);

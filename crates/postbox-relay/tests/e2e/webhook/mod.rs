@@ -18,8 +18,10 @@ pub(crate) fn binary_request(stream: &TcpStream) -> (String, Vec<u8>) {
     stream.set_read_timeout(Some(DEADLINE)).unwrap();
     let mut reader = BufReader::new(stream);
     let mut head = String::new();
+    // The head ends with an empty line, which has two bytes.
     while reader.read_line(&mut head).unwrap() > 2 {}
     let head = head.to_lowercase();
+
     let length = head.lines().find_map(|line| line.strip_prefix("content-length: ")).unwrap();
     let mut body = vec![0; length.parse().unwrap()];
     reader.read_exact(&mut body).unwrap();
@@ -27,7 +29,7 @@ pub(crate) fn binary_request(stream: &TcpStream) -> (String, Vec<u8>) {
 }
 
 #[test]
-fn a_failing_receiver_gets_the_event_again_with_the_same_id_and_signature_key() {
+fn a_failing_receiver_gets_a_signed_retry_with_the_same_id() {
     let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).unwrap();
     let port = listener.local_addr().unwrap().port();
     let (seen, requests) = mpsc::channel();
@@ -39,6 +41,7 @@ fn a_failing_receiver_gets_the_event_again_with_the_same_id_and_signature_key() 
             (&stream).write_all(answer.as_bytes()).unwrap();
         }
     });
+
     let folder = Folder::with_config(&format!(
         "[stream.main]\nsink = \"webhook\"\nretry = {{ base = \"10ms\" }}\n[stream.main.webhook]\n\
          url = \"http://127.0.0.1:{port}/hook\"\nallow_private = true\nsecret_file = \"secret\"\n"
@@ -46,6 +49,7 @@ fn a_failing_receiver_gets_the_event_again_with_the_same_id_and_signature_key() 
     std::fs::write(folder.file("secret"), "whsec_c2VjcmV0LWtleS1vZi10aGlzLXRlc3Q=\n").unwrap();
     folder.ok(&["migrate"]);
     let id = folder.ok(&["publish", "order", "42", "order.placed", "{\"total\": 10}"]).stdout;
+
     let relay = folder.leading_relay();
     for _ in 0..2 {
         let (head, body) = requests.recv_timeout(DEADLINE).unwrap();
@@ -53,18 +57,21 @@ fn a_failing_receiver_gets_the_event_again_with_the_same_id_and_signature_key() 
         assert!(head.contains(&format!("webhook-id: {}", id.trim())), "{head}");
         assert_eq!(body, "{\"total\": 10}");
     }
+
     let trace = || folder.json(&["trace", id.trim(), "--json"])[0].clone();
-    until("it is settled", || trace()["state"] == "published");
-    assert!(trace()["attempts"] == 1 && trace()["error"].is_null(), "{}", trace()); // the 500 was not its fault
+    until("the event is settled", || trace()["state"] == "published");
+    assert!(trace()["attempts"] == 1 && trace()["error"].is_null(), "{}", trace()); // a 500 uses no attempt
     assert!(!relay.stderr.text().contains("whsec_") && !folder.ok(&["config", "print"]).stdout.contains("whsec_"));
     relay.stop();
 }
 
 #[test]
-fn a_webhook_without_an_address_or_with_a_useless_authority_is_told_by_check() {
-    let config = "[stream.main]\nsink = \"webhook\"\n[stream.main.webhook]\nsecret = \"whsec_MfKQ9r8GKYqrTwjUPD8ILPZIo2LaLaSw\"\n";
+fn a_missing_url_and_an_invalid_ca_file_are_reported() {
+    let config = "[stream.main]\nsink = \"webhook\"\n[stream.main.webhook]\n\
+        secret = \"whsec_MfKQ9r8GKYqrTwjUPD8ILPZIo2LaLaSw\"\n";
     let check = Folder::with_config(config).run(&["check"]);
     assert!(check.stdout.contains("warning: `url` is not set") && !check.stdout.contains("connected"), "{check:?}");
+
     let folder = Folder::with_config(&format!(
         "{config}url = \"https://127.0.0.1:1/\"\nallow_private = true\nca_file = \"ca.pem\"\n"
     ));
@@ -75,7 +82,9 @@ fn a_webhook_without_an_address_or_with_a_useless_authority_is_told_by_check() {
 /// Starts a receiver with one thread per request. `answer` maps a request's head and body to a status and a body.
 pub(crate) fn serve(answer: impl Fn(String, String) -> (u16, &'static str) + Send + Sync + 'static) -> String {
     let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).unwrap();
-    let (url, answer) = (format!("http://{}", listener.local_addr().unwrap()), Arc::new(answer));
+    let url = format!("http://{}", listener.local_addr().unwrap());
+    let answer = Arc::new(answer);
+
     std::thread::spawn(move || {
         for mut stream in listener.incoming().map_while(Result::ok) {
             let answer = answer.clone();
@@ -99,18 +108,23 @@ fn outbox(url: &str, stream_keys: &str, events: usize) -> Folder {
          url = \"{url}\"\nallow_private = true\nsign = false\ntimeout = \"9m\"\nheaders = {{ X-Auth = \"hunter2\" }}\n"
     ));
     folder.ok(&["migrate"]);
-    let insert = "WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n WHERE i < ?1) \
-                  INSERT INTO postbox_outbox (aggregate_type, aggregate_id, event_type, payload) \
-                  SELECT 'order', CAST(i AS TEXT), 'order.placed', '{}' FROM n WHERE i <= ?1";
+
+    let insert = "WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n WHERE i < ?1)
+                  INSERT INTO postbox_outbox (aggregate_type, aggregate_id, event_type, payload)
+                  SELECT 'order', CAST(i AS TEXT), 'order.placed', '{}'
+                  FROM n
+                  WHERE i <= ?1";
     rusqlite::Connection::open(folder.file("postbox.db")).unwrap().execute(insert, [events as i64]).unwrap();
     folder
 }
 
 #[test]
 fn a_slow_receiver_with_a_long_backlog_does_not_delay_a_fast_one() {
-    let ((slow, slow_requests), (fast, fast_requests)) = (mpsc::channel(), mpsc::channel());
+    let (slow, slow_requests) = mpsc::channel();
+    let (fast, fast_requests) = mpsc::channel();
     let stall = Arc::new(Mutex::new(()));
-    let (_stalled, stall) = (stall.lock().unwrap(), stall.clone());
+    let _stalled = stall.lock().unwrap(); // blocks the slow receiver until the test ends
+    let stall = stall.clone();
     let url = serve(move |head, _| {
         if head.starts_with("post /fast ") {
             fast.send(()).unwrap();
@@ -120,10 +134,14 @@ fn a_slow_receiver_with_a_long_backlog_does_not_delay_a_fast_one() {
         }
         (204, "")
     });
+
     let folder = outbox(&format!("{url}/slow"), "", 5_000);
     let relay = folder.leading_relay();
-    (0..16).for_each(|_| slow_requests.recv_timeout(DEADLINE).unwrap());
+    for _ in 0..16 {
+        slow_requests.recv_timeout(DEADLINE).unwrap();
+    }
     assert_eq!(folder.json(&["status", "--json"])[0]["retry"], 0, "a single receiver's events are not held");
+
     for _ in 0..3 {
         folder.ok(&["publish", "invoice", "1", "invoice.sent", "1", "--destination", &format!("{url}/fast")]);
         fast_requests.recv_timeout(DEADLINE).unwrap();
@@ -134,18 +152,29 @@ fn a_slow_receiver_with_a_long_backlog_does_not_delay_a_fast_one() {
 
 #[test]
 fn an_overloaded_receiver_gets_fewer_requests_and_no_event_dies() {
-    let (began, counts) = (Instant::now(), Arc::new(Mutex::new((0, 0))));
-    let seen = counts.clone();
+    #[derive(Default)]
+    struct Counts {
+        requests: usize,
+        accepted: u128,
+    }
+
+    let began = Instant::now();
+    let counts = Arc::new(Mutex::new(Counts::default()));
+    let shared = counts.clone();
     let url = serve(move |_, _| {
-        let (requests, accepted) = &mut *seen.lock().unwrap();
-        let has_capacity = *accepted < 1 + began.elapsed().as_millis() / 100;
-        (*requests, *accepted) = (*requests + 1, *accepted + u128::from(has_capacity));
+        let mut counts = shared.lock().unwrap();
+        // The receiver can handle one request per 100 ms.
+        let has_capacity = counts.accepted < 1 + began.elapsed().as_millis() / 100;
+        counts.requests += 1;
+        counts.accepted += u128::from(has_capacity);
         (if has_capacity { 204 } else { 503 }, "")
     });
+
     let folder = outbox(&url, "retry = { attempts_max = 1 }", 80);
     let relay = folder.leading_relay();
-    until("all events are accepted", || counts.lock().unwrap().1 == 80);
-    let requests: usize = counts.lock().unwrap().0;
+    until("all events are accepted", || counts.lock().unwrap().accepted == 80);
+
+    let requests = counts.lock().unwrap().requests;
     assert!(requests <= 3 * 80, "{requests} requests");
     relay.stop();
 }
@@ -160,16 +189,19 @@ fn the_response_body_is_stored_as_text_and_stays_out_of_chat() {
         seen.send((head, body)).unwrap();
         (200, "")
     });
+
     let keys = format!("dead_topic = \"{url}/dead\"\ndead_webhook = \"{url}/chat\"");
     let folder = outbox(&format!("{url}/live"), &keys, 0);
     let id = folder.ok(&["publish", "order", "42", "order.placed", "1"]).stdout;
     let relay = folder.leading_relay();
+
     let mut both = [(); 2].map(|()| requests.recv_timeout(DEADLINE).unwrap());
     both.sort();
     let [(_, chat), (letter, _)] = both;
     assert!(chat.contains("413") && !chat.contains("currency"), "{chat}");
     assert!(letter.lines().any(|line| line.starts_with("dead-reason: ") && line.contains("currency €")), "{letter}");
     assert!(!letter.contains("hunter2") && !folder.ok(&["config", "print"]).stdout.contains("hunter2"), "{letter}");
+
     for command in [&["events", "show", id.trim()][..], &["events", "list"]] {
         let shown = folder.ok(command).stdout;
         assert!(shown.contains("\\n{\"error\":  \"unknown currency €") && !shown.contains('\x1b'), "{shown}");
