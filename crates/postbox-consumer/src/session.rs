@@ -9,7 +9,7 @@ use postbox::{EventId, InOrder, Inbox};
 use sqlx::{AssertSqlSafe, Executor, PgPool};
 use std::time::{Duration, Instant};
 
-/// Public only for benchmarks. Do not use it in applications.
+/// Public only for tests. Do not use it in applications.
 #[doc(hidden)]
 pub struct Session {
     tx: Tx<'static>,

@@ -281,6 +281,35 @@ async fn binary_keys_survive_dead_lettering() {
     assert_eq!(given, [r"moved a\u0000", "moved bNUL", r"moved c\xfe", r"moved c\xff"]);
 }
 
+/// Applies all events of a batch in one statement.
+struct WholeBatches;
+
+impl Handler for WholeBatches {
+    async fn apply(&self, _: &mut Tx<'_>, _: &Delivery) -> Result<(), Error> {
+        Err(Reject("apply_all was bypassed".into()).into())
+    }
+
+    async fn apply_all(&self, tx: &mut Tx<'_>, events: &[&Delivery]) -> Result<(), Error> {
+        let keys: Vec<String> = events.iter().map(|event| event.aggregate_id.to_string()).collect();
+        sqlx::query("INSERT INTO applied (key) SELECT unnest($1::text[])").bind(keys).execute(&mut **tx).await?;
+        Ok(())
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_handler_can_apply_whole_batches() {
+    let fixture = Fixture::new().await;
+    for n in 0..100 {
+        fixture.send(&event(n, n, 1)).await;
+    }
+
+    let running = fixture.run(fixture.consumer(), WholeBatches);
+    fixture.until_applied(100).await;
+    running.stop().await;
+
+    assert_eq!(fixture.applied().await, 100);
+}
+
 /// Adds each order to one of 16 customers. Counts its calls, and the deadlocks that the server detected.
 #[derive(Clone, Default)]
 struct Customers {
