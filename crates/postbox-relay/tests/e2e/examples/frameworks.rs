@@ -67,7 +67,9 @@ fn the_pages_code_is_that_of_the_recipes() {
         for pair in Vec::from_iter(text.split("```")).chunks_exact(2) {
             let (language, code) = pair[1].split_once('\n').unwrap();
             if language != "sh" {
-                let link = pair[0].rsplit("](../../../").next().unwrap().split(')').next().unwrap();
+                // The last link before a listing names its file.
+                let from_link = pair[0].rsplit("](../../../").next().unwrap();
+                let link = from_link.split(')').next().unwrap();
                 let file = std::fs::read_to_string(Path::new(ROOT).join(link)).expect(link);
                 assert!(file.contains(code), "{link} does not contain:\n{code}");
                 compared += 1;
@@ -83,7 +85,7 @@ fn full_tier_django_recipe() {
     let recipe = Recipe::set_up("django", Some("python"), "Ran 3 tests");
     recipe.check_worker("shop_invoice", 42.into());
 
-    let Recipe { terminal, .. } = &recipe;
+    let terminal = &recipe.terminal;
     let database = &terminal.database;
     let environment = recipe.environment();
     let grants =

@@ -7,7 +7,9 @@
 
 use super::lifecycle::Deployment;
 use super::{AWKWARD, Project};
-use crate::examples::{Door, Example, Service};
+use crate::examples::crash::crash_test;
+use crate::examples::service::{Environment, Service};
+use crate::examples::{Api, ORDERS};
 use crate::support::harness::{DEADLINE, Folder, eventually, until};
 use crate::support::postgres::execute;
 use crate::support::toolchains;
@@ -23,7 +25,11 @@ use rdkafka::{ClientConfig, TopicPartitionList};
 /// No consumer can list this event type, and it would end a block comment.
 const PATTERN: &str = "ticket.*/";
 
-type Environment = Vec<(&'static str, String)>;
+/// The README's shell variable that says where the library is, and its value.
+struct Library {
+    variable: &'static str,
+    path: String,
+}
 
 #[test]
 fn starters_in_go() {
@@ -52,11 +58,12 @@ fn starters_in_typescript() {
 
 fn test_language(language: &str, sinks: &[&str]) {
     let project = Project { home: Folder::new() };
-    let packages = (language != "rust").then(|| crate::libraries::packages(language));
-    let library = match &packages {
-        Some(folder) => ("PACKAGES", folder.display().to_string()),
-        None => ("CHECKOUT", concat!(env!("CARGO_MANIFEST_DIR"), "/../..").into()),
+    let library = if language == "rust" {
+        Library { variable: "CHECKOUT", path: concat!(env!("CARGO_MANIFEST_DIR"), "/../..").into() }
+    } else {
+        Library { variable: "PACKAGES", path: crate::libraries::packages(language).display().to_string() }
     };
+
     for sink in sinks {
         // The event that the service publishes, and the table and path that follow from it.
         let (event, table) = match *sink {
@@ -66,9 +73,11 @@ fn test_language(language: &str, sinks: &[&str]) {
             _ => (format!(r#"3 {language}'s "é" \u0022 ${{a}} %s 😀./"#), format!("item_3_{language}_s_e_u0022_a_s")),
         };
         let name = format!("init_{language}_{sink}");
+
         regenerate(&project, &["--language", language, "--broker", sink, "--domain", &name], &event);
         lint(&project, language, &library);
         run(&project, sink, &name, &table);
+
         let published = execute(&name, "SELECT event_type FROM postbox.outbox ORDER BY id LIMIT 1");
         assert_eq!(published, [[Some(event)]]);
     }
@@ -82,6 +91,7 @@ fn test_language(language: &str, sinks: &[&str]) {
         let options = ["--language", language, "--broker", sink, "--existing", existing, "--domain", &name];
         regenerate(&project, &options, "order.placed");
         lint(&project, language, &library);
+
         project.set_up(&Postgres::shared(PgVersion::installed()).url(""), "");
         run_own_test(&project, &name);
     }
@@ -91,6 +101,7 @@ fn test_language(language: &str, sinks: &[&str]) {
 fn regenerate(project: &Project, options: &[&str], first_event: &str) {
     let events = format!("{first_event},{AWKWARD}");
     project.home.ok(&[&["init", "next", "--events", &events], options].concat());
+
     let script = "set -e; for kept in .venv node_modules; do [ ! -e project/$kept ] || mv project/$kept next/; done
                   rm -rf project; mv next project";
     assert_eq!(project.home.shell(script).code, Some(0));
@@ -107,14 +118,15 @@ fn tool_environment() -> Environment {
 }
 
 /// Runs the README's linter and type checker, which also installs the dependencies.
-fn lint(project: &Project, language: &str, (variable, library): &(&str, String)) {
-    let mut script = format!("{variable}='{library}'\n");
+fn lint(project: &Project, language: &str, library: &Library) {
+    let mut script = format!("{}='{}'\n", library.variable, library.path);
     script += &(project.listing("Add the library", "sh") + &project.listing("Check the code", "sh"));
     if language == "rust" {
         let lock = include_str!("../../../../../Cargo.lock"); // pins the versions
         std::fs::write(project.home.file("project/Cargo.lock"), lock).unwrap();
         script += "cargo build"; // also for the project whose service no test starts
     }
+
     toolchains::run(toolchains::shell(&script).current_dir(project.home.file("project")).envs(tool_environment()));
 }
 
@@ -135,69 +147,90 @@ fn run_own_test(project: &Project, name: &str) {
 fn prepare(project: &Project, sink: &str, name: &str) -> Environment {
     match sink {
         "kafka" => prepare_kafka(project, name),
-        "rabbitmq" => {
-            let server = RabbitMq::shared().unwrap();
-            tokio::runtime::Runtime::new().unwrap().block_on(declare(server, name));
-            let url = rabbitmq::url(server.port);
-            vec![
-                ("POSTBOX__RECEIVE__BILLING__RABBITMQ__URL", url.clone()),
-                ("POSTBOX__STREAM__MAIN__RABBITMQ__URL", url),
-            ]
-        }
-        "nats" => {
-            let port = Nats::shared().unwrap().port;
-            tokio::runtime::Runtime::new().unwrap().block_on(async {
-                let stream = nats::Stream::shared(Default::default()).await.unwrap();
-                let config =
-                    StreamConfig { name: name.into(), subjects: vec![format!("{name}.>")], ..Default::default() };
-                async_nats::jetstream::new(stream.client).create_stream(config).await.unwrap();
-            });
-            let url = nats::url(port);
-            let urls =
-                [("POSTBOX__RECEIVE__BILLING__NATS__URL", url.clone()), ("POSTBOX__STREAM__MAIN__NATS__URL", url)];
-            urls.into_iter().chain([("TOPIC", format!("{name}.any"))]).collect()
-        }
-        "redis" => {
-            let (server, runtime) = (Redis::shared().unwrap(), tokio::runtime::Runtime::new().unwrap());
-            let commands = project.listing("Prepare", "sh").replace("redis-cli ", "");
-            commands.lines().for_each(|command| runtime.block_on(server.run::<()>(command)).unwrap());
-            let (url, topic) = (redis::url(server.port), commands.split(' ').nth(2).unwrap());
-            let urls =
-                [("POSTBOX__RECEIVE__BILLING__REDIS__URL", url.clone()), ("POSTBOX__STREAM__MAIN__REDIS__URL", url)];
-            urls.into_iter().chain([("TOPIC", topic.into())]).collect()
-        }
+        "rabbitmq" => prepare_rabbitmq(name),
+        "nats" => prepare_nats(name),
+        "redis" => prepare_redis(project),
+        "sqs" => prepare_sqs(project, name),
         "queue" => Vec::new(),
-        "sqs" => {
-            let queue = format!("{name}.fifo");
-            assert!(project.listing("Prepare", "sh").contains(&queue));
-            let port = tokio::runtime::Runtime::new().unwrap().block_on(async {
-                let server = AwsTarget::queue(true).await.unwrap();
-                let request = server.sqs.create_queue().queue_name(&queue).attributes("FifoQueue".into(), "true");
-                request.attributes("VisibilityTimeout".into(), "2").send().await.unwrap();
-                server.port
-            });
-            let endpoint = format!("http://127.0.0.1:{port}");
-            let mut environment = aws::environment();
-            environment.push(("POSTBOX__RECEIVE__BILLING__SQS__ENDPOINT", endpoint.clone()));
-            environment.push(("POSTBOX__STREAM__MAIN__SQS__ENDPOINT", endpoint));
-            environment.extend([("AWS_REGION", aws::REGION.into()), ("TOPIC", queue)]);
-            environment
-        }
-        _ => {
-            let port = free_port().unwrap();
-            vec![
-                ("EVENTS_PORT", port.to_string()),
-                ("WEBHOOK_SECRET", project.read("webhook.secret").trim().into()),
-                ("POSTBOX__STREAM__MAIN__WEBHOOK__URL", format!("http://127.0.0.1:{port}")),
-            ]
-        }
+        _ => prepare_webhook(project),
     }
+}
+
+fn prepare_rabbitmq(name: &str) -> Environment {
+    let server = RabbitMq::shared().unwrap();
+    tokio::runtime::Runtime::new().unwrap().block_on(declare(server, name));
+
+    let url = rabbitmq::url(server.port);
+    vec![("POSTBOX__RECEIVE__BILLING__RABBITMQ__URL", url.clone()), ("POSTBOX__STREAM__MAIN__RABBITMQ__URL", url)]
+}
+
+fn prepare_nats(name: &str) -> Environment {
+    let port = Nats::shared().unwrap().port;
+    tokio::runtime::Runtime::new().unwrap().block_on(async {
+        let stream = nats::Stream::shared(Default::default()).await.unwrap();
+        let config = StreamConfig { name: name.into(), subjects: vec![format!("{name}.>")], ..Default::default() };
+        async_nats::jetstream::new(stream.client).create_stream(config).await.unwrap();
+    });
+
+    let url = nats::url(port);
+    vec![
+        ("POSTBOX__RECEIVE__BILLING__NATS__URL", url.clone()),
+        ("POSTBOX__STREAM__MAIN__NATS__URL", url),
+        ("TOPIC", format!("{name}.any")),
+    ]
+}
+
+fn prepare_redis(project: &Project) -> Environment {
+    let server = Redis::shared().unwrap();
+    let runtime = tokio::runtime::Runtime::new().unwrap();
+    let commands = project.listing("Prepare", "sh").replace("redis-cli ", "");
+    for command in commands.lines() {
+        runtime.block_on(server.run::<()>(command)).unwrap();
+    }
+
+    let url = redis::url(server.port);
+    let topic = commands.split(' ').nth(2).unwrap();
+    vec![
+        ("POSTBOX__RECEIVE__BILLING__REDIS__URL", url.clone()),
+        ("POSTBOX__STREAM__MAIN__REDIS__URL", url),
+        ("TOPIC", topic.into()),
+    ]
+}
+
+fn prepare_sqs(project: &Project, name: &str) -> Environment {
+    let queue = format!("{name}.fifo");
+    assert!(project.listing("Prepare", "sh").contains(&queue));
+
+    let port = tokio::runtime::Runtime::new().unwrap().block_on(async {
+        let server = AwsTarget::queue(true).await.unwrap();
+        let request = server.sqs.create_queue().queue_name(&queue).attributes("FifoQueue".into(), "true");
+        request.attributes("VisibilityTimeout".into(), "2").send().await.unwrap();
+        server.port
+    });
+
+    let endpoint = format!("http://127.0.0.1:{port}");
+    let mut environment = aws::environment();
+    environment.push(("POSTBOX__RECEIVE__BILLING__SQS__ENDPOINT", endpoint.clone()));
+    environment.push(("POSTBOX__STREAM__MAIN__SQS__ENDPOINT", endpoint));
+    environment.extend([("AWS_REGION", aws::REGION.into()), ("TOPIC", queue)]);
+    environment
+}
+
+fn prepare_webhook(project: &Project) -> Environment {
+    let port = free_port().unwrap();
+    vec![
+        ("EVENTS_PORT", port.to_string()),
+        ("WEBHOOK_SECRET", project.read("webhook.secret").trim().into()),
+        ("POSTBOX__STREAM__MAIN__WEBHOOK__URL", format!("http://127.0.0.1:{port}")),
+    ]
 }
 
 fn prepare_kafka(project: &Project, name: &str) -> Environment {
     let commands = project.listing("Prepare", "sh");
     let topics: Vec<&str> = commands.split("--topic ").skip(1).filter_map(|rest| rest.split(' ').next()).collect();
-    topics.iter().copied().for_each(create_topic_once);
+    for topic in &topics {
+        create_topic_once(topic);
+    }
     await_coordinator(&format!("{name}-billing"), topics[0]);
 
     let brokers = Kafka::shared().bootstrap();
@@ -210,16 +243,19 @@ fn prepare_kafka(project: &Project, name: &str) -> Environment {
 
 /// The README's exchange, queue and binding. The test server has no management plugin.
 async fn declare(server: &RabbitMq, name: &str) {
-    let (channel, queue) = (server.channel().await.unwrap(), format!("{name}.billing"));
+    let channel = server.channel().await.unwrap();
+    let queue = format!("{name}.billing");
     let durable = lapin::options::ExchangeDeclareOptions { durable: true, ..Default::default() };
     channel.exchange_declare(name.into(), lapin::ExchangeKind::Topic, durable, Default::default()).await.unwrap();
+
     server.queue(&queue, "quorum", Default::default()).await.unwrap();
     channel.queue_bind(queue.into(), name.into(), "#".into(), Default::default(), Default::default()).await.unwrap();
 }
 
-/// The projects share all topics but their first, to which alone they publish. So another test may have created this one.
+/// A project publishes only to its first topic. The others are shared, so another test may have created this one.
 fn create_topic_once(topic: &str) {
     let Err(error) = Kafka::shared().create_topic(topic, 1, &[]) else { return };
+
     let client: BaseConsumer =
         ClientConfig::new().set("bootstrap.servers", Kafka::shared().bootstrap()).create().unwrap();
     let exists = || client.fetch_metadata(None, DEADLINE).unwrap().topics().iter().any(|known| known.name() == topic);
@@ -244,8 +280,10 @@ fn run(project: &Project, sink: &str, name: &str, table: &str) {
     project.set_up(&server.url(""), &exports.join("\n"));
     run_own_test(project, name);
 
-    let (url, port) = (server.url(name), free_port().unwrap());
-    environment.extend(database_environment(name).into_iter().chain([("PORT", port.to_string())]));
+    let port = free_port().unwrap();
+    environment.extend(database_environment(name));
+    environment.push(("PORT", port.to_string()));
+
     let relay = Folder::with_config(&project.read("postbox.toml"));
     let relay = environment.iter().fold(relay, |relay, (name, value)| relay.env(name, value));
     if sink == "webhook" {
@@ -253,18 +291,15 @@ fn run(project: &Project, sink: &str, name: &str, table: &str) {
     }
     environment.extend(tool_environment());
 
-    let example = Example {
-        file: "",
-        path: format!("/{table}").leak(),
-        body: ["customer", "total"],
-        made: format!("SELECT count(*), sum(total), (SELECT count(*) FROM postbox.audit) FROM \"{table}\"").leak(),
-        sum: "SELECT sum(total) FROM spent",
-    };
     let commands = project.start_commands();
-    let start = format!("{} && {}", commands.build, commands.service).leak();
-    let folder = project.home.file("project").display().to_string().leak();
-    let service = Service::new((folder, start), environment.clone(), Door { port, url });
-    let last_relay = example.is_whole_in((relay, name.into(), service));
+    let start = format!("{} && {}", commands.build, commands.service);
+    let folder = project.home.file("project").display().to_string();
+    let service = Service::new(&folder, &start, environment.clone());
+
+    let path = format!("/{table}");
+    let created_query = format!("SELECT count(*), sum(total), (SELECT count(*) FROM postbox.audit) FROM \"{table}\"");
+    let api = Api { path: &path, created_query: &created_query, ..ORDERS };
+    let last_relay = crash_test(api, relay, name, service);
     last_relay.stop(); // so that the next one need not wait for its lease and its consumer group
 
     // A relay that has lost its webhook or its schema would otherwise delay each exit by 10 seconds.

@@ -2,7 +2,7 @@
 //! full tier calls this for each project that it has built.
 
 use super::Project;
-use crate::examples::post_with;
+use crate::examples::client::{Response, post_with};
 use crate::support::harness::{Running, until};
 use crate::support::postgres::execute;
 use crate::support::toolchains;
@@ -31,11 +31,6 @@ pub(super) struct Deployment<'a> {
     pub(super) database: &'a str,
     pub(super) table: &'a str,
     pub(super) port: u16,
-}
-
-struct Response {
-    status: String,
-    body: String,
 }
 
 impl Deployment<'_> {
@@ -81,7 +76,8 @@ impl Deployment<'_> {
         until("each user's event is applied", || self.spent("twin") == 2);
     }
 
-    /// Sends the signal while a request and an event's handler are waiting in the database.
+    /// Sends the signal while a request and an event's handler are waiting in the database. A JVM exits with `jvm_code`,
+    /// which is 128 plus the signal's number, even after a graceful shutdown.
     fn finishes_its_work(&self, mut running: Running, signal: &str, jvm_code: i32) {
         let rows_before = self.rows("slow");
         until("the earlier events are applied", || self.spent("slow") == rows_before);
@@ -143,8 +139,7 @@ impl Deployment<'_> {
         let headers = format!("{user}\r\nIdempotency-Key: {key}");
         let request = format!(r#"{{"customer": "{customer}", "total": 1}}"#);
 
-        let (status, body) = post_with(self.port, &format!("/{}", self.table), &headers, &request).expect("a response");
-        Response { status, body }
+        post_with(self.port, &format!("/{}", self.table), &headers, &request).expect("a response")
     }
 
     fn rows(&self, customer: &str) -> u64 {

@@ -10,7 +10,10 @@ use crate::manual::guide::listings;
 use crate::support::harness::Folder;
 
 /// Event types with reserved words, leading digits, collisions after conversion, and the syntax of every output language.
-const AWKWARD: &str = r#"class.import,3ds.passed,lamp.lit,LampLit,lamp_lit,注文.作成,発送.完了,a,type,Main,none,string,it's "x" \u0022 ${a} %s {{b}} `c` */ <d> 😀.é;--,*.any"#;
+const AWKWARD: &str = concat!(
+    "class.import,3ds.passed,lamp.lit,LampLit,lamp_lit,注文.作成,発送.完了,a,type,Main,none,string,",
+    r#"it's "x" \u0022 ${a} %s {{b}} `c` */ <d> 😀.é;--,*.any"#,
+);
 
 /// A generated project, in the directory `project` of a temporary folder.
 struct Project {
@@ -60,9 +63,9 @@ impl Project {
 
     /// Runs a script in the project's directory, and returns its output.
     fn shell(&self, script: &str) -> String {
-        let ended = self.home.shell(&format!("set -e; cd project; unset POSTBOX_CONFIG\n{script}"));
-        assert_eq!(ended.code, Some(0), "{script}\n{}{}", ended.stdout, ended.stderr);
-        ended.stdout
+        let exited = self.home.shell(&format!("set -e; cd project; unset POSTBOX_CONFIG\n{script}"));
+        assert_eq!(exited.code, Some(0), "{script}\n{}{}", exited.stdout, exited.stderr);
+        exited.stdout
     }
 
     /// Runs the README's commands that precede the relay, on the PostgreSQL server at `server_url`.
@@ -77,8 +80,8 @@ impl Project {
 fn prompts_for_omitted_options_on_a_terminal() {
     let folder = Folder::new();
     let typed = r"club\nkafka\ngo\n\nmany\n5000\nrelaxed\n\n\ndebezium\n";
-    let ended = folder.shell(&format!("printf '{typed}' | script -qec 'postbox init' /dev/null"));
-    assert_eq!(ended.code, Some(0), "{ended:?}");
+    let exited = folder.shell(&format!("printf '{typed}' | script -qec 'postbox init' /dev/null"));
+    assert_eq!(exited.code, Some(0), "{exited:?}");
 
     // The later answers reach their questions only if the invalid volume is asked for again.
     let read = |name: &str| std::fs::read_to_string(folder.file("club").join(name)).unwrap();
@@ -92,8 +95,8 @@ fn prompts_for_omitted_options_on_a_terminal() {
 fn a_complete_command_line_of_the_first_release_does_not_prompt() {
     let command = "postbox init --domain a --events a.b --broker kafka --volume 1 --order strict --retention 1d \
                    --language go";
-    let ended = Folder::new().shell(&format!("script -qec '{command}' /dev/null"));
-    assert!(ended.code == Some(0) && !ended.stdout.contains("[postgres]"), "{ended:?}");
+    let exited = Folder::new().shell(&format!("script -qec '{command}' /dev/null"));
+    assert!(exited.code == Some(0) && !exited.stdout.contains("[postgres]"), "{exited:?}");
 }
 
 #[test]
@@ -101,6 +104,7 @@ fn invalid_options_write_nothing() {
     let folder = Folder::new();
     folder.ok(&["init"]);
     folder.run(&["init"]).failed_with(2, &["shop is not empty", "postbox init FOLDER"]);
+
     let long = "x".repeat(256);
     for (options, expected) in [
         (&["--domain", ""][..], "invalid domain"),
@@ -113,6 +117,7 @@ fn invalid_options_write_nothing() {
     ] {
         folder.run(&[&["init", "new"], options].concat()).failed_with(2, &[expected]);
     }
+
     assert!(!folder.file("new").exists());
 }
 

@@ -1,4 +1,4 @@
-//! Any domain and event names. `full_tier` also compiles and runs the code for such names.
+//! `postbox init` accepts any domain and event names. `full_tier` also compiles and runs the code for such names.
 
 use super::{AWKWARD, Project};
 use crate::support::harness::Folder;
@@ -29,6 +29,7 @@ fn names_are_kept_and_identifiers_adapt() {
         ] {
             let project = Project::new(&["--events", name, "--language", language]);
             let code = project.read(file);
+
             let expected = [identifier, &format!("\"{aggregate}\""), &format!("\"{name}\"")];
             assert!(expected.iter().all(|text| code.contains(text)), "{code}");
             assert!(project.listing("Publish events", language).contains(identifier));
@@ -48,8 +49,10 @@ fn names_reach_the_sink_unchanged() {
         let events = format!("{name},{AWKWARD}");
         let project = Project::new(&["--events", &events, "--database", "sqlite", "--broker", "stdout"]);
         project.set_up("", "");
+
         let database = rusqlite::Connection::open(project.home.file("project/shop.db")).unwrap();
         database.execute_batch(&project.listing("Publish events", "sql")).unwrap();
+
         let home = project.home.env("DATABASE_URL", "sqlite:project/shop.db");
         let relay = home.relay(&[]);
         let event: serde_json::Value = serde_json::from_str(&relay.stdout.wait_for("total")).unwrap();
@@ -62,6 +65,7 @@ fn names_reach_the_sink_unchanged() {
 fn any_domain_is_accepted() {
     let folder = Folder::new();
     folder.ok(&["init", "--domain", "../Ann's <Café> *24/7*"]);
+
     let readme = std::fs::read_to_string(folder.file("ann_s_cafe_24_7/README.md")).unwrap();
     assert!(readme.starts_with("# ../Ann's \\<Café\\> \\*24/7\\*\n"), "{readme}");
 }

@@ -1,4 +1,4 @@
-//! The configuration, alerts and runbook for every registered sink.
+//! Checks the configuration, alerts and runbook that `postbox init` generates for every registered sink.
 
 use super::{AWKWARD, Project};
 use crate::manual::guide::listings;
@@ -24,13 +24,15 @@ fn every_sink_has_a_configuration_that_loads() {
 /// Every alert links to a section of the runbook, whose commands are those of the manual's runbook.
 pub(super) fn check_operations_files(project: &Project) {
     let runbook = project.read("RUNBOOK.md");
-    let anchors: Vec<String> =
-        runbook.lines().filter_map(|line| Some(line.strip_prefix("## ")?.to_lowercase().replace(' ', "-"))).collect();
+    let headings = runbook.lines().filter_map(|line| line.strip_prefix("## "));
+    let anchors: Vec<String> = headings.map(|heading| heading.to_lowercase().replace(' ', "-")).collect();
+
     let alerts = project.read("alerts.yml");
     let links = alerts.split("RUNBOOK.md#").skip(1).chain(runbook.split("](#").skip(1));
     for link in links.map(|rest| rest.split(['\n', ')']).next().unwrap()) {
         assert!(anchors.iter().any(|anchor| anchor == link), "{link}: {runbook}");
     }
+
     for command in listings(&runbook, "sh").into_iter().flat_map(str::lines) {
         let command = command.split(" --type ").next().unwrap();
         assert!(postbox_testkit::page(RUNBOOK).contains(command), "docs/guide/runbook.md lacks `{command}`");
@@ -45,15 +47,18 @@ fn alerts_are_the_published_rules_that_apply() {
         let text = project.read("alerts.yml").replace("RUNBOOK.md", "docs/guide/runbook.md");
         text.trim_end().split("\n\n").map(String::from).collect::<Vec<_>>()
     };
+
     let own = rules(&["--order", "relaxed"]);
     let wal = rules(&["--order", "relaxed", "--existing", "debezium", "--broker", "sqs"]);
     let mut generated = [&own[..], &wal[..]].concat();
+    generated.sort();
+    generated.dedup();
+
     // No generated project has tenants.
     let (applicable, _) = ALERTS.split_once("\n\n  # Tenants.").unwrap();
     let mut published: Vec<&str> = applicable.trim_end().split("\n\n").collect();
-    generated.sort();
-    generated.dedup();
     published.sort_unstable();
+
     assert_eq!(generated, published, "update templates/alerts.yml.j2 together with deploy/alerts/postbox.yml");
     assert!(!own.concat().contains("PostboxSlot") && !wal.concat().contains("kafka_consumergroup"));
 
@@ -81,6 +86,7 @@ fn the_postgres_sink_accepts_the_generated_table() {
     let server = Postgres::shared(PgVersion::installed()).url("");
     let project = Project::new(&["--broker", "postgres", "--domain", "init_postgres_sink"]);
     project.shell(&project.listing("Prepare", "sh").replace("postgres://localhost/", &server));
+
     // The README's commands end with `postbox check`, which verifies the table.
     project.set_up(&server, &format!("export POSTBOX__STREAM__MAIN__POSTGRES__URL={server}init_postgres_sink_events"));
 }

@@ -1,4 +1,4 @@
-//! The recommended source, and the configuration for it.
+//! Checks which source `postbox init` recommends, and the configuration that it generates for that source.
 
 use super::Project;
 use super::sinks::check_operations_files;
@@ -19,7 +19,9 @@ fn the_source_follows_the_database_and_the_existing_table() {
             let commands = project.listing("Run the", "sh");
             let export = commands.lines().find(|line| line.starts_with("export DATABASE_URL")).unwrap_or_default();
             let loaded: toml::Table = project.shell(&format!("{export}\npostbox config print")).parse().unwrap();
-            assert_eq!(loaded["source"].get("type").map_or(Some("log"), toml::Value::as_str), Some(source));
+
+            let source_type = loaded["source"].get("type").map_or(Some("log"), toml::Value::as_str);
+            assert_eq!(source_type, Some(source));
             assert_eq!(project.has_consumer(), database == "postgres");
             check_operations_files(&project);
         }
@@ -31,13 +33,17 @@ fn the_source_follows_the_database_and_the_existing_table() {
 fn every_existing_source_delivers_what_the_service_writes() {
     let extra = [("max_slot_wal_keep_size".into(), "1GB".into())].into();
     let server = Postgres::start_with(PgVersion::installed(), &PgOptions { extra, ..PgOptions::default() }).unwrap();
+
     for existing in EXISTING.into_iter().filter(|existing| *existing != "none") {
         let database = existing.replace('-', "_");
         let project =
             Project::new(&["--existing", existing, "--domain", &database, "--broker", "stdout", "--language", "rust"]);
         project.set_up(&server.url(""), "");
+
         let code = project.read("src/events.rs");
-        let publish = code.split_once("sqlx::query(\"").unwrap().1.split_once('"').unwrap().0;
+        let (_, from_statement) = code.split_once("sqlx::query(\"").unwrap();
+        let (publish, _) = from_statement.split_once('"').unwrap();
+
         let home = project.home.env("DATABASE_URL", &server.url(&database));
         let relay = home.leading_relay();
         let transaction = format!(
@@ -45,6 +51,7 @@ fn every_existing_source_delivers_what_the_service_writes() {
              EXECUTE publish('order', '42', 'order.placed', '{{\"total\": 10}}')"
         );
         server.execute(&database, &transaction).unwrap();
+
         let event: serde_json::Value = serde_json::from_str(&relay.stdout.wait_for("total")).unwrap();
         assert_eq!([&event["aggregate_type"], &event["aggregate_id"], &event["type"]], ["order", "42", "order.placed"]);
         relay.stop();
