@@ -3,7 +3,7 @@
 
 use crate::manual::guide::listings;
 use crate::relay::once::once;
-use crate::support::harness::Folder;
+use crate::support::harness::{Folder, until};
 use crate::support::hints::follow_hint;
 use postbox_testkit::brokers::mongodb::{self, Mongod};
 use postbox_testkit::services::{MariaDb, PgVersion, Postgres};
@@ -21,8 +21,8 @@ CREATE TRIGGER publish_order AFTER INSERT ON orders FOR EACH ROW EXECUTE FUNCTIO
 CREATE VIEW order_events AS SELECT event_type FROM postbox.outbox;
 GRANT INSERT ON orders TO writer;";
 
-/// Leaves one published and one pending event.
-fn used(config: &str, url: &str) -> Folder {
+/// Installs the schema, and leaves one published and one pending event.
+fn outbox_in_use(config: &str, url: &str) -> Folder {
     let folder = Folder::with_config(config).env("DATABASE_URL", url);
     folder.ok(&["migrate"]);
     publish(&folder, "first");
@@ -48,7 +48,7 @@ fn shell(folder: &Folder, script: &str) {
 fn postgres_continues_after_a_rebase() {
     // Test servers of one version are copies of one cluster.
     let [old, new] = [PgVersion::V14, PgVersion::installed()].map(|version| Postgres::start(version).unwrap());
-    let folder = used(QUEUE, &old.admin_url());
+    let folder = outbox_in_use(QUEUE, &old.admin_url());
 
     // A handler is running, in a transaction whose id the new server has not reached.
     old.execute("postgres", "DO $$ BEGIN FOR n IN 1..1000 LOOP PERFORM txid_current(); COMMIT; END LOOP; END $$")
@@ -65,8 +65,9 @@ fn postgres_continues_after_a_rebase() {
 
     follow_hint(&folder, "cannot be trusted");
     once(&folder, 0, 0);
+
     let mut applied = Vec::new();
-    crate::support::harness::until("all are applied", || {
+    until("all events are applied", || {
         for row in new.execute("postgres", "SELECT * FROM postbox.take('billing', 1)").unwrap() {
             new.execute("postgres", &format!("SELECT postbox.complete('{}')", row[0].as_ref().unwrap())).unwrap();
             applied.extend(row[2].clone());
@@ -81,7 +82,7 @@ fn postgres_is_restored_over_the_original() {
     let server = Postgres::start(PgVersion::installed()).unwrap();
     server.execute("postgres", "CREATE DATABASE shop").unwrap();
     let sql = |statement: &str| server.execute("shop", statement).unwrap();
-    let folder = used(PRINT, &server.url("shop"));
+    let folder = outbox_in_use(PRINT, &server.url("shop"));
     sql(&folder.ok(&["migrate", "--print", "--roles", "writer,relay"]).stdout);
     sql(APPLICATION);
 
@@ -108,7 +109,7 @@ fn postgres_is_restored_over_the_original() {
 #[test]
 fn mariadb_gets_its_routines_and_events_back() {
     let [old, new] = [(); 2].map(|()| MariaDb::start().unwrap());
-    let folder = used(QUEUE, &old.url(""));
+    let folder = outbox_in_use(QUEUE, &old.url(""));
 
     let login = |server: &MariaDb| format!("--no-defaults -h 127.0.0.1 -P {} -u root", server.port());
     shell(&folder, &format!("mariadb-dump {} --databases postbox | mariadb {}", login(&old), login(&new)));
@@ -119,20 +120,22 @@ fn mariadb_gets_its_routines_and_events_back() {
     follow_hint(&folder, "--routines");
     follow_hint(&folder, "event inbox_expire");
     once(&folder, 0, 0);
-    let taken = new.run("root", "CALL postbox.take('billing', 9)").unwrap();
-    assert_eq!(Vec::from_iter(taken.lines().filter_map(|row| row.split('\t').nth(2))), ["first", "second", "third"]);
 
-    // A relay that may not see the routines does not miss them.
+    let taken = new.run("root", "CALL postbox.take('billing', 9)").unwrap();
+    let event_types = Vec::from_iter(taken.lines().filter_map(|row| row.split('\t').nth(2)));
+    assert_eq!(event_types, ["first", "second", "third"]);
+
+    // A relay that may not see the routines does not report them as missing.
     let relay = Folder::with_config(PRINT).env("DATABASE_URL", &new.url("postbox").replace("root@", "relay@"));
-    new.run("root", &format!("CREATE USER relay;\n{}", relay.ok(&["migrate", "--print", "--roles", "relay"]).stdout))
-        .unwrap();
+    let grants = relay.ok(&["migrate", "--print", "--roles", "relay"]).stdout;
+    new.run("root", &format!("CREATE USER relay;\n{grants}")).unwrap();
     assert!(!relay.ok(&["check"]).stdout.contains("--routines"));
 }
 
 #[test]
 fn sqlite_needs_nothing() {
     for copy in ["sqlite3 old.db '.backup new.db'", "sqlite3 old.db .dump | sqlite3 -bail new.db"] {
-        let folder = used(PRINT, "sqlite:old.db").env("DATABASE_URL", "sqlite:new.db");
+        let folder = outbox_in_use(PRINT, "sqlite:old.db").env("DATABASE_URL", "sqlite:new.db");
         shell(&folder, copy);
         publish(&folder, "third");
 
@@ -145,7 +148,7 @@ fn sqlite_needs_nothing() {
 fn mongodb_sends_its_documents_again_after_a_recovery() {
     let servers = [(); 2].map(|()| Mongod::replica_set(1, &[]).unwrap().remove(0));
     let [old, new] = servers.each_ref().map(|server| mongodb::url(&[server.port], "shop"));
-    let folder = used(PRINT, &old);
+    let folder = outbox_in_use(PRINT, &old);
 
     let bin = mongodb::tools().unwrap().display().to_string();
     shell(&folder, &format!("{bin}/mongodump {old}; {bin}/mongorestore {new} dump/shop"));

@@ -17,6 +17,7 @@ on_both! {
 
 const CONFIG: &str = "[stream.main]\nsink = 'queue'\n[receive.billing]\nfrom = 'queue'\nlease = '1h'";
 
+/// A database, and a relay's configuration for it.
 struct Shop {
     server: Server,
     database: String,
@@ -58,12 +59,13 @@ impl Shop {
         exited.stdout
     }
 
-    /// The server's own account of the schema, without the bodies of routines, whose comments differ after a repair.
+    /// The schema as the server describes it, without the bodies of routines, whose comments differ after a repair.
     fn describe(&self) -> Vec<String> {
         let mut lines = match self.server {
             Server::Postgres => {
                 let dump = self.shell("pg_dump --schema-only \"$DATABASE_URL\"").replace("$_$", "$$");
-                let lines = dump.split("$$").step_by(2).flat_map(str::lines).filter(|line| !line.starts_with('\\'));
+                let outside_bodies = dump.split("$$").step_by(2);
+                let lines = outside_bodies.flat_map(str::lines).filter(|line| !line.starts_with('\\'));
                 // A restore drops redundant parentheses, and a column that is added again comes last.
                 lines.map(|line| line.replace(['(', ')', ','], "")).collect()
             }
@@ -103,7 +105,9 @@ impl Shop {
     }
 
     fn assert_recovers_to(&self, intact: &[String]) {
-        follow_hints(&self.folder, |sql| drop(self.sql(sql)));
+        follow_hints(&self.folder, |sql| {
+            self.sql(sql);
+        });
 
         let repaired = self.describe();
         let difference = intact.iter().zip(&repaired).find(|(before, after)| before != after);
@@ -144,10 +148,11 @@ fn a_copy_without_rows_is_recorded(server: Server) {
             original.database, copy.database
         ));
     }
+
     copy.assert_recovers_to(&original.describe());
 }
 
-/// As a test cleaner does it.
+/// A test framework's database cleaner empties the tables in these ways.
 fn emptied_tables_are_recorded(server: Server) {
     let shop = Shop::in_use(server);
     let disable_triggers = if server == Server::Postgres { "SET session_replication_role = replica;" } else { "" };
@@ -190,7 +195,7 @@ fn typical_damage_is_repaired(server: Server) {
         "TRUNCATE postbox.migration; DROP TABLE postbox.queue_counter",
         "DROP TABLE postbox.outbox, postbox.queue, postbox.inbox CASCADE",
     ];
-    let own: &[&str] = match server {
+    let server_specific: &[&str] = match server {
         Server::Postgres => &[
             "DROP FUNCTION postbox.uuid7 CASCADE",
             "DROP FUNCTION postbox.audit_stays, postbox.inbox_expire, postbox.record_failure CASCADE",
@@ -203,17 +208,19 @@ fn typical_damage_is_repaired(server: Server) {
             "TRUNCATE postbox.table_identity; TRUNCATE postbox.request_gate",
         ],
     };
-    Shop::in_use(server).assert_recovers_from(&[&common, own].concat());
+
+    Shop::in_use(server).assert_recovers_from(&[&common, server_specific].concat());
 }
 
-/// Such a version has no current schema, so its migrations define it.
+/// The files of the current schema do not describe an older version, so `repair` must use that version's migrations.
 fn an_older_version_is_repaired_and_migrated(server: Server) {
     use postbox::schema::{MYSQL, POSTGRES, Part};
     let shop = Shop::empty(server);
 
     for part in if server == Server::Postgres { POSTGRES } else { MYSQL } {
         // From version 7 on, PostgreSQL's queue needs the newest inbox.
-        let older = Part { steps: &part.steps[..(part.steps.len() - 1).clamp(1, 6)], ..*part };
+        let version = (part.steps.len() - 1).clamp(1, 6);
+        let older = Part { steps: &part.steps[..version], ..*part };
         let week = std::time::Duration::from_secs(7 * 86_400);
         shop.sql(&match server {
             Server::Postgres => postbox_sources::postgres::migrate::script("postbox", &older, week).unwrap(),

@@ -1,4 +1,4 @@
-//! Deleted rows and dropped tables never leave a stream stuck without a remedy.
+//! Deletes rows and drops tables of the outbox. The stream must continue by itself, or after the command that a hint names.
 
 use crate::support::hints::follow_hints;
 use crate::support::outbox::{Outbox, on_both_databases};
@@ -14,7 +14,8 @@ on_both_databases! {
 }
 
 fn drop_table(outbox: &Outbox, table: &str) {
-    outbox.sql(&format!("DROP TABLE postbox.{table} {}", if outbox.database.is_some() { "CASCADE" } else { "" }));
+    let cascade = if outbox.database.is_some() { "CASCADE" } else { "" };
+    outbox.sql(&format!("DROP TABLE postbox.{table} {cascade}"));
 }
 
 fn assert_delivers(outbox: &Outbox) {
@@ -43,15 +44,21 @@ fn a_deleted_held_event_frees_its_aggregate(outbox: &Outbox) {
     outbox.configure("[stream.main]\ndead = \"block\"\nroutes = [{ event_type = \"good\", topic = \"t\" }]\n");
     let relay = outbox.folder.leading_relay();
     let never = if outbox.database.is_some() { "'2200-01-01'" } else { "7000000000000" };
+
     for state in ["'dead'".to_owned(), format!("'retry', due_at = {never}")] {
         outbox.publish("bad");
         let behind = outbox.publish("good");
         outbox.wait_for("waiting", 1);
+
         outbox.sql(&format!("UPDATE postbox.held SET state = {state} WHERE state = 'dead'"));
         outbox.sql("DELETE FROM postbox.outbox WHERE event_type = 'bad'");
+
         relay.stdout.wait_for(&behind);
-        ["waiting", "dead", "retry"].into_iter().for_each(|count| outbox.wait_for(count, 0));
+        for count in ["waiting", "dead", "retry"] {
+            outbox.wait_for(count, 0);
+        }
     }
+
     relay.stderr.wait_for("held events were deleted from the outbox");
     assert_eq!(outbox.folder.ok(&["events", "log"]).stdout.matches("deleted from the outbox").count(), 2);
 }
@@ -60,12 +67,14 @@ fn a_dropped_outbox_is_repaired(outbox: &Outbox) {
     let relay = outbox.folder.leading_relay();
     relay.stdout.wait_for(&outbox.publish("before"));
     outbox.wait_for("pending", 0);
+
     drop_table(outbox, "outbox");
     relay.stderr.wait_for("postbox repair");
     outbox.check_reports(&["postbox repair"]);
     for command in ["migrate", "status"] {
         outbox.folder.run(&[command]).failed_with(1, &["postbox repair"]);
     }
+
     outbox.folder.run(&["repair"]).failed_with(2, &["--yes"]);
     outbox.folder.run(&["repair", "--yes"]).failed_with(0, &["recreated table"]);
     relay.stdout.wait_for(&outbox.publish("after"));
@@ -80,12 +89,15 @@ fn every_dropped_table_is_recreated(outbox: &Outbox) {
         }
         None => "SELECT count(*) FROM sqlite_schema",
     };
+
     outbox.folder.ok(&ALL_PARTS);
     let before = outbox.number(objects);
+
     for table in ["outbox", "cursor", "lease", "act", "held", "sequence", "inbox", "inbox_position", "request", "audit"]
     {
         drop_table(outbox, table);
         outbox.folder.run(&ALL_PARTS).failed_with(1, &[table, "postbox repair"]);
+
         follow_hints(&outbox.folder, |sql| outbox.sql(sql));
         assert_eq!(outbox.number(objects), before, "{table}");
         assert_delivers(outbox);
@@ -98,13 +110,16 @@ fn held_events_are_sent_after_the_cursor_is_recreated(outbox: &Outbox) {
     let held = ["bad", "good"].map(|event_type| outbox.publish(event_type));
     outbox.wait_for("waiting", 1);
     relay.stop();
+
     drop_table(outbox, "cursor");
     outbox.folder.ok(&["repair", "--yes"]);
+
     outbox.configure("[stream.main]\ndead = \"block\"\n");
     let relay = outbox.folder.leading_relay();
     let lines = relay.stdout.wait_until(|lines| lines.len() == 2);
     assert!(lines.iter().zip(&held).all(|(line, event)| line.contains(event)), "{lines:?}");
-    ["waiting", "dead"].into_iter().for_each(|count| outbox.wait_for(count, 0));
+    outbox.wait_for("waiting", 0);
+    outbox.wait_for("dead", 0);
 }
 
 fn pending_events_are_sent_after_the_lease_is_recreated(outbox: &Outbox) {
@@ -112,9 +127,11 @@ fn pending_events_are_sent_after_the_lease_is_recreated(outbox: &Outbox) {
     let relay = outbox.folder.leading_relay();
     relay.stdout.wait_for(&outbox.publish("sent"));
     relay.stop();
+
     let pending = outbox.publish("pending");
     drop_table(outbox, "lease");
     outbox.folder.ok(&["repair", "--yes"]);
+
     let relay = outbox.folder.leading_relay();
     assert!(relay.stdout.wait_until(|lines| !lines.is_empty())[0].contains(&pending));
 }
@@ -122,12 +139,15 @@ fn pending_events_are_sent_after_the_lease_is_recreated(outbox: &Outbox) {
 fn a_renamed_table_is_not_replaced(outbox: &Outbox) {
     let prefix = if outbox.database.is_some() { "" } else { "postbox_" };
     let pending = outbox.publish("pending");
+
     for table in ["outbox", "held", "cursor"] {
         outbox.sql(&format!("ALTER TABLE postbox.{table} RENAME TO {prefix}old"));
         outbox.folder.run(&["repair", "--yes"]).failed_with(1, &[&format!("{table} was renamed")]);
+
         outbox.sql(&format!("ALTER TABLE postbox.old RENAME TO {prefix}{table}"));
         outbox.folder.run(&["repair", "--yes"]).failed_with(0, &["nothing to repair"]);
     }
+
     outbox.folder.leading_relay().stdout.wait_for(&pending);
 }
 
@@ -135,8 +155,10 @@ fn a_renamed_table_is_not_replaced(outbox: &Outbox) {
 fn sqlite_needs_the_trigger_that_rejects_passed_ids() {
     let outbox = Outbox::sqlite();
     let relay = outbox.folder.leading_relay();
+
     outbox.sql("DROP TRIGGER postbox.outbox_append");
     relay.stderr.wait_for("missing: postbox_outbox_append");
+
     outbox.folder.ok(&["repair", "--yes"]);
     relay.stdout.wait_for(&outbox.publish("after"));
 }

@@ -18,6 +18,7 @@ fn value(database: &str, sql: &str) -> String {
 fn the_dialect_is_stated_and_can_be_chosen() {
     let default = Folder::new().ok(&["migrate", "--print"]);
     assert!(default.stdout.starts_with("-- Dialect: SQLite\n") && default.stderr.contains("--dialect"), "{default:?}");
+
     for (url, dialect, name) in [
         ("sqlite:shop.db", "sqlite", "SQLite"),
         ("postgres://h/d", "PostgreSQL", "PostgreSQL"),
@@ -25,11 +26,14 @@ fn the_dialect_is_stated_and_can_be_chosen() {
     ] {
         let configured = Folder::new().env("DATABASE_URL", url).ok(&["migrate", "inbox", "--print"]);
         assert!(configured.stdout.starts_with(&format!("-- Dialect: {name}\n")) && configured.stderr.is_empty());
+
         for folder in [Folder::new(), Folder::new().env("DATABASE_URL", "postgres://other/database")] {
             let chosen = folder.ok(&["migrate", "inbox", "--print", "--dialect", dialect]);
-            assert_eq!((&*chosen.stdout, &*chosen.stderr), (&*configured.stdout, ""));
+            assert_eq!(chosen.stdout, configured.stdout);
+            assert_eq!(chosen.stderr, "");
         }
     }
+
     for (args, problem) in [
         ("--dialect postgres", "--print"),
         ("--no-transaction", "--print"),
@@ -48,19 +52,27 @@ fn postgres_scripts_leave_the_tools_transaction_alone() {
     let roles = format!("writer_{database},relay_{database}");
     let sql = script(&folder, &["--no-transaction"]) + &script(&folder, &["--no-transaction", "--roles", &roles]);
     let state = format!(
-        "SELECT concat_ws(' ', current_setting('lock_timeout'), to_regclass('postbox.outbox'), to_regrole('writer_{database}') IS NULL)"
+        "SELECT concat_ws(
+           ' ', current_setting('lock_timeout'), to_regclass('postbox.outbox'), to_regrole('writer_{database}') IS NULL)"
     );
+
     assert_eq!(value(&database, &format!("BEGIN; {sql} ROLLBACK; {state}")), "0 t");
+
     let in_transaction = format!("BEGIN; SET LOCAL lock_timeout = '7s'; {sql} {state}; COMMIT");
     assert_eq!(value(&database, &in_transaction), "7s postbox.outbox f");
+
     assert_eq!(folder.ok(&ALL_PARTS).stderr.matches("nothing to do").count(), 4);
 }
 
 #[test]
 fn sqlite_scripts_leave_the_tools_transaction_alone() {
     let folder = Folder::new().env("DATABASE_URL", "sqlite:shop.db");
-    let (sql, file) = (script(&folder, &["--no-transaction"]), rusqlite::Connection::open(folder.file("shop.db")));
-    file.unwrap().execute_batch(&format!("BEGIN; {sql} ROLLBACK; BEGIN; {sql} COMMIT")).unwrap();
+    let sql = script(&folder, &["--no-transaction"]);
+
+    let connection = rusqlite::Connection::open(folder.file("shop.db")).unwrap();
+    connection.execute_batch(&format!("BEGIN; {sql} ROLLBACK; BEGIN; {sql} COMMIT")).unwrap();
+    drop(connection);
+
     let id = folder.ok(&["publish", "order", "1", "order.placed", "{}"]).stdout;
     folder.leading_relay().stdout.wait_for(id.trim());
     folder.ok(&["check"]);
@@ -73,6 +85,7 @@ fn the_writer_role_can_insert_with_returning() {
     execute(&database, "ALTER DEFAULT PRIVILEGES REVOKE EXECUTE ON FUNCTIONS FROM PUBLIC");
     folder.ok(&ALL_PARTS);
     execute(&database, &script(&folder, &["--roles", &format!("writer_{database},relay_{database}")]));
+
     for (sql, expected) in [
         (
             "INSERT INTO postbox.outbox (aggregate_type, aggregate_id, event_type) VALUES ('order', '1', 'placed')
@@ -94,8 +107,10 @@ fn the_writer_role_can_insert_with_returning() {
 fn check_names_the_parts_that_are_outdated() {
     let (folder, database) = fresh();
     install_version_1(&database);
+
     let report = folder.ok(&["check"]).stdout;
     assert!(ALL_PARTS[1..].iter().all(|part| report.contains(&format!("postbox migrate {part}"))), "{report}");
+
     assert_eq!(folder.ok(&ALL_PARTS).stderr.matches("from version 1").count(), 4);
     folder.ok(&["migrate", "queue"]);
     assert!(!folder.ok(&["check"]).stdout.contains("postbox migrate"));
@@ -107,14 +122,17 @@ fn repair_recreates_each_overload_in_its_newest_form() {
     // The current schema has other comments and white space than the migrations.
     let functions = r"SELECT string_agg(
           regexp_replace(pg_get_functiondef(oid), '--[^\n]*|\s', '', 'g'), '' ORDER BY oid::regprocedure::text)
-        FROM pg_proc WHERE pronamespace = 'postbox'::regnamespace";
+        FROM pg_proc
+        WHERE pronamespace = 'postbox'::regnamespace";
     let before = value(&database, functions);
+
     for (object, name) in [
         ("FUNCTION postbox.next_seq(text, text)", "function next_seq"),
         ("DOMAIN postbox.outbox_text", "function publish"),
     ] {
         execute(&database, &format!("DROP {object} CASCADE"));
         folder.run(&["migrate"]).failed_with(1, &[name, "postbox repair"]);
+
         folder.ok(&["repair", "--yes"]);
         assert_eq!(value(&database, functions), before);
     }
@@ -132,10 +150,12 @@ mod mysql {
 
     #[test]
     fn an_upgrade_of_the_outbox_includes_the_side_tables() {
-        let (server, (folder, database)) = (MariaDb::shared(), fresh());
+        let server = MariaDb::shared();
+        let (folder, database) = fresh();
         let from = |version| folder.ok(&["migrate", "--print", "--from", version]).stdout;
         assert_eq!(from("0"), folder.ok(&["migrate", "--print"]).stdout);
         server.run("root", &from("1")).expect_err("the outbox is not installed");
+
         server.run("root", &postbox::schema::MYSQL[2].steps[0].mysql(&database)).unwrap();
         for _side_tables_exist in [false, true] {
             server.run("root", &from("1")).unwrap();
@@ -146,11 +166,14 @@ mod mysql {
     /// Only MariaDB has `RETURNING`, which needs the same privilege as this `SELECT`.
     #[test]
     fn the_writer_can_read_generated_values() {
-        let (server, (folder, database)) = (MariaDb::shared(), fresh());
+        let server = MariaDb::shared();
+        let (folder, database) = fresh();
         folder.ok(&["migrate"]);
+
         let [writer, relay] = ["w", "r"].map(|prefix| format!("{prefix}_{database}"));
         let grants = folder.ok(&["migrate", "--print", "--roles", &format!("{writer},{relay}")]).stdout;
         server.run("root", &format!("CREATE USER {writer}, {relay}; {grants}")).unwrap();
+
         let insert = format!(
             "INSERT INTO {database}.outbox (aggregate_type, aggregate_id, event_type) VALUES ('order', '1', 'placed');
              SELECT id FROM {database}.outbox"
