@@ -16,7 +16,8 @@ fn problems(overview: &Value) -> Vec<&str> {
 }
 
 fn an_operator_repairs_events_without_the_command_line(outbox: &Outbox) {
-    let (folder, receiver) = (&outbox.folder, Receiver::start());
+    let folder = &outbox.folder;
+    let receiver = Receiver::start();
     outbox.configure(&format!("[stream.main]\n{}", receiver.stream_keys()));
     let dashboard = folder.start(&["dashboard", "--listen", "127.0.0.1:0"]);
     let api = Client::of(&dashboard);
@@ -24,26 +25,30 @@ fn an_operator_repairs_events_without_the_command_line(outbox: &Outbox) {
     assert_eq!(problems(&api.get("overview")), ["unstarted"]);
 
     let publish = |id: &str, payload: &str| {
-        folder
-            .ok(&["publish", "order", id, "order.placed", payload, "--header", &format!("correlation_id=c {id}")])
-            .stdout
+        let header = format!("correlation_id=c {id}");
+        folder.ok(&["publish", "order", id, "order.placed", payload, "--header", &header]).stdout
     };
     let relay = folder.leading_relay();
     let first = publish("1", "\"13 private\"");
     publish("2", "13");
     publish("3", "3");
     until("two events are dead", || api.get("overview")["streams"][0]["shards"][0]["dead"] == 2);
-    until("only that is a problem", || problems(&api.get("overview")) == ["dead"]);
+    until("the dead events are the only problem", || problems(&api.get("overview")) == ["dead"]);
+
     let points = api.get("series")["points"].as_array().unwrap().clone();
     let measures = Vec::from_iter(points.iter().map(|point| &point["streams"]["main"]));
     assert!(measures.iter().any(|m| m["rate"].as_f64() > Some(0.0) && m["latency_s"].is_number()), "{measures:?}");
     assert_eq!(api.get(&format!("series?after={}", i64::MAX))["points"], json!([]));
 
     let found = api.get("events?header=correlation_id%3Dc+1&state=dead,retry&since=1h");
-    assert_eq!((&found["events"][0]["event_id"], &found["events"][1]), (&first.trim().into(), &Value::Null));
+    assert_eq!(found["events"][0]["event_id"], first.trim());
+    assert_eq!(found["events"][1], Value::Null);
     assert_eq!(api.get("events?limit=2")["has_more"], true);
+
     let event = api.get(&format!("events/{}", first.trim()));
-    assert_eq!((&event["payload_hidden"], event["failures"].as_array().unwrap().len()), (&true.into(), 2));
+    assert_eq!(event["payload_hidden"], true);
+    assert_eq!(event["failures"].as_array().unwrap().len(), 2);
+
     let group = api.get("dead-letters")["groups"][0].take();
     assert_eq!(group["count"], 2);
     let everything = format!("{found}{event}{group}{}", api.get("overview"));
@@ -55,21 +60,26 @@ fn an_operator_repairs_events_without_the_command_line(outbox: &Outbox) {
     api.post("operations/discard?state=dead", &json!({ "expected": 1 }), 409);
     api.post("operations/discard", &json!({ "expected": 2 }), 400);
     api.post(&retry, &json!({}), 400);
+
     assert_eq!(api.post("streams/main/pause", &json!({ "operator": "ada" }), 200)["paused"], true);
     assert!(problems(&api.get("overview")).contains(&"paused"));
     api.post("streams/mian/pause", &json!({}), 422);
+
     receiver.fix();
     assert_eq!(api.post(&retry, &json!({ "expected": 1, "reason": "fixed" }), 200)["changed"], 1);
     api.post("streams/main/resume", &json!({}), 200);
     api.post("operations/discard?aggregate=order/2", &json!({ "expected": 1 }), 200);
     api.post("operations/replay?aggregate=order/3&rate=10", &json!({ "expected": 1 }), 200);
     until("the retry and the replay arrive", || receiver.accepted().len() >= 3);
+
     let log = api.get("operations")["operations"].take();
     assert_eq!([0, 1, 2, 3, 4].map(|n| log[n]["verb"].clone()), ["replay", "discard", "resume", "retry", "pause"]);
-    assert_eq!((&log[3]["why"], &log[4]["who"]), (&"fixed".into(), &"ada (dashboard)".into()));
-    until("all is well", || api.get("overview")["health"] == "ok");
+    assert_eq!(log[3]["why"], "fixed");
+    assert_eq!(log[4]["who"], "ada (dashboard)");
+
+    until("the stream is healthy", || api.get("overview")["health"] == "ok");
     relay.stop();
-    until("the relay is missed", || problems(&api.get("overview")) == ["unowned"]);
+    until("the stream has no relay", || problems(&api.get("overview")) == ["unowned"]);
     dashboard.stop();
 }
 
@@ -78,6 +88,7 @@ fn a_request_that_is_not_understood_is_refused() {
     let outbox = Outbox::sqlite();
     let dashboard = outbox.folder.start(&["dashboard", "--listen", "127.0.0.1:0"]);
     let api = Client::of(&dashboard);
+
     for query in [
         "aggregat=order",
         "type=",
@@ -92,6 +103,7 @@ fn a_request_that_is_not_understood_is_refused() {
         api.call("GET", &format!("events?{query}"), "", 400);
         api.post(&format!("operations/retry?{query}"), &json!({ "expected": 9 }), 400);
     }
+
     api.call("GET", &format!("events/{}", uuid::Uuid::nil()), "", 404);
     api.call("GET", "operations/delete", "", 404);
     api.call("POST", "streams/main/pause", "{", 400);
@@ -104,6 +116,7 @@ fn a_missing_outbox_is_explained() {
     let (folder, _) = crate::support::postgres::fresh();
     let dashboard = folder.start(&["dashboard", "--listen", "127.0.0.1:0"]);
     let api = Client::of(&dashboard);
+
     assert_eq!(problems(&api.get("overview")), ["database"]);
     assert!(api.call("GET", "events", "", 422).to_string().contains("postbox migrate"));
 }
@@ -114,10 +127,12 @@ fn the_demo_has_failures_that_a_retry_repairs() {
     let relay = folder.relay(&["--demo"]);
     let api = Client::of(&relay);
     assert!(relay.stderr.wait_for("fail on purpose").contains(&api.address));
+
     until("the invoices are dead", || api.get("operations/retry?state=dead")["total"] == 3);
     assert_eq!(api.get("dead-letters")["groups"].as_array().unwrap().len(), 2);
     let id = api.get("events?header=correlation_id=checkout-1&state=dead")["events"][0]["event_id"].take();
     assert!(api.get(&format!("events/{}", id.as_str().unwrap()))["payload"].as_str().unwrap().contains("Ada"));
+
     api.post("operations/retry", &json!({ "expected": 3 }), 200);
     relay.stdout.wait_until(|lines| lines.iter().filter(|line| line.contains("invoice.requested")).count() == 3);
     relay.stop();

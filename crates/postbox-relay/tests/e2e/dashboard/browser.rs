@@ -36,27 +36,23 @@ pub(crate) fn tests_of(name: &str, dashboard: &Running) -> Command {
 #[test]
 fn the_on_call_story_in_chromium() {
     // The relay notices each operation at its next renewal.
-    let (outbox, receiver) = (Outbox::postgres().with_short_lease(), Receiver::start());
+    let outbox = Outbox::postgres().with_short_lease();
+    let receiver = Receiver::start();
     outbox.configure(&format!(
         "[dashboard]\nlisten = '127.0.0.1:0'\npayloads = true\n{}\n[stream.main]\n{}",
         tokens(),
         receiver.stream_keys()
     ));
+
     let publish = |aggregate: &str, event_type: &str, payload: &str, correlation_id: &str| {
-        outbox.folder.ok(&[
-            "publish",
-            "order",
-            aggregate,
-            event_type,
-            payload,
-            "--header",
-            &format!("correlation_id={correlation_id}"),
-        ]);
+        let header = format!("correlation_id={correlation_id}");
+        outbox.folder.ok(&["publish", "order", aggregate, event_type, payload, "--header", &header]);
     };
     publish("41", "order.placed", r#"{"total": 5}"#, "checkout-41");
     publish("42", "invoice.requested", r#"{"total": 13, "customer": 9007199254740993}"#, "checkout-42");
     publish("43", "invoice.requested", r#"{"total": 13}"#, "checkout-43");
     publish(MARKUP, MARKUP, &format!("\"13 {MARKUP}\""), MARKUP);
+
     let relay = outbox.folder.leading_relay();
     outbox.wait_for("dead", 3);
 

@@ -1,9 +1,11 @@
-//! The guards that SECURITY.md promises.
+//! The dashboard's guards that SECURITY.md promises: tokens, allowed hosts and origins, size limits and query timeouts.
 
 use super::{Client, READ_TOKEN, TOKEN, tokens};
-use crate::support::harness::Folder;
+use crate::support::harness::{Folder, Running, eventually};
+use crate::support::lease;
 use crate::support::outbox::Outbox;
 use crate::support::postgres::execute;
+use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
 
 const PAUSE: &str = "POST /api/v1/streams/main/pause";
 
@@ -17,8 +19,10 @@ fn only_loopback_goes_without_a_token() {
     ] {
         Folder::with_config(&format!("[dashboard]\n{keys}")).run_relay(&[]).failed_with(2, &[words]);
     }
+
     let printed = Folder::with_config(&format!("[dashboard]\n{}", tokens())).ok(&["config", "print"]).stdout;
     assert!(printed.contains("read_token") && !printed.contains(TOKEN) && !printed.contains(READ_TOKEN), "{printed}");
+
     let folder = Folder::new();
     assert!(!folder.leading_relay().stderr.text().contains("dashboard"), "a relay serves it only when configured");
 }
@@ -29,15 +33,22 @@ fn tokens_hosts_origins_and_sizes_are_checked() {
     outbox.configure(&format!("[dashboard]\nlisten = '127.0.0.1:0'\nhosts = ['postbox.example']\n{}", tokens()));
     let relay = outbox.folder.leading_relay();
     let client = Client::of(&relay);
-    let (full, read) = (format!("Bearer {TOKEN}"), format!("Bearer {READ_TOKEN}"));
-    let (full, read, events) = (("authorization", &*full), ("authorization", &*read), "GET /api/v1/events");
-    let (own, long) = (format!("http://{}", client.address), format!("{events}?type={}", "x".repeat(9_000)));
+
+    let full_bearer = format!("Bearer {TOKEN}");
+    let read_bearer = format!("Bearer {READ_TOKEN}");
+    let full = ("authorization", &*full_bearer);
+    let read = ("authorization", &*read_bearer);
+    let truncated = ("authorization", &full_bearer[..full_bearer.len() - 1]);
+    let events = "GET /api/v1/events";
+    let own_origin = format!("http://{}", client.address);
+    let too_long = format!("{events}?type={}", "x".repeat(9_000));
+
     for (request, headers, status) in [
         ("GET /", &[][..], 200),
         ("GET /api/v1/openapi.json", &[], 200),
         ("GET /package.json", &[full], 404),
         (events, &[], 401),
-        (events, &[("authorization", &full.1[..full.1.len() - 1])], 401),
+        (events, &[truncated], 401),
         (PAUSE, &[], 401),
         (events, &[read], 200),
         (PAUSE, &[read], 403),
@@ -46,20 +57,19 @@ fn tokens_hosts_origins_and_sizes_are_checked() {
         (events, &[full, ("host", "localhost.other.example:80")], 421),
         (events, &[full, ("host", "Postbox.example:443")], 200),
         (events, &[full, ("host", "[::1]:7677")], 200),
-        (events, &[full, ("origin", &own)], 200),
+        (events, &[full, ("origin", &own_origin)], 200),
         (PAUSE, &[full, ("origin", "http://other.example")], 403),
         (PAUSE, &[full, ("origin", "null")], 403),
         (PAUSE, &[full, ("sec-fetch-site", "same-site")], 403),
         (PAUSE, &[full, ("content-type", "text/plain")], 415),
-        (&long, &[full], 414),
+        (&too_long, &[full], 414),
     ] {
         let response = client.send(request, headers, if request.starts_with("POST") { "{}" } else { "" });
         assert_eq!(response.status, status, "{request} {headers:?}: {}", response.body);
-        assert!(
-            response.head.contains("content-security-policy: default-src 'none'")
-                && !response.head.contains("access-control")
-        );
+        assert!(response.head.contains("content-security-policy: default-src 'none'"));
+        assert!(!response.head.contains("access-control"));
     }
+
     assert_eq!(client.send(PAUSE, &[full], &" ".repeat(17_000)).status, 413);
     assert!(outbox.folder.json(&["status", "--json"])[0]["paused"].is_null());
     assert_eq!(client.send(PAUSE, &[full], "{}").status, 200);
@@ -72,18 +82,20 @@ fn blocked_queries_time_out_and_the_relay_keeps_its_lease() {
     // The test waits for renewals, so it uses the default lease.
     outbox.configure("relay.lease = '10s'\n[dashboard]\nlisten = '127.0.0.1:0'\nquery_timeout = '1s'");
     let mut command = outbox.folder.command(&["relay"]);
-    let relay =
-        crate::support::harness::Running::new(command.env_remove(crate::support::lease::VARIABLE).spawn().unwrap());
+    let relay = Running::new(command.env_remove(lease::VARIABLE).spawn().unwrap());
     let client = Client::of(&relay);
     relay.stdout.wait_for(&outbox.publish("before"));
+
     // Searches wait for this lock, and lease renewals do not.
     execute(database, &format!("BEGIN; LOCK postbox.outbox; PREPARE TRANSACTION '{database}'"));
     let lease_end = || outbox.number("SELECT extract(epoch FROM max(until))::bigint FROM postbox.lease");
-    let (first_end, is_renewed) = (lease_end(), std::sync::atomic::AtomicBool::new(false));
+    let first_end = lease_end();
+    let is_renewed = AtomicBool::new(false);
+
     std::thread::scope(|scope| {
         for _ in 0..80 {
             scope.spawn(|| {
-                while !is_renewed.load(std::sync::atomic::Ordering::SeqCst) {
+                while !is_renewed.load(SeqCst) {
                     let response = client.send("GET /api/v1/events?aggregate=order/1", &[], "");
                     assert!([503, 504].contains(&response.status), "{}", response.body);
                     // A 503 comes at once, and 80 clients without a pause would starve the relay.
@@ -91,12 +103,15 @@ fn blocked_queries_time_out_and_the_relay_keeps_its_lease() {
                 }
             });
         }
-        let was_renewed = crate::support::harness::eventually(|| lease_end() > first_end + 3);
-        is_renewed.store(true, std::sync::atomic::Ordering::SeqCst);
+
+        let was_renewed = eventually(|| lease_end() > first_end + 3);
+        is_renewed.store(true, SeqCst);
         assert!(was_renewed);
     });
+
     execute(database, &format!("COMMIT PREPARED '{database}'"));
     relay.stdout.wait_for(&outbox.publish("after"));
+
     // The relay's own reads wait for the lock too. On a slow machine one times out, which begins a new term.
     let count = |text: &str| relay.stderr.text().matches(text).count();
     assert_eq!(count("lease acquired"), 1 + count("could not read events: canceling statement due to lock timeout"));

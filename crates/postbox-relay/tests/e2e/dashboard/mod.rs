@@ -32,7 +32,8 @@ struct Response {
 impl Client {
     fn of(process: &Running) -> Client {
         let line = process.stderr.wait_for("dashboard: http://");
-        Client { address: line.split_once("http://").unwrap().1.split('/').next().unwrap().into() }
+        let (_, url) = line.split_once("http://").unwrap();
+        Client { address: url.split('/').next().unwrap().into() }
     }
 
     /// Sends `request`, such as `GET /`. The headers replace the default host and content type.
@@ -41,9 +42,12 @@ impl Client {
         let defaults = [("host", &*self.address), ("content-type", "application/json"), ("content-length", &length)];
         let all = std::collections::BTreeMap::from_iter(defaults.iter().chain(headers).copied());
         let headers = String::from_iter(all.iter().map(|(name, value)| format!("{name}: {value}\r\n")));
-        let (mut stream, mut text) = (TcpStream::connect(&self.address).unwrap(), String::new());
+
+        let mut stream = TcpStream::connect(&self.address).unwrap();
         stream.set_read_timeout(Some(DEADLINE)).unwrap();
         stream.write_all(format!("{request} HTTP/1.1\r\n{headers}\r\n{body}").as_bytes()).unwrap();
+
+        let mut text = String::new();
         // A server that refuses a body without reading it resets the connection after its response.
         let _ = stream.read_to_string(&mut text);
         let (head, body) = text.split_once("\r\n\r\n").unwrap();
@@ -54,6 +58,7 @@ impl Client {
     fn call(&self, method: &str, path: &str, body: &str, status: u16) -> Value {
         let response = self.send(&format!("{method} /api/v1/{path}"), &[], body);
         assert_eq!(response.status, status, "{method} {path}: {}", response.body);
+
         let body = response.body.parse().unwrap();
         assert_documented(&method.to_lowercase(), path, status, &body);
         body
@@ -68,6 +73,7 @@ impl Client {
     }
 }
 
+/// Asserts that a response's body matches the schema that the OpenAPI document gives for its route and status.
 pub(crate) fn assert_documented(method: &str, path: &str, status: u16, body: &Value) {
     let mut document: Value = OPENAPI.parse().unwrap();
     let segments = Vec::from_iter(path.split('?').next().unwrap().split('/'));
@@ -76,9 +82,12 @@ pub(crate) fn assert_documented(method: &str, path: &str, status: u16, body: &Va
         parts.len() == segments.len()
             && parts.iter().zip(&segments).all(|(part, given)| part == given || part.starts_with('{'))
     };
+
     let (_, route) = document["paths"].as_object().unwrap().iter().find(|(template, _)| matches(template)).unwrap();
     let response =
         route[method]["responses"].get(status.to_string()).unwrap_or(&document["components"]["responses"]["Error"]);
+
+    // With this reference at its root, the whole document serves as the response's schema.
     document["$ref"] = response["content"]["application/json"]["schema"]["$ref"].clone();
     forbid_other_fields(&mut document);
     jsonschema::validate(&document, body)
@@ -91,8 +100,16 @@ fn forbid_other_fields(schema: &mut Value) {
         schema["additionalProperties"] = json!(false);
     }
     match schema {
-        Value::Object(fields) => fields.values_mut().for_each(forbid_other_fields),
-        Value::Array(items) => items.iter_mut().for_each(forbid_other_fields),
+        Value::Object(fields) => {
+            for field in fields.values_mut() {
+                forbid_other_fields(field);
+            }
+        }
+        Value::Array(items) => {
+            for item in items {
+                forbid_other_fields(item);
+            }
+        }
         _ => {}
     }
 }

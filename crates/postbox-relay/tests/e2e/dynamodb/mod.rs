@@ -12,6 +12,7 @@ use serde_json::Value;
 /// Events of any other type are dead.
 const ONLY_ORDERS: &str = "routes = [{ event_type = \"order.*\", topic = \"orders\" }]\n";
 
+/// A service's outbox table, and the folder in which `postbox` runs.
 struct Shop {
     folder: Folder,
     table: String,
@@ -25,6 +26,7 @@ impl Shop {
             .env("DATABASE_URL", &format!("mysql://127.0.0.1:{port}/other"))
             .env(lease::VARIABLE, lease::LONG);
         let folder = aws::environment().iter().fold(folder, |folder, (name, value)| folder.env(name, value));
+
         let shop = Shop { folder, table: format!("outbox-{}", uuid::Uuid::now_v7()) };
         shop.configure("main", stream);
         shop
@@ -50,7 +52,9 @@ impl Shop {
 
     /// Returns the event's id.
     fn put(&self, outbox: &Outbox, event: &Event) -> String {
-        let (client, put) = (DynamoDbLocal::shared().unwrap().client(), outbox.put(event).unwrap());
+        let client = DynamoDbLocal::shared().unwrap().client();
+        let put = outbox.put(event).unwrap();
+
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
         assert!(runtime.block_on(transact(&client, vec![put])).unwrap());
         event.id().to_string()
@@ -69,18 +73,21 @@ impl Shop {
     }
 }
 
-fn printed(relay: &Running, id: &str) -> usize {
+/// Waits until the relay prints a line with `id`, and returns that line's index.
+fn printed_position(relay: &Running, id: &str) -> usize {
     relay.stdout.wait_for(id);
     relay.stdout.all().iter().position(|line| line.contains(id)).unwrap()
 }
 
 #[test]
 fn the_example_is_delivered_in_order() {
-    let (shop, orders) = (Shop::new(""), Shop::migrated("")); // any table with the key `pk` can hold the orders
+    let shop = Shop::new("");
+    let orders = Shop::migrated(""); // any table with the key `pk` can hold the orders
     shop.folder.run_relay(&[]).failed_with(1, &["postbox migrate"]);
     assert!(shop.folder.run(&["check"]).stdout.contains("does not exist"));
     assert!(shop.folder.ok(&["migrate"]).stderr.contains("created"));
     assert!(shop.folder.ok(&["migrate"]).stderr.contains("nothing to do"));
+
     let example = std::env::current_exe().unwrap().ancestors().nth(2).unwrap().join("examples/dynamodb_orders");
     let mut example = std::process::Command::new(example);
     example.args([&orders.table, &shop.table, "42"]).env_clear().envs(aws::environment());
@@ -90,11 +97,13 @@ fn the_example_is_delivered_in_order() {
     assert!(!example.output().unwrap().status.success(), "the sequence numbers must increase");
 
     let relay = shop.folder.leading_relay();
-    assert_eq!([printed(&relay, "order.placed"), printed(&relay, "order.paid")], [0, 1]);
+    assert_eq!([printed_position(&relay, "order.placed"), printed_position(&relay, "order.paid")], [0, 1]);
     assert!(relay.stderr.text().contains(&format!("from dynamodb:{}", shop.table)));
+
     assert!(shop.folder.ok(&["check"]).stdout.contains("all 1 sampled items are keyed by their aggregate"));
     shop.put(&Outbox::item_per_event(&shop.table), &Event::new("order", "1", "order.placed"));
     assert!(shop.folder.ok(&["check"]).stdout.contains("1 of 2 sampled items are keyed by their event"));
+
     relay.stop();
     assert!(!shop.folder.file("postbox.db").exists());
     assert!(!shop.folder.ok(&["config", "print"]).stdout.contains("mysql"));
@@ -107,16 +116,20 @@ fn a_standby_takes_over_and_status_follows() {
     let first = shop.folder.leading_relay();
     let standby = shop.folder.relay(&[]);
     standby.stderr.wait_for("standing by");
+
     first.stdout.wait_for(&shop.publish("1", "order.placed"));
     shop.wait_for("pending", 0);
+
     first.signal("KILL");
-    assert_eq!(printed(&standby, &shop.publish("1", "order.paid")), 0);
+    assert_eq!(printed_position(&standby, &shop.publish("1", "order.paid")), 0);
     standby.stop();
 
     shop.publish("1", "order.shipped");
     let status = shop.status();
-    assert_eq!((&status["pending"], &status["pending_is_estimate"]), (&1.into(), &true.into()));
+    assert_eq!(status["pending"], 1);
+    assert_eq!(status["pending_is_estimate"], true);
     assert!(status["owner"].is_null() && status["oldest_pending_s"].is_number(), "{status}");
+
     shop.configure("renamed", "");
     shop.folder.ok(&["retire", "main", "--yes"]);
     assert!(shop.status().is_null());
@@ -126,7 +139,9 @@ fn a_standby_takes_over_and_status_follows() {
 fn dead_events_can_be_inspected_retried_and_discarded() {
     // The running relay notices a discard at its next renewal.
     let shop = Shop::migrated(&format!("dead = \"block\"\ndead_topic = \"letters\"\n{ONLY_ORDERS}")).with_short_lease();
-    let (folder, relay) = (&shop.folder, shop.folder.leading_relay());
+    let folder = &shop.folder;
+    let relay = folder.leading_relay();
+
     let [dead, behind] = ["invoice.sent", "order.paid"].map(|kind| shop.publish("1", kind));
     let [unwanted, freed] = ["invoice.void", "order.paid"].map(|kind| shop.publish("2", kind));
     assert!(relay.stdout.wait_for(&dead).contains("dead-reason"));
@@ -134,6 +149,7 @@ fn dead_events_can_be_inspected_retried_and_discarded() {
     until("the metric counts both", || {
         metrics(&address(&relay)).iter().any(|(name, value)| name.starts_with("postbox_dead_events") && *value == 2.0)
     });
+
     assert_eq!(folder.json(&["events", "list", "--state", "dead", "--type", "*.sent", "--json"])[0]["event_id"], dead);
     assert!(folder.ok(&["events", "list"]).stderr.contains("only events that it has stored"));
     assert_eq!(folder.json(&["events", "show", &dead, "--json"])["payload"], "[7]");
@@ -143,6 +159,7 @@ fn dead_events_can_be_inspected_retried_and_discarded() {
     relay.stdout.wait_for(&freed);
     assert_eq!(folder.json(&["events", "log", "--json"])[0]["verb"], "discard");
     relay.stop();
+
     folder.run(&["trace", &freed]).failed_with(1, &["is unknown", "only held events"]);
     folder.run(&["events", "list", "--state", "published"]).failed_with(1, &["only held events"]);
     folder.run(&["events", "replay", &freed, "--yes"]).failed_with(1, &["replay is not supported"]);
@@ -150,7 +167,7 @@ fn dead_events_can_be_inspected_retried_and_discarded() {
     shop.configure("main", "dead = \"block\"\n");
     folder.ok(&["events", "retry", "--yes"]);
     let relay = folder.leading_relay();
-    assert!(printed(&relay, &dead) < printed(&relay, &behind));
+    assert!(printed_position(&relay, &dead) < printed_position(&relay, &behind));
     relay.stop();
 }
 
@@ -158,10 +175,12 @@ fn dead_events_can_be_inspected_retried_and_discarded() {
 fn an_oversized_event_halts_the_stream_and_keeps_its_payload() {
     let shop = Shop::migrated("dead = \"halt\"\nevent_bytes_max = \"1KB\"\n");
     let relay = shop.folder.leading_relay();
+
     let event = Event::new("order", "1", "order.placed").json(&"x".repeat(5_000)).unwrap();
     let large = shop.put(&Outbox::item_per_event(&shop.table), &event);
     not_ready(&relay, "halted", &["postbox events"]);
     until("the lease is free", || shop.status()["owner"].is_null());
+
     let later = shop.publish("2", "order.placed");
     assert_eq!(shop.status()["pending"], 1);
     shop.folder.ok(&["events", "discard", &large, "--yes"]);
@@ -192,6 +211,7 @@ fn an_operator_finds_and_repairs_an_event() {
     let receiver = crate::commands::on_call::Receiver::start();
     // A pause takes effect at the next renewal.
     let shop = Shop::migrated(&receiver.stream_keys()).with_short_lease();
+
     crate::commands::on_call::play(&shop.folder, &receiver, |aggregate, payload, correlation_id| {
         let event =
             Event::new("order", aggregate, "order.placed").json_text(payload).header("correlation_id", correlation_id);
@@ -203,26 +223,25 @@ fn an_operator_finds_and_repairs_an_event() {
 #[test]
 fn check_warns_about_a_global_table() {
     use axum::http::HeaderMap;
-    let (shop, runtime) = (Shop::migrated(""), tokio::runtime::Runtime::new().unwrap());
+
+    let shop = Shop::migrated("");
+    let runtime = tokio::runtime::Runtime::new().unwrap();
     assert!(!shop.folder.ok(&["check"]).stdout.contains("replicas"));
+
     let forward = async |headers: HeaderMap, body: String| {
         let _ = rustls::crypto::ring::default_provider().install_default();
         let client = reqwest::Client::builder().no_proxy().build().unwrap();
         let response =
             client.post(DynamoDbLocal::shared().unwrap().endpoint()).headers(headers).body(body).send().await.unwrap();
         let status = response.status();
-        (
-            status,
-            response
-                .text()
-                .await
-                .unwrap()
-                .replace(r#""Table":{"#, r#""Table":{"Replicas":[{"RegionName":"us-east-1"}],"#),
-        )
+        let text = response.text().await.unwrap();
+        (status, text.replace(r#""Table":{"#, r#""Table":{"Replicas":[{"RegionName":"us-east-1"}],"#))
     };
+
     let listener = runtime.block_on(tokio::net::TcpListener::bind("127.0.0.1:0")).unwrap();
     let endpoint = format!("http://{}", listener.local_addr().unwrap());
     runtime.spawn(axum::serve(listener, axum::Router::new().fallback(forward)).into_future());
+
     let check = shop.folder.env("POSTBOX__SOURCE__DYNAMODB__ENDPOINT", &endpoint).ok(&["check"]).stdout;
     assert!(check.contains("has replicas") && check.contains("item_per_event"), "{check}");
 }
@@ -234,8 +253,10 @@ fn a_single_run_delivers_and_an_erasure_removes_the_copies() {
         shop.publish(aggregate, kind);
     }
     crate::relay::once::once(&shop.folder, 3, 1);
+
     crate::commands::erase::erase_unpublished(&shop.folder, "order/1");
     assert_eq!(shop.folder.json(&["events", "list", "--json"]), serde_json::json!([]));
+
     shop.publish("1", "order.paid");
     crate::relay::once::once(&shop.folder, 0, 1);
 }

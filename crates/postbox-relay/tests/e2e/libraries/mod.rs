@@ -102,8 +102,13 @@ pub(crate) fn tasks(library: &str, arguments: &str) -> Command {
     toolchains::shell(&format!("'{CLIENTS}/{library}/tasks' {arguments}"))
 }
 
+/// The lock that serializes a library's builds. All Java builds share Maven's local repository.
+fn build_lock_name(library: &str) -> &str {
+    if library == "java" { "maven" } else { library }
+}
+
 pub(crate) fn prepare(library: &str) {
-    let _turn = postbox_testkit::lock(if library == "java" { "maven" } else { library });
+    let _lock = postbox_testkit::lock(build_lock_name(library));
     toolchains::run(&mut tasks(library, "prepare"));
 }
 
@@ -114,14 +119,16 @@ pub(crate) fn packages(library: &str) -> PathBuf {
     if let Some(built) = std::env::var_os("TEST_PACKAGES") {
         return built.into();
     }
-    let _turn = postbox_testkit::lock(&format!("packages-{library}"));
+
+    let _lock = postbox_testkit::lock(&format!("packages-{library}"));
     let folder = Path::new(env!("CARGO_TARGET_TMPDIR")).join("packages").join(library);
     let run = std::env::var("NEXTEST_RUN_ID").unwrap_or_else(|_| std::process::id().to_string());
+
     if !folder.join(&run).exists() {
         if folder.exists() {
             std::fs::remove_dir_all(&folder).unwrap();
         }
-        let _turn = postbox_testkit::lock(if library == "java" { "maven" } else { library });
+        let _lock = postbox_testkit::lock(build_lock_name(library));
         toolchains::run(&mut tasks(library, &format!("package '{}'", folder.display())));
         std::fs::write(folder.join(run), "").unwrap();
     }
@@ -177,7 +184,7 @@ fn run_with_databases(library: &str, test: &mut Command) {
         test.env("TEST_MONGODB_URL", postbox_testkit::brokers::mongodb::shared_database().unwrap());
     }
 
-    let _turn = postbox_testkit::lock(if library == "java" { "maven" } else { library });
+    let _lock = postbox_testkit::lock(build_lock_name(library));
     toolchains::run(test);
 }
 
@@ -188,9 +195,12 @@ fn the_schema_files_are_what_migrate_prints() {
     for (dialect, parts) in [("postgres", POSTGRES), ("mysql", MYSQL), ("sqlite", SQLITE)] {
         for part in parts {
             let mut arguments = vec!["migrate", part.name, "--print", "--dialect", dialect];
-            arguments.extend((dialect != "mysql").then_some("--no-transaction"));
-            let (printed, file) =
-                (Folder::new().ok(&arguments).stdout, format!("go/schema/{dialect}/{}.sql", part.name));
+            if dialect != "mysql" {
+                arguments.push("--no-transaction");
+            }
+            let printed = Folder::new().ok(&arguments).stdout;
+            let file = format!("go/schema/{dialect}/{}.sql", part.name);
+
             if std::env::var_os("UPDATE_DOCS").is_some() {
                 std::fs::write(Path::new(CLIENTS).join(&file), &printed).unwrap();
             }
@@ -202,8 +212,10 @@ fn the_schema_files_are_what_migrate_prints() {
 
 /// Installs a library's quick start outside the checkout.
 fn install(library: &str) -> Folder {
-    let (packages, folder) = (packages(library), Folder::new());
-    let _turn = (library == "java").then(|| postbox_testkit::lock("maven"));
+    let packages = packages(library);
+    let folder = Folder::new();
+
+    let _lock = (library == "java").then(|| postbox_testkit::lock("maven"));
     toolchains::run(&mut tasks(library, &format!("install '{}' '{}'", packages.display(), folder.path().display())));
     folder
 }
@@ -223,27 +235,35 @@ fn add_gates(database: &str, tables: &[&str]) {
 fn kill_at(database: &str, table: &str, start: impl Fn() -> Running) {
     execute(database, &format!("INSERT INTO gate VALUES ('{table}')"));
     let process = start();
+
     let waiting = "SELECT 1 FROM pg_stat_activity WHERE datname = current_database() AND wait_event = 'PgSleep'";
     until(&format!("a process writes to {table}"), || !execute(database, waiting).is_empty());
     process.kill();
     execute(database, "DELETE FROM gate");
 }
 
+/// Kills the publisher, the receiver, the relay and the worker in turn. Each order must still be billed exactly once.
 fn has_one_effect(publisher: &str, consumer: &str) {
-    let (publisher, consumer) = (install(publisher), install(consumer));
-    let ((outbox, shop), (queue, billing)) = (fresh(), fresh());
-    let (url, topic) = (redis::url(Redis::shared().unwrap().port), postbox_testkit::unique_name("order"));
+    let publisher = install(publisher);
+    let consumer = install(consumer);
+    let (outbox, shop) = fresh();
+    let (queue, billing) = fresh();
+
+    let url = redis::url(Redis::shared().unwrap().port);
+    let topic = postbox_testkit::unique_name("order");
     let lease = format!("relay.lease = '{}'", crate::support::lease::SHORT);
     let stream = format!("sink = 'redis'\nroutes = [{{ topic = '{topic}' }}]\nredis.url = '{url}'");
     std::fs::write(outbox.file("postbox.toml"), format!("{lease}\n[stream.main]\n{stream}")).unwrap();
     let receive = format!("from = 'redis'\ntopics = ['{topic}']\nredis.url = '{url}'");
     std::fs::write(queue.file("postbox.toml"), format!("{lease}\n[receive.billing]\n{receive}")).unwrap();
+
     outbox.ok(&["migrate"]);
     queue.ok(&["migrate"]);
     execute(&shop, "CREATE TABLE orders (id bigint PRIMARY KEY, total bigint)");
     execute(&billing, "CREATE TABLE invoices (order_id bigint, total bigint)");
     add_gates(&shop, &["postbox.outbox"]);
     add_gates(&billing, &["postbox.queue", "invoices"]);
+
     let program = |path: PathBuf, database: &str| {
         let mut command = Command::new(path);
         command.env("DATABASE_URL", Postgres::shared(PgVersion::installed()).url(database));
@@ -257,21 +277,23 @@ fn has_one_effect(publisher: &str, consumer: &str) {
     kill_at(&shop, "postbox.outbox", || place("1"));
     let _retried = place("1");
     placed(1);
+
     let relay = outbox.leading_relay();
     kill_at(&billing, "postbox.queue", || queue.start(&["receive"]));
     relay.kill();
     let _second = place("2");
     placed(2);
-    let _running = (outbox.relay(&[]), queue.start(&["receive"]));
+
+    let _running = [outbox.relay(&[]), queue.start(&["receive"])];
     kill_at(&billing, "invoices", bill);
     let _worker = bill();
+
     outbox.ok(&["events", "replay", "--since", "1h", "--yes"]);
     until("the replay is dropped and the queue is empty", || {
         let status = &queue.json(&["status", "--json"])[0];
-        status["received"] == 2
-            && status["duplicates"].as_u64() >= Some(1)
-            && status["pending"] == 0
-            && status["retry"] == 0
+        let has_dropped_replay = status["received"] == 2 && status["duplicates"].as_u64() >= Some(1);
+        let is_queue_empty = status["pending"] == 0 && status["retry"] == 0;
+        has_dropped_replay && is_queue_empty
     });
     let invoices = execute(&billing, "SELECT order_id || ':' || total FROM invoices ORDER BY 1");
     assert_eq!(invoices, [[Some("1:10".into())], [Some("2:10".into())]]);

@@ -30,6 +30,7 @@ fn run_until_interrupted(folder: &Folder, script: &str) {
     shell.args(["-ec", &format!("{setup}\nexec env {relay}")]).current_dir(folder.path());
     shell.env_clear().env("PATH", format!("{}:/usr/bin:/bin", programs.display()));
     shell.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped());
+
     let mut relay = Running::new(shell.spawn().unwrap());
     relay.stderr.wait_for("lease acquired");
     relay.signal("INT");
@@ -48,7 +49,10 @@ fn the_guides_sql_runs() {
             &url,
             "CREATE TABLE orders (id int, state text, total int); CREATE TABLE spent (customer text PRIMARY KEY, total int)",
         );
-        listings(page, "sql").iter().for_each(|sql| drop(psql(&folder, &url, sql)));
+
+        for sql in listings(page, "sql") {
+            psql(&folder, &url, sql);
+        }
     }
 }
 
@@ -82,20 +86,23 @@ fn the_guides_configurations_are_read() {
 }
 
 #[test]
-fn the_guides_commands_for_kept_events_work() {
+fn the_retention_commands_work() {
     let page = postbox_testkit::page("docs/operate/retention.md");
     let [replay, search] = &listings(page, "sh")[..] else { panic!("unexpected number of shell blocks") };
+
     let folder = Folder::new();
     folder.ok(&["migrate"]);
     folder.ok(&["publish", "order", "42", "order.placed", "{\"total\": 10}"]);
     let relay = folder.relay(&[]);
     relay.stdout.wait_for("order.placed");
     until("it is published", || folder.json(&["status", "--json"])[0]["pending"] == 0);
+
     for line in replay.lines() {
         assert_eq!(folder.shell(line).code, Some(0), "{line}");
     }
     relay.stdout.wait_until(|lines| lines.len() == 2);
     relay.stop();
+
     // A file in the archive's format.
     let archived = r#"{"aggregate_id":"42","payload":"{\"total\": 10}"}"#;
     folder.shell(&format!("mkdir 2026-12; echo '{archived}' | gzip > 2026-12/shop.jsonl.gz"));
@@ -103,26 +110,30 @@ fn the_guides_commands_for_kept_events_work() {
 }
 
 #[test]
-fn the_guides_tables_for_consumers_are_made() {
+fn the_inbox_commands_create_the_tables() {
     let page = postbox_testkit::page("docs/consume/inbox.md");
     let [postgres, mysql] = &listings(page, "sh")[..] else { panic!("unexpected number of shell blocks") };
+
     let ended = fresh().0.shell(postgres);
     assert_eq!(ended.code, Some(0), "{}", ended.stderr);
+
     let server = MariaDb::start().unwrap();
     let client = format!("mysql() {{ mariadb --no-defaults -h127.0.0.1 -P{} -uroot; }}", server.port());
     let ended = Folder::new().shell(&format!("{client}\n{mysql}"));
-    assert_eq!((ended.code, &*ended.stderr), (Some(0), ""));
+    assert_eq!(ended.code, Some(0), "{}", ended.stderr);
+    assert_eq!(ended.stderr, "");
     assert_eq!(server.run("root", "SELECT count(*) FROM postbox.inbox").unwrap(), "0");
 }
 
 #[test]
-fn the_guides_relays_run_until_a_signal_and_prometheus_reads_its_configuration() {
+fn the_relay_and_prometheus_listings_work() {
     let page = postbox_testkit::page("docs/operate/relay.md");
     let folder = Folder::new();
     for line in listings(page, "sh")[0].lines() {
         run_until_interrupted(&folder, line);
         assert!(folder.file("postbox.db").exists());
     }
+
     let monitoring = postbox_testkit::page("docs/operate/monitoring.md");
     std::fs::write(folder.file("prometheus.yml"), listings(monitoring, "yaml")[0]).unwrap();
     std::fs::write(folder.file("postbox.yml"), include_str!("../../../../../deploy/alerts/postbox.yml")).unwrap();
@@ -132,32 +143,37 @@ fn the_guides_relays_run_until_a_signal_and_prometheus_reads_its_configuration()
 
 /// Runs the setup commands that all examples share.
 #[test]
-fn the_examples_tables_and_relay_are_made_as_their_page_says() {
+fn the_examples_setup_creates_tables_and_runs_a_relay() {
     let page = postbox_testkit::page("examples/README.md");
     let (folder, database) = fresh();
     let topic = crate::kafka::topic_name();
     Kafka::shared().create_topic(&topic, 1, &[]).unwrap();
+
     let config = listings(page, "toml")[0].replace("localhost:9092", &Kafka::shared().bootstrap());
     std::fs::write(folder.file("postbox.toml"), config.replace("\"order\"", &format!("{topic:?}"))).unwrap();
     let folder = folder.env("POSTBOX__RECEIVE__BILLING__GROUP", &topic);
+
     let commands = listings(page, "sh")[0]
         .replace("postgres://localhost/shop", &Postgres::shared(PgVersion::installed()).url(&database));
     run_until_interrupted(&folder, &commands);
 }
 
 #[test]
-fn the_examples_calls_by_orms_publish_full_tier() {
+fn the_orm_examples_publish_full_tier() {
     let page = postbox_testkit::page("examples/README.md");
     let [drizzle, prisma] = &listings(page, "ts")[..] else { panic!("unexpected number of code blocks") };
     let (folder, database) = fresh();
     folder.ok(&["migrate"]);
+
     let write = |name: &str, text: &str| std::fs::write(folder.file(name), text).unwrap();
     write("package.json", r#"{"type": "module"}"#);
     write(
         "schema.prisma",
-        "generator client {\n  provider = \"prisma-client\"\n  output = \"./gen\"\n}\ndatasource db {\n  provider = \"postgresql\"\n}\n\
+        "generator client {\n  provider = \"prisma-client\"\n  output = \"./gen\"\n}\n\
+         datasource db {\n  provider = \"postgresql\"\n}\n\
          model Orders {\n  id Int @id\n}\n",
     );
+
     let data = "const [id, data] = [\"42\", { total: 10 }];\n";
     write(
         "drizzle.ts",
@@ -174,18 +190,18 @@ fn the_examples_calls_by_orms_publish_full_tier() {
          {data}{prisma}process.exit(0);\n"
         ),
     );
+
     let packages = "drizzle-orm@0.45 pg@8 prisma@7 @prisma/client@7 @prisma/adapter-pg@7 tsx@4";
     let run = format!(
-        "npm install --no-audit --no-fund --loglevel=error {packages} && npx prisma generate --schema schema.prisma && npx tsx drizzle.ts && npx tsx prisma.ts"
+        "npm install --no-audit --no-fund --loglevel=error {packages} && npx prisma generate --schema schema.prisma \
+         && npx tsx drizzle.ts && npx tsx prisma.ts"
     );
     let url = Postgres::shared(PgVersion::installed()).url(&database);
     let ended = Command::new("sh").args(["-c", &run]).current_dir(folder.path()).env("DATABASE_URL", url).output();
     let ended = ended.unwrap();
-    assert!(
-        ended.status.success(),
-        "{}{}",
-        String::from_utf8_lossy(&ended.stdout),
-        String::from_utf8_lossy(&ended.stderr)
-    );
+
+    let stdout = String::from_utf8_lossy(&ended.stdout);
+    let stderr = String::from_utf8_lossy(&ended.stderr);
+    assert!(ended.status.success(), "{stdout}{stderr}");
     assert_eq!(execute(&database, "SELECT count(*) FROM postbox.outbox"), [[Some("2".into())]]);
 }

@@ -28,26 +28,31 @@ fn follow_runbook(folder: &Folder, prefix: &str, name: &str) -> Exited {
 }
 
 /// An event without a route becomes dead, and is delivered after a route is added and the event is retried.
-fn dies_and_is_sent_again(folder: &Folder, policy: &str) {
+fn retry_dead_event(folder: &Folder, policy: &str) {
     configure(folder, policy, "");
     let relay = folder.leading_relay();
     let dead = folder.ok(&["publish", "order", "1", "invoice.sent", "1"]).stdout;
     let behind = folder.ok(&["publish", "order", "1", "order.paid", "2"]).stdout;
+
     let state = |id: &str| folder.json(&["trace", id.trim(), "--json"])[0]["state"].as_str().unwrap().to_owned();
-    until("it is dead", || state(&dead) == "dead");
-    let ends = if policy == "block" { "waiting" } else { "published" };
-    until("the next event follows the dead policy", || state(&behind) == ends);
+    until("the event is dead", || state(&dead) == "dead");
+    let state_behind = if policy == "block" { "waiting" } else { "published" };
+    until("the next event follows the dead policy", || state(&behind) == state_behind);
     let status = folder.ok(&["status"]).stdout;
     assert!(status.contains("main: last error: ") && status.contains("route"), "{status}");
     relay.stop();
+
     configure(folder, policy, ", { topic = \"t\" }");
     let done = follow_runbook(folder, "postbox events retry EVENT_ID", dead.trim());
     assert!(done.stderr.contains("retry: 1 event (1 dead)") && done.stdout.contains("done: 1 event"), "{done:?}");
+
     let relay = folder.leading_relay();
     until("both are settled", || state(&dead) == "published" && state(&behind) == "published");
     let stdout = relay.stdout.clone();
     relay.stop();
-    let (sent, expected) = (stdout.all(), if policy == "block" { vec![dead, behind] } else { vec![dead] });
+
+    let sent = stdout.all();
+    let expected = if policy == "block" { vec![dead, behind] } else { vec![dead] };
     assert_eq!(sent.len(), expected.len());
     assert!(sent.iter().zip(expected).all(|(line, id)| line.contains(id.trim())), "{sent:?}");
 }
@@ -55,14 +60,14 @@ fn dies_and_is_sent_again(folder: &Folder, policy: &str) {
 #[test]
 fn a_dead_event_is_sent_again_on_postgresql() {
     for policy in ["skip", "block"] {
-        dies_and_is_sent_again(&migrated().0, policy);
+        retry_dead_event(&migrated().0, policy);
     }
 }
 
 #[test]
 fn a_dead_event_is_sent_again_on_sqlite() {
     for policy in ["skip", "block"] {
-        dies_and_is_sent_again(&Folder::new(), policy);
+        retry_dead_event(&Folder::new(), policy);
     }
 }
 
@@ -74,6 +79,7 @@ fn correct_payload(folder: &Folder, run_sql: impl Fn(&str)) {
     let id = published.stdout.trim();
     let is_in = |state: &str| folder.json(&["trace", id, "--json"])[0]["state"] == state;
     until("the event is dead", || is_in("dead"));
+
     run_sql(&runbook_line("sql", "UPDATE postbox.outbox", id));
     follow_runbook(folder, "postbox events retry EVENT_ID", id);
     relay.stdout.wait_for("\"total\"");
@@ -97,7 +103,7 @@ fn a_corrected_payload_is_delivered_on_sqlite() {
 }
 
 #[test]
-fn skip_frees_the_keys_that_dead_events_blocked() {
+fn the_skip_policy_unblocks_aggregates() {
     let folder = Folder::new();
     configure(&folder, "block", "");
     let relay = folder.leading_relay();
@@ -105,6 +111,7 @@ fn skip_frees_the_keys_that_dead_events_blocked() {
     let behind = folder.ok(&["publish", "order", "1", "order.paid", "2"]).stdout;
     until("one waits behind the dead one", || folder.json(&["status", "--json"])[0]["waiting"] == 1);
     relay.stop();
+
     configure(&folder, "skip", "");
     let relay = folder.leading_relay();
     relay.stdout.wait_for(behind.trim());
@@ -112,7 +119,7 @@ fn skip_frees_the_keys_that_dead_events_blocked() {
 }
 
 #[test]
-fn a_retired_stream_is_gone_and_the_others_go_on() {
+fn retiring_a_stream_leaves_the_others() {
     for folder in [migrated().0, Folder::new()] {
         let streams = || -> Vec<String> {
             let status = folder.json(&["status", "--json"]);
@@ -121,6 +128,7 @@ fn a_retired_stream_is_gone_and_the_others_go_on() {
         folder.ok(&["migrate"]);
         let dead = folder.ok(&["publish", "order", "2", "invoice.sent", "1"]).stdout;
         let id = folder.ok(&["publish", "order", "1", "order.placed", "1"]).stdout;
+
         let configure = |stream| {
             let routes = "routes = [{ event_type = \"order.*\", topic = \"t\" }]";
             let text = format!("[stream.{stream}]\nsink = \"stdout\"\n{routes}\n");
@@ -136,18 +144,22 @@ fn a_retired_stream_is_gone_and_the_others_go_on() {
             configure(stream);
             relay.stop();
         }
+
         assert_eq!(streams(), ["main", "old"]);
         let check = folder.run(&["check"]);
         assert!(check.code == Some(3) && check.stdout.contains("postbox retire old"), "{}", check.stdout);
+
         let discard = "postbox events discard --stream old --state dead,retry,waiting,delayed";
         folder.run(&["retire", "old", "--yes"]).failed_with(1, &["never sent (1)", discard]);
         assert_eq!(folder.shell(&format!("{discard} --yes")).code, Some(0));
         assert_eq!(folder.json(&["trace", dead.trim(), "--json"]).as_array().unwrap().len(), 2);
+
         folder.run(&["retire", "old"]).failed_with(2, &["0 events pending", "--yes"]);
         folder.run(&["retire", "odl", "--yes"]).failed_with(1, &["no stream odl"]);
         follow_runbook(&folder, "postbox retire", "old");
         assert_eq!(streams(), ["main"]);
         folder.ok(&["check"]);
+
         let relay = folder.leading_relay();
         let next = folder.ok(&["publish", "order", "1", "order.paid", "2"]).stdout;
         relay.stdout.wait_for(next.trim());
@@ -156,31 +168,36 @@ fn a_retired_stream_is_gone_and_the_others_go_on() {
 }
 
 #[test]
-fn a_copied_database_goes_on_after_a_rebase() {
+fn a_copied_database_continues_after_a_rebase() {
     let (folder, database) = migrated();
     let before = folder.ok(&["publish", "order", "1", "order.placed", "1"]).stdout;
     let relay = folder.leading_relay();
     relay.stdout.wait_for(before.trim());
     relay.stop();
-    let waits = folder.ok(&["publish", "order", "1", "order.paid", "2"]).stdout;
+
+    let pending = folder.ok(&["publish", "order", "1", "order.paid", "2"]).stdout;
     folder.run(&["rebase", "--yes"]).failed_with(0, &["nothing to do"]);
+
     let server = Postgres::shared(PgVersion::installed());
     let copy = format!("{database}_copy");
     until("nobody is connected to the original", || {
         server.execute("postgres", &format!("CREATE DATABASE {copy} TEMPLATE {database}")).is_ok()
     });
+
     let folder = Folder::new().env("DATABASE_URL", &server.url(&copy));
     refused(&folder, &["is a copy", "postbox rebase"]);
     folder.run(&["rebase"]).failed_with(2, &["--yes", "publish the same events"]);
     assert!(follow_runbook(&folder, "postbox rebase", "").stderr.contains("1 events were pending"));
+
     let relay = folder.leading_relay();
-    relay.stdout.wait_for(waits.trim());
+    relay.stdout.wait_for(pending.trim());
     let next = folder.ok(&["publish", "order", "1", "order.sent", "3"]).stdout;
     relay.stdout.wait_for(next.trim());
     let stdout = relay.stdout.clone();
     relay.stop();
+
     assert_eq!(stdout.all().len(), 2, "expected no duplicates: {}", stdout.text());
-    for id in [&before, &waits, &next] {
+    for id in [&before, &pending, &next] {
         assert_eq!(folder.json(&["trace", id.trim(), "--json"])[0]["state"], "published");
     }
     folder.ok(&["check"]);

@@ -23,20 +23,24 @@ fn documented_limits_match_the_default_configuration() {
     let section = page(LIMITS).split("\n## ").find(|section| section.contains("`relay.lease`")).unwrap();
     let rows: Vec<&str> = section.lines().filter(|line| line.starts_with("| ")).skip(1).collect();
     assert!(!rows.is_empty());
+
     for row in rows {
         let cells: Vec<&str> = row.split(" | ").collect();
+        let documented = cells[1];
         let mut path = cells[2].trim_matches('`').rsplit('.');
         let key = path.next().unwrap();
+
         // Several sinks have keys of the same name.
         let table = path.next().and_then(|table| defaults.find(&format!("[stream.main.{table}]\n")));
         let defaults = &defaults[table.unwrap_or(0)..];
         let assignment = format!("{key} = ");
         let line = defaults.lines().find(|line| line.trim_start_matches("# ").starts_with(&assignment)).expect(row);
-        if cells[1] == "none" {
+
+        if documented == "none" {
             assert!(line.starts_with('#'), "{key} has a default: {line}");
         } else {
             let value = line.split_once(" = ").unwrap().1.split_whitespace().next().unwrap();
-            assert_eq!(cells[1].replace(',', ""), value.trim_matches('"'), "{key}");
+            assert_eq!(documented.replace(',', ""), value.trim_matches('"'), "{key}");
         }
     }
 }

@@ -28,11 +28,15 @@ fn receiver() -> u16 {
 }
 
 fn answer(mut stream: TcpStream) -> std::io::Result<()> {
-    let (mut reader, mut head) = (BufReader::new(stream.try_clone()?), String::new());
-    while reader.read_line(&mut head)? > 2 {}
+    let mut reader = BufReader::new(stream.try_clone()?);
+    let mut head = String::new();
+    // An empty line ends the head.
+    while reader.read_line(&mut head)? > "\r\n".len() {}
+
     let length = head.to_lowercase().lines().find_map(|line| line.strip_prefix("content-length: ")?.parse().ok());
     let mut body = vec![0; length.unwrap_or(0)];
     reader.read_exact(&mut body)?;
+
     let status = match &body[..] {
         b"\"refuse\"" => "413 Payload Too Large",
         b"\"fail\"" => "422 Oops",
@@ -66,21 +70,23 @@ fn each_command_works(
         receiver()
     );
     std::fs::write(folder.file("postbox.toml"), config).unwrap();
+
     // The relay should react to each command, and notices it at a renewal.
     let folder = folder.env(lease::VARIABLE, "2s");
     let relay = folder.leading_relay();
-    let mut n = 0;
+
     assert!(commands.len() > 20, "{commands:?}");
-    for line in commands {
-        n += 1;
+    for (n, line) in (1..).zip(commands) {
         let publish = |kind: &str, payload: &str| {
             folder.ok(&["publish", "order", &format!("{kind}{n}"), "order.placed", payload]).stdout.trim().to_owned()
         };
-        let (dead, retry) = (publish("dead", "\"refuse\""), publish("retry", "\"fail\""));
+        let dead = publish("dead", "\"refuse\"");
+        let retry = publish("retry", "\"fail\"");
         let state = |id: &str| folder.json(&["trace", id, "--json"])[0]["state"].clone();
         until("one event is dead and one is in retry", || state(&dead) == "dead" && state(&retry) == "retry");
         let published = [publish("good", "1"), publish("good", "2")];
         until("others are published", || published.iter().all(|id| state(id) == "published"));
+
         if *line == "postbox check" {
             end_stalls(&folder, &aggregate_per_shard);
         }
@@ -89,6 +95,7 @@ fn each_command_works(
         if line.contains("OLD") {
             add_old_stream();
         }
+
         if *line == "postbox relay --config FILE" {
             let second = folder.relay(&["--config", "postbox.toml"]);
             second.stderr.wait_for("Ctrl-C stops it");
@@ -97,25 +104,32 @@ fn each_command_works(
         }
         let ended = folder.shell(&line.replace("EVENT_ID", &dead).replace("OLD", "old"));
         assert_eq!(ended.code, Some(0), "{line}: {}{}", ended.stdout, ended.stderr);
-        let status = folder.json(&["status", "--json"]).as_array().unwrap().clone();
-        let words: Vec<&str> = line.split(' ').collect();
-        match words[1..] {
-            ["events", verb @ ("retry" | "discard" | "replay"), ..] if words.contains(&"--yes") => {
-                let record = &folder.json(&["events", "log", "--json"])[0];
-                assert!(record["verb"] == verb && record["events"].as_u64() > Some(0), "{line}: {record}");
-            }
-            ["retire", ..] => assert!(status.iter().all(|stream| stream["stream"] != "old"), "{status:?}"),
-            ["reshard", _, shards] => assert_eq!(status.len().to_string(), shards, "{status:?}"),
-            _ => {}
-        }
+        assert_took_effect(&folder, line);
     }
     relay.stop();
 }
 
+/// Asserts that a command which changes events, streams or shards has made its change.
+fn assert_took_effect(folder: &Folder, line: &str) {
+    let status = folder.json(&["status", "--json"]).as_array().unwrap().clone();
+    let words: Vec<&str> = line.split(' ').collect();
+
+    match words[1..] {
+        ["events", verb @ ("retry" | "discard" | "replay"), ..] if words.contains(&"--yes") => {
+            let record = &folder.json(&["events", "log", "--json"])[0];
+            assert!(record["verb"] == verb && record["events"].as_u64() > Some(0), "{line}: {record}");
+        }
+        ["retire", ..] => assert!(status.iter().all(|stream| stream["stream"] != "old"), "{status:?}"),
+        ["reshard", _, shards] => assert_eq!(status.len().to_string(), shards, "{status:?}"),
+        _ => {}
+    }
+}
+
 #[test]
-fn each_command_for_people_on_call_works_on_postgresql_full_tier() {
+fn each_command_works_on_postgresql_full_tier() {
     let (folder, database) = migrated();
     let name = execute(&database, "SELECT current_database()")[0][0].clone().unwrap();
+
     let open = {
         let database = database.clone();
         let server = Postgres::shared(PgVersion::installed());
@@ -128,12 +142,14 @@ fn each_command_for_people_on_call_works_on_postgresql_full_tier() {
         pid.is_some()
     });
     execute(&database, &format!("BEGIN; SELECT 1; PREPARE TRANSACTION '{name}'"));
+
     folder.ok(&["migrate", "inbox"]);
     for statement in lines("sql") {
         let statement = statement.replace("GID", &name).replace("EVENT_ID", "019a2b3c-4d5e-7f60-8a9b-0c1d2e3f4a5b");
         let statement = statement.replace("ROLE relay", "ROLE CURRENT_USER").replace("PID", pid.as_ref().unwrap());
         execute(&database, &statement.replace("DATABASE shop", &format!("DATABASE {name}")));
     }
+
     assert!(execute(&database, &format!("SELECT 1 FROM pg_prepared_xacts WHERE gid = '{name}'")).is_empty());
     let ended = open.join().unwrap();
     assert!(ended.contains("57P01"), "expected admin_shutdown: {ended}");
@@ -146,24 +162,22 @@ fn each_command_for_people_on_call_works_on_postgresql_full_tier() {
         );
         execute(&database, &sql).into_iter().flatten().flatten().collect()
     };
-    each_command_works(folder, &lines("sh"), aggregate_per_shard, || {
-        drop(execute(&database, "INSERT INTO postbox.lease (stream, shard) VALUES ('old', 0)"))
-    });
+    let add_old_stream = || {
+        execute(&database, "INSERT INTO postbox.lease (stream, shard) VALUES ('old', 0)");
+    };
+    each_command_works(folder, &lines("sh"), aggregate_per_shard, add_old_stream);
 }
 
 #[test]
-fn each_command_for_people_on_call_works_on_sqlite_full_tier() {
+fn each_command_works_on_sqlite_full_tier() {
     let folder = Folder::new();
     let file = folder.file("postbox.db");
     // Only PostgreSQL has shards.
     let commands: Vec<&str> = lines("sh").into_iter().filter(|line| !line.starts_with("postbox reshard")).collect();
-    each_command_works(
-        folder,
-        &commands,
-        |_| vec!["1".into()],
-        || {
-            let insert = "INSERT INTO postbox_lease (stream, epoch, lasts) VALUES ('old', 1, 0)";
-            rusqlite::Connection::open(&file).unwrap().execute(insert, []).unwrap();
-        },
-    );
+
+    let add_old_stream = || {
+        let insert = "INSERT INTO postbox_lease (stream, epoch, lasts) VALUES ('old', 1, 0)";
+        rusqlite::Connection::open(&file).unwrap().execute(insert, []).unwrap();
+    };
+    each_command_works(folder, &commands, |_| vec!["1".into()], add_old_stream);
 }

@@ -11,6 +11,10 @@ use postbox_testkit::services::{PgBouncer, PgVersion, Postgres};
 
 const TUTORIAL: &str = "docs/start/tutorial.md";
 
+/// The exit codes that stand for a death by signal: 128 plus the signal's number.
+const EXIT_SIGINT: i32 = 128 + 2;
+const EXIT_SIGKILL: i32 = 128 + 9;
+
 #[test]
 fn the_pages_code_is_that_of_the_quick_starts() {
     let quick_start = |path| page(&format!("clients/{path}"));
@@ -95,7 +99,7 @@ fn assert_bills(mut running: Running, database: &str) {
     until("the order is billed", || execute(database, billed) == [[Some("10".into())]]);
 
     running.signal_group("INT");
-    assert!([0, 128 + 2].contains(&running.wait()), "{}", running.stderr.text());
+    assert!([0, EXIT_SIGINT].contains(&running.wait()), "{}", running.stderr.text());
 }
 
 #[test]
@@ -166,7 +170,7 @@ fn full_tier_the_python_tutorial_bills_each_order_once() {
     in_second_terminal(place_second);
     let line = worker.stdout.wait_for("billing order 2");
     in_second_terminal(&kill.replace("PROCESS", line.rsplit(' ').next().unwrap()));
-    assert_eq!(worker.wait(), 128 + 9);
+    assert_eq!(worker.wait(), EXIT_SIGKILL);
     assert_eq!(terminal.sql("TABLE invoices").len(), 1);
 
     let worker = terminal.start(&format!("{environment}{run}"));
@@ -183,8 +187,8 @@ fn full_tier_the_python_tutorial_bills_each_order_once() {
     worker.stop();
 
     let broker = Redis::start().unwrap();
-    terminal
-        .write("postbox.toml", &listings(tutorial, "toml")[0].replace("redis://localhost", &redis::url(broker.port)));
+    let config = listings(tutorial, "toml")[0].replace("redis://localhost", &redis::url(broker.port));
+    terminal.write("postbox.toml", &config);
     let worker = terminal.start(&format!("{environment}{restart}"));
     in_second_terminal(place_last.lines().next().unwrap());
     billed(3);

@@ -10,6 +10,7 @@ use serde_json::Value;
 use std::collections::HashSet;
 use tokio::runtime::Runtime;
 
+/// A service's database, and the folder in which `postbox` runs.
 struct Shop {
     folder: Folder,
     database: mongodb::Database,
@@ -17,7 +18,7 @@ struct Shop {
 }
 
 impl Shop {
-    /// A relay notices an operation, and a standby a crash, after a time that the lease sets.
+    /// The lease is short, so that a relay soon notices an admin operation, and a standby soon takes over.
     fn at(url: &str, config: &str) -> Shop {
         let runtime = Runtime::new().unwrap();
         let database = runtime.block_on(mongodb::Client::with_uri_str(url)).unwrap().default_database().unwrap();
@@ -39,7 +40,7 @@ impl Shop {
         std::fs::write(self.folder.file("postbox.toml"), format!("[stream.main]\n{sink}\n{config}")).unwrap();
     }
 
-    /// Waits out an election. Returns the event's id.
+    /// Publishes in a transaction, which the driver retries during an election. Returns the event's id.
     fn put(&self, event: &Event) -> String {
         self.runtime.block_on(async {
             let mut session = self.database.client().start_session().await.unwrap();
@@ -70,21 +71,26 @@ fn the_url_alone_selects_the_source_and_a_standby_takes_over() {
     shop.folder.run_relay(&[]).failed_with(1, &["does not exist", "postbox migrate"]);
     assert!(shop.folder.ok(&["migrate"]).stderr.contains("created"));
     assert!(shop.folder.ok(&["migrate"]).stderr.contains("nothing to do"));
+
     let existing = shop.publish("1", "order.placed");
     let check = shop.folder.ok(&["check"]).stdout;
     assert!(check.contains("the 1 existing documents") && check.contains("payload = \"payload\""), "{check}");
+
     let first = shop.folder.leading_relay();
     first.stdout.wait_for(&existing);
     let standby = shop.folder.relay(&[]);
     standby.stderr.wait_for("standing by");
     until("nothing is pending", || shop.status()["pending"] == 0);
+
     first.signal("KILL");
     standby.stdout.wait_for(&shop.publish("1", "order.paid"));
     assert!(!standby.stdout.text().contains(&existing));
     standby.stop();
+
     shop.publish("1", "order.shipped");
     let status = shop.status();
-    assert_eq!((&status["pending"], &status["pending_is_estimate"]), (&1.into(), &false.into()), "{status}");
+    assert_eq!(status["pending"], 1, "{status}");
+    assert_eq!(status["pending_is_estimate"], false, "{status}");
 }
 
 #[test]
@@ -92,10 +98,12 @@ fn a_document_with_other_names_is_dead_until_they_are_configured() {
     let shop = Shop::migrated("[source.mongodb]\ncollection = 'events'\n");
     let id = mongodb::bson::oid::ObjectId::new();
     shop.insert("events", doc! { "_id": id, "order": { "number": 42 }, "details": { "total": i64::MAX } });
+
     let check = shop.folder.run(&["check"]).stdout;
     assert!(check.contains("none of the 1 newest documents is an event") && check.contains("aggregate_id"), "{check}");
     crate::relay::once::once(&shop.folder, 3, 0);
     assert_eq!(shop.folder.json(&["trace", &id.to_hex(), "--json"])[0]["state"], "dead");
+
     shop.configure("[source.mongodb]\ncollection = 'events'\naggregate_id = 'order.number'\npayload = 'details'\n");
     shop.folder.ok(&["events", "retry", "--yes"]);
     let line = shop.folder.leading_relay().stdout.wait_for(&id.to_hex());
@@ -120,6 +128,7 @@ fn a_payload_that_mongoose_has_omitted_is_reported() {
 fn an_operator_finds_and_repairs_an_event() {
     let receiver = crate::commands::on_call::Receiver::start();
     let shop = Shop::migrated(&receiver.stream_keys());
+
     crate::commands::on_call::play(&shop.folder, &receiver, |aggregate, payload, correlation_id| {
         shop.put(
             &Event::new("order", aggregate, "order.placed").json_text(payload).header("correlation_id", correlation_id),
@@ -134,9 +143,11 @@ fn a_single_run_delivers_and_an_erasure_removes_the_copies() {
         shop.publish(aggregate, kind);
     }
     crate::relay::once::once(&shop.folder, 3, 1);
+
     crate::commands::erase::erase_unpublished(&shop.folder, "order/1");
     shop.publish("1", "order.paid");
     crate::relay::once::once(&shop.folder, 0, 1);
+
     shop.publish("1", "order.shipped");
     shop.runtime.block_on(shop.database.collection::<Document>("outbox").drop().into_future()).unwrap();
     crate::relay::once::once(&shop.folder, 3, 1);
@@ -192,7 +203,8 @@ fn a_replay_sends_the_published_documents_in_order() {
     replay();
     assert_eq!(shop.status()["replay"], 120);
     let sent = folder.ok(&["relay", "--once"]).stdout;
-    assert!(ids.iter().map(|id| sent.find(id).unwrap()).is_sorted() && sent.lines().count() == 121);
+    assert!(ids.iter().map(|id| sent.find(id).unwrap()).is_sorted());
+    assert_eq!(sent.lines().count(), 121);
 
     let relay = folder.leading_relay();
     folder.ok(&["events", "replay", &other, "--yes"]);
@@ -235,11 +247,8 @@ fn an_authority_in_the_systems_store_is_trusted_full_tier() {
     let ca = certificates.ca.to_str().unwrap();
     let files = Folder::new();
     let pair = files.file("server.pem");
-    std::fs::write(
-        &pair,
-        [&certificates.certificate, &certificates.key].map(|file| std::fs::read(file).unwrap()).concat(),
-    )
-    .unwrap();
+    let pem_parts = [&certificates.certificate, &certificates.key].map(|file| std::fs::read(file).unwrap());
+    std::fs::write(&pair, pem_parts.concat()).unwrap();
 
     let keys = ["--tlsCertificateKeyFile", pair.to_str().unwrap(), "--tlsCAFile", ca];
     let mode = ["--tlsMode", "allowTLS", "--tlsAllowConnectionsWithoutCertificates"];
@@ -285,6 +294,7 @@ fn invalid_settings_are_refused_without_showing_the_password() {
         ),
         ("sqlite:shop.db", "[source.mongodb]", "needs a MongoDB URL"),
     ];
+
     for (url, config, problem) in cases {
         let folder = Folder::new().env("DATABASE_URL", url);
         std::fs::write(folder.file("postbox.toml"), format!("[stream.main]\nsink = 'stdout'\n{config}")).unwrap();
@@ -298,19 +308,27 @@ fn invalid_settings_are_refused_without_showing_the_password() {
 fn the_rust_crate_writes_only_in_a_transaction_and_accepts_an_event_once() {
     let shop = Shop::migrated("");
     shop.folder.ok(&["migrate", "inbox"]);
-    let (outbox, inbox) = (Outbox::new(&shop.database), Inbox::new(&shop.database, "billing"));
+    let outbox = Outbox::new(&shop.database);
+    let inbox = Inbox::new(&shop.database, "billing");
     let event = Event::new("order", "1", "order.placed");
+
     shop.runtime.block_on(Box::pin(async {
         let mut session = shop.database.client().start_session().await.unwrap();
         assert!(matches!(outbox.publish(&mut session, &event).await, Err(Error::NoTransaction)));
         assert!(matches!(inbox.accept(&mut session, event.id()).await, Err(Error::NoTransaction)));
+
         for (is_new, commits) in [(true, false), (true, true), (false, true)] {
             session.start_transaction().await.unwrap();
             assert!(matches!(outbox.publish(&mut session, &event.clone().json_text("{")).await, Err(Error::Event(_))));
             assert_eq!(inbox.accept(&mut session, event.id()).await.unwrap(), is_new);
             outbox.publish(&mut session, &Event::new("invoice", "1", "invoice.sent")).await.unwrap();
-            if commits { session.commit_transaction().await } else { session.abort_transaction().await }.unwrap();
+            if commits {
+                session.commit_transaction().await.unwrap();
+            } else {
+                session.abort_transaction().await.unwrap();
+            }
         }
+
         assert_eq!(shop.database.collection::<Document>("outbox").count_documents(doc! {}).await.unwrap(), 2);
         let indexes = shop.database.collection::<Document>("postbox_inbox").list_index_names().await.unwrap();
         assert!(indexes.contains(&"received_at_1".into()));
@@ -320,9 +338,11 @@ fn the_rust_crate_writes_only_in_a_transaction_and_accepts_an_event_once() {
 #[test]
 fn elections_lose_and_reorder_nothing_full_tier() {
     let mut members = Mongod::replica_set(3, &[]).unwrap();
-    let shop = Shop::at(&url(&Vec::from_iter(members.iter().map(|member| member.port)), "shop"), "");
+    let ports = Vec::from_iter(members.iter().map(|member| member.port));
+    let shop = Shop::at(&url(&ports, "shop"), "");
     shop.folder.ok(&["migrate"]);
     let relay = shop.folder.leading_relay();
+
     let mut written = Vec::new();
     for _ in 0..3 {
         let primary = Mongod::primary(&members).unwrap();
@@ -336,6 +356,7 @@ fn elections_lose_and_reorder_nothing_full_tier() {
         relay.stdout.wait_for(written.last().unwrap());
         members[primary].restart().unwrap();
     }
+
     let id = |line: &String| written.iter().find(|id| line.contains(*id)).expect("only written events are sent");
     let mut seen = HashSet::new();
     let first_deliveries = Vec::from_iter(relay.stdout.all().iter().map(id).filter(|id| seen.insert(*id)).cloned());

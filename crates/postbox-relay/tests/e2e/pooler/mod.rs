@@ -1,4 +1,4 @@
-//! Through a real PgBouncer. Transaction mode serves the commands and postbox's own outbox, but no other source.
+//! postbox behind a real PgBouncer. Transaction mode serves the commands and postbox's own outbox, but no other source.
 
 use crate::support::harness::{Folder, Running, until};
 use crate::support::lease;
@@ -96,31 +96,33 @@ fn commands_work_through_the_pooler(table: &str, source: &str, insert: &str) {
     let config = |event_type: &str| {
         format!("{source}\n[stream.main]\nsink = 'stdout'\nroutes = [{{ event_type = '{event_type}', topic = 't' }}]")
     };
-    let through = Folder::with_config(&config("*")).env("DATABASE_URL", &pooler.url(&database));
-    through.ok(&["migrate"]);
-    through.ok(&["migrate", "inbox"]);
+    let pooled = Folder::with_config(&config("*")).env("DATABASE_URL", &pooler.url(&database));
+    pooled.ok(&["migrate"]);
+    pooled.ok(&["migrate", "inbox"]);
 
     let is_own_outbox = source.is_empty();
     if !is_own_outbox {
-        check(&through, 3, &["pool_mode = transaction", SOURCE_URL, "privileges", "1 problem"]);
-        refused(&through, &["reads an existing table", "pool_mode = transaction", SOURCE_URL]);
+        check(&pooled, 3, &["pool_mode = transaction", SOURCE_URL, "privileges", "1 problem"]);
+        refused(&pooled, &["reads an existing table", "pool_mode = transaction", SOURCE_URL]);
     }
 
     std::fs::write(direct.file("postbox.toml"), config("other")).unwrap();
-    (0..2).for_each(|_| drop(execute(&database, insert)));
+    execute(&database, insert);
+    execute(&database, insert);
     let relay = direct.leading_relay();
-    until("both events are dead", || through.json(&["status", "--json"])[0]["dead"] == 2);
+    until("both events are dead", || pooled.json(&["status", "--json"])[0]["dead"] == 2);
     relay.stop();
-    let dead = through.json(&["events", "list", "--state", "dead", "--since", "1 hour", "--json"]);
+
+    let dead = pooled.json(&["events", "list", "--state", "dead", "--since", "1 hour", "--json"]);
     let [discarded, retried] = [0, 1].map(|n| dead[n]["event_id"].as_str().unwrap());
-    assert!(through.ok(&["events", "show", retried]).stdout.contains("order.placed"));
-    through.ok(&["events", "discard", discarded, "--why", "a test", "--yes"]);
-    through.ok(&["events", "retry", retried, "--yes"]);
+    assert!(pooled.ok(&["events", "show", retried]).stdout.contains("order.placed"));
+    pooled.ok(&["events", "discard", discarded, "--why", "a test", "--yes"]);
+    pooled.ok(&["events", "retry", retried, "--yes"]);
 
     std::fs::write(direct.file("postbox.toml"), config("*")).unwrap();
     let relay = direct.leading_relay();
-    until("the event is published", || through.json(&["trace", retried, "--json"])[0]["state"] == "published");
-    through.ok(&["events", "replay", retried, "--yes"]);
+    until("the event is published", || pooled.json(&["trace", retried, "--json"])[0]["state"] == "published");
+    pooled.ok(&["events", "replay", retried, "--yes"]);
     assert!(messages(&relay, 2).iter().all(|message| message["id"] == retried));
     relay.stop();
 
@@ -147,80 +149,93 @@ fn a_wrong_password_through_a_pooler_stops_the_relay() {
     let (_, database) = migrated();
     let pooler = PgBouncer::start_with_password(Postgres::shared(PgVersion::installed()).port(), "secret").unwrap();
     let folder = Folder::with_config("source.password_file = 'password'").env("DATABASE_URL", &pooler.url(&database));
+
     std::fs::write(folder.file("password"), "wrong").unwrap();
     refused(&folder, &["authentication failed", "check the user, the password"]);
     refused(&Folder::new().env("DATABASE_URL", &pooler.url(&database)), &["requires a password"]);
+
     std::fs::write(folder.file("password"), "\u{feff}secret\r\n").unwrap();
     folder.leading_relay().stop();
 }
 
+/// Whether the next writer sends a notification, as it does while the relay is idle.
 const WRITERS_NOTIFY: &str = "SELECT last_value < extract(epoch FROM clock_timestamp()) * 1000 FROM postbox.wake";
 
 #[test]
-fn through_a_pooler_in_session_mode_the_relay_works_and_is_woken() {
+fn a_relay_behind_a_session_pooler_is_woken() {
     let (direct, database) = migrated();
     execute(&database, &format!("ALTER DATABASE {database} SET postbox.wake = on"));
     let pooler = pooler("session");
     let folder = Folder::new().env("DATABASE_URL", &pooler.url(&database));
     let folder = folder.env("POSTBOX__SOURCE__LISTEN_URL", &Postgres::shared(PgVersion::installed()).url(&database));
-    let one = |sql: &str| execute(&database, sql)[0][0].clone().unwrap();
+    let query_value = |sql: &str| execute(&database, sql)[0][0].clone().unwrap();
     folder.ok(&["check"]);
+
     let relay = folder.leading_relay();
     for _ in 0..3 {
-        until("it sleeps", || one(WRITERS_NOTIFY) == "t");
+        until("the relay is idle", || query_value(WRITERS_NOTIFY) == "t");
         let id = direct.ok(&["publish", "order", "1", "order.placed", "{}"]).stdout;
         relay.stdout.wait_for(id.trim());
     }
+
     let listening = "SELECT count(*) FROM pg_stat_activity WHERE datname = current_database() AND query LIKE 'LISTEN%'";
-    until("it listens", || one(listening) == "1");
+    until("the relay listens", || query_value(listening) == "1");
     folder.ok(&["status"]);
     relay.stop();
 }
 
-/// An application's connections may well lead through a pool in transaction mode: every way of writing an event works there,
-/// over more clients than the pool has sessions, and wakes the relay beside them.
+/// Applications often connect through a pooler in transaction mode. Every way of writing an event must work there, with more
+/// clients than the pool has sessions, and must wake a relay that connects directly.
 #[test]
-fn writers_through_a_pooler_in_transaction_mode_write_and_wake() {
+fn writers_behind_a_transaction_pooler_wake_the_relay() {
     let (folder, database) = migrated();
     execute(&database, &format!("ALTER DATABASE {database} SET postbox.wake = on"));
-    let (pooler, relay) = (pooler("transaction"), folder.leading_relay());
-    let asleep = || until("it sleeps", || execute(&database, WRITERS_NOTIFY)[0][0].as_deref() == Some("t"));
-    let came = |id: &str| relay.stdout.wait_for(id);
-    asleep();
-    came(
-        pooler.execute(&database, "SELECT postbox.publish('order', '1', 'order.placed', '1')").unwrap()[0][0]
-            .as_ref()
-            .unwrap(),
-    );
-    asleep();
-    let insert = "INSERT INTO postbox.outbox (aggregate_type, aggregate_id, event_type) VALUES ('order', '1', 'order.paid') RETURNING event_id";
-    came(pooler.execute(&database, insert).unwrap()[0][0].as_ref().unwrap());
-    asleep();
+    let pooler = pooler("transaction");
+    let relay = folder.leading_relay();
+    let is_idle = || execute(&database, WRITERS_NOTIFY)[0][0].as_deref() == Some("t");
+
+    let call = "SELECT postbox.publish('order', '1', 'order.placed', '1')";
+    let insert = "INSERT INTO postbox.outbox (aggregate_type, aggregate_id, event_type)
+                  VALUES ('order', '1', 'order.paid')
+                  RETURNING event_id";
+    for sql in [call, insert] {
+        until("the relay is idle", is_idle);
+        let rows = pooler.execute(&database, sql).unwrap();
+        relay.stdout.wait_for(rows[0][0].as_deref().unwrap());
+    }
+
+    until("the relay is idle", is_idle);
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build().unwrap();
     let ids = runtime.block_on(async {
         let url = || pooler.url(&database);
-        let writers: Vec<_> = (0..CLIENTS).map(|n| tokio::spawn(by_each_driver(url(), n))).collect();
+        let writers: Vec<_> = (0..CLIENTS).map(|n| tokio::spawn(publish_with_each_driver(url(), n))).collect();
         let mut ids = Vec::new();
         for writer in writers {
             ids.extend(writer.await.unwrap());
         }
-        let keepers: Vec<_> = (0..CLIENTS).map(|_| tokio::spawn(keeps_a_statement(url()))).collect();
-        let mut refused = 0;
-        for keeper in keepers {
-            refused += usize::from(keeper.await.unwrap().is_err());
+
+        let clients: Vec<_> = (0..CLIENTS).map(|_| tokio::spawn(reuse_prepared_statement(url()))).collect();
+        let mut failures = 0;
+        for client in clients {
+            failures += usize::from(client.await.unwrap().is_err());
         }
-        assert!(refused > 0, "what a driver keeps is lost there, or this test shows nothing");
+        assert!(failures > 0, "the pooler must lose prepared statements, or this test shows nothing");
         ids
     });
-    assert_eq!(ids.len(), CLIENTS * 10);
-    ids.iter().for_each(|id| drop(came(id)));
+
+    assert_eq!(ids.len(), CLIENTS * 2 * TRANSACTIONS_PER_DRIVER);
+    for id in &ids {
+        relay.stdout.wait_for(id);
+    }
     relay.stop();
 }
 
 /// More than the pool has sessions.
 const CLIENTS: usize = 15;
+const TRANSACTIONS_PER_DRIVER: usize = 5;
 
-async fn keeps_a_statement(url: String) -> Result<(), sqlx::Error> {
+/// Fails if the pooler moves the client between sessions, because sqlx prepares a named statement only once.
+async fn reuse_prepared_statement(url: String) -> Result<(), sqlx::Error> {
     use sqlx::Connection;
     let mut client = sqlx::PgConnection::connect(&url).await?;
     for _ in 0..5 {
@@ -231,20 +246,22 @@ async fn keeps_a_statement(url: String) -> Result<(), sqlx::Error> {
     Ok(())
 }
 
-/// Five transactions of each driver, each over one connection.
-async fn by_each_driver(url: String, n: usize) -> Vec<String> {
+/// Publishes with tokio-postgres and with sqlx, each over one connection. Returns the events' ids.
+async fn publish_with_each_driver(url: String, n: usize) -> Vec<String> {
     use sqlx::Connection;
     let (mut client, connection) = tokio_postgres::connect(&url, tokio_postgres::NoTls).await.unwrap();
     tokio::spawn(connection);
-    let mut other = sqlx::PgConnection::connect(&url).await.unwrap();
+    let mut sqlx_client = sqlx::PgConnection::connect(&url).await.unwrap();
+
     let mut ids = Vec::new();
-    for _ in 0..5 {
+    for _ in 0..TRANSACTIONS_PER_DRIVER {
         let event = || postbox::Event::new("order", n.to_string(), "order.moved").json_text("1");
         let tx = client.transaction().await.unwrap();
         ids.push(postbox::publish(&tx, &event()).await.unwrap().to_string());
         tx.commit().await.unwrap();
-        let mut tx = other.begin().await.unwrap();
-        // An application's own statements must not be kept either, behind such a pool.
+
+        let mut tx = sqlx_client.begin().await.unwrap();
+        // Behind such a pooler, the application must not cache its own prepared statements either.
         sqlx::query("SELECT $1::int").bind(1).persistent(false).execute(&mut *tx).await.unwrap();
         ids.push(postbox::publish(&mut tx, &event()).await.unwrap().to_string());
         tx.commit().await.unwrap();
@@ -256,8 +273,11 @@ async fn by_each_driver(url: String, n: usize) -> Vec<String> {
 fn a_busy_transaction_pool_never_gets_our_settings_full_tier() {
     const LEAKED: &str = "SELECT current_setting('lock_timeout') <> '0' OR current_setting('statement_timeout') <> '0', \
                           pg_sleep(random() / 1000)";
-    let ((_, database), pooler) = (migrated(), pooler("transaction"));
+
+    let (_, database) = migrated();
+    let pooler = pooler("transaction");
     let folder = Folder::new().env("DATABASE_URL", &pooler.url(&database));
+
     std::thread::scope(|scope| {
         let commands = scope.spawn(|| {
             for _ in 0..20 {
@@ -266,13 +286,18 @@ fn a_busy_transaction_pool_never_gets_our_settings_full_tier() {
                 folder.ok(&["check"]);
             }
         });
+
         let application = || loop {
-            let last = commands.is_finished();
+            let is_last_round = commands.is_finished();
             assert_eq!(pooler.execute(&database, LEAKED).unwrap()[0][0].as_deref(), Some("f"));
-            if last {
+            if is_last_round {
                 break;
             }
         };
-        std::thread::scope(|clients| (0..4).for_each(|_| drop(clients.spawn(application))));
+        std::thread::scope(|clients| {
+            for _ in 0..4 {
+                clients.spawn(application);
+            }
+        });
     });
 }

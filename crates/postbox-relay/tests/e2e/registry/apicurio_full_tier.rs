@@ -21,23 +21,25 @@ const EVENTS: [(&str, &str); 3] = [
     ),
 ];
 
-struct Scene {
+/// An outbox on SQLite, a new Kafka topic, and the registry's URL.
+struct Setup {
     outbox: Outbox,
     topic: String,
     url: String,
 }
 
-impl Scene {
-    fn new() -> Scene {
+impl Setup {
+    fn new() -> Setup {
         let topic = crate::kafka::topic_name();
         Kafka::shared().create_topic(&topic, 1, &[]).unwrap();
-        Scene { outbox: Outbox::sqlite(), topic, url: apicurio::url().unwrap() }
+        Setup { outbox: Outbox::sqlite(), topic, url: apicurio::url().unwrap() }
     }
 
     /// `registry` has the keys besides the URL.
     fn stream(&self, registry: &str) -> String {
         format!(
-            "source.url = 'sqlite:postbox.db'\n[stream.main]\nsink = 'kafka'\nroutes = [{{ topic = '{}' }}]\nkafka.brokers = '{}'\n\
+            "source.url = 'sqlite:postbox.db'\n\
+             [stream.main]\nsink = 'kafka'\nroutes = [{{ topic = '{}' }}]\nkafka.brokers = '{}'\n\
              [stream.main.registry]\nurl = '{}'\n{registry}\n",
             self.topic,
             Kafka::shared().bootstrap(),
@@ -57,13 +59,9 @@ impl Scene {
     /// Runs `confluent.py`, and returns its lines of JSON.
     fn python(&self, verb: &str, argument: &str) -> Vec<Value> {
         let mut python = std::process::Command::new(apicurio::confluent_python().unwrap());
-        python.arg(fixture("confluent.py")).args([
-            verb,
-            &Kafka::shared().bootstrap(),
-            &self.url,
-            &self.topic,
-            argument,
-        ]);
+        let brokers = Kafka::shared().bootstrap();
+        python.arg(fixture("confluent.py")).args([verb, &brokers, &self.url, &self.topic, argument]);
+
         let output = python.current_dir(self.outbox.folder.path()).output().unwrap();
         assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
         String::from_utf8(output.stdout).unwrap().lines().map(|line| line.parse().unwrap()).collect()
@@ -91,28 +89,31 @@ fn assert_received_as_published(billing: &Billing) {
 
 #[test]
 fn an_independent_client_reads_what_was_published_as_json() {
-    let (scene, billing) = (Scene::new(), Billing::new());
-    let (outbox, folder) = (&scene.outbox, &scene.outbox.folder);
-    outbox.configure(&(scene.stream(&all_formats("topic-record")) + &scene.consumer(&billing)));
+    let setup = Setup::new();
+    let billing = Billing::new();
+    let outbox = &setup.outbox;
+    let folder = &outbox.folder;
+    outbox.configure(&(setup.stream(&all_formats("topic-record")) + &setup.consumer(&billing)));
     folder.ok(&["migrate"]);
-    EVENTS.into_iter().for_each(|(event_type, payload)| drop(publish(outbox, "1", event_type, payload)));
+    for (event_type, payload) in EVENTS {
+        publish(outbox, "1", event_type, payload);
+    }
+
     folder.run(&["relay", "--once"]).failed_with(3, &["postbox schema register"]);
-    assert!(
-        folder
-            .ok(&["schema", "register", "--dry-run"])
-            .stdout
-            .contains(&format!("subject {}-shop.v1.Order", scene.topic))
-    );
+    let preview = folder.ok(&["schema", "register", "--dry-run"]).stdout;
+    assert!(preview.contains(&format!("subject {}-shop.v1.Order", setup.topic)));
     outbox.check_reports(&["is not registered"]);
+
     assert_eq!(folder.ok(&["schema", "register"]).stdout.matches("registered as schema").count(), 3);
     assert_eq!(folder.ok(&["schema", "register"]).stdout.matches("already has it").count(), 3);
     assert!(folder.ok(&["check"]).stdout.contains("recent events that fit their schemas: 3"));
+
     folder.ok(&["events", "retry", "--stream", "main", "--yes"]);
     folder.ok(&["relay", "--once"]);
     folder.ok(&["events", "replay", "--since", "1h", "--yes"]);
     folder.ok(&["relay", "--once"]);
 
-    let read = scene.python("read", "6");
+    let read = setup.python("read", "6");
     assert_eq!(read[..3], read[3..], "a replay has the same bytes");
     let lines = json!([{ "sku": "Zoë", "count": 2 }]);
     let avro = json!({ "id": 9007199254740993u64, "total": "12345678901234567890.10", "at": "2026-01-31 09:30:00.123000+00:00",
@@ -120,58 +121,64 @@ fn an_independent_client_reads_what_was_published_as_json() {
     let protobuf = json!({ "id": "9007199254740993", "at": "2026-01-31T09:30:00.123Z", "state": "PAID", "lines": lines,
         "notes": { "b": "1", "a": "" }, "price": 19.5 });
     assert_eq!([0, 1, 2].map(|n| &read[n]["value"]), [&avro, &json!({ "id": 9007199254740993u64 }), &protobuf]);
+
     let _receiver = folder.start(&["receive"]);
     assert_received_as_published(&billing);
 }
 
 #[test]
 fn a_receiver_decodes_what_an_independent_client_has_written() {
-    let (scene, billing) = (Scene::new(), Billing::new());
-    scene.python("write", &json!(EVENTS).to_string());
-    scene.outbox.configure(&scene.consumer(&billing));
-    scene.outbox.folder.ok(&["migrate"]);
-    let receiver = scene.outbox.folder.start(&["receive"]);
+    let setup = Setup::new();
+    let billing = Billing::new();
+    setup.python("write", &json!(EVENTS).to_string());
+    setup.outbox.configure(&setup.consumer(&billing));
+    setup.outbox.folder.ok(&["migrate"]);
+
+    let receiver = setup.outbox.folder.start(&["receive"]);
     receiver.stderr.wait_for("set registry.encoded_keys");
     billing.wait_for(3);
     receiver.stop();
 
-    scene.outbox.configure(&(scene.consumer(&billing) + "encoded_keys = true"));
-    scene.outbox.folder.ok(&["events", "retry", "--consumer", "billing", "--yes"]);
-    let _receiver = scene.outbox.folder.start(&["receive"]);
+    setup.outbox.configure(&(setup.consumer(&billing) + "encoded_keys = true"));
+    setup.outbox.folder.ok(&["events", "retry", "--consumer", "billing", "--yes"]);
+    let _receiver = setup.outbox.folder.start(&["receive"]);
     let sql = "SELECT DISTINCT aggregate_id FROM postbox.queue_event";
-    let keys = || crate::support::postgres::execute(billing.0.rsplit('/').next().unwrap(), sql);
+    let keys = || crate::support::postgres::execute(billing.database(), sql);
     crate::support::harness::until("the keys are decoded", || keys() == [[Some("Zoë".to_owned())]]);
     assert_received_as_published(&billing);
 }
 
 #[test]
 fn a_version_or_a_reference_names_a_schema_of_another_team() {
-    let scene = Scene::new();
-    let (outbox, folder, topic) = (&scene.outbox, &scene.outbox.folder, &scene.topic);
+    let setup = Setup::new();
+    let outbox = &setup.outbox;
+    let folder = &outbox.folder;
+    let topic = &setup.topic;
+
     std::fs::write(folder.file("text.avsc"), r#"["null", "string"]"#).unwrap();
-    std::fs::write(
-        folder.file("list.avsc"),
-        r#"{"type": "record", "name": "List", "fields": [{"name": "line", "type": "shop.Line"}]}"#,
-    )
-    .unwrap();
+    let list = r#"{"type": "record", "name": "List", "fields": [{"name": "line", "type": "shop.Line"}]}"#;
+    std::fs::write(folder.file("list.avsc"), list).unwrap();
     let line = r#"{"type": "record", "name": "shop.Line",
         "fields": [{"name": "sku", "type": "string"}, {"name": "count", "type": "int"}]}"#;
     std::fs::write(folder.file("line.avsc"), line).unwrap();
+
     let reference = format!("{{ name = 'shop.Line', subject = '{topic}-line', version = 1 }}");
-    outbox.configure(&scene.stream(&format!(
-        "schemas = [{{ event_type = 'a', file = 'text.avsc' }}, {{ event_type = 'b', file = 'line.avsc', subject = '{topic}-line' }},\n\
+    outbox.configure(&setup.stream(&format!(
+        "schemas = [{{ event_type = 'a', file = 'text.avsc' }}, \
+         {{ event_type = 'b', file = 'line.avsc', subject = '{topic}-line' }},\n\
          {{ event_type = 'c', file = 'list.avsc', subject = '{topic}-list', references = [{reference}] }}]"
     )));
     folder.ok(&["schema", "register"]);
-    outbox.configure(&scene.stream(&format!(
-        "schemas = [{{ event_type = '*', version = 1, as_text = true }}, {{ event_type = 'avro.list', subject = '{topic}-list', version = 1 }}]"
+
+    outbox.configure(&setup.stream(&format!(
+        "schemas = [{{ event_type = '*', version = 1, as_text = true }}, \
+         {{ event_type = 'avro.list', subject = '{topic}-list', version = 1 }}]"
     )));
     publish(outbox, "1", "avro.text", r#"{"total":  1.10}"#);
     publish(outbox, "1", "avro.list", r#"{"line": {"sku": "a", "count": 1}}"#);
     folder.ok(&["relay", "--once"]);
-    let read = scene.python("read", "2");
-    assert_eq!(
-        [&read[0]["value"], &read[1]["value"]],
-        [&json!(r#"{"total":  1.10}"#), &json!({ "line": { "sku": "a", "count": 1 } })]
-    );
+
+    let read = setup.python("read", "2");
+    assert_eq!(read[0]["value"], r#"{"total":  1.10}"#);
+    assert_eq!(read[1]["value"], json!({ "line": { "sku": "a", "count": 1 } }));
 }

@@ -14,18 +14,25 @@ fn fixture(name: &str) -> PathBuf {
 }
 
 /// A consumer's database.
-struct Billing(String);
+struct Billing {
+    url: String,
+}
 
 impl Billing {
     fn new() -> Billing {
-        Billing(Postgres::shared(PgVersion::installed()).create_database())
+        Billing { url: Postgres::shared(PgVersion::installed()).create_database() }
+    }
+
+    fn database(&self) -> &str {
+        self.url.rsplit('/').next().unwrap()
     }
 
     /// `broker` has the keys that name the broker and its topics.
     fn configuration(&self, broker: &str, registry: &str) -> String {
         format!(
-            "[sources.billing]\nurl = '{}'\n[receive.billing]\nsource = 'billing'\n{broker}\n[receive.billing.registry]\n{registry}\n",
-            self.0
+            "[sources.billing]\nurl = '{}'\n[receive.billing]\nsource = 'billing'\n{broker}\n\
+             [receive.billing.registry]\n{registry}\n",
+            self.url
         )
     }
 
@@ -33,8 +40,9 @@ impl Billing {
     fn wait_for(&self, count: usize) -> Vec<[String; 4]> {
         let sql =
             "SELECT state, event_type, content_type, encode(payload, 'escape') FROM postbox.queue_event ORDER BY 2, id";
-        let rows = || crate::support::postgres::execute(self.0.rsplit('/').next().unwrap(), sql);
+        let rows = || crate::support::postgres::execute(self.database(), sql);
         crate::support::harness::until("the events are received", || rows().len() >= count);
+
         rows().into_iter().map(|row| [0, 1, 2, 3].map(|column| row[column].clone().unwrap_or_default())).collect()
     }
 }

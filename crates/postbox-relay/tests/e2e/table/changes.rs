@@ -1,24 +1,26 @@
-//! Changes behind the relay's back, and rows that it cannot read or mark. None of them may skip an event silently.
+//! Changes that others make to the table, and rows that the relay cannot read or mark. None may skip an event silently.
 
 use super::{Shop, names};
 use crate::support::harness::Folder;
 use postbox_testkit::services::{PgVersion, Postgres};
 
 on_both_servers! {
-    lost_connections_cost_no_event.with_own_mysql_user()
+    no_event_is_lost_with_a_connection.with_own_mysql_user()
     a_dropped_column_stops_the_stream
-    a_row_that_cannot_be_read_is_dead_alone.with_short_lease() // a retry is noticed at a renewal
+    only_unreadable_rows_become_dead.with_short_lease() // a retry is noticed at a renewal
     a_marker_without_effect_stops_the_stream
     a_held_row_can_be_removed_by_hand.with_short_lease() // the relay reloads held rows at a renewal
     progress_is_never_applied_to_another_table_or_stream
 }
 
-fn lost_connections_cost_no_event(shop: &Shop) {
+fn no_event_is_lost_with_a_connection(shop: &Shop) {
     shop.install("", "");
     let relay = shop.folder.leading_relay();
+
     for n in 1..=3 {
         shop.insert(&format!("a{n}"));
         shop.wait_for_sql("SELECT count(published_at) FROM outbox", &n.to_string());
+
         if shop.is_mysql {
             crate::relay::logins::kill_sessions(&shop.database);
         } else {
@@ -27,6 +29,7 @@ fn lost_connections_cost_no_event(shop: &Shop) {
         }
         relay.stderr.wait_until(|lines| lines.iter().filter(|line| line.contains("lease acquired")).count() > n);
     }
+
     assert_eq!(names(&relay, 3), "a1 a2 a3");
     relay.stop();
 }
@@ -37,16 +40,18 @@ fn a_dropped_column_stops_the_stream(shop: &Shop) {
     shop.insert("a1");
     assert_eq!(names(&relay, 1), "a1");
     shop.wait_for_status("pending", 0);
+
     shop.sql("ALTER TABLE outbox RENAME COLUMN aggregate_id TO owner_id");
     shop.sql("INSERT INTO outbox (aggregate_type, owner_id, event_type, payload) VALUES ('order', 'a', 'placed', '2')");
     relay.stderr.wait_for("the column for aggregate_id was dropped or renamed");
     shop.check(3, &["the column for aggregate_id was dropped or renamed"]);
+
     shop.sql("ALTER TABLE outbox RENAME COLUMN owner_id TO entity_id");
     assert_eq!(names(&relay, 2), "a1 a2", "another usual name continues the stream");
     relay.stop();
 }
 
-fn a_row_that_cannot_be_read_is_dead_alone(shop: &Shop) {
+fn only_unreadable_rows_become_dead(shop: &Shop) {
     let parsed = if shop.is_mysql {
         "(SELECT 1 UNION SELECT 2 WHERE event_type = 'secret')"
     } else {
@@ -55,20 +60,23 @@ fn a_row_that_cannot_be_read_is_dead_alone(shop: &Shop) {
     shop.install(&format!("schema_version = \"{parsed}\""), "event_bytes_max = '1KB'");
     shop.insert("a1 b1 c1 d1 e1 a2");
     shop.sql(
-        "UPDATE outbox SET aggregate_type = NULL WHERE id = 2; UPDATE outbox SET event_type = 'secret' WHERE id = 3;
+        "UPDATE outbox SET aggregate_type = NULL WHERE id = 2;
+         UPDATE outbox SET event_type = 'secret' WHERE id = 3;
          UPDATE outbox SET headers = '[1]' WHERE id = 5",
     );
     shop.sql(&format!("UPDATE outbox SET payload = '\"{}\"' WHERE id = 4", "x".repeat(2_000)));
+
     let relay = shop.folder.leading_relay();
     assert_eq!(names(&relay, 2), "a1 a2");
     shop.wait_for_status("dead", 4);
-    for (id, reason) in
-        [(2, "aggregate_type is NULL"), (3, "cannot convert"), (4, "event_bytes_max"), (5, "a JSON object")]
-    {
+
+    let reasons = [(2, "aggregate_type is NULL"), (3, "cannot convert"), (4, "event_bytes_max"), (5, "a JSON object")];
+    for (id, reason) in reasons {
         let error = shop.sql(&format!("SELECT last_error FROM outbox WHERE id = {id} AND published_at IS NULL"));
         assert!(error.contains(reason) && !error.contains("secret"), "{id}: {error}");
         assert_eq!(shop.state(&id.to_string()), "dead");
     }
+
     shop.sql("UPDATE outbox SET aggregate_type = 'order', event_type = 'placed', headers = NULL, payload = '1'");
     shop.folder.ok(&["events", "retry", "--state", "dead", "--yes"]);
     assert_eq!(names(&relay, 6), "a1 a2 b1 c1 d1 e1");
@@ -81,9 +89,11 @@ fn a_marker_without_effect_stops_the_stream(shop: &Shop) {
     let relay = shop.folder.leading_relay();
     shop.insert("a1");
     relay.stderr.wait_for("is still pending after it is marked");
+
     let stdout = relay.stdout.clone();
     relay.stop();
     assert_eq!(stdout.all().len(), 1, "the row must not be sent again and again");
+
     let refused = shop.folder.run_relay(&[]);
     refused.failed_with(1, &["is still pending after it is marked"]);
     assert_eq!(refused.stdout, "");
@@ -96,13 +106,16 @@ fn a_held_row_can_be_removed_by_hand(shop: &Shop) {
     shop.sql("UPDATE outbox SET event_type = NULL WHERE id IN (1, 4)");
     let relay = shop.folder.leading_relay();
     shop.wait_for_status("waiting", 3);
+
     shop.sql("DELETE FROM outbox WHERE id IN (1, 2)");
     assert_eq!(names(&relay, 1), "a3");
+
     shop.sql("UPDATE outbox SET published_at = now() WHERE id = 4");
     assert_eq!(names(&relay, 2), "a3 b2");
     relay.stderr.wait_for("another process deleted or marked the rows of held events");
     shop.wait_for_status("waiting", 0);
     assert_eq!(["1", "2", "4"].map(|id| shop.state(id)), ["discarded"; 3]);
+
     // They also resend a row by clearing its marker.
     shop.sql("UPDATE outbox SET published_at = NULL WHERE id = 5");
     assert_eq!(names(&relay, 3), "a3 b2 b2");
@@ -112,6 +125,7 @@ fn a_held_row_can_be_removed_by_hand(shop: &Shop) {
 fn progress_is_never_applied_to_another_table_or_stream(shop: &Shop) {
     shop.install("", "");
     shop.folder.leading_relay().stop();
+
     shop.sql("CREATE TABLE other (id serial PRIMARY KEY, payload text, sent boolean)");
     shop.configure("name = 'other'", "");
     shop.check(3, &["its progress does not apply to"]);
@@ -119,6 +133,7 @@ fn progress_is_never_applied_to_another_table_or_stream(shop: &Shop) {
 
     shop.write_config("source.type = 'table'\nsource.table.name = 'outbox'\nstream.renamed.sink = 'stdout'");
     shop.folder.run_relay(&[]).failed_with(1, &["postbox retire main"]);
+
     shop.folder.ok(&["retire", "main", "--yes"]);
     shop.insert("a1");
     assert_eq!(shop.relay_once(1).len(), 1);
@@ -132,11 +147,13 @@ fn the_printed_grants_suffice_and_hidden_rows_are_an_error() {
         shop.write_config(&format!(
             "source.type = '{kind}'\nsource.{kind}.name = 'outbox'\nstream.main.sink = 'stdout'"
         ));
+
         shop.sql(&format!("CREATE ROLE {role} LOGIN"));
         let url = Postgres::shared(PgVersion::installed()).url(&shop.database);
         let folder = Folder::with_config(&std::fs::read_to_string(shop.folder.file("postbox.toml")).unwrap());
         let relay = Shop { folder: folder.env("DATABASE_URL", &url.replace("postgres@", &format!("{role}@"))), ..shop };
         relay.check(3, &["permission denied", "--roles"]);
+
         relay.sql(&relay.folder.ok(&["migrate", "--print", "--roles", role]).stdout);
         relay.insert("a1");
         relay.check(0, &["privileges"]);

@@ -17,20 +17,30 @@ on_both_servers! {
     an_operator_finds_and_repairs_an_event.with_short_lease() // a pause takes effect at the next renewal
 }
 
-/// Rejects the body 13 except at `/dead`: first for now, and then for good. Never answers the body 666. Returns the keys of
-/// a stream that sends to it, and the head and body of each request.
+/// Starts a webhook receiver. Returns the keys of a stream that sends to it, and the head and body of each request.
+///
+/// The receiver rejects the body `13` once with a retryable error, and after that with a permanent one, except at `/dead`.
+/// It never answers the body `666`.
 pub(crate) fn receiver(keys: &str) -> (String, Receiver<(String, String)>) {
     let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).unwrap();
-    let (url, (seen, requests)) = (format!("http://{}", listener.local_addr().unwrap()), channel());
+    let url = format!("http://{}", listener.local_addr().unwrap());
+    let (seen, requests) = channel();
+
     std::thread::spawn(move || {
         let has_failed = Arc::new(AtomicBool::new(false));
         for stream in listener.incoming().map_while(Result::ok) {
-            let (seen, has_failed) = (seen.clone(), has_failed.clone());
+            let seen = seen.clone();
+            let has_failed = has_failed.clone();
             std::thread::spawn(move || {
                 let (head, body) = request(&stream);
                 let _ = seen.send((head.clone(), body.clone())); // the test may have ended
+
                 let status = match &*body {
-                    "666" => return drop((&stream).read(&mut [0])),
+                    "666" => {
+                        // Keeps the connection open until the relay closes it.
+                        let _ = (&stream).read(&mut [0]);
+                        return;
+                    }
                     "13" if !has_failed.swap(true, SeqCst) => "422 Unprocessable Content",
                     "13" if !head.starts_with("post /dead") => "413 Content Too Large",
                     _ => "204 No Content",
@@ -39,6 +49,7 @@ pub(crate) fn receiver(keys: &str) -> (String, Receiver<(String, String)>) {
             });
         }
     });
+
     (webhook_keys(&url) + &keys.replace("URL", &url), requests)
 }
 
@@ -53,23 +64,28 @@ fn failures_are_written_back_and_end_in_a_dead_letter(shop: &Shop) {
     let (stream, requests) = receiver("dead_topic = 'URL/dead'\nretry = { base = '10ms' }");
     shop.install("", &stream);
     shop.insert("b1 a13 a2");
+
     let relay = shop.folder.leading_relay();
     let mut received = Vec::from_iter((0..5).map(|_| requests.recv_timeout(DEADLINE).unwrap()));
-    let (head, body) = received.remove(received.iter().position(|(head, _)| head.starts_with("post /dead")).unwrap());
+    let dead_letter = received.iter().position(|(head, _)| head.starts_with("post /dead")).unwrap();
+    let (head, body) = received.remove(dead_letter);
     assert!(body == "13" && ["413", "outbox_id: 2"].iter().all(|word| head.contains(word)), "{head}");
-    let of_a = received.iter().map(|(_, body)| body).filter(|body| *body != "1");
-    assert_eq!(Vec::from_iter(of_a), ["13", "13", "2"]);
+
+    let bodies_of_a = received.iter().map(|(_, body)| body).filter(|body| *body != "1");
+    assert_eq!(Vec::from_iter(bodies_of_a), ["13", "13", "2"]);
+
     shop.wait_for_sql("SELECT count(published_at) FROM outbox", "2");
     let attempts = shop.sql("SELECT attempt_count FROM outbox WHERE published_at IS NULL AND last_error LIKE '%413%'");
     assert!(attempts != "0" && head.contains(&format!("dead-attempts: {attempts}\r")), "{attempts}: {head}");
     relay.stop();
 }
 
-/// The row has no held row while it crashes relays, so the lease must recognize it by its key.
+/// The event is not held while it crashes relays, so the lease must recognize it by its key.
 fn an_event_that_crashes_the_relay_becomes_dead(shop: &Shop) {
     let (stream, requests) = receiver("[relay]\nsend_timeout = '1h'");
     shop.install("", &stream);
     shop.insert("a1 b666 c1");
+
     let deadline = Instant::now() + DEADLINE;
     let is_dead = || shop.sql("SELECT count(last_error) FROM outbox") == "1";
     let mut relay = shop.folder.relay(&[]);
@@ -80,6 +96,7 @@ fn an_event_that_crashes_the_relay_becomes_dead(shop: &Shop) {
             relay = shop.folder.relay(&[]);
         }
     }
+
     shop.wait_for_sql("SELECT count(published_at) FROM outbox", "2");
     assert!(shop.sql("SELECT last_error FROM outbox WHERE id = 2").contains("3 times"));
     relay.stop();
@@ -88,6 +105,7 @@ fn an_event_that_crashes_the_relay_becomes_dead(shop: &Shop) {
 fn an_operator_finds_and_repairs_an_event(shop: &Shop) {
     let receiver = on_call::Receiver::start();
     shop.install("", &receiver.stream_keys());
+
     on_call::play(&shop.folder, &receiver, |aggregate, payload, correlation_id| {
         let row = on_call::row(aggregate, payload, correlation_id);
         shop.sql(&format!(

@@ -1,4 +1,4 @@
-//! Tables that are replaced, keys that start over, and rows that arrive after their position was given up.
+//! Tables that are replaced, keys that start over, and rows that arrive after the relay has stopped waiting for them.
 
 use super::{OUTBOX, Shop, messages, names};
 use crate::monitoring::not_ready;
@@ -19,17 +19,27 @@ pub(super) fn event_store(keys: &str) -> Shop {
     shop
 }
 
+/// The SQL that a hint of `postbox check` tells the operator to run.
+fn suggested_sql(output: &str) -> &str {
+    let (_, hint) = output.split_once("hint: run ").unwrap();
+    let (sql, _) = hint.split_once("; if no row").unwrap();
+    sql
+}
+
 #[test]
 fn an_event_store_that_is_replaced_stops_the_stream() {
     let shop = event_store("");
     shop.sql("ALTER TABLE outbox ALTER id DROP DEFAULT; DROP SEQUENCE outbox_id_seq");
     shop.sql("ALTER TABLE outbox ALTER id ADD GENERATED ALWAYS AS IDENTITY");
+
     let relay = shop.folder.leading_relay();
     shop.insert("a1 a2 a3");
     shop.wait_for_status("pending", 0);
+
     shop.sql("ALTER TABLE outbox RENAME TO outbox_2025; CREATE TABLE outbox (LIKE outbox_2025 INCLUDING ALL)");
     shop.insert("b1 b2 b3 b4");
     not_ready(&relay, "database", &["was replaced by another table", "postbox rebase"]);
+
     shop.folder.ok(&["rebase", "--yes"]);
     assert_eq!(names(&relay, 7), "a1 a2 a3 b1 b2 b3 b4");
 }
@@ -39,11 +49,13 @@ fn a_replaced_table_that_keeps_its_sequence_only_has_to_be_empty() {
     let shop = event_store("");
     shop.insert("a1");
     shop.relay_once(1);
+
     shop.insert("a2");
     shop.sql("ALTER TABLE outbox RENAME TO outbox_2025; CREATE TABLE outbox (LIKE outbox_2025 INCLUDING ALL)");
     shop.insert("a3");
+
     let hint = shop.check(3, &["1 unsent rows are left in public.outbox_2025"]);
-    shop.sql(hint.split_once("hint: run ").unwrap().1.split_once("; if no row").unwrap().0);
+    shop.sql(suggested_sql(&hint));
     assert_eq!(names(&shop.folder.leading_relay(), 2), "a2 a3");
 }
 
@@ -54,16 +66,20 @@ fn a_row_that_is_inserted_after_its_gap_was_closed_is_still_sent() {
     let relay = shop.folder.leading_relay();
     let insert = |position: &str, payload: u32| {
         shop.sql(&format!(
-            "INSERT INTO outbox (id, aggregate_type, aggregate_id, event_type, payload) VALUES ({position}, 'order', 'a', 'e', '{payload}')"
+            "INSERT INTO outbox (id, aggregate_type, aggregate_id, event_type, payload)
+             VALUES ({position}, 'order', 'a', 'e', '{payload}')"
         ));
     };
+
     let positions = [(); 2].map(|()| shop.sql("SELECT nextval('outbox_id_seq')"));
     shop.insert("b1");
     until("the gap is closed", || shop.sql("SELECT checkpoint FROM postbox.table_lease") == "3");
+
     insert(&positions[0], 1);
     assert_eq!(names(&relay, 2), "b1 a1");
     relay.stderr.wait_for("WARN");
     relay.stop();
+
     insert(&positions[1], 2);
     assert_eq!(names(&shop.folder.leading_relay(), 1), "a2");
 }
@@ -73,13 +89,16 @@ fn a_reused_key_never_gets_an_old_event_id(shop: &Shop) {
     let relay = shop.folder.leading_relay();
     shop.insert("a1 a2 a3 a4 a5");
     shop.wait_for_sql("SELECT count(published_at) FROM outbox", "5");
+
     shop.sql(if shop.is_mysql { "TRUNCATE outbox" } else { "TRUNCATE outbox RESTART IDENTITY" });
     shop.insert("b1 b2 b3 b4 b5 b6 b7");
     not_ready(&relay, "database", &["consumers would drop them as duplicates", "postbox rebase"]);
     assert_eq!(relay.stdout.all().len(), 5);
+
     shop.folder.run(&["rebase"]).failed_with(2, &["Other tables keep theirs", "--yes"]);
     shop.folder.ok(&["rebase", "--yes"]);
-    assert_eq!(BTreeSet::from_iter(messages(&relay, 12).iter().map(|message| message["id"].to_string())).len(), 12);
+    let ids = BTreeSet::from_iter(messages(&relay, 12).iter().map(|message| message["id"].to_string()));
+    assert_eq!(ids.len(), 12);
 }
 
 #[test]
@@ -88,13 +107,17 @@ fn a_relay_that_starts_during_a_rebase_uses_the_new_ids() {
     shop.install("", "");
     shop.insert("a1");
     let before = shop.relay_once(1);
+
     shop.sql("TRUNCATE outbox RESTART IDENTITY");
     shop.insert("b1");
+
     // These are the writes of 0.4.0's `postbox rebase`. The lock stops the relay after it has read the old namespace.
     shop.sql(&format!(
-        "BEGIN; LOCK postbox.table_lease IN EXCLUSIVE MODE;
+        "BEGIN;
+         LOCK postbox.table_lease IN EXCLUSIVE MODE;
          UPDATE postbox.table_lease SET epoch = epoch + 1, baseline = NULL;
-         UPDATE postbox.table_identity SET namespace = gen_random_uuid(); PREPARE TRANSACTION '{}'",
+         UPDATE postbox.table_identity SET namespace = gen_random_uuid();
+         PREPARE TRANSACTION '{}'",
         shop.database
     ));
     let relay = shop.folder.start(&["relay"]);
@@ -102,28 +125,30 @@ fn a_relay_that_starts_during_a_rebase_uses_the_new_ids() {
         "SELECT count(*) FROM pg_locks WHERE relation = 'postbox.table_lease'::regclass AND NOT granted",
         "1",
     );
+
     shop.sql(&format!("COMMIT PREPARED '{}'", shop.database));
     assert_ne!(messages(&relay, 1)[0]["id"], before[0]["id"]);
 }
 
 #[test]
 fn a_new_event_in_the_mysql_outbox_does_not_inherit_a_dead_ones_state() {
-    for (policy, stays) in [("skip", true), ("block", true), ("block", false)] {
+    for (policy, keeps_running) in [("skip", true), ("block", true), ("block", false)] {
         let shop = Shop::mysql().with_short_lease();
         shop.write_config(&format!(
             "[stream.main]\nsink = 'stdout'\ndead = '{policy}'\nroutes = [{{ event_type = 'order.*', topic = 'o' }}]"
         ));
         shop.folder.ok(&["migrate"]);
+
         shop.folder.ok(&["publish", "order", "a", "unroutable", "0"]);
         let mut relay = Some(shop.folder.leading_relay());
         shop.wait_for_status("dead", 1);
-        if !stays {
+        if !keeps_running {
             relay.take().unwrap().stop();
         }
 
         shop.sql("TRUNCATE outbox");
         shop.insert("a1 a2");
-        if !stays {
+        if !keeps_running {
             shop.folder.ok(&["events", "discard", "--state", "dead", "--yes"]);
         }
 
@@ -147,7 +172,7 @@ fn a_mysql_table_that_is_swapped_away_with_unsent_rows_stops_the_stream() {
     shop.folder.run_relay(&[]).failed_with(1, &["2 unsent rows are left in", "`former`"]);
 
     let hint = shop.check(3, &["2 unsent rows"]);
-    shop.sql(hint.split_once("hint: run ").unwrap().1.split_once("; if no row").unwrap().0);
+    shop.sql(suggested_sql(&hint));
     assert_eq!(names(&shop.folder.leading_relay(), 2), "a2 a3");
 }
 

@@ -4,7 +4,7 @@ use super::{OUTBOX, Shop, names};
 use serde_json::json;
 
 on_both_servers! {
-    the_published_shapes_need_only_the_name
+    common_shapes_need_only_the_name
     any_naming_style_is_recognized
     an_ambiguous_or_wrong_mapping_is_refused
     expressions_override_columns
@@ -17,62 +17,101 @@ on_both_servers! {
 
 const UUID: &str = "0193abcd-ef00-7001-8002-10203040506f";
 
-fn the_published_shapes_need_only_the_name(shop: &Shop) {
+/// A common layout of an outbox table, with one row and what the relay must make of it.
+struct Shape {
+    /// The columns besides `payload`.
+    columns: String,
+    /// The end of the `INSERT` statement.
+    row: String,
+    destination: &'static str,
+    key: &'static str,
+    /// What `postbox check` says about the order of events.
+    order: &'static str,
+}
+
+fn common_shapes() -> [Shape; 5] {
     let typed = "aggregate_type text, event_type text, created_at timestamptz DEFAULT now(), published_at timestamptz";
-    let shapes = [
-        (
-            "id uuid PRIMARY KEY, aggregate_id uuid NOT NULL, event_type text, created_at timestamptz DEFAULT now(), published_at timestamptz".into(),
-            format!("(payload, id, aggregate_id, event_type) VALUES ('7', '{UUID}', '{UUID}', 'placed')"),
-            ("shape_0", UUID, "order: approximate, by created_at"),
-        ),
-        (
-            format!("id bigserial PRIMARY KEY, aggregate_id text, headers jsonb, attempt_count int, last_error text, {typed}"),
-            "(payload, aggregate_type, aggregate_id, event_type) VALUES ('7', 'order', '42', 'placed')".into(),
-            ("order", "42", "order: exact per aggregate, by id"),
-        ),
-        (
-            format!(
-                "event_id uuid PRIMARY KEY, aggregate_id uuid NOT NULL, aggregate_sequence bigint, headers jsonb, attempts int,
-                 next_attempt_at timestamptz, locked_by text, lock_until timestamptz, last_error text, {typed}"
+    [
+        Shape {
+            columns: String::from(
+                "id uuid PRIMARY KEY, aggregate_id uuid NOT NULL, event_type text,
+                 created_at timestamptz DEFAULT now(), published_at timestamptz",
             ),
-            format!(
-                "(payload, event_id, aggregate_type, aggregate_id, aggregate_sequence, event_type) VALUES ('7', '{UUID}', 'order', '{UUID}', 1, 'placed')"
+            row: format!("(payload, id, aggregate_id, event_type) VALUES ('7', '{UUID}', '{UUID}', 'placed')"),
+            destination: "shape_0",
+            key: UUID,
+            order: "order: approximate, by created_at",
+        },
+        Shape {
+            columns: format!(
+                "id bigserial PRIMARY KEY, aggregate_id text, headers jsonb, attempt_count int, last_error text, {typed}"
             ),
-            ("order", UUID, "order: exact per aggregate, by aggregate_sequence"),
-        ),
-        (
-            format!("id uuid PRIMARY KEY, aggregate_id text, attempts int, last_error text, {typed}"),
-            format!("(payload, id, aggregate_type, aggregate_id, event_type) VALUES ('7', '{UUID}', 'order', '42', 'placed')"),
-            ("order", "42", "order: approximate, by created_at"),
-        ),
-        (
-            "id bigserial PRIMARY KEY, topic text, available_at timestamptz DEFAULT now(), attempts int, last_error text, processed_at timestamptz".into(),
-            "(payload, topic) VALUES ('7', 'placed')".into(),
-            ("placed", "1", "order: none"),
-        ),
-    ];
-    for (n, (columns, row, (destination, key, order))) in shapes.iter().enumerate() {
+            row: "(payload, aggregate_type, aggregate_id, event_type) VALUES ('7', 'order', '42', 'placed')".into(),
+            destination: "order",
+            key: "42",
+            order: "order: exact per aggregate, by id",
+        },
+        Shape {
+            columns: format!(
+                "event_id uuid PRIMARY KEY, aggregate_id uuid NOT NULL, aggregate_sequence bigint, headers jsonb,
+                 attempts int, next_attempt_at timestamptz, locked_by text, lock_until timestamptz, last_error text,
+                 {typed}"
+            ),
+            row: format!(
+                "(payload, event_id, aggregate_type, aggregate_id, aggregate_sequence, event_type)
+                 VALUES ('7', '{UUID}', 'order', '{UUID}', 1, 'placed')"
+            ),
+            destination: "order",
+            key: UUID,
+            order: "order: exact per aggregate, by aggregate_sequence",
+        },
+        Shape {
+            columns: format!("id uuid PRIMARY KEY, aggregate_id text, attempts int, last_error text, {typed}"),
+            row: format!(
+                "(payload, id, aggregate_type, aggregate_id, event_type) VALUES ('7', '{UUID}', 'order', '42', 'placed')"
+            ),
+            destination: "order",
+            key: "42",
+            order: "order: approximate, by created_at",
+        },
+        Shape {
+            columns: String::from(
+                "id bigserial PRIMARY KEY, topic text, available_at timestamptz DEFAULT now(), attempts int,
+                 last_error text, processed_at timestamptz",
+            ),
+            row: "(payload, topic) VALUES ('7', 'placed')".into(),
+            destination: "placed",
+            key: "1",
+            order: "order: none",
+        },
+    ]
+}
+
+fn common_shapes_need_only_the_name(shop: &Shop) {
+    for (n, Shape { columns, row, destination, key, order }) in common_shapes().into_iter().enumerate() {
         shop.sql(&format!("CREATE TABLE shape_{n} (payload jsonb, {columns}); INSERT INTO shape_{n} {row}"));
         shop.write_config(&format!(
             "source.type = 'table'\nsource.table.name = 'shape_{n}'\nstream.s{n}.sink = 'stdout'"
         ));
         shop.folder.ok(&["migrate"]);
-        let preview = [format!("destination: {destination}"), format!("key: {key}"), "body: 7".into()];
+
+        let destination_line = format!("destination: {destination}");
+        let key_line = format!("key: {key}");
         shop.check(
             0,
-            &[order, "the oldest pending row", "mapping: payload = payload", &preview[0], &preview[1], &preview[2]],
+            &[order, "the oldest pending row", "mapping: payload = payload", &destination_line, &key_line, "body: 7"],
         );
+
         let message = &shop.relay_once(1)[0];
         let received = ["destination", "aggregate_id", "type", "payload"].map(|name| &message[name]);
         assert_eq!(json!(received), json!([destination, key, "placed", 7]), "shape {n}");
-        let original =
-            if row.contains(UUID) { (&message["id"], UUID) } else { (&message["headers"]["outbox_id"], "1") };
-        assert_eq!(original.0, original.1, "shape {n}");
-        assert_eq!(
-            [shop.state(original.1), shop.state(message["id"].as_str().unwrap())],
-            ["published"; 2],
-            "shape {n}"
-        );
+
+        let has_uuid = row.contains(UUID);
+        let row_id = if has_uuid { UUID } else { "1" };
+        let sent_row_id = if has_uuid { &message["id"] } else { &message["headers"]["outbox_id"] };
+        assert_eq!(sent_row_id, row_id, "shape {n}");
+        assert_eq!(shop.state(row_id), "published", "shape {n}");
+        assert_eq!(shop.state(message["id"].as_str().unwrap()), "published", "shape {n}");
     }
 }
 
@@ -80,10 +119,12 @@ fn any_naming_style_is_recognized(shop: &Shop) {
     shop.sql(
         r#"CREATE TABLE "OutboxMessages" ("Id" serial PRIMARY KEY, "aggregateType" text, "AGGREGATE_ID" text, "Type" text,
              "Content" bytea, "OccurredOnUtc" timestamptz DEFAULT now(), "ProcessedOnUtc" timestamptz);
-           INSERT INTO "OutboxMessages" ("aggregateType", "AGGREGATE_ID", "Type", "Content") VALUES ('order', 'größe', 'placed', 'hi')"#,
+           INSERT INTO "OutboxMessages" ("aggregateType", "AGGREGATE_ID", "Type", "Content")
+           VALUES ('order', 'größe', 'placed', 'hi')"#,
     );
     shop.configure("name = 'outboxmessages'", "");
     shop.folder.ok(&["migrate"]);
+
     let message = &shop.relay_once(1)[0];
     assert_eq!(json!([message["aggregate_id"], message["type"]]), json!(["größe", "placed"]));
     assert_eq!(message["headers"]["content_type"], "application/octet-stream");
@@ -93,6 +134,7 @@ fn any_naming_style_is_recognized(shop: &Shop) {
 fn an_ambiguous_or_wrong_mapping_is_refused(shop: &Shop) {
     shop.install("", "");
     shop.insert("a1");
+
     for (keys, words) in [
         ("name = 'outbox_events'", &["does not exist", "similar name"][..]),
         ("aggregate_type = 'order'", &["is not one of its columns", "\"'order'\""]),
@@ -107,6 +149,7 @@ fn an_ambiguous_or_wrong_mapping_is_refused(shop: &Shop) {
         shop.check(3, words);
         shop.folder.run_relay(&[]).failed_with(1, words);
     }
+
     shop.sql("ALTER TABLE outbox RENAME COLUMN payload TO data; ALTER TABLE outbox ADD body text, ADD sent boolean");
     shop.configure("", "");
     let output = shop.check(3, &["payload is ambiguous", "data, body", "done is ambiguous", "published_at, sent"]);
@@ -115,10 +158,12 @@ fn an_ambiguous_or_wrong_mapping_is_refused(shop: &Shop) {
 }
 
 fn expressions_override_columns(shop: &Shop) {
-    let keys = "aggregate_type = \"'invoice' -- a comment\"\naggregate_id = 'upper(aggregate_id)'\nid_header = 'id'\norder = 'id DESC'";
+    let keys = "aggregate_type = \"'invoice' -- a comment\"\naggregate_id = 'upper(aggregate_id)'\n\
+                id_header = 'id'\norder = 'id DESC'";
     shop.install(keys, "");
     shop.insert("a1 a2");
     shop.check(0, &["mapping: aggregate_id = upper(aggregate_id)", "order: by id DESC, as configured"]);
+
     let first = &shop.relay_once(2)[0];
     assert_eq!(
         json!([first["destination"], first["aggregate_id"], first["headers"]["id"]]),
@@ -128,12 +173,14 @@ fn expressions_override_columns(shop: &Shop) {
 
 fn flags_and_statuses_mark_rows(shop: &Shop) {
     shop.sql(
-        "CREATE TABLE outbox (id serial PRIMARY KEY, aggregate_id text, payload jsonb, status varchar(10) DEFAULT 'NEW', note text);
+        "CREATE TABLE outbox (
+             id serial PRIMARY KEY, aggregate_id text, payload jsonb, status varchar(10) DEFAULT 'NEW', note text);
          INSERT INTO outbox (aggregate_id, payload) VALUES ('a', '1');
          INSERT INTO outbox (aggregate_id, payload, status) VALUES ('a', '2', 'SENT'), ('a', '3', 'FAILED')",
     );
     shop.configure("done_value = 'SENT'", "");
     shop.folder.ok(&["migrate"]);
+
     shop.check(0, &["will not be sent: FAILED (1)", "no creation time"]);
     assert_eq!(shop.relay_once(1).len(), 1);
     assert_eq!(["1", "2", "3"].map(|id| shop.state(id)), ["published", "published", "skipped"]);
@@ -160,12 +207,16 @@ fn flags_and_statuses_mark_rows(shop: &Shop) {
 
 fn text_ids_stay_text(shop: &Shop) {
     let ids = [r#"it's "1", {x}\"#, "größe ☃", "007", "7", &UUID.to_uppercase()];
-    shop.sql("CREATE TABLE outbox (id varchar(40) PRIMARY KEY, payload text, created_at timestamptz DEFAULT now(), sent_at timestamptz)");
+    shop.sql(
+        "CREATE TABLE outbox (
+             id varchar(40) PRIMARY KEY, payload text, created_at timestamptz DEFAULT now(), sent_at timestamptz)",
+    );
     for id in ids {
         shop.sql(&format!("INSERT INTO outbox (id, payload) VALUES ('{}', '1')", id.replace('\'', "''")));
     }
     shop.configure("", "");
     shop.folder.ok(&["migrate"]);
+
     let messages = shop.relay_once(ids.len());
     for id in ids {
         let message = messages.iter().find(|message| message["headers"]["outbox_id"] == id).expect(id);
@@ -176,33 +227,40 @@ fn text_ids_stay_text(shop: &Shop) {
 
 #[test]
 fn mysql_binary_ids_and_bit_flags() {
-    let (shop, hex) = (Shop::mysql(), UUID.replace('-', ""));
+    let shop = Shop::mysql();
+    let hex = UUID.replace('-', "");
     shop.sql(&format!(
-        "CREATE TABLE outbox (id binary(16) PRIMARY KEY, aggregate_id binary(16), payload text CHARSET latin1, processed bit(1) NOT NULL);
+        "CREATE TABLE outbox (
+             id binary(16) PRIMARY KEY, aggregate_id binary(16), payload text CHARSET latin1, processed bit(1) NOT NULL);
          INSERT INTO outbox VALUES (X'{hex}', X'{hex}', '\"é\"', 0)"
     ));
     shop.configure("", "");
     shop.folder.ok(&["migrate"]);
+
     let message = &shop.relay_once(1)[0];
     assert_eq!(json!([message["id"], message["aggregate_id"], message["payload"]]), json!([UUID, UUID, "é"]));
     assert_eq!(shop.state(UUID), "published");
+
     shop.sql("ALTER TABLE outbox ENGINE = MyISAM");
     shop.check(3, &["does not use InnoDB"]);
 }
 
 fn a_status_must_fit_its_column(shop: &Shop) {
-    let (create, status) = match shop.is_mysql {
-        true => ("", "enum('pending', 'sent')"),
-        false => ("CREATE TYPE status AS ENUM ('pending', 'sent');", "status"),
-    };
+    let create_type = if shop.is_mysql { "" } else { "CREATE TYPE status AS ENUM ('pending', 'sent');" };
+    let status_type = if shop.is_mysql { "enum('pending', 'sent')" } else { "status" };
     shop.sql(&format!(
-        "{create} CREATE TABLE outbox (id serial PRIMARY KEY, payload text, status {status} DEFAULT 'pending', phase varchar(4) DEFAULT 'new');
+        "{create_type}
+         CREATE TABLE outbox (
+             id serial PRIMARY KEY, payload text, status {status_type} DEFAULT 'pending', phase varchar(4) DEFAULT 'new');
          INSERT INTO outbox (payload) VALUES ('1')"
     ));
+
     shop.configure("done_value = 'published'", "");
     shop.check(3, &["done_value: the column status cannot hold", "'pending','sent'"]);
+
     shop.configure("done = 'phase'\ndone_value = 'published'", "");
     shop.check(3, &["at most 4 characters"]);
+
     shop.configure("done_value = 'sent'", "");
     shop.folder.ok(&["migrate"]);
     assert_eq!(shop.relay_once(1).len(), 1);
@@ -211,11 +269,16 @@ fn a_status_must_fit_its_column(shop: &Shop) {
 #[test]
 fn a_large_object_is_not_sent_as_its_number() {
     let shop = Shop::postgres();
-    shop.sql("CREATE TABLE outbox (id int PRIMARY KEY, payload oid, sent boolean); INSERT INTO outbox VALUES (1, lo_from_bytea(0, '7'))");
+    shop.sql(
+        "CREATE TABLE outbox (id int PRIMARY KEY, payload oid, sent boolean);
+         INSERT INTO outbox VALUES (1, lo_from_bytea(0, '7'))",
+    );
     shop.configure("", "");
     shop.folder.ok(&["migrate"]);
+
     let output = shop.check(3, &["large object"]);
-    shop.configure(output.lines().find_map(|line| line.split_once(", set ")).unwrap().1, "");
+    let (_, suggested_key) = output.lines().find_map(|line| line.split_once(", set ")).unwrap();
+    shop.configure(suggested_key, "");
     assert_eq!(shop.relay_once(1)[0]["payload"], 7);
 }
 
@@ -247,11 +310,14 @@ fn a_due_time_without_a_zone_is_not_guessed() {
          INSERT INTO outbox (payload, available_at) VALUES ('1', now() AT TIME ZONE 'UTC' + '2h'), ('2', NULL)",
         shop.database
     ));
+
     shop.configure("available_at = ''", "");
     shop.folder.ok(&["migrate"]);
     shop.check(0, &["warning: the times in published_at have no zone"]);
+
     shop.configure("", "");
     shop.folder.run_relay(&[]).failed_with(1, &["Asia/Tokyo", "time_zone = \"UTC\""]);
+
     shop.configure("time_zone = 'UTC'", "");
     assert_eq!(shop.relay_once(1)[0]["payload"], 2);
     assert_eq!(shop.state("1"), "delayed");
@@ -268,6 +334,7 @@ fn a_partitioned_table_accepts_the_suggested_index() {
     );
     shop.configure("", "");
     shop.folder.ok(&["migrate"]);
+
     shop.sql(suggested_index(&shop.check(0, &[])));
     shop.check(0, &["index outbox_postbox_pending"]);
     assert_eq!(shop.relay_once(1).len(), 1);
@@ -280,7 +347,12 @@ fn suggested_index(output: &str) -> &str {
 fn foreign_headers_arrive(shop: &Shop) {
     shop.install("", "");
     shop.insert("a1");
-    shop.sql(r#"UPDATE outbox SET headers = '{"retries": 3, "none": null, "tags": [true], "event_type": "Placed", "ce_id": "x", "Aggregate-Type": "Order"}'"#);
+    shop.sql(
+        r#"UPDATE outbox
+           SET headers = '{"retries": 3, "none": null, "tags": [true], "event_type": "Placed", "ce_id": "x",
+                           "Aggregate-Type": "Order"}'"#,
+    );
+
     let mut headers = shop.relay_once(1)[0]["headers"].take();
     headers.as_object_mut().unwrap().remove("event_id").unwrap();
     let expected = json!({
@@ -293,8 +365,9 @@ fn foreign_headers_arrive(shop: &Shop) {
 fn the_suggested_index_is_recognized(shop: &Shop) {
     shop.sql(OUTBOX);
     shop.configure("", "");
-    let output = shop
-        .check(3, &["run `postbox migrate`", "mapping: last_error = last_error", "no index finds the pending rows"]);
+    let findings = ["run `postbox migrate`", "mapping: last_error = last_error", "no index finds the pending rows"];
+    let output = shop.check(3, &findings);
+
     shop.sql(suggested_index(&output));
     shop.folder.ok(&["migrate"]);
     shop.insert("a1");

@@ -37,7 +37,7 @@ use crate::support::postgres::{execute, fresh};
 use postbox_testkit::services::MariaDb;
 use serde_json::Value;
 
-/// Shape B: a serial id, and columns for attempts and errors.
+/// A typical hand-made outbox, with a serial id and columns for attempts and errors.
 const OUTBOX: &str =
     "CREATE TABLE outbox (id serial PRIMARY KEY, aggregate_type text, aggregate_id text, event_type text,
     payload jsonb, headers jsonb, created_at timestamptz DEFAULT now(), published_at timestamptz,
@@ -91,7 +91,8 @@ impl Shop {
         if !self.is_mysql {
             return execute(&self.database, sql).first().and_then(|row| row[0].clone()).unwrap_or_default();
         }
-        let words = [
+
+        let mysql_spellings = [
             (" uuid ", " char(36) "),
             ("bigserial", "serial"),
             ("jsonb", "json"),
@@ -99,7 +100,8 @@ impl Shop {
             ("timestamptz", "datetime(6)"),
             ("now()", "now(6)"),
         ];
-        let sql = words.iter().fold(sql.to_owned(), |sql, (from, to)| sql.replace(from, to));
+        let sql = mysql_spellings.iter().fold(sql.to_owned(), |sql, (from, to)| sql.replace(from, to));
+
         let settings = "SET NAMES utf8mb4, sql_mode = 'ANSI_QUOTES,STRICT_ALL_TABLES,NO_BACKSLASH_ESCAPES'";
         let output = MariaDb::shared().run("root", &format!("USE {}; {settings}; {sql}", self.database)).unwrap();
         output.split(['\t', '\n']).next().unwrap().to_owned()

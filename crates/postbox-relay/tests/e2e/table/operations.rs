@@ -3,6 +3,7 @@
 use super::{OUTBOX, Shop, messages, names};
 use crate::monitoring::{address, metrics, ready};
 use crate::support::harness::{Folder, until};
+use postbox_testkit::services::{MariaDb, PgVersion, Postgres};
 use serde_json::json;
 
 on_both_servers! {
@@ -16,15 +17,19 @@ on_both_servers! {
 
 fn a_standby_takes_over(shop: &Shop) {
     shop.install("", "[http]\nlisten = '127.0.0.1:0'");
-    let (first, second) = (shop.folder.leading_relay(), shop.folder.relay(&[]));
+    let first = shop.folder.leading_relay();
+    let second = shop.folder.relay(&[]);
     second.stderr.wait_for("standing by");
     ready(&first);
+
     shop.insert("a1");
     assert_eq!(names(&first, 1), "a1");
     shop.wait_for_status("pending", 0);
+
     first.kill();
     shop.insert("a2");
     assert_eq!(names(&second, 1), "a2");
+
     shop.sql("INSERT INTO outbox (aggregate_type, aggregate_id) VALUES ('order', 'no type')");
     until("the metrics count both events", || {
         let metrics = metrics(&address(&second));
@@ -32,14 +37,13 @@ fn a_standby_takes_over(shop: &Shop) {
         is_one("postbox_published_events_total") && is_one("postbox_dead_events{")
     });
     second.stop();
+
     shop.insert("a3 a4");
     shop.sql("UPDATE outbox SET created_at = now() - interval '2' hour WHERE id = 4");
     let status = shop.folder.run(&["status", "--json"]).stdout.parse::<serde_json::Value>().unwrap()[0].take();
     assert_eq!(json!([status["pending"], status["owner"]]), json!([2, null]));
-    assert!(
-        (7_200.0..7_800.0).contains(&status["oldest_pending_s"].as_f64().unwrap_or_else(|| panic!("{status}"))),
-        "{status}"
-    );
+    let age_seconds = status["oldest_pending_s"].as_f64().unwrap_or_else(|| panic!("{status}"));
+    assert!((7_200.0..7_800.0).contains(&age_seconds), "{status}");
 }
 
 fn events_are_listed_discarded_and_replayed(shop: &Shop) {
@@ -49,26 +53,27 @@ fn events_are_listed_discarded_and_replayed(shop: &Shop) {
     let relay = shop.folder.leading_relay();
     assert_eq!(names(&relay, 2), "b1 b2");
     shop.wait_for_status("waiting", 1);
+
     let states = |filter: &[&str]| {
         let listed = shop.folder.json(&[&["events", "list", "--json"], filter].concat());
-        let mut states =
-            Vec::from_iter(listed.as_array().unwrap().iter().map(|event| event["state"].as_str().unwrap().to_owned()));
+        let events = listed.as_array().unwrap();
+        let mut states = Vec::from_iter(events.iter().map(|event| event["state"].as_str().unwrap().to_owned()));
         states.sort();
         states.join(" ")
     };
     assert_eq!(states(&[]), "dead published published waiting");
     assert_eq!(states(&["--aggregate", "order/a", "--type", "order.*", "--since", "1h"]), "dead waiting");
     assert_eq!(states(&["--state", "dead,published", "--aggregate", "order"]), "dead published published");
-    assert_eq!(
-        [states(&["--until", "1h"]), states(&["--type", "order_placed"]), states(&["--state", "pending"])],
-        [""; 3]
-    );
+    assert_eq!(states(&["--until", "1h"]), "");
+    assert_eq!(states(&["--type", "order_placed"]), "");
+    assert_eq!(states(&["--state", "pending"]), "");
 
     shop.folder.ok(&["events", "discard", "1", "--yes", "--why", "it's wrong"]);
     assert_eq!(names(&relay, 3), "b1 b2 a2");
     shop.wait_for_sql("SELECT count(published_at) FROM outbox", "4");
     let trace = &shop.folder.json(&["trace", "1", "--json"])[0];
     assert!(trace["state"] == "discarded" && trace["operator"].as_str().unwrap().ends_with("it's wrong"), "{trace}");
+
     shop.sql("UPDATE outbox SET headers = NULL");
     shop.folder.ok(&["events", "retry", "1", "--state", "discarded", "--yes"]);
     assert_eq!(names(&relay, 4), "b1 b2 a2 a1");
@@ -76,7 +81,9 @@ fn events_are_listed_discarded_and_replayed(shop: &Shop) {
     shop.folder.ok(&["events", "replay", "--aggregate", "order/b", "--yes"]);
     assert_eq!(names(&relay, 6), "b1 b2 a2 a1 b1 b2");
     let messages = messages(&relay, 6);
-    assert_eq!(json!([messages[4]["id"], messages[4]["headers"]["replay"]]), json!([messages[0]["id"], "true"]));
+    assert_eq!(messages[4]["id"], messages[0]["id"]);
+    assert_eq!(messages[4]["headers"]["replay"], "true");
+
     let log = shop.folder.json(&["events", "log", "--json"]);
     let log = Vec::from_iter(log.as_array().unwrap().iter().map(|record| json!([record["verb"], record["events"]])));
     assert_eq!(json!(log), json!([["replay", 2], ["retry", 1], ["discard", 1]]));
@@ -87,8 +94,10 @@ fn deleted_rows_cannot_be_replayed(shop: &Shop) {
     shop.install("done = 'delete'\npending = 'published_at IS NULL'", "");
     shop.insert("a1 a2");
     shop.sql("UPDATE outbox SET published_at = now() WHERE id = 1");
+
     assert_eq!(shop.relay_once(1)[0]["payload"], 2);
     assert_eq!(shop.sql("SELECT sum(id) FROM outbox"), "1");
+
     shop.folder.run(&["events", "replay", "2", "--yes"]).failed_with(1, &["done = \"delete\""]);
     shop.folder.run(&["trace", "2"]).failed_with(1, &["published and then deleted"]);
     shop.folder.run(&["publish", "order", "1", "placed", "{}"]).failed_with(1, &["never inserts into your table"]);
@@ -101,8 +110,10 @@ fn retention_is_off_until_it_is_configured(shop: &Shop) {
         "UPDATE outbox SET created_at = now() - interval '30' day, event_type = CASE WHEN id <> 3 THEN event_type END",
     );
     shop.sql("UPDATE outbox SET published_at = now() - interval '30' day WHERE id < 3");
+
     assert_eq!(shop.relay_once(1).len(), 1);
     assert_eq!(shop.sql("SELECT count(*) FROM outbox"), "4");
+
     shop.configure("delete_after = '7d'", "");
     let relay = shop.folder.leading_relay();
     shop.wait_for_sql("SELECT sum(id) FROM outbox", "7"); // the dead row, and the one that was just published
@@ -117,9 +128,11 @@ fn nothing_is_deleted_before_a_second_stream_has_sent_it(shop: &Shop) {
     shop.insert("a1");
     shop.write_config(audit);
     assert_eq!(shop.relay_once(1).len(), 1);
+
     shop.insert("a2");
     shop.configure("done = 'delete'\npending = 'true'", "");
     shop.folder.run_relay(&[]).failed_with(1, &["deletes rows that the other may not have sent"]);
+
     shop.sql("UPDATE outbox SET published_at = now() - interval '30' day");
     shop.configure("delete_after = '7d'", "");
     let relay = shop.folder.leading_relay();
@@ -131,11 +144,14 @@ fn a_dead_event_halts_the_stream(shop: &Shop) {
     shop.install("", "dead = 'halt'");
     shop.insert("a1");
     shop.sql("UPDATE outbox SET event_type = NULL");
+
     let relay = shop.folder.leading_relay();
     let status = || shop.folder.run(&["status", "--json"]).stdout.parse::<serde_json::Value>().unwrap()[0].take();
     until("the stream halts", || status()["dead"] == 1 && status()["owner"].is_null());
+
     shop.insert("b1");
     assert_eq!(status()["pending"], 1);
+
     shop.sql("DELETE FROM outbox WHERE id = 1");
     assert_eq!(names(&relay, 1), "b1");
     relay.stop();
@@ -150,25 +166,29 @@ fn an_event_store_is_never_written_and_serves_several_streams() {
     shop.sql("UPDATE outbox SET headers = '1' WHERE id = 3");
     let contents = "SELECT string_agg(xmin::text || xmax::text || outbox::text, ' ' ORDER BY id) FROM outbox";
     let before = shop.sql(contents);
+
     shop.write_config(
         "source.type = 'event_store'\nsource.event_store.name = 'outbox'\nstream.main.sink = 'stdout'\n\
          stream.new = { sink = 'stdout', begin = 'now' }",
     );
     shop.folder.ok(&["migrate"]);
     shop.check(0, &["position = id", "never written", "order: exact"]);
+
     let relay = shop.folder.leading_relay();
     assert_eq!(names(&relay, 2), "a1 a2");
     shop.wait_for_status("dead", 1);
+
     let states = |id| {
-        json!(Vec::from_iter(
-            shop.folder.json(&["trace", id, "--json"]).as_array().unwrap().iter().map(|trace| trace["state"].clone())
-        ))
+        let traces = shop.folder.json(&["trace", id, "--json"]);
+        json!(Vec::from_iter(traces.as_array().unwrap().iter().map(|trace| trace["state"].clone())))
     };
     until("both streams exist", || states("3") == json!(["dead", "skipped"]));
+
     shop.folder.ok(&["events", "discard", "3", "--yes"]);
     shop.folder.ok(&["events", "replay", "--aggregate", "order/a", "--to", "new", "--yes"]);
     assert_eq!(names(&relay, 4), "a1 a2 a1 a2");
     assert_eq!(states("3"), json!(["discarded", "skipped"]));
+
     relay.stop();
     assert_eq!(shop.sql(contents), before);
 }
@@ -180,17 +200,21 @@ fn mysql_has_an_outbox_of_its_own() {
         "source.retention = '1s'\nheartbeat.every = '1h'\nhttp.listen = '127.0.0.1:0'\nstream.main.sink = 'stdout'",
     );
     shop.check(3, &["postbox migrate"]);
+
     assert!(shop.folder.ok(&["migrate", "outbox", "inbox", "requests"]).stderr.contains("created the outbox tables"));
     assert!(shop.folder.ok(&["migrate"]).stderr.contains("nothing to do"));
     assert!(!shop.check(0, &["index"]).contains("warning"));
+
     let id =
         shop.folder.ok(&["publish", "order", "42", "order.placed", "{\"total\": 10}", "--header", "tenant=7"]).stdout;
     assert_eq!(shop.state(id.trim()), "pending");
+
     let relay = shop.folder.leading_relay();
     let messages = messages(&relay, 2);
     let headers =
         json!({ "event_id": id.trim(), "event_type": "order.placed", "aggregate_type": "order", "tenant": "7" });
-    assert_eq!(json!([messages[0]["headers"], messages[1]["type"]]), json!([headers, "postbox.heartbeat"]));
+    assert_eq!(messages[0]["headers"], headers);
+    assert_eq!(messages[1]["type"], "postbox.heartbeat");
     shop.wait_for_sql("SELECT count(*) FROM outbox", "0");
     relay.stop();
 }
@@ -199,16 +223,18 @@ fn mysql_has_an_outbox_of_its_own() {
 fn mysql_can_be_migrated_from_the_printed_script() {
     let shop = Shop::mysql();
     let script = shop.folder.ok(&["migrate", "--print"]).stdout;
-    postbox_testkit::services::MariaDb::shared().run("root", &script).unwrap();
+    MariaDb::shared().run("root", &script).unwrap();
+
     assert!(shop.folder.ok(&["migrate"]).stderr.contains("nothing to do"));
     shop.check(0, &["privileges"]);
 }
 
-/// These are found before connecting.
+/// The relay finds these mistakes before it connects.
 #[test]
-fn what_a_table_cannot_do_is_refused() {
+fn unsupported_table_settings_are_refused() {
     let table = "source.type = 'table'\nsource.table.name = 'outbox'\n";
     let printing = format!("{table}stream.main.sink = 'stdout'\n");
+
     for (config, words) in [
         (table.into(), &["would be printed and marked as published", "\"stdout\""][..]),
         ("source.type = 'table'".into(), &["no table [source.table]"]),
@@ -220,8 +246,7 @@ fn what_a_table_cannot_do_is_refused() {
         (format!("{printing}heartbeat.every = '1m'"), &["never inserts into"]),
         (format!("{printing}source.url = 'sqlite:shop.db'"), &["only on PostgreSQL, MySQL and MariaDB"]),
     ] {
-        let url =
-            postbox_testkit::services::Postgres::shared(postbox_testkit::services::PgVersion::installed()).admin_url();
+        let url = Postgres::shared(PgVersion::installed()).admin_url();
         Folder::with_config(&config).env("DATABASE_URL", &url).run_relay(&[]).failed_with(2, words);
     }
 }
@@ -232,13 +257,14 @@ fn an_erasure_clears_errors_and_leaves_the_table(shop: &Shop) {
     shop.install("", "routes = [{ event_type = 'other', topic = 'other' }]");
     shop.insert("a1 b1");
     crate::relay::once::once(&shop.folder, 3, 0);
+
     let preview = crate::commands::erase::erase(&shop.folder, "order/a", &["--dry-run"]);
     assert!(preview.stdout.contains("out of reach: the rows of outbox"), "{preview:?}");
+
     crate::commands::erase::erase_unpublished(&shop.folder, "order/a");
     let listed = shop.folder.json(&["events", "list", "--json", "--aggregate", "order/a"]);
-    assert_eq!([&listed[0]["state"], &listed[0]["error"]], [&"discarded".into(), &serde_json::Value::Null]);
-    assert_eq!(
-        (shop.sql("SELECT count(*) FROM outbox"), &shop.folder.json(&["status", "--json"])[0]["dead"]),
-        ("2".into(), &1.into())
-    );
+    assert_eq!(listed[0]["state"], "discarded");
+    assert_eq!(listed[0]["error"], serde_json::Value::Null);
+    assert_eq!(shop.sql("SELECT count(*) FROM outbox"), "2");
+    assert_eq!(shop.folder.json(&["status", "--json"])[0]["dead"], 1);
 }

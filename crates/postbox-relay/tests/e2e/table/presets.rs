@@ -1,6 +1,7 @@
 //! The tables of other libraries. Each has a file in `tests/fixtures/tables`, with sample rows and the expected messages.
 
 use super::{Shop, messages};
+use postbox_testkit::services::{Kafka, PgVersion, Postgres};
 use serde::Deserialize;
 use serde_json::Value;
 
@@ -25,8 +26,9 @@ struct Fixture {
 impl Fixture {
     fn install(shop: &Shop, preset: &str) -> Fixture {
         let path = format!("{}/tests/fixtures/tables/{preset}.toml", env!("CARGO_MANIFEST_DIR"));
-        let fixture =
-            Fixture { preset: preset.into(), ..toml::from_str(&std::fs::read_to_string(path).unwrap()).unwrap() };
+        let text = std::fs::read_to_string(path).unwrap();
+        let fixture = Fixture { preset: preset.into(), ..toml::from_str(&text).unwrap() };
+
         shop.sql(&fixture.sql);
         fixture.configure(shop, "", "sink = 'stdout'");
         shop.folder.ok(&["migrate"]);
@@ -34,10 +36,11 @@ impl Fixture {
     }
 
     fn configure(&self, shop: &Shop, keys: &str, stream: &str) {
-        let (kind, Fixture { preset, keys: own, .. }) =
-            (if self.is_event_store { "event_store" } else { "table" }, self);
+        let kind = if self.is_event_store { "event_store" } else { "table" };
+        let Fixture { preset, keys: own_keys, .. } = self;
+
         shop.write_config(&format!(
-            "source.type = '{kind}'\n[source.{kind}]\npreset = '{preset}'\n{own}\n{keys}\n[stream.main]\n{stream}"
+            "source.type = '{kind}'\n[source.{kind}]\npreset = '{preset}'\n{own_keys}\n{keys}\n[stream.main]\n{stream}"
         ));
     }
 }
@@ -49,7 +52,7 @@ fn contains(actual: &Value, expected: &Value) -> bool {
     }
 }
 
-fn is_delivered(shop: &Shop, preset: &str) {
+fn assert_delivers(shop: &Shop, preset: &str) {
     let fixture = Fixture::install(shop, preset);
     if let Some(line) = &fixture.on_rabbitmq {
         fixture.configure(shop, "", &on_rabbitmq());
@@ -57,18 +60,22 @@ fn is_delivered(shop: &Shop, preset: &str) {
         assert!(preview.contains(line), "{preview}");
         fixture.configure(shop, "", "sink = 'stdout'");
     }
+
     shop.check(0, &[&format!("preset {preset}: "), "would become this message"]);
     let expected: Vec<Value> = serde_json::from_str(&fixture.messages).unwrap();
     let relay = shop.folder.leading_relay();
     messages(&relay, expected.len());
     shop.wait_for_status("pending", 0);
     let sent = messages(&relay, expected.len());
+
     assert_eq!(sent.len(), expected.len(), "{sent:#?}");
     for message in &expected {
         assert!(sent.iter().any(|sent| contains(sent, message)), "{message} is not among {sent:#?}");
     }
     assert_eq!(shop.folder.json(&["status", "--json"])[0]["dead"], 0);
-    fixture.afterwards.iter().for_each(|[sql, result]| assert_eq!(shop.sql(sql), *result));
+    if let Some([sql, result]) = &fixture.afterwards {
+        assert_eq!(shop.sql(sql), *result);
+    }
     relay.stop();
 }
 
@@ -84,7 +91,7 @@ macro_rules! presets {
             $(
                 #[test]
                 fn $name() {
-                    super::is_delivered(&super::Shop::$server(), &stringify!($name).replace('_', "-"));
+                    super::assert_delivers(&super::Shop::$server(), &stringify!($name).replace('_', "-"));
                 }
             )*
         }
@@ -100,11 +107,14 @@ presets!(mysql: brighter cap django_outbox_pattern eventuate_tram masstransit na
 fn a_library_table_is_not_read_by_its_names_alone() {
     let shop = Shop::postgres();
     let fixture = Fixture::install(&shop, "pg-transactional-outbox");
+
     shop.configure("", "");
     shop.check(3, &["has the columns of pg-transactional-outbox", "preset = \"pg-transactional-outbox\""]);
     shop.folder.run_relay(&[]).failed_with(1, &["has the columns of"]);
+
     shop.configure("payload = 'payload'", "");
     shop.check(0, &["warning: the table has the columns of"]);
+
     shop.configure("preset = 'none'", "");
     assert!(!shop.check(0, &["1 row (up to ", "would not, because of abandoned_at"]).contains("has the columns of"));
 
@@ -121,6 +131,7 @@ fn a_library_table_is_not_read_by_its_names_alone() {
 fn a_preset_that_does_not_fit_is_refused() {
     let shop = Shop::postgres();
     shop.install("", "");
+
     for (preset, code, words) in [
         ("kap", 2, "use one of axon"),
         ("marten", 2, "type = \"event_store\""),
@@ -136,6 +147,7 @@ fn a_preset_that_does_not_fit_is_refused() {
 fn tables_that_hold_no_messages_are_refused_with_the_reason() {
     let shop = Shop::postgres();
     shop.install("", "");
+
     for (columns, reason) in [
         (
             "owner_id int, destination text, deliver_by timestamptz, body bytea, message_type text",
@@ -157,12 +169,15 @@ fn tables_that_hold_no_messages_are_refused_with_the_reason() {
 fn the_printed_grants_cover_large_objects_and_sequences() {
     let shop = Shop::postgres();
     Fixture::install(&shop, "axon");
+
     let role = format!("relay_{}", shop.database);
     shop.sql(&format!("CREATE ROLE {role} LOGIN PASSWORD 'secret'"));
     shop.sql(&shop.folder.ok(&["migrate", "--print", "--roles", &role]).stdout);
-    let port = postbox_testkit::services::Postgres::shared(postbox_testkit::services::PgVersion::installed()).port();
+
+    let port = Postgres::shared(PgVersion::installed()).port();
     let url = format!("postgres://{role}:secret@127.0.0.1:{port}/{}", shop.database);
     let shop = Shop { folder: shop.folder.env("DATABASE_URL", &url), ..shop };
+
     assert!(!shop.check(0, &["body: {\"no\":1}"]).contains("may not read"));
     assert_eq!(shop.relay_once(2).len(), 2);
 }
@@ -172,21 +187,21 @@ fn a_row_names_its_exchange_and_an_integer_header_stays_one() {
     use lapin::types::AMQPValue;
     let shop = Shop::postgres();
     let exchange = format!("Axon.{}", shop.database);
-    Fixture::install(&shop, "axon").configure(
-        &shop,
-        &format!("destination = \"'/exchanges/{exchange}'\""),
-        &on_rabbitmq(),
-    );
+    let keys = format!("destination = \"'/exchanges/{exchange}'\"");
+    Fixture::install(&shop, "axon").configure(&shop, &keys, &on_rabbitmq());
     shop.check(3, &[&format!("the exchange \"{exchange}\" does not exist")]);
+
     postbox_testkit::run_rule(async {
         let queue = postbox_testkit::brokers::rabbitmq::Queue::shared().await.unwrap();
-        let (channel, name) = (&queue.channel, queue.name.as_str());
+        let channel = &queue.channel;
+        let name = queue.name.as_str();
         let kind = lapin::ExchangeKind::Fanout;
         channel.exchange_declare(exchange.as_str().into(), kind, Default::default(), Default::default()).await.unwrap();
         channel
             .queue_bind(name.into(), exchange.as_str().into(), "".into(), Default::default(), Default::default())
             .await
             .unwrap();
+
         shop.relay_once(0);
         let mut numbers = Vec::new();
         while let Some(message) = channel.basic_get(name.into(), Default::default()).await.unwrap() {
@@ -201,13 +216,17 @@ fn a_row_names_its_exchange_and_an_integer_header_stays_one() {
 fn kafka_gets_an_integer_header_as_eight_bytes() {
     use rdkafka::consumer::{BaseConsumer, Consumer};
     use rdkafka::message::{Headers, Message};
-    let (shop, kafka) = (Shop::postgres(), postbox_testkit::services::Kafka::shared());
+
+    let shop = Shop::postgres();
+    let kafka = Kafka::shared();
     kafka.create_topic(&shop.database, 1, &[]).unwrap();
     let stream = format!("sink = 'kafka'\nkafka.brokers = '{}'", kafka.bootstrap());
     let keys = format!("destination = \"'{}'\"\nfilter = 'global_index = 1'", shop.database);
+
     let fixture = Fixture::install(&shop, "axon");
     fixture.configure(&shop, &keys, &format!("{stream}\n[stream.other]\nsink = 'stdout'"));
     shop.check(3, &["other messages for each kind of broker"]);
+
     fixture.configure(&shop, &keys, &stream);
     shop.relay_once(0);
 
@@ -217,6 +236,7 @@ fn kafka_gets_an_integer_header_as_eight_bytes() {
     let mut partitions = rdkafka::TopicPartitionList::new();
     partitions.add_partition_offset(&shop.database, 0, rdkafka::Offset::Beginning).unwrap();
     consumer.assign(&partitions).unwrap();
+
     let record = consumer.poll(crate::support::harness::DEADLINE).unwrap().unwrap();
     let header = |name| record.headers().unwrap().iter().find(|header| header.key == name).unwrap().value.unwrap();
     assert_eq!(header("axon-message-aggregate-seq"), 4_i64.to_be_bytes());
@@ -229,5 +249,6 @@ fn djangos_routing_key_can_have_a_slash(shop: &Shop) {
     let fixture = Fixture::install(shop, "django-outbox-pattern");
     shop.sql("UPDATE published SET destination = '/exchange/a%2Fb/c%2Fd'");
     fixture.configure(shop, "", "sink = 'rabbitmq'\nrabbitmq.url = 'amqp://127.0.0.1:1'");
+
     shop.check(3, &["destination: /exchanges/a%2Fb/c/d"]);
 }

@@ -31,6 +31,7 @@ impl Library {
         let (folder, database) = fresh();
         let source = format!("{}/tests/presets/{preset}", env!("CARGO_MANIFEST_DIR"));
         toolchains::run(toolchains::shell(&format!("cp -R '{source}/.' .\n{build}")).current_dir(folder.path()));
+
         Library {
             preset,
             folder: folder.env(lease::VARIABLE, lease::LONG),
@@ -45,6 +46,7 @@ impl Library {
         let broker = Kafka::shared();
         let topic = kafka::topic_name();
         broker.create_topic(&topic, 3, &[]).unwrap();
+
         self.environment.extend([("BROKER", broker.bootstrap()), ("TOPIC", topic.clone())]);
         self.stream = format!("sink = 'kafka'\nkafka.brokers = '{}'", broker.bootstrap());
         topic
@@ -70,10 +72,12 @@ impl Library {
         std::fs::write(folder.file("postbox.toml"), format!("{source}\n[stream.main]\n{stream}")).unwrap();
         folder.ok(&["migrate"]);
         folder.ok(&["check"]);
+
         let relay = folder.leading_relay();
         let status = || folder.json(&["status", "--json"])[0].take();
         until("no row is pending", || status()["pending"] == 0);
         assert_eq!(status()["dead"], 0, "{}", relay.stderr.text());
+
         let printed = relay.stdout.clone();
         relay.stop();
         printed.all().iter().map(|line| line.parse().unwrap()).collect()
@@ -111,6 +115,7 @@ fn full_tier_watermill_reads_what_its_forwarder_publisher_wrote() {
 fn full_tier_pg_transactional_outbox_handles_our_bodies_in_its_inbox() {
     let library = Library::build("pg-transactional-outbox", "npm install --ignore-scripts", "node program.js");
     let written = library.write();
+
     let bodies: Vec<String> = library.relay("table").iter().map(|message| message["payload"].to_string()).collect();
     assert_eq!(bodies.len(), COMMITTED, "{bodies:#?}");
     std::fs::write(library.folder.file("bodies.jsonl"), bodies.join("\n")).unwrap();
@@ -128,6 +133,7 @@ fn full_tier_eventuate_tram_dispatches_the_domain_events_that_it_wrote() {
     // Without this variable, Eventuate's id generator needs a network card.
     library.environment.push(("EVENTUATE_MAC_ADDRESS", "1".into()));
     let topic = library.use_kafka();
+
     let written = library.write();
     library.relay("table");
 

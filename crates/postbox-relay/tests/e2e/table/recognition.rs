@@ -5,13 +5,13 @@ use serde_json::json;
 
 on_both_servers! {
     a_status_and_a_time_are_both_written
-    status_values_outlive_the_rows_that_showed_them
+    recognized_status_values_are_remembered
     the_column_named_payload_wins
-    an_own_id_is_used_by_new_streams_only
+    only_new_streams_use_a_rows_own_id
     rows_that_must_not_be_sent_stay
-    a_new_rival_column_stops_the_stream
+    a_new_ambiguous_column_stops_the_stream
     a_new_column_does_not_replace_payload_json
-    a_rival_does_not_replace_a_renamed_payload
+    another_column_does_not_replace_a_renamed_payload
 }
 
 const UUID: &str = "0193abcd-ef00-7001-8002-10203040506f";
@@ -22,10 +22,13 @@ fn install(shop: &Shop, columns: &str, rows: &str) {
     shop.folder.ok(&["migrate"]);
 }
 
-/// Adds the assignment at the end of the hint that contains it.
+/// Configures `key` as the hint `set KEY = VALUE` in the output of `postbox check` suggests.
 fn paste_hint(shop: &Shop, output: &str, key: &str) {
-    let hint = output.lines().find_map(|line| Some(&line[line.find(&format!("set {key} = "))? + 4..])).unwrap();
-    shop.configure(hint.trim_end_matches(" in [source.table]"), "");
+    let prefix = format!("set {key} = ");
+    let hint = output.lines().find_map(|line| Some(&line[line.find(&prefix)?..])).unwrap();
+
+    let assignment = hint.trim_start_matches("set ").trim_end_matches(" in [source.table]");
+    shop.configure(assignment, "");
 }
 
 fn a_status_and_a_time_are_both_written(shop: &Shop) {
@@ -36,20 +39,23 @@ fn a_status_and_a_time_are_both_written(shop: &Shop) {
         "(aggregate_id, payload, status, processed_at) VALUES
          ('a', '1', 'Pending', NULL), ('a', '2', 'Failed', NULL), ('a', '3', 'Pending', '2026-01-01'), ('a', '4', 'Done', NULL)",
     );
+
     shop.check(
         0,
         &["2 rows would be sent", "1 row would be sent although processed_at is set", "will not be sent: Failed (1)"],
     );
+
     let relay = shop.folder.leading_relay();
     assert_eq!(names(&relay, 2), "a1 a3");
     shop.wait_for_sql("SELECT sum(id) FROM outbox WHERE status = 'Done' AND processed_at > '2026-02-01'", "4");
 }
 
-fn status_values_outlive_the_rows_that_showed_them(shop: &Shop) {
+fn recognized_status_values_are_remembered(shop: &Shop) {
     let columns =
         "aggregate_id text, payload_json jsonb, status varchar(16) DEFAULT 'PENDING', processed_at timestamptz";
     install(shop, columns, "(aggregate_id, payload_json) VALUES ('a', '1')");
     shop.check(3, &["set done_value = \"PROCESSED\""]);
+
     shop.sql("INSERT INTO outbox (aggregate_id, payload_json, status) VALUES ('a', '2', 'SENT')");
     if !shop.is_mysql {
         shop.configure("done_value = 'sent'", "");
@@ -57,6 +63,7 @@ fn status_values_outlive_the_rows_that_showed_them(shop: &Shop) {
         shop.configure("", "");
     }
     assert_eq!(shop.relay_once(1).len(), 1);
+
     shop.sql("DELETE FROM outbox; INSERT INTO outbox (aggregate_id, payload_json) VALUES ('a', '3')");
     assert_eq!(shop.relay_once(1)[0]["payload"], 3);
     assert_eq!(shop.sql("SELECT status FROM outbox"), "SENT");
@@ -65,9 +72,11 @@ fn status_values_outlive_the_rows_that_showed_them(shop: &Shop) {
 fn the_column_named_payload_wins(shop: &Shop) {
     let columns = "event varchar(20), payload jsonb, aggregate_type varchar(20), sent boolean";
     install(shop, columns, "(event, payload) VALUES ('order.paid', '1')");
-    let output = shop
-        .check(3, &["the oldest pending row (1) would be dead", "1 row would be dead, because aggregate_type is NULL"]);
+
+    let problems = ["the oldest pending row (1) would be dead", "1 row would be dead, because aggregate_type is NULL"];
+    let output = shop.check(3, &problems);
     paste_hint(shop, &output, "aggregate_type");
+
     let message = &shop.relay_once(1)[0];
     assert_eq!(
         json!([message["type"], message["payload"], message["destination"]]),
@@ -75,7 +84,7 @@ fn the_column_named_payload_wins(shop: &Shop) {
     );
 }
 
-fn an_own_id_is_used_by_new_streams_only(shop: &Shop) {
+fn only_new_streams_use_a_rows_own_id(shop: &Shop) {
     let columns = "public_id varchar(36) NOT NULL UNIQUE, payload jsonb, sent boolean";
     install(shop, columns, &format!("(public_id, payload) VALUES ('{UUID}', '1')"));
     assert_eq!(shop.relay_once(1)[0]["id"], UUID);
@@ -83,6 +92,7 @@ fn an_own_id_is_used_by_new_streams_only(shop: &Shop) {
     // This is what postbox 0.2 has stored.
     let schema = if shop.is_mysql { "" } else { "postbox." };
     shop.sql(&format!("UPDATE {schema}table_lease SET mapped_fields = 'payload'"));
+
     for _ in 0..2 {
         shop.sql("UPDATE outbox SET sent = false");
         shop.check(0, &["warning: the rows have an id of their own in public_id", "a UUID derived from id"]);
@@ -99,20 +109,24 @@ fn rows_that_must_not_be_sent_stay(shop: &Shop) {
         "(aggregate_id, payload, created_at, cancelled, failed_at) VALUES
          ('a', '1', now(), true, NULL), ('a', '2', now(), NULL, now()), ('a', '3', now() - interval '80' hour, false, NULL)",
     );
+
     let words =
         ["2 rows (up to 3 days old) would be sent", "would not, because of cancelled", "although failed_at is set"];
     paste_hint(shop, &shop.check(0, &words), "filter");
     shop.check(0, &["overtake a dead one"]);
+
     assert_eq!(shop.relay_once(1)[0]["payload"], 3);
     assert_eq!(["1", "2", "3"].map(|id| shop.state(id)), ["skipped", "skipped", "published"]);
 }
 
 /// A column for a second stream must not be written by the first, and an empty column must not become the payload.
-fn a_new_rival_column_stops_the_stream(shop: &Shop) {
+fn a_new_ambiguous_column_stops_the_stream(shop: &Shop) {
     install(shop, "body jsonb, processed boolean", "(body) VALUES ('1')");
     shop.relay_once(1);
+
     shop.sql("ALTER TABLE outbox ADD payload jsonb, ADD processed_at timestamptz");
     shop.folder.run_relay(&[]).failed_with(1, &["payload is ambiguous", "body, payload"]);
+
     shop.configure("payload = 'body'", "");
     shop.folder.run_relay(&[]).failed_with(1, &["done is ambiguous", "processed, processed_at"]);
 }
@@ -120,20 +134,24 @@ fn a_new_rival_column_stops_the_stream(shop: &Shop) {
 fn a_new_column_does_not_replace_payload_json(shop: &Shop) {
     install(shop, "payload_json jsonb, processed boolean", "(payload_json) VALUES ('1')");
     shop.relay_once(1);
+
     shop.sql("ALTER TABLE outbox ADD message text; INSERT INTO outbox (payload_json, message) VALUES ('2', 'a note')");
     shop.check(3, &["payload is ambiguous", "payload_json, message"]);
     shop.folder.run_relay(&[]).failed_with(1, &["payload is ambiguous", "payload_json, message"]);
+
     shop.configure("payload = 'payload_json'", "");
     assert_eq!(shop.relay_once(1)[0]["payload"], 2);
 }
 
-fn a_rival_does_not_replace_a_renamed_payload(shop: &Shop) {
+fn another_column_does_not_replace_a_renamed_payload(shop: &Shop) {
     install(shop, "payload jsonb, message text, processed boolean", "(payload) VALUES ('1')");
     shop.relay_once(1);
+
     shop.sql(
         "ALTER TABLE outbox RENAME COLUMN payload TO doc; INSERT INTO outbox (doc, message) VALUES ('2', 'a note')",
     );
     shop.folder.run_relay(&[]).failed_with(1, &["could be the payload was dropped or renamed"]);
+
     shop.configure("payload = 'doc'", "");
     assert_eq!(shop.relay_once(1)[0]["payload"], 2);
 }
@@ -142,8 +160,12 @@ fn a_rival_does_not_replace_a_renamed_payload(shop: &Shop) {
 fn one_check_shows_every_problem() {
     let shop = Shop::postgres();
     shop.sql("CREATE TABLE events (position bigint PRIMARY KEY, payload oid, metadata oid, timestamp text)");
-    shop.write_config("source.type = 'event_store'\nsource.event_store = { name = 'events', event_type = 'lower(x)' }\nstream.main.sink = 'stdout'");
+    shop.write_config(
+        "source.type = 'event_store'\nsource.event_store = { name = 'events', event_type = 'lower(x)' }\n\
+         stream.main.sink = 'stdout'",
+    );
     shop.folder.ok(&["migrate"]);
+
     let problems = [
         "set payload = ",
         "set headers = ",
@@ -160,6 +182,7 @@ fn an_id_that_repeats_with_each_version_is_not_the_event_id() {
     let shop = Shop::postgres();
     let columns = "uuid uuid NOT NULL, playhead int, payload jsonb, sent boolean, UNIQUE (uuid, playhead)";
     install(&shop, columns, &format!("(uuid, playhead, payload) VALUES ('{UUID}', 1, '1'), ('{UUID}', 2, '2')"));
+
     let messages = shop.relay_once(2);
     assert_ne!(messages[0]["id"], messages[1]["id"]);
 }

@@ -23,7 +23,8 @@ fn write(database: &str, aggregate_type: &str, totals: RangeInclusive<u64>) {
     let (first, last) = totals.into_inner();
     let sql = format!(
         "INSERT INTO outbox_events (aggregate_type, aggregate_id, event_type, payload)
-         SELECT '{aggregate_type}', '42', 'changed', jsonb_build_object('total', n) FROM generate_series({first}, {last}) n"
+         SELECT '{aggregate_type}', '42', 'changed', jsonb_build_object('total', n)
+         FROM generate_series({first}, {last}) n"
     );
     execute(database, &sql);
 }
@@ -41,6 +42,7 @@ fn old_relay(database: &str) -> Vec<u64> {
         if rows.is_empty() {
             return sent;
         }
+
         for row in rows {
             let [Some(id), Some(payload)] = &row[..] else { panic!("{row:?}") };
             sent.push(total(payload));
@@ -54,13 +56,17 @@ fn consume(bootstrap: &str, topic: &str, count: usize) -> Vec<u64> {
     let consumer: BaseConsumer =
         ClientConfig::new().set("bootstrap.servers", bootstrap).set("group.id", "none").create().unwrap();
     let mut partitions = TopicPartitionList::new();
-    (0..3).for_each(|partition| partitions.add_partition_offset(topic, partition, Offset::Beginning).unwrap());
+    for partition in 0..3 {
+        partitions.add_partition_offset(topic, partition, Offset::Beginning).unwrap();
+    }
     consumer.assign(&partitions).unwrap();
+
     let receive = |_| {
         let message = consumer.poll(DEADLINE).expect("no message arrived").unwrap();
         let total = total(std::str::from_utf8(message.payload().unwrap()).unwrap());
         let id = message.headers().unwrap().iter().find(|header| header.key == "message_id").unwrap().value;
-        assert_eq!((message.key(), id), (Some(&b"42"[..]), Some(total.to_string().as_bytes())));
+        assert_eq!(message.key(), Some(&b"42"[..]));
+        assert_eq!(id, Some(total.to_string().as_bytes()));
         total
     };
     (0..count).map(receive).collect()
@@ -76,9 +82,14 @@ fn assert_prints(output: &str, listing: &str) {
 fn every_row_is_delivered_across_the_switch_and_back() {
     let [create_table, create_index, count_pending, drop_side_tables] = blocks("sql");
     let [first_check, migrate, second_check, start, status, list] = blocks("sh");
-    let ([first_config, final_config], [mapping, message]) = (blocks("toml"), blocks("text"));
-    let ((folder, database), broker, topic) = (fresh(), Kafka::shared(), topic_name());
+    let [first_config, final_config] = blocks("toml");
+    let [mapping, message] = blocks("text");
+
+    let (folder, database) = fresh();
+    let broker = Kafka::shared();
+    let topic = topic_name();
     let url = Postgres::shared(PgVersion::installed()).url(&database);
+
     let localize = |listing: &str| {
         let listing = listing.replace("postgres://localhost/shop", &url);
         listing.replace("localhost:9092", &broker.bootstrap()).replace("shop.events", &topic)
@@ -90,6 +101,7 @@ fn every_row_is_delivered_across_the_switch_and_back() {
         ended.stdout
     };
     let pending = || execute(&database, count_pending)[0][0].clone().unwrap();
+
     broker.create_topic(&topic, 3, &[]).unwrap();
     execute(&database, create_table);
     write(&database, "order", 1..=9);
@@ -101,6 +113,7 @@ fn every_row_is_delivered_across_the_switch_and_back() {
     let checked = folder.shell(first_check).stdout;
     assert_prints(&checked, mapping);
     assert!(checked.contains(create_index.trim_end().trim_end_matches(';')), "{checked}");
+
     execute(&database, create_index);
     run(migrate);
     configure(final_config);
@@ -125,7 +138,7 @@ fn every_row_is_delivered_across_the_switch_and_back() {
     until("both invoices are dead", || main_status(&folder)["dead"] == 2);
     folder.ok(&["events", "discard", "41", "--yes"]);
 
-    // The way back.
+    // The old relay takes over again.
     relay.stop();
     write(&database, "order", 42..=49);
     let listed = run(list);

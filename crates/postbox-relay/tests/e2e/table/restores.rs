@@ -1,4 +1,7 @@
 //! Derived ids after a restore, a clone, a failover and a rebase: inherited rows keep theirs, and new rows get unused ones.
+//!
+//! The relay derives an event id from the row's key if the table has no event ids. An inherited row is one that the
+//! restored or copied table already had.
 
 use super::keys::event_store;
 use super::{OUTBOX, Shop};
@@ -9,11 +12,11 @@ use serde_json::Value;
 use std::collections::BTreeMap;
 
 on_both_servers! {
-    a_database_returns_to_its_dump_twice
+    a_database_is_restored_twice
     a_dump_from_before_the_first_relay_is_noticed
     a_dump_is_restored_beside_its_original
-    a_table_returns_without_its_side_tables
-    a_table_that_deletes_its_rows_returns_to_its_dump
+    a_table_is_restored_without_its_side_tables
+    a_table_that_deletes_its_rows_is_restored
     a_rebase_leaves_the_ids_of_another_table
 }
 
@@ -90,7 +93,7 @@ impl Shop {
     }
 
     /// The dump has `a1` and `a2` as published, and `a3` as pending. The consumer also has `a3`, `b1` and `b2`.
-    fn outlive_a_dump(&self, table: Option<&str>) -> Consumer {
+    fn publish_around_a_dump(&self, table: Option<&str>) -> Consumer {
         let mut consumer = Consumer::default();
         self.insert("a1 a2");
         consumer.receive(&self.folder, 2);
@@ -103,8 +106,8 @@ impl Shop {
     }
 }
 
-fn returns_twice(shop: &Shop) {
-    let mut consumer = shop.outlive_a_dump(None);
+fn restore_twice(shop: &Shop) {
+    let mut consumer = shop.publish_around_a_dump(None);
 
     shop.restore(shop);
     shop.insert("c1 c2 c3");
@@ -112,6 +115,7 @@ fn returns_twice(shop: &Shop) {
         shop.sql("REINDEX TABLE CONCURRENTLY outbox");
     }
     assert!(consumer.receive(&shop.folder, 4).contains("last_inherited_id=3"));
+
     consumer.replay(&shop.folder, 6);
     for id in [consumer.ids["a3"].as_str(), consumer.ids["c1"].as_str(), "4"] {
         assert_eq!(shop.state(id), "published");
@@ -140,14 +144,14 @@ fn missing_after_the_dump(shop: &Shop, consumer: &Consumer) -> Vec<String> {
     report["missing"].as_array().unwrap().iter().map(|event| event["event_id"].as_str().unwrap().into()).collect()
 }
 
-fn a_database_returns_to_its_dump_twice(shop: &Shop) {
+fn a_database_is_restored_twice(shop: &Shop) {
     shop.install("", "");
-    returns_twice(shop);
+    restore_twice(shop);
 }
 
 #[test]
-fn an_event_store_returns_to_its_dump_twice() {
-    returns_twice(&event_store(""));
+fn an_event_store_is_restored_twice() {
+    restore_twice(&event_store(""));
 }
 
 fn a_dump_from_before_the_first_relay_is_noticed(shop: &Shop) {
@@ -164,13 +168,15 @@ fn a_dump_from_before_the_first_relay_is_noticed(shop: &Shop) {
 
 fn a_dump_is_restored_beside_its_original(shop: &Shop) {
     shop.install("", "");
-    let mut consumer = shop.outlive_a_dump(None);
+    let mut consumer = shop.publish_around_a_dump(None);
 
     // On MySQL, the database's name is part of the table's, so the copy needs a server of its own to keep it.
-    let server = shop.is_mysql.then(|| {
+    let server = if shop.is_mysql {
         shop.wait_for_a_new_second();
-        MariaDb::start().unwrap()
-    });
+        Some(MariaDb::start().unwrap())
+    } else {
+        None
+    };
     let folder = match &server {
         Some(server) => {
             let name = &shop.database;
@@ -192,8 +198,8 @@ fn a_dump_is_restored_beside_its_original(shop: &Shop) {
     consumer.replay(&folder, 4);
 }
 
-fn returns_alone(shop: &Shop, pending: usize) {
-    let mut consumer = shop.outlive_a_dump(Some("outbox"));
+fn restore_only_the_table(shop: &Shop, pending: usize) {
+    let mut consumer = shop.publish_around_a_dump(Some("outbox"));
     shop.restore(shop);
     shop.insert("c1 c2 c3");
 
@@ -203,19 +209,19 @@ fn returns_alone(shop: &Shop, pending: usize) {
     consumer.replay(&shop.folder, 6);
 }
 
-fn a_table_returns_without_its_side_tables(shop: &Shop) {
+fn a_table_is_restored_without_its_side_tables(shop: &Shop) {
     shop.install("", "");
-    returns_alone(shop, 4);
+    restore_only_the_table(shop, 4);
 }
 
 #[test]
-fn an_event_store_returns_without_its_side_tables() {
-    returns_alone(&event_store(""), 3);
+fn an_event_store_is_restored_without_its_side_tables() {
+    restore_only_the_table(&event_store(""), 3);
 }
 
-fn a_table_that_deletes_its_rows_returns_to_its_dump(shop: &Shop) {
+fn a_table_that_deletes_its_rows_is_restored(shop: &Shop) {
     shop.install("done = 'delete'\npending = 'true'", "");
-    let mut consumer = shop.outlive_a_dump(None);
+    let mut consumer = shop.publish_around_a_dump(None);
 
     shop.restore(shop);
     shop.insert("c1");
@@ -228,6 +234,7 @@ fn a_rebase_leaves_the_ids_of_another_table(shop: &Shop) {
     shop.install("", "");
     shop.insert("a1");
     consumer.receive(&shop.folder, 1);
+
     shop.sql(&format!("{OUTBOX}; {}", insert("x", 1)).replace("outbox", "bills"));
     shop.write_config(&other);
     consumer.receive(&shop.folder, 1);

@@ -17,6 +17,7 @@ fn a_payload_that_becomes_binary_is_sent_as_its_bytes() {
     shop.install("", "");
     shop.sql("CREATE DOMAIN bytes AS bytea; CREATE DOMAIN more_bytes AS bytes");
     let relay = shop.folder.leading_relay();
+
     for (n, change) in ["bytea USING convert_to(payload::text, 'UTF8')", "more_bytes"].into_iter().enumerate() {
         shop.sql(&format!("ALTER TABLE outbox ALTER payload TYPE {change}"));
         shop.sql(
@@ -32,9 +33,11 @@ fn broken_json_in_a_mysql_expression_is_dead_and_no_tombstone() {
     let shop = Shop::mysql();
     shop.install("payload = \"json_extract(envelope, '$.data')\"", "");
     shop.sql(
-        "ALTER TABLE outbox ADD envelope text; INSERT INTO outbox (aggregate_type, aggregate_id, event_type, envelope)
+        "ALTER TABLE outbox ADD envelope text;
+         INSERT INTO outbox (aggregate_type, aggregate_id, event_type, envelope)
          VALUES ('order', 'a', 'e', '{\"data\": 1'), ('order', 'b', 'e', '{\"data\": 2}')",
     );
+
     let relay = shop.folder.leading_relay();
     shop.wait_for_status("dead", 1);
     assert_eq!(names(&relay, 1), "b2");
@@ -44,28 +47,34 @@ fn a_row_that_cannot_be_marked_holds_only_its_aggregate(shop: &Shop) {
     shop.install("", "");
     shop.insert("a1 b1 a2 c1 b2");
     shop.sql("UPDATE outbox SET payload = '7' WHERE id = 1");
-    shop.sql(match shop.is_mysql {
-        true => "ALTER TABLE outbox ADD CONSTRAINT fresh CHECK (CAST(payload AS char) <> '7' OR published_at IS NULL)",
-        false => "ALTER TABLE outbox ADD CONSTRAINT fresh CHECK (payload <> '7') NOT VALID",
-    });
+    let forbid_marking = if shop.is_mysql {
+        "ALTER TABLE outbox ADD CONSTRAINT fresh CHECK (CAST(payload AS char) <> '7' OR published_at IS NULL)"
+    } else {
+        "ALTER TABLE outbox ADD CONSTRAINT fresh CHECK (payload <> '7') NOT VALID"
+    };
+    shop.sql(forbid_marking);
+
     let relay = shop.folder.leading_relay();
     assert_eq!(names(&relay, 3), "b1 c1 b2");
     shop.wait_for_status("waiting", 1);
     let status = shop.folder.ok(&["status"]).stdout;
     assert!(status.contains("with id = 1 cannot be marked") && status.contains("fresh"), "{status}");
+
     shop.sql("ALTER TABLE outbox DROP CONSTRAINT fresh");
     assert_eq!(names(&relay, 5), "b1 c1 b2 a7 a2");
 }
 
 fn an_offset_from_utc_has_its_usual_sign(shop: &Shop) {
-    let (column, utc) =
-        if shop.is_mysql { ("datetime", "utc_timestamp()") } else { ("timestamp", "(now() AT TIME ZONE 'UTC')") };
+    let column = if shop.is_mysql { "datetime" } else { "timestamp" };
+    let utc = if shop.is_mysql { "utc_timestamp()" } else { "(now() AT TIME ZONE 'UTC')" };
     shop.install("time_zone = 'UTC-5'", "");
     shop.sql(&format!("ALTER TABLE outbox ADD available_at {column} NULL"));
     shop.insert("a1 b1");
+
     // Five hours behind UTC, the first time is in an hour, and the second was an hour ago.
     shop.sql(&format!("UPDATE outbox SET available_at = {utc} - INTERVAL '4' HOUR WHERE id = 1"));
     shop.sql(&format!("UPDATE outbox SET available_at = {utc} - INTERVAL '6' HOUR WHERE id = 2"));
+
     let relay = shop.folder.leading_relay();
     shop.wait_for_status("delayed", 1);
     assert_eq!(names(&relay, 1), "b1");
@@ -77,6 +86,7 @@ fn a_zero_time_is_not_a_publication(shop: &Shop) {
     shop.sql("UPDATE outbox SET published_at = '0001-01-01' WHERE id = 1");
     shop.sql("UPDATE outbox SET published_at = '2020-01-01' WHERE id = 2");
     shop.check(0, &["zero time in published_at", "pending ="]);
+
     let _relay = shop.folder.leading_relay();
     until("retention has run", || shop.sql("SELECT count(*) FROM outbox WHERE id = 2") == "0");
     assert_eq!(shop.sql("SELECT count(*) FROM outbox"), "1");
@@ -85,8 +95,11 @@ fn a_zero_time_is_not_a_publication(shop: &Shop) {
 fn a_rows_headers_do_not_replace_ours(shop: &Shop) {
     shop.install("", "");
     shop.insert("a1");
-    let own = json!({ "Event-Id": "cause", "event_type": "Placed", "aggregate_type": "order", "replay": true, "outbox_id": 9, "ce_id": "x" });
-    shop.sql(&format!("UPDATE outbox SET headers = '{own}'"));
+    let row_headers = json!({
+        "Event-Id": "cause", "event_type": "Placed", "aggregate_type": "order", "replay": true, "outbox_id": 9, "ce_id": "x",
+    });
+    shop.sql(&format!("UPDATE outbox SET headers = '{row_headers}'"));
+
     let message = shop.relay_once(1).remove(0);
     let expected = json!({
         "event_id": message["id"], "event_type": "order.placed", "aggregate_type": "order", "outbox_id": "1", "ce_id": "x",

@@ -1,6 +1,7 @@
 //! Reads the fixtures' files, and tests a restored source. From version 2 on, every source's fixture has the same events.
 
 use crate::support::harness::{Folder, until};
+use serde::Deserialize;
 use serde_json::Value;
 
 /// A stored format's version, which names a folder in `tests/fixtures`.
@@ -27,6 +28,17 @@ impl Version {
         assert_eq!(unzipped.code, Some(0), "{}", unzipped.stderr);
         unzipped.stdout
     }
+}
+
+/// The number of a stream's events in each state, as `postbox status` shows them.
+#[derive(Debug, Default, Deserialize, PartialEq)]
+struct Counts {
+    pending: u64,
+    retry: u64,
+    waiting: u64,
+    delayed: u64,
+    dead: u64,
+    replay: u64,
 }
 
 /// A restored source. The payload of each of its events is a JSON string that names the event's state:
@@ -86,14 +98,16 @@ impl Fixture<'_> {
         folder.ok(&["check"]);
 
         let can_replay = !["dynamodb", "mongodb"].contains(&self.name);
-        assert_eq!(self.counts(), [2, 1, 2, 1, 1, u64::from(can_replay)]);
-        self.has_its_history();
-        self.is_paused();
+        let stored = Counts { pending: 2, retry: 1, waiting: 2, delayed: 1, dead: 1, replay: u64::from(can_replay) };
+        assert_eq!(self.counts(), stored);
+        self.assert_has_history();
+        self.assert_paused();
 
         (self.write)("new");
         folder.ok(&["resume"]);
         let replayed: &[&str] = if can_replay { &["published"] } else { &[] };
-        self.sends(&[replayed, &["retry", "behind retry", "pending", "new", "late"]].concat(), [0, 0, 1, 1, 1, 0]);
+        let expected = [replayed, &["retry", "behind retry", "pending", "new", "late"]].concat();
+        self.sends(&expected, Counts { waiting: 1, delayed: 1, dead: 1, ..Counts::default() });
 
         // The second relay starts from what the first has stored on top of the old state.
         folder.ok(&["events", "retry", "--state", "dead,discarded", "--yes"]);
@@ -103,7 +117,7 @@ impl Fixture<'_> {
             expected.insert(0, "archived");
         }
         (self.write)("last");
-        self.sends(&expected, [0, 0, 0, 1, 0, 0]);
+        self.sends(&expected, Counts { delayed: 1, ..Counts::default() });
         folder.ok(&["check"]);
     }
 
@@ -111,13 +125,12 @@ impl Fixture<'_> {
         self.folder.json(&["status", "--json"])[0].take()
     }
 
-    fn counts(&self) -> [u64; 6] {
-        let status = self.status();
-        ["pending", "retry", "waiting", "delayed", "dead", "replay"].map(|count| status[count].as_u64().unwrap())
+    fn counts(&self) -> Counts {
+        serde_json::from_value(self.status()).unwrap()
     }
 
     /// The log of admin operations and the failed attempts can still be read.
-    fn has_its_history(&self) {
+    fn assert_has_history(&self) {
         let log = self.folder.json(&["events", "log", "--json"]);
         for (verb, why) in [("discard", "a test order"), ("pause", "the upgrade")] {
             assert!(log.as_array().unwrap().iter().any(|entry| entry["verb"] == verb && entry["why"] == why), "{log}");
@@ -132,7 +145,7 @@ impl Fixture<'_> {
         }
     }
 
-    fn is_paused(&self) {
+    fn assert_paused(&self) {
         assert_eq!(self.status()["paused"]["why"], "the upgrade");
         let relay = self.folder.leading_relay();
         relay.stderr.wait_for("stream paused");
@@ -143,15 +156,17 @@ impl Fixture<'_> {
 
     /// Runs a relay until the stream has these counts. It must send exactly the expected events, which are listed by
     /// aggregate and then in order.
-    fn sends(&self, expected: &[&str], counts: [u64; 6]) {
+    fn sends(&self, expected: &[&str], counts: Counts) {
         let relay = self.folder.leading_relay();
         let stdout = relay.stdout.clone();
         stdout.wait_until(|lines| lines.len() >= expected.len());
         until(&format!("the counts are {counts:?}; sent:\n{}", stdout.text()), || self.counts() == counts);
         relay.stop();
+
         let mut sent = Vec::from_iter(stdout.all().iter().map(|line| line.parse::<Value>().unwrap()));
         sent.sort_by_key(|message| message["aggregate_id"].to_string());
         assert_eq!(Vec::from_iter(sent.iter().map(|message| message["payload"].as_str().unwrap())), expected);
+
         for (message, name) in sent.iter().zip(expected).filter(|(_, name)| !["new", "last"].contains(name)) {
             assert_includes(message, &self.released_message(name), name);
         }
@@ -168,7 +183,9 @@ impl Fixture<'_> {
 pub(super) fn assert_includes(actual: &Value, released: &Value, path: &str) {
     match released.as_object() {
         Some(fields) => {
-            fields.iter().for_each(|(key, old)| assert_includes(&actual[key], old, &format!("{path}.{key}")))
+            for (key, old) in fields {
+                assert_includes(&actual[key], old, &format!("{path}.{key}"));
+            }
         }
         None => assert_eq!(actual, released, "{path}"),
     }

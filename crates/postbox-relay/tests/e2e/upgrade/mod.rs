@@ -1,4 +1,5 @@
-//! Upgrades. Release 0.1.0 wrote the data in `tests/fixtures/v1`, which is format version 1.
+//! Upgrades from the data that earlier releases stored. This file tests format version 1, which release 0.1.0 wrote into
+//! `tests/fixtures/v1`, and the rules for all migrations. Each later version has a submodule.
 
 mod database;
 mod fixture;
@@ -31,16 +32,21 @@ fn released_files_are_unchanged() {
     let crates = concat!(env!("CARGO_MANIFEST_DIR"), "/..");
     let checked = Folder::new().shell(&format!("cd '{crates}' && sha256sum --check '{FIXTURES}/../released.sha256'"));
     assert_eq!(checked.code, Some(0), "{}", checked.stdout);
+
     let steps: usize = [POSTGRES, SQLITE, MYSQL].concat().iter().map(|part| part.steps.len()).sum();
     assert_eq!(checked.stdout.matches("postbox/schema/").count(), steps, "a migration is not pinned");
+
     let side_tables =
         Folder::new().shell(&format!("cd '{crates}' && ls postbox-sources/schema/migrations/*/*/*.sql")).stdout;
-    side_tables.lines().for_each(|file| assert!(checked.stdout.contains(file), "{file} is not pinned"));
+    for file in side_tables.lines() {
+        assert!(checked.stdout.contains(file), "{file} is not pinned");
+    }
 }
 
 pub(crate) fn install_version_1(database: &str) {
+    let week = Duration::from_secs(7 * 86_400);
     for part in POSTGRES {
-        let (first, week) = (Part { steps: &part.steps[..1], ..*part }, Duration::from_secs(7 * 86_400));
+        let first = Part { steps: &part.steps[..1], ..*part };
         execute(database, &postbox_sources::postgres::migrate::script("postbox", &first, week).unwrap());
     }
 }
@@ -50,12 +56,17 @@ fn postgres_fixture() -> Outbox {
     let (folder, database) = fresh();
     install_version_1(&database);
     let outbox = Outbox { folder, database: Some(database) };
+
     outbox.sql("DO $$ BEGIN WHILE pg_current_xact_id() < '2000' LOOP COMMIT; END LOOP; END $$");
     outbox.sql(&format!(
-        "SET session_replication_role = replica; DELETE FROM postbox.migration; {}
-         UPDATE postbox.cursor SET system_id = (pg_control_system()).system_identifier,
-           database = (SELECT oid FROM pg_database WHERE datname = current_database());
-         UPDATE postbox.inbox SET accepted_at = now(); UPDATE postbox.request SET created_at = now()",
+        "SET session_replication_role = replica;
+         DELETE FROM postbox.migration;
+         {}
+         UPDATE postbox.cursor
+         SET system_id = (pg_control_system()).system_identifier,
+             database = (SELECT oid FROM pg_database WHERE datname = current_database());
+         UPDATE postbox.inbox SET accepted_at = now();
+         UPDATE postbox.request SET created_at = now()",
         include_str!("../../fixtures/v1/postgres.sql").replace(") VALUES (", ") OVERRIDING SYSTEM VALUE VALUES (")
     ));
     outbox
@@ -73,31 +84,38 @@ fn delivers_the_fixture(outbox: &Outbox, archive: &str, migrate: bool) {
     outbox.configure(
         "[source]\nretention = \"3650d\"\narchive = \"archive\"\n[stream.main]\nsink = \"stdout\"\ndead = \"block\"\n",
     );
-    // Independent of this machine's date. Event 6 is due in the year 2200.
+
+    // Makes the held events due, whatever today's date is. Event 6 stays delayed until the year 2200.
     let past = if outbox.database.is_some() { "'2020-01-01'" } else { "0" };
     outbox.sql(&format!("UPDATE postbox.held SET due_at = {past} WHERE due_at IS NOT NULL AND id <> 6"));
     if migrate {
         folder.ok(&ALL_PARTS);
         folder.ok(&["check"]);
     }
+
     let status = folder.json(&["status", "--json"]);
     assert_eq!(
         ["pending", "retry", "waiting", "delayed", "dead"].map(|count| status[0][count].clone()),
         [1, 1, 2, 2, 1]
     );
+
     let relay = folder.leading_relay();
     let mut first = payloads(&relay.stdout, 4);
     first.retain(|payload| payload != "due");
     assert_eq!(first, ["retry", "behind retry", "pending"]);
+
     folder.ok(&["events", "retry", "--state", "dead", "--yes"]);
     assert_eq!(payloads(&relay.stdout, 6)[4..], ["dead", "behind dead"]);
+
     folder.ok(&["events", "replay", "--archive", "--aggregate", "order/a", "--yes"]);
     assert_eq!(payloads(&relay.stdout, 7)[6..], ["archived"]);
+
     outbox.wait_for("delayed", 1);
     relay.stop();
     assert_eq!(outbox.number("SELECT count(*) FROM postbox.audit WHERE action = 'placed'"), 1);
 }
 
+/// The id of an event that the fixtures' inboxes have accepted.
 const ACCEPTED: &str = "019a2b3c-4d5e-7f60-8a9b-0c1d2e3f4a5b";
 
 #[test]
@@ -115,8 +133,12 @@ fn version_1_data_on_sqlite() {
     for migrate in [false, true] {
         let outbox = Outbox { folder: Folder::new().env("DATABASE_URL", "sqlite:postbox.db"), database: None };
         assert_eq!(outbox.folder.shell(&format!("zcat '{FIXTURES}/sqlite.db.gz' > postbox.db")).code, Some(0));
-        outbox.sql("UPDATE postbox.inbox SET accepted_at = unixepoch() * 1000; UPDATE postbox.request SET created_at = unixepoch() * 1000");
+        outbox.sql(
+            "UPDATE postbox.inbox SET accepted_at = unixepoch() * 1000;
+             UPDATE postbox.request SET created_at = unixepoch() * 1000",
+        );
         delivers_the_fixture(&outbox, "sqlite-archive", migrate);
+
         let mut file = rusqlite::Connection::open(outbox.folder.file("postbox.db")).unwrap();
         let tx = file.transaction().unwrap();
         assert!(!postbox::rusqlite::Inbox::new("billing").accept(&tx, ACCEPTED.parse().unwrap()).unwrap());
@@ -129,8 +151,9 @@ fn migrating_under_load_loses_nothing() {
     let (folder, database) = fresh();
     install_version_1(&database);
     assert!(folder.ok(&["check"]).stdout.contains("needs schema version 2"));
-    let (relay, writer) =
-        (folder.leading_relay(), Writer::begin(Postgres::shared(PgVersion::installed()).port(), &database));
+    let relay = folder.leading_relay();
+    let writer = Writer::begin(Postgres::shared(PgVersion::installed()).port(), &database);
+
     // An open transaction makes the migration give up instead of blocking the other writers.
     execute(
         &database,
@@ -138,9 +161,11 @@ fn migrating_under_load_loses_nothing() {
     );
     folder.run(&["migrate"]).failed_with(1, &["nothing was changed", "try again"]);
     execute(&database, &format!("COMMIT PREPARED '{database}'"));
+
     writer.writes();
     folder.run(&["migrate"]).failed_with(0, &["from version 1"]);
     writer.writes();
+
     writer.all_comes(&[&relay.stdout]);
     relay.stdout.wait_for("slow");
     assert!(!folder.ok(&["check"]).stdout.contains("warning"));
@@ -158,13 +183,15 @@ fn a_checksum_mismatch_is_reported(outbox: &Outbox) {
 
 fn a_newer_schema_is_accepted_if_it_declares_itself_compatible(outbox: &Outbox) {
     let known = outbox.number("SELECT max(version) FROM postbox.migration");
-    let row = format!("INSERT INTO postbox.migration VALUES ('outbox', {known} + 1, 'future'");
-    outbox.sql(&format!("{row}{})", if outbox.database.is_some() { "" } else { ", 0, NULL" }));
+    let other_columns = if outbox.database.is_some() { "" } else { ", 0, NULL" };
+    outbox.sql(&format!("INSERT INTO postbox.migration VALUES ('outbox', {known} + 1, 'future'{other_columns})"));
     let declare =
         |from| outbox.sql(&format!("UPDATE postbox.migration SET compatible_from = {from} WHERE checksum = 'future'"));
+
     refused(&outbox.folder, &["use a newer postbox"]);
     declare(known + 1);
     refused(&outbox.folder, &["use a newer postbox"]);
+
     declare(known);
     outbox.folder.run(&["migrate"]).failed_with(0, &[&format!("version {} already", known + 1)]);
     outbox.folder.ok(&["migrate", "inbox"]);
@@ -174,16 +201,21 @@ fn a_newer_schema_is_accepted_if_it_declares_itself_compatible(outbox: &Outbox) 
 
 #[test]
 fn mysql_parts_have_a_version_record() {
-    let (server, folder) = (MariaDb::start().unwrap(), Folder::new().env("DATABASE_URL", "mysql://localhost/shop"));
+    let server = MariaDb::start().unwrap();
+    let folder = Folder::new().env("DATABASE_URL", "mysql://localhost/shop");
     let run = |args: &[&str]| server.run("root", &folder.ok(&[&["migrate", "--print"], args].concat()).stdout);
     let accept = || server.run("root", &format!("SELECT postbox.accept('billing', '{ACCEPTED}')")).unwrap();
+
     server.run("root", &MYSQL[0].steps[0].mysql("postbox")).unwrap(); // as released, without a record
     assert_eq!(accept(), "1");
+
     run(&["requests", "--from", "1"]).expect_err("this part is not installed");
     run(&["inbox", "--from", "2"]).expect_err("this version is not installed");
     for args in [&["inbox", "--from", "1"][..], &["requests"], &["inbox", "requests", "--from", "4"]] {
         run(args).unwrap();
     }
+
     let recorded = server.run("root", "SELECT part, version FROM postbox.migration ORDER BY 1, 2").unwrap();
-    assert_eq!((&*recorded, &*accept()), ("inbox\t1\ninbox\t2\ninbox\t3\ninbox\t4\nrequests\t1", "0"));
+    assert_eq!(recorded, "inbox\t1\ninbox\t2\ninbox\t3\ninbox\t4\nrequests\t1");
+    assert_eq!(accept(), "0");
 }

@@ -22,7 +22,7 @@ fn runs_unchanged(library: &str, release: &str) {
     execute(&database, "CREATE TABLE effects (id serial, note text)");
 
     // Another test's Maven could replace the classes that the program loads.
-    let _turn = (library == "java").then(|| postbox_testkit::lock("maven"));
+    let _maven_lock = (library == "java").then(|| postbox_testkit::lock("maven"));
     let url = Postgres::shared(PgVersion::installed()).url(&database);
     let relay = folder.leading_relay();
     toolchains::run(tasks(library, &format!("released {release}")).env("DATABASE_URL", url));

@@ -15,6 +15,7 @@ fn the_rows_of_an_inheritance_child_are_sent() {
     shop.sql(&format!("{OUTBOX}; {INHERITANCE}; {}", insert("a1")));
     shop.configure("", "");
     shop.folder.ok(&["migrate"]);
+
     shop.expect(&shop.folder.leading_relay(), "a1");
 }
 
@@ -23,8 +24,10 @@ fn a_child_that_the_publication_lacks_stops_the_stream() {
     let shop = Shop::new();
     shop.install("", "");
     let relay = shop.folder.leading_relay();
+
     shop.sql(&format!("{INHERITANCE}; {}", insert("a1")));
     not_ready(&relay, "database", &["does not include the child table", "postbox recover main"]);
+
     shop.folder.ok(&["recover", "main", "--yes"]);
     shop.expect(&relay, "a1");
 }
@@ -33,12 +36,15 @@ fn a_child_that_the_publication_lacks_stops_the_stream() {
 fn only_the_catalog_says_which_tables_are_partitions() {
     let shop = Shop::new();
     shop.sql(&format!(
-        "{OUTBOX} PARTITION BY HASH (id); CREATE TABLE anything PARTITION OF outbox FOR VALUES WITH (MODULUS 1, REMAINDER 0);
-         CREATE TABLE outbox_rejected (LIKE outbox INCLUDING DEFAULTS); CREATE PUBLICATION everything FOR ALL TABLES"
+        "{OUTBOX} PARTITION BY HASH (id);
+         CREATE TABLE anything PARTITION OF outbox FOR VALUES WITH (MODULUS 1, REMAINDER 0);
+         CREATE TABLE outbox_rejected (LIKE outbox INCLUDING DEFAULTS);
+         CREATE PUBLICATION everything FOR ALL TABLES"
     ));
     shop.configure("publication = 'everything'", "");
     shop.folder.ok(&["migrate"]);
     let relay = shop.folder.leading_relay();
+
     shop.sql(&insert("r1").replace("outbox", "outbox_rejected"));
     shop.publish("a1");
     shop.expect(&relay, "a1");
@@ -54,10 +60,12 @@ fn a_row_filter_must_be_accepted_by_name() {
     shop.configure("publication = 'orders'", "");
     shop.folder.ok(&["migrate"]);
     shop.refused(&["has only the rows", "allow_row_filter"]);
+
     shop.configure("publication = 'orders'\nallow_row_filter = true", "");
     let relay = shop.folder.leading_relay();
     shop.expect(&relay, "");
     relay.stop();
+
     // The stream exists now, like one that an earlier release started.
     shop.sql("UPDATE postbox.table_lease SET baseline = NULL");
     shop.configure("publication = 'orders'", "");
@@ -75,6 +83,7 @@ fn a_second_outbox_in_an_adopted_slot_must_be_accepted_by_name() {
     shop.configure("publication = 'old'\nslot = 'old'", "");
     shop.folder.ok(&["migrate"]);
     shop.refused(&["also carries public.billing", "ignore_tables"]);
+
     shop.configure("publication = 'old'\nslot = 'old'\nignore_tables = ['billing']", "");
     shop.expect(&shop.folder.leading_relay(), "");
 }
@@ -84,23 +93,22 @@ fn a_publication_that_was_changed_and_restored_is_audited() {
     let shop = Shop::new();
     shop.install("", "");
     shop.folder.leading_relay().stop();
-    for sql in [
-        "ALTER PUBLICATION postbox_outbox SET (publish = '')",
-        &insert("a1"),
-        "ALTER PUBLICATION postbox_outbox SET (publish = 'insert')",
-    ] {
-        shop.sql(sql);
-    }
+
+    shop.sql("ALTER PUBLICATION postbox_outbox SET (publish = '')");
+    shop.sql(&insert("a1"));
+    shop.sql("ALTER PUBLICATION postbox_outbox SET (publish = 'insert')");
+
     let relay = shop.folder.relay(&[]);
     relay.stderr.wait_for("the WAL has no insert for 1 of the rows");
     drop(relay);
+
     shop.folder.ok(&["recover", "main", "--yes"]);
     shop.expect(&shop.folder.leading_relay(), "a1");
 }
 
 /// WIN1252 has no character for the byte 0x81.
 #[test]
-fn a_byte_without_a_character_costs_at_most_its_event() {
+fn an_undecodable_byte_affects_at_most_its_event() {
     let shop = Shop::new();
     let url = shop.server.create_database_with("TEMPLATE template0 ENCODING 'WIN1252' LOCALE 'C'");
     let shop = Shop { folder: shop.folder.env("DATABASE_URL", &url), ..shop };
@@ -108,13 +116,17 @@ fn a_byte_without_a_character_costs_at_most_its_event() {
     sql(&format!("{OUTBOX}; ALTER TABLE outbox ADD note text, ALTER payload TYPE text"));
     let write = || {
         sql(r#"INSERT INTO outbox (aggregatetype, aggregateid, type, payload, note) VALUES
-            ('order', 'a', 'e', '1', E'\303\201'), ('order', 'b', 'e', E'"\201"', NULL), ('order', 'c', 'e', E'"\200\351"', NULL)"#)
+               ('order', 'a', 'e', '1', E'\303\201'),
+               ('order', 'b', 'e', E'"\201"', NULL),
+               ('order', 'c', 'e', E'"\200\351"', NULL)"#)
     };
+
     write();
     shop.configure("", "");
     shop.folder.ok(&["migrate"]);
     let relay = shop.folder.leading_relay();
     messages(&relay, 2);
+
     write();
     assert_eq!(names(&relay, 4), r#"a1 c"€é" a1 c"€é""#);
     shop.wait_for_status("dead", 2);
@@ -134,13 +146,16 @@ fn keys_that_start_over_never_get_old_event_ids() {
     shop.sql(&OUTBOX.replace("uuid PRIMARY KEY DEFAULT gen_random_uuid()", "bigserial PRIMARY KEY"));
     shop.configure("", "");
     shop.folder.ok(&["migrate"]);
+
     let before = shop.folder.leading_relay();
     shop.sql(&insert("a1"));
     let old_id = messages(&before, 1)[0]["id"].clone();
+
     shop.sql(&format!("TRUNCATE outbox RESTART IDENTITY; {}", insert("b1")));
     not_ready(&before, "database", &["consumers would drop them", "postbox rebase"]);
     assert_eq!(names(&before, 1), "a1");
     before.stop();
+
     shop.folder.ok(&["rebase", "--yes"]);
     let after = shop.folder.leading_relay();
     let line = after.stdout.wait_for("\"b\"");
@@ -160,14 +175,17 @@ fn ids_differ_if_the_rebase_comes_between(earlier: &str, later: &str) {
     shop.sql(&OUTBOX.replace("uuid PRIMARY KEY DEFAULT gen_random_uuid()", "bigserial PRIMARY KEY"));
     shop.configure("", "");
     shop.folder.ok(&["migrate"]);
+
     let before = shop.folder.leading_relay();
     shop.sql(&insert("a1 a2"));
     messages(&before, 2);
     before.stop();
+
     shop.sql(&insert("a3"));
     shop.sql(&format!("TRUNCATE outbox RESTART IDENTITY; {}", insert(earlier)));
     shop.folder.ok(&["rebase", "--yes"]);
     shop.sql(&insert(later));
+
     let after = shop.folder.leading_relay();
     let id_of = |aggregate: &str| {
         let find = |lines: &[String]| {

@@ -5,10 +5,10 @@ use crate::support::harness::until;
 use crate::table::names;
 use postbox_testkit::services::{PgVersion, Postgres};
 
-const LIMIT: &str = "max_slot_wal_keep_size=1GB";
+const WAL_LIMIT: &str = "max_slot_wal_keep_size=1GB";
 
 /// Lets relays find whichever of the two servers accepts writes.
-fn with_both(shop: Shop, standby: &Postgres) -> Shop {
+fn with_both_hosts(shop: Shop, standby: &Postgres) -> Shop {
     let hosts = [&shop.server, standby].map(|server| format!("127.0.0.1:{}", server.port())).join(",");
     let url = format!("postgres://postgres@{hosts}/postgres?target_session_attrs=read-write");
     Shop { folder: shop.folder.env("DATABASE_URL", &url), ..shop }
@@ -18,6 +18,7 @@ fn with_both(shop: Shop, standby: &Postgres) -> Shop {
 fn fail_over(mut shop: Shop, standby: Postgres) -> Shop {
     let received = format!("SELECT pg_last_wal_receive_lsn() >= '{}'", shop.sql("SELECT pg_current_wal_lsn()"));
     until("the standby has the WAL", || standby.execute("postgres", &received).unwrap()[0][0].as_deref() == Some("t"));
+
     shop.server.crash().unwrap();
     standby.execute("postgres", "SELECT pg_promote(true, 180)").unwrap();
     Shop { server: standby, folder: shop.folder }
@@ -27,15 +28,18 @@ fn fail_over(mut shop: Shop, standby: Postgres) -> Shop {
 fn full_tier_a_failover_slot_survives_a_promotion() {
     for version in [PgVersion::V17, PgVersion::V18] {
         // The running relay notices a retry at its next renewal.
-        let mut shop = Shop::on(version, LIMIT).with_short_lease();
+        let mut shop = Shop::on(version, WAL_LIMIT).with_short_lease();
         shop.sql("SELECT pg_create_physical_replication_slot('standby', true)");
-        let settings = format!("{LIMIT} primary_slot_name=standby hot_standby_feedback=on sync_replication_slots=on");
+        let settings =
+            format!("{WAL_LIMIT} primary_slot_name=standby hot_standby_feedback=on sync_replication_slots=on");
         let standby = shop.server.standby_from_copy(version, &options(&settings)).unwrap();
-        let shop = with_both(shop, &standby);
+        let shop = with_both_hosts(shop, &standby);
+
         shop.install("", "routes = [{ aggregate_type = 'order', topic = 'orders' }]");
         shop.check(0, &["synchronized_standby_slots"]);
         shop.sql("ALTER SYSTEM SET synchronized_standby_slots = 'standby'");
         shop.sql("SELECT pg_reload_conf()");
+
         let relay = shop.folder.leading_relay();
         shop.sql(&format!("{}; DELETE FROM outbox", insert("d1").replace("'order',", "'unrouted',")));
         shop.publish("a1");
@@ -47,12 +51,15 @@ fn full_tier_a_failover_slot_survives_a_promotion() {
         shop.wait_for_status("dead", 1);
         shop.check(0, &["the slot follows"]);
         relay.stop();
+
         shop.publish("a2"); // only the slot has this event
         let shop = fail_over(shop, standby);
         shop.publish("a3");
+
         shop.configure("", "");
         let relay = shop.folder.leading_relay();
         shop.expect(&relay, "a2 a3");
+
         shop.folder.ok(&["events", "retry", "--yes"]);
         assert_eq!(names(&relay, 4), "a2 a3 z0 d1");
     }
@@ -64,13 +71,16 @@ fn a_promotion_without_the_slot_stops_the_stream() {
     shop.sql("ALTER SYSTEM SET max_slot_wal_keep_size = '1GB'");
     shop.sql("SELECT pg_reload_conf()");
     let standby = shop.server.standby(None).unwrap();
-    let shop = with_both(shop, &standby);
+    let shop = with_both_hosts(shop, &standby);
+
     shop.install("", "");
     shop.check(0, &["may not survive a failover"]);
     let relay = shop.folder.leading_relay();
+
     let shop = fail_over(shop, standby);
     shop.sql(&insert("a1"));
     relay.stderr.wait_for("did not survive a failover");
+
     shop.folder.ok(&["recover", "main", "--yes"]);
     shop.expect(&relay, "a1");
 }

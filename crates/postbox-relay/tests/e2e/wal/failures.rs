@@ -1,4 +1,6 @@
 //! Failed events and sink outages never hold the slot back.
+//!
+//! The relay copies such events from the WAL into the table `wal_event`. The backlog in that table is called the spool.
 
 use super::Shop;
 use crate::commands::on_call;
@@ -16,16 +18,20 @@ fn a_failed_event_is_stored_in_full() {
     let (stream, requests) = receiver("dead = 'block'\ndead_topic = 'URL/dead'\nretry = { base = '10ms' }");
     shop.install("", &stream);
     let relay = shop.folder.leading_relay();
+
     shop.publish("a13 a2 b1");
     let received = Vec::from_iter((0..4).map(|_| requests.recv_timeout(DEADLINE).unwrap()));
     assert!(received.iter().any(|(head, body)| head.starts_with("post /dead") && body == "13"), "{received:?}");
+
     shop.wait_for_slot();
     relay.stop();
     let status = shop.status();
     assert!(status["dead"] == 1 && status["waiting"] == 1 && status["pending"] == 0, "{status}");
+
     let dead = shop.folder.json(&["events", "list", "--state", "dead", "--json"])[0].take();
     let id = dead["event_id"].as_str().unwrap();
     assert_eq!(shop.folder.json(&["events", "show", id, "--json"])["payload"], "13");
+
     shop.configure("", "dead = 'block'");
     shop.folder.ok(&["events", "retry", id, "--yes"]);
     shop.expect(&shop.folder.leading_relay(), "a13 a2");
@@ -35,9 +41,11 @@ fn a_failed_event_is_stored_in_full() {
 /// Inserts the events `first..=last` of one aggregate, each with 10 kB that do not compress.
 fn publish_large(shop: &Shop, first: u32, last: u32) {
     shop.sql(&format!(
-        "INSERT INTO outbox SELECT gen_random_uuid(), 'order', 'a', 'placed',
-           jsonb_build_array(n, (SELECT string_agg(md5(n || '/' || m), '') FROM generate_series(1, 320) m))
-         FROM generate_series({first}, {last}) n; DELETE FROM outbox"
+        "INSERT INTO outbox
+         SELECT gen_random_uuid(), 'order', 'a', 'placed',
+                jsonb_build_array(n, (SELECT string_agg(md5(n || '/' || m), '') FROM generate_series(1, 320) m))
+         FROM generate_series({first}, {last}) n;
+         DELETE FROM outbox"
     ));
 }
 
@@ -47,10 +55,13 @@ fn receive_through(port: u16, last: u64) {
     let (sender, numbers) = std::sync::mpsc::channel();
     std::thread::spawn(move || {
         for stream in listener.incoming().map_while(Result::ok) {
-            let _ = sender.send(request(&stream).1.parse::<serde_json::Value>().unwrap()[0].as_u64().unwrap());
+            let (_, body) = request(&stream);
+            let payload: serde_json::Value = body.parse().unwrap();
+            let _ = sender.send(payload[0].as_u64().unwrap());
             let _ = write!(&stream, "HTTP/1.1 204 No Content\r\ncontent-length: 0\r\nconnection: close\r\n\r\n");
         }
     });
+
     let mut highest = 0;
     while highest < last {
         let number = numbers.recv_timeout(DEADLINE).unwrap();
@@ -61,31 +72,34 @@ fn receive_through(port: u16, last: u64) {
 
 #[test]
 fn an_outage_moves_events_into_the_spool_full_tier() {
-    let (shop, port) = (Shop::new(), free_port().unwrap());
+    let shop = Shop::new();
+    let port = free_port().unwrap();
     let stream = webhook_keys(&format!("http://127.0.0.1:{port}")) + "[relay]\nevents_max = 20";
     shop.install("wal_bytes_max = '1MB'", &stream);
     let relay = shop.folder.leading_relay();
     let reader = shop.sql("SELECT active_pid FROM pg_replication_slots");
+
     for round in 0..2 {
         publish_large(&shop, round * 200 + 1, round * 200 + 200);
         shop.wait_for_slot();
     }
     assert_eq!(shop.sql("SELECT active_pid FROM pg_replication_slots"), reader, "the connection must stay alive");
-    let (status, address) = (shop.status(), address(&relay));
-    assert!(
-        status["oldest_unpublished_s"].as_f64() > Some(0.0) && status["slot"]["spool_bytes"].as_u64() > Some(0),
-        "{status}"
-    );
+
+    let status = shop.status();
+    let address = address(&relay);
+    assert!(status["oldest_unpublished_s"].as_f64() > Some(0.0), "{status}");
+    assert!(status["slot"]["spool_bytes"].as_u64() > Some(0), "{status}");
     until("the metrics show the spool", || {
         let metrics = metrics(&address);
-        ["spool", "slot_retained"]
-            .iter()
-            .all(|name| metrics.get(&format!("postbox_{name}_bytes{{stream=\"main\"}}")) > Some(&0.0))
+        let has_bytes = |name: &str| metrics.get(&format!("postbox_{name}_bytes{{stream=\"main\"}}")) > Some(&0.0);
+        has_bytes("spool") && has_bytes("slot_retained")
     });
+
     relay.signal("KILL");
     publish_large(&shop, 401, 600);
     let _relay = shop.folder.leading_relay();
     shop.wait_for_slot();
+
     publish_large(&shop, 601, 610);
     receive_through(port, 610);
     shop.wait_for_sql("SELECT count(*) FROM postbox.wal_event WHERE published_at IS NULL", "0");
@@ -93,10 +107,12 @@ fn an_outage_moves_events_into_the_spool_full_tier() {
 
 #[test]
 fn a_full_spool_lets_the_slot_grow_and_loses_nothing() {
-    let (shop, port) = (Shop::new(), free_port().unwrap());
+    let shop = Shop::new();
+    let port = free_port().unwrap();
     let stream = webhook_keys(&format!("http://127.0.0.1:{port}")) + "[relay]\nevents_max = 20";
     shop.install("wal_bytes_max = '1MB'\nspool_bytes_max = '1MB'", &stream);
     let relay = shop.folder.leading_relay();
+
     publish_large(&shop, 1, 400);
     relay.stderr.wait_for("the spool is full");
     assert!(shop.status()["slot"]["spool_bytes"].as_u64() < Some(2 << 20));
@@ -106,10 +122,12 @@ fn a_full_spool_lets_the_slot_grow_and_loses_nothing() {
 #[test]
 fn an_operator_finds_and_repairs_an_event() {
     // A pause takes effect at the next renewal.
-    let (shop, receiver) = (Shop::new().with_short_lease(), on_call::Receiver::start());
+    let shop = Shop::new().with_short_lease();
+    let receiver = on_call::Receiver::start();
     shop.sql(&format!("{}; ALTER TABLE outbox ADD headers jsonb", super::OUTBOX));
     shop.configure("", &receiver.stream_keys());
     shop.folder.ok(&["migrate"]);
+
     on_call::play(&shop.folder, &receiver, |aggregate, payload, correlation_id| {
         let row = on_call::row(aggregate, payload, correlation_id);
         shop.sql(&format!("INSERT INTO outbox (aggregatetype, aggregateid, type, payload, headers) VALUES {row}"));

@@ -10,8 +10,10 @@ fn existing_rows_come_first_and_then_commit_order() {
     for version in PgVersion::PROMISED.into_iter().filter(PgVersion::is_in_tier) {
         let shop = Shop::on(version, "max_slot_wal_keep_size=1GB");
         shop.install("", "");
-        ["a1 a2", "a3"].into_iter().for_each(|names| drop(shop.sql(&insert(names))));
+        shop.sql(&insert("a1 a2"));
+        shop.sql(&insert("a3"));
         shop.check(0, &["aggregate_id = aggregateid", "commit order", "the relay will create it", "key: a"]);
+
         let relay = shop.folder.leading_relay();
         shop.sql(&format!("BEGIN; {}; PREPARE TRANSACTION 'late'", insert("a5")));
         shop.sql(&format!("BEGIN; {}; ROLLBACK", insert("a9")));
@@ -19,9 +21,11 @@ fn existing_rows_come_first_and_then_commit_order() {
         shop.sql("COMMIT PREPARED 'late'");
         shop.sql("UPDATE outbox SET payload = '9'");
         shop.publish("a6");
+
         shop.expect(&relay, "a1 a2 a3 a4 a5 a6");
         shop.check(0, &["intact"]);
         relay.stop();
+
         shop.publish("a7");
         shop.expect(&shop.folder.leading_relay(), "a7");
     }
@@ -53,11 +57,13 @@ fn begin_and_pending_select_the_existing_rows() {
         "sink = 'stdout'\n[stream.new]\nsink = 'stdout'\nbegin = 'now'\nroutes = [{ topic = 'new' }]",
     );
     shop.sql(&insert("a1 b1"));
+
     let relay = shop.folder.relay(&[]);
     relay.stderr.wait_until(|lines| lines.iter().filter(|line| line.contains("lease acquired")).count() == 2);
     shop.publish("b2");
-    let mut printed =
-        Vec::from_iter(messages(&relay, 3).iter().map(|m| format!("{} {}", m["destination"], m["payload"])));
+
+    let describe = |message: &serde_json::Value| format!("{} {}", message["destination"], message["payload"]);
+    let mut printed = Vec::from_iter(messages(&relay, 3).iter().map(describe));
     printed.sort();
     assert_eq!(printed, [r#""new" 2"#, r#""order" 1"#, r#""order" 2"#]);
 }
@@ -67,9 +73,11 @@ fn a_large_value_arrives_after_its_row_is_vacuumed() {
     let shop = Shop::new();
     shop.install("", "");
     shop.folder.leading_relay().stop();
+
     let large = "SELECT to_jsonb(string_agg(md5(n::text), '')) FROM generate_series(1, 32768) n";
     shop.sql(&format!("INSERT INTO outbox VALUES (DEFAULT, 'order', 'a', 'large', ({large})); DELETE FROM outbox"));
     shop.sql("VACUUM outbox");
+
     assert_eq!(messages(&shop.folder.leading_relay(), 1)[0]["payload"].to_string(), shop.sql(large));
 }
 
@@ -78,8 +86,10 @@ fn partitions_are_read_with_either_kind_of_publication() {
     for publication in ["", "publication = 'everything'"] {
         let shop = Shop::new().with_short_lease(); // for the retry
         shop.sql(&format!(
-            "{} PARTITION BY LIST (aggregateid); CREATE TABLE first PARTITION OF outbox FOR VALUES IN ('a', 'z');
-             ALTER TABLE outbox ADD PRIMARY KEY (id, aggregateid); CREATE TABLE other (LIKE outbox INCLUDING ALL);
+            "{} PARTITION BY LIST (aggregateid);
+             CREATE TABLE first PARTITION OF outbox FOR VALUES IN ('a', 'z');
+             ALTER TABLE outbox ADD PRIMARY KEY (id, aggregateid);
+             CREATE TABLE other (LIKE outbox INCLUDING ALL);
              CREATE PUBLICATION everything FOR ALL TABLES",
             OUTBOX.replace("PRIMARY KEY", "")
         ));
@@ -87,9 +97,11 @@ fn partitions_are_read_with_either_kind_of_publication() {
         shop.folder.ok(&["migrate"]);
         shop.sql(&insert("a1"));
         shop.folder.leading_relay().stop();
+
         shop.sql("CREATE TABLE outbox_b PARTITION OF outbox FOR VALUES IN ('b')");
         shop.sql(&format!("{}; {}", insert("a2 b1"), insert("x1").replace("outbox", "other")));
         shop.sql("DROP TABLE outbox_b");
+
         let relay = shop.folder.leading_relay();
         if !publication.is_empty() {
             // The WAL has the name of the dropped partition, and nothing tells whose partition it was.
@@ -99,6 +111,7 @@ fn partitions_are_read_with_either_kind_of_publication() {
         }
         relay.stdout.wait_for("\"b\"");
         assert!(names(&relay, 2).ends_with("a2 b1"), "{}", relay.stdout.text());
+
         shop.publish("z0");
         relay.stdout.wait_for("\"z\"");
         assert!(!relay.stdout.text().contains("\"x\""));
@@ -112,29 +125,36 @@ fn logical_messages_need_no_table() {
     shop.folder.ok(&["migrate"]);
     shop.check(0, &["logical messages"]);
     let relay = shop.folder.leading_relay();
-    let emit = |kind: &str, prefix: &str, content: &str| {
-        format!("SELECT pg_logical_emit_message({kind}, '{prefix}', '{content}')")
+
+    let emit = |is_transactional: &str, prefix: &str, content: &str| {
+        format!("SELECT pg_logical_emit_message({is_transactional}, '{prefix}', '{content}')")
     };
     let event = |n: u32| {
         json!({ "aggregate_type": "order", "aggregate_id": 7, "type": "placed", "payload": { "n": n } }).to_string()
     };
+
     shop.sql(&format!("BEGIN; {}; ROLLBACK", emit("true", "outbox", &event(9))));
-    for sql in [emit("false", "outbox", &event(9)), emit("true", "other", &event(9)), emit("true", "outbox", "no JSON")]
-    {
-        shop.sql(&sql);
-    }
+    shop.sql(&emit("false", "outbox", &event(9)));
+    shop.sql(&emit("true", "other", &event(9)));
+    shop.sql(&emit("true", "outbox", "no JSON"));
     shop.sql(&[1, 2].map(|n| emit("true", "outbox", &event(n))).join(";"));
     let id = "019a2b3c-4d5e-7f60-8a9b-0c1d2e3f4a5b";
-    shop.sql(&emit(
-        "true",
-        "outbox",
-        &json!({ "eventId": id, "key": "7", "body": "[3]", "headers": { "a": "b" } }).to_string(),
-    ));
+    let with_other_names = json!({ "eventId": id, "key": "7", "body": "[3]", "headers": { "a": "b" } });
+    shop.sql(&emit("true", "outbox", &with_other_names.to_string()));
+
     let printed = messages(&relay, 3);
     let find = |payload| printed.iter().find(|message| message["payload"] == payload).unwrap();
-    let (first, second, third) = (find(json!({ "n": 1 })), find(json!({ "n": 2 })), find(json!([3])));
-    assert!(first["aggregate_id"] == "7" && first["destination"] == "order" && first["id"] != second["id"], "{first}");
-    assert!(third["id"] == id && third["headers"]["a"] == "b" && third["destination"] == "outbox", "{third}");
+    let first = find(json!({ "n": 1 }));
+    let second = find(json!({ "n": 2 }));
+    assert_eq!(first["aggregate_id"], "7");
+    assert_eq!(first["destination"], "order");
+    assert_ne!(first["id"], second["id"]);
+
+    let third = find(json!([3]));
+    assert_eq!(third["id"], id);
+    assert_eq!(third["headers"]["a"], "b");
+    assert_eq!(third["destination"], "outbox");
+
     relay.stderr.wait_for("non-transactional");
     shop.wait_for_status("dead", 1);
     let dead = shop.folder.json(&["events", "list", "--state", "dead", "--json"])[0].take();
@@ -150,6 +170,7 @@ fn messages_beside_a_table_use_their_own_names_and_block_their_aggregate() {
     shop.configure("message_prefix = 'outbox'\naggregate_id = 'owner'\npayload = 'doc'", "dead = 'block'");
     shop.folder.ok(&["migrate"]);
     let relay = shop.folder.leading_relay();
+
     for message in [
         json!({ "aggregate_id": "a", "payload_binary": "\\x31" }),
         json!({ "aggregate_id": "a", "payload": 2, "data": 2 }),
@@ -158,6 +179,7 @@ fn messages_beside_a_table_use_their_own_names_and_block_their_aggregate() {
     ] {
         shop.sql(&format!("SELECT pg_logical_emit_message(true, 'outbox', '{message}')"));
     }
+
     shop.wait_for_status("waiting", 1);
     assert_eq!(names(&relay, 2), "a1 b1");
     let dead = shop.folder.json(&["events", "list", "--state", "dead", "--json"])[0].take();
@@ -172,6 +194,7 @@ fn a_row_that_fails_an_expression_is_dead_until_the_mapping_is_corrected() {
     let stream = "routes = [{ topic = '{aggregate_type}', envelope = 'cloudevents-binary' }]";
     shop.configure(&format!("{keys}\naggregate_id = \"(body ->> 'key')::int\""), stream);
     shop.folder.ok(&["migrate"]);
+
     let row = |key: &str| format!("('order', '{{\"key\": \"{key}\", \"text\": \"it''s\"}}', '2026-01-01 01:00')");
     shop.sql(&format!("INSERT INTO outbox (kind, body, created) VALUES {}", row("0")));
     let relay = shop.folder.leading_relay();
@@ -179,6 +202,7 @@ fn a_row_that_fails_an_expression_is_dead_until_the_mapping_is_corrected() {
         "INSERT INTO outbox (kind, body, created) VALUES {}; DELETE FROM outbox",
         ["1", "x", "3"].map(row).join(",")
     ));
+
     for (message, key) in messages(&relay, 3).iter().zip(["0", "1", "3"]) {
         let fields = [
             &message["aggregate_id"],
@@ -190,6 +214,7 @@ fn a_row_that_fails_an_expression_is_dead_until_the_mapping_is_corrected() {
     }
     shop.wait_for_status("dead", 1);
     relay.stop();
+
     shop.configure(&format!("{keys}\naggregate_id = \"body ->> 'key'\""), stream);
     shop.folder.ok(&["events", "retry", "--yes"]);
     let retried = messages(&shop.folder.leading_relay(), 1).remove(0);
@@ -201,6 +226,7 @@ fn a_renamed_column_stops_the_stream_and_loses_nothing() {
     let shop = Shop::new();
     shop.install("", "");
     shop.folder.leading_relay().stop();
+
     shop.publish("a1");
     shop.sql(&format!(
         "ALTER TABLE outbox RENAME aggregateid TO owner; {}",
@@ -208,13 +234,16 @@ fn a_renamed_column_stops_the_stream_and_loses_nothing() {
     ));
     shop.sql("ALTER TABLE outbox ADD tenant text");
     shop.refused(&["aggregate_id was dropped or renamed"]);
+
     shop.configure("aggregate_id = 'owner'", "");
     let relay = shop.folder.leading_relay();
     assert_eq!(names(&relay, 2), "a1 a2");
+
     shop.sql("ALTER TABLE outbox ADD headers jsonb DEFAULT '{\"new\": \"yes\"}'");
     shop.sql(&insert("a3").replace("aggregateid", "owner"));
     assert_eq!(messages(&relay, 3)[2]["headers"]["new"], "yes");
-    shop.sql(&format!("ALTER TABLE outbox DROP type; {}", "INSERT INTO outbox VALUES (DEFAULT, 'order', 'a', '4')"));
+
+    shop.sql("ALTER TABLE outbox DROP type; INSERT INTO outbox VALUES (DEFAULT, 'order', 'a', '4')");
     relay.stderr.wait_for("event_type was dropped or renamed");
     assert_eq!(relay.stdout.all().len(), 3);
 }
@@ -225,6 +254,7 @@ fn a_generated_column_is_refused() {
     shop.sql("CREATE TABLE outbox (id serial, payload jsonb, aggregate_id text GENERATED ALWAYS AS (payload ->> 'a') STORED)");
     shop.configure("", "");
     shop.folder.ok(&["migrate"]);
+
     shop.check(3, &["aggregate_id is generated"]);
     shop.refused(&["aggregate_id is generated"]);
 }
@@ -234,10 +264,12 @@ fn an_oversized_event_is_stored_and_sent_once_the_limit_is_raised() {
     let shop = Shop::new();
     shop.install("", "event_bytes_max = '10KB'");
     let relay = shop.folder.leading_relay();
+
     shop.publish(&format!("a\"{}\" b1", "x".repeat(20_000)));
     shop.expect(&relay, "b1");
     shop.wait_for_status("dead", 1);
     relay.stop();
+
     shop.configure("", "");
     shop.folder.ok(&["events", "retry", "--yes"]);
     assert_eq!(messages(&shop.folder.leading_relay(), 1)[0]["payload"], "x".repeat(20_000));
@@ -251,8 +283,11 @@ fn retained_rows_are_replayed() {
     let relay = shop.folder.leading_relay();
     shop.sql(&insert("a1 b1 a2"));
     let first = messages(&relay, 3);
+
     shop.folder.ok(&["events", "replay", "--aggregate", "order/a", "--yes"]);
     let all = messages(&relay, 5);
-    assert!(all[3]["id"] == first[0]["id"] && all[4]["id"] == first[2]["id"] && all[4]["headers"]["replay"] == "true");
+    assert_eq!(all[3]["id"], first[0]["id"]);
+    assert_eq!(all[4]["id"], first[2]["id"]);
+    assert_eq!(all[4]["headers"]["replay"], "true");
     shop.folder.run(&["trace", first[1]["id"].as_str().unwrap()]).failed_with(1, &["keeps no record"]);
 }

@@ -20,9 +20,11 @@ use postbox_testkit::services::{PgOptions, PgVersion, Postgres};
 const OUTBOX: &str =
     "CREATE TABLE outbox (id uuid PRIMARY KEY DEFAULT gen_random_uuid(), aggregatetype varchar(255) NOT NULL,
     aggregateid varchar(255) NOT NULL, type varchar(255) NOT NULL, payload jsonb)";
+
 /// Writes about 20 MB of WAL that has no events.
 const OTHER_WORK: &str = "SELECT pg_logical_emit_message(false, 'other', repeat('x', 20000000)); SELECT txid_current()";
 
+/// A service's database server, and the folder in which `postbox` runs.
 struct Shop {
     server: Postgres,
     folder: Folder,
@@ -101,7 +103,7 @@ impl Shop {
     /// Waits until the slot has passed everything that is written now.
     fn wait_for_slot(&self) {
         let now = self.sql("SELECT pg_current_wal_lsn()");
-        self.sql(OTHER_WORK); // the checkpoint of an idle stream follows sooner
+        self.sql(OTHER_WORK); // more WAL makes an idle stream advance its checkpoint sooner
         self.wait_for_sql(&format!("SELECT bool_and(confirmed_flush_lsn >= '{now}') FROM pg_replication_slots"), "t");
     }
 
@@ -130,6 +132,7 @@ fn a_single_run_reads_to_the_end_and_an_erasure_removes_the_copies() {
     shop.install("", "dead = 'block'\nroutes = [{ event_type = 'order.placed', topic = 'orders' }]");
     shop.sql(&insert("a1"));
     crate::relay::once::once(&shop.folder, 0, 1);
+
     shop.sql(OTHER_WORK);
     shop.publish("a2");
     crate::relay::once::once(&shop.folder, 0, 1);
@@ -137,8 +140,10 @@ fn a_single_run_reads_to_the_end_and_an_erasure_removes_the_copies() {
     shop.sql(&insert("b1").replace("order.placed", "unroutable"));
     shop.publish("b2 c1");
     crate::relay::once::once(&shop.folder, 3, 1);
+
     crate::commands::erase::erase_unpublished(&shop.folder, "order/b");
     assert_eq!(shop.sql("SELECT (SELECT count(*) FROM postbox.wal_event) + count(*) FROM postbox.table_held"), "0");
+
     shop.publish("b3");
     crate::relay::once::once(&shop.folder, 0, 1);
 }

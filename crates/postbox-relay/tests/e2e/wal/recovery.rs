@@ -14,6 +14,7 @@ fn interrupted(settings: &str) -> Shop {
     shop.sql(&insert("a1"));
     names(&relay, 1);
     relay.stop();
+
     shop.wait_for_sql("SELECT active FROM pg_replication_slots", "f");
     shop.sql(&insert("a2"));
     shop.publish("b1");
@@ -25,6 +26,7 @@ fn assert_recovers(shop: &Shop, cause: &str) {
     shop.check(3, &[cause]);
     let status = shop.status();
     assert!(status["slot"]["lost"] == true && status["last_error"].as_str().unwrap().contains(cause), "{status}");
+
     shop.folder.run(&["recover", "main"]).failed_with(2, &["2 of the 2 rows", "Cannot be recovered", "--yes"]);
     shop.folder.ok(&["recover", "main", "--yes"]);
     shop.expect(&shop.folder.leading_relay(), "a1 a2");
@@ -42,9 +44,11 @@ fn a_dropped_slot() {
 fn an_invalidated_slot() {
     let shop = interrupted("max_slot_wal_keep_size=48MB");
     until("the server invalidates the slot", || {
-        [OTHER_WORK, "CHECKPOINT"].into_iter().for_each(|sql| drop(shop.sql(sql)));
+        shop.sql(OTHER_WORK);
+        shop.sql("CHECKPOINT");
         shop.sql("SELECT wal_status FROM pg_replication_slots") == "lost"
     });
+
     assert_recovers(&shop, "was invalidated");
 }
 
@@ -60,10 +64,12 @@ fn a_recreated_table_loses_only_the_rows_after_it() {
     let shop = interrupted("max_slot_wal_keep_size=1GB");
     shop.sql(&format!("DROP TABLE outbox; {OUTBOX}; {}", insert("c1")));
     shop.check(3, &["events may be missing", "does not include the table"]);
+
     let relay = shop.folder.leading_relay();
     relay.stderr.wait_for("postbox recover main");
     let address = address(&relay);
     until("the metric shows it", || metrics(&address).get("postbox_lost_slots{stream=\"main\"}") == Some(&1.0));
+
     assert!(shop.folder.ok(&["recover", "main", "--yes"]).stderr.contains("ADD TABLE"));
     shop.expect(&relay, "a2 b1 c1");
 }
@@ -74,11 +80,13 @@ fn a_dropped_publication() {
         let shop = Shop::on(version, "max_slot_wal_keep_size=1GB");
         shop.install("", "");
         shop.folder.leading_relay().stop();
+
         shop.publish("a1");
         shop.sql("DROP PUBLICATION postbox_outbox");
         shop.sql(&insert("a2"));
         let relay = shop.folder.leading_relay();
         relay.stderr.wait_for("postbox recover main");
+
         shop.folder.run(&["recover", "main", "--since", "1h", "--yes"]).failed_with(1, &["has no created_at"]);
         shop.folder.ok(&["recover", "main", "--no-resend", "--yes"]);
         shop.expect(&relay, "a1");

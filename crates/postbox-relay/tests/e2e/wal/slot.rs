@@ -10,28 +10,34 @@ fn an_idle_outbox_in_a_busy_database_releases_wal() {
     let shop = Shop::new();
     shop.install("", "");
     let _relay = shop.folder.leading_relay();
+
     shop.sql(OTHER_WORK);
     let written = shop.sql("SELECT pg_current_wal_lsn()");
     until("the slot no longer retains that WAL", || {
         shop.sql("CHECKPOINT"); // the server moves restart_lsn only to such a point
         shop.sql(&format!("SELECT restart_lsn > '{written}' FROM pg_replication_slots")) == "t"
     });
+
     let slot = shop.status()["slot"].take();
-    assert!(slot["retained_bytes"].as_u64() < Some(10 << 20) && slot["safe_bytes"].as_u64() > Some(0), "{slot}");
+    assert!(slot["retained_bytes"].as_u64() < Some(10 << 20), "{slot}");
+    assert!(slot["safe_bytes"].as_u64() > Some(0), "{slot}");
 }
 
 #[test]
-fn what_endangers_the_server_is_refused() {
+fn unsafe_settings_are_refused() {
     let shop = Shop::on(PgVersion::installed(), "");
     shop.install("", "");
     shop.check(3, &["max_slot_wal_keep_size is not set"]);
     shop.refused(&["max_slot_wal_keep_size", "allow_unbounded_wal"]);
     assert_eq!(shop.sql("SELECT count(*) FROM pg_replication_slots"), "0");
+
     shop.configure("allow_unbounded_wal = true", "dead = 'halt'");
     shop.folder.run_relay(&[]).failed_with(2, &["halted stream reads no WAL"]);
+
     shop.configure("allow_unbounded_wal = true", "");
     shop.folder.leading_relay().stop();
     shop.check(0, &["can fill the server's disk"]);
+
     let shop = Shop::on(PgVersion::installed(), "wal_level=replica");
     shop.install("", "");
     shop.check(3, &["wal_level is replica"]);
@@ -46,11 +52,14 @@ fn the_printed_grants_suffice_with_a_password() {
     let rules = "host all postgres 127.0.0.1/32 trust\nhost all relay 127.0.0.1/32 scram-sha-256\n";
     std::fs::write(shop.server.folder().join("data/pg_hba.conf"), rules).unwrap();
     shop.sql("SELECT pg_reload_conf()");
+
     let grants = shop.folder.ok(&["migrate", "--print", "--roles", "app,relay"]).stdout;
     let url = shop.server.admin_url().replace("postgres@", "relay:secret@");
     let shop = Shop { folder: shop.folder.env("DATABASE_URL", &url), ..shop };
+
     shop.sql(&grants.replace(" REPLICATION", " NOREPLICATION"));
     shop.check(3, &["needs REPLICATION"]);
+
     shop.sql(&grants);
     shop.check(0, &[]);
     shop.expect(&shop.folder.leading_relay(), "a1");
@@ -61,12 +70,15 @@ fn a_standby_takes_the_slot_from_a_frozen_relay() {
     // The frozen relay stays connected, so the standby waits for its lease to expire.
     let shop = Shop::new().with_short_lease();
     shop.install("", "");
-    let (first, second) = (shop.folder.leading_relay(), shop.folder.relay(&[]));
+    let first = shop.folder.leading_relay();
+    let second = shop.folder.relay(&[]);
     shop.publish("a1");
     shop.wait_for_slot();
+
     first.signal("STOP");
     shop.publish("a2");
     shop.expect(&second, "a2");
+
     first.signal("CONT");
     shop.publish("a3");
     assert_eq!(names(&second, 3), "a2 z0 a3");
@@ -77,13 +89,16 @@ fn the_server_restarts_and_crashes_under_a_relay() {
     let mut shop = Shop::new();
     shop.install("", "");
     let relay = shop.folder.leading_relay();
+
     shop.publish("a1");
     shop.server.restart().unwrap(); // a shutdown waits for the slot's reader
     shop.publish("a2");
     shop.server.crash().unwrap();
     shop.server.restart().unwrap();
     shop.publish("a3");
-    let mut printed = Vec::from_iter(names(&relay, relay.stdout.wait_until(has_a3).len()).split(' ').map(String::from));
+
+    let count = relay.stdout.wait_until(has_a3).len();
+    let mut printed = Vec::from_iter(names(&relay, count).split(' ').map(String::from));
     printed.dedup();
     assert_eq!(printed.iter().filter(|name| *name == "a3").count(), 1);
     assert!(printed.starts_with(&["a1".into(), "a2".into()]), "{printed:?}");
@@ -99,21 +114,25 @@ fn retire_drops_only_a_slot_that_postbox_created() {
     shop.sql(&format!("{OUTBOX}; {}; CREATE PUBLICATION theirs FOR TABLE outbox", insert("a1")));
     shop.sql("SELECT pg_create_logical_replication_slot('theirs', 'pgoutput')");
     shop.publish("a2");
+
     shop.configure("slot = 'theirs'", "");
     shop.folder.ok(&["migrate"]);
     shop.refused(&["does not exist", "set publication"]);
+
     shop.configure("slot = 'theirs'\npublication = 'theirs'", "");
     shop.check(0, &["will be taken over"]);
     let relay = shop.folder.leading_relay();
     shop.expect(&relay, "a2");
     relay.stop();
-    let only = |stream: &str| {
+
+    let config_with_stream = |stream: &str| {
         format!("[source]\ntype = 'wal'\nwal.table = 'public.outbox'\n[stream.{stream}]\nsink = 'stdout'")
     };
-    shop.write_config(&only("second"));
+    shop.write_config(&config_with_stream("second"));
     shop.folder.leading_relay().stop();
-    shop.write_config(&only("third"));
+    shop.write_config(&config_with_stream("third"));
     shop.check(3, &["postbox retire main", "postbox retire second"]);
+
     assert!(shop.folder.ok(&["retire", "main", "--yes"]).stderr.contains("pg_drop_replication_slot('theirs')"));
     assert!(shop.folder.ok(&["retire", "second", "--yes"]).stderr.contains("will be dropped"));
     assert_eq!(shop.sql("SELECT string_agg(slot_name, ' ') FROM pg_replication_slots"), "theirs");
@@ -124,9 +143,15 @@ fn retire_drops_only_a_slot_that_postbox_created() {
 fn too_many_existing_rows_leave_no_slot_behind() {
     let shop = Shop::new();
     shop.install("spool_bytes_max = '1MB'", "");
-    shop.sql("INSERT INTO outbox SELECT gen_random_uuid(), 'order', n, 'placed', to_jsonb(repeat('x', 1000)) FROM generate_series(1, 2000) n");
+    shop.sql(
+        "INSERT INTO outbox
+         SELECT gen_random_uuid(), 'order', n, 'placed', to_jsonb(repeat('x', 1000))
+         FROM generate_series(1, 2000) n",
+    );
+
     shop.refused(&["exceed spool_bytes_max"]);
     assert_eq!(shop.sql("SELECT (SELECT count(*) FROM pg_replication_slots) + count(*) FROM postbox.wal_event"), "0");
+
     shop.configure("", "begin = 'now'");
     shop.expect(&shop.folder.leading_relay(), "");
 }

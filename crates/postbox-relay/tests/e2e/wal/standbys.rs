@@ -4,9 +4,9 @@ use super::{Shop, options};
 use crate::monitoring::{not_ready, ready};
 use postbox_testkit::services::PgVersion;
 
-const LIMIT: &str = "max_slot_wal_keep_size=1GB";
+const WAL_LIMIT: &str = "max_slot_wal_keep_size=1GB";
 
-fn wait_for_standby(shop: &Shop, slot: &str) {
+fn set_synchronized_slot(shop: &Shop, slot: &str) {
     shop.sql(&format!("ALTER SYSTEM SET synchronized_standby_slots = '{slot}'"));
     shop.sql("SELECT pg_reload_conf()");
     shop.wait_for_sql("SHOW synchronized_standby_slots", slot);
@@ -14,34 +14,39 @@ fn wait_for_standby(shop: &Shop, slot: &str) {
 
 #[test]
 fn full_tier_a_stopped_standby_only_delays_the_stream() {
-    let mut shop = Shop::on(PgVersion::V17, LIMIT);
+    let mut shop = Shop::on(PgVersion::V17, WAL_LIMIT);
     shop.sql("SELECT pg_create_physical_replication_slot('standby', true)");
     let settings =
-        options(&format!("{LIMIT} primary_slot_name=standby hot_standby_feedback=on sync_replication_slots=on"));
+        options(&format!("{WAL_LIMIT} primary_slot_name=standby hot_standby_feedback=on sync_replication_slots=on"));
     let mut standby = shop.server.standby_from_copy(PgVersion::V17, &settings).unwrap();
+
     shop.install("", "");
-    wait_for_standby(&shop, "standby");
+    set_synchronized_slot(&shop, "standby");
     let relay = shop.folder.leading_relay();
     shop.expect(&relay, "");
+
     standby.crash().unwrap();
     shop.publish("a1 a2");
     relay.stderr.wait_for("synchronized_standby_slots");
     assert!(shop.folder.ok(&["recover", "main", "--yes"]).stderr.contains("nothing to do"));
+
     standby.restart().unwrap();
     shop.expect(&relay, "z0 a1 a2");
 }
 
 #[test]
-fn full_tier_a_listed_slot_that_is_gone_is_named_everywhere() {
-    let shop = Shop::on(PgVersion::V17, LIMIT);
+fn full_tier_a_dropped_standby_slot_is_reported() {
+    let shop = Shop::on(PgVersion::V17, WAL_LIMIT);
     shop.sql("SELECT pg_create_physical_replication_slot('standby', true)");
     shop.install("", "");
     let relay = shop.folder.leading_relay();
-    wait_for_standby(&shop, "standby");
+    set_synchronized_slot(&shop, "standby");
+
     shop.sql("SELECT pg_drop_replication_slot('standby')");
     shop.publish("a1");
     not_ready(&relay, "database", &["synchronized_standby_slots", "does not exist", "reload"]);
-    wait_for_standby(&shop, "");
+
+    set_synchronized_slot(&shop, "");
     shop.expect(&relay, "a1");
     ready(&relay);
 }

@@ -24,11 +24,14 @@ fn the_rows_of_all_tables_arrive_in_commit_order() {
     let shop = with_two_tables().with_short_lease(); // a replay is noticed at a renewal
     shop.sql(&format!("{}; {}", insert_billing("b1"), insert("a1")));
     shop.check(0, &["table public.billing: its inserts", "would send 1 row of public.billing"]);
+
     let relay = shop.folder.leading_relay();
     shop.sql(&format!("{}; {}; {}", insert_billing("c1"), insert("c2"), insert_billing("c3")));
     assert_eq!(names(&relay, 5), "a1 b1 c1 c2 c3");
+
     shop.sql(&format!("ALTER TABLE billing ADD note text; {}", insert_billing("c4")));
     shop.expect(&relay, "a1 b1 c1 c2 c3 c4");
+
     shop.folder.ok(&["events", "replay", "--aggregate", "order/b", "--yes"]);
     let all = messages(&relay, 8);
     assert_eq!(all[7]["id"], all[1]["id"]);
@@ -42,6 +45,7 @@ fn a_dead_row_is_mapped_again_as_one_of_its_table() {
     shop.wait_for_status("dead", 1);
     let id = shop.folder.json(&["events", "list", "--state", "dead", "--json"])[0]["event_id"].take();
     relay.stop();
+
     shop.configure(&format!("{TABLES}\naggregate_type = \"'order'\""), "");
     shop.folder.ok(&["events", "retry", id.as_str().unwrap(), "--yes"]);
     assert_eq!(messages(&shop.folder.leading_relay(), 1)[0]["id"], id);
@@ -51,10 +55,12 @@ fn a_dead_row_is_mapped_again_as_one_of_its_table() {
 fn every_table_must_stay_in_the_publication() {
     let shop = with_two_tables();
     shop.folder.leading_relay().stop();
+
     shop.sql(&format!("ALTER PUBLICATION postbox_outbox DROP TABLE billing; {}", insert_billing("b1")));
     shop.sql("ALTER PUBLICATION postbox_outbox ADD TABLE billing");
     let relay = shop.folder.relay(&[]);
     relay.stderr.wait_for("postbox recover main");
+
     shop.folder.ok(&["recover", "main", "--yes"]);
     assert_eq!(names(&relay, 1), "b1");
 }
@@ -65,9 +71,11 @@ fn the_keys_of_a_second_table_cannot_start_over_unnoticed() {
     let before = shop.folder.leading_relay();
     shop.sql(&insert_billing("a1"));
     let old_id = messages(&before, 1)[0]["id"].clone();
+
     shop.sql(&format!("TRUNCATE billing RESTART IDENTITY; {}", insert_billing("b1")));
     not_ready(&before, "database", &["public.billing", "postbox rebase"]);
     before.stop();
+
     shop.folder.ok(&["rebase", "--yes"]);
     let line = shop.folder.leading_relay().stdout.wait_for("\"b\"");
     assert_ne!(line.parse::<serde_json::Value>().unwrap()["id"], old_id);
@@ -115,6 +123,7 @@ fn tables_must_be_distinct_and_share_their_mapping() {
     let shop = with_two_tables();
     shop.configure("other_tables = ['public.outbox']", "");
     shop.check(3, &["shares rows with a table that is listed before it"]);
+
     shop.sql("ALTER TABLE billing ADD headers jsonb");
     shop.configure(TABLES, "");
     shop.check(3, &["headers is no column in table public.outbox, but headers in table public.billing"]);
@@ -129,12 +138,15 @@ fn a_slot_of_another_plugin_is_replaced_only_after_an_overlap() {
     shop.configure("slot = 'new'\nreplaces_slot = 'old'", "");
     shop.folder.ok(&["migrate"]);
     shop.refused(&["slot old does not exist"]);
+
     shop.sql("SELECT pg_create_logical_replication_slot('old', 'test_decoding')");
     shop.publish("a1");
     shop.refused(&["pg_create_logical_replication_slot('new', 'pgoutput')"]);
+
     shop.sql("SELECT pg_create_logical_replication_slot('new', 'pgoutput')");
     shop.publish("a2");
     shop.refused(&["has not reached the start of slot new"]);
+
     read_old_slot();
     shop.publish("a3");
     shop.expect(&shop.folder.leading_relay(), "a2 a3");

@@ -1,4 +1,4 @@
-//! A new database for one source, with the application's table.
+//! Creates the database of one DBA trial, with the application's table, and runs the trial's SQL in it.
 
 use super::operations;
 use crate::support::harness::Folder;
@@ -18,12 +18,15 @@ pub(super) enum Source {
 
 const POSTGRES_TABLE: &str = "CREATE TABLE outbox (id bigserial PRIMARY KEY, aggregate_type text, aggregate_id text,
     event_type text, payload jsonb, created_at timestamptz DEFAULT now(), published_at timestamptz)";
+
 const PARTITIONS: &str = "PARTITION BY HASH (id);
     CREATE TABLE outbox_even PARTITION OF outbox FOR VALUES WITH (MODULUS 2, REMAINDER 0);
     CREATE TABLE outbox_odd PARTITION OF outbox FOR VALUES WITH (MODULUS 2, REMAINDER 1)";
+
 const POSTGRES_HELPERS: &str = "CREATE SCHEMA away; CREATE DOMAIN bytes AS bytea;
     CREATE FUNCTION payload_text(anyelement) RETURNS text LANGUAGE sql AS $$
       SELECT CASE WHEN left($1::text, 1) = '\\' THEN convert_from($1::text::bytea, 'UTF8') ELSE $1::text END $$";
+
 const MYSQL_TABLE: &str =
     "CREATE TABLE outbox (id bigint AUTO_INCREMENT PRIMARY KEY, aggregate_type text, aggregate_id text,
     event_type text, payload text, created_at datetime(6) DEFAULT current_timestamp(6), published_at datetime(6))";
@@ -48,6 +51,7 @@ impl<'a> Database<'a> {
                 (Some(server), url.rsplit('/').next().unwrap().into(), url)
             }
         };
+
         let keys = match source {
             Source::Outbox | Source::MySqlOutbox => "",
             Source::Table | Source::MySqlTable => "type = 'table'\ntable.name = 'outbox'",
@@ -59,6 +63,7 @@ impl<'a> Database<'a> {
             if server.is_some() { "postbox" } else { &name }
         );
         let folder = Folder::with_config(&config).env("DATABASE_URL", &url).env(lease::VARIABLE, lease::SHORT);
+
         let database = Database { source, server, name, folder };
         database.create_table(is_partitioned);
         database.folder.ok(&["migrate"]);
@@ -66,12 +71,14 @@ impl<'a> Database<'a> {
     }
 
     fn create_table(&self, is_partitioned: bool) {
+        let partitions = if is_partitioned { PARTITIONS } else { "" };
         let sql = match self.source {
             Source::MySqlOutbox => return,
-            Source::MySqlTable => MYSQL_TABLE.into(),
-            _ => format!("{POSTGRES_HELPERS}; {POSTGRES_TABLE} {}", if is_partitioned { PARTITIONS } else { "" }),
+            Source::MySqlTable => MYSQL_TABLE.to_owned(),
+            Source::Outbox => POSTGRES_HELPERS.to_owned(),
+            _ => format!("{POSTGRES_HELPERS}; {POSTGRES_TABLE} {partitions}"),
         };
-        self.sql(if self.source == Source::Outbox { POSTGRES_HELPERS } else { &sql }).unwrap();
+        self.sql(&sql).unwrap();
     }
 
     pub(super) fn operations(&self) -> Vec<&'static str> {
@@ -104,13 +111,16 @@ impl<'a> Database<'a> {
         let schema = if self.source == Source::Outbox { "postbox" } else { "public" };
         let table = if self.server.is_some() { format!("{schema}.outbox") } else { "outbox".into() };
         let mut sql = operation.replace("{t}", &table).replace("{schema}", schema).replace("{n}", &number.to_string());
+
         if sql.contains("{s}") {
             let sequence = format!(
                 "SELECT coalesce(substring(column_default FROM '''(.*)'''), pg_get_serial_sequence('{table}', 'id'))
-                 FROM information_schema.columns WHERE (table_schema, table_name, column_name) = ('{schema}', 'outbox', 'id')"
+                 FROM information_schema.columns
+                 WHERE (table_schema, table_name, column_name) = ('{schema}', 'outbox', 'id')"
             );
             sql = sql.replace("{s}", &self.sql(&sequence).unwrap()[0]);
         }
+
         sql.replace("{columns}", "id, aggregate_type, aggregate_id, event_type, payload, created_at, published_at")
     }
 
@@ -129,6 +139,7 @@ impl<'a> Database<'a> {
         self.numbers(&self.expand("SELECT event_type FROM {t}", 0))
     }
 
+    /// Runs a query for event types such as `e7`, and returns their numbers.
     fn numbers(&self, select: &str) -> BTreeSet<u64> {
         self.sql(select).unwrap().iter().map(|kind| kind[1..].parse().unwrap()).collect()
     }

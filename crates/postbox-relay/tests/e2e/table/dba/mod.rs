@@ -1,8 +1,10 @@
 //! Applies random DBA operations to each SQL source, with the relay running or stopped, while a writer keeps a journal.
 //!
-//! Every committed event that still exists must arrive intact, be dead with a reason, or wait behind a stop whose hint then
-//! delivers it. The seed decides the source and the operations, but not the relay's timing. `DBA_SEEDS=0..500` runs more
-//! seeds, and `DBA_SEEDS=17..18` repeats one.
+//! Every committed event that still exists must arrive intact, or be dead with a reason. The stream may stop instead, if
+//! following the hint of `postbox check` then delivers the event.
+//!
+//! A trial is the run of one seed. The seed decides the source and the operations, but not the relay's timing.
+//! `DBA_SEEDS=0..500` runs more seeds, and `DBA_SEEDS=17..18` repeats one.
 
 mod database;
 mod operations;
@@ -16,6 +18,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use std::time::{Duration, Instant};
 
+/// The source of each seed, in rotation.
 const SOURCES: [Source; 10] = [
     Source::Wal,
     Source::Table,
@@ -28,9 +31,11 @@ const SOURCES: [Source; 10] = [
     Source::MySqlOutbox,
     Source::Wal,
 ];
-const OPERATIONS: u64 = 6;
+
+const OPERATIONS_PER_TRIAL: u64 = 6;
+
 /// How long the test waits for events before it asks `postbox check`.
-const PATIENCE: Duration = Duration::from_millis(700);
+const DELAY_BEFORE_CHECK: Duration = Duration::from_millis(700);
 
 fn seeds() -> Range<u64> {
     let Ok(range) = std::env::var("DBA_SEEDS") else { return 0..SOURCES.len() as u64 };
@@ -63,6 +68,7 @@ fn run(source: Source) {
     // A slot, and an event store's reader, wait for the transactions of the whole server.
     let server = Postgres::start(PgVersion::installed()).unwrap();
     let mut failed = Vec::new();
+
     for seed in seeds().filter(|seed| SOURCES[*seed as usize % SOURCES.len()] == source) {
         let mut rng = Rng::new(seed);
         let database = Database::new(source, &server, rng.below(3) == 0);
@@ -73,27 +79,25 @@ fn run(source: Source) {
             outputs: Vec::new(),
             journal: BTreeSet::new(),
             written: 0,
-            story: Vec::new(),
+            history: Vec::new(),
         };
+
         match trial.run() {
             Ok(hints) => println!("seed {seed}: {} events, {hints} hints", trial.journal.len()),
             Err(problem) => {
-                let log = trial
-                    .outputs
-                    .iter()
-                    .rev()
-                    .take(2)
-                    .map(|(_, log)| log.all().into_iter().rev().take(4).collect::<Vec<_>>().join("\n"));
-                println!(
-                    "seed {seed} FAILED: {problem}\n  {}\n{}\n",
-                    trial.story.join("\n  "),
-                    Vec::from_iter(log).join("\n")
-                );
+                println!("seed {seed} FAILED: {problem}\n  {}\n{}\n", trial.history.join("\n  "), trial.recent_log());
                 failed.push(seed);
             }
         }
     }
+
     assert_eq!(failed, [0; 0]);
+}
+
+/// What one relay process has printed.
+struct RelayOutput {
+    stdout: Lines,
+    stderr: Lines,
 }
 
 struct Trial<'a> {
@@ -101,12 +105,14 @@ struct Trial<'a> {
     relay: Option<Running>,
     database: Database<'a>,
     rng: Rng,
-    /// The stdout and stderr of each relay so far.
-    outputs: Vec<(Lines, Lines)>,
+    /// The output of each relay so far.
+    outputs: Vec<RelayOutput>,
     /// The numbers of the committed events.
     journal: BTreeSet<u64>,
+    /// The number of events that the writer has tried to insert.
     written: u64,
-    story: Vec<String>,
+    /// The steps so far, for the report of a failure.
+    history: Vec<String>,
 }
 
 impl Trial<'_> {
@@ -114,8 +120,10 @@ impl Trial<'_> {
     fn run(&mut self) -> Result<usize, String> {
         self.start();
         self.write();
-        let (mut hints, operations) = (self.settle()?, self.database.operations());
-        for number in 1..=OPERATIONS {
+        let mut hints = self.deliver_all()?;
+        let operations = self.database.operations();
+
+        for number in 1..=OPERATIONS_PER_TRIAL {
             let operation = operations[self.rng.below(operations.len() as u64) as usize];
             for (n, step) in self.database.expand(operation, number).split(" | ").enumerate() {
                 match self.rng.below(6) {
@@ -126,29 +134,43 @@ impl Trial<'_> {
                 if self.apply(step).is_err() && n == 0 {
                     break;
                 }
-                // A relay cannot know of a child that came and went between two looks. A start is a look.
-                let must_look = n == 0 && operation.contains("INHERITS");
-                if must_look {
+
+                // A relay cannot know of a child table that came and went between two catalog checks. A start forces a check.
+                let must_restart = n == 0 && operation.contains("INHERITS");
+                if must_restart {
                     self.stop();
                 }
                 self.write();
-                if must_look {
-                    hints += self.settle()?;
+                if must_restart {
+                    hints += self.deliver_all()?;
                 }
             }
+
             // Nor can it know of a table that replaced the original one, and was replaced in turn.
-            if operation.contains("outbox_{n}") || operation.contains("copy") || self.rng.below(4) == 0 {
-                hints += self.settle()?;
+            let changes_tables = operation.contains("outbox_{n}") || operation.contains("copy");
+            if changes_tables || self.rng.below(4) == 0 {
+                hints += self.deliver_all()?;
             }
         }
-        Ok(hints + self.settle()?)
+
+        Ok(hints + self.deliver_all()?)
+    }
+
+    /// The last log lines of the last two relays, newest first.
+    fn recent_log(&self) -> String {
+        let mut lines: Vec<String> = Vec::new();
+        for output in self.outputs.iter().rev().take(2) {
+            lines.extend(output.stderr.all().into_iter().rev().take(4));
+        }
+        lines.join("\n")
     }
 
     fn start(&mut self) {
         if self.relay.as_mut().is_none_or(Running::has_exited) {
             let relay = self.database.folder.relay(&[]);
-            self.outputs.push((relay.stdout.clone(), relay.stderr.clone()));
-            self.story.push("(the relay starts)".into());
+            self.outputs.push(RelayOutput { stdout: relay.stdout.clone(), stderr: relay.stderr.clone() });
+            self.history.push("(the relay starts)".into());
+
             // Until its first message, the process has no signal handler.
             relay.stderr.wait_until(|lines| !lines.is_empty());
             self.relay = Some(relay);
@@ -161,7 +183,7 @@ impl Trial<'_> {
                 relay.signal("TERM");
             }
             relay.wait();
-            self.story.push("(the relay stops)".into());
+            self.history.push("(the relay stops)".into());
         }
     }
 
@@ -172,7 +194,8 @@ impl Trial<'_> {
 
     /// Runs SQL, and adds its events to the journal if it succeeds.
     fn apply(&mut self, step: &str) -> Result<(), String> {
-        let (mut sql, mut numbers) = (step.to_owned(), 0..0);
+        let mut sql = step.to_owned();
+        let mut numbers = 0..0;
         if let Some((table, rest)) = step.strip_prefix("{write ").and_then(|rest| rest.split_once('}')) {
             numbers = self.written..self.written + 1 + self.rng.below(4);
             self.written = numbers.end;
@@ -182,28 +205,32 @@ impl Trial<'_> {
                 rows.join(", ")
             );
         }
-        let result = self.database.sql(&sql).map(|_| self.journal.extend(numbers.clone()));
-        let error =
-            result.as_ref().err().map(|error| format!(": {}", error.lines().last().unwrap())).unwrap_or_default();
-        self.story.push(if numbers.is_empty() {
-            format!("{step}{error}")
-        } else {
-            format!("{step} {numbers:?}{error}")
-        });
+
+        let result = self.database.sql(&sql).map(drop);
+        if result.is_ok() {
+            self.journal.extend(numbers.clone());
+        }
+
+        let error = match &result {
+            Ok(()) => String::new(),
+            Err(error) => format!(": {}", error.lines().last().unwrap()),
+        };
+        let entry = if numbers.is_empty() { format!("{step}{error}") } else { format!("{step} {numbers:?}{error}") };
+        self.history.push(entry);
         result
     }
 
     /// The events that a consumer with an inbox has applied.
     fn applied(&self) -> Result<BTreeSet<u64>, String> {
         let mut by_id = BTreeMap::new();
-        for line in self.outputs.iter().flat_map(|(stdout, _)| stdout.all()) {
+        for line in self.outputs.iter().flat_map(|output| output.stdout.all()) {
             let message: Value = line.parse().unwrap();
             let number = message["type"].as_str().and_then(|kind| kind.strip_prefix('e')?.parse::<u64>().ok());
             let is_intact =
                 |n: &u64| message["payload"] == json!([n]) && message["aggregate_id"] == json!((n % 3).to_string());
-            by_id
-                .entry(message["id"].to_string())
-                .or_insert(number.filter(is_intact).ok_or(format!("altered: {line}"))?);
+
+            let number = number.filter(is_intact).ok_or(format!("altered: {line}"))?;
+            by_id.entry(message["id"].to_string()).or_insert(number);
         }
         Ok(by_id.into_values().collect())
     }
@@ -215,20 +242,25 @@ impl Trial<'_> {
         with_reason.filter_map(|event| event["event_type"].as_str()?.strip_prefix('e')?.parse().ok()).collect()
     }
 
-    /// Runs the relay and follows hints, until every event has arrived or is dead.
-    fn settle(&mut self) -> Result<usize, String> {
-        let (existing, deadline) = (self.database.existing(), Instant::now() + DEADLINE / 3);
+    /// Runs the relay and follows hints, until every event has arrived or is dead. Returns the number of hints.
+    fn deliver_all(&mut self) -> Result<usize, String> {
+        let existing = self.database.existing();
+        let deadline = Instant::now() + DEADLINE / 3;
         let mut hints = 0;
+
         loop {
             self.start();
-            let (expected, asks_at) = (&self.journal & &existing, Instant::now() + PATIENCE);
-            while !self.applied()?.is_superset(&expected) && Instant::now() < asks_at {
+            let expected = &self.journal & &existing;
+            let check_at = Instant::now() + DELAY_BEFORE_CHECK;
+            while !self.applied()?.is_superset(&expected) && Instant::now() < check_at {
                 postbox_testkit::blocking_poll_pause();
             }
+
             let mut missing = &expected - &self.applied()?;
             if !missing.is_empty() {
                 missing = &missing - &self.dead();
             }
+
             let findings: Vec<Value> =
                 serde_json::from_str(&self.database.folder.run(&["check", "--json"]).stdout).unwrap();
             match findings.iter().find(|finding| finding["ok"] == false) {
@@ -236,46 +268,58 @@ impl Trial<'_> {
                 finding if Instant::now() > deadline => {
                     return Err(format!("{missing:?} are missing; check says {finding:?}"));
                 }
-                Some(finding) => hints += usize::from(self.follow(finding)),
+                Some(finding) => hints += usize::from(self.follow_hint(finding)),
                 None => {}
             }
         }
     }
 
     /// Does the first thing that a finding advises. Returns false if that is no command or statement.
-    fn follow(&mut self, finding: &Value) -> bool {
+    fn follow_hint(&mut self, finding: &Value) -> bool {
         let in_text = || Some(finding["what"].as_str()?.split_once("hint: ")?.1);
         let hint = finding["remedy"].as_str().or_else(in_text).unwrap_or_default();
         let command = hint.split('`').nth(1).and_then(|command| command.strip_prefix("postbox "));
-        let statement = ["WITH ", "ALTER ", "SELECT ", "UPDATE "].iter().filter_map(|start| hint.find(start)).min();
-        let story = match (command, statement) {
-            (Some(command), at) if at.is_none_or(|at| Some(at) > hint.find('`')) => {
-                let mut args = Vec::from_iter(command.split(' '));
-                args.extend(["recover", "rebase", "repair"].contains(&args[0]).then_some("--yes"));
-                if args[0] == "rebase" {
-                    self.stop();
-                }
-                if args[0] == "recover" {
-                    // The command says that it cannot send the rows that have left the table.
-                    self.journal = &self.journal & &self.database.in_table();
-                }
-                let output = self.database.folder.run(&args).stderr;
-                format!("postbox {command}: {}", output.lines().last().unwrap_or_default())
-            }
-            (_, Some(at)) => {
-                let end = ["; if ", "; only if", "; to drop", ", provided", ", or "]
-                    .iter()
-                    .filter_map(|end| hint[at..].find(end))
-                    .min();
-                let sql = &hint[at..end.map_or(hint.len(), |end| at + end)];
-                format!("{sql}: {:?}", self.database.sql(sql).err())
-            }
+        let sql_start = ["WITH ", "ALTER ", "SELECT ", "UPDATE "].iter().filter_map(|start| hint.find(start)).min();
+        let is_command_first = sql_start.is_none_or(|start| Some(start) > hint.find('`'));
+
+        let outcome = match (command, sql_start) {
+            (Some(command), _) if is_command_first => self.run_hinted_command(command),
+            (_, Some(start)) => self.run_hinted_sql(&hint[start..]),
             _ => return false,
         };
-        let story = format!("HINT for {}: {story}", finding["what"]);
-        if !self.story.contains(&story) {
-            self.story.push(story);
+
+        let entry = format!("HINT for {}: {outcome}", finding["what"]);
+        if !self.history.contains(&entry) {
+            self.history.push(entry);
         }
         true
+    }
+
+    /// Runs `postbox COMMAND`, and returns a line for the history.
+    fn run_hinted_command(&mut self, command: &str) -> String {
+        let mut args = Vec::from_iter(command.split(' '));
+        if ["recover", "rebase", "repair"].contains(&args[0]) {
+            args.push("--yes");
+        }
+
+        if args[0] == "rebase" {
+            self.stop();
+        }
+        if args[0] == "recover" {
+            // The command says that it cannot send the rows that have left the table.
+            self.journal = &self.journal & &self.database.in_table();
+        }
+
+        let output = self.database.folder.run(&args).stderr;
+        format!("postbox {command}: {}", output.lines().last().unwrap_or_default())
+    }
+
+    /// Runs the SQL at the start of `hint`, without the prose after it. Returns a line for the history.
+    fn run_hinted_sql(&self, hint: &str) -> String {
+        let prose_starts = ["; if ", "; only if", "; to drop", ", provided", ", or "];
+        let end = prose_starts.iter().filter_map(|words| hint.find(words)).min();
+
+        let sql = &hint[..end.unwrap_or(hint.len())];
+        format!("{sql}: {:?}", self.database.sql(sql).err())
     }
 }

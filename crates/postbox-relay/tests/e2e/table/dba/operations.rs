@@ -65,7 +65,8 @@ pub(super) const POSTGRES_TABLE: &[&str] = &[
     "CREATE TABLE outbox_{n} () INHERITS ({t}) | {write outbox_{n}}",
     "CREATE TABLE outbox_{n} () INHERITS ({t}) | {write outbox_{n}}; ALTER TABLE outbox_{n} NO INHERIT {t}",
     "CREATE UNLOGGED TABLE outbox_{n} () INHERITS ({t}) | {write outbox_{n}}",
-    "ALTER TABLE {t} DETACH PARTITION outbox_even | ALTER TABLE {t} ATTACH PARTITION outbox_even FOR VALUES WITH (MODULUS 2, REMAINDER 0)",
+    "ALTER TABLE {t} DETACH PARTITION outbox_even | \
+     ALTER TABLE {t} ATTACH PARTITION outbox_even FOR VALUES WITH (MODULUS 2, REMAINDER 0)",
     "ALTER TABLE outbox_even SET UNLOGGED | ALTER TABLE outbox_even SET LOGGED",
     "TRUNCATE outbox_even",
     "ALTER SEQUENCE {s} RENAME TO s{n}",
@@ -97,7 +98,8 @@ pub(super) const MYSQL: &[&str] = &[
     "ALTER TABLE {t} ADD COLUMN c{n} text | ALTER TABLE {t} RENAME COLUMN c{n} TO d{n} | ALTER TABLE {t} DROP COLUMN d{n}",
     "ALTER TABLE {t} RENAME COLUMN event_type TO kind | ALTER TABLE {t} RENAME COLUMN kind TO event_type",
     "ALTER TABLE {t} ADD INDEX (created_at)",
-    "ALTER TABLE {t} ADD CONSTRAINT k{n} CHECK (aggregate_id <> '1' OR published_at IS NULL) | ALTER TABLE {t} DROP CONSTRAINT k{n}",
+    "ALTER TABLE {t} ADD CONSTRAINT k{n} CHECK (aggregate_id <> '1' OR published_at IS NULL) | \
+     ALTER TABLE {t} DROP CONSTRAINT k{n}",
     "ALTER TABLE {t} ROW_FORMAT = COMPACT",
     "ALTER TABLE {t} FORCE",
     "ALTER TABLE {t} AUTO_INCREMENT = {n}000",

@@ -33,9 +33,12 @@ impl Database {
              Content-Length: {}\r\n\r\n{body}",
             body.len()
         );
-        let (mut stream, mut response) = (TcpStream::connect(("127.0.0.1", self.port)).unwrap(), String::new());
+
+        let mut stream = TcpStream::connect(("127.0.0.1", self.port)).unwrap();
         stream.set_read_timeout(Some(DEADLINE)).unwrap();
         stream.write_all(request.as_bytes()).unwrap();
+
+        let mut response = String::new();
         stream.read_to_string(&mut response).unwrap();
         assert_eq!(&response[9..12], "200", "{action}: {response}");
         response.split_once("\r\n\r\n").unwrap().1.parse().unwrap()
@@ -52,16 +55,20 @@ impl Database {
             table["BillingMode"] = "PAY_PER_REQUEST".into();
             self.call("DynamoDB", "CreateTable", &table);
         }
-        list(&fixture["records"]).for_each(|record| self.put("outbox", &record["NewImage"]));
+        for record in list(&fixture["records"]) {
+            self.put("outbox", &record["NewImage"]);
+        }
 
         let table = self.call("DynamoDB", "DescribeTable", &json!({ "TableName": "outbox" }));
         let arn = &table["Table"]["LatestStreamArn"];
         let stream = self.call("DynamoDBStreams", "DescribeStream", &json!({ "StreamArn": arn }));
         let shard = &stream["StreamDescription"]["Shards"][0]["ShardId"];
+
         let start = json!({ "StreamArn": arn, "ShardId": shard, "ShardIteratorType": "TRIM_HORIZON" });
-        let page =
-            self.call("DynamoDBStreams", "GetRecords", &self.call("DynamoDBStreams", "GetShardIterator", &start));
+        let iterator = self.call("DynamoDBStreams", "GetShardIterator", &start);
+        let page = self.call("DynamoDBStreams", "GetRecords", &iterator);
         assert_eq!(list(&page["Records"]).len(), list(&fixture["records"]).len());
+
         let mut names = vec![(fixture["arn"].clone(), arn.clone()), (fixture["shard"].clone(), shard.clone())];
         for (old, new) in list(&fixture["records"]).zip(list(&page["Records"])) {
             names.push((old["SequenceNumber"].clone(), new["dynamodb"]["SequenceNumber"].clone()));
@@ -79,6 +86,7 @@ impl Database {
                 });
                 item["checkpoint"]["S"] = Vec::from_iter(pieces).join("\"").into();
             }
+
             // The fixture's times may be in this machine's future.
             if item["state"]["S"] == "retry" {
                 item["due_at"]["N"] = "0".into();
@@ -98,6 +106,7 @@ fn the_state_table_and_its_checkpoint() {
     for migrate in [false, true] {
         let database = Database::new();
         database.restore(&fixture);
+
         let folder = aws::environment().iter().fold(Folder::new(), |folder, (name, value)| folder.env(name, value));
         let folder = folder.env("AWS_ACCESS_KEY_ID", &database.access_key);
         let source =
@@ -113,6 +122,7 @@ fn the_state_table_and_its_checkpoint() {
             });
             database.put("outbox", &item);
         };
+
         Fixture { version: VERSION, name: "dynamodb", folder: &folder, source, parts: &[], write }.delivers(migrate);
     }
 }

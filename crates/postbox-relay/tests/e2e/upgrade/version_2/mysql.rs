@@ -17,21 +17,26 @@ fn restore(name: &str, database: &str) -> Folder {
     let dump = VERSION.unzip(&format!("{name}.sql.gz"));
     server.run("root", &format!("DROP DATABASE IF EXISTS {database};\n{dump}")).unwrap();
     run(database, &refresh_held_times(database));
+
     Folder::new().env("DATABASE_URL", &server.url(database)).env("POSTBOX__SOURCE__SCHEMA", database)
 }
 
 #[test]
 fn the_outbox_and_its_other_parts() {
-    let (name, database) = ("mysql", "upgrade_v2_mysql");
+    let name = "mysql";
+    let database = "upgrade_v2_mysql";
+
     for migrate in [false, true] {
         let folder = restore(name, database);
         run(
             database,
             "UPDATE inbox SET accepted_at = utc_timestamp(); UPDATE request SET created_at = utc_timestamp()",
         );
+
         let write = &|name: &str| drop(run(database, &insert("outbox", name)));
         Fixture { version: VERSION, name, folder: &folder, source: "", parts: &["outbox", "inbox", "requests"], write }
             .delivers(migrate);
+
         for (query, expected) in [
             ("SELECT accept('billing', 'ID')", "0"),
             ("SELECT accept_any('billing', 'evt_1')", "0"),
@@ -45,8 +50,10 @@ fn the_outbox_and_its_other_parts() {
 
 #[test]
 fn an_existing_table() {
-    let (name, database) = ("mysql-table", "upgrade_v2_mysql_table");
+    let name = "mysql-table";
+    let database = "upgrade_v2_mysql_table";
     let source = "type = 'table'\ntable = { name = 'outbox', time_zone = '+00:00' }";
+
     for migrate in [false, true] {
         let folder = restore(name, database);
         let write = &|name: &str| drop(run(database, &insert("outbox", name)));

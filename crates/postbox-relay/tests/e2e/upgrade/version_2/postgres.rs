@@ -18,8 +18,10 @@ fn adopt(folder: &Folder, database: &str) {
     execute(
         database,
         "UPDATE postbox.held SET due_at = least(due_at, now()) WHERE state IN ('retry', 'replay');
-         UPDATE postbox.inbox SET accepted_at = now(); UPDATE postbox.request SET created_at = now()",
+         UPDATE postbox.inbox SET accepted_at = now();
+         UPDATE postbox.request SET created_at = now()",
     );
+
     // Archive files are named after their database.
     let rename = format!("for file in shop.*; do mv $file {database}${{file#shop}}; done");
     let copied = folder.shell(&format!("cp -r '{FIXTURES}/postgres-archive' archive && cd archive/* && {rename}"));
@@ -31,10 +33,12 @@ fn the_outbox_and_its_other_parts() {
     for migrate in [false, true] {
         let (folder, database) = restore("postgres");
         adopt(&folder, &database);
+
         let write = &|name: &str| drop(execute(&database, &insert("postbox.outbox", name)));
         let source = "archive = 'archive'";
         Fixture { version: VERSION, name: "postgres", folder: &folder, source, parts: &ALL_PARTS[1..], write }
             .delivers(migrate);
+
         for (query, expected) in [
             ("SELECT postbox.accept('billing', 'ID')", "f"),
             ("SELECT postbox.accept_any('billing', 'evt_1')", "f"),
@@ -54,6 +58,7 @@ fn side_tables(name: &str, source: &str) {
     for migrate in [false, true] {
         let (folder, database) = restore(name);
         execute(&database, &refresh_held_times("postbox"));
+
         let write = &|name: &str| drop(execute(&database, &insert("outbox", name)));
         Fixture { version: VERSION, name, folder: &folder, source, parts: &[], write }.delivers(migrate);
     }

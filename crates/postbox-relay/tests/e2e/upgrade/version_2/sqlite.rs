@@ -11,6 +11,7 @@ fn the_outbox_and_its_other_parts() {
         let folder = Folder::new().env("DATABASE_URL", "sqlite:postbox.db");
         let copy = format!("zcat '{FIXTURES}/sqlite.db.gz' > postbox.db && cp -r '{FIXTURES}/sqlite-archive' archive");
         assert_eq!(folder.shell(&copy).code, Some(0));
+
         let mut file = rusqlite::Connection::open(folder.file("postbox.db")).unwrap();
         file.execute_batch(
             "UPDATE postbox_held SET due_at = 0 WHERE state IN ('retry', 'replay');
@@ -18,6 +19,7 @@ fn the_outbox_and_its_other_parts() {
              UPDATE postbox_request SET created_at = unixepoch() * 1000",
         )
         .unwrap();
+
         let write = &|name: &str| file.execute_batch(&insert("postbox_outbox", name)).unwrap();
         let source = "archive = 'archive'";
         Fixture { version: VERSION, name: "sqlite", folder: &folder, source, parts: &ALL_PARTS[1..], write }

@@ -18,11 +18,14 @@ pub(in crate::upgrade) fn restore(version: Version) -> Postgres {
     let server = Postgres::start(PgVersion::installed()).unwrap();
     let sql = |sql: &str| server.execute("postgres", sql).unwrap();
     let is_before_checkpoint = || sql(IS_BEFORE_CHECKPOINT)[0][0].as_deref() == Some("t");
+
     sql(&version.unzip("wal.sql.gz"));
     sql(&refresh_held_times("postbox"));
-    sql("UPDATE postbox.wal_slot SET cluster = (pg_control_system()).system_identifier,
-           membership = (SELECT concat(prpubid, ' ', oid) FROM pg_publication_rel)");
+    sql("UPDATE postbox.wal_slot
+         SET cluster = (pg_control_system()).system_identifier,
+             membership = (SELECT concat(prpubid, ' ', oid) FROM pg_publication_rel)");
     sql("SELECT pg_create_logical_replication_slot(slot, 'pgoutput') FROM postbox.wal_slot");
+
     // The slot offers this event, as after a confirmation that was lost. Only the checkpoint keeps it from being sent.
     sql(&insert("outbox", "before the checkpoint"));
     assert!(is_before_checkpoint(), "the fixture's checkpoint must be beyond the WAL of a new server");
@@ -37,6 +40,7 @@ fn a_slot_with_held_copies_and_a_spool() {
     for migrate in [false, true] {
         let server = restore(VERSION);
         let folder = Folder::new().env("DATABASE_URL", &server.admin_url());
+
         let write = &|name: &str| drop(server.execute("postgres", &insert("outbox", name)).unwrap());
         Fixture { version: VERSION, name: "wal", folder: &folder, source: SOURCE, parts: &[], write }.delivers(migrate);
     }

@@ -31,7 +31,9 @@ fn after_statements(statements: &[&str], test: impl Fn(&Fixture<'_>, bool)) {
             ));
         }
 
-        statements.iter().copied().for_each(sql);
+        for statement in statements {
+            sql(statement);
+        }
 
         let folder = Folder::new().env("DATABASE_URL", &server.admin_url());
         let write = &|name: &str| sql(&insert("outbox", name));

@@ -15,6 +15,7 @@ pub(super) const TABLE: &str = "
     CREATE PUBLICATION dbz_publication FOR TABLE outbox";
 
 pub(super) const ROWS: &str = include_str!("rows.sql");
+
 /// The inserts in [`ROWS`], and its logical messages with the prefix `outbox`.
 pub(super) const ROW_COUNT: usize = 25;
 pub(super) const MESSAGE_COUNT: usize = 5;
@@ -101,6 +102,7 @@ impl Case {
         let name = self.name;
         let router =
             self.router.iter().flat_map(|lines| lines.lines()).map(|line| format!("transforms.outbox.{line}\n"));
+
         // With errors.tolerance=all, Debezium skips a row that it cannot convert, instead of stopping.
         format!(
             "name={name}\ntopic.prefix={name}\nslot.name={name}\nerrors.tolerance=all\n{}\n\

@@ -22,13 +22,17 @@ fn full_tier_postbox_sends_the_records_that_debezium_sends() {
     database.wait_for_streaming(&debezium, CASES.len());
     database
         .execute("SELECT pg_copy_logical_replication_slot(slot_name, slot_name || '_copy') FROM pg_replication_slots");
+
     database.execute(ROWS);
     let is_last = |record: &&Record| record.id().contains("ffffffff-ffff");
     assert!(topics.read_until(|records| records.iter().filter(is_last).count() == CASES.len()), "{}", debezium.log());
     debezium.stop().unwrap();
     topics.read_to_end();
+
     // The record of a logical message has no context headers.
-    topics.records.iter_mut().for_each(|record| record.from_debezium = true);
+    for record in &mut topics.records {
+        record.from_debezium = true;
+    }
 
     let mut differences = Vec::new();
     for (case, connector) in CASES.iter().zip(&connectors) {
@@ -36,6 +40,7 @@ fn full_tier_postbox_sends_the_records_that_debezium_sends() {
         let [theirs, ours] = [true, false].map(|from_debezium| described(case, &topics.records, from_debezium));
         assert!(theirs.len() > ROW_COUNT / 2, "Debezium skipped most rows of {}", case.name);
         println!("{}: {} records, {dead} dead", case.name, ours.len());
+
         for id in theirs.keys().chain(ours.keys().filter(|id| !theirs.contains_key(*id))) {
             if theirs.get(id) != ours.get(id) {
                 let [theirs, ours] = [&theirs, &ours].map(|records| records.get(id).map_or("nothing", String::as_str));
@@ -46,7 +51,7 @@ fn full_tier_postbox_sends_the_records_that_debezium_sends() {
     assert!(differences.is_empty(), "{}", differences.join("\n"));
 }
 
-fn is_of(case: &Case, record: &Record) -> bool {
+fn belongs_to(case: &Case, record: &Record) -> bool {
     record.topic.split('.').next() == Some(case.name)
 }
 
@@ -60,13 +65,16 @@ fn run_postbox(case: &Case, connector: &str, worker: &str, topics: &mut Topics) 
     let imported = folder.ok(&["import", "debezium", "connector.properties", "worker.properties"]).stdout;
     std::fs::write(folder.file("postbox.toml"), imported).unwrap();
     folder.ok(&["migrate"]);
+
     let relay = folder.leading_relay();
-    let (events, mut dead) = (ROW_COUNT + if case.reads_messages() { MESSAGE_COUNT } else { 0 }, 0);
+    let events = ROW_COUNT + if case.reads_messages() { MESSAGE_COUNT } else { 0 };
+    let mut dead = 0;
     until(&format!("every event of {} is sent or dead", case.name), || {
         dead = serde_json::from_value(main_status(&folder)["dead"].clone()).unwrap();
-        let sent = topics.read_to_end().iter().filter(|record| is_of(case, record) && !record.from_debezium);
+        let sent = topics.read_to_end().iter().filter(|record| belongs_to(case, record) && !record.from_debezium);
         sent.map(Record::id).collect::<BTreeSet<_>>().len() + dead >= events
     });
+
     relay.stop();
     topics.read_to_end();
     dead
@@ -80,15 +88,24 @@ fn described(case: &Case, records: &[Record], from_debezium: bool) -> BTreeMap<S
         // A record without a key can go to any partition, and one without a timestamp has the time of sending.
         let partition = record.key.as_ref().map(|_| record.partition);
         let timestamp = record.timestamp_ms.filter(|ms| case.sets("event.timestamp") && *ms < YEAR_2025_MS);
+
         let json =
             record.value.as_ref().filter(|_| case.sets("payload=doc")).and_then(|v| serde_json::from_slice(v).ok());
         let value = json.map_or_else(|| show(&record.value), |json| format!("{}", with_sorted_fields(json)));
+
         let headers: Vec<String> =
             record.headers.iter().map(|(name, value)| format!("{name}={}", show(value))).collect();
-        let (topic, key, headers) = (&record.topic, show(&record.key), headers.join(" "));
+        let headers = headers.join(" ");
+        let topic = &record.topic;
+        let key = show(&record.key);
         (record.id(), format!("{topic} {partition:?} {timestamp:?} key {key} headers {headers} value {value}"))
     };
-    records.iter().filter(|record| is_of(case, record) && record.from_debezium == from_debezium).map(describe).collect()
+
+    records
+        .iter()
+        .filter(|record| belongs_to(case, record) && record.from_debezium == from_debezium)
+        .map(describe)
+        .collect()
 }
 
 /// Later than every timestamp in the rows.

@@ -82,12 +82,17 @@ impl Topics {
     fn create(names: Vec<String>) -> Topics {
         let mut client = ClientConfig::new();
         client.set("bootstrap.servers", Kafka::shared().bootstrap()).set("group.id", "none");
-        let (consumer, mut partitions): (BaseConsumer, _) = (client.create().unwrap(), TopicPartitionList::new());
+        let consumer: BaseConsumer = client.create().unwrap();
+
+        let mut partitions = TopicPartitionList::new();
         for name in &names {
             Kafka::shared().create_topic(name, PARTITIONS.cast_unsigned(), &[("retention.ms", "-1")]).unwrap();
-            (0..PARTITIONS).for_each(|n| partitions.add_partition_offset(name, n, Offset::Beginning).unwrap());
+            for partition in 0..PARTITIONS {
+                partitions.add_partition_offset(name, partition, Offset::Beginning).unwrap();
+            }
         }
         consumer.assign(&partitions).unwrap();
+
         Topics { consumer, offsets: client.create().unwrap(), names, records: Vec::new() }
     }
 
@@ -98,8 +103,9 @@ impl Topics {
             if Instant::now() > deadline {
                 return false;
             }
-            let pause = Instant::now() + Duration::from_millis(100);
-            while let Some(Ok(message)) = self.consumer.poll(pause.saturating_duration_since(Instant::now())) {
+
+            let poll_end = Instant::now() + Duration::from_millis(100);
+            while let Some(Ok(message)) = self.consumer.poll(poll_end.saturating_duration_since(Instant::now())) {
                 let headers = message.headers().into_iter().flat_map(|headers| headers.iter());
                 let (context, headers): (Vec<_>, Vec<_>) = headers
                     .map(|header| (header.key.to_owned(), header.value.map(Vec::from)))

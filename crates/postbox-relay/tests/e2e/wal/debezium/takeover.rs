@@ -23,8 +23,10 @@ fn write(database: &Database, written: &AtomicU64, stop: &AtomicBool) {
     while !stop.load(SeqCst) {
         let first = written.load(SeqCst);
         database.execute(&format!(
-            "INSERT INTO outbox SELECT gen_random_uuid(), 'order', n % {KEYS}, 'changed', to_jsonb(n)
-             FROM generate_series({first}, {first} + {ROWS_PER_TRANSACTION} - 1) n; DELETE FROM outbox"
+            "INSERT INTO outbox
+             SELECT gen_random_uuid(), 'order', n % {KEYS}, 'changed', to_jsonb(n)
+             FROM generate_series({first}, {first} + {ROWS_PER_TRANSACTION} - 1) n;
+             DELETE FROM outbox"
         ));
         written.fetch_add(ROWS_PER_TRANSACTION, SeqCst);
     }
@@ -53,16 +55,23 @@ fn wait_for_more(topics: &mut Topics, from_debezium: bool) {
 fn full_tier_no_event_is_lost_across_the_takeover_and_back() {
     let [create_table, slot_is_active] = blocks("sql");
     let [import, prepare, stop_connector, start, status, list_unsent, resume_connector] = blocks("sh");
-    let ([connector], [worker], [imported]) = (blocks("json"), blocks("properties"), blocks("toml"));
-    let (database, folder, bootstrap) = (Database::start(), Folder::new(), Kafka::shared().bootstrap());
+    let [connector] = blocks("json");
+    let [worker] = blocks("properties");
+    let [imported] = blocks("toml");
+
+    let database = Database::start();
+    let folder = Folder::new();
+    let bootstrap = Kafka::shared().bootstrap();
     let port = database.server.port().to_string();
     let localize = |listing: &str| {
         listing.replace("5432", &port).replace("localhost:9092", &bootstrap).replace("localhost", "127.0.0.1")
     };
+
     database.execute(create_table);
     let mut topics = Topics::create(vec!["outbox.event.order".into()]);
     let debezium = Debezium::start(&DebeziumSetup::new(localize(worker), vec![localize(connector)])).unwrap();
     database.wait_for_streaming(&debezium, 1);
+
     let run = |command: &str| {
         let ended = folder.shell(&format!("set -e\n{}", command.replace("http://localhost:8083", &debezium.url())));
         assert_eq!(ended.code, Some(0), "{command}: {ended:?}");
@@ -70,7 +79,8 @@ fn full_tier_no_event_is_lost_across_the_takeover_and_back() {
     };
     let wait_for_free_slot = || until("the slot is free", || database.execute(slot_is_active) == [[Some("f".into())]]);
 
-    let (written, stop) = (AtomicU64::new(0), AtomicBool::new(false));
+    let written = AtomicU64::new(0);
+    let stop = AtomicBool::new(false);
     std::thread::scope(|scope| {
         let _stop = StopOnDrop(&stop);
         scope.spawn(|| write(&database, &written, &stop));
@@ -80,7 +90,9 @@ fn full_tier_no_event_is_lost_across_the_takeover_and_back() {
         run(import);
         let settings = |text: &str| text.parse::<toml::Table>().unwrap();
         assert_eq!(settings(&run("cat postbox.toml")), settings(&localize(imported)));
-        let (checked, [expected]) = (folder.shell(prepare).stdout, blocks("text"));
+
+        let checked = folder.shell(prepare).stdout;
+        let [expected] = blocks("text");
         let problems: Vec<&str> = checked.lines().filter(|line| line.starts_with("FAIL")).collect();
         assert!(matches!(problems[..], [only] if only.starts_with(expected.trim_end())), "{checked}");
         wait_for_more(&mut topics, true);
@@ -92,6 +104,7 @@ fn full_tier_no_event_is_lost_across_the_takeover_and_back() {
         let relay = folder.leading_relay();
         wait_for_more(&mut topics, false);
         assert!(run(status).contains("main"));
+
         // Debezium's stored offset must be behind the slot, as it is after a real period with postbox.
         let position = database.execute("SELECT pg_current_wal_lsn()")[0][0].clone().unwrap();
         let advanced = format!("SELECT 1 FROM pg_replication_slots WHERE confirmed_flush_lsn > '{position}'");
@@ -114,13 +127,18 @@ fn full_tier_no_event_is_lost_across_the_takeover_and_back() {
 /// The connector has no `plugin.name`, so it uses decoderbufs. The test does what the hints of `postbox check` say.
 #[test]
 fn full_tier_no_event_is_lost_across_the_change_from_decoderbufs() {
-    let ([create_table, _], [connector], [worker]) = (blocks("sql"), blocks("json"), blocks("properties"));
-    let (database, folder) = (Database::start(), Folder::new());
+    let [create_table, _] = blocks("sql");
+    let [connector] = blocks("json");
+    let [worker] = blocks("properties");
+
+    let database = Database::start();
+    let folder = Folder::new();
     let connector = connector
         .replace(r#""plugin.name": "pgoutput""#, r#""transforms.outbox.route.topic.replacement": "decoderbufs""#)
         .replace("5432", &database.server.port().to_string())
         .replace("localhost", "127.0.0.1");
     let worker = worker.replace("localhost:9092", &Kafka::shared().bootstrap()) + "offset.flush.interval.ms=500";
+
     database.execute(create_table);
     let mut topics = Topics::create(vec!["decoderbufs".into()]);
     std::fs::write(folder.file("connector.json"), &connector).unwrap();
@@ -128,19 +146,25 @@ fn full_tier_no_event_is_lost_across_the_change_from_decoderbufs() {
     let debezium = Debezium::start(&DebeziumSetup::new(worker, vec![connector])).unwrap();
     database.wait_for_streaming(&debezium, 1);
 
-    let (written, stop) = (AtomicU64::new(0), AtomicBool::new(false));
+    let written = AtomicU64::new(0);
+    let stop = AtomicBool::new(false);
     std::thread::scope(|scope| {
         let _stop = StopOnDrop(&stop);
         scope.spawn(|| write(&database, &written, &stop));
         wait_for_more(&mut topics, true);
+
         let imported = folder.ok(&["import", "debezium", "connector.json", "worker.properties"]);
         std::fs::write(folder.file("postbox.toml"), imported.stdout).unwrap();
         folder.ok(&["migrate"]);
+
         let check = || folder.run(&["check"]).stdout;
-        database.execute(check().lines().find_map(|line| line.split_once("and run ")).unwrap().1);
+        let checked = check();
+        let (_, suggested_sql) = checked.lines().find_map(|line| line.split_once("and run ")).unwrap();
+        database.execute(suggested_sql);
         until("Debezium may be stopped", || check().contains("so stop it now"));
         drop(debezium);
         until("the stream may start", || folder.run(&["check"]).code == Some(0));
+
         let relay = folder.leading_relay();
         wait_for_more(&mut topics, false);
         stop.store(true, SeqCst);
@@ -148,20 +172,22 @@ fn full_tier_no_event_is_lost_across_the_change_from_decoderbufs() {
         assert!(topics.read_until(|records| arrived(records) >= written.load(SeqCst)));
         relay.stop();
     });
+
     assert_unchanged_and_ordered(&topics.records);
 }
 
 /// Checks that each key stays in one partition, that first deliveries are in order, and that a duplicate is identical.
 fn assert_unchanged_and_ordered(records: &[Record]) {
-    let (mut first, mut last) = (BTreeMap::new(), BTreeMap::new());
+    let mut content_by_number = BTreeMap::new();
+    let mut latest_by_key = BTreeMap::<u64, &Record>::new();
+
     for record in records {
         let content = (&record.key, &record.value, &record.headers);
-        if let Some(earlier) = first.insert(number(record), content) {
+        if let Some(earlier) = content_by_number.insert(number(record), content) {
             assert_eq!(earlier, content);
-        } else if let Some((partition, previous)) =
-            last.insert(number(record) % KEYS, (record.partition, number(record)))
-        {
-            assert_eq!((record.partition, number(record)), (partition, previous + KEYS));
+        } else if let Some(previous) = latest_by_key.insert(number(record) % KEYS, record) {
+            assert_eq!(record.partition, previous.partition);
+            assert_eq!(number(record), number(previous) + KEYS);
         }
     }
 }

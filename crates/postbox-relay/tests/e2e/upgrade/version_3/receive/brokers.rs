@@ -63,10 +63,14 @@ fn kafka_continues_in_mid_topic() {
     let brokers = Kafka::shared().bootstrap();
 
     let topics: Vec<KafkaTopic> = serde_json::from_str(&VERSION.unzip("kafka-topics.json.gz")).unwrap();
-    topics.iter().for_each(KafkaTopic::restore);
+    for topic in &topics {
+        topic.restore();
+    }
 
     continues_in_mid_topic("kafka", &format!("brokers = '{brokers}'"), |position| {
-        topics.iter().for_each(|topic| topic.seek(position));
+        for topic in &topics {
+            topic.seek(position);
+        }
     });
 }
 
