@@ -14,7 +14,7 @@ pub fn default_release() -> Result<PathBuf> {
 
 /// Builds the binary that is packaged: with link-time optimization, all connectors, and no dependency features from other
 /// workspace members.
-pub fn for_users() -> Result<PathBuf> {
+pub fn packaged() -> Result<PathBuf> {
     run(cargo(&["build", "--profile", "packaged", "--locked", "--package", "postbox-relay", "--features", "full"]))?;
     Ok(target().join("packaged/postbox"))
 }
@@ -47,18 +47,18 @@ fn given_relay_or(build: fn() -> Result<PathBuf>) -> Result<PathBuf> {
 
 /// Builds the debug binary that tests use, with all features including failpoints.
 pub fn with_failpoints() -> Result<PathBuf> {
-    as_tests_do("postbox", &["--all-features"])
+    build_like_tests("postbox", &["--all-features"])
 }
 
 /// A debug build without Kafka.
 pub fn without_kafka() -> Result<PathBuf> {
-    as_tests_do("postbox", &["--no-default-features", "--features", "postbox-relay/webhook"])
+    build_like_tests("postbox", &["--no-default-features", "--features", "postbox-relay/webhook"])
 }
 
 /// The simulator, in the tests' build or optimized.
 pub fn simulator(is_debug: bool) -> Result<PathBuf> {
     if is_debug {
-        return as_tests_do("postbox-sim", &["--all-features"]);
+        return build_like_tests("postbox-sim", &["--all-features"]);
     }
 
     run(cargo(&["build", "--profile", "sim", "--package", "postbox-sim"]))?;
@@ -67,12 +67,12 @@ pub fn simulator(is_debug: bool) -> Result<PathBuf> {
 
 /// The program with the commands that start servers.
 pub fn harness() -> Result<PathBuf> {
-    as_tests_do("xtask-harness", &["--all-features"])
+    build_like_tests("xtask-harness", &["--all-features"])
 }
 
 /// Builds a debug binary together with a small test. Cargo then resolves the same dependency features as for the
 /// tests and reuses their artifacts.
-fn as_tests_do(binary: &str, features: &[&str]) -> Result<PathBuf> {
+fn build_like_tests(binary: &str, features: &[&str]) -> Result<PathBuf> {
     run(cargo(&[&["build", "--workspace", "--bin", binary, "--test", "embedded"], features].concat()))?;
     Ok(target().join("debug").join(binary))
 }
@@ -83,10 +83,12 @@ pub fn rerun_in_release() -> Result<bool> {
     if !cfg!(debug_assertions) {
         return Ok(false);
     }
+
     full_release()?;
-    let mut again = Command::new(target().join("release/xtask-harness"));
-    again.args(std::env::args_os().skip(1)).current_dir(root());
-    let status = again.status().context("cannot start the release build of the harness")?;
+    let mut harness = Command::new(target().join("release/xtask-harness"));
+    harness.args(std::env::args_os().skip(1)).current_dir(root());
+    let status = harness.status().context("cannot start the release build of the harness")?;
+
     match status.code() {
         Some(0) => Ok(true),
         Some(_) => bail!(Reported(format!("the harness's release build failed: {status}"))), // it printed its own JSON line

@@ -9,6 +9,9 @@ use anyhow::{Result, ensure};
 use std::path::Path;
 use std::process::Command;
 
+/// The exit code of `postbox` for a configuration that it rejects.
+const INVALID_CONFIGURATION: i32 = 2;
+
 #[derive(Debug)]
 enum Build {
     WithoutKafka,
@@ -90,18 +93,22 @@ const BUILDS: [(Build, &[Unsupported]); 2] = [
 
 /// Checks that the feature `full`, which the README installs, contains every sink.
 pub(crate) fn check_full() -> Result<()> {
-    let binary = builds::for_users()?;
+    let binary = builds::packaged()?;
     let folder = tempfile::tempdir()?;
+
     let (_, default) = run_command(&binary, folder.path(), &["config", "default"])?;
-    let sinks = default.lines().filter_map(|line| line.strip_prefix("# [stream.main.")?.strip_suffix(']'));
-    let sinks = Vec::from_iter(sinks.filter(|table| !table.contains('.') && !["retry", "registry"].contains(table)));
+    let tables = default.lines().filter_map(|line| line.strip_prefix("# [stream.main.")?.strip_suffix(']'));
+    let sinks = Vec::from_iter(tables.filter(|table| !table.contains('.') && !["retry", "registry"].contains(table)));
     ensure!(sinks.contains(&"sqs"), "cannot find the sinks in the default configuration:\n{default}");
+
     for sink in sinks {
         // Only a build that contains the sink reads its table, and so notices an unknown key.
         let config = format!("[stream.main]\nsink = '{sink}'\n{sink} = {{ no_such_key = 1 }}\n");
         std::fs::write(folder.path().join("postbox.toml"), config)?;
-        let (ended, printed) = run_command(&binary, folder.path(), &["config", "print"])?;
-        ensure!(ended == Some(2) && printed.contains("no_such_key"), "the full build lacks {sink}:\n{printed}");
+
+        let (exit_code, printed) = run_command(&binary, folder.path(), &["config", "print"])?;
+        let rejects_key = exit_code == Some(INVALID_CONFIGURATION) && printed.contains("no_such_key");
+        ensure!(rejects_key, "the full build lacks {sink}:\n{printed}");
     }
     Ok(())
 }
@@ -117,17 +124,20 @@ pub(crate) fn check() -> Result<()> {
             Build::WithoutKafka => builds::without_kafka()?,
             Build::Default => builds::default_release()?,
         };
+
         for Unsupported { config, lacks, feature } in cases {
             std::fs::write(folder.path().join("postbox.toml"), config)?;
             for command in ["relay", "check"] {
-                let (ended, printed) = run_command(&binary, folder.path(), &[command])?;
+                let (exit_code, printed) = run_command(&binary, folder.path(), &[command])?;
+                let names_feature = printed.contains(lacks) && printed.contains(feature);
                 ensure!(
-                    ended == Some(2) && printed.contains(lacks) && printed.contains(feature),
+                    exit_code == Some(INVALID_CONFIGURATION) && names_feature,
                     "`postbox {command}`, {build:?}, must exit with code 2 and print {lacks:?} and \
-                     {feature:?}; it exited with {ended:?} and printed:\n{printed}\nconfiguration:\n{config}"
+                     {feature:?}; it exited with {exit_code:?} and printed:\n{printed}\nconfiguration:\n{config}"
                 );
             }
         }
+
         check_migrate_without_mysql(&binary, folder.path())?;
     }
     Ok(())
@@ -136,11 +146,12 @@ pub(crate) fn check() -> Result<()> {
 /// Without MySQL support, `postbox migrate` must say how to get the tables installed.
 fn check_migrate_without_mysql(binary: &Path, folder: &Path) -> Result<()> {
     std::fs::write(folder.join("postbox.toml"), "[source]\nurl = \"mysql://127.0.0.1/shop\"\n")?;
+
     for (part, hint) in [("inbox", "postbox migrate inbox --print | mysql"), ("outbox", "--features mysql")] {
-        let (ended, printed) = run_command(binary, folder, &["migrate", part])?;
+        let (exit_code, printed) = run_command(binary, folder, &["migrate", part])?;
         ensure!(
-            ended == Some(2) && printed.contains(hint),
-            "`postbox migrate {part}` must exit with code 2 and print {hint:?}; it exited with {ended:?} and \
+            exit_code == Some(INVALID_CONFIGURATION) && printed.contains(hint),
+            "`postbox migrate {part}` must exit with code 2 and print {hint:?}; it exited with {exit_code:?} and \
              printed:\n{printed}"
         );
     }

@@ -1,4 +1,5 @@
-//! How a command ends. One that produces results prints one line of JSON on stdout last. Progress goes to stderr.
+//! Turns a command's result into an exit code. A command that produces results ends with one line of JSON on stdout.
+//! Progress goes to stderr.
 
 use anyhow::{Result, anyhow};
 use serde_json::json;
@@ -22,6 +23,7 @@ pub fn exit_code(prints_json: bool, run: impl FnOnce() -> Result<()> + UnwindSaf
     let result =
         std::panic::catch_unwind(run).unwrap_or_else(|_| Err(anyhow!("the task panicked; see the output above")));
     let Err(error) = result else { return ExitCode::SUCCESS };
+
     if prints_json && !error.is::<Reported>() {
         println!("{}", json!({ "error": format!("{error:#}") }));
     }

@@ -18,6 +18,7 @@ pub(crate) fn check() -> Result<()> {
     let released = document(&extract_release(&folder)?, &folder.join("released"))?;
     let current = folder.join("current");
     document(&shell::root(), &current)?;
+
     let mut broken = Vec::new();
     for name in &released {
         // Without a release type, the tool would allow any change between two 0.x versions.
@@ -28,6 +29,7 @@ pub(crate) fn check() -> Result<()> {
             broken.push(name.trim_end_matches(".json"));
         }
     }
+
     ensure!(broken.is_empty(), "incompatible with {RELEASE}: {}; hint: see the output above", broken.join(", "));
     Ok(())
 }
@@ -36,10 +38,12 @@ pub(crate) fn check() -> Result<()> {
 fn extract_release(folder: &Path) -> Result<PathBuf> {
     let source = folder.join(RELEASE);
     fs::create_dir_all(&source)?;
+
     let archive = folder.join("release.tar");
     let mut git = shell::command("git", &["archive", RELEASE, "--output"]);
     git.arg(&archive);
     shell::run(git).context("the release is not in this clone; hint: run `git fetch --unshallow`")?;
+
     let mut tar = shell::command_in(&source, "tar", &["-xf"]);
     tar.arg(&archive);
     shell::run(tar)?;
@@ -51,6 +55,7 @@ fn document(workspace: &Path, output: &Path) -> Result<Vec<String>> {
     let mut metadata = shell::cargo(&["metadata", "--format-version=1", "--no-deps"]);
     metadata.current_dir(workspace);
     let metadata = shell::json(metadata)?;
+
     let packages = metadata["packages"].as_array().into_iter().flatten();
     let published =
         packages.filter(|package| package["publish"].is_null()).filter_map(|package| package["name"].as_str());
@@ -65,6 +70,7 @@ fn document(workspace: &Path, output: &Path) -> Result<Vec<String>> {
     cargo.current_dir(workspace).env("CARGO_TARGET_DIR", shell::target());
     cargo.env("RUSTDOC", shell::root().join(".ci/rustdoc-json")).env("RUSTDOCFLAGS", "--cap-lints=allow");
     shell::run(cargo)?;
+
     fs::create_dir_all(output)?;
     for name in &names {
         // Moving the file ensures that one version's result is never taken for the other's.

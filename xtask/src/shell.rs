@@ -44,51 +44,56 @@ pub fn cargo(args: &[&str]) -> Command {
 
 /// Prints and runs a command. A non-zero exit status is an error.
 pub fn run(mut command: Command) -> Result<()> {
-    let shown = show(&command);
-    eprintln!("$ {shown}");
-    let status = command.status().with_context(|| format!("cannot start `{shown}`"))?;
+    let command_line = to_command_line(&command);
+    eprintln!("$ {command_line}");
+
+    let status = command.status().with_context(|| format!("cannot start `{command_line}`"))?;
     if !status.success() {
-        bail!("`{shown}` exited with {status}");
+        bail!("`{command_line}` exited with {status}");
     }
     Ok(())
 }
 
-/// Like `run`, but passes each line of stdout and stderr to `see` as it is printed.
-pub fn each_line(mut command: Command, mut see: impl FnMut(&str)) -> Result<()> {
-    let shown = show(&command);
-    eprintln!("$ {shown}");
+/// Like `run`, but passes each line of stdout and stderr to `on_line` as it is printed.
+pub fn each_line(mut command: Command, mut on_line: impl FnMut(&str)) -> Result<()> {
+    let command_line = to_command_line(&command);
+    eprintln!("$ {command_line}");
+
     let (output, writer) = std::io::pipe()?;
     command.stdout(writer.try_clone()?).stderr(writer);
-    let mut child = command.spawn().with_context(|| format!("cannot start `{shown}`"))?;
+    let mut child = command.spawn().with_context(|| format!("cannot start `{command_line}`"))?;
     drop(command); // its copies of the pipe would keep the pipe open
+
     let mut output = BufReader::new(output);
     let mut line = Vec::new();
     while output.read_until(b'\n', &mut line)? > 0 {
-        see(String::from_utf8_lossy(&line).trim_end_matches('\n'));
+        on_line(String::from_utf8_lossy(&line).trim_end_matches('\n'));
         line.clear();
     }
+
     let status = child.wait()?;
     if !status.success() {
-        bail!("`{shown}` exited with {status}");
+        bail!("`{command_line}` exited with {status}");
     }
     Ok(())
 }
 
 /// Runs a command and returns its stdout.
 pub fn output(mut command: Command) -> Result<String> {
-    let shown = show(&command);
-    let output = command.output().with_context(|| format!("cannot start `{shown}`"))?;
+    let command_line = to_command_line(&command);
+    let output = command.output().with_context(|| format!("cannot start `{command_line}`"))?;
     if !output.status.success() {
         let printed = if output.stderr.is_empty() { &output.stdout } else { &output.stderr };
-        bail!("`{shown}` exited with {}: {}", output.status, String::from_utf8_lossy(printed).trim());
+        bail!("`{command_line}` exited with {}: {}", output.status, String::from_utf8_lossy(printed).trim());
     }
-    String::from_utf8(output.stdout).with_context(|| format!("`{shown}` printed invalid UTF-8"))
+
+    String::from_utf8(output.stdout).with_context(|| format!("`{command_line}` printed invalid UTF-8"))
 }
 
 /// Runs a command and parses its stdout as JSON.
 pub fn json(command: Command) -> Result<serde_json::Value> {
-    let shown = show(&command);
-    serde_json::from_str(&output(command)?).with_context(|| format!("`{shown}` printed invalid JSON"))
+    let command_line = to_command_line(&command);
+    serde_json::from_str(&output(command)?).with_context(|| format!("`{command_line}` printed invalid JSON"))
 }
 
 /// Cargo's description of the workspace and of its dependencies on this platform, with all features.
@@ -98,7 +103,7 @@ pub fn packages() -> Result<Vec<serde_json::Value>> {
     Ok(serde_json::from_value(json(cargo(&options))?["packages"].take())?)
 }
 
-fn show(command: &Command) -> String {
+fn to_command_line(command: &Command) -> String {
     let mut words = vec![command.get_program().to_string_lossy()];
     words.extend(command.get_args().map(|a| a.to_string_lossy()));
     words.join(" ")

@@ -32,6 +32,7 @@ pub(super) fn build(prefix: &Path, time: &str, output: &Path) -> Result<PathBuf>
     let mut files = Vec::from_iter(files.lines());
     files.sort_unstable();
     write(&root.join("DEBIAN/md5sums"), &run("md5sum", &files)?)?;
+
     run("chmod", &["-R", "u=rwX,go=rX", "."])?;
     run("chmod", &["600", "etc/postbox/postbox.env"])?;
 
@@ -46,11 +47,13 @@ pub(super) fn build(prefix: &Path, time: &str, output: &Path) -> Result<PathBuf>
 pub fn library_packages(binary: &Path) -> Result<String> {
     let source = tempfile::tempdir()?;
     write(&source.path().join("debian/control"), "")?; // dpkg-shlibdeps runs only in a source package
+
     let printed =
         shell::output(shell::command_in(source.path(), "dpkg-shlibdeps", &["-O", &binary.to_string_lossy()]))?;
     Ok(printed.trim().strip_prefix("shlibs:Depends=").context("dpkg-shlibdeps found no libraries")?.into())
 }
 
+/// Copies the package's files into `root`, at the paths where Debian expects them.
 fn lay_out(prefix: &Path, root: &Path) -> Result<()> {
     fs::create_dir_all(root.join("DEBIAN"))?;
     let mut copy = shell::command("cp", &["-R"]);
@@ -69,6 +72,7 @@ fn lay_out(prefix: &Path, root: &Path) -> Result<()> {
         write(&root.join("etc/postbox").join(file), &read(&format!("deploy/systemd/{file}"))?)?;
     }
     write(&root.join("DEBIAN/conffiles"), &CONFIGURATION.map(|file| format!("/etc/postbox/{file}\n")).concat())?;
+
     for script in SCRIPTS {
         fs::copy(shell::root().join("deploy/debian").join(script), root.join("DEBIAN").join(script))?;
     }
@@ -79,6 +83,7 @@ fn control(architecture: &str, size_kb: &str, libraries: &str) -> String {
     // The maintainer is the person who builds the package, named by the same variables as in Debian's tools.
     let name = std::env::var("DEBFULLNAME").unwrap_or_else(|_| "The postbox authors".into());
     let address = std::env::var("DEBEMAIL").map(|address| format!(" <{address}>")).unwrap_or_default();
+
     format!(
         "Package: postbox
 Version: {VERSION}

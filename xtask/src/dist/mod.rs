@@ -30,7 +30,7 @@ pub struct Options {
 impl Options {
     /// The given binary, or else a fresh release build.
     pub fn binary(&self) -> Result<PathBuf> {
-        let Some(given) = &self.binary else { return builds::for_users() };
+        let Some(given) = &self.binary else { return builds::packaged() };
         given.canonicalize().with_context(|| format!("cannot find {}; hint: omit --binary", given.display()))
     }
 }
@@ -51,7 +51,8 @@ pub fn run(options: &Options) -> Result<()> {
 
 /// Replaces the contents of `target/dist`.
 pub fn build(options: &Options) -> Result<Artifacts> {
-    let (binary, scratch) = (options.binary()?, tempfile::tempdir()?);
+    let binary = options.binary()?;
+    let scratch = tempfile::tempdir()?;
     let name = format!("postbox-{VERSION}-{ARCH}-{OS}");
     let prefix = scratch.path().join(&name);
     stage(&binary, &prefix)?;
@@ -61,9 +62,11 @@ pub fn build(options: &Options) -> Result<Artifacts> {
         fs::remove_dir_all(&output)?;
     }
     fs::create_dir(&output)?;
+
     // Files get the time of the last commit, so that the same binary always gives the same archives.
     let time = shell::output(shell::command("git", &["log", "-1", "--format=%ct"]))?;
-    let package = if shell::output(shell::command("dpkg-shlibdeps", &["--version"])).is_ok() {
+    let has_debian_tools = shell::output(shell::command("dpkg-shlibdeps", &["--version"])).is_ok();
+    let package = if has_debian_tools {
         Some(debian::build(&prefix, time.trim(), &output)?)
     } else {
         eprintln!("skipping the Debian package: dpkg-shlibdeps is missing; hint: install dpkg-dev");
@@ -75,6 +78,7 @@ pub fn build(options: &Options) -> Result<Artifacts> {
     for file in CONFIGURATION {
         write(&prefix.join("share/postbox").join(file), &read(&format!("deploy/systemd/{file}"))?)?;
     }
+
     let tarball = output.join(format!("{name}.tar.gz"));
     let mut tar = shell::command_in(scratch.path(), "tar", &["--sort=name", "--owner=0", "--group=0"]);
     tar.args(["--numeric-owner", "--mode=u=rwX,go=rX", &format!("--mtime=@{}", time.trim()), "-czf"]);
@@ -82,16 +86,24 @@ pub fn build(options: &Options) -> Result<Artifacts> {
     shell::run(tar)?;
 
     language_packages(&prefix, &output)?;
-
-    let mut sums = shell::command_in(&output, "sha256sum", &[]);
-    let names = fs::read_dir(&output)?.map(|entry| entry.map(|entry| entry.file_name()));
-    sums.args(names.collect::<Result<std::collections::BTreeSet<_>, _>>()?);
-    write(&output.join("SHA256SUMS"), &shell::output(sums)?)?;
+    write_checksums(&output)?;
     Ok(Artifacts { folder: output, tarball, package })
 }
 
+/// Writes `SHA256SUMS` for all files in `output`, sorted by name.
+fn write_checksums(output: &Path) -> Result<()> {
+    let mut sums = shell::command_in(output, "sha256sum", &[]);
+    let names = fs::read_dir(output)?.map(|entry| entry.map(|entry| entry.file_name()));
+    sums.args(names.collect::<Result<std::collections::BTreeSet<_>, _>>()?);
+
+    write(&output.join("SHA256SUMS"), &shell::output(sums)?)
+}
+
+/// Builds the wheel and the npm package that wrap the binary, and the package of each client library.
 fn language_packages(prefix: &Path, output: &Path) -> Result<()> {
-    let (prefix, output) = (prefix.display().to_string(), output.display().to_string());
+    let prefix = prefix.display().to_string();
+    let output = output.display().to_string();
+
     shell::run(shell::command("bash", &["clients/cli/package", &prefix, VERSION, &output]))?;
     for tasks in LIBRARIES.map(|library| format!("clients/{library}/tasks")) {
         shell::run(shell::command("bash", &[&tasks, "package", &output]))?;

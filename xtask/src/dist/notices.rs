@@ -24,15 +24,18 @@ pub(super) fn text() -> Result<String> {
         if !linked.contains(name.as_str()) {
             continue; // also skips the workspace's crates, which `cargo tree` prints with their paths
         }
+
         notices += &format!("{name}: {}\n", field("license"));
         let folder = Path::new(field("manifest_path")).parent().context("a manifest has no folder")?;
         for text in licences(folder, 1)? {
             users_by_text.entry(text).or_default().insert(name.clone());
         }
     }
+
     notices += "uPlot v1.6.32 (the dashboard's charts): MIT\n";
     let licence = super::read("crates/postbox-relay/dashboard/vendor/LICENSE")?;
     users_by_text.entry(licence.trim().into()).or_default().insert("uPlot v1.6.32".into());
+
     for (text, users) in users_by_text {
         let rule = "=".repeat(80);
         notices += &format!("\n{rule}\n{}\n{rule}\n\n{text}\n", Vec::from_iter(users).join("\n"));
@@ -46,8 +49,11 @@ fn licences(folder: &Path, depth: u8) -> Result<Vec<String>> {
     for entry in fs::read_dir(folder)? {
         let entry = entry?;
         let name = entry.file_name().to_string_lossy().to_uppercase();
+
         if entry.path().is_dir() {
-            texts.extend(if depth > 0 { licences(&entry.path(), depth - 1)? } else { Vec::new() });
+            if depth > 0 {
+                texts.extend(licences(&entry.path(), depth - 1)?);
+            }
         } else if NAMES.iter().any(|start| name.starts_with(start)) {
             texts.push(String::from_utf8_lossy(&fs::read(entry.path())?).trim().to_owned());
         }

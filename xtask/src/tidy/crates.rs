@@ -29,6 +29,13 @@ const ALLOWED: &[(&str, &[&str], &[&str])] = &[
     ("embedded", &["postbox", "postbox-relay"], &[]),
 ];
 
+/// A manifest's dependency on another crate of the workspace.
+struct Dependency<'a> {
+    name: &'a str,
+    line: usize,
+    is_dev: bool,
+}
+
 /// No crate has a dependency that `ALLOWED` omits.
 pub(super) fn dependencies(tree: &Tree) -> Vec<String> {
     let mut problems = Vec::new();
@@ -39,27 +46,31 @@ pub(super) fn dependencies(tree: &Tree) -> Vec<String> {
             problems.push(format!("{path}:1: the crate `{name}` is not listed; hint: add it to {}", file!()));
             continue;
         };
-        for (n, in_tests, used) in workspace_dependencies(text) {
-            // A crate's tests may ask for its own features.
-            let allowed = code.contains(&used) || in_tests && (tests.contains(&used) || used == name);
-            if !allowed {
-                problems.push(format!("{path}:{n}: `{name}` must not use `{used}`; see {}", file!()));
+
+        for Dependency { name: used, line, is_dev } in workspace_dependencies(text) {
+            // A crate's tests may depend on the crate itself, to enable its features.
+            let is_allowed_in_tests = tests.contains(&used) || used == name;
+            let is_allowed = code.contains(&used) || (is_dev && is_allowed_in_tests);
+            if !is_allowed {
+                problems.push(format!("{path}:{line}: `{name}` must not use `{used}`; see {}", file!()));
             }
         }
     }
     problems
 }
 
-/// Our own crates that a manifest depends on: line, whether for tests only, name.
-fn workspace_dependencies(manifest: &str) -> Vec<(usize, bool, &str)> {
-    let (mut section, mut found) = ("", Vec::new());
+fn workspace_dependencies(manifest: &str) -> Vec<Dependency<'_>> {
+    let mut section = "";
+    let mut found = Vec::new();
     for (n, line) in manifest.lines().enumerate() {
         if line.starts_with('[') {
             section = line.trim_matches(['[', ']']);
         }
+
         let name = line.split(['.', ' ', '=']).next().unwrap_or_default();
-        if section.ends_with("dependencies") && (name == "postbox" || name.starts_with("postbox-")) {
-            found.push((n + 1, section.ends_with("dev-dependencies"), name));
+        let is_in_workspace = name == "postbox" || name.starts_with("postbox-");
+        if section.ends_with("dependencies") && is_in_workspace {
+            found.push(Dependency { name, line: n + 1, is_dev: section.ends_with("dev-dependencies") });
         }
     }
     found
@@ -75,17 +86,18 @@ mod tests {
     }
 
     #[test]
-    fn a_forbidden_arrow_is_found() {
+    fn a_forbidden_dependency_is_found() {
         let fine =
             "[dependencies]\npostbox-engine.workspace = true\n[dev-dependencies]\npostbox-testkit.workspace = true\n";
         assert_eq!(manifest("postbox-sinks", fine), [""; 0]);
+
         let planted = "[dependencies]\npostbox-relay = { workspace = true }\n";
         assert_eq!(manifest("postbox-sinks", planted).len(), 1);
         assert!(manifest("postbox-sinks", planted)[0].starts_with("crates/x/Cargo.toml:4: "));
     }
 
     #[test]
-    fn a_test_dependency_does_not_serve_the_code() {
+    fn a_test_only_dependency_is_forbidden_in_code() {
         let planted = "[dependencies]\npostbox-testkit.workspace = true\n";
         assert_eq!(manifest("postbox-sinks", planted).len(), 1);
     }

@@ -5,32 +5,33 @@ use super::Tree;
 
 /// Checks that the changelog has an `[Unreleased]` section.
 pub(super) fn changelog(tree: &Tree) -> Vec<String> {
-    let kept = tree.get("CHANGELOG.md").is_some_and(|text| text.lines().any(|l| l.starts_with("## [Unreleased]")));
-    if kept {
-        vec![]
-    } else {
-        vec![
-            "CHANGELOG.md:1: missing `## [Unreleased]`; hint: add the section and list user-visible changes there"
-                .into(),
-        ]
+    let text = tree.get("CHANGELOG.md").unwrap_or_default();
+    if text.lines().any(|line| line.starts_with("## [Unreleased]")) {
+        return Vec::new();
     }
+
+    vec!["CHANGELOG.md:1: missing `## [Unreleased]`; hint: add the section and list user-visible changes there".into()]
 }
 
-const PARTS: [&str; 4] = ["## Decision", "## Context", "## Why", "## What would reopen it"];
+const SECTIONS: [&str; 4] = ["## Decision", "## Context", "## Why", "## What would reopen it"];
 
 /// Checks that each decision record has all required sections and a unique four-digit number.
 pub(super) fn decisions(tree: &Tree) -> Vec<String> {
     let mut problems = Vec::new();
     for (path, text) in tree.ending(".md").filter(|(path, _)| path.starts_with("docs/internals/decisions/")) {
-        let has = |part: &str| text.lines().any(|l| l.starts_with(part));
-        let missing = PARTS.iter().filter(|part| !has(part));
-        problems.extend(missing.map(|part| format!("{path}:1: missing required section `{part}`")));
+        let has = |section: &str| text.lines().any(|l| l.starts_with(section));
+        let missing = SECTIONS.iter().filter(|section| !has(section));
+        problems.extend(missing.map(|section| format!("{path}:1: missing required section `{section}`")));
+
         let number = path.trim_start_matches("docs/internals/decisions/").split('-').next().unwrap_or_default();
-        if number.len() != 4 || !number.bytes().all(|b| b.is_ascii_digit()) {
+        let has_four_digits = number.len() == 4 && number.bytes().all(|byte| byte.is_ascii_digit());
+        if !has_four_digits {
             problems.push(format!("{path}:1: invalid file name; hint: use NNNN-title.md"));
         }
-        let twins = tree.files().filter(|(p, _)| p.starts_with(&format!("docs/internals/decisions/{number}-"))).count();
-        if twins > 1 {
+
+        let same_number =
+            tree.files().filter(|(p, _)| p.starts_with(&format!("docs/internals/decisions/{number}-"))).count();
+        if same_number > 1 {
             problems.push(format!("{path}:1: duplicate decision number {number}; hint: use the next free number"));
         }
     }
@@ -44,12 +45,11 @@ pub(super) fn links(tree: &Tree) -> Vec<String> {
         for (n, target) in targets(text) {
             let (file, anchor) = target.split_once('#').unwrap_or((target, ""));
             let file = if file.is_empty() { path.to_string() } else { join(path, file) };
+            let links_to_heading = !anchor.is_empty() && file.ends_with(".md");
+
             if !tree.has(&file) {
                 problems.push(format!("{path}:{n}: broken link to `{target}`"));
-            } else if !anchor.is_empty()
-                && file.ends_with(".md")
-                && !tree.get(&file).is_some_and(|t| has_heading(t, anchor))
-            {
+            } else if links_to_heading && !tree.get(&file).is_some_and(|page| has_heading(page, anchor)) {
                 problems.push(format!("{path}:{n}: `{file}` has no heading `#{anchor}`"));
             }
         }
@@ -71,13 +71,15 @@ pub(super) fn index(tree: &Tree) -> Vec<String> {
 
 /// The relative targets of `](target)` outside code, with their lines.
 fn targets(text: &str) -> Vec<(usize, &str)> {
-    let (mut code, mut found) = (false, Vec::new());
+    let mut is_in_code = false;
+    let mut found = Vec::new();
     for (n, line) in text.lines().enumerate() {
         if line.trim_start().starts_with("```") {
-            code = !code;
-        } else if !code {
-            let ends = line.split("](").skip(1).filter_map(|rest| rest.split(')').next());
-            found.extend(ends.filter(|t| !t.contains("://") && !t.starts_with("mailto:")).map(|t| (n + 1, t)));
+            is_in_code = !is_in_code;
+        } else if !is_in_code {
+            let all = line.split("](").skip(1).filter_map(|rest| rest.split(')').next());
+            let relative = all.filter(|target| !target.contains("://") && !target.starts_with("mailto:"));
+            found.extend(relative.map(|target| (n + 1, target)));
         }
     }
     found
@@ -87,11 +89,14 @@ fn targets(text: &str) -> Vec<(usize, &str)> {
 fn join(from: &str, target: &str) -> String {
     let mut parts: Vec<&str> = from.split('/').collect();
     parts.pop();
-    for part in target.trim_end_matches('/').split('/') {
-        match part {
+
+    for name in target.trim_end_matches('/').split('/') {
+        match name {
             "." => {}
-            ".." => drop(parts.pop()),
-            part => parts.push(part),
+            ".." => {
+                parts.pop();
+            }
+            name => parts.push(name),
         }
     }
     parts.join("/")
@@ -99,8 +104,9 @@ fn join(from: &str, target: &str) -> String {
 
 fn has_heading(text: &str, anchor: &str) -> bool {
     let slug = |heading: &str| -> String {
-        let kept = heading.trim_start_matches('#').trim().to_lowercase();
-        kept.chars()
+        let title = heading.trim_start_matches('#').trim().to_lowercase();
+        title
+            .chars()
             .filter(|c| c.is_alphanumeric() || "-_ ".contains(*c))
             .map(|c| if c == ' ' { '-' } else { c })
             .collect()
@@ -121,19 +127,21 @@ mod tests {
     }
 
     #[test]
-    fn a_decision_without_its_parts_is_found() {
-        let whole = PARTS.join("\n\ntext\n\n");
+    fn a_decision_without_a_section_is_found() {
+        let whole = SECTIONS.join("\n\ntext\n\n");
         assert_eq!(decisions(&tree(&[("docs/internals/decisions/0001-a.md", &whole)])).len(), 0);
-        for part in PARTS {
-            let planted = whole.replace(part, "## Other");
-            assert_eq!(decisions(&tree(&[("docs/internals/decisions/0001-a.md", &planted)])).len(), 1, "{part}");
+
+        for section in SECTIONS {
+            let planted = whole.replace(section, "## Other");
+            assert_eq!(decisions(&tree(&[("docs/internals/decisions/0001-a.md", &planted)])).len(), 1, "{section}");
         }
+
         assert_eq!(decisions(&tree(&[("docs/internals/decisions/first.md", &whole)])).len(), 1);
-        let twins = tree(&[
+        let same_number = tree(&[
             ("docs/internals/decisions/0001-a.md", &whole[..]),
             ("docs/internals/decisions/0001-b.md", &whole[..]),
         ]);
-        assert_eq!(decisions(&twins).len(), 2);
+        assert_eq!(decisions(&same_number).len(), 2);
     }
 
     #[test]
@@ -144,16 +152,18 @@ mod tests {
     }
 
     #[test]
-    fn a_link_that_leads_nowhere_is_found() {
+    fn a_broken_link_is_found() {
         let page = |link: &str| {
             links(&tree(&[("docs/a.md", &format!("see [it]({link}).")[..]), ("b.md", "# The Part, two\n")]))
         };
+
         for fine in ["../b.md", "../b.md#the-part-two", "../docs", "https://example.com/x"] {
             assert_eq!(page(fine), [""; 0], "{fine}");
         }
         for planted in ["b.md", "../b.md#the-part", "../c.md"] {
             assert_eq!(page(planted).len(), 1, "{planted}");
         }
+
         let code = tree(&[("a.md", "```\n[x](nowhere.md)\n```\n")]);
         assert_eq!(links(&code).len(), 0, "code is not a link");
     }

@@ -120,7 +120,8 @@ impl Crate {
         self.modules.get(module).map_or(&[], Vec::as_slice)
     }
 
-    /// What an absolute path names: nothing in another crate, and two things if a function has a module's name.
+    /// Returns the definitions at an absolute path. There are none if the path leads into another crate, and two if a
+    /// function has the same name as a module.
     fn resolve(&self, path: &[String]) -> Vec<Definition> {
         let Some((name, parent)) = path.split_last() else { return vec![Definition::Module(Vec::new())] };
 

@@ -8,7 +8,7 @@ use proc_macro2::{Delimiter, TokenStream, TokenTree};
 struct Stack {
     folder: &'static str,
     rows: &'static [&'static [&'static str]],
-    /// Whether the rows name all that a path may name. This rules out a detour through a re-export.
+    /// Whether a path into the folder must start with a module in `rows`. This rules out a detour through a re-export.
     is_complete: bool,
 }
 

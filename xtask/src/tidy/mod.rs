@@ -23,15 +23,15 @@ impl Tree {
     pub(crate) fn of_repository() -> Result<Tree> {
         let list = shell::output(shell::command("git", &["ls-files", "-co", "--exclude-standard", "-z"]))?;
         let read = |path: &str| {
-            Some((
-                path.to_string(),
-                String::from_utf8(std::fs::read(shell::root().join(path)).ok()?).unwrap_or_default(),
-            ))
+            let bytes = std::fs::read(shell::root().join(path)).ok()?;
+            let text = String::from_utf8(bytes).unwrap_or_default();
+            Some((path.to_string(), text))
         };
+
         Ok(Tree(list.split('\0').filter(|p| !p.is_empty()).filter_map(read).collect()))
     }
 
-    pub(crate) fn len(&self) -> usize {
+    fn len(&self) -> usize {
         self.0.len()
     }
 
@@ -39,6 +39,7 @@ impl Tree {
         self.0.iter().map(|(path, text)| (path.as_str(), text.as_str()))
     }
 
+    /// The files whose paths end with `end`.
     fn ending<'a>(&'a self, end: &'a str) -> impl Iterator<Item = (&'a str, &'a str)> {
         self.files().filter(move |(path, _)| path.ends_with(end))
     }
@@ -58,10 +59,12 @@ impl Tree {
 pub(crate) fn run() -> Result<()> {
     let tree = Tree::of_repository()?;
     let problems = check(&tree);
+
     for problem in &problems {
         eprintln!("{problem}");
     }
     println!("{}", json!({ "files": tree.len(), "problems": problems.len() }));
+
     if !problems.is_empty() {
         bail!(Reported(format!("{} problems", problems.len())));
     }

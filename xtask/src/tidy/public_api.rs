@@ -37,7 +37,8 @@ fn differences(tree: &Tree, name: &str) -> Vec<String> {
 pub(super) fn internal(tree: &Tree) -> Vec<String> {
     let has_code = |(file, text): &(&str, &str)| {
         let only_re_exports = || syn::parse_file(text).is_ok_and(|parsed| parsed.items.iter().all(is_re_export));
-        file.contains("/src/internal/") || file.ends_with("/src/internal.rs") && !only_re_exports()
+        let is_internal_file = file.ends_with("/src/internal.rs");
+        file.contains("/src/internal/") || (is_internal_file && !only_re_exports())
     };
 
     let problem =

@@ -21,7 +21,9 @@ pub(super) fn absolute(module: &[String], path: &[String]) -> ModulePath {
     for name in path {
         match name.as_str() {
             "crate" => absolute.clear(),
-            "super" => drop(absolute.pop()),
+            "super" => {
+                absolute.pop();
+            }
             "self" => {}
             _ => absolute.push(name.clone()),
         }

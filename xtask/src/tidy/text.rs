@@ -52,8 +52,7 @@ pub(super) fn words(tree: &Tree) -> Vec<String> {
     for (path, text) in tree.files().filter(|(path, _)| *path != "Cargo.lock") {
         for (n, line) in text.lines().enumerate() {
             let found = WORDS.iter().filter(|(word, _)| line.contains(word));
-            problems
-                .extend(found.map(|(word, remedy)| format!("{path}:{}: forbidden `{word}`; hint: {remedy}", n + 1)));
+            problems.extend(found.map(|(word, hint)| format!("{path}:{}: forbidden `{word}`; hint: {hint}", n + 1)));
         }
     }
     problems
@@ -67,12 +66,14 @@ pub(super) fn sleeps(tree: &Tree) -> Vec<String> {
     let mut problems = Vec::new();
     let is_checked = |(path, text): &(&str, &str)| !text.contains("start_paused = true") && !path.contains("/released");
     for (path, text) in tree.ending(".rs").filter(is_checked) {
-        let whole = path.starts_with("tests/") || path.contains("/tests/") || path.ends_with("/tests.rs");
+        let is_test_file = path.starts_with("tests/") || path.contains("/tests/") || path.ends_with("/tests.rs");
         let lines: Vec<&str> = text.lines().collect();
-        let from = if whole { 0 } else { lines.iter().take_while(|l| l.trim() != "#[cfg(test)]").count() };
-        for n in from..lines.len() {
-            let said = [lines[n], lines[n.saturating_sub(1)]].concat();
-            if sleeps_here(lines[n]) && !said.contains("the schedule") {
+        let first_test_line =
+            if is_test_file { 0 } else { lines.iter().take_while(|line| line.trim() != "#[cfg(test)]").count() };
+
+        for n in first_test_line..lines.len() {
+            let with_line_above = [lines[n], lines[n.saturating_sub(1)]].concat();
+            if calls_sleep(lines[n]) && !with_line_above.contains("the schedule") {
                 problems
                     .push(format!("{path}:{}: sleep in a test; hint: poll with `poll_pause` and a deadline", n + 1));
             }
@@ -82,9 +83,9 @@ pub(super) fn sleeps(tree: &Tree) -> Vec<String> {
 }
 
 /// Whether the line calls a function named `sleep`, outside a comment.
-fn sleeps_here(line: &str) -> bool {
-    let named = |at: usize| !line[..at].ends_with(|c: char| c.is_alphanumeric() || c == '_');
-    !line.trim().starts_with("//") && line.match_indices(concat!("sle", "ep(")).any(|(at, _)| named(at))
+fn calls_sleep(line: &str) -> bool {
+    let starts_word = |at: usize| !line[..at].ends_with(|c: char| c.is_alphanumeric() || c == '_');
+    !line.trim().starts_with("//") && line.match_indices(concat!("sle", "ep(")).any(|(at, _)| starts_word(at))
 }
 
 #[cfg(test)]
@@ -120,12 +121,15 @@ mod tests {
         let call = concat!("    tokio::time::sle", "ep(d).await;\n");
         let product = format!("fn pause() {{\n{call}}}\n");
         assert_eq!(sleeps(&tree(&[("crates/a/src/lib.rs", &product)])).len(), 0);
+
         let with_tests = format!("{product}#[cfg(test)]\nmod tests {{\n{call}}}\n");
         let found = sleeps(&tree(&[("crates/a/src/lib.rs", &with_tests)]));
         assert_eq!(found, ["crates/a/src/lib.rs:6: sleep in a test; hint: poll with `poll_pause` and a deadline"]);
         assert_eq!(sleeps(&tree(&[("crates/a/tests/e2e/main.rs", &product)])).len(), 1);
+
         let virtual_time = format!("#[tokio::test(start_paused = true)]\n{product}");
         assert_eq!(sleeps(&tree(&[("crates/a/tests/e2e/main.rs", &virtual_time)])).len(), 0);
+
         let scheduled = product.replace('\n', " // the schedule\n");
         assert_eq!(sleeps(&tree(&[("crates/a/tests/e2e/main.rs", &scheduled)])).len(), 0);
     }
