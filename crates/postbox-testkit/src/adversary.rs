@@ -19,26 +19,79 @@ pub fn transactions() -> u32 {
         .map_or(100, |n| n.parse().expect("POSTBOX_ADVERSARIAL_TRANSACTIONS must be a number"))
 }
 
+/// The test application. `app.agg` holds each aggregate's version, and `app.journal` has a row for each event.
 const APP: &str = r"
 CREATE SCHEMA app;
 CREATE TABLE app.agg (id int PRIMARY KEY, v bigint NOT NULL DEFAULT 0);
 CREATE TABLE app.journal (a text, v bigint);
+
+-- The short transactions compete for aggregates 0 to 29. An aggregate from 1000 on has only one writer.
 INSERT INTO app.agg SELECT generate_series(0, 29) UNION ALL SELECT generate_series(1000, 1040);
-CREATE FUNCTION app.step(k int) RETURNS void LANGUAGE plpgsql AS $$ DECLARE n bigint; BEGIN
+
+-- Locks aggregate k and writes one event.
+CREATE FUNCTION app.step(k int) RETURNS void LANGUAGE plpgsql AS $$
+DECLARE
+  n bigint;
+BEGIN
   UPDATE app.agg SET v = v + 1 WHERE id = k RETURNING v INTO n;
   INSERT INTO app.journal VALUES (k::text, n);
-  INSERT INTO postbox.outbox (aggregate_type, aggregate_id, aggregate_seq, event_type) VALUES ('a', k::text, n, 't'); END $$;
-CREATE FUNCTION app.nested(k int) RETURNS void LANGUAGE plpgsql AS $$ BEGIN
-  BEGIN PERFORM app.step(k); BEGIN PERFORM app.step(k); RAISE EXCEPTION 'inner'; EXCEPTION WHEN raise_exception THEN PERFORM app.step(k); END;
-  EXCEPTION WHEN raise_exception THEN NULL; END;
-  BEGIN PERFORM app.step(k); PERFORM 1 / 0; EXCEPTION WHEN division_by_zero THEN NULL; END; END $$;
-CREATE FUNCTION app.bulk(k int, n int) RETURNS void LANGUAGE plpgsql AS $$ DECLARE last bigint; BEGIN
+  INSERT INTO postbox.outbox (aggregate_type, aggregate_id, aggregate_seq, event_type)
+  VALUES ('a', k::text, n, 't');
+END $$;
+
+-- Writes four events in subtransactions. Exceptions roll back two of them.
+CREATE FUNCTION app.nested(k int) RETURNS void LANGUAGE plpgsql AS $$
+BEGIN
+  BEGIN
+    PERFORM app.step(k);
+    BEGIN
+      PERFORM app.step(k);
+      RAISE EXCEPTION 'inner';
+    EXCEPTION WHEN raise_exception THEN
+      PERFORM app.step(k);
+    END;
+  EXCEPTION WHEN raise_exception THEN
+    NULL;
+  END;
+
+  BEGIN
+    PERFORM app.step(k);
+    PERFORM 1 / 0;
+  EXCEPTION WHEN division_by_zero THEN
+    NULL;
+  END;
+END $$;
+
+-- Writes n events in one statement.
+CREATE FUNCTION app.bulk(k int, n int) RETURNS void LANGUAGE plpgsql AS $$
+DECLARE
+  last bigint;
+BEGIN
   UPDATE app.agg SET v = v + n WHERE id = k RETURNING v INTO last;
-  INSERT INTO app.journal SELECT k::text, g FROM generate_series(last - n + 1, last) g;
-  INSERT INTO postbox.outbox (aggregate_type, aggregate_id, aggregate_seq, event_type) SELECT 'a', k::text, g, 'b' FROM generate_series(last - n + 1, last) g; END $$;
-CREATE FUNCTION app.late(k int) RETURNS void LANGUAGE plpgsql AS $$ DECLARE n bigint; BEGIN SELECT v + 1 INTO n FROM app.agg WHERE id = k;
-  INSERT INTO postbox.outbox (aggregate_type, aggregate_id, aggregate_seq, event_type) SELECT 'a', k::text, n, 'l' FROM pg_sleep(0.3);
-  UPDATE app.agg SET v = n WHERE id = k; INSERT INTO app.journal VALUES (k::text, n); END $$;
+
+  INSERT INTO app.journal
+  SELECT k::text, g
+  FROM generate_series(last - n + 1, last) g;
+
+  INSERT INTO postbox.outbox (aggregate_type, aggregate_id, aggregate_seq, event_type)
+  SELECT 'a', k::text, g, 'b'
+  FROM generate_series(last - n + 1, last) g;
+END $$;
+
+-- Writes one event in a slow statement, and locks the aggregate only afterwards.
+CREATE FUNCTION app.late(k int) RETURNS void LANGUAGE plpgsql AS $$
+DECLARE
+  n bigint;
+BEGIN
+  SELECT v + 1 INTO n FROM app.agg WHERE id = k;
+
+  INSERT INTO postbox.outbox (aggregate_type, aggregate_id, aggregate_seq, event_type)
+  SELECT 'a', k::text, n, 'l'
+  FROM pg_sleep(0.3);
+
+  UPDATE app.agg SET v = n WHERE id = k;
+  INSERT INTO app.journal VALUES (k::text, n);
+END $$;
 ";
 
 /// An event as a reader saw it.
@@ -83,16 +136,19 @@ impl Adversary {
     /// Runs all writers to completion, then sets `written`.
     pub async fn write(&self, transactions: u32, written: Arc<AtomicBool>) {
         let resizer = tokio::spawn(resize(client(&self.url).await, written.clone()));
-        let (short_done, mut short) = (Arc::new(AtomicBool::new(false)), Vec::new());
+        let short_done = Arc::new(AtomicBool::new(false));
         let long = tokio::spawn(Writer::new(0, &self.url).await.run_long_transactions(short_done.clone()));
+        let mut short = Vec::new();
         for number in 1..=SHORT_WRITERS {
             short.push(tokio::spawn(Writer::new(number, &self.url).await.run_short_transactions(transactions)));
         }
+
         for writer in short {
             writer.await.expect("a short-transaction writer panicked");
         }
         short_done.store(true, Relaxed);
         long.await.expect("the long-transaction writer panicked");
+
         written.store(true, Relaxed);
         resizer.await.expect("the task that resizes partitions panicked");
     }
@@ -108,15 +164,22 @@ impl Adversary {
     pub async fn judge(&self, seen: &[Seen]) -> Judgement {
         let rows = self.client.query("SELECT a, v FROM app.journal", &[]).await.expect("cannot read the journal");
         let journal: HashSet<(String, i64)> = rows.iter().map(|r| (r.get(0), r.get(1))).collect();
-        let (mut ids, mut last, mut judgement) = (HashSet::new(), HashMap::new(), Judgement::default());
+
+        let mut ids = HashSet::new();
+        let mut last_versions = HashMap::new();
+        let mut judgement = Judgement::default();
         for event in seen {
             if !ids.insert(&event.id) {
                 judgement.duplicated += 1;
                 continue;
             }
-            let before = last.insert(&event.aggregate_id, event.version);
-            judgement.reordered += usize::from(before.is_some_and(|before| before >= event.version));
+
+            let previous = last_versions.insert(&event.aggregate_id, event.version);
+            if previous.is_some_and(|previous| previous >= event.version) {
+                judgement.reordered += 1;
+            }
         }
+
         let seen: HashSet<_> = seen.iter().map(|event| (event.aggregate_id.clone(), event.version)).collect();
         judgement.lost = journal.difference(&seen).count();
         judgement.phantom = seen.difference(&journal).count();
@@ -182,14 +245,16 @@ impl Writer {
             self.sql("SELECT pg_current_xact_id()").await; // take the transaction id before the row lock
             self.pause(10).await;
         }
+
         let mut keys: Vec<u64> = (0..=self.rng.below(3)).map(|_| self.rng.below(30)).collect();
-        keys.sort_unstable();
+        keys.sort_unstable(); // a common lock order avoids deadlocks
         for key in keys {
             self.write_events(key).await;
         }
         if self.rng.below(100) < 20 {
             self.pause(50).await;
         }
+
         // The name of a prepared transaction must be unique across all databases of a server.
         static PREPARED: AtomicUsize = AtomicUsize::new(0);
         let name = format!("w{}_{n}_{}", self.number, PREPARED.fetch_add(1, Relaxed));
@@ -224,12 +289,14 @@ impl Writer {
     async fn copy(&self, key: u64, n: i64) {
         let sql = format!("UPDATE app.agg SET v = v + {n} WHERE id = {key} RETURNING v");
         let last: i64 = self.client.query_one(&sql, &[]).await.expect("cannot update the aggregate").get(0);
+
         let rows: String = (last - n + 1..=last).map(|v| format!("a\t{key}\t{v}\tc\n")).collect();
         let copy = "COPY postbox.outbox (aggregate_type, aggregate_id, aggregate_seq, event_type) FROM STDIN";
         let sink = self.client.copy_in::<_, bytes::Bytes>(copy).await.expect("cannot start COPY");
         let mut sink = std::pin::pin!(sink);
         futures_util::SinkExt::send(&mut sink, bytes::Bytes::from(rows)).await.expect("cannot send COPY data");
         sink.finish().await.expect("cannot finish COPY");
+
         self.sql(&format!(
             "INSERT INTO app.journal SELECT '{key}', g FROM generate_series({last} - {n} + 1, {last}) g"
         ))
@@ -240,20 +307,27 @@ impl Writer {
 /// Sets the minimum retention, then keeps replacing `bin()`, alternating between two partition widths and random
 /// partitions.
 async fn resize(client: Client, written: Arc<AtomicBool>) {
-    let retention = "CREATE OR REPLACE FUNCTION postbox.retention_seconds() RETURNS bigint LANGUAGE sql STABLE PARALLEL SAFE RETURN 1";
+    const ROUNDS_PER_DEFINITION: u32 = 3;
+
+    let retention = "CREATE OR REPLACE FUNCTION postbox.retention_seconds() RETURNS bigint
+                     LANGUAGE sql STABLE PARALLEL SAFE
+                     RETURN 1";
     client.batch_execute(retention).await.expect("cannot replace retention_seconds()");
-    let (mut n, mut waits) = (0, 0);
+
+    let mut round: u32 = 0;
     while !written.load(Relaxed) {
-        let (volatility, bin) = match n % 3 {
+        let (volatility, bin) = match (round / ROUNDS_PER_DEFINITION) % 3 {
             0 => ("STABLE", "(date_part('epoch', now()) * 1000)::bigint / 500 % 6"),
             1 => ("STABLE", "(date_part('epoch', now()) * 1000)::bigint / 1500 % 6"),
             _ => ("VOLATILE", "floor(random() * 6)"),
         };
         let sql = format!(
-            "CREATE OR REPLACE FUNCTION postbox.bin() RETURNS smallint LANGUAGE sql {volatility} AS $$SELECT ({bin})::smallint$$; SELECT pg_sleep(1)"
+            "CREATE OR REPLACE FUNCTION postbox.bin() RETURNS smallint
+             LANGUAGE sql {volatility}
+             AS $$SELECT ({bin})::smallint$$;
+             SELECT pg_sleep(1)"
         );
         client.batch_execute(&sql).await.expect("cannot replace bin()");
-        waits += 1;
-        n += u32::from(waits % 3 == 0);
+        round += 1;
     }
 }

@@ -39,6 +39,23 @@ pub enum Call {
     Release,
 }
 
+/// How a call failed because of a [`Fault`].
+#[derive(Clone, Copy)]
+enum Injected {
+    Refused,
+    ResponseLost,
+}
+
+impl Injected {
+    fn message(self) -> String {
+        let what = match self {
+            Injected::Refused => "the call did not run",
+            Injected::ResponseLost => "the call ran, but its response was lost",
+        };
+        format!("injected fault: {what}")
+    }
+}
+
 /// A FIFO queue of pending faults for each kind of call.
 struct Script<T> {
     faults: Mutex<Vec<(T, VecDeque<Fault>)>>,
@@ -70,15 +87,14 @@ impl<T: PartialEq> Script<T> {
         next.unwrap_or(Fault::Pass)
     }
 
-    /// Runs `work` under the next fault queued for `call`. `Err(done)` is an injected failure, where `done` is true if
-    /// `work` ran.
-    async fn run<F: Future>(&self, call: T, work: impl FnOnce() -> F) -> Result<F::Output, bool> {
+    /// Runs `work` under the next fault queued for `call`.
+    async fn run<F: Future>(&self, call: T, work: impl FnOnce() -> F) -> Result<F::Output, Injected> {
         match self.next(&call) {
             Fault::Pass => Ok(work().await),
-            Fault::Refuse => Err(false),
+            Fault::Refuse => Err(Injected::Refused),
             Fault::DoThenFail => {
                 work().await;
-                Err(true)
+                Err(Injected::ResponseLost)
             }
             Fault::Hold => {
                 self.hold().await;
@@ -102,11 +118,13 @@ impl<T: PartialEq> Script<T> {
 
     async fn hold(&self) {
         struct Held<'a>(&'a watch::Sender<usize>);
+
         impl Drop for Held<'_> {
             fn drop(&mut self) {
                 self.0.send_modify(|n| *n -= 1);
             }
         }
+
         let mut unblock = self.unblock.subscribe();
         self.held.send_modify(|n| *n += 1);
         let _counted = Held(&self.held); // decrements the count even if the held call is dropped
@@ -128,45 +146,53 @@ impl<S> FaultySource<S> {
     pub fn new(inner: S) -> FaultySource<S> {
         FaultySource { inner, script: Script::new() }
     }
+
     pub fn inner(&self) -> &S {
         &self.inner
     }
+
     /// Appends `faults` to the queue for this kind of call.
     pub fn script(&self, call: Call, faults: &[Fault]) {
         self.script.add(call, faults);
     }
+
     /// Returns the number of faults not yet consumed.
     pub fn left(&self) -> usize {
         self.script.left()
     }
+
     /// Unblocks all calls that are currently held.
     pub fn unblock(&self) {
         self.script.unblock.send_modify(|n| *n += 1);
     }
+
     /// Waits until at least `calls` calls are held.
     pub async fn until_held(&self, calls: usize) {
         self.script.until_held(calls).await;
     }
 }
 
-fn source_error(done: bool) -> SourceError {
-    let what = if done { "the call ran, but its response was lost" } else { "the call did not run" };
-    SourceError::new(SourceErrorKind::Unavailable, format!("injected fault: {what}"))
+fn source_error(injected: Injected) -> SourceError {
+    SourceError::new(SourceErrorKind::Unavailable, injected.message())
 }
 
 impl<S: Source> Source for FaultySource<S> {
     async fn acquire(&self) -> Result<Duration, SourceError> {
         self.script.run(Call::Acquire, || self.inner.acquire()).await.map_err(source_error)?
     }
+
     async fn renew(&self) -> Result<Duration, SourceError> {
         self.script.run(Call::Renew, || self.inner.renew()).await.map_err(source_error)?
     }
+
     async fn claim(&self, limit: ClaimLimit) -> Result<Claim, SourceError> {
         self.script.run(Call::Claim, || self.inner.claim(limit)).await.map_err(source_error)?
     }
+
     async fn settle(&self, settlements: &[Settlement], sent: Instant) -> Result<(), SourceError> {
         self.script.run(Call::Settle, || self.inner.settle(settlements, sent)).await.map_err(source_error)?
     }
+
     async fn release(&self) -> Result<(), SourceError> {
         self.script.run(Call::Release, || self.inner.release()).await.map_err(source_error)?
     }
@@ -182,21 +208,26 @@ impl<K> FaultySink<K> {
     pub fn new(inner: K) -> FaultySink<K> {
         FaultySink { inner, sends: Script::new() }
     }
+
     pub fn inner(&self) -> &K {
         &self.inner
     }
+
     /// Appends `faults` to the queue. Each send consumes one.
     pub fn script(&self, faults: &[Fault]) {
         self.sends.add((), faults);
     }
+
     /// Returns the number of faults not yet consumed.
     pub fn left(&self) -> usize {
         self.sends.left()
     }
+
     /// Unblocks all sends that are currently held.
     pub fn unblock(&self) {
         self.sends.unblock.send_modify(|n| *n += 1);
     }
+
     /// Waits until at least `calls` sends are held.
     pub async fn until_held(&self, calls: usize) {
         self.sends.until_held(calls).await;
@@ -213,12 +244,12 @@ impl<K: Sink> Sink for FaultySink<K> {
     }
 
     async fn send(&self, batch: &[Message]) -> Vec<Result<(), SendError>> {
-        let failed = |done: bool| {
-            let (kind, what) = match done {
-                true => (SendErrorKind::Unknown, "the call ran, but its response was lost"),
-                false => (SendErrorKind::Unavailable, "the call did not run"),
+        let failed = |injected: Injected| {
+            let kind = match injected {
+                Injected::Refused => SendErrorKind::Unavailable,
+                Injected::ResponseLost => SendErrorKind::Unknown,
             };
-            batch.iter().map(|_| Err(SendError::new(kind, format!("injected fault: {what}")))).collect()
+            batch.iter().map(|_| Err(SendError::new(kind, injected.message()))).collect()
         };
         self.sends.run((), || self.inner.send(batch)).await.unwrap_or_else(failed)
     }

@@ -44,11 +44,13 @@ pub fn run(command: &mut Command) -> Result<ExitStatus> {
     let folder = tempfile::Builder::new().prefix("postbox-host-").tempdir()?;
     let socket = folder.path().join("socket");
     let listener = UnixListener::bind(&socket).with_context(|| format!("cannot listen on {}", socket.display()))?;
+
     std::thread::spawn(move || {
         for client in listener.incoming().flatten() {
             std::thread::spawn(move || serve(&client)); // a client reports its own broken connection
         }
     });
+
     let status = command.env(HOST_VARIABLE, socket).status();
     status.with_context(|| format!("cannot start {}", command.get_program().display()))
 }
@@ -56,6 +58,7 @@ pub fn run(command: &mut Command) -> Result<ExitStatus> {
 fn serve(client: &UnixStream) -> Result<()> {
     let mut name = String::new();
     BufReader::new(client).read_line(&mut name)?;
+
     let reply: Reply = match SERVERS.iter().find(|server| server.name == name.trim_end()) {
         Some(server) => server.in_this_process(),
         None => Err(format!("the host does not know this server; hint: add it to {}", file!())),

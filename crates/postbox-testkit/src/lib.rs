@@ -61,6 +61,7 @@ pub fn use_short_timeouts() {
 pub fn run_rule(rule: impl Future<Output = ()>) {
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build();
     let runtime = runtime.expect("cannot start a Tokio runtime");
+
     let limited = async { tokio::time::timeout(RULE_TIMEOUT, rule).await };
     assert!(runtime.block_on(limited).is_ok(), "the rule timed out after {RULE_TIMEOUT:?}");
 }
@@ -77,6 +78,7 @@ async fn cancel_midway<F: Future>(call: F, step: u32, pause: Duration) -> Option
         }
         tokio::task::yield_now().await;
     }
+
     if step.is_multiple_of(3) {
         return None;
     }

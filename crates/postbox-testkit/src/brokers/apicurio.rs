@@ -15,14 +15,17 @@ const PYTHON_PACKAGES: [&str; 2] = ["confluent-kafka[avro,json,protobuf]==2.16.0
 pub(crate) static SHARED: Shared = Shared::new("Apicurio", || {
     let artifact = format!("io.apicurio:apicurio-registry-app:{VERSION}:tar.gz:all");
     let home = cache::once(&format!("apicurio-{VERSION}"), |folder| cache::maven_archive(&artifact, folder))?;
-    let (port, jar) =
-        (free_port()?, home.join(format!("apicurio-registry-app-{VERSION}-runner.jar")).display().to_string());
+
+    let port = free_port()?;
+    let jar = home.join(format!("apicurio-registry-app-{VERSION}-runner.jar")).display().to_string();
     let java = format!(
         "java -Xmx512m -XX:+UseSerialGC -XX:TieredStopAtLevel=1 -Dquarkus.http.host=127.0.0.1 -Dquarkus.http.port={port} \
          -Dregistry.enable.sentry=false -jar"
     );
-    let mut server = Supervisor::in_folder("Apicurio", &Vec::from_iter(java.split(' ').chain([&*jar])), Vec::new())?;
+    let command = Vec::from_iter(java.split(' ').chain([&*jar]));
+    let mut server = Supervisor::in_folder("Apicurio", &command, Vec::new())?;
     server.start_on(port)?;
+
     let address = server.address(&[port]);
     keep_running(server);
     Ok(address)

@@ -42,16 +42,17 @@ impl Artemis {
     /// Starts a separate broker.
     pub fn start() -> Result<Artemis> {
         let home = home()?;
-        let (port, folder) = (free_port()?, cache::server_folder()?);
+        let port = free_port()?;
+        let folder = cache::server_folder()?;
         let command = vec![folder.join("broker/bin/artemis").display().to_string(), "run".into()];
         let env = vec![("JAVA_ARGS", "-Xmx768m -XX:+UseSerialGC".into())];
         let mut server = Supervisor::new(ServerSpec { name: "Artemis".into(), folder: folder.clone(), command, env })?;
+
         let mut create = Command::new(home.join(format!("apache-artemis-{VERSION}/bin/artemis")));
         create.arg("create").arg(folder.join("broker")).args(["--user", "relay", "--password", PASSWORD]);
-        cache::run(
-            create.args(["--silent", "--require-login", "--no-web", "--no-autotune", "--nio"]),
-            "install a JDK",
-        )?;
+        create.args(["--silent", "--require-login", "--no-web", "--no-autotune", "--nio"]);
+        cache::run(&mut create, "install a JDK")?;
+
         let settings = include_str!("../../resources/artemis.xml").replace("{port}", &port.to_string());
         std::fs::write(folder.join("broker/etc/broker.xml"), settings)?;
         server.start_on(port)?;
@@ -101,6 +102,7 @@ impl Queue {
         let mut session = Session::begin(&mut connection).await?;
         let target = messaging::Target::builder().address(name).capabilities(vec![Symbol::from("queue")]).build();
         let sender = Box::pin(Sender::builder().name("sender").target(target).attach(&mut session)).await?;
+
         let client = Client { sender, receiver: None, received: Vec::new(), session, _connection: connection };
         Ok(Queue { name: name.into(), port, client: Mutex::new(client) })
     }
@@ -110,10 +112,9 @@ fn decode_message(message: Message<Body<Value>>) -> Result<Received> {
     let properties = message.application_properties.context("no application properties")?.0.into_iter();
     let text = |(name, value)| if let SimpleValue::String(text) = value { Some((name, text)) } else { None };
     let Body::Data(sections) = message.body else { bail!("the body is not data") };
-    decode(
-        properties.filter_map(text).collect(),
-        &Vec::from_iter(sections.into_iter().flat_map(|data| data.0.into_vec())),
-    )
+
+    let body = Vec::from_iter(sections.into_iter().flat_map(|data| data.0.into_vec()));
+    decode(properties.filter_map(text).collect(), &body)
 }
 
 #[async_trait::async_trait]
@@ -157,11 +158,13 @@ impl Target for Queue {
                 receiver.insert(Box::pin(link.auto_accept(true).attach(session)).await?)
             }
         };
+
         // Every message that was accepted before this call is ahead of the marker.
         let marker = Uuid::now_v7().to_string();
         let properties = Properties { subject: Some(marker.clone()), ..Properties::default() };
         let settled = Box::pin(sender.send(Message::builder().properties(properties).value("marker").build())).await?;
         ensure!(settled.is_accepted(), "the queue {} refused a message", self.name);
+
         loop {
             let message = Box::pin(receiver.recv::<Body<Value>>()).await?.into_message();
             match message.properties.as_ref().and_then(|properties| properties.subject.as_ref()) {
@@ -173,12 +176,16 @@ impl Target for Queue {
     }
 
     async fn send_bare(&self, count: usize, body: &[u8]) -> Result<()> {
-        let (sender, mut in_flight) = (&mut self.client.lock().await.sender, VecDeque::new());
+        const IN_FLIGHT_MAX: usize = 1_000;
+
+        let sender = &mut self.client.lock().await.sender;
+        let mut in_flight = VecDeque::new();
         for n in 0..count {
             let headers = bare_headers(n);
+            let [(_, event_id), _, _, (_, aggregate_id)] = &headers;
             let properties = Properties {
-                message_id: Some(headers[0].1.clone().into()),
-                group_id: Some(headers[3].1.clone()),
+                message_id: Some(event_id.clone().into()),
+                group_id: Some(aggregate_id.clone()),
                 ..Properties::default()
             };
             let headers = headers.into_iter().map(|(name, value)| (name.to_owned(), SimpleValue::String(value)));
@@ -186,8 +193,11 @@ impl Target for Queue {
                 Message::builder().header(Header { durable: true, ..Header::default() }).properties(properties);
             let message = message.application_properties(ApplicationProperties(headers.collect())).data(body.to_vec());
             in_flight.push_back(sender.send_batchable(message.build()).await?);
-            let limit = if n + 1 == count { 0 } else { 1_000 };
-            for settlement in Vec::from_iter(in_flight.drain(..in_flight.len().saturating_sub(limit))) {
+
+            let is_last = n + 1 == count;
+            let limit = if is_last { 0 } else { IN_FLIGHT_MAX };
+            let excess = in_flight.len().saturating_sub(limit);
+            for settlement in Vec::from_iter(in_flight.drain(..excess)) {
                 ensure!(settlement.await?.is_accepted(), "the queue {} refused a message", self.name);
             }
         }

@@ -14,6 +14,9 @@ use uuid::Uuid;
 
 pub const REGION: &str = "eu-central-1";
 
+/// SQS, SNS and EventBridge all accept at most this many entries in one request.
+const BATCH_ENTRIES_MAX: usize = 10;
+
 /// Credentials that are valid nowhere.
 pub fn credentials() -> Credentials {
     Credentials::new("dummy", "dummy", None, None, "test")
@@ -50,12 +53,14 @@ macro_rules! client {
     };
 }
 
-enum Entrance {
+/// The resource that the sink sends to.
+enum Destination {
     Queue,
     Topic { client: aws_sdk_sns::Client, arn: String },
     Bus(aws_sdk_eventbridge::Client),
 }
 
+/// A queue, topic or bus, and the queue from which a test reads its messages.
 pub struct AwsTarget {
     pub port: u16,
     pub sqs: aws_sdk_sqs::Client,
@@ -64,22 +69,27 @@ pub struct AwsTarget {
     /// The ARN of the queue, topic or bus that the sink sends to.
     pub arn: String,
     name: String,
-    entrance: Entrance,
+    destination: Destination,
     received: tokio::sync::Mutex<Vec<Received>>,
 }
 
 impl AwsTarget {
     async fn queue_on(emulator: fn() -> Result<&'static Emulator>, fifo: bool) -> Result<AwsTarget> {
         let port = tokio::task::spawn_blocking(emulator).await??.port;
-        let (sqs, name) =
-            (client!(aws_sdk_sqs, port), format!("e-{}{}", Uuid::now_v7(), if fifo { ".fifo" } else { "" }));
+        let sqs = client!(aws_sdk_sqs, port);
+
+        let suffix = if fifo { ".fifo" } else { "" };
+        let name = format!("e-{}{suffix}", Uuid::now_v7());
         let attributes = fifo.then(|| [(QueueAttributeName::FifoQueue, "true".into())].into());
         let created = sqs.create_queue().queue_name(&name).set_attributes(attributes).send().await?;
         let queue_url = created.queue_url.context("no queue URL")?;
+
         let described = sqs.get_queue_attributes().queue_url(&queue_url).attribute_names(QueueAttributeName::QueueArn);
         let arn = described.send().await?.attributes.and_then(|mut all| all.remove(&QueueAttributeName::QueueArn));
-        let (arn, entrance) = (arn.context("no queue ARN")?, Entrance::Queue);
-        Ok(AwsTarget { port, sqs, queue_url, arn, name, entrance, received: Default::default() })
+        let arn = arn.context("no queue ARN")?;
+
+        let destination = Destination::Queue;
+        Ok(AwsTarget { port, sqs, queue_url, arn, name, destination, received: Default::default() })
     }
 
     pub async fn queue(fifo: bool) -> Result<AwsTarget> {
@@ -101,20 +111,23 @@ impl AwsTarget {
         let attributes = fifo.then(|| [("FifoTopic".into(), "true".into())].into());
         let created = client.create_topic().name(&queue.name).set_attributes(attributes).send().await?;
         let arn = created.topic_arn.context("no topic ARN")?;
+
         let subscription = client.subscribe().topic_arn(&arn).protocol("sqs").endpoint(&queue.arn);
         subscription.attributes("RawMessageDelivery", "true").send().await?;
-        Ok(AwsTarget { arn: arn.clone(), entrance: Entrance::Topic { client, arn }, ..queue })
+        Ok(AwsTarget { arn: arn.clone(), destination: Destination::Topic { client, arn }, ..queue })
     }
 
     /// A bus with one rule that matches `pattern`.
     pub async fn bus(pattern: Value) -> Result<AwsTarget> {
         let queue = AwsTarget::queue_on(Emulator::moto, false).await?;
-        let (client, name) = (client!(aws_sdk_eventbridge, queue.port), &queue.name);
+        let client = client!(aws_sdk_eventbridge, queue.port);
+        let name = &queue.name;
         let arn = client.create_event_bus().name(name).send().await?.event_bus_arn.context("no bus ARN")?;
+
         client.put_rule().event_bus_name(name).name("all").event_pattern(pattern.to_string()).send().await?;
         let target = RuleTarget::builder().id("queue").arn(&queue.arn).build()?;
         client.put_targets().event_bus_name(name).rule("all").targets(target).send().await?;
-        Ok(AwsTarget { arn, entrance: Entrance::Bus(client), ..queue })
+        Ok(AwsTarget { arn, destination: Destination::Bus(client), ..queue })
     }
 
     /// Takes up to ten messages from the queue.
@@ -122,22 +135,27 @@ impl AwsTarget {
         let request = self.sqs.receive_message().queue_url(&self.queue_url).max_number_of_messages(10);
         let request = request.message_attribute_names("All").message_system_attribute_names("All".into());
         let messages = request.visibility_timeout(600).send().await?.messages.unwrap_or_default();
+
         let mut delete = self.sqs.delete_message_batch().queue_url(&self.queue_url);
         for (n, message) in messages.iter().enumerate() {
             let entry = DeleteMessageBatchRequestEntry::builder().id(n.to_string());
             delete = delete.entries(entry.set_receipt_handle(message.receipt_handle.clone()).build()?);
         }
-        ensure!(messages.is_empty() || delete.send().await?.failed.is_empty(), "cannot delete a message");
+        if !messages.is_empty() {
+            let deleted = delete.send().await?;
+            ensure!(deleted.failed.is_empty(), "cannot delete a message");
+        }
         Ok(messages)
     }
 
     fn decode(&self, message: aws_sdk_sqs::types::Message) -> Result<Received> {
         let body = message.body.context("no body")?;
-        if let Entrance::Bus(_) = self.entrance {
+        if let Destination::Bus(_) = self.destination {
             let detail = &mut serde_json::from_str::<Value>(&body)?["detail"];
             let headers = serde_json::from_value(detail["headers"].take())?;
             return decode(headers, detail["body"].as_str().context("no body")?.as_bytes());
         }
+
         let attributes = message.message_attributes.unwrap_or_default();
         ensure!(attributes.len() <= 10, "AWS would have dropped a message with {} attributes", attributes.len());
         let headers = attributes.into_iter().map(|(name, value)| (name, value.string_value.unwrap_or_default()));
@@ -163,24 +181,19 @@ impl AwsTarget {
                     .collect::<Result<Vec<_>, _>>()?
             };
         }
-        Ok(match &self.entrance {
-            Entrance::Queue => {
+
+        Ok(match &self.destination {
+            Destination::Queue => {
                 let entries = entries!(aws_sdk_sqs, SendMessageBatchRequestEntry, message_body);
-                self.sqs
-                    .send_message_batch()
-                    .queue_url(&self.queue_url)
-                    .set_entries(Some(entries))
-                    .send()
-                    .await?
-                    .failed
-                    .len()
+                let request = self.sqs.send_message_batch().queue_url(&self.queue_url).set_entries(Some(entries));
+                request.send().await?.failed.len()
             }
-            Entrance::Topic { client, arn } => {
+            Destination::Topic { client, arn } => {
                 let entries = entries!(aws_sdk_sns, PublishBatchRequestEntry, message);
                 let request = client.publish_batch().topic_arn(arn).set_publish_batch_request_entries(Some(entries));
                 request.send().await?.failed().len()
             }
-            Entrance::Bus(client) => {
+            Destination::Bus(client) => {
                 let data: Value = serde_json::from_str(body)?;
                 let entries = numbers.map(|n| {
                     let detail = json!({ "headers": BTreeMap::from(bare_headers(n)), "body": body, "data": data });
@@ -228,7 +241,9 @@ impl Target for AwsTarget {
             };
             request = request.message_attributes(name, attribute.build()?);
         }
-        Ok(Box::pin(request.send()).await.map(drop)?)
+
+        Box::pin(request.send()).await?;
+        Ok(())
     }
 
     async fn received(&self) -> Result<Vec<Received>> {
@@ -247,8 +262,9 @@ impl Target for AwsTarget {
     /// A queue or topic must be FIFO.
     async fn send_bare(&self, count: usize, body: &[u8]) -> Result<()> {
         let body = std::str::from_utf8(body)?;
-        in_flight(32, (0..count).step_by(10), |first| async move {
-            ensure!(self.put_bare(first..count.min(first + 10), body).await? == 0, "the emulator refused a message");
+        in_flight(32, (0..count).step_by(BATCH_ENTRIES_MAX), |first| async move {
+            let failed = self.put_bare(first..count.min(first + BATCH_ENTRIES_MAX), body).await?;
+            ensure!(failed == 0, "the emulator refused a message");
             Ok(())
         })
         .await

@@ -34,14 +34,18 @@ impl DynamoDbLocal {
 
     fn start() -> Result<Address> {
         let home = home()?;
-        let (port, home) = (free_port()?, home.display());
-        let own = [format!("-Dsqlite4java.library.path={home}"), "-cp".into(), format!("{home}:{home}/*")];
+        let home = home.display();
+        let port = free_port()?;
+
+        let paths = [format!("-Dsqlite4java.library.path={home}"), "-cp".into(), format!("{home}:{home}/*")];
         let arguments = format!("DynamoDbLocal -inMemory -disableTelemetry -port {port}");
         let java = "java -Xmx768m -XX:+UseSerialGC -XX:TieredStopAtLevel=1".split(' ');
-        let command = Vec::from_iter(java.chain(own.iter().map(String::as_str)).chain(arguments.split(' ')));
+        let command = Vec::from_iter(java.chain(paths.iter().map(String::as_str)).chain(arguments.split(' ')));
+
         let variables = [environment(), vec![("DDB_LOCAL_TELEMETRY", "0".into())]].concat();
         let mut server = Supervisor::in_folder("DynamoDB Local", &command, variables)?;
         server.start_on(port)?;
+
         let address = server.address(&[port]);
         keep_running(server);
         Ok(address)
@@ -88,6 +92,7 @@ pub(super) fn home() -> Result<PathBuf> {
     cache::once("dynamodb-local-2.6.1", |folder| {
         cache::maven(POM, "copy-dependencies", folder)?;
         std::fs::write(folder.join("DynamoDbLocal.java"), LAUNCHER)?;
+
         let mut javac = Command::new("javac");
         javac.args(["-proc:none", "-cp", "*", "DynamoDbLocal.java"]).current_dir(folder);
         cache::run(&mut javac, "run `apt-get install default-jdk-headless`")

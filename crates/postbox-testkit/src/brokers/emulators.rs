@@ -57,11 +57,13 @@ pub(super) fn elasticmq_jars() -> Result<PathBuf> {
 
 fn start_elasticmq() -> Result<Emulator> {
     let jars = elasticmq_jars()?;
-    let (port, classes) = (free_port()?, format!("{}/*", jars.display()));
+    let port = free_port()?;
+    let classes = format!("{}/*", jars.display());
     let java = "java -Xmx2g -XX:+UseSerialGC -XX:TieredStopAtLevel=1 -Dconfig.file={folder}/server.conf \
                 -Dlogback.configurationFile={folder}/logback.xml -cp";
     let command = Vec::from_iter(java.split(' ').chain([&*classes, "org.elasticmq.server.Main"]));
     let mut server = Supervisor::in_folder("ElasticMQ", &command, Vec::new())?;
+
     let config = format!(
         "include classpath(\"application.conf\")\n\
          rest-sqs {{ enabled = true, bind-hostname = \"127.0.0.1\", bind-port = {port}, sqs-limits = strict }}\n\
@@ -70,6 +72,7 @@ fn start_elasticmq() -> Result<Emulator> {
     );
     std::fs::write(server.folder().join("server.conf"), config)?;
     std::fs::write(server.folder().join("logback.xml"), "<configuration><root level=\"OFF\"/></configuration>")?;
+
     server.start_on(port)?;
     Ok(Emulator { server, port })
 }
@@ -85,11 +88,13 @@ pub(super) fn moto_home() -> Result<PathBuf> {
 fn start_moto(tls: Option<Certificates>) -> Result<Emulator> {
     let home = moto_home()?;
     let port = free_port()?;
+
     let mut command = vec![home.join("bin/python").display().to_string()];
     command.extend(format!("-m moto.server -H 127.0.0.1 -p {port}").split(' ').map(String::from));
     if let Some(Certificates { certificate, key, .. }) = tls {
         command.extend(["-c".into(), certificate.display().to_string(), "-k".into(), key.display().to_string()]);
     }
+
     let command = Vec::from_iter(command.iter().map(String::as_str));
     let mut server = Supervisor::in_folder("moto", &command, super::aws::environment())?;
     server.start_on(port)?;

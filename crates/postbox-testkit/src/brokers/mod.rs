@@ -32,7 +32,10 @@ pub fn ensure_all() -> Result<()> {
     ];
 
     let threads = downloads.map(std::thread::spawn);
-    threads.into_iter().try_for_each(|thread| thread.join().expect("a download does not panic").map(drop))
+    for thread in threads {
+        thread.join().expect("a download does not panic")?;
+    }
+    Ok(())
 }
 
 /// Creates an empty destination for the sink with this name, on a server that tests share.

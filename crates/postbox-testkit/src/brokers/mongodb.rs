@@ -69,12 +69,14 @@ impl Mongod {
         let program = program()?.display().to_string();
 
         // By default, a transaction that waits 5 ms for a lock is aborted, which a busy machine can cause at any time.
-        let usual = format!(
+        let defaults = format!(
             "--dbpath {{folder}} --bind_ip 127.0.0.1 --port {port} --nounixsocket --wiredTigerCacheSizeGB 0.25 \
              --setParameter diagnosticDataCollectionEnabled=false --setParameter enableTestCommands=1 \
              --setParameter maxTransactionLockRequestTimeoutMillis=10000"
         );
-        let command = Vec::from_iter([&*program].into_iter().chain(usual.split(' ')).chain(arguments.iter().copied()));
+        let command =
+            Vec::from_iter([&*program].into_iter().chain(defaults.split(' ')).chain(arguments.iter().copied()));
+
         let mut server = Supervisor::in_folder("MongoDB", &command, Vec::new())?;
         server.start_on(port)?;
         Ok(Mongod { server, port })
@@ -84,10 +86,12 @@ impl Mongod {
     pub fn replica_set(members: usize, arguments: &[&str]) -> Result<Vec<Mongod>> {
         let arguments = [&["--replSet", "rs0"], arguments].concat();
         let all: Vec<Mongod> = (0..members).map(|_| Mongod::start(&arguments)).collect::<Result<_>>()?;
+
         let member = |(id, member): (i32, &Mongod)| doc! { "_id": id, "host": format!("127.0.0.1:{}", member.port) };
         let members = Vec::from_iter((0..).zip(&all).map(member));
         let settings = doc! { "electionTimeoutMillis": 3_000 };
         all[0].run(doc! { "replSetInitiate": { "_id": "rs0", "members": members, "settings": settings } })?;
+
         Mongod::primary(&all)?;
         Ok(all)
     }
@@ -96,9 +100,13 @@ impl Mongod {
     pub fn primary(members: &[Mongod]) -> Result<usize> {
         let deadline = Instant::now() + ELECTION_TIMEOUT;
         let is_primary = |member: &Mongod| {
-            let hello = member.server.running().then(|| member.run(doc! { "hello": 1 }));
-            hello.is_some_and(|hello| hello.is_ok_and(|hello| hello.get_bool("isWritablePrimary").unwrap_or(false)))
+            if !member.server.running() {
+                return false;
+            }
+            let hello = member.run(doc! { "hello": 1 });
+            hello.is_ok_and(|hello| hello.get_bool("isWritablePrimary").unwrap_or(false))
         };
+
         loop {
             if let Some(primary) = members.iter().position(is_primary) {
                 return Ok(primary);

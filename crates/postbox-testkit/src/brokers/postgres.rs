@@ -25,12 +25,14 @@ pub struct Table {
 
 impl Table {
     pub async fn shared() -> Result<Table> {
-        Table::create(tokio::task::spawn_blocking(|| server().map(Postgres::create_database)).await??).await
+        let url = tokio::task::spawn_blocking(|| server().map(Postgres::create_database)).await??;
+        Table::create(url).await
     }
 
     pub async fn create(url: String) -> Result<Table> {
         let (client, connection) = tokio_postgres::connect(&url, NoTls).await?;
         tokio::spawn(connection);
+
         let listing = crate::page(MANUAL).split("```").find_map(|listing| listing.strip_prefix("sql\n"));
         client.batch_execute(listing.context("the manual has no SQL listing")?).await?;
         Ok(Table { url, client })
@@ -68,6 +70,7 @@ impl Target for Table {
             SELECT id::uuid, 0, 'order', 'order', aggregate, 'order.changed', headers::jsonb, payload \
             FROM unnest($1::text[], $2::text[], $3::text[], $4::bytea[]) AS e (id, aggregate, headers, payload) \
             ON CONFLICT (event_id, replay, topic) DO NOTHING";
+
         for first in (0..count).step_by(BATCH) {
             let rows = Vec::from_iter((first..count.min(first + BATCH)).map(|n| BTreeMap::from(bare_headers(n))));
             let column = |name: &str| Vec::from_iter(rows.iter().map(|row| row[name].clone()));

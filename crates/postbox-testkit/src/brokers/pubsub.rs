@@ -22,6 +22,7 @@ pub(super) fn home() -> Result<std::path::PathBuf> {
     cache::once(&name, |folder| {
         std::fs::write(folder.join("go.mod"), MODULE)?;
         std::fs::write(folder.join("main.go"), PROGRAM)?;
+
         let script = "go build -mod=mod -buildvcs=false -o fake . && go vet -mod=mod . && test -z \"$(gofmt -l .)\"";
         cache::run(Command::new("sh").args(["-c", script]).current_dir(folder), "install Go, and format pubsub.go")
     })
@@ -29,13 +30,16 @@ pub(super) fn home() -> Result<std::path::PathBuf> {
 
 pub(crate) static SHARED: Shared = Shared::new("the Pub/Sub fake", || {
     let home = home()?;
-    let (ports, Certificates { certificate, key, .. }) = (free_ports::<3>()?, Certificates::shared()?);
+    let ports: [u16; 3] = free_ports()?; // plain, TLS and control
+    let Certificates { certificate, key, .. } = Certificates::shared()?;
+
     let mut command = vec![home.join("fake").display().to_string()];
     command.extend(ports.map(|port| port.to_string()));
     command.extend([certificate, key].map(|file| file.display().to_string()));
-    let mut server =
-        Supervisor::in_folder(SHARED.name, &Vec::from_iter(command.iter().map(String::as_str)), Vec::new())?;
+    let words = Vec::from_iter(command.iter().map(String::as_str));
+    let mut server = Supervisor::in_folder(SHARED.name, &words, Vec::new())?;
     server.start_on(ports[2])?;
+
     let address = server.address(&ports);
     keep_running(server);
     Ok(address)
@@ -61,6 +65,7 @@ impl Topic {
         let ports = tokio::task::spawn_blocking(|| SHARED.address()).await??.ports;
         let id = format!("events-{}", uuid::Uuid::now_v7());
         let topic = Topic { id, port: ports[0], tls_port: ports[1], control_port: ports[2] };
+
         topic.control(json!({ "verb": "topic" })).await?;
         Ok(topic)
     }
@@ -69,8 +74,8 @@ impl Topic {
         self.control(json!({ "verb": "subscribe" })).await.map(drop)
     }
 
-    /// Fails the calls whose method contains `method` with a gRPC code, or with 0 none. With `body`, only those that publish
-    /// it fail.
+    /// Makes the calls whose method name contains `method` fail with the gRPC status `code`. Code 0 ends the failures. If
+    /// `body` is given, only the calls that publish that body fail.
     pub async fn fail(&self, method: &str, code: u32, body: Option<&str>) -> Result<()> {
         let body = body.map(|body| BASE64_STANDARD.encode(body));
         self.control(json!({ "verb": "fail", "method": method, "code": code, "body": body })).await.map(drop)
@@ -85,6 +90,7 @@ impl Topic {
         request["topic"] = format!("projects/{PROJECT}/topics/{}", self.id).into();
         let mut connection = tokio::net::TcpStream::connect(("127.0.0.1", self.control_port)).await?;
         connection.write_all(request.to_string().as_bytes()).await?;
+
         let mut reply = Vec::new();
         connection.read_to_end(&mut reply).await?;
         let mut reply: Value = serde_json::from_slice(&reply)?;
@@ -116,28 +122,30 @@ impl Target for Topic {
         let attributes =
             BTreeMap::from_iter(message.headers.iter().map(|(name, value)| (name, String::from_utf8_lossy(value))));
         let body = BASE64_STANDARD.encode(&message.body);
-        self.control(json!({ "verb": "publish", "key": message.key, "body": body, "messages": [attributes] }))
-            .await
-            .map(drop)
+        self.control(json!({ "verb": "publish", "key": message.key, "body": body, "messages": [attributes] })).await?;
+        Ok(())
     }
 
     async fn received(&self) -> Result<Vec<Received>> {
         let messages: Vec<Value> = serde_json::from_value(self.control(json!({ "verb": "messages" })).await?)?;
+
         let receive = |mut message: Value| {
             let mut attributes: BTreeMap<String, String> = serde_json::from_value(message["Attributes"].take())?;
+            // Reassemble the packed headers, which the sink may have split over several attributes.
             for number in 1.. {
                 let Some(piece) = attributes.remove(&format!("postbox_headers.{number}")) else { break };
                 attributes.entry("postbox_headers".into()).or_default().push_str(&piece);
             }
-            decode(attributes, &BASE64_STANDARD.decode(message["Data"].as_str().unwrap_or_default())?)
+
+            let body = BASE64_STANDARD.decode(message["Data"].as_str().unwrap_or_default())?;
+            decode(attributes, &body)
         };
         messages.into_iter().map(receive).collect()
     }
 
     async fn send_bare(&self, count: usize, body: &[u8]) -> Result<()> {
         let messages = Vec::from_iter((0..count).map(|n| BTreeMap::from(bare_headers(n))));
-        self.control(json!({ "verb": "publish", "body": BASE64_STANDARD.encode(body), "messages": messages }))
-            .await
-            .map(drop)
+        self.control(json!({ "verb": "publish", "body": BASE64_STANDARD.encode(body), "messages": messages })).await?;
+        Ok(())
     }
 }

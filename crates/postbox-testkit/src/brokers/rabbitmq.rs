@@ -26,6 +26,8 @@ pub const MESSAGE_BYTES_MAX: usize = 2 << 20;
 /// The password of both users. `relay` may do everything. `limited` may only publish `allowed.*` to `amq.topic`.
 pub const PASSWORD: &str = "carrot-7";
 
+/// AMQP's delivery mode for a message that the broker writes to disk.
+const PERSISTENT: u8 = 2;
 const INSTALL: &str = "run `apt-get install rabbitmq-server`";
 /// Keeps Erlang's own listener on loopback, and its idle schedulers from spinning on a busy machine.
 const ERLANG_ARGUMENTS: &str = "-kernel inet_dist_use_interface {127,0,0,1} +sbwt none +sbwtdcpu none +sbwtdio none";
@@ -107,6 +109,7 @@ impl RabbitMq {
         for (n, port) in ports.iter().enumerate() {
             settings += &format!("cluster_formation.classic_config.nodes.{n} = test{port}@localhost\n");
         }
+
         let cluster = Cluster::of_version_4(settings)?;
         std::thread::scope(|scope| {
             let nodes = ports.map(|port| {
@@ -137,6 +140,7 @@ impl RabbitMq {
             ("RABBITMQ_SERVER_ADDITIONAL_ERL_ARGS", ERLANG_ARGUMENTS.into()),
         ];
         env.extend(cluster.env.clone());
+
         let command = vec![cluster.script.display().to_string(), "-noinput".into()];
         let mut server = Supervisor::new(ServerSpec { name: "RabbitMQ".into(), folder, command, env: env.clone() })?;
         configure(server.folder(), [port, tls_port], &cluster.settings)?;
@@ -172,9 +176,8 @@ impl RabbitMq {
     pub async fn queue(&self, name: &str, kind: &str, mut arguments: FieldTable) -> Result<Queue> {
         let channel = self.channel().await?;
         arguments.insert("x-queue-type".into(), AMQPValue::LongString(kind.into()));
-        channel
-            .queue_declare(name.into(), QueueDeclareOptions { durable: true, ..Default::default() }, arguments)
-            .await?;
+        let options = QueueDeclareOptions { durable: true, ..Default::default() };
+        channel.queue_declare(name.into(), options, arguments).await?;
         Ok(Queue { name: name.into(), channel, port: self.port, reader: Default::default() })
     }
 }
@@ -188,6 +191,7 @@ impl Cluster {
             cache::run(install.arg(folder.with_extension("env")), "install micromamba")
         })?
         .with_extension("env");
+
         let path = format!("{}:{}", home.join("bin").display(), std::env::var("PATH")?);
         Cluster::new(home.join("lib/rabbitmq/sbin/rabbitmq-server"), vec![("PATH", path)], settings)
     }
@@ -195,6 +199,7 @@ impl Cluster {
     fn new(script: PathBuf, mut env: Environment, settings: String) -> Result<Cluster> {
         let port = free_port()?;
         env.extend([("ERL_EPMD_ADDRESS", "127.0.0.1".into()), ("ERL_EPMD_PORT", port.to_string())]);
+
         // Without a running port mapper, Erlang starts a daemon that outlives the test.
         let mut port_mapper = Supervisor::in_folder("epmd", &["epmd"], env.clone())?;
         port_mapper.start_on(port)?;
@@ -202,10 +207,12 @@ impl Cluster {
     }
 }
 
+/// Writes a node's Erlang cookie, users and settings into its folder.
 fn configure(folder: &Path, [port, tls_port]: [u16; 2], more: &str) -> Result<()> {
     let mut cookie =
         std::fs::File::options().write(true).create_new(true).mode(0o400).open(folder.join(".erlang.cookie"))?;
     cookie.write_all(b"TEST")?;
+
     let definitions = json!({
         "vhosts": [{ "name": "/" }],
         "users": [
@@ -222,6 +229,7 @@ fn configure(folder: &Path, [port, tls_port]: [u16; 2], more: &str) -> Result<()
     });
     std::fs::write(folder.join("definitions.json"), definitions.to_string())?;
     std::fs::write(folder.join("plugins"), "[].")?;
+
     let Certificates { ca, certificate, key } = Certificates::shared()?;
     let [home, ca, certificate, key] = [folder, &ca, &certificate, &key].map(Path::display);
     let settings = format!(
@@ -246,7 +254,13 @@ pub struct Queue {
     pub name: String,
     pub channel: Channel,
     port: u16,
-    reader: tokio::sync::Mutex<(Option<Consumer>, Vec<Received>)>,
+    reader: tokio::sync::Mutex<Reader>,
+}
+
+#[derive(Default)]
+struct Reader {
+    consumer: Option<Consumer>,
+    received: Vec<Received>,
 }
 
 impl Queue {
@@ -290,11 +304,11 @@ impl Target for Queue {
         for (name, value) in &message.headers {
             table.insert(name.as_str().into(), AMQPValue::LongString(value.clone().into()));
         }
-        self.publish(&message.body, BasicProperties::default().with_delivery_mode(2).with_headers(table)).await
+        self.publish(&message.body, BasicProperties::default().with_delivery_mode(PERSISTENT).with_headers(table)).await
     }
 
     async fn received(&self) -> Result<Vec<Received>> {
-        let (consumer, all) = &mut *self.reader.lock().await;
+        let Reader { consumer, received } = &mut *self.reader.lock().await;
         let consumer = match consumer {
             Some(consumer) => consumer,
             None => {
@@ -303,15 +317,17 @@ impl Target for Queue {
                 consumer.insert(self.channel.basic_consume(name, "".into(), options, FieldTable::default()).await?)
             }
         };
+
         // Every message that was confirmed before this call is ahead of the marker.
         let marker = Uuid::now_v7().to_string();
         self.publish(b"", BasicProperties::default().with_correlation_id(marker.as_str().into())).await?;
+
         loop {
             let delivery = consumer.next().await.context("the server cancelled the consumer")??;
             match delivery.properties.correlation_id() {
-                Some(id) if id.as_str() == marker => return Ok(all.clone()),
+                Some(id) if id.as_str() == marker => return Ok(received.clone()),
                 Some(_) => {} // the marker of a cancelled call
-                None => all.push(decode_delivery(&delivery)?),
+                None => received.push(decode_delivery(&delivery)?),
             }
         }
     }
@@ -323,9 +339,11 @@ impl Target for Queue {
             for (name, value) in &texts {
                 headers.insert((*name).into(), AMQPValue::LongString(value.as_str().into()));
             }
+
+            let (_, event_id) = &texts[0];
             let properties = BasicProperties::default()
-                .with_delivery_mode(2)
-                .with_message_id(texts[0].1.as_str().into())
+                .with_delivery_mode(PERSISTENT)
+                .with_message_id(event_id.as_str().into())
                 .with_type("order.changed".into())
                 .with_content_type("application/json".into())
                 .with_headers(headers);

@@ -53,13 +53,16 @@ impl Redis {
     fn start_program(program: &str) -> Result<Redis> {
         let [port, tls_port] = free_ports()?;
         let mut server = Supervisor::in_folder("Redis", &[program, "{folder}/redis.conf"], Vec::new())?;
-        let (Certificates { ca, certificate, key }, folder) = (Certificates::shared()?, server.folder());
+
+        let Certificates { ca, certificate, key } = Certificates::shared()?;
+        let folder = server.folder();
         let config = format!(
             "bind 127.0.0.1\nport {port}\ndir {folder:?}\nsave \"\"\nappendonly yes\nrepl-diskless-sync-delay 0\n\
              requirepass {PASSWORD}\nmasterauth {PASSWORD}\nuser limited on >{PASSWORD} ~allowed:* +xadd\n\
              tls-port {tls_port}\ntls-ca-cert-file {ca:?}\ntls-cert-file {certificate:?}\ntls-key-file {key:?}\n"
         );
         std::fs::write(folder.join("redis.conf"), config)?;
+
         server.start_on(port)?;
         Ok(Redis { server, port, tls_port })
     }
@@ -118,6 +121,7 @@ impl Target for Stream {
     async fn received(&self) -> Result<Vec<Received>> {
         let entries: Vec<(String, BTreeMap<String, Vec<u8>>)> =
             redis::cmd("XRANGE").arg(&self.key).arg("-").arg("+").query_async(&mut connect(self.port).await?).await?;
+
         let entries = entries.into_iter().map(|(_, mut fields)| {
             let payload = fields.remove("payload").context("no payload")?;
             let headers = fields.into_iter().map(|(name, value)| Ok((name, String::from_utf8(value)?)));
@@ -128,6 +132,7 @@ impl Target for Stream {
 
     async fn send_bare(&self, count: usize, body: &[u8]) -> Result<()> {
         const BATCH: usize = 500;
+
         let connection = &connect(self.port).await?;
         in_flight(2, (0..count).step_by(BATCH), |first| async move {
             let mut pipeline = redis::pipe();

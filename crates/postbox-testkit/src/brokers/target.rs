@@ -1,4 +1,6 @@
-//! A destination as a relay, a consumer and a bare client see it.
+//! The [`Target`] trait, with which a test points a relay at a destination on any broker, and reads what has arrived.
+//!
+//! A bare client is the broker's client library without postbox. Benchmarks use it as their baseline.
 
 use crate::sink_suite::Received;
 use anyhow::{Context, Result, bail};
@@ -11,19 +13,25 @@ use std::collections::BTreeMap;
 pub trait Target: Send + Sync {
     /// The route topic that leads here.
     fn topic(&self) -> String;
+
     /// The keys of the table `[stream.main.SINK]`, as TOML.
     fn options(&self) -> String;
+
     /// Environment variables that a relay needs.
     fn environment(&self) -> Vec<(&'static str, String)> {
         Vec::new()
     }
+
     /// Whether consumers get each aggregate's events in order.
     fn keeps_order(&self) -> bool;
+
     /// Every message that has arrived so far, including those that earlier calls returned, in delivery order.
     async fn received(&self) -> Result<Vec<Received>>;
+
     /// Sends `count` messages over 1,000 aggregates with the bare client library, as fast as it can. The messages have
     /// the sink's usual headers, and are acknowledged at the same level.
     async fn send_bare(&self, count: usize, body: &[u8]) -> Result<()>;
+
     /// Sends one message to a queue, as another producer.
     async fn send_foreign(&self, _: &Foreign) -> Result<()> {
         bail!("{} is not a queue", self.topic())
@@ -52,12 +60,14 @@ pub fn decode(mut headers: BTreeMap<String, String>, body: &[u8]) -> Result<Rece
     if let Some(packed) = headers.remove("postbox_headers") {
         headers.extend(serde_json::from_str::<BTreeMap<String, String>>(&packed)?);
     }
+
     let body = match headers.get("postbox_encoding").map(String::as_str) {
         None => body.to_vec(),
         Some("base64") => BASE64_STANDARD.decode(body)?,
         Some("empty") => Vec::new(),
         Some(other) => bail!("unknown encoding {other}"),
     };
+
     Ok(Received {
         event_id: headers.get("event_id").context("no event_id")?.parse::<uuid::Uuid>()?.into_bytes(),
         key: headers.get("aggregate_id").context("no aggregate_id")?.clone(),

@@ -14,15 +14,18 @@ pub(crate) fn once(name: &str, fill: impl FnOnce(&Path) -> Result<()>) -> Result
     if folder.exists() {
         return Ok(folder);
     }
+
     let _lock = lock(name)?;
     if folder.exists() {
         return Ok(folder); // another process made it while we waited
     }
+
     let partial = root.join(format!("{name}.partial"));
     if partial.exists() {
         fs::remove_dir_all(&partial)?;
     }
     fs::create_dir(&partial)?;
+
     fill(&partial)?;
     fs::rename(&partial, &folder)?;
     Ok(folder)
@@ -49,10 +52,12 @@ fn target() -> Result<PathBuf> {
     let exe = std::env::current_exe()?;
     // CACHEDIR.TAG is absent if Cargo did not create the directory, and .rustc_info.json if the rustc cache is
     // disabled.
-    let target = exe.ancestors().find(|a| [".rustc_info.json", "CACHEDIR.TAG"].iter().any(|own| a.join(own).exists()));
-    Ok(target
-        .context("cannot find Cargo's target directory; hint: set POSTBOX_CACHE to a cache directory")?
-        .to_path_buf())
+    let markers = [".rustc_info.json", "CACHEDIR.TAG"];
+    let target = exe.ancestors().find(|folder| markers.iter().any(|marker| folder.join(marker).exists()));
+
+    let target =
+        target.context("cannot find Cargo's target directory; hint: set POSTBOX_CACHE to a cache directory")?;
+    Ok(target.to_path_buf())
 }
 
 /// Creates a directory with a short path for one server. The server's supervisor removes it.
@@ -64,14 +69,15 @@ pub(crate) fn server_folder() -> Result<PathBuf> {
 /// Runs a command to completion.
 ///
 /// # Errors
-/// Fails if the command cannot start or exits with an error. The error includes its output and `remedy` as a hint.
-pub(crate) fn run(command: &mut Command, remedy: &str) -> Result<()> {
+/// Fails if the command cannot start or exits with an error. The error includes its output and `hint` as a hint.
+pub(crate) fn run(command: &mut Command, hint: &str) -> Result<()> {
     let program = command.get_program().to_string_lossy().into_owned();
-    let output = command.output().with_context(|| format!("cannot run {program}; hint: {remedy}"))?;
+    let output = command.output().with_context(|| format!("cannot run {program}; hint: {hint}"))?;
+
     let printed = [output.stdout, output.stderr].concat();
     ensure!(
         output.status.success(),
-        "{program} failed ({}); hint: {remedy}\n{}",
+        "{program} failed ({}); hint: {hint}\n{}",
         output.status,
         String::from_utf8_lossy(&printed)
     );
@@ -82,6 +88,7 @@ pub(crate) fn run(command: &mut Command, remedy: &str) -> Result<()> {
 pub(crate) fn maven(pom: &str, goal: &str, folder: &Path) -> Result<()> {
     let file = folder.join("pom.xml");
     fs::write(&file, pom)?;
+
     let _lock = lock("maven")?; // Maven does not lock the local repository that all projects share
     let mut command = Command::new("mvn");
     command.args(["-q", "-B", "-DincludeScope=runtime"]).arg("-f").arg(file).arg(format!("dependency:{goal}"));

@@ -19,13 +19,16 @@ impl Certificates {
         const CA: &str = "-subj /CN=test-ca -keyout ca.key -out ca.pem";
         const LEAF: &str = "-subj /CN=localhost -keyout leaf.key -out leaf.pem -CA ca.pem -CAkey ca.key \
                             -addext basicConstraints=CA:FALSE -addext subjectAltName=DNS:localhost,IP:127.0.0.1";
+
         let folder = cache::once("certificates", |folder| {
-            [CA, LEAF].iter().try_for_each(|arguments| {
+            for arguments in [CA, LEAF] {
                 let mut openssl = Command::new("openssl");
                 openssl.current_dir(folder).args(NEW.split(' ')).args(arguments.split(' '));
-                cache::run(&mut openssl, "run `apt-get install openssl`")
-            })
+                cache::run(&mut openssl, "run `apt-get install openssl`")?;
+            }
+            Ok(())
         })?;
+
         Ok(Certificates {
             ca: folder.join("ca.pem"),
             certificate: folder.join("leaf.pem"),

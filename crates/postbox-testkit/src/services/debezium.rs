@@ -1,6 +1,6 @@
 //! Runs Debezium's connector for PostgreSQL on a standalone Kafka Connect worker, to compare postbox with it.
 
-use super::supervisor::{ServerSpec, Supervisor};
+use super::supervisor::{EXIT_ON_SIGTERM, ServerSpec, Supervisor};
 use super::{cache, free_port};
 use anyhow::{Result, ensure};
 use std::fs;
@@ -39,10 +39,12 @@ impl DebeziumSetup {
             self.worker,
             folder.join("offsets").display()
         );
+
         let mut command = vec!["java".to_owned()];
         command.extend(self.jvm_options.iter().cloned());
         command.extend(["-cp".into(), format!("{}/*", jars.display())]);
         command.push("org.apache.kafka.connect.cli.ConnectStandalone".into());
+
         for (n, text) in [&worker].into_iter().chain(&self.connectors).enumerate() {
             let file = folder.join(format!("configuration-{n}"));
             fs::write(&file, text)?;
@@ -66,9 +68,11 @@ impl Debezium {
     /// # Errors
     /// Fails with an installation hint if a program is missing, or with the worker's log if it does not start.
     pub fn start(setup: &DebeziumSetup) -> Result<Debezium> {
-        let (folder, port) = (cache::server_folder()?, free_port()?);
+        let folder = cache::server_folder()?;
+        let port = free_port()?;
         let command = setup.command(&folder, port)?;
         let server = Supervisor::new(ServerSpec { name: "Debezium".into(), folder, command, env: Vec::new() })?;
+
         let mut debezium = Debezium { server, port };
         debezium.server.start(|| TcpStream::connect(("127.0.0.1", port)).is_ok())?;
         Ok(debezium)
@@ -95,7 +99,7 @@ impl Debezium {
     /// Fails if the worker does not exit cleanly.
     pub fn stop(mut self) -> Result<()> {
         let code = self.server.end("TERM")?;
-        ensure!(code == 143, "Debezium exited with code {code}:\n{}", self.server.log_tail()); // 143 = 128 + SIGTERM
+        ensure!(code == EXIT_ON_SIGTERM, "Debezium exited with code {code}:\n{}", self.server.log_tail());
         self.server.finish()
     }
 }

@@ -3,7 +3,7 @@
 //! Automatic topic creation is disabled, so each test creates its topics and can test a missing topic.
 
 use super::shared::{Address, Shared, keep_running};
-use super::supervisor::{ServerSpec, Supervisor};
+use super::supervisor::{EXIT_ON_SIGTERM, ServerSpec, Supervisor};
 use super::wire::KafkaWire;
 use super::{TcpProxy, cache, free_ports};
 use anyhow::{Context, Result, ensure};
@@ -20,10 +20,12 @@ const SASL: &str = include_str!("../../resources/sasl.sh");
 /// advertises the port of its proxy.
 const PROXIES: usize = 8;
 
-/// The ports of its address are the ordinary listener, and then a listener and its proxy for each of [`PROXIES`].
+/// The shared broker without authentication. Its address lists the port of the ordinary listener, followed by
+/// [`PROXIES`] pairs of a listener's port and its proxy's port.
 pub(crate) static PLAINTEXT: Shared = Shared::new("Kafka", || {
     let own @ [port, _, _, controller] = free_ports()?;
     let proxied: [u16; 2 * PROXIES] = free_ports()?;
+
     let mut listeners = format!("PLAINTEXT://127.0.0.1:{port},CONTROLLER://127.0.0.1:{controller}");
     let mut advertised = format!("PLAINTEXT://127.0.0.1:{port}");
     let mut protocols = String::from("PLAINTEXT:PLAINTEXT,CONTROLLER:PLAINTEXT");
@@ -32,13 +34,15 @@ pub(crate) static PLAINTEXT: Shared = Shared::new("Kafka", || {
         advertised += &format!(",PROXIED{n}://127.0.0.1:{proxy}");
         protocols += &format!(",PROXIED{n}:PLAINTEXT");
     }
+
     let extra = vec![
         ("listeners".into(), listeners),
         ("advertised.listeners".into(), advertised),
         ("listener.security.protocol.map".into(), protocols),
         ("num.network.threads".into(), "1".into()), // for each listener
     ];
-    Ok(Kafka::start_on(&KafkaOptions { extra, ..KafkaOptions::default() }, own)?.share(&proxied))
+    let kafka = Kafka::start_on(&KafkaOptions { extra, ..KafkaOptions::default() }, own)?;
+    Ok(kafka.share(&proxied))
 });
 
 pub(crate) static WITH_SASL: Shared = Shared::new("Kafka with SASL", || {
@@ -62,7 +66,7 @@ pub struct Kafka {
     server: Supervisor,
     port: u16,
     /// The SASL_PLAINTEXT and SSL ports, if SASL is enabled.
-    more_ports: Option<[u16; 2]>,
+    auth_ports: Option<[u16; 2]>,
     /// The proxy, and the lock that reserves its listener.
     proxy: Option<(TcpProxy, File)>,
     /// The number of brokers in the cluster, including this one.
@@ -97,6 +101,7 @@ impl Kafka {
     /// # Errors
     /// As [`Kafka::start`].
     pub fn cluster() -> Result<[Kafka; 3]> {
+        // Each node has four ports, the last of which is its controller's.
         let ports: [u16; 12] = free_ports()?;
         let voters = [1, 2, 3].map(|node| format!("{node}@127.0.0.1:{}", ports[node * 4 - 1])).join(",");
         let node = |node: usize| {
@@ -104,9 +109,11 @@ impl Kafka {
             Kafka::prepare(&KafkaOptions::default(), node + 1, ports, &voters, 3)
         };
         let mut nodes = [node(0)?, node(1)?, node(2)?];
+
         let [first, second, last] = &mut nodes;
         first.server.start(|| true)?; // a single node has no quorum, so do not wait for it
         second.server.start(|| true)?;
+
         // A broker appears in the metadata before it accepts connections, so probe all three.
         let all = [first.admin_endpoint(), second.admin_endpoint(), last.admin_endpoint()];
         last.server.start(|| all.iter().all(|&(port, login)| is_ready(port, login, 3)))?;
@@ -125,15 +132,18 @@ impl Kafka {
             folder,
         };
         let server = Supervisor::new(spec)?;
+
         fs::write(server.folder().join("node.sh"), NODE)?;
         fs::write(server.folder().join("sasl.sh"), SASL)?;
         fs::write(server.folder().join("extra"), properties(options))?;
-        let more_ports = options.sasl.then_some([sasl_plaintext, ssl]);
-        Ok(Kafka { server, port, more_ports, proxy: None, brokers })
+
+        let auth_ports = options.sasl.then_some([sasl_plaintext, ssl]);
+        Ok(Kafka { server, port, auth_ports, proxy: None, brokers })
     }
 
     fn launch(&mut self) -> Result<()> {
-        let ((port, login), brokers) = (self.admin_endpoint(), usize::from(self.brokers));
+        let (port, login) = self.admin_endpoint();
+        let brokers = usize::from(self.brokers);
         self.server.start(|| is_ready(port, login, brokers))
     }
 
@@ -180,42 +190,48 @@ impl Kafka {
 
     /// Keeps the broker running. The ports of the address are its own, and then `more`.
     pub(super) fn share(self, more: &[u16]) -> Address {
-        let sasl = self.more_ports.as_ref().map_or(&[][..], |ports| ports);
+        let sasl = self.auth_ports.as_ref().map_or(&[][..], |ports| ports);
         let address = self.server.address(&[&[self.port], sasl, more].concat());
         keep_running(self);
         address
     }
 
     pub(super) fn attach(address: &Address, has_sasl: bool) -> Kafka {
-        let more_ports = has_sasl.then(|| [address.ports[1], address.ports[2]]);
-        Kafka { server: Supervisor::attach(address), port: address.ports[0], more_ports, proxy: None, brokers: 1 }
+        let auth_ports = has_sasl.then(|| [address.ports[1], address.ports[2]]);
+        Kafka { server: Supervisor::attach(address), port: address.ports[0], auth_ports, proxy: None, brokers: 1 }
     }
 
     /// The bootstrap address for clients: PLAINTEXT, or SASL_SSL if SASL is enabled.
     pub fn bootstrap(&self) -> String {
         format!("127.0.0.1:{}", self.port())
     }
+
     /// The port of `bootstrap`.
     pub fn port(&self) -> u16 {
         self.proxy().map_or(self.port, TcpProxy::port)
     }
+
     /// The proxy in front of the broker, if it comes from [`Kafka::behind_proxy`].
     pub fn proxy(&self) -> Option<&TcpProxy> {
         self.proxy.as_ref().map(|(proxy, _)| proxy)
     }
+
     /// The SASL_PLAINTEXT address, if SASL is enabled.
     pub fn sasl_plaintext_bootstrap(&self) -> Option<String> {
-        self.more_ports.map(|[port, _]| format!("127.0.0.1:{port}"))
+        self.auth_ports.map(|[port, _]| format!("127.0.0.1:{port}"))
     }
+
     /// The SSL address, if SASL is enabled.
     pub fn ssl_bootstrap(&self) -> Option<String> {
-        self.more_ports.map(|[_, port]| format!("127.0.0.1:{port}"))
+        self.auth_ports.map(|[_, port]| format!("127.0.0.1:{port}"))
     }
+
     /// The path of a file generated by `resources/sasl.sh`. `ca.pem` is the CA of both the broker certificate (for
     /// localhost and 127.0.0.1) and the client certificate (`relay.pem`, `relay.key`).
     pub fn certificate(&self, name: &str) -> PathBuf {
         self.server.folder().join("node").join(name)
     }
+
     /// The broker's process id.
     pub fn pid(&self) -> u32 {
         self.server.pid()
@@ -273,7 +289,7 @@ impl Kafka {
     /// Fails if the broker does not exit cleanly.
     pub fn stop(mut self) -> Result<()> {
         let code = self.server.end("TERM")?;
-        ensure!(code == 143, "Kafka exited with code {code}:\n{}", self.server.log_tail()); // 143 = 128 + SIGTERM
+        ensure!(code == EXIT_ON_SIGTERM, "Kafka exited with code {code}:\n{}", self.server.log_tail());
         self.server.finish()
     }
 
@@ -290,8 +306,9 @@ impl Kafka {
         self.launch()
     }
 
+    /// A port without TLS for admin requests, and the user and password if that port requires a login.
     fn admin_endpoint(&self) -> (u16, Option<(&'static str, &'static str)>) {
-        match self.more_ports {
+        match self.auth_ports {
             Some([port, _]) => (port, Some(("admin", "admin-secret-plain"))),
             None => (self.port, None),
         }

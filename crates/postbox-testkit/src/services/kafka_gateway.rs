@@ -30,6 +30,7 @@ pub struct Login {
 pub(super) fn start(port: u16, broker_port: u16, folder: &Path) -> Result<()> {
     let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, port))?;
     let logins = File::options().create(true).append(true).open(folder.join(LOGINS))?;
+
     std::thread::spawn(move || {
         std::thread::scope(|scope| {
             for client in listener.incoming().flatten() {
@@ -49,11 +50,13 @@ pub(super) fn logins(folder: &Path) -> Vec<Login> {
 
 fn serve(mut client: TcpStream, broker_port: u16, mut logins: &File) -> io::Result<()> {
     let mut broker = TcpStream::connect((Ipv4Addr::LOCALHOST, broker_port))?;
-    let (mut from_broker, mut to_client) = (broker.try_clone()?, client.try_clone()?);
+    let mut from_broker = broker.try_clone()?;
+    let mut to_client = client.try_clone()?;
     std::thread::spawn(move || {
         let _ = io::copy(&mut from_broker, &mut to_client);
         to_client.shutdown(Shutdown::Both)
     });
+
     while let Ok(mut request) = read_frame(&mut client) {
         if let Some((login, forwarded)) = intercept(&request) {
             logins.write_all((serde_json::to_string(&login)? + "\n").as_bytes())?;
@@ -78,13 +81,18 @@ fn with_length(bytes: &[u8]) -> Vec<u8> {
 
 /// Parses a SaslAuthenticate request of version 0 or 1. Returns the login and the request to forward.
 fn intercept(request: &[u8]) -> Option<(Login, Vec<u8>)> {
-    // The header has the API key, the version, the correlation id and the client id.
+    // The header has the API key (2 bytes), the version (2), the correlation id (4), the client id's length (2) and the
+    // client id. The body has the message's length (4) and the message.
     let client_id_length = request.strip_prefix(&SASL_AUTHENTICATE)?.get(6..8)?.try_into().ok()?;
     let (header, body) = request.split_at_checked(10 + usize::from(u16::from_be_bytes(client_id_length)))?;
     let message = std::str::from_utf8(body.get(4..)?).ok()?;
+
     let mut fields = message.split('\u{1}').skip(1).filter(|field| !field.is_empty());
     let sent = fields.next()?.strip_prefix("auth=Bearer ")?;
-    let token = String::from_utf8(URL_SAFE_NO_PAD.decode(sent.split('.').nth(1).unwrap_or(sent)).ok()?).ok()?;
+    // A JWT has its claims in the second of three parts. An MSK token has only one part.
+    let encoded = sent.split('.').nth(1).unwrap_or(sent);
+    let token = String::from_utf8(URL_SAFE_NO_PAD.decode(encoded).ok()?).ok()?;
+
     let is_msk = token.starts_with("https://kafka.");
     let forwarded = if is_msk { message.replace(sent, &unsecured_jwt("admin", "msk")) } else { message.into() };
     let login = Login { token, extensions: fields.map(String::from).collect() };

@@ -33,12 +33,14 @@ impl OauthKafka {
     fn start() -> Result<Address> {
         const JAAS: &str = "org.apache.kafka.common.security.oauthbearer.OAuthBearerLoginModule required \
                             unsecuredLoginStringClaim_sub=\"admin\";";
+
         let ports @ [tls, sasl, plaintext, controller] = free_ports()?;
         let [gateway, behind_gateway] = free_ports()?;
         let listeners = |gateway: u16| {
             let ports = [("SASL_SSL", tls), ("SASL_PLAINTEXT", sasl), ("PLAINTEXT", plaintext), ("GATEWAY", gateway)];
             ports.map(|(name, port)| format!("{name}://127.0.0.1:{port}")).join(",")
         };
+
         let protocols = "CONTROLLER:PLAINTEXT,SASL_SSL:SASL_SSL,SASL_PLAINTEXT:SASL_PLAINTEXT,PLAINTEXT:PLAINTEXT,\
                          GATEWAY:SASL_PLAINTEXT";
         let extra = [
@@ -52,6 +54,7 @@ impl OauthKafka {
             ("listener.name.gateway.oauthbearer.connections.max.reauth.ms", "5000".into()),
         ];
         let extra = extra.map(|(name, value)| (name.to_owned(), value)).into();
+
         let kafka = Kafka::start_on(&KafkaOptions { sasl: true, extra, ..KafkaOptions::default() }, ports)?;
         kafka_gateway::start(gateway, behind_gateway, kafka.folder())?;
         Ok(kafka.share(&[plaintext, gateway]))

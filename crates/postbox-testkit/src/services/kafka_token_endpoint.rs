@@ -37,8 +37,14 @@ impl TokenEndpoint {
         let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0))?;
         let state = State { client_id: client_id.into(), secret: secret.into(), expires_in, issued: 0, refused: 0 };
         let endpoint = TokenEndpoint { port: listener.local_addr()?.port(), state: Arc::new(Mutex::new(state)) };
-        let (port, state) = (endpoint.port, endpoint.state.clone());
-        std::thread::spawn(move || listener.incoming().flatten().for_each(|client| drop(serve(client, port, &state))));
+
+        let port = endpoint.port;
+        let state = endpoint.state.clone();
+        std::thread::spawn(move || {
+            for client in listener.incoming().flatten() {
+                let _ = serve(client, port, &state); // a client reports its own broken connection
+            }
+        });
         Ok(endpoint)
     }
 
@@ -78,17 +84,21 @@ fn serve(mut client: TcpStream, port: u16, state: &Mutex<State>) -> io::Result<(
     let mut reader = BufReader::new(&client);
     let head: Vec<String> = reader.by_ref().lines().map_while(io::Result::ok).take_while(|l| !l.is_empty()).collect();
     let header = |name: &str| head.iter().find_map(|line| line.strip_prefix(name)?.strip_prefix(": "));
+    let content_length: u64 = header("content-length").and_then(|n| n.parse().ok()).unwrap_or(0);
     let mut form = String::new();
-    reader.take(header("content-length").and_then(|n| n.parse().ok()).unwrap_or(0)).read_to_string(&mut form)?;
+    reader.take(content_length).read_to_string(&mut form)?;
+
     let field = |name: &str| form.split('&').find_map(|field| field.strip_prefix(name)?.strip_prefix('='));
     let basic = header("authorization").and_then(|value| STANDARD.decode(value.strip_prefix("Basic ")?).ok());
     let credentials = match basic {
         Some(basic) => String::from_utf8_lossy(&basic).into_owned(),
         None => [field("client_id"), field("client_secret")].map(Option::unwrap_or_default).join(":"),
     };
-    let is_grant = head.first().is_some_and(|line| line.starts_with("POST /token "))
-        && header("content-type") == Some("application/x-www-form-urlencoded")
-        && field("grant_type") == Some("client_credentials");
+
+    let is_token_request = head.first().is_some_and(|line| line.starts_with("POST /token "));
+    let is_form = header("content-type") == Some("application/x-www-form-urlencoded");
+    let is_grant = is_token_request && is_form && field("grant_type") == Some("client_credentials");
+
     let mut state = lock(state);
     let expected = format!("{}:{}", form_encode(&state.client_id), form_encode(&state.secret));
     let (status, body) = if is_grant && credentials == expected {
@@ -100,6 +110,7 @@ fn serve(mut client: TcpStream, port: u16, state: &Mutex<State>) -> io::Result<(
         // Echoes the secret like a careless provider, so that tests can check that it stays out of errors.
         (401, json!({"error": "invalid_client", "error_description": format!("unknown credentials {credentials}")}))
     };
+
     let body = body.to_string();
     write!(client, "HTTP/1.1 {status} X\r\ncontent-length: {}\r\nconnection: close\r\n\r\n{body}", body.len())
 }

@@ -40,26 +40,26 @@ impl MariaDb {
     /// Fails if the server is not installed or does not start.
     pub fn start_with(options: &[&str]) -> Result<MariaDb> {
         let mysql = std::env::var("TEST_MYSQL").ok().map(|home| format!("{home}/bin/mysqld"));
-        let (folder, port) = (cache::server_folder()?, free_port()?);
+        let folder = cache::server_folder()?;
+        let port = free_port()?;
+        let data = format!("--datadir={}", folder.join("data").display());
         // Each server needs its own tmpdir, because a starting server deletes the temporary files that it finds there.
-        let (data, tmp) =
-            (format!("--datadir={}", folder.join("data").display()), format!("--tmpdir={}", folder.display()));
-        let (program, install, own): (_, _, &[_]) = match &mysql {
-            Some(mysqld) => (&**mysqld, (&**mysqld, "--initialize-insecure"), &["--mysqlx=OFF"]),
-            None => (
-                "mariadbd",
-                ("mariadb-install-db", "--auth-root-authentication-method=normal"),
-                &["--skip-name-resolve"],
-            ),
-        };
-        cache::run(
-            Command::new(install.0).args(["--no-defaults", "--user=root", install.1, &data, &tmp]),
-            INSTALL_HINT,
-        )?;
-        let (port_is, socket) = (format!("--port={port}"), format!("--socket={}", folder.join("s").display()));
-        let rest = ["--user=root", "--bind-address=127.0.0.1", "--server-id=1", "--log-bin=b"];
-        let command = [program, "--no-defaults", &data, &tmp, &port_is, &socket].into_iter().chain(rest);
-        let command = command.chain(own.iter().chain(options).copied()).map(ToString::to_string).collect();
+        let tmp = format!("--tmpdir={}", folder.display());
+
+        let mut install = Command::new(mysql.as_deref().unwrap_or("mariadb-install-db"));
+        let no_password =
+            if mysql.is_some() { "--initialize-insecure" } else { "--auth-root-authentication-method=normal" };
+        install.args(["--no-defaults", "--user=root", no_password, &data, &tmp]);
+        cache::run(&mut install, INSTALL_HINT)?;
+
+        let program = mysql.as_deref().unwrap_or("mariadbd");
+        let port_option = format!("--port={port}");
+        let socket = format!("--socket={}", folder.join("s").display());
+        let product_option = if mysql.is_some() { "--mysqlx=OFF" } else { "--skip-name-resolve" };
+        let rest = ["--user=root", "--bind-address=127.0.0.1", "--server-id=1", "--log-bin=b", product_option];
+        let command = [program, "--no-defaults", &data, &tmp, &port_option, &socket].into_iter().chain(rest);
+        let command = command.chain(options.iter().copied()).map(ToString::to_string).collect();
+
         let mut server = Supervisor::new(ServerSpec { name: "MariaDB".into(), command, folder, env: Vec::new() })?;
         server.start(|| run(port, "root", "SELECT 1").is_ok())?;
         Ok(MariaDb { server, port })
@@ -120,6 +120,7 @@ fn run(port: u16, user: &str, script: &str) -> Result<String> {
         .stderr(Stdio::piped())
         .spawn()
         .map_err(|error| anyhow!("cannot run mariadb: {error}; hint: {INSTALL_HINT}"))?;
+
     // The client may exit before it reads the whole script. Its stderr then has the reason.
     let _ = client.stdin.take().expect("stdin is piped").write_all(script.as_bytes());
     let output = client.wait_with_output()?;

@@ -46,6 +46,7 @@ pub fn ensure_all() -> Result<()> {
         eprintln!("services: preparing PostgreSQL {version:?} binaries and template cluster");
         version.template().with_context(|| format!("PostgreSQL {version:?}"))?;
     }
+
     pgbouncer::program().context("PgBouncer")?;
     eprintln!("services: preparing Kafka jars");
     kafka::jars().context("Kafka")?;
@@ -61,20 +62,22 @@ pub fn ensure_all() -> Result<()> {
 /// # Errors
 /// Fails if the operating system cannot bind a port.
 pub fn free_port() -> Result<u16> {
-    static KEPT: Mutex<Vec<Socket>> = Mutex::new(Vec::new());
-    let keep = || {
+    static RESERVED: Mutex<Vec<Socket>> = Mutex::new(Vec::new());
+
+    let reserve = || {
         // A socket that is bound but not listening keeps the port out of automatic allocation. A server can still bind
         // the port explicitly, because both sockets set SO_REUSEADDR.
         let socket = Socket::new(Domain::IPV4, Type::STREAM, None)?;
         socket.set_reuse_address(true)?;
         socket.bind(&SocketAddr::from((Ipv4Addr::LOCALHOST, 0)).into())?;
+
         let port = socket.local_addr()?.as_socket().map_or(0, |address| address.port());
         if cfg!(target_os = "linux") {
-            KEPT.lock().unwrap_or_else(PoisonError::into_inner).push(socket);
+            RESERVED.lock().unwrap_or_else(PoisonError::into_inner).push(socket);
         }
         std::io::Result::Ok(port)
     };
-    keep().context("no free port on 127.0.0.1")
+    reserve().context("no free port on 127.0.0.1")
 }
 
 pub(crate) fn free_ports<const N: usize>() -> Result<[u16; N]> {

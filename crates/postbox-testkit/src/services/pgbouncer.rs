@@ -70,11 +70,14 @@ impl PgBouncer {
     }
 
     fn launch(server_port: u16, mode: &str, password: Option<&str>, lines: &str) -> Result<PgBouncer> {
-        let (folder, port) = (cache::server_folder()?, free_port()?);
+        let folder = cache::server_folder()?;
+        let port = free_port()?;
+
         let settings = folder.join("pgbouncer.ini");
         let mut text = format!("[databases]\n* = host=127.0.0.1 port={server_port} user=postgres\n[pgbouncer]\n");
         write!(text, "pool_mode = {mode}\nlisten_addr = 127.0.0.1\nlisten_port = {port}\n")?;
         write!(text, "unix_socket_dir =\ndefault_pool_size = {POOL_SIZE}\n")?;
+
         let users = folder.join("users.txt");
         std::fs::write(&users, format!("\"postgres\" \"{}\"\n", password.unwrap_or_default()))?;
         let method = if password.is_some() { "scram-sha-256" } else { "any" };
@@ -82,10 +85,12 @@ impl PgBouncer {
         writeln!(text, "ignore_startup_parameters = extra_float_digits")?; // sqlx and JDBC send it
         writeln!(text, "{lines}")?;
         std::fs::write(&settings, text)?;
+
         let mut command: Vec<String> = as_ordinary_user().iter().map(ToString::to_string).collect();
         command.extend([program()?.into(), settings.display().to_string()]);
         let mut server = Supervisor::new(ServerSpec { name: "PgBouncer".into(), command, folder, env: Vec::new() })?;
         chown_to_server_user(server.folder())?;
+
         server.start(|| match password {
             Some(_) => std::net::TcpStream::connect(("127.0.0.1", port)).is_ok(),
             None => wire::postgres(port, "postgres", "SELECT 1").is_ok(),

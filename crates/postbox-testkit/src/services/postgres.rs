@@ -32,6 +32,7 @@ impl PgVersion {
         let mut words = as_ordinary_user().to_vec();
         let initdb = self.programs()?.join("initdb").display().to_string();
         words.push(&initdb);
+
         let mut command = Command::new(words[0]);
         command.args(&words[1..]).arg("-D").arg(data);
         command.args(["-U", "postgres", "-A", "trust", "--no-sync", "-E", "UTF8", "--locale", LOCALE]);
@@ -53,8 +54,9 @@ pub(super) fn as_ordinary_user() -> &'static [&'static str] {
         if !run(&["id", "-u"]).is_ok_and(|o| o.stdout == b"0\n") {
             return &[];
         }
-        let namespace = run(&[NAMESPACE, &["true"]].concat()).is_ok_and(|o| o.status.success());
-        if namespace { NAMESPACE } else { NOBODY }
+
+        let has_namespaces = run(&[NAMESPACE, &["true"]].concat()).is_ok_and(|o| o.status.success());
+        if has_namespaces { NAMESPACE } else { NOBODY }
     })
 }
 
@@ -93,13 +95,16 @@ impl Postgres {
 
     /// See [`Postgres::start`].
     pub fn start_with(version: PgVersion, options: &PgOptions) -> Result<Postgres> {
-        let (template, port) = (version.template()?, free_port()?);
+        let template = version.template()?;
+        let port = free_port()?;
         let mut server = Postgres::prepare(version, port, options)?;
+
         let mut copy = Command::new("cp");
         copy.arg("-a").arg(template.join("data")).arg(server.folder().join("data"));
         cache::run(&mut copy, "check for a full disk")?;
         chown_to_server_user(server.folder())?;
-        server.start(|| ready(port))?;
+
+        server.start(|| is_ready(port))?;
         Ok(Postgres { server, port })
     }
 
@@ -112,25 +117,18 @@ impl Postgres {
         let version = PgVersion::installed();
         let port = port.map_or_else(free_port, Ok)?;
         let mut server = Postgres::prepare(version, port, &PgOptions::default())?;
+
         let mut words = as_ordinary_user().to_vec();
         let program = version.programs()?.join("pg_basebackup").display().to_string();
         words.push(&program);
         chown_to_server_user(server.folder())?;
         let mut copy = Command::new(words[0]);
-        copy.args(&words[1..]).args([
-            "-h",
-            "127.0.0.1",
-            "-U",
-            "postgres",
-            "-R",
-            "-X",
-            "stream",
-            "--checkpoint=fast",
-            "--no-sync",
-        ]);
+        copy.args(&words[1..]).args(["-h", "127.0.0.1", "-U", "postgres"]);
+        copy.args(["-R", "-X", "stream", "--checkpoint=fast", "--no-sync"]);
         copy.args(["-p", &self.port.to_string(), "-D"]).arg(server.folder().join("data"));
         cache::run(&mut copy, "install PostgreSQL's client programs")?;
-        server.start(|| ready(port))?;
+
+        server.start(|| is_ready(port))?;
         Ok(Postgres { server, port })
     }
 
@@ -140,19 +138,23 @@ impl Postgres {
     /// # Errors
     /// As [`Postgres::start`].
     pub fn standby_from_copy(&mut self, version: PgVersion, options: &PgOptions) -> Result<Postgres> {
-        let (mut options, port) = (options.clone(), free_port()?);
+        let port = free_port()?;
+        let mut options = options.clone();
         let primary = format!("host=127.0.0.1 port={} user=postgres dbname=postgres", self.port);
         options.extra.push(("primary_conninfo".into(), primary));
         let mut server = Postgres::prepare(version, port, &options)?;
+
         let data = server.folder().join("data");
         self.server.end("INT")?;
         cache::run(Command::new("cp").arg("-a").arg(self.folder().join("data")).arg(&data), "check for a full disk")?;
         self.restart()?;
+
         std::fs::remove_dir_all(data.join("pg_replslot"))?;
         std::fs::create_dir(data.join("pg_replslot"))?;
         std::fs::write(data.join("standby.signal"), "")?;
         chown_to_server_user(server.folder())?;
-        server.start(|| ready(port))?;
+
+        server.start(|| is_ready(port))?;
         Ok(Postgres { server, port })
     }
 
@@ -185,21 +187,26 @@ impl Postgres {
     pub fn host(&self) -> &'static str {
         "127.0.0.1"
     }
+
     pub fn port(&self) -> u16 {
         self.port
     }
+
     /// The server's process id.
     pub fn pid(&self) -> u32 {
         self.server.pid()
     }
+
     /// The directory with the server's data and log. It is removed when the server is dropped.
     pub fn folder(&self) -> &Path {
         self.server.folder()
     }
+
     /// The URL of the database `postgres`, as superuser.
     pub fn admin_url(&self) -> String {
         self.url("postgres")
     }
+
     /// The URL of a database, as superuser.
     pub fn url(&self, database: &str) -> String {
         format!("postgres://postgres@127.0.0.1:{}/{database}", self.port)
@@ -221,10 +228,12 @@ impl Postgres {
     pub fn create_database_with(&self, clauses: &str) -> String {
         static NEXT: AtomicU32 = AtomicU32::new(1);
         let name = format!("test_{}", NEXT.fetch_add(1, Relaxed));
+
         // Copying the files takes a fraction of the default strategy's time. PostgreSQL 14 always copies them.
         let version = std::fs::read_to_string(self.folder().join("data/PG_VERSION")).unwrap_or_default();
-        let strategy =
-            if version.trim().parse().is_ok_and(|major: u32| major >= 15) { "STRATEGY FILE_COPY" } else { "" };
+        let has_strategies = version.trim().parse().is_ok_and(|major: u32| major >= 15);
+        let strategy = if has_strategies { "STRATEGY FILE_COPY" } else { "" };
+
         let statement = format!("CREATE DATABASE {name} {clauses} {strategy}");
         self.execute("postgres", &statement).expect("cannot create a database");
         self.url(&name)
@@ -260,11 +269,11 @@ impl Postgres {
             self.server.end("INT").context("cannot stop PostgreSQL")?;
         }
         let port = self.port;
-        self.server.start(|| ready(port))
+        self.server.start(|| is_ready(port))
     }
 }
 
-fn ready(port: u16) -> bool {
+fn is_ready(port: u16) -> bool {
     wire::postgres(port, "postgres", "SELECT 1").is_ok()
 }
 
@@ -275,6 +284,7 @@ fn command(run_as: &[&str], bin: &Path, folder: &Path, port: u16, options: &PgOp
         "-D".into(),
         folder.join("data").display().to_string(),
     ]);
+
     let mut settings = vec![
         ("listen_addresses".into(), "127.0.0.1".into()),
         ("port".into(), port.to_string()),
@@ -285,6 +295,7 @@ fn command(run_as: &[&str], bin: &Path, folder: &Path, port: u16, options: &PgOp
         ("fsync".into(), if options.fsync { "on" } else { "off" }.into()),
     ];
     settings.extend(options.extra.iter().cloned());
+
     for (name, value) in settings {
         command.extend(["-c".into(), format!("{name}={value}")]);
     }

@@ -56,13 +56,23 @@ struct State {
     listening: bool,
     stopped: bool,
     accepted: usize,
-    answered: usize,
-    asked: HashMap<u16, usize>,
+    response_bytes: usize,
+    /// The number of Kafka requests, by API key.
+    request_counts: HashMap<u16, usize>,
+    /// Both sockets of each open connection, with the connection's number.
     open: Vec<(usize, TcpStream)>,
     /// Connections numbered up to this value forward nothing, regardless of the mode.
-    hung: usize,
+    hung_up_to: usize,
     /// Whether a client has sent data since the mode was set.
     requested: bool,
+}
+
+/// What to do with a chunk that the proxy has read.
+struct Forwarding {
+    /// How many of the chunk's bytes to forward.
+    bytes: usize,
+    /// Whether to close the connection afterwards.
+    closes: bool,
 }
 
 impl TcpProxy {
@@ -82,37 +92,41 @@ impl TcpProxy {
             listening: true,
             stopped: false,
             accepted: 0,
-            answered: 0,
-            asked: HashMap::new(),
+            response_bytes: 0,
+            request_counts: HashMap::new(),
             open: Vec::new(),
-            hung: 0,
+            hung_up_to: 0,
             requested: false,
         };
         let shared = Arc::new(Shared { upstream, state: Mutex::new(state), changed: Condvar::new() });
-        let theirs = shared.clone();
-        let listener = Some(thread::spawn(move || theirs.listen(listener, port)));
+
+        let for_listener = shared.clone();
+        let listener = Some(thread::spawn(move || for_listener.listen(listener, port)));
         Ok(TcpProxy { port, shared, listener })
     }
 
     pub fn port(&self) -> u16 {
         self.port
     }
+
     /// The current mode. `CutAfter` changes to `Pass` once it has closed a connection.
     pub fn mode(&self) -> Mode {
         self.shared.lock().mode
     }
+
     /// Connections accepted so far.
     pub fn accepted(&self) -> usize {
         self.shared.lock().accepted
     }
+
     /// Bytes forwarded from the server so far.
     pub fn answered(&self) -> usize {
-        self.shared.lock().answered
+        self.shared.lock().response_bytes
     }
 
     /// For a Kafka upstream: the number of requests of this type that clients have sent, whether forwarded or not.
     pub fn asked(&self, api: Api) -> usize {
-        self.shared.lock().asked.get(&(api as u16)).copied().unwrap_or_default()
+        self.shared.lock().request_counts.get(&(api as u16)).copied().unwrap_or_default()
     }
 
     /// Changes the mode and waits until it is in effect.
@@ -125,18 +139,20 @@ impl TcpProxy {
         }
         self.shared.changed.notify_all();
         drop(state);
+
         if mode == Mode::Refuse {
             let _ = TcpStream::connect((Ipv4Addr::LOCALHOST, self.port)); // wake the listener so that it closes
         }
-        let wanted = mode != Mode::Refuse;
+
+        let should_listen = mode != Mode::Refuse;
         let state = self.shared.lock();
-        drop(self.shared.changed.wait_while(state, |s| s.listening != wanted && !s.stopped));
+        drop(self.shared.changed.wait_while(state, |s| s.listening != should_listen && !s.stopped));
     }
 
     /// Makes the current connections half-open: they stay connected but never forward data again.
     pub fn hang(&self) {
         let mut state = self.shared.lock();
-        state.hung = state.accepted;
+        state.hung_up_to = state.accepted;
     }
 
     /// Closes the current connections without changing the mode.
@@ -152,8 +168,11 @@ impl Drop for TcpProxy {
         state.cut();
         self.shared.changed.notify_all();
         drop(state);
+
         let _ = TcpStream::connect((Ipv4Addr::LOCALHOST, self.port)); // wake the listener thread so that it exits
-        let _ = self.listener.take().map(thread::JoinHandle::join); // the next proxy may bind the same port
+        if let Some(listener) = self.listener.take() {
+            let _ = listener.join(); // the next proxy may bind the same port
+        }
     }
 }
 
@@ -177,10 +196,11 @@ impl Shared {
             if state.stopped {
                 return;
             }
+
             if state.mode == Mode::Refuse {
                 drop(listener);
-                let Some(anew) = self.refuse(state, port) else { return };
-                listener = anew;
+                let Some(reopened) = self.refuse(state, port) else { return };
+                listener = reopened;
             } else if let Ok((client, _)) = client {
                 state.accepted += 1;
                 let number = state.accepted;
@@ -196,8 +216,10 @@ impl Shared {
     fn refuse(&self, mut state: MutexGuard<'_, State>, port: u16) -> Option<TcpListener> {
         state.listening = false;
         self.changed.notify_all();
+
         let waiting = self.changed.wait_while(state, |s| s.mode == Mode::Refuse && !s.stopped);
         let mut state = waiting.unwrap_or_else(PoisonError::into_inner);
+
         let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, port)).ok().filter(|_| !state.stopped);
         state.listening = true;
         state.stopped |= listener.is_none();
@@ -208,30 +230,40 @@ impl Shared {
     /// Connects a client to the upstream server. Closes the client's connection if the server is down.
     fn connect(self: Arc<Self>, client: TcpStream, number: usize) {
         let Ok(server) = TcpStream::connect((Ipv4Addr::LOCALHOST, self.upstream)) else { return };
-        let (Ok(client2), Ok(server2)) = (client.try_clone(), server.try_clone()) else { return };
-        let (Ok(client3), Ok(server3)) = (client.try_clone(), server.try_clone()) else { return };
-        let _ = (client.set_nodelay(true), server.set_nodelay(true)); // a failure only affects speed
-        self.lock().open.extend([(number, client3), (number, server3)]);
+        let Ok(to_client) = client.try_clone() else { return };
+        let Ok(from_server) = server.try_clone() else { return };
+        let Ok(client_to_close) = client.try_clone() else { return };
+        let Ok(server_to_close) = server.try_clone() else { return };
+
+        // A failure only affects speed.
+        let _ = client.set_nodelay(true);
+        let _ = server.set_nodelay(true);
+
+        self.lock().open.extend([(number, client_to_close), (number, server_to_close)]);
         let shared = self.clone();
-        thread::spawn(move || shared.pump(server2, client2, number, Side::Server));
-        self.pump(client, server, number, Side::Client);
+        thread::spawn(move || shared.forward(from_server, to_client, number, Side::Server));
+        self.forward(client, server, number, Side::Client);
     }
 
-    fn pump(&self, mut from: TcpStream, mut to: TcpStream, number: usize, side: Side) {
+    /// Forwards the data that `side` sends on connection `number`, until the connection ends.
+    fn forward(&self, mut from: TcpStream, mut to: TcpStream, number: usize, side: Side) {
         let mut buffer = vec![0; 64 << 10];
         let mut requests = Requests::default();
         loop {
             let n = from.read(&mut buffer).unwrap_or(0);
             if side == Side::Client {
-                for kind in requests.kinds(&buffer[..n]) {
-                    *self.lock().asked.entry(kind).or_default() += 1;
+                for api_key in requests.api_keys(&buffer[..n]) {
+                    *self.lock().request_counts.entry(api_key).or_default() += 1;
                 }
             }
-            let Some((n, cut)) = self.pass(n, number, side) else { break };
-            if to.write_all(&buffer[..n]).is_err() || n == 0 || cut {
+
+            let Some(Forwarding { bytes, closes }) = self.apply_mode(n, number, side) else { break };
+            let written = to.write_all(&buffer[..bytes]);
+            if written.is_err() || bytes == 0 || closes {
                 break;
             }
         }
+
         // The proxied protocols do not use half-closed connections, so close both directions.
         let mut state = self.lock();
         for (_, stream) in state.open.extract_if(.., |(of, _)| *of == number) {
@@ -239,17 +271,23 @@ impl Shared {
         }
     }
 
-    /// Applies the mode to a chunk of `n` bytes, blocking if required. Returns the number of bytes to forward and
-    /// whether to close the connection afterwards, or `None` if the proxy stopped.
-    fn pass(&self, n: usize, number: usize, side: Side) -> Option<(usize, bool)> {
+    /// Applies the mode to a chunk of `n` bytes, blocking if required. Returns `None` if the proxy stopped.
+    fn apply_mode(&self, n: usize, number: usize, side: Side) -> Option<Forwarding> {
         let state = self.lock();
-        let silent = |s: &mut State| (s.mode == Mode::Silent || number <= s.hung) && !s.stopped;
-        let mut state = self.changed.wait_while(state, silent).unwrap_or_else(PoisonError::into_inner);
+        let must_wait = |state: &mut State| {
+            let is_silent = state.mode == Mode::Silent || number <= state.hung_up_to;
+            is_silent && !state.stopped
+        };
+        let mut state = self.changed.wait_while(state, must_wait).unwrap_or_else(PoisonError::into_inner);
         if state.stopped {
             return None;
         }
-        state.answered += if side == Side::Server { n } else { 0 };
-        state.requested |= side == Side::Client && n > 0;
+
+        match side {
+            Side::Server => state.response_bytes += n,
+            Side::Client => state.requested |= n > 0,
+        }
+
         match state.mode {
             Mode::Delay(pause) => {
                 drop(state);
@@ -258,12 +296,12 @@ impl Shared {
             Mode::CutAfter { bytes, of } if of == side && n > 0 && state.requested => {
                 if n >= bytes {
                     state.mode = Mode::Pass;
-                    return Some((bytes, true));
+                    return Some(Forwarding { bytes, closes: true });
                 }
                 state.mode = Mode::CutAfter { bytes: bytes - n, of };
             }
             _ => {}
         }
-        Some((n, false))
+        Some(Forwarding { bytes: n, closes: false })
     }
 }

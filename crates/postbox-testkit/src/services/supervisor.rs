@@ -17,6 +17,12 @@ const SCRIPT: &str = include_str!("../../resources/supervise.sh");
 /// The startup timeout. RabbitMQ has needed more than 90 s on a busy machine.
 const STARTUP_TIMEOUT: Duration = Duration::from_secs(300);
 
+/// The exit status of a JVM that SIGTERM has shut down: 128 plus the signal's number.
+pub(super) const EXIT_ON_SIGTERM: i64 = 143;
+
+/// How many lines of a server's log an error includes.
+const LOG_TAIL_LINES: usize = 30;
+
 /// Describes the server process to run.
 pub(crate) struct ServerSpec {
     /// The name used in error messages, such as "PostgreSQL 15".
@@ -56,6 +62,7 @@ impl Supervisor {
             .process_group(0) // Ctrl-C must not kill the shell, which still has to clean up
             .spawn()
             .context("cannot start sh")?;
+
         let commands = process.stdin.take().expect("stdin is piped");
         let answers = BufReader::new(process.stdout.take().expect("stdout is piped"));
         let shell = Some(Shell { process, commands, answers });
@@ -92,11 +99,13 @@ impl Supervisor {
     /// Fails if the server exits or times out. The error includes the end of its log.
     pub(crate) fn start(&mut self, ready: impl Fn() -> bool) -> Result<()> {
         self.pid = self.request("start")?.try_into().context("the supervisor returned an invalid pid")?;
+
         let deadline = Instant::now() + STARTUP_TIMEOUT;
         loop {
             if ready() {
                 return Ok(());
             }
+
             let running = self.running();
             if !running || Instant::now() > deadline {
                 let what = if running { "timed out during startup" } else { "exited during startup" };
@@ -130,6 +139,7 @@ impl Supervisor {
     pub(crate) fn pid(&self) -> u32 {
         self.pid
     }
+
     pub(crate) fn folder(&self) -> &Path {
         &self.folder
     }
@@ -144,13 +154,14 @@ impl Supervisor {
         let log = std::fs::read(self.folder.join("log")).unwrap_or_default();
         let log = String::from_utf8_lossy(&log);
         let lines: Vec<&str> = log.lines().collect();
-        lines[lines.len().saturating_sub(30)..].join("\n")
+        lines[lines.len().saturating_sub(LOG_TAIL_LINES)..].join("\n")
     }
 
     fn request(&mut self, verb: &str) -> Result<i64> {
         let gone = || format!("the supervisor of {} has exited", self.name);
         let shell = self.shell.as_mut().context("a test cannot control a shared server; hint: start its own")?;
         writeln!(shell.commands, "{verb}").with_context(gone)?;
+
         let mut answer = String::new();
         shell.answers.read_line(&mut answer)?;
         answer.trim().parse().with_context(gone)

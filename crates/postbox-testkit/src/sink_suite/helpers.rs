@@ -46,8 +46,10 @@ pub(super) fn batches(limits: Limits, messages: &[Message]) -> Vec<Vec<Message>>
         let fits = batches.last().is_some_and(|batch| {
             let bytes: usize = batch.iter().map(Message::bytes).sum();
             let keeps_order = limits.keeps_key_order || batch.iter().all(|m| m.event.key() != message.event.key());
-            batch.len() < limits.batch_max && bytes + message.bytes() <= limits.bytes_max && keeps_order
+            let has_room = batch.len() < limits.batch_max && bytes + message.bytes() <= limits.bytes_max;
+            has_room && keeps_order
         });
+
         match batches.last_mut() {
             Some(batch) if fits => batch.push(message.clone()),
             _ => batches.push(vec![message.clone()]),
@@ -106,13 +108,15 @@ async fn send_once(sink: &impl Sink, messages: &[Message]) -> Outcomes {
 
 /// Asserts that no message succeeded after an earlier message of its key got `Unavailable`.
 fn assert_no_overtaking(batch: &[Message], outcomes: &Outcomes) {
-    let mut stopped = HashSet::new();
+    let mut unsent_keys = HashSet::new();
     for (message, outcome) in batch.iter().zip(outcomes) {
         match outcome {
             Ok(()) => {
-                assert!(!stopped.contains(&message.event.key()), "{:?} overtook an unsent message", message.event)
+                assert!(!unsent_keys.contains(&message.event.key()), "{:?} overtook an unsent message", message.event)
             }
-            Err(e) if e.kind == SendErrorKind::Unavailable => _ = stopped.insert(message.event.key()),
+            Err(e) if e.kind == SendErrorKind::Unavailable => {
+                unsent_keys.insert(message.event.key());
+            }
             Err(_) => {} // rejected, or the outcome is unknown
         }
     }
@@ -146,6 +150,7 @@ pub(super) fn sole_delivery<'a>(all: &'a [Received], message: &Message) -> &'a R
 pub(super) fn assert_order(all: &[Received], messages: &[Message]) {
     let mut seen = HashSet::new();
     let first: Vec<_> = all.iter().map(|r| r.event_id).filter(|id| seen.insert(*id)).collect();
+
     let keys: HashSet<_> = messages.iter().map(|m| m.event.key()).collect();
     for key in keys {
         let sent: Vec<_> = messages.iter().filter(|m| m.event.key() == key).map(|m| m.event.event_id()).collect();
@@ -153,6 +158,7 @@ pub(super) fn assert_order(all: &[Received], messages: &[Message]) {
         let position = |id: &[u8; 16]| sent.iter().position(|s| s == id);
         assert_eq!(seen, sent, "wrong order of first deliveries: {:?}", seen.iter().map(position).collect::<Vec<_>>());
     }
+
     let sent: HashSet<_> = messages.iter().map(|m| m.event.event_id()).collect();
     assert!(first.iter().all(|id| sent.contains(id)), "a message arrived that was never sent");
 }

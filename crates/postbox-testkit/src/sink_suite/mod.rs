@@ -22,6 +22,7 @@ use std::future::Future;
 /// Creates a destination for each rule.
 pub trait Harness: Sync {
     type Destination: Destination;
+
     /// Creates an empty topic, endpoint or file.
     fn destination(&self) -> impl Future<Output = Self::Destination> + Send;
 }
@@ -29,19 +30,26 @@ pub trait Harness: Sync {
 /// A topic, endpoint or file that a rule sends to and then reads as a consumer.
 pub trait Destination: Sync {
     type Sink: Sink;
+
     /// Describes the destination's capabilities, which decide what the rules expect.
     fn capabilities(&self) -> Capabilities;
+
     /// The value for the `destination` field of messages, such as the topic name.
     fn name(&self) -> String;
+
     /// Creates an independent sink for this destination, as a separate relay would.
     fn sink(&self) -> impl Future<Output = Self::Sink> + Send;
+
     /// Waits for `at_least` messages, then returns all messages received so far, in arrival order within each key. The
     /// caller applies the timeout.
     fn received(&self, at_least: usize) -> impl Future<Output = Vec<Received>> + Send;
+
     /// Starts an outage, such as a crash or refused connections. Returns once the outage is in effect.
     fn down(&self) -> impl Future<Output = ()> + Send;
+
     /// Ends the outage.
     fn up(&self) -> impl Future<Output = ()> + Send;
+
     /// Returns the problems that the sink diagnoses for destination `name` without sending a message, or `None` if the
     /// sink has no such diagnostics.
     fn diagnostics(&self, sink: &Self::Sink, name: &str) -> impl Future<Output = Option<Vec<String>>> + Send;
@@ -83,16 +91,16 @@ pub struct Received {
 macro_rules! sink_suite {
     ($harness:expr) => {
         $crate::sink_suite!(@rules $harness;
-            each_message_has_its_outcome_and_arrives_once_in_order
+            messages_arrive_once_and_in_order
             calls_keep_the_order_of_a_key
             a_full_batch_arrives
-            two_sinks_do_not_disturb_each_other
+            two_sinks_can_share_a_destination
             an_empty_batch_has_no_outcomes
             bodies_arrive_byte_for_byte
             a_tombstone_is_not_an_empty_body
-            headers_arrive_or_are_refused_with_their_message
+            headers_arrive_or_are_rejected
             long_and_odd_keys_arrive
-            too_large_a_message_is_rejected_alone
+            only_the_oversized_message_is_rejected
             a_missing_destination_fails_only_its_own_messages
             a_check_sends_no_message
             an_outage_is_never_success_and_loses_nothing

@@ -11,12 +11,14 @@ use tokio::time::timeout;
 pub async fn a_check_sends_no_message<H: Harness>(harness: &H) {
     let destination = harness.destination().await;
     let sink = destination.sink().await;
+
     for _ in 0..3 {
         timeout(wait_timeout(), sink.check())
             .await
             .expect("`check` timed out")
             .expect("`check` failed on a healthy destination");
     }
+
     if let Some(diagnostics) = destination.diagnostics(&sink, &destination.name()).await {
         assert_eq!(diagnostics, Vec::<String>::new());
     }
@@ -25,22 +27,25 @@ pub async fn a_check_sends_no_message<H: Harness>(harness: &H) {
     {
         assert!(diagnostics.iter().any(|c| c.contains(&missing)), "diagnostics must name {missing}: {diagnostics:?}");
     }
+
     let sent = messages(&destination.name(), "a1");
     send_ok(&sink, &sent).await;
     let all = received(&destination, 1).await;
     assert_eq!(all.len(), 1, "a check sent a message");
 }
 
-/// K1. During an outage, `send` and `check` time out or return `Unavailable` or `Unknown`. They never report success or
+/// During an outage, `send` and `check` time out or return `Unavailable` or `Unknown`. They never report success or
 /// blame a message. After the outage, the same sink delivers every message in per-key order.
 pub async fn an_outage_is_never_success_and_loses_nothing<H: Harness>(harness: &H) {
     let destination = harness.destination().await;
     if !destination.capabilities().outage {
         return a_check_sends_no_message(harness).await; // this destination cannot have an outage
     }
+
     let sink = destination.sink().await;
     let sent = messages(&destination.name(), "a1 b1 c1 a2 b2 a3 a4 b3");
     send_ok(&sink, &sent[..3]).await;
+
     destination.down().await;
     for _ in 0..2 {
         for batch in batches(sink.limits(), &sent[3..]) {
@@ -58,10 +63,12 @@ pub async fn an_outage_is_never_success_and_loses_nothing<H: Harness>(harness: &
             }
         }
     }
+
     if let Ok(checked) = timeout(wait_timeout(), sink.check()).await {
         let error = checked.expect_err("`check` succeeded during an outage");
         assert!(matches!(error.kind, SendErrorKind::Unavailable | SendErrorKind::Unknown), "{:?} {error}", error.kind);
     }
+
     destination.up().await;
     send_until_done(&sink, &sent[3..]).await;
     assert_order(&received_each(&destination, &sent).await, &sent);
@@ -76,6 +83,7 @@ pub async fn an_outage_is_never_success_and_loses_nothing<H: Harness>(harness: &
 pub async fn a_dropped_send_acknowledges_nothing<H: Harness>(harness: &H) {
     let destination = harness.destination().await;
     let sink = destination.sink().await;
+
     let mut sent = Vec::new();
     for round in 0..12 {
         let names: Vec<_> = (1..=5).flat_map(|i| ["a", "b"].map(|key| format!("{key}{round}_{i}"))).collect();
@@ -86,5 +94,6 @@ pub async fn a_dropped_send_acknowledges_nothing<H: Harness>(harness: &H) {
         }
         sent.extend(round_messages);
     }
+
     assert_order(&received_each(&destination, &sent).await, &sent);
 }

@@ -14,11 +14,12 @@ const BACKOFF: Duration = Duration::from_millis(700);
 const DELAY: Duration = Duration::from_secs(4);
 
 /// A retry is claimed only after its backoff, and keeps its event id, attempt count and time spent failing.
-pub async fn a_retry_comes_back_with_its_attempts_and_not_before_its_time<H: Harness>(harness: &H) {
+pub async fn a_retry_keeps_its_backoff_and_attempts<H: Harness>(harness: &H) {
     let outbox = harness.outbox().await;
     write(&outbox, "a1 b1").await;
     let source = open(&outbox, ONE).await;
     let taken = take(&source, 2).await;
+
     let start = Instant::now();
     let first = [verdict(find(&taken, "a1"), retry(BACKOFF, 3)), verdict(find(&taken, "b1"), Verdict::Published)];
     settle(&source, &first).await;
@@ -26,6 +27,7 @@ pub async fn a_retry_comes_back_with_its_attempts_and_not_before_its_time<H: Har
     assert!(start.elapsed() >= BACKOFF, "due after {BACKOFF:?}, but claimed after {:?}", start.elapsed());
     assert_eq!((name(&retried[0]), retried[0].attempts, retried[0].replay), ("a1".into(), 3, false));
     assert_eq!(retried[0].failing, BACKOFF, "the backoff must count as time spent failing");
+
     let outage = [verdict(&retried[0], retry(Duration::from_millis(50), 3))];
     settle(&source, &outage).await;
     let retried = take(&source, 1).await;
@@ -35,30 +37,32 @@ pub async fn a_retry_comes_back_with_its_attempts_and_not_before_its_time<H: Har
         "a backoff without a new attempt must not count"
     );
     assert_eq!(retried[0].event.event_id(), find(&taken, "a1").event.event_id(), "the event id must not change");
+
     publish(&source, &retried).await;
     assert_remaining(&outbox, &source, &[]).await;
 }
 
-/// Settles a claim as a relay would if the sink failed some events. `fails` maps event names to their remaining
-/// failures. Published names are appended to `done`.
+/// Settles a claim as a relay would if the sink failed some events. `failures_left` maps event names to their remaining
+/// failures. Published names are appended to `published`.
 async fn settle_failing(
     source: &impl Source,
     taken: &[Claimed],
-    fails: &mut HashMap<&str, u32>,
-    done: &mut Vec<String>,
+    failures_left: &mut HashMap<&str, u32>,
+    published: &mut Vec<String>,
 ) {
     let mut failed_keys: Vec<u64> = Vec::new(); // keys with a failure in this claim
     let mut settled: Vec<Settlement> = Vec::new();
     for claimed in taken {
-        let (key, name) = (claimed.event.key(), name(claimed));
+        let key = claimed.event.key();
+        let name = name(claimed);
         let outcome = if failed_keys.contains(&key) {
             Verdict::Release
-        } else if let Some(left) = fails.get_mut(name.as_str()).filter(|left| **left > 0) {
+        } else if let Some(left) = failures_left.get_mut(name.as_str()).filter(|left| **left > 0) {
             *left -= 1;
             failed_keys.push(key);
             retry(Duration::from_millis(150), claimed.attempts + 1)
         } else {
-            done.push(name);
+            published.push(name);
             Verdict::Published
         };
         settled.push(verdict(claimed, outcome));
@@ -66,29 +70,31 @@ async fn settle_failing(
     settle(source, &settled).await;
 }
 
-/// O1, O2. Later events of a key wait for a failed event, whether they were already claimed or are written afterwards.
+/// Later events of a key wait for a failed event, whether they were already claimed or are written afterwards.
 /// The order survives repeated failures, and other keys do not wait.
 pub async fn events_behind_a_retry_wait_for_it<H: Harness>(harness: &H) {
     let outbox = harness.outbox().await;
     write(&outbox, "a1 b1 a2 b2 a3").await;
     let source = open(&outbox, ONE).await;
-    let mut fails = HashMap::from([("a1", 3), ("a3", 2), ("b2", 1), ("a6", 1)]);
-    let mut done = Vec::new();
+
+    let mut failures_left = HashMap::from([("a1", 3), ("a3", 2), ("b2", 1), ("a6", 1)]);
+    let mut published = Vec::new();
     for later in ["a4 b3", "c1", "a5 a6", "b4 c2", "a7"] {
         let taken = claim(&source).await;
-        settle_failing(&source, &taken, &mut fails, &mut done).await;
+        settle_failing(&source, &taken, &mut failures_left, &mut published).await;
         write(&outbox, later).await;
     }
-    while done.len() < 13 {
+    while published.len() < 13 {
         let taken = claim(&source).await;
-        settle_failing(&source, &taken, &mut fails, &mut done).await;
+        settle_failing(&source, &taken, &mut failures_left, &mut published).await;
     }
-    assert_eq!(of_key(&done, "a"), sequence("a", 7));
-    assert_eq!(of_key(&done, "b"), sequence("b", 4));
-    assert_eq!(of_key(&done, "c"), sequence("c", 2));
-    let position = |wanted: &str| done.iter().position(|n| n == wanted).expect("the event was not published");
-    assert!(position("b1") < position("a1"), "a failing key delayed another key: {done:?}");
-    assert!(fails.values().all(|left| *left == 0));
+
+    assert_eq!(of_key(&published, "a"), sequence("a", 7));
+    assert_eq!(of_key(&published, "b"), sequence("b", 4));
+    assert_eq!(of_key(&published, "c"), sequence("c", 2));
+    let position = |wanted: &str| published.iter().position(|n| n == wanted).expect("the event was not published");
+    assert!(position("b1") < position("a1"), "a failing key delayed another key: {published:?}");
+    assert!(failures_left.values().all(|left| *left == 0));
     assert_remaining(&outbox, &source, &[]).await;
 }
 
@@ -98,6 +104,7 @@ pub async fn a_retry_survives_a_restart<H: Harness>(harness: &H) {
     write(&outbox, "a1 a2 b1").await;
     let source = open(&outbox, ONE).await;
     let taken = take(&source, 3).await;
+
     let start = Instant::now();
     let failed = [
         verdict(find(&taken, "a1"), retry(BACKOFF, 2)),
@@ -105,20 +112,23 @@ pub async fn a_retry_survives_a_restart<H: Harness>(harness: &H) {
         verdict(find(&taken, "b1"), Verdict::Published),
     ];
     settle(&source, &failed).await;
+
     source.release().await.expect("`release` failed");
     drop(source);
     write(&outbox, "a3").await;
     let source = open(&outbox, TWO).await;
+
     let taken = claim(&source).await;
     assert!(start.elapsed() >= BACKOFF, "due after {BACKOFF:?}, but claimed after {:?}", start.elapsed());
     assert_eq!((name(&taken[0]), taken[0].attempts, taken[0].failing), ("a1".into(), 2, BACKOFF));
+
     publish(&source, &taken).await;
     let mut seen = names(&taken);
     seen.extend(names(&publish_next(&source, 3 - seen.len()).await));
     assert_eq!(seen, sequence("a", 3));
 }
 
-/// O2. After a restart, a retry still blocks its key, even if an older delayed event has become due and queued behind
+/// After a restart, a retry still blocks its key, even if an older delayed event has become due and queued behind
 /// it.
 pub async fn a_retry_blocks_its_key_after_a_restart<H: Harness>(harness: &H) {
     let outbox = harness.outbox().await;
@@ -126,30 +136,35 @@ pub async fn a_retry_blocks_its_key_after_a_restart<H: Harness>(harness: &H) {
     outbox.write(&[Draft { delay: Some(DELAY), ..draft("a1") }, draft("a2")], End::Commit).await;
     let taken = take(&source, 1).await;
     settle(&source, &[verdict(find(&taken, "a2"), retry(LEASE, 1))]).await;
+
     // a1 becomes due during this claim and queues behind a2.
-    let nothing = tokio::time::timeout(DELAY + BACKOFF, source.claim(LIMIT)).await;
+    let nothing = timeout(DELAY + BACKOFF, source.claim(LIMIT)).await;
     assert!(nothing.is_err(), "a1 overtook a2: {nothing:?}");
+
     source.release().await.expect("`release` failed");
     drop(source);
     let source = open(&outbox, TWO).await;
+
     write(&outbox, "a3 b1").await;
     assert_eq!(names(&take(&source, 1).await), ["b1"]);
-    let nothing = tokio::time::timeout(BACKOFF, source.claim(LIMIT)).await;
+    let nothing = timeout(BACKOFF, source.claim(LIMIT)).await;
     assert!(nothing.is_err(), "the retry of a2 must block its key: {nothing:?}");
 }
 
-/// O3. With the `skip` policy, a key continues past a dead event. The dead event is not claimed again.
+/// With the `skip` policy, a key continues past a dead event. The dead event is not claimed again.
 pub async fn a_dead_event_frees_its_key_under_skip<H: Harness>(harness: &H) {
     let outbox = harness.outbox().await;
     write(&outbox, "a1 a2 b1").await;
     let source = open(&outbox, ONE).await;
     let taken = take(&source, 3).await;
+
     let verdicts = [
         verdict(find(&taken, "a1"), dead(12)),
         verdict(find(&taken, "a2"), Verdict::Release),
         verdict(find(&taken, "b1"), retry(Duration::ZERO, 1)),
     ];
     settle(&source, &verdicts).await;
+
     write(&outbox, "a3").await;
     let mut seen = Vec::new();
     while seen.len() < 2 {
@@ -161,30 +176,35 @@ pub async fn a_dead_event_frees_its_key_under_skip<H: Harness>(harness: &H) {
         seen.extend(names(&rest));
     }
     assert_eq!(seen, ["a2", "a3"]);
+
     write(&outbox, "b2").await;
     assert_remaining(&outbox, &source, &["b2"]).await;
+
     source.release().await.expect("`release` failed");
     let source = open(&outbox, TWO).await;
     assert_remaining(&outbox, &source, &[]).await;
 }
 
-/// O3. With the `block` policy, a dead event blocks its key, even after a restart. Other keys continue.
-pub async fn a_dead_event_holds_its_key_under_block<H: Harness>(harness: &H) {
+/// With the `block` policy, a dead event blocks its key, even after a restart. Other keys continue.
+pub async fn a_dead_event_blocks_its_key_under_block<H: Harness>(harness: &H) {
     let outbox = harness.outbox().await;
     write(&outbox, "a1 a2 b1").await;
     let source = open(&outbox, Setup { policy: DeadPolicy::Block, ..ONE }).await;
     let taken = take(&source, 3).await;
+
     let verdicts = [
         verdict(find(&taken, "a1"), dead(1)),
         verdict(find(&taken, "a2"), Verdict::Release),
         verdict(find(&taken, "b1"), retry(Duration::ZERO, 1)),
     ];
     settle(&source, &verdicts).await;
+
     write(&outbox, "a3 c1").await;
     let mut seen = names(&publish_next(&source, 2).await);
     seen.sort();
     assert_eq!(seen, ["b1", "c1"]);
     assert_remaining(&outbox, &source, &[]).await;
+
     source.release().await.expect("`release` failed");
     let source = open(&outbox, Setup { policy: DeadPolicy::Block, ..TWO }).await;
     write(&outbox, "a4").await;
@@ -195,23 +215,28 @@ pub async fn a_dead_event_holds_its_key_under_block<H: Harness>(harness: &H) {
 /// key nor the cursor.
 pub async fn a_delayed_event_does_not_block_its_key<H: Harness>(harness: &H) {
     let outbox = harness.outbox().await;
-    let (source, start) = (open(&outbox, ONE).await, Instant::now());
+    let source = open(&outbox, ONE).await;
+    let start = Instant::now();
     let drafts = [Draft { delay: Some(DELAY), ..draft("a1") }, draft("a2"), draft("b1"), draft("a3")];
     outbox.write(&drafts, End::Commit).await;
     outbox.write(&[Draft { delay: Some(DELAY), ..draft("d1") }], End::Commit).await;
+
     let taken = take(&source, 3).await;
     assert_eq!(of_key(&names(&taken), "a"), ["a2", "a3"]);
     assert_eq!(of_key(&names(&taken), "b"), ["b1"]);
     publish(&source, &taken).await;
+
     source.release().await.expect("`release` failed");
     drop(source);
     let source = open(&outbox, TWO).await;
+
     let mut taken = claim(&source).await;
     assert!(start.elapsed() >= DELAY, "due after {DELAY:?}, but claimed after {:?}", start.elapsed());
     while taken.len() < 2 {
         taken.extend(claim(&source).await);
     }
     publish(&source, &taken).await;
+
     let mut seen = names(&taken);
     seen.sort();
     assert_eq!(seen, ["a1", "d1"]);
@@ -223,34 +248,43 @@ pub async fn a_delayed_event_does_not_block_its_key<H: Harness>(harness: &H) {
 /// write order.
 pub async fn overdue_events_are_claimed_in_due_time_order<H: Harness>(harness: &H) {
     let outbox = harness.outbox().await;
-    let (source, second) = (open(&outbox, ONE).await, Duration::from_secs(1));
+    let source = open(&outbox, ONE).await;
+    let second = Duration::from_secs(1);
+
     // Each delay counts from its own write, so the gaps must exceed the time that the writes take on a busy machine.
-    let late = |name, seconds: u32| Draft { delay: Some(DELAY + second * seconds), ..draft(name) };
+    let delayed = |name, seconds: u32| Draft { delay: Some(DELAY + second * seconds), ..draft(name) };
     // Only an event that is read before it is due counts as delayed. A source may read a transaction in several pages, so
     // b1 comes last: its claim proves that all others were read.
-    outbox.write(&[late("a1", 6), late("a2", 0), late("a3", 3), late("a4", 0), draft("b1")], End::Commit).await;
+    outbox
+        .write(&[delayed("a1", 6), delayed("a2", 0), delayed("a3", 3), delayed("a4", 0), draft("b1")], End::Commit)
+        .await;
     let written = Instant::now();
+
     publish_next(&source, 1).await;
     source.release().await.expect("`release` failed");
     tokio::time::sleep((DELAY + second * 7).saturating_sub(written.elapsed())).await; // the schedule
+
     let source = open(&outbox, TWO).await;
     assert_eq!(names(&publish_next(&source, 4).await), ["a2", "a4", "a3", "a1"]);
     assert_remaining(&outbox, &source, &[]).await;
 }
 
-/// O9. Thousands of events queued behind a retry neither fill the claims nor starve other keys. Once the retry is due,
+/// Thousands of events queued behind a retry neither fill the claims nor starve other keys. Once the retry is due,
 /// they are all claimed in order.
 pub async fn a_blocked_key_with_a_backlog_does_not_starve_other_keys<H: Harness>(harness: &H) {
     const MANY: usize = 3000;
+
     let outbox = harness.outbox().await;
     write(&outbox, "a1").await;
     let source = open(&outbox, ONE).await;
     let taken = take(&source, 1).await;
+
     for chunk in (2..=MANY).collect::<Vec<_>>().chunks(500) {
         let names: Vec<String> = chunk.iter().map(|i| format!("a{i}")).collect();
         write(&outbox, &names.join(" ")).await;
         write(&outbox, &format!("b{}", chunk[0])).await;
     }
+
     // Start the backoff after the writes, so that slow writes cannot use it up.
     settle(&source, &[verdict(&taken[0], retry(Duration::from_secs(8), 1))]).await;
     let mut seen = Vec::new();
@@ -263,6 +297,7 @@ pub async fn a_blocked_key_with_a_backlog_does_not_starve_other_keys<H: Harness>
     if !seen.contains(&last) {
         seen.extend(publish_until(&source, &last).await);
     }
+
     assert_eq!(of_key(&seen, "a"), sequence("a", MANY));
     assert!(seen[0].starts_with('b'), "the unblocked key must be claimed first, got {}", seen[0]);
     assert_remaining(&outbox, &source, &[]).await;
@@ -271,25 +306,28 @@ pub async fn a_blocked_key_with_a_backlog_does_not_starve_other_keys<H: Harness>
 /// A claim of held events exceeds `bytes_max` by at most one event. Later claims return the rest in order.
 pub async fn held_events_are_claimed_in_order_within_the_byte_limit<H: Harness>(harness: &H) {
     const MANY: usize = 90;
+
     let outbox = harness.outbox().await;
     write(&outbox, "a1").await;
     let source = open(&outbox, ONE).await;
-    settle(&source, &[verdict(&take(&source, 1).await[0], retry(BACKOFF, 1))]).await;
+    let first = take(&source, 1).await;
+    settle(&source, &[verdict(&first[0], retry(BACKOFF, 1))]).await;
+
     let sizes = [10, 200_000, 20, 90_000];
     let large = |n: usize| Draft { payload: Payload::Binary(vec![n as u8; sizes[n % 4]]), ..draft("a0") };
     outbox.write(&(2..=MANY).map(large).collect::<Vec<_>>(), End::Commit).await;
-    let (limit, mut seen) = (ClaimLimit { bytes_max: 100_000, ..LIMIT }, Vec::new());
+
+    let limit = ClaimLimit { bytes_max: 100_000, ..LIMIT };
+    let largest_event_bytes = 201_000; // the largest payload, and room for the other fields
+    let mut seen = Vec::new();
     while seen.len() < MANY {
-        let taken = timeout(wait_timeout(), source.claim(limit))
-            .await
-            .expect("`claim` timed out")
-            .expect("`claim` failed")
-            .events;
+        let taken = claim_within(&source, limit).await;
         let bytes: usize = taken.iter().map(|c| c.event.bytes()).sum();
-        assert!(bytes < 100_000 + 201_000, "{bytes} bytes in one claim");
+        assert!(bytes < limit.bytes_max + largest_event_bytes, "{bytes} bytes in one claim");
         publish(&source, &taken).await;
         seen.extend(taken.iter().map(|c| c.event.payload().map(|p| p[0])));
     }
+
     let wanted = (1..=MANY).map(|n| Some(if n == 1 { b'1' } else { n as u8 }));
     assert!(seen.iter().copied().eq(wanted), "{seen:?}");
     assert_remaining(&outbox, &source, &[]).await;

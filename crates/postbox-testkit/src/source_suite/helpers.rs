@@ -57,6 +57,12 @@ pub(super) async fn open<O: Outbox>(outbox: &O, setup: Setup) -> O::Source {
     source
 }
 
+/// Acquires the lease, and returns the duration that the source granted.
+pub(super) async fn acquire(source: &impl Source) -> Duration {
+    let acquired = timeout(wait_timeout(), source.acquire()).await.expect("timed out acquiring the lease");
+    acquired.expect("`acquire` failed")
+}
+
 pub(super) async fn write<O: Outbox>(outbox: &O, names: &str) {
     outbox.write(&drafts(names), End::Commit).await;
 }
@@ -68,6 +74,12 @@ pub(super) async fn claim(source: &impl Source) -> Vec<Claimed> {
         .expect("`claim` failed");
     assert!(!events.is_empty(), "a claim must not be empty");
     events
+}
+
+/// Claims once, within the given limit.
+pub(super) async fn claim_within(source: &impl Source, limit: ClaimLimit) -> Vec<Claimed> {
+    let claimed = timeout(wait_timeout(), source.claim(limit)).await.expect("`claim` timed out");
+    claimed.expect("`claim` failed").events
 }
 
 /// Claims exactly `n` events without settling them.
@@ -143,6 +155,7 @@ pub(super) async fn assert_remaining<O: Outbox>(outbox: &O, source: &O::Source, 
         publish(source, &taken).await;
         seen.extend(names(&taken));
     }
+
     seen.sort();
     let mut wanted: Vec<String> = left.iter().map(ToString::to_string).collect();
     wanted.push("z1".into());

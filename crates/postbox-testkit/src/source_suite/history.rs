@@ -66,6 +66,7 @@ impl ReferenceStateMachine for Steps {
 pub async fn any_history_keeps_the_order_and_loses_nothing<H: Harness>(harness: &H) {
     let config = Config { cases: HISTORIES, max_shrink_iters: 200, failure_persistence: None, ..Config::default() };
     let histories = Steps::sequential_strategy(1..25);
+
     let result = block_in_place(|| {
         TestRunner::new(config).run(&histories, |((), steps, _)| {
             Handle::current().block_on(run(harness, &steps));
@@ -83,40 +84,28 @@ struct Model(BTreeMap<String, Vec<bool>>);
 
 impl Model {
     fn has_pending(&self) -> bool {
-        self.0.values().flatten().any(|decided| !decided)
+        self.0.values().flatten().any(|finished| !finished)
     }
 
-    fn decide(&mut self, claimed: &Claimed) {
+    fn finish(&mut self, claimed: &Claimed) {
         let name = name(claimed);
         let events = self.0.get_mut(&name[..1]).unwrap_or_else(|| panic!("{name} was never committed"));
         let number: usize = name[1..].parse().expect("a number");
+
         assert!(number <= events.len(), "{name} was never committed");
-        assert!(events[..number - 1].iter().all(|decided| *decided), "{name} overtook an earlier event: {events:?}");
+        assert!(events[..number - 1].iter().all(|finished| *finished), "{name} overtook an earlier event: {events:?}");
         events[number - 1] = true;
     }
 }
 
 async fn run<H: Harness>(harness: &H, steps: &[Step]) {
     let outbox = harness.outbox().await;
-    let (mut source, mut model) = (open(&outbox, ONE).await, Model::default());
+    let mut source = open(&outbox, ONE).await;
+    let mut model = Model::default();
+
     for step in steps {
         match step {
-            Step::Write(keys, end) => {
-                let mut written: BTreeMap<&str, usize> = BTreeMap::new();
-                let names = keys.iter().map(|key| {
-                    let (key, so_far) = (KEYS[*key], written.entry(KEYS[*key]).or_default());
-                    *so_far += 1;
-                    format!("{key}{}", model.0.get(key).map_or(0, Vec::len) + *so_far)
-                });
-                let names: Vec<String> = names.collect();
-                outbox.write(&drafts(&names.join(" ")), *end).await;
-                if *end == End::Commit {
-                    written.into_iter().for_each(|(key, n)| {
-                        let events = model.0.entry(key.into()).or_default();
-                        events.resize(events.len() + n, false);
-                    });
-                }
-            }
+            Step::Write(keys, end) => write_step(&outbox, keys, *end, &mut model).await,
             Step::ClaimAndSettle { .. } if !model.has_pending() => {}
             Step::ClaimAndSettle { twice, published, then } => {
                 let mut in_flight = claim(&source).await;
@@ -125,16 +114,36 @@ async fn run<H: Harness>(harness: &H, steps: &[Step]) {
                 }
                 settle(&source, &verdicts_for(&in_flight, published, *then, &mut model)).await;
             }
-            Step::Acquire { clean: false } => _ = source.acquire().await.expect("the owner cannot reacquire its lease"),
+            Step::Acquire { clean: false } => {
+                source.acquire().await.expect("the owner cannot reacquire its lease");
+            }
             Step::Acquire { clean: true } => {
                 source.release().await.expect("`release` failed");
                 source = open(&outbox, TWO).await;
             }
         }
     }
+
     while model.has_pending() {
         let in_flight = claim(&source).await;
         settle(&source, &verdicts_for(&in_flight, &[usize::MAX; 3], NextVerdict::Release, &mut model)).await;
+    }
+}
+
+/// Writes the next event of each key in one transaction. If the transaction commits, the model gets the events too.
+async fn write_step(outbox: &impl Outbox, keys: &[usize], end: End, model: &mut Model) {
+    let mut after_commit = model.0.clone();
+    let mut names: Vec<String> = Vec::new();
+    for &index in keys {
+        let key = KEYS[index];
+        let events = after_commit.entry(key.to_owned()).or_default();
+        events.push(false);
+        names.push(format!("{key}{}", events.len()));
+    }
+
+    outbox.write(&drafts(&names.join(" ")), end).await;
+    if end == End::Commit {
+        model.0 = after_commit;
     }
 }
 
@@ -158,8 +167,9 @@ fn verdicts_for(
                 NextVerdict::Dead => dead(attempts),
                 NextVerdict::Release => Verdict::Release,
             };
+
             if matches!(outcome, Verdict::Published | Verdict::Dead { .. }) {
-                model.decide(claimed);
+                model.finish(claimed);
             }
             settled.push(verdict(claimed, outcome));
         }

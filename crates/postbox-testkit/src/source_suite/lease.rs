@@ -9,18 +9,16 @@ use tokio::time::timeout;
 
 /// A standby cannot acquire the lease while the owner renews it. After a clean stop, the next relay acquires the
 /// lease without waiting for it to expire.
-pub async fn a_lease_keeps_others_out_and_is_handed_over_at_once<H: Harness>(harness: &H) {
+pub async fn a_lease_is_exclusive_until_released<H: Harness>(harness: &H) {
     let outbox = harness.outbox().await;
     write(&outbox, "a1 a2").await;
     let first = outbox.source(Setup { lease: LEASE_SHORT, ..ONE }).await;
-    let granted = timeout(wait_timeout(), first.acquire())
-        .await
-        .expect("timed out acquiring the lease")
-        .expect("`acquire` failed");
+    let granted = acquire(&first).await;
     assert!(
         granted <= LEASE_SHORT && granted > Duration::ZERO,
         "`acquire` granted {granted:?} for a lease of {LEASE_SHORT:?}"
     );
+
     let second = outbox.source(TWO).await;
     {
         let standby = second.acquire();
@@ -40,6 +38,7 @@ pub async fn a_lease_keeps_others_out_and_is_handed_over_at_once<H: Harness>(har
     timeout(wait_timeout(), second.acquire()).await.expect("the takeover timed out").expect("the takeover failed");
     timeout(wait_timeout(), second.release()).await.expect("`release` timed out").expect("`release` failed");
     second.release().await.expect("`release` must be idempotent");
+
     let start = Instant::now();
     let third = open(&outbox, Setup { relay: "three", ..ONE }).await;
     assert!(start.elapsed() < LEASE / 4, "handing over a released lease of {LEASE:?} took {:?}", start.elapsed());
@@ -48,28 +47,27 @@ pub async fn a_lease_keeps_others_out_and_is_handed_over_at_once<H: Harness>(har
     assert_remaining(&outbox, &third, &[]).await;
 }
 
-/// L1. Another relay takes over from a crashed relay, but only after the duration that `acquire` returned has
+/// Another relay takes over from a crashed relay, but only after the duration that `acquire` returned has
 /// passed.
-pub async fn a_lease_that_runs_out_is_taken_over<H: Harness>(harness: &H) {
+pub async fn an_expired_lease_is_taken_over<H: Harness>(harness: &H) {
     let outbox = harness.outbox().await;
     write(&outbox, "a1 a2 b1").await;
     let first = outbox.source(Setup { lease: LEASE_SHORT, ..ONE }).await;
-    let granted = timeout(wait_timeout(), first.acquire())
-        .await
-        .expect("timed out acquiring the lease")
-        .expect("`acquire` failed");
+    let granted = acquire(&first).await;
     let lost_at = Instant::now() + granted; // slightly late, which makes the rule stricter by microseconds
     let taken = take(&first, 3).await;
     assert_eq!(taken.len(), 3);
+
     drop(first);
     let second = open(&outbox, TWO).await;
     let slack = Duration::from_millis(5); // covers the time between `acquire` returning and reading the clock
     assert!(Instant::now() + slack >= lost_at, "the second relay took over before the lease expired");
+
     let seen = names(&take(&second, 3).await);
     assert_eq!((of_key(&seen, "a"), of_key(&seen, "b")), (sequence("a", 2), sequence("b", 1)));
 }
 
-/// L2. A relay that lost its lease without noticing is fenced: `settle` and `renew` return `LeaseLost` and change
+/// A relay that lost its lease without noticing is fenced: `settle` and `renew` return `LeaseLost` and change
 /// nothing.
 pub async fn a_lost_lease_settles_nothing<H: Harness>(harness: &H) {
     let outbox = harness.outbox().await;
@@ -77,6 +75,7 @@ pub async fn a_lost_lease_settles_nothing<H: Harness>(harness: &H) {
     let first = open(&outbox, Setup { lease: LEASE_SHORT, ..ONE }).await;
     let taken = take(&first, 4).await;
     let second = open(&outbox, TWO).await; // waits for the first lease to expire
+
     let late = [
         verdict(find(&taken, "a1"), Verdict::Published),
         verdict(find(&taken, "a2"), dead(7)),
@@ -85,13 +84,16 @@ pub async fn a_lost_lease_settles_nothing<H: Harness>(harness: &H) {
     ];
     let refused = try_settle(&first, &late).await.expect_err("`settle` must fail without the lease");
     assert_eq!(refused.kind, SourceErrorKind::LeaseLost, "{refused}");
+
     let taken = take(&second, 4).await;
     assert!(taken.iter().all(|c| c.attempts == 0));
     assert_eq!(of_key(&names(&taken), "a"), sequence("a", 2));
+
     try_settle(&first, &late).await.expect_err("a repeated `settle` must also fail");
     let renewed = first.renew().await.expect_err("`renew` must fail without the lease");
     assert_eq!(renewed.kind, SourceErrorKind::LeaseLost, "{renewed}");
     publish(&second, &taken).await;
+
     // A release by the previous owner must not affect the current owner.
     first.release().await.expect("`release` must succeed without the lease");
     second.renew().await.expect("the previous owner's release ended the current lease");
@@ -106,14 +108,17 @@ pub async fn a_stop_while_acquiring_persists_no_stale_state<H: Harness>(harness:
     let first = open(&outbox, Setup { lease: LEASE_SHORT, ..ONE }).await;
     let taken = take(&first, 4).await;
     settle(&first, &[verdict(find(&taken, "a1"), Verdict::Published), verdict(find(&taken, "b1"), dead(1))]).await;
+
     let second = open(&outbox, TWO).await; // waits for the first lease to expire
     write(&outbox, "a3").await;
     publish_until(&second, "a3").await;
     second.release().await.expect("`release` failed");
+
     for step in 0..24 {
         let _ = cancel_midway(first.acquire(), step, Duration::from_micros(100)).await;
         timeout(wait_timeout(), first.release()).await.expect("`release` timed out").expect("`release` failed");
     }
+
     drop(first);
     let third = open(&outbox, Setup { relay: "three", ..ONE }).await;
     assert_remaining(&outbox, &third, &[]).await;
@@ -130,10 +135,12 @@ pub async fn a_repeated_settle_changes_nothing<H: Harness>(harness: &H) {
         verdict(find(&taken, "b1"), retry(Duration::ZERO, 1)),
         verdict(find(&taken, "c1"), dead(1)),
     ];
+
     settle(&source, &verdicts).await;
     settle(&source, &verdicts).await;
     let again = take(&source, 1).await;
     assert_eq!((name(&again[0]), again[0].attempts), ("b1".into(), 1));
+
     settle(&source, &verdicts).await; // uses b1's old ticket while b1 is in flight under a new ticket
     publish(&source, &again).await;
     publish(&source, &again).await;

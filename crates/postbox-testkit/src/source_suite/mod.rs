@@ -28,6 +28,7 @@ use std::time::Duration;
 /// Creates an outbox for each rule.
 pub trait Harness: Sync {
     type Outbox: Outbox;
+
     /// Creates an empty outbox.
     fn outbox(&self) -> impl Future<Output = Self::Outbox> + Send;
 }
@@ -35,11 +36,14 @@ pub trait Harness: Sync {
 /// An outbox that a rule writes to as an application and reads through the source under test.
 pub trait Outbox: Sync {
     type Source: Source;
+
     /// The largest payload that the rules write. Lower it only if the database cannot store that much.
     const PAYLOAD_BYTES_MAX: usize = 1 << 20;
+
     /// Creates a source with its own connections, as a separate relay would. Dropping the source simulates a crash, so
     /// the drop must not release the lease.
     fn source(&self, setup: Setup) -> impl Future<Output = Self::Source> + Send;
+
     /// Writes events, in this order, in one transaction that commits or rolls back.
     fn write(&self, drafts: &[Draft], end: End) -> impl Future<Output = ()> + Send;
 }
@@ -123,32 +127,32 @@ impl Default for Draft {
 macro_rules! source_suite {
     ($harness:expr) => {
         $crate::source_suite!(@rules $harness;
-            committed_events_come_in_order_and_rolled_back_ones_never
-            a_claim_is_a_prefix_of_each_key_within_its_limits
+            claims_return_only_committed_events_in_order
+            claims_respect_key_order_and_limits
             a_waiting_claim_wakes_for_a_new_event
             a_dropped_claim_loses_nothing
             a_release_costs_no_attempt
             a_crash_loses_nothing
             a_clean_stop_repeats_nothing
             streams_are_independent
-            a_lease_keeps_others_out_and_is_handed_over_at_once
-            a_lease_that_runs_out_is_taken_over
+            a_lease_is_exclusive_until_released
+            an_expired_lease_is_taken_over
             a_lost_lease_settles_nothing
             a_stop_while_acquiring_persists_no_stale_state
             a_repeated_settle_changes_nothing
-            a_retry_comes_back_with_its_attempts_and_not_before_its_time
+            a_retry_keeps_its_backoff_and_attempts
             events_behind_a_retry_wait_for_it
             a_retry_survives_a_restart
             a_retry_blocks_its_key_after_a_restart
             a_dead_event_frees_its_key_under_skip
-            a_dead_event_holds_its_key_under_block
+            a_dead_event_blocks_its_key_under_block
             a_delayed_event_does_not_block_its_key
             overdue_events_are_claimed_in_due_time_order
             a_blocked_key_with_a_backlog_does_not_starve_other_keys
             held_events_are_claimed_in_order_within_the_byte_limit
-            payload_bytes_in_are_bytes_out
+            payloads_arrive_unchanged
             all_fields_arrive_as_written
-            long_names_arrive_whole
+            long_names_are_not_truncated
             any_history_keeps_the_order_and_loses_nothing
         );
     };

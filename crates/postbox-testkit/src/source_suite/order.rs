@@ -6,19 +6,20 @@ use super::{End, Harness, Outbox, Setup};
 use crate::cancel_midway;
 use postbox_engine::{ClaimLimit, Claimed, Source, Verdict};
 use std::time::Duration;
-use tokio::time::timeout;
 
 /// The events of a key are claimed in commit order. Rolled-back events are never claimed.
-pub async fn committed_events_come_in_order_and_rolled_back_ones_never<H: Harness>(harness: &H) {
+pub async fn claims_return_only_committed_events_in_order<H: Harness>(harness: &H) {
     let outbox = harness.outbox().await;
     write(&outbox, "a1 b1 a2").await;
     outbox.write(&drafts("a9 c9"), End::Rollback).await;
     write(&outbox, "a3").await;
+
     let source = open(&outbox, ONE).await;
     let mut seen = publish_until(&source, "a3").await;
     outbox.write(&drafts("a9"), End::Rollback).await;
     write(&outbox, "b2 a4").await;
     seen.extend(publish_until(&source, "a4").await);
+
     assert_eq!(of_key(&seen, "a"), sequence("a", 4));
     assert_eq!(of_key(&seen, "b"), sequence("b", 2));
     assert_eq!(seen.len(), 6, "{seen:?}");
@@ -27,28 +28,23 @@ pub async fn committed_events_come_in_order_and_rolled_back_ones_never<H: Harnes
 
 /// Consecutive claims without a settle return each key's events in order, once each. Every claim respects its limits,
 /// except that a single event may exceed `bytes_max`.
-pub async fn a_claim_is_a_prefix_of_each_key_within_its_limits<H: Harness>(harness: &H) {
+pub async fn claims_respect_key_order_and_limits<H: Harness>(harness: &H) {
     let outbox = harness.outbox().await;
     for i in 1..=20 {
         write(&outbox, &format!("a{i} b{i} c{i}")).await;
     }
     let source = open(&outbox, ONE).await;
+
     let mut seen = Vec::new();
     let mut largest = 0;
-    for limit in [
+    let limits = [
         ClaimLimit { events_max: 7, bytes_max: 16 << 20 },
         ClaimLimit { events_max: 1000, bytes_max: 1000 },
         ClaimLimit { events_max: 1000, bytes_max: 1 },
         ClaimLimit { events_max: 1, bytes_max: 16 << 20 },
-    ]
-    .into_iter()
-    .cycle()
-    {
-        let claimed = timeout(wait_timeout(), source.claim(limit))
-            .await
-            .expect("`claim` timed out")
-            .expect("`claim` failed")
-            .events;
+    ];
+    for limit in limits.into_iter().cycle() {
+        let claimed = claim_within(&source, limit).await;
         let bytes: usize = claimed.iter().map(|c| c.event.bytes()).sum();
         assert!(!claimed.is_empty() && claimed.len() <= limit.events_max, "{} events for {limit:?}", claimed.len());
         assert!(
@@ -56,12 +52,14 @@ pub async fn a_claim_is_a_prefix_of_each_key_within_its_limits<H: Harness>(harne
             "{bytes} bytes in {} events for {limit:?}",
             claimed.len()
         );
+
         largest = largest.max(claimed.len());
         seen.extend(claimed);
         if seen.len() >= 60 {
             break;
         }
     }
+
     assert!(largest > 1, "no claim returned more than one event");
     for key in ["a", "b", "c"] {
         assert_eq!(of_key(&names(&seen), key), sequence(key, 20));
@@ -74,6 +72,7 @@ pub async fn a_claim_is_a_prefix_of_each_key_within_its_limits<H: Harness>(harne
 pub async fn a_waiting_claim_wakes_for_a_new_event<H: Harness>(harness: &H) {
     let outbox = harness.outbox().await;
     let source = open(&outbox, ONE).await;
+
     let writes = async {
         tokio::task::yield_now().await; // let `join!` poll the claim before the write starts
         write(&outbox, "a1").await;
@@ -86,6 +85,7 @@ pub async fn a_waiting_claim_wakes_for_a_new_event<H: Harness>(harness: &H) {
 pub async fn a_dropped_claim_loses_nothing<H: Harness>(harness: &H) {
     let outbox = harness.outbox().await;
     let source = open(&outbox, ONE).await;
+
     let mut seen = Vec::new();
     let mut written = 0;
     for step in 0..60 {
@@ -100,6 +100,7 @@ pub async fn a_dropped_claim_loses_nothing<H: Harness>(harness: &H) {
             seen.extend(names(&claimed));
         }
     }
+
     while seen.len() < 2 * written {
         seen.extend(names(&claim(&source).await));
     }
@@ -113,6 +114,7 @@ pub async fn a_release_costs_no_attempt<H: Harness>(harness: &H) {
     let outbox = harness.outbox().await;
     write(&outbox, "a1 a2 b1").await;
     let source = open(&outbox, ONE).await;
+
     for _ in 0..3 {
         let taken = take(&source, 3).await;
         assert_eq!(of_key(&names(&taken), "a"), sequence("a", 2));
@@ -120,10 +122,15 @@ pub async fn a_release_costs_no_attempt<H: Harness>(harness: &H) {
         let all: Vec<_> = taken.iter().map(|c| verdict(c, Verdict::Release)).collect();
         settle(&source, &all).await;
     }
+
     let taken = take(&source, 3).await;
-    let failed =
-        |b1| [verdict(find(&taken, "a1"), Verdict::Published), verdict(find(&taken, "a2"), Verdict::Published), b1];
-    settle(&source, &failed(verdict(find(&taken, "b1"), retry(Duration::ZERO, 4)))).await;
+    let verdicts = [
+        verdict(find(&taken, "a1"), Verdict::Published),
+        verdict(find(&taken, "a2"), Verdict::Published),
+        verdict(find(&taken, "b1"), retry(Duration::ZERO, 4)),
+    ];
+    settle(&source, &verdicts).await;
+
     for _ in 0..2 {
         let again = take(&source, 1).await;
         assert_eq!((name(&again[0]), again[0].attempts), ("b1".into(), 4));
@@ -137,20 +144,20 @@ pub async fn a_release_costs_no_attempt<H: Harness>(harness: &H) {
 async fn settle_mixed(source: &impl Source, taken: &[Claimed], rest: Option<&Verdict>) {
     let verdict_for = |c: &Claimed| {
         let name = name(c);
-        match (name.split_at(1), name.as_str()) {
-            (("a", n), _) if n.parse::<u32>().expect("a number") <= 5 => Some(Verdict::Published),
-            (("b", _), _) => Some(Verdict::Release),
-            (_, "c1") => Some(retry(Duration::ZERO, 1)),
-            (("c", _), _) => Some(Verdict::Release),
-            (_, "d1") => Some(dead(1)),
+        match name.split_at(1) {
+            ("a", n) if n.parse::<u32>().expect("a number") <= 5 => Some(Verdict::Published),
+            ("c", "1") => Some(retry(Duration::ZERO, 1)),
+            ("b" | "c", _) => Some(Verdict::Release),
+            ("d", "1") => Some(dead(1)),
             _ => rest.cloned(),
         }
     };
+
     let settled: Vec<_> = taken.iter().filter_map(|c| verdict_for(c).map(|v| verdict(c, v))).collect();
     settle(source, &settled).await;
 }
 
-/// L1. A relay crashes with events in every state. The next relay claims all unfinished events in order.
+/// A relay crashes with events in every state. The next relay claims all unfinished events in order.
 pub async fn a_crash_loses_nothing<H: Harness>(harness: &H) {
     let outbox = harness.outbox().await;
     for i in 1..=10 {
@@ -169,6 +176,7 @@ pub async fn a_crash_loses_nothing<H: Harness>(harness: &H) {
             publish(&source, &taken).await;
             seen.extend(names(&taken));
         }
+
         let seen = of_key(&seen, key);
         assert!(sequence(key, 11).ends_with(&seen), "key {key} has a gap or is out of order: {seen:?}");
         let at_least = match key {
@@ -181,7 +189,7 @@ pub async fn a_crash_loses_nothing<H: Harness>(harness: &H) {
     assert_remaining(&outbox, &source, &[]).await;
 }
 
-/// L4. After a clean stop, the next relay claims the remaining events and no published or dead event.
+/// After a clean stop, the next relay claims the remaining events and no published or dead event.
 pub async fn a_clean_stop_repeats_nothing<H: Harness>(harness: &H) {
     let outbox = harness.outbox().await;
     for i in 1..=10 {
@@ -208,9 +216,12 @@ pub async fn streams_are_independent<H: Harness>(harness: &H) {
     write(&outbox, "a1 b1").await;
     let main = open(&outbox, ONE).await;
     let audit = open(&outbox, Setup { stream: "audit", ..ONE }).await;
+
     let taken = take(&main, 2).await;
     settle(&main, &[verdict(find(&taken, "a1"), dead(1)), verdict(find(&taken, "b1"), Verdict::Published)]).await;
     write(&outbox, "a2").await;
-    assert_eq!(of_key(&names(&publish_next(&audit, 3).await), "a"), sequence("a", 2));
+
+    let audited = names(&publish_next(&audit, 3).await);
+    assert_eq!(of_key(&audited, "a"), sequence("a", 2));
     assert_eq!(publish_until(&main, "a2").await, ["a2"]);
 }

@@ -4,15 +4,16 @@ use super::helpers::*;
 use super::{Draft, End, Harness, Outbox, Payload};
 use postbox_engine::{Claimed, Verdict};
 
-/// P1, P2. Payloads are opaque bytes. JSON that a parser would normalize, binary data, NULL and empty payloads are all
+/// Payloads are opaque bytes. JSON that a parser would normalize, binary data, NULL and empty payloads are all
 /// returned unchanged.
-pub async fn payload_bytes_in_are_bytes_out<H: Harness>(harness: &H) {
+pub async fn payloads_arrive_unchanged<H: Harness>(harness: &H) {
     let outbox = harness.outbox().await;
     let payloads = payloads(H::Outbox::PAYLOAD_BYTES_MAX);
     for (i, payload) in payloads.iter().enumerate() {
         let draft = Draft { aggregate_id: i.to_string(), payload: payload.clone(), ..Draft::default() };
         outbox.write(&[draft], End::Commit).await;
     }
+
     let source = open(&outbox, ONE).await;
     let taken = take(&source, payloads.len()).await;
     for (i, payload) in payloads.iter().enumerate() {
@@ -20,6 +21,7 @@ pub async fn payload_bytes_in_are_bytes_out<H: Harness>(harness: &H) {
         let same = claimed.event.payload() == payload.bytes();
         assert!(same, "payload {i} was altered: {:.80}", format!("{payload:?}"));
     }
+
     // Retry every event, so that its payload is also read back from a held row.
     let failed: Vec<_> = taken.iter().map(|c| verdict(c, retry(std::time::Duration::ZERO, 1))).collect();
     settle(&source, &failed).await;
@@ -48,6 +50,7 @@ fn payloads(bytes_max: usize) -> Vec<Payload> {
         r#""""#,
         "{}",
     ];
+
     let mut payloads: Vec<Payload> = texts.iter().map(|t| Payload::Json((*t).into())).collect();
     payloads.push(Payload::Json(format!("{}{}", "[".repeat(500), "]".repeat(500))));
     payloads.push(Payload::Json(format!("\"{}\"", "x".repeat(bytes_max))));
@@ -77,9 +80,11 @@ pub async fn all_fields_arrive_as_written<H: Harness>(harness: &H) {
         destination: Some("invoices".into()),
         delay: None,
     };
+
     outbox.write(&[full.clone(), draft("a1"), draft("b1")], End::Commit).await;
     let source = open(&outbox, ONE).await;
     let taken = take(&source, 3).await;
+
     let event = &of_aggregate(&taken, &full.aggregate_id).event;
     assert_eq!(event.event_id(), event_id);
     assert_eq!(event.aggregate_type(), full.aggregate_type);
@@ -92,10 +97,12 @@ pub async fn all_fields_arrive_as_written<H: Harness>(harness: &H) {
     let parse = |text: &str| serde_json::from_str::<serde_json::Value>(text).expect("headers must be valid JSON");
     assert_eq!(parse(event.headers()), parse(&full.headers));
 
-    let (a, b) = (&of_aggregate(&taken, "a").event, &of_aggregate(&taken, "b").event);
+    let a = &of_aggregate(&taken, "a").event;
+    let b = &of_aggregate(&taken, "b").event;
     assert_eq!((a.aggregate_seq(), a.destination(), a.content_type()), (None, None, "application/json"));
     assert_ne!(a.event_id(), b.event_id());
     assert_ne!(a.event_id(), [0; 16]);
+
     let now = std::time::SystemTime::now()
         .duration_since(std::time::UNIX_EPOCH)
         .expect("the system clock is before 1970")
@@ -104,8 +111,8 @@ pub async fn all_fields_arrive_as_written<H: Harness>(harness: &H) {
     assert!((0..600_000_000).contains(&age), "created_at must be in microseconds since 1970, but is {age} µs old");
 }
 
-/// W5. Types and aggregate ids of 300 characters, including multi-byte characters, are not truncated.
-pub async fn long_names_arrive_whole<H: Harness>(harness: &H) {
+/// Types and aggregate ids of 300 characters, including multi-byte characters, are not truncated.
+pub async fn long_names_are_not_truncated<H: Harness>(harness: &H) {
     let outbox = harness.outbox().await;
     let long = Draft {
         aggregate_type: "t".repeat(300),
@@ -114,16 +121,19 @@ pub async fn long_names_arrive_whole<H: Harness>(harness: &H) {
         ..Draft::default()
     };
     outbox.write(&[long.clone(), long.clone()], End::Commit).await;
+
     let source = open(&outbox, ONE).await;
     let taken = take(&source, 2).await;
     let failed = [verdict(&taken[0], retry(std::time::Duration::ZERO, 1)), verdict(&taken[1], Verdict::Release)];
     settle(&source, &failed).await;
+
     let mut again = claim(&source).await;
     assert_eq!(again[0].attempts, 1);
     publish(&source, &again).await;
     if again.len() == 1 {
         again.extend(take(&source, 1).await);
     }
+
     for claimed in taken.iter().chain(&again) {
         let event = &claimed.event;
         assert_eq!((event.aggregate_type(), event.aggregate_id()), (&*long.aggregate_type, &*long.aggregate_id));

@@ -27,10 +27,13 @@ async fn a_refused_call_does_nothing_and_the_next_one_passes() {
     let source = source().await;
     source.script(Call::Claim, &[Fault::Pass, Fault::Refuse]);
     source.script(Call::Renew, &[Fault::Refuse]);
+
     assert_eq!(source.renew().await.unwrap_err().kind, SourceErrorKind::Unavailable);
     source.renew().await.unwrap();
+
     let claimed = source.claim(LIMIT).await.unwrap().events;
     assert_eq!(source.claim(LIMIT).await.unwrap_err().kind, SourceErrorKind::Unavailable);
+
     let release = [Settlement { ticket: claimed[0].ticket, verdict: Verdict::Release }];
     source.script(Call::Settle, &[Fault::Refuse]);
     source.settle(&release, tokio::time::Instant::now()).await.unwrap_err();
@@ -44,10 +47,9 @@ async fn a_call_whose_response_is_lost_takes_effect() {
     let claimed = source.claim(LIMIT).await.unwrap().events;
     source.script(Call::Settle, &[Fault::DoThenFail]);
     let release = [Settlement { ticket: claimed[0].ticket, verdict: Verdict::Release }];
-    assert_eq!(
-        source.settle(&release, tokio::time::Instant::now()).await.unwrap_err().kind,
-        SourceErrorKind::Unavailable
-    );
+
+    let error = source.settle(&release, tokio::time::Instant::now()).await.unwrap_err();
+    assert_eq!(error.kind, SourceErrorKind::Unavailable);
     assert_eq!(source.claim(LIMIT).await.unwrap().events.len(), 1, "the event must have been released");
 }
 
@@ -59,10 +61,12 @@ impl Sink for Counting {
     fn limits(&self) -> Limits {
         Limits { batch_max: 10, bytes_max: 1 << 20, in_flight_max: 2, keeps_key_order: true }
     }
+
     async fn send(&self, batch: &[Message]) -> Vec<Result<(), SendError>> {
         self.0.fetch_add(batch.len(), SeqCst);
         vec![Ok(()); batch.len()]
     }
+
     async fn check(&self) -> Result<(), SendError> {
         Ok(())
     }
@@ -83,10 +87,13 @@ async fn a_sink_refuses_or_leaves_the_outcome_unknown() {
     sink.script(&[Fault::Refuse, Fault::DoThenFail]);
     let kinds =
         |outcomes: Vec<Result<(), SendError>>| outcomes.into_iter().map(|o| o.unwrap_err().kind).collect::<Vec<_>>();
+
     assert_eq!(kinds(sink.send(&batch()).await), [SendErrorKind::Unavailable; 2]);
     assert_eq!(sent(&sink), 0);
+
     assert_eq!(kinds(sink.send(&batch()).await), [SendErrorKind::Unknown; 2]);
     assert_eq!(sent(&sink), 2);
+
     assert_eq!(sink.send(&batch()).await, [Ok(()), Ok(())]);
 }
 
@@ -95,6 +102,7 @@ async fn a_held_send_waits_until_it_is_unblocked() {
     let sink = FaultySink::new(Counting::default());
     sink.script(&[Fault::Hold, Fault::DoThenHold]);
     let batch = batch();
+
     let mut both = Box::pin(async { tokio::join!(sink.send(&batch), sink.send(&batch)) });
     tokio::select! {
         biased;
@@ -102,6 +110,7 @@ async fn a_held_send_waits_until_it_is_unblocked() {
         () = sink.until_held(2) => {}
     }
     assert_eq!(sent(&sink), 2, "only the DoThenHold send must have run");
+
     sink.unblock();
     assert_eq!(both.await, (vec![Ok(()); 2], vec![Ok(()); 2]));
     assert_eq!(sent(&sink), 4);
@@ -112,12 +121,14 @@ async fn a_held_call_can_be_dropped() {
     let sink = FaultySink::new(Counting::default());
     sink.script(&[Fault::Hold]);
     let batch = batch();
+
     let mut held = Box::pin(sink.send(&batch));
     tokio::select! {
         biased;
         _ = &mut held => panic!("the send must be held"),
         () = sink.until_held(1) => {}
     }
+
     drop(held);
     sink.unblock();
     assert_eq!(sent(&sink), 0);
@@ -128,6 +139,7 @@ async fn a_held_call_can_be_dropped() {
 async fn a_slow_send_is_delayed() {
     let sink = FaultySink::new(Counting::default());
     sink.script(&[Fault::Slow(Duration::from_millis(100))]);
+
     let start = Instant::now();
     assert_eq!(sink.send(&batch()).await, [Ok(()), Ok(())]);
     assert!(start.elapsed() >= Duration::from_millis(100));

@@ -53,6 +53,7 @@ struct Db {
 
 #[derive(Default)]
 struct State {
+    /// Each event, with its due time if it is delayed.
     events: Vec<(Event, Option<Instant>)>,
     streams: HashMap<&'static str, Stream>,
 }
@@ -61,7 +62,9 @@ struct State {
 struct Stream {
     cursor: usize,
     epoch: u64,
+    /// When the lease expires.
     until: Option<Instant>,
+    /// Each held row, with its due time.
     held: BTreeMap<HeldId, (HeldChange, Instant)>,
     /// The number of admin operations.
     admin_operations: i64,
@@ -79,6 +82,7 @@ impl Outbox for MemoryOutbox {
         if end == End::Rollback && self.bug != Some(Bug::RollbackVisible) {
             return;
         }
+
         let mut state = self.db.state.lock().unwrap();
         for draft in drafts {
             let id = state.events.len() as i64 + 1;
@@ -115,8 +119,15 @@ pub(crate) struct MemoryLog {
     bug: Option<Bug>,
     db: Arc<Db>,
     setup: Setup,
-    /// The lease epoch and the read position.
-    lease_term: Mutex<(u64, usize)>,
+    lease_term: Mutex<LeaseTerm>,
+}
+
+#[derive(Default)]
+struct LeaseTerm {
+    /// The fencing token. A log holds the lease while this equals its stream's epoch.
+    epoch: u64,
+    /// The index of the next event to read.
+    position: usize,
 }
 
 impl MemoryLog {
@@ -132,8 +143,8 @@ impl MemoryLog {
     fn fenced<T>(&self, then: impl FnOnce(&mut Stream) -> T) -> Result<T, SourceError> {
         let mut state = self.state();
         let stream = state.streams.entry(self.setup.stream).or_default();
-        let ours = stream.epoch == self.lease_term.lock().unwrap().0;
-        if ours || self.has(Bug::SettleUnfenced) { Ok(then(stream)) } else { Err(SourceError::lease_lost()) }
+        let is_owner = stream.epoch == self.lease_term.lock().unwrap().epoch;
+        if is_owner || self.has(Bug::SettleUnfenced) { Ok(then(stream)) } else { Err(SourceError::lease_lost()) }
     }
 
     fn wait(&self, due: Instant, now: Instant) -> Duration {
@@ -148,23 +159,28 @@ impl MemoryLog {
     fn page(&self, limit: ClaimLimit) -> Option<LogPage<usize>> {
         let mut lease_term = self.lease_term.lock().unwrap();
         let state = self.state();
-        let rest = &state.events[lease_term.1.min(state.events.len())..];
+        let rest = &state.events[lease_term.position.min(state.events.len())..];
+
         let mut bytes = 0;
         let fits = |(event, _): &&(Event, Option<Instant>)| {
             bytes += event.bytes();
             bytes <= limit.bytes_max
         };
-        let n = rest.iter().take(limit.events_max).take_while(fits).count().max(1).min(rest.len());
+        let fitting = rest.iter().take(limit.events_max).take_while(fits).count();
+        let n = fitting.max(1).min(rest.len()); // an oversized event gets a page of its own
         if n == 0 {
             return None;
         }
+
         let delays = rest[..n].iter().enumerate().filter_map(|(i, (_, due))| {
             let until = due.filter(|due| *due > Instant::now())?;
             (!self.has(Bug::DelayIgnored)).then(|| (i as u32, self.micros(until)))
         });
-        let (delays, events) = (delays.collect(), rest[..n].iter().map(|(e, _)| e.clone()).collect());
-        lease_term.1 += n + usize::from(self.has(Bug::ReadSkipsOne));
-        Some(LogPage { events, delays, mark: lease_term.1 })
+        let delays = delays.collect();
+        let events = rest[..n].iter().map(|(event, _)| event.clone()).collect();
+
+        lease_term.position += n + usize::from(self.has(Bug::ReadSkipsOne));
+        Some(LogPage { events, delays, mark: lease_term.position })
     }
 }
 
@@ -176,13 +192,15 @@ impl Log for MemoryLog {
         let stream = state.streams.entry(self.setup.stream).or_default();
         let now = Instant::now();
         let remaining = stream.until.map_or(Duration::ZERO, |until| until.saturating_duration_since(now));
-        let ours = stream.epoch > 0 && stream.epoch == self.lease_term.lock().unwrap().0;
-        if !remaining.is_zero() && !ours && !self.has(Bug::LeaseIgnored) {
+        let is_owner = stream.epoch > 0 && stream.epoch == self.lease_term.lock().unwrap().epoch;
+        let has_other_owner = !remaining.is_zero() && !is_owner;
+        if has_other_owner && !self.has(Bug::LeaseIgnored) {
             return Ok(Err(remaining));
         }
+
         stream.epoch += 1;
         stream.until = Some(now + self.setup.lease);
-        let lease_term = (stream.epoch, stream.cursor);
+        let lease_term = LeaseTerm { epoch: stream.epoch, position: stream.cursor };
         drop(state);
         *self.lease_term.lock().unwrap() = lease_term;
         Ok(Ok(self.setup.lease))
@@ -210,21 +228,28 @@ impl Log for MemoryLog {
         if self.has(Bug::HeldNotLoaded) {
             return Ok(loaded);
         }
+
         let stream = state.streams.entry(self.setup.stream).or_default();
         loaded.acts = stream.admin_operations;
         for (id, (row, due)) in &stream.held {
-            if timed(row.state) {
+            if has_due_time(row.state) {
                 let wait = self.wait(*due, now);
                 loaded.next_due = Some(loaded.next_due.map_or(wait, |old| old.min(wait)));
             }
+
             let dead = row.state == HeldState::Dead && self.setup.policy == postbox_engine::DeadPolicy::Block;
             let blocks = row.state == HeldState::Retry || dead;
-            if known.contains(id) || (!blocks && row.state != HeldState::Waiting) {
+            let affects_key = blocks || row.state == HeldState::Waiting;
+            if known.contains(id) || !affects_key {
                 continue;
             }
+
             let key = row.event.key();
             match loaded.keys.iter_mut().find(|(k, ..)| *k == key) {
-                Some((_, rows, blocked)) => (*rows, *blocked) = (*rows + 1, *blocked || blocks),
+                Some((_, rows, blocked)) => {
+                    *rows += 1;
+                    *blocked |= blocks;
+                }
                 None => loaded.keys.push((key, 1, blocks)),
             }
         }
@@ -248,25 +273,36 @@ impl Log for MemoryLog {
         let mut state = self.state();
         let now = Instant::now();
         let mut page = HeldPage { due_until: self.micros(now), ..HeldPage::default() };
-        let (mut bytes, mut ready) = (0, Vec::new());
+
+        let mut bytes = 0;
+        let mut ready = Vec::new();
         for (id, (row, due)) in &state.streams.entry(self.setup.stream).or_default().held {
             if query.skip.contains(id) {
                 continue;
             }
+
             let wait = self.wait(*due, now);
             let open = row.state == HeldState::Waiting && query.open.contains(&row.event.key());
-            let is_ready = open || (timed(row.state) && wait.is_zero());
+            let is_ready = open || (has_due_time(row.state) && wait.is_zero());
             bytes += if is_ready { row.event.bytes() } else { 0 };
             let full = ready.len() >= query.limit.events_max || bytes > query.limit.bytes_max;
+
             if is_ready && (!full || ready.is_empty()) {
                 let attempts = if self.has(Bug::AttemptsForgotten) { 0 } else { row.attempts };
-                let (event, failing, state, act) = (row.event.clone(), row.failing, row.state, row.act);
-                let held = HeldEvent { event, attempts, failing, letter: None, state, act };
+                let held = HeldEvent {
+                    event: row.event.clone(),
+                    attempts,
+                    failing: row.failing,
+                    letter: None,
+                    state: row.state,
+                    act: row.act,
+                };
                 ready.push((self.micros(*due), held));
-            } else if timed(row.state) {
+            } else if has_due_time(row.state) {
                 page.next_due = Some(page.next_due.map_or(wait, |old| old.min(wait)));
             }
         }
+
         page.events = HeldEvent::in_turn(ready);
         if page.next_due == Some(Duration::ZERO) {
             page.due_until = 0; // the page is full, and the omitted rows may have any due time
@@ -280,6 +316,7 @@ impl Log for MemoryLog {
             let own = times[row.event.id() as usize - 1].filter(|_| row.state == HeldState::Delayed);
             own.unwrap_or_else(|| Instant::now() + row.due)
         };
+
         self.fenced(|stream| {
             if let Some(mark) = changes.mark {
                 stream.cursor = mark;
@@ -296,6 +333,6 @@ impl Log for MemoryLog {
 }
 
 /// Whether a held row in this state has a due time.
-fn timed(state: HeldState) -> bool {
+fn has_due_time(state: HeldState) -> bool {
     matches!(state, HeldState::Retry | HeldState::Delayed | HeldState::Replay)
 }

@@ -8,6 +8,7 @@ pub(crate) fn caught<H: 'static, F: Future<Output = ()>>(harness: H, rule: impl 
     postbox_testkit::use_short_timeouts();
     let harness: &'static H = Box::leak(Box::new(harness));
     let panic = catch_unwind(AssertUnwindSafe(|| run_rule(rule(harness)))).expect_err("the bug went unnoticed");
+
     let text = panic.downcast_ref::<String>().cloned();
     text.or_else(|| panic.downcast_ref::<&str>().map(ToString::to_string)).unwrap_or_default()
 }
@@ -23,4 +24,5 @@ macro_rules! planted {
         })*
     };
 }
+
 pub(crate) use planted;

@@ -36,9 +36,11 @@ fn the_proxy_refuses_connections_and_recovers() {
     let proxy = TcpProxy::start(echo()).unwrap();
     let mut stream = connect(&proxy).unwrap();
     assert_eq!(round_trip(&mut stream, "hello").unwrap(), "hello");
+
     proxy.set(Mode::Refuse);
     assert!(round_trip(&mut stream, "hello").is_err(), "open connections are cut");
     assert_eq!(connect(&proxy).unwrap_err().kind(), ErrorKind::ConnectionRefused);
+
     proxy.set(Mode::Pass);
     assert_eq!(round_trip(&mut connect(&proxy).unwrap(), "again").unwrap(), "again");
 }
@@ -48,10 +50,12 @@ fn a_silent_proxy_buffers_data_and_keeps_connections_open() {
     let proxy = TcpProxy::start(echo()).unwrap();
     let mut stream = connect(&proxy).unwrap();
     assert_eq!(round_trip(&mut stream, "a").unwrap(), "a");
+
     proxy.set(Mode::Silent);
     stream.set_read_timeout(Some(Duration::from_millis(200))).unwrap();
     let kind = round_trip(&mut stream, "b").unwrap_err().kind();
     assert!(matches!(kind, ErrorKind::WouldBlock | ErrorKind::TimedOut), "{kind}");
+
     proxy.set(Mode::Pass);
     stream.set_read_timeout(Some(Duration::from_secs(60))).unwrap();
     let mut held = [0];
@@ -64,6 +68,7 @@ fn a_delay_applies_in_both_directions() {
     let proxy = TcpProxy::start(echo()).unwrap();
     let mut stream = connect(&proxy).unwrap();
     proxy.set(Mode::Delay(Duration::from_millis(100)));
+
     let start = Instant::now();
     assert_eq!(round_trip(&mut stream, "slow").unwrap(), "slow");
     assert!(start.elapsed() >= Duration::from_millis(200));
@@ -74,9 +79,11 @@ fn a_connection_is_cut_once_after_the_given_bytes() {
     let proxy = TcpProxy::start(echo()).unwrap();
     let mut stream = connect(&proxy).unwrap();
     proxy.set(Mode::CutAfter { bytes: 3, of: Side::Server });
+
     stream.write_all(b"hello").unwrap();
     let mut got = Vec::new();
     let _ = stream.read_to_end(&mut got); // the close may arrive as a reset
+
     assert_eq!(got, b"hel");
     assert_eq!(round_trip(&mut connect(&proxy).unwrap(), "hello").unwrap(), "hello");
     assert_eq!(proxy.accepted(), 2);
@@ -87,6 +94,7 @@ fn a_cut_closes_open_connections() {
     let proxy = TcpProxy::start(echo()).unwrap();
     let mut stream = connect(&proxy).unwrap();
     assert_eq!(round_trip(&mut stream, "x").unwrap(), "x");
+
     proxy.cut();
     assert!(round_trip(&mut stream, "x").is_err());
     assert_eq!(round_trip(&mut connect(&proxy).unwrap(), "y").unwrap(), "y");

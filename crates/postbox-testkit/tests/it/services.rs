@@ -22,6 +22,7 @@ fn assert_postgres_restarts(version: PgVersion) {
     let database = server.create_database();
     let name = database.rsplit_once('/').unwrap().1;
     server.execute(name, "CREATE TABLE t AS SELECT 'kept' AS a, NULL AS b").unwrap();
+
     let major = "SELECT (current_setting('server_version_num')::integer / 10000)::text";
     assert_eq!(server.execute(name, major).unwrap(), [[Some(format!("{version:?}").replace('V', ""))]]);
     let settings = "SELECT current_setting('max_prepared_transactions'), current_setting('wal_level')";
@@ -32,29 +33,31 @@ fn assert_postgres_restarts(version: PgVersion) {
     server.crash().unwrap();
     assert!(!is_running(pid));
     assert!(server.execute(name, "SELECT 1").is_err());
+
     server.restart().unwrap();
     assert_ne!(server.pid(), pid);
     assert_eq!(server.execute(name, "SELECT * FROM t").unwrap(), [[Some("kept".into()), None]]);
 
     let error = server.execute(name, "SELECT * FROM missing").unwrap_err().to_string();
     assert!(error.contains("42P01"), "{error}");
+
     let folder = server.folder().to_path_buf();
     server.stop().unwrap();
     assert!(!folder.exists());
 }
 
 #[test]
-fn postgres_14_starts_crashes_and_comes_back() {
+fn postgres_14_restarts_after_a_crash() {
     assert_postgres_restarts(PgVersion::V14);
 }
 
 #[test]
-fn postgres_15_starts_crashes_and_comes_back() {
+fn installed_postgres_restarts_after_a_crash() {
     assert_postgres_restarts(PgVersion::installed());
 }
 
 #[test]
-fn postgres_18_starts_crashes_and_comes_back() {
+fn postgres_18_restarts_after_a_crash() {
     assert_postgres_restarts(PgVersion::V18);
 }
 
@@ -68,35 +71,40 @@ fn postgres_takes_settings_and_encodings() {
     let extra = vec![("TimeZone".into(), "Asia/Kathmandu".into())];
     let server = Postgres::start_with(PgVersion::installed(), &PgOptions { fsync: true, extra }).unwrap();
     let url = server.create_database_with("TEMPLATE template0 ENCODING 'LATIN1' LOCALE 'C'");
+
     let sql = "SELECT current_setting('server_encoding'), current_setting('fsync'), current_setting('TimeZone')";
     let row = server.execute(url.rsplit_once('/').unwrap().1, sql).unwrap().remove(0);
     assert_eq!(row.into_iter().flatten().collect::<Vec<_>>(), ["LATIN1", "on", "Asia/Kathmandu"]);
 }
 
 #[test]
-fn kafka_makes_topics_crashes_and_comes_back_full_tier() {
+fn kafka_topics_survive_a_crash_full_tier() {
     let mut kafka = Kafka::start().unwrap();
     kafka.create_topic("orders", 3, &[("max.message.bytes", "2000")]).unwrap();
+
     let pid = kafka.pid();
     kafka.crash().unwrap();
     assert!(!is_running(pid));
     assert!(TcpStream::connect(kafka.bootstrap()).is_err());
+
     kafka.restart().unwrap();
     let again = kafka.create_topic("orders", 3, &[]).unwrap_err().to_string();
     assert!(again.contains("error 36"), "the topic must survive the crash: {again}");
+
     let folder = kafka.folder().to_path_buf();
     kafka.stop().unwrap();
     assert!(!folder.exists());
 }
 
 #[test]
-fn kafka_behind_a_proxy_sends_its_clients_there() {
+fn kafka_advertises_its_proxy() {
     let kafka = Kafka::behind_proxy().unwrap();
     let other = Kafka::behind_proxy().unwrap();
     let proxy = kafka.proxy().unwrap();
     assert_eq!(kafka.port(), proxy.port());
     assert_eq!(kafka.advertised().unwrap(), [kafka.bootstrap()]);
     assert!(TcpStream::connect(kafka.bootstrap()).is_ok());
+
     proxy.set(services::Mode::Refuse);
     assert!(TcpStream::connect(kafka.bootstrap()).is_err());
     assert_eq!(other.pid(), kafka.pid());
@@ -105,7 +113,7 @@ fn kafka_behind_a_proxy_sends_its_clients_there() {
 }
 
 #[test]
-fn kafka_with_sasl_shows_a_certificate_of_its_own_ca() {
+fn kafka_with_sasl_uses_a_private_ca() {
     let kafka = Kafka::shared_with_sasl();
     let verify = |ca: Option<PathBuf>| {
         let mut command = Command::new("openssl");
@@ -115,6 +123,7 @@ fn kafka_with_sasl_shows_a_certificate_of_its_own_ca() {
         }
         command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null()).status().unwrap().success()
     };
+
     assert!(verify(Some(kafka.certificate("ca.pem"))));
     assert!(!verify(None), "without its CA the broker is not trusted");
 }
@@ -126,8 +135,10 @@ fn servers_are_removed_when_their_parent_is_killed() {
         .stdout(Stdio::piped())
         .spawn()
         .unwrap();
+
     let lines: Vec<String> = BufReader::new(owner.stdout.take().unwrap()).lines().take(2).map(Result::unwrap).collect();
     let servers = lines.iter().map(|line| {
+        // Each line is "NAME ADDRESS pid PID folder FOLDER".
         let words: Vec<&str> = line.split(' ').collect();
         (words[3].parse::<u32>().unwrap(), PathBuf::from(words[5]))
     });
@@ -136,6 +147,7 @@ fn servers_are_removed_when_their_parent_is_killed() {
     for (pid, folder) in &servers {
         assert!(is_running(*pid) && folder.exists());
     }
+
     owner.kill().unwrap(); // SIGKILL
     owner.wait().unwrap();
     wait_for("servers and folders are gone", || {
@@ -149,6 +161,7 @@ fn the_processes_of_a_run_share_a_server() {
     if let Some(file) = std::env::var_os(REPORT) {
         return std::fs::write(file, services::MariaDb::shared().port().to_string()).unwrap();
     }
+
     let folder = tempfile::tempdir().unwrap();
     let ports = ["first", "second"].map(|name| {
         let mut this_test = Command::new(std::env::current_exe().unwrap());
@@ -156,6 +169,7 @@ fn the_processes_of_a_run_share_a_server() {
         assert!(postbox_testkit::host::run(this_test.stdout(Stdio::null())).unwrap().success());
         std::fs::read_to_string(folder.path().join(name)).unwrap().parse::<u16>().unwrap()
     });
+
     assert_eq!(ports[0], ports[1]);
     assert!(TcpStream::connect((Ipv4Addr::LOCALHOST, ports[0])).is_ok(), "the server outlives its first user");
 }

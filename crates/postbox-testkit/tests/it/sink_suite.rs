@@ -52,6 +52,7 @@ const BODY_MAX: usize = 3000;
 
 impl Harness for Memory {
     type Destination = MemoryDestination;
+
     async fn destination(&self) -> MemoryDestination {
         MemoryDestination { bug: self.bug, keeps_key_order: self.keeps_key_order, store: Arc::default() }
     }
@@ -70,13 +71,20 @@ impl Destination for MemoryDestination {
             missing: Some("nowhere".into()),
         }
     }
+
     fn name(&self) -> String {
         "here".into()
     }
+
     async fn sink(&self) -> MemorySink {
-        let (bug, keeps_key_order) = (self.bug, self.keeps_key_order);
-        MemorySink { bug, keeps_key_order, store: self.store.clone(), send_lock: tokio::sync::Mutex::default() }
+        MemorySink {
+            bug: self.bug,
+            keeps_key_order: self.keeps_key_order,
+            store: self.store.clone(),
+            send_lock: tokio::sync::Mutex::default(),
+        }
     }
+
     async fn received(&self, at_least: usize) -> Vec<Received> {
         loop {
             let arrived = self.store.arrived.notified();
@@ -87,12 +95,15 @@ impl Destination for MemoryDestination {
             arrived.await;
         }
     }
+
     async fn down(&self) {
         self.store.down.store(true, SeqCst);
     }
+
     async fn up(&self) {
         self.store.down.store(false, SeqCst);
     }
+
     async fn diagnostics(&self, _: &MemorySink, name: &str) -> Option<Vec<String>> {
         Some(if name == "here" { Vec::new() } else { vec![format!("{name} is missing")] })
     }
@@ -111,10 +122,12 @@ impl MemorySink {
         if self.has(Bug::BodyIsTrimmed) {
             body = body.map(|b| b.iter().copied().filter(|b| *b != b' ').collect());
         }
+
         let skipped = usize::from(self.has(Bug::HeaderIsLost));
         let headers = message.headers.iter().skip(skipped).map(|(n, v)| (n.to_owned(), v.to_vec())).collect();
         let key = message.event.aggregate_id().to_owned();
         let received = Received { event_id: message.event.event_id(), key, body, headers };
+
         let mut all = self.store.received.lock().unwrap();
         match self.bug {
             Some(Bug::LosesOne) if all.len() == 2 => {}
@@ -141,6 +154,7 @@ impl MemorySink {
             let kind = if outage { SendErrorKind::Unavailable } else { SendErrorKind::Failed };
             return Err(SendError::new(kind, format!("there is no {}", message.destination)));
         }
+
         self.deliver(message);
         Ok(())
     }
@@ -153,20 +167,25 @@ impl Sink for MemorySink {
 
     async fn send(&self, batch: &[Message]) -> Vec<Result<(), SendError>> {
         let _guard = self.send_lock.lock().await; // fair, so that calls keep their order
-        let (mut outcomes, mut refused) = (Vec::new(), std::collections::HashSet::new());
+
+        let mut outcomes = Vec::new();
+        let mut refused = std::collections::HashSet::new();
         for message in batch {
             let key = message.event.key();
-            let outcome = if self.keeps_key_order && refused.contains(&key) && !self.has(Bug::OvertakesRejected) {
+            let is_behind = self.keeps_key_order && refused.contains(&key);
+            let outcome = if is_behind && !self.has(Bug::OvertakesRejected) {
                 Err(SendError::new(SendErrorKind::Behind, "behind a refused message"))
             } else {
                 self.send_one(message)
             };
+
             if matches!(&outcome, Err(e) if matches!(e.kind, SendErrorKind::Rejected | SendErrorKind::Failed)) {
                 refused.insert(key);
             }
             outcomes.push(outcome);
             tokio::task::yield_now().await; // a cancellation point
         }
+
         if self.has(Bug::ForgetsAnOutcome) {
             outcomes.pop();
         }
@@ -195,23 +214,37 @@ impl Sink for MemorySink {
 mod in_key_order {
     postbox_testkit::sink_suite!(super::Memory { bug: None, keeps_key_order: true });
 }
+
 mod one_message_per_key {
     postbox_testkit::sink_suite!(super::Memory { bug: None, keeps_key_order: false });
 }
 
 crate::planted::planted! {
     sink_suite, |bug| Memory { bug: Some(bug), keeps_key_order: true };
-    a_lost_message: LosesOne is caught by each_message_has_its_outcome_and_arrives_once_in_order as "acknowledged message did not arrive"
-    a_missing_outcome: ForgetsAnOutcome is caught by each_message_has_its_outcome_and_arrives_once_in_order as "one outcome per message"
-    a_wrong_order: Reverses is caught by calls_keep_the_order_of_a_key as "order of first deliveries"
-    a_duplicate: SendsTwice is caught by each_message_has_its_outcome_and_arrives_once_in_order as "arrived 2 times"
-    an_emptied_tombstone: TombstoneIsEmpty is caught by a_tombstone_is_not_an_empty_body as "left"
-    a_trimmed_body: BodyIsTrimmed is caught by bodies_arrive_byte_for_byte as "left"
-    a_lost_header: HeaderIsLost is caught by headers_arrive_or_are_refused_with_their_message as "tenant_id"
-    a_whole_batch_rejected: OversizedFailsBatch is caught by too_large_a_message_is_rejected_alone as "despite the oversized message"
-    a_rejected_message_overtaken: OvertakesRejected is caught by too_large_a_message_is_rejected_alone as "must not overtake"
-    success_while_down: SuccessWhileDown is caught by an_outage_is_never_success_and_loses_nothing as "succeeded during an outage"
-    an_outage_reported_as_failure: OutageFailsMessage is caught by an_outage_is_never_success_and_loses_nothing as "must be reported as Unavailable or Unknown"
-    a_missing_topic_taken_for_an_outage: MissingIsOutage is caught by a_missing_destination_fails_only_its_own_messages as "Unavailable"
-    a_check_that_sends: CheckSends is caught by a_check_sends_no_message as "a check sent a message"
+    a_lost_message: LosesOne
+        is caught by messages_arrive_once_and_in_order as "acknowledged message did not arrive"
+    a_missing_outcome: ForgetsAnOutcome
+        is caught by messages_arrive_once_and_in_order as "one outcome per message"
+    a_wrong_order: Reverses
+        is caught by calls_keep_the_order_of_a_key as "order of first deliveries"
+    a_duplicate: SendsTwice
+        is caught by messages_arrive_once_and_in_order as "arrived 2 times"
+    an_emptied_tombstone: TombstoneIsEmpty
+        is caught by a_tombstone_is_not_an_empty_body as "left"
+    a_trimmed_body: BodyIsTrimmed
+        is caught by bodies_arrive_byte_for_byte as "left"
+    a_lost_header: HeaderIsLost
+        is caught by headers_arrive_or_are_rejected as "tenant_id"
+    a_whole_batch_rejected: OversizedFailsBatch
+        is caught by only_the_oversized_message_is_rejected as "despite the oversized message"
+    a_rejected_message_overtaken: OvertakesRejected
+        is caught by only_the_oversized_message_is_rejected as "must not overtake"
+    success_while_down: SuccessWhileDown
+        is caught by an_outage_is_never_success_and_loses_nothing as "succeeded during an outage"
+    an_outage_reported_as_failure: OutageFailsMessage
+        is caught by an_outage_is_never_success_and_loses_nothing as "must be reported as Unavailable or Unknown"
+    a_missing_topic_taken_for_an_outage: MissingIsOutage
+        is caught by a_missing_destination_fails_only_its_own_messages as "Unavailable"
+    a_check_that_sends: CheckSends
+        is caught by a_check_sends_no_message as "a check sent a message"
 }

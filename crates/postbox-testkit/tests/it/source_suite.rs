@@ -7,17 +7,30 @@ source_suite!(Memory(None));
 
 crate::planted::planted! {
     source_suite, |bug| Memory(Some(bug));
-    an_unfenced_settle: SettleUnfenced is caught by a_lost_lease_settles_nothing as "`settle` must fail without the lease"
-    an_ignored_lease: LeaseIgnored is caught by a_lease_keeps_others_out_and_is_handed_over_at_once as "second relay got the lease"
-    an_early_takeover: LeaseIgnored is caught by a_lease_that_runs_out_is_taken_over as "before the lease expired"
-    an_early_retry: RetryTooEarly is caught by a_retry_survives_a_restart as "due after"
-    forgotten_attempts: AttemptsForgotten is caught by a_retry_survives_a_restart as "left"
-    held_rows_not_loaded: HeldNotLoaded is caught by a_dead_event_holds_its_key_under_block as "left"
-    a_skipped_event: ReadSkipsOne is caught by a_claim_is_a_prefix_of_each_key_within_its_limits as "`claim` timed out"
-    a_visible_rollback: RollbackVisible is caught by committed_events_come_in_order_and_rolled_back_ones_never as "left"
-    a_read_that_loses_its_page: ReadNotCancelSafe is caught by a_dropped_claim_loses_nothing as "timed out waiting for events"
-    an_ignored_delay: DelayIgnored is caught by a_delayed_event_does_not_block_its_key as "expected"
-    a_history_with_a_skipped_event: ReadSkipsOne is caught by any_history_keeps_the_order_and_loses_nothing as "minimal failing input"
-    a_trimmed_payload: PayloadTrimmed is caught by payload_bytes_in_are_bytes_out as "was altered"
-    a_release_that_keeps_the_lease: ReleaseKeepsLease is caught by a_lease_keeps_others_out_and_is_handed_over_at_once as "lease"
+    an_unfenced_settle: SettleUnfenced
+        is caught by a_lost_lease_settles_nothing as "`settle` must fail without the lease"
+    an_ignored_lease: LeaseIgnored
+        is caught by a_lease_is_exclusive_until_released as "second relay got the lease"
+    an_early_takeover: LeaseIgnored
+        is caught by an_expired_lease_is_taken_over as "before the lease expired"
+    an_early_retry: RetryTooEarly
+        is caught by a_retry_survives_a_restart as "due after"
+    forgotten_attempts: AttemptsForgotten
+        is caught by a_retry_survives_a_restart as "left"
+    held_rows_not_loaded: HeldNotLoaded
+        is caught by a_dead_event_blocks_its_key_under_block as "left"
+    a_skipped_event: ReadSkipsOne
+        is caught by claims_respect_key_order_and_limits as "`claim` timed out"
+    a_visible_rollback: RollbackVisible
+        is caught by claims_return_only_committed_events_in_order as "left"
+    a_read_that_loses_its_page: ReadNotCancelSafe
+        is caught by a_dropped_claim_loses_nothing as "timed out waiting for events"
+    an_ignored_delay: DelayIgnored
+        is caught by a_delayed_event_does_not_block_its_key as "expected"
+    a_history_with_a_skipped_event: ReadSkipsOne
+        is caught by any_history_keeps_the_order_and_loses_nothing as "minimal failing input"
+    a_trimmed_payload: PayloadTrimmed
+        is caught by payloads_arrive_unchanged as "was altered"
+    a_release_that_keeps_the_lease: ReleaseKeepsLease
+        is caught by a_lease_is_exclusive_until_released as "lease"
 }

@@ -1,6 +1,6 @@
 //! Runs PostgreSQL on a small private file system, for disk-full tests.
 
-use super::{NAMESPACE, PgOptions, PgVersion, Postgres, command, ready};
+use super::{NAMESPACE, PgOptions, PgVersion, Postgres, command, is_ready};
 use crate::services::supervisor::{ServerSpec, Supervisor};
 use crate::services::{cache, free_port};
 use anyhow::{Context, Result};
@@ -25,7 +25,9 @@ impl Postgres {
     pub fn on_a_disk_of(megabytes: u32) -> Result<Postgres> {
         let version = PgVersion::installed();
         let port = free_port()?;
-        let (template, folder) = (version.template()?, cache::server_folder()?);
+        let template = version.template()?;
+        let folder = cache::server_folder()?;
+
         let mut words: Vec<String> =
             ["unshare", "--user", "--map-root-user", "--mount", "sh", "-c", SCRIPT, "sh"].map(str::to_owned).into();
         words.extend([
@@ -34,9 +36,10 @@ impl Postgres {
             template.join("data").display().to_string(),
         ]);
         words.extend(command(NAMESPACE, &version.programs()?, &folder, port, &PgOptions::default()));
+
         let name = format!("PostgreSQL on a disk of {megabytes} MB");
         let mut server = Supervisor::new(ServerSpec { name, command: words, folder, env: Vec::new() })?;
-        server.start(|| ready(port))?;
+        server.start(|| is_ready(port))?;
         Ok(Postgres { server, port })
     }
 

@@ -13,17 +13,23 @@ impl Postgres {
     /// # Errors
     /// Returns the output of `pg_upgrade` if it fails.
     pub fn upgrade(&mut self) -> Result<()> {
-        ensure!(self.server.end("INT")? == 0, "PostgreSQL did not shut down cleanly:\n{}", self.server.log_tail());
+        let code = self.server.end("INT")?;
+        ensure!(code == 0, "PostgreSQL did not shut down cleanly:\n{}", self.server.log_tail());
+
         let folder = self.folder().to_owned();
         let version = PgVersion::installed();
         let bin = version.programs()?;
         let path = |name: &str| folder.join(name);
+
         if path("upgrade").exists() {
-            remove_dir_all(path("upgrade")).and_then(|()| remove_dir_all(path("old")))?; // left by a previous upgrade
+            // A previous upgrade has left these folders.
+            remove_dir_all(path("upgrade"))?;
+            remove_dir_all(path("old"))?;
         }
         create_dir(path("upgrade"))?;
         chown_to_server_user(&folder)?;
         version.initdb(&path("new"))?; // a copy of the template would have the same system identifier
+
         let mut words: Vec<_> = as_ordinary_user().iter().map(std::ffi::OsString::from).collect();
         words.push(bin.join("pg_upgrade").into());
         let mut upgrade = Command::new(&words[0]);
@@ -31,9 +37,9 @@ impl Postgres {
         upgrade.arg("-b").arg(&bin).arg("-B").arg(&bin).arg("-d").arg(path("data")).arg("-D").arg(path("new"));
         upgrade.args(["-p", &free_port()?.to_string(), "-P", &free_port()?.to_string()]);
         cache::run(&mut upgrade, "install PostgreSQL's `pg_upgrade`")?;
-        rename(path("data"), path("old"))
-            .and_then(|()| rename(path("new"), path("data")))
-            .context("cannot swap the data directories")?;
+
+        rename(path("data"), path("old")).context("cannot swap the data directories")?;
+        rename(path("new"), path("data")).context("cannot swap the data directories")?;
         self.restart()
     }
 }

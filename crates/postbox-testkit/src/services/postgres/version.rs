@@ -20,7 +20,12 @@ pub enum PgVersion {
 const POM: &str = include_str!("../../../resources/postgres.pom.xml");
 const FIND: &str = include_str!("../../../resources/find-postgres.sh");
 
-static INSTALLED: LazyLock<(PgVersion, PathBuf)> = LazyLock::new(find_installed);
+static INSTALLED: LazyLock<Installation> = LazyLock::new(find_installed);
+
+struct Installation {
+    version: PgVersion,
+    programs: PathBuf,
+}
 
 impl PgVersion {
     /// Every supported version.
@@ -32,7 +37,7 @@ impl PgVersion {
     /// # Panics
     /// If no supported version is installed.
     pub fn installed() -> PgVersion {
-        INSTALLED.0
+        INSTALLED.version
     }
 
     /// The installed version and, in the full tier, the oldest and the newest.
@@ -62,18 +67,18 @@ impl PgVersion {
     /// Fails with an installation hint if the binaries are unavailable.
     pub fn programs(self) -> Result<PathBuf> {
         match self {
-            _ if self == PgVersion::installed() => Ok(INSTALLED.1.clone()),
-            PgVersion::V14 => fetched("14.23.0"),
-            PgVersion::V15 => fetched("15.18.0"),
-            PgVersion::V16 => fetched("16.14.0"),
-            PgVersion::V17 => fetched("17.10.0"),
-            PgVersion::V18 => fetched("18.6.0"),
+            _ if self == PgVersion::installed() => Ok(INSTALLED.programs.clone()),
+            PgVersion::V14 => download("14.23.0"),
+            PgVersion::V15 => download("15.18.0"),
+            PgVersion::V16 => download("16.14.0"),
+            PgVersion::V17 => download("17.10.0"),
+            PgVersion::V18 => download("18.6.0"),
         }
     }
 }
 
 /// Downloads the binaries of a version that is not installed.
-fn fetched(version: &str) -> Result<PathBuf> {
+fn download(version: &str) -> Result<PathBuf> {
     let folder = cache::once(&format!("postgres-{version}"), |folder| {
         cache::maven(&POM.replace("{version}", version), "unpack-dependencies", folder)?;
         let archive = folder.join("postgres-linux-x86_64.txz");
@@ -86,7 +91,7 @@ fn fetched(version: &str) -> Result<PathBuf> {
     Ok(folder.join("bin"))
 }
 
-fn find_installed() -> (PgVersion, PathBuf) {
+fn find_installed() -> Installation {
     let output = Command::new("sh").args(["-c", FIND]).output().expect("cannot start sh");
     assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
 
@@ -96,5 +101,5 @@ fn find_installed() -> (PgVersion, PathBuf) {
     };
 
     let version = PgVersion::PROMISED.into_iter().find(|version| version.number().to_string() == major);
-    (version.expect("the script prints only supported versions"), folder.into())
+    Installation { version: version.expect("the script prints only supported versions"), programs: folder.into() }
 }
