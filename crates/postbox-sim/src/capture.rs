@@ -38,6 +38,7 @@ pub(crate) fn log<const HOLDS_LOG: bool>(
         told: Told::Place,
         shards: None,
     };
+
     CaptureLog::new(Leases(Arc::new(SimLog::new(connection, ONLY_SHARD))), Arc::new(config), usize::MAX, window)
 }
 
@@ -94,10 +95,11 @@ impl Lease for Acquired {
 
     async fn store_suspect(&self, name: Option<&str>, error: Option<&str>) -> Result<(), SourceError> {
         let number = |digits: &str| digits.parse().expect("the name is an id and a replay number");
+        let parts = name.and_then(|name| name.split_once('/'));
+        let suspect: Option<HeldId> = parts.map(|(id, replay)| (number(id), number(replay)));
+
         self.log.trouble(error);
-        self.log
-            .suspect(name.and_then(|name| name.split_once('/')).map(|(id, replay)| (number(id), number(replay))))
-            .await
+        self.log.suspect(suspect).await
     }
 }
 
@@ -110,10 +112,13 @@ impl StateStore for Acquired {
         let changes = Changes { mark: progress.checkpoint.copied(), events, max_id, sent, held };
         let copies =
             Vec::from_iter(progress.passed.iter().flat_map(|read| &read.page.events).map(|event| event.held_id()));
-        let (instance, epoch) = (self.log.connection.process.instance, self.epoch);
+        let instance = self.log.connection.process.instance;
+        let epoch = self.epoch;
+
         let write = move |world: &mut World| {
             for event in changes.held.iter().map(|change| &change.event) {
-                if world.events[world.index(event)].held.is_none() && !copies.contains(&event.held_id()) {
+                let is_newly_held = world.events[world.index(event)].held.is_none();
+                if is_newly_held && !copies.contains(&event.held_id()) {
                     world.violated(format!("event {} is held without a copy", event.id()));
                 }
             }
@@ -142,7 +147,7 @@ impl<const HOLDS_LOG: bool> ChangeReader for Reader<HOLDS_LOG> {
 
     async fn open(_: &Arc<Holder>, lease: &Arc<Acquired>) -> Result<(Self, Arc<Unrecorded<Acquired>>), SourceError> {
         lease.log.connection.shared.world().stats.captured_terms += 1;
-        let start = *lease.log.at();
+        let start = *lease.log.position();
         Ok((Reader(lease.log.clone()), Arc::new(Unrecorded::new(Acquired::clone(lease), start, 0))))
     }
 

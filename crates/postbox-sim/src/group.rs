@@ -23,7 +23,7 @@ pub(crate) struct SimGroup<L> {
     new_log: NewLog<L>,
     connection: Connection,
     policy: DeadPolicy,
-    hands: Arc<Hands>,
+    in_flight: Arc<Hands>,
 }
 
 impl<L> SimGroup<L> {
@@ -33,7 +33,7 @@ impl<L> SimGroup<L> {
         policy: DeadPolicy,
         new_log: NewLog<L>,
     ) -> SimGroup<L> {
-        SimGroup { new_log, connection: Connection::new(shared, process), policy, hands: Arc::default() }
+        SimGroup { new_log, connection: Connection::new(shared, process), policy, in_flight: Arc::default() }
     }
 }
 
@@ -42,14 +42,14 @@ impl<L: Log> Group for SimGroup<L> {
 
     async fn look(&self) -> Result<View, SourceError> {
         let instance = self.connection.process.instance;
-        self.connection.call(move |world| Ok(world.look(instance))).await
+        self.connection.call(move |world| Ok(world.heartbeat(instance))).await
     }
 
-    fn source(&self, shard: u16, shards: u16, hand: ClaimLimit) -> CheckedSource<L> {
+    fn source(&self, shard: u16, shards: u16, limit: ClaimLimit) -> CheckedSource<L> {
         let Connection { shared, process, .. } = &self.connection;
         let shard = Shard { number: shard.into(), of: shards.into() };
-        let log = (self.new_log)(Connection::new(shared.clone(), process.clone()), shard, hand);
-        let source = LogSource::new(log, self.policy).for_hand(hand).beside(self.hands.clone());
+        let log = (self.new_log)(Connection::new(shared.clone(), process.clone()), shard, limit);
+        let source = LogSource::new(log, self.policy).for_hand(limit).beside(self.in_flight.clone());
         CheckedSource::new(source, shard.number, shared.clone(), process.clone())
     }
 
@@ -65,22 +65,29 @@ impl<L: Log> Group for SimGroup<L> {
 }
 
 impl World {
-    fn look(&mut self, instance: u64) -> View {
-        let (now, lives) = (self.db_now(), self.plan.lease);
-        self.relays.insert(instance, now + millis(lives));
+    /// Renews a relay's membership, and returns its view of the group.
+    fn heartbeat(&mut self, instance: u64) -> View {
+        let now = self.db_now();
+        self.relays.insert(instance, now + millis(self.plan.lease));
         self.relays.retain(|_, until| *until > now);
         self.remove_disconnected_relays(instance);
-        let place = |relay: u64| self.relays.keys().position(|other| *other == relay);
-        let owner = |lease: &Lease| lease.owner.filter(|_| now < lease.until).and_then(place);
-        let closed = if self.halted().is_some() { Some(Closed::Halted) } else { None };
-        let closed = if self.closed { Some(Closed::Dividing) } else { closed };
+
+        let position = |relay: u64| self.relays.keys().position(|other| *other == relay);
+        let owner = |lease: &Lease| lease.owner.filter(|_| now < lease.until).and_then(position);
+        let closed = if self.closed {
+            Some(Closed::Dividing)
+        } else if self.halted().is_some() {
+            Some(Closed::Halted)
+        } else {
+            None
+        };
         let owners = if closed.is_some() { Vec::new() } else { self.leases.iter().map(owner).collect() };
-        let lives = if self.plan.halts { HALTS_WITHIN } else { lives };
+
         View {
             owners,
             relays: self.relays.len(),
-            me: place(instance).expect("the relay was just added"),
-            lives,
+            me: position(instance).expect("the relay was just added"),
+            lives: if self.plan.halts { HALTS_WITHIN } else { self.plan.lease },
             closed,
         }
     }
@@ -94,48 +101,53 @@ impl World {
     /// Reshards in one transaction. If the new count is a multiple of the old count, each shard inherits its parent's
     /// cursor. Otherwise all cursors move to one snapshot, and the events that they skip become held.
     fn reshard(&mut self, shards: usize) {
-        let (before, now) = (self.leases.len(), self.db_now());
-        self.note(Kind::Reshard, 0, before as u64, shards as u64);
+        let before = self.leases.len();
+        let now = self.db_now();
+        self.trace_step(Kind::Reshard, 0, before as u64, shards as u64);
         self.stats.divisions += 1;
+
         if shards.is_multiple_of(before) {
             self.cursors = (0..shards).map(|shard| self.cursors[shard % before]).collect();
         } else {
             let missed: Vec<usize> = self.committed.iter().copied().filter(|&i| !self.events[i].passed).collect();
             for i in missed {
                 let info = &mut self.events[i];
-                (info.passed, info.waited) = (true, info.available_at > now);
+                info.passed = true;
+                info.waited = info.available_at > now;
+
                 let state = if info.waited { HeldState::Delayed } else { HeldState::Waiting };
                 if !planted::is(Bug::DivisionForgets) {
-                    info.held = Some(HeldRow { state, attempts: 0, due: info.available_at, act: 0 });
+                    info.held = Some(HeldRow { state, attempts: 0, due: info.available_at, operation: 0 });
                     self.held.insert(i);
                 }
                 self.check_passed(i);
             }
+
             let seen = self.committed.len();
             self.cursors = vec![Mark { since: seen, until: seen, last_id: 0 }; shards];
         }
+
         self.epoch += 1;
         self.leases = vec![Lease { epoch: self.epoch, ..Lease::default() }; shards];
         self.closed = false;
     }
 }
 
-/// Reshards the stream up to `plan.divisions` times during the fault phase.
+/// Reshards the stream up to `plan.reshards` times during the fault phase.
 pub(crate) async fn reshard(shared: Arc<Shared>) {
-    let (divisions, fault_phase_ms) = {
-        let world = shared.world();
-        (world.plan.divisions, world.plan.fault_phase_ms)
-    };
-    for _ in 0..divisions {
-        let (pause, shards) = {
-            let rng = &mut shared.world().rng;
-            (between(rng, 1, fault_phase_ms), pick(rng, &[1, 2, 3, 4]))
-        };
+    let reshards = shared.world().plan.reshards;
+    let fault_phase_ms = shared.world().plan.fault_phase_ms;
+
+    for _ in 0..reshards {
+        let pause = between(&mut shared.world().rng, 1, fault_phase_ms);
+        let shards = pick(&mut shared.world().rng, &[1, 2, 3, 4]);
         sleep(Duration::from_millis(pause)).await;
+
         shared.world().closed = true;
         while shared.world().is_served() {
             sleep(Duration::from_millis(50)).await;
         }
+
         shared.world().reshard(shards);
         shared.progress.notify_waiters();
     }

@@ -32,7 +32,7 @@ use std::ops::Range;
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 
-/// The kind of a trace step.
+/// The kind of a trace step. The variants' order is part of the trace hash.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Kind {
     Commit,
@@ -161,6 +161,7 @@ impl fmt::Display for Failure {
         for line in &self.trace {
             writeln!(f, "  {line}")?;
         }
+
         let Failure { seed, violation, .. } = self;
         write!(f, "seed {seed}: {violation}\nhint: reproduce it with `cargo x sim --seed {seed}`")
     }
@@ -184,35 +185,49 @@ pub fn run_with_takeover_bug(seeds: Range<u64>, bug: TakeoverBug) -> Result<Summ
     run_with(seeds, None, Some(bug))
 }
 
+/// What the threads have found so far.
+#[derive(Default)]
+struct Results {
+    summary: Summary,
+    /// The failure with the lowest seed.
+    failure: Option<Failure>,
+}
+
 fn run_with(seeds: Range<u64>, bug: Option<Bug>, takeover_bug: Option<TakeoverBug>) -> Result<Summary, Failure> {
     let threads = std::thread::available_parallelism().map_or(1, usize::from);
-    let (next, end) = (AtomicU64::new(seeds.start), AtomicU64::new(seeds.end));
-    let total = Mutex::new((Summary::default(), None::<Failure>));
+    let next = AtomicU64::new(seeds.start);
+    let end = AtomicU64::new(seeds.end);
+    let total = Mutex::new(Results::default());
+
     let work = || {
         loop {
             let seed = next.fetch_add(1, Relaxed);
             if seed >= end.load(Relaxed) {
                 return;
             }
+
             let outcome = std::panic::catch_unwind(|| run::run_seed(seed, bug, takeover_bug));
             let outcome = outcome.unwrap_or_else(|_| Err(Failure::panicked(seed, bug)));
+
             let mut total = total.lock().expect("the mutex is poisoned");
             match outcome {
-                Ok((stats, trace)) => total.0.add(&Summary { seeds: 1, stats, trace }),
+                Ok(summary) => total.summary.add(&summary),
                 Err(failure) => {
                     end.fetch_min(seed, Relaxed);
-                    if total.1.as_ref().is_none_or(|known| failure.seed < known.seed) {
-                        total.1 = Some(failure);
+                    if total.failure.as_ref().is_none_or(|known| failure.seed < known.seed) {
+                        total.failure = Some(failure);
                     }
                 }
             }
         }
     };
+
     std::thread::scope(|scope| {
         for _ in 0..threads {
             scope.spawn(work);
         }
     });
-    let (summary, failure) = total.into_inner().expect("the mutex is poisoned");
+
+    let Results { summary, failure } = total.into_inner().expect("the mutex is poisoned");
     failure.map_or(Ok(summary), Err)
 }

@@ -2,8 +2,8 @@
 //! can arrive late. As with a real server, a request in transit takes effect even if its caller crashes or times out.
 
 use crate::plan::{between, chance};
-use crate::process::{Death, Process};
-use crate::world::{Mark, Shard, Shared, World};
+use crate::process::{CrashPoint, Process};
+use crate::world::{Grant, Mark, Shard, Shared, World};
 use postbox_engine::{
     Changes, ClaimLimit, Crashes, HeldId, HeldPage, HeldQuery, Loaded, Log, LogPage, SourceError, SourceErrorKind,
 };
@@ -13,6 +13,12 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
+
+/// The caller's timeout for a call that does not fail. It exceeds the latency of a slow call.
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(20);
+
+/// The response to a failed call takes longer than any caller waits.
+const LOST_RESPONSE_DELAY: Duration = Duration::from_secs(30);
 
 /// A connection to the simulated database.
 pub(crate) struct Connection {
@@ -27,12 +33,12 @@ pub(crate) struct SimLog {
     pub(crate) connection: Connection,
     shard: Shard,
     /// The epoch of the last lease acquired, until it is released.
-    taken: Mutex<Option<u64>>,
+    own_epoch: Mutex<Option<u64>>,
     /// The read position.
-    at: Mutex<Mark>,
+    position: Mutex<Mark>,
     crashes: Mutex<Crashes>,
     /// Whether the sink is unavailable. The next renewal persists this flag.
-    out: AtomicBool,
+    is_sink_down: AtomicBool,
 }
 
 /// The latencies and fault drawn for one call.
@@ -50,29 +56,32 @@ impl Connection {
         Connection { shared, process, busy_until: Mutex::new(Instant::now()) }
     }
 
-    fn fate(world: &mut World) -> CallFaults {
+    fn draw_faults(world: &mut World) -> CallFaults {
         let ms = Duration::from_millis;
         let faults = world.plan.faults;
         let down = world.database_is_down();
         let failed = world.roll(faults.database) || down;
         let slow = world.roll(faults.database_slow);
+
         let rng = &mut world.rng;
         let request_delay = ms(if slow { between(rng, 20, 1_500) } else { rng.below(4) });
         let response_delay = ms(rng.below(3));
         if !failed {
-            world.late(request_delay);
-            return CallFaults { request_delay, response_delay, arrives: true, response_timeout: ms(20_000) };
+            world.expect_late_call(request_delay);
+            return CallFaults { request_delay, response_delay, arrives: true, response_timeout: RESPONSE_TIMEOUT };
         }
+
         let arrives = !down && chance(rng, 600);
         // Either the response is lost, or the request runs after the caller's timeout, possibly under another lease
         // owner.
         let late = chance(rng, 400);
         let response_timeout = if late { between(rng, 50, 3_000) } else { rng.below(5) };
-        let behind = if chance(rng, 600) { rng.below(60) } else { rng.below(9_000) };
-        let request_delay = if late { ms(response_timeout + behind) } else { request_delay };
+        let overrun = if chance(rng, 600) { rng.below(60) } else { rng.below(9_000) };
+        let request_delay = if late { ms(response_timeout + overrun) } else { request_delay };
         let response_timeout = ms(response_timeout);
-        world.late(request_delay.max(response_timeout));
-        CallFaults { request_delay, response_delay: ms(30_000), arrives, response_timeout }
+
+        world.expect_late_call(request_delay.max(response_timeout));
+        CallFaults { request_delay, response_delay: LOST_RESPONSE_DELAY, arrives, response_timeout }
     }
 
     /// Runs `effect` as one atomic statement, subject to injected faults.
@@ -80,44 +89,46 @@ impl Connection {
         &self,
         effect: impl FnOnce(&mut World) -> Result<R, SourceError> + Send + 'static,
     ) -> Result<R, SourceError> {
-        self.process.gate().await;
-        let (fate, death) = {
-            let mut world = self.shared.world();
-            let death = self.process.call(world.fault_phase);
-            (Self::fate(&mut world), death)
-        };
-        if death == Death::Before {
+        self.process.wait_until_running().await;
+
+        let crash_point = self.process.count_call(self.shared.world().fault_phase);
+        let faults = Self::draw_faults(&mut self.shared.world());
+        if crash_point == CrashPoint::Before {
             self.process.die();
             pending::<()>().await;
         }
+
         let effect_at = {
             let mut busy_until = self.busy_until.lock().unwrap_or_else(PoisonError::into_inner);
-            *busy_until = (Instant::now() + fate.request_delay).max(*busy_until + Duration::from_millis(1));
+            *busy_until = (Instant::now() + faults.request_delay).max(*busy_until + Duration::from_millis(1));
             *busy_until
         };
-        let (answer, answered) = oneshot::channel();
+        let (sender, response) = oneshot::channel();
         let shared = self.shared.clone();
         tokio::spawn(async move {
             sleep_until(effect_at).await;
-            if fate.arrives {
+            if faults.arrives {
                 let result = effect(&mut shared.world());
                 shared.progress.notify_waiters();
-                let _ = answer.send(result);
+                let _ = sender.send(result);
             }
         });
-        let answered = async {
-            let result = answered.await.ok()?;
-            sleep(fate.response_delay).await;
+
+        let response = async {
+            let result = response.await.ok()?;
+            sleep(faults.response_delay).await;
             Some(result)
         };
-        let result = timeout(fate.response_timeout, answered).await;
-        if death == Death::After {
+        let result = timeout(faults.response_timeout, response).await;
+
+        if crash_point == CrashPoint::After {
             self.process.die();
         }
-        self.process.gate().await;
+        self.process.wait_until_running().await;
         if let Ok(Some(result)) = result {
             return result;
         }
+
         // Reconnect. Requests still in transit on the old connection may execute after those on the new one.
         *self.busy_until.lock().unwrap_or_else(PoisonError::into_inner) = Instant::now();
         Err(SourceError::new(SourceErrorKind::Unavailable, "the connection to the simulated database is lost"))
@@ -129,29 +140,37 @@ impl SimLog {
         SimLog {
             connection,
             shard,
-            taken: Mutex::default(),
-            at: Mutex::default(),
+            own_epoch: Mutex::default(),
+            position: Mutex::default(),
             crashes: Mutex::default(),
-            out: AtomicBool::new(false),
+            is_sink_down: AtomicBool::new(false),
         }
     }
+
     fn process(&self) -> &Process {
         &self.connection.process
     }
+
     pub(crate) fn epoch(&self) -> u64 {
         self.process().epoch(self.shard.number)
     }
-    fn took(&self, epoch: Option<u64>) -> Option<u64> {
-        std::mem::replace(&mut self.taken.lock().unwrap_or_else(PoisonError::into_inner), epoch)
+
+    fn replace_own_epoch(&self, epoch: Option<u64>) -> Option<u64> {
+        std::mem::replace(&mut self.own_epoch.lock().unwrap_or_else(PoisonError::into_inner), epoch)
     }
-    pub(crate) fn at(&self) -> std::sync::MutexGuard<'_, Mark> {
-        self.at.lock().unwrap_or_else(PoisonError::into_inner)
+
+    pub(crate) fn position(&self) -> std::sync::MutexGuard<'_, Mark> {
+        self.position.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     pub(crate) async fn renew_lease(&self, window: Option<Duration>) -> Result<(Duration, i64), SourceError> {
-        let (instance, shard, epoch, out) = (self.process().instance, self.shard, self.epoch(), self.out.load(Relaxed));
+        let instance = self.process().instance;
+        let shard = self.shard;
+        let epoch = self.epoch();
+        let is_sink_down = self.is_sink_down.load(Relaxed);
+
         let renew = move |world: &mut World| {
-            let renewed = world.renew(instance, shard, epoch, out)?;
+            let renewed = world.renew(instance, shard, epoch, is_sink_down)?;
             if let Some(window) = window {
                 world.store_window(shard, window);
             }
@@ -165,18 +184,20 @@ impl Log for SimLog {
     type Mark = Mark;
 
     async fn acquire(&self) -> Result<Result<Duration, Duration>, SourceError> {
-        let (instance, shard) = (self.process().instance, self.shard);
-        let mine = *self.taken.lock().unwrap_or_else(PoisonError::into_inner);
-        match self.connection.call(move |world| Ok(world.acquire(instance, shard, mine))).await? {
-            Ok((ttl, epoch, cursor, crashes)) => {
-                self.took(Some(epoch));
+        let instance = self.process().instance;
+        let shard = self.shard;
+        let own_epoch = *self.own_epoch.lock().unwrap_or_else(PoisonError::into_inner);
+
+        match self.connection.call(move |world| Ok(world.acquire(instance, shard, own_epoch))).await? {
+            Ok(Grant { ttl, epoch, cursor, crashes }) => {
+                self.replace_own_epoch(Some(epoch));
                 *self.crashes.lock().unwrap_or_else(PoisonError::into_inner) = crashes;
-                self.process().leads(shard.number, epoch);
-                *self.at() = cursor;
+                self.process().set_epoch(shard.number, epoch);
+                *self.position() = cursor;
                 Ok(Ok(ttl))
             }
             Err(remaining) => {
-                self.took(None);
+                self.replace_own_epoch(None);
                 Ok(Err(remaining))
             }
         }
@@ -194,8 +215,8 @@ impl Log for SimLog {
         self.renew_lease(Some(window)).await
     }
 
-    fn trouble(&self, what: Option<&str>) {
-        self.out.store(what.is_some(), Relaxed);
+    fn trouble(&self, error: Option<&str>) {
+        self.is_sink_down.store(error.is_some(), Relaxed);
     }
 
     /// Reports crashes only in runs with crash-inducing events, so that poison isolation does not affect other traces.
@@ -205,14 +226,17 @@ impl Log for SimLog {
     }
 
     async fn suspect(&self, event: Option<HeldId>) -> Result<(), SourceError> {
-        let (shard, epoch, out) = (self.shard, self.epoch(), self.out.load(Relaxed));
-        self.connection.call(move |world| world.suspect(shard, epoch, event, out)).await
+        let shard = self.shard;
+        let epoch = self.epoch();
+        let is_sink_down = self.is_sink_down.load(Relaxed);
+        self.connection.call(move |world| world.suspect(shard, epoch, event, is_sink_down)).await
     }
 
     async fn release(&self) -> Result<(), SourceError> {
-        let (instance, shard, Some(epoch)) = (self.process().instance, self.shard, self.took(None)) else {
-            return Ok(());
-        };
+        let Some(epoch) = self.replace_own_epoch(None) else { return Ok(()) };
+        let instance = self.process().instance;
+        let shard = self.shard;
+
         self.connection
             .call(move |world| {
                 world.release(instance, shard, epoch);
@@ -222,30 +246,39 @@ impl Log for SimLog {
     }
 
     async fn load(&self, known: &[HeldId]) -> Result<Loaded, SourceError> {
-        let (shard, known) = (self.shard, known.to_vec());
+        let shard = self.shard;
+        let known = known.to_vec();
         self.connection.call(move |world| Ok(world.load(shard, &known))).await
     }
 
     async fn read(&self, limit: ClaimLimit) -> Result<LogPage<Mark>, SourceError> {
         loop {
             let committed = self.connection.shared.committed.notified();
-            let (at, shard) = (*self.at(), self.shard);
-            if let Some(page) = self.connection.call(move |world| Ok(world.read(at, shard, limit.events_max))).await? {
-                *self.at() = page.mark;
+            let position = *self.position();
+            let shard = self.shard;
+
+            let page = self.connection.call(move |world| Ok(world.read(position, shard, limit.events_max))).await?;
+            if let Some(page) = page {
+                *self.position() = page.mark;
                 return Ok(page);
             }
+
             committed.await;
-            self.process().gate().await;
+            self.process().wait_until_running().await;
         }
     }
 
     async fn held(&self, query: &HeldQuery) -> Result<HeldPage, SourceError> {
-        let (shard, query) = (self.shard, query.clone());
+        let shard = self.shard;
+        let query = query.clone();
         self.connection.call(move |world| Ok(world.held(shard, &query))).await
     }
 
     async fn record(&self, changes: &Changes<Mark>) -> Result<(), SourceError> {
-        let (instance, shard, epoch, changes) = (self.process().instance, self.shard, self.epoch(), changes.clone());
+        let instance = self.process().instance;
+        let shard = self.shard;
+        let epoch = self.epoch();
+        let changes = changes.clone();
         self.connection.call(move |world| world.record(instance, shard, epoch, &changes)).await
     }
 }

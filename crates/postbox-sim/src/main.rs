@@ -12,6 +12,7 @@ fn main() -> ExitCode {
         eprintln!("usage: postbox-sim FIRST END; see `cargo x sim --help`");
         return ExitCode::FAILURE;
     };
+
     let mut total = Summary::default();
     for from in (first..end).step_by(PROGRESS_INTERVAL) {
         let to = end.min(from.saturating_add(PROGRESS_INTERVAL as u64));
@@ -23,10 +24,12 @@ fn main() -> ExitCode {
                 return ExitCode::FAILURE;
             }
         }
+
         if to < end {
             eprintln!("{} of {} seeds, nothing lost or reordered", to - first, end - first);
         }
     }
+
     println!("{}", serde_json::to_string(&total).expect("numbers"));
     ExitCode::SUCCESS
 }

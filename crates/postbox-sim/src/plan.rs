@@ -1,8 +1,12 @@
 //! Derives the parameters of a run from its seed: relays, writers, sizes, timings and fault rates. Each seed disables
 //! some kinds of fault entirely, so that the other kinds are also tested in isolation.
+//!
+//! The order of the random draws defines what a seed means, and tests rely on known seeds. Each `with_` variation
+//! therefore derives its choice from the seed, and leaves the run's generator alone.
 
 use crate::TakeoverBug;
 use postbox_engine::{DeadPolicy, Rng};
+use std::ops::Range;
 use std::time::Duration;
 
 /// How the sink treats the order of a key.
@@ -40,7 +44,7 @@ pub(crate) struct Plan {
     pub(crate) relays: u64,
     pub(crate) shards: usize,
     /// The number of reshards during the fault phase.
-    pub(crate) divisions: u64,
+    pub(crate) reshards: u64,
     pub(crate) keys: u64,
     pub(crate) writers: u64,
     pub(crate) transactions: u64,
@@ -62,7 +66,7 @@ pub(crate) struct Plan {
     /// Whether the database supports early takeover.
     pub(crate) early_takeover: bool,
     pub(crate) takeover_bug: Option<TakeoverBug>,
-    /// Present if the outbox is read as a change log. True if that log is held, like the WAL.
+    /// Present if the outbox is read as a change log. The value is `ChangeReader::HOLDS_LOG`, which is true for the WAL.
     pub(crate) capture: Option<bool>,
     pub(crate) retry_base: Duration,
     pub(crate) retry_pause_max: Duration,
@@ -84,8 +88,8 @@ pub(crate) struct Plan {
     /// The length of the fault phase in milliseconds.
     pub(crate) fault_phase_ms: u64,
     /// The start and end of each outage, in milliseconds.
-    pub(crate) broker_down: Vec<(u64, u64)>,
-    pub(crate) database_down: Vec<(u64, u64)>,
+    pub(crate) broker_down: Vec<Range<u64>>,
+    pub(crate) database_down: Vec<Range<u64>>,
     /// The longest interval between admin operations, in milliseconds. Zero disables the operator.
     pub(crate) operator_pause: u64,
 }
@@ -94,10 +98,11 @@ impl Plan {
     pub(crate) fn new(rng: &mut Rng) -> Plan {
         let fault_phase_max = pick(rng, &[4_000, 12_000, 30_000]);
         let fault_phase_ms = between(rng, 2_000, fault_phase_max);
+
         Plan {
             relays: between(rng, 1, 3),
             shards: pick(rng, &[1, 1, 1, 2, 3, 4]),
-            divisions: pick(rng, &[0, 0, 0, 1, 2]),
+            reshards: pick(rng, &[0, 0, 0, 1, 2]),
             keys: pick(rng, &[1, 2, 4, 12, 40]),
             writers: between(rng, 1, 4),
             transactions: pick(rng, &[1, 4, 12, 40, 80]),
@@ -124,16 +129,16 @@ impl Plan {
             clock: pick(rng, &[960, 1_000, 1_000, 1_040]),
             faults: Faults::new(rng),
             poison: pick(rng, &[0, 0, 20, 60, 200]),
-            flaky: sometimes(rng, 200),
-            unroutable: sometimes(rng, 40),
+            flaky: optional_rate(rng, 200),
+            unroutable: optional_rate(rng, 40),
             // A separate generator keeps the known seeds of rare bugs valid.
-            ignored: sometimes(&mut Rng::new(fault_phase_ms), 200),
+            ignored: optional_rate(&mut Rng::new(fault_phase_ms), 200),
             killers: 0,
             delayed: pick(rng, &[0, 0, 100, 400]),
             delay_max: pick(rng, &[30, 300, 8_000]),
             fault_phase_ms,
-            broker_down: windows(rng, fault_phase_ms),
-            database_down: windows(rng, fault_phase_ms),
+            broker_down: outages(rng, fault_phase_ms),
+            database_down: outages(rng, fault_phase_ms),
             operator_pause: pick(rng, &[0, 0, 400, 4_000]),
         }
     }
@@ -146,6 +151,7 @@ impl Plan {
         if !halts || rng.below(2) == 0 {
             return Plan { halts, ..self };
         }
+
         let faults = Faults { database: 0, database_slow: 0, pause: 0, ..self.faults };
         Plan { halts, faults, database_down: Vec::new(), ..self }
     }
@@ -174,14 +180,17 @@ impl Plan {
         if rng.below(8) > 0 {
             return self;
         }
+
         let faults = Faults { crash: 0, pause: 0, database: 0, ..self.faults };
         Plan { killers: between(&mut rng, 5, 40), faults, database_down: Vec::new(), ..self }
     }
 
     /// Reads the outbox as a change log in half of the runs that have one shard throughout.
     pub(crate) fn with_capture(self, seed: u64) -> Plan {
-        let is_possible = self.shards == 1 && self.divisions == 0 && self.takeover_bug.is_none();
-        Plan { capture: (is_possible && seed % 4 < 2).then_some(seed % 4 == 1), ..self }
+        let is_possible = self.shards == 1 && self.reshards == 0 && self.takeover_bug.is_none();
+        let is_chosen = seed % 4 < 2;
+        let holds_log = seed % 4 == 1;
+        Plan { capture: (is_possible && is_chosen).then_some(holds_log), ..self }
     }
 }
 
@@ -189,15 +198,15 @@ impl Faults {
     fn new(rng: &mut Rng) -> Faults {
         Faults {
             database: pick(rng, &[0, 0, 5, 40, 150]),
-            database_slow: sometimes(rng, 60),
-            failed: sometimes(rng, 80),
-            rejected: sometimes(rng, 30),
-            unavailable: sometimes(rng, 60),
-            unknown: sometimes(rng, 60),
-            hang: sometimes(rng, 30),
-            crash: sometimes(rng, 300),
-            pause: sometimes(rng, 300),
-            stop: sometimes(rng, 200),
+            database_slow: optional_rate(rng, 60),
+            failed: optional_rate(rng, 80),
+            rejected: optional_rate(rng, 30),
+            unavailable: optional_rate(rng, 60),
+            unknown: optional_rate(rng, 60),
+            hang: optional_rate(rng, 30),
+            crash: optional_rate(rng, 300),
+            pause: optional_rate(rng, 300),
+            stop: optional_rate(rng, 200),
         }
     }
 }
@@ -206,26 +215,31 @@ impl Faults {
 pub(crate) fn between(rng: &mut Rng, low: u64, high: u64) -> u64 {
     low + rng.below(high - low + 1)
 }
+
 pub(crate) fn millis(rng: &mut Rng, low: u64, high: u64) -> Duration {
     Duration::from_millis(between(rng, low, high))
 }
+
 pub(crate) fn chance(rng: &mut Rng, per_mille: PerMille) -> bool {
     rng.below(1_000) < per_mille
 }
+
 pub(crate) fn pick<T: Copy>(rng: &mut Rng, from: &[T]) -> T {
     from[usize::try_from(rng.below(from.len() as u64)).expect("an index")]
 }
 
 /// Draws a rate that is zero for half of the seeds.
-fn sometimes(rng: &mut Rng, per_mille_max: PerMille) -> PerMille {
+fn optional_rate(rng: &mut Rng, per_mille_max: PerMille) -> PerMille {
     if chance(rng, 500) { 0 } else { between(rng, 1, per_mille_max) }
 }
 
-fn windows(rng: &mut Rng, fault_phase_ms: u64) -> Vec<(u64, u64)> {
+/// Draws up to two outages within the fault phase.
+fn outages(rng: &mut Rng, fault_phase_ms: u64) -> Vec<Range<u64>> {
     let count = pick(rng, &[0, 0, 1, 2]);
-    let window = |rng: &mut Rng| {
+    let outage = |rng: &mut Rng| {
         let from = rng.below(fault_phase_ms);
-        (from, (from + between(rng, 100, 8_000)).min(fault_phase_ms))
+        let until = from + between(rng, 100, 8_000);
+        from..until.min(fault_phase_ms)
     };
-    (0..count).map(|_| window(rng)).collect()
+    (0..count).map(|_| outage(rng)).collect()
 }

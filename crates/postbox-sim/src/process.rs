@@ -16,40 +16,47 @@ pub(crate) struct Process {
     /// The epochs of its leases by shard, as the process knows them.
     epochs: Mutex<BTreeMap<usize, u64>>,
     /// Shards for which the process has called `acquire` and not yet `release`.
-    asked: Mutex<BTreeSet<usize>>,
+    requested_leases: Mutex<BTreeSet<usize>>,
     dead: AtomicBool,
     paused: AtomicBool,
     pauses: AtomicU64,
     calls: AtomicU64,
-    /// The database call at which the process crashes, and whether it crashes after the call takes effect.
-    dies_at: Option<(u64, bool)>,
+    planned_crash: Option<PlannedCrash>,
     changed: Notify,
     pub(crate) died: Notify,
-    frozen: Mutex<Vec<Waker>>,
+    paused_tasks: Mutex<Vec<Waker>>,
 }
 
-/// Where in a call the process dies.
+/// A crash during one of the process's database calls.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct PlannedCrash {
+    /// The number of calls that precede it.
+    pub(crate) call: u64,
+    pub(crate) point: CrashPoint,
+}
+
+/// Whether the process crashes before it sends a database call, or after it has waited for the response.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Death {
+pub(crate) enum CrashPoint {
     None,
     Before,
     After,
 }
 
 impl Process {
-    pub(crate) fn new(instance: u64, dies_at: Option<(u64, bool)>) -> Process {
+    pub(crate) fn new(instance: u64, planned_crash: Option<PlannedCrash>) -> Process {
         Process {
             instance,
             epochs: Mutex::default(),
-            asked: Mutex::default(),
+            requested_leases: Mutex::default(),
             dead: AtomicBool::new(false),
             paused: AtomicBool::new(false),
             pauses: AtomicU64::new(0),
             calls: AtomicU64::new(0),
-            dies_at,
+            planned_crash,
             changed: Notify::new(),
             died: Notify::new(),
-            frozen: Mutex::default(),
+            paused_tasks: Mutex::default(),
         }
     }
 
@@ -57,18 +64,22 @@ impl Process {
     pub(crate) fn epoch(&self, shard: usize) -> u64 {
         self.epochs.lock().unwrap_or_else(PoisonError::into_inner).get(&shard).copied().unwrap_or_default()
     }
-    pub(crate) fn leads(&self, shard: usize, epoch: u64) {
+
+    pub(crate) fn set_epoch(&self, shard: usize, epoch: u64) {
         self.epochs.lock().unwrap_or_else(PoisonError::into_inner).insert(shard, epoch);
     }
-    pub(crate) fn asks(&self, shard: usize) {
-        self.asked.lock().unwrap_or_else(PoisonError::into_inner).insert(shard);
+
+    pub(crate) fn mark_lease_requested(&self, shard: usize) {
+        self.requested_leases.lock().unwrap_or_else(PoisonError::into_inner).insert(shard);
     }
-    pub(crate) fn gives_back(&self, shard: usize) {
-        self.asked.lock().unwrap_or_else(PoisonError::into_inner).remove(&shard);
+
+    pub(crate) fn mark_lease_released(&self, shard: usize) {
+        self.requested_leases.lock().unwrap_or_else(PoisonError::into_inner).remove(&shard);
     }
+
     /// Whether the process has tried to release every lease that it might hold.
-    pub(crate) fn has_handed_over(&self) -> bool {
-        self.asked.lock().unwrap_or_else(PoisonError::into_inner).is_empty()
+    pub(crate) fn has_released_leases(&self) -> bool {
+        self.requested_leases.lock().unwrap_or_else(PoisonError::into_inner).is_empty()
     }
 
     pub(crate) fn is_dead(&self) -> bool {
@@ -94,27 +105,24 @@ impl Process {
     pub(crate) fn resume(&self) {
         self.paused.store(false, Relaxed);
         self.changed.notify_waiters();
-        let frozen = std::mem::take(&mut *self.frozen.lock().unwrap_or_else(PoisonError::into_inner));
-        frozen.into_iter().for_each(Waker::wake);
+
+        let paused_tasks = std::mem::take(&mut *self.paused_tasks.lock().unwrap_or_else(PoisonError::into_inner));
+        for waker in paused_tasks {
+            waker.wake();
+        }
     }
 
     /// Counts a database call and returns whether the process crashes during it.
-    pub(crate) fn call(&self, fault_phase: bool) -> Death {
+    pub(crate) fn count_call(&self, fault_phase: bool) -> CrashPoint {
         let call = self.calls.fetch_add(1, Relaxed);
-        match self.dies_at {
-            Some((at, after)) if at == call && fault_phase => {
-                if after {
-                    Death::After
-                } else {
-                    Death::Before
-                }
-            }
-            _ => Death::None,
+        match self.planned_crash {
+            Some(crash) if crash.call == call && fault_phase => crash.point,
+            _ => CrashPoint::None,
         }
     }
 
     /// Waits while the process is paused. Never returns if the process is dead.
-    pub(crate) async fn gate(&self) {
+    pub(crate) async fn wait_until_running(&self) {
         loop {
             let changed = self.changed.notified();
             if self.is_dead() {
@@ -142,7 +150,7 @@ impl<F: Future> Future for Running<F> {
             return Poll::Pending;
         }
         if self.process.paused.load(Relaxed) {
-            self.process.frozen.lock().unwrap_or_else(PoisonError::into_inner).push(cx.waker().clone());
+            self.process.paused_tasks.lock().unwrap_or_else(PoisonError::into_inner).push(cx.waker().clone());
             return Poll::Pending;
         }
         self.future.as_mut().poll(cx)

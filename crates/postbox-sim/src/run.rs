@@ -6,10 +6,10 @@ use crate::check::Violation;
 use crate::group::{NewLog, SimGroup};
 use crate::log::SimLog;
 use crate::plan::{Plan, between, chance};
-use crate::process::{Process, Running};
+use crate::process::{CrashPoint, PlannedCrash, Process, Running};
 use crate::sink::SimSink;
 use crate::world::{EventKind, Shared, World};
-use crate::{Bug, Failure, Kind, Stats, TakeoverBug};
+use crate::{Bug, Failure, Kind, Summary, TakeoverBug};
 use postbox_engine::Log;
 use postbox_engine::{
     Event, EventParts, RelayOptions, Retry, Rng, Route, Rule, SourceError, Stopped, Stream, StreamCounters, planted,
@@ -20,8 +20,8 @@ use tokio::sync::{Notify, oneshot};
 use tokio::task::{JoinError, JoinHandle};
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
-type Outcome = Result<(Stats, u64), Failure>;
-type Ended = Result<Result<Stopped, SourceError>, JoinError>;
+type Outcome = Result<Summary, Failure>;
+type RelayExit = Result<Result<Stopped, SourceError>, JoinError>;
 
 /// Runs one seed on this thread.
 pub(crate) fn run_seed(seed: u64, bug: Option<Bug>, takeover_bug: Option<TakeoverBug>) -> Outcome {
@@ -42,20 +42,23 @@ async fn simulate(seed: u64, bug: Option<Bug>, takeover_bug: Option<TakeoverBug>
         plan
     };
     let plan = if matches!(bug, None | Some(Bug::HaltIgnored)) { plan.with_halts(seed) } else { plan };
+
     let shared = Shared::new(World::new(plan.clone(), rng));
     let violated = tokio::select! {
         biased; // the first violation ends the run
         () = violation(&shared) => true,
         () = run_phases(&shared, &plan) => false,
     };
+
     let mut world = shared.world();
     if !violated {
         world.check_end();
     }
     world.stats.dead = world.events.iter().filter(|info| info.dead()).count() as u64;
     world.stats.virtual_seconds = world.began.elapsed().as_secs();
+
     match &world.violation {
-        None => Ok((world.stats.clone(), world.trace.hash)),
+        None => Ok(Summary { seeds: 1, stats: world.stats.clone(), trace: world.trace.hash }),
         Some(Violation(violation)) => {
             Err(Failure { seed, bug, violation: violation.clone(), trace: world.trace.lines() })
         }
@@ -65,6 +68,7 @@ async fn simulate(seed: u64, bug: Option<Bug>, takeover_bug: Option<TakeoverBug>
 /// A run has a few hundred events, so more steps than this indicate a livelock.
 const STEPS_MAX: u64 = 2_000_000;
 
+/// Resolves once an invariant is violated.
 async fn violation(shared: &Shared) {
     loop {
         let progress = shared.progress.notified();
@@ -88,36 +92,43 @@ async fn run_phases(shared: &Arc<Shared>, plan: &Plan) {
     let locks: Vec<_> = (0..plan.keys).map(|_| Arc::new(tokio::sync::Mutex::new(()))).collect();
     let writers: Vec<_> = (0..plan.writers).map(|_| tokio::spawn(write(shared.clone(), locks.clone()))).collect();
     let operator = tokio::spawn(crate::operator::operate(shared.clone()));
-    let divider = tokio::spawn(crate::group::reshard(shared.clone()));
+    let resharder = tokio::spawn(crate::group::reshard(shared.clone()));
     // A mistaken takeover counts as a crash; see `Plan::with_killers`.
     if plan.early_takeover && plan.killers == 0 {
-        tokio::spawn(crate::takeover::mislead(shared.clone()));
+        tokio::spawn(crate::takeover::fake_disconnects(shared.clone()));
     }
+
     sleep(Duration::from_millis(plan.fault_phase_ms)).await;
     operator.abort();
-    divider.abort();
+    resharder.abort();
     shared.world().closed = false; // an interrupted reshard expires
     for writer in writers {
         writer.await.expect("a writer panicked");
     }
+
     {
         let mut world = shared.world();
         world.fault_phase = false;
-        world.note(Kind::Recovery, 0, 0, 0);
+        world.trace_step(Kind::Recovery, 0, 0, 0);
     }
     shared.recovery.notify_waiters();
-    let on_call = plan.halts.then(|| tokio::spawn(crate::operator::decide(shared.clone())));
-    if timeout(bound(shared, plan), settled(shared)).await.is_err() {
+    let on_call = if plan.halts { Some(tokio::spawn(crate::operator::resolve_halts(shared.clone()))) } else { None };
+
+    if timeout(recovery_timeout(shared, plan), settled(shared)).await.is_err() {
         let mut world = shared.world();
         let unsettled = world.events.iter().filter(|info| !world.settled(info));
         let stuck: Vec<i64> = unsettled.map(|info| info.event.id()).take(5).collect();
         return world.violated(format!("events {stuck:?} are not settled long after the faults stopped"));
     }
+
     // Wait for delayed calls from the fault phase and for unreleased leases to expire, so that the final stop must be
     // clean.
     let late_until = shared.world().late_until;
     sleep_until(late_until.max(Instant::now()) + plan.lease + Duration::from_secs(1)).await;
-    on_call.iter().for_each(JoinHandle::abort);
+
+    if let Some(on_call) = &on_call {
+        on_call.abort();
+    }
     stop.notify_waiters();
     for relay in relays {
         relay.await.expect("a supervisor panicked");
@@ -127,27 +138,39 @@ async fn run_phases(shared: &Arc<Shared>, plan: &Plan) {
 /// The crashes allowed for isolating one poison event when other poison events are present.
 const KILLS_MAX: u32 = 12;
 
+/// The part of the recovery phase's time limit that every run gets, for delayed calls and relay restarts.
+const RECOVERY_TIMEOUT_MIN: Duration = Duration::from_secs(90);
+
 /// The time limit of the recovery phase: delayed calls, one lease, and every attempt of every failing event.
-fn bound(shared: &Shared, plan: &Plan) -> Duration {
-    let failing = shared.world().events.iter().filter(|info| info.nature != EventKind::Good).count();
-    let tries = u32::try_from(failing).expect("runs are small") * (plan.attempts_max + 1);
-    let killers = shared.world().events.iter().filter(|info| info.nature == EventKind::Killer).count();
-    let ends = u32::try_from(killers).expect("runs are small") * KILLS_MAX * (plan.relays as u32);
-    let pause = plan.retry_pause_max + Duration::from_secs(4);
-    let halts = if plan.halts { u32::try_from(failing).expect("runs are small") } else { 0 };
-    let sending = Duration::from_millis(shared.world().events.len() as u64 * plan.latency_max);
-    Duration::from_secs(90) + sending + plan.lease + pause * tries + (plan.lease + pause) * (ends + halts)
+fn recovery_timeout(shared: &Shared, plan: &Plan) -> Duration {
+    let world = shared.world();
+    let failing = world.events.iter().filter(|info| info.kind != EventKind::Good).count();
+    let failing = u32::try_from(failing).expect("runs are small");
+    let killers = world.events.iter().filter(|info| info.kind == EventKind::Killer).count();
+    let killers = u32::try_from(killers).expect("runs are small");
+
+    let attempts = failing * (plan.attempts_max + 1);
+    let crashes = killers * KILLS_MAX * (plan.relays as u32);
+    let halts = if plan.halts { failing } else { 0 };
+
+    let backoff = plan.retry_pause_max + Duration::from_secs(4);
+    let sending = Duration::from_millis(world.events.len() as u64 * plan.latency_max);
+    let retrying = backoff * attempts;
+    let restarting = (plan.lease + backoff) * (crashes + halts);
+    RECOVERY_TIMEOUT_MIN + sending + plan.lease + retrying + restarting
 }
 
+/// Resolves once all events are settled.
 async fn settled(shared: &Shared) {
-    let mut open = 0; // the last unsettled event found; it is usually still unsettled, which saves a scan
+    // The event that was unsettled last time usually still is, which saves a scan.
+    let mut last_unsettled = 0;
     loop {
         let progress = shared.progress.notified();
         {
             let world = shared.world();
-            if world.settled(&world.events[open]) {
+            if world.settled(&world.events[last_unsettled]) {
                 match world.events.iter().position(|info| !world.settled(info)) {
-                    Some(unsettled) => open = unsettled,
+                    Some(unsettled) => last_unsettled = unsettled,
                     None => return,
                 }
             }
@@ -156,48 +179,67 @@ async fn settled(shared: &Shared) {
     }
 }
 
-/// A simulated application that writes events in transactions while holding the locks of their keys.
-async fn write(shared: Arc<Shared>, locks: Vec<Arc<tokio::sync::Mutex<()>>>) {
-    let (transactions, pause_max) = {
-        let world = shared.world();
-        (world.plan.transactions, world.plan.writer_pause)
-    };
-    for _ in 0..transactions {
-        let (mut keys, pause, slow, rolled_back) = {
-            let mut world = shared.world();
-            let rng = &mut world.rng;
-            let count = between(rng, 1, 3);
-            let keys: Vec<u64> = (0..count).map(|_| rng.below(locks.len() as u64)).collect();
-            (keys, rng.below(pause_max + 1), chance(rng, 100), chance(rng, 100))
-        };
+/// The random choices for one transaction of a writer.
+struct Transaction {
+    /// Sorted, so that writers cannot deadlock.
+    keys: Vec<u64>,
+    /// The wait before the transaction begins.
+    delay: Duration,
+    is_slow: bool,
+    rolls_back: bool,
+}
+
+impl Transaction {
+    fn draw(rng: &mut Rng, key_count: u64, pause_max: u64) -> Transaction {
+        let count = between(rng, 1, 3);
+        let mut keys: Vec<u64> = (0..count).map(|_| rng.below(key_count)).collect();
         keys.sort_unstable();
         keys.dedup();
-        sleep(Duration::from_millis(pause)).await;
-        let (mut held, mut ids) = (Vec::new(), Vec::new());
-        for key in keys {
+
+        let delay = Duration::from_millis(rng.below(pause_max + 1));
+        let is_slow = chance(rng, 100);
+        let rolls_back = chance(rng, 100);
+        Transaction { keys, delay, is_slow, rolls_back }
+    }
+}
+
+/// A simulated application that writes events in transactions while holding the locks of their keys.
+async fn write(shared: Arc<Shared>, locks: Vec<Arc<tokio::sync::Mutex<()>>>) {
+    let transactions = shared.world().plan.transactions;
+    let pause_max = shared.world().plan.writer_pause;
+
+    for _ in 0..transactions {
+        let transaction = Transaction::draw(&mut shared.world().rng, locks.len() as u64, pause_max);
+        sleep(transaction.delay).await;
+
+        let mut guards = Vec::new();
+        let mut ids = Vec::new();
+        for key in transaction.keys {
             let key = usize::try_from(key).expect("an index");
-            held.push(locks[key].clone().lock_owned().await);
+            guards.push(locks[key].clone().lock_owned().await);
             let count = between(&mut shared.world().rng, 1, 4);
             for _ in 0..count {
                 ids.push(insert(&mut shared.world(), key));
-                let pause = shared.world().rng.below(if slow { 400 } else { 2 });
+                let pause = shared.world().rng.below(if transaction.is_slow { 400 } else { 2 });
                 sleep(Duration::from_millis(pause)).await;
             }
         }
-        if !rolled_back {
+
+        if !transaction.rolls_back {
             shared.world().commit(&ids);
             shared.committed.notify_waiters();
         }
     }
 }
 
+/// Inserts an event of a random kind, and returns its id.
 fn insert(world: &mut World, key: usize) -> i64 {
-    let (poison, flaky) = (world.plan.poison, world.plan.flaky);
-    let (unroutable, ignored, killers) = (world.plan.unroutable, world.plan.ignored, world.plan.killers);
-    let (delayed, delay_max) = (world.plan.delayed, world.plan.delay_max);
-    let (db_now, nth) = (world.db_now(), world.events.len() as u64);
+    let Plan { poison, flaky, unroutable, ignored, killers, delayed, delay_max, .. } = world.plan;
+    let db_now = world.db_now();
+    let nth = world.events.len() as u64;
+
     let rng = &mut world.rng;
-    let nature = if chance(rng, poison) {
+    let kind = if chance(rng, poison) {
         EventKind::Poison
     } else if chance(rng, flaky) {
         EventKind::Flaky(u32::try_from(between(rng, 1, 6)).expect("at most six"))
@@ -211,31 +253,32 @@ fn insert(world: &mut World, key: usize) -> i64 {
         EventKind::Good
     };
     let available_at = if chance(rng, delayed) { db_now + between(rng, 1, delay_max) } else { 0 };
-    let headers = if nature == EventKind::Unroutable { "[]" } else { "{}" };
+
+    let headers = if kind == EventKind::Unroutable { "[]" } else { "{}" };
     let make = |id: i64| {
         Event::new(&EventParts {
             id,
             event_id: u128::from(id.cast_unsigned()).to_be_bytes(),
             aggregate_type: "order",
             aggregate_id: &key.to_string(),
-            event_type: if nature == EventKind::Ignored { "order.noted" } else { "order.changed" },
+            event_type: if kind == EventKind::Ignored { "order.noted" } else { "order.changed" },
             payload: Some(&id.to_be_bytes()),
             headers,
             ..EventParts::default()
         })
     };
-    world.insert(make, key, nature, available_at)
+    world.insert(make, key, kind, available_at)
 }
 
-/// One running relay.
-struct Incarnation {
+/// One relay process, with the handles that its supervisor needs.
+struct RunningRelay {
     process: Arc<Process>,
     relay: JoinHandle<Result<Stopped, SourceError>>,
     stop: Option<oneshot::Sender<()>>,
     counters: Arc<StreamCounters>,
 }
 
-fn start(shared: &Arc<Shared>, instance: u64) -> Incarnation {
+fn start(shared: &Arc<Shared>, instance: u64) -> RunningRelay {
     let capture = shared.world().plan.capture;
     match capture {
         None => start_on(shared, instance, |connection, shard, _| SimLog::new(connection, shard)),
@@ -244,29 +287,46 @@ fn start(shared: &Arc<Shared>, instance: u64) -> Incarnation {
     }
 }
 
-fn start_on<L: Log>(shared: &Arc<Shared>, instance: u64, new_log: NewLog<L>) -> Incarnation {
-    let (options, policy, dies_at) = {
-        let mut world = shared.world();
-        let crash = world.plan.faults.crash;
-        let dies_at = world.roll(crash).then(|| (world.rng.below(80), chance(&mut world.rng, 500)));
-        world.note(Kind::Start, instance, 0, 0);
-        let (plan, seed) = (&world.plan, world.trace.hash);
-        let (base, pause_max, attempts_max) = (plan.retry_base, plan.retry_pause_max, plan.attempts_max);
-        let retry = Retry { base, pause_max, attempts_max, failing_max: None };
-        let options = RelayOptions {
-            stream: "sim".into(),
-            events_max: plan.events_max,
-            bytes_max: plan.claimed_bytes_max,
-            retry,
-            halts: plan.halts,
-            dead_topic: None,
-            send_timeout: plan.send_timeout,
-            drain_timeout: plan.drain_timeout,
-            seed,
-        };
-        (options, plan.policy, dies_at)
+fn draw_crash(world: &mut World) -> Option<PlannedCrash> {
+    let rate = world.plan.faults.crash;
+    if !world.roll(rate) {
+        return None;
+    }
+
+    let call = world.rng.below(80);
+    let point = if chance(&mut world.rng, 500) { CrashPoint::After } else { CrashPoint::Before };
+    Some(PlannedCrash { call, point })
+}
+
+fn relay_options(world: &World) -> RelayOptions {
+    let plan = &world.plan;
+    let retry = Retry {
+        base: plan.retry_base,
+        pause_max: plan.retry_pause_max,
+        attempts_max: plan.attempts_max,
+        failing_max: None,
     };
-    let process = Arc::new(Process::new(instance, dies_at));
+
+    RelayOptions {
+        stream: "sim".into(),
+        events_max: plan.events_max,
+        bytes_max: plan.claimed_bytes_max,
+        retry,
+        halts: plan.halts,
+        dead_topic: None,
+        send_timeout: plan.send_timeout,
+        drain_timeout: plan.drain_timeout,
+        seed: world.trace.hash,
+    }
+}
+
+fn start_on<L: Log>(shared: &Arc<Shared>, instance: u64, new_log: NewLog<L>) -> RunningRelay {
+    let planned_crash = draw_crash(&mut shared.world());
+    shared.world().trace_step(Kind::Start, instance, 0, 0);
+    let options = relay_options(&shared.world());
+    let policy = shared.world().plan.policy;
+
+    let process = Arc::new(Process::new(instance, planned_crash));
     let group = SimGroup::new(shared.clone(), process.clone(), policy, new_log);
     let sink = Arc::new(SimSink::new(shared.clone(), process.clone()));
     let ignore = Rule { event_type: Some("order.noted".into()), ignore: true, ..Rule::default() };
@@ -274,6 +334,7 @@ fn start_on<L: Log>(shared: &Arc<Shared>, instance: u64, new_log: NewLog<L>) -> 
     let route = Route::new(vec![ignore, rule]).expect("the fixed routes are valid");
     let stream = Stream::new(group, sink, route, options);
     let counters = stream.counters();
+
     let (stop, stopped) = oneshot::channel();
     let stopped = async move {
         // A dropped sender is not a stop signal.
@@ -282,7 +343,7 @@ fn start_on<L: Log>(shared: &Arc<Shared>, instance: u64, new_log: NewLog<L>) -> 
         }
     };
     let running = Running { process: process.clone(), future: Box::pin(async move { stream.run(stopped).await }) };
-    Incarnation { process, relay: tokio::spawn(running), stop: Some(stop), counters }
+    RunningRelay { process, relay: tokio::spawn(running), stop: Some(stop), counters }
 }
 
 /// The next fault to inject into a relay process.
@@ -298,47 +359,52 @@ enum ProcessFault {
 async fn supervise(shared: Arc<Shared>, slot: u64, stop: Arc<Notify>) {
     let end = stop.notified();
     tokio::pin!(end);
-    for incarnation in 0.. {
-        let instance = incarnation * 10 + slot + 1;
+
+    for restarts in 0.. {
+        let instance = restarts * 10 + slot + 1;
         let mut running = start(&shared, instance);
         tokio::select! {
             biased; // the end of the run takes priority
             () = &mut end => return stop_relay(&shared, running, true).await,
-            () = live(&shared, &mut running) => {}
+            () = inject_faults(&shared, &mut running) => {}
         }
+
         if running.process.is_dead() {
             crash(&shared, &running);
         } else {
             stop_relay(&shared, running, false).await;
         }
-        let down = { between(&mut shared.world().rng, 1, 4_000) };
-        sleep(Duration::from_millis(down)).await;
+
+        let downtime = { between(&mut shared.world().rng, 1, 4_000) };
+        sleep(Duration::from_millis(downtime)).await;
     }
 }
 
-fn crash(shared: &Shared, running: &Incarnation) {
+fn crash(shared: &Shared, running: &RunningRelay) {
     running.process.die();
     running.relay.abort();
+
     let mut world = shared.world();
     world.stats.crashes += 1;
     world.stats.tenures += running.counters.snapshot().tenures;
-    world.note(Kind::Crash, running.process.instance, 0, 0);
+    world.trace_step(Kind::Crash, running.process.instance, 0, 0);
     world.close_connections(running.process.instance);
 }
 
 /// Injects process faults until the relay crashes or should be stopped.
-async fn live(shared: &Arc<Shared>, running: &mut Incarnation) {
+async fn inject_faults(shared: &Arc<Shared>, running: &mut RunningRelay) {
     loop {
         let recovery = shared.recovery.notified();
         let (next_fault, after) = next_fault(shared);
         let fault_phase = shared.world().fault_phase;
         tokio::select! {
             biased; // notice the relay's own exit before injecting another fault
-            ended = &mut running.relay => return ended_early(shared, running, ended).await,
+            ended = &mut running.relay => return report_unexpected_exit(shared, running, ended).await,
             () = running.process.died.notified() => return,
             () = recovery, if fault_phase => continue,
             () = sleep(Duration::from_millis(after)), if fault_phase => {}
         }
+
         match next_fault {
             ProcessFault::None => {}
             ProcessFault::Crash => return running.process.die(),
@@ -347,26 +413,30 @@ async fn live(shared: &Arc<Shared>, running: &mut Incarnation) {
                 {
                     let mut world = shared.world();
                     world.stats.pauses += 1;
-                    world.note(Kind::Pause, running.process.instance, pause, 0);
+                    world.trace_step(Kind::Pause, running.process.instance, pause, 0);
                 }
+
                 running.process.pause();
                 tokio::select! {
                     biased; // the recovery phase ends any pause
                     () = shared.recovery.notified() => {}
                     () = sleep(Duration::from_millis(pause)) => {}
                 }
-                shared.world().note(Kind::Resume, running.process.instance, 0, 0);
+
+                shared.world().trace_step(Kind::Resume, running.process.instance, 0, 0);
                 running.process.resume();
             }
         }
     }
 }
 
+/// Draws the next fault, and the milliseconds until it occurs.
 fn next_fault(shared: &Shared) -> (ProcessFault, u64) {
     let mut world = shared.world();
     let faults = world.plan.faults;
     let lease = crate::world::millis(world.plan.lease);
     let after = between(&mut world.rng, 20, 3_000);
+
     let next_fault = if world.roll(faults.crash) {
         ProcessFault::Crash
     } else if world.roll(faults.pause) {
@@ -380,25 +450,27 @@ fn next_fault(shared: &Shared) -> (ProcessFault, u64) {
 }
 
 /// Reports a violation: a relay must exit only on a stop signal.
-async fn ended_early(shared: &Shared, running: &Incarnation, ended: Ended) {
+async fn report_unexpected_exit(shared: &Shared, running: &RunningRelay, ended: RelayExit) {
     let instance = running.process.instance;
     let how = match ended {
         Ok(Ok(stopped)) => format!("{stopped:?}"),
         Ok(Err(error)) => error.to_string(),
         Err(panic) => panic.to_string(),
     };
+
     shared.world().violated(format!("p{instance} exited unexpectedly: {how}"));
     shared.progress.notify_waiters();
     std::future::pending().await
 }
 
 /// Stops a relay gracefully. In the recovery phase, it must settle all in-flight events and release its leases.
-async fn stop_relay(shared: &Arc<Shared>, mut running: Incarnation, recovery: bool) {
+async fn stop_relay(shared: &Arc<Shared>, mut running: RunningRelay, recovery: bool) {
     let instance = running.process.instance;
-    shared.world().note(Kind::Stop, instance, u64::from(recovery), 0);
+    shared.world().trace_step(Kind::Stop, instance, u64::from(recovery), 0);
     let stop = running.stop.take().expect("a relay is stopped once");
     let _ = stop.send(());
     running.process.resume();
+
     let stop_timeout =
         if recovery { shared.world().plan.drain_timeout + Duration::from_secs(30) } else { Duration::from_secs(120) };
     let ended = tokio::select! {
@@ -406,22 +478,27 @@ async fn stop_relay(shared: &Arc<Shared>, mut running: Incarnation, recovery: bo
         () = running.process.died.notified() => return crash(shared, &running),
         ended = timeout(stop_timeout, &mut running.relay) => ended,
     };
+
     let mut world = shared.world();
     world.stats.stops += 1;
     let counters = running.counters.snapshot();
     world.stats.tenures += counters.tenures;
+
     let settled = counters.published + counters.retried + counters.dead + counters.released;
     // Losing a lease drops the in-flight events, so the counts must be equal only after a single unbroken lease term.
-    let only = counters.tenures == 1 && world.leases.iter().any(|lease| running.process.epoch(0) == lease.epoch);
-    if settled > counters.claimed || (recovery && only && settled != counters.claimed) {
+    let is_epoch_current = world.leases.iter().any(|lease| running.process.epoch(0) == lease.epoch);
+    let must_settle_all = recovery && counters.tenures == 1 && is_epoch_current;
+    if settled > counters.claimed || (must_settle_all && settled != counters.claimed) {
         world.violated(format!("p{instance} claimed {} events and settled {settled}", counters.claimed));
     }
-    let kept = !running.process.has_handed_over()
-        || (recovery && world.leases.iter().any(|lease| lease.owner == Some(instance)));
+
+    let owns_lease = world.leases.iter().any(|lease| lease.owner == Some(instance));
+    let has_kept_lease = !running.process.has_released_leases() || (recovery && owns_lease);
     // A relay may exit with its lease if the database is unavailable, but must not report that as a clean stop.
-    if matches!(ended, Ok(Ok(Ok(Stopped::Clean)))) && kept {
+    if matches!(ended, Ok(Ok(Ok(Stopped::Clean)))) && has_kept_lease {
         world.violated(format!("p{instance} stopped without releasing its lease"));
     }
+
     match ended {
         Ok(Ok(Ok(Stopped::Clean))) => {}
         Ok(Ok(Ok(Stopped::LeaseKept | Stopped::Abandoned { .. }))) if !recovery => {}
@@ -429,6 +506,7 @@ async fn stop_relay(shared: &Arc<Shared>, mut running: Incarnation, recovery: bo
         Ok(Err(panic)) => world.violated(format!("p{instance} panicked: {panic}")),
         Err(_) => world.violated(format!("p{instance} does not stop")),
     }
+
     drop(world);
     shared.progress.notify_waiters();
 }

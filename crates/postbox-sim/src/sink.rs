@@ -31,7 +31,7 @@ struct Producer {
     batches: u64,
     busy_until: Instant,
     /// Unfinished sends, across all shards.
-    flights: u64,
+    pending_sends: u64,
     /// Maps a key and its failed batch to the last batch that fails with it. Unbounded until the relay sees the
     /// failure.
     failing: BTreeMap<(usize, u64), u64>,
@@ -40,7 +40,8 @@ struct Producer {
 }
 
 impl Producer {
-    fn behind(&self, key: usize, batch: u64) -> bool {
+    /// Whether the key's messages in this batch must fail because an earlier one has.
+    fn follows_failure(&self, key: usize, batch: u64) -> bool {
         self.failing.range((key, 0)..=(key, batch)).any(|(_, &until)| until >= batch)
     }
 }
@@ -54,48 +55,57 @@ impl SimSink {
             in_flight_max: plan.in_flight_max,
             keeps_key_order: plan.sink == SinkKind::Pipelined,
         };
+
         let producer =
-            Producer { batches: 0, busy_until: Instant::now(), flights: 0, failing: BTreeMap::new(), until: 0 };
+            Producer { batches: 0, busy_until: Instant::now(), pending_sends: 0, failing: BTreeMap::new(), until: 0 };
         SimSink { shared, process, limits, producer: Arc::new(Mutex::new(producer)) }
     }
 
     /// Starts transmitting messages. The receiver yields their outcomes when they reach the broker.
-    fn put(&self, ids: &[usize], flight: &Flight<'_>) -> oneshot::Receiver<Results> {
-        let Flight { batch, withdrawn: is_queued, ref abandoned, .. } = *flight;
-        let (process, pauses) = (self.process.clone(), self.process.pauses());
-        let lands_at = {
+    fn transmit(&self, ids: &[usize], send: &PendingSend<'_>) -> oneshot::Receiver<Results> {
+        let PendingSend { batch, is_queued, ref abandoned, .. } = *send;
+        let process = self.process.clone();
+        let pauses = self.process.pauses();
+
+        let arrives_at = {
             let mut world = self.shared.world();
-            let (hang, latency_max) = (world.plan.faults.hang, world.plan.latency_max);
+            let hang = world.plan.faults.hang;
+            let latency_max = world.plan.latency_max;
             let latency =
                 if world.roll(hang) { between(&mut world.rng, 900, 15_000) } else { world.rng.below(latency_max) };
-            let lands_at = Instant::now() + Duration::from_millis(latency);
-            world.late(Duration::from_millis(latency));
+            let arrives_at = Instant::now() + Duration::from_millis(latency);
+            world.expect_late_call(Duration::from_millis(latency));
+
             let mut producer = lock(&self.producer);
             if self.limits.keeps_key_order {
-                producer.busy_until = lands_at.max(producer.busy_until + Duration::from_millis(1));
+                producer.busy_until = arrives_at.max(producer.busy_until + Duration::from_millis(1));
                 producer.busy_until
             } else {
-                lands_at
+                arrives_at
             }
         };
-        let (answer, answered) = oneshot::channel();
-        let (shared, producer, abandoned) = (self.shared.clone(), self.producer.clone(), abandoned.clone());
+
+        let (response, receiver) = oneshot::channel();
+        let shared = self.shared.clone();
+        let producer = self.producer.clone();
+        let abandoned = abandoned.clone();
         let ids = ids.to_vec();
         tokio::spawn(async move {
-            sleep_until(lands_at).await;
+            sleep_until(arrives_at).await;
             if !abandoned.load(Relaxed) {
                 // A paused process cannot cancel in time, with or without early takeover.
                 if is_queued && !process.is_dead() && process.pauses() == pauses {
                     shared.world().check_transmission(&process, &ids);
                 }
+
                 // A relay that abandoned the send never sees its failure.
                 let mut producer = lock(&producer);
-                producer.until = if answer.is_closed() { producer.batches } else { u64::MAX };
-                let results = shared.world().land(&mut producer, batch, &ids);
-                let _ = answer.send(results);
+                producer.until = if response.is_closed() { producer.batches } else { u64::MAX };
+                let results = shared.world().deliver(&mut producer, batch, &ids);
+                let _ = response.send(results);
             }
         });
-        answered
+        receiver
     }
 }
 
@@ -104,36 +114,38 @@ fn lock(producer: &Mutex<Producer>) -> MutexGuard<'_, Producer> {
 }
 
 /// A drop guard for a send. If the send is cancelled, its outstanding messages are either withdrawn or still delivered.
-struct Flight<'a> {
+struct PendingSend<'a> {
     sink: &'a SimSink,
     batch: u64,
     ids: Vec<usize>,
     abandoned: Arc<AtomicBool>,
     /// Whether cancellation withdraws the outstanding messages, because they are still queued in the client.
-    withdrawn: bool,
-    over: bool,
+    is_queued: bool,
+    is_complete: bool,
 }
 
-impl Drop for Flight<'_> {
+impl Drop for PendingSend<'_> {
     fn drop(&mut self) {
         let mut world = self.sink.shared.world();
         let mut producer = lock(&self.sink.producer);
-        producer.flights -= 1;
+        producer.pending_sends -= 1;
+
         let batches = producer.batches;
-        let withdrawn = !self.over && self.withdrawn;
+        let withdrawn = !self.is_complete && self.is_queued;
         for &i in &self.ids {
             let failing = (world.events[i].key, self.batch);
             if withdrawn || producer.failing.contains_key(&failing) {
                 producer.failing.insert(failing, batches);
             }
         }
+
         if withdrawn {
             self.abandoned.store(true, Relaxed);
-            if producer.flights == 0 {
+            if producer.pending_sends == 0 {
                 producer.busy_until = Instant::now();
             }
         }
-        if !self.over {
+        if !self.is_complete {
             world.send_abandoned(&self.ids);
         }
     }
@@ -148,38 +160,43 @@ impl Sink for SimSink {
         if self.process.is_dead() {
             pending::<()>().await;
         }
+
         let ids: Vec<usize> = batch.iter().map(|m| self.shared.world().index(&m.event)).collect();
-        if self.shared.world().kills(&ids) {
+        if self.shared.world().crashes_relay(&ids) {
             self.process.die();
             pending::<()>().await;
         }
+
         let number = {
             let mut producer = lock(&self.producer);
             producer.batches += 1;
-            producer.flights += 1;
+            producer.pending_sends += 1;
             producer.batches
         };
-        let withdrawn = {
+        let is_queued = {
             let mut world = self.shared.world();
             world.check_send(&self.process, &ids, batch);
             chance(&mut world.rng, 500)
         };
         let abandoned = Arc::new(AtomicBool::new(false));
-        let mut flight = Flight { sink: self, batch: number, ids, abandoned, withdrawn, over: false };
-        let group = if self.limits.keeps_key_order { flight.ids.len() } else { 1 };
-        let answers: Vec<_> = flight.ids.chunks(group).map(|ids| self.put(ids, &flight)).collect();
+        let mut send = PendingSend { sink: self, batch: number, ids, abandoned, is_queued, is_complete: false };
+
+        let request_size = if self.limits.keeps_key_order { send.ids.len() } else { 1 };
+        let responses: Vec<_> = send.ids.chunks(request_size).map(|ids| self.transmit(ids, &send)).collect();
         let mut results = Vec::with_capacity(batch.len());
-        for answer in answers {
-            match answer.await {
-                Ok(landed) => results.extend(landed),
+        for response in responses {
+            match response.await {
+                Ok(outcomes) => results.extend(outcomes),
                 Err(_) => pending::<()>().await,
             }
         }
-        let back = self.shared.world().rng.below(3);
-        sleep(Duration::from_millis(back)).await;
-        self.process.gate().await;
-        flight.over = true;
-        self.shared.world().returned(&self.process, &flight.ids, &results);
+
+        let response_delay = self.shared.world().rng.below(3);
+        sleep(Duration::from_millis(response_delay)).await;
+        self.process.wait_until_running().await;
+
+        send.is_complete = true;
+        self.shared.world().record_outcomes(&self.process, &send.ids, &results);
         results
     }
 
@@ -190,8 +207,8 @@ impl Sink for SimSink {
 
 impl World {
     /// Whether one of these events crashes the sending relay.
-    fn kills(&mut self, ids: &[usize]) -> bool {
-        let killer = ids.iter().copied().find(|&i| self.events[i].nature == EventKind::Killer);
+    fn crashes_relay(&mut self, ids: &[usize]) -> bool {
+        let killer = ids.iter().copied().find(|&i| self.events[i].kind == EventKind::Killer);
         if let Some(i) = killer {
             self.stats.killed += 1;
             let id = self.events[i].event.held_id();
@@ -201,7 +218,7 @@ impl World {
     }
 
     /// Delivers messages to the broker and returns its outcome for each.
-    fn land(&mut self, producer: &mut Producer, batch: u64, ids: &[usize]) -> Results {
+    fn deliver(&mut self, producer: &mut Producer, batch: u64, ids: &[usize]) -> Results {
         let faults = self.plan.faults;
         let down_from = if self.broker_is_down() {
             0
@@ -210,55 +227,61 @@ impl World {
         } else {
             ids.len()
         };
-        let silent = self.roll(faults.unknown);
+        let is_response_lost = self.roll(faults.unknown);
+
         let mut results = Vec::with_capacity(ids.len());
         for (n, &i) in ids.iter().enumerate() {
             let key = self.events[i].key;
-            let behind = self.plan.sink == SinkKind::Pipelined && producer.behind(key, batch);
-            let result = if behind || n >= down_from {
+            let follows_failure = self.plan.sink == SinkKind::Pipelined && producer.follows_failure(key, batch);
+            let result = if follows_failure || n >= down_from {
                 producer.failing.insert((key, batch), producer.until);
-                Err(self.gone())
+                Err(self.outage_error())
             } else {
-                self.decide(producer, batch, i)
+                self.deliver_one(producer, batch, i)
             };
             results.push(match result {
-                Ok(()) if silent => Err(SendError::new(SendErrorKind::Unknown, "no answer")),
+                Ok(()) if is_response_lost => Err(SendError::new(SendErrorKind::Unknown, "no answer")),
                 result => result,
             });
         }
         results
     }
 
-    fn gone(&mut self) -> SendError {
+    fn outage_error(&mut self) -> SendError {
         let kind = if self.roll(300) { SendErrorKind::Unknown } else { SendErrorKind::Unavailable };
         SendError::new(kind, "the simulated broker is down")
     }
 
-    fn decide(&mut self, producer: &mut Producer, batch: u64, i: usize) -> Result<(), SendError> {
+    fn deliver_one(&mut self, producer: &mut Producer, batch: u64, i: usize) -> Result<(), SendError> {
         let faults = self.plan.faults;
         let info = &self.events[i];
-        let (key, id, instance) = (info.key, info.event.id().cast_unsigned(), 0);
-        let rejects = info.nature == EventKind::Poison;
-        let fails = matches!(info.nature, EventKind::Flaky(times) if info.failures < times);
+        let key = info.key;
+        let id = info.event.id().cast_unsigned();
+        let rejects = info.kind == EventKind::Poison;
+        let fails = matches!(info.kind, EventKind::Flaky(times) if info.failures < times);
+
         if rejects || self.roll(faults.rejected) {
             self.events[i].rejected = true;
-            self.note(Kind::Reject, instance, id, key as u64);
+            self.trace_step(Kind::Reject, 0, id, key as u64);
             return Err(SendError::new(SendErrorKind::Rejected, "the simulated broker refuses this message"));
         }
+
         if fails || self.roll(faults.failed) {
             self.events[i].failures += 1;
-            self.note(Kind::Fail, instance, id, key as u64);
+            self.trace_step(Kind::Fail, 0, id, key as u64);
             if self.plan.sink == SinkKind::Pipelined && self.roll(150) {
-                self.events[i].lone = true;
+                self.events[i].failed_alone = true;
             } else {
                 producer.failing.insert((key, batch), producer.until);
             }
+
             let mut error = SendError::new(SendErrorKind::Failed, "the simulated broker failed on this message");
             if chance(&mut self.rng, 300) {
                 error.retry_after = Some(Duration::from_millis(between(&mut self.rng, 100, 3_000)));
             }
             return Err(error);
         }
+
         self.accept(i);
         Ok(())
     }

@@ -1,4 +1,5 @@
-//! Early takeover in the simulated database.
+//! Early takeover in the simulated database: another relay gets the lease of a disconnected holder as soon as the holder's
+//! send window ends, without waiting for the lease to expire.
 //!
 //! The database's view of a connection is deliberately unreliable. It misses some crashes, and it reports connections of
 //! running relays as closed without their knowledge. Only the send window may keep two relays from sending.
@@ -28,17 +29,21 @@ pub enum TakeoverBug {
 impl World {
     /// Whether this process stores send windows. One in five is an older relay, which does not.
     pub(crate) fn stores_windows(&self, instance: u64) -> bool {
-        self.plan.early_takeover && (instance / 10 + instance % 10) % 5 != 4
+        let restarts = instance / 10;
+        let relay = instance % 10;
+        self.plan.early_takeover && (restarts + relay) % 5 != 4
     }
 
     /// Makes the lease expire with its send window, if the holder appears to be disconnected.
-    pub(crate) fn shorten(&mut self, shard: Shard, instance: u64) {
+    pub(crate) fn shorten_lease(&mut self, shard: Shard, instance: u64) {
         let lease = &mut self.leases[shard.number];
         let is_gone = lease.owner.is_some_and(|owner| owner != instance && self.disconnected.contains(&owner));
         // A crash is blamed on an isolated event, which needs stronger evidence than a closed connection.
-        if !is_gone || lease.isolated.is_some_and(|event| event != NO_SUSPECT) {
+        let has_suspect = lease.isolated.is_some_and(|event| event != NO_SUSPECT);
+        if !is_gone || has_suspect {
             return;
         }
+
         lease.until = match (lease.window_until, self.plan.takeover_bug) {
             (Some(_), Some(TakeoverBug::WindowNotAwaited)) | (None, Some(TakeoverBug::NoWindowNeeded)) => 0,
             (Some(window_until), _) => window_until.min(lease.until),
@@ -63,7 +68,7 @@ impl World {
         lease.window_until = lease.window_until.max(until);
     }
 
-    /// The process has crashed. If its whole host has failed, its connections stay open.
+    /// Closes the connections of a crashed process. In one crash in five the whole host has failed, and they stay open.
     pub(crate) fn close_connections(&mut self, instance: u64) {
         if self.plan.early_takeover && chance(&mut self.rng, 800) {
             self.disconnect(instance);
@@ -71,30 +76,31 @@ impl World {
     }
 
     fn disconnect(&mut self, instance: u64) {
-        self.note(Kind::Disconnect, instance, 0, 0);
+        self.trace_step(Kind::Disconnect, instance, 0, 0);
         self.disconnected.insert(instance);
     }
 }
 
 /// During the fault phase, repeatedly makes a lease holder appear disconnected for a while.
-pub(crate) async fn mislead(shared: Arc<Shared>) {
+pub(crate) async fn fake_disconnects(shared: Arc<Shared>) {
     while shared.world().fault_phase {
-        let (pause, duration) = {
-            let rng = &mut shared.world().rng;
-            (between(rng, 50, 3_000), between(rng, 50, 3_000))
-        };
+        let pause = between(&mut shared.world().rng, 50, 3_000);
+        let duration = between(&mut shared.world().rng, 50, 3_000);
         sleep(Duration::from_millis(pause)).await;
+
         let holder = {
             let mut world = shared.world();
             let shard = pause as usize % world.leases.len();
             let owner = world.leases[shard].owner.filter(|owner| !world.disconnected.contains(owner));
             let Some(holder) = owner.filter(|_| world.fault_phase) else { continue };
+
             world.disconnect(holder);
-            world.late(Duration::from_millis(duration));
+            world.expect_late_call(Duration::from_millis(duration));
             world.misjudged = Some(holder);
             holder
         };
         sleep(Duration::from_millis(duration)).await;
+
         let mut world = shared.world();
         world.disconnected.remove(&holder);
         world.misjudged = None;

@@ -23,7 +23,9 @@ pub(crate) struct CheckedSource<L: Log> {
 /// The relay's claims and verdicts in the current lease term.
 #[derive(Default)]
 struct Claims {
+    /// The event index for each unsettled ticket.
     tickets: BTreeMap<u64, usize>,
+    /// The events in flight.
     events: BTreeSet<usize>,
     published: BTreeSet<usize>,
     dead: BTreeSet<usize>,
@@ -52,37 +54,50 @@ impl<L: Log> CheckedSource<L> {
 }
 
 impl Claims {
-    /// `epoch` identifies the lease term that claims.
-    fn take(&mut self, world: &mut World, instance: u64, epoch: u64, claim: &Claim) {
+    /// Records and checks a claim of the lease term `epoch`.
+    fn add(&mut self, world: &mut World, instance: u64, epoch: u64, claim: &Claim) {
         if claim.events.is_empty() {
             world.violated(format!("p{instance} got an empty claim"));
         }
+
         for claimed in &claim.events {
             let i = world.index(&claimed.event);
             let id = claimed.event.id();
-            let twice = !self.events.insert(i) | self.tickets.insert(claimed.ticket, i).is_some();
+            let was_in_flight = !self.events.insert(i);
+            let is_ticket_reused = self.tickets.insert(claimed.ticket, i).is_some();
+
             // After an early takeover, the former holder may read rows that its successor has changed. It must not send
             // or write any more, which other checks verify.
             if world.stores_windows(instance) && world.lease(i).epoch != epoch {
                 world.stats.stale_claims += 1;
                 continue;
             }
-            if twice || self.published.contains(&i) || (self.dead.contains(&i) && !world.events[i].asked()) {
+
+            let is_still_dead = self.dead.contains(&i) && !world.events[i].has_admin_operation();
+            if was_in_flight || is_ticket_reused || self.published.contains(&i) || is_still_dead {
                 world.violated(format!("p{instance} claims event {id} again"));
             }
             if let Some(earlier) = self.skipped_predecessor(world, i) {
                 world.violated(format!("p{instance} claims event {id} but skips event {earlier} before it"));
             }
         }
+
+        self.check_limits(world, instance);
+    }
+
+    fn check_limits(&self, world: &mut World, instance: u64) {
         let bytes = |&i: &usize| world.events[i].event.bytes();
-        let (total, greatest) = (self.events.iter().map(bytes).sum::<usize>(), self.events.iter().map(bytes).max());
+        let total: usize = self.events.iter().map(bytes).sum();
+        let greatest = self.events.iter().map(bytes).max();
         // A single event may exceed the remaining byte budget.
         if total >= world.plan.claimed_bytes_max + greatest.unwrap_or_default() {
             world.violated(format!("p{instance} has {total} bytes in flight, over the limit"));
         }
+
         if self.events.len() > world.plan.events_max {
             world.violated(format!("p{instance} has {} events in flight, over the limit", self.events.len()));
         }
+
         // These events would be redelivered after a crash at this point.
         let unrecorded = self.published.iter().filter(|&&i| !world.events[i].published()).count() + self.events.len();
         if unrecorded > repeated_max(world.plan.events_max) {
@@ -93,19 +108,18 @@ impl Claims {
 
     /// Finds an earlier event of the same key that is neither settled nor in flight.
     fn skipped_predecessor(&self, world: &World, i: usize) -> Option<i64> {
-        let place = world.events[i].place?;
+        let position = world.events[i].position?;
         let settled = |earlier: usize| {
             let info = &world.events[earlier];
             // The key may continue past a retried dead event until the relay notices the admin operation.
-            let dead = info.dead() || self.dead.contains(&earlier) || (info.asked() && world.may_be_dead(info));
+            let may_be_retried = info.has_admin_operation() && world.may_be_dead(info);
+            let dead = info.dead() || self.dead.contains(&earlier) || may_be_retried;
             let skipped = dead && world.plan.policy == DeadPolicy::Skip;
-            info.published()
-                || info.discarded()
-                || skipped
-                || self.events.contains(&earlier)
-                || self.published.contains(&earlier)
+            let is_published = info.published() || self.published.contains(&earlier);
+            is_published || info.discarded() || skipped || self.events.contains(&earlier)
         };
-        let order = &world.keys[world.events[i].key].order[..place];
+
+        let order = &world.keys[world.events[i].key].order[..position];
         order.iter().find(|&&earlier| !settled(earlier)).map(|&earlier| world.events[earlier].event.id())
     }
 
@@ -114,6 +128,7 @@ impl Claims {
             return world.violated(format!("p{instance} settles a ticket that it does not hold"));
         };
         self.events.remove(&i);
+
         let info = &world.events[i];
         let id = info.event.id();
         match settlement.verdict {
@@ -134,7 +149,7 @@ impl Claims {
 impl<L: Log> Source for CheckedSource<L> {
     async fn acquire(&self) -> Result<Duration, SourceError> {
         *self.claims() = Claims::default();
-        self.process.asks(self.shard);
+        self.process.mark_lease_requested(self.shard);
         self.inner.acquire().await
     }
 
@@ -159,7 +174,7 @@ impl<L: Log> Source for CheckedSource<L> {
 
     async fn claim(&self, limit: ClaimLimit) -> Result<Claim, SourceError> {
         let claim = self.inner.claim(limit).await?;
-        self.claims().take(&mut self.shared.world(), self.process.instance, self.process.epoch(self.shard), &claim);
+        self.claims().add(&mut self.shared.world(), self.process.instance, self.process.epoch(self.shard), &claim);
         Ok(claim)
     }
 
@@ -181,7 +196,7 @@ impl<L: Log> Source for CheckedSource<L> {
     }
 
     async fn release(&self) -> Result<(), SourceError> {
-        self.process.gives_back(self.shard);
+        self.process.mark_lease_released(self.shard);
         self.inner.release().await
     }
 }

@@ -6,6 +6,7 @@ use postbox_sim::{Bug, TakeoverBug, run, run_with_takeover_bug};
 fn three_hundred_seeds_pass() {
     let summary = run(0..300, None).unwrap_or_else(|failure| panic!("{failure}"));
     assert_eq!(summary.seeds, 300);
+
     let stats = summary.stats;
     // Guard against vacuous runs: each kind of fault must actually occur.
     assert!(stats.crashes > 100 && stats.pauses > 50 && stats.stops > 100, "{stats:?}");
@@ -19,6 +20,7 @@ fn three_hundred_seeds_pass() {
 #[test]
 fn finds_each_defect_in_early_takeover() {
     use TakeoverBug::{NoWindowNeeded, WindowIgnored, WindowNotAwaited};
+
     for (bug, seeds) in [(WindowNotAwaited, 0..300), (WindowIgnored, 0..300), (NoWindowNeeded, 600..3_000)] {
         let failure = run_with_takeover_bug(seeds, bug).err().unwrap_or_else(|| panic!("{bug:?} was not detected"));
         println!("{bug:?}: seed {}", failure.seed);
@@ -29,6 +31,7 @@ fn finds_each_defect_in_early_takeover() {
 #[test]
 fn finds_a_sink_that_transmits_after_the_window_full_tier() {
     let failure = run_with_takeover_bug(0..3_000, TakeoverBug::SendsOutliveWindow).expect_err("it was not detected");
+
     println!("seed {}", failure.seed);
     assert!(failure.violation.contains("transmits without the lease"), "{failure}");
 }
@@ -36,6 +39,7 @@ fn finds_a_sink_that_transmits_after_the_window_full_tier() {
 #[test]
 fn the_same_seed_gives_the_same_trace() {
     let trace = |seed| run(seed..seed + 1, None).unwrap_or_else(|failure| panic!("{failure}")).trace;
+
     for seed in 7_000..7_020 {
         assert_eq!(trace(seed), trace(seed), "seed {seed}");
         assert_ne!(trace(seed), trace(seed + 1), "seed {seed}");
@@ -47,6 +51,7 @@ fn a_failure_names_the_seed_and_the_command() {
     let failure = run(0..300, Some(Bug::UnknownIsSuccess)).expect_err("the planted bug was not detected");
     let again =
         run(failure.seed..failure.seed + 1, Some(Bug::UnknownIsSuccess)).expect_err("the failure did not reproduce");
+
     assert_eq!((&failure.violation, &failure.trace), (&again.violation, &again.trace));
     assert!(failure.to_string().contains(&format!("cargo x sim --seed {}", failure.seed)), "{failure}");
     assert!(!failure.trace.is_empty());
@@ -54,18 +59,18 @@ fn a_failure_names_the_seed_and_the_command() {
 
 /// Generates one test per planted bug: a seed in the range must fail with a message that contains one of the fragments.
 /// For a rare bug, the range is near its first failing seed, to keep debug builds fast.
-macro_rules! found {
-    ($($name:ident: $bug:ident within $seeds:expr, by $($word:literal)|+;)+) => {$(
+macro_rules! planted_bug_tests {
+    ($($name:ident: $bug:ident within $seeds:expr, by $($fragment:literal)|+;)+) => {$(
         #[test]
         fn $name() {
             let failure = run($seeds, Some(Bug::$bug)).expect_err(concat!(stringify!($bug), " was not found"));
             println!("{}: seed {}: {}", stringify!($bug), failure.seed, failure.violation);
-            assert!([$($word),+].iter().any(|word| failure.violation.contains(word)), "{failure}");
+            assert!([$($fragment),+].iter().any(|fragment| failure.violation.contains(fragment)), "{failure}");
         }
     )+};
 }
 
-found! {
+planted_bug_tests! {
     finds_unknown_is_success: UnknownIsSuccess within 0..300, by "never delivered";
     finds_outcomes_reversed: OutcomesReversed within 0..300, by "never delivered" | "without a reason" | "before it is due";
     finds_outage_costs_attempt: OutageCostsAttempt within 0..300, by "attempts" | "without a reason";
@@ -84,7 +89,8 @@ found! {
     finds_writes_after_failure_full_tier: WritesAfterFailure within 0..3_000,
         by "moves backwards" | "held again" | "before it is due";
     finds_stop_keeps_lease: StopKeepsLease within 0..300, by "without releasing its lease";
-    finds_trouble_not_loaded: TroubleNotLoaded within 0..300, by "reached the broker before" | "before it" | "not settled long after";
+    finds_trouble_not_loaded: TroubleNotLoaded within 0..300,
+        by "reached the broker before" | "before it" | "not settled long after";
     finds_first_row_decides: FirstRowDecides within 0..3_000, by "reached the broker before" | "before it";
     finds_acts_ignored: ActsIgnored within 0..300, by "not settled long after";
     finds_division_forgets: DivisionForgets within 0..300, by "lost";

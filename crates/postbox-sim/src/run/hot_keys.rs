@@ -40,14 +40,18 @@ fn commit(shared: &Shared, key: usize, count: usize) -> usize {
     world.events.len() - 1
 }
 
-async fn other_keys_pass(hot_keys: usize, events_each: usize, within: Duration) {
+async fn assert_other_key_is_delivered(hot_keys: usize, events_each: usize, within: Duration) {
     let shared = Shared::new(World::new(plan(hot_keys + 1), Rng::new(1)));
-    (0..hot_keys).for_each(|key| _ = commit(&shared, key, events_each));
+    for key in 0..hot_keys {
+        commit(&shared, key, events_each);
+    }
     let mut relay = start(&shared, 1);
+
     for restarts in [false, true, false] {
         let other = commit(&shared, hot_keys, 1);
         sleep(within).await;
         assert!(shared.world().events[other].delivered(), "another key waited longer than {within:?}");
+
         if restarts {
             // The next relay finds the queues in held rows, and does not know that their keys are slow.
             relay.stop.take().unwrap().send(()).unwrap();
@@ -56,6 +60,7 @@ async fn other_keys_pass(hot_keys: usize, events_each: usize, within: Duration) 
         }
     }
     assert!(!shared.world().events[events_each - 1].delivered(), "the hot keys must outlast the other events");
+
     timeout(Duration::from_secs(600), settled(&shared)).await.expect("the hot keys did not finish");
     let mut world = shared.world();
     world.check_end();
@@ -65,10 +70,10 @@ async fn other_keys_pass(hot_keys: usize, events_each: usize, within: Duration) 
 
 #[tokio::test(start_paused = true)]
 async fn one_hot_key_holds_up_no_other() {
-    other_keys_pass(1, 3_000, Duration::from_secs(4)).await;
+    assert_other_key_is_delivered(1, 3_000, Duration::from_secs(4)).await;
 }
 
 #[tokio::test(start_paused = true)]
 async fn several_hot_keys_hold_up_no_other() {
-    other_keys_pass(3, 1_500, Duration::from_secs(8)).await;
+    assert_other_key_is_delivered(3, 1_500, Duration::from_secs(8)).await;
 }
