@@ -1,7 +1,7 @@
 //! The model's database: log, cursor, held rows and lease. Each function is one atomic statement. The broker's outcome
 //! for each event is stored here too, for checking invariants only.
 
-use crate::{EVENTS, Outbox, Rule};
+use crate::{EVENTS, Outbox, Violation};
 use postbox_engine::planted::{self, Bug};
 use postbox_engine::{Changes, DeadPolicy, HeldEvent, HeldId, HeldPage, HeldQuery, HeldState, Loaded, LogPage};
 use postbox_sim::TakeoverBug;
@@ -23,7 +23,7 @@ pub(crate) enum Owner {
 pub(crate) enum BrokerOutcome {
     Nothing,
     /// Permanently rejected. The event may become dead, and its key may continue without it.
-    Refused,
+    Rejected,
     Accepted,
 }
 
@@ -46,9 +46,10 @@ pub(crate) struct Database {
     /// The number of log entries that the cursor has passed.
     pub(crate) cursor: usize,
     pub(crate) rows: [Option<HeldState>; EVENTS],
-    /// The last admin operation that changed each row. `acts` is the latest operation overall.
-    pub(crate) row_acts: [i64; EVENTS],
-    pub(crate) acts: i64,
+    /// The id of the last admin operation that changed each row, or 0.
+    pub(crate) row_operations: [i64; EVENTS],
+    /// The id of the latest admin operation.
+    pub(crate) last_operation: i64,
     pub(crate) owner: Owner,
     pub(crate) epoch: Epoch,
     pub(crate) window: Window,
@@ -57,17 +58,16 @@ pub(crate) struct Database {
 
 impl Database {
     pub(crate) fn new(log: [usize; EVENTS]) -> Database {
-        let (owner, broker_outcome) = (Owner::Nobody, [BrokerOutcome::Nothing; EVENTS]);
         Database {
             log,
             cursor: 0,
             rows: [None; EVENTS],
-            row_acts: [0; EVENTS],
-            acts: 0,
-            owner,
+            row_operations: [0; EVENTS],
+            last_operation: 0,
+            owner: Owner::Nobody,
             epoch: 0,
             window: Window::Absent,
-            broker_outcome,
+            broker_outcome: [BrokerOutcome::Nothing; EVENTS],
         }
     }
 
@@ -117,20 +117,21 @@ impl Database {
     pub(crate) fn load(&self, known: &[HeldId], outbox: &Outbox) -> Loaded {
         let mut keys: BTreeMap<u64, (u32, bool)> = BTreeMap::new();
         for (e, state) in self.held_rows() {
-            let blocks = state == HeldState::Retry || state == HeldState::Dead && outbox.policy == DeadPolicy::Block;
+            let blocks = state == HeldState::Retry || (state == HeldState::Dead && outbox.policy == DeadPolicy::Block);
             if !known.contains(&outbox.events[e].held_id()) && (blocks || state == HeldState::Waiting) {
-                let key = keys.entry(outbox.events[e].key()).or_default();
-                let counts = key.0 == 0 || !planted::is(Bug::FirstRowDecides);
-                key.0 += 1;
-                key.1 |= blocks && counts;
+                let (rows, is_blocked) = keys.entry(outbox.events[e].key()).or_default();
+                let is_considered = *rows == 0 || !planted::is(Bug::FirstRowDecides);
+                *rows += 1;
+                *is_blocked |= blocks && is_considered;
             }
         }
         if planted::is(Bug::TroubleNotLoaded) {
             keys.clear();
         }
+
         let timed = self.held_rows().any(|(_, state)| is_timed(state));
         let keys = keys.into_iter().map(|(key, (rows, blocked))| (key, rows, blocked)).collect();
-        Loaded { keys, next_due: timed.then_some(Duration::ZERO), acts: self.acts }
+        Loaded { keys, next_due: timed.then_some(Duration::ZERO), acts: self.last_operation }
     }
 
     /// Returns the held events that are ready: waiting events of unblocked keys, and the one timed event named by
@@ -142,15 +143,17 @@ impl Database {
             if query.skip.contains(&event.held_id()) {
                 continue;
             }
-            let open = state == HeldState::Waiting && query.open.contains(&event.key());
-            if (open || is_timed(state) && due == Some(e)) && page.events.len() < query.limit.events_max {
+
+            let is_unblocked = state == HeldState::Waiting && query.open.contains(&event.key());
+            let is_due = is_timed(state) && due == Some(e);
+            if (is_unblocked || is_due) && page.events.len() < query.limit.events_max {
                 page.events.push(HeldEvent {
                     event,
                     attempts: 0,
                     failing: Duration::ZERO,
                     letter: None,
                     state,
-                    act: self.row_acts[e],
+                    act: self.row_operations[e],
                 });
             } else if is_timed(state) {
                 page.next_due = Some(Duration::ZERO);
@@ -160,64 +163,74 @@ impl Database {
     }
 
     /// Persists the changes of a settle, fenced by the epoch. Returns `false` without writing if the lease is lost.
-    pub(crate) fn record(&mut self, relay: usize, epoch: Epoch, changes: &Changes<usize>) -> Result<bool, Rule> {
+    pub(crate) fn record(&mut self, relay: usize, epoch: Epoch, changes: &Changes<usize>) -> Result<bool, Violation> {
         if epoch != self.epoch {
             let by_owner = planted::is(Bug::FenceByOwner) && self.owner == Owner::Relay(relay);
-            return if by_owner || planted::is(Bug::SettleNotFenced) { Err(Rule::Fence) } else { Ok(false) };
+            return if by_owner || planted::is(Bug::SettleNotFenced) { Err(Violation::Fence) } else { Ok(false) };
         }
+
         for change in &changes.held {
             let e = index(change.event.id());
-            let acted = self.rows[e].is_some() && self.row_acts[e] != change.act;
-            if acted && change.state != HeldState::Done && !planted::is(Bug::ActOverwritten) {
+            let is_stale = self.rows[e].is_some() && self.row_operations[e] != change.act;
+            if is_stale && change.state != HeldState::Done && !planted::is(Bug::ActOverwritten) {
                 continue; // the admin operation takes precedence
             }
-            self.row_acts[e] = change.act;
+
+            self.row_operations[e] = change.act;
             match change.state {
-                HeldState::Done if self.broker_outcome[e] != BrokerOutcome::Accepted => return Err(Rule::Lost(e)),
-                HeldState::Dead if self.broker_outcome[e] == BrokerOutcome::Nothing => return Err(Rule::Lost(e)),
-                HeldState::Retry | HeldState::Waiting | HeldState::Delayed if self.is_decided(e) => {
-                    return Err(Rule::Once(e));
+                HeldState::Done if self.broker_outcome[e] != BrokerOutcome::Accepted => return Err(Violation::Lost(e)),
+                HeldState::Dead if self.broker_outcome[e] == BrokerOutcome::Nothing => return Err(Violation::Lost(e)),
+                HeldState::Retry | HeldState::Waiting | HeldState::Delayed if self.is_finished(e) => {
+                    return Err(Violation::Repeated(e));
                 }
                 state => self.rows[e] = Some(state),
             }
         }
+
         let Some(mark) = changes.mark else { return Ok(true) };
         if mark < self.cursor {
-            return Err(Rule::Back);
+            return Err(Violation::CursorBackwards);
         }
-        let passed = std::mem::replace(&mut self.cursor, mark)..mark;
+
+        let passed = self.cursor..mark;
+        self.cursor = mark;
         let lost = |&e: &usize| self.broker_outcome[e] != BrokerOutcome::Accepted && self.rows[e].is_none();
-        self.log[passed].iter().copied().find(lost).map_or(Ok(true), |e| Err(Rule::Lost(e)))
+        self.log[passed].iter().copied().find(lost).map_or(Ok(true), |e| Err(Violation::Lost(e)))
     }
 
     /// The admin operation that retries all failed and dead events of a key.
     pub(crate) fn retry(&mut self, failed: usize, outbox: &Outbox) {
-        self.acts += 1;
+        self.last_operation += 1;
         for e in (0..EVENTS).filter(|&e| outbox.same_key(e, failed)) {
             if matches!(self.rows[e], Some(HeldState::Dead | HeldState::Retry)) {
-                (self.rows[e], self.row_acts[e]) = (Some(HeldState::Waiting), self.acts);
+                self.rows[e] = Some(HeldState::Waiting);
+                self.row_operations[e] = self.last_operation;
             }
         }
     }
 
     /// The admin operation that discards an event, so that its key continues without it.
     pub(crate) fn discard(&mut self, e: usize) {
-        self.acts += 1;
-        (self.rows[e], self.row_acts[e]) = (Some(HeldState::Discarded), self.acts);
-        self.broker_outcome[e] = self.broker_outcome[e].max(BrokerOutcome::Refused);
+        self.last_operation += 1;
+        self.rows[e] = Some(HeldState::Discarded);
+        self.row_operations[e] = self.last_operation;
+        self.broker_outcome[e] = self.broker_outcome[e].max(BrokerOutcome::Rejected);
     }
 
     pub(crate) fn is_passed(&self, e: usize) -> bool {
         self.log[..self.cursor].contains(&e)
     }
+
     pub(crate) fn is_dead(&self, e: usize) -> bool {
         self.rows[e] == Some(HeldState::Dead)
     }
+
     pub(crate) fn is_discarded(&self, e: usize) -> bool {
         self.rows[e] == Some(HeldState::Discarded)
     }
+
     /// Whether the event is published, dead or discarded.
-    pub(crate) fn is_decided(&self, e: usize) -> bool {
+    pub(crate) fn is_finished(&self, e: usize) -> bool {
         use HeldState::{Dead, Discarded, Done};
         self.rows[e].map_or(self.is_passed(e), |state| matches!(state, Done | Dead | Discarded))
     }

@@ -5,7 +5,7 @@
 
 use crate::database::{BrokerOutcome, Database, Epoch, Owner, index, is_timed};
 use crate::mix::Mix;
-use crate::{EVENTS, Outbox, Rule};
+use crate::{EVENTS, Outbox, Violation};
 use postbox_engine::planted::{self, Bug};
 use postbox_engine::{
     Backlog, Batch, Changes, ClaimLimit, HeldEvent, HeldPage, Lanes, Loaded, Outcome, Retry, Rng, SendError,
@@ -21,7 +21,7 @@ const ONE: ClaimLimit = ClaimLimit { events_max: 1, bytes_max: usize::MAX };
 pub(crate) enum Answer {
     Accepted,
     /// Permanently rejected.
-    Refused,
+    Rejected,
     Failed,
     /// The event did not arrive: there was no response, or the sink was unavailable.
     None,
@@ -31,20 +31,21 @@ pub(crate) enum Answer {
 
 /// An event in flight.
 #[derive(Clone, Debug)]
-pub(crate) struct Flying {
+pub(crate) struct InFlight {
     pub(crate) event: usize,
     batch: Batch,
     /// For a pipelined sink: what the outcomes of the key's other in-flight events imply for this event.
-    fate: Fate,
+    arrival: Arrival,
 }
 
+/// Whether an in-flight event reaches the broker.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-enum Fate {
-    Open,
+enum Arrival {
+    Possible,
     /// An earlier event did not arrive, so this event cannot arrive.
-    Stopped,
+    Impossible,
     /// A later event arrived, so this event arrived or was rejected.
-    Arrived,
+    Certain,
 }
 
 #[derive(Clone, Debug)]
@@ -55,21 +56,21 @@ pub(crate) struct LeaseTerm {
     /// Set while the relay's send window is closed: it claims events, but starts no sends.
     pub(crate) awaits_window: bool,
     /// The read position in the log.
-    pub(crate) at: usize,
+    pub(crate) position: usize,
     backlog: Backlog<usize>,
     lanes: Lanes,
     /// Oldest first.
-    pub(crate) flying: Vec<Flying>,
+    pub(crate) in_flight: Vec<InFlight>,
     /// The pending database write. Later writes wait for it.
     pub(crate) write: Option<Changes<usize>>,
     /// Whether a query for held events might return any.
-    ask: bool,
+    needs_query: bool,
     /// The result of a held-event query, in transit to the relay. Writes wait for it.
     pub(crate) found: Option<Vec<HeldEvent>>,
     /// The summary of keys with held events, in transit to the relay. Writes wait for it.
     pub(crate) loading: Option<Loaded>,
     /// The latest admin operation that the relay has seen.
-    pub(crate) acts: i64,
+    pub(crate) last_operation: i64,
     /// Events that are acknowledged but not yet checkpointed. Tracked only for a sink that is not pipelined.
     accepted: [bool; EVENTS],
     /// Verdicts not yet passed to the source. Empty between steps unless a bug is planted.
@@ -77,26 +78,30 @@ pub(crate) struct LeaseTerm {
 }
 
 impl Hash for LeaseTerm {
-    fn hash<H: Hasher>(&self, h: &mut H) {
+    fn hash<H: Hasher>(&self, hasher: &mut H) {
         let LeaseTerm {
             epoch: _,
             drains,
             awaits_window,
-            at,
+            position,
             backlog,
             lanes,
-            flying,
+            in_flight,
             write,
-            ask,
+            needs_query,
             found,
             loading,
-            acts,
+            last_operation,
             accepted,
             unreported,
         } = self;
-        (drains, at, backlog, lanes, write, ask, found, accepted, unreported).hash(h);
-        (acts, awaits_window, loading.as_ref().map(|l| (&l.keys, l.next_due, l.acts))).hash(h);
-        flying.iter().for_each(|f| (f.event, f.fate).hash(h));
+
+        (drains, position, backlog, lanes, write, needs_query, found, accepted, unreported).hash(hasher);
+        let summary = loading.as_ref().map(|loaded| (&loaded.keys, loaded.next_due, loaded.acts));
+        (last_operation, awaits_window, summary).hash(hasher);
+        for send in in_flight {
+            (send.event, send.arrival).hash(hasher);
+        }
     }
 }
 
@@ -106,19 +111,20 @@ impl LeaseTerm {
         let loaded = database.load(&[], outbox);
         let mut backlog = Backlog::new(outbox.policy);
         backlog.load(&loaded);
+
         LeaseTerm {
             epoch,
             drains: false,
             awaits_window: false,
-            at: database.cursor,
-            ask: loaded.next_due.is_some() || backlog.has_open(),
+            position: database.cursor,
+            needs_query: loaded.next_due.is_some() || backlog.has_open(),
             backlog,
             lanes: Lanes::new(outbox.pipelined),
-            flying: Vec::new(),
+            in_flight: Vec::new(),
             write: None,
             found: None,
             loading: None,
-            acts: database.acts,
+            last_operation: database.last_operation,
             accepted: [false; EVENTS],
             unreported: Vec::new(),
         }
@@ -131,18 +137,21 @@ impl LeaseTerm {
 
     /// A hash of what a superseded relay can still do to the broker and the database.
     pub(crate) fn remaining_effects(&self) -> u64 {
-        Mix::of(&(Vec::from_iter(self.flying.iter().map(|f| (f.event, f.fate))), self.write.is_some()))
+        let sends = Vec::from_iter(self.in_flight.iter().map(|send| (send.event, send.arrival)));
+        Mix::of(&(sends, self.write.is_some()))
     }
 
     /// Claims a ready event, or else starts writing pending changes. Returns `false` if neither was possible.
     pub(crate) fn claim(&mut self) -> bool {
-        let (events, wrote) = (self.backlog.claim(ONE), self.write.is_some());
+        let events = self.backlog.claim(ONE);
+        let was_writing = self.write.is_some();
         if events.is_empty() {
             self.write();
         }
-        let any = !events.is_empty() || self.write.is_some() != wrote;
+
+        let has_progressed = !events.is_empty() || self.write.is_some() != was_writing;
         self.lanes.admit(events);
-        any
+        has_progressed
     }
 
     /// Reads the log up to `mark`, as an idle claim does. Returns `false` if the claim had other work.
@@ -150,15 +159,16 @@ impl LeaseTerm {
         if self.claim() {
             return false;
         }
-        self.backlog.push(database.read(self.at, mark, outbox));
-        self.at = mark;
+
+        self.backlog.push(database.read(self.position, mark, outbox));
+        self.position = mark;
         self.claim();
         true
     }
 
     /// Whether the relay may query held events. A pending write must finish first.
-    pub(crate) fn may_ask(&self) -> bool {
-        self.ask && (self.write.is_none() || planted::is(Bug::HeldRowsStale))
+    pub(crate) fn may_query(&self) -> bool {
+        self.needs_query && (self.write.is_none() || planted::is(Bug::HeldRowsStale))
     }
 
     pub(crate) fn must_load(&self) -> bool {
@@ -166,14 +176,14 @@ impl LeaseTerm {
     }
 
     pub(crate) fn renew(&mut self, database: &Database) {
-        self.acts = database.acts;
+        self.last_operation = database.last_operation;
         if !planted::is(Bug::ActsIgnored) {
-            self.backlog.acted(self.acts);
+            self.backlog.acted(self.last_operation);
         }
-        self.ask |= self.backlog.must_load();
+        self.needs_query |= self.backlog.must_load();
     }
 
-    pub(crate) fn ask_load(&mut self, database: &Database, outbox: &Outbox) {
+    pub(crate) fn query_keys(&mut self, database: &Database, outbox: &Outbox) {
         self.loading = self.backlog.load_query().map(|known| database.load(&known, outbox));
     }
 
@@ -182,94 +192,107 @@ impl LeaseTerm {
         self.write();
     }
 
-    pub(crate) fn ask(&mut self, due: Option<usize>, database: &Database, outbox: &Outbox) {
+    pub(crate) fn query_held(&mut self, due: Option<usize>, database: &Database, outbox: &Outbox) {
         let page = database.held(&self.backlog.held_query(ONE), due, outbox);
-        self.ask = page.next_due.is_some();
+        self.needs_query = page.next_due.is_some();
         self.found = Some(page.events).filter(|events| !events.is_empty());
     }
 
     pub(crate) fn claim_found(&mut self) {
         let events = self.found.take().expect("a database call is pending");
         let (claimed, next) = self.backlog.claim_held(HeldPage { events, ..HeldPage::default() }, ONE);
-        self.ask |= next == Some(std::time::Duration::ZERO);
+        self.needs_query |= next == Some(std::time::Duration::ZERO);
         self.lanes.admit(claimed);
         self.write();
     }
 
     /// Sends every eligible event, as the relay does after each step. Ordering is checked here because a sent event can
     /// arrive at any later time, even after its relay exits.
-    pub(crate) fn send(&mut self, relay: usize, database: &Database, outbox: &Outbox) -> Result<(), Rule> {
+    pub(crate) fn send(&mut self, relay: usize, database: &Database, outbox: &Outbox) -> Result<(), Violation> {
         while !self.drains
             && !self.awaits_window
             && let Some(batch) = self.lanes.next_batch(1, usize::MAX)
         {
             let event = index(batch.events[0].event.id());
             if database.owner != Owner::Relay(relay) {
-                return Err(Rule::Lease(event));
+                return Err(Violation::Lease(event));
             }
-            if (database.is_decided(event) && !database.is_discarded(event)) || self.accepted[event] {
-                return Err(Rule::Once(event));
+
+            let is_published_or_dead = database.is_finished(event) && !database.is_discarded(event);
+            if is_published_or_dead || self.accepted[event] {
+                return Err(Violation::Repeated(event));
             }
             if outbox.is_delayed(event) && database.rows[event].is_none() {
-                return Err(Rule::Early(event));
+                return Err(Violation::Early(event));
             }
-            let ahead = |e| outbox.pipelined && self.flying.iter().any(|f| f.event == e && f.fate != Fate::Stopped);
+
+            let ahead = |e| {
+                outbox.pipelined
+                    && self.in_flight.iter().any(|send| send.event == e && send.arrival != Arrival::Impossible)
+            };
             if !outbox.earlier(event).all(|e| database.broker_outcome[e] != BrokerOutcome::Nothing || ahead(e)) {
-                return Err(Rule::Order(event));
+                return Err(Violation::Order(event));
             }
-            self.flying.push(Flying { event, batch, fate: Fate::Open });
+
+            self.in_flight.push(InFlight { event, batch, arrival: Arrival::Possible });
         }
         Ok(())
     }
 
     /// The possible outcomes of a send, most successful first.
     pub(crate) fn answers(&self, n: usize, outbox: &Outbox) -> &'static [Answer] {
-        use Answer::{Accepted, Failed, Lost, None, Refused};
-        let sent = &self.flying[n];
-        let alone = !self.flying.iter().any(|f| f.event != sent.event && outbox.same_key(f.event, sent.event));
-        match sent.fate {
+        use Answer::{Accepted, Failed, Lost, None, Rejected};
+        let sent = &self.in_flight[n];
+        let alone =
+            !self.in_flight.iter().any(|send| send.event != sent.event && outbox.same_key(send.event, sent.event));
+
+        match sent.arrival {
             // `Lost` differs from `None` only when other events of the key are in flight.
-            Fate::Open if alone => &[Accepted, Refused, Failed, None],
-            Fate::Open => &[Accepted, Refused, Failed, None, Lost],
-            Fate::Stopped => &[None],
-            Fate::Arrived => &[Accepted, Refused, Lost],
+            Arrival::Possible if alone => &[Accepted, Rejected, Failed, None],
+            Arrival::Possible => &[Accepted, Rejected, Failed, None, Lost],
+            Arrival::Impossible => &[None],
+            Arrival::Certain => &[Accepted, Rejected, Lost],
         }
     }
 
     /// Completes a send with the given outcome.
     pub(crate) fn answer(&mut self, n: usize, answer: Answer, outbox: &Outbox) {
-        let Flying { event, batch, .. } = self.flying.remove(n);
-        for (at, other) in self.flying.iter_mut().enumerate().filter(|(_, f)| outbox.same_key(f.event, event)) {
+        let InFlight { event, batch, .. } = self.in_flight.remove(n);
+        for (position, other) in
+            self.in_flight.iter_mut().enumerate().filter(|(_, send)| outbox.same_key(send.event, event))
+        {
             match answer {
-                Answer::Failed | Answer::None if at >= n => other.fate = Fate::Stopped,
-                Answer::Accepted | Answer::Lost if at < n => other.fate = Fate::Arrived,
+                Answer::Failed | Answer::None if position >= n => other.arrival = Arrival::Impossible,
+                Answer::Accepted | Answer::Lost if position < n => other.arrival = Arrival::Certain,
                 _ => {}
             }
         }
+
         // A pipelined sink may resend acknowledged events that were in flight behind a failed event.
         self.accepted[event] |= answer == Answer::Accepted && !outbox.pipelined;
-        let judged = |kind| {
-            Outcome::Verdict(Retry::default().verdict(
-                0,
-                std::time::Duration::ZERO,
-                &SendError::new(kind, ""),
-                &mut Rng::new(0),
-            ))
+
+        let verdict_for = |kind| {
+            let error = SendError::new(kind, "");
+            let verdict = Retry::default().verdict(0, std::time::Duration::ZERO, &error, &mut Rng::new(0));
+            Outcome::Verdict(verdict)
         };
         let outcome = match answer {
             Answer::Accepted => Outcome::Published,
-            Answer::Refused => judged(SendErrorKind::Rejected),
-            Answer::Failed => judged(SendErrorKind::Failed),
+            Answer::Rejected => verdict_for(SendErrorKind::Rejected),
+            Answer::Failed => verdict_for(SendErrorKind::Failed),
             Answer::None | Answer::Lost if planted::is(Bug::UnknownIsSuccess) => Outcome::Published,
             Answer::None | Answer::Lost => Outcome::Again,
         };
+
         self.lanes.complete(&batch, vec![outcome]);
         self.settle();
     }
 
     /// Cancels a send to a sink that queues. Returns the event if it had been transmitted.
     pub(crate) fn cancel_oldest(&mut self, outbox: &Outbox) -> Option<usize> {
-        let arrived = Some(&self.flying[0]).filter(|send| send.fate == Fate::Arrived).map(|send| send.event);
+        let oldest = &self.in_flight[0];
+        let arrived = (oldest.arrival == Arrival::Certain).then_some(oldest.event);
+
         self.answer(0, if arrived.is_some() { Answer::Lost } else { Answer::None }, outbox);
         arrived
     }
@@ -277,25 +300,25 @@ impl LeaseTerm {
     fn settle(&mut self) {
         self.unreported.extend(self.lanes.settled());
         if !planted::is(Bug::VerdictsLate) {
-            self.tell();
+            self.report_verdicts();
         }
     }
 
     /// Passes verdicts to the source. They affect all later claims, even before they are persisted.
-    pub(crate) fn tell(&mut self) {
+    pub(crate) fn report_verdicts(&mut self) {
         let settlements = std::mem::take(&mut self.unreported);
         self.backlog.settle(&settlements, *crate::NOW);
+
         let released = settlements.iter().any(|s| s.verdict == Verdict::Release);
-        self.ask |= self.backlog.has_open()
-            || self.backlog.must_load()
-            || (released && !planted::is(Bug::ReleasedHeldForgotten));
+        let rereads_released = released && !planted::is(Bug::ReleasedHeldForgotten);
+        self.needs_query |= self.backlog.has_open() || self.backlog.must_load() || rereads_released;
         self.write();
     }
 
     /// Starts a write, unless another write or a query of held rows is pending.
     fn write(&mut self) {
-        if self.write.is_none() && ((self.found.is_none() && self.loading.is_none()) || planted::is(Bug::HeldRowsStale))
-        {
+        let is_querying = self.found.is_some() || self.loading.is_some();
+        if self.write.is_none() && (!is_querying || planted::is(Bug::HeldRowsStale)) {
             self.write = self.backlog.changes();
         }
     }
@@ -303,23 +326,28 @@ impl LeaseTerm {
     /// Handles the response to a successful write.
     pub(crate) fn written(&mut self) {
         let changes = self.write.take().expect("a database call is pending");
-        self.ask |= changes.held.iter().any(|c| is_timed(c.state)) || self.backlog.has_open();
+        self.needs_query |= changes.held.iter().any(|c| is_timed(c.state)) || self.backlog.has_open();
         self.write();
     }
 
     /// Eagerly applies steps whose timing is unobservable, which reduces the state space.
     pub(crate) fn normalize(&mut self, database: &Database) {
-        (0..EVENTS).for_each(|e| self.accepted[e] &= !database.is_decided(e));
+        for (e, is_accepted) in self.accepted.iter_mut().enumerate() {
+            *is_accepted &= !database.is_finished(e);
+        }
+
         if self.found.is_none() && self.loading.is_none() {
             self.backlog.held_query(ONE); // verdicts from before a query do not affect its result
-            self.ask &= database.held_rows().next().is_some() || self.backlog.must_load();
+            self.needs_query &= database.held_rows().next().is_some() || self.backlog.must_load();
         }
     }
 
     /// Handles a stop signal.
     pub(crate) fn drain(&mut self) {
         self.drains = true;
-        (self.found, self.loading) = (None, None);
+        self.found = None;
+        self.loading = None;
+
         self.lanes.drain();
         self.settle();
     }
@@ -330,7 +358,7 @@ impl LeaseTerm {
     }
 
     /// Starts the final write before the lease is released.
-    pub(crate) fn hand_over(&mut self) {
+    pub(crate) fn start_final_write(&mut self) {
         self.backlog.hand_over();
         self.write = self.backlog.changes();
     }

@@ -1,7 +1,7 @@
 //! An exhaustive model check of leasing, claiming, sending, settling and takeover, over every interleaving of two
 //! relays and three events. It uses the engine's real `Lanes`, `Backlog` and `Retry`.
 //!
-//! docs/internals/model.md describes the model and its invariants.
+//! docs/internals/model.md describes the model and its invariants. Throughout, `e` is an event's index and `r` a relay's.
 
 mod database;
 mod lease_term;
@@ -22,12 +22,15 @@ use tokio::time::Instant;
 
 pub(crate) const EVENTS: usize = 3;
 
+/// The name of the checker's only property.
+const PROPERTY: &str = "the rules hold";
+
 /// A fixed instant for engine calls that need one. The model has no clock.
 pub(crate) static NOW: LazyLock<Instant> = LazyLock::new(Instant::now);
 
 /// An invariant violation and the affected event. Each variant is triggered by at least one planted bug.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub(crate) enum Rule {
+pub(crate) enum Violation {
     /// The event is recorded as published or dead, but the broker neither accepted nor rejected it.
     Lost(usize),
     /// The event is sent while an earlier event of its key is neither delivered nor rejected.
@@ -35,11 +38,11 @@ pub(crate) enum Rule {
     /// The event is sent by a relay that does not hold the lease.
     Lease(usize),
     /// A finished event is sent or held again.
-    Once(usize),
+    Repeated(usize),
     /// The event is sent before it is due.
     Early(usize),
     /// The cursor moves backwards.
-    Back,
+    CursorBackwards,
     /// A settle of an earlier epoch is recorded.
     Fence,
     /// An event never becomes published or dead, although the faults have stopped.
@@ -65,19 +68,19 @@ pub(crate) struct Setup {
     keys: [usize; EVENTS],
     delayed: Option<usize>,
     /// Whether one admin operation on held events may occur.
-    pub(crate) operated: bool,
+    pub(crate) has_operator: bool,
     /// Whether a relay may take the lease early.
-    pub(crate) early: bool,
+    pub(crate) early_takeover: bool,
     /// Whether the sink queues a message, and transmits it only just before its outcome.
     pub(crate) queues: bool,
 }
 
 pub(crate) const TWO_KEYS: Setup =
-    Setup { keys: [0, 0, 1], delayed: None, operated: false, early: false, queues: false };
+    Setup { keys: [0, 0, 1], delayed: None, has_operator: false, early_takeover: false, queues: false };
 pub(crate) const ONE_KEY: Setup = Setup { keys: [0, 0, 0], ..TWO_KEYS };
 pub(crate) const DELAYED: Setup = Setup { delayed: Some(0), ..ONE_KEY };
-pub(crate) const OPERATED: Setup = Setup { operated: true, ..ONE_KEY };
-pub(crate) const EARLY: Setup = Setup { early: true, ..ONE_KEY };
+pub(crate) const OPERATED: Setup = Setup { has_operator: true, ..ONE_KEY };
+pub(crate) const EARLY: Setup = Setup { early_takeover: true, ..ONE_KEY };
 pub(crate) const QUEUING: Setup = Setup { queues: true, ..EARLY };
 
 impl Outbox {
@@ -112,25 +115,42 @@ impl Outbox {
     /// path violates a safety invariant, so that the checker reports that violation instead.
     fn settles_eventually(&self, state: &State) -> bool {
         let mut known_to_settle = self.known_to_settle.lock().expect("the mutex is poisoned");
-        let (mut way, mut at, mut here) = (Vec::new(), state.clone(), Mix::of(state));
-        while at.broken.is_none() && !at.is_settled(self) && !known_to_settle.contains(&here) {
-            way.push(here);
+        let mut visited = Vec::new();
+        let mut current = state.clone();
+        let mut hash = Mix::of(state);
+
+        while current.violation.is_none() && !current.is_settled(self) && !known_to_settle.contains(&hash) {
+            visited.push(hash);
             let mut steps = Vec::new();
-            at.normal_steps(self, &mut steps);
-            let mut changes = steps.iter().filter_map(|step| at.after(*step, self)).map(|next| (Mix::of(&next), next));
-            match changes.find(|(next, _)| *next != here) {
-                Some((next, state)) if !way.contains(&next) => (here, at) = (next, state),
+            current.normal_steps(self, &mut steps);
+
+            // Follow the first step that changes the state. A cycle or a dead end means that an event is stuck.
+            let successors = steps.iter().filter_map(|step| current.after(*step, self));
+            let changed = successors.map(|next| (Mix::of(&next), next)).find(|(next_hash, _)| *next_hash != hash);
+            match changed {
+                Some((next_hash, next)) if !visited.contains(&next_hash) => {
+                    hash = next_hash;
+                    current = next;
+                }
                 _ => return false,
             }
         }
-        known_to_settle.extend(way);
+
+        known_to_settle.extend(visited);
         true
     }
 
-    /// The rule that is broken in this state, if any.
-    pub(crate) fn broken(&self, state: &State) -> Option<Rule> {
+    /// The invariant that this state violates, if any.
+    pub(crate) fn violation(&self, state: &State) -> Option<Violation> {
         planted::plant(self.bug); // planted bugs are thread-local, and the checker uses its own threads
-        state.broken.or_else(|| (!self.settles_eventually(state)).then_some(Rule::Stuck))
+        state.violation.or_else(|| (!self.settles_eventually(state)).then_some(Violation::Stuck))
+    }
+
+    /// Returns the shortest trace that violates an invariant, as text.
+    pub(crate) fn counterexample(self) -> Option<String> {
+        let checker = self.checker().spawn_bfs().join();
+        let path = checker.discovery(PROPERTY)?;
+        Some(trace::format_trace(checker.model(), path))
     }
 }
 
@@ -159,19 +179,20 @@ impl Model for Outbox {
 
     fn properties(&self) -> Vec<Property<Outbox>> {
         // With a single property, the breadth-first search stops at the first violation and yields a shortest trace.
-        vec![Property::always("the rules hold", |outbox: &Outbox, state| outbox.broken(state).is_none())]
+        vec![Property::always(PROPERTY, |outbox: &Outbox, state| outbox.violation(state).is_none())]
     }
 }
 
 /// Checks every reachable state; returns how many there are.
 pub(crate) fn check(setup: Setup, policy: DeadPolicy, pipelined: bool) -> usize {
     let checker = Outbox::new(setup, policy, pipelined, None).checker().spawn_bfs().join();
-    if let Some(path) = checker.discovery("the rules hold") {
+    if let Some(path) = checker.discovery(PROPERTY) {
         panic!("{}", trace::format_trace(checker.model(), path));
     }
     checker.unique_state_count()
 }
 
+/// Each row has a description, the setup, the policy for dead events, and whether the sink is pipelined.
 const CHECKS: [(&str, Setup, DeadPolicy, bool); 15] = [
     ("a1 a2 b1", TWO_KEYS, DeadPolicy::Skip, false),
     ("a1 a2 b1", TWO_KEYS, DeadPolicy::Skip, true),
@@ -190,8 +211,12 @@ const CHECKS: [(&str, Setup, DeadPolicy, bool); 15] = [
     ("a1 a2 a3, early takeover, a sink that queues", QUEUING, DeadPolicy::Skip, true),
 ];
 
-fn check_all(setup: Setup) {
-    for (events, setup, policy, pipelined) in CHECKS.into_iter().filter(|check| check.1 == setup) {
+fn check_all(wanted: Setup) {
+    for (events, setup, policy, pipelined) in CHECKS {
+        if setup != wanted {
+            continue;
+        }
+
         let states = check(setup, policy, pipelined);
         println!("{events}, dead events {policy:?}, pipelined {pipelined}: {states} states");
         assert!(states > 1_000, "too few states for a meaningful check");
@@ -199,37 +224,37 @@ fn check_all(setup: Setup) {
 }
 
 #[test]
-fn two_relays_with_events_of_two_keys_break_no_rule_in_any_order_full_tier() {
+fn invariants_hold_with_two_keys_full_tier() {
     check_all(TWO_KEYS);
 }
 
 #[test]
-fn two_relays_with_three_events_of_one_key_break_no_rule_in_any_order() {
+fn invariants_hold_with_one_key() {
     check_all(ONE_KEY);
 }
 
 #[test]
-fn two_relays_with_a_delayed_event_break_no_rule_in_any_order_full_tier() {
+fn invariants_hold_with_a_delayed_event_full_tier() {
     check_all(DELAYED);
 }
 
 #[test]
-fn two_relays_beside_an_operator_break_no_rule_in_any_order_full_tier() {
+fn invariants_hold_with_an_admin_operation_full_tier() {
     check_all(OPERATED);
 }
 
 #[test]
-fn two_relays_with_early_takeover_break_no_rule_in_any_order_full_tier() {
+fn invariants_hold_with_early_takeover_full_tier() {
     check_all(EARLY);
 }
 
 #[test]
-fn a_sink_that_queues_breaks_no_rule_if_its_sends_end_with_the_window_full_tier() {
+fn queued_sends_must_end_with_the_window_full_tier() {
     check_all(QUEUING);
+
     let takeover_bug = Some(TakeoverBug::SendsOutliveWindow);
-    let checker =
-        Outbox { takeover_bug, ..Outbox::new(QUEUING, DeadPolicy::Skip, true, None) }.checker().spawn_bfs().join();
-    let trace = trace::format_trace(checker.model(), checker.discovery("the rules hold").expect("the model missed it"));
+    let outbox = Outbox { takeover_bug, ..Outbox::new(QUEUING, DeadPolicy::Skip, true, None) };
+    let trace = outbox.counterexample().expect("the model missed it");
     assert!(trace.contains("takes the lease early") && trace.contains("does not hold the lease"), "{trace}");
 }
 
@@ -237,9 +262,8 @@ fn a_sink_that_queues_breaks_no_rule_if_its_sends_end_with_the_window_full_tier(
 fn each_defect_in_early_takeover_lets_two_relays_send() {
     for bug in [TakeoverBug::WindowNotAwaited, TakeoverBug::WindowIgnored, TakeoverBug::NoWindowNeeded] {
         let outbox = Outbox { takeover_bug: Some(bug), ..Outbox::new(EARLY, DeadPolicy::Skip, false, None) };
-        let checker = outbox.checker().spawn_bfs().join();
-        let path = checker.discovery("the rules hold").unwrap_or_else(|| panic!("the model missed {bug:?}"));
-        let trace = trace::format_trace(checker.model(), path);
+
+        let trace = outbox.counterexample().unwrap_or_else(|| panic!("the model missed {bug:?}"));
         assert!(trace.contains("takes the lease early") && trace.contains("does not hold the lease"), "{trace}");
     }
 }

@@ -17,12 +17,14 @@ impl Hasher for Mix {
     fn finish(&self) -> u64 {
         self.0
     }
+
     fn write_u64(&mut self, n: u64) {
         let z = (self.0 ^ n).wrapping_add(0x9e37_79b9_7f4a_7c15);
         let z = (z ^ (z >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
         let z = (z ^ (z >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
         self.0 = z ^ (z >> 31);
     }
+
     fn write(&mut self, bytes: &[u8]) {
         for chunk in bytes.chunks(8) {
             let mut word = [0; 8];

@@ -1,9 +1,8 @@
 //! Checks that the model finds each planted bug within its scope. The simulator's own tests cover the others.
 
-use crate::{DELAYED, ONE_KEY, OPERATED, Outbox, Setup, TWO_KEYS, trace};
+use crate::{DELAYED, ONE_KEY, OPERATED, Outbox, Setup, TWO_KEYS};
 use postbox_engine::DeadPolicy;
 use postbox_engine::planted::Bug;
-use stateright::{Checker, Model};
 
 /// Whether the model can detect a bug.
 enum Scope {
@@ -12,6 +11,7 @@ enum Scope {
     /// Not detectable, for this reason.
     Outside(&'static str),
 }
+
 use Scope::{Found, Outside};
 
 /// Generates `BUGS` and the exhaustive match in `scope` from one list, so that an unlisted bug is a compile error.
@@ -55,18 +55,13 @@ scopes! {
     PageSkipsEvent: Outside("log reading is specific to each database and has its own tests");
 }
 
-/// Plants the bug and returns the shortest trace that violates an invariant, as text.
-fn counterexample(bug: Bug, setup: Setup, pipelined: bool) -> Option<String> {
-    let checker = Outbox::new(setup, DeadPolicy::Skip, pipelined, Some(bug)).checker().spawn_bfs().join();
-    Some(trace::format_trace(checker.model(), checker.discovery("the rules hold")?))
-}
-
 #[test]
 fn each_planted_bug_has_a_counterexample() {
     for &bug in BUGS {
         match scope(bug) {
             Found(setup, pipelined) => {
-                let trace = counterexample(bug, setup, pipelined).unwrap_or_else(|| panic!("the model missed {bug:?}"));
+                let outbox = Outbox::new(setup, DeadPolicy::Skip, pipelined, Some(bug));
+                let trace = outbox.counterexample().unwrap_or_else(|| panic!("the model missed {bug:?}"));
                 println!("{bug:?}:\n{trace}");
             }
             Outside(why) => println!("{bug:?} is left to the simulator: {why}\n"),
