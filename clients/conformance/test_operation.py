@@ -23,6 +23,18 @@ def test_a_permanent_error_kills_only_its_event_and_the_worker_ends_when_nothing
     assert queue.db.column("SELECT failures FROM postbox.queue_counter") == [2]
 
 
+def test_deaths_are_logged_and_repeats_are_counted(queue: Queue) -> None:
+    queue.register(attempts_max=3)
+    for number in range(10):
+        queue.add(str(number), "fail")
+
+    worker = queue.worker(until_empty=True)
+    worker.logs("17 more failures")
+    worker.logs("their events are dead")
+    assert re.search(r"\b7 more failures.*their events are dead", worker.log)
+    assert len(re.findall("the event is dead.*`postbox events retry --consumer billing`", worker.log)) == 3
+
+
 def test_a_listed_type_waits_for_its_handler_and_middleware_wraps_the_others(queue):
     queue.register(attempts_max=1, event_types=json.dumps(["script", "order.refunded"]))
     queue.add("handled")

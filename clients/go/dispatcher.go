@@ -32,6 +32,8 @@ type dispatcher[Tx any] struct {
 func (d *dispatcher[Tx]) loop() {
 	wait := idleMin
 	for d.ctx.Err() == nil && !d.hasFinished() {
+		d.failureLog.tick(d.ctx, time.Now())
+
 		switch hasTaken, err := d.step(); {
 		case err != nil:
 			d.report(err)

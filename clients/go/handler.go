@@ -17,7 +17,8 @@ import (
 // after its shutdown timeout, or when tx is lost. [context.Cause] says which.
 type Handler[Tx any] func(ctx context.Context, tx Tx, message *Message) error
 
-// Middleware wraps each call of a handler, inside its transaction.
+// Middleware wraps each call of a handler, inside its transaction. A result of nil counts as applied, even after the
+// handler has failed, and then commits what the handler wrote before its error.
 type Middleware[Tx any] func(next Handler[Tx]) Handler[Tx]
 
 // Use adds middleware around all handlers that have a transaction. The first one added is the outermost.

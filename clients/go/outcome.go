@@ -7,6 +7,7 @@ import (
 	"database/sql"
 	"errors"
 	"fmt"
+	"regexp"
 	"strings"
 	"time"
 )
@@ -24,8 +25,23 @@ const (
 	kindExternal  failureKind = "external"
 )
 
-// outcomeDeferred is the outcome that uses no attempt.
-const outcomeDeferred = "deferred"
+// The comment of the SQL procedure end_lease explains the outcomes.
+const (
+	outcomeDeferred  = "deferred"
+	outcomeFailed    = "failed"
+	outcomeDead      = "dead"
+	outcomeUnhandled = "unhandled"
+	outcomeEnded     = "ended"
+)
+
+const (
+	// reasonCharsMax is what the queue stores of an error to which it adds a note.
+	reasonCharsMax = 3_700
+	framesCharsMax = 2_700
+)
+
+// stackFrame matches a function's line and its file's line.
+var stackFrame = regexp.MustCompile(`\n.+\n\t.+:\d+.*`)
 
 // verdict is the result of fail_lease.
 type verdict struct {
@@ -42,6 +58,20 @@ var (
 
 func timeoutError(timeout time.Duration) error {
 	return fmt.Errorf("the handler exceeded its timeout of %v: %w", timeout, context.DeadlineExceeded)
+}
+
+type panicError struct {
+	text  string
+	stack string
+}
+
+func (e *panicError) Error() string { return "the handler panicked: " + e.text }
+
+func withStack(cause error) string {
+	if panicked, ok := cause.(*panicError); ok {
+		return panicked.Error() + "\n" + panicked.stack
+	}
+	return fmt.Sprintf("%+v", cause) // the plus sign makes an error that has a stack print it
 }
 
 type unhandledError route
@@ -78,8 +108,21 @@ func endingOf(cause error) *ending {
 	}
 }
 
-// reason uses Sprintf, which survives a nil pointer in an error.
-func (e *ending) reason() string { return storable(fmt.Sprintf("%.4000v", e.cause)) }
+// reason is the text that the queue stores: the message, shortened to leave room for the innermost frames.
+func (e *ending) reason() string {
+	message := fmt.Sprint(e.cause) // survives a nil pointer in an error
+	stack := strings.TrimPrefix(withStack(e.cause), message)
+
+	frames := ""
+	for _, frame := range stackFrame.FindAllString(stack, -1) {
+		if strings.HasPrefix(frame, "\npanic(") {
+			frames = "" // the frames so far are those of the recovery
+		} else if len(frames)+len(frame) <= framesCharsMax {
+			frames += frame
+		}
+	}
+	return fmt.Sprintf("%.*s%s", reasonCharsMax-len(frames), storable(message), storable(frames))
+}
 
 // storable replaces what the database would refuse as text.
 func storable(text string) string {

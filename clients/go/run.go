@@ -44,6 +44,9 @@ type run[Tx any] struct {
 	held            held
 	wakes           chan struct{}
 	failure         atomic.Pointer[error]
+	failureLog      failureLog
+	// isPolicyHidden means that the database has refused to show the consumer's policy.
+	isPolicyHidden atomic.Bool
 	// borrowed counts the connections that the slots have.
 	borrowed        atomic.Int64
 	hasWarnedOfPool atomic.Bool
@@ -93,6 +96,7 @@ func (w *Worker[Tx]) newRun() (*run[Tx], error) {
 		handler:         w.chain(),
 		externalHandler: w.externalChain(),
 		held:            held{slots: w.config.Concurrency, running: map[string]timedLease{}},
+		failureLog:      failureLog{logger: w.logger, consumer: w.consumer},
 		wakes:           make(chan struct{}, 1),
 		cancelling:      make(chan struct{}),
 	}, nil
@@ -115,6 +119,7 @@ func (r *run[Tx]) work(ctx context.Context, mode runMode) error {
 
 	<-r.stopping.Done()
 	r.shutDown(done)
+	r.failureLog.flush(r.ctx, time.Now())
 	if leases := r.held.describe(false, time.Now()).Done; len(leases) > 0 {
 		r.warn("could not report that handlers have succeeded, so their events may run again", "leases", leases)
 	}

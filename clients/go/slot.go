@@ -28,6 +28,7 @@ func (r *run[Tx]) nextLease() *lease { return r.held.start(r.isStopping(), time.
 func (r *run[Tx]) occupySlot(l *lease) {
 	for l != nil {
 		a := &attempt[Tx]{run: r, lease: l, firstID: l.messages[0].ID}
+		a.setCurrent(l.messages[0])
 		rest := a.handle()
 		r.held.finish(l, rest, time.Now())
 
@@ -41,11 +42,17 @@ type attempt[Tx any] struct {
 	*run[Tx]
 	lease   *lease
 	firstID string
-	// currentID is the event whose handler was called last.
-	currentID atomic.Value
-	conn      adapter.Conn[Tx]
+	// current is the event whose handler was called last.
+	current atomic.Pointer[Message]
+	conn    adapter.Conn[Tx]
 	// isReusable means that the server has confirmed the transaction's end, and that the connection is healthy.
 	isReusable bool
+}
+
+// setCurrent makes a copy, because a handler can change its message.
+func (a *attempt[Tx]) setCurrent(message *Message) {
+	original := *message
+	a.current.Store(&original)
 }
 
 func (a *attempt[Tx]) handle() remainder {
@@ -207,23 +214,16 @@ func (a *attempt[Tx]) release() {
 // record tries until the outcome is stored. Otherwise the event would run again, even if some writes have stayed.
 // A stopping worker does not wait out an outage.
 func (a *attempt[Tx]) record(e *ending) remainder {
-	cause := fmt.Sprintf("%+v", e.cause) // the plus sign makes an error that has a stack print it
 	giveUpAt := time.Now().Add(cleanupMax)
 
 	for wait := idleMin; ; wait = min(2*wait, reconnectDelay) {
 		result, err := a.failLease(a.lease, e)
-		switch {
-		case err != nil:
-			a.report("could not record the failure yet", "error", err, "failure", cause)
-		case result.note.Valid:
-			a.report("the handler failed", "outcome", result.outcome, "error", cause, "note", result.note.String)
-		case result.outcome != outcomeDeferred:
-			a.report("the handler failed", "outcome", result.outcome, "error", cause)
-		}
-
 		if err == nil {
+			a.logFailure(e, result)
 			return nothingToReport
 		}
+
+		a.report("could not record the failure yet", "error", err, "failure", withStack(e.cause))
 		if a.ctx.Err() != nil || a.isStopping() && time.Now().After(giveUpAt) {
 			return failureToReport
 		}
@@ -231,10 +231,30 @@ func (a *attempt[Tx]) record(e *ending) remainder {
 	}
 }
 
+func (a *attempt[Tx]) logFailure(e *ending, result verdict) {
+	fields := append(a.logFields(), "outcome", result.outcome)
+	switch {
+	case result.note.Valid:
+		fields = append(fields, "note", result.note.String)
+	case result.outcome == outcomeEnded:
+		fields = append(fields, "note", "the handler ended its own transaction, so check its writes")
+	case result.outcome == outcomeDeferred:
+		return
+	}
+
+	message := a.current.Load()
+	isDead := a.isDead(a.lease, result.outcome, message.Attempts+1)
+	a.failureLog.add(a.ctx, time.Now(), message, e.cause, isDead, fields...)
+}
+
 func (a *attempt[Tx]) report(message string, args ...any) {
+	a.warn(message, append(a.logFields(), args...)...)
+}
+
+func (a *attempt[Tx]) logFields() []any {
 	fields := []any{"first", a.firstID, "events", len(a.lease.messages)}
-	if id := a.currentID.Load(); id != nil && id != a.firstID {
+	if id := a.current.Load().ID; id != a.firstID {
 		fields = append(fields, "current", id)
 	}
-	a.warn(message, append(fields, args...)...)
+	return fields
 }

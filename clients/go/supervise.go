@@ -95,13 +95,13 @@ func (a *attempt[Tx]) callHandlers(ctx context.Context, handler messageFunc, ret
 	var err error
 	defer func() {
 		if value := recover(); value != nil {
-			err = fmt.Errorf("the handler panicked: %v\n%s", value, debug.Stack())
+			err = &panicError{text: fmt.Sprint(value), stack: string(debug.Stack())}
 		}
 		returned <- err
 	}()
 
 	for _, message := range a.lease.messages {
-		a.currentID.Store(message.ID)
+		a.setCurrent(message)
 		err = errGoexit // stays if the handler neither returns nor panics
 		err = handler(ctx, message)
 		if err != nil || ctx.Err() != nil {

@@ -90,3 +90,13 @@ func TestRunSaysWhatIsMissing(t *testing.T) {
 
 	Is(t, run(&postbox.Config{Schema: "absent"}), postbox.ErrNotInstalled)
 }
+
+func TestADeathIsLoggedAndItsFrameIsStored(t *testing.T) {
+	pool, _ := Connect(t, nil)
+	pb, log := Logged(postboxpgx.Driver(pool), false)
+	reason := ApplyWith(t, pb, func(context.Context, pgx.Tx) error { panic(strings.Repeat("x", 5_000)) })
+
+	Contains(t, log.String(), `level=ERROR msg="postbox: the handler failed; the event is dead`)
+	Contains(t, log.String(), "event_type=a aggregate=order/a attempt=1")
+	Contains(t, strings.Split(reason, "\n")[2], "worker_test.go:")
+}

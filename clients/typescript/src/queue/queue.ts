@@ -4,7 +4,7 @@ import { randomUUID } from "node:crypto";
 import { within } from "../core/deadline.js";
 import { PostboxError } from "../core/errors.js";
 import { isTrue, type Result, type Session } from "../session/session.js";
-import { notInstalled, sqlstate, translate } from "../sql/failure.js";
+import { describe, errno, notInstalled, sqlstate, translate } from "../sql/failure.js";
 import { sql, type Statement } from "../sql/statement.js";
 import { type Declaration, declarationJson } from "./declaration.js";
 import { isRoutineMissing, OlderQueue } from "./older.js";
@@ -14,6 +14,8 @@ import { type Ending, type Lease, type Protocol, type Reply, type Report, toLeas
 const SEIZE_MS = 3_000;
 /** How often a worker on an older queue looks whether that has been migrated. */
 const MIGRATION_CHECK_MS = 60_000;
+/** MySQL's error number. */
+const TABLE_NOT_GRANTED = 1142;
 
 /** By default, a call runs in autocommit mode. So does a `seizing` one, which gets more time. */
 export type Call = (statement: Statement, mode?: "transaction" | "seizing") => Promise<Result>;
@@ -37,6 +39,8 @@ export class Queue<Tx> {
   /** When `dispatch_leases` was last found missing, unless it exists. */
   #missingAt: number | undefined;
   #isClosed = false;
+  /** Whether the database has refused to show the consumer's policy. */
+  #isPolicyHidden = false;
 
   constructor(protocol: Protocol<Tx>, settings: QueueSettings, warn: (message: string) => void) {
     this.#protocol = protocol;
@@ -116,6 +120,38 @@ export class Queue<Tx> {
 
     const [row] = await this.#call(statement, "seizing");
     return { outcome: String(row?.outcome), note: (row?.note as string | Buffer | null)?.toString() };
+  }
+
+  /** Whether this outcome makes the lease's events dead. It follows `queue_record`, which runs in a later call. */
+  async isDead(lease: Lease, outcome: string): Promise<boolean> {
+    if (outcome === "deferred") return false;
+
+    const stored = lease.version === "first" ? "failed" : outcome;
+    if (stored === "ended") return true;
+    if (lease.events.length > 1) return false;
+    return stored === "dead" || this.#isLastAttempt(lease, stored);
+  }
+
+  async #isLastAttempt(lease: Lease, outcome: string): Promise<boolean> {
+    if (this.#isPolicyHidden) return false;
+
+    const { schema, text, integer } = this.#protocol;
+    const statement = sql`
+      SELECT attempts_max
+      FROM ${schema}.queue_consumer
+      WHERE consumer = ${text(this.#settings.consumer)} AND attempts_max <= ${integer(lease.events[0].attempts + 1)}
+        ${outcome === "unhandled" ? sql`AND event_types IS NULL` : sql``}`;
+
+    try {
+      const [row] = await this.#call(statement, "transaction");
+      return row?.attempts_max !== undefined;
+    } catch (error) {
+      this.#isPolicyHidden = errno(error) === TABLE_NOT_GRANTED;
+      this.#warn(
+        `cannot tell whether an attempt was the last, which needs SELECT on queue_consumer: ${describe(error)}`,
+      );
+      return false;
+    }
   }
 
   async leave(held: Report["held"]): Promise<void> {

@@ -96,9 +96,13 @@ export function isReusableAfter(error: unknown): boolean {
 
 /** Adds only the stack's frames, because the message before them may hold a payload. */
 export function describeWithStack(error: unknown): string {
+  return [describe(error), ...framesOf(error)].join("\n");
+}
+
+/** The lines of an error's stack, from the innermost. */
+export function framesOf(error: unknown): string[] {
   const stack = error instanceof Error ? (error.stack ?? "").replace(error.message, "") : "";
-  const frames = stack.split("\n").filter((line) => line.startsWith("    at "));
-  return [describe(error), ...frames].join("\n");
+  return stack.split("\n").filter((line) => line.startsWith("    at "));
 }
 
 /** Describes an error for the queue and for logs. */

@@ -6,7 +6,7 @@ import { PostboxError } from "../core/errors.js";
 import type { Lease } from "../queue/protocol.js";
 import type { Lifetime } from "../session/lifetime.js";
 import { abandon, CANCELLED_PROBE_MS_MAX, probe, type Session } from "../session/session.js";
-import { sqlstate, translate } from "../sql/failure.js";
+import { describe, framesOf, sqlstate, translate } from "../sql/failure.js";
 import type { QueuedEvent } from "../sql/store.js";
 import type { Settled } from "./held.js";
 import { endingOf, type Failure, isFatal } from "./outcome.js";
@@ -158,11 +158,18 @@ export class Attempt<Tx> {
     for (let pauseMs = PAUSE_MS_MIN; run.phase !== "ended"; pauseMs = Math.min(pauseMs * 2, RECONNECT_MS_MAX)) {
       try {
         const { outcome, note } = await run.queue.fail(this.#lease, ending);
-        if (mayLog && (outcome !== "deferred" || note)) run.report(failure.error, this.#event);
+        const isNews = mayLog && (outcome !== "deferred" || Boolean(note));
+        if (isNews) run.report(failure.error, this.#event);
         if (note) this.#warn(note);
+
+        const isDead = await run.queue.isDead(this.#lease, outcome);
+        if (isNews || isDead) this.#log(failure, isDead);
         return "recorded";
       } catch (error) {
-        if (mayLog) run.report(failure.error, this.#event);
+        if (mayLog) {
+          run.report(failure.error, this.#event);
+          this.#log(failure, false);
+        }
         mayLog = false;
         run.report(error);
       }
@@ -174,6 +181,22 @@ export class Attempt<Tx> {
 
     this.#warn("could not record the failure before the shutdown, so the lease will expire");
     return "unrecorded";
+  }
+
+  /** `onError` replaces the console for the error, but cannot tell that an event has died. */
+  #log({ error, transaction }: Failure, isDead: boolean): void {
+    const { hasErrorHook } = this.#run.settings;
+    if (hasErrorHook && !isDead) return;
+
+    const caution = transaction === "ended" ? "the handler ended its own transaction, so check its writes: " : "";
+    const entry = {
+      event: this.#event ?? this.#lease.events[0],
+      errorClass: error instanceof Error ? error.constructor.name : typeof error,
+      message: caution + (hasErrorHook ? "see onError" : describe(error)),
+      frames: hasErrorHook ? [] : framesOf(error),
+      isDead,
+    };
+    this.#run.failureLog.add(entry, performance.now());
   }
 
   readonly #warn = (message: string): void => {

@@ -51,6 +51,8 @@ export class Dispatcher<Tx> {
     let pauseMs = PAUSE_MS_MIN;
 
     while (this.#hasWork()) {
+      this.#run.failureLog.tick(performance.now());
+
       try {
         pauseMs = (await this.#step()) ? PAUSE_MS_MIN : Math.min(pauseMs * 2, this.#idleMsMax());
       } catch (error) {

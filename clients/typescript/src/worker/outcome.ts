@@ -2,12 +2,13 @@
 
 import { PermanentError, PostboxError, TryLater } from "../core/errors.js";
 import type { Ending } from "../queue/protocol.js";
-import { conflictOf, describe, errno, sqlstate } from "../sql/failure.js";
+import { conflictOf, describe, errno, framesOf, sqlstate } from "../sql/failure.js";
 
 /** The longest delay that the queue accepts. */
 const DELAY_MS_MAX = 30 * 86_400_000;
-/** The queue stores no more of an error. */
-const REASON_CHARS_MAX = 4_000;
+/** The queue stores no more of an error to which it adds a note. */
+const REASON_CHARS_MAX = 3_700;
+const FRAMES_CHARS_MAX = 2_700;
 /** MySQL reports its limits on connections and prepared statements in class 42, although they pass. */
 const LIMITS = new Set<unknown>([1203, 1226, 1461]);
 
@@ -29,9 +30,21 @@ export function endingOf(failure: Failure): Ending {
     kind,
     code: conflictOf(cause) ?? sqlstate(cause) ?? "",
     number: Number(errno(cause)) || 0,
-    reason: describe(error).slice(0, REASON_CHARS_MAX).replaceAll("\0", "\\0"),
+    reason: reasonOf(error, kind),
     delayMs: error instanceof TryLater ? Math.min(error.delayMs, DELAY_MS_MAX) : 0,
   };
+}
+
+/** The text that the queue stores: the message, shortened to leave room for the innermost frames. */
+function reasonOf(error: unknown, kind: Ending["kind"]): string {
+  const isRoutine = kind === "later" || kind === "unhandled" || kind === "not_begun";
+  let frames = "";
+  for (const frame of isRoutine ? [] : framesOf(error)) {
+    if (frames.length + frame.length < FRAMES_CHARS_MAX) frames += `\n${frame}`;
+  }
+
+  const message = describe(error).slice(0, REASON_CHARS_MAX - frames.length);
+  return (message + frames).replaceAll("\0", "\\0");
 }
 
 function kindOf({ error, transaction }: Failure): Ending["kind"] {

@@ -4,6 +4,7 @@ import { Deferred } from "../core/deferred.js";
 import { Queue } from "../queue/queue.js";
 import { describeWithStack } from "../sql/failure.js";
 import type { QueuedEvent, Store } from "../sql/store.js";
+import { FailureLog } from "./failure-log.js";
 import type { Handlers } from "./handlers.js";
 import type { Settings } from "./settings.js";
 import { type Turns, turnsOf } from "./turns.js";
@@ -19,6 +20,7 @@ const CLEANUP_MS_MAX = 5_000;
 export class Run<Tx> {
   readonly queue: Queue<Tx>;
   readonly watchdog: Watchdog;
+  readonly failureLog: FailureLog;
   readonly stopping: Deferred = new Deferred();
   /** Resolves when the worker must not wait for the database any longer. */
   readonly overdue: Deferred = new Deferred();
@@ -36,6 +38,7 @@ export class Run<Tx> {
   ) {
     this.queue = new Queue(store.protocol, settings, this.warn.bind(this));
     this.watchdog = new Watchdog(settings);
+    this.failureLog = new FailureLog(settings.consumer);
   }
 
   /** Returns what the turn must be given back to, or nothing if the worker stops first. */
@@ -81,6 +84,7 @@ export class Run<Tx> {
     clearTimeout(this.#timer);
     this.watchdog.close();
     this.queue.close();
+    this.failureLog.flush();
   }
 
   /** Stops the worker. The error is logged too, because nobody may be waiting for a background task's result. */

@@ -3,7 +3,7 @@
 import { hostname } from "node:os";
 import { STATEMENT_TIMEOUT_MS, TIMER_MS_MAX } from "../core/deadline.js";
 import type { RetryPolicy } from "../queue/declaration.js";
-import { describe, describeWithStack } from "../sql/failure.js";
+import { describe } from "../sql/failure.js";
 import type { QueuedEvent } from "../sql/store.js";
 
 /** The settings of a worker. */
@@ -38,7 +38,7 @@ export interface WorkerOptions {
   shutdownTimeoutMs?: number | undefined;
   /**
    * Gets each error that the worker survives, with the event if its handler had started. The default writes to
-   * `console.error`. If this function throws, the worker ends with that error.
+   * `console.error`, and summarizes repeats. If this function throws, the worker ends with that error.
    */
   onError?: ((error: unknown, event?: QueuedEvent) => void) | undefined;
   /** Gets each warning, such as that about a slow handler. The default writes a line to `console.warn`. */
@@ -48,6 +48,8 @@ export interface WorkerOptions {
 export type Settings = { [Name in keyof WorkerOptions]-?: NonNullable<WorkerOptions[Name]> } & {
   consumer: string;
   strict: boolean;
+  /** Whether the application has set `onError`. */
+  hasErrorHook: boolean;
 };
 
 export function toSettings(consumer: string, options: WorkerOptions, strict: boolean): Settings {
@@ -58,8 +60,8 @@ export function toSettings(consumer: string, options: WorkerOptions, strict: boo
   const prefix = `postbox: consumer ${consumer}:`;
 
   function logError(error: unknown, event?: QueuedEvent): void {
-    if (event) console.error(`${prefix} event ${event.eventId} failed: ${describeWithStack(error)}`);
-    else console.error(`${prefix} the worker keeps trying: ${describe(error)}`);
+    // FailureLog writes an event's failure.
+    if (!event) console.error(`${prefix} the worker keeps trying: ${describe(error)}`);
   }
 
   function logWarning(message: string, event?: QueuedEvent): void {
@@ -69,6 +71,7 @@ export function toSettings(consumer: string, options: WorkerOptions, strict: boo
   return {
     consumer,
     strict,
+    hasErrorHook: Boolean(options.onError),
     declare: options.declare ?? false,
     retry: options.retry ?? {},
     concurrency: inRange("concurrency", options.concurrency ?? 1, 1, 10_000),

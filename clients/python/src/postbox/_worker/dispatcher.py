@@ -50,6 +50,7 @@ class Dispatcher:
     async def _work(self) -> None:
         run = self._run
         while not run.is_stopping or run.held:
+            run.failure_log.tick(monotonic())
             try:
                 await self._call()
             except Exception as error:
@@ -84,6 +85,7 @@ class Dispatcher:
         await self._dispatch(line)
 
         while self._is_idle():
+            self._run.failure_log.tick(monotonic())
             with listener.between_statements():
                 await self._wait(self._next_call_s())
             await self._dispatch(line)

@@ -1,13 +1,18 @@
 """Describes an error to the database, which decides its lease's outcome, and recognises those that end the worker."""
 
+import traceback
+from collections import Counter
 from dataclasses import dataclass
 from typing import Literal
 
 from postbox._errors import PermanentError, PostboxError, TryLater
 from postbox._sqlstate import causes, mysql_number, sqlstate
 
-# The queue keeps no more of an error.
-_REASON_CHARS_MAX = 4_000
+# The queue keeps no more of an error to which it adds a note.
+_REASON_CHARS_MAX = 3_700
+_FRAMES_CHARS_MAX = 2_700
+# Keeps a deep library from displacing the application's frames.
+_FRAMES_PER_PACKAGE_MAX = 3
 # The modules whose errors report on the database or the network.
 _DRIVERS = (
     "MySQLdb",
@@ -48,10 +53,33 @@ class Verdict:
 
 
 def reason_of(error: BaseException) -> str:
+    """The text that the queue stores: the message, shortened to leave room for the frames."""
     try:
         text = str(error) if isinstance(error, TryLater | Unhandled) else f"{type(error).__name__}: {error}"
     except Exception:  # the error's own `__str__` has failed
         text = type(error).__name__
+
+    frames = "" if isinstance(error, TryLater) else _storable(_frames_of(error))
+    return _storable(text)[: _REASON_CHARS_MAX - len(frames)] + frames
+
+
+def _frames_of(error: BaseException) -> str:
+    """The innermost frames of each package but postbox. The innermost comes last, as in a traceback."""
+    text = ""
+    counts: Counter[str] = Counter()
+
+    for frame, number in reversed(list(traceback.walk_tb(error.__traceback__))):
+        package = str(frame.f_globals.get("__name__")).partition(".")[0]
+        counts[package] += 1
+        is_wanted = package not in ("postbox", "contextlib") and counts[package] <= _FRAMES_PER_PACKAGE_MAX
+
+        line = f'\n  File "{frame.f_code.co_filename}", line {number}, in {frame.f_code.co_name}'
+        if is_wanted and len(line) + len(text) <= _FRAMES_CHARS_MAX:
+            text = line + text
+    return text
+
+
+def _storable(text: str) -> str:
     return text[:_REASON_CHARS_MAX].replace("\0", "\\0").encode(errors="backslashreplace").decode()
 
 

@@ -10,6 +10,7 @@ from typing import Any
 
 from postbox import _versions
 from postbox._database import AsyncDatabase, Database
+from postbox._worker.failure_log import FailureLog
 from postbox._worker.handlers import Handlers
 from postbox._worker.held import Held
 from postbox._worker.lines import Lines
@@ -41,6 +42,9 @@ class Run:
         self.queue = CompatibleQueue(settings, handlers)
         self.lines = Lines(database, settings)
         self.held = Held(settings.concurrency)
+        self.failure_log = FailureLog(settings.consumer)
+        # Whether the database has refused to show the consumer's policy.
+        self.is_policy_hidden = False
         self.attempts: set[asyncio.Task[None]] = set()
         self.running: dict[str, Running] = {}
         # Until then, no other worker can take the aggregate of a lease without a transaction.

@@ -38,5 +38,6 @@ async def _abort(run: Run, dispatcher: asyncio.Task[None]) -> None:
         for task in tasks:
             task.cancel()
 
+        run.failure_log.flush()
         await asyncio.wait(tasks)
         await run.lines.close(_CLOSE_MAX_S)

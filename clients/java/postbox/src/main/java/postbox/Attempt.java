@@ -138,6 +138,13 @@ final class Attempt {
         return Optional.of(new LeaseFailure(LeaseFailure.Kind.NOT_BEGUN, failure));
     }
 
+    /** The note may be null. */
+    void logFailure(Throwable error, String note, boolean isDead) {
+        String batch = lease.messages().size() > 1 ? " in a batch of " + lease.messages().size() : "";
+        String problem = "the handler failed" + batch + (note == null ? "" : ": " + note);
+        worker.failureLog.add(current, problem, error, isDead);
+    }
+
     /** The cause may be null. */
     void warn(String problem, Throwable cause) {
         String subject = "consumer " + settings.consumer() + ", event " + current.eventId();

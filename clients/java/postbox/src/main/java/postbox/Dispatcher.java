@@ -37,6 +37,8 @@ final class Dispatcher {
     void run() throws InterruptedException {
         Duration pause = WorkerState.PAUSE_MIN;
         while (!worker.stopping.isDone() || held.size() > 0) {
+            worker.failureLog.tick();
+
             Stopwatch round = Stopwatch.start();
             Duration pauseMax = Waits.min(settings.pollInterval(), HEARTBEAT);
             try {

@@ -101,7 +101,7 @@ final class Failures {
         return causes(error, RetryLaterException.class).findFirst().map(RetryLaterException::delay);
     }
 
-    /** Returns the text that the queue stores for operators. */
+    /** Returns the class and the message of each cause. */
     static String describe(Throwable error) {
         Stream<String> texts = causes(error, Throwable.class).map(Throwable::toString);
         return texts.collect(Collectors.joining("; caused by ")).replace("\0", "\\0");
@@ -115,7 +115,7 @@ final class Failures {
         return causes(error, SQLException.class).map(SQLException::getSQLState).filter(Objects::nonNull);
     }
 
-    private static <T> Stream<T> causes(Throwable error, Class<T> type) {
+    static <T> Stream<T> causes(Throwable error, Class<T> type) {
         Stream<Throwable> all = Stream.iterate(error, Objects::nonNull, Throwable::getCause).limit(CAUSES_MAX);
         return all.filter(type::isInstance).map(type::cast);
     }

@@ -1,9 +1,18 @@
 package postbox;
 
+import java.sql.SQLException;
 import java.time.Duration;
+import java.util.HashMap;
+import java.util.Map;
 
 /** Why a lease has failed. The procedure {@code fail_lease} explains each kind, and decides the outcome. */
 record LeaseFailure(Kind kind, Throwable error) {
+    /** The queue stores no more of an error to which it adds a note. */
+    private static final int REASON_CHARS_MAX = 3_700;
+    private static final int FRAMES_CHARS_MAX = 2_700;
+    /** Keeps a deep framework from displacing the application's frames. */
+    private static final int FRAMES_PER_VENDOR_MAX = 3;
+
     /** Takes the kind of an error that the library does not know. */
     static LeaseFailure of(Throwable error, Kind otherwise) {
         Kind kind = otherwise;
@@ -17,6 +26,38 @@ record LeaseFailure(Kind kind, Throwable error) {
             kind = Kind.UNHANDLED;
         }
         return new LeaseFailure(kind, error);
+    }
+
+    /**
+     * Returns the text that the queue stores: the message, shortened to leave room for the frames. A checked exception
+     * is an expected failure, whose text programs may compare, so it has no frames unless it comes from the database.
+     */
+    String reason() {
+        boolean isBug = error instanceof RuntimeException || error instanceof Error || error instanceof SQLException;
+        boolean isRoutine = kind == Kind.LATER || kind == Kind.UNHANDLED || kind == Kind.NOT_BEGUN;
+        String frames = isBug && !isRoutine ? frames() : "";
+
+        String message = Failures.describe(error);
+        return message.substring(0, Math.min(message.length(), REASON_CHARS_MAX - frames.length())) + frames;
+    }
+
+    /** Returns the root cause's innermost frames of each vendor, such as {@code org.hibernate}. */
+    private String frames() {
+        Throwable root = Failures.causes(error, Throwable.class).reduce(error, (outer, inner) -> inner);
+        Map<String, Integer> counts = new HashMap<>();
+        StringBuilder text = new StringBuilder();
+
+        for (StackTraceElement frame : root.getStackTrace()) {
+            String vendor = frame.getClassName().replaceFirst("^(\\w+\\.\\w+).*", "$1");
+            int count = counts.merge(vendor, 1, Integer::sum);
+            boolean isWanted = count <= FRAMES_PER_VENDOR_MAX && !vendor.startsWith("postbox.");
+
+            String line = "\n\tat " + frame;
+            if (isWanted && text.length() + line.length() <= FRAMES_CHARS_MAX) {
+                text.append(line);
+            }
+        }
+        return text.toString();
     }
 
     double seconds() {

@@ -79,7 +79,7 @@ final class OlderQueue {
 
     LeaseFailure.Outcome fail(Connection connection, Lease lease, LeaseFailure failure) throws SQLException {
         String outcome = decide(lease, failure);
-        String reason = Failures.describe(failure.error());
+        String reason = failure.reason();
         String uuid = queue.dialect(connection).uuidParameter();
 
         boolean isRequested = failure.kind() == LeaseFailure.Kind.LATER && !Failures.isConflict(failure.error());

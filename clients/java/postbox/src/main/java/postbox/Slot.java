@@ -143,26 +143,56 @@ final class Slot {
      */
     private boolean record(Attempt attempt, Lease lease, LeaseFailure failure) throws InterruptedException {
         Stopwatch trying = Stopwatch.start();
-        Throwable unlogged = failure.error();
+        boolean hasLogged = false;
 
         for (Duration pause = WorkerState.PAUSE_MIN; ; pause = Waits.doubled(pause, WorkerState.RECONNECT_DELAY)) {
             try {
                 LeaseFailure.Outcome outcome = worker.connections.call(
                     SEIZE_MAX, connection -> worker.queue.fail(connection, lease, failure, attempt.hasTransaction));
                 if (!outcome.isRoutine()) {
-                    String note = outcome.note() == null ? "" : ": " + outcome.note();
-                    attempt.warn("the handler failed" + note, unlogged);
+                    boolean hasEnded = outcome.name().equals("ended");
+                    String note = hasEnded ? "it ended its own transaction, so check its writes" : outcome.note();
+                    attempt.logFailure(failure.error(), note, isDead(lease, outcome.name()));
                 }
                 return true;
             } catch (SQLException error) {
-                attempt.warn("cannot record the failure yet: " + error, unlogged);
-                unlogged = null;
+                if (!hasLogged) {
+                    attempt.logFailure(failure.error(), null, false);
+                }
+                hasLogged = true;
+                attempt.warn("cannot record the failure yet: " + error, null);
             }
 
             if (worker.stopping.isDone() && trying.hasReached(worker.settings.statementTimeout())) {
                 return false;
             }
             Thread.sleep(pause.toMillis());
+        }
+    }
+
+    /** Whether this outcome makes the lease's events dead. It follows {@code queue_record}, which runs later. */
+    private boolean isDead(Lease lease, String outcome) throws InterruptedException {
+        if (outcome.equals("deferred")) {
+            return false;
+        }
+
+        String stored = lease.isGuarded() ? outcome : "failed"; // the queue's first version has no other
+        boolean isAlone = lease.messages().size() == 1;
+        return switch (stored) {
+            case "ended" -> true;
+            case "dead" -> isAlone;
+            default -> isAlone && !worker.isPolicyHidden && isLastAttempt(lease, stored);
+        };
+    }
+
+    private boolean isLastAttempt(Lease lease, String outcome) throws InterruptedException {
+        try {
+            return worker.connections.call(
+                Duration.ZERO, connection -> worker.queue.isLastAttempt(connection, lease, outcome));
+        } catch (SQLException error) {
+            worker.isPolicyHidden = Failures.isFatal(error);
+            worker.warn("cannot tell whether an attempt was the last, which needs SELECT on queue_consumer: " + error);
+            return false;
         }
     }
 }

@@ -68,6 +68,7 @@ public final class Worker implements AutoCloseable {
 
         state.held.close();
         state.threads.shutdownNow();
+        state.failureLog.flush();
 
         Throwable failure = state.failure.get();
         if (failure == null) {

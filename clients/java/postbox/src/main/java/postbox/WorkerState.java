@@ -23,6 +23,7 @@ final class WorkerState {
     final ReceiveQueue queue;
     final Connections connections;
     final PoolShare pool;
+    final FailureLog failureLog;
     final HeldLeases held = new HeldLeases();
     /** Daemon threads, so that a handler which never returns cannot keep the JVM alive. */
     final ExecutorService threads = Executors.newCachedThreadPool(this::newThread);
@@ -36,12 +37,15 @@ final class WorkerState {
     final CompletableFuture<Void> stopping = new CompletableFuture<>();
     /** Whether the shutdown's deadline has passed. */
     volatile boolean isCancelling;
+    /** Whether the database has refused to show the consumer's policy. */
+    volatile boolean isPolicyHidden;
 
     private final AtomicInteger threadCount = new AtomicInteger();
 
     WorkerState(WorkerSettings settings) {
         this.settings = settings;
         queue = new ReceiveQueue(settings);
+        failureLog = new FailureLog(settings.consumer(), System::nanoTime);
         pool = new PoolShare(settings.dataSource());
         connections = new Connections(settings.dataSource(), settings.statementTimeout(), threads);
     }

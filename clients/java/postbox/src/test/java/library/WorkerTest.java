@@ -87,6 +87,20 @@ class WorkerTest {
     }
 
     @Test
+    void aDeathIsLoggedAndItsFrameIsStored() throws Exception {
+        try (TestLog log = new TestLog()) {
+            postbox.worker(POOL, consumer, Handlers.create().fallback((tx, message) -> {
+                throw new IllegalStateException("x".repeat(5_000));
+            })).runUntilEmpty();
+
+            assertThat(log.lines).last().asString().contains("type any, aggregate order/1, attempt 1", "is dead");
+        }
+
+        assertThat(TestDatabase.awaitDead(consumer, 1).get(0))
+            .startsWith("java.lang.IllegalStateException: xx").contains("x\n\tat library.WorkerTest.");
+    }
+
+    @Test
     void middlewareCannotHideAFailure() throws Exception {
         Handlers handlers = failing().use((tx, message, next) -> catchThrowable(next::run));
         postbox.worker(POOL, consumer, handlers).runUntilEmpty();

@@ -1,0 +1,136 @@
+package postbox
+
+// This file logs the handlers' failures, and summarizes repeats. The caller passes the time in.
+//
+// Failures are similar if they share the event type, the error's type, the outcome, and the message apart from words
+// with digits. The first three in a minute are logged, and one line counts the rest when the minute or the worker ends.
+// Users' text goes only into attributes, which slog escapes.
+
+import (
+	"context"
+	"fmt"
+	"log/slog"
+	"regexp"
+	"sync"
+	"time"
+)
+
+const (
+	failureWindow     = time.Minute
+	failuresLoggedMax = 3
+	// From this many groups on, new ones ignore the message. From twice as many, they differ only in the outcome.
+	failureGroupsMax = 50
+)
+
+var (
+	wordWithDigit = regexp.MustCompile(`\S*\d\S*`)
+	plainName     = regexp.MustCompile(`^\w[\w.-]*$`)
+)
+
+type failureKey struct {
+	isDead    bool
+	eventType string
+	errorType string
+	pattern   string
+}
+
+type failureGroup struct {
+	count    int
+	lastText string
+}
+
+type failureLog struct {
+	// logger is a function, because the default logger can change.
+	logger   func() *slog.Logger
+	consumer string
+
+	mutex  sync.Mutex
+	groups map[failureKey]failureGroup
+	endsAt time.Time
+}
+
+// add logs a failure with these further fields, or only counts it.
+func (l *failureLog) add(ctx context.Context, now time.Time, m *Message, cause error, isDead bool, fields ...any) {
+	l.tick(ctx, now)
+
+	text := shortened(cause)
+	key := failureKey{isDead, shortened(m.Type), fmt.Sprintf("%T", cause), wordWithDigit.ReplaceAllString(text, "")}
+	count := l.count(key, text, now)
+	if count > failuresLoggedMax {
+		return
+	}
+	if count == 1 {
+		text = withStack(cause)
+	}
+
+	message := "the handler failed"
+	if isDead {
+		message += "; the event is dead"
+	}
+	aggregate := shortened(m.AggregateType + "/" + m.AggregateID)
+	fields = append(fields, "event_type", key.eventType, "aggregate", aggregate, "attempt", m.Attempts+1, "error", text)
+	l.write(ctx, isDead, message, fields...)
+}
+
+func (l *failureLog) count(key failureKey, text string, now time.Time) int {
+	l.mutex.Lock()
+	defer l.mutex.Unlock()
+
+	if l.groups == nil {
+		l.groups = map[failureKey]failureGroup{}
+		l.endsAt = now.Add(failureWindow)
+	}
+	if len(l.groups) >= failureGroupsMax && l.groups[key].count == 0 {
+		key.pattern = ""
+	}
+	if len(l.groups) >= 2*failureGroupsMax && l.groups[key].count == 0 {
+		key = failureKey{isDead: key.isDead, eventType: "*"}
+	}
+
+	count := l.groups[key].count + 1
+	l.groups[key] = failureGroup{count, text}
+	return count
+}
+
+// tick writes the counts if the minute has ended.
+func (l *failureLog) tick(ctx context.Context, now time.Time) {
+	l.mutex.Lock()
+	defer l.mutex.Unlock()
+
+	if now.Before(l.endsAt) {
+		return
+	}
+
+	for key, group := range l.groups {
+		count := group.count - failuresLoggedMax
+		if count <= 0 {
+			continue
+		}
+
+		message := fmt.Sprintf("%d more failures within a minute", count)
+		if key.isDead {
+			message += "; their events are dead"
+		}
+		l.write(ctx, key.isDead, message, "event_type", key.eventType, "count", count, "error", group.lastText)
+	}
+	l.groups = nil
+}
+
+func (l *failureLog) flush(ctx context.Context, now time.Time) { l.tick(ctx, now.Add(failureWindow)) }
+
+func (l *failureLog) write(ctx context.Context, isDead bool, message string, fields ...any) {
+	if !isDead {
+		l.logger().WarnContext(ctx, "postbox: "+message, fields...)
+		return
+	}
+
+	name := "NAME"
+	if plainName.MatchString(l.consumer) {
+		name = l.consumer
+	}
+	hint := "; hint: fix the cause, and run `postbox events retry --consumer " + name + "`"
+	l.logger().ErrorContext(ctx, "postbox: "+message+hint, fields...)
+}
+
+// shortened formats twice, because an error with a Format method may ignore the precision.
+func shortened(value any) string { return fmt.Sprintf("%.1000s", fmt.Sprint(value)) }

@@ -1,0 +1,62 @@
+package postbox;
+
+import static org.assertj.core.api.Assertions.assertThat;
+
+import java.time.Duration;
+import java.util.Map;
+import java.util.concurrent.atomic.AtomicLong;
+import org.junit.jupiter.api.AfterEach;
+import org.junit.jupiter.api.Test;
+import testkit.TestLog;
+
+/** How repeated failures are summarized. */
+class FailureLogTest {
+    private final AtomicLong clock = new AtomicLong();
+    private final FailureLog failures = new FailureLog("a; b", clock::get);
+    private final TestLog log = new TestLog();
+
+    @AfterEach
+    void close() {
+        log.close();
+    }
+
+    @Test
+    void similarFailuresAreCountedForAMinute() {
+        for (int order = 0; order < 500; order++) {
+            fail("placed", "order " + order + " has no price");
+        }
+        fail("placed", "the card has expired");
+        assertThat(log.lines).hasSize(4);
+
+        clock.set(Duration.ofMinutes(1).toNanos());
+        failures.tick();
+        assertThat(log.lines.get(4)).contains("497 more failures");
+
+        fail("placed", "order 1 has no price");
+        assertThat(log.lines).hasSize(6);
+    }
+
+    @Test
+    void theGroupsAreBounded() {
+        for (int type = 0; type < 500; type++) {
+            fail("type" + type, "it failed");
+        }
+        failures.flush();
+
+        assertThat(log.lines).last().asString().contains("type *: 397 more failures");
+    }
+
+    @Test
+    void userTextForgesNoLineOrCommand() {
+        fail("a\nforged", "a\nforged");
+
+        assertThat(log.lines.get(0)).doesNotContain("\nforged").contains("\n\tforged", "--consumer NAME`");
+    }
+
+    private void fail(String eventType, String text) {
+        var metadata = new Message.Metadata("id", eventType, "order", text, null, 1, "text/plain");
+        var error = new IllegalStateException(text);
+        error.setStackTrace(new StackTraceElement[0]); // keeps the build's output short
+        failures.add(new Message(metadata, Map.of(), null, 0, null), "the handler failed", error, true);
+    }
+}

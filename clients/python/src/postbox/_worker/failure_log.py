@@ -1,0 +1,103 @@
+"""Logs the handlers' failures, and summarizes repeats. The caller passes the time in.
+
+Failures are similar if they share the event type, the error's class, the outcome, and the message apart from words with
+digits. The first three in a minute are logged, and one line counts the rest when the minute or the worker ends.
+"""
+
+import logging
+import re
+import textwrap
+import traceback
+from collections import Counter
+from math import inf
+from typing import NamedTuple
+
+from postbox._event import ReceivedEvent
+
+_WINDOW_S = 60.0
+_LOGGED_MAX = 3
+# From this many groups on, new ones ignore the message. From twice as many, they differ only in the outcome.
+_GROUPS_MAX = 50
+_TEXT_CHARS_MAX = 1_000
+
+_log = logging.getLogger("postbox")
+
+
+class _Key(NamedTuple):
+    is_dead: bool
+    event_type: str = "*"
+    error_class: str = ""
+    pattern: str = ""
+
+
+class FailureLog:
+    def __init__(self, consumer: str) -> None:
+        name = consumer if re.fullmatch(r"\w[\w.-]*", consumer, re.ASCII) else "NAME"
+        self._hint = f"hint: fix the cause, and run `postbox events retry --consumer {name}`"
+        self._consumer = _one_line(consumer)
+        self._counts: Counter[_Key] = Counter()
+        self._last_messages: dict[_Key, str] = {}
+        self._ends_at = inf
+
+    def add(self, event: ReceivedEvent, message: str, error: BaseException | None, is_dead: bool, now: float) -> None:
+        self.tick(now)
+        self._ends_at = min(self._ends_at, now + _WINDOW_S)
+
+        message = _one_line(message)
+        event_type = _one_line(event.event_type)
+        pattern = "".join(word for word in message.split() if not re.search("[0-9]", word))
+        key = self._bounded(_Key(is_dead, event_type, type(error).__name__, pattern))
+        self._counts[key] += 1
+        self._last_messages[key] = message
+        if self._counts[key] > _LOGGED_MAX:
+            return
+
+        aggregate = _one_line(f"{event.aggregate_type}/{event.aggregate_id}")
+        subject = f"event {event.event_id}, type {event_type}, aggregate {aggregate}, attempt {event.attempts + 1}"
+        if is_dead:
+            message += f"; the event is dead; {self._hint}"
+        self._write(is_dead, subject, message, error if self._counts[key] == 1 else None)
+
+    def tick(self, now: float) -> None:
+        """Writes the counts if the minute has ended."""
+        if now >= self._ends_at:
+            self.flush()
+
+    def flush(self) -> None:
+        for key, count in self._counts.items():
+            if count <= _LOGGED_MAX:
+                continue
+
+            message = f"{count - _LOGGED_MAX} more failures within a minute, the last with: {self._last_messages[key]}"
+            if key.is_dead:
+                message += f"; their events are dead; {self._hint}"
+            self._write(key.is_dead, f"type {key.event_type}", message, None)
+
+        self._counts.clear()
+        self._last_messages.clear()
+        self._ends_at = inf
+
+    def _bounded(self, key: _Key) -> _Key:
+        if len(self._counts) >= _GROUPS_MAX and key not in self._counts:
+            key = key._replace(pattern="")
+        if len(self._counts) >= 2 * _GROUPS_MAX and key not in self._counts:
+            key = _Key(key.is_dead)
+        return key
+
+    def _write(self, is_dead: bool, subject: str, message: str, error: BaseException | None) -> None:
+        level = logging.ERROR if is_dead else logging.WARNING
+        if not _log.isEnabledFor(level):
+            return
+
+        values = (self._consumer, subject, message)
+        record = _log.makeRecord(_log.name, level, __file__, 0, "consumer %s, %s: %s", values, None)
+        if error is not None:
+            # Formatters print `exc_text`. It is indented, so that no line of a message looks like a record.
+            record.exc_info = (type(error), error, error.__traceback__)
+            record.exc_text = textwrap.indent("".join(traceback.format_exception(error)).rstrip(), "  ")
+        _log.handle(record)
+
+
+def _one_line(text: str) -> str:
+    """Shortens a user's text, and keeps it from starting a log line of its own."""
+    return re.sub(r"[\x00-\x1f\x7f-\x9f\u2028\u2029]", " ", text[:_TEXT_CHARS_MAX])

@@ -1,0 +1,76 @@
+// What a worker logs and stores about a failure.
+
+import assert from "node:assert/strict";
+import { test, type TestContext } from "node:test";
+import type * as Internal from "../dist/worker/failure-log.js";
+import { consumerWithEvent, outcome } from "./queue.mjs";
+import { postbox, postgresTest } from "./support.mjs";
+
+// The package does not export this module.
+const { FailureLog } = (await import(
+  new URL("worker/failure-log.js", import.meta.resolve("postbox")).href
+)) as typeof Internal;
+
+function entry(message: string, eventType = "placed"): Internal.Entry {
+  const event = { eventId: "id", eventType, aggregateType: "order", aggregateId: message, attempts: 0 };
+  return { event, errorClass: "Error", message, frames: ["    at charge"], isDead: true };
+}
+
+function captureLog(t: TestContext): string[] {
+  const lines: string[] = [];
+  t.mock.method(console, "error", (line: string) => lines.push(line));
+  return lines;
+}
+
+function charge(): Promise<void> {
+  throw new RangeError("x".repeat(5_000));
+}
+
+test("similar failures are counted for a minute", (t) => {
+  const lines = captureLog(t);
+  const log = new FailureLog("billing");
+
+  for (let order = 0; order < 500; order++) log.add(entry(`order ${order} has no price`), 0);
+  log.add(entry("the card has expired"), 59_000);
+  log.tick(60_000);
+  assert.match(String(lines[4]), /497 more failures/);
+
+  log.add(entry("order 1 has no price"), 60_000);
+  const stacks = lines.map((line) => line.includes("at charge"));
+  assert.deepEqual(stacks, [true, false, false, true, false, true]);
+});
+
+test("the groups of failures are bounded", (t) => {
+  const lines = captureLog(t);
+  const log = new FailureLog("billing");
+
+  for (let type = 0; type < 500; type++) log.add(entry("it failed", String(type)), 0);
+  log.flush();
+  assert.match(String(lines.at(-1)), /type \*: 397 more failures/);
+});
+
+test("a user's text forges no line or command", (t) => {
+  const lines = captureLog(t);
+  new FailureLog("a; b").add(entry("a\nforged", "a\nforged"), 0);
+  assert.match(String(lines[0]), /^.*--consumer NAME`\n +at charge$/);
+});
+
+postgresTest("a death is logged, and its frame is stored", async (t) => {
+  const lines = captureLog(t);
+  const id = await consumerWithEvent();
+  await postbox.worker(id).fallback(charge).runUntilEmpty();
+
+  const deaths = lines.map((line) => line.includes("is dead"));
+  assert.deepEqual(deaths, [false, false, true]);
+  assert.match(await outcome(id), /^dead: x+\n +at charge/);
+});
+
+postgresTest("onError gets every failure, and the console only the death", async (t) => {
+  const lines = captureLog(t);
+  const onError = t.mock.fn();
+  const id = await consumerWithEvent();
+  await postbox.worker(id, { onError }).fallback(charge).runUntilEmpty();
+
+  assert.equal(onError.mock.callCount(), 3);
+  assert.match(lines.join("\n"), /^.*attempt 3.*see onError; the event is dead.*$/);
+});
