@@ -63,8 +63,8 @@ impl Declaration {
     }
 
     pub(super) fn to_json(&self, worker: Uuid, external: &External) -> String {
-        let further = external.by_type.keys().cloned().collect();
-        let event_types = self.event_types.as_ref().map(|listed| Value::from_iter(listed | &further));
+        let external_types = external.by_type.keys().cloned().collect();
+        let event_types = self.event_types.as_ref().map(|listed| Value::from_iter(listed | &external_types));
 
         let complete = self.clone().with("event_types", event_types).with("worker", worker.to_string());
         Value::Object(complete.options).to_string()

@@ -1,4 +1,7 @@
 //! Takes leases for all of a worker's slots, and sends its heartbeats.
+//!
+//! One database call does both. It also reports the handlers that have succeeded without a transaction, and learns which
+//! leases are lost. `pacing` decides when the next call is due.
 
 use super::held::WAIT_MAX;
 use super::legacy::Fallback;
@@ -8,8 +11,10 @@ use super::run::{Phase, Run};
 use ::sqlx::Error;
 use std::time::{Duration, Instant};
 
-/// The limit of `dispatch`.
+/// The most leases that one call of `dispatch` may request.
 const LEASES_MAX: usize = 10_000;
+/// The SQLSTATE for a consumer that does not exist.
+const UNKNOWN_CONSUMER: &str = "PB011";
 
 #[derive(Clone, Copy, PartialEq)]
 pub(super) enum Until {
@@ -46,7 +51,7 @@ impl<'a, DB: QueueDatabase> Dispatcher<'a, DB> {
                 Ok(true) => pacing.reset(),
                 Ok(false) => pacing.found_nothing(self.answered_at.elapsed()),
                 Err(error) => {
-                    self.handle(error);
+                    self.handle_error(error);
                     pacing.failed();
                 }
             }
@@ -79,10 +84,13 @@ impl<'a, DB: QueueDatabase> Dispatcher<'a, DB> {
     async fn step(&mut self) -> Result<bool, Error> {
         let run = self.run;
         let now = Instant::now();
-        let has_dropped = run.held().drop_waiting(if run.is_stopping() { Duration::ZERO } else { WAIT_MAX }, now);
+        let wait_max = if run.is_stopping() { Duration::ZERO } else { WAIT_MAX };
+        let has_dropped = run.held().drop_waiting(wait_max, now);
+
         let may_take = !has_dropped && !run.is_stopping();
         let wanted = if may_take { run.held().wanted(run.queue.settings.concurrency, now) } else { 0 };
-        if wanted == 0 && !has_dropped && now - self.answered_at < HEARTBEAT {
+        let is_heartbeat_due = now - self.answered_at >= HEARTBEAT;
+        if wanted == 0 && !has_dropped && !is_heartbeat_due {
             return Ok(false);
         }
 
@@ -130,11 +138,11 @@ impl<'a, DB: QueueDatabase> Dispatcher<'a, DB> {
         Request { held: held.to_json(now), max, report }
     }
 
-    fn handle(&mut self, error: Error) {
+    fn handle_error(&mut self, error: Error) {
         let settings = &self.run.queue.settings;
         let is_pool_busy = matches!(error, Error::PoolTimedOut) && self.run.held().len() > 0;
         let is_overdue = self.until == Until::Empty && self.answered_at.elapsed() >= settings.statement_timeout;
-        let is_removed = settings.declaration.is_some() && has_sqlstate(&error, &["PB011"]);
+        let is_removed = settings.declaration.is_some() && has_sqlstate(&error, &[UNKNOWN_CONSUMER]);
 
         if is_pool_busy {
             tracing::warn!(consumer = %settings.consumer, "no connection is free for the worker's heartbeat");

@@ -56,7 +56,11 @@ impl QueuedEvent {
     /// # Errors
     /// See [`QueuedEvent::json`].
     pub fn typed<E: TypedEvent + DeserializeOwned>(&self) -> Result<Option<E>, serde_json::Error> {
-        ((&*self.event_type, self.schema_version) == (E::TYPE, E::VERSION)).then(|| self.json()).transpose()
+        if self.event_type != E::TYPE || self.schema_version != E::VERSION {
+            return Ok(None);
+        }
+
+        self.json().map(Some)
     }
 }
 

@@ -1,13 +1,16 @@
 //! The leases that a worker holds, and how many more it wants. This module has no clock and no I/O.
+//!
+//! The dispatcher adds each lease as *waiting*, and it is *running* once a slot has started it. The lease of a slow handler
+//! is also *watched*: the dispatcher asks the database whether the worker still has it.
 
 use super::protocol::{Lease, Version};
 use std::collections::{BTreeMap, VecDeque};
 use std::time::{Duration, Instant};
 use tokio::sync::oneshot;
 
-/// A worker takes as many leases ahead as it has finished in this time, so slow handlers get none.
-const AHEAD_WINDOW: Duration = Duration::from_millis(100);
-const AHEAD_MAX: usize = 64;
+/// A worker prefetches as many leases as it has finished in this time, so it prefetches none for slow handlers.
+const PREFETCH_WINDOW: Duration = Duration::from_millis(100);
+const PREFETCH_MAX: usize = 64;
 /// A lease that has waited this long for a slot goes back to the queue, where other workers can take it.
 pub(super) const WAIT_MAX: Duration = Duration::from_millis(500);
 
@@ -15,6 +18,7 @@ pub(super) const WAIT_MAX: Duration = Duration::from_millis(500);
 pub(super) struct Held {
     waiting: VecDeque<(Lease, Instant)>,
     running: BTreeMap<String, Instant>,
+    /// When the most recent leases finished, newest first.
     finished: VecDeque<Instant>,
     watched: BTreeMap<String, Watch>,
     /// The leases that have succeeded without a transaction, until the database knows that.
@@ -42,7 +46,7 @@ impl Held {
         self.running.remove(&lease.id);
         self.watched.remove(&lease.id);
         self.finished.push_front(now);
-        self.finished.truncate(AHEAD_MAX);
+        self.finished.truncate(PREFETCH_MAX);
     }
 
     /// The receiver resolves if the lease is lost. Dropping it ends the watch.
@@ -57,6 +61,7 @@ impl Held {
         running.filter(|(_, watch)| watch.has_transaction == has_transaction).map(|(id, _)| id.clone()).collect()
     }
 
+    /// Notifies the slots of these leases that the leases are lost.
     pub(super) fn lose(&mut self, leases: &[String]) {
         for watch in leases.iter().filter_map(|lease| self.watched.remove(lease)) {
             _ = watch.lost.send(()); // the handler may have returned meanwhile
@@ -75,12 +80,13 @@ impl Held {
         self.waiting.len() + self.running.len()
     }
 
+    /// How many leases to request. The worker waits until half of the prefetched leases are used, which saves calls.
     pub(super) fn wanted(&self, concurrency: usize, now: Instant) -> usize {
-        let allowance = self.finished.iter().take_while(|at| now - **at < AHEAD_WINDOW).count();
-        if self.waiting.len() > allowance / 2 {
+        let prefetch = self.finished.iter().take_while(|at| now - **at < PREFETCH_WINDOW).count();
+        if self.waiting.len() > prefetch / 2 {
             return 0;
         }
-        (concurrency + allowance).saturating_sub(self.len())
+        (concurrency + prefetch).saturating_sub(self.len())
     }
 
     /// The argument `held` of `dispatch`.
@@ -103,7 +109,7 @@ mod tests {
     }
 
     #[test]
-    fn only_quick_handlers_take_ahead() {
+    fn only_quick_handlers_prefetch() {
         let now = Instant::now();
         let mut held = holding(100, now);
         assert_eq!(held.wanted(4, now), 0);
@@ -111,8 +117,8 @@ mod tests {
         while let Some(lease) = held.start(now) {
             held.finish(&lease, now);
         }
-        assert_eq!(held.wanted(4, now), 4 + AHEAD_MAX);
-        assert_eq!(held.wanted(4, now + AHEAD_WINDOW), 4);
+        assert_eq!(held.wanted(4, now), 4 + PREFETCH_MAX);
+        assert_eq!(held.wanted(4, now + PREFETCH_WINDOW), 4);
     }
 
     #[test]

@@ -1,17 +1,26 @@
 //! Stands in for `dispatch_leases` and `fail_lease` on a queue that has not been migrated.
+//!
+//! The dispatcher and the slots always call through this module. It tries the current routine, and falls back to those of
+//! an older [`Version`].
 
 use super::protocol::{
-    Failure, Kind, Lease, QueueDatabase, Reply, Request, Status, Verdict, Version, is_unavailable, is_victim,
+    Failure, Kind, Lease, QueueDatabase, Reply, Request, Status, Verdict, Version, is_routine_unavailable,
+    rolls_back_transaction,
 };
 use super::queue::Queue;
 use super::run::Run;
 use ::sqlx::Error;
 use std::time::{Duration, Instant};
 
-/// How often the worker looks whether the queue has been migrated.
+/// How often the worker checks whether the queue has been migrated.
 const MIGRATION_CHECK: Duration = Duration::from_secs(60);
 /// The wait after a failure that is not the event's fault, such as a deadlock.
 const CONFLICT_DELAY: Duration = Duration::from_millis(20);
+
+// SQLSTATEs.
+const SERIALIZATION_FAILURE: &str = "40001";
+const DEADLOCK_DETECTED: &str = "40P01";
+const TRANSACTION_ENDED: &str = "PB014";
 
 /// Remembers which routines the queue has.
 pub(super) struct Fallback {
@@ -32,8 +41,12 @@ impl Fallback {
     ) -> Result<Reply, Error> {
         if self.version == Version::Current || self.checked_at.elapsed() >= MIGRATION_CHECK {
             match run.queue.dispatch(request).await {
-                Err(error) if is_unavailable::<DB>(&error) && run.queue.settings.external.is_empty() => {}
-                result => return result.inspect(|_| self.version = Version::Current),
+                Err(error) if is_routine_unavailable::<DB>(&error) && run.queue.settings.external.is_empty() => {}
+                Err(error) => return Err(error),
+                Ok(reply) => {
+                    self.version = Version::Current;
+                    return Ok(reply);
+                }
             }
 
             if self.version == Version::Current {
@@ -47,7 +60,7 @@ impl Fallback {
 
         if self.version == Version::Guarded {
             match dispatch(&run.queue, request).await {
-                Err(error) if is_unavailable::<DB>(&error) => self.version = Version::First,
+                Err(error) if is_routine_unavailable::<DB>(&error) => self.version = Version::First,
                 result => return result,
             }
         }
@@ -62,7 +75,7 @@ async fn dispatch<DB: QueueDatabase>(queue: &Queue<DB>, request: &Request) -> Re
 
     for lease in &request.report.with_transaction {
         // A failed check must not lose the new leases. The next dispatch reports an outage.
-        match queue.ask(format!("CALL {schema}.check_lease({})", DB::literal(lease))).await {
+        match queue.query_bool(format!("CALL {schema}.check_lease({})", DB::literal(lease))).await {
             Ok(true) => reply.status.lost.push(lease.clone()),
             Ok(false) => {}
             Err(_) => break,
@@ -70,15 +83,16 @@ async fn dispatch<DB: QueueDatabase>(queue: &Queue<DB>, request: &Request) -> Re
     }
 
     if request.report.until_empty && reply.leases.is_empty() {
-        reply.status.is_drained = queue.ask(format!("{} {schema}.is_drained({})", DB::CALL, queue.consumer)).await?;
+        reply.status.is_drained =
+            queue.query_bool(format!("{} {schema}.is_drained({})", DB::CALL, queue.consumer)).await?;
     }
     Ok(reply)
 }
 
-/// No heartbeat keeps such a lease, so it is taken only if it can begin.
+/// Takes one lease from the queue's first version. No heartbeat renews such a lease, so a slot must be ready for it.
 async fn take<DB: QueueDatabase>(run: &Run<DB>, request: &Request) -> Result<Reply, Error> {
     let settings = &run.queue.settings;
-    let can_begin = run.held().len() < settings.concurrency && run.turns.is_free();
+    let can_begin = run.held().len() < settings.concurrency && run.permits.is_free();
     if request.max == 0 || !can_begin {
         return Ok(Reply { leases: Vec::new(), status: Status::default() });
     }
@@ -101,7 +115,7 @@ pub(super) async fn fail<DB: QueueDatabase>(
 ) -> Result<Verdict, Error> {
     if lease.version == Version::Current {
         match queue.fail(lease, failure).await {
-            Err(error) if is_unavailable::<DB>(&error) => {}
+            Err(error) if is_routine_unavailable::<DB>(&error) => {}
             result => return result,
         }
     }
@@ -126,11 +140,13 @@ pub(super) async fn fail<DB: QueueDatabase>(
     Ok(Verdict { outcome: outcome.into(), note: None })
 }
 
+/// Corrects the kind by the error's code, which `fail_lease` does itself on a migrated queue.
 fn classify(failure: &Failure) -> Kind {
-    let is_conflict = matches!(&*failure.code, "40001" | "40P01") || is_victim(failure.number);
+    let is_conflict =
+        matches!(&*failure.code, SERIALIZATION_FAILURE | DEADLOCK_DETECTED) || rolls_back_transaction(failure.number);
     match failure.kind {
         Kind::NotBegun => Kind::Later(CONFLICT_DELAY),
-        Kind::Error | Kind::Permanent if failure.code == "PB014" => Kind::Ended,
+        Kind::Error | Kind::Permanent if failure.code == TRANSACTION_ENDED => Kind::Ended,
         Kind::Error | Kind::Permanent if is_conflict => Kind::Later(CONFLICT_DELAY),
         kind => kind,
     }

@@ -73,8 +73,11 @@ impl Middleware for Telemetry {
             messaging.system = "postbox",
             messaging.consumer.group.name = consumer,
         );
+
         #[cfg(feature = "opentelemetry")]
-        event.headers.get("traceparent").inspect(|parent| crate::trace::set_parent(&span, parent));
+        if let Some(parent) = event.headers.get("traceparent") {
+            crate::trace::set_parent(&span, parent);
+        }
         #[cfg(feature = "opentelemetry")]
         let next = self.durations.measure(consumer, next);
 

@@ -5,6 +5,9 @@
 //! one effect, in order per aggregate. Retries, backoff and dead events follow the consumer's policy.
 //! [`Worker::without_transaction`] is for mail and other external calls, and [`TestRelay`] for your tests.
 
+// The flow: `Worker::work` runs one `dispatcher` and several slots on a single task. The dispatcher takes leases from the
+// `queue` and adds them to `held`. Each `slot` takes one lease at a time from there, and runs the handler.
+
 mod declaration;
 mod dispatcher;
 mod event;
@@ -18,6 +21,7 @@ mod middleware;
 #[cfg(feature = "sqlx-mysql")]
 mod mysql;
 mod pacing;
+mod permits;
 mod postgres;
 mod protocol;
 mod queue;
@@ -25,7 +29,6 @@ mod run;
 mod settings;
 mod slot;
 mod test_relay;
-mod turns;
 
 pub use declaration::Declaration;
 pub use event::{HandlerError, QueuedEvent};
@@ -38,17 +41,19 @@ use ::sqlx::{Pool, Transaction};
 use dispatcher::{Dispatcher, Until};
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
+use permits::TransactionPermits;
 use queue::Queue;
 use run::Run;
 use settings::Settings;
 use std::sync::Arc;
 use std::time::Duration;
-use turns::Turns;
 
 /// The first wait of an idle worker, or after an error of the database. It doubles each time.
 const IDLE_MIN: Duration = Duration::from_millis(10);
 /// The longest wait after an error of the database.
 const RECONNECT_DELAY: Duration = Duration::from_secs(1);
+/// The most events that the queue puts into one lease.
+const BATCH_MAX: usize = 10_000;
 
 /// Applies one consumer's events. Run any number of workers, in any number of processes.
 ///
@@ -146,11 +151,11 @@ impl<DB: QueueDatabase, M: Middleware> Worker<DB, M> {
     /// Sets how many events share a transaction, up to 10,000. The default is 1. A batch is much faster, but its slowest
     /// event delays the others. If it fails, its events run alone, and none has used an attempt.
     pub fn batch(mut self, events: usize) -> Self {
-        self.settings.batch = events.clamp(1, 10_000);
+        self.settings.batch = events.clamp(1, BATCH_MAX);
         self
     }
 
-    /// Sets the longest time between two looks at an empty queue. The default is 500 ms. Each heartbeat looks too, so
+    /// Sets the longest time between two polls of an empty queue. The default is 500 ms. Each heartbeat polls too, so
     /// more than a second has no effect.
     pub fn poll_interval(mut self, interval: Duration) -> Self {
         self.settings.poll_interval = interval.max(IDLE_MIN);
@@ -244,16 +249,17 @@ impl<DB: QueueDatabase, M: Middleware> Worker<DB, M> {
             return Err(DatabaseError::new(Some("PB012".into()), problem, problem));
         }
 
-        let turns = Turns::of(&self.pool);
+        let permits = TransactionPermits::of(&self.pool);
         if settings.external.is_empty() {
-            // A further slot would only keep its lease from other workers.
-            settings.concurrency = turns.limit(settings.concurrency);
+            // A slot without a connection would hold a lease that another worker could use.
+            settings.concurrency = permits.limit(settings.concurrency);
         }
 
-        let run = Run::new(Queue::new(self.pool.clone(), settings), turns);
+        let run = Run::new(Queue::new(self.pool.clone(), settings), permits);
         let Settings { consumer, concurrency, listens, .. } = &run.queue.settings;
         let mut slots =
             FuturesUnordered::from_iter((0..*concurrency).map(|_| slot::work(&run, &self.middleware, &handler)));
+
         tokio::select! {
             biased; // a worker that was stopped beforehand takes nothing; the last two never end
             () = run.shut_down_after(stop) => {}

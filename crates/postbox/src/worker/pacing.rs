@@ -4,6 +4,7 @@
 use super::{IDLE_MIN, RECONNECT_DELAY};
 use std::time::Duration;
 
+/// The longest interval between two calls. Each call renews the worker's leases.
 pub(super) const HEARTBEAT: Duration = Duration::from_secs(1);
 
 pub(super) struct Pacing {

@@ -4,7 +4,7 @@ use super::{HandlerError, QueuedEvent};
 use ::sqlx::{Database, Error};
 use std::time::Duration;
 
-/// The queue stores no more of an error to which it adds a note.
+/// The length to which the queue cuts an error's text before it adds a note.
 const REASON_CHARS_MAX: usize = 3_700;
 
 // MySQL's error numbers.
@@ -59,13 +59,13 @@ pub struct LeasedEvent {
 
 /// The arguments of `dispatch_leases` that change between calls.
 pub(super) struct Request {
-    /// JSON.
+    /// The worker's leases, as a JSON object.
     pub(super) held: String,
     pub(super) max: usize,
     pub(super) report: Report,
 }
 
-/// The comment of `dispatch_leases` explains this and [`Status`].
+/// What the worker reports with each call. The SQL comment of `dispatch_leases` explains these fields and [`Status`].
 #[derive(Default, serde::Serialize)]
 pub(super) struct Report {
     pub(super) done: Vec<String>,
@@ -136,7 +136,8 @@ pub(super) struct Failure {
 }
 
 impl Failure {
-    /// The code counts only if it can come from the lease's transaction, and never shortens a handler's own delay.
+    /// Describes a handler's error. A database error's code is passed on only if it can come from the lease's transaction,
+    /// and if the handler has not asked for a delay, which the code could shorten.
     pub(super) fn of<DB: QueueDatabase>(error: &HandlerError, has_transaction: bool) -> Failure {
         let cause = error.database_cause().filter(|_| has_transaction && error.delay().is_none());
         let is_external = error.kind() == Kind::Error && !has_transaction;
@@ -238,21 +239,25 @@ pub(super) fn is_missing<DB: QueueDatabase>(error: &Error) -> bool {
     has_sqlstate(error, &["42883", "3B001", "25P01"]) || DB::number(error) == DOES_NOT_EXIST
 }
 
-/// A user with grants on single routines cannot tell whether another one exists.
-pub(super) fn is_unavailable<DB: QueueDatabase>(error: &Error) -> bool {
+/// Whether a routine is missing or not granted. MySQL gives a user with grants on single routines the same error for both.
+pub(super) fn is_routine_unavailable<DB: QueueDatabase>(error: &Error) -> bool {
     is_missing::<DB>(error) || DB::number(error) == ROUTINE_NOT_GRANTED
 }
 
 /// Whether MySQL rolls the whole transaction back with this error.
-pub(super) fn is_victim(number: u16) -> bool {
+pub(super) fn rolls_back_transaction(number: u16) -> bool {
     matches!(number, DEADLOCK | RECORD_HAS_CHANGED)
 }
 
 /// Whether waiting cannot help. Class 42 is a missing object or privilege, 3F a missing schema, and 2D a connection that
 /// came from the pool inside a transaction.
 pub(super) fn is_fatal<DB: QueueDatabase>(error: &Error) -> bool {
-    (has_sqlstate(error, &["42", "3F", "2D", "PB010", "PB011", "PB012"]) && !LIMITS.contains(&DB::number(error)))
-        || matches!(error, Error::Decode(_) | Error::ColumnDecode { .. } | Error::ColumnNotFound(_))
+    let is_misconfigured = has_sqlstate(error, &["42", "3F", "2D", "PB010", "PB011", "PB012"]);
+    // MySQL reports its resource limits in class 42 too, although they are temporary.
+    let is_at_limit = LIMITS.contains(&DB::number(error));
+    let is_undecodable = matches!(error, Error::Decode(_) | Error::ColumnDecode { .. } | Error::ColumnNotFound(_));
+
+    (is_misconfigured && !is_at_limit) || is_undecodable
 }
 
 pub(super) fn undecodable(error: impl std::error::Error + Send + Sync + 'static) -> Error {

@@ -9,7 +9,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 /// The time that `fail_lease` may need to terminate a session that still holds the lease.
-const SEIZING_MAX: Duration = Duration::from_secs(3);
+const TERMINATION_MAX: Duration = Duration::from_secs(3);
 
 /// One consumer's queue, during one run of a worker.
 pub(super) struct Queue<DB: QueueDatabase> {
@@ -71,7 +71,8 @@ impl<DB: QueueDatabase> Queue<DB> {
         Ok(Verdict { outcome: DB::text(&row, "outcome")?.unwrap_or_default(), note: DB::text(&row, "note")? })
     }
 
-    /// Whether this outcome makes the lease's events dead. It follows `queue_record`, which runs in a later call.
+    /// Whether this outcome makes the lease's events dead. This mirrors the rules of the SQL routine `queue_record`, which
+    /// applies the outcome only in a later call.
     pub(super) async fn is_dead(&self, lease: &Lease, outcome: &str) -> bool {
         match outcome {
             "ended" => true,
@@ -99,7 +100,7 @@ impl<DB: QueueDatabase> Queue<DB> {
              COMMIT"
         );
 
-        match self.ask(sql).await {
+        match self.query_bool(sql).await {
             Ok(is_last) => is_last,
             Err(error) => {
                 self.is_policy_hidden.store(is_fatal::<DB>(&error), Ordering::Relaxed);
@@ -112,7 +113,9 @@ impl<DB: QueueDatabase> Queue<DB> {
 
     /// Returns all of the worker's leases to the queue, apart from those that are `done`.
     pub(super) async fn leave(&self, done: &[String]) -> Result<(), Error> {
-        let held = DB::literal(&serde_json::Value::from_iter(done.iter().map(|lease| (lease, 0))).to_string());
+        let held = serde_json::Value::from_iter(done.iter().map(|lease| (lease, 0)));
+        let held = DB::literal(&held.to_string());
+
         let sql = format!("CALL {}.leave_queue({}, {}, {held})", self.settings.schema, self.consumer, self.worker);
         self.query(sql, self.settings.statement_timeout).await.map(drop)
     }
@@ -124,6 +127,7 @@ impl<DB: QueueDatabase> Queue<DB> {
         Ok(Borrowed { connection: Some(connection), timeout })
     }
 
+    /// Runs a call that takes leases, and decodes its reply.
     pub(super) async fn lease(&self, call: &str, version: Version) -> Result<Reply, Error> {
         let rows = self.query(DB::lease_sql(call, version), self.settings.statement_timeout).await?;
 
@@ -133,15 +137,17 @@ impl<DB: QueueDatabase> Queue<DB> {
             _ => None,
         };
         let status = status.map(|json| serde_json::from_str(&json)).transpose().map_err(undecodable)?;
-        Ok(Reply { leases: Lease::group(DB::leased(&rows, version)?, version), status: status.unwrap_or_default() })
+
+        let leases = Lease::group(DB::leased(&rows, version)?, version);
+        Ok(Reply { leases, status: status.unwrap_or_default() })
     }
 
     /// Runs a call that ends a lease.
     pub(super) async fn end(&self, sql: String) -> Result<Vec<DB::Row>, Error> {
-        self.query(sql, self.settings.statement_timeout.saturating_add(SEIZING_MAX)).await
+        self.query(sql, self.settings.statement_timeout.saturating_add(TERMINATION_MAX)).await
     }
 
-    pub(super) async fn ask(&self, sql: String) -> Result<bool, Error> {
+    pub(super) async fn query_bool(&self, sql: String) -> Result<bool, Error> {
         DB::is_true(&self.query(sql, self.settings.statement_timeout).await?)
     }
 
@@ -164,7 +170,8 @@ impl<DB: QueueDatabase> Borrowed<DB> {
         self.connection.as_mut().expect("the connection is present until it is given back")
     }
 
-    /// sqlx pings a returning connection without a deadline, so a silent one would keep its place in the pool.
+    /// Returns the connection to the pool. sqlx pings it first and sets no deadline, so without the timeout an unresponsive
+    /// connection would count against the pool's limit forever.
     pub(super) fn give_back(mut self) {
         if let Some(mut connection) = self.connection.take() {
             tokio::spawn(tokio::time::timeout(self.timeout, connection.return_to_pool()));
@@ -174,14 +181,17 @@ impl<DB: QueueDatabase> Borrowed<DB> {
 
 impl<DB: QueueDatabase> Drop for Borrowed<DB> {
     fn drop(&mut self) {
-        drop(self.connection.take().map(PoolConnection::detach));
+        if let Some(connection) = self.connection.take() {
+            drop(connection.detach());
+        }
     }
 }
 
+/// Awaits a statement, and reports a timeout as an I/O error.
 pub(super) async fn within<T>(
     timeout: Duration,
     statement: impl Future<Output = Result<T, Error>>,
 ) -> Result<T, Error> {
-    let silence = |_| io::Error::new(io::ErrorKind::TimedOut, format!("no reply within {timeout:?}"));
-    tokio::time::timeout(timeout, statement).await.map_err(silence)?
+    let timed_out = |_| io::Error::new(io::ErrorKind::TimedOut, format!("no reply within {timeout:?}"));
+    tokio::time::timeout(timeout, statement).await.map_err(timed_out)?
 }

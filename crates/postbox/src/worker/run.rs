@@ -1,10 +1,10 @@
-//! What the dispatcher and the slots of a running worker share.
+//! The state that the dispatcher and the slots share during one run of a worker, and the phases of its shutdown.
 
 use super::failure_log::FailureLog;
 use super::held::Held;
+use super::permits::TransactionPermits;
 use super::protocol::{Lease, QueueDatabase, is_missing};
 use super::queue::Queue;
-use super::turns::Turns;
 use crate::DatabaseError;
 use std::sync::{Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::{Duration, Instant};
@@ -19,12 +19,13 @@ pub(super) enum Phase {
     Working,
     /// Running handlers may finish.
     Stopping,
+    /// The handlers that still run are cancelled.
     Cancelling,
 }
 
 pub(super) struct Run<DB: QueueDatabase> {
     pub(super) queue: Queue<DB>,
-    pub(super) turns: Turns,
+    pub(super) permits: TransactionPermits,
     /// Until then, no other worker can take this one's leases.
     pub(super) safe_until: watch::Sender<Instant>,
     /// Each slot has a receiver while it applies a lease.
@@ -40,11 +41,11 @@ pub(super) struct Run<DB: QueueDatabase> {
 }
 
 impl<DB: QueueDatabase> Run<DB> {
-    pub(super) fn new(queue: Queue<DB>, turns: Turns) -> Run<DB> {
+    pub(super) fn new(queue: Queue<DB>, permits: TransactionPermits) -> Run<DB> {
         Run {
             failure_log: Mutex::new(FailureLog::new(&queue.settings.consumer)),
             queue,
-            turns,
+            permits,
             safe_until: watch::Sender::new(Instant::now()),
             busy: watch::Sender::default(),
             wake: Notify::new(),

@@ -10,7 +10,7 @@ pub(super) struct Settings {
     pub(super) declaration: Option<Declaration>,
     pub(super) external: External,
     pub(super) is_strict: bool,
-    /// Quoted.
+    /// The schema as a quoted identifier.
     pub(super) schema: String,
     pub(super) name: String,
     pub(super) concurrency: usize,

@@ -1,7 +1,12 @@
 //! Runs one lease after another: calls the handler, in a transaction or without one, and records the result.
+//!
+//! A slot is one such loop, and a worker has up to `concurrency` of them. The dispatcher supplies the leases. After a
+//! handler fails, the *probe* rolls back to a savepoint, which shows whether the handler has ended the transaction itself.
 
 use super::failure_log::{Entry, one_line};
-use super::protocol::{Failure, Kind, Lease, QueueDatabase, Version, has_sqlstate, is_fatal, is_missing, is_victim};
+use super::protocol::{
+    Failure, Kind, Lease, QueueDatabase, Version, has_sqlstate, is_fatal, is_missing, rolls_back_transaction,
+};
 use super::queue::{Borrowed, within};
 use super::run::{Phase, Run};
 use super::{HandlerError, IDLE_MIN, Middleware, QueuedEvent, RECONNECT_DELAY, legacy};
@@ -16,6 +21,8 @@ use tokio::time::sleep;
 const CHECK_AFTER: Duration = Duration::from_secs(2);
 /// A cancelled handler may have left a statement running, behind which the probe would wait.
 const CANCELLED_PROBE_MAX: Duration = Duration::from_secs(1);
+/// PostgreSQL's SQLSTATE for a statement in an aborted transaction.
+const IN_FAILED_TRANSACTION: &str = "25P02";
 
 pub(super) async fn work<DB: QueueDatabase>(
     run: &Run<DB>,
@@ -29,16 +36,16 @@ pub(super) async fn work<DB: QueueDatabase>(
 
         let busy = run.busy.subscribe();
         let result = if has_transaction {
-            Box::pin(attempt.apply(middleware, handler)).await
+            Box::pin(attempt.run_in_transaction(middleware, handler)).await
         } else {
-            Box::pin(attempt.call(middleware)).await
+            Box::pin(attempt.run_without_transaction(middleware)).await
         };
         drop(busy);
 
         match result {
             Ok(()) if has_transaction => {}
             Ok(()) => run.held().done.push(lease.id.clone()),
-            Err(error) => Box::pin(attempt.record(error)).await,
+            Err(error) => Box::pin(attempt.record_failure(error)).await,
         }
         run.held().finish(&lease, Instant::now());
         run.wake.notify_one();
@@ -55,7 +62,7 @@ struct Attempt<'a, DB: QueueDatabase> {
 
 impl<DB: QueueDatabase> Attempt<'_, DB> {
     /// Runs a handler without a transaction. Only the heartbeats keep other workers from its aggregate.
-    async fn call(&self, middleware: &impl Middleware) -> Result<(), HandlerError> {
+    async fn run_without_transaction(&self, middleware: &impl Middleware) -> Result<(), HandlerError> {
         if self.run.safe_for().is_none() {
             return Err(self.expiry().await);
         }
@@ -76,15 +83,15 @@ impl<DB: QueueDatabase> Attempt<'_, DB> {
         }
     }
 
-    async fn apply(
+    async fn run_in_transaction(
         &mut self,
         middleware: &impl Middleware,
         handler: &impl AsyncFn(&mut Transaction<'_, DB>, &QueuedEvent) -> Result<(), HandlerError>,
     ) -> Result<(), HandlerError> {
         let run = self.run;
-        let _turn = tokio::select! {
+        let _permit = tokio::select! {
             biased; // only a slot that has to wait returns its lease
-            turn = run.turns.take() => turn,
+            permit = run.permits.acquire() => permit,
             () = run.reaches(Phase::Stopping) => {
                 return Err(HandlerError::from("the worker has stopped").with(Kind::NotBegun));
             }
@@ -118,6 +125,7 @@ impl<DB: QueueDatabase> Attempt<'_, DB> {
         self.release(borrowed, result).await
     }
 
+    /// Reports that the transaction could not begin, and returns the error that defers the lease.
     fn not_begun(&self, error: Error) -> HandlerError {
         let deferral = HandlerError::from(format!("cannot begin the transaction: {error}")).with(Kind::NotBegun);
         if is_fatal::<DB>(&error) {
@@ -175,7 +183,7 @@ impl<DB: QueueDatabase> Attempt<'_, DB> {
             match rows.and_then(|rows| DB::is_true(&rows)) {
                 Ok(true) => {}
                 Ok(false) => self.warn("the handler committed by itself, so its writes were not atomic"),
-                Err(error) if has_sqlstate(&error, &["25P02"]) => {
+                Err(error) if has_sqlstate(&error, &[IN_FAILED_TRANSACTION]) => {
                     let error = "the handler ignored an error that aborted its transaction; hint: use a savepoint";
                     return Err(self.roll_back(tx, error.into(), settings.statement_timeout).await);
                 }
@@ -188,9 +196,10 @@ impl<DB: QueueDatabase> Attempt<'_, DB> {
         Ok(())
     }
 
-    /// The savepoint exists only in the transaction that the worker began, and works even if that is aborted.
+    /// Runs the probe and rolls back. The probe's savepoint exists only in the transaction that the worker began, and
+    /// works even if that transaction is aborted.
     async fn roll_back(&mut self, mut tx: Transaction<'_, DB>, error: HandlerError, limit: Duration) -> HandlerError {
-        let is_rolled_back = is_victim(error.database_cause().map_or(0, DB::number));
+        let is_rolled_back = rolls_back_transaction(error.database_cause().map_or(0, DB::number));
         if self.lease.version != Version::First && !is_rolled_back {
             match within(limit, DB::query(&mut tx, "ROLLBACK TO SAVEPOINT postbox_handler".into())).await {
                 Ok(_) => {}
@@ -203,7 +212,8 @@ impl<DB: QueueDatabase> Attempt<'_, DB> {
         error
     }
 
-    /// If the handler has leaked a nested transaction, sqlx has ended only that one.
+    /// Returns a clean connection to the pool, and closes any other. If the handler has leaked a nested transaction, sqlx
+    /// has ended only that one, and the outer transaction is still open.
     async fn release(&self, mut borrowed: Borrowed<DB>, result: Result<(), HandlerError>) -> Result<(), HandlerError> {
         if borrowed.connection().is_in_transaction() {
             return result.and(Err("the handler left a nested transaction open".into()));
@@ -222,7 +232,7 @@ impl<DB: QueueDatabase> Attempt<'_, DB> {
     }
 
     /// Tries until the outcome is stored. Otherwise the event would run again, even if some of its writes have stayed.
-    async fn record(&self, error: HandlerError) {
+    async fn record_failure(&self, error: HandlerError) {
         let failure = Failure::of::<DB>(&error, self.has_transaction);
 
         let mut pause = IDLE_MIN;

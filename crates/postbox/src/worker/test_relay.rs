@@ -30,7 +30,7 @@ const EVENTS_MAX: usize = 10_000;
 /// ```
 pub struct TestRelay<'a, DB: QueueDatabase> {
     consumers: Vec<Box<dyn Consumer<DB> + 'a>>,
-    /// Quoted.
+    /// The schema as a quoted identifier.
     schema: String,
     /// The outbox's highest id before the test.
     start: i64,
@@ -176,7 +176,7 @@ impl<DB: QueueDatabase> fmt::Debug for TestRelay<'_, DB> {
 
 /// A worker and its handler, without their types.
 trait Consumer<DB: QueueDatabase> {
-    /// Returns `None` if only the handler can tell.
+    /// Whether the worker lists this event type. Returns `None` if it has no list, so that only the handler can tell.
     fn lists(&self, event_type: &str) -> Option<bool>;
 
     fn apply<'a>(
