@@ -1,4 +1,6 @@
 //! This crate's driver for the conformance suite. `clients/conformance/README.md` describes the protocol.
+//!
+//! The suite writes one JSON request per line to standard input, and the driver answers each on standard output.
 
 mod script;
 mod server;
@@ -32,6 +34,21 @@ struct Database {
 }
 
 impl Database {
+    /// Reads the URL from the arguments and the options from the environment. It does not connect yet.
+    fn from_env() -> Result<Database, Failure> {
+        let url = std::env::args().nth(2).ok_or("usage: conformance_driver ADAPTER URL")?;
+        let options: PgConnectOptions = url.parse()?;
+
+        let is_pooled = std::env::var("POOLER").is_ok_and(|value| value == "1");
+        let schema = std::env::var("SCHEMA").unwrap_or("postbox".into());
+        let is_strict = std::env::var("STRICT").is_ok_and(|value| value == "1");
+        let pool_size = std::env::var("POOL_SIZE").map_or(Ok(10), |size| size.parse())?;
+
+        let options = if is_pooled { options.statement_cache_capacity(0) } else { options };
+        let pool = PgPoolOptions::new().max_connections(pool_size).connect_lazy_with(options);
+        Ok(Database { url, pool, schema, is_pooled, is_strict })
+    }
+
     fn outbox(&self) -> Outbox {
         Outbox::new(&self.schema)
     }
@@ -43,37 +60,44 @@ async fn main() -> Result<(), Failure> {
     let layer = tracing_opentelemetry::layer().with_tracer(tracer);
     let log = tracing_subscriber::fmt::layer().with_writer(std::io::stderr).with_filter(LevelFilter::WARN);
     tracing::subscriber::set_global_default(tracing_subscriber::registry().with(layer).with(log))?;
-    let url = std::env::args().nth(2).ok_or("usage: conformance_driver ADAPTER URL")?;
-    let options: PgConnectOptions = url.parse()?;
-    let is_pooled = std::env::var("POOLER").is_ok_and(|value| value == "1");
-    let options = if is_pooled { options.statement_cache_capacity(0) } else { options };
-    let schema = std::env::var("SCHEMA").unwrap_or("postbox".into());
-    let is_strict = std::env::var("STRICT").is_ok_and(|value| value == "1");
-    let pool_size = std::env::var("POOL_SIZE").map_or(Ok(10), |size| size.parse())?;
-    let pool = PgPoolOptions::new().max_connections(pool_size).connect_lazy_with(options);
-    let database = Database { url, pool, schema, is_pooled, is_strict };
+
+    let database = Database::from_env()?;
 
     let (sender, mut lines) = mpsc::unbounded_channel();
-    std::thread::spawn(move || std::io::stdin().lines().map_while(Result::ok).try_for_each(|line| sender.send(line)));
-    let (stop, mut terminate) = (watch::Sender::new(()), signal(SignalKind::terminate())?);
+    std::thread::spawn(move || {
+        for line in std::io::stdin().lines().map_while(Result::ok) {
+            if sender.send(line).is_err() {
+                break;
+            }
+        }
+    });
+
+    let stop = watch::Sender::new(());
+    let mut terminate = signal(SignalKind::terminate())?;
     while let Some(line) = tokio::select! { biased; _ = terminate.recv() => None, line = lines.recv() => line } {
         let request: Value = serde_json::from_str(&line)?;
         let result = match text(&request["do"]) {
             "transaction" => transaction(&database, &request).instrument(span(&request)).await,
             "serve" => server::start(database.clone(), &request).await,
             "work" => {
-                let ends = request["until_empty"] == true;
+                let until_empty = request["until_empty"] == true;
                 let worker = tokio::spawn(worker::run(database.clone(), request, stop.subscribe()));
-                if ends {
+                if until_empty {
                     worker.await?;
                 }
                 Ok(Value::Null)
             }
             other => Err(format!("unknown request {other}").into()),
         };
-        let failed = |error: Failure| json!({ "error": kind(&error), "message": error.to_string() });
-        println!("{}", result.map_or_else(failed, |value| json!({ "ok": value })));
+
+        let reply = match result {
+            Ok(value) => json!({ "ok": value }),
+            Err(error) => json!({ "error": error_kind(&error), "message": error.to_string() }),
+        };
+        println!("{reply}");
     }
+
+    // Each worker drops its receiver once its handlers have finished.
     stop.send_replace(());
     stop.closed().await;
     Ok(())
@@ -81,17 +105,21 @@ async fn main() -> Result<(), Failure> {
 
 fn span(request: &Value) -> tracing::Span {
     let Some(parent) = request["traceparent"].as_str() else { return tracing::Span::none() };
-    let (span, headers) = (tracing::info_span!("request"), HashMap::from([("traceparent".into(), parent.into())]));
+
+    let span = tracing::info_span!("request");
+    let headers: HashMap<String, String> = HashMap::from([("traceparent".into(), parent.into())]);
     let context = opentelemetry_sdk::propagation::TraceContextPropagator::new().extract(&headers);
     span.set_parent(context).expect("the layer is installed");
     span
 }
 
 async fn transaction(database: &Database, request: &Value) -> Result<Value, Failure> {
-    let (mut tx, mut results) = (database.pool.begin().await?, Vec::new());
+    let mut tx = database.pool.begin().await?;
+    let mut results = Vec::new();
     for step in request["steps"].as_array().into_iter().flatten() {
         results.push(steps::run(database, &mut tx, step, request["correlation_id"].as_str()).await?);
     }
+
     if request["rollback"] == true {
         tx.rollback().await?;
     } else {
@@ -100,7 +128,8 @@ async fn transaction(database: &Database, request: &Value) -> Result<Value, Fail
     Ok(results.into())
 }
 
-fn kind(error: &Failure) -> &'static str {
+/// The suite's name for an error.
+fn error_kind(error: &Failure) -> &'static str {
     let sqlstate = match error.downcast_ref() {
         Some(PublishError::Event(EventError::PayloadTooLarge { .. })) => return "payload_too_large",
         Some(PublishError::Event(_)) => return "invalid_event",
@@ -108,6 +137,7 @@ fn kind(error: &Failure) -> &'static str {
         None if error.is::<steps::EmptyId>() => return "invalid_id",
         None => error.downcast_ref().and_then(DatabaseError::sqlstate),
     };
+
     match sqlstate {
         Some("23505") => "sequence_conflict",
         Some("PB005") => "invalid_id",

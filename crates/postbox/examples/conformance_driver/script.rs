@@ -1,4 +1,6 @@
 //! The handler of `script`, which misuses its transaction on command, and that of `call`, which has none.
+//!
+//! `script` and `call` are event types. Their payload is a JSON array of commands, which the handler runs in order.
 
 use futures_util::future::{BoxFuture, FutureExt, TryFutureExt};
 use postbox::worker::{HandlerError, QueuedEvent};
@@ -22,7 +24,9 @@ where
         let (command, sql) = line.split_once(' ').unwrap_or((&line, ""));
         match command {
             "sql" => execute(tx, sql).await?,
-            "swallow" => drop(execute(tx, sql).await),
+            "swallow" => {
+                let _ = execute(tx, sql).await;
+            }
             "commit" | "rollback" => execute(tx, command).await?, // the methods need to own the transaction
             "nest" | "undo" => {
                 let mut nested = tx.begin().await?;

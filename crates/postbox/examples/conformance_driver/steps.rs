@@ -1,4 +1,4 @@
-//! The steps of a transaction.
+//! The steps of the request `transaction`. Each calls the outbox or the inbox, or runs SQL, and returns its result as JSON.
 
 use crate::{Database, Failure, text};
 use base64::prelude::{BASE64_STANDARD, Engine};
@@ -35,10 +35,12 @@ pub(crate) async fn run(
     step: &Value,
     correlation_id: Option<&str>,
 ) -> Result<Value, Failure> {
-    let (outbox, field) = (database.outbox(), |name: &str| text(&step[name]));
+    let field = |name: &str| text(&step[name]);
+    let outbox = database.outbox();
     let inbox = Inbox::new(field("consumer")).schema(&database.schema);
     let aggregate = (field("aggregate_type"), field("aggregate_id"));
     let event_id = || postbox::to_event_id(field("event_id")).ok_or(EmptyId);
+
     Ok(match field("do") {
         "sql" => json!(execute(tx, field("sql")).await?),
         "publish" => json!(outbox.publish(tx, &event(&step["event"], correlation_id)?).await?),
@@ -50,8 +52,12 @@ pub(crate) async fn run(
             json!(ids)
         }
         "publish_typed" => {
-            let (order, note) = (field("order").into(), field("note").into());
-            json!(outbox.publish(tx, &Event::of(&OrderPlaced { order, total: field("total").parse()?, note })?).await?)
+            let placed = OrderPlaced {
+                order: field("order").into(),
+                total: field("total").parse()?,
+                note: field("note").into(),
+            };
+            json!(outbox.publish(tx, &Event::of(&placed)?).await?)
         }
         "next_seq" => json!(outbox.next_seq(tx, aggregate.0, aggregate.1).await?.to_string()),
         "once" => json!(inbox.accept(tx, event_id()?).await?),
@@ -68,12 +74,15 @@ pub(crate) async fn run(
 
 /// The crate has no active correlation id, so applications set the header.
 fn event(fields: &Value, correlation_id: Option<&str>) -> Result<Event, Failure> {
-    let [aggregate_type, aggregate_id, event_type] =
-        ["aggregate_type", "aggregate_id", "event_type"].map(|name| text(&fields[name]));
+    let aggregate_type = text(&fields["aggregate_type"]);
+    let aggregate_id = text(&fields["aggregate_id"]);
+    let event_type = text(&fields["event_type"]);
+
     let mut event = Event::new(aggregate_type, aggregate_id, event_type);
     if let Some(id) = correlation_id {
         event = event.header("correlation_id", id);
     }
+
     for (name, value) in fields.as_object().into_iter().flatten() {
         event = match (&**name, value) {
             ("json", _) => event.json_text(text(value)),
@@ -96,6 +105,7 @@ pub(crate) async fn execute(tx: &mut PgTransaction<'_>, sql: &str) -> sqlx::Resu
     sqlx::raw_sql(AssertSqlSafe(sql)).execute(&mut **tx).await.map(drop)
 }
 
+/// Writes the row by which the suite sees that a handler's transaction has committed.
 pub(crate) async fn insert_effect(tx: &mut PgTransaction<'_>, id: postbox::EventId, detail: &str) -> sqlx::Result<()> {
     let insert = sqlx::query("INSERT INTO effect (event_id, detail) VALUES ($1, $2)").persistent(false);
     insert.bind(id.to_string()).bind(detail).execute(&mut **tx).await.map(drop)

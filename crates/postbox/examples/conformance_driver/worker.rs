@@ -1,4 +1,4 @@
-//! The worker and its handlers.
+//! The request `work`: configures a worker, and runs it with the handlers that the suite expects.
 
 use crate::steps::{OrderPlaced, execute, insert_effect};
 use crate::{Database, script, text};
@@ -21,24 +21,30 @@ impl Middleware for Logging {
         _: &QueuedEvent,
         next: impl Future<Output = Result<(), HandlerError>>,
     ) -> Result<(), HandlerError> {
-        self.0.inspect(|name| eprintln!("before {name}"));
+        if let Some(name) = self.0 {
+            eprintln!("before {name}");
+        }
+
         let result = next.await;
-        self.0.inspect(|name| eprintln!("after {name}"));
+
+        if let Some(name) = self.0 {
+            eprintln!("after {name}");
+        }
         result
     }
 }
 
 /// Holds `stop` until the running handlers have finished. On MySQL, the driver runs only scripts.
 pub(crate) async fn run(database: Database, request: Value, stop: watch::Receiver<()>) {
-    let ends = request["until_empty"] == true;
+    let until_empty = request["until_empty"] == true;
     let result = if database.url.starts_with("mysql:") {
         let options = MySqlPoolOptions::new().max_connections(database.pool.options().get_max_connections());
         let pool = options.connect_lazy(&database.url).expect("the URL is valid");
-        work(configure(pool, &database, &request), ends, stop, handle_on_mysql).await
+        work(configure(pool, &database, &request), until_empty, stop, handle_on_mysql).await
     } else {
         let outbox = database.outbox();
         let handler = async move |tx: &mut PgTransaction<'_>, event: &QueuedEvent| handle(&outbox, tx, event).await;
-        work(configure(database.pool.clone(), &database, &request), ends, stop, handler).await
+        work(configure(database.pool.clone(), &database, &request), until_empty, stop, handler).await
     };
 
     if let Err(error) = result {
@@ -49,11 +55,11 @@ pub(crate) async fn run(database: Database, request: Value, stop: watch::Receive
 
 async fn work<DB: QueueDatabase>(
     worker: Worker<DB, impl Middleware>,
-    ends: bool,
+    until_empty: bool,
     mut stop: watch::Receiver<()>,
     handler: impl AsyncFn(&mut Transaction<'_, DB>, &QueuedEvent) -> Result<(), HandlerError>,
 ) -> Result<(), DatabaseError> {
-    if ends {
+    if until_empty {
         return worker.run_until_empty(handler).await;
     }
     worker.run(async { _ = stop.changed().await }, handler).await
@@ -71,6 +77,7 @@ fn configure<DB: QueueDatabase>(
         .batch(number("batch"))
         .strict(database.is_strict)
         .listen(!database.is_pooled);
+
     for (name, value) in request.as_object().into_iter().flatten() {
         worker = match (&**name, value.as_f64().map(Duration::from_secs_f64)) {
             ("timeout_s", Some(limit)) => worker.timeout(limit),
@@ -96,11 +103,14 @@ async fn handle_on_mysql(tx: &mut MySqlTransaction<'_>, event: &QueuedEvent) -> 
 async fn handle(outbox: &Outbox, tx: &mut PgTransaction<'_>, event: &QueuedEvent) -> Result<(), HandlerError> {
     if let Some(OrderPlaced { total, note, .. }) = event.typed()? {
         return Ok(insert_effect(tx, event.event_id, &format!("{total}|{note}")).await?);
-    } else if event.event_type == "script" {
+    }
+    if event.event_type == "script" {
         return script::run(tx, event).await;
-    } else if (&*event.event_type, event.schema_version) != ("raw", 1) {
+    }
+    if event.event_type != "raw" || event.schema_version != 1 {
         return Err(HandlerError::unhandled(event));
     }
+
     let detail = json!({
         "event_id": event.event_id,
         "event_type": event.event_type,
@@ -114,15 +124,20 @@ async fn handle(outbox: &Outbox, tx: &mut PgTransaction<'_>, event: &QueuedEvent
         "attempts": event.attempts,
     });
     insert_effect(tx, event.event_id, &detail.to_string()).await?;
+
     if let Some(sql) = event.headers.get("sql") {
         execute(tx, sql).await?;
     }
+
     match event.headers.get("act").map(String::as_str) {
         Some("forward") => {
-            let next = Event::new("raw", "forwarded", "forwarded");
-            let next =
-                event.headers.get("correlation_id").iter().fold(next, |next, id| next.header("correlation_id", *id));
-            Ok(outbox.publish(tx, &next).await.map(drop)?)
+            let mut next = Event::new("raw", "forwarded", "forwarded");
+            if let Some(id) = event.headers.get("correlation_id") {
+                next = next.header("correlation_id", id);
+            }
+
+            outbox.publish(tx, &next).await?;
+            Ok(())
         }
         Some("fail") => Err("it failed".into()),
         Some("later") => Err(HandlerError::later(Duration::from_secs(3_600), "not now")),
