@@ -1,4 +1,4 @@
-//! Helpers for the tests of DynamoDB and MongoDB.
+//! Claim and settle helpers for the tests of DynamoDB and MongoDB, which both read events from a change log.
 
 use postbox_engine::{ClaimLimit, Claimed, DeadPolicy, Settlement, Source, SourceError, Verdict};
 use postbox_sources::{BoxSource, Location, SourceConfig, Told};
@@ -26,6 +26,7 @@ pub(crate) fn config() -> SourceConfig {
     }
 }
 
+/// The aggregate id followed by the payload, such as `a1`.
 pub(crate) fn name(claimed: &Claimed) -> String {
     format!("{}{}", claimed.event.aggregate_id(), str::from_utf8(claimed.event.payload().unwrap()).unwrap())
 }
@@ -34,6 +35,7 @@ pub(crate) async fn claim(source: &BoxSource) -> Result<Vec<Claimed>, SourceErro
     Ok(timeout(DEADLINE, source.claim(WINDOW)).await.expect("no event arrived")?.events)
 }
 
+/// Claims at least `count` events without settling them.
 pub(crate) async fn take(source: &BoxSource, count: usize) -> Vec<Claimed> {
     let mut taken = Vec::new();
     while taken.len() < count {

@@ -21,8 +21,17 @@ fn many() -> Vec<String> {
 
 async fn apply(tables: &Tables, verb: Verb, states: &[&str]) -> u64 {
     let selection = Selection { states: states.iter().map(ToString::to_string).collect(), ..Selection::default() };
-    let (words, who) = (String::new(), "tester".into());
-    let act = Act { verb, selection, words, to: None, rate: None, archive: None, unchanged: None, who, why: None };
+    let act = Act {
+        verb,
+        selection,
+        words: String::new(),
+        to: None,
+        rate: None,
+        archive: None,
+        unchanged: None,
+        who: "tester".into(),
+        why: None,
+    };
     tables.admin().apply(&act, &mut |_| {}).await.unwrap().events
 }
 
@@ -36,6 +45,7 @@ async fn rows_without_their_checkpoint_are_ignored_and_deleted() {
     tables.write(&many().join(" ")).await;
     tables.acquired(&config()).await.release().await.unwrap();
     let lease_before = state_items(&tables).await.pop();
+
     let source = tables.acquired(&config()).await;
     settle(&source, &take(&source, MANY).await, &dead()).await;
     assert_eq!(tables.admin().status().await.unwrap()[0].dead, MANY as u64);
@@ -44,6 +54,7 @@ async fn rows_without_their_checkpoint_are_ignored_and_deleted() {
     // This is what a crash before the last transaction leaves: new rows, and the old checkpoint.
     let restore = tables.client.put_item().table_name(&tables.options.state_table).set_item(lease_before);
     Box::pin(restore.send()).await.unwrap();
+
     let status = tables.admin().status().await.unwrap().remove(0);
     assert_eq!((status.dead, status.pending), (0, MANY as u64));
     assert_eq!(apply(&tables, Verb::Retry, &[]).await, 0);
@@ -57,12 +68,15 @@ async fn a_retry_in_several_batches_keeps_the_order_and_ends_a_halt() {
     tables.write(&many().join(" ")).await;
     let source = tables.acquired(&config()).await;
     settle(&source, &take(&source, MANY).await, &dead()).await;
+
     assert_eq!(apply(&tables, Verb::Retry, &[]).await, MANY as u64);
     let records = tables.admin().records(10).await.unwrap();
     assert_eq!((records.len(), records[0].events), (1, MANY as i64));
+
     source.renew().await.unwrap();
     assert_eq!(publish(&source, MANY).await, many());
     source.release().await.unwrap();
+
     tables.acquired(&SourceConfig { halts: true, ..config() }).await; // waits while any event counts as dead
 }
 
@@ -73,9 +87,11 @@ async fn a_discard_wins_over_a_later_failure() {
     let source = tables.acquired(&config()).await;
     let retry = Verdict::Retry { after: Duration::ZERO, attempts: 1, error: "refused".into() };
     settle(&source, &take(&source, 1).await, &retry).await;
+
     let in_flight = take(&source, 1).await;
     assert_eq!(apply(&tables, Verb::Discard, &["retry"]).await, 1);
     settle(&source, &in_flight, &retry).await;
+
     source.renew().await.unwrap();
     tables.write("a2").await;
     assert_eq!(publish(&source, 1).await, ["a2"]);
@@ -88,11 +104,13 @@ async fn a_discard_wins_over_a_later_failure() {
 
 #[tokio::test]
 async fn dead_events_expire_and_retiring_removes_everything() {
-    let (tables, second) = (Tables::new().await, Duration::from_secs(1));
+    let tables = Tables::new().await;
+    let second = Duration::from_secs(1);
     let admin = tables.admin();
     tables.write("a1").await;
     let source = tables.acquired(&config()).await;
     settle(&source, &take(&source, 1).await, &dead()).await;
+
     assert!(admin.retire("main").await.unwrap_err().message.contains("in use by relay one"));
     source.release().await.unwrap();
     assert_eq!(admin.retire("main").await.unwrap(), 1);
@@ -106,6 +124,7 @@ async fn dead_events_expire_and_retiring_removes_everything() {
     };
     tokio::time::timeout(DEADLINE, expired).await.unwrap();
     assert_eq!(admin.records(10).await.unwrap()[0].who, "relay one");
+
     source.release().await.unwrap();
     assert_eq!(admin.retire("main").await.unwrap(), 0);
     assert!(state_items(&tables).await.is_empty());
@@ -115,6 +134,7 @@ async fn dead_events_expire_and_retiring_removes_everything() {
 async fn crashes_are_blamed_on_the_only_event_in_flight() {
     let tables = Tables::new().await;
     tables.write("a1 b1").await;
+
     let mut blamed = Vec::new();
     for _ in 0..6 {
         // Each source is dropped as in a crash, and the next one waits for its lease to expire.
@@ -122,5 +142,6 @@ async fn crashes_are_blamed_on_the_only_event_in_flight() {
         let claimed = take(&source, 1).await.remove(0);
         blamed.push((name(&claimed), claimed.crashes));
     }
+
     assert_eq!(blamed, [0, 0, 0, 0, 1, 2].map(|crashes| ("a1".to_owned(), crashes)));
 }

@@ -1,4 +1,4 @@
-//! DynamoDB Streams, on DynamoDB Local and on a scripted server.
+//! Fixtures for the tests of the DynamoDB Streams source, which run on DynamoDB Local and on a scripted server.
 
 mod held;
 mod scripted;
@@ -16,6 +16,9 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::timeout;
 
+/// DynamoDB's limit on the items of one transaction.
+const TRANSACTION_ITEMS_MAX: usize = 100;
+
 /// A new outbox table with its own state table.
 struct Tables {
     options: DynamodbOptions,
@@ -24,9 +27,11 @@ struct Tables {
 
 impl Tables {
     async fn new() -> Tables {
-        let (database, mut options) =
-            (DynamoDbLocal::shared().unwrap().create_database(), DynamodbOptions::new("outbox"));
-        (options.sdk_config, options.poll_interval) = (Some(database.clone()), Duration::from_millis(50));
+        let database = DynamoDbLocal::shared().unwrap().create_database();
+        let mut options = DynamodbOptions::new("outbox");
+        options.sdk_config = Some(database.clone());
+        options.poll_interval = Duration::from_millis(50);
+
         let tables = Tables { options, client: Client::new(&database) };
         tables.admin().migrate("outbox").await.unwrap();
         tables
@@ -51,7 +56,8 @@ impl Tables {
         let outbox = postbox::dynamodb::Outbox::item_per_event(&self.options.table);
         let event = |name: &str| postbox::Event::new("order", &name[..1], "order.placed").json_text(&name[1..]);
         let puts = Vec::from_iter(names.split(' ').map(|name| outbox.put(&event(name)).unwrap()));
-        for puts in puts.chunks(100) {
+
+        for puts in puts.chunks(TRANSACTION_ITEMS_MAX) {
             assert!(transact(&self.client, puts.into()).await.unwrap());
         }
     }

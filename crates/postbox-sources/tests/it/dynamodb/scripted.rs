@@ -37,9 +37,11 @@ pub(super) struct Shard {
 
 impl Scripted {
     pub(super) async fn start() -> Scripted {
-        let (mut tables, script) = (Tables::new().await, Arc::<Mutex<Script>>::default());
+        let mut tables = Tables::new().await;
+        let script = Arc::<Mutex<Script>>::default();
         let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
         tables.options.streams_endpoint = Some(format!("http://{}", listener.local_addr().unwrap()));
+
         let shared = script.clone();
         let app = axum::Router::new().fallback(async move |headers: HeaderMap, body: String| {
             let operation = headers["x-amz-target"].to_str().unwrap().rsplit('.').next().unwrap();
@@ -60,7 +62,12 @@ impl Scripted {
 impl Script {
     /// Adds a shard, and closes its parent.
     pub(super) fn add(&mut self, id: &str, parent: Option<&str>, names: &str) {
-        self.shards.iter_mut().filter(|shard| Some(&*shard.id) == parent).for_each(|parent| parent.closed = true);
+        for shard in &mut self.shards {
+            if Some(&*shard.id) == parent {
+                shard.closed = true;
+            }
+        }
+
         self.shards.insert(0, Shard { id: id.into(), parent: parent.map(Into::into), ..Shard::default() });
         self.append(id, names);
     }
@@ -94,10 +101,14 @@ impl Script {
     /// An iterator is `[shard, index, generation, whether its response is empty]`.
     fn answer(&mut self, operation: &str, request: &Value) -> Result<Value, &'static str> {
         let find = |id: &str| self.shards.iter().find(|shard| shard.id == id).ok_or("ResourceNotFoundException");
-        let iterator = |shard: &Shard, index: usize, is_empty: bool| match index < shard.trimmed {
-            true => Err("TrimmedDataAccessException"),
-            false => Ok(json!([shard.id, index, self.generation, is_empty]).to_string()),
+        let iterator = |shard: &Shard, index: usize, is_empty: bool| {
+            if index < shard.trimmed {
+                Err("TrimmedDataAccessException")
+            } else {
+                Ok(json!([shard.id, index, self.generation, is_empty]).to_string())
+            }
         };
+
         match operation {
             "DescribeStream" => {
                 let after = self.shards.iter().position(|shard| request["ExclusiveStartShardId"] == shard.id);
@@ -106,7 +117,9 @@ impl Script {
                     let range = json!({ "EndingSequenceNumber": shard.closed.then(|| "9".repeat(40)) });
                     json!({ "ShardId": shard.id, "ParentShardId": shard.parent, "SequenceNumberRange": range })
                 });
-                let (shards, last) = (Vec::from_iter(listed), shard.map(|shard| &shard.id));
+
+                let shards = Vec::from_iter(listed);
+                let last = shard.map(|shard| &shard.id);
                 let stream = json!({ "StreamStatus": "ENABLED", "Shards": shards, "LastEvaluatedShardId": last });
                 Ok(json!({ "StreamDescription": stream }))
             }
@@ -129,8 +142,10 @@ impl Script {
                     self.expired += 1;
                     return Err("ExpiredIteratorException");
                 }
+
                 let shard = find(&id)?;
-                iterator(shard, index, is_empty)?;
+                iterator(shard, index, is_empty)?; // fails if the records have been trimmed since
+
                 let end = if is_empty { index } else { shard.records.len().min(index + 2) };
                 let has_ended = shard.closed && end == shard.records.len() && !is_empty;
                 let next = if has_ended { None } else { Some(iterator(shard, end, !is_empty)?) };

@@ -9,6 +9,7 @@ use postbox_sources::acts::Moment;
 use postbox_sources::admin::Resend;
 use std::time::{Duration, UNIX_EPOCH};
 
+/// The names of one aggregate's events, such as "a1 a2".
 fn of_key(names: &[String], key: char) -> String {
     Vec::from_iter(names.iter().map(String::as_str).filter(|name| name.starts_with(key))).join(" ")
 }
@@ -33,6 +34,7 @@ async fn parents_are_read_before_their_children() {
     server.script().add("empty", Some("left"), "");
     server.script().add("last", Some("empty"), "a6");
     server.script().add("other", None, "c1 c2");
+
     let source = server.tables.acquired(&config()).await;
     let names = publish(&source, 12).await;
     assert_eq!(['a', 'b', 'c'].map(|key| of_key(&names, key)), ["a1 a2 a3 a4 a5 a6", "b1 b2 b3 b4", "c1 c2"]);
@@ -44,9 +46,11 @@ async fn a_split_survives_a_restart_and_a_late_child() {
     server.script().add("root", None, "a1 b1");
     let source = server.tables.acquired(&config()).await;
     assert_eq!(publish(&source, 2).await, ["a1", "b1"]);
+
     server.script().append("root", "a2 b2");
     server.script().add("left", Some("root"), "a3");
     assert_eq!(publish(&source, 3).await, ["a2", "b2", "a3"]);
+
     server.script().add("right", Some("root"), "b3");
     assert_eq!(publish(&source, 1).await, ["b3"]);
     source.release().await.unwrap();
@@ -63,6 +67,7 @@ async fn an_expired_iterator_repeats_and_skips_nothing() {
     server.script().add("root", None, "a1 a2");
     let source = server.tables.acquired(&config()).await;
     let unsettled = take(&source, 2).await;
+
     server.script().generation += 1;
     server.script().append("root", "a3");
     assert_eq!(Vec::from_iter(take(&source, 1).await.iter().map(name)), ["a3"]);
@@ -72,18 +77,21 @@ async fn an_expired_iterator_repeats_and_skips_nothing() {
 #[tokio::test]
 async fn trimmed_records_stop_the_stream_until_it_is_recovered() {
     let server = Scripted::start().await;
-    let (tables, admin) = (&server.tables, server.tables.admin());
+    let tables = &server.tables;
+    let admin = server.tables.admin();
     server.script().add("trimmed", None, "a1");
     server.script().add("intact", None, "b1");
     let source = tables.acquired(&config()).await;
     publish(&source, 2).await;
     assert_eq!(admin.plan_recovery("main", Resend::All).await.unwrap(), None);
     assert!(admin.recover("main", Resend::All).await.unwrap_err().message.contains("has not lost its position"));
+
     {
         let mut script = server.script();
         script.append("trimmed", "a2 a3");
         script.shard("trimmed").trimmed = 2;
     }
+
     assert_lost(&claim(&source).await.unwrap_err(), "trimmed shard trimmed");
     source.release().await.unwrap();
     assert_refused(tables, "trimmed shard trimmed").await;
@@ -105,9 +113,11 @@ async fn a_vanished_shard_is_a_loss() {
     let source = server.tables.acquired(&config()).await;
     publish(&source, 1).await;
     source.release().await.unwrap();
+
     server.script().add("child", Some("root"), "a3");
     server.script().remove("root");
     assert_refused(&server.tables, "trimmed shard root").await;
+
     server.tables.write("a2").await;
     server.tables.admin().recover("main", Resend::Nothing).await.unwrap();
     assert_eq!(publish(&server.tables.acquired(&config()).await, 1).await, ["a3"]);
@@ -120,6 +130,7 @@ async fn status_and_check_look_at_the_shards() {
     server.script().add("left", None, "a1 -");
     server.script().add("right", None, "b1 b2");
     server.tables.acquired(&config()).await.release().await.unwrap();
+
     let status = admin.status().await.unwrap().remove(0);
     assert_eq!((status.pending, status.pending_is_estimate, status.oldest_pending.is_some()), (3, true, true));
     assert_eq!(admin.blocking_problem().await, None);
@@ -149,8 +160,10 @@ async fn a_replaced_stream_is_read_to_its_end_and_then_recovered() {
     let admin = tables.admin();
     tables.acquired(&config()).await.release().await.unwrap();
     tables.write("a1").await;
+
     set_stream(&tables, None).await;
     assert!(admin.blocking_problem().await.unwrap().what.contains("has no stream"));
+
     let since = Resend::Since(Moment::At(between_writes().await));
     tables.write("b1 c1 d1").await;
     set_stream(&tables, Some(StreamViewType::NewAndOldImages)).await;
@@ -169,6 +182,7 @@ async fn a_replaced_stream_is_read_to_its_end_and_then_recovered() {
     let first = source.claim(postbox_engine::ClaimLimit { events_max: 1, ..super::WINDOW }).await.unwrap().events;
     settle(&source, &first, &Verdict::Published).await;
     source.release().await.unwrap();
+
     let mut names = [vec![name(&first[0])], publish(&tables.acquired(&config()).await, 4).await].concat();
     names.sort();
     assert_eq!(names, ["b1", "c1", "d1", "e1", "e1"], "e1 is in both the table and the new stream");
@@ -179,6 +193,7 @@ async fn a_stream_without_new_images_is_refused() {
     let tables = Tables::new().await;
     set_stream(&tables, None).await;
     set_stream(&tables, Some(StreamViewType::KeysOnly)).await;
+
     let error = tables.source(&config()).acquire().await.unwrap_err();
     assert!(error.kind == SourceErrorKind::Refused && error.message.contains("view type KEYS_ONLY"), "{error}");
 }
@@ -188,6 +203,7 @@ async fn begin_skips_older_events() {
     let tables = Tables::new().await;
     tables.write("a1").await;
     between_writes().await;
+
     let source = tables.acquired(&SourceConfig { begin: Some(Duration::ZERO), ..config() }).await;
     tables.write("a2").await;
     assert_eq!(publish(&source, 1).await, ["a2"]);

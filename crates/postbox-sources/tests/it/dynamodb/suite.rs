@@ -1,9 +1,9 @@
-//! The rules that every source must pass.
+//! Runs the source and admin conformance suites on DynamoDB.
 //!
-//! The rules write several events of an aggregate in one transaction, which needs one item per event. Those are in order
+//! The suites write several events of an aggregate in one transaction, which needs one item per event. Those are in order
 //! only because DynamoDB Local has a single shard. `shards` tests the order across shards.
 
-use super::{Tables, config};
+use super::{TRANSACTION_ITEMS_MAX, Tables, config};
 use crate::admin_operations::{Administered, History, admin_suite};
 use aws_sdk_dynamodb::primitives::Blob;
 use aws_sdk_dynamodb::types::AttributeValue::{B, N, S};
@@ -15,6 +15,9 @@ use postbox_testkit::source_suite::{Draft, End, Harness, Outbox, Payload, Setup}
 use std::sync::Arc;
 use std::time::{Duration, UNIX_EPOCH};
 use uuid::Uuid;
+
+/// DynamoDB allows 4 MB per transaction. The rest is left for the other attributes.
+const TRANSACTION_PAYLOAD_BYTES_MAX: usize = 3 << 20;
 
 struct Local;
 
@@ -39,7 +42,9 @@ impl Outbox for Tables {
     async fn write(&self, drafts: &[Draft], end: End) {
         let now = UNIX_EPOCH.elapsed().unwrap();
         let largest = drafts.iter().map(|draft| draft.payload.bytes().map_or(0, <[u8]>::len)).max().unwrap();
-        for drafts in drafts.chunks(((3 << 20) / (largest + 1)).min(100)) {
+        let items_per_transaction = (TRANSACTION_PAYLOAD_BYTES_MAX / (largest + 1)).min(TRANSACTION_ITEMS_MAX);
+
+        for drafts in drafts.chunks(items_per_transaction) {
             let puts = drafts.iter().map(|draft| put(&self.options.table, draft, end, now)).collect();
             assert_eq!(transact(&self.client, puts).await.unwrap(), end == End::Commit);
         }
@@ -80,6 +85,8 @@ fn put(table: &str, draft: &Draft, end: End, now: Duration) -> TransactWriteItem
         ("available_at_ms", draft.delay.map(|delay| N(((now + delay).as_millis() + 1).to_string()))),
     ];
     let item = attributes.into_iter().filter_map(|(name, value)| Some((name.to_owned(), value?))).collect();
+
+    // A condition that fails cancels the transaction, which stands in for a rollback.
     let fails = (end == End::Rollback).then(|| "attribute_exists(pk)".to_owned());
     let put = Put::builder().table_name(table).set_item(Some(item)).set_condition_expression(fails);
     TransactWriteItem::builder().put(put.build().unwrap()).build()

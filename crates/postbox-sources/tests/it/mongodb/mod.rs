@@ -1,4 +1,4 @@
-//! The MongoDB source, on real replica sets.
+//! Fixtures for the tests of the MongoDB source, which run on real replica sets.
 
 mod position;
 mod suite;

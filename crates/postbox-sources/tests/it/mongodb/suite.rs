@@ -1,4 +1,4 @@
-//! The rules that every source must pass.
+//! Runs the source and admin conformance suites on MongoDB.
 
 use super::Shop;
 use crate::admin_operations::{Administered, History, admin_suite};
@@ -40,6 +40,7 @@ impl Outbox for Shop {
     async fn write(&self, drafts: &[Draft], end: End) {
         let mut session = self.database.client().start_session().await.unwrap();
         session.start_transaction().await.unwrap();
+
         let now = DateTime::now();
         self.outbox().insert_many(drafts.iter().map(|draft| document(draft, now))).session(&mut session).await.unwrap();
         match end {
@@ -67,6 +68,7 @@ fn document(draft: &Draft, now: DateTime) -> Document {
         Payload::Binary(bytes) => Binary { subtype: BinarySubtype::Generic, bytes }.into(),
     };
     let due = draft.delay.map(|delay| DateTime::from_millis(now.timestamp_millis() + delay.as_millis() as i64 + 1));
+
     doc! {
         "_id": draft.event_id.map_or_else(Uuid::now_v7, Uuid::from_bytes).to_string(),
         "aggregate_type": &draft.aggregate_type,

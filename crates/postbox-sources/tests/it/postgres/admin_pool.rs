@@ -1,7 +1,7 @@
 //! `Admin` reuses its connection, and never reuses one that is broken or inside a transaction.
 
 use super::{Db, WEEK, client, until};
-use crate::admin_operations::an_act;
+use crate::admin_operations::operation;
 use postbox_sources::acts::{Selection, Verb};
 use postbox_sources::admin::Admin;
 use postbox_sources::{Location, open_admin};
@@ -26,7 +26,9 @@ async fn pids(db: &Db, condition: &str) -> Vec<i32> {
 async fn calls_share_one_connection_and_replace_a_dead_one() {
     let (db, admin) = setup().await;
     let event = postbox::Event::new("order", "1", "order.placed").json_text("{}");
-    let (id, retry) = (event.id().to_string(), an_act(Verb::Retry, Selection::default()));
+    let id = event.id().to_string();
+    let retry = operation(Verb::Retry, Selection::default());
+
     admin.publish(&event).await.unwrap();
     let first = pids(&db, "true").await;
     assert_eq!(first.len(), 1);
@@ -50,12 +52,14 @@ async fn a_cancelled_operation_closes_its_connection() {
     let (db, admin) = setup().await;
     let blocker = client(&db.url).await;
     blocker.batch_execute("BEGIN; SELECT FROM postbox.lease FOR UPDATE").await.unwrap();
-    let retry = an_act(Verb::Retry, Selection::default());
+    let retry = operation(Verb::Retry, Selection::default());
+
     tokio::select! {
         biased;
         result = async { admin.apply(&retry, &mut |_| ()).await } => panic!("the lock was ignored: {result:?}"),
         () = until("the operation waits", async || !pids(&db, "wait_event_type = 'Lock'").await.is_empty()) => {}
     }
+
     blocker.batch_execute("COMMIT").await.unwrap();
     until("the connection closes", async || pids(&db, "true").await.is_empty()).await;
     assert!(admin.records(10).await.unwrap().is_empty());

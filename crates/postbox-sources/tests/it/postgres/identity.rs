@@ -1,4 +1,7 @@
-//! Case R5: the cursor is trusted only where it was written. Each refusal says why, and what mends it.
+//! A cursor holds transaction ids, so it is valid only in the cluster and database that wrote it.
+//!
+//! After a copy, restore or upgrade, the relay must refuse to start, with the reason and a hint. `postbox rebase` must
+//! then repair the cursor without losing or repeating an event.
 
 use super::{Db, LIMIT, SECOND, WEEK, acquire, client, drain, in_time, on_installed_and_18, published};
 use postbox_engine::{
@@ -11,44 +14,45 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 on_installed_and_18! {
-    a_copy_of_the_database_is_refused_and_mended
+    a_database_copy_needs_a_rebase
     a_standby_is_refused_until_it_is_promoted
-    a_cursor_ahead_of_the_server_is_refused_and_mended
-    rows_of_another_cluster_are_refused_and_mended
-    an_upgraded_cluster_is_refused_and_mended_for_each_stream
-    what_was_written_on_a_copy_is_pending_there
-    a_shard_that_nobody_has_served_keeps_its_events
-    what_was_decided_stays_so_whatever_time_its_writer_gave
-    an_outbox_that_no_relay_ever_saw_goes_on
-    a_stream_that_begins_after_a_rebase_has_skipped_what_was_before
+    a_cursor_ahead_of_the_server_needs_a_rebase
+    rows_of_another_cluster_need_a_rebase
+    an_upgraded_cluster_is_rebased_for_each_stream
+    events_written_on_a_copy_are_pending
+    a_shard_without_a_cursor_keeps_its_events
+    a_rebase_keeps_held_states_despite_clock_skew
+    an_outbox_without_a_cursor_can_be_rebased
+    a_stream_created_after_a_rebase_skips_older_events
     a_truncated_outbox_loses_none_of_the_next_events
-    ids_must_be_drawn_one_by_one
+    a_cached_or_restarted_sequence_is_refused
     another_number_of_shards_is_refused
 }
 
-/// The refusal's text; it must hold all of `words`.
-async fn refused(url: &str, words: &[&str]) {
+/// Asserts that a relay is refused with a message that contains all of `words`.
+async fn assert_refused(url: &str, words: &[&str]) {
     let log = PostgresLog::new(PostgresOptions::new(url));
-    let error = in_time("an answer", log.acquire()).await.expect_err("the cursor is not to be trusted");
+    let error = in_time("an answer", log.acquire()).await.expect_err("the cursor is invalid");
     assert_eq!(error.kind, SourceErrorKind::Refused, "{error}");
     for word in words {
         assert!(error.message.contains(word), "{word}: {error}");
     }
 }
 
-/// What the refusals name, and what it does.
-const REMEDY: &str = "postbox rebase";
+/// The command that the refusals suggest.
+const HINT: &str = "postbox rebase";
 
-async fn mend(url: &str) {
+async fn run_rebase(url: &str) {
     let pending = rebase::rebase(url, "postbox", WEEK).await.unwrap_or_else(|e| panic!("{e:?}"));
     assert!(pending.is_some_and(|events| events >= 5), "{pending:?}");
-    assert_eq!(rebase::rebase(url, "postbox", WEEK).await.unwrap(), None, "nothing is left to mend");
+    assert_eq!(rebase::rebase(url, "postbox", WEEK).await.unwrap(), None, "a second rebase changes nothing");
 }
 
-/// Claims and settles until so many events of a stream were sent; their ids.
+/// Publishes at least `events` events of a stream, and returns their ids.
 async fn sent(options: PostgresOptions, events: usize) -> Vec<i64> {
     let source = LogSource::new(PostgresLog::new(options), DeadPolicy::Skip);
-    in_time("the lease is ours", source.acquire()).await.unwrap();
+    in_time("the lease is acquired", source.acquire()).await.unwrap();
+
     let mut ids = Vec::new();
     while ids.len() < events {
         let claim = in_time("more events", source.claim(LIMIT)).await.unwrap();
@@ -57,13 +61,14 @@ async fn sent(options: PostgresOptions, events: usize) -> Vec<i64> {
         let settlements: Vec<Settlement> = claim.events.iter().map(settle).collect();
         source.settle(&settlements, Instant::now()).await.unwrap();
     }
+
     source.release().await.unwrap();
     ids
 }
 
-/// A database in which ten events were published and five are waiting, one of these from a transaction that was running
-/// when the cursor moved last.
-async fn used(version: PgVersion) -> Db {
+/// A database with ten published events, of type `passed`, and five pending ones. One of the five comes from a
+/// transaction that was open when the cursor last moved.
+async fn partly_published(version: PgVersion) -> Db {
     let db = Db::new(version).await;
     let late = client(&db.url).await;
     late.batch_execute(
@@ -71,38 +76,42 @@ async fn used(version: PgVersion) -> Db {
     )
     .await
     .unwrap();
+
     db.insert(10, 3).await;
     let log = db.log();
     acquire(&log).await;
     drain(&log, 10).await;
     log.release().await.unwrap();
+
     late.batch_execute("COMMIT").await.unwrap();
     db.sql("UPDATE postbox.outbox SET event_type = 'passed' WHERE event_type = 'placed'").await;
     db.insert(4, 3).await;
     db
 }
 
-/// After mending: exactly what was waiting is sent, in order, then what is written now, also by who began before.
-async fn goes_on(url: &str) {
+/// Asserts that exactly the pending events are sent, in order, and then a new event.
+async fn assert_delivery_resumes(url: &str) {
     let db = client(url).await;
     let waiting = "SELECT array_agg(id ORDER BY id) FROM postbox.outbox WHERE event_type <> 'passed'";
     let waiting: Vec<i64> = db.query_one(waiting, &[]).await.unwrap().get(0);
     assert!(waiting.len() >= 5);
     assert_eq!(sent(PostgresOptions::new(url), waiting.len()).await, waiting);
+
     let sql =
         "INSERT INTO postbox.outbox (aggregate_type, aggregate_id, event_type) VALUES ('a', '1', 't') RETURNING id";
     let id: i64 = db.query_one(sql, &[]).await.unwrap().get(0);
-    assert_eq!(sent(PostgresOptions::new(url), 1).await, [id], "and none twice");
+    assert_eq!(sent(PostgresOptions::new(url), 1).await, [id], "no event is sent twice");
 }
 
 fn database(url: &str) -> &str {
     url.rsplit('/').next().unwrap()
 }
 
-async fn a_copy_of_the_database_is_refused_and_mended(version: PgVersion) {
-    let db = used(version).await;
+async fn a_database_copy_needs_a_rebase(version: PgVersion) {
+    let db = partly_published(version).await;
     let original = database(&db.url).to_owned();
     drop(db);
+
     let server = Postgres::shared(version);
     let copy = format!("{original}_copy");
     in_time("nobody is connected to the original", async {
@@ -111,9 +120,10 @@ async fn a_copy_of_the_database_is_refused_and_mended(version: PgVersion) {
         }
     })
     .await;
-    refused(&server.url(&copy), &["copy", REMEDY]).await;
-    mend(&server.url(&copy)).await;
-    goes_on(&server.url(&copy)).await;
+
+    assert_refused(&server.url(&copy), &["copy", HINT]).await;
+    run_rebase(&server.url(&copy)).await;
+    assert_delivery_resumes(&server.url(&copy)).await;
 }
 
 async fn a_standby_is_refused_until_it_is_promoted(version: PgVersion) {
@@ -122,71 +132,74 @@ async fn a_standby_is_refused_until_it_is_promoted(version: PgVersion) {
     db.insert(3, 3).await;
     let url = db.url.clone();
     drop(db);
+
     std::fs::write(server.folder().join("data/standby.signal"), "").unwrap();
     server.restart().unwrap();
-    refused(&url, &["standby", "primary"]).await;
+    assert_refused(&url, &["standby", "primary"]).await;
+
     server.execute("postgres", "SELECT pg_promote()").unwrap();
     let log = PostgresLog::new(PostgresOptions::new(&url));
     acquire(&log).await;
     drain(&log, 3).await;
 }
 
-async fn a_cursor_ahead_of_the_server_is_refused_and_mended(version: PgVersion) {
-    let db = used(version).await;
+async fn a_cursor_ahead_of_the_server_needs_a_rebase(version: PgVersion) {
+    let db = partly_published(version).await;
     db.sql(
-        r"UPDATE postbox.cursor SET since = regexp_replace(since::text, ':\d+:', ':900000000:')::pg_snapshot WHERE seq = (SELECT max(seq) FROM postbox.cursor)",
+        r"UPDATE postbox.cursor
+          SET since = regexp_replace(since::text, ':\d+:', ':900000000:')::pg_snapshot
+          WHERE seq = (SELECT max(seq) FROM postbox.cursor)",
     )
     .await;
-    refused(&db.url, &["ahead", REMEDY]).await;
-    mend(&db.url).await;
-    goes_on(&db.url).await;
+
+    assert_refused(&db.url, &["ahead", HINT]).await;
+    run_rebase(&db.url).await;
+    assert_delivery_resumes(&db.url).await;
 }
 
-async fn rows_of_another_cluster_are_refused_and_mended(version: PgVersion) {
-    let db = used(version).await;
+async fn rows_of_another_cluster_need_a_rebase(version: PgVersion) {
+    let db = partly_published(version).await;
     db.sql("SET session_replication_role = replica").await; // as logical replication writes
-    db.sql("INSERT INTO postbox.outbox (txid, aggregate_type, aggregate_id, event_type) VALUES ('900000000', 'a', '1', 't')").await;
-    refused(&db.url, &["900000000", REMEDY]).await;
-    mend(&db.url).await;
-    goes_on(&db.url).await;
+    db.sql(
+        "INSERT INTO postbox.outbox (txid, aggregate_type, aggregate_id, event_type)
+         VALUES ('900000000', 'a', '1', 't')",
+    )
+    .await;
+
+    assert_refused(&db.url, &["900000000", HINT]).await;
+    run_rebase(&db.url).await;
+    assert_delivery_resumes(&db.url).await;
 }
 
-/// As pg_upgrade leaves it: the same transaction ids in a cluster of another name. Of two streams one is ahead, and had
-/// put an event into held that the other one lacks.
-async fn an_upgraded_cluster_is_refused_and_mended_for_each_stream(version: PgVersion) {
-    let db = used(version).await;
+/// pg_upgrade keeps the transaction ids, but changes the system identifier. The stream `audit` is ahead of `main`, and
+/// holds two events for a retry.
+async fn an_upgraded_cluster_is_rebased_for_each_stream(version: PgVersion) {
+    let db = partly_published(version).await;
     let mut options = db.options();
     options.stream = "audit".into();
     let audit = PostgresLog::new(options.clone());
     acquire(&audit).await;
+
     let page = in_time("all is read", audit.read(LIMIT)).await.unwrap();
     assert_eq!(page.events.len(), 15);
-    let retry = |n: usize| HeldChange {
-        failing: Duration::ZERO,
-        event: page.events[n].clone(),
-        state: HeldState::Retry,
-        attempts: 1,
-        due: Duration::ZERO,
-        error: None,
-        sent: None,
-        act: 0,
-    };
+    let retry = |n: usize| HeldChange { attempts: 1, ..HeldChange::new(page.events[n].clone(), HeldState::Retry) };
     audit.record(&Changes { held: vec![retry(1), retry(14)], ..published(&page) }).await.unwrap();
     audit.release().await.unwrap();
+
     db.sql("UPDATE postbox.cursor SET system_id = 1").await;
-    refused(&db.url, &["cluster 1", "pg_upgrade", REMEDY]).await;
-    mend(&db.url).await;
-    goes_on(&db.url).await;
+    assert_refused(&db.url, &["cluster 1", "pg_upgrade", HINT]).await;
+    run_rebase(&db.url).await;
+    assert_delivery_resumes(&db.url).await;
+
     let newest: i64 = db.one("SELECT max(id) FROM postbox.outbox").await;
     let held = [page.events[1].id(), page.events[14].id()];
-    assert_eq!(sent(options, 3).await, [held[0], held[1], newest], "what it had held, and what came since");
+    assert_eq!(sent(options, 3).await, [held[0], held[1], newest], "the held events come before the new one");
 }
 
-/// From the oldest version into the newest, as a dump and restore does; where transaction ids are small, so that the
-/// cursor seems to have passed what is written now.
+/// The dump is restored into a new cluster. Its transaction ids are small, so the cursor seems to have passed new events.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_restored_dump_is_refused_and_mended_under_writers() {
-    let db = used(PgVersion::installed()).await;
+async fn a_restored_dump_is_rebased_while_writers_run() {
+    let db = partly_published(PgVersion::installed()).await;
     let ids = "DO $$ BEGIN FOR i IN 1..5000 LOOP PERFORM pg_current_xact_id(); COMMIT; END LOOP; END $$";
     db.sql(ids).await;
     let log = db.log();
@@ -195,84 +208,96 @@ async fn a_restored_dump_is_refused_and_mended_under_writers() {
     log.release().await.unwrap();
     db.sql("UPDATE postbox.outbox SET event_type = 'passed'").await;
     db.insert(5, 3).await;
-    let young = Postgres::start(PgVersion::V18).unwrap();
-    let target = young.create_database();
+
+    let new_cluster = Postgres::start(PgVersion::V18).unwrap();
+    let target = new_cluster.create_database();
     let bin = PgVersion::installed().programs().unwrap().display().to_string();
     let script = format!("{bin}/pg_dump '{}' | {bin}/psql -q -o /dev/null '{target}'", db.url);
     let restored = Command::new("sh").arg("-c").arg(script).status().unwrap();
     assert!(restored.success());
     let copied = client(&target).await.query_one("SELECT count(*) FROM postbox.cursor", &[]).await.unwrap();
     assert!(copied.get::<_, i64>(0) > 0, "the dump holds the cursor");
-    refused(&target, &["cluster", "dump", REMEDY]).await;
+    assert_refused(&target, &["cluster", "dump", HINT]).await;
 
     let writer = client(&target).await;
     let behind = "SELECT pg_snapshot_xmax(since) > pg_current_xact_id() FROM postbox.cursor ORDER BY seq DESC LIMIT 1";
     assert!(writer.query_one(behind, &[]).await.unwrap().get::<_, bool>(0), "ids are small here");
     let insert = "INSERT INTO postbox.outbox (aggregate_type, aggregate_id, event_type) VALUES ('a', '1', 'new')";
     writer.batch_execute(&format!("SET statement_timeout = '5s'; {insert}")).await.unwrap();
-    // The alarm rings, where people look.
+
+    // Both `status` and `check` report the problem.
     let status = admin::status(&target, "postbox").await.unwrap();
-    assert!(status[0].last_error.as_ref().is_some_and(|e| e.contains(REMEDY)), "{status:?}");
-    assert!(admin::check(&target, None, "postbox", SECOND).await.iter().any(|f| !f.ok && f.what.contains(REMEDY)));
+    assert!(status[0].last_error.as_ref().is_some_and(|e| e.contains(HINT)), "{status:?}");
+    assert!(admin::check(&target, None, "postbox", SECOND).await.iter().any(|f| !f.ok && f.what.contains(HINT)));
     assert_eq!(writer.query_one("SELECT count(*) FROM postbox.outbox", &[]).await.unwrap().get::<_, i64>(0), 21);
 
-    // A transaction that began before the mending and writes after it is found, too.
+    // The relay also finds the event of a transaction that begins before the rebase and writes after it.
     let older = client(&target).await;
     older.batch_execute("BEGIN; SELECT pg_current_xact_id()").await.unwrap();
     writer.batch_execute("SELECT pg_current_xact_id()").await.unwrap();
-    mend(&target).await;
+    run_rebase(&target).await;
     older.batch_execute(&format!("{insert}; COMMIT")).await.unwrap();
-    goes_on(&target).await;
+    assert_delivery_resumes(&target).await;
     let left =
         "SELECT count(*) FROM postbox.outbox o, LATERAL postbox.trace(o.event_id) t WHERE t.state <> 'published'";
     assert_eq!(writer.query_one(left, &[]).await.unwrap().get::<_, i64>(0), 0);
 }
 
-/// A logical copy brings rows and not sequences, and retention has removed the low ids: what is written there has ids that the
-/// cursor has passed, and comes after what was pending. Also where the sequence was set right before anybody asked the relay.
-async fn what_was_written_on_a_copy_is_pending_there(version: PgVersion) {
-    for set_right in [false, true] {
-        let db = used(version).await;
+/// Logical replication copies rows but not sequences, so new events on the copy reuse ids that retention has deleted.
+/// They must be sent after the older pending events, even if someone fixes the sequence before the rebase.
+async fn events_written_on_a_copy_are_pending(version: PgVersion) {
+    for is_sequence_fixed in [false, true] {
+        let db = partly_published(version).await;
         db.sql("DELETE FROM postbox.outbox WHERE id < 8; UPDATE postbox.cursor SET system_id = 1").await;
         db.sql("SELECT setval('postbox.outbox_id_seq', 1, false)").await;
         db.insert(5, 3).await;
-        if set_right {
+        if is_sequence_fixed {
             db.sql("SELECT setval('postbox.outbox_id_seq', (SELECT max(id) FROM postbox.outbox))").await;
             db.insert(3, 3).await;
         }
-        refused(&db.url, &["cluster 1", REMEDY]).await;
-        mend(&db.url).await;
-        let sorted = "SELECT array_agg(id ORDER BY created_at, id) = array_agg(id ORDER BY id) \
-                      FROM postbox.outbox WHERE event_type <> 'passed'";
-        assert!(db.one::<bool>(sorted).await, "what was pending comes first, then as it was written");
-        goes_on(&db.url).await;
+
+        assert_refused(&db.url, &["cluster 1", HINT]).await;
+        run_rebase(&db.url).await;
+
+        let sorted = "SELECT array_agg(id ORDER BY created_at, id) = array_agg(id ORDER BY id)
+                      FROM postbox.outbox
+                      WHERE event_type <> 'passed'";
+        assert!(db.one::<bool>(sorted).await, "ids follow the order in which the events were written");
+        assert_delivery_resumes(&db.url).await;
     }
 }
 
-/// A writer whose clock is ahead may give an event a time at which the cursor had passed it long before.
-async fn what_was_decided_stays_so_whatever_time_its_writer_gave(version: PgVersion) {
-    for others in [false, true] {
-        let db = used(version).await;
+/// A writer whose clock is ahead can set `created_at` to a time long after the cursor has passed the event.
+async fn a_rebase_keeps_held_states_despite_clock_skew(version: PgVersion) {
+    for has_second_stream in [false, true] {
+        let db = partly_published(version).await;
         let held = "SELECT array_agg(id || ' ' || state ORDER BY id) FROM postbox.held WHERE id IN (7, 8)";
         for (id, state) in [(7, "dead"), (8, "discarded")] {
             db.sql(&format!(
-                "INSERT INTO postbox.held (stream, id, shard, key, aggregate_type, aggregate_id, event_id, event_type, event_created_at, state) \
-                 SELECT 'main', id, 0, {id}, aggregate_type, aggregate_id, event_id, event_type, created_at, '{state}' FROM postbox.outbox WHERE id = {id}; \
-                 UPDATE postbox.outbox SET created_at = clock_timestamp() WHERE id = {id}"
+                "INSERT INTO postbox.held (stream, id, shard, key, aggregate_type, aggregate_id, event_id, event_type,
+                   event_created_at, state)
+                 SELECT 'main', id, 0, {id}, aggregate_type, aggregate_id, event_id, event_type, created_at, '{state}'
+                 FROM postbox.outbox
+                 WHERE id = {id};
+                 UPDATE postbox.outbox
+                 SET created_at = clock_timestamp()
+                 WHERE id = {id}"
             ))
             .await;
         }
-        if others {
-            sent(PostgresOptions { stream: "other".into(), ..db.options() }, 15).await; // it stands beyond that time
+        if has_second_stream {
+            sent(PostgresOptions { stream: "other".into(), ..db.options() }, 15).await; // its cursor is newer than `created_at`
         }
+
         db.sql("UPDATE postbox.cursor SET system_id = 1").await;
-        mend(&db.url).await;
-        goes_on(&db.url).await;
+        run_rebase(&db.url).await;
+        assert_delivery_resumes(&db.url).await;
+
         assert_eq!(db.one::<Vec<String>>(held).await, ["7 dead", "8 discarded"]);
     }
 }
 
-async fn a_shard_that_nobody_has_served_keeps_its_events(version: PgVersion) {
+async fn a_shard_without_a_cursor_keeps_its_events(version: PgVersion) {
     let db = Db::new(version).await;
     db.insert(24, 12).await;
     let events = async |shard: i16| -> usize {
@@ -282,24 +307,27 @@ async fn a_shard_that_nobody_has_served_keeps_its_events(version: PgVersion) {
     let shard = |shard| PostgresOptions { shards: 2, shard, ..db.options() };
     assert!(events(0).await > 0 && events(1).await > 0);
     sent(shard(0), events(0).await).await;
+
     db.sql("UPDATE postbox.cursor SET system_id = 1").await;
     rebase::rebase(&db.url, "postbox", WEEK).await.unwrap();
     assert_eq!(sent(shard(1), events(1).await).await.len(), events(1).await);
 }
 
-async fn an_outbox_that_no_relay_ever_saw_goes_on(version: PgVersion) {
+async fn an_outbox_without_a_cursor_can_be_rebased(version: PgVersion) {
     let db = Db::new(version).await;
     db.insert(5, 3).await;
     db.sql("UPDATE postbox.outbox SET txid = '900000000'").await;
-    refused(&db.url, &["900000000", REMEDY]).await;
-    mend(&db.url).await;
-    goes_on(&db.url).await;
+
+    assert_refused(&db.url, &["900000000", HINT]).await;
+    run_rebase(&db.url).await;
+    assert_delivery_resumes(&db.url).await;
 }
 
-async fn a_stream_that_begins_after_a_rebase_has_skipped_what_was_before(version: PgVersion) {
-    let db = used(version).await;
+async fn a_stream_created_after_a_rebase_skips_older_events(version: PgVersion) {
+    let db = partly_published(version).await;
     db.sql("UPDATE postbox.cursor SET system_id = 1").await;
-    mend(&db.url).await;
+    run_rebase(&db.url).await;
+
     for (stream, begin) in [("all", None), ("day", Some(86_400 * SECOND)), ("now", Some(Duration::ZERO))] {
         let options = PostgresOptions { stream: stream.into(), begin, ..db.options() };
         let log = PostgresLog::new(options.clone());
@@ -307,15 +335,18 @@ async fn a_stream_that_begins_after_a_rebase_has_skipped_what_was_before(version
         log.release().await.unwrap();
         let seen = if stream == "now" { 0 } else { 5 };
         assert_eq!(sent(options, seen).await.len(), seen);
-        let told = format!(
-            "SELECT count(*) FILTER (WHERE state = 'skipped')::text || ' skipped, ' || count(*) FILTER (WHERE state = 'published') || ' published' \
-             FROM postbox.outbox o, postbox.trace(o.event_id) t WHERE t.stream = '{stream}'"
+
+        let count_states = format!(
+            "SELECT count(*) FILTER (WHERE state = 'skipped')::text || ' skipped, '
+               || count(*) FILTER (WHERE state = 'published') || ' published'
+             FROM postbox.outbox o, postbox.trace(o.event_id) t
+             WHERE t.stream = '{stream}'"
         );
-        assert_eq!(db.one::<String>(&told).await, format!("{} skipped, {seen} published", 15 - seen));
+        assert_eq!(db.one::<String>(&count_states).await, format!("{} skipped, {seen} published", 15 - seen));
     }
 }
 
-/// As tests of services do between two of them. The next events have the numbers of those that are gone.
+/// A service's tests often truncate the outbox. The next events then reuse the ids of the deleted ones.
 async fn a_truncated_outbox_loses_none_of_the_next_events(version: PgVersion) {
     let db = Db::new(version).await;
     let log = db.log();
@@ -325,29 +356,41 @@ async fn a_truncated_outbox_loses_none_of_the_next_events(version: PgVersion) {
         drain(&log, events as usize).await;
     }
     log.release().await.unwrap();
-    db.sql("INSERT INTO postbox.held (stream, id, shard, key, aggregate_type, aggregate_id, event_id, event_type, event_created_at, state) \
-            SELECT 'main', id, 0, 1, aggregate_type, aggregate_id, event_id, event_type, created_at, 'dead' FROM postbox.outbox WHERE id = 7").await;
+
+    db.sql(
+        "INSERT INTO postbox.held (stream, id, shard, key, aggregate_type, aggregate_id, event_id, event_type,
+           event_created_at, state)
+         SELECT 'main', id, 0, 1, aggregate_type, aggregate_id, event_id, event_type, created_at, 'dead'
+         FROM postbox.outbox
+         WHERE id = 7",
+    )
+    .await;
+
     db.sql("TRUNCATE postbox.outbox RESTART IDENTITY").await;
-    db.insert(1_500, 10).await; // so many that they are read by their numbers
+    db.insert(1_500, 10).await; // enough to be read by id range
     assert_eq!(sent(db.options(), 1_500).await.len(), 1_500);
-    assert_eq!(db.one::<i64>("SELECT count(*) FROM postbox.held").await, 0, "event 7 is another one");
+    assert_eq!(db.one::<i64>("SELECT count(*) FROM postbox.held").await, 0, "the new event 7 is not held");
 }
 
-async fn ids_must_be_drawn_one_by_one(version: PgVersion) {
-    let db = used(version).await;
+async fn a_cached_or_restarted_sequence_is_refused(version: PgVersion) {
+    let db = partly_published(version).await;
     db.sql("ALTER SEQUENCE postbox.outbox_id_seq CACHE 50").await;
-    refused(&db.url, &["CACHE 50", "ALTER SEQUENCE"]).await;
+    assert_refused(&db.url, &["CACHE 50", "ALTER SEQUENCE"]).await;
+
     db.sql("ALTER SEQUENCE postbox.outbox_id_seq CACHE 1 RESTART 3").await;
-    refused(&db.url, &["beyond its sequence", "setval"]).await;
-    let remedy = r#"SELECT setval('postbox.outbox_id_seq', (SELECT max(id) FROM "postbox".outbox))"#;
-    db.sql(remedy).await;
+    assert_refused(&db.url, &["beyond its sequence", "setval"]).await;
+
+    let hinted_sql = r#"SELECT setval('postbox.outbox_id_seq', (SELECT max(id) FROM "postbox".outbox))"#;
+    db.sql(hinted_sql).await;
     assert!(db.log().acquire().await.unwrap().is_ok());
 }
 
 async fn another_number_of_shards_is_refused(version: PgVersion) {
-    let db = used(version).await;
+    let db = partly_published(version).await;
     let mut options = db.options();
-    (options.shards, options.shard) = (2, 1);
+    options.shards = 2;
+    options.shard = 1;
+
     let error = PostgresLog::new(options).acquire().await.unwrap_err();
     assert_eq!(error.kind, SourceErrorKind::Refused);
     assert!(error.message.contains("has 1 shards"), "{error}");

@@ -1,4 +1,7 @@
-//! The log source on PostgreSQL, on the oldest and the newest version that are promised, and on the installed one.
+//! Fixtures for the tests of postbox's own outbox on PostgreSQL 14, 18 and the installed version.
+//!
+//! Most tests drive a [`PostgresLog`] as a relay would: acquire the lease, read a page of events, and record its outcome.
+//! A window is the set of events that committed between two snapshots, and a bin is a partition of the outbox.
 
 mod log;
 mod suite;
@@ -45,7 +48,7 @@ use std::future::Future;
 use std::time::Duration;
 use tokio_postgres::{Client, NoTls};
 
-/// What takes longer hangs: a busy machine is slow, and no test measures that.
+/// How long any wait may take. It is generous, because it must detect only hangs and not a busy machine.
 pub(crate) const DEADLINE: Duration = Duration::from_secs(180);
 /// The default retention.
 pub(crate) const WEEK: Duration = Duration::from_secs(7 * 86_400);
@@ -73,7 +76,7 @@ impl Db {
         Db::keeping(server, schema, WEEK).await
     }
 
-    /// With events kept for so long.
+    /// Creates a database with the given retention.
     pub(crate) async fn keeping(server: &Postgres, schema: &str, retention: Duration) -> Db {
         let url = server.create_database();
         let mut client = client(&url).await;
@@ -97,35 +100,37 @@ impl Db {
         self.client.query_one(sql, &[]).await.unwrap_or_else(|e| panic!("{sql}: {e:?}")).get(0)
     }
 
-    /// `n` events of one transaction, over `keys` aggregates, numbered per aggregate.
+    /// Inserts `n` events in one transaction, spread over `keys` aggregates.
     pub(crate) async fn insert(&self, n: u32, keys: u32) {
         self.sql(&format!(
-            "INSERT INTO postbox.outbox (aggregate_type, aggregate_id, event_type, payload) \
-             SELECT 'order', (g % {keys})::text, 'placed', json_build_object('n', g) FROM generate_series(1, {n}) g"
+            "INSERT INTO postbox.outbox (aggregate_type, aggregate_id, event_type, payload)
+             SELECT 'order', (g % {keys})::text, 'placed', json_build_object('n', g)
+             FROM generate_series(1, {n}) g"
         ))
         .await;
     }
 }
 
-pub(crate) async fn in_time<T>(what: &str, fact: impl Future<Output = T>) -> T {
-    tokio::time::timeout(DEADLINE, fact).await.unwrap_or_else(|_| panic!("in {DEADLINE:?} not: {what}"))
+/// Awaits `future`, and panics after [`DEADLINE`].
+pub(crate) async fn in_time<T>(what: &str, future: impl Future<Output = T>) -> T {
+    tokio::time::timeout(DEADLINE, future).await.unwrap_or_else(|_| panic!("timed out after {DEADLINE:?}: {what}"))
 }
 
-/// Asks until it is so. With pauses, since the tests beside this one need the server, too.
-pub(crate) async fn until(what: &str, fact: impl AsyncFn() -> bool) {
+/// Polls until `condition` holds. The pauses leave the shared server time for other tests.
+pub(crate) async fn until(what: &str, condition: impl AsyncFn() -> bool) {
     in_time(what, async {
-        while !fact().await {
+        while !condition().await {
             postbox_testkit::poll_pause().await;
         }
     })
     .await;
 }
 
-/// As `until`, while the log is read and recorded as a relay does it: one that nobody reads stands still, and its cursor with it,
-/// as soon as some transaction of the cluster has taken long.
-pub(crate) async fn relayed_until(what: &str, log: &PostgresLog, fact: impl AsyncFn() -> bool) {
+/// Like [`until`], but also reads and settles pages as a relay does. Otherwise the log and its cursor would stall after
+/// any long transaction in the cluster.
+pub(crate) async fn relayed_until(what: &str, log: &PostgresLog, condition: impl AsyncFn() -> bool) {
     in_time(what, async {
-        while !fact().await {
+        while !condition().await {
             if let Ok(page) = tokio::time::timeout(Duration::from_millis(20), log.read(LIMIT)).await {
                 log.record(&published(&page.unwrap())).await.unwrap();
             }
@@ -135,7 +140,7 @@ pub(crate) async fn relayed_until(what: &str, log: &PostgresLog, fact: impl Asyn
 }
 
 pub(crate) async fn acquire(log: &PostgresLog) {
-    in_time("the lease is ours", async {
+    in_time("the lease is acquired", async {
         while log.acquire().await.unwrap().is_err() {
             postbox_testkit::poll_pause().await;
         }
@@ -143,7 +148,7 @@ pub(crate) async fn acquire(log: &PostgresLog) {
     .await;
 }
 
-/// What settles a page whose events are all published.
+/// The changes that settle all events of the page as published.
 pub(crate) fn published(page: &LogPage<Mark>) -> Changes<Mark> {
     Changes {
         mark: Some(page.mark.clone()),
@@ -154,7 +159,7 @@ pub(crate) fn published(page: &LogPage<Mark>) -> Changes<Mark> {
     }
 }
 
-/// The next page with events. One without is how a quiet shard says that it has passed what others had.
+/// Returns the next page with events. It settles empty pages, with which an idle shard advances its cursor.
 pub(crate) async fn page(log: &PostgresLog) -> LogPage<Mark> {
     in_time("a page", async {
         loop {
@@ -168,7 +173,7 @@ pub(crate) async fn page(log: &PostgresLog) -> LogPage<Mark> {
     .await
 }
 
-/// Reads and settles until `n` events have come; returns their ids.
+/// Reads and settles at least `n` events, and returns their ids.
 pub(crate) async fn drain(log: &PostgresLog, n: usize) -> Vec<i64> {
     let mut ids = Vec::new();
     in_time(&format!("{n} events are read"), async {
@@ -195,11 +200,14 @@ macro_rules! on_versions {
         )* }
     };
 }
+
 macro_rules! on_all_versions {
     ($($name:ident)*) => { $( crate::postgres::on_versions! { [on_14 V14, on_18 V18] $name } )* };
 }
-/// What PostgreSQL 14 does no otherwise than 15, or has no way to be asked about.
+
+/// For behaviour that is the same on PostgreSQL 14 as on 15, or that cannot be observed on 14.
 macro_rules! on_installed_and_18 {
     ($($name:ident)*) => { $( crate::postgres::on_versions! { [on_18 V18] $name } )* };
 }
+
 pub(crate) use {on_all_versions, on_installed_and_18, on_versions};

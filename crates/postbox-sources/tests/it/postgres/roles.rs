@@ -7,25 +7,28 @@ use postbox_engine::{Changes, HeldChange, HeldState, Log};
 use postbox_sources::postgres::roles::{roles_script, service_script};
 use postbox_sources::postgres::{PostgresLog, PostgresOptions, admin, migrate, rebase};
 use postbox_testkit::services::{PgVersion, Postgres};
-use std::time::Duration;
 use tokio_postgres::Client;
+use tokio_postgres::error::SqlState;
 
 super::on_installed_and_18! {
     a_writer_writes_and_nothing_else
     a_service_uses_its_parts_and_nothing_else
     a_relay_relays_without_being_a_superuser
-    roles_reach_the_bins_that_a_restored_outbox_gets
+    grants_cover_the_bins_that_a_rebase_adds
 }
 
-/// A database with both roles, named after it since roles are the server's; and a way in as each of them.
+/// Returns a database and the URLs of its writer and its relay. Roles are server-wide, so they are named after the database.
 async fn with_roles(pg: PgVersion) -> (Db, String, String) {
     let db = Db::keeping(Postgres::shared(pg), "postbox", SECOND).await;
     let name: String = db.one("SELECT current_database()::text").await;
-    let (writer, relay) = (format!("Shop \"{name}\""), format!("{name}'s relay"));
-    db.sql("REVOKE EXECUTE ON ALL FUNCTIONS IN SCHEMA postbox FROM PUBLIC").await; // as hardened servers have it
+    let writer = format!("Shop \"{name}\"");
+    let relay = format!("{name}'s relay");
+    db.sql("REVOKE EXECUTE ON ALL FUNCTIONS IN SCHEMA postbox FROM PUBLIC").await; // as on a hardened server
+
     let script = roles_script("postbox", &writer, &relay).unwrap();
     db.sql(&script).await;
     db.sql(&script).await; // safe to run again
+
     let logins = [format!("{name}_writer"), format!("{name}_relay")];
     for (login, role) in logins.iter().zip([&writer, &relay]) {
         db.sql(&format!("CREATE ROLE {login} LOGIN IN ROLE {}", postbox::schema::quote(role))).await;
@@ -35,12 +38,12 @@ async fn with_roles(pg: PgVersion) -> (Db, String, String) {
     (db, writer, relay)
 }
 
-async fn allowed(client: &Client, statements: &[&str]) {
+async fn assert_allowed(client: &Client, statements: &[&str]) {
     for sql in statements {
         let done = async {
             while let Err(error) = client.batch_execute(sql).await {
-                // With NOWAIT: autovacuum has come between.
-                assert_eq!(error.code().map(|c| c.code()), Some("55P03"), "{sql}: {error:?}");
+                // A statement with NOWAIT fails while autovacuum holds a lock.
+                assert_eq!(error.code(), Some(&SqlState::LOCK_NOT_AVAILABLE), "{sql}: {error:?}");
                 client.batch_execute("ROLLBACK").await.unwrap();
                 postbox_testkit::poll_pause().await;
             }
@@ -49,10 +52,10 @@ async fn allowed(client: &Client, statements: &[&str]) {
     }
 }
 
-async fn denied(client: &Client, statements: &[&str]) {
+async fn assert_denied(client: &Client, statements: &[&str]) {
     for sql in statements {
         let error = client.batch_execute(sql).await.expect_err(sql);
-        assert_eq!(error.code().map(|c| c.code()), Some("42501"), "{sql}: {error:?}");
+        assert_eq!(error.code(), Some(&SqlState::INSUFFICIENT_PRIVILEGE), "{sql}: {error:?}");
     }
 }
 
@@ -67,24 +70,28 @@ async fn a_service_uses_its_parts_and_nothing_else(pg: PgVersion) {
     }
     owner.batch_execute(&format!("CREATE ROLE {name}_login LOGIN IN ROLE \"{name}'s\"")).await.unwrap();
     let service = client(&url.replace("postgres@", &format!("{name}_login@"))).await;
+
     let uses = [
         "SELECT postbox.accept('billing', gen_random_uuid()), postbox.accept_all('billing', '{}')",
-        "SELECT postbox.accept_in_order('billing', 'order', '42', 1, gen_random_uuid()), postbox.accept_newer('billing', 'order', '42', 7)",
+        "SELECT postbox.accept_in_order('billing', 'order', '42', 1, gen_random_uuid()),
+           postbox.accept_newer('billing', 'order', '42', 7)",
         "SELECT postbox.inbox_expire(), postbox.request_expire()",
         "SELECT postbox.begin_request('pay', 'key', 'hash'); SELECT postbox.finish_request('pay', 'key', '{}')",
         "SELECT postbox.audit('order', '42', 'paid', '{}')",
     ];
-    allowed(&service, &uses).await;
-    let more = [
+    assert_allowed(&service, &uses).await;
+
+    let forbidden = [
         "DELETE FROM postbox.inbox",
         "TRUNCATE postbox.inbox_0",
         "UPDATE postbox.request SET request_hash = ''",
         "SELECT * FROM postbox.audit",
         "UPDATE postbox.audit SET action = 'x'",
         "DELETE FROM postbox.audit",
-        "INSERT INTO postbox.audit (entity, entity_id, action, db_role) VALUES ('order', '42', 'paid', 'somebody else')",
+        "INSERT INTO postbox.audit (entity, entity_id, action, db_role)
+         VALUES ('order', '42', 'paid', 'somebody else')",
     ];
-    denied(&service, &more).await;
+    assert_denied(&service, &forbidden).await;
 }
 
 async fn a_writer_writes_and_nothing_else(pg: PgVersion) {
@@ -93,28 +100,33 @@ async fn a_writer_writes_and_nothing_else(pg: PgVersion) {
     let tx = client.transaction().await.unwrap();
     Outbox::default().publish(&tx, &Event::new("order", "42", "from rust").ordered()).await.unwrap();
     tx.commit().await.unwrap();
-    allowed(
+
+    assert_allowed(
         &client,
         &[
             "SELECT postbox.publish('order', '42', 'from sql', '{}')",
-            "INSERT INTO postbox.outbox (event_id, aggregate_type, aggregate_id, aggregate_seq, event_type, schema_version, payload, payload_binary,
-               content_type, headers, destination, available_at, created_at)
+            "INSERT INTO postbox.outbox (event_id, aggregate_type, aggregate_id, aggregate_seq, event_type,
+               schema_version, payload, payload_binary, content_type, headers, destination, available_at, created_at)
              VALUES (gen_random_uuid(), 'order', '42', 1, 'plain', 1, '{}', NULL, 'a/b', '{}', 'x', now(), now())",
             "SET postbox.wake = on; SELECT postbox.publish('order', '42', 'wakes')",
         ],
     )
     .await;
-    denied(
+
+    assert_denied(
         &client,
         &[
             "SELECT * FROM postbox.outbox",
             "SELECT * FROM postbox.outbox_0",
-            "INSERT INTO postbox.outbox (aggregate_type, aggregate_id, event_type) VALUES ('a', '1', 'x') RETURNING payload",
+            "INSERT INTO postbox.outbox (aggregate_type, aggregate_id, event_type)
+             VALUES ('a', '1', 'x')
+             RETURNING payload",
             "SELECT headers FROM postbox.outbox",
             "SELECT aggregate_id FROM postbox.outbox",
             "INSERT INTO postbox.outbox (aggregate_type, aggregate_id, event_type, txid) VALUES ('a', '1', 'x', '3')",
             "INSERT INTO postbox.outbox (aggregate_type, aggregate_id, event_type, bin) VALUES ('a', '1', 'x', 3)",
-            "INSERT INTO postbox.outbox (id, aggregate_type, aggregate_id, event_type) OVERRIDING SYSTEM VALUE VALUES (7, 'a', '1', 'x')",
+            "INSERT INTO postbox.outbox (id, aggregate_type, aggregate_id, event_type) OVERRIDING SYSTEM VALUE
+             VALUES (7, 'a', '1', 'x')",
             "INSERT INTO postbox.outbox_0 (aggregate_type, aggregate_id, event_type) VALUES ('a', '1', 'x')",
             "UPDATE postbox.outbox SET event_type = 'x'",
             "DELETE FROM postbox.outbox",
@@ -145,64 +157,69 @@ async fn a_relay_relays_without_being_a_superuser(pg: PgVersion) {
     log.renew().await.unwrap();
     log.load(&[]).await.unwrap();
     drain(&log, 50).await;
-    // One event fails, is tried again, is published at last.
+
+    // One event fails, and is published by its retry.
     db.insert(1, 1).await;
     let page = super::page(&log).await;
     let change = |state, attempts| HeldChange {
-        failing: Duration::ZERO,
-        event: page.events[0].clone(),
-        state,
         attempts,
-        due: Duration::ZERO,
         error: Some("refused".into()),
-        sent: None,
-        act: 0,
+        ..HeldChange::new(page.events[0].clone(), state)
     };
     let mut changes = published(&page);
     changes.held = vec![change(HeldState::Retry, 1)];
     log.record(&changes).await.unwrap();
-    (changes.mark, changes.events, changes.held) = (None, 0, vec![change(HeldState::Done, 1)]);
+
+    changes.mark = None;
+    changes.events = 0;
+    changes.held = vec![change(HeldState::Done, 1)];
     log.record(&changes).await.unwrap();
-    let sql = "SELECT count(*) FILTER (WHERE t.state = 'published' AND t.relay = 'postbox') FROM postbox.outbox o, postbox.trace(o.event_id) t";
+    let sql = "SELECT count(*) FILTER (WHERE t.state = 'published' AND t.relay = 'postbox')
+               FROM postbox.outbox o, postbox.trace(o.event_id) t";
     assert_eq!(db.one::<i64>(sql).await, 51);
-    // And one is dead when its bin is emptied.
+
+    // Another event is dead when its bin is emptied.
     db.insert(1, 1).await;
     let page = super::page(&log).await;
     let dead = vec![HeldChange::new(page.events[0].clone(), HeldState::Dead)];
     log.record(&Changes { held: dead, ..published(&page) }).await.unwrap();
-    a_bin_is_emptied(&db, &log).await;
+    relay_until_a_bin_is_emptied(&db, &log).await;
     log.release().await.unwrap();
-    and_nothing_else(&client(&relay).await).await;
+
+    assert_relay_privileges(&client(&relay).await).await;
 }
 
-/// A restore into another cluster brings neither roles nor rights; they are made after it was mended.
-async fn roles_reach_the_bins_that_a_restored_outbox_gets(pg: PgVersion) {
+/// A restore into another cluster copies neither roles nor grants, so operators create them after the rebase.
+async fn grants_cover_the_bins_that_a_rebase_adds(pg: PgVersion) {
     let (db, _, relay) = with_roles(pg).await;
     db.insert(5, 5).await;
     let log = db.log();
     acquire(&log).await;
     drain(&log, 5).await;
     log.release().await.unwrap();
+
     db.sql("UPDATE postbox.cursor SET system_id = 1").await;
-    rebase::rebase(&db.url, "postbox", SECOND).await.unwrap().expect("there is something to mend");
+    rebase::rebase(&db.url, "postbox", SECOND).await.unwrap().expect("the cursor needs a rebase");
+
     let name: String = db.one("SELECT current_database()::text").await;
     let role = postbox::schema::quote(&format!("{name}'s relay"));
     db.sql(&format!("REVOKE TRUNCATE ON ALL TABLES IN SCHEMA postbox FROM {role}")).await;
-    let lacks = async || {
+    let missing_grant = async || {
         let findings = admin::check(&relay, None, "postbox", SECOND).await;
         findings.into_iter().find(|finding| finding.what.contains("TRUNCATE on postbox.outbox_6"))
     };
-    assert!(lacks().await.is_some_and(|finding| finding.remedy.unwrap().contains("migrate --print --roles")));
+    assert!(missing_grant().await.is_some_and(|finding| finding.remedy.unwrap().contains("migrate --print --roles")));
+
     db.sql(&roles_script("postbox", &format!("Shop \"{name}\""), &format!("{name}'s relay")).unwrap()).await;
-    assert!(lacks().await.is_none());
+    assert!(missing_grant().await.is_none());
 }
 
-/// By the relay's own hand, once all of it was passed a retention ago: the dead event is the oldest that is left.
-async fn a_bin_is_emptied(db: &Db, log: &PostgresLog) {
+/// Relays until the relay's own retention has deleted every event that is older than the dead one.
+async fn relay_until_a_bin_is_emptied(db: &Db, log: &PostgresLog) {
     let emptied = "SELECT coalesce(min(id) = (SELECT id FROM postbox.outbox_kept), false) FROM postbox.outbox";
     in_time("the bin is emptied", async {
         while !db.one::<bool>(emptied).await {
-            db.insert(1, 1).await; // the cursor has to have moved since
+            db.insert(1, 1).await; // retention needs a newer cursor row
             let page = log.read(LIMIT).await.unwrap();
             log.record(&published(&page)).await.unwrap();
             log.renew().await.unwrap();
@@ -212,19 +229,28 @@ async fn a_bin_is_emptied(db: &Db, log: &PostgresLog) {
     .await;
 }
 
-async fn and_nothing_else(client: &Client) {
-    allowed(
+async fn assert_relay_privileges(client: &Client) {
+    assert_allowed(
         client,
         &[
             "SELECT system_identifier FROM pg_control_system()",
             "BEGIN; LOCK TABLE postbox.outbox_3 IN ACCESS EXCLUSIVE MODE NOWAIT; TRUNCATE postbox.outbox_3; COMMIT",
-            "SELECT setval('postbox.wake', 1); SELECT last_value FROM postbox.outbox_id_seq; SELECT * FROM postbox.migration",
-            "SELECT * FROM postbox.lag; DELETE FROM postbox.cursor WHERE seq = 1; DELETE FROM postbox.held WHERE state = 'done'",
+            "SELECT setval('postbox.wake', 1);
+             SELECT last_value
+             FROM postbox.outbox_id_seq;
+             SELECT *
+             FROM postbox.migration",
+            "SELECT *
+             FROM postbox.lag;
+             DELETE FROM postbox.cursor
+             WHERE seq = 1;
+             DELETE FROM postbox.held
+             WHERE state = 'done'",
             "DELETE FROM postbox.lease WHERE stream = 'retired'",
         ],
     )
     .await;
-    denied(
+    assert_denied(
         client,
         &[
             "SELECT postbox.publish('a', '1', 'x')",

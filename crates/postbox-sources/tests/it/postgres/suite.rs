@@ -1,4 +1,4 @@
-//! The rules that every source must pass, on every version; where a rule needs to wait, the log sleeps and is woken.
+//! Runs the source conformance suite on each PostgreSQL version. Notifications are on, so writers wake an idle reader.
 
 use super::{Db, client};
 use postbox_engine::LogSource;
@@ -11,6 +11,7 @@ pub(super) struct Postgres(pub(super) PgVersion);
 
 impl Harness for Postgres {
     type Outbox = Db;
+
     async fn outbox(&self) -> Db {
         let db = Db::new(self.0).await;
         db.sql("DO $$ BEGIN EXECUTE format('ALTER DATABASE %I SET postbox.wake = on', current_database()); END $$")
@@ -39,6 +40,7 @@ impl Outbox for Db {
         for draft in drafts {
             write(&tx, draft).await;
         }
+
         match end {
             End::Commit => tx.commit().await.unwrap(),
             End::Rollback => tx.rollback().await.unwrap(),
@@ -46,31 +48,32 @@ impl Outbox for Db {
     }
 }
 
-async fn write(tx: &Transaction<'_>, d: &Draft) {
-    let (json, binary) = match &d.payload {
+async fn write(tx: &Transaction<'_>, draft: &Draft) {
+    let (json, binary) = match &draft.payload {
         Payload::Null => (None, None),
         Payload::Json(text) => (Some(text), None),
         Payload::Binary(bytes) => (None, Some(bytes)),
     };
-    let id = d.event_id.map(|id| uuid::Uuid::from_bytes(id).to_string());
-    let delay = d.delay.map(|delay| delay.as_secs_f64());
+    let id = draft.event_id.map(|id| uuid::Uuid::from_bytes(id).to_string());
+    let delay = draft.delay.map(|delay| delay.as_secs_f64());
+
     tx.execute(
-        "INSERT INTO postbox.outbox (event_id, aggregate_type, aggregate_id, aggregate_seq, event_type, schema_version, payload, \
-           payload_binary, content_type, headers, destination, available_at) \
-         VALUES (coalesce($1::text::uuid, postbox.uuid7()), $2, $3, $4, $5, $6, $7::text::json, $8, $9, $10::text::jsonb, $11, \
-           clock_timestamp() + make_interval(secs => $12))",
+        "INSERT INTO postbox.outbox (event_id, aggregate_type, aggregate_id, aggregate_seq, event_type,
+           schema_version, payload, payload_binary, content_type, headers, destination, available_at)
+         VALUES (coalesce($1::text::uuid, postbox.uuid7()), $2, $3, $4, $5, $6, $7::text::json, $8, $9,
+           $10::text::jsonb, $11, clock_timestamp() + make_interval(secs => $12))",
         &[
             &id,
-            &d.aggregate_type,
-            &d.aggregate_id,
-            &d.aggregate_seq,
-            &d.event_type,
-            &d.schema_version,
+            &draft.aggregate_type,
+            &draft.aggregate_id,
+            &draft.aggregate_seq,
+            &draft.event_type,
+            &draft.schema_version,
             &json,
             &binary,
-            &d.content_type,
-            &d.headers,
-            &d.destination,
+            &draft.content_type,
+            &draft.headers,
+            &draft.destination,
             &delay,
         ],
     )

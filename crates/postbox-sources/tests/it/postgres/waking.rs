@@ -1,4 +1,6 @@
-//! Sleep and what ends it. Counted in statements and facts of the database, not in time.
+//! An idle reader sleeps, which means that it polls rarely, and writers wake it with NOTIFY.
+//!
+//! The sequence `postbox.wake` holds the wake lease: the time until which the reader is awake and writers need not notify.
 
 use super::{DEADLINE, Db, LIMIT, acquire, client, drain, on_installed_and_18, until};
 use postbox_engine::Log;
@@ -7,24 +9,24 @@ use postbox_testkit::services::{PgOptions, PgVersion, Postgres};
 use std::time::{Duration, Instant};
 
 on_installed_and_18! {
-    a_stale_wake_lease_is_ended_and_its_silent_writer_is_found
-    a_lost_listener_is_survived
-    asleep_the_log_finds_what_nobody_told_it_of
-    where_writers_do_not_notify_the_log_polls
+    ending_a_stale_wake_lease_loses_no_event
+    a_lost_listener_reconnects
+    a_sleeping_reader_finds_events_without_notify
+    the_reader_polls_if_writers_do_not_notify
 }
 
 /// These freeze tokio's clock, which needs a runtime with one thread.
-mod asleep_the_log_is_quiet_and_writers_wake_it {
+mod writers_wake_a_sleeping_reader {
     use postbox_testkit::services::PgVersion;
 
     #[tokio::test]
     async fn on_installed() {
-        super::asleep_the_log_is_quiet_and_writers_wake_it(PgVersion::installed()).await;
+        super::writers_wake_a_sleeping_reader(PgVersion::installed()).await;
     }
 
     #[tokio::test]
     async fn on_18() {
-        super::asleep_the_log_is_quiet_and_writers_wake_it(PgVersion::V18).await;
+        super::writers_wake_a_sleeping_reader(PgVersion::V18).await;
     }
 }
 
@@ -41,16 +43,17 @@ async fn notifying(version: PgVersion) -> Db {
     Db { client, ..db }
 }
 
-/// The wake lease has ended and the reader rests for longer than any pause of one that is awake.
-async fn rests(db: &Db) {
-    let sql = "SELECT (SELECT last_value < extract(epoch FROM clock_timestamp()) * 1000 FROM postbox.wake) \
-               AND EXISTS (SELECT FROM pg_stat_activity WHERE application_name = 'postbox reader' \
-               AND datname = current_database() AND state = 'idle' AND state_change < clock_timestamp() - interval '0.6 s')";
+/// Waits until the wake lease has ended, and the reader has been idle for longer than it ever is while awake.
+async fn wait_until_asleep(db: &Db) {
+    let sql = "SELECT (SELECT last_value < extract(epoch FROM clock_timestamp()) * 1000 FROM postbox.wake)
+                 AND EXISTS (SELECT FROM pg_stat_activity WHERE application_name = 'postbox reader'
+                 AND datname = current_database() AND state = 'idle' AND state_change
+                 < clock_timestamp() - interval '0.6 s')";
     until("the log is asleep", async || db.one::<bool>(sql).await).await;
 }
 
 /// Asleep, the reader's timer polls once a second; awake, about four times.
-async fn asleep_the_log_is_quiet_and_writers_wake_it(version: PgVersion) {
+async fn writers_wake_a_sleeping_reader(version: PgVersion) {
     // On a server of its own, no other transaction can delay the sleep.
     let extra =
         [("autovacuum", "off"), ("max_prepared_transactions", "0")].map(|(name, value)| (name.into(), value.into()));
@@ -58,13 +61,16 @@ async fn asleep_the_log_is_quiet_and_writers_wake_it(version: PgVersion) {
     let db = Db::on(&server, "postbox").await;
     let log = db.log();
     acquire(&log).await;
+
     let polls = || poll_count(&log);
     let polled = async |count: u64| until("the reader polls", async || polls() >= count).await;
-    rests(&db).await;
+    wait_until_asleep(&db).await;
     polled(polls() + 2).await;
 
     let next_transaction = async || db.one::<String>("SELECT pg_snapshot_xmax(pg_current_snapshot())::text").await;
-    let (transaction, begun, before) = (next_transaction().await, Instant::now(), polls());
+    let transaction = next_transaction().await;
+    let begun = Instant::now();
+    let before = polls();
     polled(before + 5).await;
     assert!(polls() - before <= begun.elapsed().as_secs() + 2, "the reader is awake");
     assert_eq!(next_transaction().await, transaction, "an idle relay writes nothing");
@@ -74,7 +80,8 @@ async fn asleep_the_log_is_quiet_and_writers_wake_it(version: PgVersion) {
     let (_frozen, thaw) = std::sync::mpsc::channel::<()>();
     tokio::task::spawn_blocking(move || thaw.recv());
     tokio::time::pause();
-    let (deadline, before) = (Instant::now() + DEADLINE, polls());
+    let deadline = Instant::now() + DEADLINE;
+    let before = polls();
     for n in 1..=20 {
         // An INSERT without rows notifies too, and lets the reader sleep on.
         db.sql("SELECT setval('postbox.wake', 1)").await;
@@ -87,8 +94,8 @@ async fn asleep_the_log_is_quiet_and_writers_wake_it(version: PgVersion) {
     tokio::time::resume();
 }
 
-/// A transaction that looked at the wake lease while it held will not notify.
-async fn a_stale_wake_lease_is_ended_and_its_silent_writer_is_found(version: PgVersion) {
+/// A transaction that saw a valid wake lease does not notify.
+async fn ending_a_stale_wake_lease_loses_no_event(version: PgVersion) {
     let db = notifying(version).await;
     db.sql("SELECT setval('postbox.wake', 9999999999999)").await;
     let silent = client(&db.url).await;
@@ -103,35 +110,39 @@ async fn a_stale_wake_lease_is_ended_and_its_silent_writer_is_found(version: PgV
     let log = db.log();
     acquire(&log).await;
     until("the wake lease is ended", async || db.one::<i64>("SELECT last_value FROM postbox.wake").await == 1).await;
+
     silent.batch_execute("COMMIT").await.unwrap();
     drain(&log, 1).await;
-    rests(&db).await;
+    wait_until_asleep(&db).await;
 }
 
-async fn a_lost_listener_is_survived(version: PgVersion) {
+async fn a_lost_listener_reconnects(version: PgVersion) {
     let db = notifying(version).await;
     let log = db.log();
     acquire(&log).await;
-    rests(&db).await;
+    wait_until_asleep(&db).await;
+
     let kill = "SELECT count(pg_terminate_backend(pid))
                 FROM pg_stat_activity
                 WHERE application_name = 'postbox keeper' AND datname = current_database()";
     assert_eq!(db.one::<i64>(kill).await, 1);
     db.insert(1, 1).await;
     drain(&log, 1).await;
+
     let connected = kill.replace("pg_terminate_backend(pid)", "*");
     until("it listens again", async || db.one::<i64>(&connected).await == 1).await;
-    rests(&db).await;
+    wait_until_asleep(&db).await;
     db.insert(1, 1).await;
     drain(&log, 1).await;
 }
 
-/// Asleep it still looks once a second: a notification can be lost, and this writer sends none.
-async fn asleep_the_log_finds_what_nobody_told_it_of(version: PgVersion) {
+/// A sleeping reader still polls once a second, because a notification can be lost. This writer sends none.
+async fn a_sleeping_reader_finds_events_without_notify(version: PgVersion) {
     let db = notifying(version).await;
     let log = db.log();
     acquire(&log).await;
-    rests(&db).await;
+    wait_until_asleep(&db).await;
+
     let before: i64 = db.one("SELECT last_value FROM postbox.wake").await;
     db.sql("SET postbox.wake = off").await;
     db.insert(1, 1).await;
@@ -139,7 +150,7 @@ async fn asleep_the_log_finds_what_nobody_told_it_of(version: PgVersion) {
     drain(&log, 1).await;
 }
 
-/// A full queue fails the commit of whoever notifies.
+/// A full notification queue would fail the commit of every writer that notifies.
 #[tokio::test]
 async fn writers_add_nothing_to_a_queue_that_is_half_full() {
     let extra = vec![("max_notify_queue_pages".into(), "64".into())];
@@ -149,27 +160,37 @@ async fn writers_add_nothing_to_a_queue_that_is_half_full() {
     let stuck = client(&db.url).await;
     stuck.batch_execute("LISTEN other").await.unwrap();
     stuck.batch_execute("BEGIN; SELECT 1").await.unwrap();
+
     let woken = async || {
         db.sql("SELECT setval('postbox.wake', 1)").await;
         db.insert(1, 1).await;
         db.one::<i64>("SELECT last_value FROM postbox.wake").await > 1
     };
     assert!(woken().await);
+
     db.sql("SELECT pg_notify('other', n || repeat('x', 7000)) FROM generate_series(1, 40) n").await;
     assert!(db.one::<bool>("SELECT pg_notification_queue_usage() > 0.5").await);
     assert!(!woken().await);
     stuck.batch_execute("COMMIT").await.unwrap();
 }
 
-/// NOTIFY bars PREPARE TRANSACTION, so on a server that allows those writers do not notify unless they are told to.
-async fn where_writers_do_not_notify_the_log_polls(version: PgVersion) {
+/// NOTIFY rules out PREPARE TRANSACTION, so writers do not notify by default on a server that allows prepared transactions.
+async fn the_reader_polls_if_writers_do_not_notify(version: PgVersion) {
     let db = Db::new(version).await;
     let log = db.log();
     acquire(&log).await;
+
     let quiet = tokio::time::timeout(Duration::from_secs(3), log.read(LIMIT)).await;
     assert!(quiet.is_err(), "nothing to read: {quiet:?}");
     assert_ne!(db.one::<i64>("SELECT last_value FROM postbox.wake").await, 0);
-    db.sql("BEGIN; INSERT INTO postbox.outbox (aggregate_type, aggregate_id, event_type) VALUES ('a', '1', 't'); PREPARE TRANSACTION 'quiet'").await;
+
+    db.sql(
+        "BEGIN;
+         INSERT INTO postbox.outbox (aggregate_type, aggregate_id, event_type)
+         VALUES ('a', '1', 't');
+         PREPARE TRANSACTION 'quiet'",
+    )
+    .await;
     db.sql("COMMIT PREPARED 'quiet'").await;
     drain(&log, 1).await;
 }

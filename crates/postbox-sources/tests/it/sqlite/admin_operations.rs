@@ -1,4 +1,4 @@
-//! Admin operations on SQLite.
+//! Runs the admin conformance suite on SQLite, and tests large operations and lock waits.
 
 use super::File;
 use crate::admin_operations::{self, Administered};
@@ -22,10 +22,10 @@ impl Administered for File {
 admin_operations::admin_suite!(super::suite::Sqlite);
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_large_act_is_done_in_pieces_full_tier() {
+async fn a_large_operation_runs_in_batches_full_tier() {
     let file = File::new();
     let admin = admin_operations::admin_of(&format!("sqlite:{}", file.path.display()));
-    admin_operations::a_large_act_is_done_in_pieces_full_tier(&file, &admin).await;
+    admin_operations::a_large_operation_runs_in_batches_full_tier(&file, &admin).await;
 }
 
 /// The runtime has one thread. If the operation blocked it, the lock could never be released.
@@ -38,7 +38,8 @@ async fn an_operation_waits_for_a_lock_without_blocking_the_runtime() {
     writer.execute_batch("BEGIN IMMEDIATE").unwrap();
 
     let admin = admin_operations::admin_of(&format!("sqlite:{}", file.path.display()));
-    let replay = admin_operations::an_act(Verb::Replay, Selection::default());
-    let (done, ()) = tokio::join!(biased; admin_operations::done(&admin, &replay), async { writer.execute_batch("COMMIT").unwrap() });
-    assert_eq!(done.events, 1);
+    let replay = admin_operations::operation(Verb::Replay, Selection::default());
+    let unlock = async { writer.execute_batch("COMMIT").unwrap() };
+    let (replayed, ()) = tokio::join!(biased; admin_operations::execute(&admin, &replay), unlock);
+    assert_eq!(replayed.events, 1);
 }

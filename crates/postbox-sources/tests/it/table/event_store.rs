@@ -1,4 +1,6 @@
 //! Gap tracking in an event store: a position is given up only when no transaction can commit it any more.
+//!
+//! A checkpoint such as `5 3:3` holds the last position that was read, followed by the ranges that are still missing.
 
 use super::{Client, DEADLINE, Db, WINDOW, payloads, publish, source};
 use postbox_engine::Source;
@@ -16,7 +18,7 @@ async fn store() -> (Db, Table) {
     (db, table)
 }
 
-/// Returns the event's id.
+/// Inserts and publishes one event, and returns its id.
 async fn append(db: &Db, source: &BoxSource, data: &str) -> [u8; 16] {
     db.sql(&format!("INSERT INTO events (data) VALUES ('{data}')")).await;
     let published = publish(source, 1).await;
@@ -30,6 +32,7 @@ async fn await_checkpoint(db: &Db, source: &BoxSource, expected: &str) {
     let stored = crate::postgres::until(expected, async || {
         client.query_one("SELECT checkpoint FROM postbox.table_lease", &[]).await.unwrap().get::<_, &str>(0) == expected
     });
+
     tokio::select! {
         biased; // an unexpected event is the more useful failure
         claimed = source.claim(WINDOW) => panic!("{claimed:?}"),
@@ -39,14 +42,17 @@ async fn await_checkpoint(db: &Db, source: &BoxSource, expected: &str) {
 
 /// Position 1 is rolled back, and 3 is drawn by a transaction that has no id yet, and that no snapshot shows.
 #[tokio::test]
-async fn a_position_drawn_early_survives_the_closing_of_gaps_and_a_restart() {
+async fn an_open_gap_survives_a_restart() {
     let (db, table) = store().await;
     let source = db.acquired(&table).await;
-    let (mut first, mut second) = (db.client().await, db.client().await);
+    let mut first = db.client().await;
+    let mut second = db.client().await;
+
     first.run("BEGIN; SELECT nextval('events_position_seq')").await;
     append(&db, &source, "two").await;
     first.run("ROLLBACK").await;
     await_checkpoint(&db, &source, "2").await;
+
     second.run("BEGIN; SAVEPOINT s; SELECT nextval('events_position_seq'); ROLLBACK TO s").await;
     append(&db, &source, "four").await;
     source.release().await.unwrap();
@@ -55,6 +61,7 @@ async fn a_position_drawn_early_survives_the_closing_of_gaps_and_a_restart() {
     let source = db.acquired(&table).await;
     append(&db, &source, "five").await;
     await_checkpoint(&db, &source, "5 3:3").await;
+
     second.run("INSERT INTO events (position, data) VALUES (3, 'three'); COMMIT").await;
     assert_eq!(payloads(&publish(&source, 1).await), ["three"]);
     await_checkpoint(&db, &source, "5").await;
@@ -67,12 +74,14 @@ async fn a_prepared_transaction_keeps_its_gap() {
     let db = Db::at(server.create_database(), "postbox".into());
     db.sql(CREATE).await;
     db.sql("BEGIN; INSERT INTO events (data) VALUES ('prepared'); PREPARE TRANSACTION 'p'").await;
+
     let (table, _) = db.migrated(TableKind::EventStore, "events").await;
     for data in ["two", "three"] {
         let source = db.acquired(&table).await;
         append(&db, &source, data).await;
         source.release().await.unwrap();
     }
+
     db.sql("COMMIT PREPARED 'p'").await;
     assert_eq!(payloads(&publish(&db.acquired(&table).await, 1).await), ["prepared"]);
 }
@@ -81,7 +90,14 @@ async fn a_prepared_transaction_keeps_its_gap() {
 #[tokio::test]
 async fn a_history_with_many_holes_is_read_in_order() {
     let (db, table) = store().await;
-    db.sql("INSERT INTO events (position, data) SELECT 2 * n, n FROM generate_series(1, 45000) n; SELECT setval('events_position_seq', 90000)").await;
+    db.sql(
+        "INSERT INTO events (position, data)
+         SELECT 2 * n, n
+         FROM generate_series(1, 45000) n;
+         SELECT setval('events_position_seq', 90000)",
+    )
+    .await;
+
     let source = db.acquired(&table).await;
     assert!(payloads(&publish(&source, 45_000).await).into_iter().eq((1..=45_000).map(|n| n.to_string())));
     await_checkpoint(&db, &source, "90000").await;
@@ -92,6 +108,7 @@ async fn a_sequence_that_could_repeat_positions_is_refused() {
     let (db, table) = store().await;
     let running = db.acquired(&table).await;
     let first_id = append(&db, &running, "one").await;
+
     db.sql("ALTER SEQUENCE events_position_seq CACHE 20").await;
     let error = tokio::time::timeout(DEADLINE, running.claim(WINDOW)).await.unwrap().unwrap_err();
     assert!(error.message.contains("CACHE 20"), "{error}");
@@ -100,6 +117,7 @@ async fn a_sequence_that_could_repeat_positions_is_refused() {
     db.sql("ALTER SEQUENCE events_position_seq CACHE 1; TRUNCATE events RESTART IDENTITY").await;
     let error = source(&table, &db.config()).acquire().await.unwrap_err();
     assert!(error.message.contains("postbox rebase"), "{error}");
+
     assert_eq!(postbox_sources::open_table_admin(&table).rebase().await.unwrap(), Some(0));
     assert_ne!(append(&db, &db.acquired(&table).await, "first again").await, first_id);
 }
@@ -108,9 +126,11 @@ async fn a_sequence_that_could_repeat_positions_is_refused() {
 async fn a_stream_can_begin_now() {
     let (db, table) = store().await;
     db.sql("INSERT INTO events (data) VALUES ('history')").await;
+
     let source = source(&table, &SourceConfig { begin: Some(Duration::ZERO), ..db.config() });
     source.acquire().await.unwrap();
     append(&db, &source, "new").await;
+
     let listed = postbox_sources::open_table_admin(&table).list(&Default::default(), 10).await.unwrap();
     assert_eq!(Vec::from_iter(listed.iter().map(|event| &*event.state)), ["published", "skipped"]);
 }

@@ -1,4 +1,4 @@
-//! Existing tables, event stores, the WAL and the MySQL outbox, on real servers.
+//! Fixtures for the tests of existing tables, event stores, the WAL and the MySQL outbox, which run on real servers.
 
 mod event_store;
 mod outbox;

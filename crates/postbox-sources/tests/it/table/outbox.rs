@@ -40,11 +40,14 @@ async fn a_late_commit_is_neither_lost_nor_waited_for(db: Db) {
     db.migrated(TableKind::Outbox, "outbox").await;
     let mut options = postbox_sources::table::TableOptions::new("outbox");
     options.done = Some("delete".into());
+
     let mut late = db.client().await;
     late.run("BEGIN; INSERT INTO outbox (payload) VALUES ('late')").await;
     db.sql(&format!("INSERT INTO outbox (payload) SELECT 'early' FROM {} WHERE n < 500", numbers())).await;
+
     let source = db.acquired(&db.table(TableKind::Outbox, options)).await;
     assert_eq!(payloads(&publish(&source, 500).await), ["early"; 500]);
+
     late.run("COMMIT").await;
     assert_eq!(payloads(&publish(&source, 1).await), ["late"]);
 }
@@ -61,6 +64,7 @@ async fn sequence_numbers_decide_the_order_beyond_one_list(db: Db) {
         numbers()
     ))
     .await;
+
     let (table, admin) = db.migrated(TableKind::Outbox, "outbox").await;
     let mut next = [0; AGGREGATES];
     for claimed in publish(&db.acquired(&table).await, 4 * AGGREGATES).await {
@@ -68,6 +72,7 @@ async fn sequence_numbers_decide_the_order_beyond_one_list(db: Db) {
         assert_eq!(claimed.event.aggregate_seq(), Some(*expected), "{:?}", claimed.event);
         *expected += 1;
     }
+
     assert_eq!((next, admin.status().await.unwrap()[0].pending), ([4; AGGREGATES], 0));
 }
 
@@ -75,24 +80,31 @@ async fn large_rows_after_small_ones_stay_within_a_page(db: Db) {
     let text = if db.location.is_mysql() { "longtext" } else { "text" };
     db.sql(&format!(
         "CREATE TABLE outbox (id serial PRIMARY KEY, payload {text}, sent boolean NOT NULL DEFAULT false);
-         INSERT INTO outbox (payload) SELECT repeat('x', CASE WHEN n < 1000 THEN 1 ELSE 1000000 END) FROM {} WHERE n < 1030 ORDER BY n",
+         INSERT INTO outbox (payload)
+         SELECT repeat('x', CASE WHEN n < 1000 THEN 1 ELSE 1000000 END)
+         FROM {}
+         WHERE n < 1030
+         ORDER BY n",
         numbers()
     ))
     .await;
+
     let (table, admin) = db.migrated(TableKind::Outbox, "outbox").await;
-    let (source, mut sizes) = (db.acquired(&table).await, Vec::new());
+    let source = db.acquired(&table).await;
+    let mut sizes = Vec::new();
     while sizes.len() < 1030 {
         sizes.extend(payloads(&publish(&source, 1).await).iter().map(String::len));
         // A page is marked only once all of it is published, so a huge page would leave published rows pending.
         assert_eq!(admin.status().await.unwrap()[0].pending, 1030 - sizes.len() as u64);
     }
+
     assert_eq!(sizes, [vec![1; 1000], vec![1_000_000; 30]].concat());
 }
 
 /// A starting relay marks the oldest rows and rolls back. The engine changes just before that, while it lists them.
 #[cfg(feature = "mysql")]
 #[tokio::test]
-async fn a_mysql_table_that_loses_its_transactions_during_the_start_keeps_its_rows_pending() {
+async fn a_mysql_table_changed_to_myisam_at_start_keeps_its_rows_pending() {
     use crate::postgres::until;
     use postbox_engine::Source;
 

@@ -1,4 +1,4 @@
-//! The rules that every source must pass, for each kind of table.
+//! Runs the source and admin conformance suites on each kind of table.
 
 use super::{Db, WINDOW, source};
 use crate::admin_operations::{Administered, History, admin_suite};
@@ -12,11 +12,13 @@ use std::sync::Arc;
 
 pub(super) const COLUMNS: &str = "event_id, aggregate_type, aggregate_id, aggregate_seq, event_type, schema_version, payload, \
     payload_binary, content_type, headers, destination, available_at";
+
 pub(super) const POSTGRES: &str =
     "CREATE TABLE outbox (id bigserial PRIMARY KEY, event_id uuid NOT NULL DEFAULT gen_random_uuid(),
     aggregate_type text, aggregate_id text, aggregate_seq bigint, event_type text, schema_version int, payload json,
     payload_binary bytea, content_type text, headers jsonb, destination text, available_at timestamptz,
     created_at timestamptz DEFAULT now(), published_at timestamptz, attempts smallint, last_error varchar(10))";
+
 /// The key is text, so the order comes from another column.
 const MYSQL: &str = "CREATE TABLE outbox (event_id char(36) PRIMARY KEY, arrival bigint AUTO_INCREMENT UNIQUE,
     aggregate_type text, aggregate_id text, aggregate_seq bigint, event_type text, schema_version int, payload longtext,
@@ -25,13 +27,16 @@ const MYSQL: &str = "CREATE TABLE outbox (event_id char(36) PRIMARY KEY, arrival
 
 #[derive(Clone, Copy, PartialEq)]
 enum Kind {
+    /// An existing table with a done marker.
     Marked,
+    /// An existing table whose published rows are deleted.
     Deleted,
     EventStore,
     /// The outbox that `postbox migrate` creates on MySQL.
     Own,
 }
 
+/// The suites' harness: a function that creates the database, and the kind of table to create in it.
 struct Tables(fn() -> Db, Kind);
 
 /// A marker serves one stream, so the stream `audit` has a second marker or, if rows are deleted, a second table.
@@ -44,7 +49,8 @@ impl Harness for Tables {
     type Outbox = Source;
 
     async fn outbox(&self) -> Source {
-        let (db, kind) = (self.0(), self.1);
+        let db = self.0();
+        let kind = self.1;
         if kind == Kind::Own {
             open_admin(&db.location, db.config().retention).unwrap().migrate("outbox").await.unwrap();
         } else {
@@ -52,6 +58,7 @@ impl Harness for Tables {
             db.sql(&format!("{create}; {}", create.replace("TABLE outbox", "TABLE audit_outbox"))).await;
             db.migrated(TableKind::Outbox, "outbox").await;
         }
+
         db.sql("ALTER TABLE outbox ADD audited boolean").await;
         Source { db, kind }
     }
@@ -62,14 +69,17 @@ impl Outbox for Source {
 
     async fn source(&self, setup: Setup) -> BoxSource {
         let config = config(&self.db, setup);
-        let (mut options, mut kind) = (TableOptions::new("outbox"), TableKind::Outbox);
+        let mut options = TableOptions::new("outbox");
+        let mut kind = TableKind::Outbox;
+
         match (self.kind, setup.stream) {
             (Kind::Own, "main") => return Databases::default().open(&config, 16 << 20).unwrap().source(0, 1, WINDOW),
             (Kind::Marked, "main") => {}
             (Kind::Marked | Kind::Own, _) => options.done = Some("audited".into()),
             (Kind::Deleted, stream) => {
                 options.name = if stream == "main" { "outbox" } else { "audit_outbox" }.into();
-                (options.done, options.pending) = (Some("delete".into()), Some("true".into()));
+                options.done = Some("delete".into());
+                options.pending = Some("true".into());
             }
             (Kind::EventStore, _) => kind = TableKind::EventStore,
         }
@@ -77,11 +87,11 @@ impl Outbox for Source {
     }
 
     async fn write(&self, drafts: &[Draft], end: End) {
-        let rows = Vec::from_iter(
-            drafts.iter().map(|draft| values(draft, self.db.location.is_mysql(), self.kind == Kind::Own)),
-        )
-        .join(", ");
+        let is_mysql = self.db.location.is_mysql();
+        let is_own = self.kind == Kind::Own;
+        let rows = Vec::from_iter(drafts.iter().map(|draft| values(draft, is_mysql, is_own))).join(", ");
         let tables: &[&str] = if self.kind == Kind::Deleted { &["outbox", "audit_outbox"] } else { &["outbox"] };
+
         let mut client = self.db.client().await;
         client.run("BEGIN").await;
         for table in tables {
@@ -97,7 +107,10 @@ impl Administered for Source {
         match self.kind {
             Kind::Own => return open_admin(&self.db.location, self.db.config().retention).unwrap(),
             Kind::EventStore => return open_table_admin(&self.db.table(TableKind::EventStore, options)),
-            Kind::Deleted => (options.done, options.pending) = (Some("delete".into()), Some("true".into())),
+            Kind::Deleted => {
+                options.done = Some("delete".into());
+                options.pending = Some("true".into());
+            }
             Kind::Marked => {}
         }
         open_table_admin(&self.db.table(TableKind::Outbox, options))
@@ -121,8 +134,10 @@ pub(super) fn config(db: &Db, setup: Setup) -> SourceConfig {
 /// The SQL values for `COLUMNS`. `is_own` stands for postbox's own outbox on MySQL.
 pub(super) fn values(draft: &Draft, is_mysql: bool, is_own: bool) -> String {
     let text = |text: &str| {
-        format!("'{}'", if is_mysql { text.replace('\\', "\\\\") } else { text.into() }.replace('\'', "''"))
+        let escaped = if is_mysql { text.replace('\\', "\\\\") } else { text.to_owned() };
+        format!("'{}'", escaped.replace('\'', "''"))
     };
+
     let (json, binary) = match &draft.payload {
         Payload::Null => (None, None),
         Payload::Json(json) => (Some(text(json)), None),
@@ -131,11 +146,16 @@ pub(super) fn values(draft: &Draft, is_mysql: bool, is_own: bool) -> String {
             (None, Some(if is_mysql { format!("X'{hex}'") } else { format!("'\\x{hex}'") }))
         }
     };
-    let due = draft.delay.map(|delay| match is_own {
-        true => format!("utc_timestamp(6) + INTERVAL {} MICROSECOND", delay.as_micros()),
-        _ if is_mysql => format!("now(6) + INTERVAL {} MICROSECOND", delay.as_micros()),
-        _ => format!("clock_timestamp() + interval '{} seconds'", delay.as_secs_f64()),
+    let due = draft.delay.map(|delay| {
+        if is_own {
+            format!("utc_timestamp(6) + INTERVAL {} MICROSECOND", delay.as_micros())
+        } else if is_mysql {
+            format!("now(6) + INTERVAL {} MICROSECOND", delay.as_micros())
+        } else {
+            format!("clock_timestamp() + interval '{} seconds'", delay.as_secs_f64())
+        }
     });
+
     let values = [
         Some(text(&draft.event_id.map_or_else(uuid::Uuid::now_v7, uuid::Uuid::from_bytes).to_string())),
         Some(text(&draft.aggregate_type)),

@@ -33,6 +33,7 @@ struct Source {
 /// A server for these tests alone, because creating a slot waits for every open transaction.
 fn server(version: PgVersion) -> &'static Postgres {
     static SERVERS: [OnceLock<Postgres>; PgVersion::PROMISED.len()] = [const { OnceLock::new() }; _];
+
     let settings =
         [("max_replication_slots", "500"), ("max_wal_senders", "100"), ("max_connections", "300"), ("jit", "off")];
     let options =
@@ -48,7 +49,8 @@ impl Source {
     fn table(&self, stream: &str) -> Table {
         let mut options = WalOptions::new(if self.kind == Kind::Messages { "" } else { "outbox" });
         options.message_prefix = (self.kind == Kind::Messages).then(|| "outbox".into());
-        (options.slot, options.allow_unbounded_wal) = (Some(self.slot(stream)), true);
+        options.slot = Some(self.slot(stream));
+        options.allow_unbounded_wal = true;
         Table::wal(&self.db.location, options, Duration::from_secs(86_400)).unwrap()
     }
 }
@@ -60,11 +62,12 @@ impl Harness for Wal {
         let outbox = Source { db: Db::at(server(self.0).create_database(), "postbox".into()), kind: self.1 };
         outbox.db.sql(POSTGRES).await;
         open_table_admin(&outbox.table("main")).migrate("outbox").await.unwrap();
-        for stream in ["main", "audit"].into_iter().filter(|_| self.1 != Kind::Retained) {
-            outbox
-                .db
-                .sql(&format!("SELECT pg_create_logical_replication_slot('{}', 'pgoutput')", outbox.slot(stream)))
-                .await;
+
+        if self.1 != Kind::Retained {
+            for stream in ["main", "audit"] {
+                let slot = outbox.slot(stream);
+                outbox.db.sql(&format!("SELECT pg_create_logical_replication_slot('{slot}', 'pgoutput')")).await;
+            }
         }
         outbox
     }
@@ -83,12 +86,14 @@ impl Outbox for Source {
             Kind::Retained => "",
             Kind::Deleted => "DELETE FROM outbox;",
             Kind::Messages => {
-                "SELECT pg_logical_emit_message(true, 'outbox', row_to_json(m)::text) FROM (
-                   SELECT event_id, aggregate_type, aggregate_id, aggregate_seq, event_type, schema_version, payload::text,
-                     payload_binary, content_type, headers, destination, available_at FROM outbox ORDER BY id) m;
+                "SELECT pg_logical_emit_message(true, 'outbox', row_to_json(m)::text)
+                 FROM ( SELECT event_id, aggregate_type, aggregate_id, aggregate_seq, event_type, schema_version,
+                   payload::text, payload_binary, content_type, headers, destination, available_at
+                   FROM outbox ORDER BY id) m;
                  DELETE FROM outbox;"
             }
         };
+
         let end = if end == End::Commit { "COMMIT" } else { "ROLLBACK" };
         self.db.sql(&format!("BEGIN; INSERT INTO outbox ({COLUMNS}) VALUES {rows}; {rest} {end}")).await;
     }
@@ -116,12 +121,14 @@ async fn replication_works_over_tls_with_channel_binding() {
     let rules = "host all postgres 127.0.0.1/32 trust\nhostssl all relay 127.0.0.1/32 scram-sha-256\n";
     std::fs::write(server.folder().join("data/pg_hba.conf"), rules).unwrap();
     server.restart().unwrap();
+
     let url = server.admin_url().replace("postgres@", "relay:secret@") + "?sslmode=require&channel_binding=require";
     let db = Db::at(url, "postbox".into());
     let mut options = WalOptions::new("outbox");
     options.allow_unbounded_wal = true;
     let table = Table::wal(&db.location, options, Duration::from_secs(60)).unwrap();
     open_table_admin(&table).migrate("outbox").await.unwrap();
+
     let source = db.acquired(&table).await;
     let insert = "INSERT INTO outbox (aggregate_type, event_type, payload) VALUES ('order', 'placed', '7')";
     server.execute("postgres", insert).unwrap();
