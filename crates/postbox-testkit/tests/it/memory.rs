@@ -157,8 +157,8 @@ impl MemoryLog {
     }
 
     fn page(&self, limit: ClaimLimit) -> Option<LogPage<usize>> {
-        let mut lease_term = self.lease_term.lock().unwrap();
         let state = self.state();
+        let mut lease_term = self.lease_term.lock().unwrap();
         let rest = &state.events[lease_term.position.min(state.events.len())..];
 
         let mut bytes = 0;
