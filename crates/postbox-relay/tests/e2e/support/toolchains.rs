@@ -38,9 +38,7 @@ pub(crate) fn run(shell: &mut Command) -> String {
 pub(crate) fn split(command: &str) -> (String, &str) {
     let (setup, start) = command.rsplit_once(" && ").unwrap_or(("true", command));
     let (build, start) = match start {
-        "go run ." => ("go build -o /dev/null .", start),
         "mvn compile exec:java" => ("mvn compile exec:java -Dexec.skip", "mvn exec:java"),
-        "mvn spring-boot:run" => ("mvn spring-boot:run -Dspring-boot.run.skip", start),
         "cargo run" => ("cargo build", start),
         _ => ("true", start),
     };
