@@ -73,6 +73,24 @@ pub(super) fn table(names: &[&str], rows: &[Vec<String>]) -> String {
     line(names.to_vec()) + &body.collect::<String>()
 }
 
+/// Cuts a consumer's error down to its first line, for a table's cell. Returns the other lines, usually a stack, as a
+/// paragraph to print after the table. A stream's error stays whole.
+pub(super) fn take_stack(service: &Service, name: &str, error: &mut Option<String>) -> String {
+    let Some(error) = error.as_mut().filter(|_| service.settings.receive.contains_key(name)) else {
+        return String::new();
+    };
+    let Some(end) = error.find('\n') else { return String::new() };
+
+    // The margin keeps a line of the error from passing for other output.
+    let mut paragraph = format!("\nthe error of consumer {}:\n", escape::line(name));
+    for line in error.lines() {
+        paragraph += &format!("  | {}\n", escape::line(&line.replace('\t', "    ")));
+    }
+
+    error.truncate(end);
+    paragraph
+}
+
 #[cfg(test)]
 mod tests {
     #[test]

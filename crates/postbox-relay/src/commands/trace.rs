@@ -1,6 +1,6 @@
 //! `postbox trace`: shows whether and when an event was published, received and applied.
 
-use super::output::{Format, print, print_json, report_errors, table};
+use super::output::{Format, print, print_json, report_errors, table, take_stack};
 use crate::escape;
 use crate::failure::Failure;
 use crate::service::{ErrorKind, Partial, SentTo, Service};
@@ -34,7 +34,7 @@ pub(crate) async fn run(service: &Service, args: &Args) -> Result<(), Failure> {
     };
 
     let has_consumers = !service.settings.receive.is_empty();
-    let (consumers, streams): (Vec<_>, Vec<_>) =
+    let (mut consumers, streams): (Vec<_>, Vec<_>) =
         traces.into_iter().partition(|trace| service.settings.receive.contains_key(&trace.stream));
 
     let mut sent = Vec::new();
@@ -47,12 +47,18 @@ pub(crate) async fn run(service: &Service, args: &Args) -> Result<(), Failure> {
     } else {
         let destinations = String::from_iter(sent.iter().filter_map(destination_line));
         let of_streams = (!streams.is_empty()).then(|| render(&streams) + &destinations);
-        let timeline = has_consumers.then(|| timeline(service, &streams, &consumers));
+        let stacks = take_stacks(service, &mut consumers);
+        let timeline = has_consumers.then(|| timeline(service, &streams, &consumers) + &stacks);
         print(&Vec::from_iter(of_streams.into_iter().chain(timeline)).join("\n"))?;
     }
 
     // Without the errors, a consumer whose database is unavailable would seem not to have the event.
     if has_consumers { report_errors(errors) } else { Ok(()) }
+}
+
+/// Moves the stacks out of the consumers' errors, into paragraphs of their own.
+pub(super) fn take_stacks(service: &Service, traces: &mut [Trace]) -> String {
+    traces.iter_mut().map(|trace| take_stack(service, &trace.stream, &mut trace.error)).collect()
 }
 
 fn stream_json((trace, sent): &(&Trace, Option<SentTo>)) -> Value {

@@ -1,7 +1,7 @@
 //! `postbox events list`, `show` and `log`: print events and past admin operations. They change nothing.
 
 use super::selection::SelectionArgs;
-use crate::commands::output::{Format, print, print_json, report_errors, table};
+use crate::commands::output::{Format, print, print_json, report_errors, table, take_stack};
 use crate::commands::trace;
 use crate::failure::Failure;
 use crate::service::{EventDetail, Partial, Service};
@@ -64,7 +64,8 @@ pub(super) async fn list(service: &Service, args: &ListArgs) -> Result<(), Failu
         console::notice(&format!("showing the newest {}; raise --limit for more", args.limit));
     }
 
-    let rows = events.into_iter().map(|event| {
+    let rows = events.into_iter().map(|mut event| {
+        take_stack(service, &event.stream, &mut event.error); // `events show` prints it
         let aggregate = format!("{}/{}", event.aggregate_type, event.aggregate_id);
         let error = event.error.unwrap_or_else(|| "-".into());
         vec![
@@ -92,7 +93,9 @@ pub(super) async fn show(service: &Service, args: &ShowArgs) -> Result<(), Failu
         return print_json(&detail.to_json());
     }
 
-    let EventDetail { event, traces, failures } = detail;
+    let EventDetail { event, mut traces, failures } = detail;
+    let stacks = trace::take_stacks(service, &mut traces);
+
     let or_dash = |text: Option<String>| text.unwrap_or_else(|| "-".into());
     let fields = [
         ("event", event.event_id.clone()),
@@ -107,7 +110,7 @@ pub(super) async fn show(service: &Service, args: &ShowArgs) -> Result<(), Failu
     let fields: String = fields.iter().map(|(name, value)| format!("{name:13} {}\n", escape::line(value))).collect();
 
     let payload = payload(&event, std::io::stdout().is_terminal());
-    print(&format!("{fields}\n{}\n{}{payload}\n", trace::render(&traces), render_failures(failures)))
+    print(&format!("{fields}\n{}{stacks}\n{}{payload}\n", trace::render(&traces), render_failures(failures)))
 }
 
 fn render_failures(failures: Vec<Attempt>) -> String {

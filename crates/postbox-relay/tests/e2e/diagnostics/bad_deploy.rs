@@ -107,6 +107,21 @@ fn the_hint_in_the_workers_log_retries_the_dead_events() {
 }
 
 #[test]
+fn commands_print_the_stack_below_their_tables() {
+    let shop = Shop::start();
+    shop.kill_events(1);
+
+    let list = shop.folder.ok(&["events", "list", "--state", "dead"]).stdout;
+    assert!(list.contains("LookupError") && !list.contains("billing.py"), "{list}");
+
+    let (id, _) = list.lines().nth(1).unwrap().split_once(' ').unwrap();
+    for command in [&["events", "show", id][..], &["trace", id]] {
+        let output = shop.folder.ok(command).stdout;
+        assert!(output.lines().any(|line| line.starts_with("  |   File") && line.ends_with("in bill")), "{output}");
+    }
+}
+
+#[test]
 fn a_bare_retry_finds_the_consumer() {
     let shop = Shop::start();
     shop.folder.run(&["events", "retry", "--yes"]).failed_with(3, &["no matching event"]);
