@@ -7,7 +7,7 @@ use tokio_postgres::{Error, Row};
 
 type Parameters<'a> = &'a [&'a (dyn ToSql + Sync)];
 
-/// These methods take the place of the driver's methods of the same names. Prepared statements use `client` directly.
+/// These methods replace the driver's methods of the same names. Prepared statements use `client` directly.
 impl Session {
     pub async fn query(&self, sql: &str, values: Parameters<'_>) -> Result<Vec<Row>, Error> {
         match self.typed(values) {

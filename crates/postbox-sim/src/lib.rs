@@ -77,7 +77,7 @@ impl Summary {
     }
 }
 
-/// Counters summed over runs. `tenures` counts lease terms.
+/// Counters summed over runs.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
 pub struct Stats {
     pub events: u64,
@@ -90,7 +90,7 @@ pub struct Stats {
     pub crashes: u64,
     pub pauses: u64,
     pub stops: u64,
-    pub tenures: u64,
+    pub lease_terms: u64,
     /// Renewals that succeeded after a failed renewal in the same lease term.
     pub renewed_late: u64,
     /// Held rows that admin operations changed or created.
@@ -124,7 +124,7 @@ impl Stats {
         self.crashes += other.crashes;
         self.pauses += other.pauses;
         self.stops += other.stops;
-        self.tenures += other.tenures;
+        self.lease_terms += other.lease_terms;
         self.renewed_late += other.renewed_late;
         self.acts += other.acts;
         self.killed += other.killed;

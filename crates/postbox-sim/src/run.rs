@@ -386,7 +386,7 @@ fn crash(shared: &Shared, running: &RunningRelay) {
 
     let mut world = shared.world();
     world.stats.crashes += 1;
-    world.stats.tenures += running.counters.snapshot().tenures;
+    world.stats.lease_terms += running.counters.snapshot().tenures;
     world.trace_step(Kind::Crash, running.process.instance, 0, 0);
     world.close_connections(running.process.instance);
 }
@@ -482,7 +482,7 @@ async fn stop_relay(shared: &Arc<Shared>, mut running: RunningRelay, recovery: b
     let mut world = shared.world();
     world.stats.stops += 1;
     let counters = running.counters.snapshot();
-    world.stats.tenures += counters.tenures;
+    world.stats.lease_terms += counters.tenures;
 
     let settled = counters.published + counters.retried + counters.dead + counters.released;
     // Losing a lease drops the in-flight events, so the counts must be equal only after a single unbroken lease term.

@@ -10,7 +10,7 @@ fn three_hundred_seeds_pass() {
     let stats = summary.stats;
     // Guard against vacuous runs: each kind of fault must actually occur.
     assert!(stats.crashes > 100 && stats.pauses > 50 && stats.stops > 100, "{stats:?}");
-    assert!(stats.tenures > 500 && stats.duplicated > 100 && stats.dead > 100, "{stats:?}");
+    assert!(stats.lease_terms > 500 && stats.duplicated > 100 && stats.dead > 100, "{stats:?}");
     assert!(stats.deliveries > 10_000 && stats.renewed_late > 20 && stats.acts > 1_000, "{stats:?}");
     assert!(stats.killed > 50 && stats.parked > 50, "{stats:?}");
     assert!(stats.mistaken_takeovers > 50 && stats.early_takeovers > stats.mistaken_takeovers + 20, "{stats:?}");

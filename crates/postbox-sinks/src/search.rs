@@ -14,7 +14,7 @@ const CLOCK_MARGIN: i64 = 600_000_000;
 
 /// An event that the destination should have.
 #[derive(Clone, Copy, Debug)]
-pub struct Sought {
+pub struct ExpectedEvent {
     /// The event's id.
     pub id: [u8; 16],
     /// When it was written, in microseconds since the Unix epoch. Zero if that is unknown.
@@ -33,7 +33,7 @@ struct Order {
     number: u32,
 }
 
-impl Sought {
+impl ExpectedEvent {
     fn order(&self) -> Order {
         Order { written_at: self.written_at, number: self.number }
     }
@@ -43,7 +43,7 @@ impl Sought {
 #[derive(Debug)]
 pub struct Search {
     /// Sorted by id, if `is_sorted`.
-    events: Vec<Sought>,
+    events: Vec<ExpectedEvent>,
     is_sorted: bool,
     /// The events whose Kafka record has only Debezium's header `id`, by a hash of its value.
     aliases: HashMap<u128, [u8; 16]>,
@@ -91,7 +91,7 @@ impl Search {
         self.earliest = self.earliest.min(written_at).min(stamped_at);
 
         let number = self.events.len() as u32;
-        self.events.push(Sought { id, written_at, number, placement, is_found: false });
+        self.events.push(ExpectedEvent { id, written_at, number, placement, is_found: false });
         self.is_sorted = false;
         self.remaining += 1;
     }
@@ -107,18 +107,18 @@ impl Search {
     }
 
     /// Marks the event that a header's value names as found, if there is one.
-    pub fn saw(&mut self, value: &[u8]) {
+    pub fn mark_found(&mut self, value: &[u8]) {
         let aliased_id =
             if self.aliases.is_empty() { None } else { self.aliases.get(&xxhash_rust::xxh3::xxh3_128(value)).copied() };
 
         if let Some(id) = aliased_id.or_else(|| parse_id(value)) {
-            self.tick(id);
+            self.mark_id_found(id);
         }
     }
 
-    /// Like `saw`, for a destination that is one log and is read in its order.
-    pub fn saw_in_order(&mut self, value: &[u8], is_replay: bool) {
-        self.saw(value);
+    /// Like `mark_found`, for a destination that is one log and is read in its order.
+    pub fn mark_found_in_order(&mut self, value: &[u8], is_replay: bool) {
+        self.mark_found(value);
 
         if self.first_original.is_none() && !is_replay {
             let index = parse_id(value).and_then(|id| self.events.binary_search_by_key(&id, |event| event.id).ok());
@@ -127,7 +127,7 @@ impl Search {
     }
 
     /// Marks the event with this id as found, if there is one.
-    pub fn tick(&mut self, id: [u8; 16]) {
+    pub fn mark_id_found(&mut self, id: [u8; 16]) {
         self.sort();
 
         let first = self.events.partition_point(|event| event.id < id);
@@ -149,7 +149,7 @@ impl Search {
     }
 
     /// The events that were not found.
-    pub fn into_absent(mut self) -> Vec<Sought> {
+    pub fn into_absent(mut self) -> Vec<ExpectedEvent> {
         self.events.retain(|event| !event.is_found);
         self.events.shrink_to_fit();
         self.events
@@ -191,7 +191,7 @@ impl Expiry {
     }
 
     /// Whether the event may have expired. One that was written after the horizon was also sent after it, so it has not.
-    pub fn covers(&self, event: &Sought) -> bool {
+    pub fn covers(&self, event: &ExpectedEvent) -> bool {
         if self.kept.is_some_and(|kept| kept < event.order()) {
             return false;
         }
@@ -216,7 +216,7 @@ mod tests {
         }
 
         for (id, is_replay) in [(4, true), (2, false)] {
-            search.saw_in_order(Uuid::from_bytes([id; 16]).to_string().as_bytes(), is_replay);
+            search.mark_found_in_order(Uuid::from_bytes([id; 16]).to_string().as_bytes(), is_replay);
         }
 
         let expiry = Expiry::until(20, "").with_holes(&search);
@@ -234,8 +234,8 @@ mod tests {
         }
 
         for value in [Uuid::from_bytes([1; 16]).to_string(), Uuid::from_bytes([9; 16]).to_string(), "1".into()] {
-            search.saw(value.as_bytes());
-            search.saw(value.as_bytes());
+            search.mark_found(value.as_bytes());
+            search.mark_found(value.as_bytes());
         }
         assert_eq!((search.remaining, search.found.load(Relaxed)), (3, 1));
 

@@ -62,7 +62,7 @@ fn builder_with_roots(roots: RootCertStore) -> Result<ConfigBuilder<ClientConfig
 }
 
 /// A configuration without roots, for an HTTP client that uses no TLS and would otherwise need the system's certificates.
-pub(crate) fn trusting_nobody() -> Result<ClientConfig, String> {
+pub(crate) fn config_without_roots() -> Result<ClientConfig, String> {
     Ok(builder_with_roots(RootCertStore::empty())?.with_no_client_auth())
 }
 

@@ -16,7 +16,7 @@ fn its_orders_arrive_and_it_stops_cleanly() {
     }
     let sent = Command::new("sh").args(["-c", &format!("kill -INT {}", service.id())]).status().unwrap();
     assert!(sent.success() && service.wait().unwrap().success());
-    let mut said = String::new();
-    service.stderr.take().unwrap().read_to_string(&mut said).unwrap();
-    assert!(said.contains("stopped: Clean"), "{said}");
+    let mut stderr = String::new();
+    service.stderr.take().unwrap().read_to_string(&mut stderr).unwrap();
+    assert!(stderr.contains("stopped: Clean"), "{stderr}");
 }

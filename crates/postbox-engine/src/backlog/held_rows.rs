@@ -53,7 +53,7 @@ impl<M: Clone> Backlog<M> {
         self.newest_operation = self.newest_operation.max(loaded.acts);
         self.keys = loaded.keys.iter().map(|&(key, rows, blocked)| (key, HeldKey { rows, blocked })).collect();
 
-        // Add the rows that the load could not see, or was told to skip.
+        // Add the rows that the load could not see, or that its query excluded.
         let unwritten = self.pages.iter().flat_map(|page| &page.held).chain(&self.changes);
         let unwritten = unwritten.map(|change| (change.event.key(), change.state));
         for (key, state) in unwritten.chain(self.released_held.iter().copied()) {

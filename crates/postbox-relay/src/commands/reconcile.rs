@@ -7,7 +7,7 @@ use crate::config::Settings;
 use crate::failure::Failure;
 use crate::service::{ReconcileProgress, ReconcileRequest, Reconciliation, Service};
 use crate::{console, escape, identity};
-use postbox_sinks::internal::Sought;
+use postbox_sinks::internal::ExpectedEvent;
 use postbox_sources::Location;
 use postbox_sources::acts::Moment;
 use serde_json::json;
@@ -183,11 +183,11 @@ fn verdict(result: &Reconciliation) -> Verdict {
     }
 }
 
-fn missing(result: &Reconciliation) -> impl Iterator<Item = (&str, &Sought)> {
+fn missing(result: &Reconciliation) -> impl Iterator<Item = (&str, &ExpectedEvent)> {
     result.missing.iter().flat_map(|(topic, events)| events.iter().map(move |event| (&**topic, event)))
 }
 
-fn written_at(event: &Sought) -> Option<String> {
+fn written_at(event: &ExpectedEvent) -> Option<String> {
     jiff::Timestamp::from_microsecond(event.written_at)
         .ok()
         .filter(|_| event.written_at != 0)
@@ -200,7 +200,7 @@ fn text(result: &Reconciliation, suggests_resend: bool) -> String {
 
     let mut text = String::new();
     if count > 0 {
-        let row = |(topic, event): (&str, &Sought)| {
+        let row = |(topic, event): (&str, &ExpectedEvent)| {
             vec![uuid::Uuid::from_bytes(event.id).to_string(), topic.into(), written_at(event).unwrap_or("-".into())]
         };
         let rows = Vec::from_iter(missing(result).take(LISTED_MAX).map(row));

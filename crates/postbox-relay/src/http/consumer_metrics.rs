@@ -83,6 +83,6 @@ pub(super) fn encode(encoder: &mut DescriptorEncoder<'_>, monitors: &[Monitor]) 
     }
 
     let receivers = monitors.iter().flat_map(|monitor| &monitor.receivers);
-    let ready = receivers.map(|receiver| (labels(&receiver.name), f64::from(u8::from(receiver.trouble().is_none()))));
+    let ready = receivers.map(|receiver| (labels(&receiver.name), f64::from(u8::from(receiver.problem().is_none()))));
     gauges(encoder, "postbox_ready_receivers", "1 while /readyz reports the consumer's receiver as ready", ready)
 }

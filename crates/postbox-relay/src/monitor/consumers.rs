@@ -2,7 +2,7 @@
 
 use super::reason::{Reason, extract_hint};
 use super::state::{CHECK_INTERVAL, Monitor, POLL_INTERVAL};
-use crate::receive::{Receiver, Trouble};
+use crate::receive::{Receiver, ReceiverProblem};
 use postbox_sources::internal::queue::{ConsumerStatus, Queue};
 use std::time::{Duration, Instant};
 
@@ -49,15 +49,15 @@ fn queued_events(status: &ConsumerStatus) -> u64 {
 }
 
 pub(super) fn reason_not_ready(receiver: &Receiver) -> Option<Reason> {
-    let (reason, what, means) = match receiver.trouble()? {
-        Trouble::Starting => ("starting", "the receiver is connecting".into(), "no messages are received yet"),
-        Trouble::Database(error) => {
+    let (reason, what, means) = match receiver.problem()? {
+        ReceiverProblem::Starting => ("starting", "the receiver is connecting".into(), "no messages are received yet"),
+        ReceiverProblem::Database(error) => {
             ("database", error, "the receiver cannot use its database; messages wait in the broker")
         }
-        Trouble::Broker(error) => {
+        ReceiverProblem::Broker(error) => {
             ("broker", error, "the receiver cannot read a topic; its messages wait in the broker")
         }
-        Trouble::Full(error) => ("full", error, "the receiver pauses; messages wait in the broker"),
+        ReceiverProblem::Full(error) => ("full", error, "the receiver pauses; messages wait in the broker"),
     };
 
     let hint = extract_hint(&what).unwrap_or("postbox check").into();

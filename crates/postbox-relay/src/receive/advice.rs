@@ -28,7 +28,7 @@ impl fmt::Display for Advice {
 }
 
 /// Quotes a name if necessary, so that it is one word of a shell command.
-pub(crate) fn word(name: &str) -> String {
+pub(crate) fn shell_quote(name: &str) -> String {
     let is_plain = name.chars().all(|c| c.is_alphanumeric() || "._-:/".contains(c));
     if is_plain { name.into() } else { format!("'{}'", name.replace('\'', r"'\''")) }
 }
@@ -44,12 +44,12 @@ pub(super) fn undeclared_for(consumer: &StoredConsumer, now: i64) -> Option<Dura
 }
 
 pub(crate) fn abandoned(name: &str) -> Advice {
-    let word = word(name);
+    let quoted = shell_quote(name);
     Advice {
         problem: format!("consumer {name} seems abandoned: no running process declares it, or works for it"),
         hint: format!(
-            "if it is gone for good, run `postbox consumers remove {word}`; if it has a new name, run `postbox consumers \
-             rename {word} NEW` instead"
+            "if it is gone for good, run `postbox consumers remove {quoted}`; if it has a new name, run `postbox consumers \
+             rename {quoted} NEW` instead"
         ),
     }
 }
@@ -57,20 +57,24 @@ pub(crate) fn abandoned(name: &str) -> Advice {
 pub(crate) fn renamed(name: &str, new_name: &str) -> Advice {
     Advice {
         problem: format!("consumer {name} was renamed to {new_name}, and gets no events under its old name"),
-        hint: format!("deploy the new name, or run `postbox consumers rename {} {}`", word(new_name), word(name)),
+        hint: format!(
+            "deploy the new name, or run `postbox consumers rename {} {}`",
+            shell_quote(new_name),
+            shell_quote(name)
+        ),
     }
 }
 
 /// Reports the events that a consumer ignored before it listed their types. `counts` has their number for each type.
-pub(crate) fn passed_over(consumer: &StoredConsumer, counts: &[(String, u64)]) -> Option<Advice> {
+pub(crate) fn ignored_events(consumer: &StoredConsumer, counts: &[(String, u64)]) -> Option<Advice> {
     let name = &consumer.name;
     let counts = Vec::from_iter(counts.iter().map(|(event_type, count)| format!("{count} of {event_type:?}")));
 
     let hint = match consumer.file().filter(|file| file.changes_ids) {
-        None => format!("to deliver them, run `postbox consumers backfill {} --ignored`", word(name)),
+        None => format!("to deliver them, run `postbox consumers backfill {} --ignored`", shell_quote(name)),
         Some(_) => format!(
             "to deliver them, run `postbox seek {} --to 7d`, or have their publisher replay that type",
-            word(name)
+            shell_quote(name)
         ),
     };
     let problem = format!("consumer {name} has ignored events that it wants now: {}", counts.join(", "));
@@ -86,7 +90,7 @@ pub(crate) fn set_aside(name: &str, count: u64) -> Option<Advice> {
         hint: format!(
             "they expire by themselves; to apply them, perhaps for the second time, run `postbox events retry \
              --consumer {} --state discarded --error '{SET_ASIDE}'`",
-            word(name)
+            shell_quote(name)
         ),
     })
 }

@@ -1,11 +1,11 @@
-//! What a running receiver knows about itself. The log, `/readyz` and its lease all report the same [`Trouble`].
+//! What a running receiver knows about itself. The log, `/readyz` and its lease all report the same [`ReceiverProblem`].
 
 use postbox_sources::internal::queue::Report;
 use std::collections::BTreeMap;
 
 /// Why a receiver does not read.
 #[derive(Clone, Debug, PartialEq)]
-pub(crate) enum Trouble {
+pub(crate) enum ReceiverProblem {
     Starting,
     Database(String),
     Broker(String),
@@ -32,27 +32,29 @@ pub(super) struct TopicHealth {
 }
 
 impl Health {
-    pub(super) fn trouble(&self) -> Option<Trouble> {
+    pub(super) fn problem(&self) -> Option<ReceiverProblem> {
         self.problem_without(None)
     }
 
-    fn problem_without(&self, task: Option<&str>) -> Option<Trouble> {
-        let of_broker = || self.topics.values().find_map(|topic| topic.error.clone()).map(Trouble::Broker);
+    fn problem_without(&self, task: Option<&str>) -> Option<ReceiverProblem> {
+        let of_broker = || self.topics.values().find_map(|topic| topic.error.clone()).map(ReceiverProblem::Broker);
         let is_starting = !self.has_started || self.topics.values().any(|topic| !topic.is_open);
         let of_database = self.database_errors.iter().find(|(other, _)| Some(other.as_str()) != task);
-        let of_database = of_database.map(|(_, error)| Trouble::Database(error.clone()));
+        let of_database = of_database.map(|(_, error)| ReceiverProblem::Database(error.clone()));
 
         of_database
             .or_else(of_broker)
-            .or(self.full.clone().map(Trouble::Full))
-            .or(is_starting.then_some(Trouble::Starting))
+            .or(self.full.clone().map(ReceiverProblem::Full))
+            .or(is_starting.then_some(ReceiverProblem::Starting))
     }
 
     /// Leaves out the error of the task that stores the report, because that error has ended if it succeeds.
     pub(super) fn report_without(&self, task: &str) -> Report {
         let error = self.problem_without(Some(task)).and_then(|problem| match problem {
-            Trouble::Starting => None,
-            Trouble::Database(error) | Trouble::Broker(error) | Trouble::Full(error) => Some(error),
+            ReceiverProblem::Starting => None,
+            ReceiverProblem::Database(error) | ReceiverProblem::Broker(error) | ReceiverProblem::Full(error) => {
+                Some(error)
+            }
         });
 
         Report { error, backlog: self.topics.values().map(|topic| topic.backlog).sum() }

@@ -21,7 +21,7 @@ mod store;
 mod targets;
 
 pub(crate) use handover::take_back;
-pub(crate) use health::Trouble;
+pub(crate) use health::ReceiverProblem;
 pub(crate) use history::{Entry, History, keeps_ids, store as store_history};
 pub(crate) use queues::{LIFETIME, Queues, TENANT_LIFETIME};
 pub(crate) use receiver::Receiver;

@@ -233,7 +233,7 @@ impl Queues {
                 let counts = self.call(count).await.inspect_err(|error| {
                     tracing::warn!(%error, "could not look for events that {name} has ignored; hint: run `postbox check`");
                 })?;
-                if let Some(advice) = advice::passed_over(consumer, &counts) {
+                if let Some(advice) = advice::ignored_events(consumer, &counts) {
                     tracing::warn!("{advice}");
                 }
             }

@@ -1,7 +1,7 @@
 //! One consumer's receiver: it stands by, acquires the lease, and runs a pump for each topic while it holds the lease.
 
 use super::decode::{Rules, Translation};
-use super::health::{Health, TopicHealth, Trouble};
+use super::health::{Health, ReceiverProblem, TopicHealth};
 use super::pump::Pump;
 use super::queues::RENEWAL_INTERVAL;
 use super::store::Store;
@@ -95,8 +95,8 @@ impl Receiver {
     }
 
     /// `None` while the receiver reads, or stands by.
-    pub(crate) fn trouble(&self) -> Option<Trouble> {
-        self.health().trouble()
+    pub(crate) fn problem(&self) -> Option<ReceiverProblem> {
+        self.health().problem()
     }
 
     /// Decodes each message with the schema registry, if there is one. The error says why the registry is unavailable.

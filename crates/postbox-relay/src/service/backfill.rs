@@ -9,7 +9,7 @@ use super::error::Error;
 use super::membership::Membership;
 use super::operations::describe;
 use crate::config::{MAIN_STREAM, Provenance};
-use crate::receive::advice::word;
+use crate::receive::advice::shell_quote;
 use crate::receive::{Entry, History, Target, keeps_ids, store_history};
 use postbox_sources::acts::{Moment, Selection};
 use postbox_sources::admin::Filter;
@@ -54,7 +54,7 @@ impl BackfillPlan {
                  them, perhaps for the second time, select them in `postbox events replay` with --consumer {} \
                  --allow-repeats",
                 self.too_old,
-                word(consumer)
+                shell_quote(consumer)
             )
         })
     }

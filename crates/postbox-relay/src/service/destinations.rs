@@ -4,7 +4,7 @@ use super::error::Error;
 use super::sources::Service;
 use crate::config::{Database, SourceType};
 use crate::destinations::{Change, Conflict, Record};
-use crate::receive::advice::word;
+use crate::receive::advice::shell_quote;
 use postbox_sources::admin::{Finding, Trace};
 use postbox_sources::internal::StoredDestinations;
 use serde_json::{Value, json};
@@ -145,7 +145,7 @@ impl Service {
     }
 
     fn replay_command(&self, stream: &str, since: i64) -> String {
-        let tenant = self.settings.tenant.as_ref().map(|tenant| word(&tenant.name));
+        let tenant = self.settings.tenant.as_ref().map(|tenant| shell_quote(&tenant.name));
         let tenant = tenant.map(|name| format!(" --tenant {name}")).unwrap_or_default();
 
         format!("postbox events replay --stream {stream} --since {}{tenant}", time(since))

@@ -12,7 +12,7 @@ use crate::streams;
 use postbox_engine::internal::swap_event_id;
 use postbox_engine::{Event, Route, SourceErrorKind};
 use postbox_sinks::connector::Connector;
-use postbox_sinks::internal::{Expiry, Search, Sought};
+use postbox_sinks::internal::{ExpectedEvent, Expiry, Search};
 use postbox_sources::Location;
 use postbox_sources::acts::{Counts, Moment, PIECE, Selection, Verb};
 use postbox_sources::admin::{Admin, Filter};
@@ -61,7 +61,7 @@ pub(crate) struct Reconciliation {
     pub(crate) expected: u64,
     pub(crate) found: u64,
     /// By topic, oldest first.
-    pub(crate) missing: BTreeMap<Arc<str>, Vec<Sought>>,
+    pub(crate) missing: BTreeMap<Arc<str>, Vec<ExpectedEvent>>,
     /// The number of events whose absence proves nothing, by the reason. Zero if the source cannot even list them.
     pub(crate) unverifiable: BTreeMap<String, u64>,
     /// The events that need not have arrived, by state.
@@ -214,9 +214,9 @@ async fn list_expected(
 /// Leaves out the events that an earlier `--resend` has queued.
 async fn without_replays(
     admin: &dyn Admin,
-    mut absent: Vec<Sought>,
+    mut absent: Vec<ExpectedEvent>,
     result: &mut Reconciliation,
-) -> Result<Vec<Sought>, Error> {
+) -> Result<Vec<ExpectedEvent>, Error> {
     let mut states = HashMap::new();
     for events in absent.chunks(PIECE) {
         let replays = admin.list(&select(&result.stream, events, &UNFINISHED), 10 * PIECE).await?;
@@ -232,7 +232,7 @@ async fn without_replays(
     Ok(absent)
 }
 
-fn select(stream: &str, events: &[Sought], states: &[&str]) -> Selection {
+fn select(stream: &str, events: &[ExpectedEvent], states: &[&str]) -> Selection {
     Selection {
         events: events.iter().map(|event| Uuid::from_bytes(event.id)).collect(),
         states: states.iter().map(ToString::to_string).collect(),
@@ -282,7 +282,7 @@ impl<'a> Target<'a> {
 
         let counts = link.passed_over(&stored, usage.retention).await?;
         result.warning =
-            advice::passed_over(&stored, &counts).map(|advice| advice.to_string()).or(result.warning.take());
+            advice::ignored_events(&stored, &counts).map(|advice| advice.to_string()).or(result.warning.take());
         Ok(Target::Inbox { inbox, consumer, expiry, queue: Some(link) })
     }
 
@@ -302,7 +302,7 @@ impl<'a> Target<'a> {
             }
 
             for id in inbox.received(consumer, &ids).await? {
-                search.tick(id.into_bytes());
+                search.mark_id_found(id.into_bytes());
             }
             if let Some(queue) = queue {
                 result.ignored += queue.ignored(consumer, &ids).await?.len() as u64;

@@ -7,7 +7,7 @@ use super::roster::open;
 use super::sources::Service;
 use crate::config::{Database, MAIN_STREAM, Provenance, ReceiveSettings, topic_matches};
 use crate::receive::History;
-use crate::receive::advice::{self, Advice, word};
+use crate::receive::advice::{self, Advice, shell_quote};
 use postbox_engine::Route;
 use postbox_sources::admin::Finding;
 use postbox_sources::internal::queue::{DeclarerKind, Link, Roster, StoredConsumer};
@@ -63,7 +63,7 @@ impl Service {
             }
 
             let counts = link.passed_over(consumer, database.section.retention).await?;
-            findings.extend(advice::passed_over(consumer, &counts).map(Advice::warning));
+            findings.extend(advice::ignored_events(consumer, &counts).map(Advice::warning));
             findings.extend(advice::set_aside(name, link.set_aside(name).await?).map(Advice::warning));
 
             if !is_configured && !consumer.is_attended() && !self.may_have_worker(database, consumer).await? {
@@ -144,7 +144,7 @@ impl Service {
                         hint: format!(
                             "add a table [receive.{name}]; if it has a receiver elsewhere, call postbox.unsubscribe \
                              with its name; if it is gone, run `postbox consumers remove {}`",
-                            word(name)
+                            shell_quote(name)
                         ),
                     });
                 }

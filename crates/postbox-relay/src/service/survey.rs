@@ -200,7 +200,7 @@ async fn has_work(tenant: &Settings) -> Result<bool, Error> {
 /// Checks each tenant, and returns those with the most problems first. `settings` are those with `[tenants]`.
 pub(crate) async fn check_tenants(settings: &Settings, tenants: Vec<Tenant>) -> Vec<(String, CheckReport)> {
     // The sinks are shared, so one tenant shows whether they work, unless each has destinations of its own.
-    let example = tenants.iter().position(|tenant| tenant.place.is_ok());
+    let example = tenants.iter().position(|tenant| tenant.resolved.is_ok());
     let has_own_topics = settings.has_tenant_topics();
 
     let check = async |(position, tenant): (usize, Tenant)| {

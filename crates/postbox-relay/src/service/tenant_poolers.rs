@@ -11,7 +11,7 @@ pub(crate) async fn check_tenant_poolers(settings: &Settings, tenants: &[Tenant]
     // Tenants with one URL share one pool, which reuses its connections.
     let Some(section) = settings.tenants.as_ref().filter(|_| !settings.tenants_share_url()) else { return Vec::new() };
 
-    let usable = tenants.iter().filter_map(|tenant| tenant.place.as_ref().ok());
+    let usable = tenants.iter().filter_map(|tenant| tenant.resolved.as_ref().ok());
     let servers = BTreeMap::from_iter(usable.map(|tenant| (&tenant.server, &tenant.settings)));
 
     let mut findings = Vec::new();

@@ -16,17 +16,17 @@ pub(crate) struct Tenant {
     /// The listing's further values for this tenant.
     columns: Vec<String>,
     /// The tenant's server and settings, or the reason why it cannot be served.
-    pub(crate) place: Result<Arc<TenantSettings>, Error>,
+    pub(crate) resolved: Result<Arc<TenantSettings>, Error>,
 }
 
 impl Tenant {
     pub(crate) fn settings(&self) -> Result<&Settings, Error> {
-        self.place.as_ref().map(|place| &place.settings).map_err(Clone::clone)
+        self.resolved.as_ref().map(|resolved| &resolved.settings).map_err(Clone::clone)
     }
 
     /// Whether two listings say the same about the tenant.
     pub(crate) fn is_same(&self, other: &Tenant) -> bool {
-        self.name == other.name && self.columns == other.columns && self.place.is_ok() == other.place.is_ok()
+        self.name == other.name && self.columns == other.columns && self.resolved.is_ok() == other.resolved.is_ok()
     }
 }
 
@@ -99,7 +99,7 @@ impl Listing {
 
     /// Joins the relays that read the same listing, and returns them. `None` if they cannot find each other. `served`
     /// is a digest of the tenants that this relay has found there.
-    pub(crate) async fn call_roll(&mut self, served: u64) -> Result<Option<Roll>, Error> {
+    pub(crate) async fn join_relays(&mut self, served: u64) -> Result<Option<Roll>, Error> {
         let TenantsSection { query, file, url, schema, .. } = &self.section;
         let source = &self.settings.source;
         let streams = Vec::from_iter(self.settings.stream.keys());
@@ -149,20 +149,20 @@ fn resolve(settings: &Settings, rows: &BTreeSet<Row>) -> Vec<Tenant> {
     for row in rows {
         let (name, columns) = row.split_first().expect("a row has a name");
         if let Some(same) = tenants.last_mut().filter(|last| last.name == *name) {
-            same.place = Err(Error::refused("it is listed twice, with different values", "list each tenant once"));
+            same.resolved = Err(Error::refused("it is listed twice, with different values", "list each tenant once"));
             continue;
         }
 
-        let mut place = settings.for_tenant(name, columns).map(Arc::new).map_err(Error::from);
-        let claims = place.as_ref().map(|place| place.claims.clone()).unwrap_or_default();
+        let mut resolved = settings.for_tenant(name, columns).map(Arc::new).map_err(Error::from);
+        let claims = resolved.as_ref().map(|resolved| resolved.claims.clone()).unwrap_or_default();
         for claim in claims {
             let shared = claim.0;
             let Some(other) = owners.insert(claim, tenants.len()) else { continue };
 
-            place = Err(conflict(shared, &tenants[other].name));
-            tenants[other].place = Err(conflict(shared, name));
+            resolved = Err(conflict(shared, &tenants[other].name));
+            tenants[other].resolved = Err(conflict(shared, name));
         }
-        tenants.push(Tenant { name: name.clone(), columns: columns.into(), place });
+        tenants.push(Tenant { name: name.clone(), columns: columns.into(), resolved });
     }
     tenants
 }

@@ -138,7 +138,7 @@ impl Tenants {
 
     /// Finds the live relays, and adjusts this one's share. If that fails, it serves every tenant that no other relay holds.
     async fn refresh_membership(&mut self) {
-        let membership = timeout(MEMBERSHIP_TIMEOUT, self.listing.call_roll(self.digest)).await;
+        let membership = timeout(MEMBERSHIP_TIMEOUT, self.listing.join_relays(self.digest)).await;
         if let Ok(Err(error)) = &membership {
             tracing::debug!(%error, "could not find the other relays");
         }
@@ -199,7 +199,7 @@ impl Tenants {
             self.start(tenant);
         }
 
-        let visited = self.served.iter().filter(|(_, (tenant, _))| tenant.place.is_ok());
+        let visited = self.served.iter().filter(|(_, (tenant, _))| tenant.resolved.is_ok());
         self.digest = visited.fold(0, |digest, (name, _)| digest ^ postbox_engine::key_of("tenant", name));
 
         board.note_listing(None);
@@ -211,7 +211,7 @@ impl Tenants {
         let entry = context.board.add(&tenant.name);
         let (stop, stopped) = watch::channel(());
 
-        match &tenant.place {
+        match &tenant.resolved {
             Ok(settings) => {
                 let server = self.servers.entry(settings.server.clone()).or_insert_with(|| Server::new(context));
                 let comparisons = destinations::run(context.clone(), server.clone(), settings.clone(), entry.clone());

@@ -169,6 +169,6 @@ fn record_event_ids(message: &BorrowedMessage<'_>, search: &mut Search) {
     let document = message.payload().filter(|_| is_structured).map(serde_json::from_slice::<CloudEvent<'_>>);
     let in_document = document.and_then(Result::ok).map(|event| event.id.as_bytes());
     for id in [id, other_id, in_document].into_iter().flatten() {
-        search.saw(id);
+        search.mark_found(id);
     }
 }

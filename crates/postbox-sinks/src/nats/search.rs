@@ -71,7 +71,7 @@ async fn read(
         first_at.get_or_insert((info.published.unix_timestamp_nanos() / 1_000) as i64);
         let header = |name: &str| message.headers.as_ref()?.get(name);
         if let (Some(id), None) = (header("event_id"), header("dead-reason")) {
-            search.saw_in_order(id.as_str().as_bytes(), header("replay").is_some());
+            search.mark_found_in_order(id.as_str().as_bytes(), header("replay").is_some());
         }
         if search.is_complete() || info.pending == 0 {
             break;

@@ -122,7 +122,7 @@ impl Table {
             let rows = rows.map_err(|error| format!("cannot read {name}: {}", self.classify(&error)))?;
             for row in &rows {
                 let event_id: &str = row.get(0);
-                search.saw(event_id.as_bytes());
+                search.mark_found(event_id.as_bytes());
             }
         }
         Ok(())

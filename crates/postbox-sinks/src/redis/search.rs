@@ -33,7 +33,7 @@ impl RedisSink {
             for (_, fields) in &entries {
                 let field = |name: &str| fields.chunks_exact(2).find(|pair| pair[0] == name.as_bytes());
                 if let (Some(id), None) = (field("event_id"), field("dead-reason")) {
-                    search.saw_in_order(&id[1], field("replay").is_some());
+                    search.mark_found_in_order(&id[1], field("replay").is_some());
                 }
             }
 

@@ -111,7 +111,7 @@ impl Client {
         };
         let tls = match base.scheme() {
             "https" => files.client_config()?,
-            _ => files.refuse("https").and_then(|()| crate::tls::trusting_nobody())?,
+            _ => files.refuse("https").and_then(|()| crate::tls::config_without_roots())?,
         };
 
         let http = reqwest::Client::builder()

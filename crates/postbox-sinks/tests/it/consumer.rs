@@ -10,7 +10,7 @@ use std::collections::{HashMap, HashSet};
 use std::time::{Duration, Instant};
 
 /// A record that was read from a topic.
-pub(crate) struct Seen {
+pub(crate) struct ConsumedRecord {
     pub(crate) partition: i32,
     pub(crate) key: Option<Vec<u8>>,
     pub(crate) payload: Option<Vec<u8>>,
@@ -20,7 +20,7 @@ pub(crate) struct Seen {
     pub(crate) timestamp_ms: Option<i64>,
 }
 
-impl Seen {
+impl ConsumedRecord {
     pub(crate) fn header(&self, name: &str) -> Option<&[u8]> {
         self.headers.iter().find(|(n, _)| n == name).map(|(_, value)| value.as_slice())
     }
@@ -48,7 +48,7 @@ pub(crate) fn wait_for_topic(client: &ClientConfig, topic: &str) {
 }
 
 /// Reads a topic from its beginning to its end, as it is now.
-pub(crate) fn read_all(client: &ClientConfig, topic: &str, partitions: i32) -> Vec<Seen> {
+pub(crate) fn read_all(client: &ClientConfig, topic: &str, partitions: i32) -> Vec<ConsumedRecord> {
     let consumer: BaseConsumer =
         client.clone().set("group.id", "reader").set("enable.auto.commit", "false").create().unwrap();
     let deadline = Instant::now() + DEADLINE;
@@ -74,7 +74,7 @@ pub(crate) fn read_all(client: &ClientConfig, topic: &str, partitions: i32) -> V
         }
 
         let headers = || message.headers().into_iter().flat_map(|headers| headers.iter());
-        seen.push(Seen {
+        seen.push(ConsumedRecord {
             partition: message.partition(),
             key: message.key().map(<[u8]>::to_vec),
             payload: message.payload().map(<[u8]>::to_vec),
@@ -93,7 +93,7 @@ pub(crate) fn plaintext(bootstrap: &str) -> ClientConfig {
 }
 
 /// Asserts that each key's first deliveries are in order, and returns the number of duplicates.
-pub(crate) fn check_order(seen: &[Seen]) -> usize {
+pub(crate) fn check_order(seen: &[ConsumedRecord]) -> usize {
     let mut last: HashMap<&[u8], u32> = HashMap::new();
     let mut known = HashSet::new();
     for message in seen {

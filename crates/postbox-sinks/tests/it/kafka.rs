@@ -27,7 +27,7 @@ pub(crate) fn topic(partitions: u32, settings: &[(&str, &str)]) -> String {
     name
 }
 
-fn records(topic: &str, partitions: i32) -> Vec<crate::consumer::Seen> {
+fn records(topic: &str, partitions: i32) -> Vec<crate::consumer::ConsumedRecord> {
     read_all(&plaintext(&Kafka::shared().bootstrap()), topic, partitions)
 }
 
@@ -216,7 +216,10 @@ async fn a_rejection_blocks_its_key_until_the_relay_sees_it() {
     let behind = sink.send(&behind);
     assert_eq!(kinds(&within(refused).await), [Some(Rejected)]);
     assert_eq!(kinds(&within(behind).await), [Some(Behind), None]);
-    assert_eq!(records(&topic, 1).iter().map(super::consumer::Seen::number).collect::<Vec<_>>(), [0, 3, 5, 6, 9]);
+    assert_eq!(
+        records(&topic, 1).iter().map(super::consumer::ConsumedRecord::number).collect::<Vec<_>>(),
+        [0, 3, 5, 6, 9]
+    );
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -403,7 +406,7 @@ async fn a_refusal_keeps_the_order_of_messages_in_flight() {
 
     let records = records(&topic, 2);
     check_order(&records);
-    let numbers: BTreeSet<u32> = records.iter().map(super::consumer::Seen::number).collect();
+    let numbers: BTreeSet<u32> = records.iter().map(super::consumer::ConsumedRecord::number).collect();
     assert_eq!(numbers, (1..1_500).filter(|n| *n != 777).collect());
 }
 
@@ -578,7 +581,7 @@ async fn a_cancelled_batch_is_not_sent_or_overtaken_full_tier() {
 
     let records = read_all(&plaintext(&kafka.bootstrap()), "t", 1);
     check_order(&records);
-    let numbers: Vec<u32> = records.iter().map(super::consumer::Seen::number).filter(|n| *n < 100).collect();
+    let numbers: Vec<u32> = records.iter().map(super::consumer::ConsumedRecord::number).filter(|n| *n < 100).collect();
     let on_the_wire = numbers.len() as u32 - 2;
     assert!(on_the_wire <= 6, "{numbers:?}");
     assert_eq!(numbers, (0..=on_the_wire).chain([16]).collect::<Vec<_>>());

@@ -24,8 +24,8 @@ impl Counted {
         self.kafka.proxy().unwrap()
     }
 
-    fn asked(&self, api: Api) -> usize {
-        self.proxy().asked(api)
+    fn request_count(&self, api: Api) -> usize {
+        self.proxy().request_count(api)
     }
 
     fn sink(&self) -> KafkaSink {
@@ -38,7 +38,7 @@ impl Counted {
 
     async fn wait_for_requests(&self, api: Api, count: usize) {
         within(async {
-            while self.asked(api) < count {
+            while self.request_count(api) < count {
                 postbox_testkit::poll_pause().await;
             }
         })
@@ -52,13 +52,13 @@ async fn a_prepared_sink_has_its_producer_id_and_uses_it() {
     // A new broker cannot allocate producer ids at once, so wait for a first send.
     counted.send_one(&counted.sink(), 0).await;
     let sink = counted.sink();
-    let ids = counted.asked(Api::InitProducerId);
+    let ids = counted.request_count(Api::InitProducerId);
 
     sink.prepare();
     counted.wait_for_requests(Api::InitProducerId, ids + 1).await;
 
     counted.send_one(&sink, 1).await;
-    assert_eq!(counted.asked(Api::InitProducerId), ids + 1);
+    assert_eq!(counted.request_count(Api::InitProducerId), ids + 1);
 }
 
 /// Each metadata response makes librdkafka request its producer id, which otherwise may wait for a 500 ms timer.
@@ -67,7 +67,7 @@ async fn a_prepared_sink_requests_metadata_without_waiting_for_a_timer() {
     let counted = Counted::broker();
     counted.send_one(&counted.sink(), 0).await;
     let sink = counted.sink();
-    let before = counted.asked(Api::Metadata);
+    let before = counted.request_count(Api::Metadata);
 
     sink.prepare();
     // librdkafka makes two requests by itself, and the sink adds two.
@@ -79,13 +79,13 @@ async fn the_topics_of_a_batch_are_looked_up_together() {
     let counted = Counted::broker();
     let sink = counted.sink();
     counted.send_one(&sink, 0).await;
-    let before = counted.asked(Api::Metadata);
+    let before = counted.request_count(Api::Metadata);
 
     let batch: Vec<_> =
         (1..=400).map(|n| message(&format!("{}-missing-{n}", counted.topic), n, &format!("k{n}"), b"1")).collect();
     assert!(within(sink.send(&batch)).await.iter().all(Result::is_err));
 
-    let asked = counted.asked(Api::Metadata) - before;
+    let asked = counted.request_count(Api::Metadata) - before;
     println!("{asked} requests for 400 missing topics");
     assert!((1..=100).contains(&asked), "{asked} requests");
 }

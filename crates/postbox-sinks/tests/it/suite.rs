@@ -113,7 +113,7 @@ mod kafka {
                 let name = self.name.clone();
                 let seen = tokio::task::spawn_blocking(move || read_all(&client, &name, PARTITIONS)).await.unwrap();
                 if seen.len() >= at_least {
-                    let received = |m: crate::consumer::Seen| Received {
+                    let received = |m: crate::consumer::ConsumedRecord| Received {
                         event_id: id_of(m.header("event_id").unwrap()),
                         key: String::from_utf8(m.key.unwrap()).unwrap(),
                         body: m.payload,

@@ -42,7 +42,7 @@ use std::sync::{Mutex, PoisonError};
 /// # Errors
 /// Fails with an installation hint if a required program is missing.
 pub fn ensure_all() -> Result<()> {
-    for version in PgVersion::PROMISED.into_iter().filter(PgVersion::is_in_tier) {
+    for version in PgVersion::SUPPORTED.into_iter().filter(PgVersion::is_in_tier) {
         eprintln!("services: preparing PostgreSQL {version:?} binaries and template cluster");
         version.template().with_context(|| format!("PostgreSQL {version:?}"))?;
     }

@@ -175,8 +175,8 @@ impl Postgres {
     /// # Panics
     /// If the server does not start.
     pub fn shared(version: PgVersion) -> &'static Postgres {
-        static SHARED: [OnceLock<Postgres>; PgVersion::PROMISED.len()] =
-            [const { OnceLock::new() }; PgVersion::PROMISED.len()];
+        static SHARED: [OnceLock<Postgres>; PgVersion::SUPPORTED.len()] =
+            [const { OnceLock::new() }; PgVersion::SUPPORTED.len()];
         // JIT compilation takes longer than the tests' inspection queries run. The relay disables it in its own
         // sessions.
         let options = PgOptions { extra: vec![("jit".into(), "off".into())], ..PgOptions::default() };

@@ -120,12 +120,12 @@ impl TcpProxy {
     }
 
     /// Bytes forwarded from the server so far.
-    pub fn answered(&self) -> usize {
+    pub fn response_bytes(&self) -> usize {
         self.shared.lock().response_bytes
     }
 
     /// For a Kafka upstream: the number of requests of this type that clients have sent, whether forwarded or not.
-    pub fn asked(&self, api: Api) -> usize {
+    pub fn request_count(&self, api: Api) -> usize {
         self.shared.lock().request_counts.get(&(api as u16)).copied().unwrap_or_default()
     }
 

@@ -7,7 +7,7 @@ use crate::config::{MAIN_STREAM, Provenance, ReceiveSettings, Settings};
 use crate::console;
 use crate::failure::Failure;
 use crate::receive::LIFETIME;
-use crate::receive::advice::word;
+use crate::receive::advice::shell_quote;
 use crate::run::migrate_all;
 use crate::service::{Error, ErrorKind, Listing, Service};
 use postbox_sources::internal::queue::Roster;
@@ -114,11 +114,11 @@ fn note_late_consumers(settings: &Settings, earlier: &Roster) {
     for (name, consumer) in settings.consumers_fed_by(MAIN_STREAM) {
         let is_new = earlier.get(name).is_none_or(|stored| stored.is_retired() && stored.renamed_to.is_none());
         if is_new && consumer.source == settings.stream[MAIN_STREAM].source {
-            let word = word(name);
+            let quoted = shell_quote(name);
             console::warning(&format!(
                 "consumer {name} subscribes now, and lacks the events that other consumers have already received; hint: \
-                 if it had another name, run `postbox consumers rename OLD {word}`; only if it is new and needs them, run \
-                 `postbox consumers backfill {word} --since 7d`"
+                 if it had another name, run `postbox consumers rename OLD {quoted}`; only if it is new and needs them, run \
+                 `postbox consumers backfill {quoted} --since 7d`"
             ));
         }
     }
@@ -135,7 +135,7 @@ fn note_other_consumers(settings: &Settings, roster: &Roster) {
         console::notice(&format!(
             "note: consumer {name} has subscribed too; hint: once it has no worker any more, run `postbox consumers \
              remove {}`",
-            word(name)
+            shell_quote(name)
         ));
     }
 }

@@ -151,13 +151,13 @@ fn pausing_under_load_loses_nothing() {
 
     for round in 1..=3 {
         for (command, logged) in [("pause", "stream paused"), ("resume", "stream resumed")] {
-            writer.writes();
+            writer.wait_for_commits();
             outbox.folder.ok(&[command]);
             relay.stderr.wait_until(|lines| lines.iter().filter(|line| line.contains(logged)).count() >= round);
         }
     }
 
-    writer.all_comes(&[&relay.stdout]);
+    writer.assert_all_delivered(&[&relay.stdout]);
 }
 
 #[test]

@@ -114,7 +114,11 @@ fn a_broker_slower_than_the_lease_is_waited_for_full_tier() {
     fixture.until_settled();
 
     proxy(&broker).set(Mode::Pass);
-    assert_eq!((fixture.times_logged("pausing the stream"), fixture.reader.there()), (0, 50), "nothing is sent twice");
+    assert_eq!(
+        (fixture.times_logged("pausing the stream"), fixture.reader.message_count()),
+        (0, 50),
+        "nothing is sent twice"
+    );
     fixture.assert_delivered(50);
 }
 
@@ -131,14 +135,14 @@ fn a_past_outage_does_not_shorten_timeouts_full_tier() {
     fixture.until_settled();
 
     let paused = fixture.times_logged("pausing the stream");
-    let messages = fixture.reader.there();
+    let messages = fixture.reader.message_count();
     proxy(&broker).set(Mode::Delay(Duration::from_secs(3))); // in each direction
     write(&fixture.database, 10, 21, 40);
     fixture.until_settled();
 
     proxy(&broker).set(Mode::Pass);
     assert_eq!(
-        (fixture.times_logged("pausing the stream"), fixture.reader.there()),
+        (fixture.times_logged("pausing the stream"), fixture.reader.message_count()),
         (paused, messages + 20),
         "nothing is sent twice"
     );
@@ -162,7 +166,7 @@ fn delivers_with_a_round_trip_of_three_seconds_full_tier() {
 
     proxy(&broker).set(Mode::Pass);
     reader.until_in_order(20);
-    assert_eq!(reader.there(), 20, "nothing is sent twice");
+    assert_eq!(reader.message_count(), 20, "nothing is sent twice");
     relay.stop();
 }
 
@@ -171,10 +175,10 @@ fn with_a_batch_in_flight<'a>(broker: &'a Kafka, drain_timeout: &str) -> Fixture
     let keys = [("EVENTS_MAX", "100"), ("SEND_TIMEOUT", "10m"), ("DRAIN_TIMEOUT", drain_timeout)];
     let fixture = Fixture::with_settings(broker, &keys);
 
-    let sent = proxy(broker).asked(Api::Produce);
+    let sent = proxy(broker).request_count(Api::Produce);
     proxy(broker).set(Mode::Silent); // the proxy accepts requests and does not respond
     write(&fixture.database, 10, 2, 301);
-    until("the relay sends", || proxy(broker).asked(Api::Produce) > sent);
+    until("the relay sends", || proxy(broker).request_count(Api::Produce) > sent);
     fixture
 }
 
@@ -199,12 +203,12 @@ fn a_drain_that_times_out_exits_with_0() {
     proxy(&broker).set(Mode::Pass); // the broker now gets the requests that the relay has abandoned
     stderr.wait_for("stopped at relay.drain_timeout: ");
     assert_eq!(recorded(&database), BTreeSet::from([1]), "the others were not acknowledged");
-    until("the abandoned requests arrive", || reader.there() > 1);
+    until("the abandoned requests arrive", || reader.message_count() > 1);
 
     let next = folder.leading_relay();
     reader.until_in_order(301);
     until("all events are settled", || recorded(&database).len() == 301);
-    let duplicates = reader.there() - 301;
+    let duplicates = reader.message_count() - 301;
     assert!((1..=100).contains(&duplicates), "{duplicates} duplicates of 100 events in flight");
     next.stop();
 }
@@ -221,7 +225,7 @@ fn a_drain_settles_exactly_the_acknowledged_events() {
     assert_eq!(relay.wait(), 0);
     stderr.wait_for("stopped: no events are in flight");
 
-    let messages = usize::try_from(reader.there()).unwrap();
+    let messages = usize::try_from(reader.message_count()).unwrap();
     assert!((2..=101).contains(&messages), "{messages} messages arrived, with 100 events in flight");
     assert_eq!(reader.until_in_order(messages), 0, "no event is duplicated");
     let arrived = reader.until(|_| true).iter().map(|arrived| arrived.payload.parse().unwrap());
@@ -230,7 +234,7 @@ fn a_drain_settles_exactly_the_acknowledged_events() {
     let next = folder.leading_relay();
     reader.until_in_order(301);
     until("all events are settled", || recorded(&database).len() == 301);
-    assert_eq!(reader.there(), 301, "no event is duplicated");
+    assert_eq!(reader.message_count(), 301, "no event is duplicated");
     next.stop();
 }
 
@@ -239,9 +243,9 @@ fn a_drain_settles_exactly_the_acknowledged_events() {
 fn a_standby_is_ready_to_send() {
     let broker = proxied();
     let mut fixture = Fixture::start(&broker, "3s", "30s");
-    let id_requests = proxy(&broker).asked(Api::InitProducerId);
+    let id_requests = proxy(&broker).request_count(Api::InitProducerId);
     let standby = fixture.folder.relay(&[]);
-    until("it has a producer id", || proxy(&broker).asked(Api::InitProducerId) > id_requests);
+    until("it has a producer id", || proxy(&broker).request_count(Api::InitProducerId) > id_requests);
 
     let connections = proxy(&broker).accepted();
     proxy(&broker).cut();
@@ -250,10 +254,10 @@ fn a_standby_is_ready_to_send() {
 
     fixture.relay.kill();
     standby.stderr.wait_for("lease acquired");
-    let id_requests = proxy(&broker).asked(Api::InitProducerId);
+    let id_requests = proxy(&broker).request_count(Api::InitProducerId);
     write(&fixture.database, 10, 2, 50);
     fixture.reader.until_in_order(50);
-    assert_eq!(proxy(&broker).asked(Api::InitProducerId), id_requests, "the standby reuses its producer id");
+    assert_eq!(proxy(&broker).request_count(Api::InitProducerId), id_requests, "the standby reuses its producer id");
     standby.stop();
 }
 
@@ -296,11 +300,11 @@ fn a_timed_out_send_is_repeated_with_the_same_id_full_tier() {
     let paused = fixture.times_logged("pausing the stream"); // 1 s may be too little for a busy machine
     write(&fixture.database, 10, 2, 20);
     fixture.until_logged("pausing the stream", paused + 1);
-    until("the late request is accepted", || fixture.reader.there() >= 20);
+    until("the late request is accepted", || fixture.reader.message_count() >= 20);
 
     proxy(&broker).set(Mode::Pass);
     fixture.until_settled();
-    assert!(fixture.reader.there() > 20, "it was sent again");
+    assert!(fixture.reader.message_count() > 20, "it was sent again");
     fixture.assert_delivered(20);
 }
 

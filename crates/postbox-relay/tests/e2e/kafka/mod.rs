@@ -74,7 +74,12 @@ impl Reader {
     pub(crate) fn until(&mut self, wanted: impl Fn(&Reader) -> bool) -> &[Arrived] {
         let deadline = Instant::now() + DEADLINE;
         while !wanted(self) {
-            assert!(Instant::now() < deadline, "timed out after {} of {} messages", self.seen.len(), self.there());
+            assert!(
+                Instant::now() < deadline,
+                "timed out after {} of {} messages",
+                self.seen.len(),
+                self.message_count()
+            );
             let Some(Ok(message)) = self.consumer.poll(Duration::from_millis(100)) else { continue };
 
             let text = |bytes: Option<&[u8]>| String::from_utf8(bytes.unwrap_or_default().to_vec()).unwrap();
@@ -91,14 +96,14 @@ impl Reader {
     }
 
     /// How many messages the topic holds.
-    pub(crate) fn there(&self) -> i64 {
+    pub(crate) fn message_count(&self) -> i64 {
         let end = |partition| self.consumer.fetch_watermarks(&self.topic, partition, DEADLINE).unwrap().1;
         (0..3).map(end).sum()
     }
 
     /// How many different events the topic holds. A relay repeats a batch if its database stalls during the send.
     pub(crate) fn different_events(&mut self) -> usize {
-        let messages = usize::try_from(self.there()).unwrap();
+        let messages = usize::try_from(self.message_count()).unwrap();
         self.until(|reader| reader.seen.len() >= messages);
         self.distinct.len()
     }

@@ -107,10 +107,10 @@ fn an_outbox_goes_through_pg_upgrade_full_tier() {
     let relay = folder.leading_relay();
     ready(&relay);
     let writer = Writer::begin(server.port(), database);
-    writer.writes();
+    writer.wait_for_commits();
 
     server.upgrade().unwrap();
-    writer.writes();
+    writer.wait_for_commits();
     not_ready(
         &relay,
         "database",
@@ -119,8 +119,8 @@ fn an_outbox_goes_through_pg_upgrade_full_tier() {
 
     folder.ok(&["rebase", "--yes"]);
     ready(&relay);
-    writer.writes();
-    writer.all_comes(&[&relay.stdout]);
+    writer.wait_for_commits();
+    writer.assert_all_delivered(&[&relay.stdout]);
     relay.stop();
 }
 
@@ -150,8 +150,8 @@ fn an_outbox_moves_by_logical_replication() {
     let relay = folder.leading_relay();
     let writer = Writer::begin(old.port(), &name(&old_url));
     until("all tables are copied", || on_new("SELECT FROM pg_subscription_rel WHERE srsubstate <> 'r'").is_empty());
-    writer.writes();
-    writer.all_comes(&[&relay.stdout]);
+    writer.wait_for_commits();
+    writer.assert_all_delivered(&[&relay.stdout]);
     ready(&relay);
     relay.stop();
     let events = Events::create(&old, &folder, &name(&old_url));

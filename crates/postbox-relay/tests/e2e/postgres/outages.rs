@@ -23,7 +23,7 @@ fn recovers_from_a_full_disk_full_tier() {
     let relay = folder.leading_relay();
     ready(&relay);
     let writer = Writer::begin(server.port(), database(&url));
-    writer.writes();
+    writer.wait_for_commits();
 
     // These events have no route, so each needs a row in `held`. Their own transaction fills the disk before it commits.
     let events = "INSERT INTO postbox.outbox (aggregate_type, aggregate_id, event_type)
@@ -35,7 +35,7 @@ fn recovers_from_a_full_disk_full_tier() {
 
     server.free_disk().unwrap();
     ready(&relay);
-    writer.writes();
+    writer.wait_for_commits();
     until("all of them are dead", || folder.json(&["status", "--json"])[0]["dead"] == 2000);
 
     // Without space for its WAL, the server exits and cannot restart.
@@ -48,8 +48,8 @@ fn recovers_from_a_full_disk_full_tier() {
 
     server.free_disk().unwrap();
     ready(&relay);
-    writer.writes();
-    writer.all_comes(&[&relay.stdout]);
+    writer.wait_for_commits();
+    writer.assert_all_delivered(&[&relay.stdout]);
     relay.stop();
 }
 
@@ -82,7 +82,7 @@ fn recovers_from_a_read_only_database_full_tier() {
     let relay = folder.leading_relay();
     ready(&relay);
     let writer = Writer::begin(port, &database);
-    writer.writes();
+    writer.wait_for_commits();
 
     execute(&database, &format!("ALTER DATABASE {database} SET default_transaction_read_only = on"));
     // The setting applies only to new sessions.
@@ -97,8 +97,8 @@ fn recovers_from_a_read_only_database_full_tier() {
     let reason = reasons(&address(&relay)).remove(0);
     execute(&database, reason["mend"].as_str().unwrap()); // the hint must work in a read-only session
     ready(&relay);
-    writer.writes();
-    writer.all_comes(&[&relay.stdout]);
+    writer.wait_for_commits();
+    writer.assert_all_delivered(&[&relay.stdout]);
     relay.stop();
 }
 
@@ -111,7 +111,7 @@ fn recovers_from_a_read_only_server_full_tier() {
     let relay = folder.leading_relay();
     ready(&relay);
     let writer = Writer::begin(server.port(), database(&url));
-    writer.writes();
+    writer.wait_for_commits();
 
     // A reload applies the setting to existing sessions too.
     server.execute("postgres", "ALTER SYSTEM SET default_transaction_read_only = on").unwrap();
@@ -121,7 +121,7 @@ fn recovers_from_a_read_only_server_full_tier() {
     server.execute("postgres", "ALTER SYSTEM RESET default_transaction_read_only").unwrap();
     server.execute("postgres", "SELECT pg_reload_conf()").unwrap();
     ready(&relay);
-    writer.writes();
+    writer.wait_for_commits();
 
     // A switchover: the server comes back as a standby, and is promoted later.
     std::fs::write(server.folder().join("data/standby.signal"), "").unwrap();
@@ -131,8 +131,8 @@ fn recovers_from_a_read_only_server_full_tier() {
 
     server.execute("postgres", "SELECT pg_promote()").unwrap();
     ready(&relay);
-    writer.writes();
-    writer.all_comes(&[&relay.stdout]);
+    writer.wait_for_commits();
+    writer.assert_all_delivered(&[&relay.stdout]);
     relay.stop();
 }
 
@@ -151,8 +151,8 @@ fn a_running_relay_needs_no_new_connection() {
     let address = address(&relay);
     until("the metrics have the status", || get(&address, "/metrics").2.contains("postbox_pending_age_seconds{"));
     let writer = Writer::begin(Postgres::shared(PgVersion::installed()).port(), &database);
-    writer.writes();
-    writer.all_comes(&[&relay.stdout]);
+    writer.wait_for_commits();
+    writer.assert_all_delivered(&[&relay.stdout]);
     ready(&relay);
 
     let lease = execute(&database, "SELECT epoch FROM postbox.lease");
@@ -204,11 +204,11 @@ fn backs_off_at_max_connections_full_tier() {
     let relay = folder.leading_relay();
     ready(&relay);
     let writer = Writer::begin(server.port(), &database); // a superuser, who can use the reserved connections
-    writer.writes();
+    writer.wait_for_commits();
 
     server.execute("postgres", "ALTER SYSTEM SET max_connections = 5").unwrap();
     server.restart().unwrap();
-    writer.writes();
+    writer.wait_for_commits();
     not_ready(&relay, "database", &["SQLSTATE 53300", "raise max_connections"]);
     let tries = relay.stderr.all().iter().filter(|line| line.contains("source unavailable")).count();
     assert!((1..60).contains(&tries), "{tries} tries");
@@ -216,7 +216,7 @@ fn backs_off_at_max_connections_full_tier() {
     server.execute("postgres", "ALTER SYSTEM RESET max_connections").unwrap();
     server.restart().unwrap();
     ready(&relay);
-    writer.writes();
-    writer.all_comes(&[&relay.stdout]);
+    writer.wait_for_commits();
+    writer.assert_all_delivered(&[&relay.stdout]);
     relay.stop();
 }

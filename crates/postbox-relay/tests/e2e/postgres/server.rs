@@ -28,7 +28,7 @@ fn a_consumer_database_needs_no_outbox() {
 
 #[test]
 fn an_event_written_by_sql_is_on_stdout_and_traced() {
-    for version in PgVersion::PROMISED.into_iter().filter(PgVersion::is_in_tier) {
+    for version in PgVersion::SUPPORTED.into_iter().filter(PgVersion::is_in_tier) {
         an_event_is_on_stdout_and_traced(version);
     }
 }

@@ -56,7 +56,7 @@ impl Writer {
     }
 
     /// Waits until five more events are committed.
-    pub(crate) fn writes(&self) {
+    pub(crate) fn wait_for_commits(&self) {
         let enough = self.committed() + 5;
         until("the application writes", || self.committed() >= enough);
     }
@@ -71,7 +71,7 @@ impl Writer {
 
     /// Stops the writer, and waits until the relays have printed every committed event. Asserts that each aggregate's
     /// first deliveries are in order.
-    pub(crate) fn all_comes(self, stdout: &[&Lines]) {
+    pub(crate) fn assert_all_delivered(self, stdout: &[&Lines]) {
         self.stop.store(true, SeqCst);
         self.thread.join().unwrap();
         let committed = std::mem::take(&mut self.outcomes.lock().unwrap().committed);

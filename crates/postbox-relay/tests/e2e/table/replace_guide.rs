@@ -148,6 +148,6 @@ fn every_row_is_delivered_across_the_switch_and_back() {
     write(&database, "order", 50..=50);
     assert_eq!(old_relay(&database), [50]);
 
-    assert_eq!(Reader::new(&broker.bootstrap(), &topic).there(), 20);
+    assert_eq!(Reader::new(&broker.bootstrap(), &topic).message_count(), 20);
     assert_eq!(consume(&broker.bootstrap(), &topic, 20), Vec::from_iter(20..=39));
 }

@@ -162,11 +162,11 @@ fn migrating_under_load_loses_nothing() {
     folder.run(&["migrate"]).failed_with(1, &["nothing was changed", "try again"]);
     execute(&database, &format!("COMMIT PREPARED '{database}'"));
 
-    writer.writes();
+    writer.wait_for_commits();
     folder.run(&["migrate"]).failed_with(0, &["from version 1"]);
-    writer.writes();
+    writer.wait_for_commits();
 
-    writer.all_comes(&[&relay.stdout]);
+    writer.assert_all_delivered(&[&relay.stdout]);
     relay.stdout.wait_for("slow");
     assert!(!folder.ok(&["check"]).stdout.contains("warning"));
     assert_eq!(relay.stderr.text().matches("lease acquired").count(), 1, "the relay was interrupted");

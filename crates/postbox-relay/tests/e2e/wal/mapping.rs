@@ -7,7 +7,7 @@ use serde_json::json;
 
 #[test]
 fn existing_rows_come_first_and_then_commit_order() {
-    for version in PgVersion::PROMISED.into_iter().filter(PgVersion::is_in_tier) {
+    for version in PgVersion::SUPPORTED.into_iter().filter(PgVersion::is_in_tier) {
         let shop = Shop::on(version, "max_slot_wal_keep_size=1GB");
         shop.install("", "");
         shop.sql(&insert("a1 a2"));

@@ -151,13 +151,13 @@ async fn claims_of_large_held_events_keep_the_byte_limit_full_tier() {
         let verdicts: Vec<_> =
             events.iter().map(|c| Settlement { ticket: c.ticket, verdict: Verdict::Published }).collect();
         source.settle(&verdicts, Instant::now()).await.unwrap();
-        let answered = proxy.answered();
+        let answered = proxy.response_bytes();
         let sent = taken * MIB;
         assert!(answered < sent * 3 / 2 + 2 * CLAIM_BYTES_MAX, "received {answered} bytes for {sent} claimed bytes");
     }
 
     let grown = peak_bytes().saturating_sub(before);
     // The peak includes other tests that run in this process.
-    println!("received {} MiB; peak memory grew by {} MiB", proxy.answered() / MIB, grown / MIB);
+    println!("received {} MiB; peak memory grew by {} MiB", proxy.response_bytes() / MIB, grown / MIB);
     assert!(grown < 32 * CLAIM_BYTES_MAX, "{} MiB of memory for claims of {} MiB", grown / MIB, CLAIM_BYTES_MAX / MIB);
 }

@@ -32,7 +32,7 @@ struct Source {
 
 /// A server for these tests alone, because creating a slot waits for every open transaction.
 fn server(version: PgVersion) -> &'static Postgres {
-    static SERVERS: [OnceLock<Postgres>; PgVersion::PROMISED.len()] = [const { OnceLock::new() }; _];
+    static SERVERS: [OnceLock<Postgres>; PgVersion::SUPPORTED.len()] = [const { OnceLock::new() }; _];
 
     let settings =
         [("max_replication_slots", "500"), ("max_wal_senders", "100"), ("max_connections", "300"), ("jit", "off")];

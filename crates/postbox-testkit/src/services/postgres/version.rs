@@ -29,7 +29,7 @@ struct Installation {
 
 impl PgVersion {
     /// Every supported version.
-    pub const PROMISED: [PgVersion; 5] =
+    pub const SUPPORTED: [PgVersion; 5] =
         [PgVersion::V14, PgVersion::V15, PgVersion::V16, PgVersion::V17, PgVersion::V18];
 
     /// The version that is installed on this machine, which most tests use. Only it has client programs such as `psql`.
@@ -43,7 +43,7 @@ impl PgVersion {
     /// The installed version and, in the full tier, the oldest and the newest.
     pub fn tested() -> impl Iterator<Item = PgVersion> {
         let wanted = [PgVersion::V14, PgVersion::installed(), PgVersion::V18];
-        PgVersion::PROMISED.into_iter().filter(move |version| wanted.contains(version) && version.is_in_tier())
+        PgVersion::SUPPORTED.into_iter().filter(move |version| wanted.contains(version) && version.is_in_tier())
     }
 
     /// Whether the current test tier covers this version. Only the full tier covers more than the installed one.
@@ -100,6 +100,6 @@ fn find_installed() -> Installation {
         panic!("this test needs PostgreSQL 14 to 18; hint: install it, or set TEST_POSTGRES to the folder with initdb")
     };
 
-    let version = PgVersion::PROMISED.into_iter().find(|version| version.number().to_string() == major);
+    let version = PgVersion::SUPPORTED.into_iter().find(|version| version.number().to_string() == major);
     Installation { version: version.expect("the script prints only supported versions"), programs: folder.into() }
 }
