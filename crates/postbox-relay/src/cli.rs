@@ -1,4 +1,7 @@
 //! Parses the command line and dispatches to a command. Each command's module defines its own arguments and help.
+//!
+//! With `[tenants]`, each tenant has an outbox of its own, so a command may run once for each. `postbox run` starts this
+//! binary again as its relay and as its application's launcher, and `run_role` tells those processes apart.
 
 mod help;
 
@@ -285,6 +288,7 @@ impl Command {
             Command::Recover(scoped) => block_on(recover::run(&scoped.narrow(existing())?, &scoped.args)),
             Command::Repair(scoped) => block_on(repair::run(&scoped.narrow(existing())?, &scoped.args)),
             Command::Retire(scoped) => block_on(retire::run(&scoped.narrow(existing())?, &scoped.args)),
+            // The last argument says whether to pause.
             Command::Pause(scoped) => block_on(pause::run(&scoped.narrow(existing())?, scoped.args, true)),
             Command::Resume(scoped) => block_on(pause::run(&scoped.narrow(existing())?, scoped.args, false)),
             Command::Seek(scoped) => block_on(seek::run(&scoped.narrow(existing())?, scoped.args)),

@@ -1,5 +1,7 @@
 //! The timer that deletes expired inbox rows, stored responses and queue records. Every relay and receiver runs it for
 //! each of its databases, with a connection that lasts only for a round.
+//!
+//! The inbox has the ids of the events that a consumer has seen. A receiver moves a broker's messages into a consumer's queue.
 
 use crate::config::{Database, Settings};
 use crate::failure::with_causes;

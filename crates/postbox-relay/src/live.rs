@@ -1,4 +1,6 @@
 //! Reports a running relay's progress: as a live status line on a terminal, and otherwise as a periodic log line.
+//!
+//! A relay is `leading` while it has a stream's lease, the lock that lets it send. Otherwise it stands by.
 
 use crate::config::show_duration;
 use crate::console::{Console, is_terminal};
@@ -71,6 +73,7 @@ fn stream_status(monitors: &[Monitor], stream: &str) -> Option<StreamStatus> {
 impl Progress {
     /// The label of a stream that cannot run even with a lease, or an empty string.
     fn blocked_label(&self) -> &'static str {
+        // A refused stream could not start, for example without its tables. A halted one has stopped at a dead event.
         match (self.counters.refused(), self.counters.closed()) {
             (true, _) => " REFUSED",
             (false, Some(Closed::Halted)) => " HALTED",
@@ -113,6 +116,7 @@ fn lag(status: &StreamStatus) -> String {
     show_duration(Duration::from_millis(if lag < 1_000 { lag } else { lag - lag % 1_000 }))
 }
 
+/// The events that wait for a retry, for an earlier event of their aggregate, or for their scheduled time.
 fn held(status: &StreamStatus) -> u64 {
     status.retry + status.waiting + status.delayed
 }
@@ -120,6 +124,7 @@ fn held(status: &StreamStatus) -> u64 {
 fn live_line(name: &str, now: &Snapshot, rate: f64, status: Option<&StreamStatus>, blocked_label: &str) -> String {
     // An error with neither a lease nor a status means that the database is unavailable.
     let is_database_unavailable = !now.leading && status.is_none() && now.last_error.is_some();
+    // `now.paused` means that the sink is unavailable, and not that an operator has paused the stream.
     let paused = now.paused || is_database_unavailable;
     let state = match (now.leading, paused) {
         _ if !blocked_label.is_empty() => blocked_label,

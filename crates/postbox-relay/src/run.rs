@@ -2,6 +2,9 @@
 //!
 //! A stream is *refused* if its source cannot run until an operator fixes something, such as a missing table or
 //! privilege. The runner retries such a stream, and gives up only if all streams are refused at startup.
+//!
+//! A *stream* delivers one outbox to one sink, while its relay holds a *lease*, a time-limited lock in the database. A
+//! *receiver* moves a broker's messages into a consumer's queue.
 
 use crate::config::{Config, Listen, MAIN_STREAM, Settings};
 use crate::dashboard::Dashboard;
@@ -283,6 +286,7 @@ impl Startup {
     }
 
     fn has_held_lease(&self) -> bool {
+        // `tenures` counts how often a lease was acquired.
         self.counters.iter().any(|(_, counters)| counters.snapshot().tenures > 0)
     }
 }

@@ -1,4 +1,8 @@
 //! Builds each configured stream from its source, routes and sink. Nothing here connects.
+//!
+//! A stream delivers one outbox (its source) to one broker or other sink, and its routes choose each event's topic.
+//! Without the key `sink`, the sink is *implicit*: the stream prints its events, or fills the queues of the consumers
+//! that have subscribed in the database.
 
 mod outlets;
 
@@ -242,6 +246,8 @@ fn sink_mode(settings: &Settings, name: &str, stream: &StreamSettings) -> Told {
         return if stream.unused_sink_table(name).is_some() { Told::Nothing } else { Told::Print };
     }
 
-    // Like a relay that prints on purpose, one that needs no file neither marks the stream nor is refused by a mark.
+    // `needs_no_file` means that a relay without a configuration file would deliver to the same consumers. Such a relay,
+    // like one that prints on purpose, neither marks the stream nor is refused by a mark. `Place` means a real
+    // destination.
     if settings.needs_no_file(name) { Told::Print } else { Told::Place }
 }

@@ -28,6 +28,7 @@ pub(crate) async fn run(settings: &Settings, args: &Args) -> Result<(), Failure>
     let mut section = settings.dashboard.clone().unwrap_or_default();
     // `listen = "off"` applies only to the relays that share the configuration file.
     section.listen = args.listen.map(Listen::At).or(section.listen.filter(|listen| *listen != Listen::Off));
+    // No relay runs in this process, so the list of its monitors is empty.
     let dashboard = Dashboard::start(settings, Some(&section), Arc::default())?;
 
     console.notice("Ctrl-C stops the dashboard");

@@ -1,4 +1,7 @@
 //! `postbox migrate`: creates or upgrades the tables and functions, or prints their SQL.
+//!
+//! A `Database` here is either an outbox or the consumers' queue (`is_queue`), so one that has both is visited twice.
+//! Side tables hold the relay's state for a source that postbox does not own.
 
 mod script;
 
@@ -112,6 +115,7 @@ pub(crate) async fn run(service: &Service, args: &Args) -> Result<(), Failure> {
             console::notice(&database.label("relays now remove expired events without archiving them"));
         }
 
+        // A MySQL dump may have left the stored routines out.
         for change in service.restore_routines(database).await? {
             console::notice(&database.label(&change));
         }
@@ -195,6 +199,7 @@ fn last_writer_version(path: &Path) -> Option<u32> {
     header.last_chunk().copied().map(u32::from_be_bytes)
 }
 
+/// `from` and `to` are the part's versions before and after the migration. `from` is 0 if the part was not installed.
 fn report(database: Database<'_>, part: &str, Migrated { from, to, retention_changed }: Migrated) {
     let notice = |message: String| console::notice(&database.label(&message));
     let next = if ["outbox", "queue"].contains(&part) { "; next: postbox check" } else { "" };

@@ -1,6 +1,9 @@
 //! `postbox relay --once`: runs the streams until they have delivered what was due, and reports what is left.
 //!
 //! The stored status decides the exit code, so a run that gives up early cannot report success while events are left.
+//!
+//! A relay sends only while it holds the stream's lease, a time-limited lock in the database. A `waiting` event is queued
+//! behind an earlier event of its aggregate, and a `dead` one has failed permanently.
 
 use crate::console::Console;
 use crate::expiry::Expiry;
@@ -110,6 +113,7 @@ pub(super) async fn finished(service: &Service, run: &Run, counters: &Counters, 
             progressed_at = Instant::now();
         }
 
+        // `tenures` counts how often a lease was acquired, and `in_hand` the events in flight.
         let is_trying = snapshots.iter().any(|counters| counters.tenures == 0 || counters.in_hand > 0);
         let timeout_max = service.settings.relay.lease + LEASE_MARGIN;
         let timeout = if leftovers.is_some() { idle_timeout(&active, is_trying, timeout_max) } else { timeout_max };
@@ -124,6 +128,7 @@ pub(super) async fn finished(service: &Service, run: &Run, counters: &Counters, 
 
 /// How long to wait for progress. `is_trying` means that a stream has events in flight, or has not had its lease yet.
 fn idle_timeout(streams: &[&Leftovers], is_trying: bool, timeout_max: Duration) -> Duration {
+    // `has_old_position`: the stream has not stored its position in MongoDB's or DynamoDB's change log during this run.
     let has_unread = streams.iter().any(|left| left.is_behind || left.has_old_position);
     let has_work = streams.iter().any(|left| left.has_work());
     // Waiting events that no failed one holds back are due, however long the relay takes to load them.

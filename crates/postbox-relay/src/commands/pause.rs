@@ -37,6 +37,7 @@ pub(crate) struct Args {
 
 pub(crate) async fn run(service: &Service, args: Args, pauses: bool) -> Result<(), Failure> {
     let stream = service.pausable_name(args.stream.as_deref())?;
+    // The change's id in `postbox events log`, or `None` if the stream was in that state already.
     let record = service.set_paused(&PauseChange::new(stream, pauses, identity::operator(), args.why)).await?;
 
     if args.format.json {

@@ -1,4 +1,8 @@
 //! `postbox rebase`: resumes an outbox whose cursor relays no longer trust.
+//!
+//! The cursor is the relays' saved position in the outbox. After a restore, copy or upgrade of the database it may be
+//! wrong, so relays and workers wait until a rebase resets it. Held events are those that the relay has put aside, such
+//! as failed ones.
 
 use super::confirm::Confirm;
 use super::output::for_each_database;
@@ -37,6 +41,7 @@ pub(crate) async fn run(service: &Service, args: &Args) -> Result<(), Failure> {
     for_each_database(service, service.settings.schemas(), async |database| {
         let url = database.section.url();
 
+        // The workers may wait for an outbox in their database that this configuration does not read.
         if service.waits_for_unread_outbox(database).await {
             let notice = format!("This resumes the outbox in {url}, for which the workers wait. {COPY_NOTICE}");
             args.confirm.ask(&database.label(&notice))?;
@@ -69,6 +74,7 @@ pub(crate) async fn run(service: &Service, args: &Args) -> Result<(), Failure> {
     .await
 }
 
+/// Sets the sequences of the queue and the audit trail, which logical replication does not copy.
 async fn advance_sequences(service: &Service, database: Database<'_>) -> Result<(), Failure> {
     for change in service.advance_sequences(database).await? {
         console::notice(&database.label(&change));

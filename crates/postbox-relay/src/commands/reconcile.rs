@@ -187,6 +187,7 @@ fn missing(result: &Reconciliation) -> impl Iterator<Item = (&str, &ExpectedEven
     result.missing.iter().flat_map(|(topic, events)| events.iter().map(move |event| (&**topic, event)))
 }
 
+/// `None` if the source does not know the time, which is stored as 0.
 fn written_at(event: &ExpectedEvent) -> Option<String> {
     jiff::Timestamp::from_microsecond(event.written_at)
         .ok()

@@ -1,4 +1,7 @@
 //! `postbox relay`: runs the streams until a signal arrives, and reports progress on stderr.
+//!
+//! A stream delivers one outbox to one sink, while its relay holds the lease, a time-limited lock in the database. Its
+//! sink is implicit if the configuration names none. A receiver moves a broker's messages into a consumer's queue.
 
 use crate::config::{DEFAULT_URL, DashboardSection, Database, Listen, Settings};
 use crate::console::Console;
@@ -91,6 +94,7 @@ async fn relay(service: &Service, args: &Args) -> Result<(), Failure> {
     let console = Console::new(settings)?;
     let mut stop = pin!(Signals::new()?.stop());
 
+    // This is `[source]`, as opposed to a `[sources.NAME]`.
     let unnamed_source = settings.databases().into_iter().find(|database| database.name.is_none());
     let unnamed_source = unnamed_source.filter(|_| settings.tenants.is_none());
     let shop = args.demo.then(|| shop_path(unnamed_source)).transpose()?;
@@ -164,6 +168,7 @@ async fn relay(service: &Service, args: &Args) -> Result<(), Failure> {
     if settings.stream.is_empty() {
         console.notice("stopped: the broker keeps every message that was not stored");
     } else {
+        // `tenures` counts how often a lease was acquired.
         let has_held_lease = counters.iter().any(|(_, counters)| counters.snapshot().tenures > 0);
         console.notice(&stop_message(stopped, has_held_lease));
     }

@@ -1,4 +1,6 @@
 //! `postbox reshard`: changes a stream's number of shards while relays and writers keep running.
+//!
+//! A shard is a subset of the stream's aggregates, chosen by hash. Different relays can serve different shards.
 
 use crate::console;
 use crate::failure::Failure;

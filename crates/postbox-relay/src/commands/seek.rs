@@ -1,4 +1,6 @@
 //! `postbox seek`: moves a consumer to a time, or to the start or the end of its topics.
+//!
+//! The consumer's receiver, which moves a broker's messages into its queue, then continues from there.
 
 use super::confirm::Confirm;
 use super::events::selection::moment;
@@ -50,6 +52,7 @@ fn target(text: &str) -> Result<Target, String> {
             if micros > now {
                 return Err("the time is in the future; check its time zone, or use `end` to skip all messages".into());
             }
+            // The target is in milliseconds.
             Ok(Target::Time(micros.max(0) / 1_000))
         }
     }

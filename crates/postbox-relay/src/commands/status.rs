@@ -1,4 +1,8 @@
 //! `postbox status`: prints the progress of each stream and consumer.
+//!
+//! A stream delivers one outbox to one sink, and a shard is a subset of its aggregates. A receiver moves a broker's
+//! messages into a consumer's queue. A slot is a PostgreSQL replication slot, and the spool stores events so that it can
+//! release their WAL.
 
 mod tenants;
 
@@ -205,6 +209,7 @@ fn remarks(shard: &ShardStatus<'_>) -> Vec<String> {
         format!("{name}: {}{unknown}\n", describe_slot(slot))
     });
 
+    // A pause applies to the whole stream, so only the first shard reports it.
     let pause = pause
         .as_ref()
         .filter(|_| status.shard == 0)

@@ -1,5 +1,7 @@
 //! The options `--tenant` and `--all-tenants`. A command that runs for one tenant gets that tenant's settings, and so
 //! cannot see or change another.
+//!
+//! A tenant is a customer with an outbox of its own. The listing is the query or file that names the tenants.
 
 use super::output::print;
 use crate::config::Settings;
@@ -64,6 +66,7 @@ pub(crate) fn for_each(
 
     let is_search = reach == Reach::Named { is_search: true };
     let mut failed = Vec::new();
+    // `Unwell` means that a command ran, but found a problem or no matching event. Any other failure overrides it.
     let mut code = Code::Unwell;
     let mut without_match = 0;
 

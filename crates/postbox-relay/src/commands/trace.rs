@@ -1,4 +1,7 @@
 //! `postbox trace`: shows whether and when an event was published, received and applied.
+//!
+//! A `Trace` is the event's state in one stream (a delivery of the outbox to a sink) or in one consumer's queue. For a
+//! consumer, `stream` is its name, `written_at` is when it received the event, and `published_at` when it applied it.
 
 use super::output::{Format, print, print_json, report_errors, table, take_stack};
 use crate::escape;

@@ -97,7 +97,9 @@ async fn events(State(app): State<Arc<App>>, mut parameters: Parameters) -> Json
 
     let search = async {
         let (selection, filter) = parameters.into_search(&app, &service).await?;
+        // A stream or consumer has one database. Without one, the search covers every outbox and queue.
         let databases = if selection.stream.is_some() { 1 } else { service.settings.stores().len() };
+        // The extra event shows whether there are more.
         App::split_errors(service.list(&selection, &filter, limit + 1).await?, databases)
     };
     let (mut events, errors) = app.query(search).await?;

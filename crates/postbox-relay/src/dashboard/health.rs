@@ -1,4 +1,7 @@
 //! Judges the health of the streams and consumers from their status, and from the readiness of a relay in this process.
+//!
+//! A relay or a receiver, which fills a consumer's queue from a broker, works only while it holds a lease. A stream is
+//! *unowned* if one of its leases has no holder. Destinations *conflict* if a stream's relays send to different ones.
 
 use crate::config::show_duration;
 use crate::monitor::Reason;
@@ -88,7 +91,7 @@ pub(super) fn diagnose(
         );
     }
 
-    // Without held events, the error is the one that a relay stored with its lease.
+    // Without failed events, the error is the one that a relay stored with its lease.
     let has_work = status.pending > 0 || is_unowned;
     let has_failed_events = status.dead + status.retry > 0;
     if let Some(error) = &status.last_error

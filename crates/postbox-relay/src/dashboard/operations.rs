@@ -86,6 +86,7 @@ pub(super) async fn preview(
 ) -> Result<Json<Value>, ApiError> {
     let scope = app.scope(&mut parameters).await?;
     let plan = plan(&app, &scope.service, &verb, parameters, &Body::default()).await?;
+    // A retried event is overtaken if a later event of its aggregate was delivered before it.
     let overtaken = plan.overtaken().await;
     let mut notes = scope.service.notes_on(&plan).await;
     notes.extend(overtaken.warning());
@@ -143,6 +144,7 @@ pub(super) async fn execute(
     app.invalidate(&scope);
 
     let done = joined.map_err(|error| ApiError::new(StatusCode::INTERNAL_SERVER_ERROR, error.to_string()))??;
+    // The id in the log of admin operations is 0 if nothing changed.
     let record = (done.record > 0).then_some(done.record);
     Ok((StatusCode::OK, Json(json!({ "is_finished": true, "changed": done.events, "record": record }))))
 }

@@ -147,6 +147,7 @@ async fn sample(app: &App, Scope { service, sampler }: &Scope, last: &mut LastSa
     let lag_max = settings.notify.clone().unwrap_or_default().lag_max;
 
     let mut streams = Vec::new();
+    // Each chunk has the shards of one stream. The first one carries what applies to the whole stream.
     for shards in shards.chunk_by(|a, b| (a.database.name, &a.status.stream) == (b.database.name, &b.status.stream)) {
         let ShardStatus { database, status: StreamStatus { stream: name, .. }, pause, .. } = &shards[0];
         let total = shards.iter().map(|shard| shard.status.clone()).reduce(StreamStatus::and).unwrap_or_default();
@@ -167,6 +168,7 @@ async fn sample(app: &App, Scope { service, sampler }: &Scope, last: &mut LastSa
         streams.push(json!({ "name": name, "source": database.name, "sink": sink, "paused": pause, "shards": shards }));
     }
     if needs_relay {
+        // A stream that has never started has no status, lease or pause.
         problems.extend(unstarted.iter().flat_map(|name| health::diagnose(name, None, false, None, lag_max)));
     }
 

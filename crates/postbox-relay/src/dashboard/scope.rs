@@ -1,4 +1,6 @@
 //! Decides whose data a request is about: that of the only outbox, or that of the tenant which the request names.
+//!
+//! A tenant is a customer with an outbox of its own. The listing is the query or file that names the tenants.
 
 use super::App;
 use super::error::ApiError;
@@ -41,6 +43,7 @@ impl App {
     /// Takes the parameter `tenant`. Without `[tenants]`, it is left over, and so is refused as unknown.
     pub(super) async fn scope(&self, parameters: &mut Parameters) -> Result<Scope, ApiError> {
         let Scope { service, sampler } = self.select(parameters).await?;
+        // `current` adds the consumers that only the database lists.
         Ok(Scope { service: service.current().await, sampler })
     }
 

@@ -1,4 +1,6 @@
 //! Answers `GET /api/v1/tenants`: the health and the totals of all tenants, and a row for each of the worst.
+//!
+//! The data comes from the latest survey, a background task that lists the tenants and reads the status of each.
 
 use super::App;
 use super::error::ApiError;

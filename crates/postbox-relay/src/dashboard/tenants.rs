@@ -1,4 +1,7 @@
 //! Finds the listed tenant that a request names, and keeps its connections for a short time.
+//!
+//! A tenant is a customer with an outbox of its own, and the listing is the query or file that names them. A tenant's
+//! `Service` holds its connections, and its `Sampler` the history for its charts.
 
 use super::error::ApiError;
 use super::sampler::Sampler;

@@ -34,6 +34,7 @@ impl Interceptor for Billing {
         let invoice = message.event.aggregate_id();
         let attempt = *locked(&self.0).entry(invoice.into()).and_modify(|attempts| *attempts += 1).or_insert(1);
 
+        // The relay retries a `Failed` event by itself. A `Rejected` one is dead, and waits for an operator.
         let (kind, error) = match (attempt, invoice) {
             (1, _) => (SendErrorKind::Failed, "HTTP 500 Internal Server Error"),
             (2, "2") => (SendErrorKind::Rejected, "HTTP 404 Not Found: unknown customer"),

@@ -4,6 +4,8 @@
 //! arrivals are queued behind them. An interrupted backfill leaves the consumer paused, and is safe to repeat.
 //!
 //! The horizon is the time up to which the inbox has deleted the consumer's ids, and so cannot recognize duplicates.
+//!
+//! The roster is the database's list of consumers, and a declaration in it says which events a consumer wants.
 
 use super::error::Error;
 use super::membership::Membership;
@@ -139,6 +141,7 @@ impl Membership<'_> {
         let feeds_consumer = |stream: &&str| {
             configured.is_some() || shares_database(stream) && (consumer.gets(stream) || request.declaration.is_some())
         };
+        // Without `keeps_ids`, the inbox may know events by other ids than the outbox, and would drop no duplicate.
         let Some(stream) = streams.pop().filter(is_readable).filter(feeds_consumer).filter(|_| keeps_ids(&consumer))
         else {
             return Err(Error::refused(
@@ -148,6 +151,7 @@ impl Membership<'_> {
             ));
         };
 
+        // If a stream of its own database feeds the consumer directly, the stored declarations apply. Otherwise the file does.
         let mut target = match configured.filter(|section| !shares_database(stream) || !section.is_fed_by_streams()) {
             Some(section) => Target::new(name, section, &self.roster),
             None => Target::stored(settings, &consumer, stream, &self.roster)?,
@@ -197,6 +201,8 @@ impl Membership<'_> {
 
         let mut plan = BackfillPlan::default();
         let mut overtaken_keys = HashSet::new();
+        // Newest first, so `overtaken_keys` has the aggregates with a newer applied event. An event without a receipt is
+        // one that the consumer has no record of.
         for entry in entries.into_iter().rev() {
             match receipts.get(&entry.id) {
                 Some(Receipt::Applied) => {

@@ -1,4 +1,7 @@
 //! Connects to every database and sink, and reports what would keep the relay from working.
+//!
+//! `is_own_outbox` means postbox's own outbox table in any database, and `is_log` only the one on PostgreSQL or SQLite. A
+//! shard is a subset of a stream's aggregates, and its owner is the relay that serves it.
 
 mod split_routes;
 
@@ -194,6 +197,7 @@ impl Service {
         let errors = admin.lease_errors().await?;
 
         let mut findings = Vec::new();
+        // Every stream has a shard 0, so this visits each stream once.
         for first in status.iter().filter(|shard| shard.shard == 0) {
             findings.extend(self.check_destinations(database, &first.stream).await?);
         }
@@ -232,6 +236,7 @@ impl Service {
         Ok(findings)
     }
 
+    /// `sample` says that the source has passed its checks, so that events can be read from it.
     async fn check_sink(&self, name: &str, stream: &StreamSettings, sample: bool) -> Result<Vec<Finding>, Failure> {
         let key = name.to_owned();
         let (sink, route) = self.blocking(move |settings| streams::sink_and_route(settings, &key)).await?;

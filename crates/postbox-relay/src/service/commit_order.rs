@@ -1,4 +1,6 @@
 //! The key `commit_order`: `migrate` stores it in a PostgreSQL outbox, and `check` compares the two.
+//!
+//! With it, the events of transactions that update the same row are sent in commit order, even if they publish before the update.
 
 use super::error::Error;
 use super::sources::Service;
@@ -51,6 +53,7 @@ fn has_setting(database: Database<'_>) -> bool {
 pub(super) fn chosen(database: Database<'_>) -> Result<Option<bool>, Error> {
     let value = database.section.commit_order;
 
+    // `is_log` means postbox's own outbox on PostgreSQL or SQLite.
     if value == Some(true) && !database.is_log() {
         return Err(Error::invalid(
             format!("{}.commit_order needs postbox's own outbox on PostgreSQL", database.key()),

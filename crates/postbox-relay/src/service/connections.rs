@@ -22,6 +22,7 @@ fn kept_open(settings: &Settings, database: Database<'_>, status: &[StreamStatus
         return (reading + usize::from(reads_subscribers)) as i64;
     }
 
+    // Each stream that fills this database's queues has one more connection.
     (reading + settings.inlet_connections(database)) as i64
 }
 

@@ -1,4 +1,7 @@
 //! The status and the checks of consumers. Their events are reached like those of streams, through `Admin`.
+//!
+//! A consumer's events wait in its queue until a worker applies them. Either the relay's streams fill that queue
+//! directly, or a receiver does so from a broker. An `early` event waits for a lower sequence number of its aggregate.
 
 use super::error::Error;
 use super::sources::{Partial, Service};

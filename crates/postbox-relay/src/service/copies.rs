@@ -2,6 +2,9 @@
 //!
 //! A rebase lets the workers continue. `reset-copy` makes the copy a clean staging database, and its guards keep it from
 //! running on the original.
+//!
+//! A rebase resets the relays' position in the outbox, for a database that replaces the original. `Inherited` describes
+//! the events and progress that came with the copy.
 
 use super::error::Error;
 use super::sources::Service;

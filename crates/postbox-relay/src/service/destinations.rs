@@ -1,4 +1,7 @@
 //! Tells operators where a stream's relays send its events, and how to repair a stream that had two destinations.
+//!
+//! Relays that share a stream also share its progress. If their destinations differ, which is a *conflict*, each
+//! destination misses the events that went to the other. A conflict has one report per destination, oldest first.
 
 use super::error::Error;
 use super::sources::Service;
@@ -113,6 +116,7 @@ impl Service {
         let mut missed = record.missed_by(&conflict.reports[0]);
 
         let fix = match database.section.kind {
+            // postbox's own outbox on MySQL.
             SourceType::Log if !database.is_log() => {
                 missed = conflict.reports.iter().filter_map(|report| record.missed_by(report)).min();
                 format!(

@@ -8,6 +8,7 @@ use postbox_sources::internal::erasure::{Erased, Erasure};
 pub(crate) struct EraseRequest {
     /// `TYPE/ID`.
     pub(crate) aggregate: String,
+    /// The operator's consent, given with `--discard`, to erase events that are not published or applied yet.
     pub(crate) discards: bool,
     pub(crate) operator: String,
     pub(crate) reason: Option<String>,
@@ -35,6 +36,7 @@ impl Service {
                 let admin = self.admin(database)?;
                 let mut counted = admin.erase(&request.erasure(database, true)).await?;
                 // The database knows nothing of a stream that has not started, for which all events are still to come.
+                // `is_log` means postbox's own outbox on PostgreSQL or SQLite.
                 if database.is_log() && !database.is_queue {
                     let started = admin.status().await?;
                     let mut streams = self.settings.stream.keys().filter(|name| database.stream(name).is_some());

@@ -1,4 +1,6 @@
 //! Finds, shows and publishes single events, and reads the log of admin operations.
+//!
+//! `databases()` are the outboxes, `queues()` are the consumers' queues, and `stores()` are both. An `Admin` queries one of them.
 
 use super::error::{Error, ErrorKind};
 use super::search;
@@ -101,6 +103,7 @@ impl Service {
             Some(stream) => vec![self.database_of_stream(stream).await?],
             None => self.settings.stores(),
         };
+        // Only a queue has early events, which wait for a lower sequence number.
         databases.retain(|database| database.is_queue || selection.states != [search::EARLY]);
 
         let results = self

@@ -25,6 +25,7 @@ pub(crate) struct Leftovers {
     pub(crate) has_old_position: bool,
     pub(crate) pending: u64,
     pub(crate) retry: u64,
+    /// Events that are queued behind an earlier event of their aggregate.
     pub(crate) waiting: u64,
     pub(crate) replay: u64,
     pub(crate) dead: u64,

@@ -1,6 +1,10 @@
 //! Tasks that change a schema or a whole stream: migrate, repair, rebase, recover, reshard and retire.
+//!
+//! A *rebase* resets the relays' position after a database was restored or copied. *Recover* restarts a stream that has
+//! lost its position in a change log, and *retire* deletes the progress of a removed stream. A schema's *parts*, such as
+//! `outbox`, `inbox` and `queue`, are installed separately.
 
-use super::commit_order::chosen;
+use super::commit_order::chosen as chosen_commit_order;
 use super::error::{Error, ErrorKind};
 use super::sources::Service;
 use crate::config::Database;
@@ -28,7 +32,7 @@ impl Service {
 
     pub(crate) async fn migrate(&self, database: Database<'_>, part: &str) -> Result<Migrated, Error> {
         let installer = self.installer(database)?;
-        let order = chosen(database)?.filter(|_| part == "outbox");
+        let order = chosen_commit_order(database)?.filter(|_| part == "outbox");
         let mut migrated = installer.migrate(part).await?;
 
         if let Some(retention) = database.section.chosen_retention.filter(|_| part == "outbox") {
@@ -63,7 +67,7 @@ impl Service {
         match roles {
             Some(roles) => admin.roles_script(part, roles).map_err(|e| Error { kind: ErrorKind::Invalid, ..e.into() }),
             None => {
-                let order = chosen(database)?.filter(|_| part == "outbox");
+                let order = chosen_commit_order(database)?.filter(|_| part == "outbox");
                 let store_order = order.map(|is_on| commit_order::script(&database.section.schema, is_on));
                 Ok(admin.migrate_script(part)? + &store_order.unwrap_or_default())
             }
@@ -72,7 +76,7 @@ impl Service {
 
     /// Returns one line per change.
     pub(crate) async fn repair(&self, database: Database<'_>) -> Result<Vec<String>, Error> {
-        // postbox's own log repairs its whole schema itself.
+        // postbox's own outbox on PostgreSQL or SQLite (`is_log`) repairs its whole schema itself.
         let has_shared_schema = database.is_queue || !database.is_log() && database.product_without_sql().is_none();
 
         let mut changes = if has_shared_schema { objects::repair(&database.location()).await? } else { Vec::new() };

@@ -1,6 +1,9 @@
 //! Lists, adds, renames and removes the consumers that a database stores, and takes a stream back from a broker.
 //!
 //! The roster is the list of these consumers. To take a stream back is to deliver it directly to their queues again.
+//!
+//! A declaration says which events a consumer wants. The stream's *mark* is set once it has run with another sink, and
+//! keeps relays without a sink from serving it. The mark's `holders` are the relays that serve the stream now.
 
 use super::error::{Error, ErrorKind};
 use super::roster::open;
@@ -81,6 +84,7 @@ impl Membership<'_> {
             return Err(Error::invalid(format!("{name} is the name of a stream"), "choose another for the consumer"));
         }
 
+        // Without a record, the declaration is rolled back. An error on an open connection means that it was rejected.
         match self.link.add(name, options, None).await {
             Err(error) if !self.link.is_closed() => {
                 Err(Error { kind: ErrorKind::Invalid, message: error.problem().into(), hint: None })
@@ -123,6 +127,7 @@ impl Membership<'_> {
             return Err(Error::invalid(format!("{new} is, or was, the name of a consumer"), "choose another new name"));
         }
 
+        // Each of the two has queued an event that the other has ignored.
         if self.link.has_queued_more(old, new).await? && self.link.has_queued_more(new, old).await? {
             let problem = format!("{old} and {new} have queued events of different types, whose order is unknown");
             return Err(Error::refused(problem, format!("repeat the command when the queue of {new} is empty")));
@@ -167,6 +172,7 @@ impl Membership<'_> {
             let effect = if !consumer.gets(MAIN_STREAM) {
                 "gets no events until it is declared".into()
             } else if consumer.declarations.is_empty() || !keeps_ids(consumer) {
+                // The outbox cannot show what is missing: nothing says what the consumer wanted, or its inbox has other ids.
                 "may lack events that its broker still holds, so let its receiver finish first".into()
             } else {
                 format!("gets {} missing events from the outbox", history.owed(consumer, &self.roster).await?.len())
@@ -198,6 +204,7 @@ impl Membership<'_> {
         self.roster.get(name).filter(|consumer| consumer.renamed_to.is_none()).ok_or_else(|| unknown(name))
     }
 
+    /// An entry for `postbox events log`. `selection` is free text, and `events` the number of events affected.
     pub(super) fn record<'a>(
         &'a self,
         verb: &'a str,

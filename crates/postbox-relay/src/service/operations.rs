@@ -1,4 +1,7 @@
 //! Retry, discard and replay: validates the request, counts the affected events, and applies the operation.
+//!
+//! A retry sends failed events again, a discard gives them up, and a replay resends published ones. An `Act` is such an
+//! operation as the database's `Admin` takes it.
 
 use super::error::Error;
 use super::search;
@@ -109,6 +112,7 @@ impl Service {
         let admin = self.admin(database)?;
         let states = act.states();
         let mut counts = admin.count_where(&act, &filter, progress).await?;
+        // Retrying a dead event also retries the failing events of its aggregate, even if their state was not selected.
         let included = counts.remove(INCLUDED_RETRY);
         filter.timeout = None;
 
@@ -145,6 +149,7 @@ impl Service {
     /// An operation changes exactly one outbox or queue, and is recorded there.
     async fn single_database(&self, verb: Verb, selection: &Selection, filter: &Filter) -> Result<Database<'_>, Error> {
         let mut candidates = self.settings.stores();
+        // A replay reads an outbox, so queues are candidates only if the configuration has no stream.
         candidates.retain(|database| !database.is_queue || verb != Verb::Replay || self.settings.stream.is_empty());
 
         // A retry of failed events neither loses nor repeats any, so the events themselves may say where it applies.

@@ -2,6 +2,9 @@
 //!
 //! The checkpoint decides only which events are still pending. Every other event must be found. The source is read first,
 //! so whatever it lists was acknowledged before the destination is read.
+//!
+//! The checkpoint is the stream's saved position. An `Expiry` says which events the target may have deleted by design, so
+//! that their absence proves nothing.
 
 use super::error::{Error, ErrorKind};
 use super::operations::OperationRequest;
@@ -280,6 +283,7 @@ impl<'a> Target<'a> {
             return Ok(Target::Inbox { inbox, consumer, expiry, queue: None });
         };
 
+        // The events that the consumer has ignored, although it wants their type now.
         let counts = link.passed_over(&stored, usage.retention).await?;
         result.warning =
             advice::ignored_events(&stored, &counts).map(|advice| advice.to_string()).or(result.warning.take());

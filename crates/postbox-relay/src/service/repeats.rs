@@ -1,6 +1,8 @@
 //! Warns an operator if a replay or a seek includes events whose ids have expired from a consumer's inbox.
 //!
 //! The inbox cannot recognize such events as duplicates. Its horizon is the time up to which it has deleted ids.
+//!
+//! A queue therefore *sets them aside*: it stores them as discarded, unless the operator allows repeats.
 
 use super::error::Error;
 use super::roster::open;
@@ -90,6 +92,7 @@ impl Service {
         let periods = streams.map(|stream| (settings.database_of(&settings.stream[stream]).section.retention, stream));
         let Some((outbox, stream)) = periods.max() else { return Ok(None) };
 
+        // The inbox has one retention for all consumers.
         let inbox = link.memory(any).await?.retention;
         let advice = Advice {
             problem: format!(

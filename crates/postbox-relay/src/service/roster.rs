@@ -1,4 +1,7 @@
 //! Reads the roster, which is the list of consumers that a database stores, and declares the configured consumers in it.
+//!
+//! A *declaration* stores which events a consumer wants. A *subscriber* gets the stream `main` without a table in the
+//! configuration file. A `Link` is a connection to the database's queue.
 
 use super::error::{Error, ErrorKind};
 use super::sources::Service;
@@ -47,6 +50,7 @@ pub(crate) async fn with_stored_consumers(settings: &Settings) -> Result<Option<
         let served = targets(settings, stream, database.name, &roster)?;
         for consumer in &roster.consumers {
             let name = &consumer.name;
+            // The configuration already has a stream or consumer of this name.
             if settings.store_of(name).is_some() {
                 continue;
             }
@@ -103,6 +107,8 @@ impl Service {
         let link = Link::open(&self.queue(database)?).await?;
         let roster = Box::pin(link.declare(&own, lifetime)).await?;
 
+        // A schema that is too old for declarations needs a file's consumers registered, and the others subscribed.
+        // Opening an `Inlet`, the writer of a consumer's queue, does the former.
         let mut subscribers = Vec::new();
         for own in &own {
             let name = own.consumer.as_str();

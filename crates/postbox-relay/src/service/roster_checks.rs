@@ -1,5 +1,11 @@
 //! The part of `postbox check` that examines a database's roster, which is its list of stored consumers. It reports the
 //! consumers that lack events, and those that are no longer in use.
+//!
+//! A *declaration* stores which events a consumer wants. A consumer is *attended* if a live process declares it or works
+//! for it, and *retired* once it was removed or renamed. A *receiver* fills its queue from a broker.
+//!
+//! A stream `fills_queues` if it delivers directly into them, and `feeds_subscribers` if it does so because no sink is
+//! configured. It is *marked* once it has run with another sink, and then refuses relays that have none.
 
 use super::check::destination_of;
 use super::error::Error;
@@ -62,6 +68,8 @@ impl Service {
                 continue;
             }
 
+            // Events are passed over if they were ignored before the consumer wanted their type. Repeated events are set
+            // aside if they are too old for the inbox to recognize.
             let counts = link.passed_over(consumer, database.section.retention).await?;
             findings.extend(advice::ignored_events(consumer, &counts).map(Advice::warning));
             findings.extend(advice::set_aside(name, link.set_aside(name).await?).map(Advice::warning));
@@ -130,6 +138,7 @@ impl Service {
 
         for consumer in &roster.consumers {
             let name = &consumer.name;
+            // An inherited consumer was stored by an earlier release, and nobody has declared it since.
             let is_listed = settings.fills_queues(MAIN_STREAM) && !consumer.is_inherited();
 
             match self.configured(name) {
@@ -164,6 +173,7 @@ impl Service {
         let direct = all.filter(|options| options.is_fed_by(MAIN_STREAM));
         let mut earlier = Vec::from_iter(direct.map(|options| options.topics.listed()));
         if earlier.is_empty() && consumer.is_subscribed == Some(true) {
+            // An empty list means all topics.
             earlier.push(&[]);
         }
         if earlier.is_empty() || !self.settings.streams_reaching(section).contains(&MAIN_STREAM) {

@@ -114,6 +114,7 @@ async fn recent_events(admin: &dyn Admin, stream: &str) -> Result<Vec<Event>, Fa
     let mut counts = BTreeMap::<String, usize>::new();
     // A stream that has never run cannot be selected.
     for listed in admin.list(&Selection::default(), LISTED_MAX).await? {
+        // The stream's name is empty if no relay has run yet.
         if listed.state == "discarded" || !["", stream].contains(&&*listed.stream) {
             continue;
         }

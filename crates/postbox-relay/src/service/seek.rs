@@ -1,4 +1,6 @@
 //! Moves a consumer to another position in its topics.
+//!
+//! The consumer's receiver, which moves a broker's messages into its queue, continues from the stored position.
 
 use super::sources::Service;
 use crate::failure::Failure;
@@ -11,6 +13,7 @@ pub(crate) struct SeekRequest {
     /// Empty for all topics.
     pub(crate) topics: Vec<String>,
     pub(crate) target: Target,
+    /// Whether to apply events that the consumer's inbox can no longer recognize as duplicates.
     pub(crate) allows_repeats: bool,
     pub(crate) who: String,
     pub(crate) why: Option<String>,
@@ -24,6 +27,7 @@ pub(crate) struct SeekPlan {
 impl Service {
     pub(crate) async fn plan_seek(&self, request: SeekRequest) -> Result<SeekPlan, Failure> {
         let SeekRequest { consumer, topics, target, allows_repeats, who, why } = request;
+        // This fails unless the consumer exists and reads a broker.
         self.settings.only_receivers(std::slice::from_ref(&consumer))?;
         let section = &self.settings.receive[&consumer];
 
@@ -49,6 +53,7 @@ impl Service {
             positions.push((topic.clone(), found.position));
         }
 
+        // The time from which events come again, in microseconds since the Unix epoch.
         let since = match target {
             Target::Start => Some(0),
             Target::Time(millis) => Some(millis * 1_000),

@@ -1,4 +1,7 @@
 //! Holds one `Admin` per database, and finds the databases that a request applies to.
+//!
+//! An `Admin` runs an operator's queries and changes on one outbox or queue. In the settings, `databases()` are the
+//! outboxes, and `stores()` are the outboxes followed by the consumers' queues.
 
 use super::error::Error;
 use super::roster::Current;
@@ -14,6 +17,7 @@ pub(crate) struct Service {
     /// By the source's key. An invalid source fails only the requests that need it.
     admins: BTreeMap<String, Result<Arc<dyn Admin>, Error>>,
     queues: BTreeMap<String, Result<Arc<Queue>, Error>>,
+    /// A cached copy of this service that also has the consumers which only the database lists.
     pub(super) current: tokio::sync::Mutex<Current>,
 }
 

@@ -1,4 +1,8 @@
 //! The progress of all streams, read from their tables. No relay needs to be running.
+//!
+//! A shard is a subset of a stream's aggregates. Its owner is the relay that holds its lease, a time-limited lock for
+//! which standby relays wait. A slot is a PostgreSQL replication slot. `is_log` means postbox's own outbox on PostgreSQL
+//! or SQLite.
 
 use super::destinations::Destinations;
 use super::error::Error;
@@ -175,6 +179,7 @@ impl Service {
 
 /// The error on a shard's lease, unless an operator has since removed the events that it was about.
 pub(super) fn stall(database: Database<'_>, shard: &StreamStatus, errors: &[LeaseReport]) -> Option<String> {
+    // A change log, such as the WAL, may have unread events that no count includes.
     let has_work = shard.pending + shard.retry + shard.waiting + shard.replay > 0 || database.is_change_log();
     let report = errors.iter().find(|report| (&report.stream, report.shard) == (&shard.stream, shard.shard));
     report.filter(|_| has_work).map(|report| report.error.clone())

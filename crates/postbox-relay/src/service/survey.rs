@@ -96,7 +96,7 @@ impl TenantStatus {
             self.add_stream(shard);
         }
 
-        // A stream has no status until its first turn, which is normal unless events are waiting for it.
+        // A tenant's stream has no status until a relay first runs it, which is normal unless events are waiting for it.
         if let Some(stream) = status.value.as_ref().and_then(|status| status.unstarted.first()) {
             match has_work(&service.settings).await {
                 Ok(true) => self.worsen(TenantState::Warning, format!("{stream}: events wait for its first relay")),
@@ -137,7 +137,7 @@ impl TenantStatus {
             None => self.lag = self.lag.max(status.oldest_unpublished.unwrap_or_default()),
         }
 
-        // The error of a held event, or else one that keeps relays from starting the stream.
+        // The error of a failed event, or else one that keeps relays from starting the stream.
         let has_failed_events = status.retry + status.dead > 0;
         if let Some(error) = &status.last_error {
             let is_blocked = !has_failed_events && status.pending > 0;

@@ -1,4 +1,7 @@
 //! Explains how long a standby would wait for a lease, and why.
+//!
+//! A lease is the time-limited lock that lets one relay send. With *early takeover*, that relay also holds a PostgreSQL
+//! advisory lock. Its release shows that the relay has disconnected, so a standby need not wait until the lease expires.
 
 use crate::config::show_duration;
 use postbox_sources::internal::{HeldLease, Takeover};

@@ -1,4 +1,7 @@
 //! Lists the tenants, and gives each its settings. A tenant that cannot have any is listed with the reason.
+//!
+//! A tenant is a customer with an outbox of its own. The *listing* is the query or file that names the tenants, and a
+//! `Directory` is the connection that runs the query.
 
 use super::error::{Error, ErrorKind};
 use crate::config::{Settings, TenantSettings, TenantsSection};
@@ -103,6 +106,7 @@ impl Listing {
         let TenantsSection { query, file, url, schema, .. } = &self.section;
         let source = &self.settings.source;
         let streams = Vec::from_iter(self.settings.stream.keys());
+        // Relays with the same settings get the same `group`, and also the same `listing` if they have found the same tenants.
         let purpose = format!("{:?}", (query, file, url, schema, &source.schema, source.table_name(), streams));
         let group = postbox_engine::key_of("tenants", &purpose) as u32;
         let listing = postbox_engine::key_of(&served.to_string(), &purpose) as u32;
@@ -154,6 +158,7 @@ fn resolve(settings: &Settings, rows: &BTreeSet<Row>) -> Vec<Tenant> {
         }
 
         let mut resolved = settings.for_tenant(name, columns).map(Arc::new).map_err(Error::from);
+        // A claim is a resource that no other tenant may use: its kind, such as `outbox`, and a text that identifies it.
         let claims = resolved.as_ref().map(|resolved| resolved.claims.clone()).unwrap_or_default();
         for claim in claims {
             let shared = claim.0;

@@ -1,4 +1,8 @@
 //! The checks. Each starts without a running relay, and returns its evidence or the reason why it stopped.
+//!
+//! `postbox verify` runs them on a `Trial`, a scratch outbox and destination. `trial.expect` waits until events have
+//! arrived, and fails the check otherwise. `trial.prepare` waits for a precondition, without which the check is only
+//! unverified.
 
 use super::faults::{Fault, POISON};
 use super::trial::{Stop, Trial};
@@ -48,6 +52,10 @@ pub(super) const COMMIT_ORDER: Check = Check {
     run: |trial| Box::pin(commit_order(trial)),
 };
 
+/// How the transaction of a `write` ends.
+const COMMIT: bool = true;
+const ROLLBACK: bool = false;
+
 /// Enough to reach every shard and several partitions.
 const AGGREGATES: u32 = 10;
 
@@ -60,7 +68,7 @@ async fn write_rounds(trial: &Trial, rounds: u32) -> Result<Vec<TestEvent>, Stop
     let mut all = Vec::new();
     for _ in 0..rounds {
         let events = Vec::from_iter((0..AGGREGATES).map(event));
-        trial.application.write(&events, true).await?;
+        trial.application.write(&events, COMMIT).await?;
         all.extend(events);
     }
     Ok(all)
@@ -69,7 +77,7 @@ async fn write_rounds(trial: &Trial, rounds: u32) -> Result<Vec<TestEvent>, Stop
 /// Commits an event of aggregate 0 and waits for it. Whatever was sent for that aggregate before has then arrived too.
 async fn flush(trial: &mut Trial) -> Result<(), Stop> {
     let marker = [event(0)];
-    trial.application.write(&marker, true).await?;
+    trial.application.write(&marker, COMMIT).await?;
     trial.expect(&marker).await
 }
 
@@ -86,7 +94,7 @@ pub(super) async fn first_event(trial: &mut Trial) -> Result<(), Stop> {
 async fn rollback(trial: &mut Trial) -> Verdict {
     trial.start_relay(Fault::None)?;
     let rolled_back = event(0);
-    trial.application.write(std::slice::from_ref(&rolled_back), false).await?;
+    trial.application.write(std::slice::from_ref(&rolled_back), ROLLBACK).await?;
     flush(trial).await?;
 
     require(trial.copies(&rolled_back).next().is_none(), "an event of a rolled-back transaction was delivered")?;
@@ -118,7 +126,7 @@ async fn duplicate(trial: &mut Trial) -> Verdict {
 
     let relay = trial.start_relay(Fault::LostAcknowledgement)?;
     let repeated = event(0);
-    trial.application.write(std::slice::from_ref(&repeated), true).await?;
+    trial.application.write(std::slice::from_ref(&repeated), COMMIT).await?;
     trial.prepare("sent the event", || relay.faults.state().affected > 0).await?;
 
     let was_resent = trial.until(async |_| Ok(relay.faults.state().accepted >= 2)).await?;
@@ -202,8 +210,9 @@ fn require_order(trial: &Trial, events: &[TestEvent]) -> Result<(), Stop> {
 
 async fn poison(trial: &mut Trial) -> Verdict {
     trial.start_relay(Fault::None)?;
+    // The sink always rejects this type. The event has an aggregate of its own, so no other event waits behind it.
     let poison = TestEvent::new(AGGREGATES, POISON);
-    trial.application.write(std::slice::from_ref(&poison), true).await?;
+    trial.application.write(std::slice::from_ref(&poison), COMMIT).await?;
 
     let others = write_rounds(trial, 3).await?;
     trial.expect(&others).await?;

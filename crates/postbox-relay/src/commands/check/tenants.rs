@@ -20,6 +20,7 @@ pub(super) async fn run(settings: &Settings, format: Format) -> Result<(), Failu
     });
     let reports = check_tenants(settings, listed.clone()).await;
 
+    // The reports are sorted with the most problems first.
     let (failed, passed) = reports.split_at(reports.partition_point(|(_, report)| report.problems() > 0));
     listed.retain(|tenant| failed.iter().all(|(name, _)| *name != tenant.name));
     overall.findings.extend(check_tenant_poolers(settings, &listed).await);

@@ -1,4 +1,8 @@
 //! The subcommands of `postbox consumers` that change something. Each prints a preview, and asks for confirmation.
+//!
+//! A `Membership` is the connection to one database's list of consumers. A *backfill* copies past events from the outbox
+//! into one consumer's queue. A *take-back* lets the relay fill the queues directly again, after it has delivered to a
+//! broker.
 
 use super::{Add, Backfill, Change, Past, Remove, Rename};
 use crate::failure::Failure;
@@ -76,6 +80,7 @@ async fn run_backfill(
     change: &Change,
 ) -> Result<(), Failure> {
     let name = &request.consumer;
+    // The database's time, in microseconds.
     let now = membership.roster.now;
     if past.since.is_some_and(|since| since.micros(now) > now) {
         return Err(Failure::usage("--since is in the future").remedy("check its time zone"));

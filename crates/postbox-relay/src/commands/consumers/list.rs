@@ -1,4 +1,11 @@
 //! `postbox consumers list`: prints the consumers that each database stores, as a table or as JSON.
+//!
+//! A *declaration* says which topics and event types a consumer wants. It comes from a relay's configuration (a file or
+//! `--consumer`), a worker or SQL. `current()` returns all declarations that have not expired, and `configuration()` only
+//! the one in effect from a relay's configuration.
+//!
+//! Events reach a consumer through a broker, or the relay puts them directly into its queue, which is shown as `queue`.
+//! `MAIN_STREAM` names the relay's default delivery of the outbox.
 
 use crate::commands::output::{print, print_json, table};
 use crate::config::MAIN_STREAM;
@@ -13,6 +20,7 @@ pub(super) async fn run(service: &Service, as_json: bool) -> Result<(), Failure>
     let mut rows = Vec::new();
 
     for (database, roster) in service.rosters().await? {
+        // A retired consumer was removed, unsubscribed or renamed. Only an old name is listed, to point to the new one.
         for consumer in roster.consumers.iter().filter(|it| !it.is_retired() || it.renamed_to.is_some()) {
             objects.push(object(database.name, consumer));
             rows.push(row(database.label(&consumer.name), consumer));
@@ -53,6 +61,7 @@ fn object(source: Option<&str>, consumer: &StoredConsumer) -> Value {
 
 fn row(name: String, consumer: &StoredConsumer) -> Vec<String> {
     if let Some(new_name) = &consumer.renamed_to {
+        // The five columns after STATE do not apply.
         return [vec![name, format!("renamed to {new_name}")], vec!["-".into(); 5]].concat();
     }
 
@@ -74,6 +83,7 @@ fn row(name: String, consumer: &StoredConsumer) -> Vec<String> {
 fn state(consumer: &StoredConsumer) -> &'static str {
     match consumer.renamed_to {
         Some(_) => "renamed",
+        // A live process declares the consumer, or works for it.
         None if consumer.is_attended() => "running",
         None => "stopped",
     }
@@ -83,13 +93,17 @@ fn state(consumer: &StoredConsumer) -> &'static str {
 fn origin(consumer: &StoredConsumer) -> Option<&str> {
     match consumer.configuration() {
         Some(options) => Some(options.broker.as_deref().unwrap_or("queue")),
+        // The consumer has subscribed to the main stream, or a declaration asks for that stream.
         None => consumer.gets(MAIN_STREAM).then_some("queue"),
     }
 }
 
+/// The topics that the consumer gets. `None` means all.
 fn topics(consumer: &StoredConsumer) -> Option<Vec<String>> {
     match consumer.configuration().filter(|options| !options.is_fed_by(MAIN_STREAM)) {
+        // A broker or another stream feeds the consumer, so the configuration alone names the topics.
         Some(options) => Some(options.topics.listed().to_vec()).filter(|topics| !topics.is_empty()),
+        // The main stream delivers what the declarations ask for together.
         None => consumer.topics(MAIN_STREAM),
     }
 }

@@ -54,6 +54,7 @@ pub(super) async fn run(service: &Service, verb: Verb, args: ChangeArgs, replay:
         operator: identity::operator(),
         reason: args.why,
     };
+    // A replay that names one consumer goes straight into its queue.
     if let Some(backfill) = replay::for_one_consumer(service, &request, replay.allow_repeats)? {
         let confirm = (!args.dry_run).then_some(args.confirm);
         return Box::pin(replay::run(service, &backfill, request.reason, confirm, args.format.json)).await;
@@ -77,6 +78,7 @@ pub(super) async fn run(service: &Service, verb: Verb, args: ChangeArgs, replay:
         console::notice(&note);
     }
 
+    // A retried event is overtaken if a later event of its aggregate was delivered before it.
     let overtaken = plan.overtaken().await;
     if let Some(warning) = overtaken.warning() {
         console::notice(&warning);
@@ -88,6 +90,7 @@ pub(super) async fn run(service: &Service, verb: Verb, args: ChangeArgs, replay:
         args.confirm.ask(&preview)?;
         done = plan.execute(&mut |n| report_progress("done", n, Some(total))).await?;
     }
+    // The counted events may have changed state meanwhile. `done.record`, the id in `postbox events log`, is then 0.
     let is_plan_outdated = executes && done.events == 0;
 
     if args.format.json {

@@ -40,6 +40,7 @@ pub(super) async fn run(service: &Service, args: Args) -> Result<(), Failure> {
 
     let executes = !dry_run && plan.total() > 0;
     let erased = if executes {
+        // Without `--discard`, this fails if any event is not published or applied yet.
         plan.require_consent()?;
 
         let preview = format!("found of {name}:\n{}", describe(&plan.found));

@@ -45,6 +45,7 @@ pub(super) async fn list(service: &Service, args: &ListArgs) -> Result<(), Failu
     let Partial { value: events, errors } = service.list(&selection, &args.selection.filter(), args.limit).await?;
     let outcome = report_errors(errors);
 
+    // A change log, such as PostgreSQL's WAL, has no table of all events.
     for database in service.settings.databases().into_iter().filter(|database| database.is_change_log()) {
         console::notice(
             &database.label("this source lists only events that it has stored, such as failed and delayed ones"),

@@ -1,4 +1,7 @@
 //! `postbox events replay --consumer`: puts the events straight into one consumer's queue, as a backfill does.
+//!
+//! The consumer's inbox has the ids of the events that it has received, and those events are skipped. The ids expire, so
+//! older events might be applied twice. They are left out unless `allows_repeats` is set.
 
 use super::change::events;
 use crate::commands::confirm::Confirm;
@@ -60,6 +63,7 @@ pub(super) async fn run(
     let plan = Box::pin(membership.plan_backfill(request)).await?;
 
     let mut warnings = Vec::from_iter(plan.left_out(name));
+    // An event is late if the consumer has already applied a newer one of its aggregate.
     if plan.late > 0 {
         warnings.push(plan.lateness(name));
     }

@@ -91,6 +91,7 @@ fn connector_refusal(name: &str, value: &str) -> Option<String> {
 
     let hint = match name {
         _ if HARMLESS.iter().any(|pattern| matches(pattern, name)) => return None,
+        // `c` is Debezium's code for an insert.
         "skipped.operations" if !value.split(',').any(|operation| operation.trim() == "c") => return None,
         _ if matches("transforms.*.predicate", name) => {
             "postbox routes every row of the outbox; if the predicate selects them all, import a copy without it"

@@ -24,6 +24,7 @@ value.converter.schemas.enable=false
 group.id=connect
 ";
 
+/// Also asserts that neither the result nor an error quotes `hunter2`, which stands for a secret in these tests.
 fn import_bytes(files: &[&[u8]]) -> Result<String, String> {
     let parts = files.iter().map(|bytes| file::parse(bytes)).collect::<Result<Vec<_>, String>>()?;
     let files = parts.into_iter().flatten().map(|options| ("file".to_owned(), options)).collect();

@@ -198,12 +198,14 @@ fn migrations(source: SourceType, retention: Duration, has_queue: bool) -> Resul
     let location =
         Location { url: "postgres://localhost/".into(), listen_url: None, password: None, schema: "postbox".into() };
     let admin = postbox_sources::open_admin(&location, retention)?;
+    // `Log` is postbox's own outbox.
     let parts = (source == SourceType::Log).then_some("outbox").into_iter().chain(["inbox", "requests", "audit"]);
 
     let mut script = String::new();
     for part in parts.chain(has_queue.then_some("queue")) {
         script += &admin.migrate_script(part)?;
         if part == "outbox" {
+            // This turns the setting `commit_order` on.
             script += &postbox_sources::internal::commit_order::script(&location.schema, true);
         }
     }

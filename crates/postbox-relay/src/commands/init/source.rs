@@ -1,4 +1,6 @@
 //! Recommends a source from the user's database and from how the application writes events today.
+//!
+//! A source is where the relay reads events. A done marker is the column that marks a row of an existing table as published.
 
 use super::choices::{Database, Existing};
 use crate::config::SourceType;

@@ -50,6 +50,7 @@ fn script(service: &Service, database: Database<'_>, args: &Args) -> Result<Stri
 
     let mut script = String::new();
     for part in &request.parts {
+        // MySQL's parts other than the outbox are printed without an `Admin`, which needs a build with the driver.
         script += &match (dialect.script_without_admin(part, &request), args.from) {
             (Some(script), _) => script,
             (None, Some(installed)) => service.installer(database)?.upgrade_script(part, installed)?,

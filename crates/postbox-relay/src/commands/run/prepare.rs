@@ -1,5 +1,8 @@
 //! What `postbox run` does before the application starts: it checks the options against the configuration, migrates, and
 //! declares the consumers.
+//!
+//! To *declare* a consumer is to store it in the database's list of consumers, the *roster*. A declaration counts as live
+//! for `LIFETIME` unless it is renewed. A *subscriber* is a consumer that needs no table in the configuration file.
 
 use super::Args;
 use crate::commands::relay::RETRY_INTERVAL;
@@ -15,6 +18,7 @@ use postbox_sources::internal::queue::Roster;
 /// The settings that the options ask for. Does not connect.
 pub(super) fn requested(settings: &Settings, args: &Args) -> Result<Settings, Failure> {
     let can_have_queue = settings.tenants.is_some() || settings.queue_beside(MAIN_STREAM).is_some();
+    // The relay delivers directly into queues, so each `--consumer` becomes a subscriber.
     if settings.fills_queues(MAIN_STREAM) && can_have_queue {
         let subscriber = ReceiveSettings::subscriber(settings.stream[MAIN_STREAM].source.clone());
         let requested = settings.with_consumers(args.consumers.iter().map(|name| (name.clone(), subscriber.clone())));
@@ -52,6 +56,7 @@ pub(super) fn requested(settings: &Settings, args: &Args) -> Result<Settings, Fa
 /// The application may depend on the tables and consumers that the options ask for, so this waits out an outage. Without
 /// such options, the application starts anyway, and may even create the database.
 pub(super) async fn database(settings: &Settings, args: &Args) -> Result<(), Failure> {
+    // Whether a consumer comes from `--consumer`.
     let has_option = settings.receive.values().any(|consumer| consumer.provenance == Provenance::Option);
     let is_required = args.migrate || has_option;
 
@@ -70,6 +75,7 @@ pub(super) async fn database(settings: &Settings, args: &Args) -> Result<(), Fai
 async fn attempt(settings: &Settings, args: &Args) -> Result<(), Error> {
     let service = Service::new(settings);
     let has_tenants = settings.tenants.is_some();
+    // No sink is configured. If the stream has had one before, that sink would now miss events.
     if settings.feeds_subscribers() && !has_tenants {
         service.require_stream_without_sink().await?;
     }
@@ -112,6 +118,7 @@ fn note_late_consumers(settings: &Settings, earlier: &Roster) {
     }
 
     for (name, consumer) in settings.consumers_fed_by(MAIN_STREAM) {
+        // A consumer that was removed counts as new, but the old name of a renamed one does not.
         let is_new = earlier.get(name).is_none_or(|stored| stored.is_retired() && stored.renamed_to.is_none());
         if is_new && consumer.source == settings.stream[MAIN_STREAM].source {
             let quoted = shell_quote(name);

@@ -78,6 +78,7 @@ async fn drain(service: &Service, counters: &once::Counters) {
     }
 
     let delivered = async {
+        // Without a configured sink, events go only to the consumers that have subscribed in the database.
         if settings.feeds_subscribers() {
             let has_subscriber = service.roster().await.ok()?.consumers.iter().any(|it| it.gets(MAIN_STREAM));
             if !has_subscriber {

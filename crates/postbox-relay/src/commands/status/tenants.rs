@@ -62,6 +62,7 @@ fn text(all: &[TenantStatus]) -> String {
 /// Such as "tenants: 200 (1 failing, 199 ok); events: 12 pending, 0 retry, 0 dead".
 fn totals(all: &[TenantStatus]) -> String {
     let count = |same: &[TenantStatus]| format!("{} {}", same.len(), TenantState::name(same[0].state));
+    // The tenants are sorted by state, so each chunk is one state.
     let states = Vec::from_iter(all.chunk_by(|one, other| one.state == other.state).map(count)).join(", ");
 
     let pending: u64 = all.iter().map(|tenant| tenant.pending).sum();
