@@ -1,4 +1,6 @@
 //! Reads the server's clock, from which the relay computes the age of events. Each lease renewal reads it again.
+//!
+//! A lease is the time-limited lock in the database that a relay holds while it delivers events.
 
 use super::error::{STATEMENT_TIMEOUT, with_timeout};
 use super::session::Session;

@@ -1,5 +1,7 @@
 //! Splits a PostgreSQL URL or keyword string into its options, as libpq does: the last value of an option wins, and a
 //! query parameter replaces the URL's own host, port, user or database. tokio-postgres would append hosts instead.
+//!
+//! `foreign::translate` then turns the options of other drivers, such as JDBC, into libpq's.
 
 use super::foreign;
 use percent_encoding::percent_decode_str;
@@ -73,7 +75,8 @@ impl ConnInfo {
             text = rest;
         }
 
-        foreign::translate(&mut info, false);
+        let is_jdbc = false;
+        foreign::translate(&mut info, is_jdbc);
         Some(info)
     }
 

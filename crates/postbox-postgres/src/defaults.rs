@@ -34,7 +34,8 @@ const VARIABLES: [(&str, &str); 19] = [
 pub(crate) fn apply(info: &mut ConnInfo) -> Result<(), SourceError> {
     if let Some(service) = info.take("service").or_else(|| variable("PGSERVICE")) {
         let mut options = service_options(&service)?;
-        super::foreign::translate(&mut options, false);
+        let is_jdbc = false;
+        super::foreign::translate(&mut options, is_jdbc);
         info.set_defaults(options);
     }
 

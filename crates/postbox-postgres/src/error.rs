@@ -2,6 +2,8 @@
 //!
 //! A message contains the failed action, the server's message, the SQLSTATE and a hint. It never contains a parameter,
 //! row data or a password.
+//!
+//! `Refused` means that an operator must fix the problem. After `Unavailable`, the relay tries again.
 
 use postbox_engine::{SourceError, SourceErrorKind};
 use std::error::Error as _;

@@ -8,7 +8,7 @@ use tokio_postgres::Config;
 use tokio_postgres::config::Host;
 use tokio_postgres::error::SqlState;
 
-/// Calls `attempt` with `host`, which is one of the target's hosts. See `failed` for `action`.
+/// Calls `attempt` with `host`, which is one of the target's hosts. `action` completes "PostgreSQL: could not ...".
 pub(crate) async fn log_in<T, F: Future<Output = Result<T, SourceError>>>(
     target: &Target,
     host: &Config,
@@ -24,6 +24,7 @@ pub(crate) async fn log_in<T, F: Future<Output = Result<T, SourceError>>>(
     };
     login.connect(&endpoint(host), with_password, is_rejection).await.map_err(|failure| match failure {
         Failure::NoPassword(error) => unavailable(format!("PostgreSQL: could not {action}: {error}")).caused_by(error),
+        // The server rejected a cached password, and it is too soon to fetch another. A later attempt may succeed.
         Failure::Outdated(mut error) => {
             error.kind = SourceErrorKind::Unavailable;
             error

@@ -233,6 +233,7 @@ mod tests {
             damage in vec(prop::sample::select(&b"dwkEN\0\0\0\0\x05\xff"[..]), 0..20),
             chunk_size in 1..50_usize,
         ) {
+            // `CopyData` with WAL data. The length counts itself (4), the `w` (1), and two positions and a time (24).
             let frame = |body: &Vec<u8>| [&b"d"[..], &(29 + body.len() as u32).to_be_bytes(), b"w", &[0; 24], body].concat();
             let valid = Vec::from_iter(bodies.iter().flat_map(frame));
             prop_assert_eq!(&receive(&[&valid[..], &damage].concat(), chunk_size).0, &bodies);

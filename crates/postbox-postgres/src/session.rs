@@ -2,6 +2,10 @@
 //!
 //! The server must be PostgreSQL 14 or later and, except for admin connections, a writable primary. Errors and log
 //! lines never include the URL.
+//!
+//! Settling records the outcome of sent events, and moves the cursor, the relay's saved position in the outbox. Held events
+//! cannot be published yet, and are tracked in a table so that the cursor can pass them. The lease is the time-limited lock
+//! that a relay holds while it delivers.
 
 use super::error::{STATEMENT_TIMEOUT, failed, refused, sqlstate, unavailable, with_timeout};
 use super::failure::{ConnectFailure, with_hint};

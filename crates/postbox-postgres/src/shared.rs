@@ -1,4 +1,6 @@
 //! A connection that several tasks share, and that is reopened on demand after it is lost.
+//!
+//! A relay's state connection (`Role::State`) runs its heartbeats and short queries. Other code in the process may borrow it.
 
 use super::session::{Role, Session, connect};
 use postbox_engine::SourceError;

@@ -38,6 +38,7 @@ impl Target {
     pub fn parse(url: &str) -> Result<Target, SourceError> {
         let mut info = ConnInfo::parse(url).ok_or_else(invalid_url)?;
         defaults::apply(&mut info)?;
+        // libpq accepts some values that the driver does not know.
         foreign::reduce(&mut info)?;
 
         // The driver gets only the options that remain after these.

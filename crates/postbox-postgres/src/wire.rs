@@ -1,4 +1,4 @@
-//! A minimal client for PostgreSQL's wire protocol (version 3), with which the log reader runs prepared statements.
+//! A minimal client for PostgreSQL's wire protocol (version 3), with which the outbox's reader runs prepared statements.
 //! Rows are borrowed from the receive buffer, so no row needs an allocation.
 //!
 //! tokio-postgres connects, negotiates TLS and authenticates. `Session::into_wire` then hands the stream to this
@@ -61,6 +61,7 @@ impl Wire {
             out.extend_from_slice(text.as_bytes());
             Ok(IsNull::No)
         };
+        // "" is the unnamed portal, and 0 sets no limit on the rows.
         frontend::bind("", name, [TEXT], parameters, write, [BINARY], &mut self.out).map_err(|e| match e {
             frontend::BindError::Conversion(e) => encode_error(e),
             frontend::BindError::Serialization(e) => encode_error(e),

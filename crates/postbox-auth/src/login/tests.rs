@@ -1,4 +1,6 @@
 //! Tests the handles, and what a rejected password leads to.
+//!
+//! A handle is the random text that stands in for a password that a command prints.
 
 use super::command::tests::command;
 use super::*;
@@ -19,7 +21,7 @@ fn equal_methods_share_a_handle_and_no_other_text_is_one() {
     }
 }
 
-/// Connects to a server that rejects the given passwords. Also returns the passwords that it received.
+/// Connects to a server that rejects the given passwords, or all with `*`. Also returns the passwords that it received.
 async fn connect(login: &Login, host: &str, rejected: &[String]) -> (Result<(), Failure<()>>, Vec<String>) {
     let endpoint = Endpoint { host: host.into(), port: 5432, user: "relay".into() };
     let received = RefCell::new(Vec::new());
@@ -71,6 +73,7 @@ async fn only_the_rejection_of_a_new_password_is_final() {
     }
 
     assert!(connect(&login, "a", &[]).await.0.is_ok());
+    // The cached password no longer counts as new, but the backoff of 30 seconds forbids another fetch.
     skip(2).await;
     assert!(matches!(connect(&login, "a", &all).await.0, Err(Failure::Outdated(()))));
 }

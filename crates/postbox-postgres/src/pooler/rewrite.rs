@@ -6,6 +6,8 @@
 //!   so a stalled client holds no lock that it would not hold on a direct connection.
 //! - The driver sees only the replies to its own messages.
 //! - One request is in flight at a time, because a pooler may release the server session after the first reply.
+//!
+//! The guard is a statement that fails if the server behind the pooler has restarted or was replaced.
 
 use super::scope::{SERVER_CHANGED, Scope};
 use crate::wire::{HEADER_BYTES, code_and_message};
@@ -129,6 +131,7 @@ impl Rewriter {
             let request = Vec::from_iter(self.waiting.drain(..=end));
             let messages = Vec::from_iter(request.iter().map(|message| (message[0], &message[HEADER_BYTES..])));
 
+            // A claimed scope has moved its settings to the server session, so requests need not repeat them.
             self.is_wrapped = self.status == IDLE && !self.scope.is_claimed();
             match messages.as_slice() {
                 [(TERMINATE, _)] => self.send(TERMINATE, &[]),

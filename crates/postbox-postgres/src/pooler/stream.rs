@@ -1,4 +1,6 @@
 //! Moves bytes between the driver, the [`Rewriter`] and the pooler.
+//!
+//! The rewriter changes each request so that any of the pooler's server sessions can run it.
 
 use super::rewrite::Rewriter;
 use super::scope::Scope;

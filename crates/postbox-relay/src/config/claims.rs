@@ -12,7 +12,8 @@ impl Settings {
     /// Adds the claims to the location of one of these settings' databases. A schema that is named is shared on
     /// purpose.
     pub(super) fn with_claims(&self, database: Database<'_>, location: Location) -> Location {
-        // A tenant's default schema also has the tenant's name. The listing's database has no schema.
+        // `tenant` is set in one tenant's settings, whose default schema also has the tenant's name. With `tenants`, the
+        // database only lists the tenants, and has no schema.
         let is_default = location.schema == DEFAULT_SCHEMA || self.tenant.is_some();
         let is_unnamed = is_default && database.section.chosen_schema.is_none() && self.tenants.is_none();
         if !is_unnamed || !location.is_mysql() {

@@ -1,4 +1,7 @@
 //! How many connections the configured streams keep open to a database.
+//!
+//! A stream delivers one outbox to one sink, and a shard is a subset of its aggregates. `is_log` means postbox's own outbox
+//! on PostgreSQL or SQLite. Held events are those that cannot be published yet.
 
 use super::database::Database;
 use super::sections::DeadName;
@@ -19,7 +22,7 @@ impl Settings {
     /// The connections through which streams read this database, while one relay serves `shards` shards in all.
     pub(crate) fn stream_connections(&self, database: Database<'_>, shards: usize) -> usize {
         if database.is_log() {
-            // The streams share one connection for their state.
+            // Each shard has one connection to read, and one to record outcomes. The streams share one for their state.
             return 2 * shards + 1 + usize::from(database.section.listen_url.is_some());
         }
 

@@ -1,5 +1,9 @@
 //! Connects the configuration with the consumers that a database stores: which streams serve those consumers, what this
 //! process declares, and how a stored consumer appears to the commands.
+//!
+//! A declaration is what one process stores in the database about a consumer: its types, topics and policy. A subscriber is a
+//! consumer that has subscribed to the stream `main` in the database, and needs no configuration file. A consumer that
+//! `is_fed_by_streams` has no broker: streams write straight into its queue.
 
 use super::database::Database;
 use super::receive::{Provenance, ReceiveSettings};
@@ -117,6 +121,7 @@ impl Settings {
 
         let reaching = self.streams_reaching(consumer);
         let mut routes = reaching.iter().flat_map(|stream| &self.stream[*stream].routes);
+        // Missed events can later be taken from the outbox only if the consumer knows each event by the outbox's id.
         let has_plain_ids = routes.all(|rule| matches!(rule.envelope, Envelope::Plain | Envelope::Debezium));
         let broker_keeps_ids = has_plain_ids && !reaching.is_empty();
         let keeps_ids = consumer.is_fed_by_streams() || broker_keeps_ids;

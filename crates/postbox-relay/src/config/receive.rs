@@ -2,6 +2,9 @@
 //!
 //! A consumer gets its events from a broker, through a receiver, or directly from streams (`from = "queue"`). Its policy
 //! holds the rules that the queue applies to workers, such as retries and the lease.
+//!
+//! A receiver is the process that moves a broker's messages into the consumer's queue. A declaration is the copy of these
+//! keys that a process stores in the database, so that other relays can serve the consumer too.
 
 use super::error::{ConfigError, invalid};
 use super::settings::Settings;
@@ -34,6 +37,7 @@ pub(crate) struct ReceiveSettings {
     #[serde(deserialize_with = "event_types")]
     event_types: Option<Vec<String>>,
     handler_commit: Option<HandlerCommit>,
+    /// Whether the format of the whole message decides which header is the id, or the rules of release 0.3.0 do.
     pub(crate) recognition: Option<Recognition>,
     pub(crate) dead_letters: Option<DeadLetters>,
     pub(crate) source: Option<String>,

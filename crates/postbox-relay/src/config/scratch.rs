@@ -1,5 +1,7 @@
 //! Derives the configuration of `postbox verify` from the user's. It keeps the ways to reach the database and the broker,
 //! and nothing that names live data or notifies anyone.
+//!
+//! That command tests delivery with a scratch outbox, in a schema or an SQLite file of its own.
 
 use super::settings::{Settings, SourceSettings};
 use super::stream::StreamSettings;

@@ -1,5 +1,7 @@
 //! The small tables that `Settings` shares with the released `Config`. Their fields are public and therefore frozen.
 //! To add a key, first give `Settings` a private copy of the table, as it has for `[source]`.
+//!
+//! The lease is the time-limited lock that a relay holds while it delivers. A dead event has failed permanently.
 
 use super::units;
 use postbox_engine::{DeadPolicy, RelayOptions, Retry};

@@ -1,4 +1,7 @@
 //! The `[stream.NAME]` table, including the choice of its sink.
+//!
+//! A stream delivers one outbox to one sink, such as Kafka, and its routes choose each event's destination. Subscribers are
+//! consumers that have subscribed in the database, and need no configuration.
 
 use super::error::{ConfigError, invalid};
 use super::secret::Secret;
@@ -105,7 +108,8 @@ impl StreamSettings {
         let event = Event::new(&EventParts { aggregate_type, event_type, destination, ..EventParts::default() });
         let route = Route::new(self.routes.clone()).ok()?;
 
-        Some(match route.message(&event, false) {
+        let is_replay = false;
+        Some(match route.message(&event, is_replay) {
             Ok(Some(_)) => Routing::Delivered,
             Ok(None) => Routing::Ignored,
             Err(_) => Routing::Unroutable,

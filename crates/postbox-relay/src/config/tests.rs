@@ -1,4 +1,7 @@
 //! Checks the default file against the code, and the errors for invalid configurations.
+//!
+//! In that file, a key's value is its default, unless its description starts with "Required." or has "Default: ". Then the
+//! value is an example. `Settings` covers every key, while the released `Config` has public fields for some of them.
 
 use super::document::Document;
 use super::reference::{Entry, entries};

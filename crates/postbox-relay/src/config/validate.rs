@@ -1,4 +1,6 @@
 //! Checks a parsed configuration: value ranges, names, and rules that involve several keys. Nothing here connects.
+//!
+//! `databases()` are the outboxes, and `stores()` adds the consumers' queues. The source without a name is `[source]`.
 
 use super::database::Database;
 use super::error::{ConfigError, invalid, suggest};
@@ -241,6 +243,7 @@ fn check_source_options(settings: &Settings, database: Database<'_>) -> Result<(
         }
     }
 
+    // These sources mark the row itself as published, instead of keeping a position for each stream.
     let has_done_marker = section.kind == SourceType::Table || database.location().is_mysql();
     if has_done_marker && let [first, second, ..] = &readers[..] {
         return Err(invalid(

@@ -29,6 +29,7 @@ impl Description {
         let sink = match &self.remote_consumers {
             Some(consumers) if consumers.is_empty() => "queue".into(),
             Some(consumers) => format!("queue with {}", consumers.join(" and ")),
+            // The empty argument is the stream's name, which only the discarded error would show.
             None => format!("{} {}", self.stream.sink.name(), self.stream.sink_options("").ok()?.address()?),
         };
 
@@ -64,6 +65,7 @@ pub(super) fn without_hosts(description: &str) -> Vec<&str> {
     let mut words = Vec::from_iter(description.split(' '));
 
     for position in 1..words.len() {
+        // An address follows the sink's name, or the "in" of `queue with CONSUMER in ADDRESS`.
         let is_address = position == 1 || words[position - 1] == "in";
         if is_address {
             let server = words[position].split(',').next().unwrap_or_default();

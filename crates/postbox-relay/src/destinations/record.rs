@@ -4,7 +4,8 @@
 //! A restart with a new configuration is therefore no conflict, even after a crash: the old relay never reports again.
 //! A relay reports when it starts, and then only in answer to another destination. So relays that agree write nothing.
 //!
-//! All times are microseconds since the Unix epoch.
+//! A destination here is one line that describes a relay's sink and routes. Only the relay that holds the lease sends, so
+//! each event reaches only one destination. All times are microseconds since the Unix epoch.
 
 use super::description::{storable, without_hosts};
 use serde::{Deserialize, Serialize};
@@ -249,6 +250,7 @@ mod tests {
         let mut any = Vec::new();
         let mut lasting = Vec::new();
 
+        // Ten hours, with a poll every ten seconds.
         for now in (0..6 * 600).map(|poll| poll * 10 * SECOND) {
             for &(destination, from, to) in relays {
                 let relay = Relay { is_scheduled, ..relay(destination, from * MINUTE) };

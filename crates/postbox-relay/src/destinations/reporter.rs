@@ -1,4 +1,8 @@
 //! Writes this relay's destination and lease terms into a stream's record, and logs a conflict that it finds there.
+//!
+//! The record is a document in the database that all relays of the stream share. A conflict means that they send to different
+//! destinations, so that each event reaches only one. A lease term is one period in which this relay holds the lock that lets
+//! it send. A scheduled relay runs with `--once`.
 
 use super::description::{Description, storable};
 use super::record::{Conflict, Record, Relay};

@@ -1,4 +1,6 @@
 //! The metrics of consumers. All but readiness come from the monitor's last poll of their database.
+//!
+//! A receiver moves a consumer's messages from a broker into its queue, a table from which workers take the events.
 
 use super::metrics::{STALE_AFTER, gauges};
 use crate::monitor::Monitor;

@@ -1,5 +1,8 @@
 //! Serves `/metrics` in the Prometheus text format. A scrape never queries the database: database metrics come from the
 //! monitor's last poll. Labels are bounded, and never contain an event's key or id.
+//!
+//! A stream delivers one outbox to one sink. A shard is a subset of its aggregates, served by the relay that holds its lease.
+//! The cursor is a shard's saved position. Held events cannot be published yet, and are tracked so that it can pass them.
 
 use crate::monitor::{Monitor, MonitoredStream, Observations, locked};
 use axum::extract::State;
@@ -289,6 +292,7 @@ fn encode_databases(encoder: &mut DescriptorEncoder<'_>, databases: &[Database<'
         "How long this shard has blocked retention because its cursor has not passed an expired event; otherwise 0";
     gauges(encoder, "postbox_retention_wait_seconds", help, waits)?;
 
+    // A pause applies to the whole stream, so its first shard stands for it.
     let paused = statuses().filter(|(_, status)| status.shard == 0).map(|(database, status)| {
         let labels = [database.labels(), vec![("stream", status.stream.clone())]].concat();
         (labels, flag(database.observations.is_paused(&status.stream)))

@@ -1,4 +1,7 @@
 //! The metrics of a relay with tenants. Only the few worst tenants get a label, so the number of series is bounded.
+//!
+//! A tenant is a customer with an outbox of its own, and the `Board` has each one's last known status. `waiting` means that
+//! it waits for connections, and `elsewhere` that another relay serves it.
 
 use super::metrics::gauges;
 use crate::tenants::{Activity, Board, Health};
@@ -13,6 +16,7 @@ const STATES: [&str; 5] = ["idle", "waiting", "running", "elsewhere", "failing"]
 /// A metric's name, its help text, and the function that reads its value.
 type Metric = (&'static str, &'static str, fn(&Health) -> f64);
 
+/// `None` selects all of a tenant's streams.
 const WORST_TENANT_GAUGES: [Metric; 3] = [
     (
         "postbox_tenant_lag_seconds",

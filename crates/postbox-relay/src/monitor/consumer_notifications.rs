@@ -1,4 +1,6 @@
 //! Notifies operators of a consumer's dead events, of its lag, and when it has no worker.
+//!
+//! A recipient is a chat webhook or PagerDuty. A receiver moves a consumer's messages from a broker into its queue.
 
 use super::notifications::is_responsible;
 use super::recipient::{Notice, Recipient};
@@ -74,6 +76,7 @@ fn problems(status: &ConsumerStatus, recipient: &Recipient, reported: &Reported)
     };
 
     let lag = status.lag.filter(|_| status.pause.is_none()).unwrap_or_default();
+    // Lag that was reported has the size 1, and must fall below a lower threshold to end.
     let is_late = recipient.is_late(lag, reported.get("lag") == Some(&1));
     let behind = format!("is {} behind", show_duration(Duration::from_secs(lag.as_secs())));
 

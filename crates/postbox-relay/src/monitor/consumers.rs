@@ -1,4 +1,6 @@
 //! Polls the status of a database's consumers, and describes why a receiver is not ready.
+//!
+//! A receiver moves a consumer's messages from a broker into its queue, a table in that database.
 
 use super::reason::{Reason, extract_hint};
 use super::state::{CHECK_INTERVAL, Monitor, POLL_INTERVAL};
@@ -17,6 +19,7 @@ const BORROWING_TIME_MAX: Duration = Duration::from_millis(500);
 /// Runs until the future is dropped.
 pub(super) async fn poll(monitor: &Monitor, queue: &Queue) {
     let source = monitor.source.as_deref();
+    // The streams may have found consumers in the database that the configuration does not name.
     let list = || Vec::from_iter(monitor.queue_sinks.iter().flat_map(|sink| sink.consumers_in(source)));
     let mut may_borrow = true;
 

@@ -1,6 +1,10 @@
 //! Diagnoses why a shard is not delivering events. The readiness check passes a [`Sample`] to the shard's [`History`]
 //! every second. The history tracks how long each symptom has lasted, and returns a [`Problem`] once it persists. This
 //! module does no I/O and reads no clock.
+//!
+//! A shard is a subset of a stream's aggregates, and a key is one aggregate. In the counters, `leading` means that this relay
+//! holds the shard's lease, `claimed` counts the events read for sending, and `in_hand` those in flight. `paused` means that
+//! the sink is unavailable, unlike an operator's `is_paused`. Held events cannot be published yet.
 
 use postbox_engine::Snapshot;
 #[cfg(doc)]
@@ -174,12 +178,14 @@ impl History {
         let recent = self.rejected_at.is_some_and(|at| now.duration_since(at) < REJECTION_WINDOW);
         let held = sample.status.is_some_and(|status| status.retry + status.waiting > 0);
         let accepts = std::mem::replace(&mut self.arrived, sample.arrived) != sample.arrived;
+        // `refused_keys` have failed since the last acknowledgement. One alone is no problem of the sink.
         let rejects = counters.leading && counters.refused_keys > 1 && (recent || held) && !accepts;
         let rejecting = self.rejecting.update(now, rejects) >= STALL_TIMEOUT;
 
         match (stuck, rejecting) {
             (true, _) if counters.outages > self.outages => Some(Problem::SinkUnavailable),
             (true, _) => Some(Problem::SinkUnresponsive),
+            // Every failing key only waits for its own destination.
             (false, true) if counters.waiting_keys == counters.refused_keys => Some(Problem::SinkUnavailable),
             (false, true) => Some(Problem::SinkRejecting),
             (false, false) => None,

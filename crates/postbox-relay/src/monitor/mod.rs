@@ -1,4 +1,4 @@
-//! Monitors a running relay for `/metrics`, `/readyz`, the log and the live line.
+//! Monitors a running relay for `/metrics`, `/readyz`, the log and the terminal's status line.
 //!
 //! Background loops poll the database, evaluate readiness, write heartbeats, measure consumer lag and notify operators.
 //! Readers only see the results cached in a [`Monitor`], so frequent scrapes add no database load. Each database has its

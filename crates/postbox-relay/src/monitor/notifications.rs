@@ -1,5 +1,8 @@
 //! Decides when operators are notified of dead events and of lag. Many dead events produce one notification, and failed
 //! notifications are retried. What was reported is kept only in memory, so a relay that takes over reports it again.
+//!
+//! A dead event has failed permanently. A recipient is a chat webhook or PagerDuty. Only PagerDuty `tracks_incidents`, so a
+//! relay's first check also sends it a resolution, in case an earlier relay has left an incident open.
 
 use super::recipient::{Notice, Recipient};
 use super::state::{Monitor, MonitoredStream, POLL_INTERVAL};

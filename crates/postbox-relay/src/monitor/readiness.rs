@@ -1,5 +1,8 @@
 //! Decides which streams are ready. It passes the counters and the cached database status to each shard's diagnosis,
 //! stores the resulting reasons for `/readyz`, and logs changes.
+//!
+//! A shard is a subset of a stream's aggregates, served by the relay that holds its lease. Of a stream's counters,
+//! `snapshot()` has the totals, and `membership()` only what belongs to no single shard. A reason's `mend` is its fix.
 
 use super::consumers;
 use super::diagnosis::{Problem, Sample};

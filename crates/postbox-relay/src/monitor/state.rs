@@ -1,4 +1,7 @@
-//! The state that the monitoring tasks write, and that the HTTP routes and the live line read.
+//! The state that the monitoring tasks write, and that the HTTP routes and the terminal's status line read.
+//!
+//! A stream delivers one outbox to one sink, and a shard is a subset of its aggregates. A receiver moves a broker's messages
+//! into a consumer's queue. A `Reporter` finds out whether other relays send the same stream to another destination.
 
 use super::consumers;
 use super::diagnosis::{History, Problem};

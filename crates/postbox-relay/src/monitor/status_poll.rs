@@ -1,6 +1,9 @@
 //! Polls the database for the status of its streams, and caches the result in the [`Monitor`]. While a stream is not
 //! ready because of the database, each poll also looks for the cause, as `postbox check` does. The streams'
-//! destinations are compared on the same connection.
+//! destinations are compared with those of other relays on the same connection.
+//!
+//! A relay is `leading` while it holds a lease, the lock that lets it deliver. `tenures` counts how often it has acquired
+//! one.
 
 use super::reason::Reason;
 use super::state::{CHECK_INTERVAL, Monitor, MonitoredStream, POLL_INTERVAL};

@@ -1,5 +1,7 @@
 //! Notifies operators of dead events, lag and failing tenants. Each kind of problem is one notification for all tenants,
 //! which names the worst of them.
+//!
+//! The `Board` has the last known status of every tenant. Each relay has one, so only the first relay notifies.
 
 use super::recipient::{Notice, Recipient};
 use super::state::{Monitor, POLL_INTERVAL};
@@ -74,6 +76,7 @@ impl Subscription<'_> {
         let is_resolved = size == 0;
 
         let should_notify = match before {
+            // An earlier relay may have left an incident open.
             None => !is_resolved || self.recipient.tracks_incidents(),
             Some(before) => size > before || (is_resolved && before > 0),
         };

@@ -55,6 +55,7 @@ fn total(stream: &str, tenants: &[Health]) -> StreamStatus {
 fn reason_not_ready(stream: &str, board: &Board, tenants: &[Health]) -> Option<Reason> {
     let reason = |problem, error: Option<&str>| Some(Reason::new(stream, Vec::new(), problem, error, None));
 
+    // The listing is the query or file that names the tenants.
     let listing = board.listing();
     if listing.read_at.is_none() {
         let problem = if listing.error.is_some() { Problem::SourceRefused } else { Problem::Starting };

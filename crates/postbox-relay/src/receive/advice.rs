@@ -1,4 +1,7 @@
 //! The problems of stored consumers that both a relay's log and `postbox check` report.
+//!
+//! A process or an SQL call declares a consumer by storing its types, topics and policy in the database. The inbox is the
+//! table of event ids by which a consumer drops duplicates.
 
 use postbox_sources::admin::Finding;
 use postbox_sources::internal::queue::{DeclarerKind, SET_ASIDE, StoredConsumer};
@@ -35,6 +38,7 @@ pub(crate) fn shell_quote(name: &str) -> String {
 
 /// The time since the last process that declared the consumer stopped. `None` if one runs, or if SQL has declared it.
 pub(super) fn undeclared_for(consumer: &StoredConsumer, now: i64) -> Option<Duration> {
+    // A live worker or receiver also attends a consumer. `current` leaves out the declarations that have lapsed.
     if consumer.is_attended() || consumer.current().any(|declaration| declaration.kind == DeclarerKind::Sql) {
         return None;
     }
@@ -70,6 +74,7 @@ pub(crate) fn ignored_events(consumer: &StoredConsumer, counts: &[(String, u64)]
     let name = &consumer.name;
     let counts = Vec::from_iter(counts.iter().map(|(event_type, count)| format!("{count} of {event_type:?}")));
 
+    // A backfill reads the outbox, so it suits only a consumer that knows its events by the outbox's ids.
     let hint = match consumer.file().filter(|file| file.changes_ids) {
         None => format!("to deliver them, run `postbox consumers backfill {} --ignored`", shell_quote(name)),
         Some(_) => format!(

@@ -1,4 +1,8 @@
 //! The lines of `postbox check` about a consumer's broker: its topics, its positions, and how recent messages would be read.
+//!
+//! A receiver moves a consumer's messages from a broker into its queue. It stores its position in the database, with a
+//! revision that each batch raises. A broker has a `log()` unless its topics are queues. Recognition is the set of rules that
+//! finds a message's id and order, and the inbox is the table of ids by which duplicates are dropped.
 
 use super::decode::{self, Reading, Rules};
 use super::receiver::Receiver;
@@ -41,7 +45,8 @@ impl Receiver {
         let progress =
             async || self.store.queues.queue.progress(&self.name, topic, self.settings.origin()).await.ok().flatten();
         let stored = progress().await;
-        let subscription = self.subscription(topic, false, stored.as_ref());
+        let has_read = false;
+        let subscription = self.subscription(topic, has_read, stored.as_ref());
         let mut results = self.broker.diagnose(&subscription).await?;
 
         let mut warnings = Vec::from_iter(stored.as_ref().and_then(|stored| stored.notice.clone()));

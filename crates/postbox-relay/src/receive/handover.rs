@@ -4,6 +4,9 @@
 //! Such a relay leaves a mark, a flag on the stream's leases. Before the first batch of a lease term, each consumer gets
 //! the events that it has missed from the outbox, and the mark is cleared. So no event overtakes one that still waits in a
 //! broker.
+//!
+//! A declaration is what a process has stored about a consumer. A roster that lacks `has_declarations` comes from a queue
+//! that is too old for them. `sink_is_implicit` means that this relay's configuration names no sink.
 
 use super::advice;
 use super::history::{History, keeps_ids};
@@ -114,6 +117,7 @@ impl Handover {
         }
 
         let mark = self.mark().await?;
+        // Another holder loses its lease, because it may be a relay without a sink.
         let evicts = !self.is_holder(&mark);
         if mark.is_set {
             return Ok(());

@@ -1,4 +1,7 @@
 //! What a running receiver knows about itself. The log, `/readyz` and its lease all report the same [`ReceiverProblem`].
+//!
+//! A receiver moves a consumer's messages from a broker into its queue. It is active while it holds the lease, a time-limited
+//! lock in the database, and a standby otherwise.
 
 use postbox_sources::internal::queue::Report;
 use std::collections::BTreeMap;

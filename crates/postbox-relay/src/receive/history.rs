@@ -1,4 +1,8 @@
 //! Reads the published events that postbox's own outbox retains, for a consumer that lacks some of them.
+//!
+//! The roster is the database's list of consumers, and a `Target` is one of them with its topics and policy. A declaration is
+//! what one process has stored about a consumer. It `is_configured` if it comes from a file or from `--consumer`. The inbox
+//! is the table of event ids by which a consumer drops duplicates.
 
 use super::decode::is_heartbeat;
 use super::targets::Target;
@@ -19,6 +23,9 @@ const COMMIT_MARGIN_US: i64 = 1_000_000;
 
 /// A page whose payloads are too large together is divided by this, so that few queries find a size that fits.
 const PAGE_SHRINK_FACTOR: usize = 8;
+
+/// The events are routed as for their first delivery, without the mark of a replay.
+const IS_REPLAY: bool = false;
 
 /// A published event, without its content.
 #[derive(Clone, Copy)]
@@ -70,7 +77,7 @@ impl History {
 
         let mut entries = Vec::new();
         let mut visit = |event: &Event, written_at: Option<i64>| {
-            let Ok(Some(message)) = self.route.message(event, false) else { return };
+            let Ok(Some(message)) = self.route.message(event, IS_REPLAY) else { return };
             let written_at = written_at.unwrap_or_default();
 
             let has_type = types.is_none_or(|types| types.iter().any(|name| name == event.event_type()));
@@ -111,7 +118,7 @@ impl History {
 
         let mut decoded = Vec::new();
         for event in &events {
-            let message = self.route.message(event, false).map_err(|error| {
+            let message = self.route.message(event, IS_REPLAY).map_err(|error| {
                 let id = Uuid::from_bytes(event.event_id());
                 SourceError::new(SourceErrorKind::Refused, format!("cannot route the past event {id}: {error}"))
             })?;
@@ -162,6 +169,7 @@ impl History {
 
 /// Adds past events to a consumer's queue, whatever its size.
 pub(crate) async fn store(link: &Arc<Link>, target: &Target, events: &[QueueEvent]) -> Result<(), SourceError> {
+    // The write depends on no unchanged roster, no receiver's lease and no position in a broker.
     let inlet = Inlet::open(link, &target.name, &Policy { guard: None, ..target.policy.clone() }).await?;
     if Box::pin(inlet.store(None, None, events)).await? {
         return Ok(());
@@ -184,6 +192,7 @@ fn was_declared(consumer: &StoredConsumer, topic: &str, time: i64) -> bool {
     current.any(|Declaration { kind, options, .. }| match &options.topics {
         _ if kind.is_configured() && !options.has_stream(MAIN_STREAM) => false,
         Names::Only(patterns) => patterns.iter().any(|pattern| topic_matches(pattern, topic)),
+        // Without topics, a configuration asks for all. Any other declaration leaves that to a configuration, if there is one.
         Names::Unset => kind.is_configured() || !had_file,
         Names::All => true,
     })

@@ -4,6 +4,9 @@
 //! A reader is one subscription to the broker, and starts from the position that the database stores. Each stored batch
 //! raises the topic's revision. An unexpected revision means that something else has changed the position, so the pump
 //! opens a new reader.
+//!
+//! The receiver runs one pump per topic during a `Term`, in which it holds the consumer's lease. Its `note` logs a database
+//! error, and returns `None` for it. A gap is a range of messages that the broker can no longer deliver.
 
 use super::decode;
 use super::receiver::{Commit, LeaseLost, RETRY_INTERVAL, Receiver, Term};
@@ -29,7 +32,9 @@ pub(super) struct Pump<'a> {
     topic: &'a str,
     stopped: watch::Receiver<bool>,
     backoff: Duration,
+    /// A new reader would get the same error, and use up the redeliveries of other messages.
     must_not_reopen: bool,
+    /// Whether a message's id and order follow the current rules, or the legacy ones of release 0.3.0.
     recognition: Recognition,
     has_warned_of_recognition: bool,
     /// `None` if the queue stores no positions yet.

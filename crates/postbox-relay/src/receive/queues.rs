@@ -2,6 +2,9 @@
 //!
 //! The roster is the database's list of consumers. Its guard is an SQL condition that holds until the list changes. A
 //! [`Link`] is the connection, and an [`Inlet`] writes one consumer's events through it.
+//!
+//! A declaration is what one process stores about a consumer: its types, topics and policy. The process renews it while it
+//! runs. `has_declarations` is false if the queue's tables are too old to store any.
 
 use super::advice;
 use super::targets::Target;

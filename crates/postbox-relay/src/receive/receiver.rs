@@ -1,4 +1,8 @@
 //! One consumer's receiver: it stands by, acquires the lease, and runs a pump for each topic while it holds the lease.
+//!
+//! A pump moves one topic's messages from the broker into the consumer's queue. The lease is a time-limited lock in the
+//! consumer's database, which keeps a single receiver active. A standby also renews its declaration, the stored copy of the
+//! consumer's settings.
 
 use super::decode::{Rules, Translation};
 use super::health::{Health, ReceiverProblem, TopicHealth};
@@ -143,6 +147,7 @@ impl Receiver {
                 acquired = acquire => self.note(LEASE_TASK, acquired),
             };
 
+            // `None` is a database error, and `Some(None)` means that another receiver holds the lease.
             match acquired {
                 Some(Some(topics)) => Box::pin(self.lead(&Term { id, topics: Mutex::new(topics) }, &stopped)).await,
                 Some(None) => {

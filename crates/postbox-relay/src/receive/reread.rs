@@ -1,4 +1,7 @@
 //! Decodes the undecodable messages that an operator has retried, with the current configuration.
+//!
+//! Such a message is a `Reread`, which the consumer's queue stores as it arrived from the broker. The receiver that holds the
+//! consumer's lease decodes it, and reaches the queue through an `inlet`.
 
 use super::decode;
 use super::receiver::{Receiver, Term};
@@ -35,6 +38,7 @@ impl Receiver {
                     decoded.push(event);
                 }
             }
+            // `None` leaves the position in the broker unchanged.
             if !decoded.is_empty() && !self.store.add(Some(term.id), None, &decoded).await? {
                 return Ok(false);
             }

@@ -1,5 +1,7 @@
 //! Enforces `events_max`, the limit on the size of one consumer's queue. A receiver or a stream asks before each batch,
 //! and pauses while the queue is full.
+//!
+//! A receiver fills the queue from a broker, and a stream fills it straight from the outbox. The `Target` is the consumer.
 
 use super::queues::Queues;
 use super::targets::Target;

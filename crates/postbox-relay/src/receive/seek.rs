@@ -1,4 +1,6 @@
 //! Finds the positions for `postbox seek`. The active receiver notices them, and moves the broker's group.
+//!
+//! A receiver moves a consumer's messages from a broker into its queue. A broker whose topics are queues has no `log()`.
 
 use super::pump::with_broker_timeout;
 use super::receiver::Receiver;
@@ -6,6 +8,7 @@ use crate::failure::Failure;
 use postbox_sinks::internal::receive::{Move, Target};
 
 impl Receiver {
+    /// With `allows_repeats`, the messages after the new position count as never read.
     pub(crate) async fn locate(&self, topic: &str, target: Target, allows_repeats: bool) -> Result<Move, Failure> {
         let broker = self.settings.origin();
         let Some(log) = self.broker.log() else {
@@ -18,7 +21,8 @@ impl Receiver {
             );
         };
 
-        let subscription = self.subscription(topic, false, Some(&progress));
+        let has_read = false;
+        let subscription = self.subscription(topic, has_read, Some(&progress));
         let found = with_broker_timeout(log.locate(&subscription, target, allows_repeats)).await;
         found.map_err(|error| Failure::failed(format!("topic {topic}: {error}")))
     }

@@ -3,6 +3,10 @@
 //! The consumers are those that the stream's database lists, and those that the file has in other databases. The statement
 //! that stores a batch also tests that the list is unchanged. So a consumer gets every event that commits after its
 //! declaration, whichever relay has the lease, and whenever that relay started.
+//!
+//! That list is the roster, its test is the guard, and a `Target` is one consumer. A declaration is what a process has stored
+//! about a consumer. A `Room` enforces a queue's size limit. The `Handover` first delivers the events that another relay has
+//! left out.
 
 use super::decode::is_heartbeat;
 use super::handover::Handover;
@@ -180,6 +184,7 @@ impl Shared {
             let Some(roster) = roster else { continue };
 
             let mut consumers = roster.consumers.iter();
+            // A consumer that has unsubscribed counts too, although it gets no events.
             let has_any = consumers.any(|consumer| consumer.is_subscribed.is_some() || consumer.gets(&self.stream));
             self.has_seen_consumers.fetch_or(has_any, Relaxed);
 
@@ -205,6 +210,7 @@ impl Shared {
             }
 
             room.add(events.len());
+            // A stream has neither a receiver's lease nor a position in a broker.
             let store = queues.with_inlet(target, |inlet| async move { inlet.store(None, None, events).await });
             if !store.await.map_err(unavailable)? {
                 problem = Some(ROW_DELETED.into());
@@ -325,6 +331,7 @@ impl Connector for QueueSink {
             return vec![Diagnosis::failed(NO_SUBSCRIBER)];
         }
 
+        // By default, heartbeats have the topic `postbox`. They need no consumer.
         let is_read = |topic: &str| topic == "postbox" || consumers.iter().any(|(_, it)| it.may_receive(topic));
         let unread = destinations.fixed.iter().filter(|topic| !is_read(topic));
         let problems = unread.map(|topic| Diagnosis::failed(unread_topic(topic)));

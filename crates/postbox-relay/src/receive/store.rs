@@ -1,4 +1,7 @@
 //! A receiver's access to its consumer's queue. Each call uses the consumer's policy as the current roster has it.
+//!
+//! A receiver moves a broker's messages into the queue, which it writes through an `Inlet`. The roster is the database's list
+//! of consumers. A checkpoint has a topic's new position, and the revision that the stored one must still have.
 
 use super::advice;
 use super::queues::Queues;
@@ -48,6 +51,7 @@ impl Store {
             let store = |inlet: Arc<Inlet>| async move { inlet.store(term, checkpoint, events).await };
 
             let is_stored = self.queues.with_inlet(&self.target(&roster)?, store).await?;
+            // A changed roster also refuses the batch, which is then tried again with the new one.
             if is_stored || self.queues.confirm(&roster).await? {
                 return Ok(is_stored);
             }

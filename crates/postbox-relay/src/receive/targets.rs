@@ -1,4 +1,9 @@
 //! Decides which consumers a stream delivers to, and turns its messages into their events.
+//!
+//! The roster is the database's list of consumers. A declaration is what one process has stored there about a consumer, and
+//! `has_declarations` is false if the queue is too old for that. `declares_stream` asks whether a configuration sends the
+//! stream to the consumer. `gets` also considers a rename, and a subscription to `main`, which takes precedence. An inherited
+//! consumer was stored by an earlier release, and has not been declared since.
 
 use super::advice::undeclared_for;
 use super::decode::{self, Rules};
@@ -59,7 +64,8 @@ impl Target {
 
     /// Whether `selects` accepts the event's topic, as this relay or another declaration names it.
     pub(super) fn has_topic(&self, message: &Message, selects: impl Fn(&str) -> bool) -> bool {
-        let mut others = self.other_routes.iter().filter_map(|route| route.message(&message.event, false).ok()?);
+        let is_replay = false;
+        let mut others = self.other_routes.iter().filter_map(|route| route.message(&message.event, is_replay).ok()?);
         selects(&message.destination) || others.any(|other| selects(&other.destination))
     }
 
@@ -127,6 +133,7 @@ fn is_served(settings: &Settings, stream: &str, consumer: &StoredConsumer, roste
 
     // With an earlier release, a file left out the subscribers that it did not name. `Handover` decides about those.
     let may_be_left_out = !section.sink_is_implicit && (consumer.is_inherited() || !roster.has_declarations());
+    // The option is `postbox run --consumer`.
     let is_requested = own.is_some_and(|own| own.provenance == Provenance::Option);
     consumer.gets(stream) && (is_requested || !may_be_left_out)
 }

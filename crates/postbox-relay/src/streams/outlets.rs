@@ -87,7 +87,7 @@ impl Outlets {
     }
 }
 
-/// The probe for a tenant's streams. Does not connect.
+/// The read-only check of whether a tenant's streams have events to send. Does not connect.
 pub(crate) fn probe(tenant: &Settings) -> Result<Probe, SourceError> {
     let database = tenant.source_database();
     let streams = tenant.stream.iter().map(|(name, stream)| source_config(tenant, name, stream));

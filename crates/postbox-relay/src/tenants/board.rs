@@ -1,5 +1,8 @@
 //! The in-memory status of this relay's tenants. Each tenant's task (`visitor`) writes it, and monitoring reads it without
 //! touching a database.
+//!
+//! The listing is the query or file that names the tenants. A probe checks whether an idle tenant has events. A turn is the
+//! time in which its streams run, on connections from a shared budget.
 
 use crate::config::Settings;
 use crate::destinations::Reporter;

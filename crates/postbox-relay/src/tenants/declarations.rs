@@ -1,4 +1,6 @@
 //! Keeps the configured consumers declared in a tenant's database, also while another relay serves the tenant.
+//!
+//! A declaration is the stored copy of a consumer's settings. It counts as live for `TENANT_LIFETIME` after each renewal.
 
 use super::server::Server;
 use crate::config::Settings;
@@ -15,8 +17,9 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(10);
 /// With many tenants, some declarations expire instead, so that the relay stops soon.
 const WITHDRAWAL_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Runs until `stopped` closes. It connects within the budget of the probes.
+/// Runs until `stopped` closes. It takes one of the connections that are reserved for checking idle tenants.
 pub(super) async fn run(server: &Server, settings: &Settings, mut stopped: watch::Receiver<()>) {
+    // A tenant has one database, and so one queue at most. All its consumers are declared.
     let Some(database) = settings.queues().pop() else { return };
     let Ok(queues) = Queues::new(settings, database, |_| true) else { return };
 

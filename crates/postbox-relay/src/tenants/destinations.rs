@@ -1,5 +1,8 @@
 //! Compares a tenant's destinations between its turns. Relays divide the tenants among themselves, so two relays with
 //! different destinations may never take a turn in the same tenant.
+//!
+//! A turn is the time in which a tenant's streams run. A reporter stores where this relay sends a stream, and compares that
+//! with what other relays have stored.
 
 use super::Context;
 use super::board::Entry;
@@ -26,8 +29,10 @@ pub(super) async fn run(context: Arc<Context>, server: Arc<Server>, tenant: Arc<
     sleep(INTERVAL.mul_f64(hash as f64 / u64::MAX as f64)).await;
 
     for tick in hash % IDLE_INTERVALS.. {
+        // The count is also 1 if the relays cannot find each other, but then no tenant is `Own`.
         let is_alone = context.relays.count() == 1 && context.relays.assignment(&entry.name) == Assignment::Own;
         let is_due = !is_alone && (tick % IDLE_INTERVALS == 0 || context.board.is_first_tenant(&entry.name));
+        // Urgent: there is something to record, or an answer is due. Contested: another destination was in use recently.
         let is_urgent = reporters.values().any(|reporter| reporter.is_urgent() || reporter.is_contested());
         let is_working = entry.health().error.is_none();
 

@@ -1,4 +1,5 @@
-//! Expires a tenant's inbox, requests and queue records, whether it is idle or in an endless turn.
+//! Deletes a tenant's expired inbox rows, stored responses and queue records. This runs apart from the tenant's streams,
+//! which may be idle or may never stop. A `Foreign` tenant is left to the relay that it is assigned to.
 
 use super::Context;
 use super::board::Entry;
@@ -8,7 +9,7 @@ use crate::config::Settings;
 use crate::expiry::{Expiry, PAUSE};
 use tokio::time::sleep;
 
-/// Runs until the future is dropped. It connects within the budget of the probes.
+/// Runs until the future is dropped. It takes one of the connections that are reserved for checking idle tenants.
 pub(super) async fn run(context: &Context, server: &Server, settings: &Settings, entry: &Entry) {
     let Some(expiry) = Expiry::new(settings.source_database()) else { return };
 

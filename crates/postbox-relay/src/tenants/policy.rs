@@ -1,5 +1,8 @@
 //! Decides when a turn ends, which is the time in which a tenant's streams run. A turn ends once its tenant is idle. If
 //! other tenants wait for its connections, it ends after a short time slice, or as soon as it has nothing to send.
+//!
+//! A probe is the read-only check for events that precedes a turn. Maintenance is a turn for retention, which removes expired
+//! events. It needs a permit, of which the relay has one per database server.
 
 use std::time::Duration;
 

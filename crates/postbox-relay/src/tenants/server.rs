@@ -1,5 +1,7 @@
 //! This relay's share of the connections to one database server. Probes and turns have separate budgets, so that busy
 //! tenants never delay the probes of idle ones.
+//!
+//! A probe is a read-only check of whether a tenant has events to send. A turn is the time in which its streams run.
 
 use super::Context;
 use super::budget::{Budget, Grant};

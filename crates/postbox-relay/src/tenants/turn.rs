@@ -1,4 +1,8 @@
 //! Runs one tenant's streams until the policy ends the turn, and then stops them and waits for their sends.
+//!
+//! A turn lasts while the tenant has a `Grant`, its share of the server's connections. The maintenance permit lets its
+//! retention keep other tenants waiting. In a stream's counters, `leading` means that it holds its lease, `in_hand` counts
+//! the events in flight, and `paused` means that the sink is unavailable.
 
 use super::Context;
 use super::board::Entry;

@@ -1,5 +1,9 @@
 //! The task that serves one tenant. At each interval it visits the tenant: it probes for events with a read-only query,
 //! runs the streams for a turn if there is work or retention is due, and updates the status that monitoring shows.
+//!
+//! The relays divide the tenants: an `Own` tenant is assigned to this relay, and a `Foreign` one to another. A probe finds
+//! `has_work` if an event could be sent now, `needs_relay` if that stream also has no relay, and `is_served` if a relay holds
+//! the lease of some stream. Its result `is_assumed` if the query took too long.
 
 use super::Context;
 use super::board::{Activity, Entry};

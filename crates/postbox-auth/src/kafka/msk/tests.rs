@@ -22,6 +22,7 @@ fn the_token_matches_the_aws_python_signer() {
     const COMMON: &str = "Action=kafka-cluster%3AConnect&X-Amz-Algorithm=AWS4-HMAC-SHA256\
         &X-Amz-Credential=AKIDEXAMPLE%2F20260102%2Feu-west-1%2Fkafka-cluster%2Faws4_request\
         &X-Amz-Date=20260102T030405Z&X-Amz-Expires=900&X-Amz-SignedHeaders=host";
+    // 2026-01-02 03:04:05 UTC, as in `X-Amz-Date`.
     let now = UNIX_EPOCH + Duration::from_secs(1_767_323_045);
 
     for (session_token, rest) in [
@@ -45,6 +46,7 @@ fn the_token_matches_the_aws_python_signer() {
 #[test]
 fn a_token_expires_with_its_credentials() {
     let now = SystemTime::now();
+    // Both are lifetimes in seconds.
     for (credentials, token) in [(60, 60), (3_600, 900)] {
         let credentials = dummy(None, Some(now + Duration::from_secs(credentials)));
         assert_eq!(signed_token("eu-west-1", credentials, now).unwrap().expires_at, now + Duration::from_secs(token));

@@ -51,6 +51,7 @@ fn a_token_is_replaced_before_it_or_its_credentials_expire() {
     let now = SystemTime::now();
     let endpoint = Endpoint { host: HOST.into(), port: 5432, user: "relay".into() };
 
+    // Lifetimes in seconds. A token is valid for 900 at most, and is replaced 300 early.
     for (credentials, token) in [(None, 600), (Some(3_600), 600), (Some(400), 100), (Some(60), 0)] {
         let expiry = credentials.map(|seconds| now + Duration::from_secs(seconds));
         assert_eq!(signer(None, expiry).token(&endpoint, now).unwrap().lifetime, Duration::from_secs(token));

@@ -1,7 +1,8 @@
 //! The `[tenants]` table. It turns the configuration into a template, from which each tenant gets plain settings of its
 //! own. The rest of the relay treats those settings as it would a single database.
 //!
-//! The listing is the query or file that names the tenants.
+//! A tenant is a customer with an outbox in a database or schema of its own. The listing is the query or file that names
+//! the tenants. A probe is a read-only check of whether an idle tenant has events to send.
 
 mod template;
 #[cfg(test)]

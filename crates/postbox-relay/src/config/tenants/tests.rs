@@ -1,4 +1,7 @@
 //! Checks how a tenant's values fill the templates, and which `[tenants]` tables are refused. Nothing here connects.
+//!
+//! `for_tenant` takes a tenant's name and the values of the other placeholders. Its `claims` are the resources that no other
+//! tenant may use, and the first of them is the outbox.
 
 use crate::config::Settings;
 
@@ -51,6 +54,7 @@ fn columns_fill_further_placeholders() {
 #[test]
 fn names_that_postgresql_would_cut_claim_one_outbox() {
     let all = settings(&[FILE, DATABASES]);
+    // PostgreSQL keeps 63 bytes of a name, and these database names differ only in the 66th.
     let outbox = |end: &str| all.for_tenant(&format!("{}{end}", "x".repeat(60)), &[]).unwrap().claims.remove(0);
 
     assert_eq!(outbox("1"), outbox("2"));

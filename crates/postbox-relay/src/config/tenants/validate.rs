@@ -1,4 +1,6 @@
 //! Checks `[tenants]`, and refuses the settings that cannot work for tenants that are connected only now and then.
+//!
+//! The listing is the query or file that names the tenants. A probe checks whether an idle tenant has events to send.
 
 use super::{TenantsSection, template};
 use crate::config::connections::TenantConnections;
@@ -27,6 +29,7 @@ impl TenantsSection {
         self.check_templates(settings)?;
         refuse_unsupported(settings)?;
 
+        // If two made-up tenants would use the same outbox or table, a template lacks a placeholder.
         let first = settings.numbered_tenant(1)?;
         let second = settings.numbered_tenant(2)?;
         if let Some((shared, _)) = first.claims.iter().find(|claim| second.claims.contains(claim)) {

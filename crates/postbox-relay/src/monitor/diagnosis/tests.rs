@@ -1,4 +1,8 @@
 //! Every problem is detected within a minute, but only after it has persisted. Healthy states are never reported.
+//!
+//! In the counters, `leading` means that the relay holds the lease, `in_hand` counts the events in flight, and `paused` means
+//! that the sink is unavailable. `refused_keys` counts the aggregates that have failed since the last acknowledgement.
+//! `status` is what the last poll of the database found.
 
 use super::*;
 
@@ -53,6 +57,7 @@ impl Simulation {
         seen
     }
 
+    /// The problem must be the first one within a minute, and must take about the grace period of 15 seconds, or longer.
     fn assert_detects(&mut self, problem: Problem, each: impl FnMut(&mut Simulation, u64)) {
         let seen = self.advance(60, each);
         assert!(seen.is_some_and(|(seen, after)| seen == problem && after >= 14), "{seen:?}");

@@ -1,5 +1,7 @@
 //! Unwraps a message's envelope: postbox's format for brokers without arbitrary headers and bodies, a structured
 //! CloudEvent, or Kafka Connect's JSON. Afterwards, every CloudEvents attribute is a header `ce_NAME`.
+//!
+//! `Recognition::Whole` judges a message by its whole format. `Legacy` keeps the field-by-field rules of release 0.3.0.
 
 use super::{Rules, TOO_LARGE, decodable_bytes_max, with_fields_hint};
 use base64::prelude::{BASE64_STANDARD, Engine};
@@ -69,6 +71,7 @@ pub(super) fn open<'a>(message: &'a Incoming, rules: Rules<'_>) -> Result<Opened
     if opened.is_structured() {
         opened.open_cloudevent()?;
     } else if opened.header("id").is_some() && opened.header("event_id").is_none() {
+        // Debezium calls its id header `id`.
         opened.open_connect_json();
     }
     Ok(opened)

@@ -2,6 +2,9 @@
 //!
 //! With `Recognition::Whole`, the format of the whole message decides which header is the id. With
 //! `Recognition::Legacy`, the id is the first of the usual headers that the message has.
+//!
+//! An inbox drops duplicates by the id. A queue orders the events that have the same aggregate id and scope. The scope is the
+//! aggregate type, unless `order_scope` replaces it.
 
 use super::Rules;
 use super::envelope::{self, Opened};

@@ -2,6 +2,10 @@
 //! aggregate, and this module adds the other `fields`. A message that fails a step is `stored` as it arrived.
 //!
 //! Only `registry` does I/O: it asks the schema registry beforehand, and its result is passed in as a [`Translation`].
+//!
+//! Recognition chooses the rules for the id and the order: `Whole`, or the `Legacy` rules of release 0.3.0. A lane is the
+//! events that the queue keeps in order with each other. An event's `fate` says whether it is applied, ignored or dead. A
+//! dead letter is the copy of a permanently failed event that a stream sends to its `dead_topic`.
 
 mod envelope;
 mod fields;
@@ -130,9 +134,11 @@ fn read_fields(message: &Incoming, opened: Opened<'_>, rules: Rules<'_>) -> Resu
     let aggregate = identity::aggregate(&parts, format, rules)?;
     let event_type =
         parts.find("event_type", fields.event_type.as_ref(), &["event_type", "ce_type", "eventType", "type"])?;
+    // No key configures this field, so only the usual headers count.
     let content_type = parts.find("", None, &["content_type", "ce_datacontenttype", "content-type"])?;
     let schema_version = parts.number("schema_version", fields.schema_version.as_ref(), "ce_schemaversion")?;
 
+    // The inbox stores this hash, to tell a duplicate from another event with the same id. An empty name matches any.
     let digest = Digest::new(
         event_type.as_deref().unwrap_or_default(),
         if aggregate.is_type_declared { &aggregate.r#type } else { "" },

@@ -52,6 +52,7 @@ impl Translation {
 
     /// The error is a problem with a hint.
     pub(super) fn apply(self, opened: &mut Opened<'_>, rules: Rules<'_>) -> Result<(), String> {
+        // A consumer with the `Legacy` rules of release 0.3.0 takes such a key as it is.
         if self.is_key_ambiguous && rules.recognition == Recognition::Whole {
             return Err("its key may be encoded with a schema; hint: set registry.encoded_keys to true or false".into());
         }

@@ -59,6 +59,7 @@ pub(super) fn undecodable(topic: &str, message: Incoming, reason: String) -> Que
     let Incoming { key, headers, properties, position, .. } = &message;
     let key = key.as_deref().map(|key| (KEY, key));
     let position_header = position.as_deref().map(|position| (POSITION, position.as_bytes()));
+    // The properties of postbox's own messages only repeat their headers.
     let properties = properties.iter().filter(|_| !is_portable(&message));
 
     let scope = format!("postbox.undecodable/{topic}");

@@ -1,4 +1,8 @@
 //! Messages of each producer, and those that cannot be decoded.
+//!
+//! `config` is the text of a `[receive.NAME]` table, and is empty for the defaults. `original` turns an undecodable event
+//! back into its message, as a retry does. Events in the same lane are applied in order. `recognition = 'legacy'` selects the
+//! rules of release 0.3.0 for ids and order.
 
 use super::*;
 use postbox_engine::{Event, EventParts, Headers, Route, Rule};
@@ -251,6 +255,7 @@ fn binary_headers_and_keys_survive_a_retry() {
 
 #[test]
 fn a_huge_field_is_kept_as_the_payload_until_the_limit_is_raised() {
+    // By default, the headers may have 24 MB.
     let field = "x".repeat(25 << 20);
     let dead = decoded(Incoming { body: None, ..message(None, &[("data", &field)], "") }, "");
     assert!(is_dead_with(&dead, "event_bytes_max") && dead.headers.len() < 100);
