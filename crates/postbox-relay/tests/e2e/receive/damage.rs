@@ -1,6 +1,9 @@
 //! Tests recovery after one of the queue's tables is dropped, emptied or renamed while events are queued.
 //!
 //! Once the operator has followed the hints of `postbox check`, each event must be applied once and in order.
+//!
+//! `a2` names an event of the aggregate `a`. A lane is one aggregate's events in the queue. The test acts as the worker:
+//! `take(n)` leases up to n events, and `apply(n)` completes n and returns their names.
 
 use super::{Server, Shop};
 use crate::relay::once::once;
@@ -23,9 +26,11 @@ fn shop_with(server: Server, events: &str) -> Shop {
 
 fn enqueue(shop: &Shop, events: &str) {
     shop.publish(events);
+    // `postbox relay --once` must exit with 0, and print no event.
     once(&shop.folder, 0, 0);
 }
 
+/// Asserts that `postbox check` finds a problem, and follows its hints until it finds none.
 fn recover(shop: &Shop) {
     follow_hints(&shop.folder, |sql| drop(shop.sql(sql)));
 }

@@ -1,5 +1,9 @@
 //! Tests `dispatch`, the worker protocol that the libraries use instead of `take`: its configuration keys, and what
-//! `postbox status` shows of its workers. The libraries' conformance suite tests the guards.
+//! `postbox status` shows of its workers. The libraries' conformance suite tests the rest.
+//!
+//! With either protocol, a worker leases events from its consumer's queue table. `a2` is an event of the type `a2` and the
+//! aggregate `a`. `deliver` publishes events, and waits until the queue has received them. `apply(n)` completes n events as
+//! a worker, and returns their names.
 
 use super::{Server, Shop};
 use crate::support::harness::until;
@@ -21,6 +25,7 @@ impl Shop {
     /// `held` maps the worker's current leases to the milliseconds for which their handlers have run.
     pub(super) fn dispatch(&self, name: &str, held: &Value, max: usize) -> Vec<String> {
         let worker = postbox::to_event_id(name).unwrap();
+        // The worker has a concurrency of 4, and asks for up to `max` leases of one event each.
         let rows = self.sql(&format!("CALL postbox.dispatch('billing', '{worker}', '{name}', 4, '{held}', {max}, 1)"));
         if self.server == Server::MySql {
             return rows.into_iter().map(|mut row| row.remove(0)).collect();

@@ -1,4 +1,8 @@
 //! Tests that `postbox events erase` removes an aggregate's events from a consumer's queue, unless a worker has leased them.
+//!
+//! `Shop::direct` has no broker: its relay writes to the queue table of the consumer `billing`. `a2` names an event of the
+//! aggregate `order/a`. The test acts as the worker: `next(1)` leases one event, and `apply(n)` completes n and returns
+//! their names. `on_both!` runs each test on PostgreSQL and on MariaDB.
 
 use super::{Server, Shop, on_both};
 use crate::commands::erase::{erase, erase_unpublished};
@@ -9,29 +13,34 @@ on_both! {
     a_leased_event_is_reported
 }
 
+/// Publishes the events, and moves them into the queue.
+fn enqueue(shop: &Shop, events: &str) {
+    shop.publish(events);
+    // `postbox relay --once` must exit with 0, and print no event.
+    once(&shop.folder, 0, 0);
+}
+
 fn an_erased_aggregate_accepts_new_events(server: Server) {
     let shop = Shop::direct(server, "retry.attempts_max = 1");
-    shop.publish("a1 a2");
-    once(&shop.folder, 0, 0);
+    enqueue(&shop, "a1 a2");
+    // `a1` uses up its only attempt, so `a2` is stuck behind it.
     shop.fail(shop.next(1), "SECRET");
-    shop.publish("b1");
-    once(&shop.folder, 0, 0);
+    enqueue(&shop, "b1");
 
+    // Asserts that the command refuses unapplied events, erases them with `--discard`, and logs the erasure.
     erase_unpublished(&shop.folder, "order/a");
     assert_eq!(shop.states(), "b1:pending");
 
-    shop.publish("a3");
-    once(&shop.folder, 0, 0);
+    enqueue(&shop, "a3");
     assert_eq!(shop.apply(2), "b1 a3");
 
-    assert_eq!(erase(&shop.folder, "order/a", &["--yes"]).code, Some(0), "an applied event needs no consent");
+    assert_eq!(erase(&shop.folder, "order/a", &["--yes"]).code, Some(0), "an applied event needs no --discard");
     assert_eq!(shop.states(), "");
 }
 
 fn a_leased_event_is_reported(server: Server) {
     let shop = Shop::direct(server, "lease = '1h'");
-    shop.publish("a1");
-    once(&shop.folder, 0, 0);
+    enqueue(&shop, "a1");
 
     let lease = shop.next(1);
     erase(&shop.folder, "order/a", &["--yes", "--discard"]).failed_with(1, &["a worker has them"]);

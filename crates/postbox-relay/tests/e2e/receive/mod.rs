@@ -3,6 +3,8 @@
 //!
 //! An event has a name such as `a2`, which is its type. The letter is its aggregate. A lane is one aggregate's events in
 //! the queue.
+//!
+//! A receiver moves a broker's messages into a consumer's queue table. Workers lease the events from there.
 
 #[cfg(feature = "server-tests")]
 mod brokers;

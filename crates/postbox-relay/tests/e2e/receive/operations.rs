@@ -1,5 +1,9 @@
 //! Tests how consumers appear in commands, metrics, the dashboard and notifications, and which configuration and
 //! privileges they need.
+//!
+//! `Shop::direct` has no broker: its relay writes to the queue table of the consumer `billing`. `a2` names an event of the
+//! aggregate `a`. The test acts as the worker: `take(n)` leases up to n events, and `apply(n)` completes n and returns
+//! their names.
 
 use super::{Server, Shop};
 use crate::dashboard::{assert_documented, browser, tokens};
@@ -105,6 +109,7 @@ fn a_consumers_page_in_chromium_full_tier() {
     let relay = shop.folder.leading_relay();
     for dead in ["a1", "b1"] {
         shop.deliver(dead);
+        // The worker's name is HTML, which the page must escape.
         shop.end_next(browser::MARKUP, "dead");
     }
 

@@ -1,4 +1,6 @@
 //! Helpers with which a test acts as a worker. They call the queue's SQL routines, by either of its two protocols.
+//!
+//! A lease is a worker's exclusive right to a batch of queued events. `Shop` is the fixture with the consumer `billing`.
 
 use super::{Server, Shop};
 use crate::support::harness::until;
@@ -68,6 +70,7 @@ impl Shop {
     /// Calls `dispatch` as a new worker, which sends no further heartbeat.
     pub(super) fn call_dispatch(&self, max: usize) -> Lease {
         let worker = uuid::Uuid::now_v7();
+        // The worker has a concurrency of 1 and no leases yet. It asks for one lease of up to `max` events.
         let mut rows = self.sql(&format!("CALL postbox.dispatch('billing', '{worker}', 'test', 1, '{{}}', 1, {max})"));
 
         if self.server == Server::Postgres {

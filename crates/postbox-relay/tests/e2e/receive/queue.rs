@@ -1,6 +1,10 @@
 //! Tests the queue's rules that do not depend on a worker's protocol. `scenarios` has the others.
 //!
 //! With `order = 'sequence'`, an event is early while it waits for a lower `aggregate_seq`.
+//!
+//! `a2` names an event of the aggregate `a` whose header `number` is 2. `deliver` publishes events, and waits until they
+//! are in the consumer's queue table. The test acts as the worker: `take(n)` leases up to n events, and `apply(n)`
+//! completes n and returns their names.
 
 use super::{Server, Shop};
 use crate::support::harness::until;
@@ -68,6 +72,7 @@ fn misuse_is_refused(server: Server) {
     let in_transaction =
         format!("BEGIN; UPDATE postbox.queue_consumer SET lease_ms = 7; {}", shop.take_sql("'billing', 1"));
 
+    // PB010: `take` needs its own transaction. PB011: unknown consumer. PB012: an argument is out of range.
     for (sql, code) in [
         (shop.take_sql("'Billing', 1"), "PB011"),
         (shop.take_sql("'billing', 0"), "PB012"),

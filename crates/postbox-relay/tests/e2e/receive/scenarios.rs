@@ -1,5 +1,11 @@
 //! Tests the queue's rules for leases, retries and order. Each scenario runs on both databases, three times: with the
 //! protocol `take`, with `dispatch`, and with the two in turn.
+//!
+//! A lease is a worker's exclusive right to a batch of events. Workers in plain SQL get it from `take`, and the libraries
+//! from `dispatch`, which also has heartbeats. `a2` names an event of the aggregate `a` whose header `number` is 2.
+//! `deliver` publishes events, and waits until they are in the consumer's queue table. `shop.take(n)` leases up to n events
+//! by the current protocol, `next(n)` waits for such a lease, and `apply(n)` completes n events. An `early` event waits for
+//! a lower sequence number, and a `waiting` one is behind a failed or deferred event.
 
 use super::{Protocol, Server, Shop};
 use crate::support::harness::until;
@@ -182,6 +188,7 @@ fn crashes_use_attempts_and_a_late_worker_cannot_commit(shop: &Shop) {
     assert_eq!(shop.status()["failures"], 2);
 
     for late in leases {
+        // PB009 means that the lease has ended.
         assert!(shop.try_sql(&shop.complete_sql(&late)).unwrap_err().contains("PB009"));
     }
 }

@@ -1,4 +1,8 @@
 //! Tests queues with several tenants, with separate database roles, and with objects that a database copy has left out.
+//!
+//! `Shop::direct` has no broker: its relay writes to the queue table of the consumer `billing`. `a1` names an event.
+//! `follow_hint` asserts that `postbox check` reports a problem, and that the suggested command fixes it. One such command
+//! is `postbox rebase`, which resumes after a restore or copy.
 
 use super::{Server, Shop, on_both};
 use crate::relay::once::once;
@@ -13,6 +17,7 @@ on_both! {
 fn a_missing_routine_is_found_and_created_again(server: Server) {
     let shop = Shop::direct(server, "");
     shop.publish("a1");
+    // `postbox relay --once` must exit with 0, and print no event.
     once(&shop.folder, 0, 0);
 
     for (object, name) in [("FUNCTION", "complete"), ("VIEW", "queue_event")] {

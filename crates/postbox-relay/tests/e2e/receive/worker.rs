@@ -137,6 +137,7 @@ fn a_mistyped_consumer_ends_the_worker() {
     tokio::runtime::Runtime::new().unwrap().block_on(async {
         let worker = Worker::new(PgPool::connect(&postgres.url).await.unwrap(), "biling");
         let error = worker.run(std::future::pending(), async |_, _| Ok(())).await.unwrap_err();
+        // PB011 means that the consumer is not registered.
         assert_eq!(error.sqlstate(), Some("PB011"));
 
         let worker = Worker::new(MySqlPool::connect(&mysql.url).await.unwrap(), "biling").schema(mysql.schema());

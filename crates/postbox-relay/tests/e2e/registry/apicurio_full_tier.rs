@@ -1,4 +1,7 @@
 //! JSON goes into the outbox, and Confluent's own deserializers read it from Kafka. The reverse goes through a receiver.
+//!
+//! Apicurio is the schema registry. A receiver moves a broker's messages into a consumer's queue table. `Billing` is that
+//! consumer's database.
 
 use super::{Billing, fixture, publish};
 use crate::support::outbox::Outbox;

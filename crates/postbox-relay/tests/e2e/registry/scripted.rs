@@ -1,4 +1,7 @@
 //! A registry that has one Avro schema, and can be down, forget the schema or require a login.
+//!
+//! The relay encodes JSON payloads with that schema. A receiver (`postbox receive`) decodes them into the queue table of a
+//! consumer, whose database is `Billing`.
 
 use super::{Billing, publish};
 use crate::monitoring::{not_ready, ready};

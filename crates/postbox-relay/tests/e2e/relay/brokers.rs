@@ -23,6 +23,7 @@ fn delivers_and_replays(sink: &str) {
     assert_eq!(templated.stdout.contains("placeholder is not checked"), sink != "postgres", "{templated:?}");
 
     let payload = r#"{"total":  9007199254740993, "name": "é"}"#;
+    // This event becomes dead, because its header is invalid.
     outbox.sql(
         "INSERT INTO postbox.outbox (aggregate_type, aggregate_id, event_type, headers)
          VALUES ('a', '1', 'b', '{\"a b\": 1}')",

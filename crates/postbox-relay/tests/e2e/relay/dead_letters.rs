@@ -1,4 +1,6 @@
 //! Reports of dead events: a copy of each (a dead letter) goes to `dead_topic`, and a chat notification to `dead_webhook`.
+//!
+//! An event is dead once it has failed permanently. Here a webhook answers 413, or no route matches the event.
 
 use crate::support::harness::{DEADLINE, Folder, until};
 use crate::support::postgres::migrated;
@@ -29,6 +31,7 @@ fn receiver(answers: &'static [&'static str]) -> (u16, Receiver<(String, String)
 #[cfg(feature = "postgres-tests")]
 #[test]
 fn a_dead_letter_is_retried_after_an_outage() {
+    // An outbox on PostgreSQL, and one on SQLite.
     for folder in [migrated().0, Folder::new()] {
         let (live_port, _events) = receiver(&["413 Payload Too Large"]);
         let (dead_port, letters) = receiver(&["503 Service Unavailable", "204 No Content"]);

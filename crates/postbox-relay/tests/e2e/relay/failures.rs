@@ -1,4 +1,7 @@
 //! Relays that are killed, send slowly or have a wrong clock, and the output of `status` while a relay cannot send.
+//!
+//! Only the relay with the lease, a time-limited lock in the database, sends. The lease's epoch rises with each
+//! acquisition. A held event is one that the relay has set aside, for example until its retry.
 
 use crate::monitoring::{address, get};
 use crate::support::harness::{DEADLINE, Folder, until};

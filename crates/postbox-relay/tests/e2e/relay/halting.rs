@@ -1,4 +1,6 @@
 //! A dead event stops its whole stream with `dead = "halt"`, and only its aggregate with `dead = "block"`.
+//!
+//! An event is dead once it has failed permanently. Here that is `invoice.sent`, which no route matches.
 
 use crate::monitoring::{not_ready, ready};
 use crate::support::harness::{Folder, until};
@@ -6,6 +8,7 @@ use crate::support::postgres::migrated;
 
 #[test]
 fn a_dead_event_halts_its_stream_until_discarded() {
+    // An outbox on PostgreSQL, and one on SQLite.
     for folder in [migrated().0, Folder::new()] {
         let config = "[stream.main]\ndead = \"halt\"\nroutes = [{ event_type = \"order.*\", topic = \"t\" }]\n";
         std::fs::write(folder.file("postbox.toml"), config).unwrap();

@@ -1,4 +1,6 @@
 //! `postbox relay --once` on postbox's own outbox. The other sources have a test of their own.
+//!
+//! The command delivers what is due, and exits: with 0, or with 3 if it leaves pending or dead events.
 
 use crate::support::harness::{Exited, Folder, until};
 use crate::support::outbox::{Outbox, on_both_databases};
@@ -25,6 +27,7 @@ fn delivers_due_events_and_reports_the_rest(outbox: &Outbox) {
          WITH RECURSIVE n (i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n WHERE i < 20000)
          SELECT 'order', CAST(i % 7 AS text), 'order.placed' FROM n",
     );
+    // The year 2200, for PostgreSQL or in SQLite's milliseconds.
     let later = if outbox.database.is_some() { "'2200-01-01'" } else { "7258118400000" };
     outbox.sql(&format!(
         "INSERT INTO postbox.outbox (aggregate_type, aggregate_id, event_type, available_at)

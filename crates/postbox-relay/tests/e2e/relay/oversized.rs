@@ -18,6 +18,7 @@ fn insert(outbox: &Outbox, column: &str, bytes: usize) {
         "payload_binary" => ("", "", "bytea"),
         _ => ("", "", "text"),
     };
+    // `database` is `Some` on PostgreSQL, and `None` on SQLite.
     let value = match (&outbox.database, kind) {
         (Some(_), _) => format!("('{before}' || repeat(repeat('0', 100), {bytes} / 100) || '{after}')::{kind}"),
         (None, "bytea") => format!("zeroblob({bytes})"),
@@ -39,7 +40,7 @@ fn a_300_mb_event_does_not_crash_a_256_mb_relay_full_tier(outbox: &Outbox) {
     let relay = outbox.folder.relay_with_memory(256 << 20);
     relay.stdout.wait_for(&behind);
 
-    // The dead letter is read through its held row.
+    // The copy for `dead_topic` is read by way of the table `held`, which must not fetch the payload either.
     let letter = relay.stdout.wait_for("dead-reason");
     assert!(
         letter.contains("at least 3000000") && letter.contains("event_bytes_max") && !letter.contains("tombstone"),

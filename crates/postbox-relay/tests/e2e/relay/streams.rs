@@ -1,4 +1,7 @@
 //! Several streams and databases in one process. A failure of one must not affect the others.
+//!
+//! A stream delivers one outbox to one sink, with its own progress. Its shards divide the aggregates. A stream is refused
+//! if it cannot start until an operator acts.
 
 use crate::monitoring::{address, get, not_ready, ready, reasons};
 use crate::support::harness::{Folder, until};
@@ -14,6 +17,7 @@ const WEBHOOK: &str = "[stream.main]\nsink = \"webhook\"\n[stream.main.webhook]\
 /// For example, someone starts a relay with only `DATABASE_URL`, and the real relay is deployed later.
 #[test]
 fn a_relay_without_a_sink_yields_to_one_with_a_sink() {
+    // An outbox on PostgreSQL, and one on SQLite.
     for folder in [migrated().0, Folder::new()] {
         let printing = folder.leading_relay();
         std::fs::write(folder.file("postbox.toml"), WEBHOOK).unwrap();

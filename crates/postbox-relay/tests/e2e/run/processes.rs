@@ -2,6 +2,9 @@
 //!
 //! All processes inherit the same standard output, and `Running::wait` reads it to its end. So it also proves that none
 //! of them is left behind.
+//!
+//! The application is a shell script. `start` runs the given lines, after which the script prints `ready` and waits for
+//! signals (`WAIT`). `printing()` is an outbox on SQLite whose relay prints its events.
 
 use super::{KILLED_BY_SIGKILL, KILLED_BY_SIGTERM, arguments, printing, start, start_as_service, with_programs};
 use crate::support::harness::{Folder, Running};

@@ -1,4 +1,7 @@
 //! Tests delivery to subscribers, which are consumers that have subscribed in the database and need no configuration file.
+//!
+//! `arguments(options, script)` stands for `postbox run OPTIONS -- sh -c SCRIPT`. `start` runs that in the background, and
+//! keeps the script waiting for a signal. `on_both!` runs each test on PostgreSQL and on MariaDB.
 
 use super::{arguments, start, with_programs};
 use crate::receive::{Server, on_both};

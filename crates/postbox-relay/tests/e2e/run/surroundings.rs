@@ -1,5 +1,8 @@
 //! Tests `postbox run` as process 1, on a terminal, under `nohup`, during outages, and when a signal goes directly to one
 //! of its processes.
+//!
+//! The application is a shell script. `start` runs the given lines, after which the script prints `ready` and waits for
+//! signals (`WAIT`). `printing()` is an outbox on SQLite whose relay prints its events.
 
 use super::{KILLED_BY_SIGKILL, KILLED_BY_SIGTERM, WAIT, arguments, printing, start, with_programs};
 use crate::support::harness::{Folder, Running, until};

@@ -1,5 +1,9 @@
 //! Each database is backed up with its own tools and their default options, and restored on a new server. PostgreSQL
 //! is also restored over the original, with the manual's commands.
+//!
+//! `follow_hint` asserts that `postbox check` reports a problem, and that the suggested command fixes it. On PostgreSQL
+//! that is `postbox rebase`, which resumes an outbox after a restore. `once(folder, code, count)` runs
+//! `postbox relay --once`, and asserts its exit code and the number of printed events.
 
 use crate::manual::guide::listings;
 use crate::relay::once::once;

@@ -1,5 +1,8 @@
 //! Damages a schema with all parts, and follows the hints of `check`. The schema must then be as it was, and an event
 //! must travel from the outbox to a worker.
+//!
+//! A part is a group of tables with its own migrations, such as the outbox or the queue. It is recorded if the table
+//! `migration` lists its versions. `on_both!` runs each test on PostgreSQL and on MariaDB.
 
 use crate::receive::{Server, on_both};
 use crate::relay::once::once;
@@ -93,6 +96,7 @@ impl Shop {
         self.sql(&format!(
             "INSERT INTO postbox.outbox (aggregate_type, aggregate_id, event_type) VALUES ('order', '1', '{name}')"
         ));
+        // `postbox relay --once` must exit with 0, and print no event.
         once(&self.folder, 0, 0);
 
         let call = if self.server == Server::Postgres { "SELECT * FROM" } else { "CALL" };
@@ -228,7 +232,7 @@ fn an_older_version_is_repaired_and_migrated(server: Server) {
         });
     }
     if server == Server::MySql {
-        shop.folder.ok(&["migrate", "outbox"]); // adds the side tables
+        shop.folder.ok(&["migrate", "outbox"]); // adds the tables for the relay's state
     }
     let intact = shop.describe();
 

@@ -1,4 +1,7 @@
 //! Deletes rows and drops tables of the outbox. The stream must continue by itself, or after the command that a hint names.
+//!
+//! The table `cursor` has the relay's position, and `held` the events that it has passed but not published, such as dead
+//! ones. Each test in the macro runs on PostgreSQL, where `outbox.database` is `Some`, and on SQLite.
 
 use crate::support::hints::follow_hints;
 use crate::support::outbox::{Outbox, on_both_databases};

@@ -156,6 +156,7 @@ mod mysql {
         assert_eq!(from("0"), folder.ok(&["migrate", "--print"]).stdout);
         server.run("root", &from("1")).expect_err("the outbox is not installed");
 
+        // Installs version 1 of the outbox part, without the side tables, in which the relay keeps its state.
         server.run("root", &postbox::schema::MYSQL[2].steps[0].mysql(&database)).unwrap();
         for _side_tables_exist in [false, true] {
             server.run("root", &from("1")).unwrap();

@@ -1,4 +1,4 @@
-//! The lease durations of the relays under test.
+//! The lease durations of the relays under test. A lease is the time-limited lock that lets one relay send.
 //!
 //! On a busy machine a short lease can expire at any moment, and the relay then sends events twice. So the fixtures use
 //! [`LONG`], and a test that needs [`SHORT`] says why.

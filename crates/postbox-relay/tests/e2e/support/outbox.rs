@@ -8,7 +8,7 @@ use std::collections::HashSet;
 
 pub(crate) struct Outbox {
     pub(crate) folder: Folder,
-    /// The name of the PostgreSQL database.
+    /// The name of the PostgreSQL database, or `None` on SQLite.
     pub(crate) database: Option<String>,
 }
 

@@ -1,4 +1,9 @@
 //! Changes that others make to the table, and rows that the relay cannot read or mark. None may skip an event silently.
+//!
+//! The relay reads an application's own table, and marks a sent row in a column such as `published_at`. A held row is one
+//! that it has set aside, such as a dead one. `a1` names a row with the aggregate `a` and the payload 1. `names(relay, n)`
+//! waits for n printed events, and lists them that way. `install` takes further TOML keys for the source and for the
+//! stream. `check` asserts the exit code of `postbox check` (3 for a problem) and words in its output.
 
 use super::{Shop, names};
 use crate::support::harness::Folder;

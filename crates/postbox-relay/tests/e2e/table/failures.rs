@@ -1,4 +1,8 @@
 //! Retries, dead letters and poison isolation on a table, with a webhook receiver that misbehaves.
+//!
+//! The relay reads an application's own table. A dead letter is the copy of a permanently failed event, and a poison event
+//! is one that crashes the relay. `a13` names a row with the aggregate `a` and the payload 13. `install` takes further TOML
+//! keys for the source and for the stream.
 
 use super::Shop;
 use crate::commands::on_call;
@@ -80,7 +84,7 @@ fn failures_are_written_back_and_end_in_a_dead_letter(shop: &Shop) {
     relay.stop();
 }
 
-/// The event is not held while it crashes relays, so the lease must recognize it by its key.
+/// A crash stores no failure for the event, so the relay's lease row must identify it by its key.
 fn an_event_that_crashes_the_relay_becomes_dead(shop: &Shop) {
     let (stream, requests) = receiver("[relay]\nsend_timeout = '1h'");
     shop.install("", &stream);
@@ -106,6 +110,7 @@ fn an_operator_finds_and_repairs_an_event(shop: &Shop) {
     let receiver = on_call::Receiver::start();
     shop.install("", &receiver.stream_keys());
 
+    // The shared scenario asserts that commands find and retry dead events. The closure writes an event for it.
     on_call::play(&shop.folder, &receiver, |aggregate, payload, correlation_id| {
         let row = on_call::row(aggregate, payload, correlation_id);
         shop.sql(&format!(

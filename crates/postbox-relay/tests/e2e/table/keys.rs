@@ -1,4 +1,10 @@
 //! Tables that are replaced, keys that start over, and rows that arrive after the relay has stopped waiting for them.
+//!
+//! Event ids are derived from numbered keys, so a reused key would look like a duplicate. `postbox rebase` gives the new
+//! rows other ids. An event store is a table that the relay reads by position and never writes. A gap is a missing position
+//! that it waits for. `a1` names a row with the aggregate `a` and the payload 1. `names(relay, n)` waits for n printed
+//! events, and lists them that way. `install` takes further TOML keys for the source and for the stream. `check` asserts
+//! the exit code of `postbox check` (3 for a problem) and words in its output.
 
 use super::{OUTBOX, Shop, messages, names};
 use crate::monitoring::not_ready;
@@ -185,6 +191,7 @@ fn two_mysql_outboxes_that_are_altered_together_are_not_taken_for_a_swap() {
             "source.type = 'table'\nsource.table.name = '{table}'\nstream.{stream}.sink = 'stdout'"
         ));
         shop.folder.ok(&["migrate"]);
+        // `postbox relay --once` must exit with 0, and print no event.
         crate::relay::once::once(&shop.folder, 0, 0);
     }
 

@@ -1,4 +1,10 @@
 //! How columns are recognized and overridden, what consumers receive, and what `postbox check` says about it.
+//!
+//! The relay reads an application's own table, and marks a sent row in a column such as `published_at`. The key `done`
+//! names that column. `install` creates a typical table. It and `configure` take further TOML keys for the source and for
+//! the stream. `a1` names a row with the aggregate `a` and the payload 1. `check` asserts the exit code of `postbox check`
+//! (3 for a problem) and words in its output. `relay_once(n)` runs a relay until it has printed n messages and no row is
+//! pending.
 
 use super::{OUTBOX, Shop, names};
 use serde_json::json;
@@ -292,6 +298,7 @@ fn a_large_object_in_a_text_column_is_reported() {
     assert!(!shop.check(0, &[]).contains("ids of large objects"));
 
     shop.sql("INSERT INTO outbox VALUES (4, lo_from_bytea(0, '7'))");
+    // `postbox relay --once` must exit with 0, and print one event.
     assert!(crate::relay::once::once(&shop.folder, 0, 1).stderr.contains("large object"));
     let output = shop.check(0, &["ids of large objects"]);
 

@@ -120,7 +120,7 @@ impl Shop {
         std::fs::write(self.folder.file("postbox.toml"), text).unwrap();
     }
 
-    /// Creates `OUTBOX` and the side tables.
+    /// Creates `OUTBOX` and the tables for the relay's state. The arguments are those of `configure`.
     fn install(&self, table: &str, stream: &str) {
         self.sql(OUTBOX);
         self.configure(table, stream);

@@ -1,4 +1,9 @@
 //! Standby relays, `status`, `events`, retention and metrics on each source, and the refusal of what a source cannot do.
+//!
+//! The sources are an application's own table, whose rows the relay marks as published; an event store, which it only
+//! reads; and postbox's outbox on MySQL. `a1` names a row with the aggregate `a` and the payload 1. `names(relay, n)` waits
+//! for n printed events, and lists them that way. `install` takes further TOML keys for the source and for the stream. A
+//! row becomes dead if its type is NULL or its headers are no JSON object.
 
 use super::{OUTBOX, Shop, messages, names};
 use crate::monitoring::{address, metrics, ready};
@@ -256,11 +261,13 @@ on_both_servers!(an_erasure_clears_errors_and_leaves_the_table);
 fn an_erasure_clears_errors_and_leaves_the_table(shop: &Shop) {
     shop.install("", "routes = [{ event_type = 'other', topic = 'other' }]");
     shop.insert("a1 b1");
+    // `postbox relay --once` must exit with 3, and print no event.
     crate::relay::once::once(&shop.folder, 3, 0);
 
     let preview = crate::commands::erase::erase(&shop.folder, "order/a", &["--dry-run"]);
     assert!(preview.stdout.contains("out of reach: the rows of outbox"), "{preview:?}");
 
+    // Asserts that `events erase` refuses unpublished events, and erases them with `--discard`.
     crate::commands::erase::erase_unpublished(&shop.folder, "order/a");
     let listed = shop.folder.json(&["events", "list", "--json", "--aggregate", "order/a"]);
     assert_eq!(listed[0]["state"], "discarded");

@@ -1,4 +1,7 @@
 //! The tables of other libraries. Each has a file in `tests/fixtures/tables`, with sample rows and the expected messages.
+//!
+//! A preset is the built-in column mapping for one library's table. `check` asserts the exit code of `postbox check` (3 for
+//! a problem) and words in its output. `relay_once(n)` runs a relay until it has printed n messages and no row is pending.
 
 use super::{Shop, messages};
 use postbox_testkit::services::{Kafka, PgVersion, Postgres};

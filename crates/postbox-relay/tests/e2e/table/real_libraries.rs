@@ -2,6 +2,8 @@
 //!
 //! Each library has a program in `tests/presets`. Its mode `write` prints one JSON line for each message that it has
 //! committed. Its mode `read` prints one for each message that its handler receives, until the test kills it.
+//!
+//! A preset is the built-in column mapping for one library's table.
 
 use crate::kafka;
 use crate::support::harness::{Folder, Running, until};

@@ -1,4 +1,8 @@
 //! Hand-made tables with several candidates for a field, and the streams that have read such a table before.
+//!
+//! The relay recognizes columns by their names. The field `done` is the column that marks a row as published. `configure`
+//! takes further TOML keys for the source and for the stream. `check` asserts the exit code of `postbox check` (3 for a
+//! problem) and words in its output. `relay_once(n)` runs a relay until it has printed n messages and no row is pending.
 
 use super::{Shop, names};
 use serde_json::json;

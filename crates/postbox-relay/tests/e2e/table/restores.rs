@@ -2,6 +2,10 @@
 //!
 //! The relay derives an event id from the row's key if the table has no event ids. An inherited row is one that the
 //! restored or copied table already had.
+//!
+//! A stored namespace also goes into each id, and `postbox rebase` starts a new one for new rows. The side tables have the
+//! relay's state. `a1` names a row with the aggregate `a` and the payload 1. `install` takes further TOML keys for the
+//! source and for the stream.
 
 use super::keys::event_store;
 use super::{OUTBOX, Shop};

@@ -1,4 +1,8 @@
 //! Values, types and constraints that could make an event arrive altered, or hold up others.
+//!
+//! The relay reads an application's own table, and marks a sent row in a column such as `published_at`. `a1` names a row
+//! with the aggregate `a` and the payload 1. `names(relay, n)` waits for n printed events, and lists them that way.
+//! `install` takes further TOML keys for the source and for the stream.
 
 use super::{Shop, messages, names};
 use crate::support::harness::until;

@@ -1,4 +1,6 @@
 //! Tests that a relay delivers to the consumers that each tenant's own database declares.
+//!
+//! A consumer is declared once its name and settings are stored there. It then gets its own queue row for each event.
 
 use super::Platform;
 use crate::support::harness::until;
@@ -23,5 +25,6 @@ fn a_relay_serves_the_consumers_that_others_declare(platform: &Platform) {
     folder.ok(&["consumers", "add", "search", "--since", "1h", "--tenant", "one", "--yes"]);
     platform.publish("one", 2);
     platform.publish("two", 1);
+    // `one` has two events for `billing`, `mail` and `search`. `two` has one event, and no `search`.
     until("each tenant's consumers have its events", || [queued("one"), queued("two")] == ["6", "2"]);
 }

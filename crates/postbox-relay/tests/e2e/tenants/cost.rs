@@ -8,7 +8,7 @@ use std::io::{self, Read, Write};
 use std::net::{Ipv4Addr, Shutdown, TcpListener, TcpStream};
 use std::sync::{Arc, Mutex};
 
-/// Probes and the expiry timer connect whether or not there is an event.
+/// Probes, which check an idle tenant for events, and the expiry timer connect whether or not there is an event.
 const PERIODIC: [&str; 2] = ["postbox probe", "postbox admin"];
 
 /// The limit for one turn. It leaves room for the additional polls that a slow machine makes.
@@ -102,6 +102,7 @@ fn a_lone_event_takes_three_logins() {
     relay.stop();
 
     let cost = cost.lock().unwrap();
+    // One connection keeps the lease, one records outcomes, and one reads events.
     assert_eq!(cost.logins, ["postbox keeper", "postbox settler", "postbox reader"]);
     assert!((cost.logins.len()..=TRANSACTIONS_MAX).contains(&cost.transactions), "{cost:?}");
 }

@@ -1,4 +1,8 @@
 //! Tests delivery while tenants are added and removed, and that each message identifies its tenant.
+//!
+//! Each tenant has an outbox in its own database or schema. `add` creates and migrates tenants, and lists them in the table
+//! from which the relay learns their names. `publish("a", 1)` writes the payload 1 for the tenant `a`.
+//! `delivered(relay, n)` waits for n messages, and returns all so far as `TENANT:PAYLOAD`.
 
 use super::{Layout, Platform, delivered, messages, tenant_of};
 use crate::support::harness::until;

@@ -1,4 +1,8 @@
 //! Tests that a relay notices changes to an idle tenant's event store that add no row above its checkpoint.
+//!
+//! An event store is a table that the relay reads by position, and the checkpoint is how far it has read. A turn is the
+//! time in which the relay serves a tenant, and holds connections for it. `postbox rebase` resumes a stream whose positions
+//! have started over. `delivered` returns messages as `TENANT:PAYLOAD`.
 
 use super::{Layout, Platform, delivered};
 use crate::support::harness::{Folder, Running, until};

@@ -1,6 +1,10 @@
 //! Tests that timers, retries and retention still work for an idle tenant, to which the relay keeps no connection.
 //!
 //! The relay probes such a tenant with a read-only check, and starts its streams for a turn when something is due.
+//!
+//! `publish("a", 1)` writes the payload 1 for the tenant `a`. `delivered(relay, n)` waits for n messages, and returns all
+//! so far as `TENANT:PAYLOAD`. Held events are those that the relay's cursor has passed but not published, such as delayed
+//! ones.
 
 use super::{Layout, Platform, delivered};
 use crate::support::harness::until;

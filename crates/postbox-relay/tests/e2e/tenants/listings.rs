@@ -54,6 +54,7 @@ fn a_tenant_that_only_one_relay_knows_is_served_by_it(platform: &Platform) {
     let old = start(&folders[0]);
     old.stderr.wait_for("listed the tenants");
     let new = start(&folders[1]);
+    // A tenant is `elsewhere` if another relay serves it.
     until("the relays divide the tenants", || count(&new, "elsewhere") >= 2.0);
 
     list(&folders[0], &TENANTS[..1]);

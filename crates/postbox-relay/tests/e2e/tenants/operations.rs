@@ -1,4 +1,7 @@
 //! Tests that commands, metrics and notifications cover all tenants, and name those with the worst problems.
+//!
+//! Each tenant has an outbox in its own database or schema. `add` creates and migrates tenants, and lists them in the table
+//! from which the relay learns their names. `create` and `list` each do only that step.
 
 use super::{Layout, Platform};
 use crate::monitoring::{address, metrics, reasons};

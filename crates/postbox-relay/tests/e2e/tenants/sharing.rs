@@ -1,4 +1,8 @@
 //! Tests how tenants share a server's connections, and how several relays divide the tenants.
+//!
+//! A turn is the time in which the relay serves a tenant, and holds connections for it. The metric's state `elsewhere`
+//! counts the tenants of other relays. `publish("a", 1)` writes the payload 1 for the tenant `a`. `delivered(relay, n)`
+//! waits for n messages, and returns all so far as `TENANT:PAYLOAD`.
 
 use super::{Layout, Platform, delivered, messages, tenant_of};
 use crate::monitoring::{address, metrics};

@@ -1,5 +1,8 @@
 //! Tests a tenant whose turn ends because another tenant needs its connections. The relay waits for the sends that are in
 //! flight, and abandons them only at shutdown.
+//!
+//! A turn is the time in which the relay serves a tenant, and holds connections for it. `connections_max = 8` has room for
+//! one tenant at a time.
 
 use super::{Layout, Platform};
 use crate::support::harness::{Running, until};

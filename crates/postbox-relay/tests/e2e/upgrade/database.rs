@@ -1,4 +1,7 @@
 //! Restores a fixture's database, and works on its receive queues as a worker in plain SQL does.
+//!
+//! A fixture is a dump of what an earlier release stored. Receivers fill the queues from a broker. A lane is one
+//! aggregate's events in the queue.
 
 use super::fixture::Version;
 use crate::support::harness::{Folder, until};

@@ -1,4 +1,7 @@
 //! Reads the fixtures' files, and tests a restored source. From version 2 on, every source's fixture has the same events.
+//!
+//! A fixture is what an earlier release stored. Side tables have the relay's state for a source: its held events, which it
+//! has read but not published, and its baseline, a description of the table by which it notices changes.
 
 use crate::support::harness::{Folder, until};
 use serde::Deserialize;

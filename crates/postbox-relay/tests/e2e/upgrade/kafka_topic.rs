@@ -1,4 +1,6 @@
 //! Restores a fixture's Kafka topic and its consumer group on the shared broker.
+//!
+//! A fixture is the data that an earlier release left behind, from which the upgrade tests continue.
 
 use crate::support::harness::{DEADLINE, until};
 use base64::prelude::{BASE64_URL_SAFE_NO_PAD, Engine};

@@ -1,5 +1,8 @@
 //! Upgrades from the data that earlier releases stored. This file tests format version 1, which release 0.1.0 wrote into
 //! `tests/fixtures/v1`, and the rules for all migrations. Each later version has a submodule.
+//!
+//! Each stored event's payload names its state, such as `retry` or `behind dead`. A part is a group of tables with its own
+//! migrations, and a step is one migration.
 
 mod database;
 mod fixture;
@@ -57,6 +60,7 @@ fn postgres_fixture() -> Outbox {
     install_version_1(&database);
     let outbox = Outbox { folder, database: Some(database) };
 
+    // Moves the server's transaction counter past the ids in the fixture.
     outbox.sql("DO $$ BEGIN WHILE pg_current_xact_id() < '2000' LOOP COMMIT; END LOOP; END $$");
     outbox.sql(&format!(
         "SET session_replication_role = replica;
@@ -206,6 +210,7 @@ fn mysql_parts_have_a_version_record() {
     let run = |args: &[&str]| server.run("root", &folder.ok(&[&["migrate", "--print"], args].concat()).stdout);
     let accept = || server.run("root", &format!("SELECT postbox.accept('billing', '{ACCEPTED}')")).unwrap();
 
+    // Installs version 1 of the inbox part.
     server.run("root", &MYSQL[0].steps[0].mysql("postbox")).unwrap(); // as released, without a record
     assert_eq!(accept(), "1");
 

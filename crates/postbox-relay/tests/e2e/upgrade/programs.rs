@@ -25,6 +25,7 @@ fn runs_unchanged(library: &str, release: &str) {
     let _maven_lock = (library == "java").then(|| postbox_testkit::lock("maven"));
     let url = Postgres::shared(PgVersion::installed()).url(&database);
     let relay = folder.leading_relay();
+    // The library's task `released` runs that release's program, which must succeed.
     toolchains::run(tasks(library, &format!("released {release}")).env("DATABASE_URL", url));
     relay.stop();
 

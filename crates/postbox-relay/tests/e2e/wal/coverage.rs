@@ -1,4 +1,12 @@
 //! Inserts that the slot could leave out, or that could be mistaken for events or misread.
+//!
+//! The relay reads an outbox table's inserts from a PostgreSQL replication slot. `postbox recover` restarts a stream whose
+//! slot has missed events, and sends the rows that remain. Event ids are derived from numbered keys, so a reused key would
+//! look like a duplicate. `postbox rebase` gives the new rows other ids.
+//!
+//! `a1` names a row with the aggregate `a` and the payload 1. `expect` asserts that the relay has printed exactly the given
+//! events, followed by a marker `z0` that it publishes. `install` takes further TOML keys for the source and for the
+//! stream.
 
 use super::{OUTBOX, Shop, insert};
 use crate::monitoring::not_ready;

@@ -1,4 +1,9 @@
 //! A standby is promoted. From PostgreSQL 17 on, it can have a copy of the slot.
+//!
+//! The relay reads an outbox table's inserts from a PostgreSQL replication slot. `postbox recover` restarts a stream whose
+//! slot has missed events, and sends the rows that remain. `a1` names a row with the aggregate `a` and the payload 1.
+//! `publish` inserts and deletes rows, so that only the WAL has them. `expect` asserts that the relay has printed exactly
+//! the given events, followed by a marker `z0` that it publishes.
 
 use super::{Shop, insert, options};
 use crate::support::harness::until;

@@ -1,6 +1,10 @@
 //! Failed events and sink outages never hold the slot back.
 //!
 //! The relay copies such events from the WAL into the table `wal_event`. The backlog in that table is called the spool.
+//!
+//! `a13` names an event with the aggregate `a` and the payload 13, which the webhook from `receiver` rejects until it is
+//! dead. `wait_for_slot` waits until the replication slot has passed all WAL so far. `install` takes further TOML keys for
+//! the source and for the stream.
 
 use super::Shop;
 use crate::commands::on_call;
@@ -128,6 +132,7 @@ fn an_operator_finds_and_repairs_an_event() {
     shop.configure("", &receiver.stream_keys());
     shop.folder.ok(&["migrate"]);
 
+    // The shared scenario asserts that commands find and retry dead events. The closure writes an event for it.
     on_call::play(&shop.folder, &receiver, |aggregate, payload, correlation_id| {
         let row = on_call::row(aggregate, payload, correlation_id);
         shop.sql(&format!("INSERT INTO outbox (aggregatetype, aggregateid, type, payload, headers) VALUES {row}"));

@@ -1,4 +1,10 @@
 //! What the source reads, and how it maps rows and messages.
+//!
+//! The relay reads an outbox table's inserts from a PostgreSQL replication slot. `a1` names a row with the aggregate `a`
+//! and the payload 1. `publish` inserts and deletes rows, so that only the WAL has them. `expect` asserts that the relay
+//! has printed exactly the given events, followed by a marker `z0` that it publishes. `install` takes further TOML keys for
+//! the source and for the stream. `check` asserts the exit code of `postbox check` (3 for a problem) and words in its
+//! output.
 
 use super::{OUTBOX, Shop, insert};
 use crate::table::{messages, names};

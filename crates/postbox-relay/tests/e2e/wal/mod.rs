@@ -131,6 +131,7 @@ fn a_single_run_reads_to_the_end_and_an_erasure_removes_the_copies() {
     let shop = Shop::new();
     shop.install("", "dead = 'block'\nroutes = [{ event_type = 'order.placed', topic = 'orders' }]");
     shop.sql(&insert("a1"));
+    // `postbox relay --once` must exit with 0, and print one event.
     crate::relay::once::once(&shop.folder, 0, 1);
 
     shop.sql(OTHER_WORK);
@@ -141,6 +142,7 @@ fn a_single_run_reads_to_the_end_and_an_erasure_removes_the_copies() {
     shop.publish("b2 c1");
     crate::relay::once::once(&shop.folder, 3, 1);
 
+    // Asserts that `events erase` refuses unpublished events, and erases them with `--discard`.
     crate::commands::erase::erase_unpublished(&shop.folder, "order/b");
     assert_eq!(shop.sql("SELECT (SELECT count(*) FROM postbox.wal_event) + count(*) FROM postbox.table_held"), "0");
 

@@ -1,4 +1,9 @@
 //! Each way in which a slot can miss events stops the stream, until `postbox recover` restarts it.
+//!
+//! The relay reads an outbox table's inserts from a PostgreSQL replication slot. `a1` names a row with the aggregate `a`
+//! and the payload 1. `publish` inserts and deletes rows, so that only the WAL has them. `expect` asserts that the relay
+//! has printed exactly the given events, followed by a marker `z0` that it publishes. `OTHER_WORK` writes about 20 MB of
+//! WAL without events.
 
 use super::{OTHER_WORK, OUTBOX, Shop, insert};
 use crate::monitoring::{address, metrics};

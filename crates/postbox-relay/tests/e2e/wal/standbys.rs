@@ -1,4 +1,7 @@
 //! From PostgreSQL 17 on, the server sends a failover slot only what the listed standbys have received.
+//!
+//! The relay reads an outbox table's inserts from a PostgreSQL replication slot. `a1` names an event. `expect` asserts that
+//! the relay has printed exactly the given events, followed by a marker `z0` that it publishes.
 
 use super::{Shop, options};
 use crate::monitoring::{not_ready, ready};

@@ -1,4 +1,12 @@
 //! One stream that reads several tables, and one that replaces a slot of another plugin.
+//!
+//! The relay reads an outbox table's inserts from a PostgreSQL replication slot. `postbox recover` restarts a stream whose
+//! slot has missed events, and sends the rows that remain. Event ids are derived from numbered keys, so a reused key would
+//! look like a duplicate. `postbox rebase` gives the new rows other ids.
+//!
+//! `a1` names a row with the aggregate `a` and the payload 1. `expect` asserts that the relay has printed exactly the given
+//! events, followed by a marker `z0` that it publishes. `Consumer` runs a relay, and asserts the number of events, and that
+//! each keeps an id of its own.
 
 use super::{OUTBOX, Shop, insert};
 use crate::monitoring::not_ready;

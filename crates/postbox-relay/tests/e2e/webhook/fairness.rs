@@ -1,4 +1,7 @@
 //! A hot aggregate and a stream's throttle, through the binary, against a receiver that takes 20 ms per request.
+//!
+//! A hot aggregate has a long backlog, which must be sent in order. The relay sets it aside as `waiting` rows in the table
+//! `held`, to reach the events behind it.
 
 use crate::support::harness::until;
 use crate::support::outbox::Outbox;
@@ -62,6 +65,7 @@ fn insert(outbox: &Outbox, count: usize, aggregate: &str) {
 fn a_hot_aggregate_holds_up_no_other(outbox: &Outbox) {
     let requests = receiver(outbox, "");
     insert(outbox, 20_000, "'hot'");
+    // This event has another aggregate, and the payload 0.
     outbox.publish("order.placed");
 
     let relay = outbox.folder.leading_relay();

@@ -137,6 +137,7 @@ fn a_slow_receiver_with_a_long_backlog_does_not_delay_a_fast_one() {
 
     let folder = outbox(&format!("{url}/slow"), "", 5_000);
     let relay = folder.leading_relay();
+    // By default, the sink keeps at most 16 requests open to one receiver.
     for _ in 0..16 {
         slow_requests.recv_timeout(DEADLINE).unwrap();
     }

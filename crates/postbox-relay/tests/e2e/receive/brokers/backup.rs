@@ -1,4 +1,6 @@
 //! Returns the consumer's tables to an earlier state, while a receiver may be running.
+//!
+//! A receiver moves a broker's messages into a consumer's queue table.
 
 use super::{Server, Shop};
 

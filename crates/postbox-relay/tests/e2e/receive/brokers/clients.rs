@@ -1,5 +1,7 @@
 //! Helpers that change a scene's topic behind postbox's back, as other producers and operators do. They use the brokers'
 //! own clients.
+//!
+//! A `Scene` is the fixture with one topic and its consumer `billing`. A `Foreign` is a message that postbox did not send.
 
 use super::{Scene, foreign};
 use crate::support::harness::{DEADLINE, until};

@@ -1,4 +1,8 @@
 //! Tests how a receiver derives ids, order and headers from foreign messages, which are those that postbox did not send.
+//!
+//! A receiver moves a broker's messages into a consumer's queue table. `anonymous("a2")` is a message of the type `a2` and
+//! the aggregate `a`, without an id. `foreign("a2")` also has that name as its `message_id`. `apply(n)` completes n events
+//! as a worker, and returns their names.
 
 use super::{Scene, anonymous, foreign, on_brokers};
 use crate::monitoring::not_ready;
@@ -33,6 +37,7 @@ fn no_message_takes_the_id_of_another(sink: &'static str) {
     let receiver = shop.receiver();
     until("all are stored", || shop.received() == 6);
     receiver.stop();
+    // Each entry is `type:state`. `a1`, `a2` and `c0` could not be decoded, so they have no type.
     assert_eq!(shop.states(), ":dead :dead :dead b1:pending b2:pending c1:pending");
     shop.apply(3);
 
@@ -114,6 +119,7 @@ fn check_shows_recent_messages(sink: &'static str) {
 fn new_id_rules_need_the_setting_and_an_empty_queue() {
     let scene = Scene::new("redis", "");
     let shop = &scene.shop;
+    // The column's default selects the rules by which release 0.3.0 derived event ids.
     shop.sql("UPDATE postbox.queue_consumer SET recognition = DEFAULT");
     let cloudevent = |name, source| anonymous(name).header("ce_id", ID).header("ce_source", source);
 

@@ -1,4 +1,7 @@
 //! Counts the statements that a receiver sends to its database. A slow machine only lowers their rate.
+//!
+//! A receiver moves a broker's messages into a consumer's queue table. `shop.deliver` publishes an event, and waits until
+//! it is there.
 
 use super::{Scene, on_brokers};
 use crate::monitoring::ready;

@@ -1,6 +1,9 @@
 //! Tests that an aggregate keeps its order when its Kafka topic gains partitions, and when its transport or envelope changes.
 //!
 //! A lane is one aggregate's events in the consumer's queue. Only events in the same lane are applied in order.
+//!
+//! A receiver moves a broker's messages into a consumer's queue table. `a2` names an event of the aggregate `a`.
+//! `scene.write` produces `a` to the first partition, `b` to the second, and so on.
 
 use super::{Scene, Server, foreign};
 use crate::monitoring::ready;

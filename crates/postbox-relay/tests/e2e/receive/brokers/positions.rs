@@ -1,6 +1,12 @@
 //! Tests where a receiver continues after a restore, a seek, or the loss of a topic, a consumer group or messages.
 //!
-//! The receiver stores its position in the table `queue_topic`. If it may have missed messages, it must report a gap.
+//! A receiver moves a broker's messages into a consumer's queue table, and stores its position in `queue_topic`. If it may
+//! have missed messages, it must store a gap: a dead event that reports the loss.
+//!
+//! `a2` names an event of the aggregate `a`. `scene.write` produces straight to the broker, and `scene.receives` asserts
+//! that exactly the given events are then applied. `scene.trim(n)` leaves each partition its last n messages.
+//! `lose_commits` returns the consumer's rows to the last `back_up`; `restore` also recreates `queue_topic`, as a dump
+//! does.
 
 use super::{Scene, Server, foreign, numbered, on_brokers};
 use crate::monitoring::{not_ready, ready};
@@ -300,17 +306,17 @@ fn seek_does_not_go_back_past_a_change_of_ids_on_postgres_or_mysql() {
     for server in [Server::Postgres, Server::MySql] {
         let scene = Scene::on(server, "redis", "");
         let seek = ["seek", "billing", "--to", "1h", "--yes", "--allow-repeats"];
-        let without_consent = &seek[..5];
+        let without_allow_repeats = &seek[..5];
 
         scene.write("a1");
         scene.receives("a1");
         scene.shop.folder.ok(&["seek", "billing", "--to", "start", "--dry-run"]);
 
         scene.configure(&scene.topic, "fields.event_id = 'position'");
-        scene.shop.folder.run(without_consent).failed_with(1, &["--allow-repeats"]);
+        scene.shop.folder.run(without_allow_repeats).failed_with(1, &["--allow-repeats"]);
         scene.write("a2");
         scene.receives("a2");
-        scene.shop.folder.run(without_consent).failed_with(1, &["--allow-repeats"]);
+        scene.shop.folder.run(without_allow_repeats).failed_with(1, &["--allow-repeats"]);
 
         scene.shop.folder.ok(&seek);
         scene.receives("a1");

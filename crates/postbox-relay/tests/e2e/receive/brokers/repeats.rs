@@ -2,6 +2,10 @@
 //!
 //! The inbox cannot recognize such duplicates. The receiver therefore stores them as discarded, unless the operator has
 //! passed `--allow-repeats`.
+//!
+//! A receiver moves a broker's messages into a consumer's queue table. A gap is a dead event that reports possibly missed
+//! messages. `a2` names an event of the aggregate `a`. `scene.write` produces straight to the broker, and `scene.receives`
+//! asserts that exactly the given events are then applied.
 
 use super::{Scene, Server, foreign, numbered, on_brokers};
 use crate::kafka::topic_name;

@@ -3,6 +3,9 @@
 //!
 //! The seed decides the broker and the operations, but not the receiver's timing. `RECEIVE_SEEDS=0..200` runs more seeds,
 //! and `RECEIVE_SEEDS=17..18` repeats one.
+//!
+//! A receiver moves a broker's messages into a consumer's queue table. A gap is a dead event that reports possibly missed
+//! messages.
 
 use super::{Scene, Server, anonymous, foreign};
 use crate::support::harness::{Running, eventually};
@@ -119,6 +122,7 @@ impl Run<'_> {
         run.audit();
     }
 
+    /// Whether the broker keeps acknowledged messages, so that they can be read again.
     fn is_log(&self) -> bool {
         ["kafka", "nats", "redis"].contains(&self.scene.sink)
     }
@@ -297,6 +301,7 @@ impl Run<'_> {
         }
 
         let shop = &self.scene.shop;
+        // With `dead = 'skip'`, a dead event is stored in the state `skipped`.
         let dead = shop.sql("SELECT headers FROM postbox.queue WHERE state = 'skipped'").concat().concat();
         let gaps = shop.folder.json(&["events", "list", "--consumer", "billing", "--type", "postbox.gap", "--json"]);
         let last_gap = gaps[0]["written_at"].as_str().map(|at| at.parse::<jiff::Timestamp>().unwrap());

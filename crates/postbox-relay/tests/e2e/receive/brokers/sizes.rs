@@ -1,6 +1,9 @@
 //! Tests that a receiver handles large messages and large backlogs with bounded memory and traffic.
 //!
 //! `RECEIVE_MEGABYTES=2000` lengthens the backlog, in rounds of 400 MB.
+//!
+//! A receiver moves a broker's messages into a consumer's queue table. A gap is a dead event that reports possibly missed
+//! messages. `a2` names an event of the aggregate `a`. `apply(n)` completes n events as a worker, and returns their names.
 
 use super::{Scene, Server, foreign, numbered, on_brokers};
 use crate::monitoring::{not_ready, ready};

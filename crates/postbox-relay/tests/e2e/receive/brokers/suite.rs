@@ -1,4 +1,8 @@
 //! The conformance suite that every receiver must pass, followed by tests that apply only to certain brokers.
+//!
+//! A receiver moves a broker's messages into a consumer's queue table. `a2` names an event of the aggregate `a`.
+//! `scene.send` sends events through the outbox to the broker. `apply(n)` completes n events as a worker, and returns their
+//! names. `not_ready` waits until `/readyz` gives a reason with the given words.
 
 use super::{Scene, Server, foreign, numbered, on_brokers};
 use crate::monitoring::{not_ready, ready};
@@ -111,6 +115,7 @@ fn a_missing_topic_is_named_everywhere(sink: &'static str) {
     if sink == "redis" {
         scene.redis::<()>(&format!("SET {missing} 1"));
     }
+    // `configure` adds the outer quotes, so this lists two topics.
     scene.configure(&format!("{missing}', '{}", scene.topic), "");
 
     let receiver = scene.shop.receiver();

@@ -1,6 +1,9 @@
 //! Tests `read_retention`, which trims the entries of a Redis stream that every consumer group has acknowledged.
 //!
 //! Each scene's stream also has the group `readers`, which stands for another application.
+//!
+//! The group `billing` belongs to the receiver, which moves the entries into a consumer's queue table. A gap is a dead
+//! event that reports possibly missed messages. In a Redis command, `KEY` stands for the stream.
 
 use super::Scene;
 use crate::support::harness::until;

@@ -1,4 +1,6 @@
 //! Creates the database of one DBA trial, with the application's table, and runs the trial's SQL in it.
+//!
+//! A trial applies random DBA operations to the table while events are written. Event number 7 has the type `e7`.
 
 use super::operations;
 use crate::support::harness::Folder;
@@ -86,6 +88,7 @@ impl<'a> Database<'a> {
         match self.source {
             Source::Outbox => POSTGRES.into(),
             Source::Table | Source::EventStore => [POSTGRES, POSTGRES_TABLE].concat(),
+            // Listing the publication's operations twice makes them twice as likely.
             Source::Wal => [POSTGRES, POSTGRES_TABLE, PUBLICATION, PUBLICATION].concat(),
             Source::MySqlOutbox => MYSQL.into(),
             Source::MySqlTable => [MYSQL, MYSQL_TABLE].concat(),

@@ -71,7 +71,8 @@ fn run(source: Source) {
 
     for seed in seeds().filter(|seed| SOURCES[*seed as usize % SOURCES.len()] == source) {
         let mut rng = Rng::new(seed);
-        let database = Database::new(source, &server, rng.below(3) == 0);
+        let is_partitioned = rng.below(3) == 0;
+        let database = Database::new(source, &server, is_partitioned);
         let mut trial = Trial {
             database,
             rng,
@@ -125,6 +126,7 @@ impl Trial<'_> {
 
         for number in 1..=OPERATIONS_PER_TRIAL {
             let operation = operations[self.rng.below(operations.len() as u64) as usize];
+            // ` | ` separates an operation's steps. If the server refuses the first, the operation is skipped.
             for (n, step) in self.database.expand(operation, number).split(" | ").enumerate() {
                 match self.rng.below(6) {
                     0 | 1 => self.start(),
@@ -193,6 +195,7 @@ impl Trial<'_> {
     }
 
     /// Runs SQL, and adds its events to the journal if it succeeds.
+    /// A leading `{write TABLE}` stands for an insert of one to four new events.
     fn apply(&mut self, step: &str) -> Result<(), String> {
         let mut sql = step.to_owned();
         let mut numbers = 0..0;

@@ -3,6 +3,9 @@
 //! A stream cannot be restored. The test creates the tables, writes the recorded items again in their order, and
 //! replaces the stream's ARN, the shard id and the sequence number in the checkpoint with the new ones. The stream of
 //! DynamoDB Local has one shard, so this does not cover a stored checkpoint with parents or finished shards.
+//!
+//! `Fixture::delivers` asserts that the events that the old release stored keep their states, and are sent once and in
+//! order. Its argument says whether `postbox migrate` runs first.
 
 use super::{Fixture, VERSION};
 use crate::support::harness::{DEADLINE, Folder};

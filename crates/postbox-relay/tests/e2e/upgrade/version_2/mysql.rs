@@ -2,6 +2,10 @@
 //! by the rows that 0.2.0 wrote on MariaDB.
 //!
 //! The database keeps its original name, because the lease and the derived event ids depend on it. No other test uses it.
+//!
+//! `Fixture::delivers` asserts that the events that the old release stored keep their states, and are sent once and in
+//! order. Its argument says whether `postbox migrate` runs first. `ACCEPTED` is an event id that the stored inbox already
+//! has.
 
 use super::{Fixture, VERSION, insert, refresh_held_times};
 use crate::support::harness::Folder;

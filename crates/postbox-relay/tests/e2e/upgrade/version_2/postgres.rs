@@ -1,4 +1,8 @@
 //! The outbox, an existing table and an event store on PostgreSQL, each restored from a dump of its whole database.
+//!
+//! `Fixture::delivers` asserts that the events that the old release stored keep their states, and are sent once and in
+//! order. Its argument says whether `postbox migrate` runs first. `ACCEPTED` is an event id that the stored inbox already
+//! has.
 
 use super::{FIXTURES, Fixture, VERSION, insert, refresh_held_times};
 use crate::support::harness::Folder;
@@ -54,7 +58,7 @@ fn the_outbox_and_its_other_parts() {
     }
 }
 
-fn side_tables(name: &str, source: &str) {
+fn assert_delivers(name: &str, source: &str) {
     for migrate in [false, true] {
         let (folder, database) = restore(name);
         execute(&database, &refresh_held_times("postbox"));
@@ -66,11 +70,11 @@ fn side_tables(name: &str, source: &str) {
 
 #[test]
 fn an_existing_table() {
-    side_tables("postgres-table", "type = 'table'\ntable = { name = 'outbox' }");
+    assert_delivers("postgres-table", "type = 'table'\ntable = { name = 'outbox' }");
 }
 
-/// The checkpoint has a gap at the position of `late`.
+/// The stored checkpoint has a gap: the old relay passed one event's position before that event committed.
 #[test]
 fn an_event_store() {
-    side_tables("event-store", "type = 'event_store'\nevent_store = { name = 'outbox' }");
+    assert_delivers("event-store", "type = 'event_store'\nevent_store = { name = 'outbox' }");
 }

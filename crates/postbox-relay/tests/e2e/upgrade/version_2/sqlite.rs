@@ -1,4 +1,8 @@
 //! The outbox on SQLite, in the very file that 0.2.0 wrote.
+//!
+//! `Fixture::delivers` asserts that the events that the old release stored keep their states, and are sent once and in
+//! order. Its argument says whether `postbox migrate` runs first. `ACCEPTED` is an event id that the stored inbox already
+//! has.
 
 use super::{FIXTURES, Fixture, VERSION, insert};
 use crate::support::harness::Folder;

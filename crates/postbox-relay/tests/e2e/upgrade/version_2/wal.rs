@@ -1,10 +1,13 @@
-//! The WAL source. The held and spooled events exist only as copies, because their rows were deleted.
+//! The WAL source. Failed or delayed (held) events and the backlog (spool) exist only as copies: their rows were deleted.
 //!
 //! A slot cannot be dumped. The test restores the database into a new server, creates a slot with the stored name and
 //! the same plugin, and moves the WAL past the stored checkpoint. It replaces the server's identifier and the
 //! publication's object ids in `wal_slot`, and leaves the checkpoint as 0.2.0 wrote it.
 //!
 //! The slot itself and its unread WAL therefore come from the test. Their format is PostgreSQL's, not postbox's.
+//!
+//! `Fixture::delivers` asserts that the events that the old release stored keep their states, and are sent once and in
+//! order. Its argument says whether `postbox migrate` runs first.
 
 use super::{Fixture, VERSION, Version, insert, refresh_held_times};
 use crate::support::harness::Folder;

@@ -3,6 +3,9 @@
 //! An oplog cannot be restored. The test inserts the outbox's documents again in their order, and replaces the cluster
 //! times and the resume token in the checkpoints with the new ones, encoded as 0.3.0 encodes them. This does not cover a
 //! checkpoint in the middle of a scan of existing documents.
+//!
+//! `Fixture::delivers` asserts that the events that the old release stored keep their states, and are sent once and in
+//! order. Its argument says whether `postbox migrate` runs first.
 
 use super::VERSION;
 use crate::support::harness::Folder;
@@ -17,7 +20,7 @@ use serde::Deserialize;
 use serde_json::{Value, json};
 use std::collections::BTreeMap;
 
-/// The documents behind the stream's checkpoint: `pending` and `late`.
+/// The documents after the stream's checkpoint, whose payloads are `pending` and `late`.
 const UNREAD: usize = 2;
 
 #[derive(Deserialize)]

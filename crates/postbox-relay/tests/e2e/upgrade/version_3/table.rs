@@ -2,6 +2,10 @@
 //!
 //! A real upgrade stays in its database, but a restore gives the table and its sequence new object ids. The tests replace
 //! those in the baseline, and leave its keys and row digests as 0.3.0 wrote them.
+//!
+//! A baseline is the description of its table that a stream stores, to notice later changes. `published` is the stored
+//! event with the key 1. `Fixture::delivers` asserts that the events that the old release stored keep their states, and are
+//! sent once and in order. Its argument says whether `postbox migrate` runs first.
 
 use super::VERSION;
 use crate::support::harness::Folder;
@@ -106,7 +110,7 @@ fn mysql_delivers_each_event_and_keeps_its_baseline() {
     accepts(with_mysql_table, RESEND_ROW);
 }
 
-/// The checkpoint has a gap at the position of `late`.
+/// The stored checkpoint has a gap: the old relay passed one event's position before that event committed.
 #[test]
 fn an_event_store_delivers_each_event() {
     delivers(with_event_store);

@@ -2,6 +2,10 @@
 //!
 //! Most of the baseline consists of object ids, transaction ids and hashes of catalog rows, which a restore changes. The
 //! tests compute those again by the rules of 0.3.0, so they fail if the current binary has other rules.
+//!
+//! A baseline is the description of its table that a stream stores, to notice later changes. `Fixture::delivers` asserts
+//! that the events that the old release stored keep their states, and are sent once and in order. Its argument says whether
+//! `postbox migrate` runs first.
 
 use super::VERSION;
 use crate::support::harness::Folder;

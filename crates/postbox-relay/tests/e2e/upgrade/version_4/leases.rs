@@ -2,6 +2,10 @@
 //!
 //! Each aggregate has the events `first` and `second` in the queue, and `third` in the outbox. Its id names the state
 //! of the lease on `first`. A batch and `was-done` cover `second` too.
+//!
+//! A lease is a worker's exclusive right to a batch of events, from the SQL routine `take` or `dispatch`. Closing it
+//! records its outcome in the queue. Release 0.4.0 stored these leases, and each event must still be applied once after the
+//! upgrade.
 
 use super::{VERSION, restore_and_deliver};
 use crate::support::harness::Folder;

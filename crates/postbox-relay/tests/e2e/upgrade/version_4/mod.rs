@@ -2,6 +2,9 @@
 //! It then continued from that data, and the tests compare today's ids, lanes and messages with its own.
 //!
 //! Each test runs both before and after `postbox migrate`.
+//!
+//! A lane is one aggregate's events in the queue. A baseline is the description of its table that a stream stores, to
+//! notice later changes.
 
 mod leases;
 mod positions;

@@ -33,6 +33,8 @@ fn continues(fixture: &str, database: &Database, connection: &str, migrate: bool
         folder.ok(&["migrate"]);
     }
 
+    // `receives` runs `postbox receive`, which moves the messages into the queue, and asserts these totals. `applies`
+    // asserts that a worker then gets exactly the given events.
     database.receives(&folder, MESSAGES, EVENTS);
     assert_queued_as_released(database, fixture);
     database.applies("billing", &["a1", "a2", "p2", "r1", "r2", "u1", "u2"]);

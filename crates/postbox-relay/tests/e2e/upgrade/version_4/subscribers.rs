@@ -1,5 +1,8 @@
 //! Consumers in the outbox's own database. An event's letter is its aggregate. `billing` has applied `a1`, and `a4` and
 //! `b2` are still in the outbox.
+//!
+//! Release 0.4.0 stored this state. `restore_and_deliver` loads it, and relays the outbox's events with today's binary.
+//! `applies` asserts that a consumer's worker gets exactly the given events.
 
 use super::{VERSION, restore_and_deliver};
 use crate::support::harness::Folder;

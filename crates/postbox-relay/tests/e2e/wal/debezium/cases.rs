@@ -1,4 +1,7 @@
 //! The table and the connector configurations of the differential test.
+//!
+//! That test runs Debezium and postbox over the same rows with each configuration, and compares their Kafka records. The
+//! router is Debezium's outbox transformation, `EventRouter`.
 
 pub(super) const TABLE: &str = "
     CREATE TYPE priority AS ENUM ('low', 'high');

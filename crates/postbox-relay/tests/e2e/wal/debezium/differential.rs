@@ -24,6 +24,7 @@ fn full_tier_postbox_sends_the_records_that_debezium_sends() {
         .execute("SELECT pg_copy_logical_replication_slot(slot_name, slot_name || '_copy') FROM pg_replication_slots");
 
     database.execute(ROWS);
+    // The last event in `ROWS` has this id.
     let is_last = |record: &&Record| record.id().contains("ffffffff-ffff");
     assert!(topics.read_until(|records| records.iter().filter(is_last).count() == CASES.len()), "{}", debezium.log());
     debezium.stop().unwrap();

@@ -45,6 +45,7 @@ fn number(record: &Record) -> u64 {
     serde_json::from_slice::<String>(record.value.as_ref().unwrap()).unwrap().parse().unwrap()
 }
 
+/// Waits for `PHASE_EVENTS` further records from Debezium (`true`) or from postbox (`false`).
 fn wait_for_more(topics: &mut Topics, from_debezium: bool) {
     let count = |records: &[Record]| records.iter().filter(|record| record.from_debezium == from_debezium).count();
     let before = count(topics.read_to_end());

@@ -31,6 +31,8 @@ fn continues_in_mid_topic(broker: &str, connection: &str, mut seek: impl FnMut(P
         }
 
         seek(Position::Stored);
+        // `receives` runs `postbox receive`, which moves the messages into the queue, and asserts these totals. `applies`
+        // asserts that a worker then gets exactly the given events.
         database.receives(&folder, MESSAGES, EVENTS);
         assert_stored_as_released(&database, broker);
 

@@ -1,4 +1,7 @@
 //! The receive queue on PostgreSQL and on MySQL, which a relay with `sink = "queue"` fills from an outbox on SQLite.
+//!
+//! Release 0.3.0 stored the queue, and today's binary must apply each of its events once. A lane is one aggregate's events
+//! in the queue. An early event waits for a lower sequence number.
 
 use super::VERSION;
 use crate::support::harness::{Folder, until};
