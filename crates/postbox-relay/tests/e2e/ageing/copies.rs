@@ -1,5 +1,10 @@
 //! Tests a copy of a production database. `postbox rebase` lets the copy replace the original, and `postbox reset-copy`
 //! removes its inherited events, as a staging system needs.
+//!
+//! A `Site` is a database with an outbox and a queue. Its `apply` acts as a consumer's worker, and returns the types of the
+//! applied events. `on_both!` runs each function as a test on PostgreSQL and on MySQL. `once(folder, code, count)` runs
+//! `postbox relay --once`, and asserts its exit code and the number of printed events. `follow_hint` runs the command that
+//! `postbox check` suggests for a problem, and asserts that the problem ends.
 
 use crate::deploys::Site;
 use crate::receive::{Server, on_both};
@@ -99,6 +104,7 @@ fn workers_wait_in_a_copy_until_the_rebase() {
 fn workers_wait_for_a_cursor_of_another_cluster_or_a_later_time() {
     for change in ["system_id = 7", "since = '4000000000:4000000000:'"] {
         let site = production(Server::Postgres);
+        // The cursor is the relay's saved position in the outbox.
         site.sql(&format!("UPDATE postbox.cursor SET {change}"));
         assert_eq!(site.apply("billing"), "", "{change}");
 
@@ -135,6 +141,7 @@ fn workers_continue_in_a_restored_database_that_only_consumes() {
 
     let staging = restore(&original, "");
     let folder = consumer_in(&staging);
+    // `--unverified` accepts a database that postbox cannot recognize as a copy.
     let reset = ["reset-copy", &staging.database, "--unverified", "--yes", "--source=b"];
     folder.run(&reset[..4]).failed_with(2, &["several databases", "--source"]);
     folder.ok(&reset);

@@ -1,6 +1,10 @@
 //! Tests that relays and receivers delete expired rows without any traffic, and that `check` reports overdue ones.
 //!
 //! A consumer's horizon, in the table `inbox_horizon`, is the time of the newest id that has expired from its inbox.
+//!
+//! A receiver is the process that moves a broker's messages into a consumer's queue. A `Site` is a database with an outbox
+//! and a queue. Its `apply` acts as a consumer's worker, and returns the types of the applied events. `on_both!` runs each
+//! function as a test on PostgreSQL and on MySQL.
 
 use crate::deploys::Site;
 use crate::receive::{Server, on_both};
@@ -99,6 +103,7 @@ fn a_receiver_expires_every_store_and_nothing_younger(server: Server) {
     assert_eq!(sizes(&site), [2503, 2500, 1, 1, 1]);
 
     let mut newest = Vec::new();
+    // The days add up. By default, `queue_applied` keeps its rows for 1 day, `request` for 7, and the others for 30.
     for (days, overdue, left) in [
         (6, &["queue_applied"][..], [2503, 2500, 1, 0, 1]),
         (23, &["request"], [2503, 0, 1, 0, 1]),
@@ -152,6 +157,7 @@ fn a_relay_with_few_privileges_expires_on_a_timer(server: Server) {
 /// Without a horizon, nobody could tell what the relay has deleted.
 fn an_older_inbox_expires_after_its_migration(server: Server) {
     let site = Site::new(server);
+    // Installs only the inbox (`POSTGRES[1]`, `MYSQL[0]`), from version 0 to version 2, which has no horizon.
     site.sql(&match server {
         Server::Postgres => {
             let older = Part { steps: &POSTGRES[1].steps[..2], ..POSTGRES[1] };
@@ -229,6 +235,7 @@ fn an_open_transaction_that_has_moved_the_horizon_blocks_no_other() {
 
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
     let mut handler = runtime.block_on(PgConnection::connect(&site.url)).unwrap();
+    // The arguments are a partition of the inbox, and the first page to scan.
     runtime.block_on(raw_sql("BEGIN; SELECT postbox.inbox_expire_range(0, 0)").execute(&mut handler)).unwrap();
 
     site.sql("SET LOCAL lock_timeout = '5s'; SELECT postbox.inbox_expire_range(n, 0) FROM generate_series(0, 7) n");
@@ -243,6 +250,7 @@ fn sqlite_expires_what_its_triggers_would() {
     folder.ok(&["migrate", "outbox", "inbox", "requests"]);
 
     let database = rusqlite::Connection::open(folder.file("shop.db")).unwrap();
+    // Each id and key is also its row's age in days.
     let fill = "INSERT INTO postbox_inbox (event_id, consumer) VALUES (29, 'billing'), (32, 'billing');
         UPDATE postbox_inbox SET accepted_at = accepted_at - event_id * 86400000;
         INSERT INTO postbox_request (operation, key, request_hash) VALUES ('pay', 6, ''), ('pay', 9, '');

@@ -1,5 +1,9 @@
 //! Tests the cases in which an id in the inbox does not mean "already applied": another event has the same id, or the event
 //! is still in the queue. The inbox stores a digest beside each id, which distinguishes such events from duplicates.
+//!
+//! A dead event has failed permanently. The SQL function `accept` records an id in the inbox, and returns whether it is new.
+//! A `Site` is a database with an outbox and a queue. Its `apply` acts as a consumer's worker, and returns the types of the
+//! applied events. `on_both!` runs each function as a test on PostgreSQL and on MySQL.
 
 use crate::deploys::Site;
 use crate::receive::{Server, on_both};
@@ -42,6 +46,7 @@ fn receive_with_one_id(site: &Site, consumer: &str, events: &[[&str; 3]]) {
     }
 
     let running = site.run(&format!("--config {}", site.broker_file(&[(consumer, "")])));
+    // This event marks the end of the batch, so the tests see it too.
     site.publish("later");
     until("all have arrived", || !site.sql("SELECT 1 FROM postbox.queue WHERE event_type = 'later'").is_empty());
     running.stop();

@@ -1,6 +1,12 @@
 //! Tests replays of events whose ids have expired from the inbox, so that it cannot recognize them as duplicates.
 //!
 //! A consumer's horizon, in the table `inbox_horizon`, is the time of its newest expired id.
+//!
+//! A replay sends published events again. Those from before the horizon are set aside, unless the operator consents to
+//! repeats.
+//!
+//! A `Site` is a database with an outbox and a queue. Its `apply` acts as a consumer's worker, and returns the types of the
+//! applied events. `on_both!` runs each function as a test on PostgreSQL and on MySQL.
 
 use crate::deploys::Site;
 use crate::receive::{Server, on_both};
@@ -80,6 +86,7 @@ fn a_late_replay_repeats_nothing_without_consent(server: Server) {
     assert!(preview.contains("consumer billing has forgotten") && !preview.contains("search"), "{preview}");
     assert_eq!(["billing", "search"].map(|name| site.apply(name)), ["", "old recent"]);
 
+    // The operator consents by running the command in the hint, whose last argument is quoted.
     let report = site.postbox("check");
     let (_, finding) = report.split_once("has set aside 1 ").unwrap();
     let hint = finding.split('`').nth(1).unwrap();

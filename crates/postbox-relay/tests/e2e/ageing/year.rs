@@ -1,5 +1,8 @@
 //! A year of a small shop, compressed by moving the stored times back. The outbox keeps the whole year, so replays
 //! reach much further back than the inbox does.
+//!
+//! A replay sends published events again, and the inbox has the ids by which a consumer recognizes them. `on_both!` runs each
+//! function as a test on PostgreSQL and on MySQL.
 
 use super::expiry::{pass_days, sizes};
 use crate::deploys::Site;
@@ -35,6 +38,7 @@ fn place_order(site: &Site, order: u32) {
 /// Applies all that is due. An effect is a row with the event's id.
 fn work(site: &Site) {
     loop {
+        // Each row of `take` starts with the lease, the event's id and its type.
         let events = site.call("take('billing', 1000)").unwrap();
         let Some(first) = events.first() else { return };
 
@@ -89,6 +93,7 @@ fn each_event_has_one_effect_and_every_store_keeps_its_retention(server: Server)
     assert_eq!(effects, placed);
 
     // Only December's order has left any rows.
+    // The tables are `inbox`, `request`, `queue`, `queue_applied` and `queue_ignored`.
     assert_eq!(sizes(&site), [2, 1, 0, 1, 1]);
     assert_eq!(site.sql("SELECT consumer FROM postbox.inbox_horizon"), [["billing"]]);
     assert!(!site.postbox("check").contains("expiry is overdue"));

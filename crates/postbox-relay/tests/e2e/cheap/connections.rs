@@ -1,4 +1,8 @@
 //! Counts the connections that `postbox run` keeps for consumers in its own database, and the statements that it sends.
+//!
+//! The leader is the relay that holds the lease, and a standby waits for it. The connection `postbox keeper` runs short
+//! periodic statements. `postbox loader` loads the aggregates that have held events, which cannot be published yet.
+//! `on_both!` runs each function as a test on PostgreSQL and on MySQL.
 
 use crate::receive::{Server, on_both};
 use crate::run::start;
@@ -15,6 +19,7 @@ fn folder(url: &str, config: &str) -> Folder {
     Folder::with_config(config).env("DATABASE_URL", url).env("PATH", &std::env::var("PATH").unwrap())
 }
 
+/// Starts `postbox run` for these consumers, with an application that only waits.
 fn service(folder: &Folder, consumers: &[&str]) -> Running {
     let mut options = vec!["--migrate"];
     options.extend(consumers.iter().flat_map(|name| ["--consumer", *name]));
@@ -108,6 +113,7 @@ fn batches_share_their_plans() {
     relay.stop();
 
     assert_eq!(database.sql(COUNT_QUEUED), ["10"]);
+    // `WITH admitted` stores a batch for one consumer: here, ten batches for each of two.
     assert_eq!(database.count(&[" execute ", "WITH admitted"]), 20);
     assert_eq!(database.count(&["SELECT topic, revision"]), 0, "a batch needs no other statement");
     assert_eq!(database.count(&[" parse ", "WITH admitted"]), 4, "twice with unlisted events, and twice without");

@@ -1,4 +1,6 @@
 //! Counts what a relay costs its database: bytes of WAL, dead rows, pages and statements. No test asserts a duration.
+//!
+//! The table `cursor` has the relay's saved positions in the outbox, and `lease` says which relay may send.
 
 use crate::monitoring::{address, get, metrics};
 use crate::support::harness::{DEADLINE, Folder, until};

@@ -1,6 +1,9 @@
 //! Tests the locks with which retention deletes from `outbox_kept`, the partition for old events that are held or restored.
 //!
 //! Retention must proceed while a dump runs, and must yield to a replay.
+//!
+//! An event is held while a stream still has to send it. A replay sends a published event again, by adding it to `held`.
+//! `begin_on` runs a statement in psql, and leaves its transaction open.
 
 use super::statistics::database::begin_on;
 use crate::support::harness::{Folder, until};

@@ -1,5 +1,8 @@
 //! Counts what the routines of the queue and the inbox read on PostgreSQL, while the planner's statistics say that their
 //! tables are empty. `plans.sql` has the workload, and divides it into named steps.
+//!
+//! A lane is one aggregate's events in the queue, and a lease is a worker's right to a batch. A sweep closes the leases that
+//! have ended or expired.
 
 use crate::relay::once::once;
 use crate::support::harness::Folder;
@@ -58,6 +61,7 @@ fn install(server: &Postgres) -> String {
     folder.ok(&["migrate", "outbox", "inbox", "queue"]);
 
     // Workers compare the relay's cursor with the server.
+    // This run of `relay --once` stores that position. It must exit with 0 and print no event.
     once(&folder, 0, 0);
 
     Session::connect(&url).run(include_str!("plans.sql"));
@@ -68,6 +72,7 @@ fn install(server: &Postgres) -> String {
 fn measure(server: &Postgres, case: Case, size: i64) -> BTreeMap<String, i64> {
     let url = install(server);
     let admin = Session::connect(&url);
+    // Grows the tables, and empties them again.
     admin.run(&format!("CALL apply({size}); CALL fill({size}); CALL drain()"));
     admin.run(&format!("VACUUM (ANALYZE, TRUNCATE {})", case == Case::EarlyPlans));
 

@@ -2,6 +2,9 @@
 //! gathered on empty tables, and a backlog has built up since.
 //!
 //! A cost is linear if it is proportional to the backlog, and flat if it does not depend on the backlog.
+//!
+//! Held events are those that the relay cannot publish yet, such as delayed and dead (permanently failed) ones. In a
+//! consumer's queue, a lane is one aggregate's events, and a lease is a worker's right to a batch.
 
 pub(super) mod database;
 mod polls;
@@ -183,6 +186,7 @@ fn mysql_routines_are_flat() {
 
             for kind in ["later", "permanent", "ended"] {
                 let lease = database.sql(DISPATCH).remove(1);
+                // After the kind come an error's code, number and message, and a time in seconds.
                 database.sql(&format!("CALL postbox.fail_lease('{lease}', '{kind}', '', 0, 'failed', 86400)"));
             }
             assert_eq!(database.sql(DISPATCH), ["NULL"]);

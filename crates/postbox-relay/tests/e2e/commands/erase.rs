@@ -1,4 +1,8 @@
 //! `postbox events erase` on postbox's own outbox and its archive. The other sources and the queue have tests of their own.
+//!
+//! The command deletes one aggregate's events. For unpublished ones, it needs the operator's consent: `--discard`.
+//! `once(folder, code, count)` runs `postbox relay --once`, and asserts its exit code and the number of printed events. Code
+//! 3 means that events are left. `on_both_databases!` runs each function as a test on PostgreSQL and on SQLite.
 
 use crate::relay::once::once;
 use crate::support::harness::{Exited, Folder, until};
@@ -11,6 +15,7 @@ on_both_databases!(
     the_archive_keeps_only_other_aggregates_full_tier
 );
 
+/// Any other type has no route. Such an event is dead (permanently failed), and blocks its aggregate.
 const PRINTS: &str =
     "[stream.main]\nsink = 'stdout'\nroutes = [{ event_type = 'order.*', topic = 'orders' }]\ndead = 'block'";
 

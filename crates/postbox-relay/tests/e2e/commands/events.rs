@@ -1,4 +1,7 @@
 //! Runs `postbox events` to list, show, replay and discard events while a relay is running.
+//!
+//! A replay sends published events again. A stream is a named delivery of the outbox to one sink, with its own progress. In a
+//! command's JSON, `meant` counts the affected events by state.
 
 use crate::support::harness::{Folder, until};
 use crate::support::postgres::{execute, migrated};
@@ -23,6 +26,7 @@ fn concurrent_replays(folder: &Folder) {
         assert!(command.wait().unwrap().success());
     }
     let next = publish(folder, "0", "order.paid", "12");
+    // Three deliveries of each of the 12 events, and one of the new event.
     let lines = relay.stdout.wait_until(|lines| lines.len() == 37);
 
     let mut deliveries = BTreeMap::<String, usize>::new();
@@ -201,6 +205,7 @@ fn events_are_found_and_shown(folder: &Folder) {
     let config = "[stream.main]\nroutes = [{ event_type = \"order.*\", topic = \"t\" }]\n";
     std::fs::write(folder.file("postbox.toml"), config).unwrap();
     let relay = folder.leading_relay();
+    // No route matches this type, so the event is dead: it has failed permanently.
     let dead = publish(folder, "a/1", "invoice.sent", "1");
     let published = publish(folder, "b", "order.paid", "{\"total\": 10}");
     let dead_now = || folder.json(&["events", "list", "--state", "dead", "--json"]).as_array().unwrap().len() == 1;

@@ -1,5 +1,7 @@
 //! An on-call scenario on the command line: find a failed event, see its attempts, pause, repair and resume. The tests of
 //! the other sources run the same scenario through [`play`].
+//!
+//! A dead event has failed permanently. `on_both_databases!` runs each function as a test on PostgreSQL and on SQLite.
 
 use crate::support::harness::{Folder, until};
 use crate::support::outbox::{Outbox, on_both_databases};
@@ -129,6 +131,7 @@ pub(crate) fn play(folder: &Folder, receiver: &Receiver, publish: impl Fn(&str, 
     folder.ok(&["pause"]);
     relay.stop();
     let retried = folder.json(&["events", "retry", "--state", "dead", "--yes", "--json"]);
+    // `meant` counts the affected events by state, and `others` the unaffected ones.
     assert_eq!((&retried["meant"], &retried["others"]), (&json!({ "dead": 1, "retry": 1 }), &json!({ "retry": 1 })));
     assert_eq!(retried["changed"], 2);
 }

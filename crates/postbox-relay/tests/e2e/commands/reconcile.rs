@@ -1,4 +1,7 @@
 //! `postbox reconcile`: each source against an inbox, and each readable destination against an outbox.
+//!
+//! The command looks for each published event in the destination, or in a consumer's inbox of event ids. It exits with 0 if
+//! all are found, with 3 if any is missing, and with 4 if some cannot be verified.
 
 use crate::kafka::topic_name;
 use crate::support::harness::{Folder, until};
@@ -176,6 +179,7 @@ fn delivered(sink: &str, route: &str, options: &str, count: usize) -> (Outbox, V
     (outbox, ids)
 }
 
+/// Like `delivered`, with three events. `more` has further options of the sink.
 fn to_target(sink: &str, target: &impl Target, more: &str) -> (Outbox, Vec<String>) {
     delivered(sink, &format!("topic = '{}'", target.topic()), &(target.options() + more), 3)
 }
@@ -268,6 +272,7 @@ fn thousands_of_events_are_resent_from_a_table_without_statistics() {
         outbox.sql(&format!("ALTER TABLE postbox.outbox_{bin} SET (autovacuum_enabled = off)"));
     }
     outbox.sql(&insert("postbox.outbox", &vec!["order.placed"; 20_000]));
+    // Runs `relay --once`, which must exit with 0 and print all events.
     crate::relay::once::once(&outbox.folder, 0, 20_000);
 
     let consumer = Outbox::sqlite();

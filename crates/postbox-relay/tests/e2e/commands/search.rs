@@ -1,4 +1,8 @@
 //! Searches with and without the optional indexes, their guards, and the pause of a sharded stream.
+//!
+//! A search is `postbox events list` with filters. A stream delivers the outbox to one sink, and a shard is a subset of its
+//! aggregates with its own lease. Retiring a stream removes it. `on_both_databases!` runs each function as a test on
+//! PostgreSQL and on SQLite.
 
 use crate::support::harness::until;
 use crate::support::outbox::{Outbox, on_both_databases, payloads};
@@ -115,6 +119,7 @@ fn a_pause_stops_every_shard_of_one_stream_and_blocks_its_retirement() {
     outbox.configure(&format!("[stream.main]\nsink = 'stdout'\nshards = 2\n{audit}"));
     let relay = folder.leading_relay();
     let count = |lines: &[String], text: &str| lines.iter().filter(|line| line.contains(text)).count();
+    // Two shards of `main`, and one of `audit`.
     relay.stderr.wait_until(|lines| count(lines, "lease acquired") >= 3);
 
     folder.run(&["pause"]).failed_with(2, &["audit, main"]);

@@ -1,4 +1,7 @@
 //! `postbox verify` on real databases and brokers. The unit tests of `verify` show that each check can fail.
+//!
+//! The command tests the delivery guarantees in a temporary (scratch) schema and destination. It has six checks, and a
+//! seventh with `commit_order`. It exits with 4 if it could not verify one.
 
 use crate::support::harness::{DEADLINE, Folder, until};
 use crate::support::outbox::Outbox;

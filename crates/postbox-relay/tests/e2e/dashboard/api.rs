@@ -1,4 +1,9 @@
 //! Each route of the API. `Client` checks every response against the OpenAPI document.
+//!
+//! The last argument of `call` and `post` is the status to assert. An operation is refused if more than `expected` events
+//! match. `Receiver` is a webhook that rejects a payload with `13` in it twice, after which the event is dead (permanently
+//! failed). `QUOTED` is private text in its error responses, which must not leak. `on_both_databases!` runs each function as
+//! a test on PostgreSQL and on SQLite.
 
 use super::Client;
 use crate::commands::on_call::{QUOTED, Receiver};
@@ -138,6 +143,7 @@ fn the_demo_has_failures_that_a_retry_repairs() {
     relay.stop();
 }
 
+/// An event is overtaken if a later one of its aggregate was published first.
 #[test]
 fn the_preview_of_a_retry_warns_of_overtaken_events() {
     let config = "[stream.main]\nsink = 'stdout'\nroutes = [{ event_type = 'cancelled', topic = 'orders' }]";

@@ -1,4 +1,7 @@
 //! Runs `tests/browser` in Chromium, against a relay on PostgreSQL whose webhook fails.
+//!
+//! The assertions about the pages are in those scripts. `Receiver` is a webhook that rejects a payload with `13` in it twice,
+//! after which the event is dead (permanently failed). `Shops` are tenants with a database each, and with such a webhook.
 
 use super::tenants::{ODD_NAME, Shops};
 use super::{Client, READ_TOKEN, TOKEN, tokens};
@@ -8,6 +11,7 @@ use crate::support::outbox::Outbox;
 use std::path::Path;
 use std::process::Command;
 
+/// Event data that the pages must show as text.
 pub(crate) const MARKUP: &str = "<img src=x onerror=alert(1)>";
 
 pub(crate) fn run(command: &mut Command) {

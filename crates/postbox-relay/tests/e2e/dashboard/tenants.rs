@@ -1,4 +1,8 @@
 //! The API with `[tenants]`, where each tenant has a database of its own on PostgreSQL.
+//!
+//! The listing is the query that names the tenants, and a survey reads the status of each. A dead event has failed
+//! permanently. `QUOTED` is private text in the webhook's error responses, which must not leak. The last argument of `call`
+//! and `post` is the status to assert.
 
 use super::Client;
 use crate::commands::on_call::{QUOTED, Receiver};

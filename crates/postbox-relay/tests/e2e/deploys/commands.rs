@@ -1,4 +1,9 @@
 //! Tests `postbox consumers`: renaming a consumer, and backfilling its history, which is the outbox's earlier events.
+//!
+//! A `Site` is a database with an outbox and a queue. Its `deliver` publishes one event per word, with that type, and waits
+//! for the relay. Its `apply` acts as a consumer's worker, and returns the types of the applied events. Its
+//! `follow(text, problem, name)` runs the command that `text` suggests after `problem`, with `name` for a placeholder.
+//! `on_both!` runs each function as a test on PostgreSQL and on MySQL.
 
 use super::{Server, Site};
 use crate::receive::on_both;
@@ -152,6 +157,7 @@ fn history_comes_first_and_only_to_its_consumer(server: Server) {
     assert_eq!(copies[0], copies[1]);
 }
 
+/// The operator consents with `--allow-late`.
 fn history_does_not_follow_newer_effects_without_consent(server: Server) {
     let site = Site::new(server);
     let running = site.run("--consumer billing");

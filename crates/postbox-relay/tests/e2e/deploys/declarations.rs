@@ -1,6 +1,11 @@
 //! Tests that the leading relay serves every declared consumer, whether a file, an option, a worker or SQL has declared it.
 //!
 //! A declaration is what one process or migration has stored about a consumer: its types, topics and policy.
+//!
+//! A `Site` is a database with an outbox and a queue. Its `deliver` publishes one event per word, with that type, and waits
+//! for the relay. Its `apply` acts as a consumer's worker, and returns the types of the applied events. `follow_hint` runs
+//! the command that `postbox check` suggests for a problem, and asserts that the problem ends. `on_both!` runs each function
+//! as a test on PostgreSQL and on MySQL.
 
 use super::replica::Worker;
 use super::{Server, Site};
@@ -54,6 +59,7 @@ fn a_new_type_arrives_and_an_ignored_event_can_follow(server: Server) {
     assert_eq!(site.apply("billing"), "paid placed paid");
 
     // After a rollback and the grace period, the type lapses.
+    // A type lapses when nobody declares it any more. The consumer then ignores its events.
     new.stop();
     until("the type lapses", || {
         site.sql("UPDATE postbox.queue_declaration SET replaced_us = 0");
@@ -70,6 +76,7 @@ fn a_new_type_arrives_and_an_ignored_event_can_follow(server: Server) {
     assert_eq!(site.apply("billing"), "paid");
 }
 
+/// A receiver is the process that moves a broker's messages into a consumer's queue.
 fn a_receiver_serves_the_types_of_a_newer_one(server: Server) {
     let site = Site::new(server);
     let old = site.lead(&format!("--config {}", site.broker_file(&[("billing", "event_types = ['placed']")])));

@@ -2,6 +2,8 @@
 //!
 //! Their relays share a lease, so each destination gets only some of the events. Here, each service prints its events under
 //! a topic with its own name.
+//!
+//! The lease is the lock that lets one relay, the leader, send. Each relay reports its destination in the lease's row.
 
 use crate::monitoring::{address, get, metrics, ready};
 use crate::support::harness::{Folder, Running, until};

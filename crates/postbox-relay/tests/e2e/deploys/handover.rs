@@ -1,4 +1,11 @@
 //! Tests that consumers miss no event when a stream's sink changes from their queues to a broker, and back.
+//!
+//! To take a stream back is to deliver to the queues again, including what the consumers have missed. A file is a
+//! configuration file. With `broker_file(&[])`, events go to Redis and no consumer reads them.
+//!
+//! A `Site` is a database with an outbox and a queue. Its `deliver` publishes one event per word, with that type, and waits
+//! for the relay. Its `apply` acts as a consumer's worker, and returns the types of the applied events. `on_both!` runs each
+//! function as a test on PostgreSQL and on MySQL.
 
 use super::{Server, Site};
 use crate::receive::on_both;
@@ -44,6 +51,7 @@ fn a_command_takes_the_stream_back(server: Server) {
 
     let refused = site.folder.run(&["run", "--consumer", "billing", "--", "true"]);
     refused.failed_with(2, &["has delivered to a broker"]);
+    // Runs the command that the error suggests.
     site.follow(&refused.stderr, "has delivered to a broker", "");
 
     let running = site.run("--consumer billing");

@@ -113,6 +113,7 @@ impl Site {
     pub(crate) fn apply(&self, consumer: &str) -> String {
         let mut applied = Vec::new();
         loop {
+            // Each row of `take` starts with the lease, the event's id and its type.
             let rows = self.call(&format!("take('{consumer}', 1000)")).unwrap();
             let Some(first) = rows.first() else { return applied.join(" ") };
 

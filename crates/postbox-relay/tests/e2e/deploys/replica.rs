@@ -1,4 +1,6 @@
 //! One replica of a service: a relay, and a worker for each of its consumers.
+//!
+//! A worker declares its consumer by storing its name and event types in the database, so that relays fill its queue.
 
 use super::{Server, Site};
 use crate::support::harness::{Running, until};

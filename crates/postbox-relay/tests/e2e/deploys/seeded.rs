@@ -3,6 +3,9 @@
 //! fail, with a hint that delivers the rest.
 //!
 //! The seed decides the database and the deployments, but not the timing. `DEPLOY_SEEDS=0..100` runs more seeds.
+//!
+//! A replica is a relay with workers, which declare their event types in the database. An effect is the row that a worker
+//! writes for an event. `consumers take-back` makes a stream deliver to the queues again, after a broker.
 
 use super::replica::{Release, Replica, Setup};
 use super::{Server, Site};

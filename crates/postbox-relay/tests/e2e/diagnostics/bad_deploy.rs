@@ -1,4 +1,6 @@
 //! A deployment whose handler fails for every event, with the order's id in its message.
+//!
+//! The worker is `billing.py`. After two attempts, an event is dead: it stays in the queue until an operator retries it.
 
 use crate::dashboard::{browser, tokens};
 use crate::support::harness::{Folder, Running, until};
@@ -92,6 +94,7 @@ fn the_overview_leads_to_the_failing_line_and_one_retry_full_tier() {
     until("the last event is queued", || shop.count("postbox.queue") == 501);
     execute(&shop.database, "UPDATE postbox.queue SET received_at = now() - interval '14 minutes'");
 
+    // `tests/browser/bad-deploy.test.mjs` checks the dashboard, and retries the dead events there.
     browser::run(&mut browser::tests_of("bad-deploy", &shop.relay));
     shop.assert_fix_bills_once(501);
 }

@@ -1,4 +1,6 @@
 //! What a relay logs while it waits for a lease.
+//!
+//! The lease is the time-limited lock that lets one relay send. On SQLite, a killed relay keeps it until it expires.
 
 use crate::support::lease;
 use crate::support::outbox::Outbox;

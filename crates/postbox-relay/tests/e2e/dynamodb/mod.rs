@@ -1,4 +1,8 @@
 //! The DynamoDB source on DynamoDB Local, through the command line.
+//!
+//! The relay reads the table's change stream. It stores copies only of held events, which it cannot publish yet, such as dead
+//! (permanently failed) ones. `once(folder, code, count)` runs `postbox relay --once`, and asserts its exit code and the
+//! number of printed events. Code 3 means that events are left.
 
 use crate::monitoring::{address, metrics, not_ready};
 use crate::support::harness::{Folder, Running, until};
@@ -212,6 +216,7 @@ fn an_operator_finds_and_repairs_an_event() {
     // A pause takes effect at the next renewal.
     let shop = Shop::migrated(&receiver.stream_keys()).with_short_lease();
 
+    // `play` has the assertions: it finds a dead event, pauses the stream, retries the event and resumes.
     crate::commands::on_call::play(&shop.folder, &receiver, |aggregate, payload, correlation_id| {
         let event =
             Event::new("order", aggregate, "order.placed").json_text(payload).header("correlation_id", correlation_id);
@@ -254,6 +259,7 @@ fn a_single_run_delivers_and_an_erasure_removes_the_copies() {
     }
     crate::relay::once::once(&shop.folder, 3, 1);
 
+    // Asserts that erasing fails without `--discard`, and that it leaves no stored event with it.
     crate::commands::erase::erase_unpublished(&shop.folder, "order/1");
     assert_eq!(shop.folder.json(&["events", "list", "--json"]), serde_json::json!([]));
 

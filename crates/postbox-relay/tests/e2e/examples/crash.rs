@@ -2,6 +2,9 @@
 //!
 //! It interrupts a service while a request and an event's handler are inside their transactions. It then sends invalid,
 //! failing and replayed input. Each order must be created once, and its event must be applied once.
+//!
+//! The inbox has the ids of the events that a consumer has seen. A receipt, in `postbox.request`, is the stored response for
+//! an idempotency key. A receiver is the process that moves a broker's messages into a consumer's queue.
 
 use super::client::{Client, Response, amount, post_with};
 use super::service::Service;

@@ -99,6 +99,7 @@ fn test_language(language: &str, sinks: &[&str]) {
 
 /// Replaces the project by a new one, and keeps its installed packages.
 fn regenerate(project: &Project, options: &[&str], first_event: &str) {
+    // `AWKWARD` lists event types that are hard to quote or to turn into identifiers.
     let events = format!("{first_event},{AWKWARD}");
     project.home.ok(&[&["init", "next", "--events", &events], options].concat());
 

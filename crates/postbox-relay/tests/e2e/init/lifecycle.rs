@@ -1,5 +1,8 @@
 //! Runs a generated service with its README's `postbox run` command, and checks its users' keys and its shutdown. The
 //! full tier calls this for each project that it has built.
+//!
+//! The keys are idempotency keys. A request inserts a row and publishes an event, whose handler adds the row's total to the
+//! table `spent`.
 
 use super::Project;
 use crate::examples::client::{Response, post_with};

@@ -46,8 +46,10 @@ fn names_reach_the_sink_unchanged() {
         ("transação.concluída", "transação", "transacao"),
         (r#"it's "a" \ {{b}} `c`.d'); --"#, r#"it's "a" \ {{b}} `c`"#, "it_s_a_b_c"),
     ] {
+        // `AWKWARD` lists event types that are hard to quote or to turn into identifiers.
         let events = format!("{name},{AWKWARD}");
         let project = Project::new(&["--events", &events, "--database", "sqlite", "--broker", "stdout"]);
+        // Runs the README's setup commands. SQLite needs no server URL and no variables.
         project.set_up("", "");
 
         let database = rusqlite::Connection::open(project.home.file("project/shop.db")).unwrap();

@@ -12,6 +12,7 @@ const RUNBOOK: &str = "docs/guide/runbook.md";
 #[test]
 fn every_sink_has_a_configuration_that_loads() {
     for sink in SinkType::all().map(SinkType::name) {
+        // `AWKWARD` lists event types that are hard to quote or to turn into identifiers.
         for events in ["order.placed", AWKWARD] {
             let project = Project::new(&["--broker", sink, "--events", events, "--domain", "24/7 \"Café\""]);
             assert!(project.shell("postbox config print").contains(&format!("sink = \"{sink}\"")));

@@ -8,6 +8,7 @@ const EXISTING: [&str; 4] = ["none", "outbox-table", "debezium", "event-store"];
 
 #[test]
 fn the_source_follows_the_database_and_the_existing_table() {
+    // One source for each value of `EXISTING`. `log` is postbox's own outbox.
     for (database, sources) in [
         ("postgres", ["log", "table", "wal", "event_store"]),
         ("mysql", ["log", "table", "table", "table"]),

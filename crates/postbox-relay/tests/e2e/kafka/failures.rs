@@ -1,5 +1,9 @@
 //! A Kafka broker that is unreachable, slow or unresponsive, or that lacks a topic. The relay must lose no event, keep the
 //! order of each key, and use no attempts for failures that an event did not cause.
+//!
+//! `write(database, keys, from, to)` commits the events numbered `from..=to`, spread over `keys` aggregates.
+//! `until_in_order(n)` waits for `n` distinct events, asserts each key's order, and returns the number of duplicates. An
+//! event is settled once the relay has recorded its outcome. The table `held` tracks the events that cannot be published yet.
 
 use crate::kafka::{Reader, main_status, to_topic, topic_name, write};
 use crate::support::harness::{Folder, Running, until};

@@ -1,5 +1,8 @@
 //! Runs the engine between a real database and a real broker, and injects faults into single calls: a call is refused,
 //! takes effect but reports an error, or returns late. Every event must still arrive in order and be settled.
+//!
+//! The relay acquires and renews a lease, claims (reads) events, and settles them (records their outcome). A script has one
+//! fault for each successive call, and the two kinds of hold block a call until `unblock`.
 
 use crate::kafka::{Reader, main_status, topic_name, write};
 use crate::support::harness::{Folder, until};
@@ -40,11 +43,13 @@ fn assert_delivers_despite_faults(folder: &Folder, url: &str, write: impl Fn(u32
         policy: DeadPolicy::Skip,
         letters: false,
         halts: false,
+        // A sink other than stdout is configured.
         told: postbox_sources::Told::Place,
         shards: None,
     };
 
     let group = Databases::default().stream(&source).unwrap();
+    // Shard 0 of 1. `hand()` is the most that the relay claims at a time.
     let source = Arc::new(FaultySource::new(group.source(0, 1, options.hand())));
     source.script(Call::Acquire, &[Refuse, DoThenFail]);
     source.script(Call::Claim, &[Pass, DoThenFail, Pass, Refuse, Slow(Duration::from_millis(300))]);
@@ -78,6 +83,7 @@ fn assert_delivers_despite_faults(folder: &Folder, url: &str, write: impl Fn(u32
     // A sink outage repeats at most the events in flight. A lost lease repeats as many events as a crash.
     let counted = counters.snapshot();
     let outages = counted.outages as usize;
+    // `tenures` counts how often the relay has acquired the lease.
     let lease_losses = counted.tenures as usize - 1;
     let bound = outages * EVENTS_MAX + lease_losses * repeated_max(EVENTS_MAX);
     assert!(

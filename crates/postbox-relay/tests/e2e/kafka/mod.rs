@@ -1,4 +1,8 @@
 //! Runs a relay from PostgreSQL to a real Kafka broker, and reads the topic back. Other modules share the helpers here.
+//!
+//! An event is settled once the relay has recorded its outcome. The table `held` tracks the events that cannot be published
+//! yet. A dead event has failed permanently. Its dead letter is a copy for `dead_topic`. `on_both_databases!` runs each
+//! function as a test on PostgreSQL and on SQLite.
 
 mod failures;
 mod injected_faults;
@@ -336,6 +340,7 @@ fn a_relay_suspended_beyond_its_lease_is_fenced_full_tier() {
     reader.until_in_order(46_000);
     until("all events are settled", || main_status(&folder)["pending"] == 0);
 
+    // A cursor row is a saved position in the outbox. Epoch 1 is the first relay's lease, and epoch 2 the second's.
     let late = "SELECT count(*)
                 FROM postbox.cursor
                 WHERE epoch = 1 AND seq > (SELECT min(seq) FROM postbox.cursor WHERE epoch = 2)";

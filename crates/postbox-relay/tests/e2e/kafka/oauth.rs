@@ -1,4 +1,7 @@
 //! The relay with OIDC and Amazon MSK IAM authentication, against a real broker.
+//!
+//! `write(database, keys, from, to)` commits the events numbered `from..=to`, spread over `keys` aggregates. The table `held`
+//! tracks the events that cannot be published yet.
 
 use super::{Reader, main_status, to_topic, topic_name, write};
 use crate::support::harness::{Folder, until};

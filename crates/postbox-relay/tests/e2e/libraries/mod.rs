@@ -1,4 +1,7 @@
 //! The libraries in `clients`: their conformance suite, their own tests, and their quick starts across languages.
+//!
+//! An adapter connects a library to one database driver or ORM. Each library has a script `tasks` that builds and tests it. A
+//! receiver is the process that moves a broker's messages into a consumer's queue.
 
 use crate::support::harness::{Folder, Running, until};
 use crate::support::postgres::{execute, fresh};

@@ -1,4 +1,8 @@
 //! Reproduces incidents, applies the runbook's fixes, and checks which events are delivered afterwards.
+//!
+//! A dead event has failed permanently. Later events of its aggregate wait under the policy `block`, and proceed under
+//! `skip`. `postbox retire` removes a stream, and `postbox rebase` lets relays resume in a copied database. `refused` asserts
+//! that a relay exits with 1 and prints the given words.
 
 use crate::manual::guide::listings;
 use crate::support::harness::{Exited, Folder, until};

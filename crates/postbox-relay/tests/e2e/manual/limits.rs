@@ -48,6 +48,7 @@ fn documented_limits_match_the_default_configuration() {
 #[test]
 fn documented_limits_match_constants_and_schema() {
     assert_eq!(number("postbox.payload_max()"), postbox::PAYLOAD_BYTES_MAX);
+    // An identifier with `test:` is an HTML comment in the row. `PIECE` is the batch size of an admin operation.
     assert_eq!(number("test: piece"), postbox_sources::acts::PIECE);
     assert_eq!(number("test: duplicates") * 8192, postbox_engine::repeated_max(8192));
 

@@ -1,4 +1,7 @@
 //! Runs every code block of the runbook beside a running relay, with dead, failing, published and replayed events.
+//!
+//! A dead event has failed permanently. A shard is a subset of a stream's aggregates, chosen by the hash `postbox.slot`.
+//! Words such as `EVENT_ID`, `OLD` and `PID` are the runbook's placeholders.
 
 use crate::manual::guide::listings;
 use crate::support::harness::{Folder, until};
@@ -37,6 +40,7 @@ fn answer(mut stream: TcpStream) -> std::io::Result<()> {
     let mut body = vec![0; length.unwrap_or(0)];
     reader.read_exact(&mut body)?;
 
+    // 413 makes an event dead, and 422 causes a retry.
     let status = match &body[..] {
         b"\"refuse\"" => "413 Payload Too Large",
         b"\"fail\"" => "422 Oops",

@@ -66,6 +66,7 @@ fn readme_needs_only_a_pooler(file: &str) {
         assert_bills(running, database);
 
         // The example's worker has its option `listen` on.
+        // Leftovers are the state that clients have left in the pool's sessions.
         let leftovers = pooler.leftovers(database).unwrap();
         assert!(leftovers.iter().all(|leftover| leftover == "LISTEN postbox_queue"), "{leftovers:?}");
     });

@@ -1,4 +1,7 @@
 //! The manual's recipes for a timeout and a nightly job, with a relay and two replicas of the worker.
+//!
+//! The recipes are in examples/recipes. `unpaid.py` publishes a delayed event with each order, and cancels the order if it is
+//! still unpaid then. `nightly.py` gives each night one event id, so the consumer's inbox drops repetitions.
 
 use crate::manual::guide::listings;
 use crate::support::harness::{Folder, Running, until};

@@ -1,4 +1,7 @@
 //! The MongoDB source through the command line, with events of the Rust crate.
+//!
+//! `once(folder, code, count)` runs `postbox relay --once`, and asserts its exit code and the number of printed events. Code
+//! 3 means that events are left, such as dead (permanently failed) ones.
 
 use crate::support::harness::{Folder, until};
 use crate::support::lease;
@@ -129,6 +132,7 @@ fn an_operator_finds_and_repairs_an_event() {
     let receiver = crate::commands::on_call::Receiver::start();
     let shop = Shop::migrated(&receiver.stream_keys());
 
+    // `play` has the assertions: it finds a dead event, pauses the stream, retries the event and resumes.
     crate::commands::on_call::play(&shop.folder, &receiver, |aggregate, payload, correlation_id| {
         shop.put(
             &Event::new("order", aggregate, "order.placed").json_text(payload).header("correlation_id", correlation_id),
@@ -144,6 +148,7 @@ fn a_single_run_delivers_and_an_erasure_removes_the_copies() {
     }
     crate::relay::once::once(&shop.folder, 3, 1);
 
+    // Asserts that erasing fails without `--discard`, and that it leaves no stored event with it.
     crate::commands::erase::erase_unpublished(&shop.folder, "order/1");
     shop.publish("1", "order.paid");
     crate::relay::once::once(&shop.folder, 0, 1);
@@ -173,6 +178,7 @@ fn every_single_run_stores_the_position_of_a_quiet_collection() {
 fn a_stream_keeps_the_id_field_that_was_unique_at_its_start() {
     let shop = Shop::migrated("");
     let command = |command| shop.runtime.block_on(shop.database.run_command(command).into_future()).unwrap();
+    // Asserts that `postbox check` exits with 0 and prints these words.
     let check = |words: &[&str]| crate::table::check(&shop.folder, 0, words);
 
     shop.insert("outbox", doc! { "_id": 1, "key": "a", "messageId": 7, "data": { "total": 5 } });

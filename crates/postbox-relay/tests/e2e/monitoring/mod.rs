@@ -1,5 +1,9 @@
 //! The relay's HTTP endpoints: `/metrics`, and `/readyz`, which reports why a stream has stalled. Other modules use the
 //! helpers here to wait for a relay's readiness.
+//!
+//! In `/readyz`, a reason has its cause in `what` and its hint in `mend`. A heartbeat is an event that the relay publishes to
+//! test delivery. The table `held` tracks the events that cannot be published yet. The table `cursor` has the relay's saved
+//! positions, and a bin is a partition of the outbox.
 
 mod alerts;
 mod grafana;
@@ -390,6 +394,7 @@ fn sequence_gaps_and_regressions_are_reported() {
 
     let exported = metrics(&address(&relay));
     let count = |name: &str| exported[&format!("postbox_sequence_{name}_total{RELAY_LABELS}")];
+    // 2 to 5 is a gap. The second 5 and the 4 are returns: they do not increase.
     assert_eq!((count("gaps"), count("returns")), (1.0, 2.0));
     relay.stop();
 }

@@ -1,4 +1,7 @@
 //! JSON logs, spans, delivery metrics and notifications. The collector, Slack and PagerDuty are local receivers.
+//!
+//! `Receiver` is a webhook that rejects a payload with `13` in it twice, after which the event is dead (permanently failed).
+//! `QUOTED` is private text in its error responses, which must not leak.
 
 use crate::commands::on_call::{QUOTED, Receiver};
 use crate::monitoring::{address, get, metrics};
@@ -165,6 +168,7 @@ fn spans_continue_the_trace_of_the_writer() {
     }
 
     let _relay = outbox.folder.leading_relay();
+    // Two attempts for `fails`, and one for `works`.
     let spans = [0; 3].map(|_| spans.recv_timeout(DEADLINE).unwrap());
     for span in &spans {
         assert_eq!(

@@ -1,4 +1,7 @@
 //! Stalls that only the running relay can detect. The commands and the dashboard read the error from its lease.
+//!
+//! The lease is the database row that lets one relay send. `not_ready` waits until `/readyz` has the given reason and words,
+//! and the log, `status`, `check` and the dashboard agree.
 
 use crate::monitoring::{not_ready, ready};
 use crate::support::outbox::Outbox;
@@ -8,6 +11,7 @@ fn a_failing_write_is_reported_everywhere_full_tier() {
     let outbox = Outbox::postgres();
     let relay = outbox.folder.leading_relay();
 
+    // The relay can no longer save its position in the outbox.
     outbox.sql(
         "CREATE FUNCTION no() RETURNS trigger LANGUAGE plpgsql AS 'BEGIN RAISE ''frozen for the audit''; END';
          CREATE TRIGGER no BEFORE INSERT ON postbox.cursor FOR EACH ROW EXECUTE FUNCTION no()",

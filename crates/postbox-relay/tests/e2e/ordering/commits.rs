@@ -2,6 +2,10 @@
 //!
 //! An event is overtaken if another transaction publishes for its aggregate later, but commits earlier. A deferred trigger
 //! then gives it a new id, so that the relay sends the events in commit order.
+//!
+//! `shops()` has an outbox with that setting for each PostgreSQL version. `begin(type)` opens a transaction and publishes for
+//! order 1. `finish()` runs `UPDATE` on the shared row, and commits. `deliver()` runs a relay, and returns the types of order
+//! 1's events. `race()` lets `first` overtake `second`, and delivers. `postbox.bin()` is the current one of six partitions.
 
 use super::shop::{Shop, UPDATE, Writer, shops};
 use crate::support::harness::until;

@@ -1,4 +1,8 @@
 //! The preview of `postbox events retry` counts the events that may arrive after later ones of their aggregate.
+//!
+//! Such events are overtaken. A dead event has failed permanently. Later events of its aggregate proceed under the policy
+//! `skip`, and wait under `block`. A `Site` is a database with an outbox and a queue. Its `apply` acts as a consumer's
+//! worker, and returns the types of the applied events.
 
 use crate::deploys::Site;
 use crate::receive::Server;
@@ -55,6 +59,7 @@ fn postgres_counts_only_overtaken_events() {
     let site = Site::new(Server::Postgres);
 
     counts_only_overtaken_events(&site.folder, || {
+        // Bin -1 is the partition for old events that retention must keep.
         site.sql("DELETE FROM postbox.outbox WHERE event_type <> 'placed'; UPDATE postbox.outbox SET bin = -1");
     });
 }
@@ -88,6 +93,7 @@ fn a_queue_counts_the_events_that_do_not_block() {
         site.deliver("placed cancelled");
 
         for (consumer, count, order) in [("skips", 1, "cancelled placed"), ("blocks", 0, "placed cancelled")] {
+            // Fails the first event. A row of `take` starts with the lease that `fail` needs.
             let taken = site.call(&format!("take('{consumer}', 1)")).unwrap();
             site.sql(&format!("SELECT postbox.fail('{}', 'no stock')", taken[0][0]));
             let before = site.apply(consumer);

@@ -1,4 +1,6 @@
 //! `postbox check` warns of routes that split an aggregate, and still succeeds.
+//!
+//! A route chooses an event's topic. An aggregate is split if its events go to several topics, which have no common order.
 
 use crate::deploys::Site;
 use crate::receive::Server;
@@ -7,6 +9,7 @@ use postbox_testkit::services::Kafka;
 
 const WARNING: &str = "no order between topics";
 
+/// Runs `check` with these keys of `[stream.main]` and no consumers. Asserts success, and returns the output.
 fn check(site: &Site, stream: &str) -> String {
     site.postbox(&format!("check --config {}", site.file(stream, "", &[])))
 }

@@ -1,4 +1,7 @@
 //! How the setting `commit_order` is stored, checked and kept.
+//!
+//! In `race()`, the event `first` is published after `second`, but commits before it. The result is the order of delivery:
+//! "first second" with the setting, and "second first" without. A bin is a partition of the outbox.
 
 use super::shop::{CONFIG, Shop, shops};
 use crate::deploys::Site;
@@ -13,6 +16,7 @@ fn configure(shop: &Shop, keys: &str) {
     std::fs::write(shop.folder.file("postbox.toml"), format!("{CONFIG}{keys}")).unwrap();
 }
 
+/// Asserts that `postbox check` reports a problem, and follows its hints until none is left.
 fn follow_check_hints(shop: &Shop) {
     follow_hints(&shop.folder, |sql| drop(shop.sql(sql)));
 }
@@ -121,6 +125,7 @@ fn a_restored_outbox_keeps_the_setting() {
     let restored = copy.folder.shell(&format!("pg_dump '{}' | psql -qXv ON_ERROR_STOP=1 '{}'", original.url, copy.url));
     assert_eq!(restored.code, Some(0), "{restored:?}");
 
+    // Relays refuse a restored outbox until this command has run.
     copy.folder.ok(&["rebase", "--yes"]);
     assert_eq!(copy.race(), "pending first second");
 }

@@ -1,4 +1,6 @@
 //! A PostgreSQL outbox with the setting `commit_order`, and writers whose statements a test interleaves.
+//!
+//! With that setting, the relay sends an aggregate's events in the order of their commits, instead of their inserts.
 
 use crate::support::harness::Folder;
 use postbox_testkit::services::{PgVersion, Postgres};

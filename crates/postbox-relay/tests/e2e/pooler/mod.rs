@@ -1,4 +1,8 @@
 //! postbox behind a real PgBouncer. Transaction mode serves the commands and postbox's own outbox, but no other source.
+//!
+//! A rotating pooler is in transaction mode, and moves even a lone client between sessions. Its `leftovers` are the settings,
+//! locks and other state left in them. `postbox.wake` makes writers notify an idle relay. `check` asserts the exit code and
+//! words of `postbox check`. `refused` asserts that a relay exits with 1 and prints the given words.
 
 use crate::support::harness::{Folder, Running, until};
 use crate::support::lease;
@@ -38,6 +42,7 @@ fn a_relay_works_in_transaction_mode() {
     relay.stop();
 
     let pending = publish(&folder);
+    // The first change imitates a restore on another server, for `rebase`. The second is damage for `repair`.
     execute(&database, "UPDATE postbox.cursor SET system_id = 1; ALTER TABLE postbox.outbox_0 SET UNLOGGED");
     folder.ok(&["repair", "--yes"]);
     folder.ok(&["rebase", "--yes"]);

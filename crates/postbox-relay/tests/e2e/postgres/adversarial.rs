@@ -1,5 +1,7 @@
 //! Restarts the relay repeatedly while the test kit's `Adversary` writes concurrent transactions. Each committed event
 //! must be delivered exactly once, in the order of its aggregate.
+//!
+//! The adversary uses savepoints, rollbacks, and prepared and long transactions, and records its commits in `app.journal`.
 
 use crate::support::harness::{Folder, eventually, until};
 use postbox_testkit::adversary::{Adversary, Judgement, Seen, transactions};
@@ -63,6 +65,7 @@ fn against_the_adversary(version: PgVersion) {
     let committed = runtime.block_on(adversary.committed());
     println!("committed {committed}, seen {}, over {} relays", seen.len(), relays + 1);
     assert!(relays > 1, "relays were stopped during the writes");
+    // The default has no lost, uncommitted, duplicated or reordered event.
     assert_eq!(runtime.block_on(adversary.judge(&seen)), Judgement::default());
     assert!(all_settled && seen.len() == committed);
 }

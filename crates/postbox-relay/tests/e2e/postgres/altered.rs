@@ -1,5 +1,9 @@
 //! A DBA's change to the PostgreSQL outbox must either be harmless, or stop the relay before it skips an event.
 //! The cases follow docs/operate/altering.md.
+//!
+//! The relay finds new rows by `id` and by `txid`, the writer's transaction id. The column `bin` chooses a row's partition.
+//! The table `cursor` has the relay's saved position. The table `held` tracks the events that cannot be published yet.
+//! `refused` asserts that a relay exits with 1 and prints the given words.
 
 use crate::monitoring::not_ready;
 use crate::support::harness::{Running, until};
@@ -213,6 +217,7 @@ fn unreadable_rows_are_rejected_when_written() {
     }
 
     relay_after_100(&outbox).stop();
+    // Imitates a restore on another server. The rebase then resumes the outbox with a new generation of partitions.
     outbox.sql("UPDATE postbox.cursor SET system_id = 1");
     outbox.folder.ok(&["rebase", "--yes"]);
     rejects("bin", "0"); // a partition of the previous generation

@@ -1,5 +1,7 @@
 //! Database failover with streaming replication: the primary crashes, and the standby is promoted. The relay's URL lists
 //! both hosts, so it must reconnect without a restart.
+//!
+//! An event is settled once the relay has recorded its outcome. A cursor row is the relay's saved position in the outbox.
 
 use crate::support::harness::{Folder, Running, until};
 use postbox_testkit::services::{PgVersion, Postgres};

@@ -1,5 +1,9 @@
 //! Moves an outbox to another server, with pg_upgrade or logical replication. Relays refuse the moved outbox until
 //! `postbox rebase` has run. After that, no event is lost, duplicated or reordered.
+//!
+//! Held events are those that cannot be published yet: here, the dead (permanently failed), waiting and delayed ones.
+//! `Writer` keeps publishing in the background. `refused` asserts that a relay exits with 1 and prints the given words.
+//! `not_ready` waits until `/readyz` has the given reason and words, and the log, `status`, `check` and the dashboard agree.
 
 use crate::monitoring::{not_ready, ready};
 use crate::support::harness::{Folder, until};

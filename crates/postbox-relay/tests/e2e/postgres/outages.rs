@@ -1,5 +1,9 @@
 //! Database outages under a running relay and writer: a full disk, read-only mode and connection limits. The relay must
 //! report the cause, lose no event, and recover without a restart.
+//!
+//! `Writer` keeps publishing in the background, and its `fails(text)` waits for an error that contains the text. `not_ready`
+//! waits until `/readyz` has the given reason and words, and the log, `status`, `check` and the dashboard agree. An event is
+//! settled once the relay has recorded its outcome. The table `held` tracks the events that cannot be published yet.
 
 use crate::monitoring::{address, get, not_ready, ready, reasons};
 use crate::support::harness::{Folder, until};
@@ -15,6 +19,7 @@ fn database(url: &str) -> &str {
 
 #[test]
 fn recovers_from_a_full_disk_full_tier() {
+    // The size is in megabytes.
     let server = Postgres::on_a_disk_of(160).unwrap();
     let url = server.create_database();
     let config = "[stream.main]\nsink = \"stdout\"\nroutes = [{ event_type = \"order.*\", topic = \"t\" }]\n";

@@ -1,5 +1,9 @@
 //! Runs postbox against PostgreSQL servers with wrong logins, privileges, schemas and encodings. It must either fail with
 //! the cause and a hint, or wait until the problem is over.
+//!
+//! `refused` asserts that a relay exits with 1 and prints the given words. An event is settled once the relay has recorded
+//! its outcome. A dead event has failed permanently. The lease is the time-limited lock that lets one relay send, and its
+//! epoch increases with each acquisition.
 
 use crate::support::harness::{DEADLINE, Folder, until};
 use crate::support::lease;

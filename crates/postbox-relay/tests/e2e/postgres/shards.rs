@@ -1,4 +1,8 @@
 //! A sharded stream under continuous writes, while relays start, stop and crash, and while `postbox reshard` runs.
+//!
+//! A shard is a subset of a stream's aggregates, served by the relay that holds its lease. `write(database, keys, from, to)`
+//! commits the events numbered `from..=to`, spread over `keys` aggregates. `refused` asserts that a relay exits with 1 and
+//! prints the given words.
 
 use crate::kafka::{Reader, to_topic, topic_name, write};
 use crate::support::harness::{Folder, until};
@@ -109,6 +113,7 @@ fn a_large_backlog_is_resharded_only_to_a_multiple() {
     });
     relay.stop();
 
+    // The table `held` tracks the events that cannot be published yet.
     let held = "SELECT count(*) FROM postbox.held";
     assert_eq!(execute(&database, held)[0][0].as_deref(), Some("0"));
 }

@@ -1,5 +1,10 @@
 //! Early takeover on PostgreSQL: a standby acquires the lease of a disconnected relay before it expires. The lease lasts
 //! much longer than any wait here, so every takeover is an early one.
+//!
+//! The lease is the lock that lets one relay send, and its epoch increases with each acquisition. The send window is the
+//! short time after a renewal in which the holder may have sends in flight. `names` returns each printed event's aggregate id
+//! and payload, such as `a1`. `write(database, keys, from, to)` commits the events numbered `from..=to`, spread over `keys`
+//! aggregates.
 
 use crate::support::harness::{Folder, Running, until};
 use crate::support::lease;
@@ -254,6 +259,7 @@ fn the_full_wait_is_kept(source: Source, in_flight: &str) {
     assert_waits("the server has restarted or failed over");
     shop.assert_explained(false, "restarted or failed over");
 
+    // After repeated crashes, a relay records each event before it sends it, to find the cause. That is poison isolation.
     update_lease("epoch", this_server, "'1/0'");
     assert_waits("a crash would be blamed on an event");
     shop.assert_explained(false, "one event at a time");

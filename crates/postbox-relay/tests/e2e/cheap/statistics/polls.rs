@@ -1,6 +1,9 @@
 //! Tests that the relay's polls of the outbox on MySQL skip its delayed rows, and no others.
 //!
 //! Polls are flat if their cost does not depend on the number of delayed rows. Only an occasional full scan reads those.
+//!
+//! Events of the type `later` are due next month, so the relay holds them: it tracks them in `table_held`. A type's part
+//! before the dot is its aggregate type, so `slow.first` and `slow.second` must stay in order.
 
 use super::database::Database;
 use super::{FLAT_ROWS_MAX, STDOUT, enqueue, publish_sql};

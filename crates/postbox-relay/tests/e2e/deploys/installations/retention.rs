@@ -1,4 +1,7 @@
 //! A process without `source.retention` or `source.archive` removes nothing that another service wants to keep.
+//!
+//! The database stores the retention period, so a process without the key uses the stored one. `on_both_databases!` runs each
+//! function as a test on PostgreSQL and on SQLite.
 
 use crate::support::harness::{Folder, until};
 use crate::support::outbox::{Outbox, on_both_databases};
@@ -120,6 +123,7 @@ fn mongodb_keeps_its_stored_period_full_tier() {
     configure(&folder, "source.mongodb.collection = 'events'\nsource.retention = '90d'");
     folder.ok(&["migrate"]);
     for _ in 0..2 {
+        // This document is no valid event, so the relay holds it: it stores it as dead in `postbox_state`.
         runtime.block_on(database.collection("events").insert_one(doc! { "is_event": false }).into_future()).unwrap();
         assert_eq!(folder.run(&["relay", "--once"]).code, Some(3));
         folder.ok(&["events", "discard", "--state", "dead", "--yes"]);
