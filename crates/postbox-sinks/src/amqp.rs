@@ -34,6 +34,7 @@ const ADDRESSES_MAX: usize = 8;
 /// Sends events to AMQP 1.0 addresses.
 pub struct AmqpSink {
     link: Arc<Link<Reloading<Broker>>>,
+    /// Counts an unexplained refusal against its event once the destination has accepted other events.
     blame: Blame,
     message_bytes_max: usize,
 }

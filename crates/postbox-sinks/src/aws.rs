@@ -63,6 +63,7 @@ pub struct AwsSink<S: Service> {
     client: OnceCell<(S::Client, String)>,
     /// The recent lookups, by destination.
     addresses: Mutex<BTreeMap<String, CachedLookup>>,
+    /// Counts an unexplained refusal against its event once the destination has accepted other events.
     blame: Blame,
 }
 

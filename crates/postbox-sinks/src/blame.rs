@@ -2,6 +2,9 @@
 //!
 //! An event is at fault if the destination has accepted another event between two refusals of this one. Only then does
 //! a refusal use one of the event's attempts, so no event becomes dead while a destination accepts nothing.
+//!
+//! An event that runs out of attempts is dead: it waits for an operator. A `Doubtful` error pauses the delivery of all
+//! events and uses no attempt, while `Failed` uses one and lets the other aggregates continue.
 
 use crate::outcome::Outcome;
 use postbox_engine::{Message, SendErrorKind};

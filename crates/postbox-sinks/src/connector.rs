@@ -1,5 +1,8 @@
 //! What a sink implements besides [`Sink`](postbox_engine::Sink), so that the relay can validate, build and diagnose it
 //! without knowing its type. Only [`SinkOptions::build`] is required.
+//!
+//! A sink sends events to one kind of destination, and a stream is a named delivery of one outbox to one sink. A receiver
+//! does the reverse: it reads from the broker for a consumer. A dead letter is a copy of an event that has failed for good.
 
 use crate::error::BuildError;
 use crate::receive::Receiver;

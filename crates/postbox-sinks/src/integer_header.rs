@@ -1,5 +1,8 @@
 //! Header values that a consumer expects as a 64-bit integer. A mapped table writes one as `{"$int64": 7}`, and a sink
 //! whose broker has no such form sends that text.
+//!
+//! A mapped table is an existing outbox table of another tool or application. Only an event from a table that postbox did
+//! not define has an origin, which is the key of its row.
 
 use postbox_engine::Message;
 

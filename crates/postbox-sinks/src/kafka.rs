@@ -6,6 +6,8 @@
 //!
 //! `session` owns the producer and preserves per-key order across failures. `topics` caches topic state, `produce`
 //! enqueues messages, `batch` collects delivery reports, and `errors` classifies Kafka's error codes.
+//!
+//! A session is the lifetime of one producer. A failed delivery, an outage or a cancelled call ends it.
 
 mod auto_create;
 mod batch;

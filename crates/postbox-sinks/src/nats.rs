@@ -2,6 +2,10 @@
 //!
 //! A message's destination is its subject. A stream can refuse one message and accept the next, so the relay sends one
 //! message per aggregate at a time.
+//!
+//! The error `rejected` fails the event for good. `held` delays the event while other aggregates continue. `doubtful` delays
+//! the event and pauses all sending. `unavailable` pauses all sending. `unknown` pauses all sending and then resends a
+//! message that may have arrived.
 
 mod config;
 mod connection;
@@ -32,6 +36,7 @@ const REPLY_TIMEOUT: Duration = Duration::from_secs(2);
 /// Publishes events to JetStream streams.
 pub struct NatsSink {
     link: Arc<Link<Reloading<Servers>>>,
+    /// Counts an unexplained refusal against its event once the destination has accepted other events.
     blame: Blame,
 }
 

@@ -1,4 +1,6 @@
 //! Short constructors for the outcomes of a send. An error's kind tells the engine whether and when to retry.
+//!
+//! An event has a limited number of attempts. After the last one it is dead: it waits for an operator.
 
 use postbox_engine::{SendError, SendErrorKind};
 use std::time::Duration;

@@ -132,6 +132,8 @@ mod tests {
     use super::*;
     use postbox_engine::{Event, EventParts, Headers};
 
+    /// `replay` is 0 for the first delivery, positive for one that an operator has requested, and negative for a dead
+    /// letter.
     fn message(replay: i64, destination: &str, row_headers: &[(&str, &str)]) -> Message {
         let event = Event::new(&EventParts { aggregate_id: "42", replay, ..EventParts::default() });
         let mut headers = Headers::default();
@@ -152,6 +154,7 @@ mod tests {
 
     #[test]
     fn a_row_cannot_contradict_the_identity() {
+        // The first five headers are the identity's four, and `tombstone`, because the event has no payload.
         assert_eq!(headers(&message(0, "a", &[("aggregate_id", "42")])).unwrap().len(), 5);
 
         for (name, value) in [("aggregate_id", "43"), (PACKED, "{}"), (ENCODING, "empty"), (TOMBSTONE, "false")] {

@@ -1,6 +1,7 @@
 //! What the readers of Kafka, NATS and Redis share: the stored form of a position, and the messages for operators.
 //!
-//! [`crate::receive`] defines positions, groups and gaps.
+//! A position is how far a consumer has read a topic. The consumer's database stores it, and the consumer's group in the
+//! broker only follows it. A gap reports messages that the consumer may have missed, and is stored as a dead event.
 
 use crate::receive::Subscription;
 use serde::Serialize;
@@ -17,6 +18,7 @@ pub(crate) const GROUP_CHANGED: &str = "the topic or its group was changed in th
 const CLOCK_MARGIN: i64 = 600_000_000;
 
 /// A message's time for `Incoming::repeat_of`. A producer can choose the time, and one in the future proves nothing.
+/// Returns 0, which means unknown, for such a time.
 pub(crate) fn plausible_time(micros: impl TryInto<i64>) -> i64 {
     let latest = jiff::Timestamp::now().as_microsecond() + CLOCK_MARGIN;
     micros.try_into().ok().filter(|micros| (0..=latest).contains(micros)).unwrap_or(0)

@@ -3,6 +3,10 @@
 //! A batch is one statement, so it is stored whole or not at all, and the sink keeps each aggregate's order. If the
 //! server refuses a batch because of a row, the sink halves the batch until it has found that row. The row is
 //! blamed only if the table accepts others.
+//!
+//! The error `Rejected` fails the event for good. `Failed` uses one of the event's attempts. `held` delays the event while
+//! other aggregates continue. `doubtful` delays the event and pauses all sending. `Behind` makes the event wait for an
+//! earlier one.
 
 mod config;
 mod table;
@@ -89,6 +93,7 @@ impl PostgresSink {
                 Err(error) if part.len() == 1 => {
                     let index = part[0];
                     refused_keys.insert(batch[index].event.key());
+                    // A message that could not become a row has never reached the server.
                     if rows[index].is_ok() {
                         refused.push(index);
                     }

@@ -2,6 +2,10 @@
 //!
 //! A request may have only one ordering key, and is stored as a whole or not at all. So each aggregate's messages go out
 //! together, one request at a time, while the requests of different aggregates run concurrently.
+//!
+//! The error `held` delays the event while other aggregates continue. `doubtful` delays the event and pauses all sending.
+//! `unavailable` pauses all sending. `unknown` pauses all sending and then resends a message that may have arrived. `Behind`
+//! makes the event wait for an earlier one.
 
 mod api;
 mod config;
@@ -40,6 +44,7 @@ const FRAMING_BYTES: usize = 5;
 pub struct PubSubSink {
     link: Arc<Link<Service>>,
     topics: Topics,
+    /// Counts an unexplained refusal against its event once the destination has accepted other events.
     blame: Blame,
     requests_max: usize,
 }

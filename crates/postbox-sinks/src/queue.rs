@@ -1,4 +1,6 @@
 //! The options of `sink = "queue"`. The relay builds that sink itself, from its tables `[receive.NAME]`.
+//!
+//! The sink needs no broker: it puts events straight into each consumer's queue, a table in the consumer's database.
 
 use crate::connector::{Connector, InvalidOption, RelayContext, SinkOptions};
 use crate::error::BuildError;

@@ -2,6 +2,9 @@
 //!
 //! A message's destination is its routing key, or names an exchange too. RabbitMQ can refuse one message and accept the
 //! next, so the relay sends one message per aggregate at a time.
+//!
+//! The error `Rejected` fails the event for good. `held` delays the event while other aggregates continue. `Doubtful` delays
+//! the event and pauses all sending. `Unavailable` pauses all sending.
 
 mod address;
 mod config;

@@ -3,6 +3,10 @@
 //! A topic is a queue, which a consumer empties, or a log. A log's reader has a position, which the relay stores with each
 //! batch. The consumer's group in the broker only follows that position. A gap reports messages that the consumer may
 //! have missed, for example because the broker removed them before they were read.
+//!
+//! The receiver is the process that moves a consumer's messages from a broker into the queue table of the consumer's
+//! database. It stores each gap there as a dead event, which waits for an operator. A lease, which is a lock that expires,
+//! keeps one receiver active at a time.
 
 use crate::connector::Diagnosis;
 use async_trait::async_trait;
@@ -101,7 +105,7 @@ pub struct Subscription {
     pub start: Start,
     /// From [`Reader::position`] or [`Log::locate`]. Without one, the reader adopts that of the group.
     pub position: Option<String>,
-    /// False for a queue that is not migrated yet.
+    /// False if the consumer's database is not migrated yet, and so cannot store a position.
     pub stores_position: bool,
     pub batch_max: usize,
     /// A larger message stays in a log, and leaves a gap.

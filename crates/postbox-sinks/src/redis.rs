@@ -2,6 +2,10 @@
 //!
 //! A message's destination is the key of a stream. A pipeline continues after an error, so the relay sends one message
 //! per aggregate at a time.
+//!
+//! The error `rejected` fails the event for good. `held` delays the event while other aggregates continue. `doubtful` delays
+//! the event and pauses all sending. `unavailable` pauses all sending. `unknown` pauses all sending and then resends a
+//! message that may have arrived.
 
 mod config;
 mod connection;
@@ -39,6 +43,7 @@ const EXTRA_BYTES: usize = 64;
 /// Appends events to Redis streams.
 pub struct RedisSink {
     link: Arc<Link<Reloading<Server>>>,
+    /// Counts an unexplained refusal against its event once the destination has accepted other events.
     blame: Blame,
     create_streams: bool,
     length_max: Option<NonZeroU64>,
@@ -70,6 +75,7 @@ impl RedisSink {
         validate_key(&message.destination).map_err(invalid_topic)?;
 
         let body = message.body().unwrap_or_default();
+        // A header with the name of the body's field moves into one JSON header. The number of headers has no limit.
         let headers = portable::pack(portable::headers(message)?, usize::MAX, |name, _| name != PAYLOAD);
 
         let header_bytes: usize = headers.iter().map(|(name, value)| name.len() + value.len()).sum();

@@ -2,6 +2,8 @@
 //!
 //! The command fills a [`Search`], and a sink reads the destination and marks the events that it finds. The sink also
 //! returns an [`Expiry`], which tells whether the broker's retention can explain an absent event.
+//!
+//! A replay is an event that was sent again on request, so it is out of order in the destination.
 
 use postbox_engine::Message;
 use std::collections::HashMap;
@@ -82,6 +84,7 @@ impl Search {
     /// `placement` is from [`Connector::placement`](crate::connector::Connector::placement).
     pub fn add(&mut self, message: &Message, written_at: i64, placement: u32) {
         let id = message.event.event_id();
+        // Only an event whose source dictates the whole record can have an alias.
         let alias = message.event.verbatim_bytes().and_then(|_| message.headers.get("id"));
         if let Some(alias) = alias.filter(|alias| parse_id(alias) != Some(id)) {
             self.aliases.insert(xxhash_rust::xxh3::xxh3_128(alias), id);

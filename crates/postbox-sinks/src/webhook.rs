@@ -54,6 +54,7 @@ pub struct WebhookSink {
 }
 
 /// The request slots of a shard by default. One URL gets at most half of them.
+/// A slot is the right to have one request in flight, and a shard is a subset of the stream's aggregates.
 const SLOTS: usize = 32;
 
 /// The limit for the bytes of one batch, which is a single event here.
@@ -171,7 +172,7 @@ impl WebhookSink {
         let call = gate::Call { slots: url_permit.slots(), ..call };
         let origin_permit = self.origin_gates.enter(&url[..Position::BeforePath], &call).await?;
 
-        // An unreadable secret file is not the event's fault.
+        // An unreadable secret file is not the event's fault. `unavailable` pauses the stream, and `held` delays the event.
         let outage = |reason| if url_permit.is_primary() { unavailable(reason) } else { held(reason) };
         let credentials = secrets.recent().map_err(outage)?;
 

@@ -76,6 +76,7 @@ impl Connector for AmqpSink {
             ));
         }
 
+        // Without `finish`, the shared connection would be discarded as broken.
         connection.finish(&[]);
         results
     }

@@ -94,6 +94,7 @@ mod tests {
         let encoded = serde_amqp::to_vec(&value).unwrap();
         assert_eq!(Encoded(encoded.clone()).decode(), Some(value));
 
+        // Wraps a value in a list: the format code, the size, and a count of one.
         let wrap =
             |inner: Vec<u8>, _| [&[0xd0], &(inner.len() as u32 + 4).to_be_bytes()[..], &[0, 0, 0, 1], &inner].concat();
         let decodes = |depth| Encoded((0..depth).fold(encoded.clone(), wrap)).decode().is_some();

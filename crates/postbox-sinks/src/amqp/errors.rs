@@ -1,4 +1,8 @@
 //! Decides from a broker's outcome or error condition how the relay reacts.
+//!
+//! The error `rejected` fails the event for good. `held` (`PlaceUnavailable`) delays the event while other aggregates
+//! continue. `doubtful` delays the event and pauses all sending. `unavailable` pauses all sending. `unknown` pauses all
+//! sending and then resends a message that may have arrived.
 
 use crate::outcome::{Outcome, doubtful, held, rejected, unavailable, unknown};
 use fe2o3_amqp::link::{

@@ -58,6 +58,7 @@ fn decimal(bytes: &[u8], exponent_bits: usize, bias: i32) -> String {
 
     match low_bits(exponent, exponent_bits) as i32 - bias {
         0 => format!("{sign}{coefficient}"),
+        // The widest decimal has 34 digits. More places than that are written with an exponent.
         exponent @ -34..0 => {
             let places = exponent.unsigned_abs() as usize;
             let unit = 10_u128.pow(places as u32);

@@ -1,4 +1,7 @@
 //! A sending link to one address. One batch at a time uses it, and waits for the outcome of each of its messages.
+//!
+//! The error `Rejected` fails the event for good. `held` delays the event while other aggregates continue. `Unknown` pauses
+//! all sending and then resends a message that may have arrived.
 
 use super::connection::{Connection, unique_name};
 use super::{errors, message};

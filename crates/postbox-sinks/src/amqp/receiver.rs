@@ -5,6 +5,8 @@
 //!
 //! A link's credit is the number of messages that the broker may send on it. Credit does not limit bytes, so a [`Valve`]
 //! stops reading from the socket when the client has buffered enough.
+//!
+//! The receiver is the process that fetches a batch, stores it in the consumer's database, and then acknowledges it.
 
 use super::connection::{Broker, Connection, unique_name};
 use super::encoded::Encoded;
@@ -114,6 +116,7 @@ async fn is_stream(broker: &Reloading<Broker>, address: &str) -> Result<bool, St
         Ok::<_, String>(attached.map(drop))
     };
 
+    // "nowhere" is the invalid offset, and "next" the valid one.
     if Box::pin(attach("nowhere")).await?.is_ok() {
         return Ok(false);
     }
@@ -301,6 +304,7 @@ impl QueueReader {
 
         // A request that finds no session delays the others by the whole wait.
         let found = self.consumers.len();
+        // So the number doubles only if every request has found one.
         let wanted = if found == self.sessions_wanted { found * 2 } else { found / 2 };
         self.sessions_wanted = wanted.clamp(1, LOCKED_SESSIONS_MAX.min(self.batch_max));
         Ok(())

@@ -14,6 +14,7 @@ const NAME_BYTES_MAX: usize = 256;
 pub(crate) const STRING: &str = "String";
 
 pub(crate) fn entry(message: &Message) -> Result<Entry, SendError> {
+    // If the payload is not such text, the header `encoding` says how the body represents it.
     let (body, encoding) = portable::text_body(message, is_xml_char);
     let mut headers = portable::headers(message)?;
     headers.splice(0..0, encoding); // first, so that it is never packed

@@ -1,6 +1,10 @@
 //! Classifies the errors of SQS, SNS and EventBridge, and turns them into the outcomes of a send.
 //!
 //! One table serves all three services, because no error code has two meanings among them.
+//!
+//! The error `rejected` fails the event for good. `held` delays the event while other aggregates continue. `doubtful` delays
+//! the event and pauses all sending. `unavailable` pauses all sending. `unknown` pauses all sending and then resends a
+//! message that may have arrived.
 
 use super::service::Service;
 use crate::outcome::{doubtful, held, rejected, unavailable, unknown};
@@ -63,7 +67,7 @@ impl Fault {
         let service = S::NAME;
         let reason = &self.text;
         let text = |hint: &str| format!("{service} cannot deliver to {destination:?}: {reason}; hint: {hint}");
-        // An error about content can quote the message, so it stays out of the first line.
+        // An error about content can quote the message, so it stays out of the first line, which is logged.
         let two_lines = |hint| format!("{service} refused a message for {destination:?}; hint: {hint}\n{reason}");
 
         match self.class {

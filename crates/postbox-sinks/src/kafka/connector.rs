@@ -88,6 +88,7 @@ impl Connector for KafkaSink {
     }
 
     fn placement(&self, message: &Message) -> u32 {
+        // The partition count is unknown here. The largest one leaves the key's hash, whose remainder the caller takes.
         let hash = || super::topics::partition(message.key().unwrap_or_default(), usize::MAX) as u32;
         message.partition().map_or_else(hash, i32::cast_unsigned)
     }

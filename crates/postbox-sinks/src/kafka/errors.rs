@@ -1,7 +1,11 @@
 //! Maps Kafka error codes to send errors with a hint for the operator.
 //!
-//! The session uses this mapping for metadata responses, enqueue failures and delivery reports. `docs/sinks/kafka.md`
+//! A producer's session uses this mapping for metadata responses, enqueue failures and delivery reports. `docs/sinks/kafka.md`
 //! lists the resulting behaviour.
+//!
+//! The error `Rejected` fails the event for good. `PlaceUnavailable` delays the event while other aggregates continue, and
+//! so does `Failed`, which the topic cache turns into that kind. `Unavailable` pauses all sending. `Unknown` does too, and
+//! then resends a message that may have arrived.
 
 use super::password::PasswordFile;
 use postbox_auth::kafka::{AuthError, TokenSource};

@@ -1,5 +1,7 @@
 //! Decides which partition a message goes to. The producer, the first-message gate and the check for leaderless
 //! partitions must all agree on it.
+//!
+//! That gate holds back a partition's messages until the producer's first message to it is acknowledged.
 
 use super::topics;
 use postbox_engine::{Message, SendError, SendErrorKind};
@@ -71,6 +73,7 @@ mod tests {
     fn a_message_without_a_key_waits_for_the_partition_count() {
         let mut page = PageBuilder::default();
         page.push(&EventParts { aggregate_id: "1", destination: Some("orders"), ..EventParts::default() });
+        // The source dictates this record, and gives it a null key.
         page.set_last_verbatim(&Verbatim::new(None).encoder(0).finish());
         let message = Route::new(vec![]).unwrap().message(&page.finish()[0], false).unwrap().unwrap();
 

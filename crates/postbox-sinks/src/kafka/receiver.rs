@@ -3,6 +3,9 @@
 //!
 //! The consumer's database stores the position, and the group's offsets only mirror it. `position` decides where each
 //! partition resumes, `cursor` reads from there, `growth` delays new partitions, and `topic` queries the brokers.
+//!
+//! The receiver is the process that moves messages from the broker into the consumer's database. A position has each
+//! partition's `next` offset, and the `furthest` one ever reached. A record before that is a repeat: it was read before.
 
 mod cursor;
 mod growth;
@@ -59,6 +62,7 @@ impl Receiver for KafkaSink {
         let subscription = subscription.clone();
 
         let mut cursor = blocking(|| Cursor::open(topic, subscription)).await?;
+        // The cursor checks that the last records read are still there, and only compaction excuses a missing one.
         if !cursor.position.last.is_empty() {
             let policy = self.topic_setting(&cursor.subscription.topic, "cleanup.policy").await;
             cursor.may_be_compacted = policy.as_deref() != Some("delete");
@@ -96,6 +100,7 @@ impl Log for KafkaSink {
         }
 
         let millis = self.topic_setting(topic, "retention.ms").await.and_then(|text| text.parse::<i64>().ok());
+        // Kafka writes -1 for no limit.
         Ok(millis.map(|millis| u64::try_from(millis).map_or(Duration::MAX, Duration::from_millis)))
     }
 
@@ -121,6 +126,7 @@ fn locate(topic: &Topic, stored: Option<Position>, target: Target, allows_repeat
     let mut furthest = Offsets::new();
     for partition in partitions {
         let from = stored.next.get(&partition.number).copied().or(partition.committed);
+        // The default is the readable end: `stable` is the start of the oldest open transaction, or else the end of the log.
         let to = *next.entry(partition.number).or_insert(partition.stable);
         preview.push(positions::preview(&format!("partition {} continues at offset", partition.number), from, to));
 

@@ -1,6 +1,9 @@
 //! Reads a topic for `postbox reconcile`. The consumer joins no group and commits nothing.
 //!
 //! A partition's horizon is the time of its oldest record. A missing event from before that time may have expired.
+//!
+//! That command looks for published events that the broker lacks. The `Search` has the expected events, and the returned
+//! `Expiry` says which of them retention may have removed. The default expiry excuses none.
 
 use super::KafkaSink;
 use super::side_clients::TIMEOUT;

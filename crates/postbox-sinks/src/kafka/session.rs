@@ -57,6 +57,7 @@ const BATCH_BYTES_MIN: usize = 16 << 10;
 type Client = ThreadedProducer<Context>;
 
 /// One producer, and the state of the `send` calls that use it.
+/// A key here is the hash by which the relay orders events, normally that of their aggregate.
 pub(super) struct Session {
     // Both precede `flusher`, so that the flusher thread drops the last reference. Destroying a producer blocks.
     producer: Arc<Client>,
@@ -317,6 +318,7 @@ impl Session {
                 return true;
             }
             if !refused.is_empty() && refused.contains_key(&key) {
+                // `Behind` makes the relay resend the message once the earlier one is dealt with.
                 let text = "an earlier message with this key was refused";
                 ticket.fail(index, SendError::new(SendErrorKind::Behind, text));
                 return false;

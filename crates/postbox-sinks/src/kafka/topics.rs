@@ -2,6 +2,9 @@
 //!
 //! The session checks the cache before it enqueues a message. Messages for an unusable topic or partition fail without
 //! reaching the producer, so other topics keep flowing.
+//!
+//! A session is the lifetime of one producer. A held event waits in the database for a retry, while other aggregates
+//! continue. The error kind `PlaceUnavailable` holds an event, and `Doubtful` also pauses the whole stream.
 
 use super::placement::Placement;
 use super::session::MetadataTimeout;

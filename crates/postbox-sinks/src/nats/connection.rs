@@ -2,6 +2,9 @@
 //!
 //! NATS reports a forbidden subject on the connection instead of replying. Requests therefore watch the connection's
 //! events too, or a missing permission would look like a timeout.
+//!
+//! The error `rejected` fails the event for good. `held` delays the event while other aggregates continue. `unavailable`
+//! pauses all sending. `unknown` pauses all sending and then resends a message that may have arrived.
 
 use crate::link::Endpoint;
 use crate::outcome::{held, rejected, unavailable, unknown};

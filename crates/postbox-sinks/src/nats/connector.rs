@@ -51,6 +51,7 @@ impl Connector for NatsSink {
     async fn search(&self, subject: &str, search: &mut Search) -> Result<Expiry, String> {
         let connection = self.link.open().await.map_err(|error| error.message)?;
         let expiry = super::search::search(&connection, subject, search).await?;
+        // Without `finish`, the shared connection would be discarded as broken.
         connection.finish(&[]);
         Ok(expiry)
     }
@@ -69,6 +70,7 @@ impl Connector for NatsSink {
         results.extend(destinations.unchecked());
         for subject in &destinations.fixed {
             let found = diagnose_subject(&connection, subject).await.unwrap_or_else(|error| match error.kind {
+                // The user may not query JetStream, which publishing does not need.
                 SendErrorKind::PlaceUnavailable => vec![Diagnosis::passed(format!("streams are not checked: {error}"))],
                 _ => vec![Diagnosis::failed(error)],
             });

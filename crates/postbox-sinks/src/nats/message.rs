@@ -26,7 +26,7 @@ pub(super) fn request<'a>(message: &'a Message, id_suffix: &str) -> Result<Reque
     Ok(Request { subject: &message.destination, headers, body })
 }
 
-/// Whether a header can be sent as it is. The others are packed.
+/// Whether a header can be sent as it is. The others are packed into one JSON header.
 ///
 /// `Nats-` headers can purge a stream, and older servers find them even inside values. Clients take `Status` for a
 /// control message, and trim values.

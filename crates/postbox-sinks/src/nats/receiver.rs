@@ -2,6 +2,10 @@
 //!
 //! The [`TrackedReader`] keeps a position in the consumer's database, so it can rewind and report gaps. It must be able to
 //! query the stream. Otherwise the [`UntrackedReader`] relies on the durable consumer alone.
+//!
+//! The receiver is the process that moves messages from the broker into the consumer's database. A position is the last
+//! sequence number that was read. A gap reports messages that may have been missed, and a repeat is one that was read
+//! before.
 
 mod durable;
 mod position;
@@ -50,6 +54,7 @@ impl Receiver for Reloading<Servers> {
         let state = durable.stream.state().await?;
 
         let mut opening = Opening::default();
+        // A mark on the durable consumer shows that some database has stored a position, but this one has none.
         if stored.is_none() && info.as_ref().is_some_and(Info::is_follower) {
             opening.gaps.push(positions::unrecorded_gap(subscription));
         }
@@ -78,7 +83,9 @@ impl Receiver for Reloading<Servers> {
 /// The first position of a consumer that has stored none. `None` until its durable consumer reports where it began.
 fn adopt(info: Option<&Info>, state: &State, start: Start) -> Option<Position> {
     let sequence = match (info, start) {
+        // Every message of the stream matches the subject, so any that was removed after this number is a gap.
         (Some(info), _) if state.is_read_whole && info.delivered.consumer_seq > 0 => info.done_through()?,
+        // Otherwise the messages that are already removed do not count as a gap.
         (Some(info), _) if state.last > 0 => info.done_through()?.max(state.first - 1),
         (None, Start::Oldest) => state.first - 1,
         (None, Start::Now) => state.last,
@@ -86,6 +93,7 @@ fn adopt(info: Option<&Info>, state: &State, start: Start) -> Option<Position> {
     };
 
     let mut position = Position::after(sequence, state);
+    // An existing durable consumer need not be moved to a position that was taken from it.
     position.is_moved = false;
     Some(position)
 }

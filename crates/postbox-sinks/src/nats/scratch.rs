@@ -21,6 +21,7 @@ impl ScratchStream {
     async fn request(&self, operation: &str, body: Value) -> Result<Value, String> {
         let connection = self.sink.link.open().await.map_err(|error| error.message)?;
         let reply = streams::query(&connection, &format!("STREAM.{operation}.{}", self.name), body).await;
+        // Without `finish`, the shared connection would be discarded as broken.
         connection.finish(&[]);
         reply.map_err(|error| error.message)
     }

@@ -1,4 +1,7 @@
 //! Reads the headers on a subject for `postbox reconcile`, with a temporary consumer of its own.
+//!
+//! That command looks for published events that the broker lacks. The `Search` has the expected events, and the returned
+//! `Expiry` says which of them retention may have removed. The default expiry excuses none.
 
 use super::connection::Connection;
 use super::streams;
@@ -70,6 +73,7 @@ async fn read(
 
         first_at.get_or_insert((info.published.unix_timestamp_nanos() / 1_000) as i64);
         let header = |name: &str| message.headers.as_ref()?.get(name);
+        // A dead letter, the copy of a failed event, does not count as a delivery.
         if let (Some(id), None) = (header("event_id"), header("dead-reason")) {
             search.mark_found_in_order(id.as_str().as_bytes(), header("replay").is_some());
         }
@@ -102,6 +106,7 @@ fn expiry(name: &str, info: &Value, first_read_at: Option<i64>, search: &Search)
         Expiry::until(first_read_at.unwrap_or(i64::MAX), reason)
     } else if has_removed_oldest && drops_oldest {
         let expiry = Expiry::until(oldest.unwrap_or(i64::MAX), reason);
+        // With holes, an absent event after the first one found was deleted, and has not expired.
         if has_holes { expiry.with_holes(search) } else { expiry }
     } else {
         Expiry::default()

@@ -1,6 +1,9 @@
 //! The destination table: the statement that fills it, the check of its shape, and the meaning of its errors.
 //!
 //! Every statement is unnamed and is its own transaction, so the sink also works through a pooler in transaction mode.
+//!
+//! The error `rejected` fails the event for good. `failed` uses one of the event's attempts. `unavailable` pauses all
+//! sending. `unknown` pauses all sending and then resends a message that may have arrived.
 
 use crate::link::Endpoint;
 use crate::outcome::{Outcome, failed, invalid_topic, rejected, unavailable, unknown};
@@ -27,6 +30,8 @@ pub(super) struct Table {
 }
 
 /// A message as a row.
+/// Its column `replay` is 0 for the first delivery, the number of an operator's request to send it again, or negative for a
+/// dead letter.
 pub(super) struct Row<'a> {
     message: &'a Message,
     event_id: String,

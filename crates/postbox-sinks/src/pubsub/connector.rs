@@ -69,6 +69,7 @@ impl Connector for PubSubSink {
             results.extend(found.unwrap_or_else(|error| vec![Diagnosis::failed(error)]));
         }
 
+        // Without `finish`, the shared connection would be discarded as broken.
         connection.finish(&[]);
         results
     }

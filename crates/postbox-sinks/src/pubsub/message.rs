@@ -1,4 +1,6 @@
 //! Converts between postbox's messages and Pub/Sub's, within the limits for attributes.
+//!
+//! Headers that cannot be attributes are packed: they go into one JSON object, named `postbox_headers`.
 
 use super::api::PubsubMessage;
 use crate::outcome::rejected;

@@ -1,5 +1,7 @@
 //! Reads a subscription for `postbox receive`. With ordering enabled, Pub/Sub withholds a key's later messages until the
 //! earlier ones are acknowledged, whichever process has pulled those.
+//!
+//! The receiver is the process that fetches a batch, stores it in the consumer's database, and then acknowledges it.
 
 use super::api::{self, AcknowledgeRequest, Named, Present, PullRequest, PullResponse};
 use super::connection::{CREDENTIALS_HINT, Connection, Service, describe};

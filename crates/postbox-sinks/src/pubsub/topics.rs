@@ -1,6 +1,8 @@
 //! Checks that a topic keeps its messages before the sink publishes to it, and caches the result.
 //!
 //! If a topic has neither a subscription nor a retention of its own, Pub/Sub acknowledges its messages and drops them.
+//!
+//! The error `held` (`PlaceUnavailable`) delays the event while other aggregates continue.
 
 use super::api::{ListTopicSubscriptionsResponse, Named, Topic};
 use super::connection::Connection;

@@ -35,6 +35,7 @@ pub(super) enum Reply {
 }
 
 impl Reply {
+    /// Whether the message must be published alone, to find out if it was the one that closed the channel.
     pub(super) fn needs_isolation(&self) -> bool {
         matches!(self, Reply::Invalid(_) | Reply::Forbidden(_))
     }

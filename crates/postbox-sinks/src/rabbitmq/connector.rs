@@ -29,6 +29,7 @@ impl SinkOptions for RabbitMqConfig {
     }
 
     fn receiver(&self) -> Result<Box<dyn Receiver>, BuildError> {
+        // Building the sink validates the options.
         RabbitMqSink::new(self)?;
         Ok(Box::new(self.clone()))
     }

@@ -39,6 +39,7 @@ impl<'a> Publish<'a> {
             )));
         }
 
+        // Headers that are not plain move into one JSON header. The number of headers has no limit.
         let headers = portable::pack(portable::headers(message)?, usize::MAX, |name, _| is_plain_header(name));
         let bytes: usize = headers.iter().map(|(name, value)| HEADER_OVERHEAD + name.len() + value.len()).sum();
         let headers_max = frame_max.saturating_sub(FRAME_RESERVE);

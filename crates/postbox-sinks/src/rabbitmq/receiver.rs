@@ -3,6 +3,8 @@
 //! them instead.
 //!
 //! The prefetch count does not limit bytes, so a [`Valve`] stops reading from the socket when the client has buffered enough.
+//!
+//! The receiver is the process that fetches a batch, stores it in the consumer's database, and then acknowledges it.
 
 use super::RabbitMqConfig;
 use super::connection::{Connection, reply_code};
@@ -239,6 +241,7 @@ impl Reader for RabbitMqReader {
         Ok(())
     }
 
+    /// Returns the number of waiting messages, or `None` while RabbitMQ reports no consumer at all.
     async fn inspect(&mut self) -> Result<Option<u64>, String> {
         let queue = self.control.declared().await.map_err(|error| self.explain_closed(error))?;
         match queue.consumer_count() {
@@ -268,6 +271,7 @@ fn incoming(Delivery { properties, data, .. }: Delivery) -> Incoming {
     let mut headers = Headers::with_capacity(256);
     for (name, value) in properties.headers().iter().flat_map(FieldTable::inner) {
         match (name.as_str(), value) {
+            // RabbitMQ adds these counters, which differ between the deliveries of one message.
             ("x-delivery-count" | "x-acquired-count", _) | (_, AMQPValue::Void) => {}
             (name, AMQPValue::LongString(text)) => headers.push(name, text.as_bytes()),
             (name, AMQPValue::ByteArray(bytes)) => headers.push(name, bytes.as_slice()),

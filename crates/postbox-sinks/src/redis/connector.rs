@@ -101,6 +101,7 @@ impl RedisSink {
         let connection = self.link.open().await.map_err(|error| error.message)?;
         let reply = self.link.limited(command.query_async(&mut connection.clone())).await;
         let reply = reply.map_err(|error| error.message)?.map_err(|error| error.to_string())?;
+        // Without `finish`, the shared connection would be discarded as broken.
         connection.finish(&[]);
         Ok(reply)
     }

@@ -2,6 +2,10 @@
 //!
 //! The reader does not read through its consumer group. It only moves the group along, for monitoring and trimming. It
 //! also adds members to the group as markers, by which it later recognises the stream.
+//!
+//! The receiver is the process that moves entries from Redis into that database. A position has three ids: reading continues
+//! after `last`, `highest` stays ahead of it during a rewind, and an entry up to `furthest` is a repeat (read before). Its
+//! `generation` counts how often the stream was created again. A gap reports entries that may have been missed.
 
 mod position;
 mod stream;
@@ -61,6 +65,7 @@ impl Receiver for Reloading<Server> {
             opening = resume(&mut stored, &mut stream, &state).await?;
             stored
         } else {
+            // This member shows that some database has stored a position, and `Resume` that the stream was read before.
             if state.has_member(FOLLOWER_MARK) {
                 opening.gaps.push(positions::unrecorded_gap(subscription));
             } else if state.group.is_none() && subscription.start == Start::Resume {
@@ -157,8 +162,10 @@ impl Log for Reloading<Server> {
 async fn resume(stored: &mut Position, stream: &mut Stream, state: &State) -> Result<Opening, String> {
     let mut digest = None;
     if state.first.is_some_and(|first| first <= stored.highest) {
-        let (_, entries) = stream.read(&stored.highest.to_string(), 1, false).await?;
+        let may_omit_state = false;
+        let (_, entries) = stream.read(&stored.highest.to_string(), 1, may_omit_state).await?;
         digest = match entries.first().filter(|entry| entry.id == stored.highest) {
+            // An oversized entry comes without its content, so it counts as unchanged.
             Some(entry) if entry.excessive_bytes().is_some() => stored.digest,
             entry => entry.map(Entry::digest),
         };
@@ -192,7 +199,8 @@ impl RedisReader {
             return self.acknowledge().await.map(|()| Vec::new());
         };
 
-        let (_, entries) = self.stream.read(&first.to_string(), behind.len(), false).await?;
+        let may_omit_state = false;
+        let (_, entries) = self.stream.read(&first.to_string(), behind.len(), may_omit_state).await?;
         let reached = entries.last().map(|entry| entry.id);
         let mut entries = std::collections::BTreeMap::from_iter(entries.into_iter().map(|entry| (entry.id, entry)));
 
@@ -284,6 +292,7 @@ impl Reader for RedisReader {
             return Ok(Vec::new());
         }
 
+        // In `XRANGE`, "(" excludes the id itself.
         let from = format!("({}", self.position.last);
         let count = self.count_max();
         let may_omit_state = !std::mem::take(&mut self.is_check_due);

@@ -1,4 +1,7 @@
 //! Reads a stream for `postbox reconcile`, with `XRANGE`, which no consumer group notices.
+//!
+//! That command looks for published events that the broker lacks. The `Search` has the expected events, and the returned
+//! `Expiry` says which of them retention may have removed. The default expiry excuses none.
 
 use super::RedisSink;
 use super::reply::{Id, Info, field};
@@ -32,6 +35,7 @@ impl RedisSink {
             let entries: Vec<Entry> = self.run(&range).await.map_err(failed)?;
             for (_, fields) in &entries {
                 let field = |name: &str| fields.chunks_exact(2).find(|pair| pair[0] == name.as_bytes());
+                // A dead letter, the copy of a failed event, does not count as a delivery.
                 if let (Some(id), None) = (field("event_id"), field("dead-reason")) {
                     search.mark_found_in_order(&id[1], field("replay").is_some());
                 }
@@ -74,6 +78,7 @@ impl RedisSink {
 
         let expiry = Expiry::until(horizon, format!("the stream {key:?} {verb} trimmed"));
         let has_holes = first.is_some_and(|first| first < deleted);
+        // With holes, an absent event after the first one found was deleted, and has not expired.
         if has_holes { expiry.with_holes(search) } else { expiry }
     }
 }

@@ -2,6 +2,8 @@
 //!
 //! An *entry* is an item of the option `schemas`, and gives one event type and version its schema. A *subject* is the
 //! name under which the registry keeps the versions of a schema. By default, the subject is derived from the topic.
+//!
+//! The error `held` delays the event while other aggregates continue. `unavailable` pauses all sending.
 
 use super::Topics;
 use super::client::{Client, Definition, Fault};
@@ -158,6 +160,7 @@ impl Catalog {
     /// The topics that give an entry its subjects. Empty if none is known.
     fn topics_of<'a>(&self, position: usize, topics: &'a Topics) -> BTreeSet<&'a str> {
         if !self.depends_on_topic(position) {
+            // The subject ignores the topic, so one placeholder is enough.
             return BTreeSet::from([""]);
         }
 

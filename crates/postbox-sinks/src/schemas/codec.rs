@@ -23,6 +23,7 @@ pub(super) enum Codec {
 
 impl Codec {
     /// `imports` has the names and texts of the referenced schemas. `record` chooses a Protobuf message or an Avro branch.
+    /// `counting` says how the wire format numbers the nested messages of a Protobuf schema.
     pub(super) fn compile(
         definition: &Definition,
         imports: &[(String, String)],

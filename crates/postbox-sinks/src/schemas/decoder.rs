@@ -22,6 +22,7 @@ enum SchemaId {
 
 pub(super) struct SchemaDecoder {
     client: Client,
+    /// How the wire format numbers the nested messages of a Protobuf schema.
     counting: Option<MessageIndexes>,
     /// A registered schema never changes.
     cache: Mutex<HashMap<SchemaId, Arc<Codec>>>,

@@ -1,5 +1,7 @@
 //! Encodes a stream's messages inside the relay's loop, which cannot wait. A schema that is not known yet is looked up in
 //! a task of its own, and the relay asks again.
+//!
+//! An entry is an item of the option `schemas`, which gives one event type and version its schema.
 
 use super::catalog::{Catalog, Resolved};
 use super::options::RegistryOptions;
@@ -75,6 +77,7 @@ impl Encoder for SchemaEncoder {
     fn encode(&self, message: &Message) -> Encoding {
         let event_type = message.event.event_type();
         let version = message.event.schema_version();
+        // postbox writes heartbeats itself, for monitoring, so they have no schema.
         let is_heartbeat = message.event.aggregate_type() == "postbox" && event_type == "postbox.heartbeat";
         let Some(payload) = message.body().filter(|_| !is_heartbeat) else { return Encoding::Unchanged };
 

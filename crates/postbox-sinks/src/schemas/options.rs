@@ -32,6 +32,7 @@ pub struct RegistryOptions {
     #[serde(default)]
     pub(super) schemas: Vec<Entry>,
     pub(super) message_indexes: Option<MessageIndexes>,
+    /// For a consumer: whether the producer encodes Kafka keys with a schema too.
     pub encoded_keys: Option<bool>,
 }
 
@@ -66,10 +67,12 @@ pub(super) struct Entry {
     /// The version of the subject, for a schema that somebody else has registered.
     pub(super) version: Option<u32>,
     pub(super) subject: Option<String>,
+    /// Chooses a Protobuf message or a branch of an Avro union, and may name the subject.
     pub(super) record: Option<String>,
     #[serde(default)]
     pub(super) references: Vec<Reference>,
     #[serde(default)]
+    /// Sends the whole payload as one Avro string.
     pub(super) as_text: bool,
 }
 

@@ -37,7 +37,9 @@ fn agrees_with(program: &str, format: Format) {
         let definition = Definition { schema, format: Some(format), references: None };
         let codec = Codec::compile(&definition, &[], None, None).unwrap();
 
-        let encoded = codec.encode(1, payload.as_bytes(), false).map_err(|mismatch| mismatch.to_string());
+        let schema_id = 1;
+        let as_text = false;
+        let encoded = codec.encode(schema_id, payload.as_bytes(), as_text).map_err(|mismatch| mismatch.to_string());
         let encoded = encoded.map(|message| BASE64_STANDARD.encode(&message[PREFIX_BYTES..]));
         let decoded = codec.decode(&BASE64_STANDARD.decode(data).unwrap()).map(|json| String::from_utf8(json).unwrap());
         writeln!(replies, "{}", json!({ "encoded": encoded, "decoded": decoded })).unwrap();

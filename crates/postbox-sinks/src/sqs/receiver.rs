@@ -2,6 +2,8 @@
 //! deleted, so concurrent requests cannot reorder them. A standard queue keeps no order.
 //!
 //! A request returns at most ten messages, so the reader makes a round of concurrent requests, and adapts their number.
+//!
+//! The receiver is the process that fetches a batch, stores it in the consumer's database, and then acknowledges it.
 
 mod reply;
 
@@ -112,9 +114,11 @@ impl SqsReader {
             return usize::from(self.requests > 1);
         }
         if bytes > BATCH_BYTES {
+            // The batch was too large, so the next round asks for half as many messages.
             return (count / MESSAGES_MAX / 2).max(1);
         }
 
+        // Otherwise it asks for twice as many as have arrived.
         let limit = REQUESTS_MAX.min(self.subscription.batch_max / MESSAGES_MAX).max(1);
         (2 * count / MESSAGES_MAX).clamp(1, limit)
     }
@@ -161,6 +165,7 @@ impl Reader for SqsReader {
 
             for mut message in messages {
                 self.receipts.extend(message.receipt_handle.take());
+                // SNS and EventBridge may have wrapped the message in JSON of their own.
                 let message = wrappers::unwrap(incoming(message));
                 bytes += message.bytes();
                 batch.push(Fetched::Message(message));

@@ -5,6 +5,8 @@
 //!
 //! A URL may use as many slots as it leaves free, and an origin three times as many. Slow destinations therefore leave
 //! slots for the others.
+//!
+//! A shard is a subset of the stream's aggregates, with its own slots. The primary destination is the sink's option `url`.
 
 use super::flow::{Decision, Flow, Health, Share, Signal, WAIT_MAX};
 use super::lock;
@@ -112,6 +114,8 @@ impl Gates {
         match decision {
             Decision::Send => Ok(permit),
             Decision::Refuse(error) => Err(error),
+            // `Behind` sends the event to the end of the relay's queue. A scan does that to a whole backlog, to reach the
+            // events behind it.
             Decision::Requeue | Decision::Wait => {
                 // The relay polls a new send twice in a row. The second yield lets other tasks run during a scan.
                 tokio::task::yield_now().await;

@@ -80,6 +80,8 @@ pub(super) struct Context {
 
 /// Returns the error for the relay, and the signal for the destination.
 pub(super) fn judge(failure: &Failure, context: &Context) -> (SendError, Signal) {
+    // `Rejected` fails the event for good, and `Failed` uses one of its attempts. The others use none: `PlaceUnavailable`
+    // holds (delays) the event, `Unavailable` pauses the whole stream, and `Doubtful` does both.
     use SendErrorKind::{Doubtful, Failed, PlaceUnavailable, Rejected, Unavailable};
     let Context { history, health, is_primary } = *context;
 

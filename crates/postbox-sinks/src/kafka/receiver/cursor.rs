@@ -2,6 +2,10 @@
 //!
 //! A truncated log reuses offsets, for example after an unclean leader election. So a new cursor first fetches the last
 //! record that was read from each partition, and verifies that it is unchanged.
+//!
+//! The position is the consumer's progress, which its database stores. A gap reports records that the consumer may have
+//! missed, and a repeat is a record that it has read before. A partition that the topic has gained is held (not read) until
+//! the older partitions reach the offsets of a barrier, so that a key that has moved keeps its order.
 
 use super::growth::Barrier;
 use super::position::{Offsets, Partition, Position, Record};
@@ -44,6 +48,7 @@ impl Cursor {
         let partitions = topic.partitions(description.partitions)?;
 
         let stored: Option<Position> = positions::parse(&subscription).map_err(Error)?;
+        // A mark on the group's offsets shows that some database has stored a position, but this one has none.
         let is_unrecorded = stored.is_none() && topic.is_follower(description.partitions)?;
 
         let mut position = stored.unwrap_or_else(|| Position::adopt(&partitions, subscription.start));
@@ -72,6 +77,7 @@ impl Cursor {
 
     pub(super) fn start(&mut self) -> Result<(), Error> {
         self.commit()?;
+        // The group now has the position, so the next reader need not ignore the group's offsets.
         self.position.is_moved = false;
 
         self.assign(|partition| !self.position.held.contains(partition))

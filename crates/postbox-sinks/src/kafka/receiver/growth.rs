@@ -56,6 +56,7 @@ impl Barrier {
 mod tests {
     use super::*;
 
+    /// The offsets of the partitions 0, 1, 2 and so on.
     fn offsets(values: &[i64]) -> Offsets {
         (0..).zip(values.iter().copied()).collect()
     }

@@ -78,6 +78,7 @@ impl Position {
             (Some(committed), _) => committed,
             (None, Start::Now) => partition.stable,
             (None, Start::Oldest) => partition.first,
+            // The position was lost. Starting at 0 makes `resume` report any deleted records as a gap.
             (None, Start::Resume) => 0,
         };
         Position::at(None, partitions.iter().map(|partition| (partition.number, offset(partition))).collect())
@@ -100,6 +101,7 @@ impl Position {
     /// the first record that is newer than all that were read.
     pub(super) fn limit_rereading(&mut self, partition: &Partition, recent: Option<i64>, first_new: Option<i64>) {
         let number = partition.number;
+        // The log has kept the records that were read up to this offset at most.
         let kept_max = self.last.get(&number).map_or(partition.end, |last| last.offset.min(partition.end));
 
         let furthest = self.furthest.entry(number).or_insert(kept_max);
@@ -199,6 +201,7 @@ mod tests {
         (position.next[&0], opening.gaps.len(), opening.is_group_ahead)
     }
 
+    /// A position in the topic "a" whose consumer began at offset 12.
     fn stored(next: i64) -> Position {
         let text = format!(r#"{{"topic_id":"a","next":{{"0":{next}}},"begun":{{"0":12}},"is_moved":false}}"#);
         serde_json::from_str(&text).unwrap()

@@ -1,4 +1,6 @@
 //! The receiver's two Kafka clients, and its blocking queries for a topic's metadata and offsets.
+//!
+//! The receiver is the process that moves messages from the broker into the consumer's database.
 
 use super::position::{Offsets, Partition};
 use crate::kafka::KafkaSink;
@@ -131,6 +133,7 @@ impl Topic {
 
         let committed = offsets(&self.committed(count)?)?;
         let firsts = self.bounds(count, Offset::Beginning)?;
+        // The consumer reads only committed records, so its end is the start of the oldest open transaction.
         let stable = self.bounds_for(self.consumer(), count, Offset::End)?;
         let ends = self.bounds(count, Offset::End)?;
 

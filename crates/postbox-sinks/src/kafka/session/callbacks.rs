@@ -1,6 +1,10 @@
 //! Receives librdkafka's log lines, connection errors and delivery reports.
 //!
 //! A delivery report becomes the outcome of one message in its batch. A failed one usually ends the session.
+//!
+//! A session is the lifetime of the main producer. The side producer is a second one, for messages that are likely to be
+//! refused. The gate holds back a partition's messages until the first one is acknowledged. A report's `opaque` value
+//! identifies its message, and has two flags: the sink chose the partition, and the event supplied the timestamp.
 
 use super::first_message::FirstMessageGate;
 use super::{Shared, lock};

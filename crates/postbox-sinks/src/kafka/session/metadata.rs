@@ -1,6 +1,9 @@
 //! Fetches metadata for a batch's topics before the batch is enqueued, and stores it in the topic cache.
 //!
 //! One request covers all the topics, because later calls wait for their turn during the lookup.
+//!
+//! A session is the lifetime of one producer. A degraded topic has partitions without a leader. The relay holds their
+//! events, which means that it sets them aside in the database for a retry, and continues with the others.
 
 use super::{Client, OUTAGE_TIMEOUT, Session, lock};
 use crate::kafka::placement::requested_partition;
@@ -236,6 +239,7 @@ impl Session {
                     pending.insert(topic.clone(), false);
                 }
                 TopicStatus::Unknown => {
+                    // Only a dead letter, the copy of an event that has failed for good, has this id.
                     if message.event.dead_id().is_some() {
                         self.shared.topics.set_dead_letter_topic(topic);
                     }

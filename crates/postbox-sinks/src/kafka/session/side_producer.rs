@@ -2,6 +2,8 @@
 //!
 //! A refusal on the main producer ends the session, and everything in flight has to be resent. Without the side
 //! producer, a topic that refuses one message in a thousand would cut throughput to a tenth.
+//!
+//! A session is the lifetime of the main producer, and a call is one `send` of a batch.
 
 use super::first_message::FirstMessageGate;
 use super::{Batching, Client, Context, Shared, lock};
@@ -15,7 +17,7 @@ use rdkafka::types::RDKafkaErrorCode as Code;
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex};
 
-/// A session's second producer, with its own first-message gate.
+/// A session's second producer, with its own gate, where messages wait for their partition's first acknowledgement.
 pub(super) struct SideProducer {
     config: ClientConfig,
     /// Created on first use.

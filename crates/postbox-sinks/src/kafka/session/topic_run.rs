@@ -71,7 +71,7 @@ impl<'a> TopicRun<'a> {
         self.refusal_threshold.is_some_and(|smallest| message.body().map_or(0, <[u8]>::len) >= smallest)
     }
 
-    /// Whether the first-message gate lets the message pass.
+    /// Whether the message may be sent: it is the producer's first to its partition, or the first was acknowledged.
     pub(super) fn admit(&mut self, message: &Message, gate: &FirstMessageGate) -> bool {
         gate.admit(&mut self.accepted, &message.destination, self.partitions, Placement::of(message, self.partitions))
     }

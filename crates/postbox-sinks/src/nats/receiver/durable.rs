@@ -1,7 +1,10 @@
 //! The durable pull consumer: its settings, its deliveries and their acknowledgements.
 //!
-//! Both readers pull through it. JetStream numbers each delivery twice: the sequence number identifies the message in the
-//! stream, and the delivery number counts what this consumer has delivered, including redeliveries.
+//! The receiver (`postbox receive`) pulls through it, and stores the messages in a database. If that database also stores
+//! how far the stream was read (the position), the durable consumer is only a follower, and its description says so.
+//!
+//! JetStream numbers each delivery twice: the sequence number identifies the message in the stream, and the delivery number
+//! counts what this consumer has delivered, including redeliveries.
 
 use super::stream::{Stored, Stream, UNEXPECTED};
 use crate::nats::streams;
@@ -253,6 +256,7 @@ impl Durable {
 
     /// The subject that acknowledges a message which another connection was given. The server finds it by its sequence number.
     pub(super) fn reply_for(&self, stored: &Stored, delivery: u64) -> Subject {
+        // The 1 stands for the number of attempts, and the 0 for the pending messages.
         format!("$JS.ACK.{}.1.{}.{delivery}.{}.0", self.path(), stored.sequence, stored.time).into()
     }
 

@@ -1,4 +1,4 @@
-//! The tracked reader's position in a stream, which the consumer's database stores as JSON.
+//! How far `postbox receive` has read a JetStream stream: the position, which the consumer's database stores as JSON.
 //!
 //! Comparing the position with the stream's state reveals gaps: messages that were removed before they were read.
 
@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 
 #[derive(Clone, Debug, Deserialize, Serialize)]
 pub(super) struct Position {
-    /// As in [`State::identity`].
+    /// The stream's name and its time of creation, separated by a space.
     stream: String,
     /// The highest sequence number that was read.
     pub(super) sequence: u64,
@@ -79,6 +79,8 @@ impl Position {
         self.checked = self.checked.max(through);
 
         // Messages of other subjects leave holes too, and a compacted stream removes messages by design.
+        // `is_read_whole`: every message matches the subject. `is_log`: messages stay after their acknowledgement. A result
+        // of 0 reports no gap.
         let last_removed = match (state.is_read_whole, state.is_log) {
             (true, true) if !state.is_compacted => through,
             (false, false) => 0,

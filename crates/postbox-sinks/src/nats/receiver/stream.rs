@@ -1,4 +1,4 @@
-//! Reads a stream's state and single messages, without a consumer. The tracked reader and `postbox seek` need both.
+//! Reads a stream's state and single messages, without a consumer. `postbox receive` and `postbox seek` need both.
 
 use crate::nats::connection::Connection;
 use crate::nats::streams;
@@ -86,6 +86,7 @@ impl Stream {
 
     /// Returns a hint for the operator if the queries below are forbidden, or if their replies could be too large.
     pub(super) async fn query_problem(&self) -> Result<Option<String>, String> {
+        // These requests only test the permissions. A forbidden one fails with `PlaceUnavailable`.
         for (operation, body) in [("INFO", json!({})), ("MSG.GET", json!({ "seq": i64::MAX }))] {
             match streams::request(&self.connection, &format!("STREAM.{operation}.{}", self.name), Some(body)).await {
                 Ok(_) => {}
@@ -199,6 +200,7 @@ fn parse_message(message: &Value) -> Option<Stored> {
 
     let mut headers = Headers::default();
     let block = bytes("hdrs")?;
+    // The first line is the version, `NATS/1.0`.
     for line in block.split(|byte| *byte == b'\n').skip(1).filter(|line| !line.trim_ascii().is_empty()) {
         let mut parts = line.splitn(2, |byte| *byte == b':').map(<[u8]>::trim_ascii);
         headers.push(&String::from_utf8_lossy(parts.next()?), parts.next().unwrap_or_default());

@@ -3,6 +3,11 @@
 //! It normally pulls from the durable consumer. Messages that were delivered to an earlier connection are read straight
 //! from the stream, because JetStream would deliver new messages before them. Reading from the stream also gets past a
 //! header that the client cannot parse.
+//!
+//! A position has the last `sequence` number that was read. Messages up to `begun` were skipped on purpose, and gaps
+//! (messages that were removed unread) have been reported up to `checked`. With `is_moved`, as after `postbox seek`, the
+//! durable consumer is not at the position yet. A stream `is_log` if it keeps acknowledged messages, and `is_read_whole` if
+//! all of its messages match the subject. "Group" means the durable consumer.
 
 use super::durable::{Begin, Durable, Info};
 use super::position::Position;
@@ -156,6 +161,7 @@ impl Reader for TrackedReader {
         self.missed = acknowledged.min(sequence)..info.delivered.stream_seq;
         self.last_delivery = info.delivered.consumer_seq;
 
+        // The mark lets a later reader notice that the database has lost its position.
         if self.durable.subscription.stores_position && !info.is_follower() {
             self.durable.mark_as_follower(info.config).await;
         }

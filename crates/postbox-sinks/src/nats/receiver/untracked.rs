@@ -3,6 +3,9 @@
 //! JetStream delivers new messages while those of a crashed receiver wait for their `ack_wait`. So after a start, and
 //! after any hole in the delivery numbers, the reader collects messages until it holds all unacknowledged ones, and returns
 //! them in the stream's order.
+//!
+//! The durable consumer alone records how far `postbox receive` has read. A sequence number identifies a message in the
+//! stream, while delivery numbers count what the durable consumer has delivered, including redeliveries.
 
 use super::durable::{Begin, Delivery, Durable};
 use crate::positions::GROUP_CHANGED;
@@ -74,6 +77,7 @@ impl Reader for UntrackedReader {
     async fn start(&mut self) -> Result<(), String> {
         if self.durable.info().await?.is_none() {
             let begin = if self.durable.subscription.start == Start::Now { Begin::Now } else { Begin::Oldest };
+            // The durable consumer must not be marked as following a position in the database.
             self.durable.subscription.stores_position = false;
             self.durable.create(begin, None).await?;
         }

@@ -2,6 +2,9 @@
 //!
 //! Ids are not consecutive, but Redis counts the entries that it has added. Each of them is behind the position, still ahead,
 //! or lost. The number ahead is known at the stream's end, and when trimming has passed the position.
+//!
+//! A gap reports entries that the consumer may have missed, and a repeat is an entry that it has read before. `State` comes
+//! from `XINFO STREAM`: `added` is that count, and `deleted` the highest id that `XDEL` has removed. Both need Redis 7.
 
 use super::stream::{Entry, State};
 use crate::receive::{Opening, Start};

@@ -1,4 +1,4 @@
-//! The Redis commands with which the receiver reads one stream and its group, and the parsing of their replies.
+//! The Redis commands with which `postbox receive` reads one stream and its group, and the parsing of their replies.
 //!
 //! A read normally runs the script `read.lua`, which bounds the reply in bytes. Without the permission to run scripts, a
 //! transaction reads fewer entries instead.
@@ -100,6 +100,7 @@ impl Stream {
             return Ok(State { added: Some(0), ..State::default() });
         }
 
+        // A read of no entries returns only the state.
         let (state, _) = self.read("-", 0, false).await?;
         Ok(state.ok_or(UNEXPECTED)?)
     }

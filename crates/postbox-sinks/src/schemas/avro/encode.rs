@@ -50,6 +50,7 @@ impl<'a> Writer<'a> {
             (Type::Time(time), Json::Number(text)) if time.is_int => put_zigzag(self.out, integer::<i32>(text)?.into()),
             (Type::Long | Type::Time(_), Json::Number(text)) => put_zigzag(self.out, integer(text)?),
             (Type::Time(time), Json::String(text)) => put_zigzag(self.out, time.parse(text)?),
+            // A default may be rounded, while `float` refuses to lose a digit. `real` also accepts "NaN" and the infinities.
             (Type::Float, Json::Number(text)) if self.default_depth > 0 => {
                 self.out.extend((float::<f64>(text)? as f32).to_le_bytes())
             }

@@ -1,4 +1,6 @@
 //! The conversion in both directions. An independent decoder checks the bytes in the relay's end-to-end tests.
+//!
+//! Avro's zigzag encoding doubles a small positive number, so `[2, 14]` is branch 1 of a union, followed by the number 7.
 
 use super::Avro;
 use crate::schemas::json::Json;
@@ -136,6 +138,7 @@ fn no_branch_is_taken_that_changes_the_value_or_its_meaning() {
     let date = logical("int", "date");
     let holder = format!(r#"{{"type": "record", "name": "Holder", "fields": [{{"name": "x", "type": {DECISION}}}]}}"#);
 
+    // `taken` is the index of the chosen branch, or `None` if the value is refused as ambiguous.
     for (branches, json, taken) in [
         (r#""int", "long""#.into(), "1", Some(0)),
         (r#""float", "double""#.into(), "0.5", Some(0)),

@@ -147,6 +147,7 @@ fn map_entry(entry: &MessageDescriptor, name: &str, value: &Json<'_>, out: &mut 
         _ => return Err(Mismatch::new("is not a key of the map's type")),
     };
 
+    // A map's entry is a message with the key as field 1 and the value as field 2.
     tagged(1, &kind, &key, out)?;
     tagged(2, &entry.map_entry_value_field().kind(), value, out).map(drop)
 }

@@ -1,4 +1,7 @@
 //! Protobuf schemas, and the conversion between Protobuf's JSON mapping and its binary encoding.
+//!
+//! A message's position is the path of indexes to its type in the schema's file. Clients count these in two ways: in the
+//! text, or in the compiled descriptor, where each `map` field adds a hidden message.
 
 mod encode;
 mod files;

@@ -1,4 +1,7 @@
 //! The encoder against the library's decoder, and the position of a message in its file.
+//!
+//! The bytes start with the position: a count, then one index per level of nesting. Zigzag encoding doubles each number, so
+//! `[4, 2, 0]` is the first message inside the second. A single 0 is short for the file's first message.
 
 use super::Protobuf;
 use crate::schemas::json::Json;

@@ -1,4 +1,7 @@
 //! Tests of suspensions. Throttling and congestion are tested together with the waiting, in `gate`.
+//!
+//! A suspended destination gets no requests until its backoff ends. Then one event, the probe, tests whether it has
+//! recovered.
 
 use super::*;
 
@@ -36,6 +39,7 @@ fn a_suspended_destination_gets_one_probe_after_each_backoff() {
         }
 
         now += Duration::from_secs(expected);
+        // The first event is the probe, and the second waits five seconds for its result.
         assert_eq!([backoff(&mut flow, now), backoff(&mut flow, now)], [None, Some(5)]);
     }
 

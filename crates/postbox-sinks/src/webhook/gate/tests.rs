@@ -1,4 +1,7 @@
 //! Drives the gates in virtual time, with a model of the relay's queue and simulated receivers.
+//!
+//! A gate limits the requests in flight (slots) to one URL, by default to 16 of the sink's 32. A receiver is the server
+//! behind a URL. A held event leaves the queue for a backoff, and a round is the ten seconds of a slow request.
 
 use super::super::flow::Load;
 use super::*;
@@ -21,6 +24,7 @@ struct Run {
 
 /// Offers the events as the relay does, until the last destination in `events` has accepted all of its events. `calls`
 /// exceeds the slots if there are several shards.
+/// `events` has destinations with their numbers of events. `receiver` also gets the number of other requests in flight.
 async fn run(
     concurrency: Option<usize>,
     calls: usize,

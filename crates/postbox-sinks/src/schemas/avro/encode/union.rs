@@ -8,7 +8,7 @@ use crate::schemas::json::{Fit, Json, Mismatch};
 use crate::schemas::number::put_zigzag;
 
 impl Writer<'_> {
-    /// `configured` is the branch that the schema's entry names.
+    /// `configured` is the branch that the option `record` names. `default_depth` is above 0 while a default is written.
     pub(in crate::schemas::avro) fn union(
         &mut self,
         branches: &[Type],
