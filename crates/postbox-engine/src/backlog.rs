@@ -29,6 +29,10 @@ use tokio::time::Instant;
 
 /// The events that were read from the log and that the cursor has not passed yet. `M` is a position in the log.
 ///
+/// The *log* is the outbox, read in pages, and the *cursor* is the saved position in it. A *held row* tracks an event that
+/// cannot be published yet, so that the cursor can pass it. To *claim* an event is to hand it to the relay for sending.
+/// `planted::is` is false except in tests that switch on a deliberate bug.
+///
 /// A *ticket* identifies an event within one lease term. An event is *decided* once it is published or destined for a
 /// held row, and the cursor passes a page when all its events are decided. A *held key* is an ordering key whose new
 /// events must queue behind its held rows.

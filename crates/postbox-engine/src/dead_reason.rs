@@ -2,6 +2,8 @@
 //!
 //! A held row has only an error text, so the code is stored as a prefix of that text. This module alone writes and
 //! parses the prefix. Routing uses the code to decide what a dead letter may contain.
+//!
+//! A *dead* event has failed permanently. Its *held row* records that, and its *dead letter* is a copy for another topic.
 
 /// The stored form of [`DeadCode::Poison`]. It must never change: version 1 wrote it into held rows, and version 1
 /// relays that share the database look for it. The text after it is only for people.

@@ -1,6 +1,9 @@
 //! An event as the application committed it. The payload stays opaque from the INSERT to the broker.
 //!
 //! The events of a page share its buffers, so reading costs a few allocations per page instead of eight per event.
+//!
+//! A *held row* tracks an event that cannot be published yet, so that the cursor (the saved position in the outbox) can pass
+//! it. A *dead letter* is a copy of an event that has failed permanently.
 
 use crate::message::{put_part, take_part};
 use std::sync::Arc;

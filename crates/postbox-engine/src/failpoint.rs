@@ -33,7 +33,7 @@ failpoints! {
     Settling,
     /// Verdicts are recorded, but the relay has not seen the confirmation.
     Settled,
-    /// Held events were read for a retry.
+    /// Held events, such as those that failed earlier, were read for a retry.
     Retrying,
     /// All claimed events are settled, but the lease is not released yet.
     Leaving,
@@ -45,7 +45,7 @@ failpoints! {
     Acting,
     /// A reshard is applied but not committed.
     Resharding,
-    /// The rebase of an untrusted cursor is applied but not committed.
+    /// The reset of an untrusted cursor (a rebase) is applied but not committed.
     Rebasing,
 }
 

@@ -2,6 +2,9 @@
 //!
 //! A shard has one cursor. An event that cannot be published yet (failed, delayed, or queued behind a failure) gets a
 //! held row, so that the cursor can pass it and other keys continue. Replays and dead letters use held rows too.
+//!
+//! A *shard* is a subset of the aggregates. Its *cursor* is its saved position in the outbox, and a *key* stands for one
+//! aggregate. An *admin operation* is an operator's request, such as a retry or a discard.
 
 use crate::event::{Event, HeldId};
 use crate::source::{ClaimLimit, Letter, SourceError, SourceErrorKind};

@@ -5,6 +5,8 @@
 //!
 //! Each event occupies a slot, and a lane is a linked list of slots. Slots and lanes live in vectors and are reused, so
 //! that queueing an event allocates nothing. The relay calls `admit`, `next_batch`, `complete` and `settled` in turn.
+//!
+//! A *key* stands for an aggregate. `planted::is` is false except in tests that switch on a deliberate bug.
 
 #[cfg(feature = "planted")]
 mod fingerprint;

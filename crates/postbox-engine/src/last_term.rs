@@ -1,4 +1,7 @@
 //! Tracks when each shard's latest lease term began, and its oldest event. The record of a stream's destinations uses both.
+//!
+//! A *shard* is a subset of the aggregates. A *lease term* lasts from acquiring the lease, a relay's exclusive right to send,
+//! to giving it up or losing it.
 
 use crate::{Claimed, StreamCounters};
 use tokio::time::Instant;

@@ -2,6 +2,10 @@
 //!
 //! A log runs the queries and makes no delivery decisions. [`LogSource`](crate::LogSource) calls it and turns it into a
 //! [`Source`](crate::Source). The types for held rows are in [`crate::held`].
+//!
+//! A *shard* is a subset of the aggregates. Its *cursor* is its saved position, and a *held row* tracks an unpublished event
+//! behind the cursor. Its *lease* lets one relay serve it, under an *epoch* (fencing token) that increases with each
+//! acquisition.
 
 use crate::event::{Event, HeldId};
 use crate::held::{HeldChange, HeldPage, HeldQuery, Loaded};

@@ -2,6 +2,11 @@
 //!
 //! The backlog makes the ordering decisions and the log runs the queries. This file handles the lease.
 //! `claim` waits for new and held events, `write` persists results, and `isolation` restricts claims after crashes.
+//!
+//! A *lease term* lasts from acquiring the lease, a relay's exclusive right to send, to giving it up or losing it. A *held
+//! row* tracks an event that cannot be published yet, so that the cursor (the saved position in the outbox) can pass it. A
+//! *permit* lets a source have events in flight. After repeated crashes, the *suspect* event is sent alone, under the
+//! process's exclusive permit. `planted::is` is false except in tests that switch on a deliberate bug.
 
 mod claim;
 mod isolation;

@@ -1,4 +1,7 @@
 //! A routed event with its destination, headers and body, ready for a sink.
+//!
+//! An event has a `Verbatim` if its source dictates the exact key, partition, timestamp and headers. It has a `dead_id` if it
+//! is a *dead letter*: the copy of an event that has failed permanently.
 
 use crate::{Event, Verbatim};
 use bytes::Bytes;

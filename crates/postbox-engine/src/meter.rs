@@ -1,5 +1,7 @@
 //! Measurements that a source reports for metrics: poll latency, retention errors, sequence anomalies and the offset of
 //! the database's clock.
+//!
+//! *Retention* removes old events from the outbox. A *key* stands for an aggregate.
 
 use crate::Event;
 use crate::histogram::Histogram;

@@ -63,6 +63,7 @@ impl Deliveries<'_> {
         without_letters.filter_map(|(index, (claimed, outcome))| {
             let destination = self.messages.get(index).map(|message| &*message.destination);
             let (result, error) = match outcome {
+                // The relay settles an ignored event as published, without building a message.
                 Outcome::Published if destination.is_none() => (DeliveryResult::Ignored, None),
                 Outcome::Published => (DeliveryResult::Published, None),
                 Outcome::Verdict(Verdict::Retry { error, .. }) => (DeliveryResult::Retried, Some(summary(error))),

@@ -2,6 +2,10 @@
 //!
 //! Only the simulator enables the `planted` feature. Without it, [`is`] is `false` at compile time and the bugs are not
 //! in the binary. A bug is enabled per thread, because each simulated run uses one thread.
+//!
+//! A *held row* tracks an event that cannot be published yet, so that the cursor (the saved position in the outbox) can pass
+//! it. A *lane* is the relay's queue for one *key* (aggregate), and a *verdict* is an event's outcome. The *fence* rejects
+//! writes from an earlier *epoch* of the lease.
 
 /// A bug that can be planted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -1,6 +1,9 @@
 //! Limits how far a log source reads ahead of its persisted cursor, which bounds the duplicates after a crash.
 //!
 //! The unit is a window: the most that a relay claims at a time (`events_max` and `bytes_max`).
+//!
+//! The *cursor* is the saved position in the outbox. *Held* events are unpublished ones behind it, such as retries. An event
+//! is *undecided* until it is published or held.
 
 /// The maximum number of events that are sent again after a crash, for a relay that claims at most `events_max` at a
 /// time. docs/concepts/duplicates.md guarantees this bound.

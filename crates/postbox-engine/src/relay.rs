@@ -2,6 +2,10 @@
 //!
 //! [`Relay::run`] is the outer loop, which acquires the lease and backs off after errors. [`LeaseTerm`] is the inner
 //! loop, which claims, sends and settles.
+//!
+//! A *shard* is a subset of the aggregates. A *lease term* lasts from acquiring the lease, a relay's exclusive right to send,
+//! to giving it up or losing it. To *claim* is to read events for sending, and to *settle* is to record their outcomes.
+//! `planted::is` is false except in tests that switch on a deliberate bug.
 
 mod lease_term;
 mod send_window;
@@ -79,6 +83,7 @@ pub struct Relay<S, K> {
     pub(crate) retry_refused: bool,
     throttle: Throttle,
     pub(crate) observer: Option<Arc<dyn Observer>>,
+    /// Set for a tenant's relay, which runs for a while (a turn) and then stops while its process continues.
     pub(crate) turn: Option<TurnOptions>,
 }
 
@@ -185,6 +190,7 @@ impl<S: Source, K: Sink> Relay<S, K> {
                     Ok(()) => return Ok(self.release_lease(Stopped::Clean).await),
                     Err(error) => error,
                 },
+                // An operator has paused or resumed the stream, which starts a new term.
                 End::Switched => match self.persist("the stream's progress").await {
                     Ok(()) => continue,
                     Err(error) => error,

@@ -1,5 +1,7 @@
 //! The retry policy: turns a send error into a `Retry` or `Dead` verdict, using capped exponential backoff with full
 //! jitter.
+//!
+//! A *dead* event has failed permanently. Its *dead letter* is a copy that goes to another topic.
 
 use crate::sink::summary;
 use crate::{SendError, SendErrorKind, Verdict};
@@ -57,6 +59,7 @@ impl Retry {
     /// The verdict for an event that failed with `error`, after `before` earlier attempts and `failing` total backoff.
     pub fn verdict(&self, before: u32, failing: Duration, error: &SendError, rng: &mut Rng) -> Verdict {
         let text: Arc<str> = error.message.as_str().into();
+        // With these two kinds, the destination is or may be at fault instead of the event.
         let costs_attempt = !matches!(error.kind, SendErrorKind::PlaceUnavailable | SendErrorKind::Doubtful);
         let attempts = before + u32::from(costs_attempt);
 

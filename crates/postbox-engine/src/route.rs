@@ -180,6 +180,7 @@ impl Route {
     /// Like [`Route::message`], but without the check.
     fn unchecked(&self, event: &Event, replay: bool) -> Result<Option<Message>, RouteError> {
         match self.build(event, replay) {
+            // In postbox's own outbox, where events have no origin, a header such as `schema_version` may set that field.
             // Headers that stand for a field have reserved names. Looking for them only now costs other events nothing.
             Err(error @ RouteError::BadHeaders(_)) if event.origin().is_none() => {
                 let filled = row_headers::with_fields_filled(event)?.ok_or(error)?;
@@ -218,6 +219,7 @@ impl Route {
             }
         };
 
+        // A source may dictate the exact headers, which then replace those of the plain envelope.
         let verbatim = event.verbatim_bytes().map(|encoded| envelope::verbatim(encoded, replay)).transpose()?;
         let (headers, body) = match rule.map_or(Envelope::Plain, |rule| rule.envelope) {
             Envelope::Plain => match verbatim {

@@ -2,6 +2,9 @@
 //!
 //! Every relay computes its share from the same rows, so the shares do not overlap. Relays that polled at different
 //! times can disagree briefly, and the leases then keep them from serving the same shard.
+//!
+//! A *stream* delivers one outbox to one sink, and a *shard* is a subset of its aggregates. Its *lease* lets one relay serve
+//! it.
 
 use std::cmp::Reverse;
 use std::collections::VecDeque;

@@ -1,6 +1,8 @@
 //! The [`Sink`] trait: the last step of the flow, which delivers messages to a broker or endpoint.
 //!
 //! A sink reports one outcome per message and never reports an unknown outcome as success.
+//!
+//! A *key* stands for an aggregate. An event is *dead* once it is rejected or has used up its attempts.
 
 use crate::Message;
 use std::future::Future;

@@ -1,6 +1,10 @@
 //! The [`Source`] trait: the relay claims events from a source and settles them there with a verdict.
 //!
 //! A source owns one shard of a stream through a fenced lease.
+//!
+//! A *shard* is a subset of the aggregates. A *lease term* lasts from acquiring the lease, a relay's exclusive right to send,
+//! to giving it up or losing it. Each term has a higher *epoch* (fencing token). A *key* stands for an aggregate. A *held
+//! row* tracks an event that cannot be published yet, so that the cursor (the saved position in the outbox) can pass it.
 
 use crate::{Event, SourceMeter};
 use std::future::Future;

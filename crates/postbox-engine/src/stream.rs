@@ -1,6 +1,9 @@
 //! Runs one stream in one process, with a [`Relay`] for each shard that [`View::share`] assigns to the process.
 //!
 //! A shard moves by stopping cleanly in one process and starting in another. The other shards keep running.
+//!
+//! A *stream* delivers one outbox to one sink, and a *shard* is a subset of its aggregates. `planted::is` is false except in
+//! tests that switch on a deliberate bug.
 
 use crate::planted::{self, Bug};
 use crate::relay::{SHUTDOWN_TIMEOUT, STAND_BY_POLL};

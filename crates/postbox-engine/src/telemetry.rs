@@ -1,4 +1,7 @@
 //! Counters that relays update for the CLI, metrics and tests. No delivery decision depends on them.
+//!
+//! A *stream* delivers one outbox to one sink, and a *shard* is a subset of its aggregates. A *key* stands for an aggregate.
+//! A relay *claims* events to send them, and *settles* them by recording their outcomes.
 
 use crate::histogram::Histogram;
 use crate::last_term::LastTerm;

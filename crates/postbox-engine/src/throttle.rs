@@ -1,4 +1,6 @@
 //! Limits that an operator sets on a stream to protect its destination: concurrent sends, and events per second.
+//!
+//! A *stream* delivers one outbox to one sink, and a *shard* is a subset of its aggregates.
 
 use crate::Limits;
 use std::time::Duration;

@@ -1,6 +1,6 @@
 //! A verbatim record description: the exact key, partition, timestamp and headers that a source dictates for an event.
 //!
-//! Sources store the encoded form with held events, so the format must never change.
+//! Sources store the encoded form with events that cannot be published yet, so the format must never change.
 
 use crate::Headers;
 use crate::message::{put_part, take_part};
@@ -200,6 +200,7 @@ mod tests {
         let changed = |at: usize, byte: u8| [&STORED[..at], &[byte], &STORED[at + 1..]].concat();
         let truncated = (0..STORED.len()).map(|length| STORED[..length].to_vec());
 
+        // The changed bytes give an unknown version, a negative partition, and a header name that is not UTF-8.
         for damaged in truncated.chain([[STORED, b"x"].concat(), changed(0, 2), changed(4, 0x80), changed(26, 0xff)]) {
             assert!(matches!(route(&event(&damaged), false), Err(RouteError::Unreadable(_))), "{damaged:?}");
         }

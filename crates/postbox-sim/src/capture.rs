@@ -2,6 +2,9 @@
 //!
 //! A change log cannot read an event again. The store therefore fails the run unless each newly held event comes with
 //! the page that it was read from, which is what a real store makes its copy of.
+//!
+//! `CaptureLog` is the shared part of the WAL, MongoDB and DynamoDB sources. A *held* event is one that cannot be published
+//! yet, and is stored so that reading can continue. `HOLDS_LOG` is true for a log that grows until a checkpoint is confirmed.
 
 use crate::log::{Connection, SimLog};
 use crate::world::{Mark, Shard, World};
@@ -35,6 +38,7 @@ pub(crate) fn log<const HOLDS_LOG: bool>(
         policy: plan.policy,
         letters: false,
         halts: plan.halts,
+        // A sink other than stdout is configured.
         told: Told::Place,
         shards: None,
     };
@@ -148,7 +152,8 @@ impl<const HOLDS_LOG: bool> ChangeReader for Reader<HOLDS_LOG> {
     async fn open(_: &Arc<Holder>, lease: &Arc<Acquired>) -> Result<(Self, Arc<Unrecorded<Acquired>>), SourceError> {
         lease.log.connection.shared.world().stats.captured_terms += 1;
         let start = *lease.log.position();
-        Ok((Reader(lease.log.clone()), Arc::new(Unrecorded::new(Acquired::clone(lease), start, 0))))
+        let spool_bytes = 0;
+        Ok((Reader(lease.log.clone()), Arc::new(Unrecorded::new(Acquired::clone(lease), start, spool_bytes))))
     }
 
     async fn next(&mut self, demand: &mut Demand<capture::Mark>) -> Result<Read<Mark>, SourceError> {

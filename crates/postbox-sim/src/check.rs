@@ -1,5 +1,10 @@
 //! The simulator's invariants and trace. Invariants are checked at every send, delivery and database write, and at the
 //! end of the run. The first violation ends the run.
+//!
+//! `i` and `ids` are indexes into the run's events. A *key* stands for an aggregate. A *held row* tracks an event that cannot
+//! be published yet, so that the cursor (the saved position in the outbox) can pass it. The *epoch* increases with each
+//! acquisition of a lease. `delivered` means that the broker has the event or a route ignores it, and `published` that the
+//! database has recorded this.
 
 use crate::Kind;
 use crate::plan::SinkKind;
@@ -214,6 +219,7 @@ impl World {
         if !first {
             return;
         }
+        // Only delayed events have no position in their key's order.
         let Some(position) = position else { return self.check_delayed(i) };
 
         let mut expected = self.keys[key].expected;

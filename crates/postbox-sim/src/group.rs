@@ -1,5 +1,9 @@
 //! The simulated `Group`, through which relays share a stream's shards, and a task that reshards the stream while they
 //! run.
+//!
+//! A *shard* is a subset of the aggregates. Its *cursor* is its saved position in the outbox, and a *held* event is an
+//! unpublished one behind it. An *instance* is the number of one relay process. `planted::is` is false except in tests that
+//! switch on a deliberate bug.
 
 use crate::Kind;
 use crate::log::Connection;

@@ -1,5 +1,9 @@
 //! The simulated `Log` and its database connection. Calls have latency, can fail before or after they take effect, and
 //! can arrive late. As with a real server, a request in transit takes effect even if its caller crashes or times out.
+//!
+//! The `Log` is the relay's interface to the outbox of one *shard*, a subset of the aggregates. The *epoch* is the fencing
+//! token of the shard's lease. `chance` and `roll` take a probability in thousandths, and `roll` never hits once the faults
+//! have stopped.
 
 use crate::plan::{between, chance};
 use crate::process::{CrashPoint, Process};

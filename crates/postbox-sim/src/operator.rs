@@ -1,5 +1,8 @@
 //! A simulated operator who retries, discards and replays events at random times while relays run. Each admin operation
 //! is one transaction, as in a real database.
+//!
+//! A *held row* tracks an event that cannot be published yet, so that the cursor (the saved position in the outbox) can pass
+//! it. A *key* stands for an aggregate, and `i` is an event's index. `chance` takes a probability in thousandths.
 
 use crate::Kind;
 use crate::plan::{between, chance, pick};
@@ -59,6 +62,7 @@ pub(crate) async fn resolve_halts(shared: Arc<Shared>) {
 impl World {
     fn trace_operation(&mut self, operation: Operation, rows: usize) {
         self.stats.acts += rows as u64;
+        // Process 0 stands for no relay.
         self.trace_step(Kind::Admin, 0, operation as u64, rows as u64);
     }
 
@@ -124,7 +128,8 @@ impl World {
                 self.keys.push(KeyState::default());
                 self.keys.len() - 1
             });
-            let i = self.add(event, key, kind, 0);
+            let available_at = 0;
+            let i = self.add(event, key, kind, available_at);
 
             let order = &mut self.keys[key].order;
             let info = &mut self.events[i];

@@ -1,5 +1,7 @@
 //! A simulated operating-system process, which can crash or be paused without warning. Its futures make no progress
 //! while it is dead or paused.
+//!
+//! A *shard* is a subset of the aggregates. Its lease has an *epoch* (fencing token), which increases with each acquisition.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::future::{Future, pending};

@@ -1,5 +1,9 @@
 //! Runs one seed: starts the writers, relays and operator, injects process faults during the fault phase, then waits
 //! for all events to settle and stops the relays.
+//!
+//! A *key* stands for an aggregate, and an *instance* is the number of one relay process. The broker always rejects a
+//! `Poison` event, while a `Killer` crashes the relay. `chance` and `roll` take a probability in thousandths. `trace_step`
+//! takes a kind, an instance and two details for the failure report, with 0 for none.
 
 use crate::capture;
 use crate::check::Violation;
@@ -280,6 +284,7 @@ struct RunningRelay {
 
 fn start(shared: &Arc<Shared>, instance: u64) -> RunningRelay {
     let capture = shared.world().plan.capture;
+    // `Some` reads the outbox as a change log, and `true` as one that behaves like the WAL.
     match capture {
         None => start_on(shared, instance, |connection, shard, _| SimLog::new(connection, shard)),
         Some(false) => start_on(shared, instance, capture::log::<false>),
@@ -361,6 +366,7 @@ async fn supervise(shared: Arc<Shared>, slot: u64, stop: Arc<Notify>) {
     tokio::pin!(end);
 
     for restarts in 0.. {
+        // The last digit names the supervisor, and the digits before it count the restarts.
         let instance = restarts * 10 + slot + 1;
         let mut running = start(&shared, instance);
         tokio::select! {

@@ -1,6 +1,9 @@
 //! The simulated sink and broker. Like a real broker, it can accept, reject or fail a message, become unavailable, lose
 //! a response, or accept a message after the sender has abandoned it. Like a real client, the sink can also queue a
 //! message for seconds before it transmits it.
+//!
+//! `i` and `ids` are indexes into the run's events, and a *key* stands for an aggregate. `chance` and `roll` take a
+//! probability in thousandths, and `roll` never hits once the faults have stopped.
 
 use crate::Kind;
 use crate::plan::{SinkKind, between, chance};
@@ -212,6 +215,7 @@ impl World {
         if let Some(i) = killer {
             self.stats.killed += 1;
             let id = self.events[i].event.held_id();
+            // The crash counts against the event only if the relay has stored it as the only one in flight.
             self.events[i].killed += u32::from(self.lease(i).isolated == Some(id));
         }
         killer.is_some()

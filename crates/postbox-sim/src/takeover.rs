@@ -3,6 +3,9 @@
 //!
 //! The database's view of a connection is deliberately unreliable. It misses some crashes, and it reports connections of
 //! running relays as closed without their knowledge. Only the send window may keep two relays from sending.
+//!
+//! The *send window* is the short time after a lease renewal in which the holder may have sends in flight. An *instance* is
+//! the number of one relay process.
 
 use crate::Kind;
 use crate::plan::{between, chance};

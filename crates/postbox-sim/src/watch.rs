@@ -1,5 +1,8 @@
 //! Wraps the log source to check the contract between relay and source. Claims must stay within their limits and skip
 //! no event of a key. Each claimed event gets one verdict, and `Published` requires an actual delivery.
+//!
+//! A *claim* hands events to the relay, each under a *ticket*, and a *verdict* is an event's outcome. A *key* stands for an
+//! aggregate, `i` is an event's index, and an *instance* is the number of one relay process.
 
 use crate::TakeoverBug;
 use crate::process::Process;

@@ -3,6 +3,10 @@
 //!
 //! A key stands for an aggregate. Events are addressed by their index in [`World::events`], usually named `i`. An
 //! instance is the number of one relay process. Times are milliseconds since the start of the run.
+//!
+//! A *shard* is a subset of the aggregates. A *held row* tracks an event that cannot be published yet, so that the cursor
+//! (the saved position in the outbox) can pass it. An *epoch* is a lease's fencing token. `planted::is` is false except in
+//! tests that switch on a deliberate bug.
 
 use crate::check::{Trace, Violation};
 use crate::plan::{Plan, chance};

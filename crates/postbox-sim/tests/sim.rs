@@ -1,4 +1,8 @@
 //! Tests the simulator: the unmodified engine passes, every planted bug is detected, and runs are deterministic.
+//!
+//! `run` simulates relays under random faults, once per seed, and fails if an invariant breaks, for example by a lost or
+//! reordered event. Its second argument *plants* a deliberate bug. In an *early takeover*, a relay gets the lease of a
+//! disconnected holder before it expires.
 
 use postbox_sim::{Bug, TakeoverBug, run, run_with_takeover_bug};
 

@@ -2,6 +2,9 @@
 //!
 //! Such an event has no held row yet. It is sent as if it had one, without waiting for the rest of its page. To *wake*
 //! the event is to move it from the page's delayed events back to its undecided entries.
+//!
+//! A *held row* tracks an event that cannot be published yet, so that the cursor (the saved position in the outbox) can pass
+//! it. A *ticket* numbers an event in log order, and a *key* stands for its aggregate.
 
 use super::page::{DelayedEvent, find_page};
 use super::{Backlog, first_claim};
@@ -51,6 +54,7 @@ impl<M: Clone> Backlog<M> {
                 }
 
                 self.pages[index].wake(delayed);
+                // The key has held rows, which this event must not overtake.
                 if self.keys.contains_key(&key) {
                     self.hold_as_waiting(ticket);
                     continue;

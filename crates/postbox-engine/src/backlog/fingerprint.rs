@@ -2,6 +2,8 @@
 //!
 //! Structs are destructured in full, so a new field does not compile until it is hashed or ignored here. Times are
 //! ignored.
+//!
+//! The backlog is the in-memory state of the events that a relay has read. The checker explores each fingerprint only once.
 
 use super::Backlog;
 use super::keys::HeldKey;

@@ -2,6 +2,12 @@
 //!
 //! Both take two steps. The backlog builds a query, and the caller passes the result back. Verdicts can arrive in
 //! between, so each result is reconciled with the newer state in memory.
+//!
+//! A *held row* tracks an event that cannot be published yet, so that the cursor (the saved position in the outbox) can pass
+//! it. A *held key* is an aggregate whose new events queue behind such rows. It is *open* once its waiting rows may be sent,
+//! and *parked* if it is so slow that it gets only a few at a time. An *admin operation*, such as an operator's retry, stores
+//! its number in the `act` of the rows that it changes. `planted::is` is false except in tests that switch on a deliberate
+//! bug.
 
 use super::keys::HeldKey;
 use super::{Backlog, HELD_BIT};
@@ -123,6 +129,7 @@ impl<M: Clone> Backlog<M> {
     fn claim_rows(&mut self, events: Vec<HeldEvent>) -> Vec<Claimed> {
         let newest = events.iter().filter(|held| held.state != HeldState::Replay).map(|held| held.act).max();
         if newest.is_some_and(|operation| operation > self.newest_operation) {
+            // The highest possible number forces a reload.
             self.acted(i64::MAX);
             self.newest_operation = newest.unwrap_or_default();
             return Vec::new();

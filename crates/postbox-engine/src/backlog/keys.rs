@@ -2,6 +2,10 @@
 //!
 //! A key is *blocked* while one of its events awaits a retry or an operator. It is then *open* until its waiting rows
 //! are claimed, after which the backlog forgets it.
+//!
+//! A *key* stands for an aggregate. A *held row* tracks an event that cannot be published yet, so that the cursor (the saved
+//! position in the outbox) can pass it. A *parked* key is a slow one, which is *busy* until the rows that it last claimed are
+//! settled. `planted::is` is false except in tests that switch on a deliberate bug.
 
 use super::Backlog;
 use crate::planted::{self, Bug};

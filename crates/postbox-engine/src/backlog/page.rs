@@ -1,6 +1,8 @@
 //! A page of the log with the state of each event, kept in the backlog until the cursor passes it.
 //!
-//! [`Backlog`](super::Backlog) defines *ticket* and *decided*.
+//! The *log* is the outbox, and the *cursor* is the saved position in it, of type `M`. A *ticket* numbers an event in log
+//! order. An event is *claimed* while the relay sends it. It is *decided* once it is published or destined for a *held row*,
+//! which tracks an unpublished event behind the cursor.
 
 use crate::Event;
 use crate::held::{HeldChange, HeldState};

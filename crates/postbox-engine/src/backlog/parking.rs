@@ -2,6 +2,10 @@
 //!
 //! A parked key is an ordinary open key with one difference. It claims a small share of its waiting rows at a time, and
 //! the next share only after those are settled, so it cannot fill the relay again.
+//!
+//! A *key* stands for an aggregate. A *held row* tracks an event that cannot be published yet, so that the cursor (the saved
+//! position in the outbox) can pass it. A *waiting row* is one that only waits its turn, and its key is *open* if no failed
+//! event blocks it.
 
 use super::Backlog;
 use crate::ClaimLimit;

@@ -1,4 +1,9 @@
 //! Applies the relay's verdicts to the backlog, and queues the held rows and dead letters that result.
+//!
+//! A *verdict* is the outcome of a claimed event: published, retry, dead, or released to be claimed again. A *held row*
+//! tracks an event that cannot be published yet, so that the cursor (the saved position in the outbox) can pass it. A *dead
+//! letter* is a copy of a dead event for another topic, and has its own row in the state `Replay`. A row's `act` is the
+//! number of the last admin operation on it, or 0. `planted::is` is false except in tests that switch on a deliberate bug.
 
 use super::page::{find_entry, find_page};
 use super::{Backlog, HELD_BIT};
@@ -17,6 +22,7 @@ impl<M: Clone> Backlog<M> {
             if ticket & HELD_BIT == 0 {
                 self.settle_in_page(*ticket, verdict, sent);
             } else if let Some(held) = self.claimed_held.remove(ticket) {
+                // A reload after an admin operation skips claimed rows, so it may have missed a change to this one.
                 let skipped_by_reload = *ticket < self.reload_ticket;
                 self.needs_reload |= skipped_by_reload && *verdict != Verdict::Published;
                 self.settle_held(held, verdict, sent);

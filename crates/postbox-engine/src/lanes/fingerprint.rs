@@ -1,6 +1,8 @@
 //! State fingerprints for the model checker: lanes with the same future behaviour get the same hash.
 //!
 //! Structs are destructured in full, so a new field does not compile until it is hashed or ignored here.
+//!
+//! A *lane* is the queue of one aggregate's events that the relay is about to send, as a linked list of slots.
 
 use super::{Batch, Lane, Lanes, NONE, Slot, State};
 use crate::{Claimed, Settlement, Verdict};

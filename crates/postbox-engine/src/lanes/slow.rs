@@ -1,6 +1,9 @@
 //! Finds slow keys, whose events wait behind each other while the sink could serve other keys.
 //!
 //! The relay checks once per *round*, and asks the source to park these keys; see [`crate::Source::park`].
+//!
+//! A *key* stands for an aggregate, and its *lane* is its queue in the relay. To *park* a key is to move that queue back to
+//! the database. A lane is `stuck` after a failed send, and a `pipelined` sink takes several events of a key at once.
 
 use super::{Lane, Lanes, NONE};
 use crate::{Settlement, Verdict};

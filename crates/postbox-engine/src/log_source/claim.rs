@@ -1,4 +1,9 @@
 //! The read path of a log source: waits for ready events, alternating between held rows and new pages of the log.
+//!
+//! The *log* is the outbox, and the *backlog* holds the pages that were read from it. A *held row* tracks an event that
+//! cannot be published yet, so that the cursor (the saved position in the outbox) can pass it. A claim needs a *permit*,
+//! which is withheld while the process sends one event alone to see whether it causes crashes (poison isolation).
+//! `planted::is` is false except in tests that switch on a deliberate bug.
 
 use super::LogSource;
 use crate::failpoint::{self, Failpoint};

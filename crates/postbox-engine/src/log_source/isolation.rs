@@ -1,4 +1,9 @@
 //! Applies poison isolation ([`crate::poison`]) to a log source's claims before they reach the relay.
+//!
+//! After repeated crashes, the relay sends fewer events at a time to find the one that causes them. `hand_max` is that limit,
+//! or `usize::MAX` for none. A source needs a *permit* to have events in flight, and an exclusive permit keeps all other
+//! sources of the process waiting. Storing `NO_SUSPECT` clears only the suspected event, while `None` clears the crash
+//! history too.
 
 use super::LogSource;
 use crate::log::Log;

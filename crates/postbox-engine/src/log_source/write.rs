@@ -1,6 +1,10 @@
 //! The write path of a log source: persists the backlog's changes, one write at a time.
 //!
 //! A write that would record only a few published events is rate-limited. It is *deferred*, so that later events share it.
+//!
+//! The changes are a move of the *cursor*, the saved position in the outbox, and *held rows*, which track unpublished events
+//! behind it. `has_open` says that some of those rows no longer wait for a failed event. `planted::is` is false except in
+//! tests that switch on a deliberate bug.
 
 use super::{LogSource, WriteGuard, Writing};
 use crate::failpoint::{self, Failpoint};
@@ -45,6 +49,7 @@ impl<L: Log> LogSource<L> {
 
     /// Returns whether there were changes. Cancel-safe: the next call repeats the write, which is idempotent.
     async fn write_once(&self, writing: &mut Writing<L::Mark>) -> Result<bool, SourceError> {
+        // The failed write may still take effect, and would then overwrite this one.
         if writing.failed && !planted::is(Bug::WritesAfterFailure) {
             return Err(SourceError::new(SourceErrorKind::Unavailable, "an earlier write in this lease term failed"));
         }
@@ -94,6 +99,7 @@ impl<L: Log> LogSource<L> {
     /// The time until which the write of these verdicts is deferred, or `None` if it must happen now.
     fn deferred_until(&self, settlements: &[Settlement]) -> Option<Instant> {
         let inner = self.inner();
+        // A leaky bucket: each write adds one `write_pause`, and the next is due when there is room for it.
         let due = inner.write_bucket_empty_at?.checked_sub(self.write_pause * (BURST_WRITES - 1))?;
 
         let (events, bytes) = inner.backlog.unrecorded();

@@ -61,11 +61,15 @@ impl End {
 type Running<T> = Pin<Box<dyn Future<Output = T> + Send>>;
 
 /// Everything that a relay keeps between acquiring the lease and losing or releasing it.
+///
+/// To *claim* is to read events for sending, and to *settle* is to record their outcomes, the *verdicts*. `planted::is` is
+/// false except in tests that switch on a deliberate bug.
 pub(super) struct LeaseTerm<'a, S, K> {
     relay: &'a Relay<S, K>,
     rng: &'a mut Rng,
 
     // Work in progress.
+    /// The claimed events, in one queue per key (aggregate).
     lanes: Lanes,
     sends: FuturesUnordered<Running<Sent>>,
     claiming: Option<Running<Result<Claim, SourceError>>>,
@@ -82,7 +86,7 @@ pub(super) struct LeaseTerm<'a, S, K> {
     /// No send may be in flight after this time, unless the lease is renewed.
     send_until: Instant,
     renew_at: Instant,
-    /// Present if the source allows early takeover.
+    /// The short time after each renewal in which sends may be in flight. Present if the source allows early takeover.
     window: Option<SendWindow>,
 
     // What holds back sends.
@@ -358,6 +362,7 @@ impl<'a, S: Source, K: Sink> LeaseTerm<'a, S, K> {
     /// Stops claiming and sending, and starts the drain deadline.
     fn drain(&mut self) {
         let mut limit = self.relay.options.drain_timeout;
+        // A tenant's turn ends while the process continues, so there is time to wait for the sends in flight.
         if let Some(turn) = &self.relay.turn {
             let mut shutdown = turn.shutdown.clone();
             self.shutdown = Some(Box::pin(async move { while shutdown.changed().await.is_ok() {} }));

@@ -1,5 +1,8 @@
 //! Works out why a shard makes no progress. The relay stores that cause with its lease, where `status`, `check` and the
 //! dashboard find it. This module has no I/O and reads no clock.
+//!
+//! A *shard* is a subset of the aggregates. A *lease term* lasts from acquiring the lease, a relay's exclusive right to send,
+//! to giving it up or losing it. A *key* stands for an aggregate.
 
 use std::time::Duration;
 use tokio::time::Instant;

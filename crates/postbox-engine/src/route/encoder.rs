@@ -27,7 +27,7 @@ pub enum Encoding {
     Body(Bytes),
     /// The encoder is fetching what it needs, and the relay asks again shortly.
     Loading,
-    /// `Rejected` makes the event dead, `PlaceUnavailable` holds it, and any other kind pauses the stream.
+    /// `Rejected` makes the event dead, `PlaceUnavailable` retries it later, and any other kind pauses the stream.
     Failed(SendError),
 }
 

@@ -2,6 +2,9 @@
 //!
 //! An event's headers share one buffer. The payload is copied only for structured CloudEvents, which embeds it in the
 //! document without reformatting.
+//!
+//! An *envelope* is a message format. An event has an `origin` if its row is *foreign*: from a table that postbox did not
+//! define. A *replay* is a further delivery that an operator has requested.
 
 use super::{RouteError, row_headers};
 use crate::message::{is_same_name, uuid_text};

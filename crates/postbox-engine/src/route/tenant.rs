@@ -1,4 +1,6 @@
 //! Marks the messages of one tenant, whose stream shares its sink with the streams of other tenants.
+//!
+//! A *tenant* is a customer with an outbox in a database or schema of its own.
 
 use super::{Route, RouteError};
 use crate::{Event, EventParts, Message};

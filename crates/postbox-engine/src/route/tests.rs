@@ -1,4 +1,6 @@
 //! Tests of routing: rule matching, topics, row headers, envelopes and dead letters.
+//!
+//! The flag of `Route::message` marks a replay. `[3..]` skips the three headers that every plain message starts with.
 
 use super::*;
 use crate::EventParts;
@@ -426,6 +428,7 @@ fn any_dead_event_gets_a_dead_letter() {
         (Some("orders".into()), "too large".into(), b"".to_vec())
     );
 
+    // A reason that starts with these words marks an event that has crashed the relay.
     let (_, _, body) = full_letter("order.placed", "the relay ended 3 times");
     assert_eq!(body, b"", "a poison payload would crash the relay in a dead letter too");
 }

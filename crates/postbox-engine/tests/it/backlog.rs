@@ -2,6 +2,11 @@
 //!
 //! Proptest generates sequences of `Step`. `Test` plays the database, the relay and the operator, and checks each claim and
 //! each cursor move. The tests at the end cover single cases.
+//!
+//! The backlog decides which event the relay may claim next. A *held row* tracks an event that cannot be published yet, so
+//! that the cursor (the saved position in the outbox) can pass it. Its id is (event id, replay number). `Loaded::keys` and
+//! `trouble()` list (key, held rows, is blocked) for each aggregate whose events must wait. `act` and `acts` are numbers of
+//! admin operations, such as an operator's retry, and `acted` reports the newest.
 
 use postbox_engine::{
     Backlog, Changes, ClaimLimit, Claimed, DeadPolicy, Event, EventParts, HeldEvent, HeldPage, HeldState, Loaded,

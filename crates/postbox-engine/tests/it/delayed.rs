@@ -1,6 +1,10 @@
 //! Delayed events that become due before the cursor passes their page.
 //!
 //! Tickets count from 0. A page's `delays` are (index in the page, due time in microseconds).
+//!
+//! The *cursor* is the saved position in the outbox, and `mark` is the position after a page. An unpublished event that it
+//! passes gets a *held row*. Claims return event ids, but `publish` and `release` take tickets, which number the events as
+//! they were pushed. A limit of 9 is more than any test needs.
 
 use postbox_engine::{
     Backlog, ClaimLimit, DeadPolicy, Event, EventParts, HeldEvent, HeldPage, HeldState, Loaded, LogPage, Settlement,
@@ -91,6 +95,7 @@ fn no_row_overtakes_a_delayed_row_that_becomes_waiting() {
     use HeldState::{Delayed, Waiting};
 
     let mut backlog = Backlog::<usize>::new(DeadPolicy::Skip);
+    // Key 0 has one waiting row, and no failed event blocks it.
     backlog.load(&Loaded { keys: vec![(event(1, 0).key(), 1, false)], ..Loaded::default() });
 
     backlog.held_query(limit(9));

@@ -1,4 +1,7 @@
 //! Compares `Lanes` with a naive model of one list per key: which events may be sent, and the effect of each outcome.
+//!
+//! A *lane* is the relay's queue for one *key* (aggregate), and a *ticket* identifies an event in it. A *pipelined* sink may
+//! have several events of a key in flight. A *released* event goes back to the source, to be sent later.
 
 use postbox_engine::{Batch, Claimed, Event, EventParts, Lanes, Outcome, Settlement, Verdict};
 use proptest::prelude::*;

@@ -1,5 +1,10 @@
 //! Guarantees of `LogSource` under a slow or failing log: it never overstates the remaining lease time and never
 //! forgets a query for held events. Runs in paused time.
+//!
+//! A `Log` is the database's side of the outbox. *Held* events, such as retries, have rows of their own, with the id (event
+//! id, replay number). `renew` returns the lease's duration and the number of the newest admin operation. After three
+//! crashes, a source *isolates* each event: it stores it as the suspect, and sends it alone. The suspect (0, 0) stands for no
+//! event.
 
 use postbox_engine::internal::with_write_pause;
 use postbox_engine::{
@@ -489,6 +494,7 @@ async fn seconds_until_crash_expires(kept_until: u32) -> Option<u32> {
 
 #[tokio::test(start_paused = true)]
 async fn a_crash_expires_on_a_stream_with_few_events() {
+    // The crash history expires after 90 seconds of work.
     assert_eq!(seconds_until_crash_expires(1).await, Some(91));
 }
 

@@ -1,5 +1,8 @@
 //! Memory use and duplicates stay bounded while writers continue and the sink is slow or unavailable.
 //! Runs in paused time and asserts counts.
+//!
+//! The *cursor* is the relay's saved position in the log (the outbox). A failed event would be *held* in a row of its own.
+//! `tenures` counts how often the relay acquired its lease.
 
 use postbox_engine::{
     Changes, ClaimLimit, Counters, DeadPolicy, Event, EventParts, HeldId, HeldPage, HeldQuery, Limits, Loaded, Log,

@@ -1,4 +1,6 @@
 //! A `Refused` error from the log stops the relay at startup, but counts as an outage once the log has worked.
+//!
+//! The *log* is the database's side of the outbox. `Refused` means that an operator must fix something, such as a privilege.
 
 use postbox_engine::SourceErrorKind::{self, Refused, Unavailable};
 use postbox_engine::{
@@ -63,6 +65,7 @@ fn source() -> LogSource<Refusing> {
     LogSource::new(Refusing::default(), DeadPolicy::Skip)
 }
 
+/// Makes the log refuse only the method `call`. An empty name ends the refusals.
 fn refuse(source: &LogSource<Refusing>, call: &'static str) {
     *source.log().0.lock().unwrap() = call;
 }

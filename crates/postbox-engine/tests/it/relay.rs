@@ -1,4 +1,8 @@
 //! Details of the relay loop that the simulator does not check, such as shutdown and its result. Runs in paused time.
+//!
+//! The relay *claims* events from its source, and *settles* each with a verdict under its *ticket*. `Release` returns an
+//! event without an outcome. A relay that *halts* stops at the first dead event. A *lease term* lasts from acquiring the
+//! lease, a relay's exclusive right to send, to giving it up or losing it.
 
 use postbox_engine::{
     Claim, ClaimLimit, Claimed, Counters, Event, EventParts, Limits, Message, Relay, RelayOptions, Retry, Route, Rule,
@@ -532,7 +536,8 @@ async fn during_an_outage_one_batch_probes_and_no_attempt_is_spent() {
     );
 }
 
-/// A whole batch fails like this when, for example, the permission for its topic is revoked.
+/// `Doubtful` means that the event or the sink may be at fault. A whole batch fails like this when, for example, the
+/// permission for its topic is revoked.
 #[tokio::test(start_paused = true)]
 async fn a_doubtful_batch_holds_only_one_event() {
     let script = [(1, Err(SendErrorKind::Doubtful)), (1, OK)];
@@ -659,6 +664,7 @@ async fn the_rate_limit_spreads_events_evenly() {
         for (at, count) in running.sink.sends.lock().unwrap().iter() {
             let lateness = (*at - began).as_secs_f64() - sent as f64 / rate;
             assert!((-1e-6..0.02).contains(&lateness), "rate {rate}: event {sent} is {lateness} s late");
+            // A batch has at most the events of 20 ms.
             assert!(*count as f64 <= (rate / 50.0).max(1.0));
             sent += count;
         }

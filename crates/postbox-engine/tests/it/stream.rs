@@ -1,4 +1,7 @@
 //! Shard assignment among several processes, and rebalancing when one joins or leaves. Runs in paused time.
+//!
+//! A *stream* delivers one outbox to one sink, and a *shard* is a subset of its aggregates. Its *lease* lets one process
+//! serve it.
 
 use postbox_engine::{
     Claim, ClaimLimit, Group, Limits, Message, RelayOptions, Route, Rule, SendError, Settlement, Sink, Source,

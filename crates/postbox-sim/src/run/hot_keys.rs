@@ -1,4 +1,7 @@
 //! Fairness without faults: the backlog of a few keys must not hold up another key. All invariants still apply.
+//!
+//! A *key* stands for an aggregate. The simulator stores the first broken invariant, such as a lost or reordered event, in
+//! `violation`.
 
 use super::{insert, settled, start};
 use crate::plan::{Faults, Plan, SinkKind};
@@ -53,7 +56,7 @@ async fn assert_other_key_is_delivered(hot_keys: usize, events_each: usize, with
         assert!(shared.world().events[other].delivered(), "another key waited longer than {within:?}");
 
         if restarts {
-            // The next relay finds the queues in held rows, and does not know that their keys are slow.
+            // The next relay finds the queues in the database, and does not know that their keys are slow.
             relay.stop.take().unwrap().send(()).unwrap();
             relay.relay.await.unwrap().unwrap();
             relay = start(&shared, 2);

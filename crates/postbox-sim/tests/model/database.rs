@@ -1,5 +1,9 @@
 //! The model's database: log, cursor, held rows and lease. Each function is one atomic statement. The broker's outcome
 //! for each event is stored here too, for checking invariants only.
+//!
+//! `e` is an event's index, and a *key* stands for its aggregate. A *held row* tracks an event that cannot be published yet,
+//! so that the cursor (the saved position in the outbox) can pass it. The *epoch* is the lease's fencing token, and the *send
+//! window* is the time in which its holder may send. `planted::is` is false except in tests that switch on a deliberate bug.
 
 use crate::{EVENTS, Outbox, Violation};
 use postbox_engine::planted::{self, Bug};

@@ -2,6 +2,11 @@
 //!
 //! In production, `LogSource` and the relay loop drive them. Both are asynchronous and cannot be cloned, so this module
 //! mirrors their call sequence. Neither makes decisions about ordering, held events or the cursor.
+//!
+//! A *lease term* lasts from acquiring the lease, a relay's exclusive right to send, to giving it up or losing it. `Backlog`
+//! decides which events it may claim, and `Lanes` queues them by key (aggregate). A *held row* tracks an event that cannot be
+//! published yet, so that the cursor (the saved position in the outbox) can pass it. A *pipelined* sink may have several
+//! events of a key in flight. `planted::is` is false except in tests that switch on a deliberate bug.
 
 use crate::database::{BrokerOutcome, Database, Epoch, Owner, index, is_timed};
 use crate::mix::Mix;

@@ -2,6 +2,9 @@
 //! relays and three events. It uses the engine's real `Lanes`, `Backlog` and `Retry`.
 //!
 //! docs/internals/model.md describes the model and its invariants. Throughout, `e` is an event's index and `r` a relay's.
+//!
+//! A *key* stands for an aggregate, and `a2` is the second event of key `a`. A *held* event is stored as unpublished, so that
+//! the *cursor*, the saved position in the outbox, can pass it. A *planted* bug is a deliberate one that the check must find.
 
 mod database;
 mod lease_term;

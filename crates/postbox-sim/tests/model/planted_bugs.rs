@@ -1,4 +1,8 @@
 //! Checks that the model finds each planted bug within its scope. The simulator's own tests cover the others.
+//!
+//! A *planted* bug is a deliberate one that a test switches on. The model explores every interleaving of two relays and three
+//! events. These belong to one aggregate, except in `TWO_KEYS`. `DELAYED` delays the first, and `OPERATED` lets an operator
+//! retry or discard once. A *pipelined* sink may have several events of an aggregate in flight.
 
 use crate::{DELAYED, ONE_KEY, OPERATED, Outbox, Setup, TWO_KEYS};
 use postbox_engine::DeadPolicy;

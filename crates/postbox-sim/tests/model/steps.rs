@@ -1,4 +1,9 @@
 //! The model's state machine: the steps enabled in each state, and the state that each step produces.
+//!
+//! `r` is a relay's index, and `e` an event's. A *lease term* lasts from acquiring the lease, a relay's exclusive right to
+//! send, to giving it up or losing it. A term is *superseded* if another relay has taken the lease early, after the *send
+//! window* in which the holder may send. To *settle* is to record outcomes, and a *held* event is one that is recorded as not
+//! yet published. `planted::is` is false except in tests that switch on a deliberate bug.
 
 use crate::database::{BrokerOutcome, Database, Epoch, Owner, Window, is_timed};
 use crate::lease_term::{Answer, LeaseTerm};

@@ -1,4 +1,8 @@
 //! Formats a path through the model as a readable trace, for test failures.
+//!
+//! `e` is an event's index, and `r` a relay's, or 0 for a step that no relay takes. To *settle* is to record outcomes. A
+//! *held row* tracks an event that cannot be published yet, so that the cursor (the saved position in the outbox) can pass
+//! it.
 
 use crate::database::{Database, Owner};
 use crate::lease_term::Answer;

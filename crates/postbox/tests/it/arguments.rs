@@ -1,4 +1,6 @@
 //! The SQL functions take the argument types that applications have, and their overloads change no existing call.
+//!
+//! The SQLSTATE PB004 reports a missing argument, and PB008 an id that is too long for its index.
 
 use crate::db::Db;
 use postbox::schema::POSTGRES;
@@ -153,6 +155,7 @@ async fn calls_of_version_1_resolve_as_before() {
             }
         }
 
+        // Only the added overloads have a domain as their first parameter's type, and no view may use one.
         let overloads = "
             SELECT count(*) FILTER (WHERE t.typtype = 'd'), count(*)
             FROM pg_depend d

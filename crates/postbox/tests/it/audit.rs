@@ -1,4 +1,7 @@
 //! The business write, audit entry, idempotency record and events commit atomically.
+//!
+//! An audit entry records an action on an entity, and the audit *trail* is the table of these entries. The first entry of a
+//! transaction lists the ids of its events. A `Receipt` stores a request's response under its idempotency key.
 
 use crate::db::Db;
 use postbox::{Event, Receipt, audit, publish};
@@ -120,6 +123,7 @@ async fn an_entry_lists_events_of_any_partition() {
         SELECT postbox.audit('order', '1', 'placed')";
     client.batch_execute(write).await.unwrap();
 
+    // `bin()` names the outbox's partition for new events.
     let elsewhere: i16 = migration.query_one("SELECT ((postbox.bin() + 1) % 6)::smallint", &[]).await.unwrap().get(0);
     let change = format!(
         "CREATE OR REPLACE FUNCTION postbox.bin() RETURNS smallint LANGUAGE sql STABLE PARALLEL SAFE

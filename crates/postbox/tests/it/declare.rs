@@ -1,4 +1,7 @@
 //! A worker declares its consumer, on PostgreSQL and MariaDB. In the statements, `@` is the schema, and `#1` is a UUID.
+//!
+//! A *consumer* is a named reader of events, and its *declaration* stores its event types and retry policy. A *lane* is one
+//! aggregate's events in the consumer's queue.
 
 use crate::db::Db;
 use postbox::DatabaseError;
@@ -9,6 +12,7 @@ use std::cell::RefCell;
 use std::time::Duration;
 use tokio_postgres::SimpleQueryMessage;
 
+/// Queues two events of one order, with a backoff so long that no retry becomes due during a test.
 const PLACE_AND_PAY: &str = "
     CALL @subscribe('mail');
 
@@ -179,6 +183,7 @@ async fn a_removed_consumer_is_declared_again() {
         mail.sql(PLACE_AND_PAY).await;
         mail.work(Some(paid()), REMOVE).await.unwrap();
 
+        // The default backoff shows that the consumer was created again.
         assert_eq!(mail.sql("SELECT backoff_ms FROM @queue_consumer").await, "1000");
     }
 }
@@ -188,6 +193,7 @@ async fn an_invalid_declaration_stops_the_worker() {
     for mail in Mail::on_both().await {
         for invalid in [paid().attempts_max(0), paid().backoff(Duration::MAX), Declaration::types(["order.*"])] {
             let error = mail.work(Some(invalid), "SELECT 1").await.unwrap_err();
+            // PB012 reports an invalid argument.
             assert_eq!(error.sqlstate(), Some("PB012"), "{error}");
         }
         assert_eq!(mail.sql("SELECT count(*) FROM @queue_consumer").await, "0");

@@ -1,4 +1,7 @@
 //! The inbox takes event ids that are not UUIDs, and PostgreSQL, MySQL and Rust map them to the same UUID.
+//!
+//! The *inbox* records the ids that a consumer has seen, and `accept` returns true for a new one. An empty id raises PB005,
+//! which is error 30005 on MySQL.
 
 use crate::db::Db;
 use postbox::schema::{MYSQL, SQLITE};
@@ -74,7 +77,8 @@ async fn postgres_accepts_any_id_once() {
 fn mysql_accepts_any_id_once() {
     let server = MariaDb::shared();
     let database = MariaDb::shared().create_database();
-    server.run("root", &String::from_iter(MYSQL[0].steps.iter().map(|step| step.mysql(&database)))).unwrap();
+    let inbox_part = &MYSQL[0];
+    server.run("root", &String::from_iter(inbox_part.steps.iter().map(|step| step.mysql(&database)))).unwrap();
 
     let run = |sql: &str| server.run("root", &format!("SET NAMES utf8mb4, sql_mode = ''; USE {database}; {sql}"));
     let accept = |id: &str| {
@@ -103,7 +107,8 @@ fn mysql_accepts_any_id_once() {
 #[test]
 fn sqlite_accepts_any_id_once() {
     let mut db = rusqlite::Connection::open_in_memory().unwrap();
-    db.execute_batch(SQLITE[1].steps[0].template).unwrap();
+    let inbox_part = &SQLITE[1];
+    db.execute_batch(inbox_part.steps[0].template).unwrap();
     let tx = db.transaction().unwrap();
     let inbox = postbox::rusqlite::Inbox::new("billing");
 

@@ -1,4 +1,8 @@
 //! The axum idempotency middleware under repeated and concurrent requests.
+//!
+//! The middleware `once` stores each successful response as a *receipt*, under the tenant and the idempotency key. `patience`
+//! is how long a retry waits for the original request. If the tenant does not identify the caller, a response may be *bound*:
+//! only a retry with the same headers gets it. *Strict* mode refuses a request whose tenant an inner layer has set.
 
 use crate::db::Db;
 use axum::body::{Body, to_bytes};

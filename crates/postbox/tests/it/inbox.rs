@@ -1,4 +1,7 @@
 //! The inbox applies each event once despite duplicate, concurrent, late and out-of-order deliveries.
+//!
+//! The inbox records what a consumer has applied, in the consumer's own transaction. `accept` admits an event id once,
+//! `accept_newer` any higher version of an aggregate, and `accept_in_order` only its next sequence number.
 
 use crate::db::Db;
 use postbox::{DatabaseError, Event, EventId, InOrder, Inbox};
@@ -67,6 +70,7 @@ async fn concurrent_deliveries_apply_an_event_once() {
             assert_eq!(applied.iter().filter(|applied| **applied).count(), 1, "{level:?}");
             assert_eq!(scalar::<i32>(&client, "SELECT balance FROM account").await, 10 * (round as i32 + 1));
         }
+        // Each of the two rounds had seven duplicates.
         assert_eq!(inbox.count_of(InOrder::Duplicate), 14);
 
         let id = event_id();

@@ -1,4 +1,9 @@
 //! The inbox and idempotent requests on MariaDB, called as plain SQL through the command-line client.
+//!
+//! The inbox's `accept` admits an event id once, `accept_newer` any higher version of an aggregate, and `accept_in_order`
+//! only its next sequence number. `begin_request` takes an operation, a key, a request hash and a tenant, and returns the
+//! stored response or NULL. PB005 reports an invalid event id, PB006 a reused key, and PB007 a missing key or response. The
+//! backtick in the schema's name tests quoting.
 
 use postbox_testkit::services::MariaDb;
 use std::thread;
@@ -154,6 +159,7 @@ fn mysql_concurrent_requests_run_once_and_get_the_same_response() {
 #[test]
 fn mysql_only_rows_older_than_the_retention_expire() {
     let db = shop();
+    // `request_gate` serves here only as a table of numbers.
     let fill = "INSERT INTO `post``box`.inbox SELECT unhex(left(sha2(number, 256), 32)), 'billing', utc_timestamp(), 0
                   FROM `post``box`.request_gate LIMIT 1500;
                 INSERT INTO `post``box`.request SELECT number, 'order.place', '', '', '{}', utc_timestamp()

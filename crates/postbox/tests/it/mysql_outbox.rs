@@ -24,7 +24,8 @@ impl Shop {
              GRANT INSERT ON {database}.outbox TO {user};
              GRANT SELECT, INSERT, UPDATE ON {database}.outbox_sequence TO {user};"
         );
-        server.run("root", &(postbox::schema::MYSQL[2].steps[0].mysql(&database) + &grants)).unwrap();
+        let outbox_part = &postbox::schema::MYSQL[2];
+        server.run("root", &(outbox_part.steps[0].mysql(&database) + &grants)).unwrap();
 
         let options = MySqlConnectOptions::new().host("127.0.0.1").port(server.port()).username(&database);
         Shop { outbox: Outbox::new(&database), pool: MySqlPool::connect_with(options).await.unwrap(), database }

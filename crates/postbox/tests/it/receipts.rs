@@ -1,4 +1,7 @@
 //! Idempotent requests: the work runs once, and every retry gets the same response.
+//!
+//! A *receipt* stores the response under an operation, a tenant and an idempotency key. Its `patience` is how long a retry
+//! waits for the original request. The SQLSTATE PB007 refuses a commit without a response.
 
 use crate::db::Db;
 use postbox::{Event, Receipt, ReceiptError};

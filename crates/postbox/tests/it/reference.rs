@@ -1,5 +1,8 @@
 //! Checks docs/reference/sql.md and tables.md against the schema. Every comparison is between sets, so it fails both
 //! for an undocumented object and for a documented object that does not exist.
+//!
+//! Column 0 of a page's table is the name or code. Columns 1 and 2 are the type and the default for an outbox, and the types
+//! on PostgreSQL and SQLite for a view. In the list of all tables, column 2 names the databases.
 
 use crate::db::Db;
 use postbox::schema::{MYSQL, POSTGRES, Part, SQLITE};
@@ -54,7 +57,7 @@ fn migrations(parts: &[Part]) -> String {
     parts.iter().flat_map(|part| part.steps).map(|step| step.template).collect()
 }
 
-/// Returns the tables and views documented for a database. `postbox migrate` creates `migration` and
+/// Returns the tables and views documented for a database. postbox creates `migration`, `ownership` and
 /// `migration_progress` outside the migrations, so they are left out.
 fn documented_tables(database: &str) -> Set {
     let rows = table_cells("All tables and views", &[0, 2]);

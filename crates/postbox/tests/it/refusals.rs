@@ -1,4 +1,7 @@
 //! Publishing an invalid event fails with a message and an error code.
+//!
+//! `publish` takes the aggregate's type and id, the event type, a JSON payload and a binary one. PB001 reports an oversized
+//! payload, PB002 two payloads, PB003 an invalid header or content type, and PB004 a missing or empty name.
 
 use crate::db::Db;
 use postbox::{Event, EventError, HEADERS_RESERVED, Outbox, PAYLOAD_BYTES_MAX, PublishError};

@@ -1,4 +1,7 @@
 //! Sequence numbers, the inbox, idempotent requests and the audit trail on SQLite.
+//!
+//! The inbox's `accept` admits an event id once, `accept_newer` any higher version of an aggregate, and `accept_in_order`
+//! only its next sequence number. A `Receipt` stores a request's response, which `begin` returns to a retry.
 
 use postbox::rusqlite::{Inbox, Outbox, Receipt, publish};
 use postbox::{Event, EventId, InOrder, ReceiptError};

@@ -1,4 +1,7 @@
 //! The test relay, inside a transaction and after commits.
+//!
+//! `TestRelay` lets an application's tests run handlers without a relay process. `drain` passes each new event to the workers
+//! and returns those events. `advance` moves its clock, so that delayed events become due.
 
 use crate::db::{Db, on_mariadb};
 use postbox::Event;

@@ -1,4 +1,8 @@
 //! The `trace` function and the `lag` view report what a relay recorded, and work while no relay runs.
+//!
+//! A *cursor* is a relay's saved position. It has passed the events that are visible in the snapshot `since`, and those up to
+//! `last_id` that are visible in `until`. The table `held` tracks events that it passed before they were published. Each
+//! *shard*, a subset of the aggregates, has a row in `lease`.
 
 use crate::db::Db;
 use postbox_testkit::services::PgVersion;

@@ -170,6 +170,7 @@ async fn prepared_transactions() {
     for version in PgVersion::tested() {
         let db = Db::fresh(version).await;
         let client = db.client().await;
+        // Setting `postbox.wake` to 1 makes the relay look idle.
         let name = |outcome: &str| format!("'{outcome} {}'", db.url);
 
         for outcome in ["committed", "rolled back"] {

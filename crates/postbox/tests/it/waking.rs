@@ -1,6 +1,8 @@
 //! Writers notify an idle relay, skip the notification while it is busy, and never fail because of it.
 //!
 //! The sequence `postbox.wake` holds the wake lease: the time, in Unix milliseconds, until which writers do not notify.
+//!
+//! The setting of the same name switches notifications on or off.
 
 use crate::db::Db;
 use postbox::schema::POSTGRES;
@@ -100,7 +102,8 @@ async fn an_unprivileged_writer_wakes_the_relay_of_any_schema() {
         let name = "My \"own\" schema";
         let schema = postbox::schema::quote(name);
         client.batch_execute(&format!("CREATE SCHEMA {schema}")).await.unwrap();
-        for step in POSTGRES[0].steps {
+        let outbox_part = &POSTGRES[0];
+        for step in outbox_part.steps {
             client.batch_execute(&step.sql(name)).await.unwrap();
         }
 

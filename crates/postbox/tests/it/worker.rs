@@ -1,4 +1,7 @@
 //! What the conformance suite cannot ask of the worker: shared pools, its defaults, and the particulars of sqlx.
+//!
+//! A *consumer* is a named reader of events. The tests fill its queue directly, in which a *lane* is one aggregate's events.
+//! A *strict* worker refuses a handler's own COMMIT. The SQLSTATE PB012 reports an invalid argument.
 
 use crate::db::{Db, on_mariadb};
 use futures_util::StreamExt;

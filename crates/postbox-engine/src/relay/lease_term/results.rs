@@ -1,4 +1,9 @@
 //! What a lease term does with the results of a send: outcomes, verdicts, log lines, and a pause during an outage.
+//!
+//! A *lease term* lasts from acquiring the lease, a relay's exclusive right to send, to giving it up or losing it. An event's
+//! *outcome* is to be published, to be sent again, or a *verdict*: retry later, or dead. A claim with a `letter` is for the
+//! copy of a dead event that goes to the dead-letter topic. `planted::is` is false except in tests that switch on a
+//! deliberate bug.
 
 use super::LeaseTerm;
 use super::sending::{SendEnd, Sent};
@@ -97,6 +102,7 @@ impl<S: Source, K: Sink> LeaseTerm<'_, S, K> {
         if error.kind == SendErrorKind::Unknown && planted::is(Bug::UnknownIsSuccess) {
             return Outcome::Published;
         }
+        // The sink skipped this event because an earlier one of its aggregate failed, so it does not count against the rate.
         if error.kind == SendErrorKind::Behind {
             self.pacing.next_send = self.relay.throttle.refund(self.pacing.next_send);
             return Outcome::Again;
@@ -107,6 +113,7 @@ impl<S: Source, K: Sink> LeaseTerm<'_, S, K> {
         }
 
         if error.kind == SendErrorKind::Doubtful {
+            // Either the event or the sink may be at fault. `PlaceUnavailable` blames only the event's destination.
             if claimed.letter.is_some() {
                 // A dead letter must not pause the stream here, because nothing waits for it.
                 error.kind = SendErrorKind::PlaceUnavailable;

@@ -1,4 +1,8 @@
 //! Turns a batch into messages. An event that gets no message has its outcome at once, before the sink sees the others.
+//!
+//! A *key* stands for an aggregate, and its *lane* is its queue in the relay. A claim with a `letter` is for the copy of a
+//! dead event that goes to the dead-letter topic. An *encoder* converts bodies, for example with a schema registry.
+//! `PlaceUnavailable` is the error that retries one event later, while the stream continues.
 
 use super::LeaseTerm;
 use crate::dead_reason::poison_error;
@@ -96,6 +100,7 @@ impl<S: Source, K: Sink> LeaseTerm<'_, S, K> {
         if let Some(letter) = &claimed.letter {
             // The letter is dropped if the topic was unset.
             let topic = options.dead_topic.clone().ok_or(Unsent::Ignored)?;
+            // Later attempts omit the payload, which may be what the sink rejects.
             let bare = claimed.attempts >= options.retry.bare_after();
             return Ok(route.dead_letter(&claimed.event, letter, topic, bare));
         }

@@ -1,6 +1,10 @@
 //! Starts the sends of a lease term: decides when the next batch may go, and passes it to the sink with its deadlines.
 //!
 //! `routing` builds the batch's messages, and `results` handles the finished send.
+//!
+//! A *lease term* lasts from acquiring the lease, a relay's exclusive right to send, to giving it up or losing it. The
+//! *lanes* queue its events by key (aggregate). The *send window* is the short time after a lease renewal in which sends may
+//! be in flight. `planted::is` is false except in tests that switch on a deliberate bug.
 
 use super::{LeaseTerm, Running};
 use crate::failpoint::{self, Failpoint};
@@ -55,6 +59,7 @@ impl<S: Source, K: Sink> LeaseTerm<'_, S, K> {
     /// Sends batches until the lanes have none ready or a limit is reached.
     pub(super) async fn start_sends(&mut self) {
         let limits = self.relay.throttle.apply(self.relay.sink.limits());
+        // During an outage, one batch at a time probes the sink.
         let in_flight_max = if self.outages > 0 { 1 } else { limits.in_flight_max };
 
         while self.may_send() && self.sends.len() < in_flight_max {

@@ -1,4 +1,8 @@
 //! The last step of a batch: passes the lanes' verdicts to the source, which persists them in a background task.
+//!
+//! The *lanes* queue the relay's events by key (aggregate). A *verdict* is an event's outcome, and to *settle* is to record
+//! it. `Release` returns an event to the source without an outcome. `planted::is` is false except in tests that switch on a
+//! deliberate bug.
 
 use super::LeaseTerm;
 use crate::planted::{self, Bug};
