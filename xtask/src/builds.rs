@@ -1,4 +1,7 @@
 //! Builds the binaries that the commands run, and returns their paths.
+//!
+//! The harness is the program for crash runs and benchmarks. The textbook loop is a simple polling relay, as a baseline. A
+//! failpoint is a point in the code at which a test can make the process abort, hang or fail.
 
 use crate::Reported;
 use crate::shell::{cargo, root, run, target};

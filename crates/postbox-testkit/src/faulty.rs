@@ -1,6 +1,9 @@
 //! Fault injection: wrappers around a source or a sink, for failures that a real server cannot produce on demand.
 //!
 //! A test queues [`Fault`]s with `script`. Each call consumes the next fault, or passes through if none is queued.
+//!
+//! The relay reads events from a source, and sends them to a sink. On the source, it acquires, renews and releases a lease
+//! (a time-limited lock), claims (reads) events, and settles them (records their outcomes).
 
 use postbox_engine::{
     Claim, ClaimLimit, Limits, Message, SendError, SendErrorKind, Settlement, Sink, Source, SourceError,

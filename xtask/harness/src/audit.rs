@@ -21,6 +21,11 @@ pub(crate) struct Seen {
     pub(crate) event_id: u128,
 }
 
+impl Seen {
+    /// As the id of an expected event, it matches every delivered id.
+    pub(crate) const ANY_ID: u128 = 0;
+}
+
 /// The deliveries of one key.
 #[derive(Default)]
 struct KeyDeliveries {
@@ -86,14 +91,14 @@ impl Audit {
         self.delivered.saturating_sub(ids.len() as u64)
     }
 
-    /// Compares the deliveries with `expected`, the committed events. An event id of 0 in `expected` matches any id.
+    /// Compares the deliveries with `expected`, the committed events.
     pub(crate) fn against(&self, expected: impl Iterator<Item = Seen>) -> Mismatch {
         let mut lost = 0;
         let mut arrived = 0;
         for event in expected {
             let id = self.id(event.key, event.seq);
             let is_delivered = id != 0;
-            let id_matches = event.event_id == 0 || id == event.event_id;
+            let id_matches = event.event_id == Seen::ANY_ID || id == event.event_id;
             if is_delivered && id_matches {
                 arrived += 1;
             } else {
@@ -400,7 +405,7 @@ mod tests {
     }
 
     fn expected(events: &[(u64, u64)]) -> impl Iterator<Item = Seen> {
-        events.iter().map(|(key, seq)| Seen { key: *key, seq: *seq, event_id: 0 })
+        events.iter().map(|(key, seq)| Seen { key: *key, seq: *seq, event_id: Seen::ANY_ID })
     }
 
     #[test]

@@ -3,6 +3,9 @@
 //! Each transaction also records its events in a journal table. At the end, the journal is compared with the events
 //! that a consumer received. Kill times and transactions derive from a seed, so a run is repeatable apart from the
 //! machine's timing.
+//!
+//! A relay delivers only while it owns the lease, a time-limited lock in the database. A shard is a subset of the
+//! aggregates, with a lease of its own.
 
 mod matrix;
 mod receive;
@@ -161,7 +164,8 @@ struct Run {
     early_takeovers: usize,
 }
 
-/// How often these relays and their killed predecessors, which share their log files, have shortened a lease.
+/// How often these relays and their killed predecessors, which share their log files, have taken over from a crashed
+/// relay without waiting for its whole lease.
 fn early_takeovers(relays: &[Relay]) -> usize {
     relays.iter().map(|relay| relay.count_log_lines(&["taking over early"])).sum()
 }
@@ -222,7 +226,7 @@ const PUBLISH_FIRST: &str =
   RETURNING aggregate_seq, event_id::text";
 const RECORD: &str = "INSERT INTO app.journal VALUES ($1, $2, $3::text::uuid)";
 
-/// Inserts many events of one aggregate at once, creating a backlog larger than one claim.
+/// Inserts many events of one aggregate at once, creating a backlog larger than a relay reads at a time.
 const BURST: &str = "WITH aggregate AS (
     UPDATE app.aggregate SET version = version + $2 WHERE id = $1 RETURNING version - $2 AS before),
   event AS (

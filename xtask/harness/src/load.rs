@@ -20,7 +20,7 @@ pub(crate) const INSERT: &str =
 
 /// Returns the key and sequence number of event `n`.
 pub(crate) fn nth_event(n: u64) -> Seen {
-    Seen { key: n % KEYS, seq: n / KEYS + 1, event_id: 0 }
+    Seen { key: n % KEYS, seq: n / KEYS + 1, event_id: Seen::ANY_ID }
 }
 
 /// Returns the number of an event. This is the inverse of `nth_event`.
@@ -36,7 +36,8 @@ pub(crate) fn payload(seq: u64, bytes: usize) -> String {
 }
 
 /// Writes `events` at `rate` per second from `begin`, on a schedule that ignores response times (an open loop). Calls
-/// `committed` with the number of each committed event. `insert` takes the same parameters as [`INSERT`].
+/// `committed` with the number of each committed event. `target` is the database's URL, and a statement with the same
+/// parameters as [`INSERT`].
 pub(crate) fn write_steadily(
     target: (&str, &str),
     writers: u64,

@@ -1,5 +1,8 @@
 //! The environment for crash runs and benchmarks of a consumer: a PostgreSQL server with an outbox, a broker, and a second
 //! server with the consumer's queue.
+//!
+//! A receiver process moves the messages from the broker into that queue. A worker then inserts one row for each event,
+//! which is the event's effect.
 
 use crate::audit::{Audit, Mismatch, Seen};
 use crate::relay::Relay;

@@ -1,4 +1,6 @@
 //! Controls a `postbox relay` child process and reads its log, CPU time and memory use.
+//!
+//! `Relay` also wraps the harness's other background processes, such as workers, Debezium and Helm.
 
 use crate::machine;
 use anyhow::{Context, Result, bail, ensure};

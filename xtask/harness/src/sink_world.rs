@@ -1,5 +1,7 @@
 //! The environment for crash runs and benchmarks of one sink: PostgreSQL with an outbox, and a destination on the sink's
 //! test server.
+//!
+//! A sink is the relay's connector for one broker, and a destination is a queue, topic or table there.
 
 use crate::audit::{Audit, Seen};
 use crate::relay::Relay;
@@ -81,6 +83,7 @@ impl SinkWorld {
 
     /// The events that the relays have recorded as published. Cheap enough to poll.
     pub(crate) async fn published(&self) -> Result<u64> {
+        // The cursor is the relay's saved position. `held` tracks the events that it has passed without publishing them.
         let sql = "SELECT (SELECT coalesce(max(max_id), 0) FROM postbox.cursor) \
                    - (SELECT count(*) FROM postbox.held WHERE state <> 'done')";
         Ok(self.client.query_typed_one(sql, &[]).await?.get::<_, i64>(0).max(0) as u64)

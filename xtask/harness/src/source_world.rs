@@ -1,5 +1,8 @@
 //! The environment for crash runs and benchmarks of the table, event store, WAL and MySQL sources. Successive runs share one
 //! Kafka broker and one server per database. Each run gets new tables and a new topic.
+//!
+//! A source is where the relay reads events. The textbook loop is the simple polling relay that benchmarks use as a
+//! baseline.
 
 mod catalog;
 mod session;

@@ -1,5 +1,7 @@
 //! The environment for the crash run and the benchmark with many tenants: a database server with the default
 //! `max_connections`, a table that lists the tenants, and one topic for all of them.
+//!
+//! A tenant is a customer with an outbox in a database or schema of its own. The table of their names is the listing.
 
 mod connections;
 pub(crate) mod listing;

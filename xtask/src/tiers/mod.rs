@@ -1,4 +1,7 @@
 //! `cargo x test`: the steps of each tier. CONTRIBUTING.md says how a test gets into one.
+//!
+//! A tier is a set of tests: the basic one by default, or that of `--servers`, `--full` or `--release-checks`. The harness
+//! is the separate program that starts servers.
 
 mod basic;
 mod parts;

@@ -3,6 +3,9 @@
 //!
 //! A part has the folder of end-to-end tests with its name, if there is one. A test may be in several parts, and one that no
 //! part selects is in [`REST`].
+//!
+//! `Part::new` takes the name, the words that select more tests, and the steps that follow the tests. `Harness` runs a
+//! `cargo x` command, and `OnMysql` repeats some of MariaDB's tests on MySQL.
 
 use super::steps::Step::{self, Harness, OnMysql};
 use crate::shell;

@@ -1,4 +1,4 @@
-//! What the parts of the full tier run after their tests.
+//! What the parts of the full tier (`cargo x test --full`) run after their tests.
 
 use super::harness;
 use super::report::Report;
@@ -11,10 +11,13 @@ pub(super) enum Step {
     Harness(&'static str),
     /// The MariaDB tests that this filterset selects, on MySQL.
     OnMysql(&'static str),
+    /// Simulates the engine under the fault schedules of 5,000 seeds.
     Simulation,
+    /// Small benchmarks, which must lose, reorder and duplicate nothing.
     AuditedBenchmarks,
     /// The README's demo as it is printed, and the way to Kafka on the optimized build.
     Readme,
+    /// A build without a feature must reject a configuration that needs it.
     LeanBuilds,
     Documentation,
 }

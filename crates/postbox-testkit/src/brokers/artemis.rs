@@ -1,4 +1,7 @@
 //! An ActiveMQ Artemis broker from Maven, and queues on it. `resources/artemis.xml` has its addresses.
+//!
+//! Through `Target`, a test points a relay here and reads what has arrived. `send_bare` sends without postbox, as a
+//! baseline for benchmarks. `send_foreign` acts as another producer.
 
 use super::target::{Foreign, Target, bare_headers, decode};
 use crate::services::shared::{Shared, keep_running};

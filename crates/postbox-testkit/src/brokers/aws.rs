@@ -1,4 +1,7 @@
 //! An SQS queue, an SNS topic or an EventBridge bus on an emulator. A topic and a bus are read through a queue.
+//!
+//! Through `Target`, a test points a relay here and reads what has arrived. `send_bare` sends without postbox, as a
+//! baseline for benchmarks. `send_foreign` acts as another producer.
 
 use super::emulators::Emulator;
 use super::target::{Foreign, Target, bare_headers, decode, in_flight};

@@ -40,6 +40,8 @@ pub fn ensure_all() -> Result<()> {
 
 /// Creates an empty destination for the sink with this name, on a server that tests share.
 pub async fn target(sink: &str) -> Result<Box<dyn Target>> {
+    let is_fifo = true;
+
     Ok(match sink {
         "amqp" => Box::new(Box::pin(artemis::Queue::shared()).await?),
         "eventbridge" => Box::new(Box::pin(AwsTarget::bus(json!({ "source": ["postbox"] }))).await?),
@@ -48,8 +50,8 @@ pub async fn target(sink: &str) -> Result<Box<dyn Target>> {
         "pubsub" => Box::new(pubsub::Topic::shared().await?),
         "rabbitmq" => Box::new(rabbitmq::Queue::shared().await?),
         "redis" => Box::new(redis::Stream::shared().await?),
-        "sns" => Box::new(Box::pin(AwsTarget::topic(true)).await?),
-        "sqs" => Box::new(Box::pin(AwsTarget::queue(true)).await?),
+        "sns" => Box::new(Box::pin(AwsTarget::topic(is_fifo)).await?),
+        "sqs" => Box::new(Box::pin(AwsTarget::queue(is_fifo)).await?),
         _ => bail!("no test broker for the sink {sink}"),
     })
 }

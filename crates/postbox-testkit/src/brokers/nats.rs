@@ -1,4 +1,7 @@
 //! A NATS server with JetStream, and streams on it. To test another version, put its `nats-server` first on the `PATH`.
+//!
+//! Through `Target`, a test points a relay here and reads what has arrived. `send_bare` sends without postbox, as a
+//! baseline for benchmarks.
 
 use super::target::{Target, bare_headers, decode, in_flight};
 use crate::services::supervisor::Supervisor;

@@ -1,4 +1,7 @@
 //! A destination table for the PostgreSQL sink, created by the statement in the manual.
+//!
+//! Through `Target`, a test points a relay here and reads what has arrived. `send_bare` sends without postbox, as a
+//! baseline for benchmarks.
 
 use super::target::{Target, bare_headers, decode};
 use crate::services::{PgOptions, PgVersion, Postgres};

@@ -1,4 +1,7 @@
 //! Google's fake of Pub/Sub, from its Go client, and topics on it. `resources/pubsub.go` runs it.
+//!
+//! Through `Target`, a test points a relay here and reads what has arrived. `send_bare` sends without postbox, as a
+//! baseline for benchmarks. `send_foreign` acts as another producer.
 
 use super::target::{Foreign, Target, bare_headers, decode};
 use crate::services::shared::{Shared, keep_running};

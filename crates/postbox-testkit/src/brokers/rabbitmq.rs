@@ -1,6 +1,9 @@
 //! A RabbitMQ node from Debian's package, and queues on it.
 //!
 //! To test another version, set `TEST_RABBITMQ_BIN` to the folder of its scripts, and put its Erlang on the `PATH`.
+//!
+//! Through `Target`, a test points a relay here and reads what has arrived. `send_bare` sends without postbox, as a
+//! baseline for benchmarks. `send_foreign` acts as another producer.
 
 use super::target::{Foreign, Target, bare_headers, decode, in_flight};
 use crate::services::shared::{Address, Shared, keep_running};

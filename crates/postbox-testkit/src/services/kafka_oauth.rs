@@ -25,6 +25,7 @@ impl OauthKafka {
         static ATTACHED: OnceLock<OauthKafka> = OnceLock::new();
         ATTACHED.get_or_init(|| {
             let address = SHARED.address().expect("no shared broker");
+            // The first three ports are those of any broker with SASL. `start` appends the other two.
             let kafka = Kafka::attach(&address, true);
             OauthKafka { kafka, plaintext_port: address.ports[3], gateway_port: address.ports[4] }
         })

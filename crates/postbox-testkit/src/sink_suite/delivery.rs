@@ -1,4 +1,8 @@
 //! Sink rules for normal delivery: one outcome per message, per-key order and batch sizes.
+//!
+//! A rule is a test that every sink (the relay's connector for a broker) must pass. The message "a2" is the second of the
+//! key (aggregate id) `a`. `send_ok` asserts that each send succeeds. `assert_order` asserts that exactly the given
+//! messages arrived, with each key's first deliveries in order.
 
 use super::helpers::*;
 use super::{Destination, Harness};

@@ -1,7 +1,8 @@
 //! Helpers for the sink rules: they send messages as the engine would and check the deliveries. Every wait has a
 //! timeout.
 //!
-//! Test messages are named by key and sequence number ("a1", "a2", "b1"). The name is also the message body.
+//! Test messages are named by key and sequence number ("a1", "a2", "b1"). The name is also the message body. A key is an
+//! aggregate id, and a rule is a test that every sink (the relay's connector for a broker) must pass.
 
 pub(super) use crate::wait_timeout;
 

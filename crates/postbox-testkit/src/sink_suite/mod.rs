@@ -1,4 +1,5 @@
-//! The conformance suite that every [`Sink`] must pass.
+//! The conformance suite that every [`Sink`] must pass. A sink is the relay's connector for a broker, a rule is one test
+//! of the suite, and a key identifies an aggregate.
 //!
 //! To test a sink, implement [`Harness`] and [`Destination`] in its test file and invoke
 //! `postbox_testkit::sink_suite!(MyHarness)`. The macro generates one test per rule, each with a fresh destination.

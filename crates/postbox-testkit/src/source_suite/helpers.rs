@@ -1,6 +1,10 @@
 //! Helpers for the source rules: they claim and settle events as a relay would. Every wait has a timeout.
 //!
 //! Test events are named by key and sequence number ("a1", "a2", "b1"). The number is the payload.
+//!
+//! A rule is a test that every source (the relay's reader of an outbox) must pass. A relay claims (reads) events, and then
+//! settles each with a verdict: published, retry, dead (failed permanently) or release (give it back). A key is an
+//! aggregate id.
 
 pub(super) use crate::wait_timeout;
 

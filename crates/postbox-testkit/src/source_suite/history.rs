@@ -1,5 +1,9 @@
 //! A property test for sources: runs random sequences of writes, claims, verdicts and lease changes against a reference
 //! model. A failing sequence is shrunk to a minimal one.
+//!
+//! A rule is a test that every source (the relay's reader of an outbox) must pass. A relay claims (reads) events, and then
+//! settles each with a verdict: published, retry, dead (failed permanently) or release (give it back). The event "a2" is
+//! the second of the key (aggregate id) `a`. `open` acquires the lease, the right to deliver, as the relay `ONE` or `TWO`.
 
 use super::helpers::*;
 use super::{End, Harness, Outbox};

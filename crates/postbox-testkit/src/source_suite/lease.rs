@@ -1,4 +1,12 @@
-//! Source rules for leases and fencing: one relay owns a shard at a time, and only the owner's verdicts are persisted.
+//! Source rules for leases and fencing: one relay at a time owns the lease, a time-limited lock,
+//! and only the owner's verdicts are persisted.
+//!
+//! A rule is a test that every source (the relay's reader of an outbox) must pass. A relay claims (reads) events, and then
+//! settles each with a verdict: published, retry, dead (failed permanently) or release (give it back). The event "a2" is
+//! the second of the key (aggregate id) `a`. `open` acquires the lease, the right to deliver, as the relay `ONE` or `TWO`.
+//! `claim` reads once, `take` claims exactly that many events, and the `publish` helpers settle events as published. The
+//! number in `retry` and `dead` counts failed attempts. `assert_remaining` asserts that exactly the listed events can still
+//! be claimed.
 
 use super::helpers::*;
 use super::{Harness, Outbox, Setup};

@@ -1,4 +1,5 @@
-//! The conformance suite that every [`Source`] must pass.
+//! The conformance suite that every [`Source`] must pass. A rule is one of its tests. From a source, a relay claims (reads)
+//! events, and then settles each with a verdict, such as published or retry. A key identifies an aggregate.
 //!
 //! To test a source, implement [`Harness`] and [`Outbox`] in its test file and invoke
 //! `postbox_testkit::source_suite!(MyHarness)`. The macro generates one test per rule, each with a fresh outbox. This

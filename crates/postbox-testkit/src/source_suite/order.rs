@@ -1,5 +1,12 @@
 //! Source rules for claims: which events they return and in what order, including after cancellation, a crash or a
 //! clean stop.
+//!
+//! A rule is a test that every source (the relay's reader of an outbox) must pass. A relay claims (reads) events, and then
+//! settles each with a verdict: published, retry, dead (failed permanently) or release (give it back). The event "a2" is
+//! the second of the key (aggregate id) `a`. `open` acquires the lease, the right to deliver, as the relay `ONE` or `TWO`.
+//! `claim` reads once, `take` claims exactly that many events, and the `publish` helpers settle events as published. The
+//! number in `retry` and `dead` counts failed attempts. `assert_remaining` asserts that exactly the listed events can still
+//! be claimed.
 
 use super::helpers::*;
 use super::{End, Harness, Outbox, Setup};
@@ -201,6 +208,7 @@ pub async fn a_clean_stop_repeats_nothing<H: Harness>(harness: &H) {
     drop(source);
 
     let source = open(&outbox, TWO).await;
+    // Of the 50 events, a1 to a5 are published and d1 is dead.
     let seen = names(&publish_next(&source, 44).await);
     assert_eq!(of_key(&seen, "a"), sequence("a", 10)[5..]);
     assert_eq!(of_key(&seen, "b"), sequence("b", 10));
@@ -210,7 +218,7 @@ pub async fn a_clean_stop_repeats_nothing<H: Harness>(harness: &H) {
     assert_remaining(&outbox, &source, &[]).await;
 }
 
-/// Fan-out: each stream on an outbox has its own lease, cursor and held events.
+/// Fan-out: each stream (a named delivery of the outbox) has its own lease, position and failed events.
 pub async fn streams_are_independent<H: Harness>(harness: &H) {
     let outbox = harness.outbox().await;
     write(&outbox, "a1 b1").await;

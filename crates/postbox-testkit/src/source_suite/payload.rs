@@ -1,4 +1,8 @@
 //! Source rules for event content: payloads and all other fields are returned exactly as written.
+//!
+//! A rule is a test that every source (the relay's reader of an outbox) must pass. A relay claims (reads) events, and then
+//! settles each with a verdict: published, retry, dead (failed permanently) or release (give it back). `open` acquires the
+//! source's lease as the relay `ONE`, and `take` claims exactly that many events.
 
 use super::helpers::*;
 use super::{Draft, End, Harness, Outbox, Payload};
@@ -22,7 +26,7 @@ pub async fn payloads_arrive_unchanged<H: Harness>(harness: &H) {
         assert!(same, "payload {i} was altered: {:.80}", format!("{payload:?}"));
     }
 
-    // Retry every event, so that its payload is also read back from a held row.
+    // Retry every event, so that its payload is also read back the way that a failed event's is.
     let failed: Vec<_> = taken.iter().map(|c| verdict(c, retry(std::time::Duration::ZERO, 1))).collect();
     settle(&source, &failed).await;
     let again = take(&source, payloads.len()).await;

@@ -1,4 +1,7 @@
 //! Tests that the fault-injection wrappers fail exactly as scripted.
+//!
+//! From a source, a relay claims (reads) events, and then settles each with a verdict. After `Verdict::Release`, the event
+//! can be claimed again. `Memory(None)` creates in-memory outboxes without a planted bug.
 
 use crate::memory::Memory;
 use postbox_engine::{

@@ -1,5 +1,10 @@
 //! An in-memory outbox that implements the engine's `Log`, optionally with a planted bug. The source suite and the
 //! fault wrappers are tested against it.
+//!
+//! A stream is a named delivery of the outbox. It has a cursor (its saved position), a lease (a time-limited lock for one
+//! relay) and held rows. Those track the events that the cursor has passed unpublished: failed ones, delayed ones, and
+//! those waiting behind a failed event of their key (aggregate). A row's `act` is the number of the last admin operation on
+//! it.
 
 use postbox_engine::{
     Changes, ClaimLimit, Event, EventParts, HeldChange, HeldEvent, HeldId, HeldPage, HeldQuery, HeldState, Loaded, Log,
@@ -187,6 +192,7 @@ impl MemoryLog {
 impl Log for MemoryLog {
     type Mark = usize;
 
+    /// The inner result is the new lease's duration, or else the time that remains of another relay's lease.
     async fn acquire(&self) -> Result<Result<Duration, Duration>, SourceError> {
         let mut state = self.state();
         let stream = state.streams.entry(self.setup.stream).or_default();
@@ -221,6 +227,7 @@ impl Log for MemoryLog {
         Ok(())
     }
 
+    /// For each key whose later events must wait, reports its number of such held rows, and whether one of them blocks it.
     async fn load(&self, known: &[HeldId]) -> Result<Loaded, SourceError> {
         let mut state = self.state();
         let now = Instant::now();
@@ -269,6 +276,7 @@ impl Log for MemoryLog {
         }
     }
 
+    /// Returns the held events that are due, and the waiting ones of the keys in `query.open`.
     async fn held(&self, query: &HeldQuery) -> Result<HeldPage, SourceError> {
         let mut state = self.state();
         let now = Instant::now();

@@ -158,6 +158,7 @@ fn servers_are_removed_when_their_parent_is_killed() {
 #[test]
 fn the_processes_of_a_run_share_a_server() {
     const REPORT: &str = "TEST_REPORT_PORT";
+    // The test runs itself in two child processes, which take this branch.
     if let Some(file) = std::env::var_os(REPORT) {
         return std::fs::write(file, services::MariaDb::shared().port().to_string()).unwrap();
     }

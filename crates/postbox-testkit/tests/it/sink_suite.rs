@@ -1,4 +1,7 @@
 //! Tests the sink suite itself: a correct in-memory sink passes, and each planted bug fails a rule.
+//!
+//! A rule is one test of the suite. `TEST: BUG is caught by RULE as TEXT` generates a test that runs the rule with that
+//! bug, and expects a panic whose message contains the text. "left" matches any failed `assert_eq!`.
 
 use postbox_engine::{Limits, Message, SendError, SendErrorKind, Sink};
 use postbox_testkit::sink_suite::{Capabilities, Destination, Harness, Received};

@@ -1,4 +1,7 @@
 //! Tests the source suite itself: a correct in-memory source passes, and each planted bug fails a rule.
+//!
+//! A rule is one test of the suite. `TEST: BUG is caught by RULE as TEXT` generates a test that runs the rule with that
+//! bug, and expects a panic whose message contains the text. "left" matches any failed `assert_eq!`.
 
 use crate::memory::{Bug, Memory};
 use postbox_testkit::source_suite;

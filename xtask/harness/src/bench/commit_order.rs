@@ -1,4 +1,7 @@
-//! `cargo x bench commit-order`: what that setting costs the smallest transaction. No relay runs.
+//! `cargo x bench commit-order`: what the setting `commit_order` costs the smallest transaction. No relay runs.
+//!
+//! The setting keeps an aggregate's events in order even if a transaction publishes before it updates the aggregate's row.
+//! `ratio` is the writers' rate with the setting, divided by their rate without it.
 
 use super::receive::ratio;
 use super::{Scale, line, median, pgbench};

@@ -1,5 +1,7 @@
 //! `cargo x bench delayed`: a million delayed events become due within one minute, with no other load. Measures how late they are
 //! delivered and verifies their order.
+//!
+//! An event is delayed if its `available_at` is in the future. The relay tracks it in the table `held` until then.
 
 use super::{Scale, report, round};
 use crate::audit::Listener;
@@ -29,6 +31,7 @@ pub(super) async fn run(scale: Scale) -> Result<()> {
 
     let client = world.connect().await?;
     let setup_time = Duration::from_secs_f64(10.0 + events as f64 / WRITTEN_PER_S);
+    // About 24 bytes of a payload are the JSON around the padding.
     let fill = i32::try_from(scale.size.saturating_sub(24))?;
     let step = within.as_secs_f64() / events as f64;
     let setup_start = Instant::now();

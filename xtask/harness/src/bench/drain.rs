@@ -23,6 +23,7 @@ pub(super) struct Drained {
     pub(super) first_event_ms: f64,
     pub(super) rss_mb: f64,
     pub(super) cpu_us_per_event: f64,
+    /// The cores that unrelated processes used meanwhile, which distort the result.
     pub(super) foreign_cores: f64,
 }
 
@@ -38,6 +39,7 @@ pub(super) async fn open_transaction(scale: Scale) -> Result<()> {
     let size = scale.size;
     let events = scale.events(1_000_000);
     let world = World::start(Setup { bench: true, ..Setup::default() })?;
+    // `prepare` publishes event 0, so the backlogs start at event 1.
     prepare(&world, size, 0).await?;
 
     load::fill(&world, 1, 1 + events, size).await?;

@@ -1,5 +1,8 @@
 //! `cargo x bench end-to-end`: the time from the producer's commit to the commit of the consumer's effect, through a relay,
 //! Kafka, a receiver and a worker. Both databases record their commit times.
+//!
+//! The receiver is the process that moves messages from Kafka into the consumer's database. An event's effect is the row
+//! that the worker inserts into `effect`.
 
 use super::{Scale, line};
 use crate::builds;
@@ -21,7 +24,8 @@ const WAIT_TIMEOUT: Duration = Duration::from_secs(120);
 
 pub(super) async fn run(scale: Scale) -> Result<()> {
     let setup = Setup { bench: true, commit_times: true, ..Setup::default() };
-    let world = ReceiveWorld::start(&builds::full_relay(scale.small)?, "kafka", setup, "").await?;
+    let receive_settings = "";
+    let world = ReceiveWorld::start(&builds::full_relay(scale.small)?, "kafka", setup, receive_settings).await?;
     let consumer = connect(&world.consumer_url).await?;
     consumer.batch_execute(EFFECTS).await?;
 
@@ -38,7 +42,8 @@ pub(super) async fn run(scale: Scale) -> Result<()> {
     let deadline = Instant::now() + WAIT_TIMEOUT;
     while consumer.query_one("SELECT count(*) FROM effect", &[]).await?.get::<_, i64>(0) < events as i64 {
         processes.iter_mut().try_for_each(|process| process.alive())?;
-        ensure!(Instant::now() < deadline, "effects are missing:\n{}", processes[1].log_tail());
+        let [_, receiver, _] = &processes;
+        ensure!(Instant::now() < deadline, "effects are missing:\n{}", receiver.log_tail());
         tokio::time::sleep(Duration::from_millis(100)).await;
     }
 

@@ -44,7 +44,7 @@ impl Meter {
         Ok(Meter { session, role, url })
     }
 
-    /// Returns at the end of the phase.
+    /// Measures one phase of a benchmark, which is a period with one rate of events. Returns at its end.
     pub(super) async fn measure(&mut self, phase: &Phase) -> Result<Cost> {
         let before = self.totals_at(phase.measured.start).await?;
         let after = self.totals_at(phase.measured.end).await?;

@@ -100,6 +100,7 @@ pub(crate) struct Scale {
 const SMALL: u32 = 30;
 
 impl Scale {
+    /// The size of a backlog. Here and below, `full` is the scenario's default without `--small`.
     fn events(&self, full: u64) -> u64 {
         self.events.unwrap_or(if self.small { full / u64::from(SMALL) } else { full })
     }

@@ -39,6 +39,7 @@ pub(super) async fn run(scale: Scale) -> Result<()> {
     let mut rss_mb = 0.0_f64;
     for round in 0..scale.rounds(3) {
         bare.push(bare_rate(&database, start, events).await?);
+        // A stream is a named delivery with its own progress, so a new name reads the same backlog again.
         let stream = format!("round{round}");
         configure(&stream)?;
         let (rate, rss) = relay_rate(&binary, folder.path(), &database, &stream, events).await?;
@@ -99,6 +100,7 @@ async fn relay_rate(
     events: u64,
 ) -> Result<(f64, f64)> {
     let mut relay = Relay::spawn(postbox(binary, folder, &["relay"]), folder.join(format!("{stream}.log")))?;
+    // A stream's document has its lease (`holder`, the relay that serves it) and its checkpoint (`last_id`).
     let state = database.collection::<Document>("postbox_state");
 
     let started = Instant::now();
@@ -106,7 +108,7 @@ async fn relay_rate(
     loop {
         let lease = state.find_one(doc! { "_id": { "pk": "outbox", "sk": stream } }).await?.unwrap_or_default();
         begun = begun.or(lease.contains_key("holder").then(Instant::now));
-        // The first term numbers its events from 2.
+        // A stream's first relay numbers the events from 2, so the last one has the id `events + 1`.
         if lease.get_i64("last_id").is_ok_and(|id| id as u64 > events) {
             break;
         }

@@ -36,6 +36,7 @@ pub(super) async fn run(scale: Scale) -> Result<()> {
 
     let mut written = events / 10;
     let step = events * 9 / 10 / (2 * rounds);
+    // `prepare` writes and publishes one event more than its argument.
     prepare(&world, size, written - 1).await?;
     let small = time_searches(&world).await?;
     warm(&world, events / 2)?;
@@ -107,6 +108,7 @@ async fn time_searches(world: &World) -> Result<Vec<(String, f64)>> {
 
     let mut times = SEARCHES.iter().map(|search| time(search, "")).collect::<Result<Vec<_>>>()?;
     set_indexes(world, "create")?;
+    // The first two searches filter by state, which these indexes do not cover.
     for search in &SEARCHES[2..] {
         times.push(time(search, "_indexed")?);
     }

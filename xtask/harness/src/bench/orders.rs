@@ -11,6 +11,8 @@ use std::path::PathBuf;
 use std::process::Command;
 use std::time::Duration;
 
+/// River is a job queue for Go, and `river-5ms` shortens its pause between fetches. With `no-queue`, the writer bills its
+/// own order in a second transaction.
 const CONTENDERS: [&str; 4] = ["postbox", "river", "river-5ms", "no-queue"];
 /// Orders per second. 0 stands for as many as possible.
 const RATES: [u64; 3] = [20, 200, 0];
@@ -18,6 +20,8 @@ const TIME: Duration = Duration::from_secs(15);
 
 const CREATE_TABLES: &str = "CREATE TABLE orders (id bigint PRIMARY KEY, placed_at timestamptz DEFAULT now());
     CREATE TABLE invoices (order_id bigint)";
+/// Returns the invoices, the billed orders, the median latency and the total time, both in seconds. Orders with negative
+/// ids are the warm-up.
 const SUMMARIZE: &str = "SELECT count(*), count(DISTINCT o.id),
       percentile_cont(0.5) WITHIN GROUP (ORDER BY date_part('epoch', billed_at - o.placed_at)),
       date_part('epoch', max(billed_at) - min(o.placed_at))

@@ -1,5 +1,8 @@
 //! `cargo x bench receive`: the rate at which a receiver stores a backlog, compared with `COPY` into a plain table, and the
 //! rate at which workers apply batches, compared with an unordered queue.
+//!
+//! A receiver is the process that moves messages from a broker into the queue, a table in the consumer's database. With the
+//! broker `queue`, no broker starts.
 
 use super::{Scale, line, median, round};
 use crate::builds;
@@ -29,7 +32,9 @@ pub(super) async fn run(scale: Scale) -> Result<()> {
 }
 
 async fn receiving(binary: &Path, broker: &str, scale: Scale) -> Result<()> {
-    let mut world = ReceiveWorld::start(binary, broker, Setup { bench: true, ..Setup::default() }, "").await?;
+    let receive_settings = "";
+    let mut world =
+        ReceiveWorld::start(binary, broker, Setup { bench: true, ..Setup::default() }, receive_settings).await?;
     let client = connect(&world.consumer_url).await?;
     let events = scale.events(100_000);
 
@@ -144,6 +149,7 @@ async fn applying(binary: &Path, scale: Scale) -> Result<()> {
             client
                 .batch_execute("TRUNCATE postbox.queue, postbox.queue_lane, postbox.queue_lease, postbox.inbox")
                 .await?;
+            // This aggregate's first event is dead (it has failed permanently), so all its others wait.
             enqueue(&client, blocked, "'blocked'", "CASE n WHEN 1 THEN 'dead' ELSE 'new' END", scale.size).await?;
             enqueue(&client, backlog, &format!("(n % {AGGREGATES})::text"), "'new'", scale.size).await?;
             rates[n + 1].push(apply_rate(url, events, true).await?);
@@ -209,6 +215,8 @@ async fn apply_rate(url: &str, events: u64, is_ordered: bool) -> Result<f64> {
 
             let mut applied = 0;
             while applied + BATCH <= events / WORKERS {
+                // postbox leases a batch before the transaction, and completes it inside. The unordered queue deletes it
+                // inside.
                 let mut rows = if is_ordered { client.query(&take, &[]).await? } else { Vec::new() };
                 client.batch_execute("BEGIN").await?;
                 match rows.first() {

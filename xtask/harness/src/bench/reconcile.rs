@@ -1,4 +1,6 @@
 //! `cargo x bench reconcile`: the time and memory that `postbox reconcile` needs for a backlog that has just drained.
+//!
+//! That command looks for published events that the broker does not have.
 
 use super::{Scale, drain, line, round};
 use crate::load;
@@ -11,6 +13,7 @@ pub(super) async fn run(scale: Scale) -> Result<()> {
     let events = scale.events(1_000_000);
     let world = World::start(Setup { bench: true, ..Setup::default() })?;
 
+    // `prepare` publishes event 0, so the backlog starts at event 1.
     drain::prepare(&world, scale.size, 0).await?;
     load::fill(&world, 1, 1 + events, scale.size).await?;
     drain::warm(&world, events)?;

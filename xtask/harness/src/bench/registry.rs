@@ -26,7 +26,7 @@ pub(super) async fn run(scale: Scale) -> Result<()> {
     load::fill(&world, 0, events, scale.size).await?;
     warm(&world, events)?;
 
-    // Each drain is a new stream with a topic of its own.
+    // Each drain is a new stream: a named delivery with its own progress and topic, which reads the backlog again.
     let drain = |name: String, schema: Option<(&str, &str)>| {
         world.kafka[0].create_topic(&name, PARTITIONS as u32, &[])?;
 
@@ -51,7 +51,8 @@ pub(super) async fn run(scale: Scale) -> Result<()> {
         }
 
         let relay = || Relay::spawn(world.postbox(&["relay", "--config", &file]), folder.path().join("relay.log"));
-        drain_into(&world.bootstrap(), &name, 0, events, || Ok(vec![relay()?]))
+        let already_in_topic = 0;
+        drain_into(&world.bootstrap(), &name, already_in_topic, events, || Ok(vec![relay()?]))
     };
 
     for schema in SCHEMAS {

@@ -1,4 +1,6 @@
 //! `cargo x bench sinks`: drains a backlog into each sink, and compares the rate with that of the sink's bare client.
+//!
+//! A sink is the relay's connector for one broker. The bare client is that broker's client library without postbox.
 
 use super::{Scale, line, median, round};
 use crate::builds;
@@ -15,8 +17,9 @@ pub(super) async fn run(scale: Scale) -> Result<()> {
     let binary = builds::full_relay(scale.small)?;
     for sink in SINKS {
         let events = match sink {
+            // An emulator is far slower than a real server.
             "sqs" => scale.events(100_000).div_ceil(20),
-            // moto's time to read a queue grows with the square of its length.
+            // moto emulates SNS and EventBridge. Its time to read a queue grows with the square of its length.
             _ if is_emulated(sink) => scale.events(100_000).div_ceil(250),
             _ => scale.events(100_000),
         };
@@ -56,7 +59,8 @@ async fn bare_rate(sink: &str, events: u64, size: usize) -> Result<f64> {
 
 /// Events per second from the lease's acquisition to the last checkpoint, and the peak memory in MB.
 async fn relay_rate(binary: &Path, sink: &str, events: u64, size: usize) -> Result<(f64, f64)> {
-    let mut world = SinkWorld::start(binary, sink, "").await?;
+    let relay_settings = "";
+    let mut world = SinkWorld::start(binary, sink, relay_settings).await?;
     world.write(events, AGGREGATES, size).await?;
 
     let mut relay = world.relay()?;

@@ -13,7 +13,7 @@ const AGGREGATES: u64 = 3_000;
 /// postbox while another transaction stays open, so that the server can remove no dead row.
 const BESIDE_OPEN_TRANSACTION: &str = "postbox-beside-open-transaction";
 
-/// postbox with a handler that does what the peers' default modes do.
+/// postbox with a handler that does what the other queues' default modes do.
 const WITHOUT_TRANSACTION: &str = "postbox-without-transaction";
 /// 200 handlers without a transaction on two connections. Each waits for a second, so the best rate is 200.
 const SLOW_CALLS: &str = "postbox-slow-calls";
@@ -27,7 +27,9 @@ const CONTENDERS: [(&str, &[&str]); 2] = [
 
 pub(super) async fn run(scale: Scale) -> Result<()> {
     let binary = builds::full_relay(scale.small)?;
-    let world = ReceiveWorld::start(&binary, "queue", Setup { bench: true, ..Setup::default() }, "").await?;
+    let receive_settings = "";
+    let world =
+        ReceiveWorld::start(&binary, "queue", Setup { bench: true, ..Setup::default() }, receive_settings).await?;
     let events = scale.events(30_000);
     let events_of = |contender: &str| if contender == SLOW_CALLS { events.min(SLOW_CALLS_MAX) } else { events };
 
@@ -57,7 +59,7 @@ pub(super) async fn run(scale: Scale) -> Result<()> {
     Ok(())
 }
 
-/// A peer fills its own queue before its clock starts.
+/// Returns events per second. This fills postbox's queue, and any other contender fills its own before its clock starts.
 async fn measure(url: &str, tasks: &str, contender: &str, events: u64, size: usize) -> Result<f64> {
     let client = connect(url).await?;
     let reset = "DROP TABLE IF EXISTS effect;

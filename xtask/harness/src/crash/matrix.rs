@@ -1,8 +1,11 @@
-//! `cargo x crash --matrix`: crashes a relay at a failpoint while a writer is active and some events are held. After a
+//! `cargo x crash --matrix`: crashes a relay at a failpoint while a writer is active and some events are failing. After a
 //! restart, the relay must deliver every committed event in order, with a bounded number of duplicates.
 //!
 //! A cell is one combination of failpoint, source and sink. It fails if no crash happened. By default, the matrix
 //! covers every failpoint on each source, but only the sending failpoints on each additional sink.
+//!
+//! A failpoint is a named point in postbox's code at which a test can make the process abort, hang or fail. The source is
+//! the outbox's database, and the sink is where the relay sends.
 
 mod cell;
 mod destination;

@@ -1,5 +1,9 @@
 //! `cargo x crash --receive NAME`: kills relays, receivers and workers in turn, and the consumer's database, while events
 //! flow. Every committed event must then have exactly one effect, in order per aggregate.
+//!
+//! A receiver is the process that moves messages from a broker into the queue, a table in the consumer's database. With the
+//! broker `queue`, the relay fills that table itself. An effect is the row that a worker inserts. Each role has two
+//! processes. Of the relays and of the receivers, only the one with the lease, a time-limited lock, is active.
 
 use crate::audit::Mismatch;
 use crate::receive_world::{BROKERS, EFFECTS, ReceiveWorld};
@@ -14,6 +18,7 @@ use std::time::{Duration, Instant};
 
 /// Few, so that each batch has several events of one aggregate.
 const AGGREGATES: u64 = 20;
+const PAYLOAD_BYTES: usize = 200;
 /// The consumer's database is killed once in this many rounds, and in the first.
 const DATABASE_ROUNDS: u64 = 7;
 const WAIT_TIMEOUT: Duration = Duration::from_secs(180);
@@ -102,12 +107,13 @@ async fn run_one(mut world: ReceiveWorld, broker: &str, kills: u64, seed: u64) -
 
     let mut random = Rng::new(seed);
     let mut restarts = 0;
+    // SQS runs on an emulator, which is slow.
     let burst = if broker == "sqs" { 40 } else { 150 };
     for round in 0..kills {
         for (n, role) in roles.iter().enumerate() {
             // The kill comes just after the role has made progress on a new burst, so it is likely to be busy.
             let before = role.progress(&world).await?.count;
-            world.write(burst, AGGREGATES, 200).await?;
+            world.write(burst, AGGREGATES, PAYLOAD_BYTES).await?;
             let owner = wait_for(&world, *role, before + 1, &mut pairs).await?.owner;
             tokio::time::sleep(Duration::from_micros(random.below(5_000))).await;
 
@@ -118,7 +124,7 @@ async fn run_one(mut world: ReceiveWorld, broker: &str, kills: u64, seed: u64) -
         }
 
         if round % DATABASE_ROUNDS == 0 {
-            world.write(burst, AGGREGATES, 200).await?;
+            world.write(burst, AGGREGATES, PAYLOAD_BYTES).await?;
             tokio::time::sleep(Duration::from_millis(random.below(100))).await;
             world.consumer.crash()?;
             world.consumer.restart()?;

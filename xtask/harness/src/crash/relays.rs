@@ -1,5 +1,10 @@
 //! The default mode of `cargo x crash`: repeatedly kills one of two relays, then checks that the kills account for all
 //! duplicates.
+//!
+//! A relay delivers only while it owns the lease, a time-limited lock in the database. A shard is a subset of the
+//! aggregates, with a lease of its own. The owner checkpoints its progress in the table `cursor`, and its successor sends
+//! the rest again: at most `repeated_max` events. Poison isolation is the mode after repeated crashes in which a relay
+//! sends few events at a time, to find one that causes them.
 
 use super::{Run, WAIT_TIMEOUT, Writers, early_takeovers, verify, wait_for_all_events};
 use crate::Reported;
@@ -24,7 +29,8 @@ pub(super) async fn run(kills: u64, seed: u64, shards: u16, pooler: bool) -> Res
     let stream = format!("shards = {shards}").leak();
     let world = World::start(Setup { relay, stream, pooler, ..Setup::default() })?;
     let listener = Listener::start(&world.bootstrap(), |_| {})?;
-    let writers = Writers::start(&world, seed, false).await?;
+    let writers_reconnect = false;
+    let writers = Writers::start(&world, seed, writers_reconnect).await?;
     let mut relays = [world.relay("relay-0")?, world.relay("relay-1")?];
 
     let killed = kill_often(&world, &mut relays, &listener, kills, shards, seed).await;

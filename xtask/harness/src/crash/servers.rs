@@ -4,7 +4,9 @@
 //! - `--database`: PostgreSQL, which then restarts.
 //! - `--failover`: the PostgreSQL primary. Its standby is promoted and gets a new standby.
 //!
-//! After each recovery of the database, a relay is killed too, which tests early takeover on the new server.
+//! After each recovery of the database, a relay is killed too, which tests early takeover on the new server: the other
+//! relay continues without waiting for the victim's lease, a time-limited lock, to expire. A shard is a subset of the
+//! aggregates, with a lease of its own.
 
 use super::{Run, WAIT_TIMEOUT, Writers, early_takeovers, verify, wait_for_all_events};
 use crate::audit::Listener;
@@ -30,7 +32,8 @@ pub(super) async fn run(kills: u64, seed: u64, server: Server, pooler: bool) -> 
     let standby = server == Server::Primary;
     let mut world = World::start(Setup { relay, stream, cluster, standby, pooler, ..Setup::default() })?;
     let listener = Listener::start(&world.bootstrap(), |_| {})?;
-    let writers = Writers::start(&world, seed, server != Server::Broker).await?;
+    let writers_reconnect = server != Server::Broker;
+    let writers = Writers::start(&world, seed, writers_reconnect).await?;
     let mut relays = [world.relay("relay-0")?, world.relay("relay-1")?];
 
     let mut random = Rng::new(seed);

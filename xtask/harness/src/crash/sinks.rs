@@ -1,4 +1,7 @@
 //! `cargo x crash --sink NAME`: kills a relay again and again while it drains a backlog into one sink.
+//!
+//! A sink is the relay's connector for one broker. Poison isolation is the mode after repeated crashes in which a relay
+//! sends few events at a time, to find one that causes them.
 
 use crate::audit::Audit;
 use crate::sink_world::{SinkWorld, is_emulated};
@@ -8,8 +11,12 @@ use postbox_engine::{Rng, repeated_max};
 use serde_json::json;
 use std::time::Duration;
 
+const PAYLOAD_BYTES: usize = 200;
+
 pub(super) async fn run(sink: &str, kills: u64, seed: u64) -> Result<()> {
+    // The most events in flight. The emulators of AWS, such as moto, are slow.
     let events_max: u64 = if is_emulated(sink) { 12 } else { 200 };
+    let aggregates = events_max / 4;
     let settings = format!("lease = \"1s\"\nevents_max = {events_max}");
     let mut world = SinkWorld::start(&builds::with_failpoints()?, sink, &settings).await?;
 
@@ -20,7 +27,7 @@ pub(super) async fn run(sink: &str, kills: u64, seed: u64) -> Result<()> {
     for _ in 0..kills {
         let published = world.published().await?;
         // Each aggregate has several events among those in flight, so a sink that can reorder them will.
-        world.write(published + 4 * repeated - world.written, events_max / 4, 200).await?;
+        world.write(published + 4 * repeated - world.written, aggregates, PAYLOAD_BYTES).await?;
 
         let mut relay = world.relay()?;
         world.wait_for_published(published + repeated + 1, &mut relay).await?;
@@ -34,7 +41,7 @@ pub(super) async fn run(sink: &str, kills: u64, seed: u64) -> Result<()> {
     }
 
     let mut relay = world.relay()?;
-    world.write(1, events_max / 4, 200).await?; // the last relay must have started before it is stopped
+    world.write(1, aggregates, PAYLOAD_BYTES).await?; // the last relay must have started before it is stopped
     world.wait_for_published(world.written, &mut relay).await?;
     relay.stop()?;
 

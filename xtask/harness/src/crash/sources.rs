@@ -1,5 +1,8 @@
 //! `cargo x crash --source NAME`: repeatedly kills one of two relays while an application writes to its own table, then
 //! compares the events in Kafka with the committed events.
+//!
+//! A relay delivers only while it owns the lease, a time-limited lock in the database. Poison isolation is the mode after
+//! repeated crashes in which a relay sends few events at a time, to find one that causes them.
 
 mod dynamodb;
 mod keyed;
@@ -241,7 +244,7 @@ mod tests {
 
     #[test]
     fn each_fault_is_counted_once() {
-        let committed = Vec::from_iter([1, 2, 4, 5].map(|seq| Seen { key: 0, seq, event_id: 0 }));
+        let committed = Vec::from_iter([1, 2, 4, 5].map(|seq| Seen { key: 0, seq, event_id: Seen::ANY_ID }));
         let written = Written { committed, rolled_back: 1, slow_commits: 0, errors: 0 };
         let mut audit = Audit::default();
 

@@ -138,7 +138,7 @@ impl Setup<'_> {
         relay.stop()
     }
 
-    /// Installs with secrets in the values, and receives the event that the relay has delivered.
+    /// Installs a receiver, with secrets in the values. It must move the relay's event from Redis into the consumer's database.
     fn receiver(&self) -> Result<()> {
         self.postgres.execute("postgres", "CREATE DATABASE billing")?;
         let broker = redis::url(self.redis.port);

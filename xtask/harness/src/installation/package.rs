@@ -86,7 +86,8 @@ fn service(installed: &Installed) -> Result<()> {
     let mut trial = trial.with_kafka()?;
     trial.environment.insert("POSTBOX_CONFIG".into(), "etc/postbox/postbox.toml".into());
     shell::output(trial.postbox(&["migrate"]))?;
-    trial.relay(&command[1..], 1, &["/livez", "/readyz"])
+    let replicas = 1;
+    trial.relay(&command[1..], replicas, &["/livez", "/readyz"])
 }
 
 /// Has systemd verify a unit that is installed under `root`, and returns the words of its command line.

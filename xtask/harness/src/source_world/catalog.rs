@@ -53,6 +53,7 @@ impl Source {
     pub(crate) const TABLE: Source = Source { name: "table", database: Postgres, shape: Shape::Serial };
     pub(crate) const WAL_MESSAGES: Source =
         Source { name: "wal-messages", database: Postgres, shape: Shape::WalMessages };
+    /// postbox's own outbox on PostgreSQL.
     pub(crate) const LOG: Source = Source { name: "log", database: Postgres, shape: Shape::Outbox };
     pub(crate) const WAL: Source = Source { name: "wal", database: Postgres, shape: Shape::Wal };
 
@@ -85,7 +86,7 @@ impl Source {
         match self.shape {
             Shape::Wal => wal("table = 'app.outbox_events'\nslot = 'outbox'\npublication = 'outbox'"),
             Shape::WalMessages => wal("message_prefix = 'outbox'\nslot = 'outbox'\npublication = 'outbox'"),
-            // The low limit lets the backlog of a takeover go through the spool.
+            // The low limit lets the backlog of a takeover go through the spool, where the relay copies unsent events.
             Shape::WalRetained => wal("table = 'app.outbox_events'\nallow_unbounded_wal = true\nwal_bytes_max = '1MB'"),
             Shape::Outbox => String::new(),
             Shape::EventStore => section("event_store"),

@@ -8,7 +8,8 @@ use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::time::Duration;
 use tokio::task::JoinHandle;
 
-/// Shorter than any turn. Sampling more often would take noticeable CPU time from the server.
+/// Shorter than any turn, the time for which a relay connects to deliver one tenant's events.
+/// Sampling more often would take noticeable CPU time from the server.
 const SAMPLE_INTERVAL: Duration = Duration::from_millis(25);
 
 pub(crate) struct ConnectionMonitor {

@@ -1,4 +1,7 @@
 //! Finds out whose event a message is, and gives each tenant its own range of keys in the audit.
+//!
+//! A tenant is a customer with an outbox of its own. All tenants share one topic. The audit identifies an event by its key,
+//! a numeric aggregate id below `KEYS`, and its sequence number.
 
 use crate::audit::{self, Seen};
 use crate::load::KEYS;

@@ -40,7 +40,7 @@ impl PgVersion {
         INSTALLED.version
     }
 
-    /// The installed version and, in the full tier, the oldest and the newest.
+    /// The installed version and, in the full tier (`cargo x test --full`), the oldest and the newest.
     pub fn tested() -> impl Iterator<Item = PgVersion> {
         let wanted = [PgVersion::V14, PgVersion::installed(), PgVersion::V18];
         PgVersion::SUPPORTED.into_iter().filter(move |version| wanted.contains(version) && version.is_in_tier())

@@ -1,6 +1,9 @@
 //! Measures each peer's rate, CPU time and memory while it drains a backlog, and then audits its topic.
+//!
+//! A peer is one of the compared publishers: postbox in several setups, Debezium, or a textbook polling loop. `Peer::Wal`
+//! is postbox reading PostgreSQL's write-ahead log, as Debezium does.
 
-use super::delivery::require_exact;
+use super::delivery::require_numbered_exactly_once;
 use super::publisher::{Peer, Publishers, create_slot};
 use crate::audit;
 use crate::bench::drain::{Drained, drain_into};
@@ -28,7 +31,8 @@ pub(super) async fn round(
     if !sharing.is_empty() {
         let mut deployment = publishers.deploy(Peer::Debezium, PARTITIONS).await?;
         create_slot(&mut deployment, "baseline").await?;
-        fill(Peer::Debezium, &mut deployment, events, 1, size).await?;
+        let per_transaction = 1;
+        fill(Peer::Debezium, &mut deployment, events, per_transaction, size).await?;
         baseline = Some(receive_only(&mut deployment, events).await?);
 
         for peer in sharing {
@@ -86,9 +90,11 @@ async fn fill(peer: Peer, deployment: &mut Deployment, events: u64, per_transact
 
 fn drain(publishers: &Publishers, peer: Peer, deployment: &Deployment, topic: &str, events: u64) -> Result<Drained> {
     let start = || Ok(vec![publishers.start(peer, deployment, topic)?]);
-    let drained = drain_into(&deployment.bootstrap, topic, 0, events, start)?;
+    let already_in_topic = 0;
+    let drained = drain_into(&deployment.bootstrap, topic, already_in_topic, events, start)?;
     eprintln!("{peer:?}: {} events/s, {} MB", drained.events_per_s, drained.rss_mb);
-    require_exact(&audit::read(&deployment.bootstrap, topic)?, events).with_context(|| format!("{peer:?}"))?;
+    require_numbered_exactly_once(&audit::read(&deployment.bootstrap, topic)?, events)
+        .with_context(|| format!("{peer:?}"))?;
     Ok(drained)
 }
 

@@ -1,5 +1,8 @@
 //! The consumer's side of `cargo x bench peers`, which is counted and not timed: the statements that a request receipt
 //! adds, and the effects that the Rust consumer for Kafka has on a backlog.
+//!
+//! A receipt is the stored response to a request, under its idempotency key. An effect is the handler's update of an
+//! account.
 
 use crate::bench::drain::wait_on;
 use crate::bench::{ResultFields, round};

@@ -1,6 +1,8 @@
 //! Kills a peer under a steady load, and measures the pause in delivery and the duplicates.
+//!
+//! A peer is one of the compared publishers: postbox in several setups, Debezium, or a textbook polling loop.
 
-use super::delivery::require_complete;
+use super::delivery::require_at_least_once;
 use super::publisher::{Peer, Publishers};
 use crate::audit::Listener;
 use crate::bench::Scale;
@@ -70,7 +72,7 @@ pub(super) async fn measure(
     process.stop()?;
 
     let audit = listener.finish()?;
-    require_complete(&audit, (0..events).map(nth_event))?;
+    require_at_least_once(&audit, (0..events).map(nth_event))?;
     eprintln!("{peer:?}, {successor:?}: a pause of {pause_ms} ms, {} duplicates", audit.duplicated);
     Ok(Killed { pause_ms, duplicates: audit.duplicated })
 }

@@ -1,6 +1,8 @@
 //! Measures a peer's latency and its cost for the database, with events at random times.
+//!
+//! A peer is one of the compared publishers: postbox in several setups, Debezium, or a textbook polling loop.
 
-use super::delivery::require_exact;
+use super::delivery::require_numbered_exactly_once;
 use super::publisher::{Peer, Publishers};
 use crate::audit::Listener;
 use crate::bench::Scale;
@@ -43,6 +45,7 @@ pub(super) async fn measure(
     scale: Scale,
 ) -> Result<Vec<(String, f64)>> {
     let (mut deployment, process) = publishers.running_on(peer, partitions).await?;
+    // The meter counts the sessions of the peer's role, `postgres`. All others use `meter.url`, which has another role.
     let mut meter = Meter::open(Database::Postgres, &deployment.url, "postgres").await?;
     deployment.session = Session::connect(Database::Postgres, &meter.url).await?;
 
@@ -84,7 +87,7 @@ pub(super) async fn measure(
     let arrived = listener.wait_for(events, Duration::from_secs(30));
     ensure!(arrived, "{} of {events} arrived:\n{}", listener.delivered(), process.log_tail());
     process.stop()?;
-    require_exact(&listener.finish()?, events)?;
+    require_numbered_exactly_once(&listener.finish()?, events)?;
 
     for (condition, phase) in conditions.iter().zip(&schedule.phases).filter(|(condition, _)| condition.rate > 0) {
         let latency = latencies.of(schedule.events_in(phase))?;

@@ -1,5 +1,8 @@
 //! `cargo x bench peers`: compares postbox's sources with Debezium's outbox router, tuned for speed, and with the textbook
 //! polling loop. Each runs as a separate process, in turn, on the same servers. Only a wrong delivery fails the benchmark.
+//!
+//! Each compared publisher is a peer. Four are postbox: `Log` reads its own outbox, `Table` polls the textbook loop's
+//! table, `Wal` reads Debezium's table from the write-ahead log, and `Messages` reads logical messages from that log.
 
 mod backlog;
 mod chart;
@@ -79,11 +82,11 @@ pub(super) async fn run(scale: Scale) -> Result<()> {
     let world = SourceWorld::start(&relay, Setup { bench: true, statements: true, ..Setup::default() })?;
     let mut publishers = Publishers { world, textbook };
 
-    // This also warms up the broker's JIT compiler.
+    // Measures the memory for a backlog that is one large transaction. This also warms up the broker's JIT compiler.
     let large_events = if is_complete && includes(Part::Drain) { 1_000_000 } else { events };
     let large = backlog::alone(&mut publishers, Peer::Wal, large_events, large_events, scale.size).await?;
 
-    // Small requests take other paths through the broker.
+    // Small requests take other paths through the broker, so warm those up too, at the highest rate.
     if !matches!(scale.part, Some(Part::Drain | Part::Consumer)) {
         let steady = [latency::RATES[0]; 5];
         latency::measure(&mut publishers, Peer::Wal, PARTITIONS, &steady, Scale { seconds: None, ..scale }).await?;

@@ -1,4 +1,6 @@
 //! The publishers that `cargo x bench peers` compares: their tables, and how each one starts.
+//!
+//! Each of them is called a peer. The textbook loop locks a batch of pending rows, sends them and marks them.
 
 use crate::relay::Relay;
 use crate::source_world::{Deployment, Source, SourceWorld, Textbook};
@@ -97,6 +99,7 @@ impl Peer {
 
     /// Takes the same parameters as [`crate::load::INSERT`].
     pub(super) fn insert(self) -> String {
+        // The parameters are the key, the sequence number and the payload. No column takes the second, so the CASE uses it.
         self.statement("CASE WHEN $2::bigint > 0 THEN $1::text END", "$3::text")
     }
 

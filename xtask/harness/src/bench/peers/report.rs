@@ -1,6 +1,7 @@
 //! Publishes the results of `cargo x bench peers` as a table in docs/reference/benchmarks.md and as a chart.
 //!
-//! The raw results are kept beside them, so that a test can check that all three agree.
+//! The raw results are kept beside them, so that a test can check that all three agree. A peer is one of the
+//! compared publishers, and has one column.
 
 use super::chart::{self, Bar, Panel};
 use super::publisher::Peer;

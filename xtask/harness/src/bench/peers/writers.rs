@@ -1,6 +1,8 @@
 //! Measures the writers' rate while a peer publishes their events.
+//!
+//! A peer is one of the compared publishers: postbox in several setups, Debezium, or a textbook polling loop.
 
-use super::delivery::require_once;
+use super::delivery::require_exactly_once;
 use super::publisher::{Peer, Publishers};
 use crate::audit::{self, Seen};
 use crate::bench::drain::wait_on;
@@ -29,9 +31,11 @@ pub(super) async fn rate(publishers: &mut Publishers, peer: Peer, scale: Scale) 
     let rate = pgbench::rate(&deployment.url, &script, scale.time(TIME))?;
     eprintln!("{peer:?}: {rate} transactions/s");
 
+    // Each commit has raised an account's version, and published an event with that version as its sequence number.
     let versions = deployment.session.numbers("SELECT id, version FROM app.account").await?;
-    let expected = || versions.iter().flat_map(|row| (1..=row[1]).map(|seq| Seen { key: row[0], seq, event_id: 0 }));
+    let expected =
+        || versions.iter().flat_map(|row| (1..=row[1]).map(|seq| Seen { key: row[0], seq, event_id: Seen::ANY_ID }));
     wait_on(&deployment.bootstrap, &deployment.topic, expected().count() as u64, process)?.stop()?;
-    require_once(&audit::read(&deployment.bootstrap, &deployment.topic)?, expected())?;
+    require_exactly_once(&audit::read(&deployment.bootstrap, &deployment.topic)?, expected())?;
     Ok(rate)
 }

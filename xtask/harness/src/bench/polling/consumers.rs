@@ -1,4 +1,7 @@
 //! Measures the database load of a receiver from Kafka, and of each library's worker in turn. A handler inserts one row.
+//!
+//! The receiver is the process that moves messages from Kafka into the consumer's database. A conformance driver is a
+//! library's test program, which takes JSON commands such as `WORK` on stdin.
 
 use super::{RATES, WARM_UP, report};
 use crate::bench::Scale;
@@ -27,7 +30,8 @@ const WAIT_TIMEOUT: Duration = Duration::from_secs(120);
 
 pub(super) async fn run(binary: &Path, scale: Scale) -> Result<()> {
     let setup = Setup { bench: true, statements: true, ..Setup::default() };
-    let world = ReceiveWorld::start(binary, "kafka", setup, "").await?;
+    let receive_settings = "";
+    let world = ReceiveWorld::start(binary, "kafka", setup, receive_settings).await?;
     let worker_url = log_in_as(Postgres, &world.consumer_url, "worker").await?;
     let mut worker_meter = Meter::open(Postgres, &world.consumer_url, "worker").await?;
     let mut receiver_meter = Meter::open(Postgres, &world.consumer_url, "postgres").await?;
@@ -40,9 +44,11 @@ pub(super) async fn run(binary: &Path, scale: Scale) -> Result<()> {
 
     for (library, adapter) in LIBRARIES {
         let mut worker = start_worker(library, adapter, &worker_url, folder.path())?;
+        // The drivers' handler for the event type `raw` accepts any payload.
         let insert = load::INSERT.replace("order.placed", "raw");
         let target = (world.outbox_url.as_str(), insert.as_str());
 
+        // One writer writes a single event, whose effect shows that the worker has started.
         load::all(load::write_steadily(target, 1, written..written + 1, 1, scale.size, Instant::now(), |_| {})).await?;
         written += 1;
         wait_for_effects(&mut session, written, &mut worker).await?;

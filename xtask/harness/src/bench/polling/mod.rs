@@ -1,4 +1,4 @@
-//! `cargo x bench polling`: what the parts that `peers` leaves out cost their database at ordinary rates.
+//! `cargo x bench polling`: the database load of polling relays, their standbys and consumers, at ordinary rates.
 
 mod consumers;
 mod sources;
@@ -10,6 +10,7 @@ use crate::builds;
 use anyhow::Result;
 use std::time::Duration;
 
+/// Events per second. Each rate is one phase of the measurement.
 const RATES: [u64; 3] = [200, 20, 0];
 const WARM_UP: Duration = Duration::from_secs(3);
 

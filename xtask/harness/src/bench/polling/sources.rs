@@ -1,4 +1,7 @@
 //! Measures the database load of a relay and its standby, on each source that polls.
+//!
+//! A source is where the relay reads events. `Source::LOG` is postbox's own outbox on PostgreSQL. Each relay logs in with a
+//! role of its own, because a `Meter` measures the sessions of one role.
 
 use super::{RATES, WARM_UP, report};
 use crate::bench::drain::wait_on;

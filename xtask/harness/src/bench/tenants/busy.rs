@@ -1,4 +1,7 @@
 //! Measures a relay while a few tenants are busy, and some of the idle ones get their first event.
+//!
+//! A tenant is a customer with an outbox of its own. The relay finds an idle tenant's events with a periodic check, the
+//! probe. An idle tenant that gets an event is called woken.
 
 use super::Counts;
 use crate::audit::Seen;

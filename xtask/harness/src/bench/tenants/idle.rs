@@ -1,4 +1,7 @@
 //! Measures what tenants without events cost the database and the relay.
+//!
+//! A tenant is a customer with an outbox of its own. A turn is a period in which the relay holds connections to a tenant,
+//! and delivers its events. Between turns, it only probes the tenant: it checks for new events.
 
 use crate::bench::{ResultFields, round};
 use crate::machine::{self, CpuMonitor, TICK_US};
@@ -22,6 +25,7 @@ pub(super) async fn wait_for_first_turns(world: &TenantWorld, tenants: u64, rela
 
     for tenant in (0..tenants).map(Tenant) {
         let mut session = world.connect_to(tenant).await?;
+        // A tenant's first turn leaves a row in its table `lease`.
         let leases = format!("SELECT count(*) FROM {}.lease", world.schema(tenant));
 
         // Only waiting counts, and not the time to check the tenants that had their turns earlier.

@@ -1,5 +1,8 @@
 //! `cargo x bench tenants`: what one relay with the default `[tenants]` settings needs for many tenants on PostgreSQL.
 //! It measures the cost of `idle` tenants in databases and in schemas, and then a few `busy` tenants among them.
+//!
+//! A tenant is a customer with an outbox of its own. A turn is a period in which the relay holds connections to a tenant,
+//! and delivers its events. Each tenant gets a first turn when the relay starts.
 
 mod busy;
 mod idle;
@@ -12,7 +15,7 @@ use crate::world::Setup;
 use anyhow::Result;
 use std::time::{Duration, Instant};
 
-/// Whole numbers of the default probe and refresh intervals.
+/// Whole numbers of the default intervals at which the relay checks idle tenants for events, and rereads their list.
 const IDLE_TIME: Duration = Duration::from_secs(20);
 const BASELINE_TIME: Duration = Duration::from_secs(5);
 /// The last of the first turns ends within this time.
@@ -54,7 +57,8 @@ async fn measure(
     scale: Scale,
 ) -> Result<()> {
     let begun = Instant::now();
-    let world = TenantWorld::start(shared, layout, "").await?;
+    let tenant_settings = "";
+    let world = TenantWorld::start(shared, layout, tenant_settings).await?;
     world.populate(tenants).await?;
     eprintln!("{layout:?}: {tenants} tenants created in {:.0} s", begun.elapsed().as_secs_f64());
 

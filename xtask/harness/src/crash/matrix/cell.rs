@@ -1,5 +1,10 @@
 //! Runs one cell of the crash matrix: one failpoint, source and sink. Processes first abort at the failpoint. Where
 //! applicable, one relay then hangs there and another gets an error there. Finally the deliveries are audited.
+//!
+//! A failpoint is a named point in postbox's code at which a test can make the process abort, hang or fail. Three are in
+//! admin commands: `Acting` in the retry of dead (permanently failed) events, `Resharding` in a change of the number of
+//! shards, and `Rebasing` in `postbox rebase`, which resumes an outbox after a restore. `Leaving` is reached on shutdown,
+//! before the relay releases its lease: the time-limited lock that lets it deliver.
 
 use super::Servers;
 use super::destination::{Destination, LateRoute};
@@ -73,7 +78,8 @@ impl Cell {
         let destination = Destination::new(self.sink, &servers.kafka, &servers.runtime, &topic, &log)?;
         let run = CellRun { cell: self, binary: servers.binary.clone(), folder, log, outbox, destination };
 
-        // An admin operation needs dead events, and a missing topic only holds them.
+        // Some of the writer's events fail until `recover` fixes their route. Without a route they are dead at once, which
+        // `events retry` needs. With a missing topic they would only be retried.
         run.configure(if self.point == Failpoint::Acting { LateRoute::Absent } else { LateRoute::Failing })?;
         run.run_postbox(&["migrate"])?;
 
@@ -345,6 +351,7 @@ impl CellRun<'_> {
     }
 }
 
+/// Whether a relay has recorded the outcome of a send.
 fn has_settled(shard: &Value) -> bool {
     shard["last_settled_s"].is_number()
 }

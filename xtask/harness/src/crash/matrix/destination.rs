@@ -1,4 +1,8 @@
 //! The sink side of a crash-matrix cell: sets up the destination, configures the stream and audits the deliveries.
+//!
+//! A cell is one run of `cargo x crash --matrix`, with one crash point, one database and one destination. The writer's
+//! events have the aggregate type `order` or `late`. The `late` ones cannot be delivered until the cell fixes their route,
+//! after the crashes.
 
 use crate::audit::{self, Audit, Seen};
 use crate::world::PARTITIONS;
@@ -12,10 +16,10 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, PoisonError};
 use tokio::runtime::Handle;
 
-/// A dummy secret. The receiver does not verify signatures.
+/// A dummy secret. The webhook's server does not verify signatures.
 const SECRET: &str = "whsec_bm9ib2R5IGNoZWNrcyB0aGUgc2lnbmF0dXJlIGhlcmU=";
 
-/// The events that the webhook receiver accepted, in arrival order.
+/// The events that the webhook's server accepted, in arrival order.
 type Received = Arc<Mutex<Vec<Seen>>>;
 
 pub(super) enum Destination<'a> {
@@ -34,7 +38,7 @@ pub(super) enum Destination<'a> {
 /// Where the events with aggregate type `late` go.
 #[derive(Clone, Copy)]
 pub(super) enum LateRoute {
-    /// Nowhere, so they are dead at once.
+    /// Nowhere, so they are dead (permanently failed) at once.
     Absent,
     /// To a missing topic or a URL that refuses them, so they are retried. On stdout, they have no route.
     Failing,

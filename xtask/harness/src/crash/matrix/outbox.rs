@@ -1,7 +1,9 @@
-//! The source side of a crash-matrix cell: the outbox and its writer.
+//! The outbox and its writer in a cell of `cargo x crash --matrix`. A cell is one run, which crashes postbox at one point
+//! in its code, with one database and one destination.
 //!
 //! Each transaction writes ordinary events, one delayed event, and one event that fails until the relay's configuration
-//! is fixed. The outbox therefore has held rows at every crash.
+//! is fixed, because its aggregate type `late` has no working route. So at every crash, some events are waiting to be
+//! sent later. A key is a numeric aggregate id.
 
 use crate::audit::Seen;
 use crate::world;
@@ -73,8 +75,8 @@ impl Outbox<'_> {
         }
     }
 
-    /// Makes the cursor refer to another cluster (PostgreSQL) or to unwritten events (SQLite), so that relays require a
-    /// rebase.
+    /// Makes the cursor, the relay's saved position, refer to another cluster (PostgreSQL) or to unwritten events (SQLite),
+    /// as after a restore. Relays then deliver nothing until `postbox rebase` has run.
     pub(super) fn invalidate_cursor(&self) -> Result<()> {
         self.execute(match self {
             Outbox::Postgres { .. } => "UPDATE postbox.cursor SET system_id = system_id + 1",
@@ -89,11 +91,11 @@ impl Outbox<'_> {
     pub(super) fn write(&self, stop: &AtomicBool, runtime: &Handle) -> Result<Vec<Seen>> {
         let mut written = Written::default();
         let mut transaction = 0;
-        let service = match self {
+        let postgres_client = match self {
             Outbox::Postgres { server, database } => Some(runtime.block_on(world::connect(&server.url(database)))?),
             Outbox::Sqlite(_) => None,
         };
-        let execute = |sql: &str| match &service {
+        let execute = |sql: &str| match &postgres_client {
             Some(client) => Ok(runtime.block_on(client.batch_execute(sql))?),
             None => self.execute(sql),
         };
@@ -103,11 +105,11 @@ impl Outbox<'_> {
                 std::thread::sleep(PACE);
             }
 
-            let mut next = written.clone();
-            let is_postgres = service.is_some();
-            match execute(&next.next(transaction, is_postgres)) {
+            let mut if_committed = written.clone();
+            let is_postgres = postgres_client.is_some();
+            match execute(&if_committed.add_transaction(transaction, is_postgres)) {
                 Ok(()) => {
-                    written = next;
+                    written = if_committed;
                     transaction += 1;
                 }
                 // SQLite rejects writes while the cursor is invalid. Retry, as an application would.
@@ -119,23 +121,26 @@ impl Outbox<'_> {
     }
 }
 
-/// How many events each aggregate has.
+/// How many events each aggregate has, indexed by key.
 #[derive(Clone, Default)]
 struct Written(Vec<u64>);
 
 impl Written {
-    /// The n-th transaction, which is one statement.
-    fn next(&mut self, n: u64, is_postgres: bool) -> String {
+    /// Counts the events of the n-th transaction, and returns its one statement.
+    fn add_transaction(&mut self, n: u64, is_postgres: bool) -> String {
         let outbox = if is_postgres { "postbox.outbox" } else { "postbox_outbox" };
         let soon = if is_postgres {
             "now() + interval '300 ms'"
         } else {
+            // Milliseconds since 1970, which began on Julian day 2440587.5.
             "CAST((julianday('now') - 2440587.5) * 86400000 AS INTEGER) + 300"
         };
 
         let orders = (0..EVENTS).map(|i| ((n * EVENTS + i) % ORDERS, "order", "NULL"));
-        let others = [(ORDERS + n % LATE, "late", "NULL"), (ORDERS + LATE + n, "order", soon)];
-        let rows: Vec<String> = orders.chain(others).map(|(key, kind, at)| self.row(key, kind, at)).collect();
+        let failing = (ORDERS + n % LATE, "late", "NULL");
+        let delayed = (ORDERS + LATE + n, "order", soon);
+        let rows: Vec<String> =
+            orders.chain([failing, delayed]).map(|(key, kind, at)| self.row(key, kind, at)).collect();
         format!(
             "INSERT INTO {outbox} (aggregate_type, aggregate_id, aggregate_seq, event_type, payload, available_at) VALUES {}",
             rows.join(", ")
@@ -152,8 +157,9 @@ impl Written {
     }
 
     fn expected(&self) -> Vec<Seen> {
-        let events_of =
-            |(key, events): (usize, &u64)| (1..=*events).map(move |seq| Seen { key: key as u64, seq, event_id: 0 });
+        let events_of = |(key, events): (usize, &u64)| {
+            (1..=*events).map(move |seq| Seen { key: key as u64, seq, event_id: Seen::ANY_ID })
+        };
         self.0.iter().enumerate().flat_map(events_of).collect()
     }
 }
@@ -165,7 +171,7 @@ mod tests {
     #[test]
     fn every_written_event_is_expected() {
         let mut written = Written::default();
-        let rows: usize = (0..50).map(|n| written.next(n, n % 2 == 0).matches("\"seq\"").count()).sum();
+        let rows: usize = (0..50).map(|n| written.add_transaction(n, n % 2 == 0).matches("\"seq\"").count()).sum();
         assert_eq!(rows, 500);
 
         let expected = written.expected();

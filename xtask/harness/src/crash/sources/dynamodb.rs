@@ -1,7 +1,7 @@
 //! `cargo x crash --source dynamodb`: on DynamoDB Local.
 //!
 //! Each transaction overwrites the items of several aggregates. Some transactions are cancelled, and some include a
-//! delayed event, so that kills also hit the writes of held rows.
+//! delayed event, so that kills also hit the relay while it stores an event for later.
 
 use super::keyed::{self, Subject};
 use super::writers::Written;

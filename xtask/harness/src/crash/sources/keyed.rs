@@ -1,4 +1,8 @@
 //! Runs `cargo x crash --source` on DynamoDB or MongoDB, with the same kills and audit as for a table.
+//!
+//! Two relays compete for the lease, a time-limited lock whose owner delivers. The run fails if an event is lost,
+//! reordered, left pending, or delivered without a commit or with a wrong id. It also fails if too few events were
+//! committed, or no kill hit the owner.
 
 use super::writers::Written;
 use super::{EVENTS_MAX, Outcome, STALL_TIMEOUT, kill_often, log_tails};
@@ -89,7 +93,8 @@ pub(super) async fn run<F: Future<Output = Result<Written>> + Send + 'static>(
             "keeps_order": true, "left_pending": outcome.pending, "seconds": begun.elapsed().as_secs() })
     );
 
-    let problems = outcome.problems(true);
+    let keeps_order = true;
+    let problems = outcome.problems(keeps_order);
     ensure!(problems.is_empty(), Reported(format!("{}\n{logs}", problems.join(", "))));
     Ok(())
 }

@@ -1,7 +1,7 @@
 //! `cargo x crash --source mongodb`: on a replica set of one member.
 //!
 //! Concurrent writers have aggregates of their own. Some transactions are aborted, some commit late, and some include a
-//! delayed event, so that kills also hit the writes of held rows.
+//! delayed event, so that kills also hit the relay while it stores an event for later.
 
 use super::keyed::{self, Subject};
 use super::writers::Written;

@@ -2,6 +2,9 @@
 //! and go. It then compares the events in Kafka with each tenant's journal.
 //!
 //! All tenants write the same aggregate ids, so a relay that mixes up two tenants cannot go unnoticed.
+//!
+//! A tenant is a customer with an outbox of its own. The listing is the table from which the relays learn the tenants'
+//! names. A journal is a table in which each transaction also records its events.
 
 mod churn;
 mod population;
@@ -56,7 +59,8 @@ pub(in crate::crash) async fn run(sources: &[String], tenants: u64, kills: u64, 
     let work = relays.stop(tenants).await?;
     let audit = listener.finish()?;
 
-    let outcome = Outcome::new(&written, &audit, 0, kills_of_owner);
+    let left_pending = 0; // the relay marks no rows in postbox's own outbox
+    let outcome = Outcome::new(&written, &audit, left_pending, kills_of_owner);
     let mismarked = world.mismarked();
     println!(
         "{}",
@@ -73,7 +77,8 @@ pub(in crate::crash) async fn run(sources: &[String], tenants: u64, kills: u64, 
         })
     );
 
-    let mut problems = outcome.problems(true);
+    let keeps_order = true;
+    let mut problems = outcome.problems(keeps_order);
     if outcome.lost > 0 {
         problems.push(format!("tenants with lost events: {}", tenants_with_losses(&written, &audit, tenants)));
     }

@@ -2,6 +2,9 @@
 //!
 //! Every transaction also records its events in a journal table. The journal therefore lists exactly the committed
 //! events, even if a writer never learns the outcome of its COMMIT, or the relay deletes the rows.
+//!
+//! A `Shape` is the design of the table that gets the events. With the `Wal` shapes, the relay reads the write-ahead log,
+//! so a writer may delete its rows at once.
 
 use crate::audit::Seen;
 use crate::source_world::{Deployment, Session, Shape, Source};
@@ -302,12 +305,12 @@ impl Writer {
 }
 
 /// Identifies an event. If the application supplies UUIDs, the id is pseudorandom and must arrive unchanged. Otherwise
-/// postbox chooses the id, and 0 matches any.
+/// postbox chooses the id.
 fn event(shape: Shape, key: u64, seq: u64) -> Seen {
     let mut random = Rng::new(key << 32 | seq);
     let uuid = u128::from(random.next()) << 64 | u128::from(random.next());
     let has_own_id = matches!(shape, Shape::Sequence | Shape::Timestamp | Shape::Wal);
-    Seen { key, seq, event_id: if has_own_id { uuid } else { 0 } }
+    Seen { key, seq, event_id: if has_own_id { uuid } else { Seen::ANY_ID } }
 }
 
 fn columns(shape: Shape) -> &'static str {

@@ -19,7 +19,7 @@ pub(super) const VERSION_MIN: &str = "--kube-version=1.27.0";
 const TOKEN: &str = "admin-of-this-check";
 
 pub(super) struct Cluster {
-    /// The API server and etcd. They stop before their folder is removed.
+    /// The API server and etcd (a `Relay` wraps any child process). They stop before their folder is removed.
     servers: Vec<Relay>,
     kubectl: PathBuf,
     folder: TempDir,

@@ -1,5 +1,9 @@
 //! Changes the tenants in rounds, independently of the kills. Each round unlists some tenants, adds new ones, makes the
 //! listing fail, and lists the first ones again. After a round, every tenant that exists is listed and migrated.
+//!
+//! This is part of `cargo x crash --tenants`. A tenant is a customer with an outbox of its own. The listing is the table
+//! from which the relays learn the tenants' names. A relay rereads it at each refresh, and probes (checks) idle tenants for
+//! events.
 
 use super::population::Population;
 use crate::source_world::Session;
@@ -73,6 +77,7 @@ impl Operator {
 
         let busy = self.population.busy();
         let quiet = self.population.admitted() - busy;
+        // One busy tenant and one quiet one. The busy tenants have the lowest numbers.
         let unlisted = [self.random.below(busy), busy + self.random.below(quiet)].map(Tenant);
         for tenant in unlisted {
             listing::remove(&mut self.session, tenant).await?;

@@ -1,4 +1,6 @@
 //! The tenants that exist so far, and their writers. The first few tenants are busy, and the others write now and then.
+//!
+//! This is part of `cargo x crash --tenants`. A tenant is a customer with an outbox of its own.
 
 use crate::crash::sources::writers::{Target, Workload, Writers, Written};
 use crate::source_world::Source;
@@ -56,6 +58,7 @@ impl Population {
     pub(super) async fn admit_next(&mut self) -> Result<()> {
         let tenant = Tenant(self.admitted());
         let target = Target {
+            // `Source::LOG` is postbox's own outbox.
             source: Source { database: self.world.layout.database(), ..Source::LOG },
             url: self.world.url(tenant),
             table: format!("{}.outbox", self.world.schema(tenant)),
@@ -72,7 +75,7 @@ impl Population {
         Ok(())
     }
 
-    /// Stops all writers, and returns the sum of what they did, with qualified keys.
+    /// Stops all writers, and returns the sum of what they did, with keys that are unique among all tenants.
     pub(super) async fn stop(self) -> Result<Written> {
         for writers in &self.writers {
             writers.signal_stop();

@@ -1,5 +1,8 @@
 //! Kills and restarts the two relays, and finds out how much each of them did. A relay's successors take its position,
 //! 0 or 1, and share its log.
+//!
+//! This is part of `cargo x crash --tenants`. A tenant is a customer with an outbox of its own. A relay serves a tenant
+//! while it owns that tenant's lease, a time-limited lock in the database.
 
 use crate::audit::Listener;
 use crate::crash::sources::{PROGRESS, STALL_TIMEOUT, log_tails, wait_for_deliveries};
@@ -63,7 +66,7 @@ impl<'a> Relays<'a> {
             wait_for_deliveries(PROGRESS, &mut self.processes, listener)?;
             sleep(PAUSE_MAX.mul_f64(random.unit())).await;
 
-            // An unaimed kill can hit a relay that is probing, standing by or without a listing.
+            // An unaimed kill can hit a relay that is checking idle tenants, is standing by, or has no list of the tenants.
             let mut victim = random.below(2) as usize;
             if !kill.is_multiple_of(4) {
                 victim = self.wait_for_owner(victim).await?;
