@@ -37,8 +37,11 @@ pub async fn calls_keep_the_order_of_a_key<H: Harness>(harness: &H) {
     let limits = sink.limits();
     let keys: Vec<String> = ('a'..='z').map(String::from).take(limits.in_flight_max.min(26)).collect();
 
+    // Without `keeps_key_order`, a key's calls never overlap, so more rounds would only keep a slow emulator busy.
+    let rounds = if limits.keeps_key_order { 10 } else { 3 };
+
     let mut sent = Vec::new();
-    for round in 1..=10 {
+    for round in 1..=rounds {
         let for_key = |key: &String| messages(&destination.name(), &format!("{key}{round}"));
         // With `keeps_key_order`, every batch contains every key. Otherwise concurrent batches must not share a key.
         let for_all_keys = || keys.iter().flat_map(for_key).collect::<Vec<_>>();
