@@ -59,6 +59,7 @@ def test_a_worker_runs_on_the_queues_first_version_and_through_its_migration(ada
     worker = queue.worker(concurrency=2)
     worker.logs("postbox migrate")
     assert queue.settled() == {"hopeless": 2}
+    assert "the event is dead" not in worker.log
 
     queue.db.install("queue/0002.sql")
     queue.add("later", f"sql {write('later', 'b')}")
@@ -72,7 +73,10 @@ def test_a_worker_runs_on_the_queue_of_release_0_4(adapter, tmp_path, start):
     queue.add("retried", f"sql {write('retried', 'a')}", "first", "fail")
     queue.add("hopeless", f"sql {write('hopeless', 'x')}", "permanent")
 
-    queue.worker(until_empty=True).logs("postbox migrate")
+    worker = queue.worker(until_empty=True)
+    worker.logs("postbox migrate")
+    worker.logs("the event is dead")
+    assert worker.log.count("the event is dead") == 1
     assert (queue.left(), queue.db.effects()) == ([("hopeless", "dead", 1)], ["a"])
 
 

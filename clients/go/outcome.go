@@ -47,6 +47,7 @@ var stackFrame = regexp.MustCompile(`\n.+\n\t.+:\d+.*`)
 type verdict struct {
 	outcome string
 	note    sql.NullString
+	isDead  bool
 }
 
 var (

@@ -29,8 +29,6 @@ type queueDialect interface {
 	finishLease(id string) []adapter.Statement
 	// failLease takes the arguments of the SQL procedure, with the delay in microseconds.
 	failLease(args ...any) adapter.Statement
-	// lastAttempt selects a row if the consumer allows no further attempt. It ends with its WHERE clause.
-	lastAttempt(consumer string, attempt int64) adapter.Statement
 	leaveQueue(consumer, worker, held string) adapter.Statement
 }
 
@@ -103,46 +101,11 @@ func (r *run[Tx]) failLease(l *lease, e *ending) (result verdict, err error) {
 
 		micros := e.delay.Microseconds()
 		fail := r.queue.failLease(l.id, string(e.kind), storable(state), int64(number), e.reason(), micros)
-		return conn.Query(ctx, fail, func(row adapter.Row) error { return row.Scan(&result.outcome, &result.note) })
+		return conn.Query(ctx, fail, func(row adapter.Row) error {
+			return row.Scan(&result.outcome, &result.note, &result.isDead)
+		})
 	})
 	return result, err
-}
-
-// isDead reports whether this outcome makes the lease's events dead. It follows the SQL routine queue_record, which
-// runs in a later call.
-func (r *run[Tx]) isDead(l *lease, outcome string, attempt int) bool {
-	if outcome != outcomeDeferred && !l.isGuarded() {
-		outcome = outcomeFailed // the queue's first version has no other
-	}
-
-	switch {
-	case outcome == outcomeEnded:
-		return true
-	case outcome == outcomeDeferred || len(l.messages) > 1:
-		return false
-	default:
-		return outcome == outcomeDead || r.isLastAttempt(outcome, attempt)
-	}
-}
-
-func (r *run[Tx]) isLastAttempt(outcome string, attempt int) (isLast bool) {
-	if r.isPolicyHidden.Load() {
-		return false
-	}
-
-	query := r.queue.lastAttempt(r.consumer, int64(attempt))
-	if outcome == outcomeUnhandled {
-		query.SQL += " AND event_types IS NULL"
-	}
-
-	err := r.call(r.ctx, r.statementTimeout, func(ctx context.Context, conn adapter.Session) error {
-		return conn.QueryAlone(ctx, query, func(row adapter.Row) error { return row.Scan(&isLast) })
-	})
-	if err != nil {
-		r.isPolicyHidden.Store(isFatal(err))
-		r.warn("cannot tell whether an attempt was the last, which needs SELECT on queue_consumer", "error", err)
-	}
-	return isLast
 }
 
 // leave keeps the leases whose results are not stored, so that they expire and do not run again at once.

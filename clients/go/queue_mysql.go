@@ -33,11 +33,6 @@ func (m mysql) failLease(args ...any) adapter.Statement {
 	return m.procedure("fail_lease(?, ?, ?, ?, $text, ? / 1e6)", args...)
 }
 
-func (m mysql) lastAttempt(consumer string, attempt int64) adapter.Statement {
-	condition := withText("consumer = $text AND attempts_max <= ?")
-	return statement("SELECT true FROM "+m.database+".queue_consumer WHERE "+condition, consumer, attempt)
-}
-
 func (m mysql) leaveQueue(consumer, worker, held string) adapter.Statement {
 	return m.procedure("leave_queue($text, ?, ?)", consumer, worker, held)
 }

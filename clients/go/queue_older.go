@@ -120,24 +120,27 @@ func (r *run[Tx]) endOlderLease(ctx context.Context, conn adapter.Session, l *le
 	}
 
 	_, err := conn.Exec(ctx, end)
-	return verdict{outcome: outcome}, err
+
+	// A last attempt is not recognized here, because only the database knows the retry policy.
+	isDead := outcome == outcomeEnded || outcome == outcomeDead && len(l.messages) == 1
+	return verdict{outcome: outcome, isDead: isDead}, err
 }
 
 // outcomeOf decides as the SQL procedure fail_lease does.
 func outcomeOf(e *ending) (string, time.Duration) {
 	switch {
 	case e.kind == kindEnded || hasState(e.cause, "PB014"):
-		return "ended", 0
+		return outcomeEnded, 0
 	case e.kind == kindNotBegun || isConflict(e.cause):
 		return outcomeDeferred, conflictDelay
 	case e.kind == kindLater:
 		return outcomeDeferred, min(max(e.delay, 0), delayMax)
 	case e.kind == kindPermanent:
-		return "dead", 0
+		return outcomeDead, 0
 	case e.kind == kindUnhandled:
-		return "unhandled", 0
+		return outcomeUnhandled, 0
 	default:
-		return "failed", 0
+		return outcomeFailed, 0
 	}
 }
 

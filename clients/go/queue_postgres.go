@@ -41,11 +41,6 @@ func (p *postgres) failLease(args ...any) adapter.Statement {
 	return p.procedure(call, args...)
 }
 
-func (p *postgres) lastAttempt(consumer string, attempt int64) adapter.Statement {
-	const condition = "consumer = $1::text AND attempts_max <= $2::integer"
-	return statement("SELECT true FROM "+p.schema+".queue_consumer WHERE "+condition, consumer, attempt)
-}
-
 func (p *postgres) leaveQueue(consumer, worker, held string) adapter.Statement {
 	return p.procedure("leave_queue($1::text, $2::text, $3::text)", consumer, worker, held)
 }

@@ -45,8 +45,6 @@ type run[Tx any] struct {
 	wakes           chan struct{}
 	failure         atomic.Pointer[error]
 	failureLog      failureLog
-	// isPolicyHidden means that the database has refused to show the consumer's policy.
-	isPolicyHidden atomic.Bool
 	// borrowed counts the connections that the slots have.
 	borrowed        atomic.Int64
 	hasWarnedOfPool atomic.Bool

@@ -238,13 +238,11 @@ func (a *attempt[Tx]) logFailure(e *ending, result verdict) {
 		fields = append(fields, "note", result.note.String)
 	case result.outcome == outcomeEnded:
 		fields = append(fields, "note", "the handler ended its own transaction, so check its writes")
-	case result.outcome == outcomeDeferred:
+	case result.outcome == outcomeDeferred && !result.isDead:
 		return
 	}
 
-	message := a.current.Load()
-	isDead := a.isDead(a.lease, result.outcome, message.Attempts+1)
-	a.failureLog.add(a.ctx, time.Now(), message, e.cause, isDead, fields...)
+	a.failureLog.add(a.ctx, time.Now(), a.current.Load(), e.cause, result.isDead, fields...)
 }
 
 func (a *attempt[Tx]) report(message string, args ...any) {

@@ -2987,6 +2987,37 @@ AS $body$
   LIMIT 1
 $body$;
 
+-- Whether queue_record() will make the lease's events dead if the lease now ends with `outcome`. False if it has ended.
+CREATE FUNCTION "postbox".queue_predict_death(lease uuid, outcome text)
+RETURNS boolean
+LANGUAGE plpgsql
+SET enable_seqscan = off
+AS $body$
+DECLARE
+  address tid;
+  is_dead boolean;
+BEGIN
+  -- This waits for a commit that is still in flight, and may apply the events.
+  address := "postbox".queue_seize(lease);
+
+  SELECT CASE
+    WHEN outcome = 'ended' OR s.state = 'started' THEN true
+    WHEN outcome = 'deferred' THEN false
+    WHEN cardinality(s.lanes) > 1 OR s.firsts[1] < s.lasts[1] THEN false
+    WHEN outcome = 'unhandled' AND c.event_types IS NOT NULL THEN false
+    WHEN outcome = 'dead' THEN true
+    ELSE c.attempts_max <= (
+      SELECT e.attempts + 1
+      FROM "postbox".queue e
+      WHERE e.consumer = s.consumer AND e.lane = s.lanes[1] AND e.id = s.firsts[1])
+  END INTO is_dead
+  FROM "postbox".queue_lease s
+  JOIN "postbox".queue_consumer c ON c.consumer = s.consumer
+  WHERE s.ctid = address;
+
+  RETURN is_dead IS TRUE;
+END $body$;
+
 -- Like end_lease(), but chooses the outcome. `code` is the error's SQLSTATE, or empty. Only MySQL uses `number`. The kinds:
 --
 --   not_begun  the handler never began
@@ -2998,7 +3029,8 @@ $body$;
 --   error      any other failure of a handler with a transaction
 --   external   any other failure of a handler without one
 --
--- The worker logs the error unless `outcome` is `deferred` and `note` is null.
+-- `is_dead` says whether the failure makes the events dead. The worker logs the error if it does, if there is a `note`,
+-- or if `outcome` is not `deferred`.
 CREATE PROCEDURE "postbox".fail_lease(
   lease         text,
   kind          text,
@@ -3007,7 +3039,8 @@ CREATE PROCEDURE "postbox".fail_lease(
   reason        text,
   seconds       double precision,
   INOUT outcome text DEFAULT NULL,
-  INOUT note    text DEFAULT NULL
+  INOUT note    text DEFAULT NULL,
+  INOUT is_dead boolean DEFAULT NULL
 )
 LANGUAGE plpgsql
 AS $body$
@@ -3062,6 +3095,14 @@ BEGIN
     note := "postbox".queue_timeout_hint(lease::uuid, code);
   END IF;
 
+  -- A sweep locks a lease before its events, so release the event that queue_count_conflict() has locked.
+  COMMIT;
+  SET TRANSACTION ISOLATION LEVEL READ COMMITTED;
+  SET LOCAL synchronous_commit = off;
+
+  -- After end_lease(), any worker's sweep may delete the lease.
+  is_dead := "postbox".queue_predict_death(lease::uuid, outcome);
+
   reason := coalesce(left(reason, 3700) || '; ' || note, reason, note);
   CALL "postbox".end_lease(lease, outcome, reason, delay);
 END $body$;
@@ -3080,14 +3121,14 @@ BEGIN
       AND a.privilege_type = 'DELETE'
       AND p.proacl IS NOT NULL
       AND p.proname IN ('dispatch_leases', 'fail_lease', 'queue_finish', 'queue_finish_at_commit',
-        'queue_count_conflict', 'queue_timeout_hint')
+        'queue_count_conflict', 'queue_timeout_hint', 'queue_predict_death')
   LOOP
     EXECUTE format('GRANT EXECUTE ON ROUTINE %s TO %s', granted.routine, granted.role);
   END LOOP;
 END $body$;
 $step$;
 END IF;
-INSERT INTO "postbox".migration (part, version, checksum, compatible_from) VALUES ('queue', 6, 'f16d8ba80ec9572b', 1);
+INSERT INTO "postbox".migration (part, version, checksum, compatible_from) VALUES ('queue', 6, 'dc222425cbf63370', 1);
 END IF;
 END $postbox$;
 DO $postbox$ BEGIN

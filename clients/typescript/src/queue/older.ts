@@ -3,7 +3,7 @@
 import { isTrue, SAVEPOINT } from "../session/session.js";
 import { errno, sqlstate } from "../sql/failure.js";
 import { sql, type Statement } from "../sql/statement.js";
-import { type Ending, type Lease, type Protocol, type Reply, type Report, toLeases } from "./protocol.js";
+import { type Ending, type Lease, type Protocol, type Reply, type Report, toLeases, type Verdict } from "./protocol.js";
 import type { Call, QueueSettings } from "./queue.js";
 
 /** The wait after a failure that is not the event's fault. */
@@ -91,8 +91,7 @@ export class OlderQueue {
     return [sql`SELECT ${schema}.complete(${uuid(lease.id)}) IS NULL`, SAVEPOINT];
   }
 
-  /** Returns the outcome. */
-  async fail(lease: Lease, ending: Ending): Promise<string> {
+  async fail(lease: Lease, ending: Ending): Promise<Verdict> {
     const { schema, text, uuid, float } = this.#protocol;
     const outcome = this.#outcomeOf(lease, ending);
     const reason = text(ending.reason);
@@ -108,7 +107,10 @@ export class OlderQueue {
     } else {
       await this.#call(sql`SELECT ${schema}.fail(${uuid(lease.id)}, ${reason})`, "transaction");
     }
-    return outcome;
+
+    // A last attempt is not recognized here, because only the database knows the retry policy.
+    const isFinal = outcome === "ended" || (outcome === "dead" && lease.events.length === 1);
+    return { outcome, isDead: lease.version === "older" && isFinal };
   }
 
   #outcomeOf(lease: Lease, { kind, code, number }: Ending): string {

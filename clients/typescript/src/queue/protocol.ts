@@ -41,6 +41,13 @@ export interface Ending {
   delayMs: number;
 }
 
+/** The result of `fail_lease`. */
+export interface Verdict {
+  outcome: string;
+  note?: string | undefined;
+  isDead: boolean;
+}
+
 /** A row of `take` or `dispatch`. PostgreSQL sends the payload as hexadecimal text. */
 export type LeasedRow = Record<string, unknown> & { aggregate_seq: string | null; payload: Buffer | string | null };
 

@@ -4,18 +4,16 @@ import { randomUUID } from "node:crypto";
 import { within } from "../core/deadline.js";
 import { PostboxError } from "../core/errors.js";
 import { isTrue, type Result, type Session } from "../session/session.js";
-import { describe, errno, notInstalled, sqlstate, translate } from "../sql/failure.js";
+import { notInstalled, sqlstate, translate } from "../sql/failure.js";
 import { sql, type Statement } from "../sql/statement.js";
 import { type Declaration, declarationJson } from "./declaration.js";
 import { isRoutineMissing, OlderQueue } from "./older.js";
-import { type Ending, type Lease, type Protocol, type Reply, type Report, toLeases } from "./protocol.js";
+import { type Ending, type Lease, type Protocol, type Reply, type Report, toLeases, type Verdict } from "./protocol.js";
 
 /** `fail_lease` may need this long to terminate a session that still holds the lease. */
 const SEIZE_MS = 3_000;
 /** How often a worker on an older queue looks whether that has been migrated. */
 const MIGRATION_CHECK_MS = 60_000;
-/** MySQL's error number. */
-const TABLE_NOT_GRANTED = 1142;
 
 /** By default, a call runs in autocommit mode. So does a `seizing` one, which gets more time. */
 export type Call = (statement: Statement, mode?: "transaction" | "seizing") => Promise<Result>;
@@ -39,8 +37,6 @@ export class Queue<Tx> {
   /** When `dispatch_leases` was last found missing, unless it exists. */
   #missingAt: number | undefined;
   #isClosed = false;
-  /** Whether the database has refused to show the consumer's policy. */
-  #isPolicyHidden = false;
 
   constructor(protocol: Protocol<Tx>, settings: QueueSettings, warn: (message: string) => void) {
     this.#protocol = protocol;
@@ -110,8 +106,8 @@ export class Queue<Tx> {
   }
 
   /** Ends a lease, and returns what the database has decided. */
-  async fail(lease: Lease, ending: Ending): Promise<{ outcome: string; note?: string | undefined }> {
-    if (lease.version !== "current") return { outcome: await this.#older.fail(lease, ending) };
+  async fail(lease: Lease, ending: Ending): Promise<Verdict> {
+    if (lease.version !== "current") return this.#older.fail(lease, ending);
 
     const { schema, text, integer, float } = this.#protocol;
     const statement = sql`
@@ -119,39 +115,8 @@ export class Queue<Tx> {
         ${integer(ending.number)}, ${text(ending.reason)}, ${float(ending.delayMs / 1000)})`;
 
     const [row] = await this.#call(statement, "seizing");
-    return { outcome: String(row?.outcome), note: (row?.note as string | Buffer | null)?.toString() };
-  }
-
-  /** Whether this outcome makes the lease's events dead. It follows `queue_record`, which runs in a later call. */
-  async isDead(lease: Lease, outcome: string): Promise<boolean> {
-    if (outcome === "deferred") return false;
-
-    const stored = lease.version === "first" ? "failed" : outcome;
-    if (stored === "ended") return true;
-    if (lease.events.length > 1) return false;
-    return stored === "dead" || this.#isLastAttempt(lease, stored);
-  }
-
-  async #isLastAttempt(lease: Lease, outcome: string): Promise<boolean> {
-    if (this.#isPolicyHidden) return false;
-
-    const { schema, text, integer } = this.#protocol;
-    const statement = sql`
-      SELECT attempts_max
-      FROM ${schema}.queue_consumer
-      WHERE consumer = ${text(this.#settings.consumer)} AND attempts_max <= ${integer(lease.events[0].attempts + 1)}
-        ${outcome === "unhandled" ? sql`AND event_types IS NULL` : sql``}`;
-
-    try {
-      const [row] = await this.#call(statement, "transaction");
-      return row?.attempts_max !== undefined;
-    } catch (error) {
-      this.#isPolicyHidden = errno(error) === TABLE_NOT_GRANTED;
-      this.#warn(
-        `cannot tell whether an attempt was the last, which needs SELECT on queue_consumer: ${describe(error)}`,
-      );
-      return false;
-    }
+    const note = (row?.note as string | Buffer | null)?.toString();
+    return { outcome: String(row?.outcome), note, isDead: isTrue(row?.is_dead) };
   }
 
   async leave(held: Report["held"]): Promise<void> {

@@ -157,12 +157,11 @@ export class Attempt<Tx> {
 
     for (let pauseMs = PAUSE_MS_MIN; run.phase !== "ended"; pauseMs = Math.min(pauseMs * 2, RECONNECT_MS_MAX)) {
       try {
-        const { outcome, note } = await run.queue.fail(this.#lease, ending);
-        const isNews = mayLog && (outcome !== "deferred" || Boolean(note));
+        const { outcome, note, isDead } = await run.queue.fail(this.#lease, ending);
+        const isNews = mayLog && (outcome !== "deferred" || Boolean(note) || isDead);
         if (isNews) run.report(failure.error, this.#event);
         if (note) this.#warn(note);
 
-        const isDead = await run.queue.isDead(this.#lease, outcome);
         if (isNews || isDead) this.#log(failure, isDead);
         return "recorded";
       } catch (error) {

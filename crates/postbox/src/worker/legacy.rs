@@ -137,7 +137,10 @@ pub(super) async fn fail<DB: QueueDatabase>(
     // The first version has no other outcomes than `failed` and `deferred`.
     let is_plain_failure = lease.version == Version::First && kind.delay().is_none();
     let outcome = if is_plain_failure { "failed" } else { kind.outcome() };
-    Ok(Verdict { outcome: outcome.into(), note: None })
+
+    // A last attempt is not recognized here, because only the database knows the retry policy.
+    let is_dead = outcome == "ended" || (outcome == "dead" && lease.events.len() == 1);
+    Ok(Verdict { outcome: outcome.into(), note: None, is_dead })
 }
 
 /// Corrects the kind by the error's code, which `fail_lease` does itself on a migrated queue.

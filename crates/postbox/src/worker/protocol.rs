@@ -164,6 +164,7 @@ fn reason_of(error: &HandlerError) -> String {
 pub(super) struct Verdict {
     pub(super) outcome: String,
     pub(super) note: Option<String>,
+    pub(super) is_dead: bool,
 }
 
 pub(super) mod sealed {
@@ -215,6 +216,8 @@ pub(super) mod sealed {
 
         /// Whether the last row begins with a true value.
         fn is_true(rows: &[Self::Row]) -> Result<bool, Error>;
+
+        fn boolean(row: &Self::Row, column: &str) -> Result<bool, Error>;
 
         fn text(row: &Self::Row, column: &str) -> Result<Option<String>, Error>;
 
@@ -288,6 +291,10 @@ macro_rules! row_methods {
 
         fn is_true(rows: &[Self::Row]) -> Result<bool, Error> {
             rows.last().map_or(Ok(false), |row| row.try_get(0))
+        }
+
+        fn boolean(row: &Self::Row, column: &str) -> Result<bool, Error> {
+            row.try_get(column)
         }
 
         fn text(row: &Self::Row, column: &str) -> Result<Option<String>, Error> {

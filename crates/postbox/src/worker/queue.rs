@@ -1,11 +1,10 @@
 //! A worker's calls of the queue's routines. Each has a deadline, and its connection is reused only after a success.
 
-use super::protocol::{Failure, Lease, QueueDatabase, Reply, Request, Verdict, Version, is_fatal, undecodable};
+use super::protocol::{Failure, Lease, QueueDatabase, Reply, Request, Verdict, Version, undecodable};
 use super::settings::Settings;
 use ::sqlx::pool::PoolConnection;
 use ::sqlx::{Error, Pool};
 use std::io;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 /// The time that `fail_lease` may need to terminate a session that still holds the lease.
@@ -21,8 +20,6 @@ pub(super) struct Queue<DB: QueueDatabase> {
     worker: String,
     /// The options of `declare_consumer` as a literal, if the worker declares its consumer.
     declaration: Option<String>,
-    /// Whether the database has refused to show the consumer's policy.
-    is_policy_hidden: AtomicBool,
 }
 
 impl<DB: QueueDatabase> Queue<DB> {
@@ -32,7 +29,7 @@ impl<DB: QueueDatabase> Queue<DB> {
         let worker = DB::literal(&id.to_string());
         let declaration =
             settings.declaration.as_ref().map(|declaration| DB::literal(&declaration.to_json(id, &settings.external)));
-        Queue { pool, settings, consumer, worker, declaration, is_policy_hidden: AtomicBool::new(false) }
+        Queue { pool, settings, consumer, worker, declaration }
     }
 
     /// Sends nothing if the worker has no declaration.
@@ -68,47 +65,11 @@ impl<DB: QueueDatabase> Queue<DB> {
         let sql = format!("CALL {schema}.fail_lease({id}, '{kind}', {code}, {}, {reason}, {seconds})", failure.number);
         let row = self.end(sql).await?.pop().ok_or(Error::RowNotFound)?;
 
-        Ok(Verdict { outcome: DB::text(&row, "outcome")?.unwrap_or_default(), note: DB::text(&row, "note")? })
-    }
-
-    /// Whether this outcome makes the lease's events dead. This mirrors the rules of the SQL routine `queue_record`, which
-    /// applies the outcome only in a later call.
-    pub(super) async fn is_dead(&self, lease: &Lease, outcome: &str) -> bool {
-        match outcome {
-            "ended" => true,
-            _ if lease.events.len() > 1 => false,
-            "dead" => true,
-            "failed" => self.is_last_attempt(lease, "").await,
-            "unhandled" => self.is_last_attempt(lease, "AND event_types IS NULL").await,
-            _ => false,
-        }
-    }
-
-    async fn is_last_attempt(&self, lease: &Lease, condition: &str) -> bool {
-        if self.is_policy_hidden.load(Ordering::Relaxed) {
-            return false;
-        }
-
-        let schema = &self.settings.schema;
-        let consumer = &self.consumer;
-        let attempt = lease.events[0].attempts + 1;
-        let sql = format!(
-            "BEGIN;
-             SELECT count(*) > 0
-             FROM {schema}.queue_consumer
-             WHERE consumer = {consumer} AND attempts_max <= {attempt} {condition};
-             COMMIT"
-        );
-
-        match self.query_bool(sql).await {
-            Ok(is_last) => is_last,
-            Err(error) => {
-                self.is_policy_hidden.store(is_fatal::<DB>(&error), Ordering::Relaxed);
-                let problem = "cannot tell whether an attempt was the last, which needs SELECT on queue_consumer";
-                tracing::warn!(consumer = %self.settings.consumer, %error, "{problem}");
-                false
-            }
-        }
+        Ok(Verdict {
+            outcome: DB::text(&row, "outcome")?.unwrap_or_default(),
+            note: DB::text(&row, "note")?,
+            is_dead: DB::boolean(&row, "is_dead")?,
+        })
     }
 
     /// Returns all of the worker's leases to the queue, apart from those that are `done`.

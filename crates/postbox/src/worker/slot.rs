@@ -245,11 +245,11 @@ impl<DB: QueueDatabase> Attempt<'_, DB> {
             pause = (pause * 2).min(RECONNECT_DELAY);
         };
 
-        if verdict.outcome == "deferred" && verdict.note.is_none() {
+        let is_dead = verdict.is_dead;
+        if verdict.outcome == "deferred" && verdict.note.is_none() && !is_dead {
             return;
         }
 
-        let is_dead = Box::pin(self.run.queue.is_dead(self.lease, &verdict.outcome)).await;
         let message = match verdict.note {
             Some(note) => format!("{error}; {note}"),
             None if verdict.outcome == "ended" => format!("{error}; it ended its own transaction, so check its writes"),

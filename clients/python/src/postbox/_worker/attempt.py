@@ -14,7 +14,7 @@ from postbox._context import cancelled_by
 from postbox._database import Link
 from postbox._errors import TryLater
 from postbox._event import ReceivedEvent
-from postbox._sqlstate import is_conflict, is_read_only, is_rolled_back, mysql_number, sqlstate
+from postbox._sqlstate import is_conflict, is_read_only, is_rolled_back, sqlstate
 from postbox._worker.failure import Failure, Verdict, failure_of, is_fatal
 from postbox._worker.lease import Lease
 from postbox._worker.lines import Line
@@ -27,8 +27,6 @@ _CANCELLED_PROBE_MAX_S = 1.0
 _UNWIND_S = 0.1
 # `fail_lease` may need this long to terminate the session that holds the lease.
 _SEIZE_MAX_S = 3.0
-# MySQL's error number.
-_TABLE_NOT_GRANTED = 1142
 
 
 class Attempt:
@@ -229,37 +227,16 @@ class Attempt:
         run = self._run
         limit_s = run.settings.statement_timeout_s + _SEIZE_MAX_S
         verdict = Verdict("unknown")
-        is_dead = False
 
         try:
             async with run.lines.borrow(line, has_turn=self._has_transaction):
                 verdict = await line.call(run.queue.fail(line.link.wire, self._lease, failure), limit_s)
-            is_dead = await self._is_dead(line, verdict.outcome)
         finally:
-            self._log(failure, verdict, is_dead)
+            self._log(failure, verdict)
 
-    async def _is_dead(self, line: Line, outcome: str) -> bool:
-        """Whether this outcome makes the lease's events dead. It follows `queue_record`, which runs in a later call."""
-        run = self._run
-        if outcome != "deferred" and not self._lease.is_guarded:
-            outcome = "failed"  # the queue's first version has no other
-
-        if outcome in ("ended", "deferred") or len(self._lease.events) > 1:
-            return outcome == "ended"
-        if outcome == "dead" or run.is_policy_hidden:
-            return outcome == "dead"
-
-        try:
-            async with run.lines.borrow(line, has_turn=self._has_transaction):
-                return await line.call(run.queue.is_last_attempt(line.link.wire, self._lease, outcome))
-        except Exception as error:
-            run.is_policy_hidden = is_fatal(error) or mysql_number(error) == _TABLE_NOT_GRANTED
-            self._warn(f"cannot tell whether an attempt was the last, which needs SELECT on queue_consumer: {error!r}")
-            return False
-
-    def _log(self, failure: Failure, verdict: Verdict, is_dead: bool) -> None:
+    def _log(self, failure: Failure, verdict: Verdict) -> None:
         is_quiet = self._has_logged or failure.kind == "not_begun" or verdict.outcome == "deferred"
-        if is_quiet and not verdict.note and not is_dead:
+        if is_quiet and not verdict.note and not verdict.is_dead:
             return
 
         self._has_logged = True
@@ -271,7 +248,7 @@ class Attempt:
             message += f"; {verdict.note}"
 
         error = None if failure.kind == "unhandled" else failure.error
-        self._run.failure_log.add(self._event, message, error, is_dead, monotonic())
+        self._run.failure_log.add(self._event, message, error, verdict.is_dead, monotonic())
 
     def _warn(self, message: str, error: BaseException | None = None) -> None:
         consumer = self._run.settings.consumer

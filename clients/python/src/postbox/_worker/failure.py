@@ -50,6 +50,7 @@ class Failure:
 class Verdict:
     outcome: str
     note: str | None = None
+    is_dead: bool = False
 
 
 def reason_of(error: BaseException) -> str:

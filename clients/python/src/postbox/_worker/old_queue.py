@@ -135,7 +135,10 @@ class CompatibleQueue(Queue):
             await self._read_committed(wire, _DEFER[wire.dialect], lease.id, delay_s, failure.reason)
         else:
             await self._read_committed(wire, _FAIL[wire.dialect], lease.id, failure.reason)
-        return Verdict(outcome)
+
+        # A last attempt is not recognized here, because only the database knows the retry policy.
+        is_final = outcome == "ended" or (outcome == "dead" and len(lease.events) == 1)
+        return Verdict(outcome, is_dead=lease.is_guarded and is_final)
 
     def _decide(self, lease: Lease, failure: Failure) -> tuple[str, float]:
         if failure.kind == "not_begun" or failure.number in ROLLED_BACK:

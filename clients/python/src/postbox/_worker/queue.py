@@ -23,9 +23,6 @@ WHERE current_setting('postbox.role', true) <> ''"""
 _BEGIN = {"postgres": ["SELECT @begin_lease(?)", SAVEPOINT], "mysql": ["CALL @begin_lease(?)"]}
 _FINISH = {"postgres": [_RESTORE_ROLE, "SELECT @finish_lease(?)"], "mysql": ["CALL @finish_lease(?)"]}
 _DECLARE = {"postgres": "SELECT @declare_consumer(?, ?)::text", "mysql": "CALL @declare_consumer(?, ?)"}
-_IS_LAST_ATTEMPT = """SELECT count(*)
-FROM @queue_consumer
-WHERE consumer = ? AND attempts_max <= ?"""
 _BEGIN_OWN = ["BEGIN ISOLATION LEVEL READ COMMITTED", "SET LOCAL lock_timeout = '5s'"]
 
 
@@ -137,13 +134,8 @@ class Queue:
 
     async def fail(self, wire: Wire, lease: Lease, failure: Failure) -> Verdict:
         values = [lease.id, failure.kind, failure.code, failure.number, failure.reason, failure.delay_s]
-        [[outcome, note]] = await self._call(wire, "CALL @fail_lease(?, ?, ?, ?, ?, ?)", *values)
-        return Verdict(outcome, note)
-
-    async def is_last_attempt(self, wire: Wire, lease: Lease, outcome: str) -> bool:
-        statement = _IS_LAST_ATTEMPT + (" AND event_types IS NULL" if outcome == "unhandled" else "")
-        [[count]] = await self._call(wire, statement, self._settings.consumer, lease.events[0].attempts + 1)
-        return bool(count)
+        [[outcome, note, is_dead]] = await self._call(wire, "CALL @fail_lease(?, ?, ?, ?, ?, ?)", *values)
+        return Verdict(outcome, note, bool(is_dead))
 
     async def leave(self, wire: Wire, held: str) -> None:
         await self._call(wire, "CALL @leave_queue(?, ?, ?)", self._settings.consumer, self._worker, held)

@@ -43,8 +43,6 @@ class Run:
         self.lines = Lines(database, settings)
         self.held = Held(settings.concurrency)
         self.failure_log = FailureLog(settings.consumer)
-        # Whether the database has refused to show the consumer's policy.
-        self.is_policy_hidden = False
         self.attempts: set[asyncio.Task[None]] = set()
         self.running: dict[str, Running] = {}
         # Until then, no other worker can take the aggregate of a lease without a transaction.

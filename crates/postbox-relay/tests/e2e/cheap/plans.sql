@@ -128,6 +128,7 @@ DECLARE
   event   uuid;
   kind    text;
   is_lost boolean;
+  is_dead boolean;
   reply   text;
   detail  text;
 BEGIN
@@ -168,7 +169,7 @@ BEGIN
     ASSERT lease IS NOT NULL;
     CALL lap();
 
-    CALL postbox.fail_lease(lease, kind, '', 0, 'a reason', 3600, reply, detail);
+    CALL postbox.fail_lease(lease, kind, '', 0, 'a reason', 3600, reply, detail, is_dead);
     CALL lap('fail_lease: ' || kind);
 
     PERFORM postbox.queue_settle('busy');

@@ -9,6 +9,7 @@ super::on_both! {
     a_completion_frees_its_aggregate_in_the_same_call
     only_a_lease_without_its_transaction_or_its_row_is_lost
     the_kind_and_the_code_decide_the_outcome
+    is_dead_agrees_with_the_stored_state
     an_optimistic_lock_has_five_free_retries_in_each_attempt
     a_lasting_conflict_is_reported_but_uses_no_attempt
     a_failure_names_the_servers_timeout
@@ -40,7 +41,7 @@ impl Shop {
         (events.iter().map(|event| event["lease"].as_str().unwrap().into()).collect(), status)
     }
 
-    /// Leases the next event, and calls `fail_lease`. Returns the routine's outcome and note.
+    /// Leases the next event, and calls `fail_lease`. Returns the routine's `outcome`, `note` and `is_dead`.
     fn fail_next(&self, kind: &str, code: &str) -> Vec<String> {
         self.sql(&fail_sql(&self.next(1), kind, code)).remove(0)
     }
@@ -101,6 +102,48 @@ fn the_kind_and_the_code_decide_the_outcome(server: Server) {
     assert!(error.contains("unknown"), "{error}");
 }
 
+fn is_dead_agrees_with_the_stored_state(server: Server) {
+    let shop = shop_with(server, "a1 a2");
+
+    // The second attempt is the last. The final case deletes `a1`, because its type is not listed.
+    for (kind, attempt, batch, event_types, dies) in [
+        ("error", 1, 1, "NULL", false),
+        ("error", 2, 1, "NULL", true),
+        ("error", 2, 2, "NULL", false),
+        ("external", 2, 1, "NULL", true),
+        ("permanent", 1, 1, "NULL", true),
+        ("permanent", 2, 2, "NULL", false),
+        ("ended", 1, 1, "NULL", true),
+        ("ended", 1, 2, "NULL", true),
+        ("later", 2, 1, "NULL", false),
+        ("stale", 2, 1, "NULL", false),
+        ("not_begun", 2, 1, "NULL", false),
+        ("unhandled", 1, 1, "NULL", false),
+        ("unhandled", 2, 1, "NULL", true),
+        ("error", 2, 1, r#"'["a1"]'"#, true),
+        ("unhandled", 2, 1, r#"'["a1"]'"#, false),
+        ("unhandled", 2, 1, r#"'["a2"]'"#, false),
+    ] {
+        shop.sql(&format!(
+            "UPDATE postbox.queue_consumer SET dead_blocks = true, event_types = {event_types};
+             UPDATE postbox.queue SET state = 'new', attempts = {attempt} - 1, retry_at = NULL, last_outcome = NULL;
+             UPDATE postbox.queue_lane SET due_at = '2000-01-01'"
+        ));
+
+        let result = shop.sql(&fail_sql(&shop.next(batch), kind, "")).remove(0);
+        let is_dead = matches!(result[2].as_str(), "t" | "1");
+
+        // A new worker's first call sweeps, and this one leases nothing.
+        let worker = uuid::Uuid::now_v7();
+        shop.sql(&format!("CALL postbox.dispatch('billing', '{worker}', 'test', 1, '{{}}', 0, 1)"));
+
+        let case = format!("{kind} in attempt {attempt}, with {batch} events and the types {event_types}");
+        assert!(shop.sql("SELECT 1 FROM postbox.queue_lease").is_empty(), "{case}");
+        assert_eq!(is_dead, dies, "{case}");
+        assert_eq!(shop.states().contains("a1:dead"), dies, "{case}");
+    }
+}
+
 fn an_optimistic_lock_has_five_free_retries_in_each_attempt(server: Server) {
     let shop = shop_with(server, "a1");
 
@@ -119,7 +162,7 @@ fn a_lasting_conflict_is_reported_but_uses_no_attempt(server: Server) {
     let shop = shop_with(server, "a1");
     shop.sql("UPDATE postbox.queue SET conflicts = 49");
 
-    assert_eq!(shop.fail_next("error", "40001"), ["deferred", "the event has had 50 conflicts"]);
+    assert_eq!(shop.fail_next("error", "40001")[..2], ["deferred", "the event has had 50 conflicts"]);
     assert_eq!(shop.apply(1), "a1");
     assert_eq!(shop.status()["failures"], 0);
 }

@@ -72,6 +72,34 @@ BEGIN
   );
 END;;
 
+-- Whether queue_close() will make the lease's events dead. `verdict` applies unless the lease has an outcome already.
+-- If the lease is gone, `is_dead` keeps its value.
+CREATE PROCEDURE {schema}.queue_predict_death(lease_id binary(16), verdict varbinary(9), INOUT is_dead boolean)
+READS SQL DATA
+BEGIN
+  DECLARE CONTINUE HANDLER FOR NOT FOUND BEGIN END;
+
+  CALL {schema}.queue_begin();
+
+  SELECT CASE
+    WHEN s.state <> 'open' THEN FALSE
+    WHEN coalesce(s.outcome, verdict) = 'ended' OR s.started_by IS NOT NULL THEN TRUE
+    WHEN coalesce(s.outcome, verdict) = 'deferred' THEN FALSE
+    WHEN s.events > 1 THEN FALSE
+    WHEN coalesce(s.outcome, verdict) = 'unhandled' AND c.event_types IS NOT NULL THEN FALSE
+    WHEN coalesce(s.outcome, verdict) = 'dead' THEN TRUE
+    ELSE e.attempts + 1 >= c.attempts_max
+  END INTO is_dead
+  FROM {schema}.queue_lease s
+  STRAIGHT_JOIN {schema}.queue_consumer c ON c.consumer = s.consumer
+  STRAIGHT_JOIN {schema}.queue_lane l FORCE INDEX (queue_lane_lease) ON l.lease = s.id
+  STRAIGHT_JOIN {schema}.queue e FORCE INDEX (PRIMARY) ON e.consumer = l.consumer AND e.lane = l.lane AND e.id = l.head
+  WHERE s.id = lease_id
+  LIMIT 1;
+
+  COMMIT;
+END;;
+
 -- Like end_lease(), but chooses the outcome. `code` is the error's SQLSTATE or empty, and `number` its number or 0. The
 -- kinds:
 --
@@ -84,7 +112,8 @@ END;;
 --   error      Any other failure of a handler with a transaction.
 --   external   Any other failure of a handler without one.
 --
--- Selects `outcome` and `note`. The worker logs the error unless they are `deferred` and null.
+-- Selects `outcome`, `note` and `is_dead`, which says whether the failure makes the events dead. The worker logs the
+-- error unless they are `deferred`, null and false.
 CREATE PROCEDURE {schema}.fail_lease(
   lease   varchar(37) CHARACTER SET utf8mb4,
   kind    varbinary(10),
@@ -99,6 +128,7 @@ BEGIN
   DECLARE lease_id binary(16) DEFAULT {schema}.id_of(lease);
   DECLARE outcome varchar(10) CHARACTER SET utf8mb4 DEFAULT 'deferred';
   DECLARE note text CHARACTER SET utf8mb4;
+  DECLARE is_dead boolean DEFAULT FALSE;
   DECLARE delay double DEFAULT 0.02;
   DECLARE total bigint;
 
@@ -144,9 +174,14 @@ BEGIN
     CALL {schema}.queue_timeout_hint(lease_id, note);
   END IF;
 
+  -- After end_lease(), any worker's sweep may delete the lease.
+  CALL {schema}.queue_predict_death(lease_id, outcome, is_dead);
   CALL {schema}.end_lease(lease, outcome, coalesce(concat(left(reason, 3700), '; ', note), reason, note), delay);
 
-  SELECT outcome, note;
+  -- end_lease() may have waited for a commit that was still in flight, and has applied the events.
+  CALL {schema}.queue_predict_death(lease_id, outcome, is_dead);
+
+  SELECT outcome, note, is_dead;
 END;;
 
 DELIMITER ;

@@ -114,7 +114,7 @@ BEGIN
 END;;
 
 -- Records the outcome of a locked lease whose events were not applied, releases its lanes, and deletes it. end_lease()
--- and queue_sweep() describe the values of `verdict`.
+-- and queue_sweep() describe the values of `verdict`. queue_predict_death() must agree with this routine.
 CREATE PROCEDURE {schema}.queue_close(name varbinary(255), lease_id binary(16), verdict varbinary(9))
 MODIFIES SQL DATA
 BEGIN

@@ -57,7 +57,7 @@ BEGIN
 END $body$;
 
 -- The retry policy: records the outcome of a lease whose events were not applied. Returns `failure`, `ignored` or null,
--- for the counters.
+-- for the counters. queue_predict_death() must agree with it.
 CREATE FUNCTION {schema}.queue_record(lease {schema}.queue_lease)
 RETURNS text
 LANGUAGE plpgsql

@@ -68,9 +68,9 @@ record LeaseFailure(Kind kind, Throwable error) {
     enum Kind { NOT_BEGUN, ENDED, LATER, STALE, PERMANENT, UNHANDLED, ERROR, EXTERNAL }
 
     /** The note may be null. */
-    record Outcome(String name, String note) {
+    record Outcome(String name, String note, boolean isDead) {
         boolean isRoutine() {
-            return name.equals("deferred") && note == null;
+            return name.equals("deferred") && note == null && !isDead;
         }
     }
 }

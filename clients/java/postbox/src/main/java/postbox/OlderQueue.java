@@ -95,7 +95,10 @@ final class OlderQueue {
             String sql = queue.readCommitted(connection, "SELECT %s(" + uuid + ", ?)");
             queue.query(connection, sql, "fail", row -> null, lease.id(), reason);
         }
-        return new LeaseFailure.Outcome(outcome, null);
+
+        // A last attempt is not recognized here, because only the database knows the retry policy.
+        boolean isFinal = outcome.equals("ended") || outcome.equals("dead") && lease.messages().size() == 1;
+        return new LeaseFailure.Outcome(outcome, null, lease.isGuarded() && isFinal);
     }
 
     private String decide(Lease lease, LeaseFailure failure) {

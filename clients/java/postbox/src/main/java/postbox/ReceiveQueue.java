@@ -69,15 +69,8 @@ final class ReceiveQueue {
         int number = cause.map(SQLException::getErrorCode).orElse(0);
 
         return query(connection, "CALL %s(?, ?, ?, ?, ?, ?)", "fail_lease",
-            row -> new LeaseFailure.Outcome(row.getString("outcome"), row.getString("note")),
+            row -> new LeaseFailure.Outcome(row.getString("outcome"), row.getString("note"), row.getBoolean("is_dead")),
             lease.id(), kind, code, number, failure.reason(), failure.seconds()).get(0);
-    }
-
-    boolean isLastAttempt(Connection connection, Lease lease, String outcome) throws SQLException {
-        String sql = "SELECT 1 FROM %s WHERE consumer = ? AND attempts_max <= ?"
-            + (outcome.equals("unhandled") ? " AND event_types IS NULL" : "");
-        int attempt = lease.messages().get(0).attempts() + 1;
-        return !query(connection, sql, "queue_consumer", row -> true, settings.consumer(), attempt).isEmpty();
     }
 
     /** Whether the database has confirmed a heartbeat. */

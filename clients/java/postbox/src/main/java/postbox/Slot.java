@@ -152,7 +152,7 @@ final class Slot {
                 if (!outcome.isRoutine()) {
                     boolean hasEnded = outcome.name().equals("ended");
                     String note = hasEnded ? "it ended its own transaction, so check its writes" : outcome.note();
-                    attempt.logFailure(failure.error(), note, isDead(lease, outcome.name()));
+                    attempt.logFailure(failure.error(), note, outcome.isDead());
                 }
                 return true;
             } catch (SQLException error) {
@@ -167,32 +167,6 @@ final class Slot {
                 return false;
             }
             Thread.sleep(pause.toMillis());
-        }
-    }
-
-    /** Whether this outcome makes the lease's events dead. It follows {@code queue_record}, which runs later. */
-    private boolean isDead(Lease lease, String outcome) throws InterruptedException {
-        if (outcome.equals("deferred")) {
-            return false;
-        }
-
-        String stored = lease.isGuarded() ? outcome : "failed"; // the queue's first version has no other
-        boolean isAlone = lease.messages().size() == 1;
-        return switch (stored) {
-            case "ended" -> true;
-            case "dead" -> isAlone;
-            default -> isAlone && !worker.isPolicyHidden && isLastAttempt(lease, stored);
-        };
-    }
-
-    private boolean isLastAttempt(Lease lease, String outcome) throws InterruptedException {
-        try {
-            return worker.connections.call(
-                Duration.ZERO, connection -> worker.queue.isLastAttempt(connection, lease, outcome));
-        } catch (SQLException error) {
-            worker.isPolicyHidden = Failures.isFatal(error);
-            worker.warn("cannot tell whether an attempt was the last, which needs SELECT on queue_consumer: " + error);
-            return false;
         }
     }
 }

@@ -37,8 +37,6 @@ final class WorkerState {
     final CompletableFuture<Void> stopping = new CompletableFuture<>();
     /** Whether the shutdown's deadline has passed. */
     volatile boolean isCancelling;
-    /** Whether the database has refused to show the consumer's policy. */
-    volatile boolean isPolicyHidden;
 
     private final AtomicInteger threadCount = new AtomicInteger();
 
