@@ -121,7 +121,11 @@ fn log_standby(monitor: &Monitor, served: &MonitoredStream) -> bool {
     }
     let Some(owner) = monitor.stream_status(&served.stream).and_then(|status| status.owner) else { return false };
 
-    let reason = if owner == monitor.relay_name {
+    // The outbox on PostgreSQL appends a random word to the name.
+    let name = &monitor.relay_name;
+    let has_own_name = owner == *name || owner.rsplit_once(' ').is_some_and(|(prefix, _)| prefix == name);
+
+    let reason = if has_own_name {
         "the lease is recorded under this relay's own name; after a crash, it must expire first"
     } else {
         "another relay holds the lease"

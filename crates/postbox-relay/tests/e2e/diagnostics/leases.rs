@@ -2,16 +2,16 @@
 //!
 //! The lease is the time-limited lock that lets one relay send. On SQLite, a killed relay keeps it until it expires.
 
-use crate::support::lease;
-use crate::support::outbox::Outbox;
+use crate::support::outbox::{Outbox, on_both_databases};
 
-#[test]
-fn a_restarted_relay_does_not_call_itself_another_relay() {
-    let outbox = Outbox::sqlite();
-    let folder = outbox.folder.env("POSTBOX__RELAY__NAME", "only").env(lease::VARIABLE, lease::LONG);
-    folder.leading_relay().kill();
+on_both_databases!(a_restarted_relay_does_not_call_itself_another_relay);
 
-    let restarted = folder.relay(&[]);
+fn a_restarted_relay_does_not_call_itself_another_relay(outbox: &Outbox) {
+    outbox.configure("[relay]\nname = 'only'");
+    // It stands for a process whose host has failed. PostgreSQL would notice a kill at once.
+    let _predecessor = outbox.folder.leading_relay();
+
+    let restarted = outbox.folder.relay(&[]);
     restarted.stderr.wait_for("this relay's own name");
     assert!(!restarted.stderr.text().contains("another relay"), "{}", restarted.stderr.text());
 }
