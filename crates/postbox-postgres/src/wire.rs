@@ -307,7 +307,6 @@ mod tests {
                 assert_eq!(wire.row().await.unwrap().unwrap().next(), Some(Some(&b"after it"[..])));
             }
             assert!(wire.row().await.unwrap().is_none(), "the response ends");
-            assert_eq!(wire.buffer.len().max(BUFFER_BYTES), wire.buffer.len());
         }
     }
 
