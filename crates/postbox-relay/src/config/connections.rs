@@ -1,4 +1,5 @@
-//! How many connections the configured streams keep open to a database.
+//! How many connections the configured streams keep open to a database. `check` compares that with the server's limit.
+//! With a database or schema per tenant, it decides how many tenants fit into the budget `tenants.connections_max`.
 //!
 //! A stream delivers one outbox to one sink, and a shard is a subset of its aggregates. `is_log` means postbox's own outbox
 //! on PostgreSQL or SQLite. Held events are those that cannot be published yet.
@@ -7,7 +8,8 @@ use super::database::Database;
 use super::sections::DeadName;
 use super::settings::Settings;
 
-/// For a source whose streams share no connection, such as an existing table.
+/// For a source whose streams share no connection, such as an existing table. Each stream reads and writes on separate
+/// ones, so that a slow read delays no lease renewal.
 const CONNECTIONS_PER_STREAM: usize = 3;
 
 /// The connections that one tenant's streams need.
@@ -23,6 +25,7 @@ impl Settings {
     pub(crate) fn stream_connections(&self, database: Database<'_>, shards: usize) -> usize {
         if database.is_log() {
             // Each shard has one connection to read, and one to record outcomes. The streams share one for their state.
+            // With `listen_url`, notifications arrive on a further one.
             return 2 * shards + 1 + usize::from(database.section.listen_url.is_some());
         }
 
@@ -32,6 +35,7 @@ impl Settings {
 
     /// The connections through which streams fill the queues in this database: one for each stream.
     pub(crate) fn inlet_connections(&self, database: Database<'_>) -> usize {
+        // A stream that delivers to consumers fills the queue beside its outbox, and those that its consumers name.
         let fills_database = |stream: &&String| {
             let mut sources = self.consumers_fed_by(stream).map(|(_, consumer)| consumer.source.as_deref());
             let uses_database = database.stream(stream).is_some() || sources.any(|name| name == database.name);
@@ -53,7 +57,7 @@ impl Settings {
             return TenantConnections { running: kept + halting, starting: 0 };
         }
 
-        // Retention has a connection, and so has its archive. A stream with many held events loads them at first.
+        // Retention has a connection, and so has its archive. A starting stream may need one to load its held events.
         let retention = 1 + usize::from(self.source.archive.is_some());
         TenantConnections { running: kept + retention, starting: streams }
     }

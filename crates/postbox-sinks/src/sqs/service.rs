@@ -64,6 +64,8 @@ impl Service for Sqs {
             None if is_url(destination) => return Ok(destination.into()),
             None => client.get_queue_url().queue_name(destination),
         };
+
+        // A response without the URL counts as no answer, so the lookup is repeated.
         request.send().await?.queue_url.ok_or_else(Fault::unlisted)
     }
 
@@ -95,12 +97,13 @@ impl Service for Sqs {
         response.attributes()?.get(&name)?.parse().ok()
     }
 
-    /// A queue keeps its messages without a consumer, so it only has to exist.
+    /// Tells `postbox check` why messages would be lost here. A queue keeps them without a consumer, so it only has to exist.
     async fn inspect(&self, client: &Client, url: &str) -> Result<Option<&'static str>, Fault> {
         client.get_queue_attributes().queue_url(url).attribute_names(QueueAttributeName::QueueArn).send().await?;
         Ok(None)
     }
 
+    /// A temporary queue, in which `postbox verify` tests delivery.
     fn scratch(sink: AwsSink<Sqs>, name: &str) -> Option<Box<dyn Scratch>> {
         Some(Box::new(ScratchQueue::new(sink, name)))
     }

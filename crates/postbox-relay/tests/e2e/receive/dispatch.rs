@@ -3,7 +3,7 @@
 //!
 //! With either protocol, a worker leases events from its consumer's queue table. `a2` is an event of the type `a2` and the
 //! aggregate `a`. `deliver` publishes events, and waits until the queue has received them. `apply(n)` completes n events as
-//! a worker, and returns their names.
+//! a worker, and returns their names. The header `number` of `a2` is 2. `queue_lane` has a row for each queued aggregate.
 
 use super::{Server, Shop};
 use crate::support::harness::until;
@@ -39,7 +39,7 @@ impl Shop {
     pub(super) fn end_next(&self, worker: &str, outcome: &str) {
         let lease = self.dispatch(worker, &json!({}), 1).remove(0);
         self.sql(&format!("CALL postbox.end_lease('{lease}', '{outcome}', 'a reason', 0)"));
-        self.dispatch(worker, &json!({}), 0);
+        self.dispatch(worker, &json!({}), 0); // the next call applies the outcome to the event
     }
 
     /// Makes it look as if nothing had happened for a minute.
@@ -87,6 +87,7 @@ fn sequence_order_passes_over_unlisted_types(server: Server) {
     assert_eq!(shop.status()["ignored"], 1);
 }
 
+/// `handler_commit` says whether a handler may commit its transaction by itself.
 fn the_commit_policy_changes_only_when_it_is_set(server: Server) {
     let shop = Shop::direct(server, "");
 
@@ -127,6 +128,7 @@ fn a_hung_worker_and_no_worker_look_different(server: Server) {
     assert!(shop.folder.ok(&["status"]).stdout.contains("no worker is alive"));
 
     let leases = shop.dispatch("pod-7", &json!({}), 2);
+    // The worker reports that one handler has run for two minutes, and that the other has not begun.
     shop.dispatch("pod-7", &json!({ &leases[0]: 120_000, &leases[1]: null }), 0);
     let status = shop.status();
     assert_eq!([&status["lacks_worker"], &status["workers"][0]["is_alive"]], [false, true]);
@@ -195,7 +197,7 @@ fn only_heartbeats_read_the_dead_rows_of_an_open_transaction() {
     shop.sql("DELETE FROM postbox.queue_lane; DELETE FROM postbox.queue_lease");
     assert!(shop.folder.ok(&["check"]).stdout.contains(&format!("session {pid} ")));
 
-    // Both calls share a transaction, so they see the same time. Only the first is a heartbeat.
+    // Both calls share a transaction, so they see the same time. So only the first is due to record a heartbeat.
     let call_and_count = "SELECT postbox.queue_dispatch('billing', md5('')::uuid, 'worker', 1, '{}', 1, 1);
         INSERT INTO entries
         SELECT sum(pg_stat_get_xact_tuples_returned(oid))
