@@ -27,8 +27,17 @@ fn is_frame(line: &str) -> bool {
 
     let is_python = text.starts_with("File \"") && has_number_after("\", line ");
     let is_go = line.starts_with('\t') && has_number_after(".go:");
-    let is_other = text.starts_with("at ") && has_number_after(":"); // JavaScript, Java and Rust
+    let is_other = text.starts_with("at ") && ends_with_location(text); // JavaScript, Java and Rust
     text.len() < line.len() && (is_python || is_go || is_other)
+}
+
+/// Whether the text ends with a file and a line, or with what Java prints instead. The queue may have appended a note.
+fn ends_with_location(text: &str) -> bool {
+    let frame = text.split_once("; ").map_or(text, |(frame, _note)| frame).trim_end_matches(')');
+    let has_line =
+        frame.rsplit_once(':').is_some_and(|(file, number)| file.contains('.') && number.parse::<u32>().is_ok());
+
+    has_line || frame.ends_with("(Unknown Source") || frame.ends_with("(Native Method")
 }
 
 #[cfg(test)]
@@ -41,6 +50,7 @@ mod tests {
             "  File \"/app/billing.py\", line 12, in bill",
             "    at bill (file:///app/billing.ts:12:9)",
             "\tat shop.Billing.bill(Billing.java:12)",
+            "\tat shop.Billing.bill(Unknown Source); hint: a note",
             "\t/app/billing.go:12 +0x1d",
             "             at ./src/billing.rs:12:9",
         ];
@@ -52,8 +62,13 @@ mod tests {
 
     #[test]
     fn the_rest_of_a_message_is_no_frame() {
-        let lines =
-            ["DETAIL:  Failing row contains (7, ada)", "  \"card\": 4242", "  at home", "at 12:30", "main.bill(0x7)"];
+        let lines = [
+            "DETAIL:  Failing row contains (7, ada)",
+            "  \"card\": 4242",
+            "  at 12:30 Ada paid with 4242",
+            "at 12:30",
+            "main.bill(0x7)",
+        ];
 
         for line in lines {
             assert!(!is_frame(line), "{line}");
