@@ -41,6 +41,16 @@ def test_user_text_forges_no_line_or_command(caplog: pytest.LogCaptureFixture) -
     assert "--consumer NAME`" in caplog.text
 
 
+def test_a_traceback_has_no_row_and_no_control_character(caplog: pytest.LogCaptureFixture) -> None:
+    error = ValueError("a\x1bb\u202ec\nDETAIL: Failing row contains (secret)")
+    error.__cause__ = OSError("the cause\nsecret")
+    FailureLog("billing").add(EVENT, "it failed", error, False, now=0)
+
+    assert "ValueError: a b c" in caplog.text
+    assert "OSError: the cause" in caplog.text
+    assert "secret" not in caplog.text
+
+
 def test_a_death_is_logged_and_its_frame_is_stored(queue: Queue, url: str, caplog: pytest.LogCaptureFixture) -> None:
     def charge(tx: object, event: ReceivedEvent) -> None:
         raise ValueError("x" * 5_000)

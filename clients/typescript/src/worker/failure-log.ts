@@ -91,5 +91,5 @@ export class FailureLog {
 
 /** Shortens a user's text, and keeps it from starting a log line of its own. */
 function oneLine(text: string): string {
-  return text.slice(0, TEXT_CHARS_MAX).replace(/[\p{Cc}\u2028\u2029]/gu, " ");
+  return text.slice(0, TEXT_CHARS_MAX).replace(/[\p{Cc}\u2028-\u202e\u2066-\u2069]/gu, " ");
 }

@@ -141,7 +141,7 @@ impl Drop for FailureLog {
 
 /// Shortens a user's text, and keeps it from starting a log line of its own.
 pub(super) fn one_line(text: &str) -> String {
-    let breaks_line = |c: char| c.is_control() || matches!(c, '\u{2028}' | '\u{2029}');
+    let breaks_line = |c: char| c.is_control() || matches!(c, '\u{2028}'..='\u{202e}' | '\u{2066}'..='\u{2069}');
     text.chars().take(TEXT_CHARS_MAX).map(|c| if breaks_line(c) { ' ' } else { c }).collect()
 }
 

@@ -6,7 +6,6 @@ digits. The first three in a minute are logged, and one line counts the rest whe
 
 import logging
 import re
-import textwrap
 import traceback
 from collections import Counter
 from math import inf
@@ -92,12 +91,23 @@ class FailureLog:
         values = (self._consumer, subject, message)
         record = _log.makeRecord(_log.name, level, __file__, 0, "consumer %s, %s: %s", values, None)
         if error is not None:
-            # Formatters print `exc_text`. It is indented, so that no line of a message looks like a record.
             record.exc_info = (type(error), error, error.__traceback__)
-            record.exc_text = textwrap.indent("".join(traceback.format_exception(error)).rstrip(), "  ")
+            record.exc_text = _traceback_of(error)  # what formatters print
         _log.handle(record)
+
+
+def _traceback_of(error: BaseException) -> str:
+    """Has only the first line of each message, because drivers quote a row's values on the others."""
+    lines: list[str] = []
+    for entry in traceback.format_exception(error):
+        entry_lines = entry.strip("\n").split("\n")
+        is_frame = entry.lstrip(" |").startswith('File "')
+        lines += entry_lines if is_frame else entry_lines[:1]
+
+    # With an indent, no line looks like a record.
+    return "\n".join(f"  {_one_line(line)}" for line in lines)
 
 
 def _one_line(text: str) -> str:
     """Shortens a user's text, and keeps it from starting a log line of its own."""
-    return re.sub(r"[\x00-\x1f\x7f-\x9f\u2028\u2029]", " ", text[:_TEXT_CHARS_MAX])
+    return re.sub(r"[\x00-\x1f\x7f-\x9f\u2028-\u202e\u2066-\u2069]", " ", text[:_TEXT_CHARS_MAX])

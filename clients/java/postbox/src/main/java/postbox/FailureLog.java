@@ -8,6 +8,7 @@ import java.util.LinkedHashMap;
 import java.util.Map;
 import java.util.function.LongSupplier;
 import java.util.regex.Pattern;
+import java.util.stream.Collectors;
 
 /**
  * Logs the handlers' failures, and summarizes repeats.
@@ -23,7 +24,9 @@ final class FailureLog {
     private static final int GROUPS_MAX = 50;
     private static final int TEXT_CHARS_MAX = 1_000;
     private static final Pattern WORD_WITH_DIGIT = Pattern.compile("(?<!\\S)\\S*\\d\\S*");
-    private static final Pattern CONTROL = Pattern.compile("[\\p{Cc}\\p{Zl}\\p{Zp}]");
+    private static final Pattern CONTROL =
+        Pattern.compile("[\\p{Cc}\\p{Zl}\\p{Zp}\\x{202a}-\\x{202e}\\x{2066}-\\x{2069}]");
+    private static final Pattern FRAME_OR_CAUSE = Pattern.compile("\\t+at .*|\\t*(Caused by|Suppressed): .*");
 
     private final String consumer;
     private final String hint;
@@ -45,7 +48,8 @@ final class FailureLog {
             beganAt = nanoTime.getAsLong();
         }
 
-        String text = oneLine(problem + ": " + Failures.describe(error));
+        // Drivers quote a row's values on the further lines of a message.
+        String text = oneLine(problem + ": " + Failures.describe(error).lines().findFirst().orElse(""));
         String eventType = oneLine(event.eventType());
         String pattern = WORD_WITH_DIGIT.matcher(text).replaceAll("");
         Key key = bounded(new Key(isDead, eventType, error.getClass().getName(), pattern));
@@ -98,10 +102,14 @@ final class FailureLog {
             return;
         }
 
-        // A logger would print the message's line breaks. With an indent, no further line looks like a record.
+        // A logger would print the whole message. With an indent, no further line looks like a record.
         StringWriter stack = new StringWriter();
         error.printStackTrace(new PrintWriter(stack));
-        Worker.LOG.log(level, (line + "\n" + stack).strip().replaceAll("\\R", "\n\t"));
+        String frames = stack.toString().lines()
+            .filter(FRAME_OR_CAUSE.asMatchPredicate())
+            .map(frame -> "\n\t" + oneLine(frame.strip()))
+            .collect(Collectors.joining());
+        Worker.LOG.log(level, line + frames);
     }
 
     /** Shortens a user's text, and keeps it from starting a log line of its own. */
