@@ -8,7 +8,7 @@ use super::search;
 use super::sources::Service;
 use crate::config::{Database, show_duration};
 use postbox_sources::acts::{Act, Counts, Done, INCLUDED_RETRY, Moment, Selection, Verb};
-use postbox_sources::admin::{Admin, Filter, Progress};
+use postbox_sources::admin::{Admin, ErrorMatch, Filter, Progress};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -276,6 +276,7 @@ pub(super) fn describe(selection: &Selection, filter: &Filter) -> String {
         Moment::Ago(age) => show_duration(age),
         Moment::At(micros) => jiff::Timestamp::from_microsecond(micros).map(|t| t.to_string()).unwrap_or_default(),
     };
+    let error_flag = if matches!(filter.error, Some(ErrorMatch::Pattern(_))) { "error-pattern" } else { "error" };
     let filters = [
         ("type", event_type),
         ("aggregate", aggregate),
@@ -283,7 +284,7 @@ pub(super) fn describe(selection: &Selection, filter: &Filter) -> String {
         ("until", until.map(time)),
         ("state", (!states.is_empty()).then(|| states.join(","))),
         ("stream", stream),
-        ("error", filter.error.as_ref().map(|error| format!("{:?}", search::error_text(error)))),
+        (error_flag, filter.error.as_ref().map(|error| format!("{:?}", search::error_text(error)))),
     ];
 
     words.extend(filter.headers.iter().map(|(name, value)| format!("--header {name}={value}")));

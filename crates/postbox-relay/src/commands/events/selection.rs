@@ -24,6 +24,9 @@ pub(crate) struct SelectionArgs {
     /// Filter by text in the first line of the last error; the default states are dead and retry
     #[arg(long, value_name = "TEXT")]
     error: Option<String>,
+    /// Like --error, but for the whole line, as the dashboard groups it; `*` matches any text
+    #[arg(long, value_name = "LINE", conflicts_with = "error")]
+    error_pattern: Option<String>,
     /// Written at or after: 2h (ago), 2026-12-17 (local time), or 2026-12-17T09:00:00Z
     #[arg(long, value_name = "TIME", value_parser = moment)]
     since: Option<Moment>,
@@ -53,7 +56,9 @@ impl SelectionArgs {
     pub(super) fn filter(&self) -> Filter {
         let mut filter = Filter::default();
         filter.headers = self.headers.clone();
-        filter.error = self.error.clone().map(ErrorMatch::Contains);
+
+        let pattern = self.error_pattern.clone().map(ErrorMatch::Pattern);
+        filter.error = self.error.clone().map(ErrorMatch::Contains).or(pattern);
         filter
     }
 

@@ -125,6 +125,18 @@ fn commands_print_the_stack_below_their_tables() {
 }
 
 #[test]
+fn a_groups_pattern_is_recorded_as_the_option_that_selects_it() {
+    let shop = Shop::start();
+    shop.kill_events(3);
+
+    let pattern = "LookupError: order * has no *";
+    assert_eq!(shop.folder.json(&["events", "retry", "--error-pattern", pattern, "--yes", "--json"])["changed"], 3);
+
+    let log = shop.folder.ok(&["events", "log"]).stdout;
+    assert!(log.contains(&format!("--error-pattern {pattern:?}")), "{log}");
+}
+
+#[test]
 fn a_bare_retry_finds_the_consumer() {
     let shop = Shop::start();
     shop.folder.run(&["events", "retry", "--yes"]).failed_with(3, &["no matching event"]);
