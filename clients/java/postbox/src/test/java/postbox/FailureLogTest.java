@@ -61,7 +61,7 @@ class FailureLogTest {
     }
 
     private void fail(String eventType, String text) {
-        var metadata = new Message.Metadata("id", eventType, "order", text, null, 1, "text/plain");
+        var metadata = new Message.Metadata("id", eventType, "order", eventType, null, 1, "text/plain");
         var error = new IllegalStateException(text);
         error.setStackTrace(new StackTraceElement[0]); // keeps the build's output short
         failures.add(new Message(metadata, Map.of(), null, 0, null), "the handler failed", error, true);
