@@ -17,7 +17,7 @@ use crate::config::{LogFormat, Settings, log_format};
 use crate::console;
 use crate::failure::Failure;
 use crate::service::{Service, with_stored_consumers};
-use clap::{CommandFactory, Parser, Subcommand};
+use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::process::ExitCode;
@@ -49,7 +49,6 @@ Examples:
 #[derive(Debug, Parser)]
 #[command(name = "postbox", version, after_help = AFTER_HELP, disable_help_subcommand = true, max_term_width = 120)]
 #[command(long_version = env!("RELAY_LONG_VERSION"))] // set by build.rs
-#[command(help_template = help::template())]
 pub struct Cli {
     /// Configuration file
     #[arg(long, global = true, value_name = "FILE", display_order = 100)]
@@ -134,7 +133,7 @@ pub fn main() -> ExitCode {
     let format = log_format(config_argument().as_deref(), &environment().unwrap_or_default());
     console::set_format(format);
 
-    let outcome = match Cli::try_parse() {
+    let outcome = match parse_arguments() {
         Ok(cli) => cli.run(),
         Err(error) if error.use_stderr() && format == LogFormat::Json => {
             Err(Failure::usage(error.to_string().trim_end()))
@@ -145,6 +144,16 @@ pub fn main() -> ExitCode {
 
     console::flush();
     code
+}
+
+/// All commands and options, with the layout of their help.
+pub(crate) fn definition() -> clap::Command {
+    help::grouped_by_task(Cli::command())
+}
+
+fn parse_arguments() -> Result<Cli, clap::Error> {
+    let matches = definition().try_get_matches()?;
+    Cli::from_arg_matches(&matches)
 }
 
 /// The value of `--config`. It is needed before parsing, whose own messages already have the configured format.

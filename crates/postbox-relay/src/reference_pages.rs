@@ -1,8 +1,6 @@
 //! Generates the manual's command and configuration references, and fails if the committed pages differ.
 
-use crate::cli::Cli;
 use crate::config::reference::{Entry, entries};
-use clap::CommandFactory;
 use std::path::Path;
 
 const UPDATE: &str = "UPDATE_DOCS=1 cargo test -p postbox-relay --lib reference_pages";
@@ -44,7 +42,7 @@ fn help_sections(command: &mut clap::Command) -> String {
 
 #[test]
 fn commands() {
-    let mut cli = Cli::command();
+    let mut cli = crate::cli::definition();
     cli.build();
 
     assert_current("commands.md", &help_sections(&mut cli));

@@ -1,6 +1,5 @@
 //! Lays out `postbox --help`, with the commands grouped by task. Clap itself lists them under one heading.
 
-use clap::Subcommand;
 use clap::builder::Styles;
 
 const GROUPS: [(&str, &[&str]); 7] = [
@@ -13,9 +12,13 @@ const GROUPS: [(&str, &[&str]); 7] = [
     ("Install help", &["completions", "man"]),
 ];
 
+pub(super) fn grouped_by_task(commands: clap::Command) -> clap::Command {
+    let template = template(&commands);
+    commands.help_template(template)
+}
+
 /// Clap's template for the top-level help.
-pub(super) fn template() -> String {
-    let commands = commands();
+fn template(commands: &clap::Command) -> String {
     let styles = Styles::styled();
     let header = styles.get_header();
     let literal = styles.get_literal();
@@ -32,17 +35,15 @@ pub(super) fn template() -> String {
     template + &format!("\n{header}Options:{header:#}\n{{options}}{{after-help}}")
 }
 
-fn commands() -> clap::Command {
-    super::Command::augment_subcommands(clap::Command::new("postbox"))
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::cli::Cli;
+    use clap::CommandFactory;
 
     #[test]
     fn every_command_is_in_one_group() {
-        let commands = commands();
+        let commands = Cli::command();
         let mut defined = Vec::from_iter(commands.get_subcommands().map(clap::Command::get_name));
         let mut grouped = GROUPS.map(|(_, names)| names).concat();
 
