@@ -95,7 +95,7 @@ impl Service {
 
         let mut selection = selection.clone();
         if filter.error.is_some() && selection.states.is_empty() {
-            selection.states = vec!["dead".into(), "retry".into()];
+            selection.states = search::FAILED_STATES.map(String::from).into();
         }
         let selection = &selection;
 

@@ -4,7 +4,7 @@
 //! operation as the database's `Admin` takes it.
 
 use super::error::Error;
-use super::search;
+use super::search::{self, FAILED_STATES};
 use super::sources::Service;
 use crate::config::{Database, show_duration};
 use postbox_sources::acts::{Act, Counts, Done, INCLUDED_RETRY, Moment, Selection, Verb};
@@ -14,9 +14,6 @@ use std::time::Duration;
 
 /// The search for later events can scan much of the outbox, and must not hold up a retry during an incident.
 const OVERTAKEN_TIMEOUT: Duration = Duration::from_secs(3);
-
-/// The states that a retry selects by default.
-const FAILED_STATES: [&str; 2] = ["dead", "retry"];
 
 pub(crate) struct OperationRequest {
     pub(crate) verb: Verb,

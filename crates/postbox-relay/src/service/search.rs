@@ -12,6 +12,9 @@ pub(super) const EARLY: &str = "early";
 /// The states that a search can name.
 pub(crate) const STATES: [&str; 10] =
     ["pending", "published", "skipped", "retry", "waiting", "delayed", "dead", "replay", "discarded", EARLY];
+
+/// The states of events that have an error. A retry selects them by default.
+pub(super) const FAILED_STATES: [&str; 2] = ["dead", "retry"];
 /// The states in which an event has no stored error.
 const STATES_WITHOUT_ERROR: [&str; 3] = ["pending", "published", "skipped"];
 const HEADER_FILTERS_MAX: usize = 10;
