@@ -10,6 +10,7 @@ use super::state::{CHECK_INTERVAL, Monitor, MonitoredStream, POLL_INTERVAL};
 use crate::destinations::Reporter;
 use postbox_engine::SourceError;
 use postbox_sources::admin::{Admin, StreamStatus};
+use postbox_sources::internal::lease::relay_of_postgres_owner;
 use std::time::{Duration, Instant};
 
 /// Lets the relay open the connection that the poll borrows. A table source also detects a transaction pooler most
@@ -121,9 +122,8 @@ fn log_standby(monitor: &Monitor, served: &MonitoredStream) -> bool {
     }
     let Some(owner) = monitor.stream_status(&served.stream).and_then(|status| status.owner) else { return false };
 
-    // The outbox on PostgreSQL appends a random word to the name.
     let name = &monitor.relay_name;
-    let has_own_name = owner == *name || owner.rsplit_once(' ').is_some_and(|(prefix, _)| prefix == name);
+    let has_own_name = owner == *name || relay_of_postgres_owner(&owner) == name;
 
     let reason = if has_own_name {
         "the lease is recorded under this relay's own name; after a crash, it must expire first"

@@ -7,6 +7,7 @@ use super::operations::Operation;
 use super::{Link, MAIN_STREAM};
 use crate::db::sql::{Dialect, Row, join};
 use crate::error::refused;
+use crate::shared::lease::relay_of_postgres_owner;
 use postbox_engine::{Event, EventParts, SourceError};
 use uuid::Uuid;
 
@@ -66,10 +67,9 @@ impl Link {
         );
         let rows = self.query(ACTION, read_leases).await?;
 
-        // On PostgreSQL, a random word follows the relay's name.
-        let name = |owner: String| match owner.rsplit_once(' ') {
-            Some((name, _)) if dialect == Dialect::Postgres => name.to_owned(),
-            _ => owner,
+        let name = |owner: String| match dialect {
+            Dialect::Postgres => relay_of_postgres_owner(&owner).to_owned(),
+            Dialect::MySql => owner,
         };
         Ok(Mark {
             is_set: rows.iter().any(|row| row.flag(0)),
