@@ -1,8 +1,8 @@
 //! How many connections the configured streams keep open to a database. `check` compares that with the server's limit.
 //! With a database or schema per tenant, it decides how many tenants fit into the budget `tenants.connections_max`.
 //!
-//! A stream delivers one outbox to one sink, and a shard is a subset of its aggregates. `is_log` means postbox's own outbox
-//! on PostgreSQL or SQLite. Held events are those that cannot be published yet.
+//! A stream delivers one outbox to one sink, and a shard is a subset of its aggregates. Held events are those that cannot
+//! be published yet.
 
 use super::database::Database;
 use super::sections::DeadName;
@@ -23,7 +23,7 @@ pub(crate) struct TenantConnections {
 impl Settings {
     /// The connections through which streams read this database, while one relay serves `shards` shards in all.
     pub(crate) fn stream_connections(&self, database: Database<'_>, shards: usize) -> usize {
-        if database.is_log() {
+        if database.is_own_outbox_on_postgres_or_sqlite() {
             // Each shard has one connection to read, and one to record outcomes. The streams share one for their state.
             // With `listen_url`, notifications arrive on a further one.
             return 2 * shards + 1 + usize::from(database.section.listen_url.is_some());
@@ -50,7 +50,7 @@ impl Settings {
         let streams = self.stream.len();
         let kept = self.stream_connections(database, streams) + self.inlet_connections(database);
 
-        if !database.is_log() {
+        if !database.is_own_outbox_on_postgres_or_sqlite() {
             // A stream that halts watches for dead events on its third connection, and opens a fourth for each round of
             // maintenance. The budget must leave room for it.
             let halting = self.stream.values().filter(|stream| stream.dead == DeadName::Halt).count();

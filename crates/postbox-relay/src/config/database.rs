@@ -256,7 +256,7 @@ impl<'a> Database<'a> {
     }
 
     /// Whether this is postbox's own outbox on PostgreSQL or SQLite, whose retention waits for every stream.
-    pub(crate) fn is_log(self) -> bool {
+    pub(crate) fn is_own_outbox_on_postgres_or_sqlite(self) -> bool {
         self.is_own_outbox() && !self.location().is_mysql()
     }
 

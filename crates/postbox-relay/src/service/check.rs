@@ -1,7 +1,6 @@
 //! Connects to every database and sink, and reports what would keep the relay from working.
 //!
-//! `is_own_outbox` means postbox's own outbox table in any database, and `is_log` only the one on PostgreSQL or SQLite. A
-//! shard is a subset of a stream's aggregates, and its owner is the relay that serves it.
+//! A shard is a subset of a stream's aggregates, and its owner is the relay that serves it.
 
 mod split_routes;
 
@@ -166,7 +165,7 @@ impl Service {
         let admin = self.admin(database)?;
         let mut findings = admin.check().await;
         // postbox's own log checks its whole schema itself, and a source without SQL has no schema.
-        if !database.is_log() && database.product_without_sql().is_none() {
+        if !database.is_own_outbox_on_postgres_or_sqlite() && database.product_without_sql().is_none() {
             objects::check(&database.location(), &mut findings).await;
         }
 
@@ -312,7 +311,11 @@ fn check_stored_stream(database: Database<'_>, stream: &str, status: &[StreamSta
         return Some(Finding { ok: false, what: format!("stream {stream}: {problem}"), remedy: None });
     }
 
-    let consequence = if database.is_log() { "retention keeps events for it" } else { "its progress is still stored" };
+    let consequence = if database.is_own_outbox_on_postgres_or_sqlite() {
+        "retention keeps events for it"
+    } else {
+        "its progress is still stored"
+    };
     shards.all(|shard| shard.owner.is_none()).then(|| Finding {
         ok: false,
         what: format!("stream {stream}: no relay serves it and it is not configured, but {consequence}"),

@@ -53,8 +53,7 @@ fn has_setting(database: Database<'_>) -> bool {
 pub(super) fn chosen(database: Database<'_>) -> Result<Option<bool>, Error> {
     let value = database.section.commit_order;
 
-    // `is_log` means postbox's own outbox on PostgreSQL or SQLite.
-    if value == Some(true) && !database.is_log() {
+    if value == Some(true) && !database.is_own_outbox_on_postgres_or_sqlite() {
         return Err(Error::invalid(
             format!("{}.commit_order needs postbox's own outbox on PostgreSQL", database.key()),
             "remove the key or its environment variable, and let writers update their row before they publish",

@@ -82,7 +82,7 @@ impl Service {
         let Destinations { conflict, needs_migration, .. } = self.destinations(database, stream).await?;
 
         // The outboxes on PostgreSQL and SQLite report their old versions themselves.
-        if needs_migration && !database.is_log() {
+        if needs_migration && !database.is_own_outbox_on_postgres_or_sqlite() {
             let what = format!("stream {stream}: comparing the relays' destinations needs newer side tables");
             return Ok(Some(Finding { ok: true, what, remedy: Some("postbox migrate".into()) }));
         }
@@ -117,7 +117,7 @@ impl Service {
 
         let fix = match database.section.kind {
             // postbox's own outbox on MySQL.
-            SourceType::Log if !database.is_log() => {
+            SourceType::Log if !database.is_own_outbox_on_postgres_or_sqlite() => {
                 missed = conflict.reports.iter().filter_map(|report| record.missed_by(report)).min();
                 format!(
                     "give all services the same [stream.{stream}], with a broker or a queue from which each consumes, \

@@ -36,8 +36,7 @@ impl Service {
                 let admin = self.admin(database)?;
                 let mut counted = admin.erase(&request.erasure(database, true)).await?;
                 // The database knows nothing of a stream that has not started, for which all events are still to come.
-                // `is_log` means postbox's own outbox on PostgreSQL or SQLite.
-                if database.is_log() && !database.is_queue {
+                if database.is_own_outbox_on_postgres_or_sqlite() && !database.is_queue {
                     let started = admin.status().await?;
                     let mut streams = self.settings.stream.keys().filter(|name| database.stream(name).is_some());
                     if streams.any(|name| started.iter().all(|shard| shard.stream != *name)) {

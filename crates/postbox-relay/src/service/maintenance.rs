@@ -76,8 +76,9 @@ impl Service {
 
     /// Returns one line per change.
     pub(crate) async fn repair(&self, database: Database<'_>) -> Result<Vec<String>, Error> {
-        // postbox's own outbox on PostgreSQL or SQLite (`is_log`) repairs its whole schema itself.
-        let has_shared_schema = database.is_queue || !database.is_log() && database.product_without_sql().is_none();
+        // postbox's own outbox on PostgreSQL or SQLite repairs its whole schema itself.
+        let has_shared_schema = database.is_queue
+            || !database.is_own_outbox_on_postgres_or_sqlite() && database.product_without_sql().is_none();
 
         let mut changes = if has_shared_schema { objects::repair(&database.location()).await? } else { Vec::new() };
         if !database.is_queue {

@@ -1,8 +1,7 @@
 //! The progress of all streams, read from their tables. No relay needs to be running.
 //!
 //! A shard is a subset of a stream's aggregates. Its owner is the relay that holds its lease, a time-limited lock for
-//! which standby relays wait. A slot is a PostgreSQL replication slot. `is_log` means postbox's own outbox on PostgreSQL
-//! or SQLite.
+//! which standby relays wait. A slot is a PostgreSQL replication slot.
 
 use super::destinations::Destinations;
 use super::error::Error;
@@ -125,7 +124,7 @@ impl Service {
         // A relay that cannot acquire the lease cannot report why. An existing table is too costly to check.
         for database in self.settings.databases() {
             if let Some(status) = &mut status.value
-                && database.is_log()
+                && database.is_own_outbox_on_postgres_or_sqlite()
                 && !status.unowned(database).is_empty()
                 && let Ok(admin) = self.admin(database)
                 && let Some(Finding { what, remedy, .. }) = admin.blocking_problem().await
@@ -192,7 +191,7 @@ pub(super) fn shard_count_mismatch(
     all: &[StreamStatus],
 ) -> Option<String> {
     let stream = &shard.stream;
-    let configured = database.stream(stream)?.shards.filter(|_| database.is_log())?;
+    let configured = database.stream(stream)?.shards.filter(|_| database.is_own_outbox_on_postgres_or_sqlite())?;
     let stored = all.iter().filter(|other| other.stream == *stream).count();
 
     (usize::from(configured) != stored && shard.owner.is_none()).then(|| {

@@ -107,7 +107,7 @@ impl Log for Reloading<Servers> {
         }
 
         let state = durable.stream.state().await?;
-        if !state.is_log {
+        if !state.keeps_acknowledged {
             return Err("the stream keeps no acknowledged messages; hint: to skip the others, purge them".into());
         }
 
@@ -138,7 +138,7 @@ impl Log for Reloading<Servers> {
     async fn retention(&self, subscription: &Subscription) -> Result<Option<Duration>, String> {
         let stream = Box::pin(self.durable(subscription)).await?.stream;
         let state = stream.state().await?;
-        Ok(state.is_log.then_some(state.age_max.unwrap_or(Duration::MAX)))
+        Ok(state.keeps_acknowledged.then_some(state.age_max.unwrap_or(Duration::MAX)))
     }
 
     async fn recent(&self, subscription: &Subscription, count: usize) -> Result<Vec<Incoming>, String> {

@@ -79,9 +79,8 @@ impl Position {
         self.checked = self.checked.max(through);
 
         // Messages of other subjects leave holes too, and a compacted stream removes messages by design.
-        // `is_read_whole`: every message matches the subject. `is_log`: messages stay after their acknowledgement. A result
-        // of 0 reports no gap.
-        let last_removed = match (state.is_read_whole, state.is_log) {
+        // `is_read_whole`: every message matches the subject. A result of 0 reports no gap.
+        let last_removed = match (state.is_read_whole, state.keeps_acknowledged) {
             (true, true) if !state.is_compacted => through,
             (false, false) => 0,
             _ if state.keeps_only_latest => 0,
@@ -117,7 +116,7 @@ mod tests {
     #[test]
     fn a_hole_among_other_subjects_is_a_gap_only_before_the_first_message() {
         let has_gap = |first, is_read_whole| {
-            stored().skip(8, &State { first, is_read_whole, is_log: true, ..State::default() }).is_some()
+            stored().skip(8, &State { first, is_read_whole, keeps_acknowledged: true, ..State::default() }).is_some()
         };
         assert_eq!([has_gap(1, true), has_gap(6, false), has_gap(7, false)], [true, false, true]);
     }

@@ -32,7 +32,7 @@ pub(super) struct State {
     pub(super) last: u64,
     pub(super) last_time: u64,
     /// Whether messages stay after their acknowledgement.
-    pub(super) is_log: bool,
+    pub(super) keeps_acknowledged: bool,
     pub(super) age_max: Option<Duration>,
     /// Whether every message matches the subject.
     pub(super) is_read_whole: bool,
@@ -131,7 +131,7 @@ impl Stream {
             last: state["last_seq"].as_u64().ok_or(UNEXPECTED)?,
             last_time: nanos(&state["last_ts"]).unwrap_or(0),
             keeps_only_latest: config["max_msgs_per_subject"] == 1,
-            is_log: config["retention"] == "limits",
+            keeps_acknowledged: config["retention"] == "limits",
             age_max: config["max_age"].as_u64().filter(|nanos| *nanos > 0).map(Duration::from_nanos),
             is_read_whole: subjects.all(|subject| covers(&self.subject, subject)) && !has_other_input,
             is_compacted: config["max_msgs_per_subject"].as_i64() > Some(0) || config["allow_rollup_hdrs"] == true,

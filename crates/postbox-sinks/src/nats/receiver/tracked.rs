@@ -6,8 +6,8 @@
 //!
 //! A position has the last `sequence` number that was read. Messages up to `begun` were skipped on purpose, and gaps
 //! (messages that were removed unread) have been reported up to `checked`. With `is_moved`, as after `postbox seek`, the
-//! durable consumer is not at the position yet. A stream `is_log` if it keeps acknowledged messages, and `is_read_whole` if
-//! all of its messages match the subject. "Group" means the durable consumer.
+//! durable consumer is not at the position yet. A stream `is_read_whole` if all of its messages match the subject.
+//! "Group" means the durable consumer.
 
 use super::durable::{Begin, Durable, Info};
 use super::position::Position;
@@ -53,7 +53,7 @@ impl TrackedReader {
         opening.gaps.extend(position.skip(state.first - 1, &state));
 
         let has_lost_consumer = info.is_none() && durable.subscription.position.is_some();
-        let may_hide_loss = !state.is_log && !state.is_read_whole;
+        let may_hide_loss = !state.keeps_acknowledged && !state.is_read_whole;
         if has_lost_consumer && may_hide_loss && position.checked < state.last {
             let gap = "the durable consumer was deleted, and the stream may keep no messages without it";
             opening.gaps.push(gap.into());
@@ -147,7 +147,7 @@ impl Reader for TrackedReader {
         // together with the consumer, and a work queue allows no later start.
         let existing = self.durable.info().await?;
         let needs_new_consumer = existing.is_none() || is_moved || self.opening.is_group_ahead;
-        if self.state.is_log && needs_new_consumer {
+        if self.state.keeps_acknowledged && needs_new_consumer {
             self.durable.create(Begin::After(sequence), existing).await?;
         } else if existing.is_none() {
             let has_skipped = self.durable.stream.next_after(0).await?.is_some_and(|first| first.sequence <= begun);
@@ -173,7 +173,7 @@ impl Reader for TrackedReader {
     }
 
     fn can_rewind(&self) -> bool {
-        self.state.is_log || self.state.is_read_whole
+        self.state.keeps_acknowledged || self.state.is_read_whole
     }
 
     async fn fetch(&mut self) -> Result<Vec<Fetched>, String> {
