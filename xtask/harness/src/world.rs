@@ -1,4 +1,4 @@
-//! The temporary environment for crash and benchmark runs: PostgreSQL 15 with a migrated database, Kafka with a
+//! The temporary environment for crash and benchmark runs: PostgreSQL with a migrated database, Kafka with a
 //! topic, and the `postbox` binary. The servers use free local ports.
 //!
 //! The harness uses postbox only as a user would: through its binary, tables and topic.
@@ -57,7 +57,7 @@ impl World {
         // An optimized harness has built the relay with all connectors already.
         let binary = if cfg!(debug_assertions) { builds::default_relay()? } else { builds::full_relay(false)? };
 
-        eprintln!("starting PostgreSQL 15 (fsync on) and Kafka");
+        eprintln!("starting PostgreSQL (fsync on) and Kafka");
         let postgres = start_postgres(setup)?;
         let kafka = if setup.cluster {
             Vec::from(Kafka::cluster()?)
@@ -147,7 +147,7 @@ impl World {
     }
 }
 
-/// Starts PostgreSQL 15 with fsync on.
+/// Starts the installed PostgreSQL with fsync on.
 pub(crate) fn start_postgres(setup: Setup) -> Result<Postgres> {
     let mut extra = vec![];
     if setup.bench {
