@@ -201,6 +201,7 @@ impl<M: Clone> Backlog<M> {
                 continue;
             }
 
+            // The first event may exceed the limit, or an oversized event could never be claimed.
             bytes += event.bytes();
             if bytes > limit.bytes_max && !claimed.is_empty() {
                 break;
@@ -257,6 +258,7 @@ impl<M: Clone> Backlog<M> {
         }
 
         if self.letters {
+            // A dead letter has two changes if it was settled just before its event died again. Only the last one counts.
             self.dedup_letters(&mut changes.held);
         }
         changes.sent = self.sent;
@@ -288,6 +290,7 @@ impl<M: Clone> Backlog<M> {
         let event = entry.event.take()?;
         let is_claimed = std::mem::take(&mut entry.is_claimed);
 
+        // `woken` counts the undecided events that were delayed and have become due. Only those have `until`.
         page.woken -= usize::from(entry.until.is_some());
         page.undecided -= 1;
         self.claimed_in_pages -= usize::from(is_claimed);
@@ -303,6 +306,7 @@ impl<M: Clone> Backlog<M> {
         if self.parked.contains(key) {
             self.refresh_key(key); // no retry precedes the row, so nothing else would open the key
         } else if self.queued_keys.len() < REFUSED_MAX && !self.queued_keys.contains(&key) {
+            // The sample only has to distinguish one failing key from a sink that rejects everything, so a few keys suffice.
             self.queued_keys.push(key);
         }
     }
@@ -313,6 +317,7 @@ impl<M: Clone> Backlog<M> {
     }
 
     /// Adds a held row, which is written when the cursor passes the event's page.
+    /// If it were written earlier, a crash would leave the event both in a held row and ahead of the cursor.
     fn hold(&mut self, ticket: u64, change: HeldChange) {
         let key = change.event.key();
         match change.state {
@@ -333,7 +338,8 @@ impl<M: Clone> Backlog<M> {
     }
 }
 
-/// The claim of an event with no earlier attempts.
+/// The claim of an event with no earlier attempts. `delayed` says that it was scheduled for later, so that its age does not
+/// count as delivery latency.
 fn first_claim(ticket: u64, event: &Event, delayed: bool) -> Claimed {
     Claimed {
         ticket,

@@ -188,6 +188,7 @@ impl Event {
 
     /// A copy that represents this event's dead letter. It has a negative replay number and its own ordering key.
     pub fn letter(&self) -> Event {
+        // Plain negation would leave the original delivery at 0. This formula is its own inverse, which `dead_id` uses.
         self.copy(&EventParts { replay: -1 - self.replay(), ..self.parts() }, None)
     }
 
@@ -271,7 +272,8 @@ impl Event {
         (self.record().flags & HAS_ORIGIN != 0).then(|| self.text(ORIGIN))
     }
 
-    /// The encoded [`crate::Verbatim`], if the source dictates the record. See [`PageBuilder::set_last_verbatim`].
+    /// The encoded [`crate::Verbatim`]: the exact key, partition, timestamp and headers of the broker's record, if the
+    /// source dictates them, as it does to reproduce Debezium. See [`PageBuilder::set_last_verbatim`].
     #[inline]
     pub fn verbatim_bytes(&self) -> Option<&[u8]> {
         let record = self.record();
@@ -342,6 +344,9 @@ impl PageBuilder {
     }
 
     /// Records that these events were still uncommitted at `us`, in microseconds since 1970-01-01 UTC.
+    ///
+    /// An event of a long transaction is created well before its commit. This bound keeps that wait out of the latency
+    /// metric.
     pub fn invisible_at(&mut self, us: i64) {
         self.0.invisible_at = us;
     }
@@ -415,6 +420,7 @@ impl PageBuilder {
     /// a header whose name postbox uses is renamed instead of refused.
     pub fn set_last_origin(&mut self, row_key: &str) {
         if let Some(event) = self.0.events.last_mut() {
+            // The row's key is the last string in the buffer, so truncating removes only the key of an earlier call.
             self.0.texts.truncate(event.texts + event.ends[ORIGIN - 1] as usize);
             self.0.texts.push_str(row_key);
 
@@ -433,7 +439,7 @@ impl PageBuilder {
     /// Attaches an encoded [`crate::Verbatim`] to the last event.
     ///
     /// With the plain envelope, the message has exactly those headers. A sink with keys, partitions and timestamps uses
-    /// those of the description. Routing makes the event dead if the bytes are damaged.
+    /// those of the `Verbatim`. Routing makes the event dead if the bytes are damaged.
     pub fn set_last_verbatim(&mut self, encoded: &[u8]) {
         if let Some(event) = self.0.events.last_mut() {
             self.0.payloads.truncate(event.payload + event.payload_len as usize);
@@ -456,6 +462,8 @@ impl PageBuilder {
         (0..count).map(|index| Event { page: page.clone(), index }).collect()
     }
 }
+
+// These functions are exported through `internal`. As public methods, they would be part of the compatibility promise.
 
 /// Whether [`block_last`] was applied to the event.
 pub fn is_blocked(event: &Event) -> bool {

@@ -148,6 +148,9 @@ pub struct HeldPage {
     pub next_due: Option<Duration>,
     /// Every row due by this time is in this page or already claimed. This is the database's current time or, if more
     /// rows are due, the moment just before the first of them. In microseconds since the Unix epoch.
+    ///
+    /// The backlog also keeps delayed events in memory. It claims them only up to this time, so that they do not overtake a
+    /// row that was due earlier.
     pub due_until: i64,
 }
 

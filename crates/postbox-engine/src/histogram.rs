@@ -81,6 +81,7 @@ mod tests {
 
         let filled: Vec<_> = histogram.buckets().into_iter().filter(|(_, n)| *n > 0).collect();
         assert_eq!(filled, [(0.0005, 2), (0.001, 1), (1.0, 1), (2.5, 1), (f64::INFINITY, 1)]);
+        // `u64::MAX / 2` microseconds are about 9.2e12 seconds.
         assert!(histogram.sum() > 9e12);
     }
 }

@@ -177,6 +177,7 @@ impl Lanes {
             lane.tail = slot;
 
             if self.draining {
+                // Resolving the lane releases the event unsent.
                 self.touched.push(lane_index);
             } else if !lane.stuck && (is_head || self.pipelined) {
                 self.ready.push_back((slot, self.slots[slot as usize].generation));
@@ -196,7 +197,8 @@ impl Lanes {
         *entry.insert(allocate(&mut self.lanes, &mut self.free_lanes, new))
     }
 
-    /// Stores an event in a slot that is not linked yet. A reused slot keeps its generation.
+    /// Stores an event in a slot that is not linked yet. A reused slot keeps its generation, so that its former event's
+    /// entries in `ready` stay outdated.
     fn slot(&mut self, claimed: Claimed, lane: u32) -> u32 {
         let generation = self.free.last().map_or(0, |slot| self.slots[*slot as usize].generation);
         let new =
@@ -220,6 +222,7 @@ impl Lanes {
             };
 
             let lane = &mut self.lanes[slot.lane as usize];
+            // The entry can be dropped, because a stuck lane is later either released or queued again as a whole.
             if lane.stuck {
                 self.ready.pop_front();
                 continue;
@@ -293,6 +296,8 @@ impl Lanes {
     }
 
     /// Settles events from the head of the lane for as long as their outcome is final.
+    ///
+    /// Ending or restarting a lane waits until it is idle, because batches in flight still refer to its slots.
     fn resolve(&mut self, lane: u32) {
         while let Some((head, idle)) = self.head(lane) {
             match self.slots[head as usize].state {
@@ -307,6 +312,7 @@ impl Lanes {
                     return self.end(lane, if published { Verdict::Published } else { Verdict::Release });
                 }
                 State::Again if idle => return self.restart(lane),
+                // With pipelining, `admit` or `restart` has already made the event ready.
                 State::Queued if !self.pipelined && idle => {
                     self.ready.push_back((head, self.slots[head as usize].generation));
                     return;

@@ -1,4 +1,5 @@
-//! Tracks when each shard's latest lease term began, and its oldest event. The record of a stream's destinations uses both.
+//! Tracks when each shard's latest lease term began, and its oldest event. The relay stores both in its history of where a
+//! stream has delivered: they say when a destination took effect, and how far back a replay of its events must reach.
 //!
 //! A *shard* is a subset of the aggregates. A *lease term* lasts from acquiring the lease, a relay's exclusive right to send,
 //! to giving it up or losing it.

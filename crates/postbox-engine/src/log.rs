@@ -66,7 +66,8 @@ pub trait Log: Send + Sync + 'static {
         Crashes::default()
     }
 
-    /// Persists that this event is about to be the only one in flight. `None` clears the crash history.
+    /// Persists that this event is about to be the only one in flight, so that the next relay can blame it for a crash.
+    /// `None` clears the crash history.
     fn suspect(&self, _: Option<HeldId>) -> impl Future<Output = Result<(), SourceError>> + Send {
         std::future::ready(Ok(()))
     }
@@ -74,8 +75,8 @@ pub trait Log: Send + Sync + 'static {
     /// See [`Source::release`](crate::Source::release).
     fn release(&self) -> impl Future<Output = Result<(), SourceError>> + Send;
 
-    /// Summarises the held rows by key, skipping the rows in `known`. Called after `acquire` and after an admin
-    /// operation.
+    /// Summarises the held rows by key. Skips the rows in `known`, because their state in memory is newer. Called after
+    /// `acquire` and after an admin operation.
     fn load(&self, known: &[HeldId]) -> impl Future<Output = Result<Loaded, SourceError>> + Send;
 
     /// Waits for the next page, for example by polling or for a notification. An empty page only advances the
@@ -83,7 +84,7 @@ pub trait Log: Send + Sync + 'static {
     fn read(&self, limit: ClaimLimit) -> impl Future<Output = Result<LogPage<Self::Mark>, SourceError>> + Send;
 
     /// Fetches the held events that may be sent: those that are due by the database's clock, and the waiting events of
-    /// open keys. See [`HeldPage::events`] for their order.
+    /// open keys, which are the aggregates that no failed event blocks. See [`HeldPage::events`] for their order.
     fn held(&self, query: &HeldQuery) -> impl Future<Output = Result<HeldPage, SourceError>> + Send;
 
     /// Persists the changes in one statement or transaction, fenced by the lease's epoch. Calls that do not fail must

@@ -102,7 +102,8 @@ struct Inner<M> {
     pause_read_at: i64,
     /// The state of the write rate limit, a leaky bucket: each write adds one `write_pause`, and it is empty at this time.
     write_bucket_empty_at: Option<Instant>,
-    /// How often the pending changes were collected for a write.
+    /// How often the pending changes were collected for a write. A deferred `settle` sees from it that another write has
+    /// already included its verdicts.
     collections: u64,
 }
 
@@ -187,7 +188,8 @@ impl<L: Log> LogSource<L> {
         })
     }
 
-    /// Wakes the claim if an operator has changed held rows, so that it reloads the held keys.
+    /// Wakes the claim if an operator has changed held rows, so that it reloads the held keys. `newest` is the id of the
+    /// latest admin operation.
     fn note_admin_operation(&self, newest: i64) {
         let mut inner = self.inner();
         inner.backlog.acted(newest);
@@ -198,7 +200,8 @@ impl<L: Log> LogSource<L> {
         }
     }
 
-    /// Renews the lease, and reacts to the outages and admin operations since the last renewal.
+    /// Renews the lease, and reacts to the outages and admin operations since the last renewal. `window` is the send window
+    /// for early takeover, and is unrelated to the claim limit `self.window`.
     async fn renew_lease(&self, window: Option<Duration>) -> Result<Duration, SourceError> {
         let requested = Instant::now();
         let renewed = match window {
@@ -209,7 +212,9 @@ impl<L: Log> LogSource<L> {
 
         let permit = self.take_permit_after_outage();
         if permit.as_ref().is_some_and(Permit::is_exclusive) {
-            self.classify(self.log.suspect(Some(NO_SUSPECT)).await)?; // before another source can claim
+            // Clear the suspect before another source can claim, so that it is not blamed for that source's crash.
+            // Unlike `None`, `NO_SUSPECT` keeps the crash history.
+            self.classify(self.log.suspect(Some(NO_SUSPECT)).await)?;
         }
         drop(permit);
 
@@ -217,6 +222,7 @@ impl<L: Log> LogSource<L> {
             self.note_admin_operation(newest_operation);
         }
 
+        // Pausing and resuming are admin operations, so the pause is read again only after a new operation.
         if self.inner().pause_read_at != newest_operation {
             let is_paused = self.classify(self.log.is_paused().await)?;
             let mut inner = self.inner();
@@ -243,12 +249,14 @@ impl<L: Log> LogSource<L> {
 
             match acquired {
                 Ok(ttl) => return Ok(Lease { requested, ttl }),
+                // The holder may release the lease before it expires, hence the upper limit. The lower one prevents a
+                // busy loop.
                 Err(remaining) => tokio::time::sleep(remaining.clamp(STAND_BY_POLL / 10, STAND_BY_POLL)).await,
             }
         }
     }
 
-    /// Tries once to acquire the lease.
+    /// Tries once to acquire the lease. The inner result is the lease's duration, or the time left on another relay's lease.
     async fn try_acquire(&self) -> Result<Result<Duration, Duration>, SourceError> {
         let log = self.log.clone();
         let mut attempt = self.attempt.lock().await;
@@ -259,6 +267,7 @@ impl<L: Log> LogSource<L> {
 
     /// Loads the held keys. There may be millions of held rows, so the lease is renewed while they load.
     async fn load_while_renewing(&self, lease: &mut Lease) -> Result<Loaded, SourceError> {
+        // The argument lists rows to skip because memory already has them. A new lease term has none.
         let mut loading = Box::pin(self.log.load(&[]));
         loop {
             tokio::select! {
@@ -282,6 +291,7 @@ impl<L: Log> LogSource<L> {
 
         let crashes = self.log.crashes();
         inner.isolation = Isolation::after(crashes, self.window);
+        // `hand_max` is the limit on events in flight, which shrinks from the second crash on.
         if crashes.hand_max() < self.window.events_max {
             tracing::warn!(
                 crashes = crashes.relays,
@@ -291,6 +301,7 @@ impl<L: Log> LogSource<L> {
 
         let now = Instant::now();
         inner.held_query_at = loaded.next_due.map(|due| now + due);
+        // An open key has waiting rows that nothing blocks any more, so they can be claimed at once.
         if inner.backlog.has_open() {
             inner.held_query_at = Some(now);
         }
@@ -303,6 +314,7 @@ impl<L: Log> LogSource<L> {
         let mut inner = self.inner();
         inner.backlog.settle(settlements, sent);
 
+        // A released event may be a held one, which only another query of the held rows would claim again.
         let any_released = settlements.iter().any(|settlement| settlement.verdict == Verdict::Release);
         let has_released = any_released && !planted::is(Bug::ReleasedHeldForgotten);
         if inner.backlog.has_open() || inner.backlog.must_load() || has_released {
@@ -377,6 +389,7 @@ impl<L: Log> Source for LogSource<L> {
                 return Ok(self.finish_claim(events, permit));
             };
 
+            // Isolation also ends once the source has been idle for long enough, so this claim has a deadline.
             let reduced = ClaimLimit { events_max: limit.events_max.min(isolation.crashes.hand_max()), ..limit };
             match tokio::time::timeout_at(isolation.idle_deadline(), self.claim_ready(reduced)).await {
                 Ok(taken) => {
@@ -406,6 +419,8 @@ impl<L: Log> Source for LogSource<L> {
         Ok(())
     }
 
+    /// Persists the progress before the lease is released. `hand_over` turns the unsettled events among the sent ones into
+    /// waiting rows, so that the cursor can pass them all, and the next relay does not repeat the sent ones.
     async fn write_down(&self) -> Result<(), SourceError> {
         self.inner().backlog.hand_over();
         self.write().await.map(drop)
@@ -418,6 +433,8 @@ impl<L: Log> Source for LogSource<L> {
 
         // If this fails (lease lost, database unavailable), some events are sent twice. Release the lease anyway.
         if self.write_down().await.is_ok() {
+            // A source whose lease terms last only seconds never runs long enough for its crash history to expire. It
+            // clears the history here, if the term has published an event.
             let _ = self.end_isolation_with_short_term().await;
         }
         self.inner().permit = None;

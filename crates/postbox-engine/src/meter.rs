@@ -97,6 +97,7 @@ impl SourceMeter {
         }
     }
 
+    /// The sample from `record_queued_keys`. The relay's counters add it to the keys that they have seen fail.
     pub(crate) fn refused(&self) -> Vec<u64> {
         self.refused.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
@@ -153,6 +154,7 @@ fn more_precise(old: Reading, new: Reading) -> Reading {
     let error = old.error + new.at.saturating_duration_since(old.at) / DRIFT;
     let apart = old.database_us_at(new.at).abs_diff(new.database_us);
 
+    // Readings that differ by more than both uncertainties together show that a clock was reset.
     let agree = apart <= micros(error + new.error).unsigned_abs();
     if agree && error < new.error { old } else { new }
 }
@@ -175,6 +177,7 @@ mod tests {
         assert_eq!(meter.database_us(), None);
 
         // The database is `ahead_s` seconds ahead. Each query takes `rtt` and reads the clock at its start.
+        // `read` returns the error of the meter's estimate, in microseconds.
         let begun = Instant::now();
         let read = async |rtt: Duration, ahead_s: i64| {
             let requested = Instant::now();
@@ -187,6 +190,7 @@ mod tests {
         assert_eq!(read(2 * MS, 1_000).await, -1_000, "the error is half the round trip");
         assert_eq!(read(40 * MS, 1_000).await, -1_000, "the faster reading is kept");
 
+        // In 200 seconds, `DRIFT` adds 20 ms to the first reading's uncertainty of 1 ms, so a slow reading is now better.
         advance(200_000 * MS).await;
         assert_eq!(read(40 * MS, 1_000).await, -20_000, "the faster reading has expired");
         assert_eq!(read(2 * MS, 1_000).await, -1_000);

@@ -58,6 +58,7 @@ impl Deliveries<'_> {
     /// The events that got a result. Dead letters, and events that an outage left without a result, are omitted.
     pub fn iter(&self) -> impl Iterator<Item = Delivery<'_>> {
         let all = self.events.iter().zip(self.outcomes).enumerate();
+        // `letter` marks the send of a dead letter. Its event was already reported when it became dead.
         let without_letters = all.filter(|(_, (claimed, _))| claimed.letter.is_none());
 
         without_letters.filter_map(|(index, (claimed, outcome))| {

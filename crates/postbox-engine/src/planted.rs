@@ -68,7 +68,7 @@ pub enum Bug {
     DivisionForgets,
     /// A stream that should halt for a dead event continues.
     HaltIgnored,
-    /// The log leaves out the first event of a page in the middle of a window.
+    /// When the events between two snapshots fill several pages, the log omits the first event of each later page.
     PageSkipsEvent,
 }
 

@@ -53,7 +53,10 @@ impl Crashes {
     }
 
     /// How many events must be processed to cover all that could have been in flight at the last crash.
+    ///
+    /// `window` is the usual claim limit, and `repeated_max` bounds the events that are sent again after a crash.
     fn suspect_events(&self, window: ClaimLimit) -> usize {
+        // The relay that crashed had counted one crash fewer, so up to the second crash it ran with the usual limit.
         match self.relays {
             0..=2 => repeated_max(window.events_max).saturating_add(window.events_max),
             _ => repeated_max(REDUCED_EVENTS_MAX),
@@ -113,6 +116,7 @@ impl Isolation {
     /// `unrecorded` counts the events that the cursor has not passed. Time alone proves nothing, because a slow sink may not
     /// have reached the poison event yet.
     pub(crate) fn is_over(&self, unrecorded: usize) -> bool {
+        // The cursor passes events in order. If only the late ones are left, it has passed all that were read before them.
         self.events_left == 0 || (self.has_worked() && unrecorded <= self.read_late)
     }
 
@@ -189,6 +193,7 @@ impl Hands {
 
     /// Waits until no other source has events in flight. Returns `None` on timeout.
     pub(crate) async fn exclusive(self: &Arc<Self>) -> Option<Permit> {
+        // The permit is taken before the wait, so that new shared permits cannot starve it. A timeout drops it again.
         let exclusive = loop {
             let changed = self.changed.notified();
             let was_taken = std::mem::replace(&mut self.state().exclusive, true);

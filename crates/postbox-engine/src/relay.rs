@@ -157,12 +157,15 @@ impl<S: Source, K: Sink> Relay<S, K> {
         let stream = self.options.stream.clone();
         let mut errors = TermErrors::default();
 
+        // The meter is shared with the source. Besides carrying the source's measurements, it tells the source to skip
+        // its first round of retention if a recent turn has run one.
         let meter = self.source.meter();
         let defers_retention = self.turn.as_ref().is_some_and(|turn| turn.defers_retention);
         meter.is_retention_deferred.store(defers_retention, Relaxed);
         self.counters.set_meter(meter);
 
         loop {
+            // The sink starts connecting before the wait for the lease, so that a standby is ready when it takes over.
             self.sink.prepare();
             let acquired = tokio::select! {
                 biased; // a stop signal wins over a lease that comes at the same moment
@@ -184,8 +187,8 @@ impl<S: Source, K: Sink> Relay<S, K> {
 
             let error = match end {
                 End::Stopped(stopped) => return Ok(self.release_lease(stopped).await),
-                // If the dead event cannot be persisted, back off and keep this source. A new one would resend the
-                // event immediately.
+                // An event is dead, and `halts` is set. If the dead event cannot be persisted, back off and keep this
+                // source. A new one would resend the event immediately.
                 End::Halted => match self.persist("a dead event").await {
                     Ok(()) => return Ok(self.release_lease(Stopped::Clean).await),
                     Err(error) => error,
@@ -208,6 +211,7 @@ impl<S: Source, K: Sink> Relay<S, K> {
                 }
             }
 
+            // A lease term that has outlasted the longest backoff counts as a recovery, so the backoff starts over.
             let is_new_outage = began.elapsed() > Retry::OUTAGE_PAUSE_MAX;
             failures = if is_new_outage { 1 } else { failures + 1 };
             let pause = self.options.retry.outage_pause(failures, &mut rng);
@@ -239,6 +243,7 @@ impl<S: Source, K: Sink> Relay<S, K> {
             return Ok(valid_for);
         }
 
+        // `trouble` only remembers the error. The renewal stores it with the lease, where operators see it.
         self.source.trouble(repeated_error);
         self.source.renew().await
     }

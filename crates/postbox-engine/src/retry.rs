@@ -68,6 +68,7 @@ impl Retry {
             return Verdict::Dead { attempts, error: text };
         }
         if let Some(max) = self.failing_max.filter(|max| costs_attempt && failing >= *max) {
+            // Logs and health reports show only the first line, so the note goes at the end of that line.
             let (first_line, rest) = text.split_at(summary(&text).len());
             let error = format!("{first_line} (retries exhausted: reached retry.failing_max of {max:?}){rest}").into();
             return Verdict::Dead { attempts, error };
@@ -86,6 +87,7 @@ impl Retry {
 /// rejects.
 impl Retry {
     /// Number of attempts after which a dead letter is sent without its payload.
+    /// It is at least 1, so that the full letter is tried even if `attempts_max` is 1.
     pub(crate) fn bare_after(&self) -> u32 {
         self.attempts_max.max(2) - 1
     }
@@ -103,6 +105,8 @@ impl Retry {
         let retry = Retry { attempts_max: bare + self.attempts_max, ..self.clone() };
 
         match retry.verdict(before, failing, error, rng) {
+            // The relay chooses the form by the number of attempts, so raising it to `bare` drops the payload from the
+            // next one.
             Verdict::Dead { .. } if before < bare => {
                 Verdict::Retry { after: self.pause(1, rng), attempts: bare, error: error.message.as_str().into() }
             }
@@ -133,11 +137,13 @@ impl Rng {
 
     /// Uniform in 0 (inclusive) to 1 (exclusive).
     pub fn unit(&mut self) -> f64 {
+        // An `f64` holds 53 bits exactly, so the result cannot round up to 1.
         (self.next() >> 11) as f64 / (1u64 << 53) as f64
     }
 
     /// Uniform in 0 to `below` (exclusive); zero for zero.
     pub fn below(&mut self, below: u64) -> u64 {
+        // The upper half of the product scales the number into the range without a division.
         ((u128::from(self.next()) * u128::from(below)) >> 64) as u64
     }
 }
@@ -151,6 +157,8 @@ mod tests {
         let mut rng = Rng::new(7);
         let hour = Duration::from_secs(3_600);
 
+        // `expected` has the attempts after each failure, and `None` when the letter is given up. A rejection or
+        // `failing_max` skips ahead to `bare_after()`, which is 4 for a limit of 5.
         for (attempts_max, kind, failing, expected) in [
             (3, SendErrorKind::Failed, Duration::ZERO, &[Some(1), Some(2), Some(3), Some(4), None][..]),
             (5, SendErrorKind::Rejected, Duration::ZERO, &[Some(4), None]),
@@ -187,6 +195,7 @@ mod tests {
 
             assert_eq!(pauses.len(), 1_000, "no two are the same");
             assert!(pauses[999] <= Retry::OUTAGE_PAUSE_MAX && pauses[999] > Retry::OUTAGE_PAUSE_MAX.mul_f64(0.99));
+            // In a uniform distribution, the first quartile is near a quarter of the limit.
             assert!(
                 pauses[250] > Retry::OUTAGE_PAUSE_MAX.mul_f64(0.2)
                     && pauses[250] < Retry::OUTAGE_PAUSE_MAX.mul_f64(0.3)

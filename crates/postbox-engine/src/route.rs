@@ -162,6 +162,7 @@ impl Route {
     /// # Errors
     /// Fails if this event cannot be routed or fails the check. Other events are not affected.
     pub fn message(&self, event: &Event, replay: bool) -> Result<Option<Message>, RouteError> {
+        // `as_sent` changes an event only if tenants share the sink, to keep their ids apart.
         let Some(mut message) = self.unchecked(&self.as_sent(event), replay)? else { return Ok(None) };
         if let Some(Check(check)) = &self.check {
             check(&message.event).map_err(RouteError::Unfit)?;
@@ -180,8 +181,9 @@ impl Route {
     /// Like [`Route::message`], but without the check.
     fn unchecked(&self, event: &Event, replay: bool) -> Result<Option<Message>, RouteError> {
         match self.build(event, replay) {
-            // In postbox's own outbox, where events have no origin, a header such as `schema_version` may set that field.
-            // Headers that stand for a field have reserved names. Looking for them only now costs other events nothing.
+            // In postbox's own outbox, a header such as `schema_version` may set the event's field of that name. Such
+            // names are reserved, so the first build fails, and looking for them only now costs other events nothing.
+            // Only an event from an existing table has an origin, which is its row's key.
             Err(error @ RouteError::BadHeaders(_)) if event.origin().is_none() => {
                 let filled = row_headers::with_fields_filled(event)?.ok_or(error)?;
                 self.build(&filled, replay)
@@ -194,6 +196,7 @@ impl Route {
     fn build(&self, event: &Event, replay: bool) -> Result<Option<Message>, RouteError> {
         let texts = Texts::of(event);
         let rule = self.rules.iter().find(|rule| rule.matches(&texts, event.destination()));
+        // This comes first, so that an ignored event does not fail even if its row is unreadable.
         if let Some(CompiledRule { topic: Topic::Ignored, .. }) = rule {
             return Ok(None);
         }
@@ -208,6 +211,7 @@ impl Route {
                 Topic::Ignored => return Ok(None),
             },
             (_, Some(own)) => {
+                // This fails if the tenant has topics of its own, which the event's destination would bypass.
                 self.allow_own_destination()?;
                 self.names().intern(|name| name.push_str(own))
             }
@@ -221,6 +225,7 @@ impl Route {
 
         // A source may dictate the exact headers, which then replace those of the plain envelope.
         let verbatim = event.verbatim_bytes().map(|encoded| envelope::verbatim(encoded, replay)).transpose()?;
+        // A body of `None` stands for the event's unchanged payload.
         let (headers, body) = match rule.map_or(Envelope::Plain, |rule| rule.envelope) {
             Envelope::Plain => match verbatim {
                 Some(headers) => (headers, None),
@@ -240,6 +245,7 @@ impl Route {
     pub(crate) fn dead_letter(&self, event: &Event, letter: &Letter, topic: Arc<str>, bare: bool) -> Message {
         let event = &*self.as_sent(event);
         let is_poison = DeadCode::from_stored(&letter.reason) == DeadCode::Poison;
+        // The check is skipped, because failing it may be why the event is dead.
         let routed = if is_poison { None } else { self.unchecked(event, false).ok().flatten() };
         let original_topic = routed.as_ref().map(|message| message.destination.clone());
 

@@ -24,7 +24,7 @@ struct Slot {
 }
 
 impl Sequences {
-    /// Records the key's next sequence number and returns its anomaly, if any.
+    /// Records the key's next sequence number and returns its anomaly, if any. `key` is the hash of the event's aggregate.
     pub(crate) fn next(&mut self, key: u64, seq: i64) -> Option<Anomaly> {
         if self.0.is_empty() {
             self.0.resize(SLOTS, Slot::default());
@@ -32,11 +32,13 @@ impl Sequences {
 
         let slot = &mut self.0[key as usize % SLOTS];
         if slot.key != key {
+            // The aggregate is new or was evicted, so there is no number to compare with.
             *slot = Slot { key, highest: seq };
             return None;
         }
 
         let previous = slot.highest;
+        // Keeping the highest number prevents one late event from also making the next one look like a gap.
         slot.highest = seq.max(previous);
         match seq.checked_sub(previous) {
             Some(1) => None,

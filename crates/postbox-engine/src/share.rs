@@ -37,6 +37,7 @@ pub enum Closed {
 impl View {
     /// The view of a stream without group membership: one shard, served by whichever relay acquires the lease.
     pub fn alone() -> View {
+        // There is no heartbeat to renew. `lives` caps the interval between polls, and a day is too long to matter.
         View { owners: vec![None], relays: 1, lives: Duration::from_secs(86_400), ..View::default() }
     }
 
@@ -65,6 +66,7 @@ impl View {
         let remainder = self.owners.len() % self.relays.max(1);
         for (rank, relay) in order.into_iter().enumerate() {
             let quota = quota_min + usize::from(rank < remainder);
+            // The surplus does not join `free`, because this relay still holds its leases. A later poll finds it released.
             shares[relay].truncate(quota);
 
             let missing = quota - shares[relay].len();
@@ -110,8 +112,10 @@ mod tests {
             let gone = before.iter().flatten().filter(|owner| **owner >= relays).count();
 
             let moved = poll(&mut owners, relays);
+            // `surplus` assumes the rounded-up share. Each relay may get the rounded-down one, and lose one more shard.
             prop_assert!(moved <= surplus + gone + relays, "{before:?}: {moved}");
 
+            // The first poll has released the surplus shards, and the second assigns them.
             poll(&mut owners, relays);
             let counts = (0..relays).map(|relay| owners.iter().filter(|owner| **owner == Some(relay)).count());
             let (least, most) = counts.fold((usize::MAX, 0), |(least, most), n| (least.min(n), most.max(n)));

@@ -52,6 +52,7 @@ pub struct Stream<G, K> {
     throttle: Throttle,
     counters: Arc<StreamCounters>,
     observer: Option<Arc<dyn Observer>>,
+    /// Set if the stream runs for one turn of a tenant, and so stops while its process continues.
     pub(crate) turn: Option<TurnOptions>,
 }
 
@@ -100,8 +101,8 @@ impl<G: Group, K: Sink> Stream<G, K> {
     /// Runs until `stop` resolves, then drains all shards and releases their leases. Retries through outages.
     ///
     /// # Errors
-    /// Returns a source error of kind `Refused` that occurs at startup. The stream can be run again once an operator
-    /// has fixed the cause.
+    /// Returns a source error of kind `Refused` that occurs at startup, or in a relay that began at startup. The stream can
+    /// be run again once an operator has fixed the cause.
     pub async fn run(&self, stop: impl Future<Output = ()> + Send) -> Result<Stopped, SourceError> {
         self.counters.set_refused(None);
         let outcome = self.supervise(stop).await;
@@ -144,7 +145,9 @@ impl<G: Group, K: Sink> Stream<G, K> {
                         successful_polls += 1;
                         failures = 0;
 
-                        let retry_refused = successful_polls > 1; // only an error at startup ends the stream
+                        // A relay that starts after the first poll treats `Refused` as an outage: the stream has already
+                        // worked, so the error may be transient.
+                        let retry_refused = successful_polls > 1;
                         self.rebalance(&view, retry_refused, &mut running, &mut relays);
                         poll_at = Instant::now() + poll_interval(&view);
                     }
@@ -210,9 +213,11 @@ impl<G: Group, K: Sink> Stream<G, K> {
 
         self.sink.prepare(); // even without a shard, because this process may have to take over
 
+        // A closed stream, which is halted or being resharded, has no `owners`. Its share is empty, so all relays stop.
         let shards = u16::try_from(view.owners.len()).expect("the shard count fits in u16");
         let share = view.share();
         for (shard, relay) in running.iter_mut() {
+            // With another shard count, the same shard number stands for other aggregates.
             if relay.shards != shards || !share.contains(shard) {
                 relay.stop = None;
             }
@@ -239,6 +244,7 @@ impl<G: Group, K: Sink> Stream<G, K> {
             stream: if shards == 1 { stream.clone() } else { format!("{stream}/{shard}").into() },
             events_max: (events_max / usize::from(shards)).max(1),
             bytes_max: (bytes_max / usize::from(shards)).max(1),
+            // Each shard gets its own jitter for backoffs.
             seed: seed.wrapping_add(shard.into()),
             ..self.options.clone()
         };
@@ -263,11 +269,12 @@ fn resume_panic(joined: Result<Ended, JoinError>) -> Ended {
 const SINGLE_RELAY_POLL: Duration = Duration::from_secs(5);
 
 /// Time until the next membership poll. A single relay only needs a heartbeat, while several must watch for free
-/// shards.
+/// shards. The relays of a closed stream also poll often, to notice when it reopens.
 fn poll_interval(view: &View) -> Duration {
     let is_only_relay = view.relays <= 1;
     let is_open = !view.owners.is_empty();
 
     let interval = if is_only_relay && is_open { SINGLE_RELAY_POLL } else { STAND_BY_POLL };
+    // Each poll renews the heartbeat, which expires after `lives`.
     interval.min(view.lives / 2)
 }

@@ -177,6 +177,8 @@ impl Counters {
         *locked(&self.last_error) = Some(error.to_string());
     }
 
+    /// Counts the keys that this relay saw fail, and those whose new events the source has queued behind a failure.
+    /// The latter failures may predate this relay, so a stall stays visible after a restart.
     pub(crate) fn refused_keys(&self) -> usize {
         let refused = locked(&self.refused);
         let is_known = |key: &u64| refused.iter().any(|entry| entry.key == *key);
@@ -211,9 +213,11 @@ impl Counters {
         if published().any(|(claimed, _)| claimed.letter.is_none()) {
             Counters::add(&self.arrived, 1);
             locked(&self.refused).clear();
+            // From now on `refused` tracks the failing keys, so the source's own sample is no longer needed.
             self.source().accepted();
         }
 
+        // Event times come from the database, so latency needs its clock. Replays and delayed events are late on purpose.
         let Some(now) = self.source().database_us() else { return };
         let immediate = published().filter(|(claimed, _)| !claimed.delayed && !claimed.replay);
         let latencies_us = immediate.map(|(claimed, _)| now.saturating_sub(claimed.event.committed_at()).max(0) as u64);
@@ -350,8 +354,11 @@ mod tests {
         counters.source().clock_was(Instant::now(), 1_000 * SECOND);
         tokio::time::advance(Duration::from_secs(4)).await;
         counters.sent(Duration::ZERO, &events, &outcomes);
+        // Only the first event counts, because the second must be sent again. The first was written at 998 s, and it
+        // is now 1,004 s.
         assert_eq!((publishing(), counters.publishing.sum()), (1, 6.0));
 
+        // This event was written at 0 s, but was still uncommitted at 1,001 s, so it adds only 3 s.
         let mut page = crate::PageBuilder::default();
         page.push(&EventParts { created_at: 0, ..EventParts::default() });
         page.invisible_at(1_001 * SECOND);
@@ -376,6 +383,7 @@ mod tests {
         counters.sent(Duration::ZERO, &events, &[Outcome::Published]);
         assert_eq!(counters.snapshot().refused_keys, 0);
 
+        // Waiting keys fill the sample. Only the last key is at fault, and it evicts one of them.
         for key in 0..100 {
             counters.refused(key, key < 99);
         }

@@ -27,7 +27,8 @@ pub struct Throttle {
 }
 
 impl Throttle {
-    /// The part of one shard. Each shard keeps to its part, so the limits hold across all relays of a stream.
+    /// The part of one shard. Each shard keeps to its part, so the limits hold across all relays of a stream. A concurrency
+    /// that rounds down to zero still allows each shard one send.
     pub(crate) fn divided(self, shards: u16) -> Throttle {
         Throttle {
             concurrency: self.concurrency.map(|sends| sends / usize::from(shards)),
@@ -49,6 +50,7 @@ impl Throttle {
     pub(crate) fn next_send(self, due: Option<Instant>, events: usize) -> Option<Instant> {
         let cost = self.cost(events)?;
 
+        // Counting from `due` keeps a late timer from lowering the rate. The first send has no `due`, and gets no credit.
         let now = Instant::now();
         let burst_start = now.checked_sub(BURST).unwrap_or(now);
         let start = due.map_or(now, |due| due.max(burst_start));

@@ -8,11 +8,13 @@ use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 #[doc(hidden)]
 pub fn new_totals() -> Arc<StreamCounters> {
     let totals = StreamCounters::default();
+    // `leading` means that this process holds the shard's lease.
     totals.shard(0).leading.store(true, Relaxed);
     Arc::new(totals)
 }
 
 /// Moves what `part` has counted since the last call into `totals`. Returns those counts, with the gauges of `part`.
+/// The caller learns from the result whether a tenant's stream has made progress.
 #[doc(hidden)]
 pub fn move_to_totals(part: &StreamCounters, totals: &StreamCounters) -> Snapshot {
     let moved = part.snapshot();
@@ -34,11 +36,13 @@ fn move_shard(from: &Counters, to: &Counters) {
         to.fetch_add(from.swap(0, Relaxed), Relaxed);
     }
 
+    // These three are histograms.
     from.sending.move_to(&to.sending);
     from.publishing.move_to(&to.publishing);
     from_source.polls.move_to(&to_source.polls);
 }
 
+/// The counters that only increase. Gauges such as `leading` describe the present, so they stay with their stream.
 fn counts(counters: &Counters) -> [&AtomicU64; 14] {
     [
         &counters.claimed,
@@ -67,6 +71,7 @@ mod tests {
         let totals = new_totals();
         let part = StreamCounters::default();
         part.shard(0).published.fetch_add(3, Relaxed);
+        // The histogram takes microseconds, and reports its sum in seconds.
         part.shard(0).sending.observe([2_000_000]);
 
         assert_eq!(move_to_totals(&part, &totals).published, 3);

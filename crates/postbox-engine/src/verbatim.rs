@@ -96,6 +96,7 @@ impl<'a> Verbatim<'a> {
 
         let mut headers = Headers::with_capacity(rest.len());
         for _ in 0..u32::from_le_bytes(*count) {
+            // The first `?` refuses truncated bytes, and the second a null name. Only a value may be null.
             let name = std::str::from_utf8(take_part(&mut rest)??).ok()?;
             headers.push_nullable(name, take_part(&mut rest)?);
         }
@@ -132,9 +133,12 @@ mod tests {
     use super::*;
     use crate::{Event, EventParts, Letter, Message, PageBuilder, Route, RouteError};
 
+    /// Version 1, partition 3, timestamp 1000, the key `k`, and two headers: `id` with the value `7`, and `n` with null.
     const STORED: &[u8] = b"\x01\x03\0\0\0\xe8\x03\0\0\0\0\0\0\x01\0\0\0k\x02\0\0\0\
                             \x02\0\0\0id\x01\0\0\x007\x01\0\0\0n\xff\xff\xff\xff";
 
+    /// An event with this description. Also asserts that the description and the origin, a row's key, count towards the
+    /// event's size, and leave the page's next event alone.
     fn event(encoded: &[u8]) -> Event {
         let parts =
             EventParts { aggregate_id: "42", destination: Some("t"), payload: Some(b"p"), ..Default::default() };
@@ -161,6 +165,7 @@ mod tests {
         encoder.header("n", None);
 
         assert_eq!(encoder.finish(), STORED);
+        // The absent partition, timestamp and key take 4, 8 and 4 bytes of `0xff`.
         assert_eq!(Verbatim::new(None).encoder(0).finish(), [&[1][..], &[0xff; 16], &[0; 4]].concat());
     }
 
@@ -188,6 +193,7 @@ mod tests {
         assert_eq!(event.verbatim_bytes(), Some(STORED));
 
         let letter = Letter { reason: "too large".into(), attempts: 1 };
+        // A bare letter omits the payload and the row's headers.
         for bare in [false, true] {
             let message = Route::new(vec![]).unwrap().dead_letter(&event, &letter, "dead".into(), bare);
             assert_eq!((message.key(), message.partition(), message.timestamp_ms()), (Some(&b"k"[..]), None, None));

@@ -43,10 +43,11 @@ pub(crate) fn log<const HOLDS_LOG: bool>(
         shards: None,
     };
 
+    // `usize::MAX` is the size limit of an event, so none is oversized.
     CaptureLog::new(Leases(Arc::new(SimLog::new(connection, ONLY_SHARD))), Arc::new(config), usize::MAX, window)
 }
 
-/// Uses the lease and the statements of the table's log.
+/// Delegates to `SimLog`, the simulated outbox table, which already has a lease and held rows.
 pub(crate) struct Leases(Arc<SimLog>);
 
 /// One term's lease, which is also its store.
@@ -84,6 +85,7 @@ impl LeaseStore for Leases {
 #[async_trait]
 impl Lease for Acquired {
     async fn renew(&self, error: Option<&str>, send_window: Option<Duration>) -> Result<Renewal, SourceError> {
+        // `trouble` sets the error that the lease shows to operators. `operation` numbers the newest admin operation.
         self.log.trouble(error);
         let (_, operation) = self.log.renew_lease(send_window).await?;
         Ok(Renewal { operation, now: 0 })
@@ -97,6 +99,7 @@ impl Lease for Acquired {
         self.log.crashes()
     }
 
+    /// A suspect is an event that is about to be the only one in flight, so that a crash can be attributed to it.
     async fn store_suspect(&self, name: Option<&str>, error: Option<&str>) -> Result<(), SourceError> {
         let number = |digits: &str| digits.parse().expect("the name is an id and a replay number");
         let parts = name.and_then(|name| name.split_once('/'));
@@ -112,6 +115,7 @@ impl StateStore for Acquired {
     type Checkpoint = Mark;
 
     async fn record(&self, progress: Progress<'_, Mark>) -> Result<(), SourceError> {
+        // The engine's mark is only a page number (`capture::Mark`). The world needs its own log position (`Mark`).
         let Changes { events, max_id, sent, held, .. } = progress.changes.clone();
         let changes = Changes { mark: progress.checkpoint.copied(), events, max_id, sent, held };
         let copies =
@@ -159,6 +163,7 @@ impl<const HOLDS_LOG: bool> ChangeReader for Reader<HOLDS_LOG> {
     async fn next(&mut self, demand: &mut Demand<capture::Mark>) -> Result<Read<Mark>, SourceError> {
         let events_max = demand.wait().await;
         let page = self.0.read(ClaimLimit { events_max, bytes_max: usize::MAX }).await?;
+        // `None` leaves out the commit time.
         Ok(Read::from_log(Page { events: page.events, delays: page.delays, oversized: Vec::new() }, page.mark, None))
     }
 }

@@ -97,6 +97,7 @@ impl World {
         let fits = ids.len() <= self.plan.batch_max;
         self.require(fits && !ids.is_empty(), |_| format!("p{instance} sends a batch of {} messages", ids.len()));
 
+        // A relay learns of a halt by polling, so the deadline applies only if no fault of this run can delay a poll.
         let halted_at = self.halted().filter(|_| self.plan.polls_reliably());
         let may_send = halted_at.is_none_or(|at| self.now() < at + HALT_GRACE_MS);
         self.require(may_send, |_| format!("p{instance} sends while the stream is halted"));
@@ -152,13 +153,15 @@ impl World {
         let is_available = info.available_at <= db_now;
         let scheduled = info.held.filter(|row| matches!(row.state, HeldState::Retry | HeldState::Replay));
         let is_due = scheduled.is_none_or(|row| row.due <= db_now);
+        // `not_before` is the broker's retry-after. It binds only the lease term that saw it, as it may not be stored yet.
         let is_throttled = info.not_before.is_some_and(|wait| wait.epoch == epoch && now < wait.until);
 
         self.require(is_available, |_| format!("event {id} is sent before it is available"));
         self.require(is_due && !is_throttled, |_| format!("event {id} is sent again before it is due"));
     }
 
-    /// Checks that the event still needs a send. A pipelined sink may repeat an acknowledged send after a failure of its key.
+    /// Checks that the event still needs a send. A pipelined sink, like Kafka's, has several messages of a key in flight,
+    /// so it may repeat an acknowledged send after a failure of that key. A later epoch may repeat any unrecorded send.
     fn check_unfinished(&mut self, i: usize, epoch: u64) {
         let info = &self.events[i];
         let id = info.event.id();
@@ -222,6 +225,7 @@ impl World {
         // Only delayed events have no position in their key's order.
         let Some(position) = position else { return self.check_delayed(i) };
 
+        // `expected` is the position of the key's first event that later ones must still wait for.
         let mut expected = self.keys[key].expected;
         while expected < position && self.may_be_overtaken(&self.events[self.keys[key].order[expected]]) {
             expected += 1;
@@ -237,6 +241,7 @@ impl World {
     /// Checks that a delayed event did not overtake an earlier delayed event of its key with the same or an earlier due
     /// time.
     fn check_delayed(&mut self, i: usize) {
+        // An event that was already due when the relay read it is sent like any other, and not in order of due time.
         if !self.events[i].waited {
             return;
         }
@@ -295,7 +300,7 @@ impl World {
                 Err(error) => {
                     self.keys[info.key].last_failure = EpochStep { epoch, step };
 
-                    // The backoff is measured by the database clock, which may run faster.
+                    // The database clock measures the backoff, and may run faster. `clock` is its speed in thousandths.
                     let retry_after = error.retry_after.filter(|_| outcome_counts);
                     let wait_ms = retry_after.map(|wait| millis(wait) * 1_000 / clock.max(1_000));
                     info.not_before = wait_ms.map(|wait_ms| RetryAfter { epoch, until: now + wait_ms });
@@ -377,6 +382,7 @@ impl World {
             HeldState::Dead => self.may_be_dead(info),
             HeldState::Retry => info.failures > 0,
             HeldState::Waiting | HeldState::Delayed => true,
+            // Only an admin operation sets these states.
             HeldState::Replay | HeldState::Discarded => false,
         };
         self.require(is_justified, |_| format!("event {id} is held as {state:?} without a reason"));

@@ -17,7 +17,8 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::sleep;
 
-/// Twice the group polling interval for a stream that halts on dead events.
+/// The heartbeat's lifetime for a stream that halts on dead events. A relay polls the group at least twice in that time,
+/// and so notices a halt within it.
 const HALTS_WITHIN: Duration = Duration::from_secs(1);
 
 pub(crate) type NewLog<L> = fn(Connection, Shard, ClaimLimit) -> L;
@@ -27,6 +28,7 @@ pub(crate) struct SimGroup<L> {
     new_log: NewLog<L>,
     connection: Connection,
     policy: DeadPolicy,
+    /// Shared by the process's sources, so that poison isolation can send an event while no other is in flight.
     in_flight: Arc<Hands>,
 }
 
@@ -53,11 +55,13 @@ impl<L: Log> Group for SimGroup<L> {
         let Connection { shared, process, .. } = &self.connection;
         let shard = Shard { number: shard.into(), of: shards.into() };
         let log = (self.new_log)(Connection::new(shared.clone(), process.clone()), shard, limit);
+        // `for_hand` sets the claim limit. `CheckedSource` checks each claim and verdict against the source's contract.
         let source = LogSource::new(log, self.policy).for_hand(limit).beside(self.in_flight.clone());
         CheckedSource::new(source, shard.number, shared.clone(), process.clone())
     }
 
     fn run<F: Future + Send + 'static>(&self, relay: F) -> impl Future<Output = F::Output> + Send + 'static {
+        // The wrapper stops polling the relay while its process is paused or dead.
         Running { process: self.connection.process.clone(), future: Box::pin(relay) }
     }
 
@@ -78,6 +82,7 @@ impl World {
 
         let position = |relay: u64| self.relays.keys().position(|other| *other == relay);
         let owner = |lease: &Lease| lease.owner.filter(|_| now < lease.until).and_then(position);
+        // No relay may serve a closed stream. `Dividing` means that it is being resharded.
         let closed = if self.closed {
             Some(Closed::Dividing)
         } else if self.halted().is_some() {
@@ -127,10 +132,12 @@ impl World {
                 self.check_passed(i);
             }
 
+            // This position covers every commit so far.
             let seen = self.committed.len();
             self.cursors = vec![Mark { since: seen, until: seen, last_id: 0 }; shards];
         }
 
+        // The new epoch fences late writes from the old shards' owners.
         self.epoch += 1;
         self.leases = vec![Lease { epoch: self.epoch, ..Lease::default() }; shards];
         self.closed = false;

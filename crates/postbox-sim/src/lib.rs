@@ -39,13 +39,17 @@ pub(crate) enum Kind {
     Acquire,
     Renew,
     Release,
+    /// The database stored a relay's settlements.
     Record,
     Hold,
+    /// The database refused a relay whose lease term was over.
     Fenced,
     Send,
+    /// The broker stored a message.
     Accept,
     Reject,
     Fail,
+    /// The sink returned a message's outcome to the relay.
     Answer,
     Start,
     Crash,
@@ -73,6 +77,7 @@ impl Summary {
     pub fn add(&mut self, other: &Summary) {
         self.seeds += other.seeds;
         self.stats.add(&other.stats);
+        // A sum does not depend on the order in which the threads finish their seeds.
         self.trace = self.trace.wrapping_add(other.trace);
     }
 }
@@ -88,6 +93,7 @@ pub struct Stats {
     pub duplicated: u64,
     pub dead: u64,
     pub crashes: u64,
+    /// The number of times that a relay's process was frozen. This is unrelated to `postbox pause`.
     pub pauses: u64,
     pub stops: u64,
     pub lease_terms: u64,
@@ -142,7 +148,7 @@ impl Stats {
 #[derive(Clone, Debug)]
 pub struct Failure {
     pub seed: u64,
-    /// The planted bug, if any.
+    /// The defect that was switched on deliberately, if any, to show that the simulator detects it.
     pub bug: Option<Bug>,
     /// The violated invariant and the event involved.
     pub violation: String,
@@ -213,6 +219,7 @@ fn run_with(seeds: Range<u64>, bug: Option<Bug>, takeover_bug: Option<TakeoverBu
             match outcome {
                 Ok(summary) => total.summary.add(&summary),
                 Err(failure) => {
+                    // No higher seed starts now. Lower ones still finish, so the reported seed does not depend on timing.
                     end.fetch_min(seed, Relaxed);
                     if total.failure.as_ref().is_none_or(|known| failure.seed < known.seed) {
                         total.failure = Some(failure);

@@ -36,7 +36,8 @@ pub(crate) struct Connection {
 pub(crate) struct SimLog {
     pub(crate) connection: Connection,
     shard: Shard,
-    /// The epoch of the last lease acquired, until it is released.
+    /// The epoch of the last lease that this log acquired, until it is released. It lets the log acquire its own unexpired
+    /// lease again, and keeps it from releasing a later lease that another log of the same process has acquired.
     own_epoch: Mutex<Option<u64>>,
     /// The read position.
     position: Mutex<Mark>,
@@ -60,6 +61,7 @@ impl Connection {
         Connection { shared, process, busy_until: Mutex::new(Instant::now()) }
     }
 
+    /// Reports each delay to `expect_late_call`, so that the run can wait for all delayed calls before its final stop.
     fn draw_faults(world: &mut World) -> CallFaults {
         let ms = Duration::from_millis;
         let faults = world.plan.faults;
@@ -109,6 +111,7 @@ impl Connection {
         };
         let (sender, response) = oneshot::channel();
         let shared = self.shared.clone();
+        // The effect has a task of its own, so that it still happens if the caller is dropped.
         tokio::spawn(async move {
             sleep_until(effect_at).await;
             if faults.arrives {
@@ -155,6 +158,7 @@ impl SimLog {
         &self.connection.process
     }
 
+    /// The epoch of the last lease that any log of this process has acquired on the shard. It remains after a release.
     pub(crate) fn epoch(&self) -> u64 {
         self.process().epoch(self.shard.number)
     }
@@ -167,6 +171,7 @@ impl SimLog {
         self.position.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
+    /// Also stores the send window, if one is given. Returns the lease's duration and the newest admin operation's number.
     pub(crate) async fn renew_lease(&self, window: Option<Duration>) -> Result<(Duration, i64), SourceError> {
         let instance = self.process().instance;
         let shard = self.shard;
@@ -187,6 +192,7 @@ impl SimLog {
 impl Log for SimLog {
     type Mark = Mark;
 
+    /// The inner result is the duration of the acquired lease, or else the time to wait for it.
     async fn acquire(&self) -> Result<Result<Duration, Duration>, SourceError> {
         let instance = self.process().instance;
         let shard = self.shard;
@@ -229,6 +235,7 @@ impl Log for SimLog {
         if killers { *self.crashes.lock().unwrap_or_else(PoisonError::into_inner) } else { Crashes::default() }
     }
 
+    /// Stores that this event is about to be the only one in flight, so that a crash can be blamed on it.
     async fn suspect(&self, event: Option<HeldId>) -> Result<(), SourceError> {
         let shard = self.shard;
         let epoch = self.epoch();
@@ -257,6 +264,7 @@ impl Log for SimLog {
 
     async fn read(&self, limit: ClaimLimit) -> Result<LogPage<Mark>, SourceError> {
         loop {
+            // Subscribing before the read ensures that a commit during the read is not missed.
             let committed = self.connection.shared.committed.notified();
             let position = *self.position();
             let shard = self.shard;

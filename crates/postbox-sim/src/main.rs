@@ -16,6 +16,7 @@ fn main() -> ExitCode {
     let mut total = Summary::default();
     for from in (first..end).step_by(PROGRESS_INTERVAL) {
         let to = end.min(from.saturating_add(PROGRESS_INTERVAL as u64));
+        // `None` runs the engine without a planted bug.
         match postbox_sim::run(from..to, None) {
             Ok(summary) => total.add(&summary),
             Err(failure) => {

@@ -26,6 +26,7 @@ enum Operation {
 /// Runs random admin operations until the fault phase ends.
 pub(crate) async fn operate(shared: Arc<Shared>) {
     let pause_max = shared.world().plan.operator_pause;
+    // Zero means that this seed's plan has no operator.
     if pause_max == 0 {
         return;
     }
@@ -84,6 +85,8 @@ impl World {
         let mut rows = 0;
         for info in self.events.iter_mut().filter(|info| info.key == key) {
             if let Some(row) = info.held.as_mut().filter(|row| failed.contains(&row.state)) {
+                // The row waits only for its turn within the key. An operator's retry resets both the attempts and the
+                // backoff.
                 *row = HeldRow { state: HeldState::Waiting, attempts: 0, due: 0, operation: self.last_operation };
                 info.not_before = None;
                 rows += 1;
@@ -109,10 +112,12 @@ impl World {
 
     /// Replays a random range of published events at a random rate.
     fn replay(&mut self) {
+        // `replay()` is 0 for an original event, so the copies from earlier replays are left out.
         let published = |&i: &usize| self.events[i].event.replay() == 0 && self.events[i].published();
         let all: Vec<usize> = (0..self.events.len()).filter(published).collect();
         let from = usize::try_from(self.rng.below(all.len() as u64 + 1)).expect("an index");
         let replayed: Vec<usize> = all.into_iter().skip(from).take(REPLAY_EVENTS_MAX).collect();
+        // The milliseconds between the events' due times. Half of the replays have no rate limit.
         let gap = pick(&mut self.rng, &[0, 0, 20, 150]);
 
         self.last_operation += 1;
@@ -133,6 +138,7 @@ impl World {
 
             let order = &mut self.keys[key].order;
             let info = &mut self.events[i];
+            // The copy is only a held row, so it counts as committed and as already passed by the cursor.
             info.committed = true;
             info.passed = true;
             info.position = Some(order.len());

@@ -25,12 +25,15 @@ pub(crate) type PerMille = u64;
 /// Fault rates. They apply only during the fault phase.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Faults {
+    /// A database call fails.
     pub(crate) database: PerMille,
     pub(crate) database_slow: PerMille,
+    /// This field and the next three are the rates of the matching `SendErrorKind` variants.
     pub(crate) failed: PerMille,
     pub(crate) rejected: PerMille,
     pub(crate) unavailable: PerMille,
     pub(crate) unknown: PerMille,
+    /// A send hangs.
     pub(crate) hang: PerMille,
     /// `crash`, `pause` and `stop` apply each time a supervisor draws the next fault for its process.
     pub(crate) crash: PerMille,
@@ -45,9 +48,11 @@ pub(crate) struct Plan {
     pub(crate) shards: usize,
     /// The number of reshards during the fault phase.
     pub(crate) reshards: u64,
+    /// The number of aggregates.
     pub(crate) keys: u64,
     pub(crate) writers: u64,
     pub(crate) transactions: u64,
+    /// The bound on a writer's pauses.
     pub(crate) writer_pause: u64,
     pub(crate) sink: SinkKind,
     /// The bound on the broker's ordinary response time, in milliseconds.
@@ -61,6 +66,7 @@ pub(crate) struct Plan {
     /// The relay's in-flight limit in events. The next field is the limit in bytes.
     pub(crate) events_max: usize,
     pub(crate) claimed_bytes_max: usize,
+    /// The most events that one read of the outbox returns.
     pub(crate) page_max: usize,
     pub(crate) lease: Duration,
     /// Whether the database supports early takeover.
@@ -83,6 +89,7 @@ pub(crate) struct Plan {
     pub(crate) ignored: PerMille,
     /// Events that crash the relay that sends them.
     pub(crate) killers: PerMille,
+    /// The rate of events with a future `available_at`, which is at most `delay_max` milliseconds away.
     pub(crate) delayed: PerMille,
     pub(crate) delay_max: u64,
     /// The length of the fault phase in milliseconds.
@@ -99,6 +106,7 @@ impl Plan {
         let fault_phase_max = pick(rng, &[4_000, 12_000, 30_000]);
         let fault_phase_ms = between(rng, 2_000, fault_phase_max);
 
+        // A value that is repeated in a list is drawn more often. The fixed values are defaults for the `with_` variations.
         Plan {
             relays: between(rng, 1, 3),
             shards: pick(rng, &[1, 1, 1, 2, 3, 4]),
@@ -158,6 +166,7 @@ impl Plan {
 
     /// Slows the broker down in half of the runs that send one message per key, so that relays park keys under faults.
     pub(crate) fn with_slow_keys(self, seed: u64) -> Plan {
+        // The variations alter the seed in different ways, so that they do not all choose the same runs.
         let slow = self.sink == SinkKind::Single && Rng::new(seed ^ 0x510e).below(2) == 0;
         Plan { latency_max: if slow { 400 } else { self.latency_max }, ..self }
     }

@@ -14,6 +14,7 @@ use tokio::sync::Notify;
 /// One relay process, from its start to its exit.
 #[derive(Debug)]
 pub(crate) struct Process {
+    /// Identifies the process. A restarted relay gets a new number.
     pub(crate) instance: u64,
     /// The epochs of its leases by shard, as the process knows them.
     epochs: Mutex<BTreeMap<usize, u64>>,
@@ -24,8 +25,11 @@ pub(crate) struct Process {
     pauses: AtomicU64,
     calls: AtomicU64,
     planned_crash: Option<PlannedCrash>,
+    /// Wakes the callers of `wait_until_running`.
     changed: Notify,
+    /// Wakes the supervisor. `notify_one` keeps the notification if the supervisor is not waiting yet.
     pub(crate) died: Notify,
+    /// The `Running` futures that were polled during a pause.
     paused_tasks: Mutex<Vec<Waker>>,
 }
 
@@ -99,7 +103,8 @@ impl Process {
         self.pauses.fetch_add(1, Relaxed);
     }
 
-    /// How often the process has been paused.
+    /// How often the process has been paused. The sink excuses a late transmission if this count has changed during the
+    /// send, because a paused process cannot cancel in time.
     pub(crate) fn pauses(&self) -> u64 {
         self.pauses.load(Relaxed)
     }
@@ -114,7 +119,8 @@ impl Process {
         }
     }
 
-    /// Counts a database call and returns whether the process crashes during it.
+    /// Counts a database call and returns whether the process crashes during it. After the fault phase, the run must
+    /// recover, so a planned crash no longer happens.
     pub(crate) fn count_call(&self, fault_phase: bool) -> CrashPoint {
         let call = self.calls.fetch_add(1, Relaxed);
         match self.planned_crash {

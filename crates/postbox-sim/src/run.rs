@@ -27,7 +27,8 @@ use tokio::time::{Instant, sleep, sleep_until, timeout};
 type Outcome = Result<Summary, Failure>;
 type RelayExit = Result<Result<Stopped, SourceError>, JoinError>;
 
-/// Runs one seed on this thread.
+/// Runs one seed on this thread, in virtual time. `bug` and `takeover_bug` each switch on a deliberate defect, to show that
+/// the checks find it.
 pub(crate) fn run_seed(seed: u64, bug: Option<Bug>, takeover_bug: Option<TakeoverBug>) -> Outcome {
     planted::plant(bug);
     let runtime = tokio::runtime::Builder::new_current_thread().enable_time().start_paused(true).build();
@@ -45,6 +46,7 @@ async fn simulate(seed: u64, bug: Option<Bug>, takeover_bug: Option<TakeoverBug>
     } else {
         plan
     };
+    // `HaltIgnored` is the exception, because it has an effect only in a stream that halts at a dead event.
     let plan = if matches!(bug, None | Some(Bug::HaltIgnored)) { plan.with_halts(seed) } else { plan };
 
     let shared = Shared::new(World::new(plan.clone(), rng));
@@ -97,7 +99,8 @@ async fn run_phases(shared: &Arc<Shared>, plan: &Plan) {
     let writers: Vec<_> = (0..plan.writers).map(|_| tokio::spawn(write(shared.clone(), locks.clone()))).collect();
     let operator = tokio::spawn(crate::operator::operate(shared.clone()));
     let resharder = tokio::spawn(crate::group::reshard(shared.clone()));
-    // A mistaken takeover counts as a crash; see `Plan::with_killers`.
+    // A fake disconnect can cause a takeover, which counts as a crash. Runs with killers must have no other crashes,
+    // because relays could not tell a harmless event in flight from a killer.
     if plan.early_takeover && plan.killers == 0 {
         tokio::spawn(crate::takeover::fake_disconnects(shared.clone()));
     }
@@ -105,7 +108,8 @@ async fn run_phases(shared: &Arc<Shared>, plan: &Plan) {
     sleep(Duration::from_millis(plan.fault_phase_ms)).await;
     operator.abort();
     resharder.abort();
-    shared.world().closed = false; // an interrupted reshard expires
+    // A reshard sets `closed` to keep relays from acquiring leases. This models the expiry of an interrupted one.
+    shared.world().closed = false;
     for writer in writers {
         writer.await.expect("a writer panicked");
     }
@@ -116,6 +120,7 @@ async fn run_phases(shared: &Arc<Shared>, plan: &Plan) {
         world.trace_step(Kind::Recovery, 0, 0, 0);
     }
     shared.recovery.notify_waiters();
+    // A halted stream waits for an operator, so its events would otherwise never settle.
     let on_call = if plan.halts { Some(tokio::spawn(crate::operator::resolve_halts(shared.clone()))) } else { None };
 
     if timeout(recovery_timeout(shared, plan), settled(shared)).await.is_err() {
@@ -139,7 +144,7 @@ async fn run_phases(shared: &Arc<Shared>, plan: &Plan) {
     }
 }
 
-/// The crashes allowed for isolating one poison event when other poison events are present.
+/// The crashes allowed for isolating one `Killer` event when other killers are present.
 const KILLS_MAX: u32 = 12;
 
 /// The part of the recovery phase's time limit that every run gets, for delayed calls and relay restarts.
@@ -243,6 +248,7 @@ fn insert(world: &mut World, key: usize) -> i64 {
     let nth = world.events.len() as u64;
 
     let rng = &mut world.rng;
+    // `Ignored` and `Killer` draw from generators of their own, so that they do not shift the seed's other random choices.
     let kind = if chance(rng, poison) {
         EventKind::Poison
     } else if chance(rng, flaky) {
@@ -258,6 +264,7 @@ fn insert(world: &mut World, key: usize) -> i64 {
     };
     let available_at = if chance(rng, delayed) { db_now + between(rng, 1, delay_max) } else { 0 };
 
+    // Headers must be a JSON object, so an array makes the event unroutable.
     let headers = if kind == EventKind::Unroutable { "[]" } else { "{}" };
     let make = |id: i64| {
         Event::new(&EventParts {
@@ -292,6 +299,8 @@ fn start(shared: &Arc<Shared>, instance: u64) -> RunningRelay {
     }
 }
 
+/// Decides whether a new process crashes just before or after one of its first 80 calls. The timed crashes of
+/// `inject_faults` cannot aim at those moments.
 fn draw_crash(world: &mut World) -> Option<PlannedCrash> {
     let rate = world.plan.faults.crash;
     if !world.roll(rate) {
@@ -446,6 +455,7 @@ fn next_fault(shared: &Shared) -> (ProcessFault, u64) {
     let next_fault = if world.roll(faults.crash) {
         ProcessFault::Crash
     } else if world.roll(faults.pause) {
+        // The process freezes for up to two lease durations, so that some pauses outlast its lease and others do not.
         ProcessFault::Pause(between(&mut world.rng, 10, lease * 2))
     } else if world.roll(faults.stop) {
         ProcessFault::Stop
@@ -466,6 +476,7 @@ async fn report_unexpected_exit(shared: &Shared, running: &RunningRelay, ended: 
 
     shared.world().violated(format!("p{instance} exited unexpectedly: {how}"));
     shared.progress.notify_waiters();
+    // Returning would make the supervisor stop a relay that has already exited. `simulate` ends the run instead.
     std::future::pending().await
 }
 
@@ -492,6 +503,7 @@ async fn stop_relay(shared: &Arc<Shared>, mut running: RunningRelay, recovery: b
 
     let settled = counters.published + counters.retried + counters.dead + counters.released;
     // Losing a lease drops the in-flight events, so the counts must be equal only after a single unbroken lease term.
+    // `tenures` counts the lease terms, and `epoch(0)` is the epoch of this process's last lease on shard 0.
     let is_epoch_current = world.leases.iter().any(|lease| running.process.epoch(0) == lease.epoch);
     let must_settle_all = recovery && counters.tenures == 1 && is_epoch_current;
     if settled > counters.claimed || (must_settle_all && settled != counters.claimed) {
@@ -505,6 +517,7 @@ async fn stop_relay(shared: &Arc<Shared>, mut running: RunningRelay, recovery: b
         world.violated(format!("p{instance} stopped without releasing its lease"));
     }
 
+    // From the outside in, the results are those of the timeout, the task and the stream.
     match ended {
         Ok(Ok(Ok(Stopped::Clean))) => {}
         Ok(Ok(Ok(Stopped::LeaseKept | Stopped::Abandoned { .. }))) if !recovery => {}

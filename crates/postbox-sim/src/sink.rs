@@ -31,7 +31,9 @@ pub(crate) struct SimSink {
 /// The state of an idempotent producer. Batches arrive in order, and when a message fails to arrive, later in-flight
 /// messages of its key fail too.
 struct Producer {
+    /// The number of the newest batch.
     batches: u64,
+    /// When the newest batch arrives. A sink that keeps order schedules the next one after it.
     busy_until: Instant,
     /// Unfinished sends, across all shards.
     pending_sends: u64,
@@ -77,6 +79,7 @@ impl SimSink {
             let latency =
                 if world.roll(hang) { between(&mut world.rng, 900, 15_000) } else { world.rng.below(latency_max) };
             let arrives_at = Instant::now() + Duration::from_millis(latency);
+            // The run waits for this arrival before its final stop, which must be clean.
             world.expect_late_call(Duration::from_millis(latency));
 
             let mut producer = lock(&self.producer);
@@ -96,12 +99,14 @@ impl SimSink {
         tokio::spawn(async move {
             sleep_until(arrives_at).await;
             if !abandoned.load(Relaxed) {
-                // A paused process cannot cancel in time, with or without early takeover.
+                // A queued message leaves the client only now, so no other relay may own the lease. A process paused
+                // meanwhile is exempt, because it could not cancel in time.
                 if is_queued && !process.is_dead() && process.pauses() == pauses {
                     shared.world().check_transmission(&process, &ids);
                 }
 
-                // A relay that abandoned the send never sees its failure.
+                // A relay that abandoned the send never sees its failure, so only the batches sent so far fail with it.
+                // Otherwise the bound stays open until `PendingSend` is dropped.
                 let mut producer = lock(&producer);
                 producer.until = if response.is_closed() { producer.batches } else { u64::MAX };
                 let results = shared.world().deliver(&mut producer, batch, &ids);
@@ -133,6 +138,8 @@ impl Drop for PendingSend<'_> {
         let mut producer = lock(&self.sink.producer);
         producer.pending_sends -= 1;
 
+        // The relay now knows that the send has ended. A failed or withdrawn message still fails its key in the batches
+        // sent so far, but not in later ones, which carry its retry.
         let batches = producer.batches;
         let withdrawn = !self.is_complete && self.is_queued;
         for &i in &self.ids {
@@ -144,6 +151,7 @@ impl Drop for PendingSend<'_> {
 
         if withdrawn {
             self.abandoned.store(true, Relaxed);
+            // The client's queue is now empty if no send is left, so the next batch need not wait behind this one.
             if producer.pending_sends == 0 {
                 producer.busy_until = Instant::now();
             }
@@ -160,6 +168,7 @@ impl Sink for SimSink {
     }
 
     async fn send(&self, batch: &[Message]) -> Results {
+        // A crashed process must have no further effect, so its send never returns.
         if self.process.is_dead() {
             pending::<()>().await;
         }
@@ -184,6 +193,7 @@ impl Sink for SimSink {
         let abandoned = Arc::new(AtomicBool::new(false));
         let mut send = PendingSend { sink: self, batch: number, ids, abandoned, is_queued, is_complete: false };
 
+        // A pipelined sink sends a batch as one request, like Kafka. The other sends each message alone, like a webhook.
         let request_size = if self.limits.keeps_key_order { send.ids.len() } else { 1 };
         let responses: Vec<_> = send.ids.chunks(request_size).map(|ids| self.transmit(ids, &send)).collect();
         let mut results = Vec::with_capacity(batch.len());
@@ -224,6 +234,7 @@ impl World {
     /// Delivers messages to the broker and returns its outcome for each.
     fn deliver(&mut self, producer: &mut Producer, batch: u64, ids: &[usize]) -> Results {
         let faults = self.plan.faults;
+        // The index of the first message that an outage hits. An outage can begin in the middle of a batch.
         let down_from = if self.broker_is_down() {
             0
         } else if self.roll(faults.unavailable) {
@@ -273,6 +284,8 @@ impl World {
         if fails || self.roll(faults.failed) {
             self.events[i].failures += 1;
             self.trace_step(Kind::Fail, 0, id, key as u64);
+            // Sometimes the key's later messages succeed, and overtake this one. `check_redelivery` then requires that they
+            // are delivered again after it.
             if self.plan.sink == SinkKind::Pipelined && self.roll(150) {
                 self.events[i].failed_alone = true;
             } else {

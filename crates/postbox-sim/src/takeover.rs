@@ -32,6 +32,8 @@ pub enum TakeoverBug {
 impl World {
     /// Whether this process stores send windows. One in five is an older relay, which does not.
     pub(crate) fn stores_windows(&self, instance: u64) -> bool {
+        // The last digit of an instance names the relay, and the other digits count its restarts. A restart can thus
+        // change the relay's version.
         let restarts = instance / 10;
         let relay = instance % 10;
         self.plan.early_takeover && (restarts + relay) % 5 != 4
@@ -41,7 +43,9 @@ impl World {
     pub(crate) fn shorten_lease(&mut self, shard: Shard, instance: u64) {
         let lease = &mut self.leases[shard.number];
         let is_gone = lease.owner.is_some_and(|owner| owner != instance && self.disconnected.contains(&owner));
-        // A crash is blamed on an isolated event, which needs stronger evidence than a closed connection.
+        // An isolated event is one that the holder sends alone, to see whether it causes crashes. A takeover would
+        // blame that event, which needs stronger evidence than a closed connection. `NO_SUSPECT` is stored between two
+        // such sends.
         let has_suspect = lease.isolated.is_some_and(|event| event != NO_SUSPECT);
         if !is_gone || has_suspect {
             return;
@@ -56,6 +60,7 @@ impl World {
 
     /// Removes the relays that appear to be disconnected from the group, on a heartbeat of `instance`.
     pub(crate) fn remove_disconnected_relays(&mut self, instance: u64) {
+        // An older relay gives the database no way to notice its disconnect, so it is not removed early.
         let holds_lock =
             |relay| self.stores_windows(relay) || self.plan.takeover_bug == Some(TakeoverBug::NoWindowNeeded);
         let gone = self.disconnected.iter().copied().filter(|&other| other != instance && holds_lock(other));
@@ -98,6 +103,7 @@ pub(crate) async fn fake_disconnects(shared: Arc<Shared>) {
             let Some(holder) = owner.filter(|_| world.fault_phase) else { continue };
 
             world.disconnect(holder);
+            // The run waits for this fault to end before it requires a clean stop. `misjudged` only serves the statistics.
             world.expect_late_call(Duration::from_millis(duration));
             world.misjudged = Some(holder);
             holder

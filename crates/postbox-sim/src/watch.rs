@@ -30,6 +30,7 @@ struct Claims {
     tickets: BTreeMap<u64, usize>,
     /// The events in flight.
     events: BTreeSet<usize>,
+    /// The events with this verdict. The world's `published()` is true only once the database has recorded it.
     published: BTreeSet<usize>,
     dead: BTreeSet<usize>,
     renewal_failed: bool,
@@ -45,6 +46,7 @@ impl<L: Log> CheckedSource<L> {
         CheckedSource { inner, shared, process, shard, claims: Mutex::default() }
     }
 
+    /// Counts the renewals that succeed after a failed one, for the run's statistics.
     fn count_renewal(&self, renewed: Result<Duration, SourceError>) -> Result<Duration, SourceError> {
         let failed_before = std::mem::replace(&mut self.claims().renewal_failed, renewed.is_err());
         self.shared.world().stats.renewed_late += u64::from(failed_before && renewed.is_ok());
@@ -70,12 +72,13 @@ impl Claims {
             let is_ticket_reused = self.tickets.insert(claimed.ticket, i).is_some();
 
             // After an early takeover, the former holder may read rows that its successor has changed. It must not send
-            // or write any more, which other checks verify.
+            // or write any more, which other checks verify. Only a relay that stores send windows can be replaced early.
             if world.stores_windows(instance) && world.lease(i).epoch != epoch {
                 world.stats.stale_claims += 1;
                 continue;
             }
 
+            // An operator's retry allows a dead event to be claimed again.
             let is_still_dead = self.dead.contains(&i) && !world.events[i].has_admin_operation();
             if was_in_flight || is_ticket_reused || self.published.contains(&i) || is_still_dead {
                 world.violated(format!("p{instance} claims event {id} again"));
@@ -111,6 +114,7 @@ impl Claims {
 
     /// Finds an earlier event of the same key that is neither settled nor in flight.
     fn skipped_predecessor(&self, world: &World, i: usize) -> Option<i64> {
+        // A delayed event has no position in its key's commit order.
         let position = world.events[i].position?;
         let settled = |earlier: usize| {
             let info = &world.events[earlier];
@@ -152,6 +156,7 @@ impl Claims {
 impl<L: Log> Source for CheckedSource<L> {
     async fn acquire(&self) -> Result<Duration, SourceError> {
         *self.claims() = Claims::default();
+        // The mark comes first, because a request may acquire the lease even if its reply never arrives.
         self.process.mark_lease_requested(self.shard);
         self.inner.acquire().await
     }
@@ -165,7 +170,8 @@ impl<L: Log> Source for CheckedSource<L> {
     }
 
     async fn renew_with_window(&self, window: Duration) -> Result<Duration, SourceError> {
-        // To the database, a relay that ignores its window is one that stores an empty window.
+        // A run may plant a bug, to show that the checks find it. Storing a shorter window than the relay uses has the same
+        // effect as a relay that sends past its window.
         let bug = self.shared.world().plan.takeover_bug;
         let stored = match bug {
             Some(TakeoverBug::WindowIgnored) => Duration::ZERO,

@@ -4,9 +4,7 @@
 //! A key stands for an aggregate. Events are addressed by their index in [`World::events`], usually named `i`. An
 //! instance is the number of one relay process. Times are milliseconds since the start of the run.
 //!
-//! A *shard* is a subset of the aggregates. A *held row* tracks an event that cannot be published yet, so that the cursor
-//! (the saved position in the outbox) can pass it. An *epoch* is a lease's fencing token. `planted::is` is false except in
-//! tests that switch on a deliberate bug.
+//! `planted::is` is false except in tests that switch on a deliberate bug. The `check_` methods assert the invariants.
 
 use crate::check::{Trace, Violation};
 use crate::plan::{Plan, chance};
@@ -81,7 +79,8 @@ pub(crate) struct Lease {
 }
 
 impl Lease {
-    /// The crash counters after the owner exits without releasing the lease.
+    /// The crash counters after the owner exits without releasing the lease. `relays` counts consecutive crashes, and
+    /// `alone` those with only `suspect` in flight. No event is blamed while the sink is down.
     fn crashed(&self) -> Crashes {
         let Crashes { relays, suspect, alone } = self.crashes;
         match self.isolated.filter(|_| !self.is_sink_down) {
@@ -149,6 +148,7 @@ pub(crate) struct EventState {
     /// The position in its key's commit order, or `None` for a delayed event (see [`KeyState::delayed`]).
     pub(crate) position: Option<usize>,
     pub(crate) committed: bool,
+    /// Zero unless the event is delayed.
     pub(crate) available_at: u64,
     /// Whether `available_at` was in the future when the event was last read.
     pub(crate) waited: bool,
@@ -372,7 +372,7 @@ impl World {
     /// Commits a transaction: its events become visible at once.
     pub(crate) fn commit(&mut self, ids: &[i64]) {
         for &id in ids {
-            let index = self.indexes[&(id, 0)];
+            let index = self.indexes[&(id, 0)]; // 0 is the replay number of an original event
             self.committed.push(index);
 
             let info = &mut self.events[index];
@@ -408,6 +408,7 @@ impl World {
             return Err(Duration::from_millis(100));
         }
 
+        // If the holder appears to be disconnected, its lease now expires with its send window.
         self.shorten_lease(shard, instance);
         let lease = &self.leases[shard.number];
         let has_other_owner = lease.owner.is_some_and(|owner| owner != instance);
@@ -481,6 +482,7 @@ impl World {
     /// Returns the page after `at`, with its end position, or `None` if there are no new commits.
     pub(crate) fn read(&mut self, at: Mark, shard: Shard, limit: usize) -> Option<LogPage<Mark>> {
         let Mark { since, mut until, last_id } = at;
+        // The range of commits stays fixed until all its pages are read, because a newer commit may have a lower id.
         if until <= since {
             until = self.committed.len();
         }
@@ -521,7 +523,7 @@ impl World {
         Some(LogPage { events, delays, mark })
     }
 
-    /// Summarizes the held rows by key, excluding those in `known`.
+    /// Counts each key's waiting and blocking rows, except those in `known`, and reports whether any of them blocks the key.
     pub(crate) fn load(&self, shard: Shard, known: &[HeldId]) -> Loaded {
         let mut keys: BTreeMap<u64, (u32, bool)> = BTreeMap::new();
         let mut next_due: Option<u64> = None;
@@ -554,7 +556,7 @@ impl World {
         Loaded { keys, next_due, acts: self.last_operation }
     }
 
-    /// Returns the held events that are ready to send.
+    /// Returns the held events that are ready to send: those that are due, and the waiting ones of the keys in `query.open`.
     pub(crate) fn held(&self, shard: Shard, query: &HeldQuery) -> HeldPage {
         let now = self.db_now();
         let limit = query.limit;
@@ -592,6 +594,7 @@ impl World {
             }
         }
 
+        // `in_turn` puts delayed events first, by due time. `due_until` must end before any due row that did not fit.
         page.events = HeldEvent::in_turn(ready);
         page.next_due = next_due.map(|due| Duration::from_millis(due.saturating_sub(now)));
         page.due_until = next_due.filter(|due| *due <= now).map_or(micros(now), |due| micros(due) - 1);
@@ -646,6 +649,7 @@ impl World {
             }
         }
 
+        // A repeated write of the same mark passes no event, so its counts would not match.
         if old != mark {
             self.check_counts(changes, passed, id_max);
         }

@@ -13,11 +13,17 @@ fn three_hundred_seeds_pass() {
 
     let stats = summary.stats;
     // Guard against vacuous runs: each kind of fault must actually occur.
+    // `pauses` counts frozen processes.
     assert!(stats.crashes > 100 && stats.pauses > 50 && stats.stops > 100, "{stats:?}");
     assert!(stats.lease_terms > 500 && stats.duplicated > 100 && stats.dead > 100, "{stats:?}");
+    // `renewed_late` counts renewals that succeeded after a failed one, and `acts` the rows that admin operations changed.
     assert!(stats.deliveries > 10_000 && stats.renewed_late > 20 && stats.acts > 1_000, "{stats:?}");
+    // `killed` counts the crashes that a poison event caused.
     assert!(stats.killed > 50 && stats.parked > 50, "{stats:?}");
+    // A takeover is mistaken if the holder only appeared to be disconnected. `early_takeovers` includes those.
     assert!(stats.mistaken_takeovers > 50 && stats.early_takeovers > stats.mistaken_takeovers + 20, "{stats:?}");
+    // A stale claim follows the early takeover of the relay's lease. A captured term reads a change log through
+    // `CaptureLog`.
     assert!(stats.stale_claims > 0 && stats.captured_terms > 100, "{stats:?}");
 }
 
@@ -25,6 +31,8 @@ fn three_hundred_seeds_pass() {
 fn finds_each_defect_in_early_takeover() {
     use TakeoverBug::{NoWindowNeeded, WindowIgnored, WindowNotAwaited};
 
+    // In these bugs, the database gives the lease away during the send window, the holder sends after its window, or a
+    // holder that has stored no window is replaced early. Each lets the old holder send without the lease.
     for (bug, seeds) in [(WindowNotAwaited, 0..300), (WindowIgnored, 0..300), (NoWindowNeeded, 600..3_000)] {
         let failure = run_with_takeover_bug(seeds, bug).err().unwrap_or_else(|| panic!("{bug:?} was not detected"));
         println!("{bug:?}: seed {}", failure.seed);
@@ -74,6 +82,7 @@ macro_rules! planted_bug_tests {
     )+};
 }
 
+// `Bug` describes each defect. One defect can break several invariants, and the seed decides which breaks first.
 planted_bug_tests! {
     finds_unknown_is_success: UnknownIsSuccess within 0..300, by "never delivered";
     finds_outcomes_reversed: OutcomesReversed within 0..300, by "never delivered" | "without a reason" | "before it is due";

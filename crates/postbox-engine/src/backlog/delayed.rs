@@ -20,6 +20,7 @@ impl<M: Clone> Backlog<M> {
     pub(super) fn claim_due(&mut self, claimed: &mut Vec<Claimed>, now: i64, limit: ClaimLimit) -> Option<Duration> {
         // If a leading page waits only for woken events, its other delayed events are not woken, but become held rows.
         // Otherwise one event after another could keep the cursor from passing.
+        // `undecided` includes the `woken` events, so a page is open while it still waits for an ordinary event.
         let first_open_page = self.pages.iter().position(|page| page.undecided > page.woken)?;
 
         let mut bytes: usize = claimed.iter().map(|claimed| claimed.event.bytes()).sum();
@@ -32,6 +33,7 @@ impl<M: Clone> Backlog<M> {
             let due = self.pages[index].take_due(now);
             let mut staying = Vec::new();
 
+            // A page keeps its earliest delayed event last. The second `rev`, below, restores that order.
             for delayed in due.into_iter().rev() {
                 let key = delayed.event.key();
                 if index < first_open_page || held_soon.contains(&key) {
@@ -42,10 +44,12 @@ impl<M: Clone> Backlog<M> {
 
                 let ticket = delayed.ticket;
                 let size = delayed.event.bytes();
+                // The first event always fits, or one that exceeds `bytes_max` would never be sent.
                 let fits = claimed.is_empty() || (claimed.len() < limit.events_max && bytes + size <= limit.bytes_max);
-                // A released or unseen event may precede this one in its key.
+                // An earlier event of this key may have been released, or not yet examined by any claim.
                 let may_overtake = !self.released_tickets.is_empty() || ticket >= self.next_unseen;
 
+                // This flag makes the next query for held rows leave half of the claim to these events.
                 self.delayed_starved |= !fits;
                 has_more |= !fits || may_overtake;
                 if has_more {
@@ -63,6 +67,7 @@ impl<M: Clone> Backlog<M> {
                 let entry = self.pages[index].entry(ticket).expect("the ticket belongs to this page");
                 entry.is_claimed = true;
                 if let Some(event) = &entry.event {
+                    // `true` marks the event as delayed, so that its age does not count as delivery latency.
                     claimed.push(first_claim(ticket, event, true));
                 }
                 self.claimed_in_pages += 1;
@@ -81,6 +86,7 @@ impl<M: Clone> Backlog<M> {
 
     /// Returns a released event to its page's delayed events, where the next `claim_due` finds it.
     pub(super) fn defer_again(&mut self, ticket: u64, until: i64) {
+        // `decide` takes the event out of the page's undecided entries, so the cursor no longer waits for it.
         let Some(event) = self.decide(ticket) else { return };
         let page = find_page(&mut self.pages, ticket).expect("`decide` found this page");
 

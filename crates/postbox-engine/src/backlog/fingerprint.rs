@@ -4,6 +4,7 @@
 //! ignored.
 //!
 //! The backlog is the in-memory state of the events that a relay has read. The checker explores each fingerprint only once.
+//! A ticket is the serial number that the backlog gives an event when it is read, or a held event when it is claimed.
 
 use super::Backlog;
 use super::keys::HeldKey;
@@ -44,6 +45,7 @@ impl<M: Hash> Hash for Backlog<M> {
         (
             *policy as u8,
             pages,
+            // The number of events that no claim has examined yet.
             next_ticket - next_unseen,
             open_keys,
             settled_keys,
@@ -60,9 +62,12 @@ impl<M: Hash> Hash for Backlog<M> {
             (next_ticket - ticket).hash(hasher);
         }
 
+        // A hash map's order is arbitrary, and must not affect the fingerprint.
         let mut keys: Vec<_> = keys.iter().map(|(key, HeldKey { rows, blocked })| (key, rows, blocked)).collect();
         keys.sort_unstable();
 
+        // A held event's ticket matters only in whether it precedes the last reload of the held rows. That reload skipped
+        // the claimed rows, so settling such an event can require another one.
         let mut held: Vec<_> =
             claimed_held.iter().map(|(ticket, held)| (held.event.held_id(), ticket < reload_ticket, held)).collect();
         held.sort_unstable_by_key(|(id, ..)| *id);
@@ -73,6 +78,8 @@ impl<M: Hash> Hash for Backlog<M> {
 
 impl<M: Hash> Hash for Page<M> {
     fn hash<H: Hasher>(&self, hasher: &mut H) {
+        // `first` is an absolute ticket, `undecided` follows from the entries, and `woken` depends on time. Of `sent`, only
+        // its presence matters: reading the page again would then cause duplicates.
         let Page { first: _, entries, undecided: _, woken: _, bytes: _, sent, mark, held, delayed, max_id: _ } = self;
         (entries, sent.is_some(), mark, held).hash(hasher);
 

@@ -43,7 +43,10 @@ impl<M: Clone> Backlog<M> {
 
         // An admin operation can override a change that is still unwritten, so reload again after the write.
         self.needs_reload = !self.changes.is_empty();
+        // The load sees the rows that were released so far. Only later releases must be added to its result.
         self.released_held.clear();
+        // A held event with a lower ticket was claimed before this reload, which skips its row. `HELD_BIT` tells the
+        // tickets of held events from those of events in pages.
         self.reload_ticket = HELD_BIT | self.next_held_ticket;
 
         let claimed = self.claimed_held.values().map(|held| &held.event);
@@ -71,7 +74,7 @@ impl<M: Clone> Backlog<M> {
             }
         }
 
-        // A claimed retry counts as no row, but keeps its key blocked.
+        // `rows` counts only unclaimed rows. A claimed retry is not among them, but keeps its key blocked.
         for held in self.claimed_held.values().filter(|held| held.state == HeldState::Retry) {
             self.keys.entry(held.event.key()).or_default().blocked = true;
         }
@@ -81,6 +84,7 @@ impl<M: Clone> Backlog<M> {
 
     /// Builds the next query for held events. Pass its result to [`Backlog::claim_held`].
     pub fn held_query(&mut self, limit: ClaimLimit) -> HeldQuery {
+        // The query cannot see unwritten changes, so its rows for their keys will be stale.
         self.settled_keys = self.changes.iter().map(|change| change.event.key()).collect();
         self.released_held.clear();
 
@@ -88,6 +92,8 @@ impl<M: Clone> Backlog<M> {
         let parts = if std::mem::take(&mut self.delayed_starved) { 2 } else { 1 };
         let limit = ClaimLimit { events_max: limit.events_max.div_ceil(parts), bytes_max: limit.bytes_max / parts };
 
+        // A parked key is busy until the rows that it last claimed are settled. Its share is a fraction of the relay's
+        // in-flight limit, which leaves room for the other keys.
         let ready = self.open_keys.iter().filter(|key| !self.parked.is_busy(**key));
         let (parked, others): (Vec<u64>, Vec<u64>) = ready.partition(|key| self.parked.contains(**key));
         HeldQuery {
@@ -108,6 +114,7 @@ impl<M: Clone> Backlog<M> {
         let fetched = events.len();
         let mut claimed = self.claim_rows(events);
 
+        // Delayed events in memory must not overtake a due row that is still unclaimed, so the next query comes first.
         let has_skipped_rows = claimed.len() < fetched;
         if has_skipped_rows || !self.released_held.is_empty() || self.must_load() {
             return (claimed, Some(Duration::ZERO));
@@ -187,6 +194,8 @@ impl<M: Clone> Backlog<M> {
             delayed: held.state == HeldState::Delayed,
         };
 
+        // Only a dead letter has a `dead_id`. Its flag becomes true if the event dies again meanwhile, and needs
+        // another letter.
         if held.event.dead_id().is_some() {
             self.claimed_letters.insert(held.event.held_id(), false);
         }

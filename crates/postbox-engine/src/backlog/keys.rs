@@ -27,7 +27,7 @@ impl HeldKey {
 }
 
 impl<M: Clone> Backlog<M> {
-    /// The held keys, sorted, in the format of [`Loaded::keys`](crate::Loaded::keys).
+    /// The held keys as `(key, rows, blocked)`, sorted, in the format of [`Loaded::keys`](crate::Loaded::keys).
     pub fn trouble(&self) -> Vec<(u64, u32, bool)> {
         let mut keys: Vec<_> = self.keys.iter().map(|(key, held)| (*key, held.rows, held.blocked)).collect();
         keys.sort_unstable();

@@ -17,7 +17,8 @@ pub(super) struct Page<M> {
     pub(super) entries: Vec<Entry>,
     /// Number of undecided entries.
     pub(super) undecided: usize,
-    /// Number of undecided entries that were delayed and became due.
+    /// Number of undecided entries that were delayed and became due. A leading page that waits only for these wakes no
+    /// more, or one delayed event after another could keep the cursor from passing it.
     pub(super) woken: usize,
     pub(super) bytes: usize,
     /// An upper bound on the entries' send times. If set, reading the page again would cause duplicates.
@@ -36,7 +37,7 @@ pub(super) struct Page<M> {
 /// An event of a page: unclaimed, claimed or decided.
 #[derive(Clone, Debug)]
 pub(super) struct Entry {
-    /// `None` once the event is decided.
+    /// `None` once the event is decided, and while it is in `Page::delayed`.
     pub(super) event: Option<Event>,
     pub(super) is_claimed: bool,
     /// The due time of a woken event, by the database's clock.
@@ -53,7 +54,7 @@ pub(super) struct DelayedEvent {
 }
 
 impl DelayedEvent {
-    /// Sort key that puts the earliest event last.
+    /// Sort key that puts the earliest event last, so that `take_due` removes events without moving the others.
     pub(super) fn order(&self) -> Reverse<(i64, u64)> {
         Reverse((self.until, self.ticket))
     }
@@ -121,6 +122,7 @@ impl<M> Page<M> {
 
         self.delayed = delays.into_iter().map(defer).collect();
         self.delayed.sort_unstable_by_key(DelayedEvent::order);
+        // A delayed event is destined for a held row, so the cursor need not wait for it.
         self.undecided -= self.delayed.len();
     }
 

@@ -46,6 +46,7 @@ impl Parked {
     /// Reduces `limit` to one parked key's share. All shares together fill at most half of the window.
     pub(super) fn share(&self, limit: ClaimLimit) -> ClaimLimit {
         let window = self.window.unwrap_or(limit);
+        // `SLOW_KEYS_MAX` is the most keys that count as slow at once. As a minimum, it keeps even a lone key's share small.
         let parts = (2 * self.claimed.len()).max(SLOW_KEYS_MAX);
         ClaimLimit {
             events_max: limit.events_max.min(window.events_max.div_ceil(parts)),
@@ -58,6 +59,7 @@ impl<M: Clone> Backlog<M> {
     /// Parks the slow keys if at least half of `window` is in use, and returns those that were not parked before. The
     /// caller must release their unsent events next.
     pub(crate) fn park(&mut self, slow: &[u64], window: ClaimLimit) -> Vec<u64> {
+        // The window covers both the events read from the log and the held rows that are claimed.
         let held_bytes: usize = self.claimed_held.values().map(|held| held.event.bytes()).sum();
         let events = self.buffered.events + self.claimed_held.len();
         let bytes = self.buffered.bytes + held_bytes;
@@ -70,6 +72,7 @@ impl<M: Clone> Backlog<M> {
 
         let new: Vec<u64> = slow.iter().copied().filter(|key| !self.parked.contains(*key)).collect();
         for &key in &new {
+            // Rows that were claimed before the key was parked must count, because `row_settled` will subtract them.
             let claimed = self.claimed_held.values().filter(|held| held.event.key() == key).count();
             self.parked.claimed.insert(key, claimed);
         }

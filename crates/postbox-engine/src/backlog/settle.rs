@@ -19,11 +19,14 @@ impl<M: Clone> Backlog<M> {
     /// tickets are ignored, which makes the call idempotent.
     pub fn settle(&mut self, settlements: &[Settlement], sent: Instant) {
         for Settlement { ticket, verdict } in settlements {
+            // A ticket identifies a claim. `HELD_BIT` is set if the event came from a held row instead of a page of the
+            // outbox.
             if ticket & HELD_BIT == 0 {
                 self.settle_in_page(*ticket, verdict, sent);
             } else if let Some(held) = self.claimed_held.remove(ticket) {
                 // A reload after an admin operation skips claimed rows, so it may have missed a change to this one.
                 let skipped_by_reload = *ticket < self.reload_ticket;
+                // A published event needs no reload, because that outcome overrides the operation.
                 self.needs_reload |= skipped_by_reload && *verdict != Verdict::Published;
                 self.settle_held(held, verdict, sent);
             }
@@ -38,8 +41,10 @@ impl<M: Clone> Backlog<M> {
             entry.is_claimed = false;
             self.claimed_in_pages -= 1;
 
+            // `until` is the due time of a delayed event, which goes back among its page's delayed events.
             let until = entry.until;
             let key = entry.event.as_ref().map(Event::key);
+            // If the key has held rows or is parked, the event must queue behind them to keep its order.
             if key.is_some_and(|key| self.keys.contains_key(&key) || self.parked.contains(key)) {
                 self.hold_as_waiting(ticket);
             } else if let Some(until) = until {
@@ -50,6 +55,7 @@ impl<M: Clone> Backlog<M> {
             return;
         }
 
+        // `decide` takes the event out of its page, so a published event needs no row.
         let Some(event) = self.decide(ticket) else { return };
         if let Some(page) = find_page(&mut self.pages, ticket) {
             page.sent = page.sent.max(Some(sent));
@@ -68,6 +74,7 @@ impl<M: Clone> Backlog<M> {
     fn settle_held(&mut self, held: HeldEvent, verdict: &Verdict, sent: Instant) {
         let HeldEvent { event, attempts, failing, letter: _, state, act } = held;
         let key = event.key();
+        // The result of the last held query may not reflect this verdict.
         self.settled_keys.insert(key);
         self.parked.row_settled(key);
 
@@ -103,6 +110,8 @@ impl<M: Clone> Backlog<M> {
             // The row is unchanged, so a later held query returns it again.
             Verdict::Release => {
                 self.released_held.push((key, state));
+                // `rows` counts the unclaimed rows that later events must wait for. Delayed events and replays hold up
+                // nothing.
                 if matches!(state, HeldState::Retry | HeldState::Waiting) {
                     self.keys.entry(key).or_default().rows += 1;
                     self.refresh_key(key);

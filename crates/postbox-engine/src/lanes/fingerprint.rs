@@ -10,6 +10,7 @@ use std::hash::{Hash, Hasher};
 
 impl Hash for Lanes {
     fn hash<H: Hasher>(&self, hasher: &mut H) {
+        // Indices and free lists only reflect the order of allocation, and the counters follow from the slots.
         let Lanes {
             slots,
             lanes,
@@ -70,7 +71,8 @@ impl Hash for Batch {
 }
 
 /// An event has one claim at a time, so its id identifies the claim. The ticket only reflects history, and `replay` and
-/// `delayed` follow from the event's row.
+/// `delayed` follow from the event's row. The model has no clock, poison isolation or dead letters, which `failing`,
+/// `crashes` and `letter` serve.
 impl Hash for Claimed {
     fn hash<H: Hasher>(&self, hasher: &mut H) {
         let Claimed { ticket: _, event, attempts, failing: _, crashes: _, letter: _, replay: _, delayed: _ } = self;

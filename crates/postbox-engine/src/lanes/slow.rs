@@ -14,6 +14,7 @@ pub(crate) const SLOW_KEYS_MAX: usize = 32;
 impl Lanes {
     /// Whether any event waits behind another event of its key that must be acknowledged first.
     pub(crate) fn has_queues(&self) -> bool {
+        // `by_key` has one entry per lane, so any further event is behind a lane's head.
         !self.pipelined && self.events > self.by_key.len()
     }
 
@@ -26,12 +27,15 @@ impl Lanes {
             if lane.head == NONE || lane.stuck {
                 return false;
             }
+            // A slot holds one event, and the round in which it was admitted. The second event has waited longest
+            // behind the head.
             let second = self.slots[lane.head as usize].next;
             second != NONE && self.slots[second as usize].round != round
         };
         let slow_lanes = self.lanes.iter().filter(|lane| is_slow(lane));
         let slow: Vec<u64> = slow_lanes.map(|lane| lane.key).take(SLOW_KEYS_MAX + 1).collect();
 
+        // `ready` has the events that could be sent now. With many of them, the sink is busy anyway.
         let is_ordinary_backlog = slow.len().max(self.ready.len()) > SLOW_KEYS_MAX;
         if is_ordinary_backlog { Vec::new() } else { slow }
     }
@@ -46,6 +50,7 @@ impl Lanes {
         while slot != NONE {
             let ticket = self.free_slot(slot);
             self.settled.push(Settlement { ticket, verdict: Verdict::Release });
+            // `free_slot` leaves the link intact.
             slot = self.slots[slot as usize].next;
         }
     }

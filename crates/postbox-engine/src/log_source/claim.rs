@@ -26,6 +26,7 @@ impl<L: Log> LogSource<L> {
         let mut page_read = false;
 
         loop {
+            // Created before the state is inspected, so that a change in between still ends the wait below.
             let changed = self.changed.notified();
 
             // Get the permit first. Events that waited for it after being claimed would miss the failure of an earlier
@@ -47,6 +48,7 @@ impl<L: Log> LogSource<L> {
                 return Ok((events, permit));
             }
 
+            // The log has had its turn, or may not be read, and nothing was claimable. Held events need not wait any longer.
             if log_first && (page_read || is_full) {
                 log_first = false;
                 continue;
@@ -54,6 +56,8 @@ impl<L: Log> LogSource<L> {
             drop(permit);
 
             // Advance the cursor past pages with nothing to send, where every event is delayed or waiting.
+            // `collections` counts how often changes were collected for a write. It lets the call skip its write if another
+            // one takes these changes first. `write_at` is set if the write was deferred.
             let collections = self.inner().collections;
             let write_at = self.write_or_defer(collections, &[]).await?;
 
@@ -71,6 +75,7 @@ impl<L: Log> LogSource<L> {
                 () = changed, if !log_first => {} // usually a settled held event, which must not end the log's turn
                 () = tokio::time::sleep_until(write_at.unwrap_or_else(Instant::now)), if write_at.is_some() => {}
                 page = self.log.read(limit), if !is_full => {
+                    // Once the log has worked, `classify` treats an error that would need an operator as a temporary outage.
                     let page = self.classify(page)?;
                     failpoint::pass(Failpoint::Read)?;
                     self.push(page);
@@ -85,11 +90,14 @@ impl<L: Log> LogSource<L> {
         let mut inner = self.inner();
         let events = inner.backlog.claim(limit);
 
+        // This is a sample, for telemetry, of the keys whose new events had to queue.
         let queued_keys = inner.backlog.put_behind();
         if !queued_keys.is_empty() {
             self.log.meter().record_queued_keys(&queued_keys);
         }
 
+        // A window is the most that the relay claims at a time. Limiting the events without a persisted outcome bounds both
+        // the memory and the duplicates after a crash.
         let (unrecorded_events, unrecorded_bytes) = inner.backlog.unrecorded();
         let is_full = unrecorded_events >= UNRECORDED_WINDOWS.saturating_mul(self.window.events_max)
             || unrecorded_bytes >= UNRECORDED_WINDOWS.saturating_mul(self.window.bytes_max);
@@ -114,6 +122,7 @@ impl<L: Log> LogSource<L> {
         }
 
         if let Some(isolation) = &mut inner.isolation {
+            // Isolation goes by events as well as by time, because a slow sink may not have reached the poison event yet.
             isolation.count_read(page.events.len());
         }
         inner.backlog.push(page);
@@ -122,9 +131,12 @@ impl<L: Log> LogSource<L> {
     /// Reloads the held keys if necessary, then queries and claims the held events that are ready.
     async fn claim_held(&self, limit: ClaimLimit) -> Result<Vec<Claimed>, SourceError> {
         // Write first. A row with an unwritten verdict is stale, and its event would be sent too early or twice.
+        // `written` is a guard that blocks other writes until the rows are read and claimed.
         let written = if planted::is(Bug::HeldRowsStale) { None } else { Some(self.write().await?) };
         let mut requery = RequeryGuard { source: self, armed: true, loading: false };
 
+        // A reload is due if an admin operation may have changed held rows. It skips the `known` rows, whose state in memory
+        // is newer.
         let known = self.inner().backlog.load_query();
         if let Some(known) = known {
             requery.loading = true;

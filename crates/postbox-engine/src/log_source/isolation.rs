@@ -18,6 +18,7 @@ impl<L: Log> LogSource<L> {
     /// crash does not repeat them.
     pub(super) async fn next_isolation_step(&self) -> Result<Option<Isolation>, SourceError> {
         let isolation = loop {
+            // This subscribes before the state is read, so that a settlement in between is not missed.
             let changed = self.changed.notified();
             let isolation;
             let in_flight;
@@ -31,6 +32,7 @@ impl<L: Log> LogSource<L> {
                 None => return Ok(None),
                 Some(isolation) if isolation.crashes.hand_max() == usize::MAX => break isolation,
                 Some(isolation) if in_flight == 0 => {
+                    // This persists the verdicts. The returned guard would block other writes.
                     drop(self.write().await?);
                     break isolation;
                 }
@@ -38,6 +40,7 @@ impl<L: Log> LogSource<L> {
             }
         };
 
+        // Time alone does not end isolation: the poison event may be among those that the cursor has not passed.
         let (unrecorded_events, _) = self.inner().backlog.unrecorded();
         if !isolation.is_over(unrecorded_events) {
             return Ok(Some(isolation));
@@ -49,6 +52,7 @@ impl<L: Log> LogSource<L> {
 
     /// Clears the crash history: the events in flight at the last crash were processed without another crash.
     pub(super) async fn end_isolation(&self) -> Result<(), SourceError> {
+        // Once the log has worked, `classify` treats a refusal as an outage, so that the relay retries.
         self.classify(self.log.suspect(None).await)?;
         self.inner().isolation = None;
         Ok(())
@@ -60,7 +64,10 @@ impl<L: Log> LogSource<L> {
         }
     }
 
-    /// Applies the rule of [`for_short_terms`](crate::poison::for_short_terms), once the term's results are persisted.
+    /// Ends isolation if a short lease term, such as a tenant's turn, has published an event. Such terms end before a crash
+    /// history can expire. Call it once the term's results are persisted.
+    ///
+    /// A poison event is still found: eventually it is the first event of a term, which then publishes nothing.
     pub(super) async fn end_isolation_with_short_term(&self) -> Result<(), SourceError> {
         let has_published = self.inner().isolation.is_some_and(|isolation| isolation.has_published);
         if self.permits.has_short_terms && has_published { self.end_isolation().await } else { Ok(()) }
@@ -77,6 +84,8 @@ impl<L: Log> LogSource<L> {
         if isolation.crashes.hand_max() > 1 {
             return Ok(self.finish_claim(events, permit));
         }
+
+        // An exclusive permit waits until all shared ones are returned, including this one.
         drop(permit);
 
         let mut guard = ReleaseGuard { source: self, events };
@@ -94,10 +103,12 @@ impl<L: Log> LogSource<L> {
     /// so that a crash can be attributed to it.
     async fn isolate(&self, event: HeldId, isolation: Isolation, blamed: u32) -> Result<Permit, SourceError> {
         if blamed >= POISON_CRASHES || isolation.shared_only {
-            return Ok(self.permits.enter().await); // the event will not be sent, or cannot be isolated
+            // Either the event becomes dead without a send, or an earlier call gave up exclusive access.
+            return Ok(self.permits.enter().await);
         }
 
-        // While the sink is unavailable the event cannot be delivered, so blocking other sources gains nothing.
+        // While the sink is unavailable the event cannot be delivered, so blocking other sources gains nothing. `exclusive`
+        // returns `None` if the other sources do not finish in time.
         let sink_unavailable = self.inner().sink_unavailable;
         if !sink_unavailable && let Some(exclusive) = self.permits.exclusive().await {
             self.classify(self.log.suspect(Some(event)).await)?;
@@ -144,6 +155,7 @@ impl<L: Log> Drop for ReleaseGuard<'_, L> {
 
         let mut inner = self.source.inner();
         inner.backlog.settle(&releases, Instant::now());
+        // A released event may come from a held row, which only another query of those rows finds again.
         inner.query_held_by(Instant::now());
     }
 }

@@ -33,9 +33,12 @@ impl<L: Log> LogSource<L> {
         settlements: &[Settlement],
     ) -> Result<Option<Instant>, SourceError> {
         let mut writing = self.writing.lock().await;
+        // A cancelled write has left its changes behind, and they must be written first. After a failed write, this call
+        // returns an error, so that the check below cannot report lost changes as written.
         if writing.changes.is_some() || writing.failed {
             self.write_once(&mut writing).await?;
         }
+        // The counter rises whenever a write collects the backlog's changes.
         if self.inner().collections > collections {
             return Ok(None); // another write has already included these changes
         }
@@ -61,6 +64,7 @@ impl<L: Log> LogSource<L> {
         }
         let Some(changes) = &writing.changes else { return Ok(false) };
 
+        // Tests inject a fault just after the write here. `classify` makes a refusal retryable once the log has worked.
         let recorded = self.log.record(changes).await.and_then(|()| failpoint::pass(Failpoint::Settled));
         if let Err(error) = self.classify(recorded) {
             writing.failed = true;
@@ -73,7 +77,8 @@ impl<L: Log> LogSource<L> {
         Ok(true)
     }
 
-    /// Counts a successful write against the rate limit, and schedules the held query for the rows that it stored.
+    /// Counts a successful write against the rate limit, and schedules the query that claims its held rows when they
+    /// are due.
     fn note_written(&self, held: &[HeldChange]) {
         let now = Instant::now();
         let mut inner = self.inner();
@@ -102,9 +107,12 @@ impl<L: Log> LogSource<L> {
         // A leaky bucket: each write adds one `write_pause`, and the next is due when there is room for it.
         let due = inner.write_bucket_empty_at?.checked_sub(self.write_pause * (BURST_WRITES - 1))?;
 
+        // The window is the most that a relay claims at a time. It also limits how far the source reads ahead of its stored
+        // cursor, so deferred events may take up only a small part of it.
         let (events, bytes) = inner.backlog.unrecorded();
         let is_small =
             events < DEFERRED_EVENTS_MAX.min(self.window.events_max / 4) && bytes < self.window.bytes_max / 4;
+        // `isolation` is set while the source searches for an event that crashes the process.
         let is_routine = inner.isolation.is_none()
             && !inner.backlog.has_open()
             && settlements.iter().all(|settlement| settlement.verdict == Verdict::Published);

@@ -33,7 +33,8 @@ use tokio::time::{Instant, sleep_until};
 
 /// Backoff after a failed renewal. Several tries fit into the shortest lease.
 const RENEW_BACKOFF: Duration = Duration::from_millis(250);
-/// How often the relay looks for slow keys. They hold up other keys for at most twice this time.
+/// How often the relay looks for slow keys, whose events have long been queued behind each other. They hold up other keys
+/// for at most twice this time.
 const SLOW_KEY_ROUND: Duration = Duration::from_secs(1);
 
 /// Why a lease term ended.
@@ -79,7 +80,7 @@ pub(super) struct LeaseTerm<'a, S, K> {
     settling: FuturesUnordered<JoinHandle<Result<usize, SourceError>>>,
     /// Number of outcomes that the source is still persisting.
     unsettled: usize,
-    /// Start time of the newest finished send.
+    /// Start time of the newest finished send. Each settle passes it to the source, which uses it for tracing events.
     sent: Instant,
 
     // The lease.
@@ -118,7 +119,7 @@ pub(super) struct LeaseTerm<'a, S, K> {
     reported_cause: Option<String>,
     /// A stall has begun or ended, and no renewal has started since to persist that.
     is_report_due: bool,
-    /// The source has recorded a verdict in this term.
+    /// The source has recorded a verdict in this term, so the error that ends the term does not count as repeated.
     progressed: bool,
 }
 
@@ -128,6 +129,7 @@ impl<'a, S: Source, K: Sink> LeaseTerm<'a, S, K> {
         Counters::add(&relay.counters.tenures, 1);
         *relay.counters.last_term() = Some(LastTerm::begin());
         tracing::info!(stream = %relay.options.stream, "lease acquired");
+        // If the same error has ended the last two terms, the next renewal stores it for operators. Otherwise it is cleared.
         relay.source.trouble(errors.repeated());
 
         let is_idle = relay.source.is_paused();
@@ -365,6 +367,7 @@ impl<'a, S: Source, K: Sink> LeaseTerm<'a, S, K> {
         // A tenant's turn ends while the process continues, so there is time to wait for the sends in flight.
         if let Some(turn) = &self.relay.turn {
             let mut shutdown = turn.shutdown.clone();
+            // The shutdown is signalled by closing the channel.
             self.shutdown = Some(Box::pin(async move { while shutdown.changed().await.is_ok() {} }));
             limit += self.send_timeout.timeout();
         }
@@ -408,6 +411,7 @@ impl<'a, S: Source, K: Sink> LeaseTerm<'a, S, K> {
             () = sleep_until_some(self.draining) => return Ok(Some(self.abandoned())),
             () = sleep_until_some(self.paused_until) => self.paused_until = None,
             () = sleep_until_some(self.pacing.throttled_until) => self.pacing.throttled_until = None,
+            // This only wakes the loop, so that `report_stall` runs again.
             () = sleep_until_some(self.stall.changes_at(Instant::now())) => {}
             claim = ready(&mut self.claiming) => {
                 self.claiming = None;

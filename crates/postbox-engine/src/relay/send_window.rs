@@ -142,6 +142,7 @@ mod tests {
         assert!(!window.is_open(start), "a request alone opens nothing");
 
         window.granted(start + ms(100));
+        // Of the 1,500 ms, sends may start in the first 30%, and the renewal is due after a sixth.
         assert!(window.is_open(start + ms(449)) && !window.is_open(start + ms(450)));
         assert_eq!(window.renew_at(), start + ms(250));
     }
@@ -153,6 +154,7 @@ mod tests {
 
         window.request(start);
         window.granted(start + ms(600));
+        // The reply came after the 450 ms in which sends may start. The next window lasts 12 round trips of 600 ms.
         assert!(!window.is_open(start + ms(600)));
         assert_eq!(window.request(start + ms(600)), ms(7_200));
 
@@ -160,6 +162,7 @@ mod tests {
         assert_eq!(window.request(start + ms(700)), ms(1_500));
 
         window.granted(start + ms(701));
+        // The long window stays open until 600 + 30% of 7,200 = 2,760 ms.
         assert!(window.is_open(start + ms(2_700)), "a shorter window does not cut a longer one short");
 
         window.sent(ms(2_000));
@@ -182,6 +185,7 @@ mod tests {
         };
         let (short, long, ()) = tokio::join!(cutoff.limit(sleep(ms(2_000))), cutoff.limit(sleep(ms(3_000))), renew);
 
+        // The renewal at 1,000 ms moves the cutoff to 1,000 + 90% of 1,500 = 2,350 ms.
         assert_eq!((short, long, start.elapsed()), (Some(()), None, ms(2_350)));
     }
 }

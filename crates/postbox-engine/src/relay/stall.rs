@@ -10,11 +10,12 @@ use tokio::time::Instant;
 /// How long the sink must be silent or reject events before that counts as a stall. The readiness check waits as long.
 const STALL_THRESHOLD: Duration = Duration::from_secs(30);
 const SILENCE: &str = "the sink has not responded for 30 seconds";
+/// Shown if new events queue behind failures from before this lease term, whose errors this term has not seen.
 const EARLIER_REFUSALS: &str = "the sink rejects events, and later events of their keys wait; \
     hint: `postbox events list --state dead,retry` shows the error of each event";
 /// A repeated source error is shown at least this long into the next lease term, unless that term makes progress.
 const SOURCE_ERROR_SHOWN: Duration = Duration::from_secs(15);
-/// The same error after a longer term is a new incident.
+/// If a lease term has lasted this long, its error does not count as a repetition of the previous term's.
 const SOURCE_ERROR_GAP_MAX: Duration = Duration::from_secs(120);
 
 /// The symptoms of one lease term.
@@ -35,6 +36,7 @@ pub(super) struct Stall {
 impl Stall {
     /// The symptoms with which a term begins: only an error that kept ending the earlier terms.
     pub(super) fn after(errors: &TermErrors, now: Instant) -> Stall {
+        // An error can take a whole term to recur. Showing it for twice the last term's length keeps it visible until then.
         let shown_until = now + SOURCE_ERROR_SHOWN.max(2 * errors.lasted);
         let source = errors.repeated().map(|error| (error.to_owned(), shown_until));
         Stall { source, ..Stall::default() }
@@ -80,7 +82,7 @@ impl Stall {
         self.waiting_since.get_or_insert(now);
     }
 
-    /// A send has ended, in any way.
+    /// A send has ended, in any way. If others are still in flight, the sink's silence is counted afresh from now.
     pub(super) fn sent(&mut self, now: Instant, others_in_flight: bool) {
         self.waiting_since = others_in_flight.then_some(now);
     }

@@ -73,6 +73,7 @@ mod tests {
         let mut adaptive = AdaptiveTimeout::new(30 * SECOND);
         adaptive.timed_out(30 * SECOND);
 
+        // Half of the configured 30 seconds counts as slow, so these sends keep postponing the reset.
         for _ in 0..100 {
             sleep(10 * SECOND).await;
             adaptive.answered(15 * SECOND);
@@ -80,6 +81,7 @@ mod tests {
         adaptive.answered(SECOND);
         assert_eq!(adaptive.timeout(), 60 * SECOND, "one fast send does not reset the timeout");
 
+        // The reset needs more than the maximum timeout, 16 times 30 seconds, without a slow send.
         sleep(480 * SECOND).await;
         adaptive.answered(SECOND);
         assert_eq!(adaptive.timeout(), 60 * SECOND);

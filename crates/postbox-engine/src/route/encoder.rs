@@ -7,7 +7,7 @@ use crate::{Message, SendError};
 use bytes::Bytes;
 use std::sync::Arc;
 
-/// The data starts with a schema's id, so no more specific type describes it.
+/// The content type of an encoded body. The body starts with a schema's id, so no more specific type describes it.
 const ENCODED: &str = "application/octet-stream";
 
 /// Converts the bodies of a stream's messages. It must not block. Dead letters are not encoded.
@@ -56,7 +56,7 @@ impl Route {
             Encoding::Unchanged => {}
             Encoding::Body(body) => {
                 message.body = Some(body);
-                // A record that reproduces Debezium's has exactly Debezium's headers.
+                // An event has verbatim bytes if its source dictates the exact headers, to reproduce Debezium's record.
                 if message.event.verbatim_bytes().is_none() {
                     message.headers.replace("content-type", ENCODED.as_bytes());
                 }

@@ -102,7 +102,7 @@ pub(crate) fn date_replay(message: &mut crate::Message) {
     }
 }
 
-/// The headers of an encoded [`Verbatim`], which replace the `plain` headers.
+/// The headers of an encoded [`Verbatim`], with which a source dictates the exact record. They replace the `plain` headers.
 pub(super) fn verbatim(encoded: &[u8], replay: bool) -> Built<Headers> {
     let problem = "the stored key and headers are damaged, or a newer postbox wrote them; \
                    hint: upgrade this relay and retry the event, or discard it";
@@ -124,6 +124,7 @@ pub(super) fn debezium(event: &Event, texts: &Texts<'_>, replay: bool) -> Built<
         return Ok(headers);
     }
 
+    // Only this envelope reserves `id`, so `row_headers::push` does not refuse that name itself.
     row_headers::push(event, &mut headers)?;
     if let Some((own, _)) = headers.iter().find(|(name, _)| name.eq_ignore_ascii_case("id")) {
         return Err(RouteError::BadHeaders(format!("the name {own:?} is reserved with envelope = \"debezium\"")));
@@ -155,7 +156,8 @@ pub(super) fn binary(event: &Event, texts: &Texts<'_>, replay: bool) -> Built<He
         headers.push("ce_replay", b"true");
     }
 
-    // JSON is only assumed if a table has no column for the type, so its rows may name another.
+    // For a foreign row, JSON may only be the default of a table without a column for the type. The row's own
+    // `content-type` header then wins, so the default is added only after the row's headers.
     let is_assumed = event.origin().is_some() && texts.media_type == JSON;
     if !is_assumed {
         headers.push("content-type", texts.media_type.as_bytes());
@@ -270,6 +272,7 @@ fn sequence(seq: i64) -> String {
 
 /// A decimal number formatted on the stack. Using `fmt` would cost as much as writing the whole header.
 struct Number {
+    /// Fits the 19 digits and the sign of `i64::MIN`.
     digits: [u8; 20],
     from: usize,
 }

@@ -27,13 +27,15 @@ pub(crate) fn correlation_id(event: &Event) -> Option<String> {
     Some(String::from_utf8_lossy(id).into_owned())
 }
 
-/// Appends the headers from the outbox row, in order. In a table that postbox did not define, no name is refused.
+/// Appends the row's headers, in order, and omits those that are null. A reserved name is an error unless the row is
+/// foreign.
 pub(super) fn push(event: &Event, into: &mut Headers) -> Result<(), RouteError> {
     let text = event.headers();
     if text.is_empty() || text == "{}" {
         return Ok(());
     }
 
+    // Events from postbox's own outbox have no origin.
     let is_foreign = event.origin().is_some();
     // The number of leading headers whose meaning the row must not change.
     let mut ours = into.raw().count();
@@ -44,7 +46,8 @@ pub(super) fn push(event: &Event, into: &mut Headers) -> Result<(), RouteError> 
             None => {}
             Some(value) if is_original_id => {
                 is_original_id = false;
-                into.replace(name, value.as_bytes()); // the operator has chosen this name
+                // The operator has chosen this name, so it overrides the envelope's header, and the row cannot override it.
+                into.replace(name, value.as_bytes());
                 ours = into.raw().count();
             }
             Some(value) if is_foreign => push_foreign(into, ours, name, value),
@@ -67,6 +70,7 @@ fn push_foreign(into: &mut Headers, count: usize, name: &str, value: &str) {
     }
 
     let is_taken = our_value.is_some() || NEVER_FROM_A_ROW.iter().any(|ours| is_same_name(ours, name));
+    // `replace` removes earlier spellings of the name, which would be the same header over HTTP.
     if is_taken {
         into.replace(&format!("{ROW_HEADER_PREFIX}{name}"), value.as_bytes());
     } else {
@@ -75,7 +79,8 @@ fn push_foreign(into: &mut Headers, count: usize, name: &str, value: &str) {
 }
 
 /// A copy of the event in which the headers `schema_version` and `content_type` have moved to the fields of those names.
-/// Returns `None` if the event has neither header.
+/// Returns `None` if the event has neither header. Both names are reserved, so routing tries this after `push` has refused
+/// the headers, and only for rows that are not foreign.
 ///
 /// # Errors
 /// Such a header contradicts its field, or the version is not a positive integer.
@@ -88,7 +93,7 @@ pub(super) fn with_fields_filled(event: &Event) -> Result<Option<Event>, RouteEr
     for_each(event.headers(), false, |name, value| {
         let Some(value) = value else { return Ok(()) };
 
-        // A header is consistent with a field that has its default or the same value.
+        // A header is consistent with a field that has the same value or its default: version 1, and an empty or JSON type.
         let is_consistent = match &*name.to_ascii_lowercase().replace('-', "_") {
             "schema_version" => {
                 let given = value.parse().ok().filter(|version| *version >= 1);
@@ -128,6 +133,7 @@ fn for_each(
     is_foreign: bool,
     visit: impl FnMut(&str, Option<&str>) -> Result<(), String>,
 ) -> Result<(), RouteError> {
+    // serde's own error for a wrong type would quote the value.
     if !text.trim_start().starts_with('{') {
         return Err(RouteError::BadHeaders("expected a JSON object".into()));
     }

@@ -63,6 +63,7 @@ impl Route {
             event.aggregate_id().to_owned()
         };
         let event_id = if tenant.swaps_event_ids { swap_event_id(name, event.event_id()) } else { event.event_id() };
+        // The ordering key is the engine's hash of the aggregate, and not the message key that the broker sees.
         // A shared sink holds back the messages whose ordering key has just failed, so that key must differ too.
         let key = event.key() ^ crate::key_of(HEADER, name);
 
@@ -128,6 +129,7 @@ mod tests {
 
         let sent = swap_event_id("acme", stored);
 
+        // Inboxes store this value, so it must never change. The first 13 digits, the time and the version, are kept.
         assert_eq!(u128::from_be_bytes(sent), 0x0193_abcd_ef00_7a7a_a155_9c4b_55ab_a488);
         assert_ne!(sent, swap_event_id("zeta", stored));
         assert_eq!(swap_event_id("acme", sent), stored);
@@ -153,6 +155,7 @@ mod tests {
 
     #[test]
     fn a_row_cannot_name_another_tenant() {
+        // Headers that differ only in spelling count as the same, because they would be the same over HTTP.
         let forged = event("42", r#"{"Postbox_Tenant": "zeta"}"#);
         let message = route("acme", true, Envelope::CloudEventsBinary).message(&forged, false).unwrap().unwrap();
 
@@ -165,6 +168,8 @@ mod tests {
     fn every_dead_letter_names_its_tenant() {
         let route = route("acme", true, Envelope::Plain);
 
+        // A bare letter omits the payload and the row's headers. Invalid headers make the event unroutable, so that its
+        // letter cannot build on the normal message.
         for (headers, bare) in [("{}", false), ("{}", true), ("not JSON", false)] {
             let letter = route.dead_letter(&event("42", headers).letter(), &Letter::default(), "dead".into(), bare);
             assert_eq!(letter.headers.get(HEADER), Some(&b"acme"[..]));

@@ -1,6 +1,7 @@
 //! Tests of routing: rule matching, topics, row headers, envelopes and dead letters.
 //!
 //! The flag of `Route::message` marks a replay. `[3..]` skips the three headers that every plain message starts with.
+//! An event's "own" destination and headers are those that its writer has put into the outbox row.
 
 use super::*;
 use crate::EventParts;
@@ -18,6 +19,7 @@ fn parts() -> EventParts<'static> {
         payload: Some(br#"{"total": 10}"#),
         content_type: "application/json",
         headers: "{}",
+        // 2024-02-29T23:59:59.999999Z, in microseconds.
         created_at: 1_709_251_199_999_999,
         ..Default::default()
     }
@@ -78,6 +80,7 @@ fn an_ignore_rule_overrides_an_own_destination() {
     assert!(!is_routed(EventParts { event_type: "audit.read", destination: Some("mine"), ..parts() }));
     assert!(!is_routed(EventParts { event_type: "audit.read", ..parts() }));
 
+    // A rule cannot both ignore events and name a topic for them.
     assert!(matches!(Route::new(vec![Rule { topic: "t".into(), ..ignore("*") }]), Err(RouteError::BadTopic { .. })));
 }
 
@@ -123,6 +126,7 @@ fn an_invalid_topic_is_refused() {
         [("a.{typo}", "unknown placeholder {typo}"), ("a.{event_type", "unclosed `{`"), ("", "is empty")]
     {
         let text = Route::new(vec![rule(None, None, bad)]).unwrap_err().to_string();
+        // The hint lists the valid placeholders.
         assert!(text.contains(reason) && text.contains("{aggregate_type}"), "{text}");
     }
 }
@@ -136,6 +140,7 @@ fn events_of_one_destination_share_its_string() {
 
     assert!(Arc::ptr_eq(&send("a"), &send("a")));
 
+    // Events can name any number of destinations, so the cache of names must stay bounded.
     for n in 0..3 * NAMES_MAX {
         send(&n.to_string());
     }
@@ -166,6 +171,7 @@ fn a_row_cannot_forge_an_envelope_header() {
         let message = route.message(&Event::new(&all), true).unwrap().unwrap();
         assert!(message.headers.iter().count() > 0);
 
+        // A row may have these headers, because they set the event's content type and schema version.
         let sets_field = |name: &str| matches!(name, "content_type" | "content-type" | "schema_version");
         for (name, _) in message.headers.iter().filter(|(name, _)| !sets_field(name)) {
             let headers = format!(r#"{{"{name}":"forged"}}"#);
@@ -191,6 +197,7 @@ fn ordinary_headers_are_accepted() {
     let message = message_in(Envelope::Plain, &EventParts { headers, ..parts() });
     assert_eq!(pairs(&message)[3..], [("tenant_id", "7"), ("test", "true"), ("price", "1.50"), ("tags", r#"["a"]"#)]);
 
+    // Headers for the schema version and the content type must have the same effect as the event's fields.
     let headers = r#"{"schema_version":"2","n":1,"Content-Type":"text/plain"}"#;
     let filled = EventParts { schema_version: 2, content_type: "text/plain", headers: r#"{"n":"1"}"#, ..parts() };
     for envelope in [Envelope::Plain, Envelope::Debezium, Envelope::CloudEventsBinary, Envelope::CloudEventsStructured]
@@ -200,6 +207,7 @@ fn ordinary_headers_are_accepted() {
         assert_eq!((pairs(&given), given.body()), (pairs(&expected), expected.body()));
     }
 
+    // Validation must see the header's version too. This check always fails, in order to report the version that it saw.
     let route =
         Route::new(vec![rule(None, None, "t")]).unwrap().checked(|event| Err(event.schema_version().to_string()));
     let error = route.message(&Event::new(&EventParts { headers, ..parts() }), false).unwrap_err();
@@ -208,6 +216,7 @@ fn ordinary_headers_are_accepted() {
 
 #[test]
 fn bad_headers_fail_the_event_without_quoting_values() {
+    // 5551234 stands for private data, which must not reach an error message.
     for (headers, expected) in [
         (r#"{"schema_version":"v5551234"}"#, "the value of \"schema_version\" is not a positive integer"),
         (r#"{"schema_version":2,"Schema-Version":5551234}"#, "\"Schema-Version\" contradicts"),
@@ -235,6 +244,7 @@ fn bad_headers_fail_the_event_without_quoting_values() {
 #[test]
 fn an_unreadable_row_fails_with_or_without_a_rule() {
     for rules in [vec![rule(None, None, "t")], vec![]] {
+        // A source sets `unreadable` to the reason why it could not decode the row.
         let event = Event::new(&EventParts { unreadable: Some("the column x is odd"), ..parts() });
         let error = Route::new(rules).unwrap().message(&event, false).unwrap_err();
         assert_eq!((error.to_string().as_str(), event.headers()), ("the column x is odd", "{}"));
@@ -268,6 +278,7 @@ fn topic_texts_omit_placeholders() {
     let rules = ["t", "shop.{aggregate_type}-{event_type}.v1", "{destination}"].map(|topic| rule(None, None, topic));
     let route = Route::new(rules.into()).unwrap();
 
+    // `t` is absent because it is a fixed topic, and only templates are listed.
     assert_eq!(route.topic_texts().collect::<Vec<_>>(), ["shop.-.v1", ""]);
 }
 
@@ -343,6 +354,7 @@ fn cloudevents_structured_is_one_document() {
 
 #[test]
 fn json_is_embedded_byte_for_byte() {
+    // Parsing and serializing these payloads could change or refuse them: precision, escapes, repeated keys, spaces, depth.
     let deep = format!("{}{}", "[".repeat(100_000), "]".repeat(100_000));
     for payload in [
         "9007199254740993",
@@ -405,7 +417,8 @@ fn any_dead_event_gets_a_dead_letter() {
     let rule = Rule { event_type: Some("order.*".into()), topic: "orders".into(), ..Rule::default() };
     let route = Route::new(vec![rule]).unwrap();
 
-    // Returns the letter's original topic, reason and body.
+    // Returns the letter's original topic, reason and body. A bare letter omits the payload and the row's headers, which
+    // the dead topic may reject too.
     let letter_parts = |event_type: &str, reason: &str, bare: bool| {
         let parts =
             EventParts { event_type, payload: Some(b"1"), headers: r#"{"host": "x"}"#, ..EventParts::default() };
@@ -438,6 +451,7 @@ proptest::proptest! {
 
     #[test]
     fn any_header_value_arrives_as_text(text in "\\PC*|[\n\"\\\\]*", number: i64, moves_version: bool) {
+        // A `schema_version` header moves into the event's field, and the other headers must survive that.
         let version = moves_version.then_some(2);
         let headers = &serde_json::json!({ "a": text, "b": number, "schema_version": version }).to_string();
         let message = message_in(Envelope::Plain, &EventParts { headers, ..parts() });

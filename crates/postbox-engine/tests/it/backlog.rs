@@ -150,6 +150,7 @@ struct ModelEvent {
 
 struct Test {
     policy: DeadPolicy,
+    /// Its cursor position, called a mark, is the number of events up to the end of a page.
     backlog: Backlog<usize>,
     events: Vec<ModelEvent>,
     /// The number of events that the backlog has read.
@@ -198,6 +199,7 @@ impl Test {
     fn lets_key_continue(&self, i: usize) -> bool {
         match self.events[i].status {
             Status::Published | Status::Discarded => true,
+            // An operator's discard takes effect in the row at once, while `status` follows only at the next reload.
             _ if self.events[i].row.is_some_and(|row| row.state == HeldState::Discarded) => true,
             Status::Dead => self.policy == DeadPolicy::Skip,
             _ => false,
@@ -252,6 +254,7 @@ impl Test {
 
         let end = *self.pages.iter().find(|&&end| end > self.read).unwrap_or(&self.events.len());
         let events: Vec<_> = (self.read..end).map(|i| event(i, self.events[i].key)).collect();
+        // With the due time `i64::MAX`, a delayed event never becomes due in memory, and can be claimed only from its row.
         let delays = (self.read..end)
             .enumerate()
             .filter(|&(_, i)| self.events[i].delayed)
@@ -298,6 +301,7 @@ impl Test {
 
     fn record(&mut self) {
         let Some(changes) = self.backlog.changes() else { return };
+        // This is the number of events, and their bytes.
         let unrecorded = self.backlog.unrecorded();
         assert_eq!(unrecorded.0, self.read - self.passed, "events count as unrecorded during their write");
 
@@ -371,6 +375,7 @@ impl Test {
 
     /// Reloads the held keys as `LogSource` does. Without an admin operation, a reload must change nothing.
     fn load(&mut self, meanwhile: Verdicts) {
+        // `known` lists the rows that the reload skips, because their events are in flight or have unwritten verdicts.
         let Some(known) = self.backlog.load_query() else { return };
         let loaded = self.loaded(&known);
         self.settle(meanwhile);
@@ -433,6 +438,7 @@ impl Test {
             entry.status = entry.row.map_or(Status::Open, Status::of);
             entry.unseen = false;
         }
+        // The cursor passes an event without a held row only if the event was published.
         for i in 0..self.passed {
             if self.events[i].row.is_none() {
                 self.events[i].status = Status::Published;
@@ -531,6 +537,7 @@ fn held_states_round_trip_and_unknown_ones_are_refused() {
         assert_eq!(state.name().parse::<HeldState>().unwrap(), state);
     }
 
+    // A parked event is stored as `waiting`, so this is not a state.
     let error = "parked".parse::<HeldState>().unwrap_err();
     assert!(error.kind == SourceErrorKind::Refused && error.message.contains("\"parked\""), "{error}");
 }
@@ -556,6 +563,7 @@ fn a_cursor_move_carries_the_latest_send_time() {
     let tickets: Vec<u64> = backlog.claim(all).iter().map(|claimed| claimed.ticket).collect();
     backlog.settle(&published(tickets[2]), at(30));
     backlog.settle(&published(tickets[0]), at(10));
+    // `tickets[1]` is still in flight, so the cursor can pass neither its page nor the next.
     assert!(backlog.changes().is_none());
 
     let failed = Verdict::Retry { after: Duration::ZERO, attempts: 1, error: "no".into() };
@@ -586,6 +594,7 @@ fn an_admin_operation_on_an_event_in_flight_needs_a_second_reload() {
     for verdict in [Verdict::Published, Verdict::Release] {
         let mut backlog = Backlog::<usize>::new(DeadPolicy::Skip);
         backlog.load(&Loaded { keys: vec![(key(0), 1, true)], ..Loaded::default() });
+        // The test supplies the query's result itself: a row with one attempt and no admin operation.
         backlog.held_query(limit(1));
         let held = held_event(event(0, 0), HeldState::Retry, 1, 0);
         let ticket = claim_held(&mut backlog, vec![held])[0].ticket;
@@ -663,6 +672,8 @@ fn an_event_that_dies_again_gets_another_dead_letter() {
 
             let rows: BTreeMap<_, _> =
                 backlog.changes().unwrap().held.iter().map(|change| (change.event.held_id(), change.state)).collect();
+            // A new letter has the state `Replay`. If the event dies while the old letter is in flight, and that letter is
+            // then retried, it is still pending and needs no replacement.
             let letter_state =
                 if event_first && *letter_verdict == retry { HeldState::Retry } else { HeldState::Replay };
             let expected = BTreeMap::from([((1, 0), HeldState::Dead), (letter.held_id(), letter_state)]);

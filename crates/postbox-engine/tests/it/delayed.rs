@@ -32,6 +32,7 @@ fn a_due_event_does_not_overtake_its_key() {
     backlog.push(LogPage { events, delays: vec![(2, 16), (3, 160)], mark: 4 });
 
     assert_eq!(claim(&mut backlog, 1), [1]);
+    // Event 3 has been due since 16, but must follow event 2 of the same key. `Some(0)` asks for another query at once.
     assert_eq!(claim_due(&mut backlog, 18), (vec![], Some(0)), "event 2 is not claimed yet");
 
     assert_eq!(claim(&mut backlog, 9), [2]);
@@ -39,8 +40,11 @@ fn a_due_event_does_not_overtake_its_key() {
     assert_eq!(claim_due(&mut backlog, 18), (vec![], Some(0)), "event 2 was released");
 
     assert_eq!(claim(&mut backlog, 9), [2]);
+    // Event 4 is due at 160, which is 142 after 18.
     assert_eq!(claim_due(&mut backlog, 18), (vec![3], Some(142)), "event 4 is due next");
 
+    // The page now waits only for a delayed event. Its other delayed events are then no longer claimed, but become held
+    // rows.
     publish(&mut backlog, &[0, 1]);
     assert_eq!(claim_due(&mut backlog, 999), (vec![], None), "event 4 must not keep the cursor from passing the page");
 
@@ -60,6 +64,7 @@ fn events_that_are_due_together_keep_their_order() {
     assert_eq!(claim_due(&mut backlog, 10), (vec![2], Some(10)));
 
     publish(&mut backlog, &[0]);
+    // This query has returned the held rows only up to the time 19, and says that more are due.
     let more = HeldPage { next_due: Some(Duration::ZERO), due_until: 19, ..HeldPage::default() };
     assert!(backlog.claim_held(more, limit(9)).0.is_empty(), "a held row that is due at 20 goes first");
     assert_eq!(claim_due(&mut backlog, 20), (vec![6], None), "event 5 waits for event 3, whose page is about to pass");
@@ -85,6 +90,7 @@ fn due_rows_do_not_starve_delayed_events_in_memory() {
     let page = |events| HeldPage { events, next_due: Some(Duration::ZERO), due_until: 15 };
     assert_eq!(backlog.claim_held(page(vec![row(1), row(2)]), limit(2)).0.len(), 2, "the claim is full");
 
+    // Event 12 is due, but has found no room, so the next query leaves half of the claim to it.
     assert_eq!(backlog.held_query(limit(2)).limit.events_max, 1);
     let claimed = backlog.claim_held(page(vec![row(3)]), limit(2)).0;
     assert_eq!(claimed.iter().map(|claimed| claimed.event.id()).collect::<Vec<_>>(), [3, 12]);
@@ -102,6 +108,7 @@ fn no_row_overtakes_a_delayed_row_that_becomes_waiting() {
     let events = vec![held_row(2, 0, Delayed), held_row(3, 1, Delayed), held_row(4, 0, Waiting)];
     let page = HeldPage { events, ..HeldPage::default() };
     let (claimed, next) = backlog.claim_held(page, limit(9));
+    // Event 2 joins the queue of key 0, so event 4 must wait for it. Only event 3, of another key, is claimed.
     assert_eq!((claimed.len(), claimed[0].event.id(), next), (1, 3, Some(Duration::ZERO)));
 
     let changes = backlog.changes().unwrap().held;

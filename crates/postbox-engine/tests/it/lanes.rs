@@ -93,6 +93,7 @@ impl Model {
         self.settled.entry(key).or_default().push(Settlement { ticket, verdict });
     }
 
+    /// Settles the lane's published prefix. Anything else waits until no send of the key is in flight.
     fn resolve(&mut self, key: u8) {
         let mut lane = self.lanes.remove(&key).unwrap_or_default();
         while matches!(lane.first(), Some((_, State::Completed(Outcome::Published)))) {
@@ -106,6 +107,8 @@ impl Model {
         let idle = lane.iter().all(|(_, state)| *state != State::Sent);
         match lane[0].1.clone() {
             State::Completed(Outcome::Verdict(verdict)) if idle => {
+                // Events behind a retry are released even if they were acknowledged, to be sent after it. A dead event is
+                // not resent, so the final outcomes behind it stand. `decided` stays true until the first release.
                 let mut decided = matches!(verdict, Verdict::Dead { .. });
                 self.settle(key, lane[0].0, verdict);
                 for (ticket, state) in lane.drain(..).skip(1) {
@@ -118,11 +121,14 @@ impl Model {
                     self.settle(key, ticket, verdict);
                 }
             }
+            // A draining relay is stopping, and sends nothing more.
             State::Completed(Outcome::Again) | State::Queued if idle && self.draining => {
                 for (ticket, _) in lane.drain(..) {
                     self.settle(key, ticket, Verdict::Release);
                 }
             }
+            // `Again` follows an outage or an unknown result. Acknowledged events behind it are resent too, so that the
+            // consumer does not see the oldest event last.
             State::Completed(Outcome::Again) if idle => {
                 for (_, state) in &mut lane {
                     *state = State::Queued;
@@ -205,6 +211,7 @@ impl Test {
             *state = State::Sent;
         }
 
+        // The model does not predict where a byte limit cuts a batch, so any batch with such a limit counts as full.
         let full = batch.events.len() == events_max || bytes_max != usize::MAX;
         assert!(full || (0..KEYS).all(|key| self.model.sendable(key).is_none()), "the batch could have held more");
         self.batches.push(batch);
@@ -342,6 +349,7 @@ fn outcomes_behind_a_dead_event_count_until_the_first_release() {
 
     lanes.complete(&batch, vec![outcome(DEAD), outcome(DEAD), Outcome::Published, outcome(RETRY), Outcome::Published]);
 
+    // The first two verdicts are `Dead`. Only a lane's first failure can become a retry, so the fourth event is released.
     let verdicts: Vec<_> = lanes.settled().into_iter().map(|settlement| settlement.verdict).skip(2).collect();
     assert_eq!(verdicts, [Verdict::Published, Verdict::Release, Verdict::Release]);
 }

@@ -95,6 +95,7 @@ async fn request_time_is_subtracted_from_the_lease() {
 #[tokio::test(start_paused = true)]
 async fn the_lease_is_renewed_during_a_long_load() {
     let source = LogSource::new(SlowLog { extra_load_time: 300 * SECOND, ..SlowLog::default() }, DeadPolicy::Skip);
+    // The load outlasts the lease of 30 s. A renewal begins after each third of it, so more than half is always left.
     assert!(source.acquire().await.unwrap() >= 15 * SECOND);
 }
 
@@ -196,6 +197,7 @@ async fn replays_do_not_starve_new_events() {
         claimed = next.unwrap().events;
     }
 
+    // The one new event is among the six claims, although a replay was ready for each of them.
     assert_eq!(replays.iter().filter(|replay| !**replay).count(), 1, "{replays:?}");
 }
 
@@ -247,6 +249,9 @@ impl Log for TrickleLog {
 
 #[tokio::test(start_paused = true)]
 async fn a_trickle_is_recorded_once_per_pause_or_per_hundred_events() {
+    // Each case has the gap between events, and limits for the number of writes and for the events in one. The first 30
+    // writes are not deferred. After them, one comes every 250 ms or at 100 events: at a gap of 50 ms, about 200 writes
+    // of 5 events. The limits leave room for events that arrive during a write.
     for (gap_ms, writes_max, largest_max) in [(500, 1_000, 1), (50, 240, 6), (5, 55, 53), (1, 45, 107)] {
         let log = TrickleLog {
             gap: Duration::from_millis(gap_ms),
@@ -438,6 +443,7 @@ impl Log for CrashedLog {
 
 #[tokio::test(start_paused = true)]
 async fn isolation_blocks_no_other_stream_during_an_outage() {
+    // The sources of one process share `Hands`. A crash can be blamed on an event only if no source has another in flight.
     let permits = Arc::<Hands>::default();
     let source = |relays| {
         let log = CrashedLog { relays, ..CrashedLog::default() };
@@ -452,6 +458,7 @@ async fn isolation_blocks_no_other_stream_during_an_outage() {
     assert_eq!((isolated.len(), *crashed.log().suspect.lock().unwrap()), (1, Some((1, 0))));
     assert!(timeout(HOUR, other.claim(LIMIT)).await.is_err(), "other sources wait while an event is isolated");
 
+    // `trouble` tells the source that its sink is unavailable.
     crashed.trouble(Some("no answer"));
     let failed = Verdict::Retry { after: HOUR, attempts: 0, error: "no answer".into() };
     crashed.settle(&[Settlement { ticket: isolated[0].ticket, verdict: failed }], Instant::now()).await.unwrap();
@@ -464,6 +471,7 @@ async fn isolation_blocks_no_other_stream_during_an_outage() {
 /// Claims and publishes one event per second, but keeps the first in flight until second `kept_until`. Returns the second
 /// in which the crash history was cleared, if that happened within ten minutes.
 async fn seconds_until_crash_expires(kept_until: u32) -> Option<u32> {
+    // The source clears the crash history by storing `None` as the suspect, so the log must start with another value.
     let log = CrashedLog { relays: 1, suspect: Mutex::new(Some((0, 0))), ..CrashedLog::default() };
     let source = LogSource::new(log, DeadPolicy::Skip);
     source.acquire().await.unwrap();

@@ -41,6 +41,7 @@ struct GrowingLog {
 }
 
 impl GrowingLog {
+    /// The writers stop at `OUTAGE`, so that there is a fixed backlog to drain.
     fn written(&self) -> u64 {
         let millis = u64::try_from(self.began.elapsed().as_millis()).unwrap();
         (millis * self.rate / 1_000).min(self.rate * OUTAGE.as_secs())
@@ -61,6 +62,7 @@ impl Log for GrowingLog {
     }
 
     async fn renew(&self) -> Result<(Duration, i64), SourceError> {
+        // 0 is the number of the newest admin operation: there is none.
         Ok((LEASE, 0))
     }
 
@@ -164,6 +166,7 @@ struct Running {
 }
 
 impl Running {
+    /// The writers commit `rate` events per second to `keys` aggregates in turn. With `u64::MAX`, each event has its own.
     fn start(rate: u64, keys: u64, fault: Fault) -> Running {
         let began = Instant::now();
         let log = GrowingLog { began, rate, keys, read: 0.into(), passed: 0.into(), held: 0.into() };
@@ -207,14 +210,16 @@ async fn a_long_outage_uses_bounded_memory_and_drains_at_full_speed() {
     let read = relay.read();
     let passed = relay.passed();
     let sends = relay.sink.sends.load(Relaxed);
+    // Beyond the events that the relay may claim, the source can have read one more page.
     assert!(passed > 0 && read - passed <= EVENTS_MAX as u64 + PAGE, "{read} events are read, {passed} passed");
 
     sleep(OUTAGE - began.elapsed() - Duration::from_millis(1)).await;
     assert_eq!((relay.read(), relay.passed()), (read, passed), "nothing is read that cannot be sent");
+    // One batch at a time tests the broker, after a random backoff of up to 5 s. The range allows a mean of 0.5 to 6 s.
     let probes = relay.sink.sends.load(Relaxed) - sends;
     assert!((OUTAGE.as_secs() / 6..OUTAGE.as_secs() * 2).contains(&probes), "{probes} probes");
 
-    // After its last backoff, the relay sends as fast as the broker accepts.
+    // After its last backoff, which 6 s cover, the relay sends as fast as the broker accepts. The margin is a quarter.
     let all = RATE * OUTAGE.as_secs();
     let rounds = (all - passed).div_ceil((BATCH * IN_FLIGHT) as u64);
     let bound = Duration::from_secs(6) + ROUND_TRIP * u32::try_from(rounds).unwrap() * 5 / 4;
@@ -225,7 +230,8 @@ async fn a_long_outage_uses_bounded_memory_and_drains_at_full_speed() {
     relay.stop().await;
 }
 
-/// The default send_timeout is 30 s.
+/// The default `send_timeout` is 30 s, and doubles up to 480 s. The cases need none, one, two and all four doublings, which
+/// happen within the first 1,000 s.
 #[tokio::test(start_paused = true)]
 async fn the_send_timeout_grows_for_a_slow_destination() {
     for takes in [20, 31, 100, 479] {
@@ -254,6 +260,7 @@ async fn a_send_beyond_the_longest_timeout_is_an_outage() {
     sleep(Duration::from_secs(5_000)).await;
 
     assert_eq!(relay.passed(), 0);
+    // Each timeout counts as an outage, and takes at most 480 s of the 5,000.
     assert!(relay.counters.snapshot().outages >= 9);
     relay.relay.abort();
 }
@@ -266,6 +273,7 @@ async fn fast_sends_do_not_reset_the_timeout_full_tier() {
 
     let passed = relay.passed();
     let slow = relay.sink.sends.load(Relaxed);
+    // The cursor must have passed four slow batches.
     assert!(passed > 120_000, "{passed} passed");
     // The first slow batch times out after 30 s and after 60 s. From then on, each needs one send.
     assert_eq!(slow - passed / 30_000, 2, "{slow} slow sends");
@@ -279,6 +287,7 @@ async fn a_slow_batch_bounds_the_unrecorded_events() {
 
     sleep(Duration::from_secs(19)).await;
     let sent = relay.sink.sends.load(Relaxed) * BATCH as u64;
+    // A crash would repeat everything sent beyond the cursor, so the relay must stop at the documented bound for duplicates.
     let may_repeat = repeated_max(EVENTS_MAX) as u64;
     assert_eq!(relay.passed(), 0, "the cursor waits for the slow batch");
     assert!((may_repeat / 2..=may_repeat).contains(&sent), "{sent} events were sent");

@@ -32,10 +32,12 @@ impl Log for Refusing {
     type Mark = ();
 
     async fn acquire(&self) -> Result<Result<Duration, Duration>, SourceError> {
+        // The inner `Ok` means that no other relay holds the lease.
         self.answer("acquire", Ok(LEASE))
     }
 
     async fn renew(&self) -> Result<(Duration, i64), SourceError> {
+        // The 0 is the number of the newest admin operation. It equals `acts` below, so there is never a new one.
         self.answer("renew", (LEASE, 0))
     }
 
@@ -44,6 +46,7 @@ impl Log for Refusing {
     }
 
     async fn load(&self, _: &[HeldId]) -> Result<Loaded, SourceError> {
+        // A held event that is already due makes the next claim call `held`.
         self.answer("load", Loaded { keys: Vec::new(), next_due: Some(Duration::ZERO), acts: 0 })
     }
 
@@ -88,6 +91,7 @@ async fn a_later_refusal_is_an_outage() {
     let source = source();
     source.acquire().await.unwrap();
 
+    // The source's `acquire` calls both of these methods of the log, and its `claim` calls the next two.
     for call in ["acquire", "load"] {
         refuse(&source, call);
         assert_eq!(kind(source.acquire().await), Unavailable, "{call}");

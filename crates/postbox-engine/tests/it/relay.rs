@@ -33,7 +33,7 @@ struct FakeSource {
     taken: bool,
     events: Mutex<Vec<Claimed>>,
     settled: Mutex<Vec<Settlement>>,
-    /// The `sent` argument of each settle.
+    /// The `sent` argument of each settle: when the latest send among its events began.
     sent: Mutex<Vec<Instant>>,
     releases: Mutex<u32>,
     /// Each stall cause that the relay reported. `None` clears the cause.
@@ -258,6 +258,7 @@ impl Running {
 
         let (stop, stopped) = oneshot::channel();
         let relay = tokio::spawn(relay.run(async move {
+            // A test that drops the sender has not asked for a stop.
             if stopped.await.is_err() {
                 pending::<()>().await;
             }
@@ -307,6 +308,7 @@ async fn batches_of_a_trickle(sink: ScriptedSink) -> Vec<(u128, usize)> {
     sends.iter().map(|(at, size)| ((*at - sends[0].0).as_millis(), *size)).collect()
 }
 
+/// A small batch waits for the send in flight. A send of 5 ms ends before the next event, but four arrive during 44 ms.
 #[tokio::test(start_paused = true)]
 async fn batches_grow_with_the_time_that_the_sink_needs() {
     assert_eq!(
@@ -316,6 +318,7 @@ async fn batches_grow_with_the_time_that_the_sink_needs() {
     assert_eq!(batches_of_a_trickle(ScriptedSink::new(&[(44, OK); 8], 100)).await, [(0, 1), (44, 4), (88, 3)]);
 }
 
+/// A small batch waits at most 100 ms (`COMBINE_MAX`) for the send before it.
 #[tokio::test(start_paused = true)]
 async fn a_stuck_send_holds_up_other_keys_only_briefly() {
     assert_eq!(batches_of_a_trickle(ScriptedSink::new(&[], 100)).await, [(0, 1), (100, 7)]);
@@ -326,7 +329,9 @@ async fn batches_are_not_combined_if_full_or_for_a_parallel_sink() {
     let mut parallel = ScriptedSink::new(&[], 100);
     parallel.limits.keeps_key_order = false;
 
+    // All sends hang, so `in_flight_max` allows only four.
     assert_eq!(batches_of_a_trickle(parallel).await, [(0, 1), (10, 1), (20, 1), (30, 1)]);
+    // Events in flight count towards a full batch of 3, so nothing waits once the third event has arrived.
     assert_eq!(batches_of_a_trickle(ScriptedSink::new(&[], 3)).await, [(0, 1), (20, 2), (30, 1), (40, 1)]);
 }
 
@@ -371,6 +376,7 @@ async fn a_relay_does_not_halt_before_the_dead_event_is_persisted() {
     let relay = Running::with(source, ScriptedSink::new(&[(1, Err(SendErrorKind::Rejected))], 1), true);
 
     sleep(HOUR / 60).await; // virtual: the schedule
+    // The failed settle has ended the first lease term, and the relay has begun another instead of halting.
     assert_eq!(relay.source.acquired.lock().unwrap().len(), 2);
 
     let (_, ended, _) = relay.stop().await;
@@ -394,6 +400,8 @@ async fn a_stop_wins_over_a_halt() {
 
 #[tokio::test(start_paused = true)]
 async fn an_outage_does_not_count_towards_failing_max() {
+    // The event has failed for 10 of the 15 minutes after which it would be dead. An outage of at least 20 minutes follows,
+    // and then a failure of the event itself, which must still get a retry.
     let source = FakeSource::with(&["a"]);
     source.events.lock().unwrap()[0].attempts = 1;
     source.events.lock().unwrap()[0].failing = HOUR / 6;
@@ -451,6 +459,7 @@ async fn a_hanging_source_does_not_block_a_stop() {
     let (source, ended, took) = relay.stop().await;
     assert_eq!(ended.unwrap(), Stopped::Abandoned { in_flight: 3 }, "two are not recorded, one has no answer");
     assert_eq!((source.verdicts(), source.releases()), (vec![], 1));
+    // The drain takes 10 s. The last settles and the release may each add 3 s (`SHUTDOWN_TIMEOUT`).
     assert!(took >= Duration::from_secs(10) && took < Duration::from_secs(17), "{took:?}");
 
     let idle = Running::start(FakeSource { hangs: true, ..FakeSource::with(&[]) }, ScriptedSink::new(&[], 1));
@@ -537,7 +546,7 @@ async fn during_an_outage_one_batch_probes_and_no_attempt_is_spent() {
 }
 
 /// `Doubtful` means that the event or the sink may be at fault. A whole batch fails like this when, for example, the
-/// permission for its topic is revoked.
+/// permission for its topic is revoked. Holding one event, without using an attempt, and resending the rest shows which.
 #[tokio::test(start_paused = true)]
 async fn a_doubtful_batch_holds_only_one_event() {
     let script = [(1, Err(SendErrorKind::Doubtful)), (1, OK)];
@@ -572,6 +581,7 @@ async fn a_receivers_retry_after_is_honoured() {
 #[tokio::test(start_paused = true)]
 async fn an_unroutable_event_is_dead_and_others_continue() {
     let source = FakeSource::with(&["a", "b"]);
+    // Headers must be a JSON object, so no message can be built from this event.
     let bad = EventParts { aggregate_type: "k", aggregate_id: "x", headers: "[]", ..Default::default() };
     source.events.lock().unwrap().insert(1, first_claim(9, &bad));
 
@@ -613,6 +623,8 @@ async fn a_failed_renewal_is_retried_within_the_lease_term() {
 async fn without_a_renewal_the_term_ends_before_the_lease_expires() {
     let relay = Running::start(failing(1_000, SourceErrorKind::Unavailable), ScriptedSink::new(&[(9_500, OK)], 1));
 
+    // Renewals begin after a third of the lease, and are retried every 250 ms. The term ends at 90% of the lease, which is
+    // half a second before the sink answers.
     relay.sink.wait_for(1).await;
     sleep(Duration::from_millis(8_900)).await;
     let tries = 1_000 - relay.source.renew_errors.lock().unwrap().len();

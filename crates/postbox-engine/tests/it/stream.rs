@@ -27,6 +27,7 @@ struct Table {
     relays: BTreeMap<usize, Instant>,
     /// The process and the shard of every lease acquisition.
     acquisitions: Vec<(usize, u16)>,
+    /// Makes membership polls and lease acquisitions fail with an error that needs an operator.
     refuses: bool,
     /// The shard whose lease takes two seconds to release.
     slow: Option<u16>,
@@ -72,6 +73,8 @@ struct Member {
 impl Group for Member {
     type Source = Shard;
 
+    /// The membership poll. It renews this process's heartbeat, which stays valid for `lives`. The view identifies each
+    /// process by its index among the live ones.
     async fn look(&self) -> Result<View, SourceError> {
         let mut table = self.shared.table();
         let now = Instant::now();
@@ -208,6 +211,7 @@ async fn rebalancing_interrupts_only_the_shards_that_move() {
     let Process { stop, running } = first;
     drop(stop);
     assert_eq!(running.await.unwrap().unwrap(), Stopped::Clean);
+    // The other process polls every 250 ms. This allows for two polls, and is far too short for a lease to expire.
     sleep(Duration::from_millis(600)).await;
     assert_eq!(shared.counts(), [5], "a clean stop hands over at once");
     assert_eq!(shared.table().acquisitions.len(), 5 + 2 + 3);
@@ -219,6 +223,7 @@ async fn rebalancing_interrupts_only_the_shards_that_move() {
     while shared.counts() != [5] {
         sleep(Duration::from_millis(50)).await;
     }
+    // A killed process releases nothing, so the takeover may take a whole lease and two polls.
     assert!(killed.elapsed() <= LEASE + Duration::from_millis(500), "{:?}", killed.elapsed());
 
     drop(third.stop);
@@ -253,6 +258,7 @@ async fn a_resharded_stream_is_served_again() {
     sleep(LEASE).await;
     assert_eq!(shared.counts(), [1], "the other stands by");
 
+    // A view without any shard stands for a reshard in progress.
     shared.table().leases.clear();
     sleep(LEASE).await;
     assert!(shared.served().is_empty(), "the stream is closed during the reshard");
@@ -280,6 +286,7 @@ async fn a_refusal_ends_the_stream_only_at_startup() {
     {
         let mut table = shared.table();
         table.refuses = true;
+        // Losing its leases makes the process acquire them again, so that the shards meet the refusal too.
         table.leases = vec![None, None];
     }
     sleep(LEASE * 6).await;

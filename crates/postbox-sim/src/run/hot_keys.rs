@@ -15,6 +15,7 @@ fn plan(keys: usize) -> Plan {
     Plan {
         shards: 1,
         keys: keys as u64,
+        // Like a webhook, this sink sends each message independently, so a key's events go out one after another.
         sink: SinkKind::Single,
         latency_max: 40,
         batch_max: 1,
@@ -43,6 +44,8 @@ fn commit(shared: &Shared, key: usize, count: usize) -> usize {
     world.events.len() - 1
 }
 
+/// `events_each` far exceeds `events_max`, so the relay reaches the other key in time only if it parks the hot keys. Sending
+/// their backlog takes `events_each` times 20 ms, which is much longer than `within`.
 async fn assert_other_key_is_delivered(hot_keys: usize, events_each: usize, within: Duration) {
     let shared = Shared::new(World::new(plan(hot_keys + 1), Rng::new(1)));
     for key in 0..hot_keys {
@@ -50,6 +53,7 @@ async fn assert_other_key_is_delivered(hot_keys: usize, events_each: usize, with
     }
     let mut relay = start(&shared, 1);
 
+    // The other key's event comes before the hot keys are parked, then while they are parked, and then after a restart.
     for restarts in [false, true, false] {
         let other = commit(&shared, hot_keys, 1);
         sleep(within).await;

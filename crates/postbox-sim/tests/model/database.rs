@@ -40,7 +40,7 @@ pub(crate) enum Window {
     Ended,
 }
 
-/// A lease epoch. State comparison considers only whether an epoch is the latest; see `State`.
+/// A lease epoch. When the model checker compares two states, it considers only whether an epoch is the latest.
 pub(crate) type Epoch = u32;
 
 #[derive(Clone, Debug)]
@@ -49,6 +49,7 @@ pub(crate) struct Database {
     pub(crate) log: [usize; EVENTS],
     /// The number of log entries that the cursor has passed.
     pub(crate) cursor: usize,
+    /// Each event's held row, if it has one.
     pub(crate) rows: [Option<HeldState>; EVENTS],
     /// The id of the last admin operation that changed each row, or 0.
     pub(crate) row_operations: [i64; EVENTS],
@@ -103,11 +104,12 @@ impl Database {
         }
     }
 
-    /// The log's page from `at` to `mark`.
+    /// The log's page from the position `at` to `mark`, which is the cursor's position after the page.
     pub(crate) fn read(&self, at: usize, mark: usize, outbox: &Outbox) -> LogPage<usize> {
         let events = self.log[at..mark].iter().map(|&e| outbox.events[e].clone()).collect();
         let delayed = self.log[at..mark].iter().position(|&e| outbox.is_delayed(e));
-        let delays = delayed.map(|n| (u32::try_from(n).expect("pages are small"), i64::MAX)); // the model has no timers
+        // The model has no clock, so the due time never arrives. The argument `due` of `held` releases the event instead.
+        let delays = delayed.map(|n| (u32::try_from(n).expect("pages are small"), i64::MAX));
         LogPage { events, delays: delays.into_iter().collect(), mark }
     }
 
@@ -124,15 +126,18 @@ impl Database {
             let blocks = state == HeldState::Retry || (state == HeldState::Dead && outbox.policy == DeadPolicy::Block);
             if !known.contains(&outbox.events[e].held_id()) && (blocks || state == HeldState::Waiting) {
                 let (rows, is_blocked) = keys.entry(outbox.events[e].key()).or_default();
+                // Any row can block its key, because a delayed event may wait behind a failed one with a higher id.
                 let is_considered = *rows == 0 || !planted::is(Bug::FirstRowDecides);
                 *rows += 1;
                 *is_blocked |= blocks && is_considered;
             }
         }
+        // With this bug, a new lease term does not learn which keys are blocked.
         if planted::is(Bug::TroubleNotLoaded) {
             keys.clear();
         }
 
+        // Without a clock, a timed row may be due at any moment.
         let timed = self.held_rows().any(|(_, state)| is_timed(state));
         let keys = keys.into_iter().map(|(key, (rows, blocked))| (key, rows, blocked)).collect();
         Loaded { keys, next_due: timed.then_some(Duration::ZERO), acts: self.last_operation }
@@ -144,6 +149,7 @@ impl Database {
         let mut page = HeldPage::default();
         for (e, state) in self.held_rows() {
             let event = outbox.events[e].clone();
+            // `skip` has the rows that the relay has already claimed, and `open` the keys whose waiting events it may send.
             if query.skip.contains(&event.held_id()) {
                 continue;
             }
@@ -169,12 +175,15 @@ impl Database {
     /// Persists the changes of a settle, fenced by the epoch. Returns `false` without writing if the lease is lost.
     pub(crate) fn record(&mut self, relay: usize, epoch: Epoch, changes: &Changes<usize>) -> Result<bool, Violation> {
         if epoch != self.epoch {
+            // Either bug would let a former lease term write, which is itself the violation.
             let by_owner = planted::is(Bug::FenceByOwner) && self.owner == Owner::Relay(relay);
             return if by_owner || planted::is(Bug::SettleNotFenced) { Err(Violation::Fence) } else { Ok(false) };
         }
 
         for change in &changes.held {
             let e = index(change.event.id());
+            // `act` is the row's last admin operation at the time that the relay read it. `Done` is recorded despite a
+            // newer operation, because the broker already has the event.
             let is_stale = self.rows[e].is_some() && self.row_operations[e] != change.act;
             if is_stale && change.state != HeldState::Done && !planted::is(Bug::ActOverwritten) {
                 continue; // the admin operation takes precedence
@@ -196,6 +205,7 @@ impl Database {
             return Err(Violation::CursorBackwards);
         }
 
+        // The cursor may pass an event only if the broker has accepted it or a held row tracks it.
         let passed = self.cursor..mark;
         self.cursor = mark;
         let lost = |&e: &usize| self.broker_outcome[e] != BrokerOutcome::Accepted && self.rows[e].is_none();
@@ -218,6 +228,7 @@ impl Database {
         self.last_operation += 1;
         self.rows[e] = Some(HeldState::Discarded);
         self.row_operations[e] = self.last_operation;
+        // The order check lets later events pass a rejected one, so a discard counts as that. `max` keeps an `Accepted`.
         self.broker_outcome[e] = self.broker_outcome[e].max(BrokerOutcome::Rejected);
     }
 

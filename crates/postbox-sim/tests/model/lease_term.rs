@@ -83,6 +83,7 @@ pub(crate) struct LeaseTerm {
 }
 
 impl Hash for LeaseTerm {
+    /// Leaves out the epoch. It matters only whether the epoch is the latest, and the hash of `State` covers that.
     fn hash<H: Hasher>(&self, hasher: &mut H) {
         let LeaseTerm {
             epoch: _,
@@ -122,6 +123,7 @@ impl LeaseTerm {
             drains: false,
             awaits_window: false,
             position: database.cursor,
+            // A held row is worth a query if it has a due time, or if its key is open: its waiting rows may be claimed.
             needs_query: loaded.next_due.is_some() || backlog.has_open(),
             backlog,
             lanes: Lanes::new(outbox.pipelined),
@@ -176,10 +178,12 @@ impl LeaseTerm {
         self.needs_query && (self.write.is_none() || planted::is(Bug::HeldRowsStale))
     }
 
+    /// Whether the summary of held keys must be read again, because an admin operation may have changed their rows.
     pub(crate) fn must_load(&self) -> bool {
         self.backlog.must_load()
     }
 
+    /// A lease renewal also tells the relay the number of the newest admin operation.
     pub(crate) fn renew(&mut self, database: &Database) {
         self.last_operation = database.last_operation;
         if !planted::is(Bug::ActsIgnored) {
@@ -188,6 +192,7 @@ impl LeaseTerm {
         self.needs_query |= self.backlog.must_load();
     }
 
+    /// Starts to reload the summary. `known` are the rows to skip, because their state in memory is newer.
     pub(crate) fn query_keys(&mut self, database: &Database, outbox: &Outbox) {
         self.loading = self.backlog.load_query().map(|known| database.load(&known, outbox));
     }
@@ -197,6 +202,7 @@ impl LeaseTerm {
         self.write();
     }
 
+    /// The model has no clock, so `due` names the one retry or delayed event whose time has come.
     pub(crate) fn query_held(&mut self, due: Option<usize>, database: &Database, outbox: &Outbox) {
         let page = database.held(&self.backlog.held_query(ONE), due, outbox);
         self.needs_query = page.next_due.is_some();
@@ -206,6 +212,7 @@ impl LeaseTerm {
     pub(crate) fn claim_found(&mut self) {
         let events = self.found.take().expect("a database call is pending");
         let (claimed, next) = self.backlog.claim_held(HeldPage { events, ..HeldPage::default() }, ONE);
+        // A wait of zero asks for another query at once, for example because some rows were stale and were skipped.
         self.needs_query |= next == Some(std::time::Duration::ZERO);
         self.lanes.admit(claimed);
         self.write();
@@ -227,10 +234,12 @@ impl LeaseTerm {
             if is_published_or_dead || self.accepted[event] {
                 return Err(Violation::Repeated(event));
             }
+            // In the model, a delayed event becomes due only through its held row.
             if outbox.is_delayed(event) && database.rows[event].is_none() {
                 return Err(Violation::Early(event));
             }
 
+            // Each earlier event of the key needs an outcome at the broker, unless it is pipelined and can still arrive.
             let ahead = |e| {
                 outbox.pipelined
                     && self.in_flight.iter().any(|send| send.event == e && send.arrival != Arrival::Impossible)
@@ -263,6 +272,8 @@ impl LeaseTerm {
     /// Completes a send with the given outcome.
     pub(crate) fn answer(&mut self, n: usize, answer: Answer, outbox: &Outbox) {
         let InFlight { event, batch, .. } = self.in_flight.remove(n);
+
+        // After the removal, the positions from `n` on are the later sends. A rejection implies nothing about the others.
         for (position, other) in
             self.in_flight.iter_mut().enumerate().filter(|(_, send)| outbox.same_key(send.event, event))
         {
@@ -364,6 +375,7 @@ impl LeaseTerm {
 
     /// Starts the final write before the lease is released.
     pub(crate) fn start_final_write(&mut self) {
+        // This holds undecided events as waiting, so that the cursor can pass the sent ones and the next relay repeats none.
         self.backlog.hand_over();
         self.write = self.backlog.changes();
     }

@@ -163,6 +163,7 @@ impl Model for Outbox {
 
     /// One initial state for each possible commit order.
     fn init_states(&self) -> Vec<State> {
+        // Events 0 and 1 share a key in every setup, so 0 commits first. Event 2 can move only if it has another key.
         let orders = [[2, 0, 1], [0, 2, 1], [0, 1, 2]];
         let in_order =
             |log: &[usize; EVENTS]| (0..EVENTS).all(|at| self.before(log[at]).all(|e| log[..at].contains(&e)));
@@ -251,6 +252,8 @@ fn invariants_hold_with_early_takeover_full_tier() {
     check_all(EARLY);
 }
 
+/// If a sink queues messages, it is not enough to start sends inside the send window. A queued message could still leave
+/// after another relay has taken the lease.
 #[test]
 fn queued_sends_must_end_with_the_window_full_tier() {
     check_all(QUEUING);

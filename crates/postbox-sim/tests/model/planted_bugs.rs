@@ -28,6 +28,7 @@ macro_rules! scopes {
     };
 }
 
+// `Bug` describes each bug. A row names one setup that exposes it, which need not be the only one.
 scopes! {
     LeaseDeadlineIgnored: Found(TWO_KEYS, false);
     LeaseTakenEarly: Found(TWO_KEYS, false);
@@ -46,6 +47,7 @@ scopes! {
     FreshBeforeAgain: Found(ONE_KEY, false);
     WaitingForgotten: Found(TWO_KEYS, false);
     ReleasedHeldForgotten: Found(DELAYED, true);
+    // A delayed event can wait behind a failed one with a higher id, so the first held row is not the one that blocks.
     FirstRowDecides: Found(DELAYED, false);
     DelayIgnored: Found(DELAYED, false);
     ActsIgnored: Found(OPERATED, false);

@@ -104,6 +104,7 @@ impl Hash for State {
         (*owner == Owner::Nobody, *owner == Owner::Gone, late.is_some()).hash(hasher);
 
         let mut relay_hashes = [0, 1].map(|r| {
+            // A superseded relay starts no more sends, so only its sends in flight and its pending write matter.
             if let Some(term) = relays[r].as_ref().filter(|term| term.is_superseded(database)) {
                 return term.remaining_effects();
             }
@@ -126,7 +127,7 @@ impl State {
         State { database: Database::new(log), relays: [None, None], late: None, violation: None }
     }
 
-    /// Appends the fault-free steps, in priority order.
+    /// Appends the fault-free steps, in priority order: the check for stuck events follows the first that changes the state.
     pub(crate) fn normal_steps(&self, outbox: &Outbox, steps: &mut Vec<Step>) {
         for (r, relay) in self.relays.iter().enumerate() {
             let Some(term) = relay else {
@@ -142,9 +143,11 @@ impl State {
 
             steps.extend((!term.unreported.is_empty()).then_some(Step::ReportVerdicts(r)));
             steps.extend(term.found.is_some().then_some(Step::ClaimHeld(r)));
+            // The first answer is the most successful one that is possible. `fault_steps` adds the others.
             steps.extend((0..term.in_flight.len()).map(|n| Step::Answer(r, n, term.answers(n, outbox)[0])));
             steps.extend(term.is_drained().then_some(Step::Release(r, Write::Arrives)));
             steps.extend(term.loading.is_some().then_some(Step::LoadKeys(r)));
+            // A relay starts no claim or query while it stops, or while a query's result (`found`, `loading`) is in transit.
             if term.drains || term.found.is_some() || term.loading.is_some() {
                 continue;
             }
@@ -153,6 +156,7 @@ impl State {
             if term.may_query() && term.must_load() {
                 steps.push(Step::QueryKeys(r));
             } else if term.may_query() {
+                // The model has no clock, so any one retry or delayed event may be due, or none.
                 let timed = self.database.held_rows().filter(|(_, state)| is_timed(*state));
                 steps.extend(timed.map(|(e, _)| Step::QueryHeld(r, Some(e))));
                 steps.push(Step::QueryHeld(r, None));
@@ -205,6 +209,7 @@ impl State {
             steps.extend((!term.drains).then_some(Step::Stop(r)));
         }
 
+        // An operator acts at most once on each path.
         if outbox.setup.has_operator && self.database.last_operation == 0 {
             for (e, state) in self.database.held_rows() {
                 steps.push(Step::Discard(e));
@@ -285,6 +290,7 @@ impl State {
                 let term = self.relays[r].as_mut().expect("the relay has a lease term");
                 term.start_final_write();
                 let epoch = term.epoch;
+                // Without a write, `Late` would only repeat the step with `Arrives`.
                 if term.write.is_none() && write == Write::Late {
                     return Ok(false);
                 }
@@ -312,6 +318,7 @@ impl State {
     fn end_window(&mut self, outbox: &Outbox) {
         self.database.window = Window::Ended;
         let is_ignored = outbox.takeover_bug == Some(TakeoverBug::WindowIgnored);
+        // A sink that `queues` transmits a message only just before its outcome, which could be after a takeover.
         let cancels = outbox.setup.queues && outbox.takeover_bug != Some(TakeoverBug::SendsOutliveWindow);
 
         for term in self.relays.iter_mut().flatten() {
@@ -332,6 +339,7 @@ impl State {
         match step {
             Step::Settle(_) => {
                 let changes = term.write.as_ref().expect("a database call is pending");
+                // A fenced write tells the relay that it has lost the lease.
                 if !db.record(r, term.epoch, changes)? {
                     self.relays[r] = None;
                     return Ok(true);
@@ -339,6 +347,7 @@ impl State {
                 term.written();
             }
             Step::Answer(_, n, answer) => {
+                // A sink that queues transmits only now, so the lease must still be held. `None` means that nothing arrived.
                 let transmits_now = outbox.setup.queues && answer != Answer::None;
                 if transmits_now && db.owner != Owner::Relay(r) {
                     return Err(Violation::Lease(term.in_flight[n].event));
@@ -347,6 +356,7 @@ impl State {
                 let broker_outcome = &mut db.broker_outcome[term.in_flight[n].event];
                 *broker_outcome = match answer {
                     Answer::Accepted | Answer::Lost => BrokerOutcome::Accepted,
+                    // `max` keeps the `Accepted` of an earlier send.
                     Answer::Rejected => BrokerOutcome::Rejected.max(*broker_outcome),
                     Answer::Failed | Answer::None => *broker_outcome,
                 };
@@ -370,6 +380,7 @@ impl State {
             _ => {}
         }
 
+        // The relay sends what it can after every step. `normalize` then merges states that behave alike.
         term.send(r, db, outbox)?;
         term.normalize(db);
         Ok(true)

@@ -47,6 +47,7 @@ fn describe_violation(outbox: &Outbox, violation: Violation) -> String {
 fn line(outbox: &Outbox, before: &State, step: Step, after: &State) -> String {
     let (r, mut line) = describe_step(outbox, before, step);
 
+    // Sending is no step of its own. New sends are appended to `in_flight`, behind those that the step has left there.
     let completes_send = matches!(step, Step::Answer(..));
     let still_in_flight =
         before.relays[r].as_ref().map_or(0, |term| term.in_flight.len()) - usize::from(completes_send);
@@ -126,7 +127,7 @@ fn describe_writes(outbox: &Outbox, before: &Database, after: &Database) -> Stri
 }
 
 impl Outbox {
-    /// Names events by key and position, such as "a1 and b1".
+    /// Names events by key and by position in that key's commit order, such as "a1 and b1".
     fn names(&self, events: impl IntoIterator<Item = usize>) -> String {
         let name = |e: usize| format!("{}{}", ["a", "b"][self.setup.keys[e]], self.before(e).count() + 1);
         events.into_iter().map(name).collect::<Vec<_>>().join(" and ")

@@ -43,22 +43,27 @@ impl<S: Source, K: Sink> LeaseTerm<'_, S, K> {
     /// Handles a finished send, whether the sink answered it or not.
     pub(super) fn complete(&mut self, sent: Sent) {
         let Sent { batch, messages, started, end } = sent;
+        // The next settle passes this time to the source, which uses it to trace events.
         self.sent = self.sent.max(started);
+        // If other sends are still in flight, the stall check measures the sink's silence from now.
         self.stall.sent(Instant::now(), !self.sends.is_empty());
 
         let results = match end {
             SendEnd::Answered(results) => {
                 if let Some(window) = &mut self.window {
+                    // The next send window is sized by this duration, so that a slow sink's sends fit into it.
                     window.sent(started.elapsed());
                 }
                 results
             }
             SendEnd::TimedOut(timeout) => {
+                // This doubles the timeout of later sends, up to a limit, in case the sink is only slow.
                 self.send_timeout.timed_out(timeout);
                 let text = format!("no response from the sink within the send timeout of {timeout:?}");
                 vec![Err(SendError::new(SendErrorKind::Unknown, text)); batch.events.len()]
             }
             SendEnd::WindowEnded => {
+                // The database was late and the sink is not at fault, so this is no outage and uses no attempt.
                 let stream = &self.relay.options.stream;
                 let events = batch.events.len();
                 tracing::warn!(%stream, events, "cancelled a send, because the database did not renew the send window in time");
@@ -125,6 +130,7 @@ impl<S: Source, K: Sink> LeaseTerm<'_, S, K> {
         }
 
         let verdict = self.judge(claimed, &error);
+        // Neither of these kinds proves that the sink works. `Doubtful` both holds the event and pauses the stream.
         health.has_answered |= !matches!(error.kind, SendErrorKind::PlaceUnavailable | SendErrorKind::Doubtful);
         if error.kind == SendErrorKind::Doubtful {
             health.outage = Some(error);
@@ -157,6 +163,7 @@ impl<S: Source, K: Sink> LeaseTerm<'_, S, K> {
         let event_id = std::str::from_utf8(&id).unwrap_or_default();
 
         if claimed.letter.is_none() {
+            // The monitor reports an unavailable sink, and not a rejecting one, if no failing key has used an attempt.
             let costs_no_attempt = matches!(verdict, Verdict::Retry { attempts, .. } if *attempts == claimed.attempts);
             self.relay.counters.refused(claimed.event.key(), costs_no_attempt);
             if let Verdict::Retry { error, .. } | Verdict::Dead { error, .. } = verdict {
@@ -167,6 +174,8 @@ impl<S: Source, K: Sink> LeaseTerm<'_, S, K> {
         match verdict {
             Verdict::Dead { attempts, error } => {
                 let is_original_delivery = claimed.letter.is_none() && !claimed.replay;
+                // `switching` means that the term drains for an operator's pause or resumption. Unlike that, a stop
+                // signal takes precedence over a halt.
                 let is_stopping = self.draining.is_some() && !self.switching;
                 self.halted |= self.relay.options.halts && is_original_delivery && !is_stopping;
 

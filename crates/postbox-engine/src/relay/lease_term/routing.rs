@@ -44,6 +44,7 @@ impl<S: Source, K: Sink> LeaseTerm<'_, S, K> {
 
         for (index, claimed) in batch.events.iter().enumerate() {
             let key = claimed.event.key();
+            // `Again` leaves the event in its lane. The stream has halted at a dead event, or this key must wait.
             if self.halted || waiting_keys.contains(&key) {
                 unsent.push(index);
                 outcomes.push(Outcome::Again);
@@ -78,6 +79,7 @@ impl<S: Source, K: Sink> LeaseTerm<'_, S, K> {
 
         if !unsent.is_empty() {
             let unsent = batch.split_off(&unsent);
+            // The observer gets these outcomes too, with no send time and no messages.
             self.observe(Duration::ZERO, &unsent, &[], &outcomes);
             self.lanes.complete(&unsent, outcomes);
         }
@@ -89,10 +91,12 @@ impl<S: Source, K: Sink> LeaseTerm<'_, S, K> {
         let route = &self.relay.route;
         let options = &self.relay.options;
 
+        // A source blocks an event that must wait, for example because its row cannot be marked as published.
         if let Some(reason) = claimed.event.blocked() {
             let error = SendError::new(SendErrorKind::PlaceUnavailable, reason);
             return Err(Unsent::Held(SendError { retry_after: Some(BLOCKED_BACKOFF), ..error }));
         }
+        // The relay has crashed repeatedly with only this event in flight, so the event is not even routed again.
         if claimed.crashes >= POISON_CRASHES {
             return Err(Unsent::Dead(poison_error(claimed.crashes)));
         }
@@ -108,6 +112,7 @@ impl<S: Source, K: Sink> LeaseTerm<'_, S, K> {
         let routed = route.message(&claimed.event, claimed.replay).map_err(|error| Unsent::Dead(error.to_string()))?;
         let mut message = routed.ok_or(Unsent::Ignored)?;
         if claimed.replay {
+            // With the creation time, a consumer can tell whether its inbox may have forgotten the event.
             date_replay(&mut message);
         }
 
@@ -131,6 +136,7 @@ impl<S: Source, K: Sink> LeaseTerm<'_, S, K> {
                 self.report_failure(claimed, &verdict);
                 Outcome::Verdict(verdict)
             }
+            // `judge` applies the retry policy.
             Unsent::Held(error) => Outcome::Verdict(self.judge(claimed, &error)),
             Unsent::Later(Some(outage)) => {
                 self.pause(&outage);

@@ -41,7 +41,7 @@ pub(super) enum SendEnd {
 pub(super) struct Pacing {
     /// The rate limit allows no send before this time.
     pub(super) next_send: Option<Instant>,
-    /// When to ask an encoder that was loading again.
+    /// When to try again after the encoder, which converts messages for a schema registry, was still loading a schema.
     pub(super) encoder_due: Option<Instant>,
     /// Start time of the newest send.
     last_start: Instant,
@@ -58,6 +58,7 @@ impl Pacing {
 impl<S: Source, K: Sink> LeaseTerm<'_, S, K> {
     /// Sends batches until the lanes have none ready or a limit is reached.
     pub(super) async fn start_sends(&mut self) {
+        // The throttle applies the stream's `concurrency` and `rate_max`.
         let limits = self.relay.throttle.apply(self.relay.sink.limits());
         // During an outage, one batch at a time probes the sink.
         let in_flight_max = if self.outages > 0 { 1 } else { limits.in_flight_max };
@@ -83,6 +84,7 @@ impl<S: Source, K: Sink> LeaseTerm<'_, S, K> {
         let window_open = self.window.as_ref().is_none_or(|window| window.is_open(now));
         let is_ending = self.draining.is_some() || self.halted;
 
+        // `paused_until` is the backoff after a sink outage, and is unrelated to `postbox pause`.
         lease_valid && window_open && self.paused_until.is_none() && !is_ending
     }
 
@@ -106,8 +108,11 @@ impl<S: Source, K: Sink> LeaseTerm<'_, S, K> {
 
         let timeout = self.send_timeout.timeout();
         let sink = self.relay.sink.clone();
+        // There is a window only if the source allows early takeover. The send must be cancelled before the window ends,
+        // because another relay may then take the lease.
         let cutoff = self.window.as_ref().map(SendWindow::cutoff);
         let started = Instant::now();
+        // `stall` times how long the sink has not answered, for the report to operators.
         self.stall.sending(started);
 
         let mut send: Running<Sent> = Box::pin(async move {
@@ -130,7 +135,8 @@ impl<S: Source, K: Sink> LeaseTerm<'_, S, K> {
     }
 }
 
-/// Calls the sink, with a failpoint before and after.
+/// Calls the sink, with a failpoint before and after, at which tests inject errors. An error before the call is an outage.
+/// After it, the broker may have the messages, so their outcome is unknown.
 async fn send_all<K: Sink>(sink: &K, messages: &[Message]) -> Vec<Result<(), SendError>> {
     let fail_all = |kind, injected: SourceError| vec![Err(SendError::new(kind, injected.message)); messages.len()];
     if let Err(injected) = failpoint::pass(Failpoint::Sending) {

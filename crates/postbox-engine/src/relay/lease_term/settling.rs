@@ -16,6 +16,7 @@ impl<S: Source, K: Sink> LeaseTerm<'_, S, K> {
     /// Passes verdicts to the source and polls the call once, so that every later claim knows which keys have failed.
     /// Persisting continues in the background.
     pub(super) async fn start_settle(&mut self) {
+        // The deliberate bug withholds verdicts during another settle and skips the poll, so a claim can miss a failure.
         let late = planted::is(Bug::VerdictsLate);
         if late && !self.settling.is_empty() {
             return;
@@ -31,17 +32,20 @@ impl<S: Source, K: Sink> LeaseTerm<'_, S, K> {
         self.unsettled += outcomes;
 
         let source = self.relay.source.clone();
+        // No event of these verdicts went to the sink later than this. The source uses the time for tracing events.
         let sent = self.sent;
         let mut settle = Box::pin(async move { source.settle(&settlements, sent).await.map(|()| outcomes) });
 
         let polled = if late { Poll::Pending } else { poll_fn(|cx| Poll::Ready(settle.as_mut().poll(cx))).await };
+        // A finished call becomes a task too, so that all results and errors are handled through `settling`.
         self.settling.push(match polled {
             Poll::Ready(result) => tokio::spawn(std::future::ready(result)),
             Poll::Pending => tokio::spawn(settle),
         });
     }
 
-    /// Waits for all running settles. The outcomes of one that fails stay in `unsettled`.
+    /// Waits for all running settles. The outcomes of one that fails stay in `unsettled`, so the caller counts their events
+    /// as still in flight.
     pub(super) async fn finish_settles(&mut self) {
         while let Some(settled) = self.settling.next().await {
             if let Ok(Ok(outcomes)) = settled {
