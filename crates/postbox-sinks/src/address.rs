@@ -16,6 +16,7 @@ const DIGEST_BITS: u32 = 24;
 
 /// The hosts, ports and paths in the option `url` or `url_file`.
 pub(crate) fn of_url_option(direct: Option<&SecretUrl>, file: Option<&Path>) -> Option<String> {
+    // The empty argument is a hint, which only the discarded error would show.
     Some(of_url(read_url(direct, file, "").ok()?.expose_secret()))
 }
 
@@ -29,6 +30,7 @@ pub(crate) fn of_url(url: &str) -> String {
         return "***".into();
     }
 
+    // A password may itself contain `@` or `/`, so everything up to the last `@` is dropped.
     let after_credentials = before_query.rsplit('@').next().unwrap_or_default();
     after_credentials.trim().trim_end_matches('/').into()
 }
@@ -45,6 +47,7 @@ pub(crate) fn of_webhook(url: &str) -> Option<String> {
     let host_and_port = &url[Position::BeforeHost..Position::AfterPort];
     let path_and_query = &url[Position::BeforePath..Position::AfterQuery];
 
+    // `key_of` is the engine's stable hash of two strings. The first is only a fixed label here.
     let digest = postbox_engine::key_of("path", path_and_query) >> (u64::BITS - DIGEST_BITS);
     Some(format!("{host_and_port} (path {digest:06x})"))
 }

@@ -33,6 +33,7 @@ const ADDRESSES_MAX: usize = 8;
 
 /// Sends events to AMQP 1.0 addresses.
 pub struct AmqpSink {
+    /// The connection, which opens on demand; this is not an AMQP link. `Reloading` follows the files that the options name.
     link: Arc<Link<Reloading<Broker>>>,
     /// Counts an unexplained refusal against its event once the destination has accepted other events.
     blame: Blame,
@@ -73,6 +74,8 @@ impl Sink for AmqpSink {
     }
 
     async fn send(&self, batch: &[Message]) -> Vec<Outcome> {
+        // If the relay cancels the send, closing the connection discards the messages that the client has queued. They could
+        // otherwise arrive after the relay has lost its lease.
         let outcomes = self
             .link
             .send(batch, async |connection| connection.closed_if_cancelled(self.transfer(connection, batch)).await)

@@ -113,6 +113,7 @@ impl<S: Service> AwsSink<S> {
             return Err(Fault::new(Class::Missing, format!("it is in {other}, but the sink's region is {region}")));
         }
 
+        // The lock is held during the lookup, so that concurrent sends to one destination share its result.
         let mut addresses = self.addresses.lock().await;
         let now = Instant::now();
         if let Some(cached) = addresses.get(destination).filter(|cached| cached.expires_at > now) {
@@ -123,6 +124,7 @@ impl<S: Service> AwsSink<S> {
         let ttl = match &found {
             Ok(_) => S::ADDRESS_TTL,
             Err(fault) if matches!(fault.class, Class::Missing | Class::Forbidden) => MISSING_TTL,
+            // Other faults, such as throttling, say nothing about the destination, so they are not cached.
             Err(_) => return found,
         };
 
@@ -136,13 +138,15 @@ impl<S: Service> AwsSink<S> {
         let error = |fault: Fault| Err(fault.into_error::<S>(destination));
         let address = match self.address(client, destination).await {
             Ok(address) => address,
+            // `of_lookup` keeps the fault from counting as invalid content, which would make the events dead.
             Err(fault) => return vec![error(fault.of_lookup()); entries.len()],
         };
 
         let put = async |entries: &[&Entry]| self.service.put(&client.0, &address, entries).await;
         let results = match put(entries).await {
             Ok(results) => results,
-            // One invalid entry can fail the whole request, so each entry is sent alone to find it.
+            // One invalid entry can fail the whole request, so each entry is sent alone to find it. `Content` means an
+            // invalid message, and `Other` is an unclassified error code, which may mean the same.
             Err(fault) if entries.len() > 1 && matches!(fault.class, Class::Content | Class::Other) => {
                 join_all(entries.chunks(1).map(async |entry| put(entry).await?.remove(0))).await
             }
@@ -237,6 +241,7 @@ impl<S: Service> Connector for AwsSink<S> {
         let mut results = vec![Diagnosis::connection(self.check().await)];
         let Some(client) = self.client.get().filter(|_| results[0].ok) else { return results };
 
+        // Only `fixed` destinations can be looked up. `unchecked` warns if there are also topics with placeholders.
         results.extend(destinations.unchecked());
         for destination in &destinations.fixed {
             let failure = |fault: Fault| Diagnosis::failed(fault.into_error::<S>(destination));
@@ -249,6 +254,7 @@ impl<S: Service> Connector for AwsSink<S> {
                 Err(fault) => Some(failure(fault)),
                 Ok(address) => match limited(self.service.inspect(&client.0, &address)).await {
                     Ok(problem) => problem.map(|problem| Diagnosis::failed(format!("{destination:?} {problem}"))),
+                    // A role may be allowed to send to a destination, but not to read its settings.
                     Err(fault) if fault.class == Class::Forbidden => {
                         Some(Diagnosis::passed(format!("{destination:?} is not checked: {}", fault.text)))
                     }

@@ -29,6 +29,7 @@ struct Refusals {
 impl Blame {
     /// Turns `Doubtful` into `Failed` for each event that is to blame. It then no longer pauses the stream.
     pub(crate) fn assign(&self, batch: &[Message], mut outcomes: Vec<Outcome>) -> Vec<Outcome> {
+        // Successes are recorded first, so that they count against a repeated refusal in the same batch.
         let accepted = batch.iter().zip(&outcomes).filter(|(_, outcome)| outcome.is_ok());
         self.accepted(accepted.map(|(message, _)| (&*message.destination, message)));
 

@@ -38,13 +38,14 @@ pub trait SinkOptions: Debug + RefUnwindSafe + Send + Sync + 'static {
     }
 
     /// Where the sink sends, without secrets and without connecting. The relays of a stream compare it. `None` if an option
-    /// is invalid, or its file cannot be read.
+    /// is invalid, or its file cannot be read. The default is empty, so all relays with such a sink agree.
     #[doc(hidden)]
     fn address(&self) -> Option<String> {
         Some(String::new())
     }
 
-    /// Whether all messages go to one configured exchange, so that a preset must not name another.
+    /// Whether all messages go to one configured RabbitMQ exchange. A topic is then only a routing key, and must not name
+    /// another exchange.
     #[doc(hidden)]
     fn has_exchange(&self) -> bool {
         false
@@ -121,13 +122,13 @@ pub trait Connector: DynSink {
         false
     }
 
-    /// Reads a destination and marks its events as found, without affecting its consumers.
+    /// For `postbox reconcile`: reads a destination and marks its events as found, without affecting its consumers.
     #[doc(hidden)]
     async fn search(&self, _destination: &str, _search: &mut Search) -> Result<Expiry, String> {
         Err("this sink cannot read its destination".into())
     }
 
-    /// A number whose remainder by the count of partitions is the message's partition.
+    /// A number whose remainder by the count of partitions is the message's partition. `search` gets it with each event.
     #[doc(hidden)]
     fn placement(&self, _message: &Message) -> u32 {
         0

@@ -22,8 +22,10 @@ pub struct EventBridgeConfig {
     region: Option<String>,
     endpoint: Option<String>,
     profile: Option<String>,
+    /// The `source` field of each EventBridge event. AWS reserves the prefix `aws.` for its own services.
     #[serde(default = "default_source")]
     source: String,
+    /// Adds a parsed copy of a JSON payload as `detail.data`, so that rules can match it. This doubles an entry's size.
     #[serde(default = "default_include_data")]
     include_data: bool,
 }

@@ -72,7 +72,8 @@ pub struct KafkaSink {
 /// What each call of `send` reads and updates before its future is polled.
 struct State {
     session: Option<Arc<Session>>,
-    /// The batching mode for the next session.
+    /// The batching mode for the next session. After a broker refuses a batch, a session sends one message per batch,
+    /// to find the message that caused it.
     batching: Batching,
     /// Resolves when the most recent call has enqueued all its messages, failed or been dropped.
     last_turn: oneshot::Receiver<()>,
@@ -95,6 +96,7 @@ impl KafkaSink {
         let config = &settings.config;
         let tokens = settings.token_source()?;
         let login = if tokens.is_some() { Login::Token } else { Login::Password };
+        // Errors name this identity as the one that needs a permission. No token exists yet, so OIDC gets a placeholder.
         let principal = match (&settings.oidc, &settings.msk_iam) {
             (Some(_), _) => Principal::Acl("User:<subject of the token>".into()),
             (None, Some(_)) => Principal::Iam,
@@ -147,6 +149,7 @@ impl KafkaSink {
         let finished = state.session.take_if(|session| session.has_ended() && session.users().load(SeqCst) == 0);
         if let Some(session) = finished {
             state.batching = session.next_batching();
+            // New metadata will show whether a single partition caused the failure.
             self.topics.mark_stale();
         }
 
@@ -258,11 +261,12 @@ impl Call {
 
         let _ = previous_turn.await;
         if let Err(error) = session.refresh_topics(batch).await {
+            // Nothing has been enqueued, so there is no reason to abort the session.
             guard.finish();
             return batch.iter().map(|_| Err(error.clone())).collect();
         }
 
-        // Enqueue every message, then let the next call do the same.
+        // Enqueue every message, then let the next call do the same. The ticket collects the batch's delivery reports.
         let started = Instant::now();
         let mut ticket = session.open_batch(number, batch).await;
         let mut left: Vec<usize> = (0..batch.len()).collect();
@@ -274,11 +278,13 @@ impl Call {
             session.check_health(started);
             tokio::time::sleep(ENQUEUE_RETRY_DELAY).await;
         }
+        // A flush cuts latency, but under load it would make every Kafka batch small.
         session.flush_unless_busy();
         drop(turn);
 
         // Wait for the delivery reports. The health check ends the wait if no broker will send them.
         loop {
+            // `end` misses an end that precedes its creation, so it must be created before `has_ended` is read.
             let end = session.wait_for_end();
             let ended = session.has_ended();
             tokio::select! {
@@ -291,10 +297,13 @@ impl Call {
 
         let outcomes = ticket.outcomes();
         if outcomes.iter().any(|outcome| outcome.as_ref().is_err_and(|error| error.kind == SendErrorKind::Behind)) {
-            // The relay resends these at once, which would be a busy loop.
+            // These were skipped because of an earlier message with their key. The relay resends them at once, which
+            // would be a busy loop.
             tokio::time::sleep(BLOCKED_DELAY).await;
         }
 
+        // Topics that accepted a message lose their backoff. The relay is about to learn of this call's refusals, so
+        // they need not block the same keys in later calls.
         session.record_outcomes(batch, &outcomes);
         session.finish_call(number, batch);
         guard.finish();
@@ -347,6 +356,7 @@ mod tests {
     fn the_session_ends_before_a_dropped_call_passes_its_turn_on() {
         let config: KafkaConfig = serde_json::from_str(r#"{"brokers": "127.0.0.1:1"}"#).unwrap();
         let sink = KafkaSink::new(&config).unwrap();
+        // The first call keeps its turn, so the second one is still waiting when it is dropped.
         let _first = sink.begin_call().unwrap();
         let second = sink.begin_call().unwrap();
         let mut third = sink.begin_call().unwrap();

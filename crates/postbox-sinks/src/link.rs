@@ -74,6 +74,7 @@ struct Shared<C> {
 pub(crate) struct InUse<C> {
     shared: Arc<Shared<C>>,
     current: Arc<Current<C>>,
+    /// Only `finish` sets this, so a cancelled call leaves it false.
     healthy: bool,
 }
 
@@ -86,6 +87,7 @@ impl<E: Endpoint> Link<E> {
     pub(crate) fn prepare(self: &Arc<Self>) {
         if let Ok(runtime) = tokio::runtime::Handle::try_current() {
             let link = self.clone();
+            // Without `finish`, dropping the new connection would discard it.
             runtime.spawn(async move { link.open().await.map(|connection| connection.finish(&[])) });
         }
     }
@@ -143,6 +145,7 @@ impl<E: Endpoint> Link<E> {
 impl<C> InUse<C> {
     /// Keeps the connection, unless an outcome shows an outage. A new connection may reach a server that works.
     pub(crate) fn finish(mut self, outcomes: &[Outcome]) {
+        // `Unknown` means that a send got no response.
         let is_outage = |error: &SendError| matches!(error.kind, SendErrorKind::Unavailable | SendErrorKind::Unknown);
         self.healthy = !outcomes.iter().any(|outcome| outcome.as_ref().is_err_and(is_outage));
     }
@@ -163,6 +166,7 @@ impl<C> Drop for InUse<C> {
 
         // If another call holds the lock, that call replaces the connection, or removes it in its own `drop`.
         if is_discarded && let Ok(mut current) = self.current.try_lock() {
+            // Another call may have opened a new connection already, which must stay.
             current.take_if(|current| Arc::ptr_eq(current, &self.shared));
         }
     }

@@ -35,6 +35,7 @@ const REPLY_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Publishes events to JetStream streams.
 pub struct NatsSink {
+    /// The shared connection. `Reloading` reads the credential files again for a new one, so a rotation needs no restart.
     link: Arc<Link<Reloading<Servers>>>,
     /// Counts an unexplained refusal against its event once the destination has accepted other events.
     blame: Blame,
@@ -77,6 +78,7 @@ impl Sink for NatsSink {
 /// A cluster remembers a message's id before it stores the message, and keeps the id if it then refuses the message.
 /// Until the id expires, each retry would count as a duplicate of a message that was never stored.
 async fn publish(connection: &Connection, batch: &[Message]) -> Vec<Outcome> {
+    // The first attempt adds no suffix to the id, so that JetStream still drops true duplicates.
     let mut answers = request(connection, &Vec::from_iter(batch), "").await;
 
     let not_stored = batch.iter().zip(&answers).filter(|(_, answer)| answer.is_none());
@@ -110,6 +112,7 @@ async fn request(connection: &Connection, batch: &[&Message], id_suffix: &str) -
         }
     }
 
+    // The remaining subjects may have a slow stream. The relay's `send_timeout` limits this wait.
     if !are_all_answered {
         requests.wait().await;
     }
@@ -144,6 +147,7 @@ fn outcome(subject: &str, reply: Option<&Reply>) -> Option<Outcome> {
         Ok(Acknowledgement { error: Some(error), .. }) if error.err_code == DUPLICATE_IN_PROCESS => return None,
         Ok(Acknowledgement { error: Some(error), .. }) => Err(refusal(subject, &error)),
         Ok(Acknowledgement { stream: Some(_), seq: Some(1..), .. }) => Ok(()),
+        // A duplicate without a sequence number means that the first copy was never stored.
         Ok(Acknowledgement { stream: Some(_), duplicate: true, .. }) => return None,
         _ => Err(held(format!(
             "a reply on the subject {subject:?} does not show that a stream stored the message; hint: use a subject \

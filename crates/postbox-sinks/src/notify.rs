@@ -21,6 +21,7 @@ pub fn validate(key: &str, url: &str) -> Result<(), InvalidOption> {
     Ok(())
 }
 
+// `send` posts a chat message as `{"text": ..}`, and `post` takes any JSON body.
 #[cfg(feature = "webhook")]
 pub use crate::webhook::{post, say as send};
 

@@ -17,14 +17,15 @@ pub(crate) const GROUP_CHANGED: &str = "the topic or its group was changed in th
 /// The clocks of two hosts differ by less than this many microseconds.
 const CLOCK_MARGIN: i64 = 600_000_000;
 
-/// A message's time for `Incoming::repeat_of`. A producer can choose the time, and one in the future proves nothing.
-/// Returns 0, which means unknown, for such a time.
+/// The time of a message that is read again, for `Incoming::repeat_of`. The queue uses it to tell whether the inbox may have
+/// forgotten the event's id. A producer can choose the time, so one in the future becomes 0, which means unknown.
 pub(crate) fn plausible_time(micros: impl TryInto<i64>) -> i64 {
     let latest = jiff::Timestamp::now().as_microsecond() + CLOCK_MARGIN;
     micros.try_into().ok().filter(|micros| (0..=latest).contains(micros)).unwrap_or(0)
 }
 
-/// The label that a reader puts on its group in the broker.
+/// The label that a reader puts on its group in the broker. A database that is not migrated yet stores no position. Its
+/// group gets a neutral label, so that the missing position is not later reported as lost.
 pub(crate) fn mark(subscription: &Subscription) -> &'static str {
     if subscription.stores_position { FOLLOWER_MARK } else { "postbox" }
 }

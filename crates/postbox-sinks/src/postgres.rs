@@ -27,14 +27,17 @@ use std::collections::HashSet;
 use std::sync::Arc;
 use table::{Row, Table};
 
-/// If this many rows are refused before any is accepted, the search ends, and the stream pauses.
+/// If this many rows are refused before any is accepted, the table is the likely cause. The halving then ends, and the
+/// stream pauses.
 const REFUSALS_MAX: usize = 16;
 /// All messages go into one table, so [`Blame`] tracks them under one name, whatever their topics.
 const DESTINATION: &str = "";
 
 /// Inserts events into one PostgreSQL table.
 pub struct PostgresSink {
+    /// The shared connection. `Reloading` reads the credential files again for a new one, and `latest` returns the result.
     link: Arc<Link<Reloading<Table>>>,
+    /// Remembers across batches whether the table has accepted other events since it refused one.
     blame: Blame,
 }
 
@@ -59,7 +62,7 @@ impl PostgresSink {
         let mut refused = Vec::new();
         let mut has_accepted = false;
 
-        // The parts that are left to insert, last one first.
+        // A stack of the parts that are left to insert. The earliest part is on top, which keeps the batch's order.
         let mut parts = vec![Vec::from_iter(0..batch.len())];
         while let Some(mut part) = parts.pop() {
             part.retain(|&index| {
@@ -152,7 +155,9 @@ impl Connector for PostgresSink {
     async fn search(&self, topic: &str, search: &mut Search) -> Result<Expiry, String> {
         let connection = self.link.open().await.map_err(|error| error.message)?;
         self.link.endpoint.latest().search(&connection, topic, search).await?;
+        // Without `finish`, the shared connection would be discarded as broken.
         connection.finish(&[]);
+        // The default says that the table removes no rows by design.
         Ok(Expiry::default())
     }
 }

@@ -42,6 +42,7 @@ const FRAMING_BYTES: usize = 5;
 
 /// Publishes events to Pub/Sub topics.
 pub struct PubSubSink {
+    /// The shared connection, which is replaced after an outage.
     link: Arc<Link<Service>>,
     topics: Topics,
     /// Counts an unexplained refusal against its event once the destination has accepted other events.
@@ -67,6 +68,8 @@ impl PubSubSink {
         })
     }
 
+    /// Checks each topic before anything is published to it. If a topic has neither a subscription nor its own retention,
+    /// Pub/Sub acknowledges its messages and drops them.
     async fn resolve<'a>(&self, connection: &Connection, batch: &'a [Message]) -> Resolved<'a> {
         let mut resolved = Resolved::new();
         for destination in batch.iter().map(|message| &*message.destination) {
@@ -133,6 +136,8 @@ async fn publish_in_order(connection: &Connection, topics: &Resolved<'_>, messag
         }
     };
 
+    // An outage affects the remaining messages too, and those in the same request may have arrived. Any other error is
+    // reported only for the first message, and the rest wait behind it.
     let error_of_rest = match error.kind {
         SendErrorKind::Unavailable | SendErrorKind::Unknown => error.clone(),
         _ => SendError::new(SendErrorKind::Behind, "an earlier event of the aggregate was refused"),
@@ -153,8 +158,10 @@ fn request(topics: &Resolved<'_>, messages: &[&Message], count_max: usize) -> Re
 
     let candidates = messages.iter().take(count_max).skip(1);
     for next in candidates.take_while(|next| next.destination == first.destination) {
+        // A message that cannot be encoded comes first in the next call, which reports its error.
         let Ok(next) = message::encode(next) else { break };
         bytes += next.encoded_len() + FRAMING_BYTES;
+        // The messages were grouped by a hash of their aggregate, so two aggregates can share a group.
         if bytes > message::BYTES_MAX || next.ordering_key != request.messages[0].ordering_key {
             break;
         }

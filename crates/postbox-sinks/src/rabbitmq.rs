@@ -90,7 +90,9 @@ impl RabbitMqSink {
 
         Err(match reply {
             Reply::Accepted => return Ok(()),
+            // The default exchange has an empty name, and its routing keys are queue names.
             Reply::Returned if exchange.is_empty() => missing_queue(key),
+            // The destination has the form `/exchanges/NAME/KEY`, but a configured `exchange` makes all of it a routing key.
             Reply::Returned if !address.names_exchange && key.starts_with(address::EXCHANGES) => held(format!(
                 "the exchange {exchange:?} routes {key:?} to no queue; hint: to let destinations name their exchanges, \
                  remove the key `exchange`"
@@ -107,7 +109,8 @@ impl RabbitMqSink {
             ),
             Reply::Forbidden(reason) => {
                 let text = format!("{reason}; hint: allow the user to write to this exchange and routing key");
-                // A forbidden exchange and a forbidden routing key have the same code.
+                // A forbidden exchange and a forbidden routing key have the same code. After a delivery on this
+                // connection, the refusal cannot concern all events, so the others continue.
                 if connection.has_delivered() { held(text) } else { SendError::new(SendErrorKind::Doubtful, text) }
             }
             Reply::NoExchange => missing_exchange(address),
@@ -123,6 +126,7 @@ impl Sink for RabbitMqSink {
     }
 
     fn prepare(&self) {
+        // Connecting early only saves time. `send` connects if necessary, and reports the error.
         if let Ok(runtime) = tokio::runtime::Handle::try_current() {
             let endpoint = self.endpoint.clone();
             runtime.spawn(async move { drop(endpoint.connection().await) });
@@ -138,6 +142,7 @@ impl Sink for RabbitMqSink {
         let frame_max = connection.frame_max();
         let encoded: Vec<_> =
             batch.iter().map(|m| Publish::new(m, &self.exchange, self.message_bytes_max, frame_max)).collect();
+        // A message that cannot be encoded is not published. `encoded?` below returns its error as its outcome.
         let valid: Vec<_> = encoded.iter().flatten().collect();
 
         let mut replies = self.publish(&connection, &valid).await.into_iter();

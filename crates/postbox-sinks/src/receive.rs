@@ -69,7 +69,8 @@ pub trait Reader: Send {
         None
     }
 
-    /// Whether an earlier position would give the acknowledged messages again, or report them as a gap.
+    /// Whether an earlier position would give the acknowledged messages again, or report them as a gap. If not, the relay
+    /// itself reports a gap when the consumer's database has lost commits.
     fn can_rewind(&self) -> bool {
         self.position().is_some()
     }
@@ -174,7 +175,7 @@ pub struct Incoming {
     /// Identifies the message within its topic, also when it is delivered again.
     pub position: Option<String>,
     /// Set if the consumer has been past this message before. It is the broker's time of the message, in microseconds
-    /// since 1970, or 0 if that is unknown.
+    /// since 1970, or 0 if that is unknown. The queue needs it to tell whether the inbox may have forgotten the event's id.
     pub repeat_of: Option<i64>,
 }
 

@@ -42,11 +42,13 @@ const EXTRA_BYTES: usize = 64;
 
 /// Appends events to Redis streams.
 pub struct RedisSink {
+    /// The connection, and as its `endpoint` the server's settings, which can be reloaded from their files.
     link: Arc<Link<Reloading<Server>>>,
     /// Counts an unexplained refusal against its event once the destination has accepted other events.
     blame: Blame,
     create_streams: bool,
     length_max: Option<NonZeroU64>,
+    /// Enforces `read_retention` on a timer. `send` tells it which streams have received entries.
     trimmer: Trimmer,
     message_bytes_max: usize,
 }
@@ -119,7 +121,7 @@ impl RedisSink {
             }
         }
 
-        // Only the queued messages have a reply.
+        // Only the queued messages have a reply. If `write` fails, they may be stored, but none is known to be durable.
         let mut replies = self.link.endpoint.latest().write(connection, pipeline).await.map(Vec::into_iter);
         let outcomes = batch.iter().zip(queued).map(|(message, queued)| {
             queued?;
@@ -160,6 +162,7 @@ impl Sink for RedisSink {
 fn outcome(key: &str, reply: Option<Value>) -> Outcome {
     let error = match reply {
         Some(Value::BulkString(_)) => return Ok(()),
+        // `XADD` with `NOMKSTREAM` replies with nil if the stream does not exist.
         Some(Value::Nil) => return Err(missing_stream(key)),
         Some(Value::ServerError(error)) => error,
         _ => return Err(unknown("Redis did not reply with an entry id; hint: check that `url` leads to Redis")),
@@ -168,6 +171,7 @@ fn outcome(key: &str, reply: Option<Value>) -> Outcome {
     let code = error.code();
     let details = error.details().unwrap_or_default();
     let text = |hint| format!("Redis refused an entry for {key:?}: {code} {details}; hint: {hint}");
+    // The first two errors concern only this key, so other destinations can continue.
     Err(match code {
         "WRONGTYPE" => held(text("use a key that holds a stream")),
         "NOPERM" => held(text("allow the user to run XADD on this key")),

@@ -22,6 +22,7 @@ macro_rules! sinks {
                 SinkType::STDOUT => parse::<StdoutConfig, D>(table),
                 SinkType::QUEUE => parse::<QueueOptions, D>(table),
                 $(#[cfg(feature = $name)] SinkType($name) => parse::<$options, D>(table),)*
+                // This build lacks the sink. That is an error only once a stream or a consumer selects it.
                 _ => Ok(Option::<IgnoredAny>::deserialize(table)?.map(|_| SinkTable(None))),
             }
         }

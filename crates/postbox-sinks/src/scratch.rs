@@ -46,6 +46,8 @@ impl ReadBack {
     #[allow(dead_code, reason = "a build may contain no sink that needs it")]
     pub(crate) fn all(batch: Vec<Fetched>) -> Vec<ReadBack> {
         let messages = batch.into_iter().filter_map(|fetched| match fetched {
+            // An unreadable message has arrived, although its body is not decoded. A gap only reports that some may be
+            // missing.
             Fetched::Message(message) | Fetched::Unreadable(message, _) => Some(message),
             Fetched::Gap(_) => None,
         });

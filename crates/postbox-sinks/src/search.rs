@@ -84,12 +84,14 @@ impl Search {
     /// `placement` is from [`Connector::placement`](crate::connector::Connector::placement).
     pub fn add(&mut self, message: &Message, written_at: i64, placement: u32) {
         let id = message.event.event_id();
-        // Only an event whose source dictates the whole record can have an alias.
+        // An alias is a value of the header `id` that differs from the event's UUID. Only an event whose source dictates the
+        // whole record (`verbatim_bytes`), as in Debezium's format, can have one.
         let alias = message.event.verbatim_bytes().and_then(|_| message.headers.get("id"));
         if let Some(alias) = alias.filter(|alias| parse_id(alias) != Some(id)) {
             self.aliases.insert(xxhash_rust::xxh3::xxh3_128(alias), id);
         }
 
+        // A message can carry a timestamp of its own, so reading must start before both times.
         let stamped_at = message.timestamp_ms().map_or(written_at, |millis| millis.saturating_mul(1_000));
         self.earliest = self.earliest.min(written_at).min(stamped_at);
 
@@ -199,6 +201,7 @@ impl Expiry {
             return false;
         }
 
+        // The default expiry has no horizons, and so covers no event.
         let partition = (event.placement as usize).checked_rem(self.horizons.len());
         let horizon = partition.and_then(|partition| self.horizons[partition]);
         horizon.is_some_and(|horizon| event.written_at <= horizon)
@@ -222,6 +225,8 @@ mod tests {
             search.mark_found_in_order(Uuid::from_bytes([id; 16]).to_string().as_bytes(), is_replay);
         }
 
+        // The events were written in the order 4, 3, 2, 1, and 2 is the first original that was found. So 3 may have
+        // expired, but 1 was deleted.
         let expiry = Expiry::until(20, "").with_holes(&search);
         let covered = search.into_absent().into_iter().map(|event| (event.id[0], expiry.covers(&event)));
         assert_eq!(Vec::from_iter(covered), [(1, false), (3, true)]);
@@ -236,6 +241,7 @@ mod tests {
             search.add(&message, written_at, placement);
         }
 
+        // Only event 1 counts, and only once. The other values are an unexpected id and a text that is no UUID.
         for value in [Uuid::from_bytes([1; 16]).to_string(), Uuid::from_bytes([9; 16]).to_string(), "1".into()] {
             search.mark_found(value.as_bytes());
             search.mark_found(value.as_bytes());
@@ -245,6 +251,7 @@ mod tests {
         let absent = search.into_absent();
         let expiry = Expiry::by_partition(vec![Some(10), None], "");
         let covered = absent.iter().map(|event| (event.id[0], expiry.covers(event), Expiry::default().covers(event)));
+        // Event 2 is in partition 1, which has no horizon. Event 3 was written after the horizon of partition 0.
         assert_eq!(Vec::from_iter(covered), [(2, false, false), (3, false, false), (4, true, false)]);
     }
 }

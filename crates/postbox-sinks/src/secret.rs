@@ -24,6 +24,7 @@ impl From<String> for SecretUrl {
 
 impl fmt::Display for SecretUrl {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        // Text without a plain scheme, such as `host=h password=a://b`, could have a secret anywhere.
         let parts = self.expose_secret().split_once("://");
         let Some((scheme, rest)) = parts.filter(|(scheme, _)| scheme.chars().all(char::is_alphanumeric)) else {
             return f.write_str("***");

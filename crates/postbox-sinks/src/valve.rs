@@ -27,8 +27,8 @@ impl Valve {
         Valve { passed: watch::Sender::new(0), tasks: Mutex::default() }
     }
 
-    /// Replaces the socket with one that leads through the valve. That is a local socket, because lapin accepts no other
-    /// type of stream.
+    /// Replaces the socket with one that leads through the valve. The RabbitMQ client, lapin, accepts no custom type of
+    /// stream, so the replacement is a Unix socket whose file descriptor is wrapped in a `TcpStream`.
     pub(crate) fn install(&self, socket: &mut TcpStream) -> std::io::Result<()> {
         let (client_end, proxy_end) = UnixStream::pair()?;
         let client_end = TcpStream::from_std(OwnedFd::from(client_end.into_std()?).into())?;
@@ -45,6 +45,8 @@ impl Valve {
 
     /// The client's next message, if it has one. Otherwise the valve opens.
     pub(crate) fn try_next<T>(&self, next: impl Future<Output = T>) -> Option<T> {
+        // Without `unconstrained`, Tokio's cooperative scheduling could report a buffered message as pending, and open
+        // the valve.
         let found = tokio::task::unconstrained(next).now_or_never();
         if found.is_none() {
             self.passed.send_replace(0);
@@ -52,7 +54,7 @@ impl Valve {
         found
     }
 
-    /// Waits for the client's next message, however large that is.
+    /// Waits for the client's next message. That may be larger than the limit, so the valve opens again whenever it closes.
     pub(crate) async fn next<T>(&self, next: impl Future<Output = T>) -> T {
         let mut next = std::pin::pin!(tokio::task::unconstrained(next));
         let mut passed = self.passed.subscribe();

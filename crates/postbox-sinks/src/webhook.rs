@@ -84,6 +84,7 @@ impl WebhookSink {
             allow_private: options.allow_private,
             timeout: options.timeout,
             concurrency: None,
+            // The argument names the primary destination: by its URL without the fragment, and by its origin.
             url_gates: Gates::for_urls(url.as_ref().map(|url| &url[..Position::AfterQuery])),
             origin_gates: Gates::for_origins(url.as_ref().map(|url| &url[..Position::BeforePath])),
             failed_events: Mutex::default(),
@@ -154,6 +155,8 @@ impl WebhookSink {
         } else {
             self.target(&message.destination)
         };
+        // A change of configuration can fix a URL or its credentials, so `Failed` allows retries. Invalid headers
+        // belong to the event, so `Rejected` makes it dead at once.
         let url = url.map_err(|reason| SendError::new(SendErrorKind::Failed, reason))?;
         let secrets =
             self.endpoints.credentials(&url).map_err(|reason| SendError::new(SendErrorKind::Failed, reason))?;
@@ -164,6 +167,7 @@ impl WebhookSink {
             event: message.event.event_id(),
             is_dead_letter,
             slots: self.limits().in_flight_max,
+            // With an explicit `concurrency`, a stream's only destination may use all slots instead of half.
             may_take_all: self.concurrency.is_some(),
             timeout: self.timeout,
         };
@@ -187,7 +191,8 @@ impl WebhookSink {
                 Ok(())
             }
             Err(mut failure) => {
-                // Receivers answer an outdated signature with 400 as well as with 401.
+                // The secret may have been rotated, so the next request reads its file again. Receivers answer an outdated
+                // signature with 400 (`Refused`) as well as with 401 (`Misconfigured`).
                 if matches!(failure.cause, Cause::Misconfigured | Cause::Refused) {
                     secrets.expire();
                 }
@@ -208,12 +213,15 @@ impl WebhookSink {
         let context = Context { history, health, is_primary: concerned.is_primary() };
         let (mut error, signal) = verdict::judge(failure, &context);
 
-        // Where every event has its own URL, only the origin can adapt to overload.
+        // Where every event has its own URL, only the origin can adapt to overload. A URL's first result may therefore
+        // throttle the origin, but never suspends it. Later failures are left to the URL's gate, and only show that the
+        // origin answers.
         if failure.cause != Cause::Unreachable {
             let origin_signal = if health.is_new { signal.load_only() } else { Signal::Answered };
             origin_permit.report(began, &origin_signal);
         }
 
+        // A retry before the end of the suspension would be turned away at the gate.
         if let Some(suspended_for) = concerned.report(began, &signal)
             && error.kind == SendErrorKind::PlaceUnavailable
         {

@@ -78,6 +78,7 @@ impl AmqpConfig {
         };
         let tls = match url.scheme() {
             "amqps" => Some(files.client_config()?.into()),
+            // TLS files beside an `amqp://` URL are an error, because the configuration would only look encrypted.
             _ => files.refuse("amqps").map(|()| None)?,
         };
 
@@ -96,6 +97,7 @@ impl AmqpConfig {
                 AddressType::Topic => "topic",
             }),
             has_sessions: self.sessions,
+            // Only a receiver adds a valve, which limits how much it reads ahead from the socket.
             valve: None,
         })
     }
@@ -117,6 +119,8 @@ impl AmqpConfig {
         let url = url.filter(|url| matches!(url.scheme(), "amqp" | "amqps") && url.has_host());
         let url = url.ok_or_else(|| format!("`url` is invalid; hint: {URL_HINT}"))?;
 
+        // An AMQP 1.0 URL has no use for these parts. They come from an unescaped `/`, `?` or `#` in the password, or from
+        // a virtual host that is written as in AMQP 0-9-1.
         let has_path = !matches!(url.path(), "" | "/");
         if has_path || url.query().is_some() || url.fragment().is_some() {
             return Err(
@@ -137,6 +141,8 @@ impl AmqpConfig {
         Ok((url, login))
     }
 
+    /// The server and the virtual host, without secrets. The relays of a stream compare it, to notice if they deliver to
+    /// different brokers. `None` if an option is invalid or its file is unreadable.
     pub(super) fn public_address(&self) -> Option<String> {
         let file = self.connection_string_file.as_deref();
         let server = match read_secret("connection_string", self.connection_string.as_ref(), file).ok()? {

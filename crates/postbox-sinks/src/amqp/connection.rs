@@ -42,7 +42,7 @@ pub(super) struct Connection {
     handle: tokio::sync::Mutex<ConnectionHandle<()>>,
     socket: Socket,
     pub(super) address_type: Option<&'static str>,
-    /// Links without an unsettled message. The oldest comes first.
+    /// Sending links that can be reused, because the broker has answered all their messages. The oldest comes first.
     pub(super) idle: Mutex<VecDeque<Producer>>,
 }
 
@@ -103,6 +103,7 @@ impl Endpoint for Broker {
     }
 
     fn is_closed(connection: &Connection) -> bool {
+        // This check cannot wait. While `session` holds the lock, the handle counts as open.
         connection.socket.is_closed.load(Ordering::Relaxed)
             || connection.handle.try_lock().is_ok_and(|handle| handle.is_closed())
     }
@@ -148,6 +149,7 @@ impl Connection {
     }
 
     /// Dropping the future closes the connection, which discards the messages that the client has queued.
+    /// They must not arrive after a cancelled send, because another relay may have taken over and sent later events.
     pub(super) async fn closed_if_cancelled<T>(&self, work: impl Future<Output = T>) -> T {
         struct CloseOnDrop<'a>(&'a Socket);
 

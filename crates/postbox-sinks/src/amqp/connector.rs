@@ -26,6 +26,7 @@ impl SinkOptions for AmqpConfig {
     }
 
     fn receiver(&self) -> Result<Box<dyn Receiver>, BuildError> {
+        // `Reloading<Broker>` is itself the receiver. It can read the files that the options name again.
         let broker = Reloading::new(self, AmqpConfig::broker).map_err(|message| BuildError::new("amqp", message))?;
         Ok(Box::new(broker))
     }
@@ -56,11 +57,13 @@ impl Connector for AmqpSink {
         };
 
         let mut results = vec![Diagnosis::connection(Ok(()))];
+        // An address with a placeholder is unknown until an event uses it, so it only gets a warning.
         results.extend(destinations.unchecked());
 
         for address in &destinations.fixed {
             let attached = async {
                 validate_address(address).map_err(invalid_topic)?;
+                // `limited` adds a timeout, in case the broker stops responding.
                 self.link.limited(Box::pin(Producer::attach(&connection, address))).await?
             };
             results.push(match attached.await {

@@ -15,6 +15,7 @@ impl Encoded {
     /// Returns `None` for a value that the client cannot decode safely. Its decoder misreads the bytes after an empty array,
     /// and then either fails or leaves bytes unread.
     pub(super) fn decode(&self) -> Option<Value> {
+        // This pass only checks the structure and the depth, before the client's decoder can overflow the stack.
         skip_values(&mut &self.0[..], 1, DEPTH_MAX)?;
 
         let mut rest = &self.0[..];
@@ -25,6 +26,7 @@ impl Encoded {
 
 impl<'de> Deserialize<'de> for Encoded {
     fn deserialize<D: Deserializer<'de>>(from: D) -> Result<Encoded, D::Error> {
+        // This is serde_amqp's private name for `LazyValue`. It makes the deserializer pass on the value's raw bytes.
         from.deserialize_newtype_struct("__LAZY_VALUE", EncodedVisitor)
     }
 }
@@ -51,11 +53,13 @@ fn skip_values(bytes: &mut &[u8], count: usize, depth: usize) -> Option<()> {
     let depth = depth.checked_sub(1)?;
     let code = *bytes.split_off_first()?;
     if code == DESCRIBED {
+        // The descriptor is a value itself, and the actual constructor follows it.
         skip_values(bytes, 1, depth)?;
         return skip_values(bytes, count, depth);
     }
 
     let layout = code >> 4;
+    // A size or a count takes one byte in the layouts 0xa, 0xc and 0xe, and four bytes in 0xb, 0xd and 0xf.
     let width = if layout.is_multiple_of(2) { 1 } else { 4 };
     let read_number =
         |bytes: &mut &[u8]| Some(bytes.split_off(..width)?.iter().fold(0, |n, byte| n << 8 | usize::from(*byte)));
@@ -98,6 +102,7 @@ mod tests {
         let wrap =
             |inner: Vec<u8>, _| [&[0xd0], &(inner.len() as u32 + 4).to_be_bytes()[..], &[0, 0, 0, 1], &inner].concat();
         let decodes = |depth| Encoded((0..depth).fold(encoded.clone(), wrap)).decode().is_some();
+        // The value itself has three levels, so 60 more stay within `DEPTH_MAX`.
         assert_eq!([60, 5_000].map(decodes), [true, false]);
     }
 }

@@ -28,11 +28,13 @@ pub(super) fn outcome(address: &str, settled: Result<Settlement, link::SendError
 
     Err(match settled {
         Ok(Settlement::Accepted(_)) => return Ok(()),
+        // AMQP's `Rejected` does not prove that the message is at fault: a full queue can cause it too.
         Ok(Settlement::Rejected(rejection)) => match rejection.error {
             Some(error) => refusal(address, &error),
             None => held(text("rejected", "check whether the queue is full")),
         },
         Ok(Settlement::Released(_)) => held(text("found no queue to store", UNROUTABLE_HINT)),
+        // What remains is chiefly `Modified`, which does not say whether the message or the broker is at fault.
         Ok(_) => doubtful(text("returned", "see the broker's log")),
         Err(link::SendError::MessageSizeExceeded(size)) => too_large(size.size as usize, size.max_size as usize),
         Err(link::SendError::LinkStateError(error)) => lost_link(address, link_error(&error), &error),
@@ -103,7 +105,8 @@ fn link_error(error: &LinkStateError) -> Option<&Error> {
     }
 }
 
-/// The cause belongs to the link, so it cannot reject one of the messages on it.
+/// The cause belongs to the link, so it cannot reject one of the messages on it. Unless it shows that the address takes no
+/// messages, those in flight may have been stored before the link ended.
 fn lost_link(address: &str, cause: Option<&Error>, error: &dyn std::fmt::Display) -> SendError {
     match cause.map(|cause| refusal(address, cause)) {
         Some(refusal) if refusal.kind == SendErrorKind::PlaceUnavailable => refusal,
@@ -123,7 +126,7 @@ pub(super) fn receiver_refusal(error: &ReceiverAttachError) -> Option<&Error> {
     }
 }
 
-/// Whether the broker has ended a new link because no session has messages.
+/// Whether Service Bus has ended a new link because no message session (an ordered group of messages) has any to deliver.
 pub(super) fn is_idle_session(error: &RecvError) -> bool {
     let RecvError::LinkStateError(error) = error else { return false };
     link_error(error).is_some_and(|cause| condition(cause) == TIMEOUT)

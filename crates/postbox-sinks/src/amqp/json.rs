@@ -2,6 +2,7 @@
 
 use fe2o3_amqp::types::primitives::Value;
 
+/// Builds the JSON text directly, so that a decimal keeps all its digits instead of passing through `f64`.
 pub(super) fn of(value: &Value) -> String {
     let list = |items: &[Value]| format!("[{}]", Vec::from_iter(items.iter().map(of)).join(","));
 
@@ -26,6 +27,7 @@ fn quoted(text: &str) -> String {
     serde_json::Value::from(text).to_string()
 }
 
+/// JSON has no such numbers, so they become the strings `NaN`, `Infinity` and `-Infinity`.
 fn non_finite(number: f64) -> String {
     quoted(&number.to_string().replace("inf", "Infinity"))
 }
@@ -48,6 +50,8 @@ fn decimal(bytes: &[u8], exponent_bits: usize, bias: i32) -> String {
     let low_bits = |value: u128, count: usize| value & ((1 << count) - 1);
     let sign = if bytes[0] >= 0x80 { "-" } else { "" };
 
+    // The usual layout is the sign, the exponent and `width` bits of coefficient. The five bits after the sign mark the
+    // exceptions. After `11`, the exponent starts two bits later, and the coefficient has the implied prefix `100`.
     let width = bytes.len() * 8 - 1 - exponent_bits;
     let (exponent, coefficient) = match bytes[0] >> 2 & 0b11111 {
         0b11111 => return quoted("NaN"),
@@ -75,6 +79,7 @@ mod tests {
     #[test]
     fn uuids_and_decimals_keep_their_values() {
         let id = Value::Uuid([0x11; 16].into());
+        // The decimals are 1999e-2, the largest 32-bit decimal (which has implied leading bits), -1e0 and 5e-2.
         let numbers = vec![
             Value::Decimal32(0x3180_07cf_u32.to_be_bytes().into()),
             Value::Decimal32(0x77f8_967f_u32.to_be_bytes().into()),

@@ -13,13 +13,15 @@ const SHORT_BYTES_MAX: usize = 255;
 const ADDRESS_BYTES_MAX: usize = 1_024;
 
 pub(super) fn validate_address(address: &str) -> Result<(), String> {
-    // An empty address asks for the anonymous relay, and Service Bus and RabbitMQ have management nodes.
+    // In AMQP, an empty address means that each message names its own destination. The other addresses are the
+    // management and authorization endpoints of Service Bus and RabbitMQ.
     if address.is_empty() || address.ends_with("$management") || ["$cbs", "/management"].contains(&address) {
         return Err(format!("the address {address:?} is not a queue or a topic"));
     }
     validate_address_text(address)
 }
 
+/// The checks that also apply to the literal text of a route's template, which may be only a part of an address.
 pub(super) fn validate_address_text(text: &str) -> Result<(), String> {
     if text.len() > ADDRESS_BYTES_MAX || text.contains(char::is_control) {
         return Err(format!("an address has at most {ADDRESS_BYTES_MAX} bytes, and no control character"));
@@ -41,9 +43,12 @@ pub(super) fn encode(message: &Message, bytes_max: usize) -> Result<messaging::M
         return Err(too_large(body.len(), bytes_max));
     }
 
+    // The number of properties is not limited, so only the headers that are not plain move into the packed JSON property.
     let headers = portable::pack(portable::headers(message)?, usize::MAX, is_plain_property);
 
     let is_short = |text: &&str| text.len() <= SHORT_BYTES_MAX && text.bytes().all(|byte| matches!(byte, b' '..=b'~'));
+    // `message.body` is set if something has replaced the payload, such as an envelope. The event's content type then
+    // no longer applies.
     let envelope_type = message.headers.get("content-type").and_then(|value| std::str::from_utf8(value).ok());
     let content_type = envelope_type.or(message.body.is_none().then(|| message.event.content_type()));
     let properties = Properties {
@@ -70,6 +75,7 @@ pub(super) fn has_stream_offset(message: &messaging::Message<Body<Encoded>>) -> 
     message.message_annotations.iter().flat_map(|all| all.0.keys()).any(|key| *key == "x-stream-offset".into())
 }
 
+/// The group id becomes the key, because `encode` puts the aggregate there. Standard properties get the names of headers.
 pub(super) fn decode(message: messaging::Message<Body<Encoded>>) -> Fetched {
     let mut headers = Headers::with_capacity(256);
     for (name, value) in message.application_properties.into_iter().flat_map(|all| all.0) {

@@ -16,6 +16,7 @@ use std::sync::PoisonError;
 use std::time::{Duration, Instant};
 
 /// Artemis checks an address only when a link attaches. After its queue is deleted, it accepts messages and drops them.
+/// A link is therefore reused only up to this age.
 const LINK_AGE_MAX: Duration = Duration::from_secs(10);
 const IDLE_LINKS_MAX: usize = 24;
 /// A broker withholds credit from an address that is full. The wait is below the default `relay.send_timeout`.
@@ -24,6 +25,7 @@ const CREDIT_WAIT: Duration = Duration::from_secs(10);
 pub(super) struct Producer {
     address: String,
     sender: Sender,
+    /// Each link has its own session, because some brokers refuse a link by ending the session. Dropping this ends it.
     _session: SessionHandle<()>,
     attached: Instant,
 }
@@ -65,7 +67,10 @@ pub(super) async fn send(
 impl Producer {
     pub(super) async fn attach(connection: &Connection, address: &str) -> Result<Producer, SendError> {
         let mut session = connection.session().await?;
+        // The capability says whether the address is a queue or a topic. Service Bus gets none.
         let capabilities = connection.address_type.map(|name| vec![Symbol::from(name)].into());
+        // `Unsettled` makes the broker report each message's outcome. The `verify_incoming` options turn off the client's
+        // checks of the source and target in the broker's reply, and have nothing to do with TLS.
         let link = Sender::builder()
             .name(unique_name())
             .target(Target { address: Some(address.into()), capabilities, ..Target::default() })
@@ -102,6 +107,7 @@ impl Producer {
                 Err(error) => Err(Err(error)),
             };
 
+            // A rejection concerns only its own message, so the link remains usable.
             if let Err(Err(error)) = &transfer
                 && error.kind != SendErrorKind::Rejected
             {
@@ -116,6 +122,7 @@ impl Producer {
         for transfer in transfers {
             outcomes.push(match transfer {
                 Err(outcome) => outcome,
+                // Without `unconstrained`, Tokio's cooperative budget could make a settlement that has arrived look pending.
                 Ok(settlement) => tokio::select! {
                     biased; // an outcome that has arrived counts, whatever happened afterwards
                     settled = tokio::task::unconstrained(settlement) => errors::outcome(address, settled),

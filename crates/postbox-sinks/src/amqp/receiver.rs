@@ -51,6 +51,8 @@ pub(super) struct Consumer {
     /// The credit that the last fetch did not use.
     credit: usize,
     has_unreadable_message: bool,
+    /// A message had the annotation that a RabbitMQ stream adds. It keeps that when it is forwarded to a queue, so only
+    /// `is_stream` can tell whether the address is a stream.
     has_stream_offset: bool,
 }
 
@@ -60,6 +62,7 @@ pub(super) struct QueueReader {
     valve: Arc<Valve>,
     /// Set until the address is known not to be a stream.
     unverified: Option<(Reloading<Broker>, String)>,
+    /// Set after an error that a new reader would only repeat.
     must_not_reopen: bool,
     /// For a queue with sessions: its address.
     with_sessions: Option<String>,
@@ -92,6 +95,7 @@ impl Receiver for Reloading<Broker> {
 
 /// Artemis would give a link to a topic a subscription that ends with the link. `TOPIC::QUEUE` names a durable one.
 fn queue(connection: &Connection, address: &str) -> Source {
+    // Only a connection to Service Bus has no `address_type`.
     let asks_for_queue = connection.address_type.is_some() && !address.contains("::");
     let capabilities = asks_for_queue.then(|| vec![Symbol::from("queue")].into());
     Source { address: Some(address.into()), capabilities, ..Source::default() }
@@ -197,8 +201,10 @@ impl Consumer {
         while let Some(delivery) = next {
             let (info, message) = match delivery {
                 Ok(delivery) => delivery.into_parts(),
+                // The broker may also accept the link first, and then end it because no session has messages.
                 Err(error) if errors::is_idle_session(&error) && batch.is_empty() => break,
                 Err(RecvError::MessageDecode(_)) => {
+                    // The error is reported later, so that the messages before this one are still stored and acknowledged.
                     self.has_unreadable_message = true;
                     break;
                 }
@@ -250,6 +256,7 @@ impl QueueReader {
         Ok(QueueReader { consumers, valve, unverified, ..QueueReader::new(connection, batch_max) })
     }
 
+    /// Reads from a link that is already attached, such as that of a temporary queue.
     pub(super) fn of(consumer: Consumer, connection: Connection, batch_max: usize) -> QueueReader {
         QueueReader { consumers: vec![consumer], ..QueueReader::new(connection, batch_max) }
     }
@@ -302,9 +309,9 @@ impl QueueReader {
             self.consumers.extend(attached?);
         }
 
-        // A request that finds no session delays the others by the whole wait.
+        // A request that finds no session delays the others by the whole wait, so the number doubles only if every request
+        // has found one.
         let found = self.consumers.len();
-        // So the number doubles only if every request has found one.
         let wanted = if found == self.sessions_wanted { found * 2 } else { found / 2 };
         self.sessions_wanted = wanted.clamp(1, LOCKED_SESSIONS_MAX.min(self.batch_max));
         Ok(())
@@ -355,6 +362,7 @@ impl Reader for QueueReader {
     }
 
     fn is_congested(&self) -> bool {
+        // With unused credit, the broker may still be sending more than the client may buffer.
         self.valve.is_closed() && self.consumers.iter().any(|consumer| consumer.credit > 0)
     }
 

@@ -17,8 +17,9 @@ const BATCH_MAX: usize = 1_000;
 
 pub(super) struct ScratchQueue {
     broker: Reloading<Broker>,
-    /// The address of a queue that exists already.
+    /// The address of the user's own queue, from `--destination`. In that case, `create` and `remove` are never called.
     name: String,
+    /// The address that the broker chose in `create`. It replaces `name`.
     created: OnceLock<String>,
     reader: Mutex<Option<QueueReader>>,
 }
@@ -41,12 +42,14 @@ impl Scratch for ScratchQueue {
 
     async fn create(&self) -> Result<(), String> {
         let connection = self.broker.open_connection().await?;
+        // A dynamic source asks the broker to create the queue, and to return its address.
         let source = Source::builder().dynamic(true).capabilities(vec![Symbol::from("temporary-queue")]).build();
         let consumer = Consumer::attach(&connection, source).await?;
 
         let named = consumer.and_then(|consumer| Some((consumer.address()?, consumer)));
         let (address, consumer) = named.ok_or("the broker has no temporary queues")?;
 
+        // The reader keeps this link open, and with it the queue, until `remove` drops it.
         self.created.get_or_init(|| address);
         *self.reader.lock().await = Some(QueueReader::of(consumer, connection, BATCH_MAX));
         Ok(())
@@ -55,6 +58,7 @@ impl Scratch for ScratchQueue {
     async fn read(&mut self) -> Result<Vec<ReadBack>, String> {
         let reader = match self.reader.get_mut() {
             Some(reader) => reader,
+            // `create` has not run, so this is the first read of the user's own queue.
             none => none.insert(QueueReader::open(&self.broker, &self.name, BATCH_MAX).await?),
         };
 

@@ -14,7 +14,7 @@ pub(super) struct ConnectionString {
     pub(super) key: SecretString,
 }
 
-/// Errors never quote the text.
+/// Errors never quote the text, because it contains the key.
 pub(super) fn parse(text: &str) -> Result<ConnectionString, String> {
     let invalid = |problem: &str| format!("`connection_string` {problem}; hint: {HINT}");
     let pairs = text.trim().trim_matches('"').split(';').filter_map(|pair| pair.split_once('='));
@@ -57,6 +57,7 @@ mod tests {
             "endpoint=sb://localhost:5673; sharedaccesskeyname=a; sharedaccesskey=b; UseDevelopmentEmulator=True;";
         assert_eq!(parse(emulator).unwrap().url.as_str(), "amqp://localhost:5673");
 
+        // The first has a signature instead of a key, the second no key name, and the third no endpoint.
         for text in ["Endpoint=sb://a/;SharedAccessSignature=TOKEN", "Endpoint=sb://a/;SharedAccessKey=TOKEN", "TOKEN"]
         {
             assert!(!parse(text).err().unwrap().contains("TOKEN"));

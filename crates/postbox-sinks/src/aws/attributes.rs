@@ -14,7 +14,7 @@ const NAME_BYTES_MAX: usize = 256;
 pub(crate) const STRING: &str = "String";
 
 pub(crate) fn entry(message: &Message) -> Result<Entry, SendError> {
-    // If the payload is not such text, the header `encoding` says how the body represents it.
+    // The body must be text of XML characters. For any other payload, an extra header says how the body represents it.
     let (body, encoding) = portable::text_body(message, is_xml_char);
     let mut headers = portable::headers(message)?;
     headers.splice(0..0, encoding); // first, so that it is never packed
@@ -36,7 +36,8 @@ fn is_xml_char(c: char) -> bool {
     matches!(c, '\t' | '\n' | '\r' | ' '..='\u{fffd}' | '\u{10000}'..)
 }
 
-/// Whether a header can be an attribute of its own. The others are packed into one.
+/// Whether SQS accepts a header as an attribute of its own. `pack` combines the others, and those beyond the limit of ten,
+/// into one attribute.
 fn is_plain_attribute(name: &str, value: &str) -> bool {
     let first = name.split('.').next().unwrap_or_default();
     let is_reserved = ["aws", "amazon"].iter().any(|prefix| first.eq_ignore_ascii_case(prefix));
@@ -44,12 +45,13 @@ fn is_plain_attribute(name: &str, value: &str) -> bool {
     is_valid_name && !is_reserved && !value.trim().is_empty() && value.chars().all(is_xml_char)
 }
 
-/// Whether the text can name a queue or a topic.
+/// Whether the text can name a queue or a topic. The suffix `.fifo` counts towards `max`, and has the only dot allowed.
 pub(crate) fn is_destination_name(name: &str, max: usize) -> bool {
     name.len() <= max && is_name(name.strip_suffix(".fifo").unwrap_or(name), max, "_-")
 }
 
-/// Orders the entries of a response, whose ids are the indices in the request. A failure wins over a success.
+/// Orders the entries of a response, whose ids are the indices in the request. Only a clear success proves storage, so an
+/// id in both lists has failed, and an id in neither counts as unanswered.
 pub(crate) fn results<'a>(
     count: usize,
     successful: impl Iterator<Item = &'a str>,

@@ -26,6 +26,7 @@ pub(crate) enum Class {
     Credentials,
     /// No response, a server error, or a response without the entry.
     NoAnswer,
+    /// An unrecognized error, for which either the message or the service may be at fault.
     Other,
 }
 
@@ -41,6 +42,7 @@ impl Fault {
         Fault { class, text: text.into() }
     }
 
+    /// A batch's response reports neither success nor failure for a message, which may therefore have arrived.
     pub(crate) fn unlisted() -> Fault {
         Fault::new(Class::NoAnswer, "the response does not list the message")
     }
@@ -82,6 +84,7 @@ impl Fault {
         }
     }
 
+    /// An error that pauses the stream. The sink's connection check also calls this, with further classes.
     pub(super) fn into_outage(self, service: &str) -> SendError {
         let text = |hint| format!("{service} is unavailable: {}; hint: {hint}", self.text);
         match self.class {
@@ -95,6 +98,7 @@ impl Fault {
 /// The error of a whole request.
 impl<E: ProvideErrorMetadata + Error + 'static> From<SdkError<E, HttpResponse>> for Fault {
     fn from(error: SdkError<E, HttpResponse>) -> Fault {
+        // Without an error response, as after a timeout, there is no code. The chain of causes becomes one line for the log.
         let SdkError::ServiceError(service) = &error else {
             let causes = std::iter::successors(Some(&error as &dyn Error), |error| (*error).source());
             let causes = Vec::from_iter(causes.map(ToString::to_string)).join(": ");

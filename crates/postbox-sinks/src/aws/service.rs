@@ -35,6 +35,7 @@ pub trait Service: Send + Sync + 'static {
     /// The size limit of one entry, and of all entries of a request.
     fn bytes_max(&self) -> usize;
 
+    /// Converts a message into one entry of a batch request.
     fn entry(&self, message: &Message) -> Result<Entry, SendError>;
 
     /// Turns a topic into the address that [`Service::put`] takes.
@@ -48,9 +49,11 @@ pub trait Service: Send + Sync + 'static {
         None
     }
 
-    /// Describes why the destination would lose its messages, as the rest of a sentence that starts with its name.
+    /// Describes why the destination would lose its messages, as the rest of a sentence that starts with its name. Returns
+    /// `None` if it finds no such problem.
     async fn inspect(&self, client: &Self::Client, address: &str) -> Result<Option<&'static str>, Fault>;
 
+    /// A temporary destination that `postbox verify` reads back, or `None` if the service cannot be read.
     /// See [`Connector::into_scratch`](crate::connector::Connector::into_scratch).
     fn scratch(_sink: AwsSink<Self>, _name: &str) -> Option<Box<dyn Scratch>>
     where

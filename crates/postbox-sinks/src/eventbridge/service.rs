@@ -68,6 +68,7 @@ impl Service for EventBridge {
             )));
         }
 
+        // A JSON string can hold every character, so all are allowed. `encoding` is a header for an empty or binary payload.
         let (body, encoding) = portable::text_body(message, |_| true);
         let headers = BTreeMap::from_iter(portable::headers(message)?.into_iter().chain(encoding));
         let mut detail = json!({ "headers": headers, "body": body });
@@ -95,7 +96,7 @@ impl Service for EventBridge {
         });
         let response = client.put_events().set_entries(Some(built.collect())).send().await?;
 
-        // Only their positions link the results to the entries.
+        // Only their positions link the results to the entries. `unlisted` treats a message as unanswered.
         if response.entries().len() != entries.len() {
             return Err(Fault::unlisted());
         }

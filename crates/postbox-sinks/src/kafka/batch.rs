@@ -105,6 +105,7 @@ impl Ticket {
 
     /// Fails a message that was not enqueued and will get no delivery report.
     pub(super) fn fail(&mut self, message: usize, error: SendError) {
+        // The failure below stands in for the delivery report, so dropping the ticket must not subtract this message again.
         self.enqueued();
         self.batches.report(self.opaque(message), Err(error));
     }
@@ -146,6 +147,7 @@ mod tests {
     #[tokio::test]
     async fn each_message_gets_its_outcome_and_the_slot_is_freed() {
         let batches = Batches::new();
+        // With more rounds than slots, a leaked slot would make `open` hang.
         for _ in 0..3 * SLOTS {
             let mut ticket = batches.clone().open(3).await;
             ticket.enqueued();
@@ -179,6 +181,7 @@ mod tests {
         batches.report(opaque, Err(error("late")));
         assert_eq!(lock(&batches.free).len(), SLOTS);
 
+        // This reuses the slot. If the late error were still in it, `outcomes` would panic.
         let ticket = batches.clone().open(0).await;
         ticket.reports().await;
         assert_eq!(ticket.outcomes(), []);

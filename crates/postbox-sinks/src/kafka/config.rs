@@ -118,8 +118,8 @@ pub(super) enum Batching {
     Full { bytes: usize },
     /// One message per batch, to find the message that a broker refuses. `bytes` is the batch size to return to.
     Single { bytes: usize },
-    /// For the side producer: one message per batch, without lingering. A refusal does not stop the producer, so the
-    /// messages must not depend on each other's order.
+    /// For the side producer, a second producer for messages that are likely to be refused: one message per batch, without
+    /// lingering. A refusal does not stop this producer, so the messages must not depend on each other's order.
     Side,
 }
 
@@ -190,6 +190,7 @@ const QUEUE_KBYTES: usize = 16 << 10;
 fn host(broker: &str) -> Option<&str> {
     let address = broker.split_once("://").map_or(broker, |(_, address)| address);
     let (host, port) = match address.rsplit_once(':') {
+        // In an IPv6 address without a port, such as `[::1]`, the last colon is inside the brackets.
         Some((host, port)) if !port.contains(']') => (host, port),
         _ => (address, "9092"),
     };
@@ -323,6 +324,7 @@ impl KafkaConfig {
             (Security::Ssl | Security::SaslSsl, _) => return None,
             (Security::SaslPlaintext, _) if login == Login::Token => "events and the token",
             (Security::SaslPlaintext, Mechanism::Plain) => "events and the password",
+            // SCRAM never sends the password itself.
             (Security::Plaintext | Security::SaslPlaintext, _) => "events",
         };
 
@@ -487,6 +489,7 @@ mod tests {
             assert!(text.contains(name) && text.contains("cannot be set") && !text.contains("hunter2"), "{text}");
         }
 
+        // Both `compresion.type` and `broker` are misspelled on purpose.
         let text = refused(r#", "options": {"compresion.type": "hunter2"}"#);
         assert!(text.contains("compresion.type") && !text.contains("hunter2"), "{text}");
         assert!(config(r#", "broker": "x""#).unwrap_err().to_string().contains("unknown field `broker`"));

@@ -1,4 +1,6 @@
 //! Builds, validates and diagnoses the Kafka sink for the relay.
+//!
+//! `KafkaConfig` has the basic options. `KafkaSettings` wraps it, and adds authentication with OIDC or Amazon MSK's IAM.
 
 use super::scratch::ScratchTopic;
 use super::{KafkaConfig, KafkaSettings, KafkaSink};
@@ -88,7 +90,8 @@ impl Connector for KafkaSink {
     }
 
     fn placement(&self, message: &Message) -> u32 {
-        // The partition count is unknown here. The largest one leaves the key's hash, whose remainder the caller takes.
+        // The partition count is unknown here. With `usize::MAX` partitions, `partition` returns the key's whole hash,
+        // which the caller reduces modulo the real count.
         let hash = || super::topics::partition(message.key().unwrap_or_default(), usize::MAX) as u32;
         message.partition().map_or_else(hash, i32::cast_unsigned)
     }

@@ -80,6 +80,7 @@ impl Cluster {
             Code::InvalidRecord if alone => {
                 (error(Rejected, format!("topic {topic} refused the message: {code}")), FollowUp::Nothing)
             }
+            // The message may not be the one at fault. `Unavailable` has it sent again without using an attempt.
             Code::MessageSizeTooLarge
             | Code::MessageBatchTooLarge
             | Code::InvalidRecord
@@ -94,6 +95,7 @@ impl Cluster {
             Code::InvalidTopic => {
                 (error(Rejected, format!("brokers refused the topic name {topic}")), FollowUp::Nothing)
             }
+            // The message was still in librdkafka's local queue when that was purged.
             Code::PurgeQueue => {
                 let text = ended.map_or_else(|| code.to_string(), |why| format!("not sent: {why}"));
                 (error(Unavailable, text), FollowUp::Nothing)
@@ -113,12 +115,14 @@ impl Cluster {
     /// Classifies a topic's error in a metadata response, such as a failed automatic creation. The error concerns only
     /// this topic, so it is never classified as an outage of the whole sink.
     pub(super) fn classify_metadata_error(&self, code: Code, topic: &str) -> SendError {
+        // No batch is involved, so `alone` is true: there is nothing to isolate.
         let (error, _) = self.classify(code, topic, true, None);
         match error.kind {
             SendErrorKind::PlaceUnavailable | SendErrorKind::Rejected => error,
             SendErrorKind::Unavailable => {
                 SendError { kind: SendErrorKind::PlaceUnavailable, retry_after: Some(TOPIC_BACKOFF), ..error }
             }
+            // Nothing was sent, so an unrecognized code cannot mean that a message may have arrived.
             _ => SendError::new(SendErrorKind::Failed, error.message),
         }
     }

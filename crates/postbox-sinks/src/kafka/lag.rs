@@ -10,12 +10,14 @@ use std::collections::BTreeSet;
 
 impl KafkaSink {
     pub(super) async fn lag(&self, group: &str) -> Result<Vec<ConsumerLag>, String> {
+        // This consumer never joins the group, so it causes no rebalance. `call` runs `measure` on the blocking thread pool.
         let measured = async { self.consumer(group)?.call(measure).await }.await;
         measured.map_err(|error| format!("{error}; hint: the relay needs Describe on the group and on its topics"))
     }
 }
 
 fn measure(consumer: &BaseConsumer) -> KafkaResult<Vec<ConsumerLag>> {
+    // The relay does not know the group's topics. It asks about all partitions, and reports the topics that have a commit.
     let mut partitions = TopicPartitionList::new();
     for topic in consumer.fetch_metadata(None, TIMEOUT)?.topics() {
         for partition in topic.partitions() {
@@ -32,7 +34,8 @@ fn measure(consumer: &BaseConsumer) -> KafkaResult<Vec<ConsumerLag>> {
         let mut messages = 0;
         for partition in offsets.elements_for_topic(topic) {
             let (first, end) = consumer.fetch_watermarks(topic, partition.partition(), TIMEOUT)?;
-            // A partition without a commit has a negative offset, so all its messages count.
+            // Counting starts at the first retained message if the offset is lower. That includes a partition without a
+            // commit, whose offset is negative.
             let next = partition.offset().to_raw().unwrap_or(first).max(first);
             messages += (end - next).max(0).unsigned_abs();
         }

@@ -28,6 +28,7 @@ impl PasswordFile {
     pub(super) fn new(config: &KafkaConfig) -> Result<Option<PasswordFile>, String> {
         let (Some(user), Some(file)) = (&config.user, &config.password_file) else { return Ok(None) };
 
+        // `None` stands for the inline option `password`, because only the file is read here.
         let password = Reloading::new(file, |file| Ok(read_secret("password", None, Some(file))?.unwrap_or_default()))?;
         Ok(Some(PasswordFile { user: user.clone(), password }))
     }
@@ -41,12 +42,14 @@ impl PasswordFile {
     }
 
     /// Passes each new password to the client of `owner`. Blocks until `owner` is dropped.
+    /// `owner` is the producer or consumer, and the weak reference keeps this thread from prolonging its life.
     fn follow<T, C: ClientContext>(&self, owner: &Weak<T>, client: fn(&T) -> &Client<C>) {
         let mut applied: Option<Arc<SecretString>> = None;
         let mut was_readable = true;
 
         while owner.strong_count() > 0 {
             let loaded = self.password.reload();
+            // The file is read every second, so only the first of consecutive failures is logged.
             if was_readable && let Err(error) = &loaded {
                 tracing::warn!(error, "the Kafka client keeps its previous password");
             }

@@ -52,6 +52,7 @@ pub(super) fn missing_partition_error(message: &Message, partitions: usize) -> O
     }
 
     let partition = requested_partition(message)?;
+    // An unknown count is 0. It does not show that the partition is missing, and a rejection would make the event dead.
     if partitions == 0 || partition < partitions {
         return None;
     }
@@ -73,7 +74,7 @@ mod tests {
     fn a_message_without_a_key_waits_for_the_partition_count() {
         let mut page = PageBuilder::default();
         page.push(&EventParts { aggregate_id: "1", destination: Some("orders"), ..EventParts::default() });
-        // The source dictates this record, and gives it a null key.
+        // A `Verbatim` is a record that the source dictates. This one has a null key, and reserves 0 bytes for headers.
         page.set_last_verbatim(&Verbatim::new(None).encoder(0).finish());
         let message = Route::new(vec![]).unwrap().message(&page.finish()[0], false).unwrap().unwrap();
 

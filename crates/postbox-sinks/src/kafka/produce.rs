@@ -21,6 +21,7 @@ use super::session::Context;
 /// Set in a message's opaque value if the sink named the partition. The delivery report does not reveal that.
 pub(super) const OWN_PARTITION: usize = 1 << 63;
 /// Set in a message's opaque value if the timestamp comes from the event instead of the relay's clock.
+/// If the broker refuses such a timestamp, the error then counts as the event's fault.
 pub(super) const OWN_TIMESTAMP: usize = 1 << 62;
 /// librdkafka's `RD_KAFKA_PARTITION_UA`: the partitioner decides.
 const UNASSIGNED: i32 = -1;
@@ -50,6 +51,7 @@ impl<'a> Topic<'a> {
     }
 
     /// Copies the message into the producer's queue without blocking. After an error, no delivery report follows.
+    /// The report returns `opaque`, which identifies the message and its batch, and whose top two bits are free for flags.
     pub(super) fn produce(&self, message: &Message, placement: Placement<'_>, mut opaque: usize) -> Result<(), Code> {
         use native::rd_kafka_vtype_t::{
             RD_KAFKA_VTYPE_END, RD_KAFKA_VTYPE_HEADERS, RD_KAFKA_VTYPE_KEY, RD_KAFKA_VTYPE_MSGFLAGS,
@@ -78,6 +80,7 @@ impl<'a> Topic<'a> {
         let error = unsafe {
             let headers = native::rd_kafka_headers_new(HEADERS_CAPACITY);
             for (name, value) in message.headers.raw_nullable() {
+                // An existing table can mark a header as an integer, as in `{"$int64": 7}`. It is sent as eight bytes.
                 let integer = value.and_then(|value| integer_header::parse(message, value)).map(i64::to_be_bytes);
                 let (value, value_length) = nullable(integer.as_ref().map(|bytes| &bytes[..]).or(value));
                 native::rd_kafka_header_add(

@@ -53,6 +53,7 @@ impl Receiver for KafkaSink {
         KafkaSink::unusable(topic).map_or(Ok(()), Err)
     }
 
+    /// A `Log` is a broker in which a consumer can seek, unlike in a queue. It is unrelated to the engine's trait.
     fn log(&self) -> Option<&dyn Log> {
         Some(self)
     }
@@ -65,6 +66,7 @@ impl Receiver for KafkaSink {
         // The cursor checks that the last records read are still there, and only compaction excuses a missing one.
         if !cursor.position.last.is_empty() {
             let policy = self.topic_setting(&cursor.subscription.topic, "cleanup.policy").await;
+            // The user may lack the right to read the policy, and compaction cannot be ruled out then.
             cursor.may_be_compacted = policy.as_deref() != Some("delete");
         }
         Ok(Box::new(KafkaReader(Some(cursor))))
@@ -80,6 +82,7 @@ impl Receiver for KafkaSink {
             Ok(format!("{partitions} partitions; group {group} has offsets for {committed}"))
         });
 
+        // The warning is about plain text to remote brokers. That is valid, so it does not fail the check.
         let warning = self.warning().map(|text| format!("warning: {text}"));
         Ok(warning.into_iter().chain([found.await?]).map(Diagnosis::passed).collect())
     }
@@ -89,12 +92,14 @@ impl Receiver for KafkaSink {
 impl Log for KafkaSink {
     async fn locate(&self, subscription: &Subscription, target: Target, allows_repeats: bool) -> Result<Move, String> {
         let topic = connect(self, subscription)?;
+        // `postbox seek` is the remedy for a damaged position, so such a position counts as absent.
         let stored = positions::parse(subscription).unwrap_or_default();
         blocking(move || locate(&topic, stored, target, allows_repeats)).await
     }
 
     async fn retention(&self, subscription: &Subscription) -> Result<Option<Duration>, String> {
         let topic = &subscription.topic;
+        // Without `delete` in the policy, Kafka ignores `retention.ms`.
         if self.topic_setting(topic, "cleanup.policy").await.as_deref() == Some("compact") {
             return Ok(Some(Duration::MAX));
         }
@@ -114,6 +119,7 @@ impl Log for KafkaSink {
 fn locate(topic: &Topic, stored: Option<Position>, target: Target, allows_repeats: bool) -> Result<Move, Error> {
     let description = topic.describe()?;
     let partitions = topic.partitions(description.partitions)?;
+    // A recreated topic has another id, and the stored offsets mean nothing in it.
     let stored = stored.filter(|stored| !stored.is_of_other_topic(description.id.as_deref())).unwrap_or_default();
 
     let mut next = match target {
@@ -130,6 +136,8 @@ fn locate(topic: &Topic, stored: Option<Position>, target: Target, allows_repeat
         let to = *next.entry(partition.number).or_insert(partition.stable);
         preview.push(positions::preview(&format!("partition {} continues at offset", partition.number), from, to));
 
+        // With `--allow-repeats`, the records from `to` on count as never read. They are then applied again if the inbox has
+        // forgotten them.
         let read = stored.furthest.get(&partition.number).copied().or(from).unwrap_or(0);
         furthest.insert(partition.number, if allows_repeats { read.min(to) } else { read });
     }

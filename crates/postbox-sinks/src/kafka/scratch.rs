@@ -21,6 +21,8 @@ const POLL_TIMEOUT: Duration = Duration::from_millis(100);
 pub(super) struct ScratchTopic {
     sink: KafkaSink,
     name: String,
+    /// Opened by the first read, and kept so that each read continues after the last. `SideClient::call` runs the
+    /// consumer's blocking methods off the async threads.
     reader: Option<SideClient<BaseConsumer>>,
 }
 
@@ -30,6 +32,7 @@ impl ScratchTopic {
     }
 }
 
+/// The request's timeout includes the broker's wait for the operation, so it must be the longer one.
 fn options() -> AdminOptions {
     AdminOptions::new().request_timeout(Some(2 * TIMEOUT)).operation_timeout(Some(TIMEOUT))
 }
@@ -59,6 +62,7 @@ impl Scratch for ScratchTopic {
         let reader = match self.reader.take() {
             Some(reader) => reader,
             None => {
+                // The topic's name serves as the group id. The consumer never joins that group, and never commits.
                 let reader = self.sink.consumer(&self.name).map_err(|error| error.to_string())?;
                 let topic = self.name.clone();
                 reader.call(move |consumer| assign(consumer, &topic)).await.map_err(|error| error.to_string())?;
@@ -81,6 +85,7 @@ fn assign(consumer: &BaseConsumer, topic: &str) -> KafkaResult<()> {
         partitions.add_partition_offset(topic, partition.id(), Offset::Beginning)?;
     }
 
+    // Fetching metadata also succeeds for a missing topic. An empty assignment would read nothing forever.
     if partitions.count() == 0 {
         return Err(KafkaError::MetadataFetch(RDKafkaErrorCode::UnknownTopicOrPartition));
     }

@@ -1,9 +1,9 @@
 //! Reads a topic for `postbox reconcile`. The consumer joins no group and commits nothing.
 //!
-//! A partition's horizon is the time of its oldest record. A missing event from before that time may have expired.
-//!
 //! That command looks for published events that the broker lacks. The `Search` has the expected events, and the returned
 //! `Expiry` says which of them retention may have removed. The default expiry excuses none.
+//!
+//! A partition's horizon is the time of its oldest record. A missing event from before that time may have expired.
 
 use super::KafkaSink;
 use super::side_clients::TIMEOUT;
@@ -22,6 +22,7 @@ const GROUP: &str = "postbox-reconcile";
 /// Reading fails after this time without a message.
 const SILENCE_MAX: Duration = Duration::from_secs(60);
 const SETTINGS: [(&str, &str); 6] = [
+    // A partition's last offset may have no visible record, such as a transaction marker. Only EOF then ends the read.
     ("enable.partition.eof", "true"),
     // An open transaction of another producer must not hide the records after it.
     ("isolation.level", "read_uncommitted"),
@@ -53,6 +54,7 @@ impl KafkaSink {
         let policy = self.topic_setting(topic, "cleanup.policy").await;
         Ok(match policy.as_deref() {
             Some("delete") => Expiry::by_partition(horizons, format!("topic {topic} has deleted its older records")),
+            // Compaction can also remove a record that is newer than the horizon, so it excuses any missing event.
             Some(_) => Expiry::any(format!("topic {topic} is compacted")),
             None => Expiry::any(format!("topic {topic} may be compacted, and the user lacks DescribeConfigs on it")),
         })
@@ -69,6 +71,7 @@ fn read_topic(consumer: &BaseConsumer, topic: &str, search: &mut Search) -> Kafk
             Some(code) => return Err(KafkaError::MetadataFetch(code)),
         }
         for partition in 0..found.partitions().len() as i32 {
+            // `offsets_for_times` takes a time in milliseconds in place of the offset. `since` is in microseconds.
             times.add_partition_offset(topic, partition, Offset::Offset(search.since() / 1_000))?;
         }
     }
@@ -80,6 +83,7 @@ fn read_topic(consumer: &BaseConsumer, topic: &str, search: &mut Search) -> Kafk
     for start in consumer.offsets_for_times(times, TIMEOUT)?.elements() {
         start.error()?;
         let (_, end) = consumer.fetch_watermarks(topic, start.partition(), TIMEOUT)?;
+        // Kafka returns no offset if all records are older, so there is nothing to read.
         let first = if let Offset::Offset(offset) = start.offset() { offset } else { end };
         ranges.insert(start.partition(), first..end);
     }
@@ -106,6 +110,7 @@ fn horizon(consumer: &BaseConsumer, topic: &str, partition: i32) -> KafkaResult<
         oldest = message.timestamp().to_millis();
         false
     })?;
+    // If no record with a time is left, any event may have expired.
     Ok(Some(oldest.map_or(i64::MAX, |millis| millis.saturating_mul(1_000).saturating_add(999))))
 }
 
@@ -162,6 +167,7 @@ fn record_event_ids(message: &BorrowedMessage<'_>, search: &mut Search) {
     for header in message.headers().into_iter().flat_map(Headers::iter) {
         match header.key {
             "event_id" => id = header.value,
+            // These are the id headers of a CloudEvent and of Debezium's envelope.
             "ce_id" | "id" => other_id = other_id.or(header.value),
             "content-type" => is_structured = header.value == Some(&b"application/cloudevents+json"[..]),
             "dead-reason" => return,

@@ -329,8 +329,9 @@ impl Session {
                 None if let Some(side_producer) =
                     self.side_producer.as_ref().filter(|_| topic.expects_refusal(message)) =>
                 {
-                    // Block the key until the outcome is known.
+                    // The topic has recently refused a body of this size. Block the key until the outcome is known.
                     refused.insert(key, Refusal { call, until: None });
+                    // This sends only the slice's last message, and searches the others for the same key.
                     side_producer.send(shared, call, &batch[..=index], topic.partitions, ticket.opaque(index))
                 }
                 None if !topic.admit(message, &self.gate) => {
@@ -340,6 +341,7 @@ impl Session {
                 None => match topic.produce(&self.producer, message, ticket.opaque(index)) {
                     Ok(()) => Ok(()),
                     Err(code) => {
+                        // Records a failure, so that the gate does not wait for a first message that was never enqueued.
                         self.gate.record_outcome(&message.destination, Placement::of(message, topic.partitions), false);
                         if code == Code::QueueFull {
                             is_queue_full = true;
@@ -475,6 +477,7 @@ impl Shared {
 
     /// Classifies an error code and records its consequences for the topic and the next session.
     fn classify(&self, code: Code, topic: &str, batching: Batching, ended: Option<&str>) -> SendError {
+        // The side producer also sends each message alone, but only `Single` is searching for a refused one.
         let alone = !matches!(batching, Batching::Full { .. });
         let (error, follow_up) = self.cluster.classify(code, topic, alone, ended);
 
@@ -487,6 +490,7 @@ impl Shared {
             FollowUp::TopicRefused => self.topics.mark_refused(topic, error.clone()),
             FollowUp::Isolate => self.batch_refused.store(true, SeqCst),
         }
+        // Decides whether the error concerns only this topic, or the whole stream.
         self.topics.scope_error(topic, error)
     }
 }

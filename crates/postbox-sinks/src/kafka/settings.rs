@@ -64,6 +64,7 @@ impl KafkaSettings {
         }
 
         let password_keys = [
+            // `KafkaConfig` cannot tell an omitted mechanism from the default one, so only another value conflicts.
             ("mechanism", config.mechanism != Mechanism::default()),
             ("user", config.user.is_some()),
             ("password", config.password.is_some()),
@@ -132,6 +133,7 @@ impl From<Table> for KafkaSettings {
                 Some(MechanismName::Plain) => Mechanism::Plain,
                 Some(MechanismName::ScramSha256) => Mechanism::ScramSha256,
                 Some(MechanismName::ScramSha512) => Mechanism::ScramSha512,
+                // `Mechanism` has no variant for OAUTHBEARER, so the flag `oauthbearer` records it instead.
                 Some(MechanismName::OauthBearer) | None => Mechanism::default(),
             },
             user: table.user,
@@ -157,6 +159,7 @@ mod tests {
         serde_json::from_str(&format!(r#"{{"brokers": "broker.invalid:9092", {keys}}}"#)).unwrap()
     }
 
+    /// Returns the sink's error. Asserts that it has a hint, and that neither it nor `Debug` shows the secret `hunter2`.
     fn refused(keys: &str) -> String {
         let settings = settings(keys);
         let text = KafkaSink::with_settings(&settings).err().expect(keys).to_string();
@@ -164,6 +167,7 @@ mod tests {
         text
     }
 
+    /// `Table` repeats the fields and defaults of `KafkaConfig`, so the two could drift apart.
     #[test]
     fn the_keys_of_kafka_config_mean_the_same() {
         let all = r#", "client_id": "c", "message_bytes_max": 1, "batch_bytes_max": 2, "security": "ssl",

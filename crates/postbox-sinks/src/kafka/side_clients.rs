@@ -16,9 +16,10 @@ pub(super) const TIMEOUT: Duration = Duration::from_secs(10);
 /// The delay between requests while a group has no coordinator.
 const COORDINATOR_PAUSE: Duration = Duration::from_millis(200);
 
-/// A client, and its supply of tokens. Destroying a client blocks, so that happens on a thread of its own.
+/// A client, and its supply of login tokens. Destroying a client blocks, so that happens on a thread of its own.
 pub(super) struct SideClient<C: Send + Sync + 'static> {
     pub(super) client: Arc<C>,
+    /// Keeps the client's credentials fresh until it is dropped. It is unrelated to a subscription to topics.
     subscription: Option<Subscription>,
 }
 
@@ -68,6 +69,7 @@ impl KafkaSink {
         for (key, value) in settings {
             config.set(*key, *value);
         }
+        // These come last, so that `settings` cannot make the consumer commit offsets or create a topic by itself.
         config.set("group.id", group).set("enable.auto.commit", "false").set("allow.auto.create.topics", "false");
 
         let client: Arc<BaseConsumer> = Arc::new(config.create()?);

@@ -5,6 +5,9 @@
 //!
 //! A session is the lifetime of one producer. A held event waits in the database for a retry, while other aggregates
 //! continue. The error kind `PlaceUnavailable` holds an event, and `Doubtful` also pauses the whole stream.
+//!
+//! A refused message ends the session. The cache therefore also predicts refusals, and such messages go through the side
+//! producer: a second producer that sends them one per batch, and that a refusal does not stop.
 
 use super::placement::Placement;
 use super::session::MetadataTimeout;
@@ -28,12 +31,13 @@ pub(super) const TOPICS_MAX: usize = 10_000;
 #[derive(Default)]
 pub(super) struct TopicCache {
     states: Mutex<HashMap<Arc<str>, State>>,
-    /// The topics that have recently refused a message.
+    /// The topics that have recently refused a message for its size, or because of an ACL or its timestamp.
     too_large: Mutex<HashMap<Arc<str>, RefusedSize>>,
-    /// When each topic began to refuse every message.
+    /// When each topic began to refuse every message. The backoff in `scope_error` grows from this time.
     refusing: Mutex<HashMap<Arc<str>, Instant>>,
     /// The dead letter topic. Its availability is no evidence that events can be delivered.
     dead_letter_topic: OnceLock<Arc<str>>,
+    /// The timeout of metadata requests. It is kept here so that a new session remembers that the brokers are slow.
     pub(super) metadata_timeout: MetadataTimeout,
 }
 
@@ -162,6 +166,7 @@ impl TopicCache {
 
     pub(super) fn mark_degraded(&self, topic: &str, partitions: usize, leaderless: Vec<usize>) {
         let fetched_at = Instant::now();
+        // A refresh keeps the time of the first detection, so that the backoff continues to grow.
         let detected_at = if let TopicStatus::Degraded { degraded, .. } = self.status(topic) {
             degraded.detected_at
         } else {
@@ -205,6 +210,7 @@ impl TopicCache {
 
         let mut refusing = self.refusing();
         if refusing.len() >= TOPICS_MAX {
+            // This bounds the memory, and only restarts the backoffs.
             refusing.clear();
         }
 
@@ -275,7 +281,7 @@ pub(super) fn check_name(topic: &str) -> Result<(), String> {
     Ok(())
 }
 
-/// Validates a fragment of a topic name.
+/// Validates a fragment of a topic name. Unlike a whole name, it may be empty, `.` or `..`.
 pub(super) fn check_part(text: &str) -> Result<(), String> {
     let legal = |b: u8| b.is_ascii_alphanumeric() || b"._-".contains(&b);
     if text.len() > NAME_BYTES_MAX || !text.bytes().all(legal) {

@@ -46,6 +46,7 @@ impl NatsConfig {
         // NATS users write nats:// for encrypted servers too, so a TLS file is enough to require TLS.
         let is_encrypted = files.any() || urls.iter().any(|url| url.scheme() == "tls");
 
+        // The client uses one login for all servers, so the first URL with credentials supplies it.
         let url_with_login = urls.iter().find(|url| !url.username().is_empty() || url.password().is_some());
         let login = self.login(url_with_login)?;
         // An unusable credentials file is reported now, instead of at the first connection.
@@ -74,6 +75,7 @@ impl NatsConfig {
         match (user, password, token, &self.credentials_file) {
             (None, None, None, None) => Ok(Login::Anonymous),
             (Some(user), Some(password), None, None) => Ok(Login::Password { user, password }),
+            // In NATS, a user without a password is a token, as in nats://TOKEN@host.
             (Some(token), None, None, None) | (None, None, Some(token), None) => Ok(Login::Token(token)),
             (None, None, None, Some(file)) => Ok(Login::Credentials(file.clone())),
             (None, Some(_), None, None) => Err("the password has no user; hint: write nats://USER@host".into()),
@@ -84,6 +86,8 @@ impl NatsConfig {
         }
     }
 
+    /// The servers and the JetStream domain, without secrets. The relays of a stream compare this text to find out whether
+    /// they deliver to the same place.
     pub(super) fn public_address(&self) -> Option<String> {
         let urls = read_url(self.url.as_ref(), self.url_file.as_deref(), URL_HINT).ok()?;
         let servers = address::of_servers(urls.expose_secret());

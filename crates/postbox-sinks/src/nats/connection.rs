@@ -70,8 +70,8 @@ impl Endpoint for Servers {
         let (events, _) = broadcast::channel(EVENTS_MAX);
         let sender = events.clone();
 
-        // The link reconnects instead of the client, which would buffer messages meanwhile. This limit cannot be zero,
-        // and also counts each server that the first connection tries.
+        // The sink's `link` module reconnects instead of the client, which would buffer messages meanwhile. This limit
+        // cannot be zero, and also counts each server that the first connection tries.
         let attempts = self.addresses.len();
         let mut options = self.login.options()?.name("postbox").max_reconnects(attempts).event_callback(move |event| {
             let _ = sender.send(event); // fails only if no request is waiting
@@ -121,6 +121,7 @@ pub(super) enum Reply {
 pub(super) struct Requests<'a> {
     subjects: Vec<&'a str>,
     replies: Vec<Option<Reply>>,
+    /// The subscription for the replies. `None` if subscribing failed or the connection was lost.
     inbox: Option<Subscriber>,
     events: broadcast::Receiver<Event>,
 }
@@ -131,6 +132,7 @@ impl Connection {
     }
 
     /// Returns a future that completes when the connection is next lost.
+    /// It also completes if it has missed events, because one of them may have been that loss.
     pub(super) fn interruption(&self) -> impl Future<Output = ()> + use<> {
         let mut events = self.events.subscribe();
         async move { while !matches!(events.recv().await, Ok(Event::Disconnected | Event::Closed) | Err(_)) {} }
@@ -145,6 +147,7 @@ impl Connection {
         &self,
         requests: impl Iterator<Item = Result<Request<'a>, SendError>>,
     ) -> Requests<'a> {
+        // Both subscriptions precede the first request, so that no reply or permission error is missed.
         let prefix = self.client.new_inbox();
         let events = self.events.subscribe();
         let inbox = self.client.subscribe(format!("{prefix}.*")).await.ok();
@@ -218,6 +221,7 @@ impl Requests<'_> {
         if let Some(quoted) = text.strip_prefix("Permissions Violation for Publish to ") {
             let subject = quoted.split('"').nth(1).unwrap_or_default();
             let text = format!("the user may not publish to {subject:?}; hint: allow it in the user's permissions");
+            // Other subjects may be allowed, so only these events wait. Without replies, however, no send can be confirmed.
             self.refuse(subject, &held(text));
         } else if text.starts_with("Permissions Violation for Subscription") {
             self.refuse_all(&unavailable("the user cannot receive replies; hint: allow it to subscribe to _INBOX.>"));
@@ -225,6 +229,7 @@ impl Requests<'_> {
     }
 
     /// Fails the requests for this subject that nothing has replied to.
+    /// That includes `NoResponders`, which the sink replaces once a lookup has shown that the subject has no stream.
     pub(super) fn refuse(&mut self, subject: &str, error: &SendError) {
         for (reply, _) in self.replies.iter_mut().zip(&self.subjects).filter(|(_, to)| **to == subject) {
             if matches!(reply, None | Some(Reply::NoResponders)) {

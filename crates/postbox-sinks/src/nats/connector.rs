@@ -67,10 +67,12 @@ impl Connector for NatsSink {
         };
 
         let mut results = vec![Diagnosis::connection(Ok(()))];
+        // A subject with a placeholder is unknown until an event uses it, so it only gets a warning.
         results.extend(destinations.unchecked());
         for subject in &destinations.fixed {
             let found = diagnose_subject(&connection, subject).await.unwrap_or_else(|error| match error.kind {
-                // The user may not query JetStream, which publishing does not need.
+                // Here this kind means that the user lacks the permission to query JetStream, which publishing does
+                // not need.
                 SendErrorKind::PlaceUnavailable => vec![Diagnosis::passed(format!("streams are not checked: {error}"))],
                 _ => vec![Diagnosis::failed(error)],
             });
@@ -88,6 +90,7 @@ async fn diagnose_subject(connection: &Connection, subject: &str) -> Result<Vec<
     validate_subject(subject).map_err(invalid_topic)?;
 
     let Some(name) = streams::name_for(connection, subject).await? else {
+        // A query sees only one JetStream domain. If the stream may be in another, not finding it proves nothing.
         return Ok(vec![match streams::foreign_domain_hint(connection).await {
             Some(hint) => Diagnosis::passed(format!("warning: the subject {subject:?} is not checked; hint: {hint}")),
             None => Diagnosis::failed(no_stream(subject)),

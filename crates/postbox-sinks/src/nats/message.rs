@@ -11,11 +11,14 @@ use postbox_engine::{Message, SendError};
 /// The server closes a connection whose protocol line exceeds 4 KiB by default.
 const SUBJECT_BYTES_MAX: usize = 1024;
 
+/// `id_suffix` is normally empty. It gives a resend a new deduplication id if JetStream remembers the first id without
+/// having stored the message.
 pub(super) fn request<'a>(message: &'a Message, id_suffix: &str) -> Result<Request<'a>, SendError> {
     validate_subject(&message.destination).map_err(invalid_topic)?;
 
     let mut headers = HeaderMap::new();
     headers.insert(NATS_MESSAGE_ID, portable::deduplication_id(message) + id_suffix);
+    // NATS does not limit the number of headers, so only those that are not plain move into the JSON header `PACKED`.
     for (name, value) in portable::pack(portable::headers(message)?, usize::MAX, is_plain_header) {
         // This JSON escape keeps the server from finding its header names in the packed ones.
         let value = if name == PACKED { value.replace("Nats-", "Nats\\u002d") } else { value.into_owned() };
@@ -51,6 +54,7 @@ pub(super) fn validate_subject(subject: &str) -> Result<(), String> {
     Ok(())
 }
 
+/// The rules that also hold for any part of a subject.
 pub(super) fn validate_subject_text(text: &str) -> Result<(), String> {
     if text.len() > SUBJECT_BYTES_MAX {
         return Err(format!("a subject has at most {SUBJECT_BYTES_MAX} bytes, and this one has {}", text.len()));
@@ -65,6 +69,7 @@ pub(super) fn validate_subject_text(text: &str) -> Result<(), String> {
 fn is_illegal_in_subject(c: char) -> bool {
     let is_wildcard = matches!(c, '*' | '>');
     // The server escapes such characters in its permission errors, which then could not be matched to a request.
+    // `escape_debug` also escapes the apostrophe, which needs no escape within double quotes.
     let needs_escape = c != '\'' && c.escape_debug().len() > 1;
     c.is_whitespace() || is_wildcard || needs_escape
 }

@@ -39,6 +39,7 @@ impl Receiver for Reloading<Servers> {
         validate_subject(&literal_tokens.join("."))
     }
 
+    /// A JetStream stream can be read again from an earlier message, as `postbox seek` requires.
     fn log(&self) -> Option<&dyn Log> {
         Some(self)
     }
@@ -46,6 +47,8 @@ impl Receiver for Reloading<Servers> {
     async fn open(&self, subscription: &Subscription) -> Result<Box<dyn Reader>, String> {
         let mut durable = Box::pin(self.durable(subscription)).await?;
         let stored: Option<Position> = positions::parse(subscription)?;
+        // `query_problem` says why the stream cannot be queried, such as a missing permission. The untracked reader would
+        // ignore a stored position, so it is a fallback only if there is none.
         if stored.is_none() && durable.stream.query_problem().await?.is_some() {
             return Ok(Box::new(UntrackedReader::new(durable)));
         }
@@ -89,6 +92,7 @@ fn adopt(info: Option<&Info>, state: &State, start: Start) -> Option<Position> {
         (Some(info), _) if state.last > 0 => info.done_through()?.max(state.first - 1),
         (None, Start::Oldest) => state.first - 1,
         (None, Start::Now) => state.last,
+        // The durable consumer exists, but the stream has never had a message.
         _ => 0,
     };
 
@@ -120,6 +124,8 @@ impl Log for Reloading<Servers> {
             }
         };
 
+        // `postbox seek` is the remedy for a damaged position, so one counts as absent here. So does the position in a
+        // stream that has since been deleted and created again.
         let stored: Option<Position> = positions::parse(subscription).unwrap_or_default();
         let stored = stored.filter(|stored| stored.belongs_to(&state));
         let from = match &stored {
@@ -129,6 +135,7 @@ impl Log for Reloading<Servers> {
 
         let furthest_read = stored.as_ref().map(Position::furthest).or(from).unwrap_or(0);
         let mut position = Position::after(to, &state);
+        // Messages up to `furthest` count as read before. `allows_repeats` makes those after the target count as never read.
         position.furthest = Some(if allows_repeats { furthest_read.min(to) } else { furthest_read });
 
         let preview = vec![positions::preview("continues after message", from, to)];
@@ -148,6 +155,7 @@ impl Log for Reloading<Servers> {
         }
         let Some(last) = stream.last().await? else { return Ok(Vec::new()) };
 
+        // Other subjects share the sequence numbers, so this range may have fewer than `count` matching messages.
         let mut after = last.sequence.saturating_sub(count as u64);
         let mut messages = Vec::new();
         while let Some(next) = stream.next_after(after).await?.filter(|next| next.sequence <= last.sequence) {

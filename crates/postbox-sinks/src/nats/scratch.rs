@@ -49,6 +49,7 @@ impl Scratch for ScratchStream {
         let first_unread = number("first_seq").max(self.read + 1);
         for sequence in first_unread..=number("last_seq") {
             let reply = self.request("MSG.GET", json!({ "seq": sequence })).await?;
+            // JetStream returns the body (`data`) and the block of `Name: value` header lines (`hdrs`) in Base64.
             let field = |name: &str| BASE64_STANDARD.decode(reply["message"][name].as_str().unwrap_or_default());
             let headers = String::from_utf8_lossy(&field("hdrs").unwrap_or_default()).into_owned();
             let id = headers.lines().find_map(|line| line.strip_prefix(ReadBack::ID_HEADER)?.strip_prefix(':'));

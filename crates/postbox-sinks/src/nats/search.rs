@@ -19,6 +19,8 @@ type Failure = Box<dyn std::error::Error + Send + Sync>;
 
 pub(super) async fn search(connection: &Connection, subject: &str, search: &mut Search) -> Result<Expiry, String> {
     let Some(name) = streams::name_for(connection, subject).await.map_err(|error| error.message)? else {
+        // Without a stream, every event is missing. But if the stream may be in another JetStream domain, that is not
+        // proven.
         return match streams::foreign_domain_hint(connection).await {
             Some(hint) => Err(format!("no stream stores the subject {subject:?}; hint: {hint}")),
             None => Ok(Expiry::default()),
@@ -34,6 +36,7 @@ pub(super) async fn search(connection: &Connection, subject: &str, search: &mut 
     let first_read_at = Box::pin(read(connection, &name, subject, search)).await.map_err(|error| {
         format!("cannot read the stream {name:?}: {error}; hint: the user must be allowed to create consumers")
     })?;
+    // The stream's state is read again, to include what retention has removed during the search.
     Ok(expiry(&name, &info().await?, first_read_at, search))
 }
 
@@ -67,6 +70,7 @@ async fn read(
     for number in 1..=count {
         let message = tokio::time::timeout(READ_TIMEOUT, messages.try_next()).await??.ok_or("the consumer ended")?;
         let info = message.info()?;
+        // Without acknowledgements, nothing is redelivered, so a dropped message would be reported as a lost event.
         if info.consumer_sequence != number {
             return Err("the server dropped a message on its way here".into());
         }
@@ -77,6 +81,7 @@ async fn read(
         if let (Some(id), None) = (header("event_id"), header("dead-reason")) {
             search.mark_found_in_order(id.as_str().as_bytes(), header("replay").is_some());
         }
+        // If messages were removed meanwhile, the subject ends before `count`.
         if search.is_complete() || info.pending == 0 {
             break;
         }
@@ -102,6 +107,8 @@ fn expiry(name: &str, info: &Value, first_read_at: Option<i64>, search: &Search)
     let oldest = oldest.filter(|_| state["messages"] != 0).map(jiff::Timestamp::as_microsecond);
 
     let reason = format!("the stream {name:?} has removed its older messages");
+    // A limit per subject can leave older messages of other subjects, so the stream's oldest message proves nothing there.
+    // If no message is left at all, `i64::MAX` says that any event may have expired.
     if has_removed && is_set("max_msgs_per_subject") {
         Expiry::until(first_read_at.unwrap_or(i64::MAX), reason)
     } else if has_removed_oldest && drops_oldest {

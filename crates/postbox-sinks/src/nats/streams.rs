@@ -1,4 +1,7 @@
 //! Calls to the JetStream API, for the sink's checks and the receiver. Publishing works without the permission to make them.
+//!
+//! A stream here is JetStream's store for a set of subjects. A domain names one of several connected JetStream systems,
+//! such as that of a hub or of a leaf node.
 
 use super::connection::{Connection, Reply, Request};
 use crate::outcome::{Outcome, unavailable};
@@ -20,7 +23,8 @@ pub(super) struct ApiError {
     description: String,
 }
 
-/// Calls an operation such as `STREAM.NAMES`. A forbidden one fails with `PlaceUnavailable`.
+/// Calls an operation such as `STREAM.NAMES`. A forbidden one fails with `PlaceUnavailable`, which means that one subject is
+/// unavailable while others may work.
 pub(super) async fn query(connection: &Connection, operation: &str, body: Value) -> Result<Value, SendError> {
     request(connection, operation, Some(body)).await?.map_err(|error| cannot_query(&error.to_string()))
 }
@@ -45,6 +49,7 @@ pub(super) async fn request(
             let reply: Value = serde_json::from_slice(body).map_err(|_| cannot_query("the reply is not JSON"))?;
             match ApiError::deserialize(&reply["error"]) {
                 Ok(error) => Ok(Err(error)),
+                // A successful reply has no member `error`.
                 Err(_) => Ok(Ok(reply)),
             }
         }
@@ -68,6 +73,7 @@ pub(super) async fn require_jetstream(connection: &Connection) -> Outcome {
 }
 
 /// What to do if a stream may be in another JetStream domain than the one that queries go to.
+/// `None` if the option `domain` is already set, or if the server reports no domain.
 pub(super) async fn foreign_domain_hint(connection: &Connection) -> Option<String> {
     let info = query(connection, "INFO", json!({})).await.ok().filter(|_| connection.domain.is_none())?;
     let own = info["domain"].as_str().filter(|domain| !domain.is_empty())?;

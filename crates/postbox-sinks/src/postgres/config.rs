@@ -49,6 +49,7 @@ impl PostgresConfig {
         let password = read_secret("password", self.password.as_ref(), self.password_file.as_deref())?;
         let address = Address::new(url.expose_secret(), password.as_ref().map(ExposeSecret::expose_secret));
 
+        // `check` refuses double quotes in a name, so nothing needs escaping.
         let quoted = Vec::from_iter(self.table.split('.').map(|name| format!("\"{name}\""))).join(".");
         Ok(Table::new(address.map_err(|error| error.message)?, quoted))
     }
@@ -63,7 +64,9 @@ impl SinkOptions for PostgresConfig {
         Ok(Box::new(PostgresSink::new(self)?))
     }
 
+    /// The relays of a stream compare this text, to detect that they deliver to different tables.
     fn address(&self) -> Option<String> {
+        // The last argument is the hint of an error, which is discarded here.
         let url = read_url(self.url.as_ref(), self.url_file.as_deref(), "").ok()?;
         let (server, database) = database_address(url.expose_secret())?;
         Some(format!("{server}/{database} {}", self.table))

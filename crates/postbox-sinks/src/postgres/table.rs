@@ -99,6 +99,7 @@ impl Table {
         let Err(error) = connection.query_typed(&self.insert, &parameters).await else { return Ok(()) };
 
         // A server that refuses all writes to avoid wraparound uses the same code as for an oversized value.
+        // Requesting a transaction id tells the two apart, because only such a server refuses that too.
         if error.code() == Some(&SqlState::PROGRAM_LIMIT_EXCEEDED)
             && let Err(error) = connection.query_typed("SELECT txid_current()", &[]).await
         {
@@ -168,7 +169,7 @@ impl Table {
         let name = &self.name;
         let code = error.code().code();
         let reason = error.message();
-        // An error about a row can quote its values, so the reason stays out of the first line.
+        // An error about a row can quote its values, so the reason stays out of the first line, which the relay logs.
         let about_row =
             format!("{name} refused the row with SQLSTATE {code}; hint: see `postbox events show`\n{reason}");
         let outage = |hint| unavailable(format!("cannot insert into {name}: {reason} ({code}); hint: {hint}"));

@@ -44,6 +44,7 @@ pub(super) struct Present {}
 
 #[derive(Clone, PartialEq, prost::Message)]
 pub(super) struct Topic {
+    /// If set, the topic keeps messages even while it has no subscription.
     #[prost(message, optional, tag = "8")]
     pub(super) message_retention_duration: Option<Present>,
 }
@@ -62,17 +63,20 @@ pub(super) struct Subscription {
     pub(super) name: String,
     #[prost(string, tag = "2")]
     pub(super) topic: String,
-    /// The first field of a `PushConfig` is its endpoint.
+    /// `Named` can decode a `PushConfig`, whose first field is its endpoint. A pull subscription has no endpoint.
     #[prost(message, optional, tag = "4")]
     pub(super) push_config: Option<Named>,
     #[prost(bool, tag = "10")]
     pub(super) enable_message_ordering: bool,
+    /// Only a policy without a `ttl` means that the subscription never expires.
     #[prost(message, optional, tag = "11")]
     pub(super) expiration_policy: Option<ExpirationPolicy>,
     #[prost(string, tag = "12")]
     pub(super) filter: String,
+    /// If set, messages can move to a dead-letter topic, which breaks their order.
     #[prost(message, optional, tag = "13")]
     pub(super) dead_letter_policy: Option<Present>,
+    /// A detached subscription gets no new messages from its topic.
     #[prost(bool, tag = "15")]
     pub(super) detached: bool,
 }

@@ -37,6 +37,7 @@ impl PubSubConfig {
             Some("http") => false,
             _ => return Err(invalid()),
         };
+        // Without TLS, the sink sends no credentials and verifies no certificate, so either file would be silently ignored.
         let has_file = self.credentials_file.is_some() || self.ca_file.is_some();
         if has_file && !is_encrypted {
             return Err("a file is set, but `endpoint` is not encrypted; hint: start it with https://".into());
@@ -53,6 +54,7 @@ impl PubSubConfig {
 
     /// The endpoint's URL, and a warning if that endpoint is risky in production.
     fn url(&self, emulator: Option<String>) -> Result<(String, Option<&'static str>), String> {
+        // The region becomes part of the host name. A dot or slash in it could send the credentials to another host.
         let is_region = |name: &str| !name.is_empty() && name.chars().all(|c| c.is_ascii_alphanumeric() || c == '-');
 
         Ok(match (self.endpoint.as_deref().map(str::trim), &self.region, emulator) {

@@ -28,6 +28,7 @@ pub(super) struct Service {
     /// Without TLS, no credentials are looked up or sent.
     pub(super) tls: Option<ClientTlsConfig>,
     pub(super) credentials_file: Option<PathBuf>,
+    /// Set if the endpoint is risky in production.
     pub(super) warning: Option<&'static str>,
 }
 
@@ -51,6 +52,7 @@ impl link::Endpoint for Service {
         };
         let mut endpoint = self.endpoint.clone().http2_keep_alive_interval(PING_INTERVAL).http2_adaptive_window(true);
         if let Some(tls) = &self.tls {
+            // Without a default crypto provider in the process, the TLS setup would panic.
             crate::tls::require_provider()?;
             endpoint = endpoint.tls_config(tls.clone()).map_err(unreachable)?;
         }
@@ -59,6 +61,7 @@ impl link::Endpoint for Service {
         let credentials = self.tls.as_ref().map(|_| find_credentials(self.credentials_file.as_deref()));
         let no_credentials = |cause| format!("{cause}; hint: {CREDENTIALS_HINT}");
         let connection = Connection { channel, credentials: credentials.transpose().map_err(no_credentials)? };
+        // Fetching a token now makes bad credentials fail the connection, with their hint.
         connection.authorization().await.map_err(no_credentials)?;
         Ok(connection)
     }
@@ -89,6 +92,7 @@ impl Connection {
         let Some(credentials) = &self.credentials else { return Ok(MetadataMap::new()) };
         match credentials.headers(Default::default()).await {
             Ok(CacheableResource::New { data, .. }) => Ok(MetadataMap::from_headers(data)),
+            // This answers only a caller that passes the tag of its cached headers, and this one passes none.
             Ok(CacheableResource::NotModified) => Err("the Google credentials returned no token".into()),
             Err(error) => Err(format!("cannot get a Google access token: {}", root_cause(&error))),
         }

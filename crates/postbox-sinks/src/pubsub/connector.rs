@@ -12,7 +12,7 @@ use crate::scratch::Scratch;
 use async_trait::async_trait;
 use postbox_engine::{SendError, Sink};
 
-/// Bounds the time of a check.
+/// How many of a topic's subscriptions `postbox check` inspects. Each takes a request, so this bounds the check's time.
 const SUBSCRIPTIONS_MAX: usize = 10;
 
 impl SinkOptions for PubSubConfig {
@@ -25,7 +25,8 @@ impl SinkOptions for PubSubConfig {
     }
 
     fn address(&self) -> Option<String> {
-        // Every region and endpoint leads to the same topics.
+        // A stream's relays compare this value to see whether they deliver to the same place. Every region and endpoint
+        // leads to the same topics, so only the project counts.
         Some(self.project.clone())
     }
 }
@@ -63,13 +64,14 @@ impl Connector for PubSubSink {
         };
 
         let mut results = vec![Diagnosis::connection(Ok(()))];
+        // Only fixed topic names can be looked up, each within a timeout. Names with placeholders get a warning instead.
         results.extend(destinations.unchecked());
         for topic in &destinations.fixed {
             let found = self.link.limited(self.diagnose_topic(&connection, topic)).await.flatten();
             results.extend(found.unwrap_or_else(|error| vec![Diagnosis::failed(error)]));
         }
 
-        // Without `finish`, the shared connection would be discarded as broken.
+        // Without `finish`, the shared connection would be discarded as broken. The empty list reports no failed sends.
         connection.finish(&[]);
         results
     }
@@ -79,6 +81,7 @@ impl PubSubSink {
     async fn diagnose_topic(&self, connection: &Connection, topic: &str) -> Result<Vec<Diagnosis>, SendError> {
         let topic = self.link.endpoint.project.topic(topic).map_err(invalid_topic)?;
         let Storage::Subscriptions(subscriptions) = topics::storage(connection, &topic).await? else {
+            // The lookup was denied. The check still passes, because publishing does not need that permission.
             return Ok(vec![Diagnosis::passed(format!(
                 "warning: postbox may not look up {topic}, so it cannot notice that no subscription keeps the messages; \
                  hint: grant roles/pubsub.viewer on the topic"

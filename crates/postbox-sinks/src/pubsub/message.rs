@@ -24,11 +24,14 @@ fn piece_name(number: usize) -> String {
 
 /// Whether a header can be an attribute of its own. The others are packed.
 fn is_plain_attribute(name: &str, value: &str) -> bool {
+    // Pub/Sub reserves the prefix `goog`. A name that starts with `PACKED` could be mistaken for a piece.
     let is_reserved = name.get(..4).is_some_and(|start| start.eq_ignore_ascii_case("goog")) || name.starts_with(PACKED);
     (1..=NAME_BYTES_MAX).contains(&name.len()) && value.len() <= VALUE_BYTES_MAX && !is_reserved
 }
 
 pub(super) fn encode(message: &Message) -> Result<PubsubMessage, SendError> {
+    // `group_id` names the aggregate. A tombstone has empty data, so `portable::headers` adds a header that marks it,
+    // besides those with the event's id, type and aggregate.
     let mut encoded = PubsubMessage {
         data: message.body().unwrap_or_default().into(),
         ordering_key: portable::group_id(message),
@@ -59,6 +62,7 @@ pub(super) fn encode(message: &Message) -> Result<PubsubMessage, SendError> {
     }
 }
 
+/// Joins the pieces of the packed headers. The receiver unpacks them later, in the same way for every broker.
 pub(super) fn decode(PubsubMessage { data, mut attributes, message_id, ordering_key }: PubsubMessage) -> Incoming {
     let packed = String::from_iter((0..).map_while(|number| attributes.remove(&piece_name(number))));
     // Pub/Sub adds attributes that start with `goog`.
@@ -101,6 +105,7 @@ mod tests {
             assert_eq!(decode(encoded).headers.get(PACKED), Some(packed.as_bytes()));
         }
 
+        // This header needs 98 pieces, which exceed the limit together with the event's own attributes.
         assert!(encode_with_header("long", 100_000).unwrap_err().message.contains("allows 100"));
     }
 }

@@ -44,7 +44,8 @@ fn is_id_char(c: char) -> bool {
     c.is_ascii_alphanumeric() || ID_CHARS.contains(c)
 }
 
-/// Checks the literal text of a topic template.
+/// Checks the text between the placeholders of a topic template. It may be part of a full resource name, so `/` and the
+/// `:` of a project's id are allowed too.
 pub(super) fn validate_text(text: &str) -> Result<(), String> {
     match text.chars().find(|c| !is_id_char(*c) && !"/:".contains(*c)) {
         Some(illegal) => Err(format!("a Pub/Sub topic cannot contain {illegal:?}, as {text:?} does")),

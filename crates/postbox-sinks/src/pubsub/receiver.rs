@@ -36,11 +36,13 @@ impl Receiver for Service {
 
     async fn open(&self, subscription: &Subscription) -> Result<Box<dyn Reader>, String> {
         let puller = Puller::open(self, &subscription.topic, subscription.batch_max).await?;
+        // This call only rejects a subscription that cannot be pulled.
         puller.settings().await?;
         Ok(Box::new(puller))
     }
 
     async fn diagnose(&self, subscription: &Subscription) -> Result<Vec<Diagnosis>, String> {
+        // Nothing is pulled here, so the batch size of 1 has no effect.
         let settings = Puller::open(self, &subscription.topic, 1).await?.settings().await?;
         let Some(settings) = settings else {
             return Ok(vec![Diagnosis::passed(
@@ -54,12 +56,14 @@ impl Receiver for Service {
     }
 }
 
+/// Reads a subscription's settings. As in each call, the pair names the resource by which Google routes the request.
 pub(super) async fn look_up(connection: &Connection, name: &str) -> Result<api::Subscription, Status> {
     Box::pin(connection.call("Subscriber/GetSubscription", ("subscription", name), Named { name: name.into() })).await
 }
 
 /// The settings with which a subscription reorders or loses messages.
 pub(super) fn warnings(subscription: &api::Subscription) -> Vec<Diagnosis> {
+    // Only an explicit policy without a `ttl` turns expiry off.
     let may_expire = subscription.expiration_policy.as_ref().is_none_or(|policy| policy.ttl.is_some());
 
     let mut problems = Vec::new();
@@ -103,6 +107,7 @@ impl Puller {
                         resend the missing events with `postbox reconcile`"
                 .into());
         }
+        // In a push configuration, `name` holds the endpoint's URL. A pull subscription has none.
         if settings.push_config.as_ref().is_some_and(|push| !push.name.is_empty()) {
             return Err("the subscription pushes its messages elsewhere; hint: create a pull subscription".into());
         }
@@ -123,6 +128,7 @@ impl Reader for Puller {
         let reply: PullResponse = match tokio::time::timeout(wait, pull).await {
             Ok(Ok(reply)) => reply,
             Ok(Err(status)) if status.code() != Code::DeadlineExceeded => return Err(explain(&status)),
+            // The server's deadline or our own has passed, which is normal for an idle subscription.
             Ok(Err(_)) | Err(_) => return Ok(Vec::new()),
         };
 

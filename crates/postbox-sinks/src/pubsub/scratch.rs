@@ -17,10 +17,13 @@ impl ScratchTopic {
     /// The full names of the topic and the subscription.
     fn names(&self) -> Result<(String, String), String> {
         let project = &self.service.project;
+        // The name may be a full one, as in `projects/PROJECT/topics/NAME`.
         Ok((project.topic(&self.name)?, project.subscription(&self.name.replace("/topics/", "/subscriptions/"))?))
     }
 }
 
+/// Calls a gRPC method, and ignores the fields of its reply. Google routes the call by `resource`, which is the name and
+/// the value of one field of the request.
 async fn call(
     connection: &Connection,
     method: &str,
@@ -65,6 +68,7 @@ impl Scratch for ScratchTopic {
 
     async fn read(&mut self) -> Result<Vec<ReadBack>, String> {
         let (_, subscription) = self.names()?;
+        // `usize::MAX` is the batch size: the read takes as many messages as one pull can return.
         let mut puller = Puller::open(&self.service, &subscription, usize::MAX).await?;
 
         let messages = ReadBack::all(puller.fetch().await?);

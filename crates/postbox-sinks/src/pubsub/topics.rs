@@ -27,7 +27,8 @@ const TOPICS_MAX: usize = 10_000;
 pub(super) enum Storage {
     /// The first page of subscriptions. It is empty if the topic retains messages itself.
     Subscriptions(Vec<String>),
-    /// The publisher may not look the topic up.
+    /// The publisher may not look the topic up. The sink then sends unchecked, because publishing needs only
+    /// `roles/pubsub.publisher`, while lookups need `roles/pubsub.viewer`.
     Hidden,
 }
 
@@ -53,8 +54,10 @@ impl Topics {
         let outcome = match lookup.await {
             // Publishing has a separate quota, so it continues on the result of the last lookup.
             Err(status) if status.code() == Code::ResourceExhausted && was_kept => Ok(()),
+            // Nothing shows that this topic keeps its messages, so its events wait.
             Err(status) if status.code() == Code::ResourceExhausted => Err(held(refusal(topic, &status).message)),
             found => match interpret(topic, found) {
+                // An outage says nothing about this topic, so it is not cached.
                 Err(outage) if outage.kind != SendErrorKind::PlaceUnavailable => return Err(outage),
                 result => result.map(drop),
             },
@@ -88,6 +91,7 @@ pub(super) async fn storage(connection: &Connection, topic: &str) -> Result<Stor
 
 async fn subscriptions(connection: &Connection, topic: &str) -> Lookup {
     let list: ListTopicSubscriptionsResponse = look_up(connection, "Publisher/ListTopicSubscriptions", topic).await?;
+    // An empty page with a token for the next one does not show that the topic has no subscription.
     let is_kept = !list.subscriptions.is_empty()
         || !list.next_page_token.is_empty()
         || look_up::<Topic>(connection, "Publisher/GetTopic", topic).await?.message_retention_duration.is_some();
@@ -129,6 +133,7 @@ mod tests {
         let exhausted = || Err(Status::resource_exhausted("administrator operations"));
         let held = Err(SendErrorKind::PlaceUnavailable);
 
+        // `None` is a topic that drops its messages. An empty list is one that retains them without a subscription.
         assert_eq!(outcome("orders", Ok(None)).await, held);
         assert_eq!(outcome("orders", Ok(Some(Vec::new()))).await, held, "not looked up again");
         tokio::time::advance(RETRY_INTERVAL).await;

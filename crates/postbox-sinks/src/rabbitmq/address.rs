@@ -13,7 +13,8 @@ pub(super) struct Address<'a> {
     /// Empty for the default exchange, whose routing keys are queue names.
     pub(super) exchange: ShortString,
     pub(super) key: &'a str,
-    /// Whether the exchange comes from the destination, and not from the configuration.
+    /// Whether the exchange comes from the destination, and not from the configuration. If such an exchange is missing, only
+    /// its events wait, while a missing configured exchange pauses the stream.
     pub(super) names_exchange: bool,
 }
 
@@ -24,6 +25,7 @@ impl<'a> Address<'a> {
         let address = match destination.strip_prefix(EXCHANGES).filter(|_| may_name_exchange) {
             None => Address { exchange: configured.clone(), key: destination, names_exchange: false },
             Some(rest) => {
+                // The first slash ends the exchange's name, so a slash within the name is escaped. The key needs no escapes.
                 let (name, key) = rest.split_once('/').unwrap_or((rest, ""));
                 let name = name.replace("%2F", "/").replace("%2f", "/");
                 if name.is_empty() || !is_short_string(&name) {

@@ -51,6 +51,7 @@ impl RabbitMqConfig {
         check_range("message_bytes_max", self.message_bytes_max, 1 << 10..=512 << 20, show_size)
     }
 
+    /// Keeps the options, so that the files can be read again and a rotated secret needs no restart.
     pub(super) fn endpoint(&self) -> Result<Endpoint, String> {
         Reloading::new(self, RabbitMqConfig::server).map(Endpoint::new)
     }
@@ -76,11 +77,13 @@ impl RabbitMqConfig {
         };
         let tls = match uri.scheme {
             AMQPScheme::AMQPS => Some(files.client_config()?.into()),
+            // TLS files would make this connection look encrypted, so they are an error, whose hint suggests `amqps`.
             AMQPScheme::AMQP => files.refuse("amqps").map(|()| None)?,
         };
         Ok(Server { uri, tls })
     }
 
+    /// The server and exchange, without secrets. A stream's relays compare it to see whether they deliver to the same place.
     pub(super) fn public_address(&self) -> Option<String> {
         let server = address::of_url_option(self.url.as_ref(), self.url_file.as_deref())?;
         Some(format!("{server} {}", self.exchange))

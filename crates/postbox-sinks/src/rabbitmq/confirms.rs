@@ -24,9 +24,9 @@ pub(super) enum Reply {
     Returned,
     /// A queue refused the message.
     Nacked,
-    /// The channel was closed with 406, because of some message of the batch.
+    /// The channel was closed with 406 (precondition failed), because of some message of the batch.
     Invalid(String),
-    /// The channel was closed with 403, because of some message of the batch.
+    /// The channel was closed with 403 (access refused), because of some message of the batch.
     Forbidden(String),
     /// The channel was closed with 404.
     NoExchange,
@@ -44,6 +44,7 @@ impl Reply {
 /// Returns one reply per message. All messages go to the same exchange.
 pub(super) async fn publish(connection: &Connection, batch: &[&Publish<'_>]) -> Vec<Reply> {
     let confirms = connection.with_channel(|channel| async move {
+        // Without `mandatory`, RabbitMQ would drop an unroutable message instead of returning it.
         let options = BasicPublishOptions { mandatory: true, immediate: false };
         let channel = &channel;
         join_all(batch.iter().map(|publish| async move {
@@ -58,6 +59,8 @@ pub(super) async fn publish(connection: &Connection, batch: &[&Publish<'_>]) -> 
         Ok(confirms) => replies(batch, &confirms),
         Err(error) => vec![Reply::Outage(error); batch.len()],
     };
+
+    // The connection remembers an accepted message as evidence that the exchange is writable.
     if replies.contains(&Reply::Accepted) {
         connection.record_delivery();
     }
@@ -83,7 +86,8 @@ fn replies(batch: &[&Publish<'_>], confirms: &[lapin::Result<Confirmation>]) -> 
         }
 
         match (confirm, &closed) {
-            // A close discards lapin's queue of returns. Only a confirm that found the queue empty is then conclusive.
+            // A close discards lapin's queue of returns, which may have held this message's. After a close, only
+            // `Ack(None)` proves that the message was routed, because the queue was empty when that confirm arrived.
             (Ok(Confirmation::Ack(None)), _) | (Ok(Confirmation::Ack(Some(_))), None) => Reply::Accepted,
             (Ok(Confirmation::Nack(_)), _) => Reply::Nacked,
             (_, Some(closed)) => closed.clone(),

@@ -65,6 +65,7 @@ impl Endpoint {
             let connection = match current.take().filter(|connection| connection.is_open()) {
                 Some(connection) => connection,
                 None => {
+                    // Read the credential and TLS files again, because they may have been rotated.
                     let server = self.server.reload().map_err(unavailable)?;
                     Arc::new(Box::pin(self.connect(&server)).await.map_err(|error| server.explain(&error))?)
                 }
@@ -92,6 +93,7 @@ impl Endpoint {
                 let host = uri.authority.host.trim_matches(['[', ']']);
                 let address = runtime.to_socket_addrs((host.to_owned(), uri.authority.port));
                 let mut stream = AsyncTcpStream::connect(&runtime, address).await?;
+                // The stream is still plain, because TLS is added below. `Socket` gets its second handle here.
                 if let AsyncTcpStream::Plain(plain) = &mut stream {
                     _ = handle.set(plain.get_ref().as_fd().try_clone_to_owned()?.into());
                     if let Some(valve) = valve.as_ref().and_then(Weak::upgrade) {
@@ -108,7 +110,7 @@ impl Endpoint {
         )
         .await?;
 
-        // A channel that is still closing counts towards the server's limit.
+        // A channel that is still closing counts towards the server's limit, so the pool uses only half of that limit.
         let channels = usize::from(amqp.configuration().channel_max() / 2).clamp(1, CHANNELS_MAX);
         let permits = Semaphore::new(channels);
         Ok(Connection { socket, amqp, permits, idle: Mutex::default(), delivered: AtomicBool::new(false) })
@@ -173,8 +175,11 @@ impl Connection {
             biased;
             // Replies that have arrived count, whatever happened afterwards.
             result = working => result,
+            // Messages may already have reached the server, so their outcome is unknown.
             problem = self.next_problem() => Err(SendError::new(SendErrorKind::Unknown, problem)),
         };
+
+        // The call was not cancelled, so the guard must not close the connection.
         std::mem::forget(cancelled);
         result
     }
@@ -207,6 +212,7 @@ impl Connection {
     }
 
     async fn next_problem(&self) -> &'static str {
+        // An event only prompts another check. `pending` keeps the loop from spinning once the events have ended.
         let mut events = pin!(self.amqp.events_listener().chain(futures_util::stream::pending()));
         loop {
             if let Some(problem) = self.problem() {

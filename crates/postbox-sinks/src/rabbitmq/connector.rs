@@ -57,6 +57,7 @@ impl Connector for RabbitMqSink {
         validate_routing_key(text)
     }
 
+    /// The scratch queue is a temporary destination that `postbox verify` reads back.
     fn into_scratch(self: Box<Self>, name: &str) -> Option<Box<dyn Scratch>> {
         Some(Box::new(ScratchQueue { sink: *self, name: name.into() }))
     }
@@ -72,7 +73,10 @@ impl Connector for RabbitMqSink {
             Err(error) => return vec![Diagnosis::failed(error)],
         };
 
+        // With a configured exchange, destinations are routing keys, which cannot be looked up. Without one, each names
+        // a queue or an exchange of its own.
         if self.exchange.as_str().is_empty() {
+            // `fixed` has only the known names. `unchecked` warns if a topic with a placeholder may yield others.
             results.extend(destinations.unchecked());
             let mut exchanges = Vec::new();
             for destination in &destinations.fixed {
@@ -111,6 +115,8 @@ impl RabbitMqSink {
                 // The default exchange cannot be declared. Any other request shows that the server responds.
                 return channel.basic_qos(0, BasicQosOptions::default()).await;
             }
+
+            // The server ignores the exchange's kind in a passive declaration.
             let passive = ExchangeDeclareOptions { passive: true, ..ExchangeDeclareOptions::default() };
             channel.exchange_declare(exchange.clone(), ExchangeKind::Direct, passive, FieldTable::default()).await
         };
@@ -141,6 +147,7 @@ impl RabbitMqSink {
         })
     }
 
+    /// The outer error means that the request could not be made, or timed out. The request's own result is inside `Ok`.
     pub(super) async fn request_with_timeout<F: Future>(
         &self,
         request: impl FnOnce(Channel) -> F,

@@ -41,6 +41,7 @@ impl<'a> Publish<'a> {
 
         // Headers that are not plain move into one JSON header. The number of headers has no limit.
         let headers = portable::pack(portable::headers(message)?, usize::MAX, |name, _| is_plain_header(name));
+        // AMQP can split a body over several frames, but all properties and headers must fit into one.
         let bytes: usize = headers.iter().map(|(name, value)| HEADER_OVERHEAD + name.len() + value.len()).sum();
         let headers_max = frame_max.saturating_sub(FRAME_RESERVE);
         if bytes > headers_max {
@@ -57,6 +58,7 @@ impl<'a> Publish<'a> {
         let event = &self.message.event;
         let mut table = FieldTable::default();
         for (name, value) in &self.headers {
+            // An existing table can mark a header as an integer, as in `{"$int64": 7}`. Other values are strings.
             let integer = integer_header::parse(self.message, value.as_bytes()).map(AMQPValue::LongLongInt);
             table.insert((&**name).into(), integer.unwrap_or_else(|| AMQPValue::LongString(value.as_bytes().into())));
         }
@@ -72,6 +74,7 @@ impl<'a> Publish<'a> {
             properties = properties.with_type(event_type);
         }
 
+        // The event's content type describes only its payload. An envelope's header describes the body that is sent.
         let of_envelope = self.headers.iter().find(|(name, _)| *name == "content-type");
         let content_type = short(of_envelope.map_or(event.content_type(), |(_, value)| value));
         // Frameworks would try to parse a tombstone's empty body as JSON.

@@ -4,7 +4,7 @@
 //!
 //! The prefetch count does not limit bytes, so a [`Valve`] stops reading from the socket when the client has buffered enough.
 //!
-//! The receiver is the process that fetches a batch, stores it in the consumer's database, and then acknowledges it.
+//! In this file, a stream is RabbitMQ's log-like queue type, which the reader refuses.
 
 use super::RabbitMqConfig;
 use super::connection::{Connection, reply_code};
@@ -101,10 +101,12 @@ impl Receiver for RabbitMqConfig {
 
     async fn diagnose(&self, subscription: &Subscription) -> Result<Vec<Diagnosis>, String> {
         let queue = Session::open(self, subscription, None).await?.declared().await.map_err(explain)?;
+        // Unlike `open`, this allows one consumer, because the receiver may be running during the check.
         if queue.consumer_count() > 1 {
             return Err(shared_queue());
         }
 
+        // The hint is needed because a quorum queue drops a message after `delivery-limit` redeliveries.
         Ok(vec![Diagnosis::passed(format!(
             "the queue has {} messages; its bindings and limits are not visible over AMQP; hint: give a quorum queue a \
              dead-letter exchange, or delivery-limit = -1",
@@ -164,6 +166,8 @@ impl RabbitMqReader {
         Ok(())
     }
 
+    /// Adds a case to the free function `explain`: lapin could not parse a delivery. That message comes directly after the
+    /// unacknowledged ones, which gives its position in the queue.
     fn explain(&mut self, error: lapin::Error) -> String {
         self.has_unreadable_message |= matches!(error.kind(), ErrorKind::ParsingError(_));
         if !self.has_unreadable_message {
@@ -197,6 +201,7 @@ impl Reader for RabbitMqReader {
             return Err(error);
         }
 
+        // Another consumer may have subscribed since `open` counted them, so nothing is returned before a second count.
         while !self.is_sole_consumer && self.inspect().await?.is_none() {
             self.refuse_stream().await?; // a stream does not count its consumers
             tokio::time::sleep(FETCH_WAIT / 10).await;
@@ -215,6 +220,7 @@ impl Reader for RabbitMqReader {
                 }
             };
 
+            // The header alone proves nothing, because the message may have been forwarded from a stream.
             if delivery.properties.headers().as_ref().is_some_and(|all| all.contains_key(STREAM_OFFSET)) {
                 self.refuse_stream().await?;
             }

@@ -1,4 +1,6 @@
-//! A temporary quorum queue for `postbox verify`.
+//! A temporary quorum queue, to which `postbox verify` sends test events and from which it reads them back.
+//!
+//! The queue needs no binding, because the command uses the default exchange, whose routing keys are queue names.
 
 use super::RabbitMqSink;
 use crate::scratch::{ReadBack, Scratch};
@@ -7,7 +9,7 @@ use lapin::Channel;
 use lapin::options::{BasicGetOptions, QueueDeclareOptions, QueueDeleteOptions};
 use lapin::types::{AMQPValue, FieldTable};
 
-/// Each message takes a round trip, and a read must end within the lookup timeout.
+/// The most messages per read. Each takes a round trip, and the whole read shares one timeout in `request_with_timeout`.
 const READ_MAX: usize = 100;
 
 pub(super) struct ScratchQueue {

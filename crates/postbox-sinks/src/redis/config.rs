@@ -52,6 +52,7 @@ fn default_message_bytes_max() -> usize {
 impl RedisConfig {
     /// Checks the values without reading files.
     pub(super) fn check(&self) -> Result<(), InvalidOption> {
+        // By default, Redis accepts no string above 512 MiB.
         check_range("message_bytes_max", self.message_bytes_max, 1 << 10..=512 << 20, show_size)
     }
 
@@ -67,6 +68,7 @@ impl RedisConfig {
 
         Ok(Server {
             client: self.client(info)?,
+            // These are the arguments of `WAITAOF`: how many primaries (0 or 1) and replicas must have a write on disk.
             synced: SyncCounts { local: self.wait_aof.into(), replicas: self.wait_aof_replicas.into() },
             read_retention: self.read_retention,
         })
@@ -80,6 +82,7 @@ impl RedisConfig {
         };
         let unusable = |error| format!("cannot set up the client: {error}");
         if !matches!(info.addr(), ConnectionAddr::TcpTls { .. }) {
+            // TLS files would make this connection look encrypted. The error's hint suggests the scheme `rediss`.
             files.refuse("rediss")?;
             return Client::open(info).map_err(unusable);
         }

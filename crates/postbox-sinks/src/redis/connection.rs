@@ -20,6 +20,7 @@ pub(super) struct SyncCounts {
 pub(super) struct Server {
     pub(super) client: Client,
     pub(super) synced: SyncCounts,
+    /// The age after which the module `trim` removes the entries that every consumer group has acknowledged.
     pub(super) read_retention: Option<Duration>,
 }
 
@@ -32,7 +33,8 @@ impl Endpoint for Server {
     }
 
     async fn connect(&self) -> Result<MultiplexedConnection, String> {
-        // The link and the relay have their own timeouts. The client's are shorter than a slow batch.
+        // The client's default timeouts are too short for a slow batch. They are not needed, because the module `link`
+        // limits the time for connecting, and the relay limits each send.
         let config = AsyncConnectionConfig::new().set_connection_timeout(None).set_response_timeout(None);
         let mut connection =
             self.client.get_multiplexed_async_connection_with_config(&config).await.map_err(|error| {
@@ -44,6 +46,7 @@ impl Endpoint for Server {
             })?;
 
         // Before a login, the server answers a long command with a protocol error that hides the cause.
+        // A short `PING` gets the real error. `NOPERM` is fine: the user is logged in, but may be limited to `XADD`.
         if let Err(error) = redis::cmd("PING").exec_async(&mut connection).await
             && error.code() != Some("NOPERM")
         {
@@ -74,6 +77,7 @@ impl Server {
             return Ok(Vec::new());
         }
 
+        // This skips no reply, and returns a command's error as a value, so that each message gets its own outcome.
         let mut replies =
             connection.clone().send_packed_commands(&pipeline, 0, pipeline.len()).await.map_err(|error| {
                 format!("Redis did not reply: {error}; hint: check the network and the server's log")

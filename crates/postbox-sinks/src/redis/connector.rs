@@ -28,7 +28,7 @@ impl SinkOptions for RedisConfig {
     }
 
     fn receiver(&self) -> Result<Box<dyn Receiver>, BuildError> {
-        // A reader writes nothing that must be synced.
+        // `synced` makes writes wait until they are on disk, which a reader does not need.
         let server = Reloading::new(self, |config| Ok(Server { synced: SyncCounts::default(), ..config.server()? }));
         Ok(Box::new(server.map_err(|message| BuildError::new("redis", message))?))
     }
@@ -57,7 +57,7 @@ impl Connector for RedisSink {
         Some(Box::new(ScratchStream::new(*self, name)))
     }
 
-    /// A trimmed entry would look like a lost event.
+    /// Prepares the sink for the temporary stream of `postbox verify`, where a trimmed entry would look like a lost event.
     fn aim_at_scratch(&mut self) {
         self.length_max = None;
     }
@@ -76,6 +76,7 @@ impl Connector for RedisSink {
             return results;
         }
 
+        // Only the known stream names in `fixed` can be checked. `unchecked` warns if other names depend on the event.
         results.extend(destinations.unchecked());
         for key in &destinations.fixed {
             results.extend(self.check_stream(key).await.err().map(Diagnosis::failed));
@@ -97,6 +98,7 @@ impl Connector for RedisSink {
 }
 
 impl RedisSink {
+    /// Runs a command with a timeout. Unlike in `query`, a missing permission is an error.
     pub(super) async fn run<T: FromRedisValue>(&self, command: &Cmd) -> Result<T, String> {
         let connection = self.link.open().await.map_err(|error| error.message)?;
         let reply = self.link.limited(command.query_async(&mut connection.clone())).await;
@@ -127,6 +129,7 @@ impl RedisSink {
         validate_key(key).map_err(invalid_topic)?;
         match self.query(&["TYPE", key]).await?.as_deref() {
             Some("none") if !self.create_streams => Err(missing_stream(key)),
+            // With "none", the first send creates the stream. With `None`, the user may not run TYPE.
             Some("none" | "stream") | None => Ok(()),
             Some(other) => Err(failed(format!("the key {key:?} holds a {other}; hint: use a key that holds a stream"))),
         }
@@ -137,6 +140,7 @@ impl RedisSink {
 pub(super) fn diagnose_server(info: &str) -> Vec<Diagnosis> {
     let info: BTreeMap<&str, &str> = info.lines().filter_map(|line| line.split_once(':')).collect();
     let get = |key| info.get(key).copied().unwrap_or_default();
+    // A `maxmemory` of 0 is unlimited, and the `volatile` policies evict only keys that have an expiry.
     let evicts = get("maxmemory") != "0" && get("maxmemory_policy").starts_with("allkeys");
 
     let mut results = Vec::new();
@@ -152,6 +156,7 @@ pub(super) fn diagnose_server(info: &str) -> Vec<Diagnosis> {
         ));
     }
     if get("aof_enabled") == "0" {
+        // A passed diagnosis shows its text without failing `postbox check`.
         results.push(Diagnosis::passed(
             "warning: a restart of Redis can lose acknowledged events; hint: set `appendonly yes`",
         ));

@@ -118,6 +118,8 @@ impl Log for Reloading<Server> {
         let mut position = match target {
             Target::Start => Position::at_start(&state),
             Target::End => Position::at_end(&state),
+            // Reading continues after the position, so this finds the last entry before the time. Its digest, a hash of its
+            // content, later identifies the stream. `None` says that the number of earlier entries is unknown.
             Target::Time(millis) => match stream.read_back(&(millis - 1).max(0).to_string(), 1).await?.first() {
                 Some(entry) => Position { digest: Some(entry.digest()), ..Position::after(entry.id, None, &state) },
                 None => Position::at_start(&state),
@@ -134,10 +136,13 @@ impl Log for Reloading<Server> {
 
             let is_rewind = position.last <= stored.highest && target != Target::End;
             if is_rewind {
+                // A rewind keeps `highest` with its digest and count, by which lost entries are detected. `is_moved`
+                // tells the next reader to ignore the group, which is still at the old position.
                 position = Position { last: position.last, is_moved: true, end_when_moved: state.last, ..stored };
             }
         }
 
+        // With `allows_repeats`, the entries after the new position count as never read.
         position.furthest = Some(if allows_repeats { furthest_read.min(position.last) } else { furthest_read });
 
         let preview = vec![positions::preview("continues after the entry", from, position.last)];
@@ -158,7 +163,8 @@ impl Log for Reloading<Server> {
     }
 }
 
-/// Compares a stored position with the stream.
+/// Compares a stored position with the stream, and moves it back if Redis has lost data or the group is behind.
+/// A stream has no id, so the hash of the entry `highest` identifies it, unless that entry was trimmed.
 async fn resume(stored: &mut Position, stream: &mut Stream, state: &State) -> Result<Opening, String> {
     let mut digest = None;
     if state.first.is_some_and(|first| first <= stored.highest) {
@@ -179,6 +185,7 @@ impl RedisReader {
     }
 
     fn fetched(&self, entry: Entry, furthest: Id) -> Fetched {
+        // The queue needs a repeat's time, in microseconds, to tell whether the inbox may have forgotten the event's id.
         let repeat_of = (entry.id <= furthest).then(|| positions::plausible_time(entry.id.0.saturating_mul(1_000)));
 
         match entry.excessive_bytes() {
@@ -208,6 +215,8 @@ impl RedisReader {
         let furthest = self.position.furthest.unwrap_or_default();
 
         let mut batch = Vec::new();
+        // The read may have ended before the last pending id. Later ids are not known to be deleted, and wait for the
+        // next fetch.
         for id in behind.iter().take_while(|id| reached.is_none_or(|reached| **id <= reached)) {
             self.unacknowledged.push(id.to_string());
             batch.push(match entries.remove(id) {
@@ -233,10 +242,13 @@ impl RedisReader {
         let Position { last, highest, counted, is_count_exact, .. } = self.position;
         let mut command = self.stream.on_group(&["XGROUP", "SETID"]);
         command.arg(last.to_string());
+        // `counted` is the number of entries up to `highest`, so it is too high during a rewind. Only Redis 7 and later
+        // report `added` and accept this option.
         if is_count_exact && last == highest && self.state.added.is_some() {
             command.arg("ENTRIESREAD").arg(counted);
         }
 
+        // `try_write` returns false if Redis is at its memory limit. Reading must go on, so the group stays behind for now.
         if self.stream.try_write(&command).await? {
             self.group_position = Some(last);
             self.position.is_moved = false;
@@ -266,6 +278,7 @@ impl Reader for RedisReader {
             return Err(GROUP_CHANGED.into());
         }
 
+        // The first member shows whether a database stores the position. The second marks this generation of the stream.
         for member in [positions::mark(&stream.subscription), &self.position.member()] {
             stream.try_write(stream.on_group(&["XGROUP", "CREATECONSUMER"]).arg(member)).await?;
         }
@@ -295,6 +308,7 @@ impl Reader for RedisReader {
         // In `XRANGE`, "(" excludes the id itself.
         let from = format!("({}", self.position.last);
         let count = self.count_max();
+        // The state is omitted only if the last entry read still exists and the group is at that entry.
         let may_omit_state = !std::mem::take(&mut self.is_check_due);
         let (state, entries) = self.stream.read(&from, count, may_omit_state).await?;
         self.is_at_end = entries.len() < count && entries.iter().map(Entry::bytes).sum::<usize>() < BATCH_BYTES;
@@ -314,6 +328,7 @@ impl Reader for RedisReader {
     }
 
     async fn acknowledge(&mut self) -> Result<(), String> {
+        // Only `read_pending` collects ids. Reading with `XRANGE` makes no entry pending, so moving the group is enough.
         let ids = std::mem::take(&mut self.unacknowledged);
         if ids.is_empty() {
             self.move_group().await
@@ -345,6 +360,7 @@ fn incoming(Entry { id, fields }: Entry, generation: u64) -> Incoming {
         }
     }
 
+    // A recreated stream may repeat ids, so the generation keeps the positions distinct.
     let position = if generation == 0 { id.to_string() } else { format!("{id}/{generation}") };
     Incoming { body, headers, position: Some(position), ..Incoming::default() }
 }

@@ -29,6 +29,7 @@ impl Scratch for ScratchStream {
     }
 
     async fn create(&self) -> Result<(), String> {
+        // Redis has no command that only creates an empty stream. `MKSTREAM` does so as a side effect. The group is unused.
         self.sink.run(redis::cmd("XGROUP").arg("CREATE").arg(&self.key).arg(&["verify", "$", "MKSTREAM"][..])).await
     }
 
@@ -36,6 +37,7 @@ impl Scratch for ScratchStream {
         let entries: Vec<(String, BTreeMap<String, Vec<u8>>)> =
             self.sink.run(redis::cmd("XRANGE").arg(&self.key).arg(&self.start).arg("+")).await?;
         if let Some((id, _)) = entries.last() {
+            // The parenthesis excludes this entry from the next range.
             self.start = format!("({id}");
         }
 

@@ -20,6 +20,7 @@ type Entry = (String, Vec<Vec<u8>>);
 impl RedisSink {
     pub(super) async fn search_stream(&self, key: &str, search: &mut Search) -> Result<Expiry, String> {
         let failed = |error| format!("cannot read the stream {key:?}: {error}; hint: the user needs XRANGE and XINFO");
+        // Trimming never deletes the key, so all events of a missing stream count as lost.
         if self.run::<u64>(redis::cmd("EXISTS").arg(key)).await.map_err(failed)? == 0 {
             return Ok(Expiry::default());
         }
@@ -27,6 +28,7 @@ impl RedisSink {
         // The end is fixed now, so that new entries cannot prolong the search.
         let end: String =
             field(&self.stream_info(key).await.map_err(failed)?, "last-generated-id").unwrap_or("+".into());
+        // `since` is in microseconds, and an entry's id begins with its time in milliseconds.
         let mut start = (search.since() / 1_000).to_string();
         let mut count = ENTRIES_FIRST;
 
@@ -37,11 +39,14 @@ impl RedisSink {
                 let field = |name: &str| fields.chunks_exact(2).find(|pair| pair[0] == name.as_bytes());
                 // A dead letter, the copy of a failed event, does not count as a delivery.
                 if let (Some(id), None) = (field("event_id"), field("dead-reason")) {
+                    // The search remembers the first event found, for `with_holes`. A replay is out of order, so it
+                    // does not count for that.
                     search.mark_found_in_order(&id[1], field("replay").is_some());
                 }
             }
 
             let Some((last, _)) = entries.last() else { break };
+            // In `XRANGE`, "(" excludes the id itself.
             start = format!("({last}");
 
             let bytes: usize = entries.iter().flat_map(|(_, fields)| fields).map(Vec::len).sum();
@@ -49,6 +54,7 @@ impl RedisSink {
             count = count_that_fits.clamp(1, ENTRIES_MAX.min(GROWTH_MAX * count));
         }
 
+        // The stream may have been trimmed during the search, so its state is read again.
         let info = self.stream_info(key).await.map_err(failed)?;
         Ok(Self::expiry(key, &info, search))
     }
@@ -73,10 +79,13 @@ impl RedisSink {
 
         let first = field::<Entry>(info, "first-entry").and_then(|(id, _)| Id::parse(&id));
         let millis = first.and_then(|first| i64::try_from(first.0).ok());
+        // Trimmed entries may share the first entry's millisecond, so the horizon is its last microsecond. If the stream is
+        // empty, any event may have been trimmed.
         let horizon = millis.map_or(i64::MAX, |millis| millis.saturating_mul(1_000).saturating_add(999));
         let verb = if has_deleted { "may have been" } else { "was" };
 
         let expiry = Expiry::until(horizon, format!("the stream {key:?} {verb} trimmed"));
+        // A hole is an entry that `XDEL` has removed after the first remaining one.
         let has_holes = first.is_some_and(|first| first < deleted);
         // With holes, an absent event after the first one found was deleted, and has not expired.
         if has_holes { expiry.with_holes(search) } else { expiry }

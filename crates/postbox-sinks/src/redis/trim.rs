@@ -85,6 +85,7 @@ async fn trim_all(server: &Reloading<Server>, keys: BTreeSet<String>, retention:
     for key in keys {
         if let Err(error) = session.trim(&key).await {
             result = Err(format!("stream {key:?}: {error}"));
+            // The error may be a timeout or a broken connection, which would fail the remaining streams too.
             session = Session::open(server, retention).await?;
         }
     }
@@ -126,6 +127,7 @@ impl Group {
 impl Session {
     async fn open(server: &Reloading<Server>, retention: Duration) -> Result<Session, String> {
         let connection = timeout(TIMEOUT, server.open_connection()).await.map_err(|_| NO_RESPONSE)??;
+        // An entry's id starts with the Unix time in milliseconds at which Redis added it.
         let cutoff = UNIX_EPOCH.elapsed().unwrap_or_default().saturating_sub(retention);
         Ok(Session { connection, cutoff: Id(cutoff.as_millis() as u64, 0) })
     }
@@ -148,6 +150,7 @@ impl Session {
         for info in self.run::<Vec<Info>>(&["XINFO", "GROUPS", key]).await? {
             let name: String = field(&info, "name").ok_or(UNEXPECTED)?;
             let last: String = field(&info, "last-delivered-id").ok_or(UNEXPECTED)?;
+            // The second field of the summary is the lowest id that was delivered but not acknowledged.
             let (_, pending, _, _): (Value, Option<String>, Value, Value) = self.run(&["XPENDING", key, &name]).await?;
 
             groups.push(Group {
@@ -159,6 +162,8 @@ impl Session {
         Ok(Some(groups))
     }
 
+    /// Repeats until nothing is removed, because one `XTRIM` removes a limited number of entries. A stream without a group
+    /// keeps all its entries, because no group has read them.
     async fn trim(&mut self, key: &str) -> Result<(), String> {
         loop {
             let groups = self.groups(key).await?.unwrap_or_default();
@@ -187,6 +192,7 @@ impl Session {
 
         let cutoff = self.cutoff.to_string();
         for Group { name, last_delivered, first_pending } in groups {
+            // The parenthesis makes the start of the range exclusive.
             let after = format!("({last_delivered}");
             let unread: Vec<Value> = self.run(&["XRANGE", key, &after, &cutoff, "COUNT", "1"]).await?;
 

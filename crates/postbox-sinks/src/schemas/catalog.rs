@@ -19,6 +19,7 @@ use tokio::sync::OnceCell;
 pub(super) struct Catalog {
     client: Client,
     strategy: Strategy,
+    /// How to count the index that names a nested Protobuf message on the wire. Confluent's clients disagree about it.
     counting: Option<MessageIndexes>,
     loaded: Vec<LoadedEntry>,
     /// The positions in `loaded`.
@@ -27,6 +28,7 @@ pub(super) struct Catalog {
 
 struct LoadedEntry {
     entry: Entry,
+    /// `None` if the entry names a `version` in the registry instead. A valid entry has exactly one of the two.
     file: Option<Definition>,
     /// The compiled file. One with references can be compiled only with the registry's help.
     codec: OnceCell<Arc<Codec>>,
@@ -37,6 +39,7 @@ pub(super) struct Resolved {
     pub(super) subject: String,
     pub(super) id: u32,
     pub(super) codec: Arc<Codec>,
+    /// Whether the whole payload is sent as one Avro string.
     pub(super) as_text: bool,
 }
 
@@ -70,6 +73,7 @@ impl LoadedEntry {
         let name = self.name();
         match (fault, self.entry.version) {
             (Fault::Unavailable(error), _) => unavailable(error),
+            // The credentials are valid, but not for this subject, so other event types may still work.
             (Fault::Forbidden(error), _) => held(error),
             (Fault::Missing, None) => held(format!(
                 "the schema of {name} is not registered under the subject {subject}; hint: run `postbox schema register`"
@@ -97,7 +101,8 @@ impl Catalog {
         Ok(Catalog { client: Client::new(options)?, strategy: options.subjects, counting, loaded, by_type })
     }
 
-    /// The position of an event's entry.
+    /// The position of an event's entry. The entries for `*` apply only to a type that has no entry of its own in any
+    /// version.
     pub(super) fn find(&self, event_type: &str, schema_version: i32) -> Option<usize> {
         let positions = self.by_type.get(event_type).or_else(|| self.by_type.get(ANY_TYPE))?;
         positions.iter().copied().find(|position| self.loaded[*position].entry.schema_version() == schema_version)
@@ -139,10 +144,13 @@ impl Catalog {
             .map_err(Fault::Refused)
     }
 
+    /// Like `compile`, but caches the result, because an entry's file is the same under every subject.
     async fn compiled(&self, loaded: &LoadedEntry, file: &Definition) -> Result<Arc<Codec>, Fault> {
         loaded.codec.get_or_try_init(|| self.compile(loaded, file)).await.cloned()
     }
 
+    /// The entry's explicit subject, or else the one of Confluent's naming strategy: `TOPIC-value`, `RECORD` or
+    /// `TOPIC-RECORD`.
     async fn subject(&self, loaded: &LoadedEntry, topic: &str) -> Result<String, Fault> {
         let own_name = match (&loaded.entry.subject, &loaded.file) {
             (Some(subject), _) => return Ok(subject.clone()),
@@ -221,6 +229,7 @@ impl Catalog {
             for topic in topics {
                 results.push(match self.register_file(loaded, file, topic, is_dry_run).await {
                     Ok(outcome) => Diagnosis::passed(format!("{name}: {outcome}")),
+// The registry cannot be used at all, so the remaining entries would fail in the same way.
                     Err(Fault::Unavailable(error)) => return [results, vec![Diagnosis::failed(error)]].concat(),
                     Err(Fault::Forbidden(error)) => Diagnosis::failed(error),
                     Err(Fault::Refused(problem)) => Diagnosis::failed(format!(
@@ -241,6 +250,7 @@ impl Catalog {
         topic: &str,
         is_dry_run: bool,
     ) -> Result<String, Fault> {
+        // Compiling first keeps a schema that the relay cannot use out of the registry.
         self.compiled(loaded, file).await?;
         let subject = self.subject(loaded, topic).await?;
 

@@ -16,10 +16,10 @@ use url::Url;
 const TIMEOUT: Duration = Duration::from_secs(10);
 const MEDIA_TYPE: &str = "application/vnd.schemaregistry.v1+json";
 
-/// Confluent Cloud allows a schema 1 MB.
+/// Far above a normal reply: Confluent Cloud allows a schema 1 MB. A reply that is cut off here fails to parse.
 const REPLY_BYTES_MAX: usize = 16 << 20;
 
-/// Ends a cycle of references.
+/// Limits the requests for one schema, even if each reply refers to a further name.
 const REFERENCES_MAX: usize = 200;
 
 const URL_HINT: &str = "write https://HOST:PORT, with /apis/ccompat/v7 for Apicurio, or v6 for its old releases";
@@ -111,6 +111,7 @@ impl Client {
         };
         let tls = match base.scheme() {
             "https" => files.client_config()?,
+            // Plain HTTP would ignore the TLS files, so setting one is an error. It needs no root certificates either.
             _ => files.refuse("https").and_then(|()| crate::tls::config_without_roots())?,
         };
 
@@ -125,6 +126,7 @@ impl Client {
 
     /// Shows that the URL leads to a registry that accepts the credentials.
     pub(super) async fn check(&self) -> Result<(), String> {
+        // The subject need not exist. `Missing` and `Forbidden` also come only from a registry that has accepted the login.
         match self.get::<serde::de::IgnoredAny>(&["subjects", "postbox-check", "versions"]).await {
             Err(Fault::Unavailable(error)) => Err(error),
             _ => Ok(()),

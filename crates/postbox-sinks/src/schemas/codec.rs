@@ -47,11 +47,12 @@ impl Codec {
         }
     }
 
+    /// Whether the whole schema is one Avro string, or an optional one.
     pub(super) fn is_text(&self) -> bool {
         matches!(self, Codec::Avro(avro) if avro.is_text())
     }
 
-    /// With `as_text`, the whole payload is one string.
+    /// With `as_text`, the whole payload is one string. The error names the field that does not fit the schema.
     pub(super) fn encode(&self, id: u32, payload: &[u8], as_text: bool) -> Fit<Vec<u8>> {
         let document = if as_text {
             let text = std::str::from_utf8(payload).map_err(|_| Mismatch::new("is not UTF-8"))?;
@@ -65,6 +66,7 @@ impl Codec {
         out.extend(id.to_be_bytes());
 
         match self {
+            // The payload's size sets a limit on the steps that the Avro encoder may take.
             Codec::Avro(avro) => avro.encode(&document, payload.len(), &mut out)?,
             Codec::Protobuf(protobuf) => protobuf.encode(&document, &mut out)?,
             Codec::Json(schema) => {
@@ -83,7 +85,7 @@ impl Codec {
             Codec::Json(_) => data.into(),
         };
 
-        // Debezium writes a JSON column as one string.
+        // Debezium writes a JSON column as one string. The consumer gets the document inside it, without the quotes.
         if self.is_text()
             && let Ok(text) = serde_json::from_slice::<String>(&json)
             && Json::parse(text.as_bytes()).is_ok()

@@ -1,4 +1,7 @@
 //! Finds the schema that a received message names, and decodes the message with it.
+//!
+//! In Confluent's wire format, the body starts with a zero byte (`MAGIC`) and the schema's id in four bytes. Newer producers
+//! may instead put that prefix, or a GUID, into the header `__value_schema_id`.
 
 use super::client::{Client, Fault};
 use super::codec::{Codec, MAGIC};
@@ -63,6 +66,7 @@ impl SchemaDecoder {
         let (kind, name) = id.path();
         let definition = self.client.schema(kind, &name).await?;
         let imports = self.client.imports(&definition).await?;
+        // No record name is needed for decoding, because each message says which type it has.
         let codec = Arc::new(Codec::compile(&definition, &imports, None, self.counting).map_err(Fault::Refused)?);
 
         let mut cache = cache();
@@ -84,8 +88,10 @@ impl Decoder for SchemaDecoder {
             return Ok(Decoded::Invalid("its schema id is incomplete".into()));
         };
 
+        // A missing or unusable schema makes only this message invalid, so it becomes a dead event. An outage or a missing
+        // permission says nothing about the message, and so fails the call instead.
         let decoded = match self.codec(id).await {
-            // The header also has the position of a Protobuf message.
+            // After the id, the header has the indexes of a Protobuf message's type, which must precede the data.
             Ok(codec) if header.is_some() => codec.decode(&[after, body].concat()),
             Ok(codec) => codec.decode(after),
             Err(Fault::Missing) => Err(format!("the registry has no schema {}", id.path().1)),

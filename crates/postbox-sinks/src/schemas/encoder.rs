@@ -30,7 +30,7 @@ enum Lookup {
     Failed(SendError, Instant),
 }
 
-/// By the position of the entry, and the topic if it matters.
+/// The key is the entry's index in `schemas`, with the topic if the name of the registry's subject derives from it.
 type Lookups = HashMap<(usize, Option<Arc<str>>), Lookup>;
 
 pub(super) struct SchemaEncoder {
@@ -79,9 +79,11 @@ impl Encoder for SchemaEncoder {
         let version = message.event.schema_version();
         // postbox writes heartbeats itself, for monitoring, so they have no schema.
         let is_heartbeat = message.event.aggregate_type() == "postbox" && event_type == "postbox.heartbeat";
+        // A tombstone has no body to encode either.
         let Some(payload) = message.body().filter(|_| !is_heartbeat) else { return Encoding::Unchanged };
 
         let Some(position) = self.catalog.find(event_type, version) else {
+            // `rejected` makes the event dead at once. No retry can succeed until the configuration changes.
             return Encoding::Failed(rejected(format!(
                 "the event type {event_type:?} has no schema for version {version}; hint: add it to the registry's \
                  `schemas`, restart the relay, and retry the event"

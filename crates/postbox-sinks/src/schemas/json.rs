@@ -68,6 +68,7 @@ impl fmt::Display for Mismatch {
 #[derive(Deserialize)]
 struct Text<'a>(#[serde(borrow)] Cow<'a, str>);
 
+/// An object's members in their order, with any repeated names, which a map would hide. It is also its own visitor.
 struct Members<'a>(Vec<(Text<'a>, &'a RawValue)>);
 
 impl<'de> Deserialize<'de> for Members<'de> {
@@ -168,6 +169,7 @@ mod tests {
 
         let error = |text: &str| Json::parse(text.as_bytes()).unwrap_err().to_string();
         assert_eq!(error(r#"{"a": [0, {"b": 1, "b": 2}]}"#), "$.a[1].b occurs twice");
+        // Half of a surrogate pair fails only when its string is decoded, so the error has a path.
         assert_eq!(error(r#"{"a": "\ud800"}"#), "$.a is not valid JSON");
         assert!(error(&("[".repeat(100_000) + &"]".repeat(100_000))).ends_with("deeper than 64 levels"));
         assert_eq!(["", "1 2", "nul"].map(error), ["$ is not valid JSON"; 3]);

@@ -18,6 +18,7 @@ pub(super) struct JsonSchema {
 }
 
 impl JsonSchema {
+    /// `imports` has the name and text of each referenced schema. Like a `$ref`, a name is relative to the root's `$id`.
     pub(super) fn compile(text: &str, imports: &[(String, String)]) -> Result<JsonSchema, String> {
         let parse = |text| serde_json::from_str::<Value>(text).map_err(|error| format!("it is not JSON: {error}"));
         let root = parse(text)?;
@@ -38,11 +39,13 @@ impl JsonSchema {
         Ok(JsonSchema { validator, title })
     }
 
+    /// The counterpart of an Avro record's name.
     pub(super) fn title(&self) -> Option<&str> {
         self.title.as_deref()
     }
 
     pub(super) fn validate(&self, payload: &[u8]) -> Fit {
+        // The caller has checked the syntax with `Json::parse`, which accepts numbers of any size.
         let value: Value =
             serde_json::from_slice(payload).map_err(|_| Mismatch::new("has a number that is out of range"))?;
         self.validator.validate(&value).map_err(|error| mismatch(&error))
@@ -78,7 +81,9 @@ mod tests {
         let schema = JsonSchema::compile(text, &[]).unwrap();
         let fits = |payload: &str| schema.validate(payload.as_bytes()).is_ok();
 
+        // Most prices have no exact binary form, yet all must pass. The factor 997 spreads them up to about 100,000.
         assert!((0..10_000).all(|cents| fits(&format!("{}.{:02}", cents * 997 / 100, cents % 100))));
+        // The string `live` passes although its content is not JSON, because `contentMediaType` is not enforced.
         assert_eq!(["19.99", "19.991", r#""live""#, r#""test""#].map(fits), [true, false, true, false]);
     }
 

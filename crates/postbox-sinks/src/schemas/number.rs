@@ -1,4 +1,6 @@
 //! Exact conversions of a decimal number's text, and the variable-length integers that Avro and Protobuf share.
+//!
+//! A number is never rounded. If it does not fit its schema's type, the result (`Fit`) is a `Mismatch` with the reason.
 
 use super::json::{Fit, Mismatch};
 use std::fmt::LowerExp;
@@ -34,6 +36,8 @@ impl Decimal {
             return Err(invalid());
         }
 
+        // Each dropped trailing zero raises the exponent, and each decimal place lowers it: 12.50 is 125 times ten to
+        // the -1.
         let significant = all.trim_end_matches('0');
         let shift = (all.len() - significant.len()) as i64 - fraction.len() as i64;
         let exponent = i64::from(exponent.parse::<i32>().map_err(|_| invalid())?) + shift;
@@ -48,6 +52,7 @@ impl Decimal {
 /// The number times ten to the `scale`, as the text of an integer with at most `precision` digits.
 pub(super) fn unscaled(text: &str, scale: u32, precision: u32) -> Fit<String> {
     let Decimal { is_negative, digits, exponent } = Decimal::parse(text)?;
+    // This many zeros follow the digits. A negative count means that digits would have to be cut off.
     let zeros = exponent + i64::from(scale);
     match zeros {
         _ if digits.is_empty() => Ok("0".into()),
@@ -72,6 +77,8 @@ pub(super) fn float<T: FromStr + LowerExp>(text: &str) -> Fit<T> {
     let given = Decimal::parse(text)?;
     let value: T = text.parse().map_err(|_| Mismatch::new("is not a decimal number"))?;
 
+    // The first comparison accepts the float's shortest form, such as 0.1. The second accepts a longer form of the same
+    // float, such as 0.10000000000000001.
     let is_same = |written: String| Decimal::parse(&written).is_ok_and(|written| written == given);
     let decimals = given.digits.len().saturating_sub(1);
     if is_same(format!("{value:e}")) || is_same(format!("{value:.decimals$e}")) {
@@ -116,6 +123,7 @@ pub(super) fn take_zigzag(input: &mut &[u8]) -> Option<i64> {
     let mut value = 0u64;
     for shift in (0..64).step_by(7) {
         let byte = *input.split_off_first()?;
+        // Nine bytes hold 63 bits, so the tenth may add only one bit and must be the last.
         if shift == 63 && byte > 1 {
             return None;
         }
@@ -141,6 +149,8 @@ mod tests {
             assert!(integer::<i64>(text).is_err(), "{text}");
         }
 
+        // 1152921504606846976 is 2^60, which is exact. The first integers that `f64` and `f32` cannot hold are 2^53 + 1
+        // (9007199254740993) and 2^24 + 1 (16777217).
         for text in ["0.1", "0.10000000000000001", "1152921504606846976", "-0.0", "1e308", "19.990"] {
             assert_eq!(float::<f64>(text).unwrap(), text.parse::<f64>().unwrap());
         }
@@ -149,6 +159,7 @@ mod tests {
         }
         assert!(float::<f32>("19.99").is_ok() && float::<f32>("16777217").is_err());
 
+        // With a scale of 2 and a precision of 4, the largest number is 99.99.
         assert_eq!(["12.5", "-0.01", "0"].map(|text| unscaled(text, 2, 4).unwrap()), ["1250", "-1", "0"]);
         assert!(unscaled("0.001", 2, 4).is_err() && unscaled("100", 2, 4).is_err());
     }

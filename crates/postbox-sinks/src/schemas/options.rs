@@ -36,11 +36,13 @@ pub struct RegistryOptions {
     pub encoded_keys: Option<bool>,
 }
 
-/// Where the nested messages of a Protobuf schema are counted.
+/// How to count the index by which Confluent's wire format names a nested Protobuf message. Clients disagree about it.
 #[derive(Clone, Copy, Debug, Deserialize, PartialEq)]
 #[serde(rename_all = "lowercase")]
 pub(super) enum MessageIndexes {
+    /// Counts the messages that the schema's text declares, as Confluent's Java client does.
     Text,
+    /// Also counts the hidden message of each `map` field, as Confluent's Go client does.
     Descriptor,
 }
 
@@ -94,6 +96,7 @@ pub(super) enum Format {
 }
 
 impl Entry {
+    /// An entry without a version applies to version 1, which is also the default of an event.
     pub(super) fn schema_version(&self) -> i32 {
         self.schema_version.unwrap_or(1)
     }
@@ -109,7 +112,10 @@ impl Entry {
 
     /// The problem and its hint.
     fn problem(&self, strategy: Strategy) -> Option<(&'static str, &'static str)> {
+        // Two strategies derive the subject from the record's name. A file supplies that name, and `subject` makes it
+        // unnecessary.
         let has_name = self.file.is_some() || self.record.is_some() || self.subject.is_some();
+        // A subject becomes a segment of the registry's URL, in which `.` and `..` name nothing.
         let has_empty_name =
             [&self.subject, &self.record].iter().any(|name| matches!(name.as_deref(), Some("" | "." | "..")));
 

@@ -35,8 +35,10 @@ fn agrees_with(program: &str, format: Format) {
     for line in BufReader::new(python.stdout.take().unwrap()).lines() {
         let Case { schema, payload, data } = serde_json::from_str(&line.unwrap()).unwrap();
         let definition = Definition { schema, format: Some(format), references: None };
+        // There are no imports, and the defaults choose the record and number Protobuf's nested messages.
         let codec = Codec::compile(&definition, &[], None, None).unwrap();
 
+        // Any id will do, because the prefix is cut off. `as_text` would encode the payload as one string.
         let schema_id = 1;
         let as_text = false;
         let encoded = codec.encode(schema_id, payload.as_bytes(), as_text).map_err(|mismatch| mismatch.to_string());

@@ -8,6 +8,7 @@ use aws_sdk_sns::Client;
 use aws_sdk_sns::types::{MessageAttributeValue, PublishBatchRequestEntry};
 use postbox_engine::{Message, SendError};
 
+/// SNS's limit for a topic's name.
 const NAME_BYTES_MAX: usize = 256;
 
 /// The SNS API.
@@ -63,6 +64,7 @@ impl Service for Sns {
     async fn put(&self, client: &Client, topic: &str, entries: &[&Entry]) -> Result<Results, Fault> {
         let mut request = client.publish_batch().topic_arn(topic);
         for (index, entry) in entries.iter().enumerate() {
+            // Only an entry for a FIFO topic has these ids.
             let (group, deduplication) = entry.fifo.clone().unzip();
             let mut builder = PublishBatchRequestEntry::builder()
                 .id(index.to_string())
@@ -79,6 +81,8 @@ impl Service for Sns {
         let response = request.send().await?;
         let failed = response.failed().iter().map(|entry| (entry.id(), Fault::of_entry(entry.code(), entry.message())));
         let successful = response.successful().iter().filter_map(|entry| entry.id());
+        // SNS lists successes and failures apart. Each id is the entry's index, from which `results` restores the order of
+        // the request. An entry that is in neither list counts as failed.
         Ok(attributes::results(entries.len(), successful, failed))
     }
 

@@ -35,7 +35,7 @@ struct SqsReader {
     subscription: Subscription,
     /// How many requests the next round makes. Zero means that the queue was empty, and stands for one long poll.
     requests: usize,
-    /// The replies of the current round whose bodies are not read yet.
+    /// The replies of the current round whose bodies are not read yet. A body stays in its socket, which bounds the memory.
     unread: Vec<Reply>,
     /// The receipt handles of the fetched messages, which `acknowledge` deletes.
     receipts: Vec<String>,
@@ -62,6 +62,7 @@ impl Receiver for SqsSink {
             ));
         }
         if attributes.contains_key(&QueueAttributeName::RedrivePolicy) {
+            // SQS counts each delivery that a crash leaves unacknowledged, and moves the message away at the policy's limit.
             results.push(Diagnosis::passed(
                 "warning: the queue's redrive policy can take messages away after crashes of the receiver; hint: \
                  remove it, or alert on its dead-letter queue",
@@ -73,6 +74,7 @@ impl Receiver for SqsSink {
 
 async fn reader(sink: &SqsSink, subscription: &Subscription) -> Result<SqsReader, String> {
     let client = sink.client().await.map_err(|error| error.message)?.0.clone();
+    // `limited` puts a timeout on the call.
     let url = limited(Sqs.look_up(&client, &subscription.topic)).await.map_err(explain)?;
 
     Ok(SqsReader {
@@ -93,6 +95,7 @@ impl SqsReader {
 
     async fn receive(&self, wait_seconds: i32) -> Reply {
         let count = self.subscription.batch_max.min(MESSAGES_MAX) as i32;
+        // If the receiver crashes, SQS delivers its messages again after this time.
         let visibility_seconds = self.subscription.reservation.as_secs().max(1) as i32;
 
         let request = self
@@ -190,6 +193,7 @@ impl Reader for SqsReader {
         let name = QueueAttributeName::ApproximateNumberOfMessages;
         match self.attributes(name.clone()).await {
             Ok(attributes) => Ok(attributes.get(&name).and_then(|count| count.parse().ok())),
+            // The number of waiting messages is optional, so receiving works without the permission to read it.
             Err(fault) if fault.class == Class::Forbidden => Ok(None),
             Err(fault) => Err(explain(fault)),
         }
@@ -208,6 +212,7 @@ fn incoming(Message { message_id, body, attributes, message_attributes, .. }: Me
         key: group.map(String::into_bytes),
         headers,
         body: body.map(String::into_bytes),
+        // SQS has no offsets. Its message id serves instead, because it stays the same on each delivery.
         position: message_id,
         ..Incoming::default()
     }

@@ -1,4 +1,6 @@
 //! A temporary FIFO queue for `postbox verify`. A standard queue would keep no order.
+//!
+//! `limited` puts a timeout on a call to AWS.
 
 use super::SqsSink;
 use super::service::Sqs;
@@ -17,6 +19,7 @@ pub(super) struct ScratchQueue {
 
 impl ScratchQueue {
     pub(super) fn new(sink: SqsSink, name: &str) -> ScratchQueue {
+        // SQS requires this suffix in the name of a FIFO queue.
         ScratchQueue { sink, name: format!("{}.fifo", name.trim_end_matches(".fifo")) }
     }
 
@@ -27,6 +30,7 @@ impl ScratchQueue {
     /// Receives messages and deletes them, because a FIFO queue withholds a group's later messages until then.
     async fn receive(&self, client: &Client) -> Result<Vec<ReadBack>, Fault> {
         let url = Sqs.look_up(client, &self.name).await?;
+        // SQS returns at most 10 messages per request.
         let request = client.receive_message().queue_url(&url).max_number_of_messages(10).wait_time_seconds(1);
         let received = request.message_attribute_names(ReadBack::ID_HEADER).send().await?;
 
@@ -41,6 +45,7 @@ impl ScratchQueue {
             deletion = deletion.entries(entry.expect("the id and the handle are set"));
         }
 
+        // SQS rejects an empty batch.
         if !messages.is_empty() {
             deletion.send().await?;
         }

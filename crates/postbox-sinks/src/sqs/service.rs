@@ -12,7 +12,7 @@ use aws_sdk_sqs::types::{MessageAttributeValue, QueueAttributeName, SendMessageB
 use postbox_engine::{Message, SendError};
 
 const NAME_BYTES_MAX: usize = 80;
-/// A URL is only a parameter: the SDK sends every request to the configured endpoint.
+/// A queue's URL may name any host, because it is only a parameter. The SDK sends every request to the configured endpoint.
 const URL_BYTES_MAX: usize = 512;
 
 /// The SQS API.
@@ -50,6 +50,7 @@ impl Service for Sqs {
         ))
     }
 
+    /// SQS allows 1 MiB, both for one message and for a whole batch. A queue can have a lower limit of its own.
     fn bytes_max(&self) -> usize {
         1 << 20
     }
@@ -71,6 +72,8 @@ impl Service for Sqs {
 
     async fn put(&self, client: &Client, url: &str, entries: &[&Entry]) -> Result<Results, Fault> {
         let mut request = client.send_message_batch().queue_url(url);
+        // The response lists successes and failures separately. Each entry's id is its index, so that their order can
+        // be restored.
         for (index, entry) in entries.iter().enumerate() {
             let (group, deduplication) = entry.fifo.clone().unzip();
             let mut builder = SendMessageBatchRequestEntry::builder()
@@ -91,6 +94,7 @@ impl Service for Sqs {
         Ok(attributes::results(entries.len(), successful, failed))
     }
 
+    /// An error only leaves the limit unknown, because sending does not require the permission to read a queue's attributes.
     async fn destination_bytes_max(&self, client: &Client, url: &str) -> Option<usize> {
         let name = QueueAttributeName::MaximumMessageSize;
         let response = client.get_queue_attributes().queue_url(url).attribute_names(name.clone()).send().await.ok()?;

@@ -12,6 +12,7 @@ use std::collections::BTreeMap;
 #[serde(rename_all = "PascalCase")]
 struct Notification {
     r#type: String,
+    /// Required only so that other JSON is not mistaken for a notification.
     #[serde(rename = "TopicArn")]
     _topic: String,
     message_id: String,
@@ -59,6 +60,7 @@ fn unwrap_with(message: Incoming, parse: fn(&[u8]) -> Option<Incoming>) -> Incom
     // serde would also read a struct from an array.
     let object = message.body.as_deref().filter(|body| body.trim_ascii_start().starts_with(b"{"));
     match object.and_then(parse) {
+        // The key is the message group in SQS, which the wrapper does not contain.
         Some(inner) => Incoming { key: message.key, ..inner },
         None => message,
     }
@@ -112,6 +114,7 @@ mod tests {
 
         let message = unwrap(Incoming { body: Some(notification.to_string().into()), ..Incoming::default() });
 
+        // The space and the trailing zero show that the payload was not serialized again.
         assert_eq!(message.body.unwrap(), br#"{"total": 1.10}"#);
         assert_eq!(
             [message.headers.get("message_id"), message.headers.get("type")],

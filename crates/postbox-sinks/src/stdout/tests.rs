@@ -6,6 +6,7 @@ use std::sync::{Arc, Mutex};
 
 fn message(parts: &EventParts<'_>) -> Message {
     let rule = Rule { topic: "t".into(), ..Rule::default() };
+    // `false` says that this is not a replay.
     Route::new(vec![rule]).unwrap().message(&Event::new(parts), false).unwrap().unwrap()
 }
 
@@ -13,6 +14,7 @@ fn parts(payload: Option<&[u8]>) -> EventParts<'_> {
     EventParts {
         event_id: [7; 16],
         aggregate_type: "order",
+        // The quote must be escaped in the output.
         aggregate_id: "4\"2",
         event_type: "placed",
         schema_version: 1,
@@ -75,12 +77,14 @@ async fn a_partial_line_does_not_corrupt_the_next() {
     assert_eq!(sink.send(&batch).await[0].as_ref().unwrap_err().kind, SendErrorKind::Unavailable);
     assert!(sink.send(&batch).await[0].is_ok());
 
+    // The sink ends the fragment with a line break, so that the repeated event has a line of its own.
     let text = String::from_utf8(out.0.lock().unwrap().clone()).unwrap();
     assert_eq!(text.lines().map(|line| line.ends_with('}')).collect::<Vec<_>>(), [false, true], "{text}");
 }
 
 #[tokio::test]
 async fn each_event_is_one_line_whatever_its_payload() {
+    // Line breaks must become spaces, and all else must stay. The number is 2^53 + 1, which a float would round.
     let pretty = b"{\r\n  \"a\": 9007199254740993,\n  \"b\": \"x\\ny\"\n}";
     let batch = [
         message(&parts(Some(pretty))),
@@ -161,6 +165,7 @@ async fn a_full_pipe_does_not_block_and_a_cancelled_batch_is_skipped() {
     });
     assert!(first.await.iter().all(Result::is_ok));
     assert!(sink.send(&third).await.iter().all(Result::is_ok));
+    // This closes the pipe, so that the reading thread ends.
     drop(sink);
 
     let text = reading.join().unwrap();

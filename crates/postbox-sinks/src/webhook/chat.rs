@@ -23,7 +23,10 @@ pub async fn say(url: &str, text: &str) -> Result<(), String> {
 /// The same as for [`say`].
 pub async fn post(url: &str, body: &serde_json::Value) -> Result<(), String> {
     let url = Url::parse(url).map_err(|error| error.to_string())?;
+    // Errors name only the origin: the URL's scheme, host and port.
     let origin = Origin::of(&url);
+
+    // Following a redirect could turn the POST into a GET, which would succeed without delivering the notification.
     let client = reqwest::Client::builder().redirect(reqwest::redirect::Policy::none()).timeout(TIMEOUT).build();
     let client = client.map_err(|error| origin.classify_transport_error(&error).message)?;
 

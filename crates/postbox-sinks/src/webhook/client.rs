@@ -1,4 +1,6 @@
 //! The HTTP client: TLS, timeouts, the proxy and the address filter. It never follows redirects.
+//!
+//! An event can name its own URL, so the filter refuses private addresses unless `allow_private` is set.
 
 use super::WebhookOptions;
 use super::address::{self, PrivateAddress, Resolver};
@@ -66,6 +68,7 @@ impl Client {
     }
 
     pub(super) async fn post(&self, url: &Url, headers: HeaderMap, body: Vec<u8>) -> Result<(), Failure> {
+        // The size is needed only for the message about a 413 response.
         let bytes = body.len();
         let response = self.send(url, self.http.post(url.clone()).headers(headers).body(body)).await?;
         Origin::of(url).classify_response(response, bytes).await

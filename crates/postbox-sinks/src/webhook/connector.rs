@@ -9,6 +9,7 @@ use async_trait::async_trait;
 use postbox_engine::Sink;
 use std::time::Duration;
 
+// `WebhookConfig` has only the basic options, because a new field would break its users. `WebhookOptions` has all of them.
 impl SinkOptions for WebhookConfig {
     fn validate(&self, relay: &RelayContext) -> Result<(), InvalidOption> {
         WebhookOptions::from(self.clone()).validate(relay)
@@ -25,7 +26,7 @@ impl SinkOptions for WebhookOptions {
             check_range(key, timeout, Duration::from_millis(1)..=Duration::from_secs(3600), show_duration)?;
         }
 
-        // If the relay gave up first, an event that hangs the receiver would count as an outage and be retried forever.
+        // If the relay gave up first, an event that hangs the HTTP server would count as an outage and be retried forever.
         if self.timeout >= relay.send_timeout {
             let hint = "raise relay.send_timeout, or lower the webhook's timeout";
             return Err(InvalidOption::new("timeout", "is not below relay.send_timeout", hint));
@@ -38,6 +39,8 @@ impl SinkOptions for WebhookOptions {
     }
 
     fn address(&self) -> Option<String> {
+        // The relays of a stream compare this address. Without `url` it is empty, because `None` stands for an invalid
+        // option.
         self.url.as_deref().map_or(Some(String::new()), address::of_webhook)
     }
 }
@@ -57,6 +60,8 @@ impl Connector for WebhookSink {
     }
 
     fn validate_dead_letter_destination(&self, destination: &str) -> Result<(), String> {
+        // The target must differ from `url`, whose server would mistake a dead letter for the event. It also needs a
+        // signing key.
         self.endpoints.credentials(&self.dead_letter_target(destination)?).map(drop)
     }
 

@@ -2,6 +2,8 @@
 //!
 //! Anyone who can publish an event can choose its URL. Configured headers therefore go only to the URL that they were
 //! configured for, and to the paths below it.
+//!
+//! `Reloading` reads the secret files again when credentials are needed, so a rotated secret takes effect without a restart.
 
 use super::response::Origin;
 use super::sign::Signer;
@@ -43,6 +45,7 @@ impl Endpoints {
     /// Reads all secret files. `primary` is the sink's parsed `url`.
     pub(super) fn new(options: &WebhookOptions, primary: Option<&Url>) -> Result<Endpoints, String> {
         let signing = Signing { sign: options.sign, secret: options.secret.clone(), file: options.secret_file.clone() };
+        // Signing without a key is normally an error. With endpoints, the sink needs no key, because each may have its own.
         let only_endpoints_sign = !signing.has_key() && options.sign && !options.endpoints.is_empty();
         let default = (!only_endpoints_sign).then_some(&signing);
         let fallback = default.map(|signing| load(signing, &BTreeMap::new(), &BTreeMap::new())).transpose()?;
@@ -126,6 +129,8 @@ fn read_endpoint(
 
     let sign = options.sign.unwrap_or(true);
     let own = Signing { sign, secret: options.secret.clone(), file: options.secret_file.clone() };
+    // An endpoint without a key inherits the sink's signing, unless its own `sign` says otherwise. In the last case, it is
+    // unsigned with `sign = false`, and otherwise fails to load for lack of a key.
     let signing = match (default, options.sign) {
         _ if own.has_key() => &own,
         (Some(default), None) => default,
@@ -160,6 +165,8 @@ fn header_map(inline: &BTreeMap<String, SecretString>, files: &BTreeMap<String, 
         // The name is not quoted here, because it may be a whole header line with its secret.
         let invalid = "a header has an invalid name; hint: write headers = { Authorization = \"Bearer ..\" }";
         let parsed = HeaderName::try_from(name).map_err(|_| invalid)?;
+        // Reserved names belong to the connection or the signature, but an operator may replace the user agent. `is_own`
+        // covers the event's metadata, such as `event_id`.
         let is_reserved = headers::is_reserved(parsed.as_str()) && parsed != USER_AGENT;
         if Headers::is_own(name) || is_reserved {
             return Err(format!("header {name:?} is reserved in webhook requests; hint: rename or remove it"));

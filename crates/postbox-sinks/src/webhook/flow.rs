@@ -56,6 +56,7 @@ pub(super) enum Signal {
     /// The destination may be at fault. With a `suspension`, other events get that error instead of a request.
     Failed {
         load: Load,
+        /// Whether the failure counts in `Health::streak`, by which the sink recognizes an outage.
         extends_streak: bool,
         suspension: Option<SendError>,
     },
@@ -72,7 +73,7 @@ pub(super) enum Load {
 }
 
 impl Signal {
-    /// The part of this signal that throttles.
+    /// The part of this signal that throttles. It lets a URL's failure slow down its whole origin without suspending it.
     pub(super) fn load_only(&self) -> Signal {
         match *self {
             Signal::Failed { load, .. } => Signal::Failed { load, extends_streak: false, suspension: None },
@@ -165,8 +166,10 @@ impl Flow {
         }
 
         let is_free = self.waiting == 0 && self.can_start(share, now);
+        // Taking the sink's last slot counts as full too, although the event itself does not have to wait.
         let takes_last_slot = self.in_flight + 1 >= share.slots && share.slots > 1;
         let is_full = !is_free || takes_last_slot;
+        // A slot that is free only briefly does not end the full period. That takes `WAIT_MAX` without being full.
         let was_full = !self.has_slot(share) || self.full.is_some_and(|full| now - full.end < WAIT_MAX);
         if !was_full {
             self.full = None;
@@ -182,9 +185,11 @@ impl Flow {
             self.scan = None;
             self.scanned_at = Some(now);
         } else if self.is_congested(share, now) {
+            // One event may wait in memory, ready for the next free slot. Those behind it are held.
             if share.is_shared && self.waiting > 0 {
                 return self.hold(share, now);
             }
+            // A running scan continues, but a new one starts no sooner than `WAIT_MAX` after the last.
             let may_scan = self.scan.is_some() || since_scan >= WAIT_MAX;
             if !share.is_shared && is_full && may_scan {
                 return self.requeue(event, now);
@@ -239,6 +244,8 @@ impl Flow {
             }
         }
 
+        // A request that began after the suspension renews it with a longer backoff, or ends it if its signal has no
+        // suspension.
         let is_up_to_date = self.suspension.as_ref().is_none_or(|known| known.recorded_at < began);
         if is_up_to_date {
             let failures = self.suspension.as_ref().map_or(0, |known| known.failures).saturating_add(1);
@@ -263,13 +270,14 @@ impl Flow {
         }
     }
 
-    /// When the destination was last used, or when its suspension ends.
+    /// When the destination was last used, or when its suspension ends. A full table of gates evicts the earliest ones.
     pub(super) fn needed_until(&self) -> Option<Instant> {
         self.started_at.max(self.suspension.as_ref().map(|known| known.until))
     }
 
     fn accept(&mut self, began: Instant, share: Share, now: Instant) {
-        // Pacing during an outage says nothing about the rate that the recovered destination takes.
+        // Pacing during an outage says nothing about the rate that the recovered destination takes. Decay alone never
+        // reaches zero, so pacing also ends once the gap is well below its first value.
         let keeps_pace = self.health(began, now).accepted_recently && self.gap > GAP_MIN / 4;
         self.gap = if keeps_pace { self.gap.mul_f64(GAP_DECAY) } else { Duration::ZERO };
         if self.gap.is_zero() {
@@ -320,7 +328,8 @@ impl Flow {
     }
 
     fn start(&mut self, timeout: Duration, now: Instant) -> Decision {
-        // This request is the probe. While the stream is paused, the relay probes by itself.
+        // After a suspension, this request is the probe, and other events are refused until it ends or times out.
+        // `Unavailable` pauses the whole stream, and the relay then probes by itself, so such a suspension is dropped.
         self.suspension.take_if(|known| known.error.kind == SendErrorKind::Unavailable);
         if let Some(known) = &mut self.suspension {
             known.until = now + timeout;

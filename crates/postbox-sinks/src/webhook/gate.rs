@@ -31,8 +31,9 @@ pub(super) struct Gates {
     weight: usize,
     primary: Option<u64>,
     table: Mutex<Table>,
-    /// Events that wait at a gate or have a permit.
+    /// The events that wait at a gate or have a slot.
     calls: AtomicUsize,
+    /// The slots in use, over all destinations.
     permits: AtomicUsize,
 }
 
@@ -58,7 +59,7 @@ pub(super) struct Call {
     pub(super) is_dead_letter: bool,
     /// The slots of one shard.
     pub(super) slots: usize,
-    /// Whether a stream's only destination may use every slot.
+    /// Whether a stream's only destination may use every slot. That requires an explicit `concurrency`.
     pub(super) may_take_all: bool,
     /// The timeout of the request.
     pub(super) timeout: Duration,
@@ -70,6 +71,8 @@ pub(super) struct Permit<'a> {
     gate: Arc<Gate>,
     id: u64,
     call: &'a Call,
+    /// The stream has other destinations. This one must then leave slots free, and if it is slow, its backlog is held in
+    /// the database so that their events can pass.
     is_shared: bool,
     is_waiting: bool,
     has_slot: bool,
@@ -114,8 +117,8 @@ impl Gates {
         match decision {
             Decision::Send => Ok(permit),
             Decision::Refuse(error) => Err(error),
-            // `Behind` sends the event to the end of the relay's queue. A scan does that to a whole backlog, to reach the
-            // events behind it.
+            // `Behind` sends the event to the end of the relay's queue. In a scan, `flow` does that once to each event of a
+            // slow destination's backlog, to reveal events for other destinations without a write to the database.
             Decision::Requeue | Decision::Wait => {
                 // The relay polls a new send twice in a row. The second yield lets other tasks run during a scan.
                 tokio::task::yield_now().await;
@@ -129,7 +132,7 @@ impl Gates {
         let mut table = lock(&self.table);
         let now = Instant::now();
 
-        // An occasional dead letter is no reason to hold the live receiver's backlog.
+        // A dead letter does not count as another destination, or an occasional one would get the usual one's backlog held.
         if !call.is_dead_letter {
             let previous = table.latest.replace(id);
             if previous.is_some_and(|previous| previous != id) {
@@ -152,6 +155,7 @@ impl Gates {
 
 impl Table {
     fn evict(&mut self) {
+        // Each permit refers to its gate, so a gate that only the table refers to is not in use.
         let idle = self.gates.iter().filter(|(_, gate)| Arc::strong_count(gate) == 1);
         let mut idle: Vec<_> = idle.map(|(id, gate)| (lock(&gate.flow).needed_until(), *id)).collect();
         idle.sort_unstable();
@@ -172,16 +176,17 @@ impl Permit<'_> {
     }
 
     /// The slots of the whole sink. The shards of a process share the sink, and each busy shard brings its own slots.
+    /// The number of busy shards is inferred by rounding the current calls up to whole shards.
     pub(super) fn slots(&self) -> usize {
         self.gates.calls.load(Relaxed).next_multiple_of(self.call.slots)
     }
 
-    /// See [`Flow::health`].
+    /// The destination's health, for judging a request that started at `began`. See [`Flow::health`].
     pub(super) fn health(&self, began: Instant) -> Health {
         lock(&self.gate.flow).health(began, Instant::now())
     }
 
-    /// See [`Flow::report`].
+    /// Passes a request's result to the flow control, which may throttle or suspend the destination. See [`Flow::report`].
     pub(super) fn report(&self, began: Instant, signal: &Signal) -> Option<Duration> {
         let mut flow = lock(&self.gate.flow);
         let share = self.share(&flow);
@@ -227,6 +232,8 @@ impl Permit<'_> {
                 return decision;
             }
 
+            // A throttled destination has a minimum gap between requests, and no notification marks its end. A gap that
+            // ended before the decision is not the obstacle, and waiting for it would spin.
             let gap_ends = lock(&gate.flow).gap_ends().filter(|at| *at > before);
             match gap_ends {
                 Some(at) => {

@@ -41,6 +41,7 @@ pub(super) fn headers(message: &Message) -> Result<HeaderMap, String> {
     for (name, value) in message.headers.iter() {
         let built_in = Headers::is_own(name) || name.starts_with("ce_");
         let http_name = if built_in { name.replace('_', "-") } else { name.to_ascii_lowercase() };
+        // The CloudEvents HTTP binding requires percent-encoding for its attributes.
         let encoded = http_name.starts_with("ce-").then(|| percent_encoded(value));
         let (http_name, value) = match HeaderValue::from_bytes(encoded.as_deref().unwrap_or(value)) {
             Ok(value) if is_reserved(&http_name) => (format!("{RENAMED_PREFIX}{http_name}"), value),
@@ -68,7 +69,7 @@ pub(super) fn headers(message: &Message) -> Result<HeaderMap, String> {
 }
 
 /// Adds `aggregate-id` next to `aggregate-type`, because HTTP has no message key. An event that has its own header of
-/// this name keeps that header.
+/// this name keeps that header. A CloudEvent has no `aggregate-type`, and carries the id as its subject.
 fn add_aggregate_id(message: &Message, headers: &mut HeaderMap) {
     let has_own = headers.contains_key("aggregate-id") || headers.contains_key("aggregate_id");
     if has_own || !headers.contains_key("aggregate-type") {
@@ -103,6 +104,7 @@ mod tests {
     use super::*;
     use postbox_engine::{Envelope, Event, EventParts, Route, Rule};
 
+    /// A message for an event without a payload, which is a tombstone.
     fn message(envelope: Envelope, headers: &str) -> Message {
         let rule = Rule { topic: "t".into(), envelope, ..Rule::default() };
         let parts = EventParts {
@@ -113,6 +115,7 @@ mod tests {
             headers,
             ..Default::default()
         };
+        // `false` says that this is not a replay.
         Route::new(vec![rule]).unwrap().message(&Event::new(&parts), false).unwrap().unwrap()
     }
 
@@ -151,6 +154,7 @@ mod tests {
         ] {
             let all = headers(&message(Envelope::Plain, &format!("{{\"{name}\":\"{value}\"}}"))).unwrap();
 
+            // The sink sets `content-length` itself, because the message has no body.
             assert!(name == "content-length" || get(&all, name).is_empty(), "{all:?}");
             assert_eq!(get(&all, &format!("row-{name}")), [value.replace("\\r\\nhost: ", "%0D%0Ahost:%20")]);
         }

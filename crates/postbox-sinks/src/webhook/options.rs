@@ -36,7 +36,7 @@ pub struct WebhookOptions {
     pub headers: BTreeMap<String, SecretString>,
     /// Like `headers`, but each value is read from a file, which can change while the sink runs.
     pub header_files: BTreeMap<String, PathBuf>,
-    /// Receivers with their own secret or headers, by a name of the operator's choice.
+    /// HTTP endpoints with their own secret or headers, by a name of the operator's choice.
     pub endpoints: BTreeMap<String, EndpointOptions>,
     /// An HTTP or HTTPS proxy for all requests. The URL may contain a user and password.
     pub proxy: Option<SecretUrl>,
@@ -52,7 +52,7 @@ pub struct WebhookOptions {
     pub ca_file: Option<PathBuf>,
 }
 
-/// The credentials for one receiver: the table `[stream.NAME.webhook.endpoints.NAME]`.
+/// The credentials for one endpoint: the table `[stream.NAME.webhook.endpoints.NAME]`.
 #[derive(Clone, Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
 #[non_exhaustive]
@@ -74,6 +74,7 @@ pub struct EndpointOptions {
     pub header_files: BTreeMap<String, PathBuf>,
 }
 
+/// Reads each value through `secret`, because serde's own error could quote it. A header whose value is null is left out.
 fn secret_values<'de, D: serde::Deserializer<'de>>(from: D) -> Result<BTreeMap<String, SecretString>, D::Error> {
     #[derive(Deserialize)]
     struct Value(#[serde(deserialize_with = "secret")] Option<SecretString>);
@@ -108,12 +109,13 @@ impl From<WebhookConfig> for WebhookOptions {
     }
 }
 
-/// The basic options of the webhook sink. Programs construct this type, so new options go into [`WebhookOptions`].
+/// The basic options of the webhook sink. A new field would break the programs that construct this type with a struct
+/// literal, so new options go into [`WebhookOptions`].
 #[derive(Clone, Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct WebhookConfig {
-    /// The URL for events whose destination is not itself a URL. The stream pauses while this receiver is unavailable.
-    /// An outage of any other receiver delays only that receiver's events.
+    /// The URL for events whose destination is not itself a URL. The stream pauses while this endpoint is unavailable.
+    /// An outage of any other endpoint delays only that endpoint's events.
     #[serde(default)]
     pub url: Option<String>,
     /// The signing key: `whsec_` followed by 16 to 64 bytes in base64. To rotate keys, list several separated by
@@ -133,13 +135,13 @@ pub struct WebhookConfig {
     /// choose its URL.
     #[serde(default)]
     pub allow_private: bool,
-    /// A PEM file of CA certificates for verifying receivers. Replaces the system's trust store.
+    /// A PEM file of CA certificates for verifying endpoints. Replaces the system's trust store.
     #[serde(default)]
     pub ca_file: Option<PathBuf>,
 }
 
-/// The specification recommends 15 to 30 seconds. Staying below the relay's `send_timeout` lets the sink attribute a
-/// timeout to one event before the relay cancels the send.
+/// The Standard Webhooks specification recommends 15 to 30 seconds. Staying below the relay's `send_timeout` lets the sink
+/// attribute a timeout to one event before the relay cancels the send.
 fn default_timeout() -> Duration {
     Duration::from_secs(20)
 }

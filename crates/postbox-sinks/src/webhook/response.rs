@@ -1,5 +1,7 @@
 //! Classifies an HTTP response or a transport error, without regard to earlier requests. `verdict` then decides what
 //! the failure means for the event.
+//!
+//! In this file, the receiver is the HTTP server behind the webhook's URL, not postbox's process of that name.
 
 use super::address::PrivateAddress;
 use reqwest::Response;
@@ -81,6 +83,7 @@ impl Origin {
         let status = response.status();
         let retry_after = retry_after(response.headers());
 
+        // The status decides the outcome, so an error while reading the body only shortens the excerpt.
         let mut body = Vec::new();
         while body.len() <= BODY_MAX
             && let Ok(Some(chunk)) = response.chunk().await
@@ -124,6 +127,7 @@ impl Origin {
 
     /// Classifies a request that got no response.
     pub(super) fn classify_transport_error(&self, error: &reqwest::Error) -> Failure {
+        // The resolver's refusal of a private address also counts as a connection error, so it must be tested first.
         let cause = crate::error::innermost(error);
         if cause.downcast_ref::<PrivateAddress>().is_some() {
             return Failure::new(Cause::Blocked, format!("{self}: {cause}"));

@@ -16,6 +16,7 @@ impl Signer {
     /// A signer without keys, which sends only the id and the timestamp.
     pub(super) const UNSIGNED: Signer = Signer(Vec::new());
 
+    /// During a rotation, `secrets` lists several keys, separated by spaces. Each request then has one signature per key.
     pub(super) fn new(secrets: Option<&SecretString>) -> Result<Signer, String> {
         let missing = || format!("neither `secret` nor `secret_file` is set; {HINT}, or set sign = false");
         let secrets = secrets.ok_or_else(missing)?;
@@ -94,6 +95,7 @@ mod tests {
 
     #[test]
     fn a_bad_secret_is_refused_and_not_quoted() {
+        // The last one is `hunter2` in valid base64, but 7 bytes are too few.
         for bad in ["", "hunter2", "whsec_hunter2!", "whsec_aHVudGVyMg=="] {
             let error = signer(bad).err().unwrap();
             assert!(

@@ -79,6 +79,9 @@ pub(super) struct Context {
 }
 
 /// Returns the error for the relay, and the signal for the destination.
+///
+/// `Signal::Answered` says that the destination works. `Signal::Failed` says that it may be at fault, and a `load` other
+/// than `Normal` throttles it.
 pub(super) fn judge(failure: &Failure, context: &Context) -> (SendError, Signal) {
     // `Rejected` fails the event for good, and `Failed` uses one of its attempts. The others use none: `PlaceUnavailable`
     // holds (delays) the event, `Unavailable` pauses the whole stream, and `Doubtful` does both.
@@ -99,6 +102,8 @@ pub(super) fn judge(failure: &Failure, context: &Context) -> (SendError, Signal)
     // The relay's own backoff is not enough, because a success at any other destination resets it.
     let paused = |kind| error(kind, Some(health.failing_for.min(PAUSE_MAX)));
 
+    // `RateLimited` is 429, or 503 with `Retry-After`, and `Busy` is 503 without it. `Unresponsive` is a timeout, a broken
+    // connection or a gateway error. After enough strikes, they no longer count as overload.
     let load = match failure.cause {
         Cause::RateLimited | Cause::Busy if history.strikes < OVERLOAD_STRIKES => Load::Refusing,
         Cause::Unresponsive if history.strikes < OVERLOAD_STRIKES => Load::Unresponsive,
@@ -112,25 +117,34 @@ pub(super) fn judge(failure: &Failure, context: &Context) -> (SendError, Signal)
     let is_event_at_fault = history.is_strike && load == Load::Normal;
 
     match failure.cause {
+        // After a 413, the same body would fail again.
         Cause::TooLarge => (error(Rejected, None), Signal::Answered),
+        // The event's own URL has a private address. A blocked primary is the configuration's fault, and is handled below.
         Cause::Blocked if !is_primary => (error(Failed, None), Signal::Answered),
+        // No connection was made, so the event cannot be at fault.
         Cause::Unreachable if is_primary => (paused(Unavailable), failed(None)),
         Cause::Unreachable => (error(PlaceUnavailable, None), failed(suspend(PlaceUnavailable))),
+        // The receiver has asked for a pause, which applies to all of its events.
         Cause::RateLimited if failure.retry_after.is_some_and(|wait| !wait.is_zero()) => {
             let kind = if is_primary { Unavailable } else { PlaceUnavailable };
             (error(kind, None), failed(suspend(kind)))
         }
+        // The URL accepts other events, so its 410 is about this one.
         Cause::Gone if is_event_at_fault => (error(Rejected, None), Signal::Answered),
         // An endpoint may stay gone for good, so even the primary must not pause the other destinations.
         Cause::Gone => (held(), failed(suspend(PlaceUnavailable))),
         cause if is_event_at_fault && cause != Cause::RateLimited => (error(Failed, None), Signal::Answered),
-        // A run of invalid events must not delay a valid event.
+        // A status such as 400 or 422 never counts as an outage, because a run of invalid events must not delay a valid one.
         Cause::Refused => (held(), Signal::Answered),
+        // `Misconfigured` is a redirect, or a status such as 401 or 404. Only at the primary can it count as an outage.
         Cause::Misconfigured if !is_primary => (held(), Signal::Answered),
         cause if is_primary && seems_down => {
+            // The event may have caused the other failures. `Doubtful` also holds it, so that it blocks only its own
+            // aggregate.
             let kind = if matches!(cause, Cause::RateLimited | Cause::Busy) { Unavailable } else { Doubtful };
             (paused(kind), failed(None))
         }
+        // It is not yet clear who is at fault. The destination is suspended only after a whole streak.
         _ => (held(), failed(suspend(PlaceUnavailable).filter(|_| has_streak))),
     }
 }
@@ -153,6 +167,7 @@ mod tests {
     #[test]
     fn an_attempt_needs_an_accepted_event_between_two_failures() {
         let uses_attempt = |kind: &SendErrorKind| matches!(kind, SendErrorKind::Failed | SendErrorKind::Rejected);
+        // `free_failures` is the number of failures before the first one that uses an attempt. With `None`, none ever does.
         for (cause, free_failures) in [
             (Cause::Refused, Some(1)),
             (Cause::Misconfigured, Some(1)),
@@ -180,6 +195,7 @@ mod tests {
         };
 
         assert_eq!(strikes(0), 0);
+        // The cycle is longer than the memory, so evicting the oldest entry would give no strike at all.
         assert!(strikes(1) > EVENTS_MAX / 4);
         assert_eq!(events.0.len(), EVENTS_MAX);
     }

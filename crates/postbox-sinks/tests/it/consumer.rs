@@ -25,7 +25,7 @@ impl ConsumedRecord {
         self.headers.iter().find(|(n, _)| n == name).map(|(_, value)| value.as_slice())
     }
 
-    /// The event's number, from its id.
+    /// The number that the test gave the event, which is stored in the last four bytes of its id.
     pub(crate) fn number(&self) -> u32 {
         let id = std::str::from_utf8(self.header("event_id").expect("an event id")).unwrap();
         u32::from_str_radix(&id[id.len() - 8..], 16).unwrap()
@@ -87,6 +87,7 @@ pub(crate) fn read_all(client: &ClientConfig, topic: &str, partitions: i32) -> V
 }
 
 pub(crate) fn plaintext(bootstrap: &str) -> ClientConfig {
+    // Unlike `ClientConfig::new`, this keeps OpenSSL's cleanup at exit from crashing librdkafka's threads.
     let mut client = postbox_auth::internal::kafka_client_config();
     client.set("bootstrap.servers", bootstrap);
     client

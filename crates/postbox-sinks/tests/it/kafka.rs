@@ -1,4 +1,11 @@
 //! Tests the Kafka sink's message format, ordering and error handling.
+//!
+//! `message` takes a topic, an event number, a key and a payload. `kinds` lists each outcome's error kind, or `None` for a
+//! success. `within` fails the test after `DEADLINE`. `check_order` asserts that each key's first deliveries are in
+//! order, and returns the number of duplicates.
+//!
+//! `Rejected` makes an event dead, and `Behind` skips it because of an earlier message of its key. `PlaceUnavailable` delays
+//! one destination's events, and `Unavailable` pauses the stream. After `Unknown`, the message may have arrived.
 
 use crate::consumer::{check_order, plaintext, read_all, wait_for_topic};
 use crate::{DEADLINE, kinds, message, parts, routed, within};
@@ -120,6 +127,7 @@ async fn keys_payloads_and_headers_arrive_as_they_are() {
     let topic = topic(1, &[]);
     let headers =
         r#"{"traceparent":"00-4bf92f3577b34da6a3ce929d0e0e4736-00f067aa0ba902b7-01","x":"1","x":"","u":"zürich\n"}"#;
+    // 9007199254740993 is 2^53 + 1, which would change if the payload were parsed into a float.
     let batch = [
         routed(
             &topic,
@@ -367,7 +375,8 @@ async fn auto_created_topics_use_no_attempt_full_tier() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_small_batch_does_not_linger() {
     let topic = topic(1, &[]);
-    // Lingering would take 200 s in total. A single batch may still linger if its flush ends before the client connects.
+    // Lingering would take 200 s in total, which exceeds `DEADLINE`. A single batch may still linger if its flush ends
+    // before the client connects.
     let sink = sink_with(&Kafka::shared().bootstrap(), r#", "options": {"linger.ms": "10000"}"#);
     let one_after_another = async {
         for n in 0..20 {
@@ -430,7 +439,8 @@ async fn the_first_batch_of_a_partition_is_refused_while_others_follow() {
     }
 }
 
-/// The first refusal ends a producer session. Later ones use the side producer, so other messages are not duplicated.
+/// The first refusal replaces the main producer. Later messages of that size go through a separate side producer, so their
+/// refusals do not cause other messages to be resent.
 #[tokio::test(flavor = "multi_thread")]
 async fn repeated_refusals_cause_no_duplicates() {
     use SendErrorKind::{Behind, Rejected};
@@ -582,6 +592,7 @@ async fn a_cancelled_batch_is_not_sent_or_overtaken_full_tier() {
     let records = read_all(&plaintext(&kafka.bootstrap()), "t", 1);
     check_order(&records);
     let numbers: Vec<u32> = records.iter().map(super::consumer::ConsumedRecord::number).filter(|n| *n < 100).collect();
+    // Apart from 0 and 16, only the messages that had left the client before the cancellation may have arrived.
     let on_the_wire = numbers.len() as u32 - 2;
     assert!(on_the_wire <= 6, "{numbers:?}");
     assert_eq!(numbers, (0..=on_the_wire).chain([16]).collect::<Vec<_>>());
@@ -598,6 +609,7 @@ async fn a_slow_broker_is_waited_for_full_tier() {
     suspend(&kafka);
     let batch = [message("t", 1, "k", b"1")];
     let mut send = Box::pin(sink.send(&batch));
+    // This exceeds the sink's `OUTAGE_TIMEOUT` of 5 seconds, after which it would report brokers that are down.
     let early = tokio::time::timeout(Duration::from_secs(8), &mut send).await;
     signal(&kafka, "-CONT");
 

@@ -29,7 +29,8 @@ fn over_tls(oidc: Value) -> KafkaSink {
     let kafka = &OauthKafka::shared().kafka;
     let ca = kafka.certificate("ca.pem");
 
-    // This client makes its own token, so the token endpoint counts only those of the sink.
+    // A new broker's first login over TLS can exceed the sink's timeout, so another client logs in first. It makes its own
+    // token, so the token endpoint counts only those of the sink.
     let mut client = postbox_auth::internal::kafka_client_config();
     client.set("bootstrap.servers", kafka.bootstrap());
     client.set("security.protocol", "sasl_ssl");
@@ -65,7 +66,9 @@ async fn all_clients_of_a_sink_share_one_token() {
     let endpoint = TokenEndpoint::start("admin", SECRET, 3_600).unwrap();
     let sink = over_tls(oidc(&endpoint, "admin"));
 
-    // Refusals replace the producer twice, and then move large messages to the side producer.
+    // Oversized messages make the sink create more clients. The first refusal could concern any message of a batch, so it
+    // is `Unavailable`, and a new producer sends messages singly. That one rejects the message, and is replaced too. Large
+    // messages then go to the side producer, a second client for likely refusals.
     let large = async |number| kinds(&within(sink.send(&[message("shared", number, "k", &[0; 5_000])])).await)[0];
     assert_eq!(large(1).await, Some(SendErrorKind::Unavailable));
     assert_eq!([large(1).await, large(2).await], [Some(SendErrorKind::Rejected); 2]);
@@ -81,6 +84,7 @@ async fn all_clients_of_a_sink_share_one_token() {
 async fn refreshed_tokens_and_extensions_reach_the_broker() {
     topic("refreshed", &[]);
     let broker = OauthKafka::shared();
+    // Tokens expire after 10 s. The gateway in front of the broker records logins, and demands a new one every 5 s.
     let endpoint = TokenEndpoint::start("admin", SECRET, 10).unwrap();
     let mut oidc = oidc(&endpoint, "admin");
     oidc["client_auth"] = "post".into();
@@ -88,6 +92,7 @@ async fn refreshed_tokens_and_extensions_reach_the_broker() {
     let sink = sink_of(json!({"brokers": broker.gateway_bootstrap(), "security": "sasl_plaintext", "oidc": oidc}));
 
     send(&sink, "refreshed", 1).await.unwrap();
+    // Other tests share the gateway. The marker selects this endpoint's tokens.
     let logins = || broker.logins(&endpoint.token_marker());
     let first = logins().pop().unwrap().token;
     until(async || logins().pop().unwrap().token != first).await;
@@ -127,7 +132,7 @@ async fn an_unreachable_token_endpoint_is_an_outage() {
     assert!(error.message.contains("refused") && !error.message.contains("hunter2"), "{error}");
 }
 
-/// The broker's validator refuses a blank subject.
+/// The client id becomes the token's subject, and the broker's validator refuses a blank one.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_token_that_the_broker_refuses_is_an_outage() {
     let endpoint = TokenEndpoint::start(" ", SECRET, 3_600).unwrap();
@@ -139,11 +144,13 @@ async fn a_token_that_the_broker_refuses_is_an_outage() {
 #[tokio::test(flavor = "multi_thread")]
 async fn the_subject_of_the_token_needs_permissions() {
     topic("denied", &[]);
+    // Unlike `admin`, `app` is not a superuser of the broker.
     let sink = over_tls(oidc(&TokenEndpoint::start("app", SECRET, 3_600).unwrap(), "app"));
 
     let error = send(&sink, "denied", 1).await.unwrap_err();
     assert!(error.message.contains("--allow-principal 'User:<subject of the token>'"), "{error}");
 
+    // `app` also lacks DescribeConfigs on the cluster. Sending does not need it, so the check only adds a note.
     let found = within(sink.diagnose(&Destinations::new(vec![], false))).await;
     assert!(found[1].ok && found[1].message.starts_with("cannot tell whether the brokers auto-create"), "{found:?}");
 }

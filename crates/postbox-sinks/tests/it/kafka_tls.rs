@@ -107,6 +107,7 @@ async fn every_mechanism_with_and_without_tls() {
         assert!(error.message.contains("uthentication") && !error.message.contains("hunter2"), "{error}");
     });
     futures_util::future::join_all(tried).await;
+    // The topic's one partition has a message for each of the three mechanisms on both listeners.
     assert_eq!(crate::consumer::read_all(&client(), "ways", 1).len(), 6);
 }
 
@@ -129,6 +130,8 @@ async fn tls_with_and_without_a_client_certificate() {
 
     let relay = with(Some([broker().certificate("relay.pem"), broker().certificate("relay.key")]));
     let error = outcome(&relay, "certified", 2).await.unwrap_err();
+    // The login works, but the subject may not write. The sink knows no other usable topic, so it reports `Doubtful`, which
+    // pauses the stream, and not `PlaceUnavailable`, which delays only this topic's events.
     assert_eq!(error.kind, SendErrorKind::Doubtful);
     let grant = format!("'User:<subject of {}, such as", broker().certificate("relay.pem").display());
     assert!(error.message.contains("kafka-acls") && error.message.contains(&grant), "{error}");
@@ -201,6 +204,7 @@ async fn a_missing_acl_names_the_command_that_grants_it() {
 
     let outcomes = within(sink.send(&[message("forbidden", 1, "k", b"1")])).await;
     let error = outcomes[0].clone().unwrap_err();
+    // The only topic that the sink knows has refused it, so the whole stream must pause.
     assert_eq!(error.kind, SendErrorKind::Doubtful);
     assert!(
         error.message.contains("kafka-acls")
@@ -226,6 +230,8 @@ async fn a_describe_only_topic_causes_no_duplicates_in_others() {
     }
     outcome(&sink, "writable", number + 1).await.unwrap();
 
+    // Eleven seconds cover two of those tries. Now that another topic works, the refusal no longer pauses the stream
+    // (`Doubtful`), but concerns only its topic (`PlaceUnavailable`).
     let begun = Instant::now();
     let mut sent = 1;
     while begun.elapsed() < Duration::from_secs(11) {

@@ -32,6 +32,7 @@ impl Counted {
         sink(&self.kafka.bootstrap())
     }
 
+    /// Sends the event with this number, and asserts that its outcome has no error. `within` adds the test's deadline.
     async fn send_one(&self, sink: &KafkaSink, number: u32) {
         assert_eq!(kinds(&within(sink.send(&[message(&self.topic, number, "k", b"1")])).await), [None]);
     }
@@ -54,6 +55,7 @@ async fn a_prepared_sink_has_its_producer_id_and_uses_it() {
     let sink = counted.sink();
     let ids = counted.request_count(Api::InitProducerId);
 
+    // `prepare` creates the producer ahead of the first send, which must then need no second id.
     sink.prepare();
     counted.wait_for_requests(Api::InitProducerId, ids + 1).await;
 
@@ -85,6 +87,7 @@ async fn the_topics_of_a_batch_are_looked_up_together() {
         (1..=400).map(|n| message(&format!("{}-missing-{n}", counted.topic), n, &format!("k{n}"), b"1")).collect();
     assert!(within(sink.send(&batch)).await.iter().all(Result::is_err));
 
+    // One lookup per topic would make 400 requests. The bound is loose, because the count includes librdkafka's own.
     let asked = counted.request_count(Api::Metadata) - before;
     println!("{asked} requests for 400 missing topics");
     assert!((1..=100).contains(&asked), "{asked} requests");

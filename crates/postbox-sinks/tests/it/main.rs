@@ -45,6 +45,7 @@ fn parts<'a>(number: u32, key: &'a str, payload: Option<&'a [u8]>) -> EventParts
         content_type: "application/json",
         headers: "{}",
         payload,
+        // This is 2024-02-29T23:59:59.999999Z, in microseconds.
         created_at: 1_709_251_199_999_999,
         ..Default::default()
     }
@@ -52,6 +53,7 @@ fn parts<'a>(number: u32, key: &'a str, payload: Option<&'a [u8]>) -> EventParts
 
 fn routed(topic: &str, envelope: Envelope, parts: &EventParts<'_>) -> Message {
     let rule = Rule { topic: topic.into(), envelope, ..Rule::default() };
+    // `false` says that this is not a replay. The message would be `None` only if the rule ignored the event.
     Route::new(vec![rule]).unwrap().message(&Event::new(parts), false).unwrap().unwrap()
 }
 

@@ -1,4 +1,8 @@
-//! Runs the sink conformance suite against each built-in sink.
+//! Adapts the Kafka, webhook and stdout sinks to the conformance suite, whose tests `sink_suite!` generates.
+//!
+//! `Capabilities` tells the suite what to expect. `tombstone` is the body with which a tombstone arrives, and `keyed` says
+//! that the key arrives too. `any_header` promises that binary and repeated headers survive. `outage` says that `down` and
+//! `up` work. `missing` names a destination that does not exist.
 
 use postbox_testkit::poll_pause;
 use postbox_testkit::sink_suite::{Capabilities, Destination, Harness, Received};
@@ -46,6 +50,7 @@ mod kafka {
         }
     }
 
+    /// Uses the broker that other tests share, and therefore cannot simulate an outage.
     struct Shared;
 
     impl Harness for Shared {
@@ -90,6 +95,7 @@ mod kafka {
 
         fn capabilities(&self) -> Capabilities {
             Capabilities {
+                // This is the sink's default limit for a message.
                 body_bytes_max: Some(1_000_000),
                 tombstone: None,
                 any_header: true,
@@ -169,6 +175,7 @@ mod webhook {
         fn capabilities(&self) -> Capabilities {
             Capabilities {
                 body_bytes_max: None,
+                // An HTTP request cannot distinguish an absent body from an empty one.
                 tombstone: Some(Vec::new()),
                 any_header: false,
                 keyed: false,
@@ -213,6 +220,7 @@ mod webhook {
         }
 
         async fn diagnostics(&self, sink: &WebhookSink, name: &str) -> Option<Vec<String>> {
+            // The suite wants the problems that the sink finds with this URL without sending a message.
             Some(sink.unusable(name).into_iter().collect())
         }
     }

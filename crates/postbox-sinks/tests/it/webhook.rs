@@ -1,4 +1,10 @@
 //! Tests the webhook sink's requests and response handling against a scripted HTTP server.
+//!
+//! The kind of an error tells the relay what to do. `Rejected` makes the event dead, and `Failed` uses one of its attempts.
+//! The others use none: `PlaceUnavailable` delays the event, `Unavailable` pauses the stream, and `Doubtful` does both.
+//!
+//! `message(destination, number, key, payload)` builds an event whose id ends with the number. A destination that is not a
+//! URL, such as `orders`, stands for the sink's own `url`.
 
 use crate::{DEADLINE, kinds, message, parts, routed, within};
 use base64::Engine as _;
@@ -68,6 +74,7 @@ struct Shared {
     open: Mutex<Vec<TcpStream>>,
 }
 
+/// Adds TLS to an accepted connection, or passes it through.
 type Wrap = dyn Fn(TcpStream) -> Option<Box<dyn Stream>> + Send + Sync;
 
 impl Receiver {
@@ -310,6 +317,8 @@ async fn cloudevents_over_http_in_both_modes() {
 async fn each_status_has_its_error_kind() {
     use SendErrorKind::{Doubtful, PlaceUnavailable, Rejected, Unavailable};
 
+    // Each sink is new and has had no success, so most failures look like an outage. 400 and 422 suggest an invalid event,
+    // and delay only that event, by the shortest backoff of one second.
     for (answer, kind, retry_after, expected_text) in [
         ("429 Too Many Requests\r\nretry-after: 7", Unavailable, Some(7), "429"),
         ("503 Service Unavailable\r\nretry-after: 7", Unavailable, Some(7), "503"),
@@ -358,6 +367,7 @@ async fn a_failure_uses_an_attempt_only_if_it_repeats_while_other_events_succeed
     use SendErrorKind::{Failed, PlaceUnavailable};
     let status = |status| Reply::Raw(format!("HTTP/1.1 {status} No\r\ncontent-length: 0\r\n\r\n").leak());
 
+    // A 503 or a hangup may come from overload, which hits valid events too, so the sink tolerates ten of them.
     for (reply, free_failures) in
         [(status(500), 1), (status(403), 1), (status(422), 1), (status(503), 10), (Reply::Hangup, 10)]
     {
@@ -382,6 +392,7 @@ async fn a_silent_receiver_pauses_the_stream() {
 #[tokio::test]
 async fn a_gone_endpoint_is_suspended_and_other_endpoints_continue() {
     const GONE: Reply = Reply::Raw("HTTP/1.1 410 Gone\r\nretry-after: 3600\r\ncontent-length: 2\r\n\r\nno");
+    // `hook` is the sink's own URL. Even that one must not pause the stream, because it may stay gone for good.
     for (gone, other) in [("hook", "other"), ("other", "hook")] {
         let receiver = Receiver::start(&[GONE, OK]);
         let sink = sink(&receiver.url());
@@ -408,6 +419,7 @@ async fn the_start_of_the_response_body_follows_the_first_line_of_the_error() {
 
     let [first, excerpt] = error.message.lines().collect::<Vec<_>>()[..] else { panic!("{error}") };
     assert!(first.ends_with("422 Unprocessable Entity"), "{first}");
+    // The sink quotes at most 500 characters, so that the error fits into a dead letter's header.
     assert!(excerpt.starts_with(r#"{"error": "unknown currency"}é"#) && excerpt.chars().count() == 500, "{excerpt}");
 }
 
@@ -436,6 +448,7 @@ async fn a_silent_url_is_suspended_while_other_urls_of_its_receiver_work() {
     }
 
     let sent = receiver.requests().iter().filter(|request| request.line.contains("/silent")).count();
+    // A URL is suspended once 16 different events have failed in a row. It then gets one probe after each backoff.
     assert!((16..=20).contains(&sent), "{sent} of 60 were sent");
     assert_eq!(receiver.count() - sent, 60);
 }
@@ -510,6 +523,7 @@ async fn private_addresses_are_refused_unless_allowed() {
     // The event's URL has an IP address, a host name or an IPv4-mapped address.
     for url in [&receiver.url(), &named, &format!("http://[::ffff:127.0.0.1]:{}/", receiver.port)] {
         let outcomes = within(sink.send(&[own(url)])).await;
+        // The kind allows retries, because a change of configuration can permit the address.
         assert_eq!(kinds(&outcomes), [Some(SendErrorKind::Failed)]);
         let text = outcomes[0].clone().unwrap_err().message;
         assert!(text.contains("allow_private = true"), "{text}");
@@ -595,6 +609,7 @@ async fn certificates_are_verified() {
 
     for (receiver, expected_text) in [
         (tls_receiver(certificate(ours.path(), "elsewhere", 10)), "not valid for name"),
+        // Both CAs have the same name, so the client finds an issuer, but its key does not match.
         (tls_receiver(certificate(theirs.path(), "localhost", 10)), "invalid peer certificate: BadSignature"),
         (tls_receiver(certificate(ours.path(), "localhost", -1)), "invalid peer certificate: Expired"),
     ] {
@@ -613,6 +628,8 @@ async fn certificates_are_verified() {
 
 #[tokio::test]
 async fn client_errors_cost_attempts_only_while_other_events_are_accepted() {
+    // `own` says whether the receiver is the sink's `url`. There, 401 and 404 would pause the stream instead. The 40
+    // refusals are well above the 16 that indicate an outage with other errors.
     for (status, own) in
         [("400 Bad", true), ("422 Bad", true), ("400 Bad", false), ("401 No", false), ("404 No", false)]
     {
@@ -643,6 +660,7 @@ async fn urls_and_dead_letters_never_fall_back_to_the_live_receiver() {
         assert_eq!(within(sink.send(&[event])).await[0].is_ok(), delivered, "{scheme}");
     }
 
+    // Both topics lead to the sink's `url`, whose receiver would mistake the dead letter for the event.
     for topic in ["orders.dead", &live.url()] {
         let mut letter = message(topic, 1, "k", b"1");
         letter.event = letter.event.letter();

@@ -1,4 +1,7 @@
 //! Tests the webhook sink's headers, endpoints, proxy and concurrency against local receivers.
+//!
+//! Here, a `Receiver` is an HTTP server that gives its scripted replies in order, and then repeats the last one. Its `count`
+//! leaves out the requests that a test has popped. `signed_with` asserts that a request is signed with the given key.
 
 use crate::webhook::{OK, Receiver, Reply, signed_with};
 use crate::{message, within};
@@ -23,6 +26,7 @@ fn origin(receiver: &Receiver) -> String {
     format!("http://127.0.0.1:{}", receiver.port)
 }
 
+/// A destination that is not a URL, such as `orders`, goes to the sink's `url`.
 async fn send(sink: &WebhookSink, destination: &str) -> Result<(), SendError> {
     let mut message = message(destination, 1, "k", b"1");
     message.headers.push("x-tenant", b"event");
@@ -34,6 +38,7 @@ async fn configured_headers_reach_only_their_own_url() {
     let own = Receiver::start(&[OK]);
     let other = Receiver::start(&[OK]);
     let file = tempfile::NamedTempFile::new().unwrap();
+    // The byte order mark and the line ending must not become part of the header.
     std::fs::write(&file, "\u{feff}Bearer hunter2\r\n").unwrap();
 
     let base = origin(&own);
@@ -44,6 +49,7 @@ async fn configured_headers_reach_only_their_own_url() {
     ))
     .unwrap();
 
+    // `url` covers itself and the paths below it. There, the configured `X-Tenant` replaces the event's own.
     for (receiver, destination, is_covered) in [
         (&own, "orders".to_owned(), true),
         (&own, format!("{base}/hook/42?a=b"), true),
@@ -74,6 +80,7 @@ async fn rotated_files_are_read_after_a_refusal() {
     let sink = build(&format!("url = '{}'\nallow_private = true\n{files}", origin(&receiver))).unwrap();
     send(&sink, "orders").await.unwrap_err();
 
+    // While the key file is not valid text, the sink sends nothing, instead of using the old key.
     std::fs::write(&key, b"\xff").unwrap();
     let error = send(&sink, "orders").await.unwrap_err();
     assert!(error.kind == SendErrorKind::Unavailable && error.message.contains("`secret_file`"), "{error:?}");
@@ -97,10 +104,12 @@ async fn an_unreadable_file_holds_only_its_own_endpoint() {
 
     let endpoint = format!("endpoints.a = {{ url = '{base}/a', secret_file = {:?} }}", key.path());
     let sink = build(&format!("allow_private = true\nsign = false\n{endpoint}")).unwrap();
+    // The refusal makes the sink read the file again before the next request.
     send(&sink, &format!("{base}/a")).await.unwrap_err();
 
     std::fs::write(&key, b"\xff").unwrap(); // not text
     let error = send(&sink, &format!("{base}/a")).await.unwrap_err();
+    // `PlaceUnavailable` delays only this destination's events, whereas `Unavailable` would pause the stream.
     assert!(error.kind == SendErrorKind::PlaceUnavailable && error.message.contains("`secret_file`"), "{error:?}");
     send(&sink, &format!("{base}/b")).await.unwrap();
 }
@@ -126,6 +135,7 @@ async fn each_endpoint_has_its_own_secret() {
     );
 
     let sink = build(&format!("secret = '{default}'\n{endpoints}d = {{ url = '{base}/d' }}")).unwrap();
+    // The most specific endpoint applies. `ab` is not below `a`, and `d` has no secret, so both get the default.
     for (path, key) in [("a", 2), ("a/x", 2), ("a/b", 3), ("a?tenant=c", 3), ("a?tenant=x", 2), ("ab", 1), ("d", 1)] {
         send(&sink, &format!("{base}/{path}")).await.unwrap();
         signed_with(&[key; 24], &receiver.requests().pop().unwrap());
@@ -159,6 +169,8 @@ async fn a_proxy_that_refuses_the_password_uses_no_attempt_and_fails_the_check()
     let proxy = Receiver::start(&[Reply::Raw("HTTP/1.1 407 No\r\ncontent-length: 0\r\n\r\n")]);
     let receiver = Receiver::start(&[OK]);
 
+    // Over HTTP, the 407 is the response to the event's request. Over HTTPS, it refuses the tunnel, so connecting fails.
+    // Both kinds pause the stream, and neither uses an attempt.
     for (scheme, kind) in [("http", SendErrorKind::Doubtful), ("https", SendErrorKind::Unavailable)] {
         let sink = build(&format!(
             "url = '{scheme}://localhost:{}/'\nallow_private = true\nsign = false\nproxy = 'http://u:hunter2@127.0.0.1:{}'",

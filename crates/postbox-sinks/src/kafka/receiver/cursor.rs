@@ -32,6 +32,7 @@ pub(super) struct Cursor {
     pub(super) subscription: Subscription,
     pub(super) position: Position,
     pub(super) opening: Opening,
+    /// Compaction excuses a missing last record. This is true until the caller has read the topic's `cleanup.policy`.
     pub(super) may_be_compacted: bool,
     /// The earlier readers' last records, by partition, until this reader reaches them.
     unverified: BTreeMap<i32, Record>,
@@ -53,6 +54,7 @@ impl Cursor {
 
         let mut position = stored.unwrap_or_else(|| Position::adopt(&partitions, subscription.start));
         limit_rereading(&topic, &mut position, &partitions)?;
+        // A recreated topic has no older partitions to wait for. `resume` starts it anew.
         if !position.is_of_other_topic(description.id.as_deref()) {
             grow(&mut position, partitions.len(), &subscription);
         }
@@ -110,6 +112,8 @@ impl Cursor {
                 );
             }
         } else if !self.position.held.is_empty() {
+            // Brokers answer at different times. Only a second request is sure to cover all that was written before a record
+            // that `ends` shows.
             self.barrier = Barrier::new(&self.position.held, ends, self.ends()?);
 
             if let Some(Barrier { partitions, ends, .. }) = &self.barrier {
@@ -127,6 +131,7 @@ impl Cursor {
 
         self.assign(|partition| barrier.partitions.contains(partition))?;
         self.position.held.retain(|partition| !barrier.partitions.contains(partition));
+        // Further partitions may still be held, and need a barrier of their own.
         self.update_barrier(&self.ends()?)
     }
 
@@ -164,6 +169,7 @@ impl Cursor {
             self.error = Some(self.explain(error));
         }
 
+        // Progress must not be stored if it was made in a recreated topic.
         if !batch.is_empty() || self.position.next != before {
             self.require_same_topic()?;
         }
@@ -194,6 +200,7 @@ impl Cursor {
                 }
 
                 self.unverified.remove(&partition);
+                // The record was fetched only for verification, unless the position has been rewound to before it.
                 let is_already_read = found.offset == last.offset && found.offset < self.position.next[&partition];
                 if is_already_read {
                     continue;
@@ -209,6 +216,7 @@ impl Cursor {
             }
 
             let mut message = incoming(&record);
+            // From this time, in microseconds, the queue tells whether the inbox may have forgotten the event's id.
             message.repeat_of = is_repeat.then(|| positions::plausible_time(time.saturating_mul(1_000)));
             bytes += message.bytes();
             batch.push(Fetched::Message(message));
@@ -233,6 +241,7 @@ impl Cursor {
     /// Returns a gap if `error` shows that a log was truncated. The next reader detects deletion by retention, but it may
     /// miss a truncated log that has grown again.
     fn truncation(&self, error: &KafkaError) -> Option<Fetched> {
+        // With `auto.offset.reset = error`, this code means that an offset is outside its log.
         if error.rdkafka_error_code() != Some(RDKafkaErrorCode::AutoOffsetReset) {
             return None;
         }
@@ -263,6 +272,7 @@ impl Cursor {
     pub(super) fn inspect(&mut self) -> Result<u64, Error> {
         let partitions = self.require_same_topic()?;
         let found = offsets(&self.topic.committed(self.committed.len())?)?;
+        // Someone else has moved the group's offsets. The next reader reconciles them with the stored position.
         if found.iter().any(|(partition, offset)| self.committed.get(partition) != Some(offset)) {
             return Err(Error(GROUP_CHANGED.into()));
         }

@@ -20,11 +20,15 @@ pub(super) struct Barrier {
 }
 
 impl Barrier {
-    /// Brokers answer at different times. So `earlier` shows which partitions have records, and `ends` must have been
-    /// requested after it. Both include open transactions, behind which committed records may wait.
+    /// The barrier for the next of the `held` partitions, which are new and not yet read. `None` if none is ready.
+    ///
+    /// `earlier` and `ends` are the end offsets from two successive requests. Brokers answer at different times, so only the
+    /// second request is sure to cover what was written before a record that the first one shows. Both include open
+    /// transactions, behind which committed records may wait.
     pub(super) fn new(held: &BTreeSet<i32>, earlier: &Offsets, mut ends: Offsets) -> Option<Barrier> {
         // The topic may have grown several times, so a key can be in two held partitions. Multiplying the partition
-        // count moves a key from partition `n` to one above `2 * n`.
+        // count moves a key from partition `n` to one above `2 * n`. Partitions up to twice the lowest therefore share no
+        // key, and can be read together. An empty one stays held, because its keys may still go to the old partitions.
         let lowest = held.iter().find(|partition| ends[partition] > 0)?;
         let partitions = held.range(..=2 * lowest).copied().filter(|partition| earlier[partition] > 0).collect();
 
@@ -32,6 +36,7 @@ impl Barrier {
         Some(Barrier { partitions, ends, inspections: 0 }).filter(|barrier| !barrier.partitions.is_empty())
     }
 
+    /// `next` has the offset that the reader will read next in each partition.
     pub(super) fn is_passed(&self, next: &Offsets) -> bool {
         self.ends.iter().all(|(partition, end)| next[partition] >= *end)
     }
@@ -63,6 +68,7 @@ mod tests {
 
     #[test]
     fn an_empty_partition_and_one_from_a_later_growth_stay_held() {
+        // Partitions 2, 4 and 6 are new and have a record. 6 is above twice the lowest, so it may continue a key of 2.
         let ends = offsets(&[5, 0, 1, 0, 1, 0, 1, 0]);
         let barrier = Barrier::new(&(2..8).collect(), &ends, ends.clone()).unwrap();
 

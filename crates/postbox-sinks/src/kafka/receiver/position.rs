@@ -30,7 +30,8 @@ pub(super) struct Position {
     /// The partitions in which a reader did not find that record. The next reader goes back in them.
     #[serde(default)]
     pub(super) diverged: BTreeSet<i32>,
-    /// The partitions that the topic has gained, until the module `growth` lets them be read.
+    /// The partitions that the topic has gained, until the module `growth` lets them be read. A key that has moved to one
+    /// may still have unread records in an old partition.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub(super) held: BTreeSet<i32>,
 }
@@ -98,16 +99,19 @@ impl Position {
     }
 
     /// A log that was truncated at an unknown offset is read again from `recent`, or else from its end. `first_new` is
-    /// the first record that is newer than all that were read.
+    /// the first record that is newer than all that were read. `recent` is the offset at `REREAD_MILLIS` before the time of
+    /// the newest record read.
     pub(super) fn limit_rereading(&mut self, partition: &Partition, recent: Option<i64>, first_new: Option<i64>) {
         let number = partition.number;
         // The log has kept the records that were read up to this offset at most.
         let kept_max = self.last.get(&number).map_or(partition.end, |last| last.offset.min(partition.end));
 
+        // New records reuse the lost offsets, and must not count as repeats.
         let furthest = self.furthest.entry(number).or_insert(kept_max);
         *furthest = first_new.unwrap_or(kept_max).min(kept_max).min(*furthest);
 
-        // Without topic ids, this could be a new topic.
+        // `resume` rewinds a truncated partition to `begun`, so raising it shortens the rereading. Without topic ids, this
+        // could be a new topic, whose earlier records would then be skipped.
         if self.topic_id.is_some() {
             let begun = self.begun.entry(number).or_default();
             *begun = recent.unwrap_or(partition.stable).max(*begun).min(kept_max);
@@ -161,6 +165,7 @@ impl Position {
     fn resume_partition(&mut self, partition: &Partition, opening: &mut Opening) {
         let Partition { number, first, end, .. } = *partition;
         let stored = self.next.get(&number).copied().unwrap_or(0);
+        // If the log now ends before `begun`, that offset means nothing any more, so all of the log may be read.
         let begun = self.begun.get(&number).copied().filter(|begun| *begun <= end).unwrap_or(0);
         let committed = partition.committed.filter(|_| !self.is_moved).unwrap_or(stored);
         let is_truncated = self.is_truncated(partition);
@@ -175,10 +180,13 @@ impl Position {
 
         self.furthest.entry(number).or_insert(stored);
         self.diverged.remove(&number);
+        // A record that truncation or retention has removed cannot be verified again.
         if is_truncated || self.last.get(&number).is_some_and(|last| last.offset < first) {
             self.last.remove(&number);
         }
 
+        // The group's offset may rewind the consumer, because the inbox drops duplicates. It never moves the consumer
+        // forward, which would skip records that the database lacks, for example after a restore.
         let rewind_to = if is_truncated { begun } else { committed };
         let next = stored.min(rewind_to).max(first);
         opening.is_group_ahead |= committed > stored;
@@ -226,6 +234,7 @@ mod tests {
         assert_eq!(resume(limited, None), (14, 1, false));
     }
 
+    /// That release stored no `furthest`, so the stored `next` marks the end of the repeats.
     #[test]
     fn a_position_of_release_0_4_knows_its_repeats() {
         let mut position = stored(14);

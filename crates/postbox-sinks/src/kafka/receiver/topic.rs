@@ -39,6 +39,7 @@ pub(super) struct Topic {
 }
 
 pub(super) struct Description {
+    /// Tells the topic from an earlier one with the same name. `None` if the broker reports no id, which arrives as zeros.
     pub(super) id: Option<String>,
     pub(super) partitions: usize,
 }
@@ -50,6 +51,7 @@ impl Topic {
         let response_bytes = (2 * subscription.message_bytes_max).to_string();
         let defaults = [("fetch.max.bytes", FETCH_BYTES), ("receive.message.max.bytes", &response_bytes)];
 
+        // The user's client options may replace `defaults`, but not `SETTINGS`.
         let mut settings = SETTINGS.to_vec();
         settings.extend(defaults.into_iter().filter(|(key, _)| sink.client.get(key).is_none()));
 
@@ -86,6 +88,7 @@ impl Topic {
         Ok(list)
     }
 
+    /// The group's committed offsets. `Offset::Invalid` is only a placeholder in the request.
     pub(super) fn committed(&self, partitions: usize) -> KafkaResult<TopicPartitionList> {
         committed_offsets(self.consumer(), &self.list_all(partitions, Offset::Invalid)?)
     }
@@ -97,23 +100,25 @@ impl Topic {
 
     /// Each partition's first offset at or after this time. Partitions without such a record are left out.
     pub(super) fn offsets_at(&self, partitions: usize, millis: i64) -> KafkaResult<Offsets> {
+        // The request carries the time in place of an offset. Negative values have special meanings, such as "the end".
         let times = self.list_all(partitions, Offset::Offset(millis.max(0)))?;
         offsets(&self.consumer().offsets_for_times(times, TIMEOUT)?)
     }
 
-    /// The partition's first record at or after this time.
+    /// The partition's first record at or after this time. Unlike `offsets_at`, this also looks beyond open transactions.
     pub(super) fn offset_at(&self, partition: i32, millis: i64) -> KafkaResult<Option<i64>> {
         let time = self.list(&Offsets::from([(partition, millis.max(0))]))?;
         Ok(offsets(&self.observer.client.offsets_for_times(time, TIMEOUT)?)?.remove(&partition))
     }
 
-    /// The first or the last offset of each partition.
+    /// Each partition's first offset for `Offset::Beginning`, or the offset after its last record for `Offset::End`.
     pub(super) fn bounds(&self, partitions: usize, end: Offset) -> KafkaResult<Offsets> {
         self.bounds_for(&self.observer.client, partitions, end)
     }
 
     fn bounds_for(&self, client: &BaseConsumer, partitions: usize, end: Offset) -> KafkaResult<Offsets> {
         let found = offsets(&client.offsets_for_times(self.list_all(partitions, end)?, TIMEOUT)?)?;
+        // Callers look up every partition in the result, so a partial answer is an error.
         if found.len() != partitions {
             return Err(KafkaError::OffsetFetch(RDKafkaErrorCode::LeaderNotAvailable));
         }

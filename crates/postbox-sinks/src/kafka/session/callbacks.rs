@@ -46,6 +46,7 @@ impl ClientContext for Context {
                 lock(&shared.connection).down_since.get_or_insert_with(Instant::now);
                 shared.down.store(true, SeqCst);
             }
+            // librdkafka reconnects by itself. The error is kept to explain an outage or a failed metadata request.
             _ => {
                 lock(&shared.connection).last_error = reason.to_owned();
                 *lock(&shared.connection_error_at) = Some(Instant::now());
@@ -61,6 +62,8 @@ impl ProducerContext for Context {
         let shared = &self.shared;
         let (Ok(message) | Err((_, message))) = result;
 
+        // The gate must find the entry under which it admitted the message, so a message that was placed by key is
+        // found by key.
         let placement = match opaque & OWN_PARTITION {
             0 => Placement::Key(message.key().unwrap_or_default()),
             _ => Placement::Partition(usize::try_from(message.partition()).unwrap_or_default()),
@@ -71,6 +74,8 @@ impl ProducerContext for Context {
             Ok(_) => {
                 shared.mark_connected();
                 if self.batching == Batching::Side {
+                    // A successful write shows that an ACL or clock problem is fixed, so the topic can return to the
+                    // main producer.
                     shared.topics.record_side_success(message.topic());
                 }
                 Ok(())
@@ -86,7 +91,8 @@ impl Context {
     fn handle_failure(&self, failure: &KafkaError, message: &BorrowedMessage<'_>, opaque: usize) -> SendError {
         let shared = &self.shared;
 
-        // An event's own timestamp is the fault of that event, and not of the relay's clock.
+        // An event's own timestamp is the fault of that event, and not of the relay's clock. As `InvalidRecord`, it
+        // gets that one event rejected, while `InvalidTimestamp` would delay the whole topic.
         let reported = failure.rdkafka_error_code().unwrap_or(Code::Fail);
         let own_timestamp = reported == Code::InvalidTimestamp && opaque & OWN_TIMESTAMP != 0;
         let code = if own_timestamp { Code::InvalidRecord } else { reported };
@@ -102,7 +108,8 @@ impl Context {
         if error.kind == SendErrorKind::Rejected && own_timestamp {
             error.message = refused_timestamp(message.topic());
         } else if error.kind == SendErrorKind::Rejected {
-            // The body size predicts refusals only if the body is larger than the headers.
+            // Recording the size sends later bodies of that size through the side producer. The body size predicts
+            // refusals only if the body is larger than the headers.
             let is_too_large = matches!(code, Code::MessageSizeTooLarge | Code::MessageBatchTooLarge);
             if is_too_large && message.payload_len() > header_bytes(message) {
                 shared.topics.record_refused_size(message.topic(), message.payload_len());

@@ -60,6 +60,7 @@ impl FirstMessageGate {
 
         let mut topics = lock(&self.topics);
         if accepted.is_none() {
+            // A count of 0 means unknown. The whole topic then waits for one first message.
             *accepted = Some(self.all_accepted(&mut topics, topic, partitions.max(1)));
         }
 
@@ -81,6 +82,8 @@ impl FirstMessageGate {
         }
 
         let states = topics.partitions.entry(topic.clone()).or_default();
+        // A new partition count maps keys to other entries. The change waits for the first messages in flight, because their
+        // delivery reports must find the entries that admitted them.
         if states.len() != partitions && !states.contains(&FirstMessage::InFlight) {
             *states = vec![FirstMessage::None; partitions];
         }
@@ -89,6 +92,7 @@ impl FirstMessageGate {
 
     /// Records a message's outcome. If a first message failed, the partition's next message becomes the first.
     pub(super) fn record_outcome(&self, topic: &str, placement: Placement<'_>, accepted: bool) {
+        // Every delivery report comes here, so the usual case avoids the lock.
         if self.in_flight.load(SeqCst) == 0 {
             return;
         }
@@ -110,7 +114,7 @@ mod tests {
     fn others_wait_for_the_first_of_their_partition() {
         let gate = FirstMessageGate::default();
         let topic = Arc::from("t");
-        // The keys are named after their hashes.
+        // With two partitions, "21" hashes to partition 0, and "abc" to partition 1.
         let even = Placement::Key(b"21");
         let odd = Placement::Key(b"abc");
         let admit = |partitions, key| gate.admit(&mut None, &topic, partitions, key);

@@ -1,6 +1,6 @@
 //! Fetches metadata for a batch's topics before the batch is enqueued, and stores it in the topic cache.
 //!
-//! One request covers all the topics, because later calls wait for their turn during the lookup.
+//! One request covers all the topics, because later batches cannot be enqueued until the lookup ends.
 //!
 //! A session is the lifetime of one producer. A degraded topic has partitions without a leader. The relay holds their
 //! events, which means that it sets them aside in the database for a retry, and continues with the others.
@@ -88,6 +88,7 @@ impl Session {
         }
 
         let mut pending = self.topics_to_refresh(batch);
+        // librdkafka never forgets a topic, so the session counts them, and restarts the producer once there are too many.
         self.new_topics.fetch_add(pending.values().filter(|is_new| **is_new).count(), Relaxed);
 
         let began = Instant::now();
@@ -128,6 +129,7 @@ impl Session {
         let error = response.map_or(Some(Code::UnknownTopicOrPartition), |response| response.error);
 
         match error {
+            // A topic without partitions is still being created.
             None | Some(Code::LeaderNotAvailable) if partitions == 0 && round.may_retry => return false,
             // A newly created topic has no leaders yet, so it is not marked as degraded.
             None | Some(Code::LeaderNotAvailable) => match response {
@@ -136,7 +138,8 @@ impl Session {
                 }
                 _ => shared.topics.mark_available(topic, partitions),
             },
-            // A broker that has just started may not know the topic yet.
+            // A new topic may still be in automatic creation, and a broker that has just started may not know an
+            // existing one yet. A topic that was already refused gets no further lookups.
             Some(Code::UnknownTopicOrPartition)
                 if round.may_retry
                     && (is_new || matches!(shared.topics.status(topic), TopicStatus::Available { .. })) =>
@@ -220,7 +223,8 @@ impl Session {
         for message in batch {
             let topic = &message.destination;
             let partition = requested_partition(message);
-            // Consecutive messages usually share a topic, so check each run once.
+            // Consecutive messages usually share a topic, so check it again only for a higher partition. `partition`
+            // is `None` unless the message names one, and `None` is less than any number in the comparisons below.
             let checked = last.is_some_and(|(last, highest)| Arc::ptr_eq(last, topic) && partition <= highest);
             if checked || topics::check_name(topic).is_err() {
                 continue;
@@ -239,7 +243,8 @@ impl Session {
                     pending.insert(topic.clone(), false);
                 }
                 TopicStatus::Unknown => {
-                    // Only a dead letter, the copy of an event that has failed for good, has this id.
+                    // Only a dead letter has this id. The cache must know its topic, whose availability does not show
+                    // that events can be delivered.
                     if message.event.dead_id().is_some() {
                         self.shared.topics.set_dead_letter_topic(topic);
                     }

@@ -20,7 +20,7 @@ use std::sync::{Arc, Mutex};
 /// A session's second producer, with its own gate, where messages wait for their partition's first acknowledgement.
 pub(super) struct SideProducer {
     config: ClientConfig,
-    /// Created on first use.
+    /// Created on first use. The subscription supplies the producer with tokens until it is dropped.
     producer: Mutex<Option<(Arc<Client>, Option<Subscription>)>>,
     /// The keys of each call in progress. A message sent here must not overtake another message with the same key.
     keys_in_flight: Mutex<HashMap<u64, Vec<u64>>>,
@@ -46,6 +46,8 @@ impl SideProducer {
 
     /// Sends the last message of `batch`. If another message with its key is in flight, returns `Behind` so that the
     /// relay resends it later. The caller blocks later messages of the key until the relay has seen the outcome.
+    ///
+    /// `opaque` identifies the message in its delivery report.
     pub(super) fn send(
         &self,
         shared: &Arc<Shared>,
@@ -67,6 +69,8 @@ impl SideProducer {
         let failed = |error: String| SendError::new(SendErrorKind::Unavailable, error);
         let producer = self.producer(shared).map_err(|error| failed(error.to_string()))?;
 
+        // A broker accepts any sequence number from a new producer, so later messages could overtake a refused first one.
+        // `None` is an empty cache of the gate's answer, which only helps with several messages.
         let placement = Placement::of(message, partitions);
         if !self.gate.admit(&mut None, &message.destination, partitions, placement) {
             return defer("waiting for the partition's first acknowledgement");
@@ -75,6 +79,7 @@ impl SideProducer {
         let topic = Topic::new(&producer, &message.destination);
         let sent = topic.and_then(|topic| topic.produce(message, placement, opaque));
         sent.or_else(|code| {
+            // No delivery report will come. Recording the failure lets the partition's next message pass the gate.
             self.gate.record_outcome(&message.destination, placement, false);
             match code {
                 Code::QueueFull => defer("the side producer's queue is full"),

@@ -31,6 +31,7 @@ pub(super) struct TopicRun<'a> {
 impl<'a> TopicRun<'a> {
     /// Switches to the message's topic. Returns an error if the topic or partition is known to be unusable.
     pub(super) fn select(&mut self, message: &'a Message, shared: &Shared) -> Option<SendError> {
+        // Comparing pointers is enough, because an equal name at another address only repeats the lookups.
         if !self.name.is_some_and(|name| Arc::ptr_eq(name, &message.destination)) {
             self.switch_to(&message.destination, shared);
         }
@@ -60,23 +61,27 @@ impl<'a> TopicRun<'a> {
             TopicStatus::Refused { .. } | TopicStatus::Unknown => 0,
         };
         self.refused = match (topics::check_name(name), known) {
+            // An invalid name can never work, so its events fail permanently.
             (Err(why), _) => Some(SendError::new(SendErrorKind::Rejected, why)),
+            // `scope_error` decides whether the refusal holds only this topic's events, or pauses the stream.
             (Ok(()), TopicStatus::Refused { error, .. }) => Some(shared.topics.scope_error(name, error)),
             (Ok(()), _) => None,
         };
     }
 
-    /// Whether the body is at least as large as one that the topic recently refused.
+    /// Whether the body is at least as large as one that the topic recently refused. The session sends such a message
+    /// through a separate producer.
     pub(super) fn expects_refusal(&self, message: &Message) -> bool {
         self.refusal_threshold.is_some_and(|smallest| message.body().map_or(0, <[u8]>::len) >= smallest)
     }
 
     /// Whether the message may be sent: it is the producer's first to its partition, or the first was acknowledged.
+    /// A broker accepts any sequence number from a new producer, so later messages could overtake a refused first one.
     pub(super) fn admit(&mut self, message: &Message, gate: &FirstMessageGate) -> bool {
         gate.admit(&mut self.accepted, &message.destination, self.partitions, Placement::of(message, self.partitions))
     }
 
-    /// Copies the message into the producer's queue.
+    /// Copies the message into the producer's queue. `opaque` identifies the message in its delivery report.
     pub(super) fn produce(&mut self, producer: &'a Client, message: &Message, opaque: usize) -> Result<(), Code> {
         let topic = match &mut self.native {
             Some(topic) => topic,

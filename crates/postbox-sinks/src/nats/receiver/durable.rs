@@ -21,10 +21,11 @@ use std::time::Duration;
 const PULL_WAIT: Duration = Duration::from_secs(1);
 /// The server ends each pull with a status, unless it has just lost its leader.
 const REPLY_TIMEOUT: Duration = Duration::from_secs(5);
-// Error codes of the JetStream API.
 
+// Error codes of the JetStream API.
 const CONSUMER_NOT_FOUND: u32 = 10_014;
 const ACK_PENDING_ABOVE_LIMIT: u32 = 10_121;
+
 // The statuses with which the server ends a pull.
 const NO_MESSAGES: u16 = 404;
 const PULL_EXPIRED: u16 = 408;
@@ -83,9 +84,11 @@ impl Info {
     /// The sequence number up to which the consumer has acknowledged or skipped every message. A server may not report it
     /// before the first acknowledgement.
     pub(super) fn done_through(&self) -> Option<u64> {
+        // If no acknowledgement is outstanding, everything that was delivered is done.
         let numbers = if self.num_ack_pending == 0 { &self.delivered } else { &self.ack_floor };
         let skipped = self.config["opt_start_seq"].as_u64().map(|start| start.saturating_sub(1));
 
+        // A 0 is credible only if the consumer began at the oldest message. Otherwise its start may just be unreported.
         let is_known = numbers.stream_seq > 0 || skipped.is_some() || self.config["deliver_policy"] == "all";
         is_known.then(|| numbers.stream_seq.max(skipped.unwrap_or(0)))
     }
@@ -93,6 +96,7 @@ impl Info {
 
 impl Durable {
     pub(super) fn new(stream: Stream, subscription: &Subscription) -> Durable {
+        // A consumer's name is one token in the API's subjects, so it cannot contain wildcards or dots.
         let name = format!("{}-{}", subscription.group, subscription.topic.replace('*', "any").replace('>', "all"));
         let name = name.replace(|c: char| !c.is_alphanumeric() && c != '-', "_");
         Durable {
@@ -127,6 +131,8 @@ impl Durable {
             self.ack_pending_max = ack_pending_max as usize;
         }
 
+        // A limit on deliveries would give up on a message that is not stored yet. An `inactive_threshold` would delete the
+        // consumer, and its progress, while the receiver is down.
         let requirements = [
             (config["filter_subject"] == self.subscription.topic, "this subject as its filter"),
             (config["ack_policy"] == "explicit", "explicit acknowledgements"),
@@ -162,6 +168,7 @@ impl Durable {
             "description": positions::mark(&self.subscription),
             "filter_subject": self.subscription.topic,
             "ack_policy": "explicit",
+            // After this time, the server redelivers the messages that a crashed receiver had fetched.
             "ack_wait": self.subscription.reservation.as_nanos() as u64,
             "max_deliver": -1,
             "max_ack_pending": 4 * self.subscription.batch_max,
@@ -191,7 +198,8 @@ impl Durable {
         reply.map(drop).map_err(|error| format!("cannot create the consumer {}: {error}; hint: {hint}", self.path()))
     }
 
-    /// Marks an adopted consumer, unless the user or the server does not allow the change.
+    /// Marks an existing consumer, so that a later reader notices if the database has lost its position. Reading works
+    /// without the mark, so this ignores a refusal.
     pub(super) async fn mark_as_follower(&self, mut config: Value) {
         let description = format!("{} {FOLLOWER_MARK}", config["description"].as_str().unwrap_or_default());
         config["description"] = description.trim().into();

@@ -15,7 +15,8 @@ pub(super) struct Position {
     pub(super) time: u64,
     /// Every gap up to this sequence number has been reported. It also advances over the messages of other subjects.
     pub(super) checked: u64,
-    /// The consumer has skipped the messages up to this number, so its inbox would not drop them.
+    /// The messages up to this number were skipped on purpose. They must not be read later, because the inbox lacks
+    /// their ids.
     pub(super) begun: u64,
     /// The position was set anew, as by `postbox seek`, and the durable consumer has not been moved to it yet.
     pub(super) is_moved: bool,
@@ -24,6 +25,8 @@ pub(super) struct Position {
 }
 
 impl Position {
+    /// A position that skips everything up to `sequence`. The time of the stream's newest message is an upper bound for
+    /// `time`.
     pub(super) fn after(sequence: u64, state: &State) -> Position {
         Position {
             stream: state.identity.clone(),
@@ -64,6 +67,8 @@ impl Position {
     /// After the stream has lost its end, goes back to the last read message that it still has. Returns the gap.
     pub(super) fn rewind_to(&mut self, last_kept: u64, state: &State) -> String {
         let gap = format!("the stream has lost its end, which had been read up to message {}", self.sequence);
+        // The stream reuses the numbers after `last_kept` for new messages, which must count neither as skipped nor as
+        // repeats.
         *self = Position {
             begun: self.begun.min(last_kept),
             furthest: Some(self.furthest().min(last_kept)),
@@ -78,12 +83,16 @@ impl Position {
         let from = self.checked + 1;
         self.checked = self.checked.max(through);
 
-        // Messages of other subjects leave holes too, and a compacted stream removes messages by design.
-        // `is_read_whole`: every message matches the subject. A result of 0 reports no gap.
+        // `is_read_whole` means that every message matches the subject. `keeps_acknowledged` means that only the
+        // stream's limits remove messages, and acknowledgements do not. A result of 0 reports no gap.
         let last_removed = match (state.is_read_whole, state.keeps_acknowledged) {
+            // Only a removal can explain a hole, unless newer messages replace older ones by design.
             (true, true) if !state.is_compacted => through,
+            // Other subjects' messages vanish as their consumers acknowledge them, so a hole proves nothing.
             (false, false) => 0,
+            // The stream keeps one message per subject, so even its oldest messages vanish by design.
             _ if state.keeps_only_latest => 0,
+            // A hole inside the stream may be harmless, so only the numbers before its first message count.
             _ => through.min(state.first - 1),
         };
         (from <= last_removed).then(|| format!("JetStream has removed the messages {from} to {last_removed}"))
@@ -94,6 +103,7 @@ impl Position {
         self.sequence = self.sequence.max(stored.sequence);
         self.time = self.time.max(stored.time);
         self.checked = self.checked.max(stored.sequence);
+        // A message that has been read no longer counts as skipped.
         self.begun = self.begun.min(stored.sequence.saturating_sub(1));
     }
 }
@@ -109,6 +119,8 @@ mod tests {
 
     #[test]
     fn a_stream_with_its_old_messages_is_the_same_one() {
+        // The time of creation differs, so only a first message that is no newer than the position's time, 50, proves
+        // the identity.
         let state = |first_time| State { identity: "S 2".into(), first: 1, first_time, last: 9, ..State::default() };
         assert_eq!([Some(10), Some(60), None].map(|time| stored().belongs_to(&state(time))), [true, false, false]);
     }
@@ -118,6 +130,8 @@ mod tests {
         let has_gap = |first, is_read_whole| {
             stored().skip(8, &State { first, is_read_whole, keeps_acknowledged: true, ..State::default() }).is_some()
         };
+        // The hole is 6 to 8. A stream that begins at 6 may have other subjects there, but one that begins at 7 has
+        // lost message 6.
         assert_eq!([has_gap(1, true), has_gap(6, false), has_gap(7, false)], [true, false, true]);
     }
 }

@@ -85,6 +85,7 @@ impl Stream {
     }
 
     /// Returns a hint for the operator if the queries below are forbidden, or if their replies could be too large.
+    /// A receiver cannot keep a position in such a stream.
     pub(super) async fn query_problem(&self) -> Result<Option<String>, String> {
         // These requests only test the permissions. A forbidden one fails with `PlaceUnavailable`.
         for (operation, body) in [("INFO", json!({})), ("MSG.GET", json!({ "seq": i64::MAX }))] {
@@ -97,7 +98,8 @@ impl Stream {
             }
         }
 
-        // A leaf node disconnects from its hub if a reply exceeds max_payload.
+        // If this server lacks JetStream or is in another domain, it is taken for a leaf node. A leaf node disconnects
+        // from its hub if a reply exceeds max_payload.
         let server = self.connection.client.server_info();
         let is_other_domain = self.connection.domain.is_some() && self.connection.domain != server.domain;
         let is_remote = !server.jetstream || is_other_domain;
@@ -122,6 +124,7 @@ impl Stream {
         let config = &info["config"];
         let state = &info["state"];
         let mut subjects = config["subjects"].as_array().ok_or(UNEXPECTED)?.iter().filter_map(Value::as_str);
+        // With either setting, the stream can store subjects that `subjects` does not list.
         let has_other_input = !config["sources"].is_null() || !config["subject_transform"].is_null();
 
         Ok(State {

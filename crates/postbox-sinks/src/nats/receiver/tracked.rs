@@ -34,6 +34,8 @@ pub(super) struct TrackedReader {
 }
 
 impl TrackedReader {
+    /// Compares the position with the stream, and adds the gaps to `opening`. `info` describes the durable consumer, if it
+    /// exists. Nothing changes in the broker until `start`.
     pub(super) async fn open(
         durable: Durable,
         info: Option<Info>,
@@ -41,17 +43,22 @@ impl TrackedReader {
         mut position: Position,
         mut opening: Opening,
     ) -> Result<TrackedReader, String> {
+        // `resume` starts over, and returns a gap, if the stream was created again.
         opening.gaps.extend(position.resume(&state));
 
-        // A stream that was restored from a backup reuses sequence numbers.
+        // A stream that was restored from a backup reuses sequence numbers. The message at our number is then newer than
+        // the one that we read. `time + 1` finds the last message that is not newer.
         let is_reused =
             position.sequence >= state.first && durable.stream.time_of(position.sequence).await? > Some(position.time);
         if is_reused || state.last < position.sequence {
             let last_kept = durable.stream.sequence_before(position.time + 1, &state).await?;
             opening.gaps.push(position.rewind_to(last_kept, &state));
         }
+        // Unread messages before the stream's first one have been removed.
         opening.gaps.extend(position.skip(state.first - 1, &state));
 
+        // If acknowledgements remove messages and there are other subjects, holes are normal, and `skip` reports none. The
+        // missing consumer is then the only sign of a loss.
         let has_lost_consumer = info.is_none() && durable.subscription.position.is_some();
         let may_hide_loss = !state.keeps_acknowledged && !state.is_read_whole;
         if has_lost_consumer && may_hide_loss && position.checked < state.last {
@@ -61,6 +68,7 @@ impl TrackedReader {
         }
 
         // The durable consumer also advances over other subjects, so it is ahead only if it is past one of our messages.
+        // If the server does not say how far the consumer is, assume the worst case, which is the stream's end.
         let done_through = info.map_or(0, |info| info.done_through().unwrap_or(state.last));
         if done_through > position.sequence && !position.is_moved {
             let next = durable.stream.next_after(position.sequence).await?;
@@ -83,6 +91,7 @@ impl TrackedReader {
             };
 
             self.missed.start = stored.sequence;
+            // A direct read has no subject for its acknowledgement, so `reply_for` builds one.
             self.durable.unacknowledged.push(self.durable.reply_for(&stored, self.last_delivery));
             bytes += stored.message.bytes();
             batch.push(stored);
@@ -129,6 +138,7 @@ impl TrackedReader {
             return Ok(None);
         }
 
+        // `skip` needs a state from after the search, because messages may have been removed in between.
         self.refresh_state().await?;
         Ok(self.position.skip(last, &self.state))
     }
@@ -143,13 +153,14 @@ impl Reader for TrackedReader {
     async fn start(&mut self) -> Result<(), String> {
         let Position { sequence, begun, is_moved, .. } = self.position;
 
-        // Only a log's consumer is replaced. With interest or work-queue retention, the stream could delete its messages
-        // together with the consumer, and a work queue allows no later start.
+        // The consumer is replaced only if the stream keeps acknowledged messages. With interest or work-queue retention,
+        // the stream could delete its messages together with the consumer, and a work queue allows no later start.
         let existing = self.durable.info().await?;
         let needs_new_consumer = existing.is_none() || is_moved || self.opening.is_group_ahead;
         if self.state.keeps_acknowledged && needs_new_consumer {
             self.durable.create(Begin::After(sequence), existing).await?;
         } else if existing.is_none() {
+            // Start at the oldest message, unless the stream still has one that was skipped on purpose.
             let has_skipped = self.durable.stream.next_after(0).await?.is_some_and(|first| first.sequence <= begun);
             let begin = if has_skipped { Begin::After(sequence) } else { Begin::Oldest };
             self.durable.create(begin, None).await?;
@@ -157,6 +168,8 @@ impl Reader for TrackedReader {
         self.position.is_moved = false;
 
         let info = self.durable.existing_info().await?;
+        // Read again what was delivered but is either not stored or not acknowledged. The inbox drops the stored messages.
+        // It lacks the ids of those up to `begun`, so they must stay unread.
         let acknowledged = if info.num_ack_pending == 0 { sequence } else { info.ack_floor.stream_seq.max(begun) };
         self.missed = acknowledged.min(sequence)..info.delivered.stream_seq;
         self.last_delivery = info.delivered.consumer_seq;
@@ -173,6 +186,7 @@ impl Reader for TrackedReader {
     }
 
     fn can_rewind(&self) -> bool {
+        // In the first case, acknowledged messages can be read again. In the second, their absence shows as a gap.
         self.state.keeps_acknowledged || self.state.is_read_whole
     }
 
@@ -189,6 +203,7 @@ impl Reader for TrackedReader {
         let mut gaps = Vec::new();
         let mut batch = Vec::with_capacity(messages.len());
         for mut stored in messages {
+            // A repeat carries its time in microseconds, so that the queue can tell whether the inbox may have forgotten it.
             let is_repeat = stored.sequence <= self.position.furthest();
             stored.message.repeat_of = is_repeat.then(|| positions::plausible_time(stored.time / 1_000));
 
@@ -215,6 +230,7 @@ impl Reader for TrackedReader {
 
         let info = self.durable.existing_info().await?;
         let stream = &self.durable.stream;
+        // Either another stream now stores the subject, or another client has pulled from our durable consumer.
         if stream.current_name().await? != stream.name || info.delivered.consumer_seq > self.last_delivery {
             return Err(GROUP_CHANGED.into());
         }

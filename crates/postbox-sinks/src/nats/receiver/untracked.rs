@@ -14,7 +14,8 @@ use async_trait::async_trait;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-/// The wait for redeliveries. It is longer once the collected messages fill a batch.
+/// The wait for redeliveries. Each try can add a new message to memory, so the wait is longer once a batch has been
+/// collected.
 const PAUSE: Duration = Duration::from_millis(100);
 const PAUSE_FULL: Duration = Duration::from_secs(5);
 
@@ -35,6 +36,7 @@ impl UntrackedReader {
 
     fn collect(&mut self, deliveries: Vec<Delivery>) {
         for delivery in deliveries {
+            // A hole in the delivery numbers sets `last_delivery` to `None`, where it stays until `recover` succeeds.
             let expected = self.last_delivery.map(|last| last + 1);
             self.last_delivery = expected.filter(|expected| *expected == delivery.number);
             self.delivered = self.delivered.max(delivery.number);
@@ -50,6 +52,7 @@ impl UntrackedReader {
             return Err("JetStream reports an outdated state of the consumer; hint: check the cluster".into());
         }
 
+        // Messages up to the floor have been acknowledged since. They must not count towards the pending ones.
         self.collected = self.collected.split_off(&(info.ack_floor.stream_seq + 1));
         let missing = info.num_ack_pending.saturating_sub(self.collected.len());
         if missing == 0 {
@@ -77,12 +80,13 @@ impl Reader for UntrackedReader {
     async fn start(&mut self) -> Result<(), String> {
         if self.durable.info().await?.is_none() {
             let begin = if self.durable.subscription.start == Start::Now { Begin::Now } else { Begin::Oldest };
-            // The durable consumer must not be marked as following a position in the database.
+            // This reader stores no position. If the durable consumer were marked as following one, a later reader would
+            // report that position as lost.
             self.durable.subscription.stores_position = false;
             self.durable.create(begin, None).await?;
         }
 
-        // A new consumer also takes settings from its stream.
+        // `existing_info` refuses settings that could lose messages. Even a new consumer can inherit those from its stream.
         self.durable.existing_info().await.map(drop)
     }
 
@@ -107,6 +111,7 @@ impl Reader for UntrackedReader {
     }
 
     async fn inspect(&mut self) -> Result<Option<u64>, String> {
+        // The subject may have moved to another stream, whose messages this durable consumer would never get.
         if self.durable.stream.current_name().await? != self.durable.stream.name {
             return Err(GROUP_CHANGED.into());
         }

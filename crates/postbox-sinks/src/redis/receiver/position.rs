@@ -48,6 +48,7 @@ impl Position {
         }
     }
 
+    /// Entries that were deleted earlier count as behind the position, so they are not reported as lost.
     pub(super) fn at_start(state: &State) -> Position {
         Position::after(Id::default(), state.added.map(|added| added.saturating_sub(state.length)), state)
     }
@@ -60,7 +61,9 @@ impl Position {
     pub(super) fn adopt(state: &State, start: Start) -> Position {
         match &state.group {
             Some(group) if group.last >= state.last => Position::at_end(state),
+            // This group has read nothing. `Resume` means that the consumer has, so earlier deletions may then be losses.
             Some(group) if group.last == Id::default() && start != Start::Resume => Position::at_start(state),
+            // The group's own count of read entries can be too low after deletions.
             Some(group) => Position { is_count_exact: false, ..Position::after(group.last, group.read, state) },
             None if start == Start::Now => Position::at_end(state),
             None => Position::at_start(state),
@@ -91,6 +94,7 @@ impl Position {
         let is_below = |id: Option<Id>| id.is_some_and(|id| id < self.highest);
         match (self.digest, digest) {
             (Some(stored), Some(found)) => stored != found,
+            // Trimming would have removed the older entries too, and `XDEL` would have raised `deleted`.
             (Some(_), None) => is_below(state.first) && is_below(state.deleted),
             (None, _) => false,
         }
@@ -101,6 +105,8 @@ impl Position {
         let reaches_back_to = |id: Id| state.first.is_some_and(|first| first <= id);
         let end = self.end_when_moved;
 
+        // After a move, `highest` need not be an entry, so the stream's end at that time is the evidence. The id zero means
+        // that the stream had never had an entry.
         let matches_move = reaches_back_to(end) || end == state.last || end == Id::default();
         reaches_back_to(self.highest) || (self.is_moved && matches_move)
     }
@@ -115,6 +121,7 @@ impl Position {
 
         let mut opening = Opening::default();
         let highest = self.highest;
+        // Until the group has followed a move, its own position is outdated and must not undo the move.
         let group_position = state.group.as_ref().filter(|_| !self.is_moved).map_or(self.last, |group| group.last);
 
         if !is_same_stream {
@@ -123,6 +130,7 @@ impl Position {
         } else if is_contradicted {
             opening.gaps.push(format!("Redis has lost the end of the stream, which had been read up to {highest}"));
             let last = self.last.min(group_position).min(state.last);
+            // If new entries have taken ids that were read before, nothing after `last` may count as a repeat.
             let are_ids_reused = digest.is_some() && digest != self.digest;
             let furthest = Some(self.furthest().min(if are_ids_reused { last } else { state.last }));
             *self = Position { generation: self.generation, furthest, ..Position::after(last, None, state) };
@@ -141,6 +149,7 @@ impl Position {
 
         let is_trimmed_past_position = state.last > highest && state.first.is_none_or(|first| first > highest);
         if is_trimmed_past_position {
+            // Every remaining entry is ahead of the position.
             lost += self.recount(state, state.length);
         }
 
@@ -150,6 +159,7 @@ impl Position {
         if is_at_end {
             let was_exact = self.is_count_exact;
             let missing = self.recount(state, 0);
+            // If the count was too low, the difference may consist of entries that were read.
             if was_exact {
                 lost += missing;
             }
@@ -169,6 +179,7 @@ impl Position {
             self.last = entry.id;
             if entry.id >= highest {
                 self.highest = entry.id;
+                // An oversized entry arrives without its content, so it cannot be hashed.
                 self.digest = entry.excessive_bytes().is_none().then(|| entry.digest());
             }
         }
@@ -224,6 +235,7 @@ mod tests {
         }
     }
 
+    /// Digests are stored. With another hash function, an upgraded receiver would report that Redis has lost data.
     #[test]
     fn digests_never_change() {
         assert_eq!(Entry { id: Id(1, 0), fields: vec!["a".into(), "b".into()] }.digest(), 16_769_568_593_148_757_260);

@@ -62,6 +62,7 @@ impl Stream {
         let mut connection = server.open_connection().await?;
         let has_scripts = match redis::cmd("EVAL").arg("return 1").arg(0).exec_async(&mut connection).await {
             Ok(()) => true,
+            // An ACL forbids the command with NOPERM. A server on which it is disabled answers with ERR.
             Err(error) if matches!(error.code(), Some("NOPERM" | "ERR")) => false,
             Err(error) => return Err(explain(error)),
         };
@@ -107,6 +108,7 @@ impl Stream {
 
     /// One batch of entries, and the stream's state at the same moment. `from` is the start of an `XRANGE`. With
     /// `may_omit_state`, the script omits the state if the last entry read still exists and the group is at that entry.
+    /// That saves an `XINFO STREAM`, which copies the stream's first entry, however large it is.
     pub(super) async fn read(
         &mut self,
         from: &str,
@@ -161,17 +163,19 @@ impl Stream {
             Value::Map(mut streams) => streams.pop().map(|(_, entries)| entries),
             streams => streams.into_sequence().ok().and_then(|mut all| all.pop()?.into_sequence().ok()?.pop()),
         };
+        // The entry is dropped, but `entries` still notes its size, and frees the buffer after a large one.
         self.entries(entries.ok_or(UNEXPECTED)?).await.map(|_| true)
     }
 
     async fn entries(&mut self, reply: Value) -> Result<Vec<Entry>, String> {
         let entries = parse_entries(reply).ok_or(UNEXPECTED)?;
         let bytes: usize = entries.iter().flat_map(|entry| &entry.fields).map(Vec::len).sum();
+        // Entries are small if `UNMEASURED_ENTRIES` of their average size fit into a batch.
         self.were_entries_small = bytes * UNMEASURED_ENTRIES < BATCH_BYTES * entries.len();
 
         if bytes > BUFFER_BYTES_MAX {
             self.connection = self.server.open_connection().await?;
-            self.exists().await?; // meanwhile, the old connection's task ends
+            self.exists().await?; // this round trip gives the old connection's task time to end and free its buffer
         }
         Ok(entries)
     }
@@ -195,12 +199,12 @@ impl Entry {
         self.excessive_bytes().unwrap_or_else(|| self.fields.iter().map(Vec::len).sum())
     }
 
-    /// Positions store the result, so this rule must never change.
+    /// A hash of the entry's content. The receiver's stored positions contain it, so this rule must never change.
     pub(super) fn digest(&self) -> u64 {
         self.fields.iter().fold(0, |seed, field| xxhash_rust::xxh3::xxh3_64_with_seed(field, seed))
     }
 
-    /// The size of an entry that the script has left out.
+    /// The size of an entry that the script has left out. Real fields come in pairs, so a single item must be that size.
     pub(super) fn excessive_bytes(&self) -> Option<usize> {
         let [size] = &self.fields[..] else { return None };
         std::str::from_utf8(size).ok()?.parse().ok()

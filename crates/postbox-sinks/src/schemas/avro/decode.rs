@@ -65,6 +65,7 @@ impl<'a> Reader<'a> {
                 let number = self.long()?;
                 match time.format(number) {
                     Some(text) => self.write_json(&text),
+                    // A value without a text form stays a number, which `encode` accepts too.
                     None => self.write_json(&number),
                 }
             }
@@ -108,7 +109,8 @@ impl<'a> Reader<'a> {
         }
     }
 
-    /// Adds a record's name to its JSON if another branch could give the same JSON.
+    /// Adds a record's name to its JSON if another branch could give the same JSON: a record with the same field names, or
+    /// any map. `encode` chooses the branch by that member, `BRANCH_MEMBER`.
     fn union(&mut self, branches: &[Type], depth: usize) -> Read {
         let avro = self.avro;
         let branch = self.one_of(branches)?;
@@ -182,6 +184,7 @@ impl<'a> Reader<'a> {
                 if (0..=PRECISION_MAX as i32).contains(&scale) {
                     return self.decimal(number, scale as usize);
                 }
+                // The message supplies the scale. A negative or huge one becomes an exponent instead of a run of zeros.
                 self.decimal(number, 0)?;
                 self.out.extend(format!("e{}", -i64::from(scale)).bytes());
             }
@@ -195,6 +198,7 @@ impl<'a> Reader<'a> {
         }
 
         let number = BigInt::from_signed_bytes_be(bytes);
+        // The padding leaves a digit before the point: 5 with a scale of 2 becomes 0.05.
         let mut digits = format!("{:0>width$}", number.magnitude().to_string(), width = scale + 1);
         if scale > 0 {
             digits.insert(digits.len() - scale, '.');

@@ -38,11 +38,13 @@ impl<'a> Writer<'a> {
         }
     }
 
+    /// Appends the value's encoding. `Fit` is a result whose error says where the value does not match the schema.
     pub(super) fn write(&mut self, kind: &Type, value: &Json<'_>) -> Fit {
         let exhausted = || Mismatch::new("fits too many branches of nested unions to choose one");
         self.steps_left = self.steps_left.checked_sub(1).ok_or_else(exhausted)?;
 
         match (kind, value) {
+            // `None` means that the option `record` has not chosen a branch here, so the value decides.
             (Type::Union(branches), _) => self.union(branches, value, None)?,
             _ if !self.may_fit(kind, value) => return Err(Mismatch::expected(self.describe(kind), value)),
             (Type::Boolean, Json::Bool(flag)) => self.out.push(u8::from(*flag)),
@@ -58,6 +60,7 @@ impl<'a> Writer<'a> {
             (Type::Double, Json::Number(text)) => self.out.extend(float::<f64>(text)?.to_le_bytes()),
             (Type::Float, Json::String(text)) => self.out.extend(real::<f32>(text)?.to_le_bytes()),
             (Type::Double, Json::String(text)) => self.out.extend(real::<f64>(text)?.to_le_bytes()),
+            // Only the payload's UUIDs are validated. A default is written as the schema has it.
             (Type::Uuid, Json::String(text)) if self.default_depth == 0 && hyphenated_uuid(text).is_none() => {
                 return Err(Mismatch::new("is not a UUID"));
             }
@@ -121,6 +124,7 @@ impl<'a> Writer<'a> {
             let written = match (member, &field.default) {
                 (Some((_, value)), _) => self.write(&field.kind, value),
                 (None, Some(default)) => self.default(&field.kind, default),
+                // A nullable field may be omitted even if it has no default.
                 (None, None) => self.write(&field.kind, &Json::Null).map_err(|_| Mismatch::new("is missing")),
             };
             written.map_err(|mismatch| mismatch.in_field(&field.name))?;
@@ -130,6 +134,7 @@ impl<'a> Writer<'a> {
 
     fn default(&mut self, kind: &Type, default: &str) -> Fit {
         let invalid = || Mismatch::new("is missing, and its default does not fit the schema");
+        // The default of a recursive record can need itself, which would overflow the stack.
         if self.default_depth == DEPTH_MAX {
             return Err(invalid());
         }
@@ -140,6 +145,7 @@ impl<'a> Writer<'a> {
         written.map_err(|_| invalid())
     }
 
+    /// The content of a `bytes` or `fixed` value, without a length or padding. `content` is its logical type.
     pub(super) fn bytes(&self, content: Content, value: &Json<'_>) -> Fit<Vec<u8>> {
         let text = match value {
             Json::String(text) if self.default_depth > 0 => {
@@ -162,7 +168,7 @@ impl<'a> Writer<'a> {
                 }
             },
             Content::Decimal { precision, scale } => decimal(text, scale, precision),
-            // A writer may also have encoded the number itself.
+            // The application may also supply Avro's binary form of the number, in base64.
             Content::BigDecimal => big_decimal(text).or_else(|mismatch| {
                 value.base64().ok().filter(|bytes| split_big_decimal(bytes).is_some()).ok_or(mismatch)
             }),
@@ -174,7 +180,7 @@ impl<'a> Writer<'a> {
         self.out.extend(bytes);
     }
 
-    /// Writes the items of an array or a map as one block.
+    /// Writes the items of an array or a map as one block. A count of 0 ends the blocks, so an empty array is only that.
     fn block<T>(&mut self, items: impl ExactSizeIterator<Item = T>, write: impl Fn(&mut Self, T) -> Fit) -> Fit {
         if items.len() > 0 {
             put_zigzag(self.out, items.len() as i64);
@@ -242,6 +248,7 @@ fn decimal(text: &str, scale: u32, precision: u32) -> Fit<Vec<u8>> {
 
 /// The unscaled number as `bytes`, and the scale as `int`.
 fn big_decimal(text: &str) -> Fit<Vec<u8>> {
+    // The cap can drop only trailing zeros, because `decimal` refuses to round.
     let scale = written_scale(text).min(PRECISION_MAX);
     let number = decimal(text, scale, PRECISION_MAX)?;
 

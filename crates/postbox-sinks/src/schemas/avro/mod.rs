@@ -80,7 +80,8 @@ struct Field {
 }
 
 impl Avro {
-    /// If the root is a union, fixes its branch to `record`. A `record` that is not a branch only names the subject.
+    /// If the root is a union, fixes its branch to `record`. A `record` that is not a branch is no error: it also names
+    /// the subject, under which the registry stores the schema.
     pub(super) fn with_record(self, record: Option<&str>) -> Avro {
         let Type::Union(branches) = &self.root else { return self };
         Avro { branch: record.and_then(|record| self.branch_named(branches, record)), ..self }
@@ -118,6 +119,7 @@ impl Avro {
         names().position(|full| full == name).or(by_short_name)
     }
 
+    /// The root's full name, if it has one. The subject's name can be derived from it.
     pub(super) fn record(&self) -> Option<&str> {
         if let Type::Named(index) = self.root { Some(&self.named[index].name) } else { None }
     }
@@ -132,7 +134,8 @@ impl Avro {
         }
     }
 
-    /// `bytes` is the size of the document's text.
+    /// Appends the document to `out`, or says where it violates the schema. `bytes` is the size of the document's text. It
+    /// limits the search for a branch of nested unions, which could otherwise take exponential time.
     pub(super) fn encode(&self, document: &Json<'_>, bytes: usize, out: &mut Vec<u8>) -> Fit {
         let mut writer = encode::Writer::new(self, bytes, out);
         match &self.root {

@@ -5,8 +5,9 @@ use super::{Avro, Content, Field, Named, PRECISION_MAX, Shape, Type};
 use serde_json::Value;
 
 struct Parser<'a> {
+    /// The records, enums and fixed types so far. `Type::Named` is an index into this list, which allows recursive types.
     named: Vec<Named>,
-    /// The referenced schemas that no name has needed yet.
+    /// The name and text of each referenced schema that has not been needed yet.
     imports: Vec<&'a (String, String)>,
 }
 
@@ -14,6 +15,7 @@ impl Avro {
     pub(in crate::schemas) fn compile(text: &str, imports: &[(String, String)]) -> Result<Avro, String> {
         let mut parser = Parser { named: Vec::new(), imports: imports.iter().collect() };
         let root = parser.document(text)?;
+        // `branch` would restrict all payloads to one branch of a root union. The schema itself does not choose one.
         Ok(Avro { root, branch: None, named: parser.named })
     }
 }
@@ -30,7 +32,7 @@ fn list_of<'a>(schema: &'a Value, key: &str) -> Result<&'a Vec<Value>, String> {
     schema[key].as_array().ok_or_else(|| format!("a type has no list `{key}`"))
 }
 
-/// As the specification demands, an invalid logical type is ignored.
+/// What the bytes of a `bytes` or `fixed` type mean. As the specification demands, an invalid logical type is ignored.
 fn content(kind: &str, schema: &Value) -> Content {
     match (kind, schema["logicalType"].as_str()) {
         (_, Some("decimal")) => decimal(schema).unwrap_or(Content::Raw),
@@ -81,6 +83,7 @@ impl Parser<'_> {
             "string" => Type::String,
             "array" => Type::Array(self.parse(&schema["items"], namespace)?.into()),
             "map" => Type::Map(self.parse(&schema["values"], namespace)?.into()),
+            // Avro's `error` is a record. Only an object defines a type, so a bare string with such a word is a type's name.
             "record" | "error" | "enum" | "fixed" if schema.is_object() => self.define(kind, schema, namespace)?,
             name => self.find(name, namespace)?,
         })
@@ -124,10 +127,13 @@ impl Parser<'_> {
         let full = full_name(name, namespace);
         loop {
             let position = |wanted: &str| self.named.iter().position(|named| named.name == wanted);
+            // The second lookup finds a type that was defined without a namespace.
             if let Some(index) = position(&full).or_else(|| position(name)) {
                 return Ok(Type::Named(index));
             }
 
+            // The import with the type's name is tried first, and then the others. Each is removed before it is parsed, so
+            // imports that refer to each other cannot cause a loop.
             let likely = self.imports.iter().position(|(import, _)| *import == full);
             let next = likely.or(self.imports.len().checked_sub(1));
             let next =

@@ -17,6 +17,8 @@ fn decode(schema: &str, data: &[u8]) -> Result<String, String> {
     Avro::compile(schema, &[])?.decode(data).map(|json| String::from_utf8(json).unwrap())
 }
 
+/// One template serves all logical types, each of which ignores the attributes that it does not need. A `fixed` needs
+/// 13 bytes for a decimal of 30 digits, and 16 for a UUID.
 fn logical(base: &str, name: &str) -> String {
     format!(r#"{{"type": "{base}", "logicalType": "{name}", "precision": 30, "scale": 2, "name": "F", "size": 13}}"#)
 }
@@ -29,17 +31,24 @@ fn the_bytes_are_those_of_the_specification() {
     assert_eq!(encode(record, r#"{"b": "foo", "a": 27}"#).unwrap(), b"\x36\x06foo");
     assert_eq!(encode(r#"{"type": "array", "items": "long"}"#, "[3, 27]").unwrap(), [4, 6, 0x36, 0]);
     assert_eq!(encode(r#"["null", "string"]"#, r#""a""#).unwrap(), b"\x02\x02a");
+
+    // This array has two blocks. The first has the count -2, whose sign means that the block's size in bytes follows.
     assert_eq!(decode(r#"{"type": "array", "items": "long"}"#, &[3, 4, 6, 0x36, 2, 1, 0]).unwrap(), "[3,27,-1]");
 }
 
 #[test]
 fn plain_bytes_have_no_length_and_a_big_decimal_has_its_scale() {
+    // Confluent's clients write no length if the whole schema is `bytes`.
     assert_eq!(encode(r#""bytes""#, r#""AP8=""#).unwrap(), [0, 255]);
 
+    // The bytes are the branch, the total length, the integer's length, the integer 1234 and the scale 2. The third input is
+    // the last four of them in base64.
     let schema = format!("[{}]", logical("bytes", "big-decimal"));
     for json in ["12.34", r#""1234e-2""#, r#""BATSBA==""#] {
         assert_eq!(encode(&schema, json).unwrap(), [0, 8, 4, 0x04, 0xd2, 4], "{json}");
     }
+
+    // The last byte is the scale -3.
     assert_eq!(decode(&schema, &[0, 6, 2, 7, 5]).unwrap(), "7e3");
 }
 
@@ -49,6 +58,7 @@ fn every_type_survives_a_round_trip() {
         (r#""long""#.into(), "-9223372036854775808"),
         (r#""float""#.into(), "19.99"),
         (r#""bytes""#.into(), r#""AP8=""#),
+        // This is 2^53 + 1, the first integer that a double cannot hold.
         (r#"["int", "long", "double"]"#.into(), "9007199254740993"),
         (r#"{"type": "map", "values": ["null", "boolean"]}"#.into(), r#"{"z":null,"é\n":true}"#),
         (logical("bytes", "decimal"), "1234567890123456789012345678.10"),
@@ -60,6 +70,7 @@ fn every_type_survives_a_round_trip() {
         (logical("int", "date"), r#""1969-12-31""#),
         (logical("int", "time-millis"), r#""09:30:00.5""#),
         (logical("long", "timestamp-micros"), r#""1969-12-31T23:59:59.999999Z""#),
+        // A time that is too large to be written as a date stays a number.
         (logical("long", "timestamp-millis"), "9223372036854775807"),
         (logical("long", "local-timestamp-millis"), r#""2026-01-31T09:30:00""#),
     ] {
@@ -120,6 +131,7 @@ fn similar_records_need_a_name() {
     assert_eq!(decode(DECISION, &encode(DECISION, r#"{"account": 7}"#).unwrap()).unwrap(), r#"{"account":7}"#);
 }
 
+/// The option `record` fixes the branch of a union at the root, so a payload for another branch is refused.
 #[test]
 fn the_entrys_record_chooses_the_branch() {
     let avro = Avro::compile(DECISION, &[]).unwrap().with_record(Some("Rejected"));
@@ -141,19 +153,25 @@ fn no_branch_is_taken_that_changes_the_value_or_its_meaning() {
     // `taken` is the index of the chosen branch, or `None` if the value is refused as ambiguous.
     for (branches, json, taken) in [
         (r#""int", "long""#.into(), "1", Some(0)),
+        // A float holds 0.5 exactly, but rounds 0.1. It gets the latter only if no wider branch fits.
         (r#""float", "double""#.into(), "0.5", Some(0)),
         (r#""float", "double""#.into(), "0.1", Some(1)),
         (r#""float", "long""#.into(), "0.1", Some(0)),
+        // A string becomes a float only if no other branch accepts it.
         (r#""double", "string""#.into(), r#""NaN""#, Some(1)),
         (r#""string", "bytes""#.into(), r#"{"-type": "bytes", "-value": "test"}"#, Some(1)),
+        // This could be the enum wrapped in its branch's name, or a map with one entry.
         (format!(r#"{}, {{"type": "map", "values": "string"}}"#, state("A")), r#"{"A": "OPEN"}"#, None),
+        // "test" is also valid base64. The first branch wins only if it keeps the text as it is.
         (r#""string", "bytes""#.into(), r#""test""#, Some(0)),
         (r#""bytes", "string""#.into(), r#""test""#, None),
         (r#""bytes", "string""#.into(), r#"{"string": "test"}"#, Some(1)),
         (format!(r#"{date}, "string""#), r#""2026-01-31""#, Some(0)),
+        // The number could count days, or be a plain number.
         (format!(r#"{date}, "long""#), "5", None),
         (format!(r#"{}, "string""#, state("A")), r#""OPEN""#, Some(0)),
         (format!("{}, {}", state("A"), state("B")), r#""OPEN""#, None),
+        // `x` is ambiguous within `Holder`, which must not make the map win.
         (format!(r#"{holder}, {{"type": "map", "values": "bank.Approved"}}"#), r#"{"x": {"loan": 7}}"#, None),
     ] {
         let found = encode(&format!("[{branches}]"), json).map(|bytes| bytes[0] / 2);
@@ -163,6 +181,8 @@ fn no_branch_is_taken_that_changes_the_value_or_its_meaning() {
 
 #[test]
 fn no_part_of_a_time_is_dropped() {
+    // In order: a fraction of a millisecond, a missing offset, an offset on a local time, a leap second, a time on a date,
+    // a date on a time, and an offset on a time.
     for (schema, text) in [
         (logical("long", "timestamp-millis"), "2026-01-31T09:30:00.0001Z"),
         (logical("long", "timestamp-millis"), "2026-01-31T09:30:00"),
@@ -187,6 +207,7 @@ fn a_referenced_schema_supplies_its_names() {
 
 #[test]
 fn hostile_input_ends_with_an_error() {
+    // These bytes are only an array's count. A null takes no input, but each adds its long field name to the bounded output.
     let billions_of_nulls = [0xfe, 0xff, 0xff, 0xff, 0xff, 0x0f];
     let wide = format!(
         r#"{{"type": "record", "name": "R", "fields": [{{"name": "{}", "type": "null"}}]}}"#,
@@ -194,8 +215,10 @@ fn hostile_input_ends_with_an_error() {
     );
     assert!(decode(&format!(r#"{{"type": "array", "items": {wide}}}"#), &billions_of_nulls).is_err());
 
+    // The first input nests orders through `next` beyond the depth limit. The second has a byte left over.
     assert!(decode(ORDER, &[2; 1_000]).is_err() && decode(r#""int""#, &[2, 2]).is_err());
 
+    // Both records fit at each level until the innermost value fails. Without a limit on steps, that takes exponential time.
     let twins = r#"{"type": "record", "name": "A", "fields": [{"name": "x", "type": ["A",
         {"type": "record", "name": "B", "fields": [{"name": "x", "type": ["A", "B"]}]}]}]}"#;
     assert!(encode(twins, &format!("{}1{}", r#"{"x":"#.repeat(60), "}".repeat(60))).is_err());

@@ -29,6 +29,7 @@ enum Kind {
 }
 
 impl Time {
+    /// Looks up a schema's `type` and `logicalType`, such as `long` and `timestamp-millis`. Only `date` names no unit.
     pub(super) fn named(base: &str, logical: &str) -> Option<Time> {
         let (name, unit) = logical.rsplit_once('-').unwrap_or((logical, "days"));
         let kind = match (base, name, unit) {
@@ -48,8 +49,10 @@ impl Time {
         Some(Time { kind, unit_nanos, is_int: base == "int" })
     }
 
+    /// Converts text to Avro's integer. Text that the integer cannot represent exactly is a `Mismatch`.
     pub(super) fn parse(self, text: &str) -> Fit<i64> {
         // jiff would ignore an offset, or the part that the type lacks.
+        // The search skips the date, which has hyphens of its own. `[` starts a time zone, as in `[Europe/Paris]`.
         let has_offset = text.get(DATE_BYTES..).is_some_and(|time| time.contains(['+', '-', '[']));
         let is_time_only = !has_offset && text.bytes().all(|byte| byte.is_ascii_digit() || b":.".contains(&byte));
         let since_epoch = |time: DateTime| time.duration_since(EPOCH).as_nanos();
@@ -63,6 +66,7 @@ impl Time {
                 let time = text.parse::<civil::Time>().ok().filter(|_| is_time_only);
                 (time.map(|time| time.duration_since(civil::Time::midnight()).as_nanos()), "09:30:00")
             }
+            // jiff's `Timestamp` ends before 9999-12-31, which many applications write for "never".
             Kind::Instant => (rfc3339::parse(text).map(|time| time.as_nanos()), "2026-01-31T09:30:00Z"),
             Kind::Local => {
                 let time = text.parse::<DateTime>().ok().filter(|_| !has_offset);
@@ -71,6 +75,7 @@ impl Time {
         };
         let nanos = nanos.ok_or_else(|| Mismatch::new(format!("is not written like {example}")))?;
 
+        // jiff silently reads second 60 as 59, so only the text reveals a leap second.
         if text.contains(":60") {
             return Err(Mismatch::new("is a leap second, which Avro cannot express"));
         }

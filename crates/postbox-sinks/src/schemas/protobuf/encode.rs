@@ -1,5 +1,7 @@
 //! Writes Protobuf's JSON mapping as Protobuf. Fields go out by number and map entries in the payload's order, so the same
-//! payload always gives the same bytes. The library's own conversion rounds floats and shuffles maps.
+//! payload always gives the same bytes. The conversion in `prost_reflect` rounds floats and shuffles maps.
+//!
+//! `Fit` is a `Result` whose error, a `Mismatch`, says where and why the payload does not fit the schema.
 
 use crate::schemas::json::{Fit, Json, Mismatch};
 use crate::schemas::number::{integer, put_varint, put_zigzag, real};
@@ -18,6 +20,8 @@ const WRAPPERS: [&str; 9] = ["Double", "Float", "Int64", "UInt64", "Int32", "UIn
 
 /// Writes a message's fields, without a tag or a length.
 pub(super) fn message(descriptor: &MessageDescriptor, value: &Json<'_>, out: &mut Vec<u8>) -> Fit {
+    // For several of Google's well-known types, the whole JSON value belongs in a single field. That field is missing
+    // only if the schema defines its own type under Google's name.
     let as_field = |number, out: &mut Vec<u8>| match descriptor.get_field(number) {
         Some(only) => field(&only, value, out),
         None => Err(Mismatch::new("has a type that replaces one of Google's")),
@@ -44,7 +48,8 @@ pub(super) fn message(descriptor: &MessageDescriptor, value: &Json<'_>, out: &mu
     }
 }
 
-/// The library parses these types without loss, but its errors quote the value.
+/// The library parses these types without loss. Its errors are replaced, because they quote the value, and no payload may
+/// reach the logs.
 fn from_string(descriptor: &MessageDescriptor, value: &Json<'_>, out: &mut Vec<u8>) -> Fit {
     let text = value.as_str().ok_or_else(|| Mismatch::expected("a string", value))?;
     let parsed = DynamicMessage::deserialize(descriptor.clone(), serde_json::Value::from(text));
@@ -65,6 +70,8 @@ fn fields(descriptor: &MessageDescriptor, value: &Json<'_>, out: &mut Vec<u8>) -
             continue;
         }
 
+        // A payload can name a field twice, by its two spellings, or name two fields of a `oneof`. A reader would
+        // silently keep only the last value.
         let oneof = known.containing_oneof();
         let conflicts =
             |other: &FieldDescriptor| *other == known || (oneof.is_some() && other.containing_oneof() == oneof);
@@ -113,6 +120,7 @@ fn field(field: &FieldDescriptor, value: &Json<'_>, out: &mut Vec<u8>) -> Fit {
             Ok(())
         }
         _ if field.is_map() => Err(Mismatch::expected("an object", value)),
+        // An empty list goes to the next arm, which writes nothing, not even a tag.
         (Json::Array(items), _) if field.is_packed() && !items.is_empty() => {
             length_delimited(number, out, |out| each(items, |item| untagged(&kind, item, out)))
         }
@@ -185,6 +193,7 @@ fn untagged(kind: &Kind, value: &Json<'_>, out: &mut Vec<u8>) -> Fit {
     match (kind, value) {
         (Kind::Double, _) => out.extend(real::<f64>(digits(value)?)?.to_le_bytes()),
         (Kind::Float, _) => out.extend(real::<f32>(digits(value)?)?.to_le_bytes()),
+        // Protobuf sign-extends a negative `int32` or enum number to 64 bits.
         (Kind::Int32, _) => put_varint(out, i64::from(whole::<i32>(value)?) as u64),
         (Kind::Int64, _) => put_varint(out, whole::<i64>(value)? as u64),
         (Kind::Uint32, _) => put_varint(out, whole::<u32>(value)?.into()),

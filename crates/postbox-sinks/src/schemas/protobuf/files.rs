@@ -5,6 +5,8 @@ use prost::Message;
 use prost_reflect::prost_types::FileDescriptorProto;
 use protox::file::{File, FileResolver, GoogleFileResolver};
 
+/// Google's and Confluent's common types, which Confluent's clients import without registering them. Each section is one
+/// proto3 file without its `syntax` line.
 const COMMON_TYPES: &str = include_str!("common_types.txt");
 
 /// The name and the text of the schema itself, and of each of its references.

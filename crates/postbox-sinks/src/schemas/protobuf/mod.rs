@@ -26,17 +26,20 @@ pub(super) struct Protobuf {
     /// Its position, which precedes the data.
     prefix: Vec<u8>,
     positions: Positions,
+    /// The option `registry.message_indexes`. Without it, encoding counts in the text, as Confluent's Java client does.
     counting: Option<MessageIndexes>,
 }
 
 impl Protobuf {
-    /// Without `record`, the file's first message is encoded.
+    /// `imports` has the name and the text of each referenced schema. `record` names the message to encode, with or without
+    /// its package. Without it, the file's first message is encoded.
     pub(super) fn compile(
         text: &str,
         imports: &[(String, String)],
         record: Option<&str>,
         counting: Option<MessageIndexes>,
     ) -> Result<Protobuf, String> {
+        // `Positions` needs the uncompiled file, in which only the hidden messages are marked as map entries.
         let parsed = File::from_source(ROOT, text).ok().map(FileDescriptorProto::from);
         if parsed.is_none() && text.lines().any(|line| line.trim_start().starts_with("edition")) {
             return Err("it uses Protobuf editions, and postbox reads only proto2 and proto3".into());
@@ -44,6 +47,7 @@ impl Protobuf {
 
         let files = Files([&[(ROOT.into(), text.into())], imports].concat());
         let mut compiler = protox::Compiler::with_file_resolver(files);
+        // The invented file name would mean nothing to the user, so the error's location says "line" instead.
         compiler.open_file(ROOT).map_err(|error| format!("{error:?}").replace(ROOT, "line"))?;
         let pool = compiler.descriptor_pool();
         let file = pool.get_file_by_name(ROOT).ok_or("it has no file")?;
@@ -53,6 +57,7 @@ impl Protobuf {
             Some(name) => {
                 let in_package = || pool.get_message_by_name(&format!("{}.{name}", file.package_name()));
                 let found = pool.get_message_by_name(name).or_else(in_package);
+                // A position can only refer to this file, so an imported message does not qualify.
                 found
                     .filter(|found| found.parent_file() == file)
                     .ok_or_else(|| format!("it defines no message {name}"))?
@@ -68,6 +73,7 @@ impl Protobuf {
         self.message.full_name()
     }
 
+    /// Appends the position and the data to `out`. The error says which field of the document does not fit the schema.
     pub(super) fn encode(&self, document: &Json<'_>, out: &mut Vec<u8>) -> Fit {
         out.extend(&self.prefix);
         encode::message(&self.message, document, out)
@@ -98,6 +104,7 @@ fn to_json(descriptor: MessageDescriptor, data: &[u8]) -> Result<Vec<u8>, String
     }
     spell_out_infinities(&mut message);
 
+    // The manual promises consumers this form, which differs from the canonical JSON mapping in all three options.
     let options =
         SerializeOptions::new().use_proto_field_name(true).stringify_64_bit_integers(false).skip_default_fields(false);
     let mut json = serde_json::Serializer::new(Vec::with_capacity(data.len() * 2));

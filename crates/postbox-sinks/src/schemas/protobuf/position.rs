@@ -1,7 +1,7 @@
 //! A message's position in its file, which precedes its data: a count, then an index for each level of nesting.
 //!
 //! A `map<..>` field declares a hidden nested message. Confluent's Java client counts only the messages in the schema's text,
-//! and a client that counts in the compiled descriptor also counts the hidden ones.
+//! and a client that counts in the compiled descriptor also counts the hidden ones. `MessageIndexes` selects the method.
 
 use crate::schemas::number::{put_zigzag, take_zigzag};
 use crate::schemas::options::MessageIndexes;
@@ -10,7 +10,8 @@ use prost_reflect::{FileDescriptor, MessageDescriptor};
 
 pub(super) struct Positions {
     pub(super) file: FileDescriptor,
-    /// The text before its options are interpreted, where only hidden messages are marked as map entries.
+    /// The uncompiled file, if the schema parses as text. Only hidden messages are marked as map entries here, while `file`
+    /// also marks those that the text declares with `option map_entry`.
     pub(super) parsed: Option<Box<FileDescriptorProto>>,
 }
 
@@ -45,10 +46,12 @@ impl Positions {
         let mut next = || usize::try_from(take_zigzag(&mut data)?).ok();
         let count = next()?;
 
+        // A count of 0 is the short form of `[0]`. Hidden messages are always nested, so `counting` is irrelevant here.
         let outer_index = if count == 0 { 0 } else { next()? };
         let outer = self.file.messages().nth(outer_index)?;
         let message =
             (1..count).try_fold(outer, |outer, _| self.children(Some(outer), counting).into_iter().nth(next()?))?;
+        // A map entry is never a payload's type, so such a position is invalid.
         (!message.is_map_entry()).then_some((message, data))
     }
 
@@ -59,6 +62,7 @@ impl Positions {
         parent.child_messages().filter(counts).collect()
     }
 
+    /// Returns `None` if `parsed` lacks the message or the mark. The caller then counts the message.
     fn is_hidden(&self, message: &MessageDescriptor) -> Option<bool> {
         // A descriptor's path alternates between the number of a field and an index.
         let mut indexes = message.path().iter().skip(1).step_by(2).map(|index| *index as usize);

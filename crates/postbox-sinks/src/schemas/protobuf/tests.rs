@@ -20,6 +20,7 @@ const SCHEMA: &str = r#"syntax = "proto3"; package shop;
         Money total = 12; optional int32 count = 13;
     }"#;
 
+/// `record` names the message to encode. Decoding needs no name, because the bytes have the position.
 fn schema(record: Option<&str>) -> Protobuf {
     let money = r#"syntax = "proto3"; package shop; message Money { fixed64 cents = 1; }"#;
     Protobuf::compile(SCHEMA, &[("money.proto".into(), money.into())], record, None).unwrap()
@@ -34,6 +35,7 @@ fn encode(record: &str, json: &str) -> Result<Vec<u8>, String> {
 #[test]
 fn the_position_of_the_message_precedes_its_data() {
     assert_eq!(encode("Empty", "{}").unwrap(), [0]);
+    // `2, 2` is the second message, and `8, 0x96, 1` is field 1 with the value 150. Defaults and nulls are not written.
     assert_eq!(
         encode("shop.Order", r#"{"orderId": "150", "state": "OPEN", "mark": null}"#).unwrap(),
         [2, 2, 8, 0x96, 1]
@@ -45,6 +47,8 @@ fn the_position_of_the_message_precedes_its_data() {
     assert!(schema(None).decode(&[0, 8, 1]).is_err(), "an unknown field");
 }
 
+/// The compiler turns a `map` field into a nested message, here before `Credit`. Counting by `Descriptor` includes that
+/// message. Counting by `Text`, as Confluent's Java client does, skips it, and is the default for encoding.
 #[test]
 fn a_map_entry_has_an_index_only_if_the_text_declares_it() {
     let compile = |tags: &str, counting| {
@@ -61,6 +65,8 @@ fn a_map_entry_has_an_index_only_if_the_text_declares_it() {
     assert_eq!(compile(hidden, Some(MessageIndexes::Descriptor)).prefix, [4, 0, 4]);
     assert_eq!(compile(declared, None).prefix, [4, 0, 4]);
 
+    // Without the option, the decoder tries both ways of counting. It refuses `[4, 0, 2]`, which is `Debit` by the text, but
+    // `Credit` by the descriptor.
     assert_eq!(compile(hidden, None).decode(&[4, 0, 0]).unwrap(), br#"{"a":0}"#);
     assert_eq!(compile(hidden, None).decode(&[4, 0, 4]).unwrap(), br#"{"b":0}"#);
     assert!(compile(hidden, None).decode(&[4, 0, 2]).unwrap_err().contains("message_indexes"));
@@ -77,6 +83,7 @@ fn common_types_need_no_reference_and_editions_are_refused() {
             confluent.type.Decimal total = 2 [(confluent.field_meta) = { params: [{ key: "scale", value: "2" }] }];
         }"#;
     let bill = Protobuf::compile(text, &[], None, None).unwrap();
+    // After the position comes field 1 with two bytes, which set the date's field 2 to 7.
     assert_eq!(bill.decode(&[0, 10, 2, 16, 7]).unwrap(), br#"{"due":{"year":0,"month":7,"day":0}}"#);
 
     assert!(Protobuf::compile("edition = '2023'; message A {}", &[], None, None).err().unwrap().contains("editions"));
@@ -96,6 +103,7 @@ fn every_type_survives_a_round_trip() {
 
 #[test]
 fn a_mismatch_names_the_field_and_not_its_value() {
+    // 16777217 is 2^24 + 1, and 9007199254740993 is 2^53 + 1: the first integers that the two float types cannot hold.
     for (json, error) in [
         (r#"{"note": "secret"}"#, "$.note is not in the schema"),
         (r#"{"lines": [{"price": 16777217}]}"#, "$.lines[0].price would lose a digit as a 32-bit float"),

@@ -44,7 +44,8 @@ impl Intercept for Announce {
         "Announce"
     }
 
-    /// A failed request may be repeated, and must end before the other replies are acknowledged.
+    /// A failed response does not suspend the call, because the SDK may repeat the request. The repeat belongs to this
+    /// round of concurrent requests, and must end before the messages of the round's other replies are acknowledged.
     fn read_after_transmit(
         &self,
         context: &BeforeDeserializationInterceptorContextRef<'_>,

@@ -11,6 +11,7 @@ use std::collections::VecDeque;
 use tokio::time::sleep;
 
 const SECOND: Duration = Duration::from_secs(1);
+/// Stands for a response of 429 or 503, which throttles the destination without suspending it.
 const OVERLOADED: Signal = Signal::Failed { load: Load::Refusing, extends_streak: false, suspension: None };
 
 #[derive(Debug, Default)]
@@ -25,12 +26,14 @@ struct Run {
 /// Offers the events as the relay does, until the last destination in `events` has accepted all of its events. `calls`
 /// exceeds the slots if there are several shards.
 /// `events` has destinations with their numbers of events. `receiver` also gets the number of other requests in flight.
+/// `concurrency` sets the slots explicitly, which also lets a stream's only destination use all of them.
 async fn run(
     concurrency: Option<usize>,
     calls: usize,
     events: &[(&'static str, usize)],
     receiver: impl AsyncFn(&str, usize) -> Signal,
 ) -> Run {
+    // No URL is the primary one, so the gates learn of several destinations only from the events.
     let gates = Gates::for_urls(None);
     let run = RefCell::new(Run::default());
     let concurrent = Cell::new(0);
@@ -80,6 +83,7 @@ async fn run(
                 Err((event, None)) => queue.push_back(event),
                 Err((event, Some(backoff))) => {
                     run.borrow_mut().held += 1;
+                    // The relay's jitter can double a backoff. This spreads the events over that range in a repeatable way.
                     let jitter = 1.0 + (event.0 * 37 % 100) as f64 / 100.0;
                     held.push(async move {
                         sleep(backoff.mul_f64(jitter)).await;
@@ -100,6 +104,7 @@ async fn slow_or_fast(destination: &str, _others: usize) -> Signal {
 
 #[tokio::test(start_paused = true)]
 async fn a_slow_backlog_does_not_delay_another_destination() {
+    // With an explicit concurrency, the slow URL takes all 8 slots before the fast one is seen, so those requests end first.
     for (concurrency, slow_before_max) in [(None, 0), (Some(8), 8)] {
         let run = run(concurrency, concurrency.unwrap_or(32), &[("slow", 2_000), ("fast", 50)], slow_or_fast).await;
 
@@ -116,6 +121,7 @@ async fn several_slow_destinations_leave_slots_free() {
 
 #[tokio::test(start_paused = true)]
 async fn a_single_slow_destination_keeps_its_throughput_and_no_event_is_held() {
+    // `expected` is the peak of concurrent requests, and the rounds are the 192 events divided by it.
     // With two shards, the last 32 events look like the events of one shard, and so take two rounds.
     for (concurrency, calls, expected, rounds) in
         [(None, 32, 16, 12), (None, 64, 32, 7), (Some(2), 2, 2, 96), (Some(64), 64, 64, 3)]
@@ -131,9 +137,11 @@ async fn a_single_slow_destination_keeps_its_throughput_and_no_event_is_held() {
 #[tokio::test(start_paused = true)]
 async fn a_held_backlog_returns_at_about_the_rate_of_its_destination() {
     let began = Instant::now();
+    // The one fast event gives the stream a second destination. Only then is a slow backlog held.
     let run = run(None, 32, &[("fast", 1), ("slow", 320)], slow_or_fast).await;
 
     let rounds = began.elapsed().as_secs() / 10;
+    // With 16 slots, 320 events need at least 20 rounds. Holding may double that, with fewer than four holds per event.
     assert!((200..4 * 320).contains(&run.held) && rounds <= 2 * 20, "{} held, {rounds} rounds", run.held);
 }
 
@@ -161,6 +169,7 @@ async fn requests_adapt_to_a_rate_limit() {
 
     let run = run(None, 32, &[("a", 600)], ten_a_second).await;
 
+    // The ideal is 600 requests in 60 seconds. The margins allow for the refused requests that reveal the limit.
     assert!(run.requests < 1_100 && began.elapsed() < 90 * SECOND, "{} in {:?}", run.requests, began.elapsed());
 }
 
@@ -180,6 +189,7 @@ async fn concurrency_adapts_to_a_worker_pool_and_recovers() {
 
     let run = run(None, 32, &[("a", 2_000)], four_workers_at_first).await;
 
+    // Fewer than 200 requests were refused, and the URL has regained its default share.
     assert!(run.requests < 2_200, "{}", run.requests);
     assert_eq!(concurrent_later.get(), 16);
 }
@@ -190,6 +200,7 @@ async fn cancelled_calls_free_their_slots_and_idle_gates_are_forgotten() {
     let call = Call { event: [0; 16], is_dead_letter: false, slots: 2, may_take_all: false, timeout: SECOND };
 
     let first = gates.enter("a", &call).await.unwrap();
+    // A URL may use only one of the two slots, so this call waits until the timeout cancels it.
     assert!(tokio::time::timeout(SECOND, gates.enter("a", &call)).await.is_err());
 
     drop(first);

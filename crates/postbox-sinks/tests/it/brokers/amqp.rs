@@ -1,4 +1,8 @@
 //! The AMQP 1.0 sink against Artemis and RabbitMQ 4: the sink suite on both, and each broker's own ways to lose a message.
+//!
+//! `PlaceUnavailable` holds only the events of one address, and `Unavailable` pauses the stream. Neither costs an attempt.
+//! `Rejected` makes the event dead. In the result of `kinds`, `None` is a success. The number in `message(to, 1)` is the
+//! size of the body.
 
 use super::common::*;
 use postbox_engine::SendErrorKind::{PlaceUnavailable, Rejected, Unavailable};
@@ -41,6 +45,7 @@ async fn next_batch(reader: &mut dyn Reader) -> Result<usize, String> {
 async fn passes_odd_messages(url: &str, address: &str) {
     use fe2o3_amqp::types::messaging::{self, Message, MessageAnnotations};
     use fe2o3_amqp::types::primitives::{LazyValue, Symbol};
+    // The AMQP encodings of `{"a": [], "b": true}` and `{"b": true}`. The client misreads the bytes after an empty array.
     const MAP_WITH_EMPTY_ARRAY: &[u8] = b"\xc1\x0c\x04\xa1\x01a\xe0\x02\x00\xa1\xa1\x01b\x41";
     const MAP: &[u8] = b"\xc1\x05\x02\xa1\x01b\x41";
     let several_frames = "x".repeat(600_000);
@@ -52,6 +57,7 @@ async fn passes_odd_messages(url: &str, address: &str) {
         Box::pin(fe2o3_amqp::Sender::builder().name("odd").target(target).attach(&mut session)).await.unwrap();
 
     for encoded in [MAP_WITH_EMPTY_ARRAY, MAP, &serde_amqp::to_vec(&several_frames).unwrap()] {
+        // RabbitMQ adds this annotation to the messages of its streams, which the reader refuses. This address is a queue.
         let annotations = MessageAnnotations::builder().insert("x-stream-offset", 7_i64).build();
         let value: LazyValue = serde_amqp::from_slice(encoded).unwrap();
         Box::pin(sender.send(Message::builder().message_annotations(annotations).value(value).build())).await.unwrap();
@@ -78,6 +84,7 @@ mod artemis {
     postbox_testkit::sink_suite!(Suite(|| async {
         let queue = Queue::shared().await.unwrap();
         let port = queue.port;
+        // The suite is told the same size limit that the sink is configured with.
         Proxied::new(queue, port, Some(1 << 20), |port| sink(&url(port), "message_bytes_max = '1MB'"))
     }));
 
@@ -94,6 +101,7 @@ mod artemis {
         run_rule(async {
             let queue = Queue::shared().await.unwrap();
             let sink = sink(&url(queue.port), "");
+            // The test broker defines these addresses. Two have no queue to store a message in, and the last denies sending.
             let batch = [&queue.topic(), "no-queue", "no-subscription", "forbidden"].map(|to| message(to, 1));
 
             let outcomes = sink.send(&batch).await;
@@ -111,6 +119,7 @@ mod artemis {
             let url = url(Queue::shared().await.unwrap().port);
             send_one(&sink(&url, "address_type = 'topic'"), "news").await.unwrap();
 
+            // The test broker gives the topic `news` a durable subscription named `billing`.
             assert!(receive(&url, "news").await.unwrap_err().contains("hint"));
             assert_eq!(receive(&url, "news::billing").await, Ok(1));
         });
@@ -122,6 +131,7 @@ mod artemis {
             let queue = Queue::shared().await.unwrap();
             let sink = sink(&url(queue.port), "");
 
+            // When it is full, the first address refuses messages, and the second withholds credit.
             for address in ["full.fail", "full.block"] {
                 let mut refused = Ok(());
                 while refused.is_ok() {
@@ -191,6 +201,7 @@ mod rabbitmq_4_full_tier {
         proxied
     }));
 
+    /// A queue under its AMQP 1.0 address, which differs from its name.
     struct Address(Queue);
 
     #[async_trait::async_trait]
@@ -231,6 +242,8 @@ mod rabbitmq_4_full_tier {
             let (server, full) = queue("classic", arguments).await;
 
             let sink = sink(&url(server.port), "");
+            // The first message fills the queue, and `nobody` has no binding. The last two addresses store nothing:
+            // they are AMQP's anonymous relay and RabbitMQ's management node.
             let batch = [&full.topic(), &full.topic(), "/exchanges/amq.direct/nobody", "", "/management"]
                 .map(|to| message(to, 1));
             let held = Some(PlaceUnavailable);
@@ -291,6 +304,7 @@ mod rabbitmq_4_full_tier {
             let (server, queue) = queue("quorum", FieldTable::default()).await;
             let url = url(server.port);
             let address = queue.topic();
+            // This reader stays connected, but stops fetching. If it kept any credit, it would take part of the backlog.
             let mut paused = reader(&url, &address).await.unwrap();
             assert!(paused.fetch().await.unwrap().is_empty());
 

@@ -19,7 +19,8 @@ use tokio::net::{TcpListener, TcpStream};
 
 const KEY: &str = "a+b/c=";
 
-/// The messages of each session that no link has locked.
+/// The messages of each session that no link has locked. A Service Bus session is an ordered group of messages with the same
+/// `group_id`, and is unrelated to the AMQP sessions that `serve` accepts.
 type Sessions = Arc<Mutex<BTreeMap<String, Vec<Message<Body<Value>>>>>>;
 
 /// Starts the server. All addresses lead to one queue with sessions. As an exception, an address with a colon rejects each
@@ -36,6 +37,7 @@ async fn namespace() -> (AmqpConfig, Sessions) {
         }
     });
 
+    // `UseDevelopmentEmulator` turns TLS off.
     let text =
         format!("Endpoint=sb://{address}/;SharedAccessKeyName=relay;SharedAccessKey={KEY};UseDevelopmentEmulator=true");
     (toml::from_str(&format!("connection_string = {text:?}\nsessions = true")).unwrap(), sessions)
@@ -66,6 +68,7 @@ fn error(condition: &str) -> Error {
 
 async fn store(mut receiver: Receiver, sessions: &Sessions) {
     let target = receiver.target().clone().unwrap();
+    // The sink names the address's type in a capability for other brokers, but must not do so for Service Bus.
     assert!(target.capabilities.is_none());
     let address = target.address.unwrap();
 
@@ -83,6 +86,7 @@ async fn store(mut receiver: Receiver, sessions: &Sessions) {
 
 /// Delivers one session's messages on the link, and requeues those that the receiver does not accept.
 async fn deliver(mut sender: Sender, sessions: &Sessions) {
+    // A null filter asks for any session that has messages. If there is none, Service Bus answers with a timeout.
     let filters = sender.source().clone().unwrap().filter.unwrap();
     assert_eq!(filters.get(&Symbol::from("com.microsoft:session-filter")), Some(&Value::Null));
 
@@ -111,6 +115,9 @@ async fn deliver(mut sender: Sender, sessions: &Sessions) {
 fn the_errors_of_service_bus_have_their_effects() {
     run_rule(async {
         let sink = AmqpSink::new(&namespace().await.0).unwrap();
+        // A busy server pauses the stream, and after a timeout the message may have arrived. A disabled or full queue
+        // delays only its own events (`PlaceUnavailable`). For an unknown condition, either the server or the message
+        // may be at fault.
         for (condition, kind) in [
             ("com.microsoft:server-busy", Unavailable),
             ("com.microsoft:timeout", Unknown),
@@ -121,6 +128,8 @@ fn the_errors_of_service_bus_have_their_effects() {
             assert_error(&send_one(&sink, condition).await, kind, condition);
         }
 
+        // With its headers, a body of 1,000 bytes exceeds the link's limit. The small message still succeeds, which
+        // `None` means.
         assert_eq!(kinds(&sink.send(&[message("orders", 1_000), message("orders", 1)]).await), [Some(Rejected), None]);
     });
 }
@@ -136,6 +145,7 @@ fn each_aggregate_is_a_session_and_is_received_in_order() {
         }
         assert_eq!(Vec::from_iter(sessions.lock().unwrap().keys()), ["order/a", "order/b", "order/c"]);
 
+        // `reservation` is how long a crashed receiver's messages stay reserved. A batch of 4 cannot hold a whole session.
         let reservation = std::time::Duration::from_secs(10);
         let subscription =
             Subscription { topic: "orders".into(), batch_max: 4, reservation, ..Subscription::default() };

@@ -36,6 +36,7 @@ async fn bus(pattern: serde_json::Value) -> AwsTarget {
     Box::pin(AwsTarget::bus(pattern)).await.unwrap()
 }
 
+// Runs the sink suite through a TCP proxy, which simulates outages. `$body_max` is the service's size limit.
 macro_rules! suite {
     ($module:ident, $target:expr, $body_max:expr, $sink:ident) => {
         mod $module {
@@ -59,6 +60,7 @@ fn fifo_drops_a_duplicate_but_not_a_replay() {
         let queue = queue(true).await;
         let topic = topic(true).await;
 
+        // Each call sends an event twice and then with a replay number, and asserts that only the second send is dropped.
         assert_deduplicates(&sqs(queue.port), &queue).await;
         assert_deduplicates(&sns(topic.port), &topic).await;
     });
@@ -76,11 +78,14 @@ fn the_fifo_group_is_the_aggregate() {
             groups.push(queue.take().await.unwrap()[0].attributes().unwrap()[&MessageGroupId].clone());
         }
 
+        // SQS allows only ASCII in a group id, so the other aggregates get a hash.
         assert!(groups[0] == "order/42" && groups[1] == groups[2] && groups[2] != groups[3], "{groups:?}");
     });
 }
 
 /// Sends to a standard destination by each of its names, with surplus and illegal headers.
+/// "Standard" means not FIFO. SQS allows ten attributes, and refuses the prefix `AWS.`, consecutive dots and control
+/// characters. The sink must encode such headers and bodies, and `received` decodes them again.
 async fn assert_standard(sink: &impl Sink, target: &AwsTarget, names: &[&str]) {
     let mut headers = Vec::from_iter((0..12).map(|n| (format!("h{n}"), n.to_string())));
     headers
@@ -116,6 +121,7 @@ fn standard_destinations_take_any_headers_under_each_name() {
         assert_standard(&sns(topic.port), &topic, &[&topic.topic(), &topic.arn]).await;
         assert_standard(&eventbridge(bus.port), &bus, &[&bus.topic(), &bus.arn]).await;
 
+        // `PlaceUnavailable` holds the event until its destination works, while `Rejected` makes it dead.
         let other_region = topic.arn.replace(REGION, "us-west-2");
         assert_error(&send_one(&sns(topic.port), &other_region).await, PlaceUnavailable, "region");
     });
@@ -137,6 +143,7 @@ fn messages_at_the_size_limit_go_in_separate_requests() {
 fn a_rule_can_match_the_payload() {
     run_rule(async {
         let bus = bus(json!({ "detail-type": ["order.placed"], "detail": { "data": { "currency": ["EUR"] } } })).await;
+        // The rule matches the parsed payload. The double space shows that the body still arrives byte for byte.
         let batch = [r#"{"currency":  "EUR"}"#, r#"{"currency":"USD"}"#]
             .map(|body| event_of(body, &bus.topic(), body.as_bytes()));
 

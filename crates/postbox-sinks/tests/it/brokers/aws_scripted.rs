@@ -1,5 +1,9 @@
 //! The AWS sinks against a scripted server, for the responses that no emulator gives: throttling, partial failure, and a
 //! missing bus that accepts events.
+//!
+//! `Rejected` makes an event dead, and `Failed` costs an attempt. The other kinds cost none. `PlaceUnavailable` delays one
+//! destination's events. The stream pauses for `Unavailable`, for `Unknown` (the message may have been accepted), and for
+//! `Doubtful` (either the sink or the message is at fault). In the result of `kinds`, `None` is a success.
 
 use super::aws::{eventbridge, sns, sqs};
 use super::common::*;
@@ -21,6 +25,7 @@ async fn serve(script: impl Fn(&str, &str) -> (u16, String) + Clone + Send + Syn
 
     let handler = move |headers: HeaderMap, body: String| {
         assert!(headers["authorization"].to_str().unwrap().starts_with("AWS4-HMAC-SHA256 Credential=dummy/"));
+        // SQS and EventBridge use JSON, and name the operation in a header. SNS takes a form, and responds in XML.
         let operation = match headers.get("x-amz-target") {
             Some(target) => target.to_str().unwrap().rsplit('.').next(),
             None => body.split('&').find_map(|pair| pair.strip_prefix("Action=")),
@@ -83,7 +88,9 @@ async fn a_refused_request_blames_no_event_and_is_not_repeated() {
         assert_error(&send_one(&sqs(port), QUEUE).await, kind, code);
         assert_error(&send_one(&sns(port), TOPIC).await, kind, code);
         assert_error(&send_one(&eventbridge(port), "shop").await, kind, code);
+        // Each sink has sent one request. Retries inside the SDK would hide throttling, and could outlast the lease.
         assert_eq!(puts.load(SeqCst), 3, "{code}");
+        // `check` looks up a made-up queue, so an error about that queue alone shows that the connection works.
         assert_eq!(sqs(port).check().await.is_ok(), kind == PlaceUnavailable, "{code}");
     }
 }
@@ -92,6 +99,7 @@ async fn a_refused_request_blames_no_event_and_is_not_repeated() {
 #[tokio::test]
 async fn each_entry_of_a_partial_failure_has_its_own_outcome() {
     let port = serve(|operation, _| {
+        // SQS and SNS identify entries by id, in any order. EventBridge identifies them by position.
         let failed = [("3", "InternalError"), ("0", "InvalidParameterValue"), ("2", "ThrottlingException")];
         let response = match operation {
             "SendMessageBatch" => json!({
@@ -159,6 +167,7 @@ async fn a_missing_bus_is_detected_before_its_first_use_and_later() {
     send_one(&sink, "shop").await.unwrap();
 
     deleted.store(true, SeqCst);
+    // The sink remembers that the bus exists, so let that result expire.
     tokio::time::pause();
     tokio::time::advance(Duration::from_secs(5)).await;
     tokio::time::resume();
@@ -189,6 +198,7 @@ async fn a_queue_that_cannot_be_looked_up_costs_no_attempt() {
 #[tokio::test]
 async fn an_unexplained_refusal_stops_pausing_the_stream_once_others_are_accepted() {
     let port = serve(|_, body| {
+        // A request without entries is a lookup of the queue.
         let is_refused = body.contains("spoiled") || !body.contains("Entries");
         if is_refused { json_error(400, "InvalidParameterValue") } else { sqs_success() }
     })
@@ -200,6 +210,7 @@ async fn an_unexplained_refusal_stops_pausing_the_stream_once_others_are_accepte
         assert_eq!(kinds(&sink.send(&invalid).await), [Some(Doubtful)]);
     }
 
+    // Once the queue has accepted another message, the refusal must be due to this one.
     send_one(&sink, QUEUE).await.unwrap();
     assert_eq!(kinds(&sink.send(&invalid).await), [Some(Failed)]);
 }

@@ -23,6 +23,7 @@ fn run(test: impl Future<Output = ()>) {
     runtime.block_on(async { tokio::time::timeout(Duration::from_secs(900), Box::pin(test)).await.unwrap() });
 }
 
+/// Each message has a body of 10 bytes and an aggregate of its own, so that no message waits for another.
 fn events(target: &impl Target, count: usize) -> Vec<Message> {
     (0..count).map(|_| message(&target.topic(), 10)).collect()
 }
@@ -31,7 +32,8 @@ fn ids(messages: &[Message]) -> BTreeSet<[u8; 16]> {
     messages.iter().map(|message| message.event.event_id()).collect()
 }
 
-/// Sends once as a relay would, and removes the acknowledged messages. No outcome may blame a message.
+/// Sends once as a relay would, and removes the acknowledged messages. After a timeout, all of them stay unsent.
+/// Asserts that no outcome blames a message, because a full or unavailable destination must not use an event's attempts.
 async fn send(sink: &impl Sink, unsent: &mut Vec<Message>) {
     let Ok(outcomes) = tokio::time::timeout(Duration::from_secs(20), sink.send(unsent)).await else { return };
     let is_blamed = |kind: &_| matches!(kind, Some(SendErrorKind::Rejected | SendErrorKind::Failed));
@@ -167,11 +169,13 @@ fn full_tier_rabbitmq_4_loses_nothing() {
             send(&relay, &mut unsent).await;
         }
 
-        // Since 4.2, looking a name up needs a permission on it.
+        // Since 4.2, looking a name up needs a permission on it. The user `limited` has none on this queue, which must
+        // not fail `postbox check`. `diagnostics` returns that command's failed lines.
         let limited = sink(&url.replace("relay", "limited"), "");
         assert_eq!(diagnostics(&limited, "full").await, [""; 0]);
 
-        // The node that declares a queue leads it.
+        // The node that declares a queue leads it. The sink uses `second` and the test reads through `third`, so both
+        // connections survive the leader's crash.
         first.queue("orders", "quorum", FieldTable::default()).await.unwrap();
         let orders = third.queue("orders", "quorum", FieldTable::default()).await.unwrap();
         let more = events(&orders, 400);

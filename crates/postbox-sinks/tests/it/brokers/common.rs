@@ -51,6 +51,7 @@ pub(crate) fn assert_error(outcome: &Outcome, kind: SendErrorKind, text: &str) {
 
 /// The failed lines of `postbox check` for a stream with this topic.
 pub(crate) async fn diagnostics(sink: &dyn Connector, name: &str) -> Vec<String> {
+    // `false` says that the stream has no further topics with placeholders.
     let lines = sink.diagnose(&Destinations::new(vec![name], false)).await;
     lines.into_iter().filter(|line| !line.ok).map(|line| line.message).collect()
 }
@@ -71,7 +72,8 @@ pub(crate) fn tls_options() -> (String, String) {
     (format!("ca_file = {ca:?}\n"), format!("certificate_file = {certificate:?}\nkey_file = {key:?}\n"))
 }
 
-/// Sends one event twice and then its dead letter, which has a replay number. The destination must drop only the second.
+/// Sends one event twice and then its dead letter. The destination must drop only the second message: the dead letter has
+/// the same event id too, but its replay number makes it a separate delivery.
 pub(crate) async fn assert_deduplicates(sink: &impl Sink, target: &impl Target) {
     let first = message(&target.topic(), 1);
     let replay = Message { event: first.event.letter(), body: Some("again".into()), ..first.clone() };
@@ -88,6 +90,7 @@ pub(crate) async fn assert_deduplicates(sink: &impl Sink, target: &impl Target) 
 pub(crate) async fn assert_replaces_half_open(sink: &impl Sink, proxy: &TcpProxy, to: &str) {
     send_one(sink, to).await.unwrap();
 
+    // The open connection never forwards data again, while new connections work.
     proxy.hang();
     tokio::time::timeout(Duration::from_millis(50), send_one(sink, to)).await.unwrap_err();
 
@@ -116,12 +119,14 @@ pub(crate) struct Proxied {
 }
 
 impl Proxied {
+    /// `port` is the broker's, and `build` gets the proxy's. The sink must reject a body above `body_bytes_max`.
     pub(crate) fn new<S: Connector>(
         target: impl Target + 'static,
         port: u16,
         body_bytes_max: Option<usize>,
         build: impl Fn(u16) -> S + Send + Sync + 'static,
     ) -> Proxied {
+        // The suite sends to this name when it needs a destination that does not exist.
         let missing = Some("missing".into());
         Proxied {
             target: Box::new(target),
@@ -129,7 +134,9 @@ impl Proxied {
             build: Box::new(move |port| Box::new(build(port))),
             capabilities: Capabilities {
                 body_bytes_max,
+                // A tombstone arrives without a body.
                 tombstone: None,
+                // The sink may reject binary or repeated headers.
                 any_header: false,
                 keyed: true,
                 outage: true,
@@ -168,6 +175,7 @@ impl Destination for Proxied {
         self.proxy.set(Mode::Pass);
     }
 
+    /// Builds another sink, because only a `Connector` can diagnose, and the suite's sink has lost that type.
     async fn diagnostics(&self, _: &Box<dyn DynSink>, name: &str) -> Option<Vec<String>> {
         Some(diagnostics(&*(self.build)(self.proxy.port()), name).await)
     }

@@ -1,4 +1,8 @@
 //! The NATS sink against a real server: the sink suite, and JetStream's own failures.
+//!
+//! Here, a stream is a JetStream stream. `message(to, n)` has a body of n bytes, and `kinds` gives `None` for a success.
+//! `Unavailable` is an outage of the whole sink, and `PlaceUnavailable` of one destination. Neither uses an attempt.
+//! `Rejected` is permanent, and `Unknown` means that the message may have been stored.
 
 use super::common::*;
 use async_nats::ConnectOptions;
@@ -34,6 +38,7 @@ fn sink(url: &str, options: &str) -> NatsSink {
 
 #[test]
 fn jetstream_drops_a_duplicate_but_not_a_replay() {
+    // The helper sends an event twice and then with a replay number, and asserts that only the second message is dropped.
     run_rule(async { assert_deduplicates(&sink(&url(port()), ""), &stream(Config::default()).await).await });
 }
 
@@ -48,6 +53,7 @@ fn a_full_stream_holds_only_its_own_events() {
 
         let outcomes = sink.send(&batch).await;
         assert_eq!(kinds(&outcomes), [None, Some(PlaceUnavailable), Some(Rejected), None]);
+        // The streams have stored exactly the events that the sink has acknowledged.
         assert_eq!(&arrived(&full).await | &arrived(&small).await, accepted(&batch, &outcomes));
 
         // The refused message must not count as a duplicate of itself.
@@ -68,6 +74,7 @@ fn a_plain_subscriber_is_not_a_stream() {
 
         assert_error(&send_one(&sink, "silent").await, PlaceUnavailable, "no stream stores");
 
+        // A reply that is not JetStream's acknowledgement does not prove storage.
         let reply = async {
             let request = service.next().await.unwrap();
             stream.client.publish(request.reply.unwrap(), "{}".into()).await.unwrap();
@@ -81,6 +88,8 @@ fn a_plain_subscriber_is_not_a_stream() {
 fn headers_and_subjects_cannot_inject_commands() {
     run_rule(async {
         let stream = stream(Config { allow_rollup: true, ..Config::default() }).await;
+        // Sent as they are, these could purge the stream, make the second message a duplicate, or be trimmed. Older servers
+        // find `Nats-` headers even inside values. The sink therefore packs them into one JSON header.
         let headers = [("Nats-Rollup", "all"), ("Nats-Msg-Id", "same"), ("note", "Nats-Rollup: all"), ("pad", " x ")];
         let mut batch = vec![message(&stream.topic(), 1), message(&stream.topic(), 1)];
         for message in &mut batch {
@@ -106,6 +115,8 @@ fn wrong_credentials_and_permissions_cost_no_attempt() {
         let stream = stream(Config::default()).await;
         let url = url(port());
 
+        // The user `deaf` may not subscribe, so it gets no acknowledgements on `_INBOX`. The user `limited` may publish
+        // only to `allowed.>`, which includes the stream's subject.
         assert_error(&send_one(&sink(&url, "password = 'wrong'"), "a").await, Unavailable, "credentials");
         assert_error(&send_one(&sink(&url.replace("relay", "deaf"), ""), "a").await, Unavailable, "_INBOX");
 
@@ -171,10 +182,12 @@ fn a_broken_connection_is_replaced() {
 
         assert_replaces_half_open(&sink, &proxy, &stream.topic()).await;
 
+        // The server stores the message, but its acknowledgement is lost.
         proxy.set(Mode::CutAfter { bytes: 0, of: Side::Server });
         assert_error(&sink.send(&batch).await[0], Unknown, "lost");
 
         assert_eq!(sink.send(&batch).await, [Ok(())]);
+        // `assert_replaces_half_open` has delivered two messages. JetStream has stored the repeated one only once.
         assert_eq!(stream.received().await.unwrap().len(), 3);
     });
 }
@@ -182,6 +195,7 @@ fn a_broken_connection_is_replaced() {
 #[test]
 fn a_stream_that_drops_everything_fails_the_check() {
     run_rule(async {
+        // With this policy, JetStream keeps a message only while a consumer is interested in it.
         let stream = stream(Config { retention: RetentionPolicy::Interest, ..Config::default() }).await;
         assert!(diagnostics(&sink(&url(port()), ""), &stream.topic()).await[0].contains("no consumer"));
     });
@@ -191,6 +205,7 @@ fn a_stream_that_drops_everything_fails_the_check() {
 fn invalid_options_are_explained_without_the_password() {
     for (url, options, expected) in [
         (url(1).replace("nats:", "http:"), "", "`url` is invalid"),
+        // The password is `p@ss:/%word`, which is invalid in a URL without percent-encoding.
         (format!("nats://relay:{PASSWORD}@host"), "", "`url` is invalid"),
         (url(1), "token = 't'", "several logins"),
         ("host".into(), "password = 'p'", "no user"),
@@ -215,6 +230,7 @@ fn a_leaf_node_with_its_own_domain_works_and_an_absent_hub_costs_no_attempt() {
         let subject = stream.topic();
         let plain = sink(&url, "");
         let with_domain = sink(&url, "domain = 'hub'");
+        // Sends fail until the leaf has connected to the hub.
         let deliver = async || {
             while let Err(error) = send_one(&plain, &subject).await {
                 assert_eq!(error.kind, PlaceUnavailable, "{error}");

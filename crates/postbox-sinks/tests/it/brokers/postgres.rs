@@ -1,4 +1,7 @@
 //! The PostgreSQL sink against a real server: the sink suite, refused rows, and tables that the sink cannot use.
+//!
+//! `Failed` uses one of an event's attempts, and `Rejected` makes it dead. `Behind` follows a failure in the same aggregate.
+//! `Unavailable` is an outage, and after `Unknown` the row may have been stored. In `kinds`, `None` is a success.
 
 use super::common::*;
 use postbox_engine::SendErrorKind::{Behind, Doubtful, Failed, PlaceUnavailable, Rejected, Unavailable, Unknown};
@@ -14,6 +17,7 @@ postbox_testkit::sink_suite!(Suite(|| async {
     let table = Table::shared().await.unwrap();
     let url = table.url.clone();
     let mut proxied = Proxied::new(table, port(), None, move |port| sink(&proxied_url(&url, port), ""));
+    // A topic is only a column's value, so the suite cannot send to one that is missing.
     proxied.capabilities.missing = None;
     proxied
 }));
@@ -44,9 +48,11 @@ fn a_row_is_stored_once_even_if_its_reply_is_lost() {
         let sink = sink(&proxied_url(&table.url, proxy.port()), "");
         let batch = [event_of("42", "orders", b"\0")];
 
+        // A repeated event must be stored once, and a connection that hangs must be replaced.
         assert_deduplicates(&sink, &table).await;
         assert_replaces_half_open(&sink, &proxy, "order").await;
 
+        // The insert reaches the server, but the proxy cuts the connection before the first byte of the reply.
         proxy.set(Mode::CutAfter { bytes: 0, of: Side::Server });
         assert_error(&sink.send(&batch).await[0], Unknown, "did not reply");
         assert_eq!(sink.send(&batch).await, [Ok(())]);
@@ -63,6 +69,8 @@ fn a_row_is_stored_once_even_if_its_reply_is_lost() {
 fn a_refused_row_holds_only_the_rest_of_its_aggregate() {
     run_rule(async {
         let table = table_with("ALTER TABLE received_events ADD CHECK (payload <> 'bad'), ADD UNIQUE (payload)").await;
+        // `bad` and the second `1` violate a constraint, which is retried. The NUL in `c\0` and the topic of 3,000 bytes
+        // can never be stored, so those events are dead.
         let rows = [("a", "1"), ("b", "2"), ("a", "bad"), ("c\0", "3"), ("b", "4"), ("a", "5"), ("d", "1"), ("e", "6")];
         let mut batch = rows.map(|(key, payload)| event_of(key, "order", payload.as_bytes())).to_vec();
         batch.extend([
@@ -133,6 +141,7 @@ fn the_documented_privileges_suffice_and_names_are_quoted() {
         send_one(&sink, "order").await.unwrap();
     });
 
+    // A name has one or two parts, without double quotes. PostgreSQL limits each part to 63 bytes.
     for name in ["", "a.b.c", "a\"b", &"n".repeat(64)] {
         let config: PostgresConfig =
             toml::from_str(&format!("url = 'postgres://localhost/'\ntable = '{name}'")).unwrap();
@@ -154,6 +163,7 @@ fn commits_are_synchronous_through_a_pooler_without_affecting_others() {
         send_one(&sink(&pooler.url(database), ""), "order").await.unwrap();
 
         let sql = "SELECT setting || ' ' || current_setting('synchronous_commit') FROM received_events";
+        // The column has recorded `on` during the sink's insert. The pooler's next client still has `off`.
         assert_eq!(pooler.execute(database, sql).unwrap(), [[Some("on off".to_owned())]]);
     });
 }
@@ -176,6 +186,7 @@ fn tls_and_the_password_are_verified() {
             std::os::unix::fs::chown(&to, Some(owner.uid()), Some(owner.gid())).unwrap();
         }
 
+        // Connections with TLS need the password. The test server's own helpers connect without either.
         let rules = "hostssl all all 127.0.0.1/32 scram-sha-256\nhostnossl all all 127.0.0.1/32 trust\n";
         std::fs::write(data.join("pg_hba.conf"), rules).unwrap();
         server.restart().unwrap();
@@ -195,11 +206,14 @@ fn no_row_is_blamed_while_the_table_accepts_none() {
         let sink = sink(&table.url, "");
         let batch = Vec::from_iter((0..100).map(|_| message("order", 1)));
 
+        // The topic `order` is too long for the column. The sink isolates 16 refused rows (`REFUSALS_MAX`), which wait
+        // without using an attempt. It then gives up on the other 84, and `Doubtful` pauses the stream.
         for _ in 0..2 {
             let expected = [vec![Some(PlaceUnavailable); 16], vec![Some(Doubtful); 84]].concat();
             assert_eq!(kinds(&sink.send(&batch).await), expected);
         }
 
+        // Once the table has accepted another row, the same refusal is the event's own fault.
         send_one(&sink, "ok").await.unwrap();
         assert_eq!(kinds(&sink.send(&batch[..1]).await), [Some(Rejected)]);
     });

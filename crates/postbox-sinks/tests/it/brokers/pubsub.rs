@@ -1,4 +1,10 @@
 //! The Pub/Sub sink against Google's fake server: the sink suite, injected errors, TLS and credentials.
+//!
+//! `PlaceUnavailable` holds an event, `Unavailable` pauses the stream, and `Doubtful` does both. After `Unknown`, the
+//! message may have arrived. `Behind` skips it after a failure in its aggregate. Of the errors here, only `Failed` uses an
+//! attempt.
+//!
+//! `topic.fail` fails the calls whose method name contains its first argument. The last one limits that to one body.
 
 use super::common::*;
 use postbox_engine::SendErrorKind::{Behind, Doubtful, Failed, PlaceUnavailable, Unavailable, Unknown};
@@ -13,6 +19,7 @@ use postbox_testkit::services::TcpProxy;
 postbox_testkit::sink_suite!(Suite(|| async {
     let topic = Topic::shared().await.unwrap();
     let port = topic.port;
+    // Pub/Sub limits a request to 10 MB.
     Proxied::new(topic, port, Some(10_000_000), |port| sink(&options(port)))
 }));
 
@@ -36,6 +43,7 @@ async fn bodies(topic: &Topic) -> String {
     received.map(|received| String::from_utf8(received.body.unwrap()).unwrap()).collect()
 }
 
+/// Pub/Sub would acknowledge the message and then drop it.
 #[test]
 fn a_topic_without_a_subscription_gets_nothing() {
     run_rule(async {
@@ -100,6 +108,7 @@ fn an_invalid_message_is_found_within_its_request_and_never_overtaken() {
         assert_eq!(kinds(&sink.send(&batch).await), [None, None, None, Some(Doubtful), Some(Behind)]);
         assert_eq!(bodies(&topic).await, "123");
 
+        // The topic accepts another event between two refusals of "4", which shows that this event is at fault.
         send_one(&sink, &topic.topic()).await.unwrap();
         assert_eq!(kinds(&sink.send(&batch[3..]).await), [Some(Failed), Some(Behind)]);
     });
@@ -148,6 +157,7 @@ fn a_service_account_logs_in_over_tls_only() {
         send_one(&sink(&trusting), &topic.topic()).await.unwrap();
         assert!(topic.authorization().await.unwrap().unwrap().starts_with("Bearer ey"));
 
+        // These options use the port without TLS, which must get no token.
         send_one(&sink(&topic.options()), &topic.topic()).await.unwrap();
         assert_eq!(topic.authorization().await.unwrap(), None);
 

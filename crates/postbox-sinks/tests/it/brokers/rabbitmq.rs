@@ -1,4 +1,10 @@
 //! The RabbitMQ sink against a real node: the sink suite on quorum queues, and the broker's own failures.
+//!
+//! `Rejected` makes an event dead. The other errors here use no attempt: `PlaceUnavailable` holds the event, `Unavailable`
+//! pauses the stream, `Doubtful` does both, and `Unknown` means that no reply came. In `kinds`, `None` is a success.
+//!
+//! `message` takes a routing key and a body size. `arrived` is the set of event ids in a queue, and `accepted` is the set
+//! that the sink has acknowledged.
 
 use super::common::*;
 use futures_util::future::join_all;
@@ -14,6 +20,7 @@ use postbox_testkit::run_rule;
 use postbox_testkit::services::{Mode, Side, TcpProxy};
 use tokio::io::AsyncReadExt;
 
+/// The sink's `message_bytes_max = '100KB'`. The imported `MESSAGE_BYTES_MAX` is the server's limit, 2 MiB.
 const BODY_MAX: usize = 100 << 10;
 
 postbox_testkit::sink_suite!(Suite(|| async {
@@ -86,6 +93,7 @@ fn a_cut_among_returns_acknowledges_no_unroutable_message() {
             let outcomes = sink.send(&batch).await;
 
             assert!(kinds(&outcomes).contains(&Some(Unknown)));
+            // Every second message is routable, and must not be mistaken for a returned one.
             assert!(kinds(&outcomes).iter().step_by(2).all(|kind| matches!(kind, None | Some(Unknown))));
             assert!(accepted(&batch, &outcomes).is_subset(&arrived(&queue).await));
         }
@@ -123,6 +131,7 @@ fn a_missing_exchange_of_a_destination_holds_only_its_events() {
     run_rule(async {
         let queue = Queue::shared().await.unwrap();
         bind(&queue, "amq.direct", &queue.name).await;
+        // A destination can name its exchange as `/exchanges/NAME/KEY`. Without a name, it is invalid.
         let bound = format!("/exchanges/amq.direct/{}", queue.name);
         let destinations = [&*bound, "/exchanges/missing", &queue.name, "/exchanges/amq.direct/unbound", "/exchanges/"];
         let batch: Vec<_> = destinations.repeat(20).iter().map(|destination| message(destination, 1)).collect();
@@ -161,6 +170,7 @@ fn a_lower_limit_on_the_server_rejects_only_oversized_messages() {
 #[test]
 fn an_old_channel_error_is_not_blamed_on_a_new_message() {
     run_rule(async {
+        // With only three channel numbers, those that oversized messages have closed are soon reused.
         let queue = Queue::shared().await.unwrap();
         let sink = sink(&format!("{}?channel_max=3", url(server().port)), "");
         for _ in 0..5 {
@@ -177,8 +187,11 @@ fn limits_of_body_frame_and_routing_key_spare_the_connection() {
         let queue = Queue::shared().await.unwrap();
         let to = queue.topic();
         let mut batch = [BODY_MAX - 1, BODY_MAX, BODY_MAX + 1, 1, 1].map(|bytes| message(&to, bytes)).to_vec();
+        // The headers must fit into one frame of 128 KiB, of which the sink reserves 1 KiB. Only the first header fits.
         batch[3].headers.push("large", &vec![b'v'; 129_800]);
         batch[4].headers.push("large", &vec![b'v'; 128 << 10]);
+        // A key of 255 bytes is valid, but names no queue. A longer key and a NUL are invalid, and a direct reply-to address
+        // never has a queue.
         batch.extend([&"k".repeat(255), &"k".repeat(256), "a\0", "amq.rabbitmq.reply-to.a"].map(|key| message(key, 1)));
 
         let outcomes = sink(&url(server().port), "message_bytes_max = '100KB'").send(&batch).await;
@@ -187,6 +200,7 @@ fn limits_of_body_frame_and_routing_key_spare_the_connection() {
         assert_error(&outcomes[4], Rejected, "frame_max");
         assert_eq!(arrived(&queue).await, accepted(&batch, &outcomes));
 
+        // A body can span several frames, but headers cannot.
         let small_frames = sink(&format!("{}?frame_max=8192", url(server().port)), "");
         assert_eq!(kinds(&small_frames.send(&batch[2..4]).await), [None, dead]);
     });
@@ -197,6 +211,8 @@ fn messages_are_persistent_and_broker_headers_are_packed() {
     run_rule(async {
         let queue = Queue::shared().await.unwrap();
         let mut batch = [message(&queue.name, 1)];
+        // RabbitMQ interprets `CC`, `BCC` and `x-` headers, and limits a name to 255 bytes. The sink packs such headers into
+        // one JSON header, which `decode_delivery` unpacks.
         let names = ["tenant", "CC", "BCC", "x-death", &"n".repeat(256)];
         for name in names {
             batch[0].headers.push(name, b"other");
@@ -244,6 +260,8 @@ fn wrong_credentials_and_permissions_cost_no_attempt() {
         assert_error(&send_one(&sink(&url, "password = 'wrong'"), "a").await, Unavailable, "ACCESS_REFUSED");
         assert_error(&send_one(&sink(&format!("{url}/nowhere"), ""), "a").await, Unavailable, "virtual host");
 
+        // This user may only publish `allowed.*` to `amq.topic`. A refusal is `Doubtful` until the connection has
+        // delivered a message, because the whole exchange may be forbidden.
         let limited = url.replace("relay", "limited");
         assert_error(&send_one(&sink(&limited, ""), &queue.name).await, Doubtful, "ACCESS_REFUSED");
 
@@ -279,6 +297,7 @@ fn tls_verifies_both_sides() {
 fn an_abandoned_send_replaces_a_half_open_connection() {
     run_rule(async {
         let (queue, proxy) = proxied().await;
+        // The helper sends before, during and after a hang of the proxy. Only the second message is lost.
         assert_replaces_half_open(&sink(&url(proxy.port()), ""), &proxy, &queue.name).await;
         assert_eq!(arrived(&queue).await.len(), 2);
     });
@@ -310,6 +329,7 @@ fn an_exclusive_queue_fails_the_check() {
     });
 }
 
+/// `send_bare` is the test kit's sender that uses lapin directly, with the same headers as the sink.
 #[test]
 fn the_bare_client_sends_decodable_events() {
     run_rule(async {
@@ -345,6 +365,7 @@ fn full_tier_a_memory_alarm_and_a_crash_lose_nothing() {
         let sink = sink(&url(proxy.port()), "");
         let batch: Vec<_> = (0..100).map(|_| message("orders", 5000)).collect();
 
+        // The first batch is already written when the server blocks the connection, so its outcome is unknown.
         server.control(&["set_vm_memory_high_watermark", "absolute", "1MB"]).unwrap();
         assert_error(&sink.send(&batch).await[99], Unknown, "blocked");
         assert_error(&send_one(&sink, "orders").await, Unavailable, "blocked");
@@ -355,6 +376,7 @@ fn full_tier_a_memory_alarm_and_a_crash_lose_nothing() {
             postbox_testkit::poll_pause().await;
         }
         assert_eq!(kinds(&sink.send(&batch).await), [None; 100]);
+        // The sink has kept its connection through the alarm.
         assert_eq!(proxy.accepted(), 1);
 
         server.crash_and_restart().unwrap();

@@ -1,4 +1,8 @@
 //! The Redis sink against a real server: the sink suite, and the server's own failures.
+//!
+//! `diagnostics` returns only the failed lines of `postbox check`. `message(key, 1)` has the one-byte body `x`. In `kinds`,
+//! `None` is a success. `PlaceUnavailable` concerns one destination and `Unavailable` the whole server, and neither uses
+//! an attempt.
 
 use super::common::*;
 use postbox_engine::SendErrorKind::{PlaceUnavailable, Unavailable, Unknown};
@@ -11,6 +15,7 @@ use postbox_testkit::services::{TcpProxy, free_port};
 
 postbox_testkit::sink_suite!(Suite(|| async {
     let build = |port| sink(&url(port), "message_bytes_max = '100KB'");
+    // The suite expects the sink to reject a body above this size.
     Proxied::new(Stream::shared().await.unwrap(), server().port, Some(100 << 10), build)
 }));
 
@@ -27,10 +32,13 @@ fn a_refused_entry_fails_alone() {
     run_rule(async {
         let stream = Stream::shared().await.unwrap();
         server().run::<()>("SET allowed:text x").await.unwrap();
+        // The user `limited` may only run `XADD` on keys that start with `allowed:`, as the stream's key does.
         let limited = sink(&url(server().port).replace("//:", "//limited:"), "");
         assert_eq!(diagnostics(&limited, &stream.topic()).await, [""; 0]);
 
+        // Only the first key is usable. The others hold a string, are denied to this user, or do not exist.
         let mut batch = [&stream.topic(), "allowed:text", "forbidden", "allowed:missing"].map(|key| message(key, 1));
+        // The body is stored in the field `payload`, so a header of that name must not replace it.
         batch[0].headers.push("payload", b"a header");
         let outcomes = limited.send(&batch).await;
         assert_eq!(kinds(&outcomes), [None, Some(PlaceUnavailable), Some(PlaceUnavailable), Some(PlaceUnavailable)]);
@@ -51,6 +59,7 @@ fn streams_are_created_and_trimmed_on_request() {
 
         let batch = Vec::from_iter((0..500).map(|_| message("new", 1)));
         assert_eq!(kinds(&sink.send(&batch).await), [None; 500]);
+        // The sink trims with `MAXLEN ~`, which removes only whole nodes, by default of up to 100 entries.
         assert!((100..=200).contains(&server().run::<usize>("XLEN new").await.unwrap()));
     });
 }
@@ -78,6 +87,7 @@ fn a_full_or_demoted_server_is_an_outage() {
         }
         assert_eq!(arrived(&stream).await.len(), 2);
 
+        // An `allkeys` policy could evict the stream, so the check recommends `noeviction`.
         server.run::<()>("CONFIG SET maxmemory 1gb maxmemory-policy allkeys-lru").await.unwrap();
         assert!(diagnostics(&sink, &stream.topic()).await[0].contains("noeviction"));
     });
@@ -102,6 +112,7 @@ fn tls_verifies_both_sides() {
         let with = |options: &str| sink(&url, &format!("password = {PASSWORD:?}\n{options}"));
 
         send_one(&with(&format!("{ca}{client}")), &stream.topic()).await.unwrap();
+        // Without the CA, the sink refuses the server. Without a client certificate, the server refuses the sink.
         assert_error(&send_one(&with(&client), &stream.topic()).await, Unavailable, "certificate");
         assert_error(&send_one(&with(&ca), &stream.topic()).await, Unavailable, "is unavailable");
         assert_eq!(arrived(&stream).await.len(), 1);
@@ -136,6 +147,7 @@ fn a_server_that_cannot_confirm_a_sync_gets_no_entry() {
 #[test]
 fn full_tier_waitaof_acknowledges_only_what_survives_a_failover() {
     run_rule(async {
+        // These servers run Redis 8, because the version of the other tests lacks `WAITAOF`.
         let primary = Redis::start_recent().unwrap();
         let mut replica = Redis::start_recent().unwrap();
         replica.run::<()>(&format!("REPLICAOF 127.0.0.1 {}", primary.port)).await.unwrap();
@@ -148,6 +160,7 @@ fn full_tier_waitaof_acknowledges_only_what_survives_a_failover() {
         assert_eq!(kinds(&sink.send(&[message(&key, 1), message("missing", 1)]).await), [None, Some(PlaceUnavailable)]);
 
         replica.crash_and_restart().unwrap(); // it restarts as a primary
+        // The primary has stored this entry, but no replica confirms it. The former replica has only the acknowledged one.
         assert_error(&send_one(&sink, &key).await, Unknown, "0 replicas");
         assert_eq!(replica.run::<usize>(&format!("XLEN {key}")).await.unwrap(), 1);
     });

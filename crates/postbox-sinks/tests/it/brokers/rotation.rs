@@ -63,6 +63,7 @@ impl SecretFile {
 async fn assert_sink_rotates(sink: &impl Sink, topic: &str, file: &SecretFile, rotate: impl AsyncFnOnce()) {
     within(send_one(sink, topic)).await.unwrap();
 
+    // The error about an unreadable file proves that the sink reads the file again when it reconnects.
     file.corrupt();
     rotate().await;
 
@@ -71,6 +72,7 @@ async fn assert_sink_rotates(sink: &impl Sink, topic: &str, file: &SecretFile, r
     assert!(matches!(error.kind, Unavailable | Unknown), "{error:?}");
     assert_error(&within(send_one(sink, topic)).await, Unavailable, &format!("cannot read `{}`", file.key));
 
+    // The server now refuses the old secret. That must count as an outage, in whatever words the server reports it.
     file.write(&file.old);
     assert_error(&within(send_one(sink, topic)).await, Unavailable, "");
 
@@ -78,7 +80,7 @@ async fn assert_sink_rotates(sink: &impl Sink, topic: &str, file: &SecretFile, r
     within(send_one(sink, topic)).await.unwrap();
 }
 
-/// Reads `count` messages with a receiver that was built before the rotation.
+/// Reads the `count` messages that the test's sinks have delivered, with a receiver that was built before the rotation.
 async fn assert_receiver_rotates(receiver: &dyn Receiver, topic: &str, file: &SecretFile, count: usize) {
     let subscription = Subscription {
         topic: topic.into(),
@@ -116,6 +118,7 @@ async fn redis_password_and_url() {
     let url = |login: &str| format!("redis://app{login}@127.0.0.1:{}", proxy.port());
     let set_password = async |password: &str| {
         server.run::<()>(&format!("ACL SETUSER app on resetpass >{password} ~* +@all")).await.unwrap();
+        // A connection that has logged in survives a password change, so the proxy must close it.
         proxy.cut();
     };
 
@@ -131,6 +134,7 @@ async fn redis_password_and_url() {
         assert_sink_rotates(&RedisSink::new(&config).unwrap(), &topic, &file, async || set_password(NEW).await).await;
         assert_receiver_rotates(&*receiver, &topic, &file, 2).await;
 
+        // At startup, an unreadable file is a configuration error instead of an outage.
         file.corrupt();
         assert!(config.build().is_err() && config.receiver().is_err());
     }
@@ -235,7 +239,7 @@ async fn full_tier_kafka_password() {
     let unconnected = KafkaSink::with_settings(&settings).unwrap();
     let receiver = settings.receiver().unwrap();
 
-    // The observer also absorbs the slow first handshake of a new JVM.
+    // The observer is the test's own client. It also absorbs the slow first handshake of a new JVM.
     wait_for_topic(observer.set("sasl.password", OLD), "rotated");
     within(send_one(&running, "rotated")).await.unwrap();
 
@@ -250,6 +254,7 @@ async fn full_tier_kafka_password() {
 
     within(send_one(&running, "rotated")).await.unwrap();
     within(send_one(&unconnected, "rotated")).await.unwrap();
+    // The topic's one partition has two messages from `running`, and one from `unconnected`.
     assert_eq!(read_all(&observer, "rotated", 1).len(), 3);
     assert_receiver_rotates(&*receiver, "rotated", &file, 3).await;
 }

@@ -1,6 +1,7 @@
 //! Chooses a union's branch: the one that the value names, or else the only one that it can mean.
 //!
 //! A value names its branch with the member `-type`, or with a wrapper as in Avro's JSON encoding: `{"string": "a"}`.
+//! Only the named types (record, enum and fixed) have a `Shape`.
 
 use super::Writer;
 use crate::schemas::avro::{BRANCH_MEMBER, Shape, Type, VALUE_MEMBER};
@@ -24,6 +25,8 @@ impl Writer<'_> {
                 return Err(Mismatch::new("is not the entry's `record`").in_field(BRANCH_MEMBER));
             }
 
+            // The value is either in `VALUE_MEMBER` or, for a record, in the remaining members. In any other object, the tag
+            // is treated as ordinary data.
             let rest = Vec::from_iter(members.iter().filter(|(name, _)| name != BRANCH_MEMBER).cloned());
             match (&rest[..], avro.shape(&branches[index])) {
                 ([(name, value)], _) if name == VALUE_MEMBER => return self.branch(branches, index, value),
@@ -46,6 +49,7 @@ impl Writer<'_> {
             return Err(self.report_ambiguity(map, &branches[index]));
         }
 
+        // An object with one member is read as a wrapper only if it fits no branch as it is.
         let Err(mismatch) = self.unnamed_branch(branches, value) else { return Ok(()) };
         match members {
             [(name, wrapped)] if !self.is_ambiguous => {
@@ -78,11 +82,14 @@ impl Writer<'_> {
 
             let end = self.out.len();
             match (self.branch(branches, index, value), chosen) {
+                // Neither error shows that this branch is wrong, so no other may be chosen. `steps_left` limits the search,
+                // which can take exponential time in nested unions.
                 (Err(mismatch), _) if self.is_ambiguous || self.steps_left == 0 => return Err(mismatch),
                 (Err(mismatch), _) => {
                     self.out.truncate(end);
                     mismatches.push(mismatch);
                 }
+                // Two branches fit, and the first has no precedence.
                 (Ok(()), Some(first)) if *first != Type::Float || matches!(branch, Type::Time(_)) => {
                     return Err(self.report_ambiguity(first, branch));
                 }
@@ -101,6 +108,7 @@ impl Writer<'_> {
             return self.branch(branches, index, value);
         }
 
+        // If only one branch takes this kind of JSON value, its own error is the most precise.
         let kinds = Vec::from_iter(branches.iter().map(|branch| self.describe(branch)));
         Err(match <[Mismatch; 1]>::try_from(mismatches) {
             Ok([only]) => only,
